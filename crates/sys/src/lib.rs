@@ -11,6 +11,7 @@ pub mod batch;
 pub mod bpf;
 pub mod cgroup;
 pub mod cookie;
+pub mod fanotify;
 pub mod fdcalls;
 pub mod fdpass;
 pub mod foothold;
@@ -29,6 +30,7 @@ pub mod peergroups;
 pub mod pidfd;
 pub mod probe;
 pub mod procfs;
+pub mod pthread;
 pub mod ptrace;
 #[cfg(feature = "puppet")]
 pub mod puppet;

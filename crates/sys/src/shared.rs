@@ -5,6 +5,7 @@ use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ptr;
+use std::sync::OnceLock;
 
 /// The name of such memory in /proc, in every process that has it mapped.
 pub const NAME: &[u8] = b"/dev/zero (deleted)";
@@ -16,12 +17,30 @@ pub fn make(bytes: u64) -> io::Result<File> {
     let flags = MapFlags::SHARED | MapFlags::NORESERVE;
     // SAFETY: the kernel chooses a place where nothing is; nobody but this function knows of it.
     let at = unsafe { mmap_anonymous(ptr::null_mut(), length, ProtFlags::READ | ProtFlags::WRITE, flags) }?;
-    let (start, end) = (at as usize, (at as usize + length).next_multiple_of(4096));
-    let link = format!("/proc/self/map_files/{start:x}-{end:x}");
-    let file = OpenOptions::new().read(true).write(true).open(link);
+    let file = open_own(at as usize, length);
     // SAFETY: mapped above, and never handed out.
     unsafe { munmap(at, length) }?;
     file
+}
+
+/// The device of such memory, which is also that of memfds and of System V shared memory.
+pub fn device() -> io::Result<u64> {
+    static DEVICE: OnceLock<u64> = OnceLock::new();
+    if let Some(device) = DEVICE.get() {
+        return Ok(*device);
+    }
+    let memfd = rustix::fs::memfd_create("dunlin", rustix::fs::MemfdFlags::CLOEXEC)?;
+    let device = rustix::fs::fstat(memfd)?.st_dev;
+    Ok(*DEVICE.get_or_init(|| device))
+}
+
+/// Opens the memory that this process has mapped at an address, for reading and writing.
+pub(crate) fn open_own(start: usize, length: usize) -> io::Result<File> {
+    let link = format!(
+        "/proc/self/map_files/{start:x}-{:x}",
+        (start + length).next_multiple_of(4096)
+    );
+    OpenOptions::new().read(true).write(true).open(link)
 }
 
 #[cfg(test)]

@@ -87,7 +87,44 @@ fn destroy(id: i32) -> io::Result<()> {
     done(unsafe { libc::shmctl(id, libc::IPC_RMID, std::ptr::null_mut()) }).map(drop)
 }
 
+/// Whether the caller's IPC namespace has a segment with this id.
+pub fn exists(id: i32) -> bool {
+    ask(id).is_ok()
+}
+
+/// A segment that this process has attached, so that the kernel counts it as used.
+#[derive(Debug)]
+pub struct Attachment(usize);
+
+impl Attachment {
+    /// Attaches a segment, and opens its memory for reading and writing.
+    pub fn new(namespace: BorrowedFd<'_>, id: i32) -> io::Result<(Attachment, std::fs::File)> {
+        in_ipc(namespace, || {
+            // SAFETY: a new mapping at an address of the kernel's choice, which nothing reads.
+            let attachment = Attachment(check(unsafe { libc::shmat(id, std::ptr::null(), 0) } as i64)? as usize);
+            let memory = crate::shared::open_own(attachment.0, ask(id)?.shm_segsz)?;
+            Ok((attachment, memory))
+        })
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        // SAFETY: attached in `new`, and nobody else has the address.
+        unsafe { libc::shmdt(self.0 as *const libc::c_void) };
+    }
+}
+
 impl Segment {
+    /// The segment as it is after IPC_RMID.
+    pub fn removed(self) -> Segment {
+        Segment {
+            key: libc::IPC_PRIVATE,
+            mode: self.mode | SHM_DEST,
+            ..self
+        }
+    }
+
     /// Whether it was removed, and only lives until the last process detaches it.
     pub fn is_removed(&self) -> bool {
         self.mode & SHM_DEST != 0

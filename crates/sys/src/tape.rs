@@ -22,15 +22,14 @@ const LANDING_AT: usize = 64;
 /// How many bytes one read can put into the landing.
 pub const LANDING_BYTES: usize = 512;
 const HALVES_AT: usize = 4096;
-/// The address space of one half. Only what is written takes memory.
+/// The least address space of one half. Only what is written takes memory.
 const HALF_BYTES: usize = 64 << 20;
-const BYTES: usize = HALVES_AT + 2 * HALF_BYTES;
 /// Set in the state word if the second half is the log.
 const SECOND: u64 = 1 << 63;
 
 /// The log would not fit. It is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a log of more than {} MiB", HALF_BYTES >> 20)]
+#[error("the log is longer than its tape")]
 pub struct TapeFull;
 
 /// A log with its landing.
@@ -38,6 +37,7 @@ pub struct TapeFull;
 pub struct Tape {
     memory: NonNull<u8>,
     memfd: OwnedFd,
+    half_bytes: usize,
 }
 
 // SAFETY: the mapping belongs to the tape alone; moving it to another thread moves the only handle.
@@ -46,9 +46,15 @@ unsafe impl Send for Tape {}
 impl Tape {
     /// An empty log in a new memfd.
     pub fn new() -> io::Result<Tape> {
+        Tape::with_room(0)
+    }
+
+    /// Like [`Tape::new`], with room for this many more bytes.
+    pub fn with_room(bytes: usize) -> io::Result<Tape> {
+        let half_bytes = HALF_BYTES + bytes.next_multiple_of(HALVES_AT);
         let memfd = memfd_create("dunlin-tape", MemfdFlags::CLOEXEC)?;
-        ftruncate(&memfd, BYTES as u64)?;
-        let tape = Tape::map(memfd)?;
+        ftruncate(&memfd, (HALVES_AT + 2 * half_bytes) as u64)?;
+        let tape = Tape::map(memfd, half_bytes)?;
         tape.word(0).store(MAGIC, Ordering::Relaxed);
         // Writing makes the page resident. With swap it stays resident only if it is locked, which may be forbidden.
         tape.write(LANDING_AT, &[0; LANDING_BYTES]);
@@ -60,23 +66,29 @@ impl Tape {
     /// A log that another process has written.
     pub fn open(memfd: OwnedFd) -> io::Result<Tape> {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "a descriptor that is no tape");
-        if fstat(&memfd)?.st_size != BYTES as i64 {
+        let half_bytes = (fstat(&memfd)?.st_size as usize).saturating_sub(HALVES_AT) / 2;
+        if half_bytes < HALF_BYTES {
             return Err(malformed());
         }
-        let tape = Tape::map(memfd)?;
+        let tape = Tape::map(memfd, half_bytes)?;
         let state = tape.state();
-        if tape.word(0).load(Ordering::Relaxed) != MAGIC || (state & !SECOND) as usize > HALF_BYTES {
+        if tape.word(0).load(Ordering::Relaxed) != MAGIC || (state & !SECOND) as usize > half_bytes {
             return Err(malformed());
         }
         Ok(tape)
     }
 
-    fn map(memfd: OwnedFd) -> io::Result<Tape> {
+    fn map(memfd: OwnedFd, half_bytes: usize) -> io::Result<Tape> {
+        let bytes = HALVES_AT + 2 * half_bytes;
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping at an address of the kernel's choice.
-        let memory = unsafe { mmap(std::ptr::null_mut(), BYTES, protection, MapFlags::SHARED, &memfd, 0)? };
+        let memory = unsafe { mmap(std::ptr::null_mut(), bytes, protection, MapFlags::SHARED, &memfd, 0)? };
         let memory = NonNull::new(memory.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
-        Ok(Tape { memory, memfd })
+        Ok(Tape {
+            memory,
+            memfd,
+            half_bytes,
+        })
     }
 
     /// The length of the log in bytes.
@@ -92,32 +104,32 @@ impl Tape {
     /// Adds bytes to the log.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), TapeFull> {
         let (state, len) = (self.state(), self.len());
-        if len + bytes.len() > HALF_BYTES {
+        if len + bytes.len() > self.half_bytes {
             return Err(TapeFull);
         }
-        self.write(half(state) + len, bytes);
+        self.write(self.half(state) + len, bytes);
         self.word(STATE_AT).store(state + bytes.len() as u64, Ordering::Release);
         Ok(())
     }
 
     /// Replaces the whole log.
     pub fn replace(&mut self, bytes: &[u8]) -> Result<(), TapeFull> {
-        if bytes.len() > HALF_BYTES {
+        if bytes.len() > self.half_bytes {
             return Err(TapeFull);
         }
         let before = self.state();
         let after = (before ^ SECOND) & SECOND;
-        self.write(half(after), bytes);
+        self.write(self.half(after), bytes);
         self.word(STATE_AT).store(after | bytes.len() as u64, Ordering::Release);
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         // This only gives memory back, so a failure does no harm.
-        let _ = fallocate(&self.memfd, hole, half(before) as u64, HALF_BYTES as u64);
+        let _ = fallocate(&self.memfd, hole, self.half(before) as u64, self.half_bytes as u64);
         Ok(())
     }
 
     /// A copy of the whole log.
     pub fn log(&self) -> Vec<u8> {
-        self.read(half(self.state()), self.len())
+        self.read(self.half(self.state()), self.len())
     }
 
     /// Reads from a descriptor into the landing and returns a copy. This overwrites the data of the previous read, with
@@ -141,6 +153,15 @@ impl Tape {
         of_this_log.then(|| (self.read(LANDING_AT, LANDING_BYTES), (base & !SECOND) as usize))
     }
 
+    fn bytes(&self) -> usize {
+        HALVES_AT + 2 * self.half_bytes
+    }
+
+    /// Where the log begins in this state.
+    fn half(&self, state: u64) -> usize {
+        HALVES_AT + if state & SECOND == 0 { 0 } else { self.half_bytes }
+    }
+
     fn state(&self) -> u64 {
         self.word(STATE_AT).load(Ordering::Acquire)
     }
@@ -151,13 +172,13 @@ impl Tape {
     }
 
     fn write(&self, at: usize, bytes: &[u8]) {
-        assert!(at + bytes.len() <= BYTES, "a write past the tape");
+        assert!(at + bytes.len() <= self.bytes(), "a write past the tape");
         // SAFETY: the range lies inside the mapping (asserted).
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.memory.as_ptr().add(at), bytes.len()) };
     }
 
     fn read(&self, at: usize, length: usize) -> Vec<u8> {
-        assert!(at + length <= BYTES, "a read past the tape");
+        assert!(at + length <= self.bytes(), "a read past the tape");
         let mut bytes = vec![0; length];
         // SAFETY: the range lies inside the mapping (asserted), and `bytes` is as long.
         unsafe { std::ptr::copy_nonoverlapping(self.memory.as_ptr().add(at), bytes.as_mut_ptr(), length) };
@@ -174,15 +195,7 @@ impl AsFd for Tape {
 impl Drop for Tape {
     fn drop(&mut self) {
         // SAFETY: this mapping was made in `map` and nobody else has its address.
-        let _ = unsafe { munmap(self.memory.as_ptr().cast(), BYTES) };
-    }
-}
-
-fn half(state: u64) -> usize {
-    if state & SECOND == 0 {
-        HALVES_AT
-    } else {
-        HALVES_AT + HALF_BYTES
+        let _ = unsafe { munmap(self.memory.as_ptr().cast(), self.bytes()) };
     }
 }
 

@@ -222,7 +222,16 @@ impl Uffd {
 
     /// Maps pages that the file behind a shared mapping already has, and wakes the threads that wait for them.
     pub fn map_existing(&self, start: u64, len: u64) -> Result<Installed, UffdError> {
-        let mut argument = [start, len, 0, 0];
+        self.continue_mode(start, len, 0)
+    }
+
+    /// Like [`Uffd::map_existing`], but the pages are write-protected.
+    pub fn map_protected(&self, start: u64, len: u64) -> Result<Installed, UffdError> {
+        self.continue_mode(start, len, 2)
+    }
+
+    fn continue_mode(&self, start: u64, len: u64, mode: u64) -> Result<Installed, UffdError> {
+        let mut argument = [start, len, mode, 0];
         // SAFETY: UFFDIO_CONTINUE reads and writes a struct of four u64.
         let answer = unsafe { self.ioctl(UFFDIO_CONTINUE, &mut argument) };
         installed("continue", start, len, answer, argument[3])
