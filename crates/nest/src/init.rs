@@ -23,6 +23,7 @@ mod nudger;
 mod outbox;
 mod scan;
 mod serve;
+mod shm;
 mod steer;
 mod store;
 mod surrogates;
@@ -178,9 +179,18 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
     let notify_steering = steering.clone();
     let users = Arc::new(ipc::Users::default());
     let noted_users = users.clone();
+    let gate = Arc::new(shm::Gate::default());
+    for _ in 0..shm::READERS {
+        let (gate, outbox) = (gate.clone(), outbox.clone());
+        step(
+            "starting a thread",
+            thread("dunlin-paths", move || gate.read_paths(&outbox)),
+        )?;
+    }
+    let notify_gate = gate.clone();
     let notify = move || {
         if let Ok(listener) = receive_listener.recv() {
-            notify::run(&listener, &notify_steering, &noted_users, &for_notify);
+            notify::run(&listener, &notify_steering, &noted_users, &notify_gate, &for_notify);
         }
         // Without this thread, every fork in the nest would hang for ever. So its end ends the nest.
         complain(format_args!("the notification thread has ended, and the nest with it"));
@@ -207,6 +217,9 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
     };
     let listener = step("installing the seccomp filter", filter.install())?;
     let copy = step("copying the listener", listener.as_fd().try_clone_to_owned())?;
+    let _ = gate
+        .listener
+        .set(step("copying the listener", copy.try_clone())?.into());
     step("handing the listener over", hand_over.send(Listener::from(copy)))?;
     Ok(serve::Server {
         cookie,
@@ -223,7 +236,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
             oom_score_adj,
             open_files,
         },
-        store: store::Store::default(),
+        store: store::Store::new(gate.is_open.clone()),
         beats,
         daemon: None,
         launches: Vec::new(),

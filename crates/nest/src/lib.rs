@@ -12,6 +12,7 @@ pub mod cgroup;
 pub mod init;
 mod nest;
 mod shelf;
+pub mod shm;
 pub mod status;
 pub mod store;
 pub mod tasks;

@@ -375,6 +375,11 @@ impl Nest {
         self.0.connection.tell(Request::Release(pids.to_vec()), &[])
     }
 
+    /// Whether init is of a version that notifies the calls in [`crate::shm`].
+    pub fn notifies_mappings(&self) -> bool {
+        self.0.version >= 7
+    }
+
     /// The records of type `T` that init keeps for the next daemon.
     pub fn shelf<T: Record>(&self) -> Shelf<T> {
         Shelf::of(Arc::new(self.clone()))

@@ -11,7 +11,7 @@ mod listener;
 
 pub use listener::{Answer, Listener, Notification};
 
-use assembler::{Assembler, DIV, JUMP_EQ, JUMP_GE, JUMP_GT, Label, MUL, SUB_X, TAX};
+use assembler::{AND, Assembler, DIV, JUMP_EQ, JUMP_GE, JUMP_GT, Label, MUL, SUB_X, TAX};
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 
@@ -31,6 +31,7 @@ const ARCH: u32 = 4;
 const ARG0_LOW: u32 = 16;
 const ARG1_LOW: u32 = 24;
 const ARG2_LOW: u32 = 32;
+const ARG3_LOW: u32 = 40;
 const ARG5_LOW: u32 = 56;
 const ARG5_HIGH: u32 = 60;
 
@@ -74,6 +75,15 @@ const F_NOTIFY: u32 = 1026;
 /// madvise(2) with MADV_REMOVE is notified. It removes pages of shared memory that may still be on their way.
 const MADVISE: u32 = libc::SYS_madvise as u32;
 const MADV_REMOVE: u32 = libc::MADV_REMOVE as u32;
+
+/// mmap(2) with MAP_SHARED of a file is notified, as are shmat(2) and shmdt(2). The pages may be on other nodes.
+const MAPPING_KIND: u32 = (libc::MAP_SHARED | libc::MAP_ANONYMOUS) as u32;
+
+/// openat(2) is notified if it has the flags of shm_open(3) and sem_open(3): O_NOFOLLOW, and none but these. The name may
+/// be that of memory on another node. 0o100000 is O_LARGEFILE.
+const SHM_OPEN_FLAGS: u32 =
+    (libc::O_ACCMODE | libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC | libc::O_CLOEXEC | libc::O_NONBLOCK) as u32
+        | 0o100_000;
 
 /// The parameters of the filter program.
 #[derive(Debug, Clone, Copy)]
@@ -120,6 +130,9 @@ impl Filter {
 
         p.place(Label::Wide);
         p.load(NR);
+        // These two are frequent, so they come first.
+        p.jump_if(JUMP_EQ, libc::SYS_mmap as u32, Label::Mmap);
+        p.jump_if(JUMP_EQ, libc::SYS_openat as u32, Label::Openat);
         for (nr, _) in CLONES {
             p.jump_if(JUMP_EQ, nr as u32, Label::NotifyUnlessCookie);
         }
@@ -135,6 +148,9 @@ impl Filter {
         p.jump_if(JUMP_EQ, IO_URING_SETUP, Label::Refused);
         p.jump_if(JUMP_EQ, FCNTL.0, Label::Fcntl);
         p.jump_if(JUMP_EQ, MADVISE, Label::Madvise);
+        for nr in [libc::SYS_shmat, libc::SYS_shmdt] {
+            p.jump_if(JUMP_EQ, nr as u32, Label::Notify);
+        }
         // A tracer makes the kernel skip a call by setting its number to -1. The result must stay the tracer's.
         p.jump_if(JUMP_EQ, u32::MAX, Label::Allow);
         // x32 calls have the same architecture but numbers of their own. An x32 clone would not be notified.
@@ -144,6 +160,18 @@ impl Filter {
         p.place(Label::NoSuchCall);
         p.ret(RET_ENOSYS);
 
+        p.place(Label::Mmap);
+        p.load(ARG3_LOW);
+        p.op(AND, MAPPING_KIND);
+        p.jump_if(JUMP_EQ, libc::MAP_SHARED as u32, Label::Notify);
+        p.ret(RET_ALLOW);
+        p.place(Label::Openat);
+        p.load(ARG0_LOW);
+        p.jump_unless(JUMP_EQ, libc::AT_FDCWD as u32, Label::AllowPid);
+        p.load(ARG2_LOW);
+        p.op(AND, !SHM_OPEN_FLAGS);
+        p.jump_if(JUMP_EQ, libc::O_NOFOLLOW as u32, Label::Notify);
+        p.ret(RET_ALLOW);
         p.place(Label::Madvise);
         p.load(ARG2_LOW);
         p.jump_if(JUMP_EQ, MADV_REMOVE, Label::NotifyUnlessCookie);

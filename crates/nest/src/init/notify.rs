@@ -1,7 +1,8 @@
 //! The thread that receives every system call that the nest's filter notifies.
 //!
 //! Calls that make a task are let through in the order of their arrival. Each waits until the one before has its PID
-//! ([`super::steer`]). All other calls go to the daemon at once. This thread has no filter, so no call of its own can
+//! ([`super::steer`]). Other calls go to the daemon, unless [`super::shm`] takes them.
+//! This thread has no filter, so no call of its own can
 //! wait for it.
 //!
 //! Until a call is received here, any signal interrupts its caller, and the program sees EINTR from fork(2), which
@@ -14,9 +15,8 @@
 
 use super::ipc::{Kind, Users};
 use super::outbox::Outbox;
+use super::shm::Gate;
 use super::steer::{Served, Steering, is_steered};
-use crate::wire::Event;
-use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
 use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -32,7 +32,7 @@ const FIRST_NAP_NS: i64 = 20_000;
 const LAST_NAP_NS: i64 = 1_000_000;
 
 /// Receives calls until the listener fails.
-pub fn run(listener: &Listener, steering: &Steering, users: &Users, outbox: &Outbox) {
+pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate, outbox: &Outbox) {
     // By default, the kernel may extend a sleep by 50 µs (`PR_SET_TIMERSLACK`).
     let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
     // A thread with real-time priority does not yield to normal ones, so yielding is useless for it.
@@ -52,7 +52,8 @@ pub fn run(listener: &Listener, steering: &Steering, users: &Users, outbox: &Out
                     // If the caller was killed meanwhile, the answer fails and is not needed.
                     let _ = listener.answer(call.id, Answer::Continue);
                 }
-                Ok(Some(call)) if !is_steered(&call) => outbox.push(event(&call)),
+                Ok(Some(call)) if gate.take(&call, listener) => {}
+                Ok(Some(call)) if !is_steered(&call) => outbox.push_call(&call),
                 Ok(Some(call)) => {
                     if waiting.is_empty() {
                         if steering.serve(&call, listener) == Served::Yes {
@@ -124,13 +125,4 @@ fn has_call(listener: &Listener, steering: &Steering, nanoseconds: i64) -> bool 
         steering.seen();
     }
     fds[0].revents().contains(PollFlags::IN)
-}
-
-fn event(call: &Notification) -> Event {
-    Event::Notification {
-        id: call.id,
-        tid: Pid(call.tid as i32),
-        nr: seccomp::wide_number(call.arch, call.nr),
-        args: call.args,
-    }
 }

@@ -6,6 +6,7 @@
 
 use crate::wire::Event;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::seccomp::{self, Notification};
 use rustix::event::EventfdFlags;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -51,6 +52,16 @@ impl Outbox {
         drop(events);
         // The write fails only if the counter would overflow, and then the eventfd is already readable.
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
+    }
+
+    /// Passes a notified call to the daemon.
+    pub fn push_call(&self, call: &Notification) {
+        self.push(Event::Notification {
+            id: call.id,
+            tid: Pid(call.tid as i32),
+            nr: seccomp::wide_number(call.arch, call.nr),
+            args: call.args,
+        });
     }
 
     /// Notes that the daemon will need to know the end of this program.

@@ -1,10 +1,13 @@
 //! Descriptors and bytes that must outlive the daemon, by label. They are kept as long as the nest lives. The next
 //! daemon fetches them.
 
+use crate::shm::FORWARDING;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The most labels.
 const MAX_LABELS: usize = 64 << 10;
@@ -30,9 +33,19 @@ pub struct Store {
     kept: BTreeMap<String, Kept>,
     fds: usize,
     bytes: usize,
+    /// Set while there is a record of the kind [`FORWARDING`].
+    is_forwarding: Arc<AtomicBool>,
 }
 
 impl Store {
+    /// An empty store, which keeps `is_forwarding` up to date.
+    pub fn new(is_forwarding: Arc<AtomicBool>) -> Store {
+        Store {
+            is_forwarding,
+            ..Store::default()
+        }
+    }
+
     /// Stores this under a label and replaces what was there. Fails with ENOSPC if a limit would be exceeded; nothing
     /// changes then.
     pub fn put(&mut self, label: String, kept: Kept) -> Result<(), Errno> {
@@ -46,6 +59,8 @@ impl Store {
             return Err(Errno::NOSPC);
         }
         (self.fds, self.bytes) = (fds, bytes);
+        self.is_forwarding
+            .fetch_or(label.starts_with(FORWARDING), Ordering::SeqCst);
         self.kept.insert(label, kept);
         Ok(())
     }
@@ -57,6 +72,8 @@ impl Store {
 
     /// Removes a label and closes its descriptors. Returns whether the label existed.
     pub fn remove(&mut self, label: &str) -> bool {
+        self.is_forwarding
+            .fetch_and(!label.starts_with(FORWARDING), Ordering::SeqCst);
         match self.kept.remove(label) {
             Some(kept) => {
                 self.fds -= kept.fds.len();

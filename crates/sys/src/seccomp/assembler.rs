@@ -8,6 +8,7 @@ pub(super) const JUMP_GE: u16 = 0x35;
 pub(super) const SUB_X: u16 = 0x1c;
 pub(super) const MUL: u16 = 0x24;
 pub(super) const DIV: u16 = 0x34;
+pub(super) const AND: u16 = 0x54;
 pub(super) const RETURN: u16 = 0x06;
 pub(super) const TAX: u16 = 0x07;
 
@@ -28,6 +29,8 @@ pub(super) enum Label {
     Refused,
     Fcntl,
     Madvise,
+    Mmap,
+    Openat,
     InvalidArgument,
 }
 

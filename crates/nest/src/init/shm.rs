@@ -1,0 +1,92 @@
+//! Lets calls that open or map shared memory go on at once, unless they may concern another node.
+//!
+//! Reading the path of a call can take any time: its page may be on another node, or in a user's FUSE file system. So other
+//! threads do that. If all of them are busy, the daemon gets the call; it has threads for each user.
+
+use super::outbox::Outbox;
+use crate::shm::{self, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMDT};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
+use std::collections::VecDeque;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+
+/// How many threads read paths.
+pub const READERS: usize = 2;
+
+/// Decides which calls the daemon gets.
+#[derive(Default)]
+pub struct Gate {
+    /// Whether init keeps a record of the kind [`shm::FORWARDING`].
+    pub is_open: Arc<AtomicBool>,
+    /// A copy of the listener for the readers.
+    pub listener: OnceLock<Listener>,
+    readers: Mutex<Readers>,
+    has_work: Condvar,
+}
+
+#[derive(Default)]
+struct Readers {
+    /// The calls that no reader has taken yet.
+    calls: VecDeque<Notification>,
+    /// How many calls are queued or being read.
+    busy: usize,
+}
+
+impl Gate {
+    /// Takes a call that the daemon may not need to see. Returns `false` for all others.
+    pub fn take(&self, call: &Notification, listener: &Listener) -> bool {
+        let is_open = self.is_open.load(Ordering::SeqCst);
+        let goes_on = match seccomp::wide_number(call.arch, call.nr) {
+            SYS_MMAP | SYS_SHMDT => !is_open,
+            SYS_SHMAT => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
+            SYS_OPENAT => return self.queue(call),
+            _ => false,
+        };
+        if goes_on {
+            // If the caller was killed meanwhile, the answer fails and is not needed.
+            let _ = listener.answer(call.id, Answer::Continue);
+        }
+        goes_on
+    }
+
+    fn queue(&self, call: &Notification) -> bool {
+        let mut readers = lock(&self.readers);
+        let has_reader = readers.busy < READERS;
+        if has_reader {
+            readers.busy += 1;
+            readers.calls.push_back(*call);
+            self.has_work.notify_one();
+        }
+        has_reader
+    }
+
+    /// The work of a thread that reads paths. It never returns.
+    pub fn read_paths(&self, outbox: &Outbox) {
+        loop {
+            let readers = self
+                .has_work
+                .wait_while(lock(&self.readers), |readers| readers.calls.is_empty());
+            let Some(call) = readers.unwrap_or_else(PoisonError::into_inner).calls.pop_front() else {
+                continue;
+            };
+            let path = shm::read_path(call.tid as i32, call.args[1]);
+            let is_missing = |name| {
+                Path::new(shm::DIRECTORY)
+                    .join(OsStr::from_bytes(name))
+                    .symlink_metadata()
+                    .is_err()
+            };
+            let needs_daemon =
+                shm::name_in(&path).is_some_and(|name| self.is_open.load(Ordering::SeqCst) || is_missing(name));
+            lock(&self.readers).busy -= 1;
+            match self.listener.get() {
+                Some(listener) if !needs_daemon => drop(listener.answer(call.id, Answer::Continue)),
+                Some(_) | None => outbox.push_call(&call),
+            }
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! What init and the daemon agree on about the calls that open or map shared memory.
+
+/// The x86-64 number of mmap(2).
+pub const SYS_MMAP: i64 = 9;
+/// That of shmat(2).
+pub const SYS_SHMAT: i64 = 30;
+/// That of shmdt(2).
+pub const SYS_SHMDT: i64 = 67;
+/// That of openat(2).
+pub const SYS_OPENAT: i64 = 257;
+
+/// The directory of shm_open(3) and sem_open(3).
+pub const DIRECTORY: &str = "/dev/shm/";
+/// The longest path of a file there, with its NUL.
+pub const MAX_PATH_BYTES: usize = DIRECTORY.len() + 256;
+
+/// While init keeps a record of this kind, it passes all these calls to the daemon. Otherwise it passes only those for
+/// memory that this node does not have.
+pub const FORWARDING: &str = "shm-forwarding";
+
+/// The file's name, if `path` is directly in [`DIRECTORY`]. The path ends at its first NUL.
+pub fn name_in(path: &[u8]) -> Option<&[u8]> {
+    let end = path.iter().position(|byte| *byte == 0)?;
+    path[..end]
+        .strip_prefix(DIRECTORY.as_bytes())
+        .filter(|name| is_name(name))
+}
+
+/// Whether this is one component of a path, which names a file.
+pub fn is_name(name: &[u8]) -> bool {
+    !name.contains(&b'/') && !matches!(name, b"" | b"." | b"..")
+}
+
+/// Reads the path that a task has at an address. This waits if its page is on another node. Empty if it cannot be read.
+pub fn read_path(tid: i32, address: u64) -> Vec<u8> {
+    use dunlin_sys::vmcopy::{Span, gather};
+    let mut path = vec![0; MAX_PATH_BYTES];
+    // The page after the path may not be mapped.
+    let first = MAX_PATH_BYTES.min(4096 - address as usize % 4096);
+    let rest = Span {
+        address: address.wrapping_add(first as u64),
+        len: MAX_PATH_BYTES - first,
+    };
+    let read = gather(tid, &[Span { address, len: first }, rest], &mut path);
+    path.truncate(read.unwrap_or(0));
+    path
+}
