@@ -23,6 +23,7 @@ mod progress;
 mod relay;
 mod roles;
 mod run;
+mod segments;
 mod signals;
 mod table;
 mod terminal;
@@ -72,7 +73,7 @@ enum Command {
     /// List the processes of the whole cluster
     Ps {
         /// As JSON: an array of {pid, ppid, home, node, state, threads, cpu {used, wanted, waiting}, rss_bytes,
-        /// pages_elsewhere {node: count}, lost_ports {port: node}, segments [name], moves, user, name,
+        /// pages_elsewhere {node: count}, lost_ports {port: node}, segments [{id, name, bytes, traffic}], moves, user, name,
         /// command}
         #[arg(long)]
         json: bool,

@@ -3,11 +3,11 @@
 use crate::exit::{self, Outcome};
 use crate::table::{self, Column};
 use crate::{Target, terminal};
-use dunlin_proto::control::{ProcessRow, Reply, Request};
+use dunlin_proto::control::{ProcessRow, Reply, Request, SegmentRow};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::CpuLoad;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 
 /// A process in the output of `ps --json`. Scripts rely on the names.
@@ -23,7 +23,7 @@ pub struct JsonRow<'a> {
     rss_bytes: u64,
     pages_elsewhere: &'a BTreeMap<String, u64>,
     lost_ports: &'a BTreeMap<String, String>,
-    segments: &'a BTreeSet<String>,
+    segments: &'a [SegmentRow],
     moves: u32,
     user: &'a str,
     name: Option<&'a str>,
@@ -82,16 +82,19 @@ pub fn ps(json: bool, target: &Target) -> Outcome {
     exit::print(&table(&rows, width))
 }
 
-/// A sentence for each memory that processes of several nodes share.
-fn shared_over_nodes(rows: &[ProcessRow]) -> Vec<String> {
-    let segments: BTreeSet<&String> = rows.iter().flat_map(|row| &row.segments).collect();
-    let sentence = |segment: &String| {
-        let users: Vec<&ProcessRow> = rows.iter().filter(|row| row.segments.contains(segment)).collect();
-        let is_spread = users.iter().any(|row| row.node != users[0].node);
-        let names: Vec<String> = users.iter().map(|row| format!("{} ({})", row.pid, row.node)).collect();
-        is_spread.then(|| format!("processes {} share memory over the network", names.join(", ")))
-    };
-    segments.into_iter().filter_map(sentence).collect()
+/// A line for each memory that processes of several nodes share, and one for its traffic.
+pub fn shared_over_nodes(rows: &[ProcessRow]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for one in crate::segments::spread(rows) {
+        lines.push(format!(
+            "{} share {} ({})",
+            one.sharers(),
+            plain(&one.segment.name),
+            bytes(one.segment.bytes)
+        ));
+        lines.extend(one.traffic().map(|traffic| format!("  {traffic}")));
+    }
+    lines
 }
 
 /// Names the nodes that did not answer, and what that means.
@@ -232,7 +235,7 @@ mod tests {
             rss_bytes: 12_900_000,
             pages_elsewhere: [("n1".to_owned(), 2048), ("n3".to_owned(), 7)].into(),
             lost_ports: BTreeMap::new(),
-            segments: BTreeSet::new(),
+            segments: Vec::new(),
             moves: 3,
             user: "root".into(),
             name: None,
@@ -265,13 +268,24 @@ mod tests {
     fn memory_that_nodes_share_is_told() {
         let on = |pid, node: &str| ProcessRow {
             node: node.into(),
-            segments: ["s".to_owned()].into(),
+            segments: vec![SegmentRow {
+                id: "s".into(),
+                name: "/dev/shm/x".into(),
+                bytes: 1 << 20,
+                traffic: dunlin_proto::control::SegmentTraffic {
+                    pages_per_second: 50,
+                    contended: vec![(0x3000, 40)],
+                },
+            }],
             ..row(pid, "x")
         };
         assert!(shared_over_nodes(&[on(1, "n1"), on(2, "n1")]).is_empty());
         assert_eq!(
-            shared_over_nodes(&[on(1, "n1"), on(2, "n2"), row(3, "x")]),
-            ["processes 1 (n1), 2 (n2) share memory over the network"]
+            shared_over_nodes(&[on(1, "n1"), on(2, "n2"), on(4, "n2"), row(3, "x")]),
+            [
+                "1 on n1, 2 4 on n2 share /dev/shm/x (1.0M)",
+                "  100 pages/s; fought over: 0x3000 (80/s)"
+            ]
         );
     }
 

@@ -13,9 +13,13 @@
 mod manager;
 mod member;
 mod repeat;
+mod sleepers;
+mod watches;
 
 pub use manager::{Entry, Manager, ManagerAction, Origin};
 pub use member::{Held, Member, MemberAction, Sent};
+pub use sleepers::{SleeperAction, Sleepers, WordState};
+pub use watches::{Watches, WordWatch};
 
 use dunlin_proto::ids::Slot;
 use serde::{Deserialize, Serialize};

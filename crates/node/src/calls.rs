@@ -15,6 +15,7 @@
 //! | clone, clone3, fork, vfork | none: they make tasks of the nest | `nest/src/init/steer.rs` |
 //! | kill, tkill, tgkill, rt_sigqueueinfo, rt_tgsigqueueinfo, pidfd_open | a process, in the caller's PID namespace | `signals/notified.rs` |
 //! | madvise with MADV_REMOVE | none | `moves/removed_pages.rs` |
+//! | mmap with MAP_SHARED, shmat, shmdt, the openat of shm_open(3) | memory, by the caller's descriptors, IPC namespace or root | `segments/notified.rs` |
 //! | bind, listen | a port, in the socket's network namespace | `network/ports/notified.rs` |
 //! | pidfd_open, made by a traced thread for us | descriptors to be installed | `process/src/tracee/install.rs` |
 
@@ -200,7 +201,8 @@ impl Call {
         }
     }
 
-    fn respond(&self, response: Response) {
+    /// Answers the call now. A later answer has no effect.
+    pub fn respond(&self, response: Response) {
         // ENOENT means that the caller was killed meanwhile.
         if let Err(e) = self.calls.directory.nest.respond(self.id, response)
             && e.kind() != io::ErrorKind::NotFound

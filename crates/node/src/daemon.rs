@@ -289,6 +289,7 @@ fn assemble(
     let handlers = [
         Some(signals::notified::handler(signals.clone())),
         Some(removed_pages::handler(mover.clone())),
+        Some(crate::segments::notified::handler(mover.segments.clone())),
         ports.clone().map(ports::notified::handler),
     ];
     let balance = Balance::new(config.clone(), directory.clone(), mover.clone())?;

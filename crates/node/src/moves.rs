@@ -173,8 +173,14 @@ impl Mover {
         let installer = Arc::new(Installer::new(modulus, here));
         let surrogates = Surrogates::new(nest.clone(), hidden.clone(), installer.clone(), peers.boot());
         let home = Arc::new(Home::recover(nest.clone(), modulus, here)?);
-        let segments_of = Arc::<SegmentsOf>::default();
-        let segments = Sharing::start(nest.clone(), peers.clone(), installer.clone(), segments_of.clone())?;
+        let segments = Sharing::start(
+            nest.clone(),
+            peers.clone(),
+            installer.clone(),
+            hidden.clone(),
+            events.clone(),
+        )?;
+        let segments_of = segments.segments_of.clone();
         Ok(Arc::new_cyclic(|me| Mover {
             links: Links::new(peers.clone()),
             config,

@@ -12,6 +12,7 @@ use crate::events::Program;
 use crate::peers::Peers;
 use crate::surrogates::registry::{Hidden, Residents};
 use dunlin_proto::control::ProcessRow;
+use dunlin_proto::control::SegmentRow;
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace;
@@ -75,7 +76,7 @@ pub struct Life {
 /// The programs of this node that have lost ports to other nodes: each port, and the node that has it now.
 pub type LostPorts = Mutex<BTreeMap<Pid, BTreeMap<String, String>>>;
 /// The shared memory that processes here have in common with those of other nodes, see [`ProcessRow::segments`].
-pub type SegmentsOf = Mutex<BTreeMap<Pid, BTreeSet<String>>>;
+pub type SegmentsOf = Mutex<BTreeMap<Pid, Vec<SegmentRow>>>;
 
 /// The `/proc` of the nest. It shows processes under the PIDs that they have in the nest.
 #[derive(Debug)]
@@ -325,7 +326,7 @@ pub fn rows(
                 .map(|(slot, pages)| (peers.name(slot), pages))
                 .collect(),
             lost_ports: lock(lost_ports).get(&pid).cloned().unwrap_or_default(),
-            segments: BTreeSet::new(),
+            segments: Vec::new(),
             moves: resident.map_or(0, |r| r.moves),
             user: users
                 .get(&status.uid)

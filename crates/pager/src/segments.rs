@@ -11,16 +11,16 @@ mod link;
 mod local;
 mod message;
 mod space;
-mod watches;
+mod threads;
+mod traffic;
 
 pub use journal::Journal;
-pub use message::{SegmentMsg, WordWatch};
-pub use space::Window;
+pub use message::SegmentMsg;
+pub use space::{Faults, Window};
 
 use crate::bell::Bell;
-use crate::latency::Histogram;
-use dunlin_cluster::segment::Now;
-use dunlin_proto::control::Quantiles;
+use dunlin_cluster::segment::{Access, Now};
+use dunlin_proto::control::SegmentTraffic;
 use dunlin_proto::frame;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::mutex::lock;
@@ -29,19 +29,18 @@ use dunlin_sys::uffd::Uffd;
 use dunlin_transport::Channel;
 use link::Links;
 use local::Local;
-use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
+use rustix::event::epoll;
 use rustix::fd::OwnedFd;
 use space::Space;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufReader};
+use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-/// How often to look for processes that have ended.
-const LIFE_CHECK: Duration = Duration::from_secs(1);
-/// The scheduler's slice for the thread that answers page faults.
-const SLICE: Duration = Duration::from_micros(100);
+/// The most runs of pages that are listed at once.
+const MAX_RUNS: usize = 1024;
 
 /// What a node knows of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,15 +55,19 @@ pub struct SegmentState {
     pub is_managed_here: bool,
     /// How many address spaces of this node use it.
     pub processes: usize,
+    /// Whether this node waits for a page, or for the confirmation of one that it has sent.
+    pub is_waiting: bool,
+    /// What has come to this node lately.
+    pub traffic: SegmentTraffic,
 }
 
 /// What segments need of their daemon.
 pub trait Outside: Send + Sync {
     /// Opens a connection for the messages to a node.
     fn connect(&self, to: Slot) -> io::Result<Channel>;
-    /// A process that uses a segment has forked. Gives another process a copy of the child's userfaultfd, so that the
-    /// child waits if this daemon dies. Returns the name of that copy. The child may run already.
-    fn forked(&self, segment: SegmentId, windows: &[Window], uffd: &Uffd) -> String;
+    /// An address space is new, or has other windows. Gives another process a copy of its userfaultfd under this label, so
+    /// that its threads wait if this daemon dies. Must not block.
+    fn keep(&self, label: &str, segment: SegmentId, windows: &[Window], uffd: &Uffd);
     /// The address space with this copy has ended.
     fn ended(&self, label: &str);
     /// Pages have left this node because another one writes them. Threads here may sleep until such a page changes.
@@ -79,8 +82,6 @@ struct Common {
     keys: AtomicU64,
     /// Pages have left since [`Outside::pages_left`] was called.
     have_left: AtomicBool,
-    /// How long threads have waited for pages.
-    waits: Histogram,
 }
 
 /// The key of the bell in the epoll set.
@@ -128,7 +129,6 @@ impl Segments {
             epoll,
             keys: AtomicU64::new(BELL + 1),
             have_left: AtomicBool::new(false),
-            waits: Histogram::default(),
         });
         let this = Arc::new_cyclic(|me| Segments {
             common,
@@ -140,7 +140,7 @@ impl Segments {
         let served = Arc::downgrade(&this);
         std::thread::Builder::new()
             .name("segments".into())
-            .spawn(move || answer_faults(&served))?;
+            .spawn(move || threads::answer_faults(&served))?;
         Ok(this)
     }
 
@@ -153,15 +153,10 @@ impl Segments {
         Ok(())
     }
 
-    /// How long threads of this node have waited for pages of segments, in microseconds. 0 if none has.
-    pub fn waits_us(&self) -> Quantiles {
-        self.common.waits.quantiles_us()
-    }
-
     /// What this node knows of its segments.
     pub fn states(&self) -> Vec<SegmentState> {
-        let state = self.lock();
-        let state_of = |(id, segment): (&SegmentId, &Local)| {
+        let (now, mut state) = (self.now(), self.lock());
+        let state_of = |(id, segment): (&SegmentId, &mut Local)| {
             let (manager, is_managed_here) = segment.manager();
             SegmentState {
                 id: *id,
@@ -169,9 +164,11 @@ impl Segments {
                 manager,
                 is_managed_here,
                 processes: segment.spaces.len(),
+                is_waiting: segment.member.unanswered() > 0,
+                traffic: segment.traffic.read(now),
             }
         };
-        state.segments.iter().map(state_of).collect()
+        state.segments.iter_mut().map(state_of).collect()
     }
 
     /// A node has died. `heir` manages from now on what it has managed.
@@ -194,25 +191,32 @@ impl Segments {
     /// Manages a segment from now on, because its manager has died. `members` are all living nodes that have it. `turn` is
     /// greater than that of earlier managers.
     pub fn take_over(&self, id: SegmentId, turn: u64, members: BTreeSet<Slot>) {
-        let (now, mut state) = (self.now(), self.lock());
-        if let Some(segment) = state.segments.get_mut(&id) {
-            report(id, segment.take_over(now, turn, members));
-        }
-        self.finish(&mut state);
+        self.with_segment(id, |segment, now| segment.take_over(now, turn, members));
     }
 
-    /// Fetches all pages of a segment that this node cannot write yet. Returns whether there are none. Must be called again
-    /// until then.
-    pub fn bring_home(&self, id: SegmentId) -> bool {
-        let (now, mut state) = (self.now(), self.lock());
-        let Some(segment) = state.segments.get_mut(&id) else {
-            return false;
-        };
-        let is_home = segment.bring_home(now);
-        self.finish(&mut state);
-        is_home
-            .inspect_err(|error| tracing::error!(segment = %id, %error, "its pages do not come home"))
-            .unwrap_or(false)
+    /// Begins to fetch these pages for writing, in place of those of an earlier call.
+    pub fn fetch(&self, id: SegmentId, runs: Vec<Range<u64>>) {
+        self.with_segment(id, |segment, now| segment.fetch(now, runs));
+    }
+
+    /// The first runs of the pages that this node has.
+    pub fn held(&self, id: SegmentId) -> Vec<Range<u64>> {
+        let runs = self.with_segment(id, |segment, _| {
+            Ok(segment.member.runs(MAX_RUNS, |access| access.is_some()))
+        });
+        runs.unwrap_or_default()
+    }
+
+    /// The first runs of the pages that this node cannot write.
+    pub fn lacking(&self, id: SegmentId) -> Vec<Range<u64>> {
+        let lacks = |access| access != Some(Access::Write);
+        self.with_segment(id, |segment, _| Ok(segment.member.runs(MAX_RUNS, lacks)))
+            .unwrap_or_default()
+    }
+
+    /// Whether all pages of a segment are on this node, and on no other.
+    pub fn is_whole(&self, id: SegmentId) -> bool {
+        self.lock().segments.get(&id).is_some_and(Local::is_whole)
     }
 
     /// Stops to serve a segment. All its pages must be here: the programs have it as ordinary memory from now on.
@@ -232,53 +236,34 @@ impl Segments {
         Ok(())
     }
 
-    /// A number that changes whenever a page leaves this node. `None` if the page is here.
-    pub fn left_in(&self, id: SegmentId, page: u64) -> Option<u64> {
-        self.lock().segments.get(&id)?.left_in(page)
+    /// Reports a thread of this node that sleeps in futex(2) on the word at this offset, and expects `value`. Each such
+    /// thread must be reported again and again, see [`Sleepers`](dunlin_cluster::segment::Sleepers).
+    pub fn sleeps(&self, id: SegmentId, word: u64, value: u32) {
+        self.with_segment(id, |segment, now| segment.sleeps(now, word, value));
     }
 
-    /// Wakes the threads of this node that sleep in futex(2) on the word at this offset, when it has another value than
-    /// `value`, even if its page is elsewhere. The watch ends when the page comes here. It must be
-    /// repeated every few milliseconds, because a message may be lost.
-    pub fn watch(&self, id: SegmentId, word: u64, value: u32) {
-        let (now, mut state) = (self.now(), self.lock());
-        let Some(segment) = state.segments.get_mut(&id).filter(|segment| segment.has_word(word)) else {
-            return;
-        };
-        let watch = WordWatch {
-            word,
-            value,
-            sleeper: self.common.here,
-            hops: 0,
-        };
-        if let Err(error) = segment.watch(now, watch) {
-            tracing::warn!(segment = %id, %error, "a thread may sleep too long");
-        }
+    /// The held robust mutexes that the kernel might not release: each one's offset, and the TID of its holder.
+    pub fn robust_holders(&self, id: SegmentId) -> Vec<(u64, u32)> {
+        self.with_segment(id, Local::robust_holders).unwrap_or_default()
+    }
+
+    /// Gives EOWNERDEAD to the next thread that takes a robust mutex, if the dead thread `holder` still holds it. Must be
+    /// repeated for as long as [`Segments::robust_holders`] names that holder.
+    pub fn holder_died(&self, id: SegmentId, word: u64, holder: u32) {
+        self.with_segment(id, |segment, now| segment.holder_died(now, word, holder));
+    }
+
+    /// Works on a segment and sends what follows. `None` if this node does not have it, or after an error, which is logged.
+    fn with_segment<T>(&self, id: SegmentId, work: impl FnOnce(&mut Local, Now) -> io::Result<T>) -> Option<T> {
+        let (mut state, now) = (self.lock(), self.now());
+        let done = report(id, work(state.segments.get_mut(&id)?, now));
         self.finish(&mut state);
+        done
     }
 
     /// Calls `look` with the memory of a segment. `None` if this node does not have it.
     pub fn with_memory<T>(&self, id: SegmentId, look: impl FnOnce(&SegmentMemory) -> T) -> Option<T> {
         self.lock().segments.get(&id).map(|segment| look(&segment.memory))
-    }
-
-    /// Handles the messages of another node until the connection ends.
-    pub fn serve(&self, from: Slot, channel: Channel) -> io::Result<()> {
-        dunlin_sys::inspect::be_prompt();
-        let mut messages = BufReader::new(channel);
-        loop {
-            let message = match SegmentMsg::read(&mut messages) {
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
-                message => message?,
-            };
-            let (now, mut state) = (self.now(), self.lock());
-            let Some(segment) = state.segments.get_mut(&message.segment) else {
-                tracing::debug!(segment = %message.segment, %from, "a message about a segment that is not here");
-                continue;
-            };
-            segment.receive(now, from, &message)?;
-            self.finish(&mut state);
-        }
     }
 
     /// Sends what the segments have to say, and makes the other thread wake up in time.
@@ -299,7 +284,8 @@ impl Segments {
         if self.common.have_left.swap(false, Ordering::Relaxed) {
             self.common.outside.pages_left();
         }
-        if state.next_timeout().is_some_and(|at| at < state.wakes_at) {
+        if let Some(at) = state.next_timeout().filter(|at| *at < state.wakes_at) {
+            state.wakes_at = at;
             self.bell.ring();
         }
     }
@@ -311,36 +297,6 @@ impl Segments {
     fn lock(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
-
-    /// Waits for page faults, or until a state machine wants to act. Returns the keys of the address spaces that have
-    /// messages.
-    fn wait(&self) -> Vec<u64> {
-        let mut state = self.lock();
-        let now = self.now();
-        state.wakes_at = state
-            .next_timeout()
-            .map_or(now + LIFE_CHECK, |at| at.min(now + LIFE_CHECK));
-        let left = state.wakes_at.saturating_sub(now);
-        drop(state);
-        let timeout = Timespec {
-            tv_sec: left.as_secs() as i64,
-            tv_nsec: i64::from(left.subsec_nanos()),
-        };
-        // epoll_wait(2) counts in milliseconds.
-        let _ = poll(&mut [PollFd::new(&self.common.epoll, PollFlags::IN)], Some(&timeout));
-        let mut events: Vec<epoll::Event> = Vec::with_capacity(64);
-        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-        let _ = epoll::wait(
-            &self.common.epoll,
-            rustix::buffer::spare_capacity(&mut events),
-            Some(&now),
-        );
-        let keys: Vec<u64> = events.iter().map(|event| event.data.u64()).collect();
-        if keys.contains(&BELL) {
-            self.bell.clear();
-        }
-        keys
-    }
 }
 
 impl State {
@@ -349,39 +305,12 @@ impl State {
     }
 }
 
-fn report(segment: SegmentId, done: io::Result<()>) {
-    if let Err(error) = done {
-        tracing::error!(%segment, %error, "shared memory cannot be served: its programs wait");
-    }
+fn report<T>(segment: SegmentId, done: io::Result<T>) -> Option<T> {
+    done.inspect_err(|error| tracing::error!(%segment, %error, "shared memory cannot be served: its programs wait"))
+        .ok()
 }
 
-fn answer_faults(segments: &Weak<Segments>) {
-    let _ = dunlin_sys::inspect::set_own_slice(SLICE);
-    let mut looked_at = Instant::now();
-    while let Some(segments) = segments.upgrade() {
-        let keys = segments.wait();
-        let (now, mut state) = (segments.now(), segments.lock());
-        let is_check_due = looked_at.elapsed() >= LIFE_CHECK;
-        for (id, segment) in &mut state.segments {
-            let mut work = || -> io::Result<()> {
-                for key in &keys {
-                    if segment.has(*key) {
-                        segment.read_events(now, *key)?;
-                    }
-                }
-                match segment.next_timeout() {
-                    Some(at) if at <= now => segment.tick(now),
-                    _ => Ok(()),
-                }
-            };
-            report(*id, work());
-            if is_check_due {
-                segment.check_life();
-            }
-        }
-        if is_check_due {
-            looked_at = Instant::now();
-        }
-        segments.finish(&mut state);
-    }
+/// A label for [`Outside::keep`] that no other address space has.
+pub fn new_label() -> String {
+    format!("{:016x}", dunlin_sys::random())
 }

@@ -1,10 +1,10 @@
 //! Processes on several nodes that use the same memory. Each node has its own memory, and their messages go over TCP.
 
-use dunlin_pager::segments::{Journal, Outside, Segments, Window};
+use dunlin_pager::segments::{Faults, Journal, Outside, Segments, Window};
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::puppet::{Hand, Puppet};
 use dunlin_sys::segment::{PAGE, SegmentMemory};
-use dunlin_sys::uffd::{Features, Uffd, Watch};
+use dunlin_sys::uffd::Uffd;
 use dunlin_transport::Channel;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -39,9 +39,7 @@ impl Outside for Network {
         Ok(Channel::unencrypted(caller))
     }
 
-    fn forked(&self, _: SegmentId, _: &[Window], _: &Uffd) -> String {
-        String::new()
-    }
+    fn keep(&self, _: &str, _: SegmentId, _: &[Window], _: &Uffd) {}
 
     fn ended(&self, _: &str) {}
 
@@ -63,7 +61,7 @@ impl Node {
         puppet.hand(0).map_shared(BASE, BYTES).unwrap();
         let link = format!("/proc/{}/map_files/{BASE:x}-{:x}", puppet.pid(), BASE + BYTES);
         let file = File::options().read(true).write(true).open(link).unwrap();
-        let memory = SegmentMemory::over(file, SegmentMemory::pipe().unwrap()).unwrap();
+        let memory = SegmentMemory::over(file, BYTES, SegmentMemory::pipe().unwrap()).unwrap();
         segments
             .add(
                 SEGMENT,
@@ -72,21 +70,13 @@ impl Node {
             )
             .unwrap();
         let uffd = Uffd::from_fd(puppet.hand(0).userfaultfd().unwrap()).unwrap();
-        let wanted = [
-            Features::EVENT_FORK,
-            Features::EVENT_REMAP,
-            Features::MISSING_SHMEM,
-            Features::WP_HUGETLBFS_SHMEM,
-        ];
-        uffd.negotiate(wanted.into_iter().reduce(|a, b| a | b).unwrap())
-            .unwrap();
-        uffd.register(BASE, BYTES, Watch::MISSING | Watch::WRITE_PROTECT)
-            .unwrap();
         let window = Window {
             start: BASE,
             bytes: BYTES,
             offset: 0,
         };
+        Faults::negotiate(&uffd).unwrap();
+        Faults::Holes.register(&uffd, &window).unwrap();
         segments.attach(SEGMENT, uffd, vec![window], String::new()).unwrap();
         Node { puppet, segments }
     }
@@ -175,7 +165,7 @@ fn nodes_that_swap_all_their_pages_do_not_wait_for_each_other() {
         one.fill(BASE, half, round, 0).unwrap();
         two.fill(BASE + half, half, round, 0).unwrap();
         for node in &nodes {
-            node.segments.bring_home(SEGMENT);
+            node.segments.fetch(SEGMENT, node.segments.lacking(SEGMENT));
         }
         assert_eq!(two.verify(BASE, half, round, 0).unwrap(), None);
         assert_eq!(one.verify(BASE + half, half, round, 0).unwrap(), None);

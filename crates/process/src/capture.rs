@@ -159,17 +159,7 @@ impl Source {
             let mut obstacles = Vec::new();
             let listing = space::listing(&dir)?;
             let layout = dir.stat()?.layout;
-            let mut space = space::read(
-                pid,
-                &dir,
-                &around.files,
-                hole,
-                layout,
-                answers.brk,
-                &listing,
-                &mut obstacles,
-            )?;
-            around.name_segments(&mut space);
+            let space = space::read(pid, &dir, around, hole, layout, answers.brk, &listing, &mut obstacles)?;
             shared::look(pid, &space, around, &mut obstacles);
             obstacles.extend(key.iter().map(|key| keys::refused(pid, key)));
             obstacles.extend(is_confined.then(|| landlock::refused(pid, pid)));

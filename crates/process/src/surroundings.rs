@@ -6,8 +6,7 @@ use crate::confinement::sharing;
 use crate::confinement::sharing::Pairs;
 use crate::error::CaptureError;
 use crate::files::NestFiles;
-use crate::image::space::{MappingKind, Space};
-use crate::memory::shared;
+use crate::memory::shared::{self, Memory};
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::endpoint::Inside;
@@ -37,10 +36,9 @@ pub trait Namespace {
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid>;
     /// The System V semaphores or message queues that a process may use, in words. `None` if it uses none.
     fn shared_objects(&self, pid: Pid) -> io::Result<Option<String>>;
-    /// The segment that anonymous shared memory is, by its inode, and the node that manages it. `None` if only processes of one node can use it.
-    fn segment(&self, memory: u64) -> Option<(SegmentId, Slot)>;
-    /// Whether anonymous shared memory can become a segment before the processes move.
-    fn makes_segments(&self) -> bool;
+    /// The segment that this memory is, or becomes before the processes move: its id, the node that manages it, and its
+    /// length in bytes. `None` if only processes of one node can use it.
+    fn segment(&self, memory: Memory) -> Option<(SegmentId, Slot, u64)>;
 }
 
 /// All processes of the nest, as seen from those that move.
@@ -201,26 +199,9 @@ impl<'a> Surroundings<'a> {
         Some(sharing::refused(pid, nest_pid(other), what))
     }
 
-    /// Whether anonymous shared memory can become a segment before the processes move.
-    pub fn makes_segments(&self) -> bool {
-        self.nest.makes_segments()
-    }
-
-    /// Names the segments among the mappings of an address space.
-    pub fn name_segments(&self, space: &mut Space) {
-        for mapping in &mut space.mappings {
-            if let MappingKind::SharedMemory { memory, offset, length }
-            | MappingKind::LargeSharedMemory { memory, offset, length } = mapping.kind
-                && let Some((segment, manager)) = self.nest.segment(memory)
-            {
-                mapping.kind = MappingKind::Segment {
-                    segment,
-                    manager,
-                    offset,
-                    length,
-                };
-            }
-        }
+    /// See [`Namespace::segment`].
+    pub fn segment(&self, memory: Memory) -> Option<(SegmentId, Slot, u64)> {
+        self.nest.segment(memory)
     }
 
     /// Whether no process stays that could share anything.

@@ -8,6 +8,7 @@ pub mod borrowed;
 pub mod clocks;
 pub mod ended;
 pub mod fatal;
+pub mod injection;
 pub mod install;
 pub mod known_sleeps;
 pub(crate) mod note;
@@ -19,7 +20,6 @@ pub mod registers;
 pub mod sleep;
 pub(crate) mod stop;
 pub mod trap;
-pub mod userfault;
 pub(crate) mod waker;
 pub(crate) mod writes;
 

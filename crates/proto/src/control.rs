@@ -5,15 +5,17 @@
 //! `SO_PEERCRED` (unix(7)), never by the content of a message.
 
 mod moves;
+mod segments;
 
 use crate::events::{ClusterEvent, Seen};
 use crate::ids::{Pid, Slot};
 use crate::load::{Balancing, CpuLoad, NodeRow, Verdict};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 pub use moves::{MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, Quantiles, Side, Step, WaitFor};
+pub use segments::{SegmentRow, SegmentTraffic};
 
 /// A command of a user.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -458,9 +460,9 @@ pub struct ProcessRow {
     /// reaches the process there.
     #[serde(default)]
     pub lost_ports: BTreeMap<String, String>,
-    /// The shared memory that it has in common with processes of other nodes, by names that are the same on all nodes.
+    /// The shared memory that it has in common with processes of other nodes.
     #[serde(default)]
-    pub segments: BTreeSet<String>,
+    pub segments: Vec<SegmentRow>,
     /// The number of committed moves.
     pub moves: u32,
     /// The name of the real user, or the number if the node knows no name.

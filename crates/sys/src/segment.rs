@@ -11,7 +11,7 @@ use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
 use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, splice};
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::ptr::NonNull;
 
 /// The size of a page in bytes.
@@ -43,15 +43,16 @@ impl SegmentMemory {
         Ok(pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?)
     }
 
-    /// Uses the shared memory `file`, which must be open for reading and writing.
-    pub fn over(file: File, (reader, writer): (OwnedFd, OwnedFd)) -> io::Result<SegmentMemory> {
-        let length = usize::try_from(file.metadata()?.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+    /// Uses the first `bytes` of the shared memory `file`, which must be open for reading and writing.
+    pub fn over(file: File, bytes: u64, (reader, writer): (OwnedFd, OwnedFd)) -> io::Result<SegmentMemory> {
+        let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::InvalidInput)?;
         let length = length.next_multiple_of(PAGE);
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: new mappings at addresses of the kernel's choice.
         let map = |protection| unsafe { mmap(std::ptr::null_mut(), length, protection, flags, &file, 0) };
         let (at, words) = (map(protection)?, map(ProtFlags::READ)?);
+        let is_huge = may_be_huge() || file.metadata()?.blksize() > PAGE as u64;
         let memory = SegmentMemory {
             at: NonNull::new(at.cast()).ok_or(io::ErrorKind::OutOfMemory)?,
             words: NonNull::new(words.cast()).ok_or(io::ErrorKind::OutOfMemory)?,
@@ -60,7 +61,7 @@ impl SegmentMemory {
             uffd: Uffd::create().map_err(io::Error::other)?,
             reader,
             writer,
-            is_huge: may_be_huge(),
+            is_huge,
         };
         // A child would not have the userfaultfd.
         for mapping in [at, words] {
@@ -97,19 +98,17 @@ impl SegmentMemory {
         seek(&self.file, SeekFrom::Data(at)).is_ok_and(|found| found == at)
     }
 
-    /// Reads a page. A hole reads as zeros.
+    /// Reads a page. A hole reads as zeros, and so does what lies behind the end of the file.
     pub fn read(&self, page: u64) -> io::Result<Page> {
         let mut content = [0; PAGE];
-        if self.has(page) {
-            self.file.read_exact_at(&mut content, page * PAGE as u64)?;
-        }
+        self.file.read_at(&mut content, page * PAGE as u64)?;
         Ok(content)
     }
 
     /// Reads the 32-bit word at an offset.
     pub fn word(&self, offset: u64) -> io::Result<u32> {
         let mut word = [0; 4];
-        self.file.read_exact_at(&mut word, offset)?;
+        self.file.read_at(&mut word, offset)?;
         Ok(u32::from_ne_bytes(word))
     }
 
@@ -121,6 +120,14 @@ impl SegmentMemory {
         let answer = unsafe { libc::syscall(libc::SYS_futex, word, libc::FUTEX_WAKE, i32::MAX, 0, 0, 0) };
         crate::check(answer)?;
         Ok(())
+    }
+
+    /// Whether threads sleep in futex(2) on the word at an offset. The page must exist.
+    pub fn has_sleepers(&self, offset: u64) -> bool {
+        assert!(offset + 4 <= self.length as u64, "a word outside of the segment");
+        let word = self.words.as_ptr() as u64 + offset;
+        // SAFETY: the kernel only takes the address as the name of the word. A requeue to the same word moves nobody.
+        unsafe { libc::syscall(libc::SYS_futex, word, libc::FUTEX_REQUEUE, 0, 1u64, word, 0) > 0 }
     }
 
     /// Puts a page in. Returns `false` if it exists already, and changes nothing then.
@@ -142,6 +149,8 @@ impl SegmentMemory {
     /// hole. If this process dies meanwhile, [`SegmentMemory::finish_taking`] tells where the page is.
     pub fn take(&self, page: u64, kept: &File) -> io::Result<()> {
         if !self.has(page) {
+            // A page that fallocate(2) has reserved counts as a hole, and still takes memory.
+            self.punch(page)?;
             return self.clear(kept, page);
         }
         if self.is_huge {
@@ -159,7 +168,8 @@ impl SegmentMemory {
             PAGE,
             SpliceFlags::empty(),
         )?;
-        if passed != PAGE {
+        // The last page of a file may be shorter.
+        if passed == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.punch(page)?;
@@ -180,8 +190,8 @@ impl SegmentMemory {
         let mut at = page * PAGE as u64;
         let passed = splice(&self.reader, None, kept, Some(&mut at), PAGE, SpliceFlags::empty())?;
         match passed {
-            PAGE => Ok(()),
-            _ => Err(io::ErrorKind::UnexpectedEof.into()),
+            0 => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => Ok(()),
         }
     }
 
@@ -243,112 +253,4 @@ fn may_be_huge() -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-
-    fn memory(pages: u64) -> SegmentMemory {
-        let file = crate::shared::make(pages * PAGE as u64).unwrap();
-        SegmentMemory::over(file, SegmentMemory::pipe().unwrap()).unwrap()
-    }
-
-    #[test]
-    fn pages_come_and_go() {
-        let memory = memory(4);
-        assert!(!memory.has(1));
-        assert!(memory.install(1, &[7; PAGE]).unwrap());
-        assert!(!memory.install(1, &[8; PAGE]).unwrap());
-        assert!(memory.has(1) && !memory.has(0) && !memory.has(2));
-        let kept = crate::shared::make(4 * PAGE as u64).unwrap();
-        memory.take(1, &kept).unwrap();
-        assert!(!memory.has(1));
-        assert_eq!(page_of(&kept, 1), [7; PAGE]);
-        assert!(memory.zero(1).unwrap() && memory.has(1));
-        kept.write_all_at(&[7; PAGE], 3 * PAGE as u64).unwrap();
-        memory.take(3, &kept).unwrap();
-        assert_eq!(page_of(&kept, 3), [0; PAGE]);
-    }
-
-    #[test]
-    fn a_page_that_was_being_taken_is_somewhere() {
-        let (memory, kept) = (memory(2), crate::shared::make(2 * PAGE as u64).unwrap());
-        memory.install(1, &[7; PAGE]).unwrap();
-        assert!(!memory.finish_taking(1, &kept).unwrap());
-        let mut at = PAGE as u64;
-        let spliced = splice(
-            memory.file(),
-            Some(&mut at),
-            &memory.writer,
-            None,
-            PAGE,
-            SpliceFlags::empty(),
-        );
-        assert_eq!(spliced, Ok(PAGE));
-        assert!(memory.finish_taking(1, &kept).unwrap());
-        assert!(memory.finish_taking(1, &kept).unwrap());
-        assert_eq!(page_of(&kept, 1), [7; PAGE]);
-    }
-
-    fn page_of(file: &File, page: u64) -> Page {
-        let mut content = [0; PAGE];
-        file.read_exact_at(&mut content, page * PAGE as u64).unwrap();
-        content
-    }
-
-    /// Two threads write to a page that is taken out and put back all the time. Each write is counted.
-    #[test]
-    fn no_write_is_lost_when_a_page_is_taken() {
-        const ROUNDS: usize = 20_000;
-        let (memory, kept) = (memory(1), crate::shared::make(PAGE as u64).unwrap());
-        memory.zero(0).unwrap();
-        let flags = MapFlags::SHARED;
-        // SAFETY: a new mapping of one page, which stays until the test ends.
-        let at = unsafe {
-            mmap(
-                std::ptr::null_mut(),
-                PAGE,
-                ProtFlags::READ | ProtFlags::WRITE,
-                flags,
-                memory.file(),
-                0,
-            )
-        };
-        let at = at.unwrap() as u64;
-        let uffd = Uffd::create().unwrap();
-        uffd.negotiate(Features::MISSING_SHMEM).unwrap();
-        uffd.register(at, PAGE as u64, Watch::MISSING).unwrap();
-        let is_over = AtomicBool::new(false);
-        let written = std::thread::scope(|scope| {
-            let writers: Vec<_> = (0..2u64)
-                .map(|word| {
-                    let is_over = &is_over;
-                    scope.spawn(move || {
-                        // SAFETY: the page is mapped, and each thread has a word of its own.
-                        let word = unsafe { AtomicU64::from_ptr((at + 8 * word) as *mut u64) };
-                        let mut count = 0u64;
-                        while !is_over.load(Ordering::Relaxed) {
-                            word.fetch_add(1, Ordering::Relaxed);
-                            count += 1;
-                        }
-                        count
-                    })
-                })
-                .collect();
-            for _ in 0..ROUNDS {
-                memory.take(0, &kept).unwrap();
-                assert!(memory.install(0, &page_of(&kept, 0)).unwrap());
-                uffd.wake(at, PAGE as u64).unwrap();
-            }
-            is_over.store(true, Ordering::Relaxed);
-            writers
-                .into_iter()
-                .map(|writer| writer.join().unwrap())
-                .collect::<Vec<_>>()
-        });
-        let content = memory.read(0).unwrap();
-        let word = |index: usize| u64::from_ne_bytes(content[8 * index..][..8].try_into().unwrap());
-        assert_eq!([word(0), word(1)], written[..]);
-        // SAFETY: mapped above.
-        unsafe { munmap(at as *mut _, PAGE).unwrap() };
-    }
-}
+mod tests;

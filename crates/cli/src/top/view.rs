@@ -3,7 +3,7 @@
 use super::app::{App, Following, HISTORY, Order, Pane};
 use super::dialog::{Choice, Dialog, SIGNALS};
 use crate::nodes::whole_cpus;
-use crate::processes::{bytes, cpus, plain};
+use crate::processes::{bytes, cpus, plain, shared_over_nodes};
 use dunlin_proto::control::{MovePhase, ProcessRow};
 use dunlin_proto::load::{Balancing, NodeRow};
 use ratatui::Frame;
@@ -14,10 +14,18 @@ use ratatui::widgets::{Block, Clear, Paragraph, Wrap};
 
 /// The width of a bar.
 const BAR: usize = 10;
+/// The most lines about memory that nodes share.
+const SEGMENT_LINES: usize = 4;
 
 /// Draws everything, and notes in the state where the lists are.
 pub fn draw(app: &mut App, frame: &mut Frame<'_>) {
-    let moves = moves(app);
+    let mut moves = moves(app);
+    moves.extend(
+        shared_over_nodes(&app.processes)
+            .into_iter()
+            .take(SEGMENT_LINES)
+            .map(Line::raw),
+    );
     let [title, node_head, nodes, move_lines, head, processes, foot] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(1),

@@ -3,18 +3,18 @@
 //! A page stays for a short time after it came, so that the thread that needed it can go on. If it is wanted back again and again,
 //! it stays longer. Otherwise two writers would be busy with nothing but passing the page.
 
+mod demand;
 mod stays;
 
 use super::repeat::Repeat;
 use super::{Access, Body, Now, PageMsg};
+use demand::Demand;
 use dunlin_proto::ids::Slot;
 use serde::{Deserialize, Serialize};
 use stays::Stays;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-/// How many pages are fetched ahead of a thread that goes through the memory.
-const AHEAD: u64 = 8;
+use std::ops::Range;
 
 /// For the caller to carry out, in order. All but `Send` and `SendPage` apply to all processes of the node that use the segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,8 +89,7 @@ pub struct Member {
     actions: VecDeque<MemberAction>,
     /// The number of pages of the segment.
     pages: u64,
-    /// The page and the access of the last fault.
-    last_fault: Option<(u64, Access)>,
+    demand: Demand,
 }
 
 impl Member {
@@ -119,7 +118,7 @@ impl Member {
             delayed: BTreeMap::new(),
             actions: VecDeque::new(),
             pages,
-            last_fault: None,
+            demand: Demand::default(),
         };
         for (page, mut held) in held {
             if let Some((turn, access)) = held.arriving.take()
@@ -177,51 +176,64 @@ impl Member {
     /// the thread here needs that has changed the word.
     pub fn hand_over(&mut self, now: Now, page: u64) {
         self.stays.hand_over(now, page);
-    }
-
-    /// The pages from this one on that this node may not write.
-    pub fn lacking(&self, from: u64) -> Box<dyn Iterator<Item = u64> + '_> {
-        let lacks = |held: &Held| held.access != Some(Access::Write);
-        match self.is_maker {
-            true => {
-                let known = self.held.range(from..);
-                Box::new(known.filter(move |(_, held)| lacks(held)).map(|(page, _)| *page))
-            }
-            false => Box::new((from..self.pages).filter(move |page| lacks(&self.held(*page)))),
+        if let Some((at, ..)) = self.delayed.get_mut(&page) {
+            *at = self.stays.until(now, page).unwrap_or(now);
         }
     }
 
-    /// The turn in which a page left this node. `None` if the page is here.
-    pub fn left_in(&self, page: u64) -> Option<u64> {
-        let held = self.held(page);
-        held.access.is_none().then_some(held.turn)
+    /// The first `most` runs of pages whose access on this node passes `test`.
+    pub fn runs(&self, most: usize, test: impl Fn(Option<Access>) -> bool) -> Vec<Range<u64>> {
+        let mut runs: Vec<Range<u64>> = Vec::new();
+        let (mut next, untouched) = (0, test(self.is_maker.then_some(Access::Write)));
+        let known = self.held.iter().map(|(page, held)| (*page, test(held.access)));
+        for (page, passes) in known.chain([(self.pages, false)]) {
+            let run = if untouched { next } else { page }..page + u64::from(passes);
+            next = page + 1;
+            let is_full = runs.len() == most;
+            match runs.last_mut() {
+                _ if run.is_empty() => {}
+                Some(last) if last.end == run.start => last.end = run.end,
+                _ if is_full => break,
+                _ => runs.push(run),
+            }
+        }
+        runs
+    }
+
+    /// The last turn of a page in which this node took part.
+    pub fn turn(&self, page: u64) -> u64 {
+        self.held(page).turn
+    }
+
+    /// How many pages this node has asked for or sent, without an answer so far.
+    pub fn unanswered(&self) -> usize {
+        self.wanted.len() + self.sent.len()
     }
 
     /// A thread waits for a page, or to write it.
     pub fn fault(&mut self, now: Now, page: u64, access: Access) {
         match self.held(page).access {
-            Some(Access::Write) if access == Access::Write => self.actions.push_back(MemberAction::AllowWrites(page)),
+            Some(Access::Write) => self.actions.push_back(MemberAction::AllowWrites(page)),
             Some(has) if has >= access => self.actions.push_back(MemberAction::Wake(page)),
-            _ if self.wanted.get(&page).is_some_and(|(wanted, _)| *wanted >= access) => {}
+            _ if self.is_wanted(page, access) => {}
             _ => {
-                self.want(now, page, access);
-                self.want_ahead(now, page, access);
+                let (access, pages) = self.demand.fault(now, page, access);
+                for page in page..self.pages.min(page + pages) {
+                    self.fetch(now, page, access);
+                }
             }
         }
     }
 
-    /// Wants the next pages, too, if a thread goes through the memory.
-    fn want_ahead(&mut self, now: Now, page: u64, access: Access) {
-        let before = self.last_fault.replace((page, access));
-        if page == 0 || before != Some((page - 1, access)) {
-            return;
+    /// Asks for a page, unless it is here or on its way.
+    pub fn fetch(&mut self, now: Now, page: u64, access: Access) {
+        if self.held(page).access < Some(access) && !self.is_wanted(page, access) {
+            self.want(now, page, access);
         }
-        for next in page + 1..self.pages.min(page + 1 + AHEAD) {
-            if self.held(next).access < Some(access) && !self.wanted.contains_key(&next) {
-                self.want(now, next, access);
-                self.last_fault = Some((next, access));
-            }
-        }
+    }
+
+    fn is_wanted(&self, page: u64, access: Access) -> bool {
+        self.wanted.get(&page).is_some_and(|(wanted, _)| *wanted >= access)
     }
 
     /// Does what was delayed, and repeats what was not answered in time.

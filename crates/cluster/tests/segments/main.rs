@@ -5,6 +5,7 @@
 //! - While a node can write a page, no other node has it.
 //! - A page is lost only if a dead node had the only copy, or the page was on its way from or to that node.
 //! - Once there are no more faults, every thread goes on.
+//! - No wake of futex(2) is lost, whether the word has changed or not.
 
 #[path = "../simulation/rng.rs"]
 mod rng;
@@ -18,7 +19,7 @@ const SEEDS: u64 = 100;
 fn simulate(faults: Faults) {
     let seeds = std::env::var("DUNLIN_SEGMENTS").map_or(SEEDS, |seeds| seeds.parse().expect("a number"));
     let first = std::env::var("DUNLIN_FIRST").map_or(0, |first| first.parse().expect("a number"));
-    let (mut passed, mut lost) = (0, 0);
+    let (mut passed, mut lost, mut wakes) = (0, 0, 0);
     for seed in first..first + seeds {
         let mut world = World::new(seed, faults, false);
         if let Err(violation) = world.run() {
@@ -28,8 +29,10 @@ fn simulate(faults: Faults) {
         }
         passed += world.pages_passed;
         lost += world.pages_lost;
+        wakes += world.remote_wakes;
     }
-    println!("{seeds} segments: {passed} pages passed, {lost} lost");
+    println!("{seeds} segments: {passed} pages passed, {lost} lost, {wakes} wakes between nodes");
+    assert!(wakes > seeds, "hardly anybody sleeps");
     assert!(passed > seeds * 10, "the nodes hardly share anything");
     assert_eq!(lost > 0, faults.deaths > 0);
 }

@@ -1,5 +1,7 @@
 //! Nodes, their memory and daemons, and the messages between them.
 
+mod futexes;
+
 use crate::rng::Rng;
 use dunlin_cluster::segment::{
     Access, Body, Entry, Held, Manager, ManagerAction, Member, MemberAction, Now, Origin, PageMsg, Sent,
@@ -54,6 +56,7 @@ struct Node {
     manager: Option<Manager>,
     /// What each thread does next, and since when.
     threads: Vec<(u64, Access, Now)>,
+    futexes: futexes::Futexes,
 }
 
 impl Node {
@@ -70,6 +73,7 @@ impl Node {
             member: None,
             manager: None,
             threads: Vec::new(),
+            futexes: Default::default(),
         }
     }
 }
@@ -78,6 +82,7 @@ enum Event {
     Message(Slot, Slot, PageMsg, Option<u64>),
     Thread(Slot, usize),
     Tick(Slot),
+    Futexes(Slot),
     Restart(Slot),
     Die(Slot),
     /// A node hears of the death of another.
@@ -102,6 +107,7 @@ pub struct World {
     reached: BTreeSet<(u64, u64, Slot)>,
     pub pages_passed: u64,
     pub pages_lost: u64,
+    pub remote_wakes: u64,
     is_logged: bool,
     pub log: Vec<String>,
 }
@@ -122,6 +128,7 @@ impl World {
             reached: BTreeSet::new(),
             pages_passed: 0,
             pages_lost: 0,
+            remote_wakes: 0,
             is_logged,
             log: Vec::new(),
         };
@@ -138,6 +145,7 @@ impl World {
             this.nodes.insert(*slot, node);
             this.push(Duration::ZERO, Event::Restart(*slot));
             this.push(Duration::ZERO, Event::Tick(*slot));
+            this.push(Duration::ZERO, Event::Futexes(*slot));
             for thread in 0..THREADS {
                 let next = this.next_access();
                 this.nodes.get_mut(slot).unwrap().threads.push(next);
@@ -157,7 +165,7 @@ impl World {
         while let Some(((at, _), event)) = self.queue.pop_first() {
             self.now = at;
             if at > TROUBLE + PATIENCE {
-                return Ok(());
+                return self.check_wakes();
             }
             if at > TROUBLE {
                 self.faults = Faults {
@@ -230,6 +238,10 @@ impl World {
                     manager.tick(self.now);
                 }
                 self.push(Duration::from_micros(200), Event::Tick(slot));
+                self.act(slot, None)
+            }
+            Event::Futexes(slot) => {
+                self.use_futexes(slot);
                 self.act(slot, None)
             }
             Event::Restart(slot) => self.restart(slot),
@@ -374,6 +386,7 @@ impl World {
                 self.log(|| format!("{slot}: the daemon is killed"));
                 let node = self.nodes.get_mut(&slot).unwrap();
                 (node.member, node.manager) = (None, None);
+                node.futexes.lose_daemon();
                 // The next daemon does not know what was acknowledged.
                 let kept = node.kept.iter().map(|(page, (sent, _))| (*page, sent.turn, sent.to));
                 self.doubtful.extend(kept.clone().map(|(page, ..)| page));
@@ -432,6 +445,13 @@ impl World {
                 }
                 self.pages_lost += u64::from(node.poisoned.insert(page));
             }
+        }
+        if let MemberAction::Install(page, _)
+        | MemberAction::AllowWrites(page)
+        | MemberAction::PutBack(page)
+        | MemberAction::Poison(page) = action
+        {
+            self.nodes.get_mut(&slot).unwrap().wake_sleepers(page);
         }
         self.check()
     }

@@ -41,7 +41,7 @@ pub fn can_move(node: &Node, pid: Pid, to: Option<Slot>, tree: bool) -> Result<R
         obstacles,
         notes: names_elsewhere(&node.config.shared)
             .into_iter()
-            .chain(node.mover.sharing_note(pid, tree))
+            .chain(node.mover.sharing_notes(pid, to, tree))
             .collect(),
     })
 }

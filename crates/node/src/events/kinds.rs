@@ -51,6 +51,8 @@ pub enum What {
     NoGateway,
     /// This node grants ports from now on.
     Arbiter,
+    /// A program, which may have ended since, has used a descriptor of this memory while several nodes shared it.
+    Incoherent(Option<Program>, String),
     /// A program has lost a port to another one, on another node.
     Deaf {
         /// It still has the port bound.
@@ -83,6 +85,7 @@ impl What {
             What::Gateway => "gateway",
             What::NoGateway => "no-gateway",
             What::Arbiter => "arbiter",
+            What::Incoherent(..) => "incoherent",
             What::Deaf { .. } => "deaf",
         }
     }
@@ -106,6 +109,7 @@ impl What {
             | What::Resumed
             | What::Gateway
             | What::NoGateway
+            | What::Incoherent(..)
             | What::Arbiter => None,
         }
     }
@@ -117,6 +121,7 @@ impl What {
             | What::Incomplete(program, ..)
             | What::Outvoted(program)
             | What::Deaf { program, .. } => Some(program),
+            What::Incoherent(program, _) => program.as_ref(),
             _ => None,
         }
     }
@@ -132,6 +137,7 @@ impl What {
             | What::Incomplete(..)
             | What::Outvoted(_)
             | What::Stopped
+            | What::Incoherent(..)
             | What::Deaf { .. } => tracing::warn!(kind, "{self}"),
             _ => tracing::info!(kind, "{self}"),
         }
@@ -178,6 +184,11 @@ impl fmt::Display for What {
             What::Resumed => write!(f, "this node is not cut off any more, and stops nothing"),
             What::Gateway => write!(f, "this node is the gateway: it has the outside address"),
             What::NoGateway => write!(f, "this node is not the gateway any more"),
+            What::Incoherent(program, memory) => write!(
+                f,
+                "{} has read or written {memory} through a descriptor, which misses the pages on other nodes",
+                program.as_ref().map_or("a program".into(), Program::to_string)
+            ),
             What::Arbiter => write!(f, "this node grants ports to programs"),
             What::Deaf {
                 program,

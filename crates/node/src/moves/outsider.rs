@@ -8,14 +8,15 @@
 use crate::segments::Sharing;
 use dunlin_nest::Nest;
 use dunlin_nest::wire::MakeSurrogate;
+use dunlin_process::memory::shared::Memory;
 use dunlin_process::surroundings::Namespace;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId, Slot};
 use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,18 +28,18 @@ const SYS_PRCTL: i64 = 157;
 pub struct View {
     nest: Nest,
     segments: Arc<Sharing>,
-    makes_segments: bool,
+    planned: BTreeSet<Memory>,
     outsiders: RefCell<BTreeMap<(u32, u32), Outsider>>,
 }
 
 impl View {
-    /// Makes a view. Outsiders are made when they are needed. With `makes_segments`, the processes are only examined, and
-    /// their shared memory becomes a segment before they move.
-    pub fn new(nest: Nest, segments: Arc<Sharing>, makes_segments: bool) -> View {
+    /// Makes a view. Outsiders are made when they are needed. If the processes are only examined, `planned` has the memory
+    /// that would become segments before they move.
+    pub fn new(nest: Nest, segments: Arc<Sharing>, planned: BTreeSet<Memory>) -> View {
         View {
             nest,
             segments,
-            makes_segments,
+            planned,
             outsiders: RefCell::default(),
         }
     }
@@ -62,13 +63,19 @@ impl Namespace for View {
         self.nest.shared_objects(pid)
     }
 
-    fn segment(&self, memory: u64) -> Option<(SegmentId, Slot)> {
-        let segment = self.segments.segment_of(memory)?;
-        Some((segment, self.segments.manager_of(segment)))
-    }
-
-    fn makes_segments(&self) -> bool {
-        self.makes_segments
+    fn segment(&self, memory: Memory) -> Option<(SegmentId, Slot, u64)> {
+        // The plan of an examination is never carried out, so any id will do.
+        let planned = (
+            SegmentId {
+                manager: Slot(0),
+                nonce: 0,
+            },
+            Slot(0),
+            0,
+        );
+        self.segments
+            .segment_of(memory)
+            .or(self.planned.contains(&memory).then_some(planned))
     }
 }
 

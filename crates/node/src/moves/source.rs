@@ -30,7 +30,7 @@ use dunlin_cluster::relocation::source::{Plan, SourceAction, SourceEvent, Source
 use dunlin_process::error::CaptureError;
 use dunlin_process::steps;
 use dunlin_proto::control::{FailureKind, MoveMode, MovePhase, MoveRequest, Side, WaitFor};
-use dunlin_proto::ids::{MoveId, Pid};
+use dunlin_proto::ids::{MoveId, Pid, SegmentId};
 use dunlin_proto::relocation::Claim;
 use dunlin_sys::mutex::lock;
 use frozen::FrozenMove;
@@ -45,6 +45,8 @@ pub(crate) struct Outgoing<'a> {
     context: Context,
     stage: Stage,
     members: Vec<Pid>,
+    /// The segments that they use.
+    segments: Vec<SegmentId>,
     times: Times,
     reporter: &'a Reporter,
     /// The outcome has been reported.
@@ -111,6 +113,7 @@ impl<'a> Outgoing<'a> {
             },
             stage: Stage::Prepared(Box::new(PreparedMove::new(party))),
             members: Vec::new(),
+            segments: Vec::new(),
             times,
             reporter,
             is_reported: false,
@@ -142,7 +145,7 @@ impl<'a> Outgoing<'a> {
             await_own_drain(&mover, &prepared.party.members)?;
         }
         let party = &mut prepared.party;
-        mover.share_memory(&party.members).map_err(MoveOutcome::Failed)?;
+        self.segments = mover.share_memory(&party.members, self.context.request.tree)?;
         party.look(if is_ahead { Purpose::MoveAhead } else { Purpose::Move })?;
         if stop_first && let Err(outcome) = party.stop_first() {
             prepared.abandon(&self.context);
@@ -285,7 +288,8 @@ impl Work for Outgoing<'_> {
                 }
             }
             SourceReport::Drained => {
-                self.times.drained = Some(Instant::now());
+                let has_left = |segment: &SegmentId| self.context.mover.segments.await_evacuation(*segment);
+                self.times.drained = (self.is_reported || self.segments.iter().all(has_left)).then(Instant::now);
                 self.report_moved();
             }
         }

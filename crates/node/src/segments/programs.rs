@@ -1,69 +1,148 @@
-//! The processes of this node that have segments mapped.
+//! Finds the processes of this node that use shared memory.
 
-use super::segments_in;
-use crate::processes::SegmentsOf;
-use dunlin_nest::Nest;
+use super::Sharing;
+use super::names::describe;
+use crate::events::{Program, What};
 use dunlin_nest::tasks::descendants_of;
 use dunlin_pager::segments::Window;
-use dunlin_proto::ids::SegmentId;
+use dunlin_process::files::FileId;
+use dunlin_process::memory::shared::{self, Memory, Place};
+use dunlin_proto::control::SegmentRow;
+use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId};
 use dunlin_sys::mutex::lock;
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
-
-/// The segments by the inode of their memory on this node.
-pub(super) type Known = Arc<Mutex<BTreeMap<u64, SegmentId>>>;
+use dunlin_sys::procfs::ProcDir;
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 
 /// A process that has segments mapped.
-pub(super) struct Program {
+pub(super) struct Sharer {
+    pub(super) pid: Pid,
     /// Its PID on this machine.
     pub(super) host: i32,
-    windows: Vec<(SegmentId, Window)>,
+    pub(super) windows: Vec<(SegmentId, Window)>,
 }
 
-/// The processes, as of the last [`Programs::list`].
-pub(super) struct Programs {
-    nest: Nest,
-    known: Known,
-    all: Vec<Program>,
-    /// What `dunlin ps` shows.
-    segments_of: Arc<SegmentsOf>,
-}
+impl Sharing {
+    /// The processes of the nest that run programs: their PIDs in the nest and on this machine.
+    pub(super) fn programs(&self) -> Vec<(Pid, i32)> {
+        let mut all = descendants_of(self.nest.init_pid());
+        all.retain(|(pid, _)| pid.0 > LAST_OWN_PID && self.hidden.kind(*pid).is_none());
+        all
+    }
 
-impl Programs {
-    pub(super) fn new(nest: Nest, known: Known, segments_of: Arc<SegmentsOf>) -> Programs {
-        Programs {
-            nest,
-            known,
-            all: Vec::new(),
-            segments_of,
+    /// The processes that have segments mapped, with those that are just arriving.
+    pub(super) fn sharers(&self) -> Vec<Sharer> {
+        let all = descendants_of(self.nest.init_pid()).into_iter();
+        let all = all.map(|(pid, host)| Sharer {
+            pid,
+            host,
+            windows: self.segments_in(host),
+        });
+        all.filter(|sharer| !sharer.windows.is_empty()).collect()
+    }
+
+    /// Where a task has memory mapped that is a segment or can become one. Empty if it has ended.
+    pub(super) fn places(&self, host: i32) -> Vec<Place> {
+        let mut places = shared::places(host);
+        places.retain(|place| match place.memory {
+            Memory::Anonymous(_) => true,
+            Memory::SystemV(_) => self.names.has_namespace(host, "ipc"),
+            Memory::File(FileId(device, _)) => {
+                device == self.names.device || dunlin_sys::shared::device().is_ok_and(|kernels| kernels == device)
+            }
+        });
+        places
+    }
+
+    /// The shared mappings of one memory in a task.
+    pub(super) fn places_of(&self, host: i32, memory: Memory) -> Vec<Place> {
+        let mut places = self.places(host);
+        places.retain(|place| place.is_shared && place.memory == memory);
+        places
+    }
+
+    /// The segments that a task has mapped, and where.
+    pub(super) fn segments_in(&self, host: i32) -> Vec<(SegmentId, Window)> {
+        if self.table.is_empty() {
+            return Vec::new();
         }
+        let shared = self.places(host).into_iter().filter(|place| place.is_shared);
+        shared
+            .filter_map(|place| Some((self.table.of_memory(place.memory)?.segment, window(&place))))
+            .collect()
     }
 
-    pub(super) fn all(&self) -> &[Program] {
-        &self.all
-    }
-
-    /// Finds the processes again.
-    pub(super) fn list(&mut self) {
-        let known = lock(&self.known).clone();
-        self.all.clear();
-        let mut segments_of = BTreeMap::new();
-        for (pid, host) in descendants_of(self.nest.init_pid()) {
-            let windows = segments_in(host, &known);
-            if !windows.is_empty() {
-                segments_of.insert(pid, windows.iter().map(|(id, _)| id.to_string()).collect());
-                self.all.push(Program { host, windows });
+    /// Updates what `dunlin ps` shows of these processes.
+    pub(super) fn show(&self, sharers: &[Sharer]) {
+        let mut shown = lock(&self.segments_of);
+        shown.clear();
+        for state in self.engine.states() {
+            let Some(record) = self.table.get(state.id) else {
+                continue;
+            };
+            let row = SegmentRow {
+                id: state.id.to_string(),
+                name: describe(record.name.as_ref()),
+                bytes: record.bytes,
+                traffic: state.traffic,
+            };
+            for sharer in sharers
+                .iter()
+                .filter(|sharer| sharer.windows.iter().any(|(id, _)| *id == state.id))
+            {
+                shown.entry(sharer.pid).or_default().push(row.clone());
             }
         }
-        *lock(&self.segments_of) = segments_of;
+    }
+
+    /// Records an event for each segment that a program has read or written through a descriptor for the first time. The
+    /// kernel offers no way to make such a call wait for pages.
+    pub(super) fn report_accesses(&self) {
+        const AT_ONCE: usize = 4096;
+        let Some(watch) = &self.names.accesses else { return };
+        for (host, file) in std::iter::from_fn(|| watch.take()).take(AT_ONCE) {
+            if host != std::process::id() as i32
+                && let Ok(meta) = file.metadata()
+                && let Some(record) = self.table.of_memory(Memory::of_file(&meta))
+                && watch.set(&file, false).is_ok()
+            {
+                let dir = ProcDir::process(host);
+                let program = dir.status().ok().and_then(|status| {
+                    let name = dir.text("comm").unwrap_or_default().trim_end().to_owned();
+                    Some(Program {
+                        pid: Pid(*status.ns_pids.get(1)?),
+                        uid: status.uids[0],
+                        name,
+                    })
+                });
+                self.events
+                    .record(&What::Incoherent(program, describe(record.name.as_ref())));
+            }
+        }
     }
 }
 
-impl Program {
-    /// The segment that is mapped at an address, and the offset of that address in it.
-    pub(super) fn word_at(&self, address: u64) -> Option<(SegmentId, u64)> {
-        let mut windows = self.windows.iter();
-        let (segment, window) = windows.find(|(_, w)| w.start <= address && address < w.start + w.bytes)?;
-        Some((*segment, address - window.start + window.offset))
+/// The file behind a descriptor of a task. This does not wait for the file system, which may be a user's.
+pub(super) fn file_at(host: i32, number: i32) -> Option<Memory> {
+    let link = ProcDir::process(host).path(&format!("fd/{number}"));
+    let stat = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
+    Some(Memory::File(FileId(
+        makedev(stat.stx_dev_major, stat.stx_dev_minor),
+        stat.stx_ino,
+    )))
+}
+
+/// The descriptors of a process, each with its file.
+pub(super) fn open_files(host: i32) -> impl Iterator<Item = (i32, Memory)> {
+    let numbers = ProcDir::process(host).numbers("fd").unwrap_or_default();
+    numbers
+        .into_iter()
+        .filter_map(move |number| Some((number, file_at(host, number)?)))
+}
+
+pub(super) fn window(place: &Place) -> Window {
+    Window {
+        start: place.start,
+        bytes: place.end - place.start,
+        offset: place.offset,
     }
 }

@@ -1,159 +1,147 @@
-//! Wakes threads that sleep in futex(2) on a page that has left this node.
+//! Finds the threads that sleep in futex(2) on a word of a segment, by `/proc/PID/task/TID/syscall`.
 //!
-//! A thread sleeps until another one changes a word and calls futex(2) to wake it. If the other one is on another node,
-//! that kernel does not know the sleeper. But the other node had to take the page from here before it could change the
-//! word. So when pages have left, this module looks for sleepers on them. The node that has the page
-//! [watches](Segments::watch) the word. When the word has changed, the page comes back, and its sleepers are woken.
-//!
-//! A program that wakes a thread without changing the word is not served by this.
+//! [`dunlin_cluster::segment::Sleepers`] decides when to wake them. The engine remembers the words, and asks the kernel about
+//! their sleepers whenever a page leaves. So only the first sleep on a word has to wait for a scan.
 
-use super::programs::Programs;
-use dunlin_pager::segments::Segments;
+use super::Sharing;
+use super::programs::Sharer;
 use dunlin_proto::ids::SegmentId;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::segment::PAGE;
-use std::collections::BTreeMap;
-use std::io;
+use dunlin_sys::vmcopy;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-/// The pause between two looks at the threads.
-const MIN_PAUSE: Duration = Duration::from_micros(100);
-const MAX_PAUSE: Duration = Duration::from_millis(5);
-/// For how long after the last page has left to look. A thread may have been about to fall asleep.
-const LOOKS_FOR: Duration = Duration::from_millis(200);
-/// How often to ask for the watch of a word again.
-const ASK_EVERY: Duration = Duration::from_millis(20);
+/// The pause between two scans while pages are leaving, and otherwise.
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
+/// The pause is this many times as long as the scan before it, within these limits.
+const PAUSE_FACTOR: u32 = 100;
+/// How often the processes are listed although no change was reported.
+const LIST_EVERY: Duration = Duration::from_secs(1);
 
-/// Wakes the thread that looks for sleepers.
+/// Wakes the thread that scans.
 #[derive(Default)]
 pub(super) struct Alarm {
     thread: OnceLock<Thread>,
-    is_set: AtomicBool,
     /// The processes have changed since they were listed.
     have_changed: AtomicBool,
 }
 
 impl Alarm {
-    /// Pages have left this node.
-    pub(super) fn pages_left(&self) {
-        if !self.is_set.swap(true, Ordering::AcqRel)
-            && let Some(thread) = self.thread.get()
-        {
-            thread.unpark();
-        }
+    pub(super) fn wakes(&self, thread: Thread) {
+        let _ = self.thread.set(thread);
+    }
+
+    /// Asks for a scan soon.
+    pub(super) fn ring(&self) {
+        self.thread.get().inspect(|thread| thread.unpark());
     }
 
     /// Other processes use segments now.
     pub(super) fn processes_changed(&self) {
         self.have_changed.store(true, Ordering::Release);
-        self.pages_left();
+        self.ring();
     }
 }
 
-/// What a watch is about.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Watched {
-    /// The value that the threads expect.
-    value: u32,
-    /// When the page left, see [`Segments::left_in`].
-    left_in: u64,
+/// The processes to scan.
+pub(super) struct Scanner {
+    sharers: Vec<Sharer>,
+    listed_at: Instant,
 }
 
-/// The threads that sleep on pages elsewhere.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Found {
-    Nobody,
-    /// All were found before.
-    Known,
-    More,
-}
-
-struct Sleepers {
-    programs: Programs,
-    /// The watches by word, each with the time when it was asked for.
-    watched: BTreeMap<(SegmentId, u64), (Watched, Instant)>,
-}
-
-/// Starts the thread that looks for sleepers. It ends with the engine.
-pub(super) fn start(programs: Programs, engine: Weak<Segments>, alarm: Arc<Alarm>) -> io::Result<()> {
-    let mut sleepers = Sleepers {
-        programs,
-        watched: BTreeMap::new(),
-    };
-    let work = {
-        let alarm = alarm.clone();
-        move || {
-            let (mut pause, mut last_left) = (MIN_PAUSE, Instant::now());
-            while let Some(engine) = engine.upgrade() {
-                if alarm.is_set.swap(false, Ordering::AcqRel) {
-                    last_left = Instant::now();
-                }
-                if alarm.have_changed.swap(false, Ordering::AcqRel) {
-                    sleepers.programs.list();
-                }
-                let found = sleepers.look(&engine);
-                drop(engine);
-                pause = match found {
-                    Found::More => MIN_PAUSE,
-                    Found::Known | Found::Nobody => (pause * 2).min(MAX_PAUSE),
-                };
-                // Programs that never sleep may pass pages all the time.
-                thread::sleep(MIN_PAUSE);
-                match found == Found::Nobody && last_left.elapsed() > LOOKS_FOR {
-                    true => thread::park(),
-                    false => thread::park_timeout(pause),
-                }
-            }
+impl Scanner {
+    pub(super) fn new() -> Scanner {
+        Scanner {
+            sharers: Vec::new(),
+            listed_at: Instant::now(),
         }
-    };
-    let thread = thread::Builder::new().name("sleepers".into()).spawn(work)?;
-    let _ = alarm.thread.set(thread.thread().clone());
-    Ok(())
-}
+    }
 
-impl Sleepers {
-    /// Has the words watched on which threads sleep and whose pages are elsewhere.
-    fn look(&mut self, engine: &Segments) -> Found {
-        let mut found = Found::Nobody;
-        let now = Instant::now();
-        self.watched.retain(|_, (_, asked)| now < *asked + 2 * ASK_EVERY);
-        for program in self.programs.all() {
-            for tid in ProcDir::process(program.host).threads().unwrap_or_default() {
-                let Some((address, value)) = sleeps_on(program.host, tid) else {
-                    continue;
-                };
-                let Some((segment, word)) = program.word_at(address) else {
-                    continue;
-                };
-                if let Some(left_in) = engine.left_in(segment, word / PAGE as u64) {
-                    found = found.max(Found::Known);
-                    let (known, wanted) = (self.watched.get(&(segment, word)), Watched { value, left_in });
-                    if known.is_none_or(|(watched, asked)| *watched != wanted || now > *asked + ASK_EVERY) {
-                        engine.watch(segment, word, value);
-                        self.watched.insert((segment, word), (wanted, now));
-                        found = Found::More;
-                    }
-                }
-            }
+    /// Reports all sleepers to the engine. Returns the longest pause before the next scan.
+    pub(super) fn scan(&mut self, sharing: &Sharing) -> Duration {
+        if sharing.alarm.have_changed.swap(false, Ordering::AcqRel) || self.listed_at.elapsed() > LIST_EVERY {
+            (self.sharers, self.listed_at) = (sharing.sharers(), Instant::now());
+            sharing.show(&self.sharers);
         }
-        found
+        let before = cpu_time();
+        for (segment, word, value) in self.sharers.iter().flat_map(sleepers_of) {
+            sharing.engine.sleeps(segment, word, value);
+        }
+        thread::sleep(((cpu_time() - before) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE));
+        MAX_PAUSE
     }
 }
 
-/// The address of the word on which a thread sleeps, and the value that the thread expects. `None` if it does not sleep in
-/// futex(2), or the word is private to its process.
-fn sleeps_on(process: i32, tid: i32) -> Option<(u64, u32)> {
-    const SYS_FUTEX: &str = "202";
-    const FUTEX_PRIVATE_FLAG: u64 = 128;
+impl Sharing {
+    /// Wakes all sleepers of a segment that ends, because wakes from other nodes may still be owed. All pages are here.
+    pub(super) fn wake_all(&self, segment: SegmentId) {
+        for (_, word, _) in self
+            .sharers()
+            .iter()
+            .flat_map(sleepers_of)
+            .filter(|(of, ..)| *of == segment)
+        {
+            self.engine.with_memory(segment, |memory| {
+                word + 4 <= memory.pages() * PAGE as u64 && memory.wake(word).is_ok()
+            });
+        }
+    }
+}
+
+fn cpu_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// The words on which threads of a process sleep: the segment, the offset, and the value that the thread expects.
+fn sleepers_of(sharer: &Sharer) -> Vec<(SegmentId, u64, u32)> {
+    let threads = ProcDir::process(sharer.host).threads().unwrap_or_default();
+    let waits = threads
+        .into_iter()
+        .filter_map(|tid| waits_of(sharer.host, tid))
+        .flatten();
+    let word = |(address, value)| {
+        sharer
+            .windows
+            .iter()
+            .find_map(|(segment, window)| Some((*segment, window.offset_of(address)?, value)))
+    };
+    waits.filter_map(word).collect()
+}
+
+/// The addresses of the shared words on which a thread sleeps, and the values that it expects.
+fn waits_of(process: i32, tid: i32) -> Option<Vec<(u64, u32)>> {
+    const SYS_FUTEX: u32 = 202;
+    /// A wait with a timeout goes on as this call after a stop. Its arguments stay in the registers.
+    const SYS_RESTART_SYSCALL: u32 = 219;
+    const SYS_FUTEX_WAITV: u32 = 449;
+    const SYS_FUTEX_WAIT: u32 = 455;
+    /// FUTEX_WAIT and FUTEX_WAIT_BITSET, without FUTEX_PRIVATE_FLAG.
+    const WAITS: [u8; 2] = [0, 9];
     let text = ProcDir::thread(process, tid).text("syscall").ok()?;
     let mut words = text.split_ascii_whitespace();
-    if words.next()? != SYS_FUTEX {
-        return None;
+    let number = words.next()?.parse().ok()?;
+    let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
+    let (address, second, third) = (argument()?, argument()?, argument()?);
+    match number {
+        SYS_FUTEX | SYS_RESTART_SYSCALL if WAITS.contains(&(second as u8)) => Some(vec![(address, third as u32)]),
+        SYS_FUTEX_WAIT => Some(vec![(address, second as u32)]),
+        SYS_FUTEX_WAITV => {
+            // Up to 128 of `struct futex_waitv`: the value, the address, and flags.
+            let mut list = vec![0; 24 * (second as u32).min(128) as usize];
+            vmcopy::read(&vmcopy::open_mem(process).ok()?, address, &mut list).ok()?;
+            let wait = |entry: &[u8]| {
+                Some((
+                    u64::from_ne_bytes(*entry[8..].first_chunk()?),
+                    u32::from_ne_bytes(*entry.first_chunk()?),
+                ))
+            };
+            list.chunks_exact(24).map(wait).collect()
+        }
+        _ => None,
     }
-    let mut number = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
-    let (address, operation, value) = (number()?, number()?, number()?);
-    (operation & FUTEX_PRIVATE_FLAG == 0).then_some((address, value as u32))
 }

@@ -1,33 +1,28 @@
-//! Follows the nodes that use a segment: another one manages it when its manager has died, and it becomes ordinary memory
-//! again when only processes of one node use it.
+//! Takes the pages of a segment from nodes that do not use it any more, and ends it when at most one node uses it.
+//!
+//! The manager asks all nodes about each segment once a second. It ends a segment in three steps:
+//! 1. The last node that uses it, the *owner*, fetches all pages. Memory with a name and no user goes to the manager.
+//! 2. The other nodes drop their replicas.
+//! 3. The memory becomes ordinary memory of the owner.
 
-use super::{KeptSegment, Sharing};
+use super::programs::open_files;
+use super::records::Stage;
+use super::{ANSWER_WITHIN, Sharing};
 use crate::peers::{PeerError, Request, Services};
-use dunlin_cluster::succession::Succession;
 use dunlin_pager::segments::SegmentState;
+use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
-use dunlin_sys::mutex::lock;
-use dunlin_sys::segment::PAGE;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::io;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
-/// How often to look for nodes that have died.
-const EVERY: Duration = Duration::from_millis(100);
-/// How often to look for segments that are not needed any more.
 const TIDY_EVERY: Duration = Duration::from_secs(1);
-/// For how long a segment stays after a process that uses it was about to move.
-const STAYS_FOR: Duration = Duration::from_secs(10);
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// For how long to fetch pages at once.
-const FETCHES_FOR: Duration = Duration::from_millis(500);
-/// Each manager has this many turns for a page.
-const TURNS: u32 = 40;
+/// The pause while pages are leaving a node.
+const WHILE_FETCHING: Duration = Duration::from_millis(100);
 
-/// Asks whether a node has a segment, and whether it is in use there.
+/// Asks how a node uses a segment.
 #[derive(Debug, Serialize, Deserialize)]
 struct GetSegmentUse {
     segment: SegmentId,
@@ -36,261 +31,236 @@ struct GetSegmentUse {
 impl Request for GetSegmentUse {
     const NAME: &'static str = "segment use";
     /// `None` if the node does not have the segment.
-    type Reply = Option<bool>;
+    type Reply = Option<SegmentUse>;
 }
 
-/// Tells the heir of a dead manager to manage a segment. The reply is whether it does.
 #[derive(Debug, Serialize, Deserialize)]
-struct ManageSegment {
-    segment: SegmentId,
-    pages: u64,
+pub(super) struct SegmentUse {
+    /// The first runs of pages that the node has. `None` if processes there use the segment.
+    unused: Option<Vec<Range<u64>>>,
+    /// Whether the memory has a name there. `None` if the node cannot tell yet.
+    has_name: Option<bool>,
 }
 
-impl Request for ManageSegment {
-    const NAME: &'static str = "manage segment";
+/// Tells a node what to do with a segment. The reply is whether that is done.
+#[derive(Debug, Serialize, Deserialize)]
+struct TendSegment {
+    segment: SegmentId,
+    order: SegmentOrder,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum SegmentOrder {
+    /// Remove its name, as a program has done on another node.
+    RemoveName,
+    /// Begin to fetch these pages.
+    Fetch(Vec<Range<u64>>),
+    /// Fetch all pages.
+    FetchAll,
+    /// Drop the replica, unless it is used.
+    Forget,
+    /// Make ordinary memory of it, if all pages are there.
+    Own,
+}
+
+impl Request for TendSegment {
+    const NAME: &'static str = "tend segment";
     type Reply = bool;
 }
 
-/// Tells the only node that uses a segment to fetch all its pages. The reply is whether they are there, and ordinary memory.
+/// Tells a manager to look at its segments now.
 #[derive(Debug, Serialize, Deserialize)]
-struct OwnSegment {
-    segment: SegmentId,
-}
+pub(super) struct TidySegments {}
 
-impl Request for OwnSegment {
-    const NAME: &'static str = "own segment";
-    type Reply = bool;
-}
-
-/// Tells a node that the manager has all pages of a segment.
-#[derive(Debug, Serialize, Deserialize)]
-struct ForgetSegment {
-    segment: SegmentId,
-}
-
-impl Request for ForgetSegment {
-    const NAME: &'static str = "forget segment";
+impl Request for TidySegments {
+    const NAME: &'static str = "tidy segments";
     type Reply = ();
 }
 
 impl Sharing {
-    /// Registers the requests of other nodes.
-    pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |sharing, _, GetSegmentUse { segment }| {
-            let state = sharing.state_of(segment);
-            Ok(state.map(|state| sharing.is_used(&state)))
+    pub(super) fn serve_upkeep(self: &Arc<Self>, services: &mut Services) {
+        services.add(
+            self,
+            |sharing, _, GetSegmentUse { segment }| Ok(sharing.use_of(segment)),
+        );
+        services.add(self, |sharing, _, TendSegment { segment, order }| {
+            Ok(sharing.tend(segment, order))
         });
-        services.add(self, |sharing, _, ManageSegment { segment, pages }| {
-            if sharing.state_of(segment).is_none()
-                && let Err(error) = sharing.open(segment, pages.saturating_mul(PAGE as u64), sharing.here)
-            {
-                tracing::error!(%segment, %error, "shared memory cannot be managed here");
-            }
-            Ok(sharing.state_of(segment).is_some_and(|state| state.is_managed_here))
-        });
-        services.add(self, |sharing, _, OwnSegment { segment }| {
-            let is_owned = sharing.fetch_all(segment) && !sharing.is_named(segment);
-            if is_owned {
-                let _making = lock(&sharing.making);
-                sharing.end(segment);
-            }
-            Ok(is_owned)
-        });
-        services.add(self, |sharing, from, ForgetSegment { segment }| {
-            let _making = lock(&sharing.making);
-            let state = sharing.state_of(segment);
-            if state.is_some_and(|state| state.manager == from && !sharing.is_used(&state)) {
-                sharing.end(segment);
-            }
+        services.add(self, |sharing, _, TidySegments {}| {
+            sharing.tidy_soon();
             Ok(())
         });
     }
 
-    /// Starts the thread that follows the other nodes.
-    pub(crate) fn follow(self: &Arc<Self>) -> io::Result<()> {
-        let weak = Arc::downgrade(self);
-        let work = move || {
-            let mut tidied = Instant::now();
-            while let Some(sharing) = weak.upgrade() {
-                sharing.follow_deaths();
-                if tidied.elapsed() > TIDY_EVERY {
-                    sharing.tidy();
-                    tidied = Instant::now();
-                }
-                drop(sharing);
-                thread::sleep(EVERY);
-            }
-        };
-        thread::Builder::new()
-            .name("segment upkeep".into())
-            .spawn(work)
-            .map(drop)
-    }
-
-    pub(super) fn state_of(&self, segment: SegmentId) -> Option<SegmentState> {
-        self.engine.states().into_iter().find(|state| state.id == segment)
+    fn tidy_soon(&self) {
+        self.upkeep.get().inspect(|thread| thread.unpark());
     }
 
     /// Whether processes here use a segment, or soon may.
-    fn is_used(&self, state: &SegmentState) -> bool {
-        state.processes > 0 || self.is_named(state.id)
+    pub(super) fn is_used(&self, state: &SegmentState) -> bool {
+        let Some((is_pinned, memory)) = self.table.with(state.id, |row| (row.is_pinned(), row.record.memory)) else {
+            return false;
+        };
+        let has_it_open = |(_, host)| open_files(host).any(|(_, file)| file == memory);
+        state.processes > 0
+            || is_pinned
+            || matches!(memory, Memory::File(_)) && self.programs().into_iter().any(has_it_open)
     }
 
-    /// Whether a process that uses a segment was about to move here or away from here.
-    fn is_named(&self, segment: SegmentId) -> bool {
-        let named = lock(&self.named).get(&segment).copied();
-        named.is_some_and(|at| at.elapsed() < STAYS_FOR)
+    fn use_of(&self, segment: SegmentId) -> Option<SegmentUse> {
+        let is_member = || self.table.with(segment, |row| row.is_member()) == Some(true);
+        let (record, state) = (self.table.get(segment)?, self.state_of(segment)?);
+        let has_name = || record.name.is_some() && self.names.name_of(record.memory).is_some_and(|name| name.lasts());
+        let found = SegmentUse {
+            unused: (!self.is_used(&state)).then(|| self.engine.held(segment)),
+            has_name: (record.stage != Stage::Joining).then(has_name),
+        };
+        // This comes last: a replica that ends loses its name, and no other node may take that for a removal.
+        is_member().then_some(found)
     }
 
-    /// Fetches the pages of a segment that this node cannot write yet. Returns whether all are here.
-    fn fetch_all(&self, segment: SegmentId) -> bool {
-        let deadline = Instant::now() + FETCHES_FOR;
-        while !self.engine.bring_home(segment) {
-            if Instant::now() > deadline {
-                return false;
-            }
-            thread::sleep(Duration::from_millis(1));
-        }
-        true
-    }
-
-    fn follow_deaths(&self) {
-        let states = self.engine.states();
-        if states.is_empty() {
-            return;
-        }
-        let table = self.peers.members.table();
-        let living = Succession::of(&table);
-        if !living.is_living(self.here) {
-            return self.isolate(&states, table.nodes.iter().map(|node| node.slot), table.number);
-        }
-        let others = table.nodes.iter().map(|node| node.slot);
-        self.engine.forgive(others.filter(|slot| living.is_living(*slot)));
-        for node in table
-            .nodes
-            .iter()
-            .map(|node| node.slot)
-            .filter(|slot| !living.is_living(*slot))
-        {
-            self.engine.lose(node, living.keeper(node));
-        }
-        let isolated = lock(&self.isolated).clone();
-        let states = self.engine.states().into_iter();
-        for state in states.filter(|state| !state.is_managed_here && !isolated.contains(&state.id)) {
-            let (segment, pages) = (state.id, state.pages);
-            if state.manager == self.here {
-                self.take_over(segment, table.number);
-            } else if state.manager != segment.manager {
-                // The heir may not have heard of the segment.
-                let _ = self
-                    .peers
-                    .ask_within(state.manager, &ManageSegment { segment, pages }, ANSWER_WITHIN);
-            }
-        }
-    }
-
-    /// The others have called this node dead, and go on without its pages. Its processes keep what is here.
-    fn isolate(&self, states: &[SegmentState], nodes: impl Iterator<Item = Slot>, number: u64) {
-        let others: Vec<Slot> = nodes.filter(|node| *node != self.here).collect();
-        for state in states {
-            if lock(&self.isolated).insert(state.id) {
-                others.iter().for_each(|node| self.engine.lose(*node, self.here));
-                if state.manager != self.here {
-                    let alone = BTreeSet::from([self.here]);
-                    self.engine.take_over(state.id, number << TURNS, alone);
-                }
-            }
-        }
-    }
-
-    /// Manages a segment whose manager has died, as soon as all living nodes have told whether they have it.
-    fn take_over(&self, segment: SegmentId, number: u64) {
-        let mut members = BTreeSet::from([self.here]);
+    /// How the living members use a segment. `None` if a node does not answer.
+    pub(super) fn poll(&self, segment: SegmentId) -> Option<BTreeMap<Slot, SegmentUse>> {
+        let mut members = BTreeMap::from([(self.here, self.use_of(segment)?)]);
         for (node, reply) in self.peers.ask_others(&GetSegmentUse { segment }, ANSWER_WITHIN) {
             match reply {
-                Ok(Some(_)) => drop(members.insert(node)),
-                Ok(None) | Err(PeerError::Away(_)) => {}
-                Err(_) => return,
+                Ok(found) => members.extend(found.map(|found| (node, found))),
+                Err(PeerError::Away(_)) => {}
+                Err(_) => return None,
             }
         }
-        tracing::info!(%segment, ?members, "this node manages shared memory whose manager has died");
-        self.engine.take_over(segment, number << TURNS, members);
+        Some(members)
     }
 
-    /// Makes ordinary memory of the segments that only processes of this node use.
-    fn tidy(&self) {
+    /// Removes the name of a segment on all nodes if it is gone on one. Returns whether no node has it any more.
+    pub(super) fn spread_removal(&self, segment: SegmentId, members: &BTreeMap<Slot, SegmentUse>) -> bool {
+        let mut named = members.iter().filter(|(_, member)| member.has_name == Some(true));
+        members.values().any(|member| member.has_name == Some(false))
+            && named.all(|(node, _)| self.order(*node, segment, SegmentOrder::RemoveName))
+    }
+
+    fn order(&self, node: Slot, segment: SegmentId, order: SegmentOrder) -> bool {
+        self.peers
+            .ask_within(node, &TendSegment { segment, order }, ANSWER_WITHIN)
+            .unwrap_or(false)
+    }
+
+    fn tend(&self, segment: SegmentId, order: SegmentOrder) -> bool {
+        let (Some(record), Some(state)) = (self.table.get(segment), self.state_of(segment)) else {
+            return false;
+        };
+        match order {
+            SegmentOrder::RemoveName => self.names.remove(record.memory).is_ok(),
+            SegmentOrder::Fetch(runs) => {
+                self.engine.fetch(segment, runs);
+                true
+            }
+            SegmentOrder::FetchAll => {
+                self.engine.fetch(segment, self.engine.lacking(segment));
+                self.engine.is_whole(segment)
+            }
+            SegmentOrder::Forget => {
+                !self.is_used(&state)
+                    && self.retire(segment, || self.state_of(segment).is_some_and(|now| now.processes == 0))
+            }
+            SegmentOrder::Own => {
+                // System V memory that has lost its id cannot be attached again. It stays a segment while it is used.
+                let has_id = self.table.with(segment, |row| row.attachment.is_some()) == Some(true);
+                let may_end = has_id || !matches!(record.memory, Memory::SystemV(_));
+                may_end && self.release_dead_holders(segment) && self.retire(segment, || self.engine.is_whole(segment))
+            }
+        }
+    }
+
+    /// Enters the stage `Ending`, unless the segment is pinned or `may_end` says no. Returns whether it did.
+    fn retire(&self, segment: SegmentId, may_end: impl FnOnce() -> bool) -> bool {
+        let retired = self.table.with(segment, |row| {
+            if !row.is_pinned() && may_end() {
+                row.record.stage = Stage::Ending;
+            }
+            row.record.stage == Stage::Ending
+        });
+        let is_retired = retired == Some(true) && self.enter(segment, Stage::Ending).is_ok();
+        if is_retired {
+            self.tidy_soon();
+        }
+        is_retired
+    }
+
+    /// Looks at all segments. Returns the pause before the next look.
+    pub(super) fn tidy(&self) -> Duration {
+        self.report_accesses();
+        let mut pause = TIDY_EVERY;
         for state in self.engine.states() {
             let segment = state.id;
-            if lock(&self.isolated).contains(&segment) {
-                if state.processes == 0 {
-                    self.end(segment);
-                }
+            let Some((stage, is_isolated)) = self.table.with(segment, |row| (row.record.stage, row.is_isolated)) else {
                 continue;
-            }
-            if !state.is_managed_here {
-                let is_unknown = || {
-                    let asked = self
-                        .peers
-                        .ask_within(state.manager, &GetSegmentUse { segment }, ANSWER_WITHIN);
-                    matches!(asked, Ok(None))
-                };
-                if !self.is_used(&state) && is_unknown() {
-                    self.end_unless_used(segment);
+            };
+            let is_unknown = || {
+                matches!(
+                    self.peers
+                        .ask_within(state.manager, &GetSegmentUse { segment }, ANSWER_WITHIN),
+                    Ok(None)
+                )
+            };
+            if stage == Stage::Ending {
+                if let Err(error) = self.end(segment) {
+                    tracing::warn!(%segment, %error, "a segment has not ended yet");
                 }
-                continue;
-            }
-            let (mut idle, mut users): (Vec<Slot>, Vec<Slot>) = (Vec::new(), Vec::new());
-            let asked = self.peers.ask_others(&GetSegmentUse { segment }, ANSWER_WITHIN);
-            let is_here_only = asked.into_iter().all(|(node, reply)| match reply {
-                Ok(Some(false)) => {
-                    idle.push(node);
-                    true
-                }
-                Ok(None) | Err(PeerError::Away(_)) => true,
-                Ok(Some(true)) => {
-                    users.push(node);
-                    false
-                }
-                Err(_) => false,
-            });
-            let is_unused = !self.is_used(&state);
-            if is_unused && let ([user], []) = (&users[..], &idle[..]) {
-                // Its processes have left others behind that have ended since, or followed.
-                if let Ok(true) = self.peers.ask_within(*user, &OwnSegment { segment }, ANSWER_WITHIN) {
-                    self.end_unless_used(segment);
-                }
-                continue;
-            }
-            let is_nowhere = is_unused && is_here_only && idle.is_empty();
-            if !is_here_only || !is_nowhere && !self.fetch_all(segment) {
-                continue;
-            }
-            for node in &idle {
-                let _ = self.peers.ask_within(*node, &ForgetSegment { segment }, ANSWER_WITHIN);
-            }
-            if idle.is_empty() && !self.is_named(segment) {
-                let _making = lock(&self.making);
-                self.end(segment);
+            } else if state.is_managed_here && !is_isolated {
+                pause = pause.min(self.manage(segment).unwrap_or(TIDY_EVERY));
+            } else if is_isolated || state.processes == 0 && self.engine.held(segment).is_empty() && is_unknown() {
+                self.tend(segment, SegmentOrder::Forget);
             }
         }
+        pause
     }
 
-    fn end_unless_used(&self, segment: SegmentId) {
-        let _making = lock(&self.making);
-        if self.state_of(segment).is_some_and(|state| !self.is_used(&state)) {
-            self.end(segment);
+    /// Takes the next step for a segment that this node manages. Returns a pause if the step after it is due soon.
+    fn manage(&self, segment: SegmentId) -> Option<Duration> {
+        let polled_at = Instant::now();
+        let members = self.poll(segment)?;
+        let is_nameless = self.spread_removal(segment, &members);
+        let mut users = members
+            .iter()
+            .filter(|(_, member)| member.unused.is_none())
+            .map(|(node, _)| *node);
+        let owner = users
+            .next()
+            .or((!is_nameless && members.len() > 1).then_some(self.here));
+        if let Some(owner) = owner {
+            let others = members.iter().filter(|(node, _)| **node != owner);
+            let unused: Vec<_> = others
+                .filter_map(|(_, member)| member.unused.clone())
+                .flatten()
+                .collect();
+            if !unused.is_empty() {
+                return self
+                    .order(owner, segment, SegmentOrder::Fetch(unused))
+                    .then_some(WHILE_FETCHING);
+            }
+            if users.next().is_some() || !self.order(owner, segment, SegmentOrder::FetchAll) {
+                return None;
+            }
         }
-    }
-
-    /// Stops to serve a segment. All its pages are here, or nobody here needs them.
-    pub(super) fn end(&self, segment: SegmentId) {
-        tracing::debug!(%segment, "a segment is ordinary memory again");
-        lock(&self.known).retain(|_, known| *known != segment);
-        lock(&self.named).remove(&segment);
-        lock(&self.isolated).remove(&segment);
-        self.engine.remove(segment);
-        if let Err(error) = self.nest.shelf::<KeptSegment>().forget(segment) {
-            tracing::warn!(%segment, %error, "init did not give up a segment");
+        let is_closing = self.table.with(segment, |row| {
+            row.is_closing = row.joined_at < polled_at && !row.is_pinned();
+            row.is_closing
+        })?;
+        if is_closing {
+            let mut others = members
+                .keys()
+                .filter(|node| **node != self.here && Some(**node) != owner);
+            let is_free = owner == Some(self.here) || self.state_of(segment).is_some_and(|state| state.processes == 0);
+            if is_free
+                && others.all(|node| self.order(*node, segment, SegmentOrder::Forget))
+                && owner.is_none_or(|owner| self.order(owner, segment, SegmentOrder::Own))
+            {
+                self.table.with(segment, |row| row.record.stage = Stage::Ending);
+                self.tidy_soon();
+            }
+            self.table.with(segment, |row| row.is_closing = false);
         }
+        None
     }
 }

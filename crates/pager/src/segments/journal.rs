@@ -19,6 +19,8 @@ use std::os::unix::fs::FileExt;
 /// The log is rewritten when it is longer than this and than `TIMES_LONGER` times its length after the last rewrite.
 const SHORT_BYTES: usize = 4 << 20;
 const TIMES_LONGER: usize = 4;
+/// The room in the log for the records of one page.
+const BYTES_PER_PAGE: usize = 1024;
 
 /// One record of the log.
 #[derive(Debug, Serialize, Deserialize)]
@@ -103,7 +105,7 @@ impl Journal {
         let file = memfd_create("dunlin-kept-pages", MemfdFlags::CLOEXEC)?;
         ftruncate(&file, pages * PAGE as u64)?;
         Ok(Journal {
-            tape: Tape::new()?,
+            tape: Tape::with_room(pages as usize * BYTES_PER_PAGE)?,
             pages: file.into(),
             known: Known::default(),
             base_bytes: 0,
@@ -234,7 +236,8 @@ impl Journal {
 }
 
 fn framed(record: &Record) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; 4];
+    let mut bytes = Vec::with_capacity(256);
+    bytes.extend([0; 4]);
     form::append(record, &mut bytes)?;
     let length = (bytes.len() - 4) as u32;
     bytes[..4].copy_from_slice(&length.to_le_bytes());

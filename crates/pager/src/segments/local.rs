@@ -4,34 +4,35 @@
 //! every access that needs another node is a page fault. Address spaces that come later copy the protection, or get it
 //! when they are [attached](Local::attach).
 
+mod actions;
 mod managers;
+mod robust;
 mod words;
 
 use super::Common;
 use super::journal::Journal;
 use super::message::{SegmentBody, SegmentMsg, content_of, invalid};
-use super::space::{Outcome, Space, Window};
-use super::watches::Watches;
-use dunlin_cluster::segment::{Access, Body, Manager, ManagerAction, Member, MemberAction, Now, Origin, PageMsg};
+use super::space::{Space, Window};
+use super::traffic::TrafficMeter;
+use actions::Stall;
+use dunlin_cluster::segment::{Access, Body, Manager, Member, Now, Origin, PageMsg, Sleepers, Watches, WordWatch};
 use dunlin_proto::ids::{SegmentId, Slot};
-use dunlin_sys::segment::{Page, SegmentMemory};
+use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::uffd::{Event, FaultKind, Uffd};
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-/// How long to try again if the node has no memory for a page.
-const SHORTAGE_TRIES: u32 = 10_000;
-const SHORTAGE_PAUSE: Duration = Duration::from_millis(1);
+/// How many messages may wait for the end of a [`Stall`]. Their senders repeat those that are dropped.
+const MAX_POSTPONED: usize = 1024;
 
 pub(super) struct Local {
     id: SegmentId,
     here: Slot,
     pub(super) memory: SegmentMemory,
     pub(super) journal: Journal,
-    member: Member,
+    pub(super) member: Member,
     manager: Option<Manager>,
     /// The node of the manager.
     managed_by: Slot,
@@ -40,11 +41,18 @@ pub(super) struct Local {
     pub(super) spaces: Vec<Space>,
     /// Pages that are certainly write-protected in all address spaces.
     protected: BTreeSet<u64>,
-    /// When pages are [fetched](Local::bring_home), those before this one have come. Some may have left again.
-    home_until: u64,
+    /// The pages that are still to be [fetched](Local::fetch) in the background.
+    to_fetch: VecDeque<Range<u64>>,
     watches: Watches,
-    /// Words that have changed, and whose sleepers are woken when the page is here.
-    to_wake: BTreeSet<u64>,
+    /// Watches that follow their page to another node.
+    passed_watches: Vec<WordWatch>,
+    sleepers: Sleepers,
+    /// The offsets of what may be held robust mutexes.
+    mutexes: BTreeSet<u64>,
+    pub(super) traffic: TrafficMeter,
+    stall: Option<Stall>,
+    /// Messages that came during the stall.
+    postponed: VecDeque<(Slot, SegmentMsg)>,
     /// Messages to send to other nodes.
     pub(super) outbox: Vec<(Slot, SegmentMsg)>,
     /// Messages from this node to itself.
@@ -86,9 +94,14 @@ impl Local {
             dead: BTreeSet::new(),
             spaces: Vec::new(),
             protected: BTreeSet::new(),
-            home_until: 0,
+            to_fetch: VecDeque::new(),
             watches: Watches::default(),
-            to_wake: BTreeSet::new(),
+            passed_watches: Vec::new(),
+            sleepers: Sleepers::default(),
+            mutexes: BTreeSet::new(),
+            traffic: TrafficMeter::default(),
+            stall: None,
+            postponed: VecDeque::new(),
             outbox: Vec::new(),
             inbox: VecDeque::new(),
             common,
@@ -101,35 +114,55 @@ impl Local {
     pub(super) fn attach(&mut self, now: Now, uffd: Uffd, windows: Vec<Window>, label: String) -> io::Result<()> {
         // The kernel reports a fault again that an earlier daemon has read.
         uffd.wake_all().map_err(io::Error::other)?;
-        let (key, index) = (self.common.watch(&uffd)?, self.spaces.len());
+        let key = self.common.watch(&uffd)?;
         self.spaces.push(Space::new(key, uffd, windows, label));
-        for page in self.protected.clone() {
-            self.do_in(now, index, &mut |space| space.protect(page))?;
-        }
+        self.protect_new_spaces();
         self.act(now, None)
     }
 
     /// When to call [`Local::tick`].
     pub(super) fn next_timeout(&self) -> Option<Now> {
+        if let Some(stall) = &self.stall {
+            return Some(stall.retry_at);
+        }
         let manager = self.manager.as_ref().and_then(Manager::next_timeout);
         let others = manager.into_iter().chain(self.watches.next_timeout());
-        others.chain(self.member.next_timeout()).min()
+        others
+            .chain(self.member.next_timeout())
+            .chain(self.sleepers.next_timeout())
+            .min()
     }
 
     pub(super) fn tick(&mut self, now: Now) -> io::Result<()> {
-        self.member.tick(now);
-        if let Some(manager) = &mut self.manager {
-            manager.tick(now);
+        self.retry(now)?;
+        while self.stall.is_none()
+            && let Some((from, message)) = self.postponed.pop_front()
+        {
+            self.receive(now, from, message)?;
+        }
+        if self.stall.is_some() {
+            return Ok(());
         }
         for watch in self.watches.due(now) {
             self.look_at(now, &watch)?;
+        }
+        self.sleepers.tick(now);
+        self.member.tick(now);
+        if let Some(manager) = &mut self.manager {
+            manager.tick(now);
         }
         self.act(now, None)
     }
 
     /// Takes a message of another node.
-    pub(super) fn receive(&mut self, now: Now, from: Slot, message: &SegmentMsg) -> io::Result<()> {
+    pub(super) fn receive(&mut self, now: Now, from: Slot, message: SegmentMsg) -> io::Result<()> {
         if self.dead.contains(&from) {
+            return Ok(());
+        }
+        if self.stall.is_some() {
+            if self.postponed.len() < MAX_POSTPONED {
+                self.postponed.push_back((from, message));
+            }
             return Ok(());
         }
         match &message.body {
@@ -145,13 +178,14 @@ impl Local {
                 if !self.has_word(watch.word) {
                     return Err(invalid("a word outside of its segment"));
                 }
-                self.watch(now, *watch)
+                self.watch(now, *watch)?;
+                self.act(now, None)
             }
             SegmentBody::Changed(word) => {
                 if !self.has_word(*word) {
                     return Err(invalid("a word outside of its segment"));
                 }
-                self.changed(now, *word);
+                self.sleepers.changed(*word);
                 self.act(now, None)
             }
         }
@@ -167,57 +201,47 @@ impl Local {
         }
     }
 
-    /// The turn in which a page left this node. `None` if the page is here.
-    pub(super) fn left_in(&self, page: u64) -> Option<u64> {
-        self.member.left_in(page)
-    }
-
-    /// Whether the address space with this key uses the segment.
-    pub(super) fn has(&self, key: u64) -> bool {
-        self.spaces.iter().any(|space| space.key == key)
-    }
-
-    /// Reads and answers the messages of an address space.
+    /// Reads and answers the messages of an address space, if it is one of this segment.
     pub(super) fn read_events(&mut self, now: Now, key: u64) -> io::Result<()> {
-        if let Some(index) = self.spaces.iter().position(|space| space.key == key) {
-            for (page, access) in self.events_of(index)? {
-                self.member.fault(now, page, access);
+        let Some(index) = self.spaces.iter().position(|space| space.key == key) else {
+            return Ok(());
+        };
+        let before = self.spaces[index].windows.clone();
+        for event in self.spaces[index].read().map_err(io::Error::other)? {
+            let space = &mut self.spaces[index];
+            match event {
+                Event::Fault { address, write, kind } => match space.faulted(address) {
+                    // The file has grown on this node only.
+                    Some(page) if page >= self.memory.pages() => drop(space.poison(page)),
+                    Some(page) if write || kind == FaultKind::WriteProtect => {
+                        self.member.fault(now, page, Access::Write)
+                    }
+                    Some(page) => self.member.fault(now, page, Access::Read),
+                    None => {}
+                },
+                Event::Fork { child } => self.add_child(index, child)?,
+                Event::Remap { from, to, len } => space.moved(from, to, len),
+                Event::Unmap { start, end } => space.unmapped(start, end),
+                Event::Remove { .. } => {}
             }
+        }
+        let space = &self.spaces[index];
+        if space.windows.is_empty() {
+            self.common.forget(&self.spaces.remove(index));
+        } else if space.windows != before {
+            self.common
+                .outside
+                .keep(&space.label, self.id, &space.windows, &space.uffd);
         }
         self.act(now, None)
     }
 
-    /// Reads the messages of an address space. Returns the pages that threads wait for.
-    fn events_of(&mut self, index: usize) -> io::Result<Vec<(u64, Access)>> {
-        let events = self.spaces[index].read().map_err(io::Error::other)?;
-        let mut faults = Vec::new();
-        for event in events {
-            match event {
-                Event::Fault { address, write, kind } => {
-                    let access = match write || kind == FaultKind::WriteProtect {
-                        true => Access::Write,
-                        false => Access::Read,
-                    };
-                    match self.spaces[index].faulted(address) {
-                        Some(page) if page < self.memory.pages() => faults.push((page, access)),
-                        Some(_) | None => {
-                            tracing::error!(segment = %self.id, address, "a page fault outside of the segment")
-                        }
-                    }
-                }
-                Event::Fork { child } => self.add_child(index, child)?,
-                Event::Remap { from, to, len } => self.spaces[index].moved(from, to, len),
-                Event::Remove { .. } | Event::Unmap { .. } => {}
-            }
-        }
-        Ok(faults)
-    }
-
     fn add_child(&mut self, parent: usize, uffd: Uffd) -> io::Result<()> {
-        let windows = self.spaces[parent].windows.clone();
-        let label = self.common.outside.forked(self.id, &windows, &uffd);
-        let key = self.common.watch(&uffd)?;
-        self.spaces.push(Space::new(key, uffd, windows, label));
+        let (parent, label) = (&self.spaces[parent], super::new_label());
+        self.common.outside.keep(&label, self.id, &parent.windows, &uffd);
+        let mut child = Space::new(self.common.watch(&uffd)?, uffd, parent.windows.clone(), label);
+        child.is_protected = parent.is_protected;
+        self.spaces.push(child);
         Ok(())
     }
 
@@ -231,163 +255,4 @@ impl Local {
             is_alive
         });
     }
-
-    /// Carries out all actions. `content` belongs to the message that was just received.
-    fn act(&mut self, now: Now, content: Option<&Page>) -> io::Result<()> {
-        loop {
-            if let Some(action) = self.member.poll_action() {
-                self.act_as_member(now, action, content)?;
-            } else if let Some(action) = self.manager.as_mut().and_then(Manager::poll_action) {
-                match action {
-                    ManagerAction::Store(page, entry) => self.journal.entry(page, entry)?,
-                    ManagerAction::Send(to, message) => self.send(to, message, None),
-                }
-            } else if let Some(message) = self.inbox.pop_front() {
-                self.deliver(now, self.here, message);
-            } else {
-                return Ok(());
-            }
-        }
-    }
-
-    fn act_as_member(&mut self, now: Now, action: MemberAction, content: Option<&Page>) -> io::Result<()> {
-        match action {
-            MemberAction::Store(page, held) => self.journal.held(page, held)?,
-            MemberAction::Install(page, access) => {
-                let content = content.ok_or_else(|| invalid("a page without content"))?;
-                self.install(now, page, access, content)?;
-            }
-            MemberAction::AllowWrites(page) => {
-                self.make(page)?;
-                self.protected.remove(&page);
-                self.answer(page, true);
-                self.wake_sleepers(page)?;
-            }
-            MemberAction::Wake(page) => {
-                self.make(page)?;
-                self.answer(page, false);
-            }
-            MemberAction::ForbidWrites(page) => self.protect(now, page)?,
-            MemberAction::Remove(page) => {
-                self.memory.punch(page)?;
-                self.pass_watches(page, self.managed_by);
-                self.common.have_left.store(true, Ordering::Relaxed);
-            }
-            MemberAction::Keep(page, sent) => {
-                if self.memory.may_be_huge() {
-                    self.protect(now, page)?;
-                }
-                self.journal.taking(page, sent)?;
-                insist(|| self.memory.take(page, self.journal.pages()))?;
-                self.journal.keep(page)?;
-                self.pass_watches(page, sent.to);
-                self.common.have_left.store(true, Ordering::Relaxed);
-            }
-            MemberAction::Forget(page) => self.journal.forget(page)?,
-            MemberAction::PutBack(page) => {
-                let content = self.journal.kept(page)?;
-                let content = content.ok_or_else(|| invalid("a page that is not kept"))?;
-                self.install(now, page, Access::Read, &content)?;
-                self.journal.forget(page)?;
-            }
-            MemberAction::SendPage(to, message) => {
-                let Body::Page { access, has_content } = message.body else {
-                    return Err(invalid("a page that is none"));
-                };
-                // An older version may still be kept, until its receiver has confirmed it.
-                let content = match (has_content, access) {
-                    (false, _) => None,
-                    (true, Access::Read) => Some(self.memory.read(message.page)?),
-                    (true, Access::Write) => {
-                        let kept = self.journal.kept(message.page)?;
-                        Some(kept.ok_or_else(|| invalid("a page that is not kept"))?)
-                    }
-                };
-                self.send(to, message, content.as_ref());
-            }
-            MemberAction::Send(to, message) => self.send(to, message, None),
-            MemberAction::Poison(page) => {
-                let common = self.common.clone();
-                self.in_all(now, |space| space.poison(page, &common.waits))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn install(&mut self, now: Now, page: u64, access: Access, content: &Page) -> io::Result<()> {
-        if access == Access::Read {
-            self.protect(now, page)?;
-        } else {
-            self.protected.remove(&page);
-        }
-        while !insist(|| self.memory.install(page, content))? {
-            // A daemon that was killed has left it.
-            self.memory.punch(page)?;
-        }
-        let may_write = access == Access::Write;
-        self.answer(page, may_write);
-        match may_write {
-            true => self.wake_sleepers(page),
-            false => Ok(()),
-        }
-    }
-
-    fn answer(&mut self, page: u64, may_write: bool) {
-        let waits = &self.common.waits;
-        let spaces = self.spaces.iter_mut();
-        spaces.for_each(|space| space.answer(page, may_write, waits));
-    }
-
-    /// Makes a page of zeros if the page is here and was never touched.
-    fn make(&self, page: u64) -> io::Result<()> {
-        insist(|| self.memory.zero(page)).map(drop)
-    }
-
-    /// Makes writes to a page faults in all address spaces.
-    fn protect(&mut self, now: Now, page: u64) -> io::Result<()> {
-        if self.protected.contains(&page) {
-            return Ok(());
-        }
-        self.in_all(now, |space| space.protect(page))?;
-        self.protected.insert(page);
-        Ok(())
-    }
-
-    /// Does something in all address spaces, and in the children that are forked meanwhile.
-    fn in_all(&mut self, now: Now, mut work: impl FnMut(&mut Space) -> Outcome) -> io::Result<()> {
-        let mut index = 0;
-        while index < self.spaces.len() {
-            self.do_in(now, index, &mut work)?;
-            index += 1;
-        }
-        Ok(())
-    }
-
-    /// Does something in one address space. If that is changing, this first reads why.
-    fn do_in(&mut self, now: Now, index: usize, work: &mut dyn FnMut(&mut Space) -> Outcome) -> io::Result<()> {
-        while work(&mut self.spaces[index]) == Outcome::Changing {
-            for (page, access) in self.events_of(index)? {
-                self.member.fault(now, page, access);
-            }
-        }
-        Ok(())
-    }
-
-    fn send(&mut self, to: Slot, message: PageMsg, content: Option<&Page>) {
-        match to == self.here {
-            true => self.inbox.push_back(message),
-            false => self.outbox.push((to, SegmentMsg::page(self.id, message, content))),
-        }
-    }
-}
-
-/// Tries again while the node is short of memory.
-fn insist<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    for _ in 0..SHORTAGE_TRIES {
-        match attempt() {
-            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => std::thread::sleep(SHORTAGE_PAUSE),
-            done => return done,
-        }
-    }
-    attempt()
 }

@@ -1,8 +1,8 @@
 //! The messages about segments between daemons.
 
-use dunlin_cluster::segment::{Body, PageMsg};
+use dunlin_cluster::segment::{Body, PageMsg, WordWatch};
 use dunlin_proto::frame;
-use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_proto::ids::SegmentId;
 use dunlin_sys::segment::{PAGE, Page};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read};
@@ -39,22 +39,9 @@ pub enum SegmentBody {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content(#[serde(with = "dunlin_proto::bytes")] pub Vec<u8>);
 
-/// A word on which threads sleep in futex(2).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WordWatch {
-    /// The offset of the word in the segment.
-    pub word: u64,
-    /// The value that the threads expect.
-    pub value: u32,
-    /// The node of the threads.
-    pub sleeper: Slot,
-    /// How often the message was passed on, because the page was not where it was sought.
-    pub hops: u8,
-}
-
 impl SegmentMsg {
     pub(super) fn page(segment: SegmentId, message: PageMsg, content: Option<&Page>) -> SegmentMsg {
-        let content = content.map(|page| match page.iter().all(|byte| *byte == 0) {
+        let content = content.map(|page| match *page == [0; PAGE] {
             true => Content(Vec::new()),
             false => Content(page.to_vec()),
         });

@@ -1,11 +1,9 @@
 //! The address space of one process that uses a segment.
 
-use crate::latency::Histogram;
 use dunlin_sys::segment::PAGE;
-use dunlin_sys::uffd::{Event, Stop, Uffd, UffdError};
+use dunlin_sys::uffd::{Event, Features, MESSAGES_PER_READ, Stop, Uffd, UffdError, Watch};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::time::Instant;
+use std::collections::BTreeSet;
 
 /// A mapping of a segment in a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,9 +17,18 @@ pub struct Window {
 }
 
 impl Window {
+    /// The offset in the segment that an address shows. `None` if the address is outside of the window.
+    pub fn offset_of(&self, address: u64) -> Option<u64> {
+        let within = address.checked_sub(self.start).filter(|within| *within < self.bytes)?;
+        Some(self.offset + within)
+    }
+
     /// The part of the window that lies in this range, after the range was moved to another address.
     fn part(&self, from: u64, bytes: u64, to: u64) -> Option<Window> {
-        let (start, end) = (self.start.max(from), (self.start + self.bytes).min(from + bytes));
+        let (start, end) = (
+            self.start.max(from),
+            (self.start + self.bytes).min(from.saturating_add(bytes)),
+        );
         (start < end).then(|| Window {
             start: to + (start - from),
             bytes: end - start,
@@ -30,11 +37,39 @@ impl Window {
     }
 }
 
+/// Which page faults of a segment's processes are reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Faults {
+    /// Those on holes and on write-protected pages. That is enough for memory that nobody can open.
+    Holes,
+    /// Also the first touch of each page by each process. Whoever can open a file can fill its holes with zeros, for
+    /// instance through a private mapping. The processes must never see such a page.
+    All,
+}
+
+impl Faults {
+    /// Switches on the features that segments need in a new userfaultfd.
+    pub fn negotiate(uffd: &Uffd) -> Result<(), UffdError> {
+        let events = Features::EVENT_FORK | Features::EVENT_REMAP | Features::EVENT_UNMAP;
+        let faults = Features::MISSING_SHMEM | Features::MINOR_SHMEM | Features::WP_HUGETLBFS_SHMEM;
+        uffd.negotiate(events | faults).map(drop)
+    }
+
+    /// Registers a mapping, so that its process waits for pages that are elsewhere.
+    pub fn register(self, uffd: &Uffd, window: &Window) -> Result<(), UffdError> {
+        let watch = match self {
+            Faults::Holes => Watch::MISSING | Watch::WRITE_PROTECT,
+            Faults::All => Watch::MISSING | Watch::WRITE_PROTECT | Watch::MINOR,
+        };
+        uffd.register(window.start, window.bytes, watch)
+    }
+}
+
 /// What became of a request to the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
-    /// The address space is changing. Read the events, and ask again.
+    /// The address space is changing. Ask again after its events were read.
     Changing,
     /// The address space has ended.
     Gone,
@@ -49,8 +84,10 @@ pub(super) struct Space {
     pub(super) windows: Vec<Window>,
     /// The name under which init keeps a copy of the userfaultfd.
     pub(super) label: String,
-    /// The pages that threads wait for, each with the address, and since when.
-    waiting: BTreeMap<(u64, u64), Instant>,
+    /// Whether the pages that this node may only read are write-protected in this space yet.
+    pub(super) is_protected: bool,
+    /// The pages that threads wait for, each with the address.
+    waiting: BTreeSet<(u64, u64)>,
 }
 
 impl Space {
@@ -60,27 +97,45 @@ impl Space {
             uffd,
             windows,
             label,
-            waiting: BTreeMap::new(),
+            is_protected: false,
+            waiting: BTreeSet::new(),
         }
     }
 
-    /// Reads the waiting messages.
+    /// Reads waiting messages. Changes of the address space come before the faults, which may follow from them.
     pub(super) fn read(&self) -> Result<Vec<Event>, UffdError> {
         let mut events = Vec::new();
-        while self.uffd.read(&mut events)? > 0 {}
+        while self.uffd.read(&mut events)? == MESSAGES_PER_READ {}
+        events.sort_by_key(|event| matches!(event, Event::Fault { .. }));
         Ok(events)
     }
 
-    /// Notes that a thread waits at this address. Returns the page of the segment.
+    /// Notes that a thread waits at this address. Returns the page of the segment, or `None` if the thread was made to try again.
     pub(super) fn faulted(&mut self, address: u64) -> Option<u64> {
         let address = address & !(PAGE as u64 - 1);
-        let window = self
-            .windows
-            .iter()
-            .find(|w| w.start <= address && address < w.start + w.bytes)?;
-        let page = (address - window.start + window.offset) / PAGE as u64;
-        self.waiting.entry((page, address)).or_insert_with(Instant::now);
+        let known = self.windows.iter().find_map(|window| window.offset_of(address));
+        let page = known.or_else(|| self.grow_to(address))? / PAGE as u64;
+        self.waiting.insert((page, address));
         Some(page)
+    }
+
+    /// Extends the window before an address, because mremap(2) does not report that a mapping grows. Returns the offset.
+    fn grow_to(&mut self, address: u64) -> Option<u64> {
+        if self.uffd.write_protect(address, PAGE as u64, true).is_err() {
+            // The mapping is gone, or the message about its new place is still to come.
+            let _ = self.uffd.wake(address, PAGE as u64);
+            return None;
+        }
+        let before = self.windows.iter_mut().filter(|window| window.start < address);
+        let window = before.max_by_key(|window| window.start)?;
+        window.bytes = address + PAGE as u64 - window.start;
+        window.offset_of(address)
+    }
+
+    /// The program has unmapped a range of addresses.
+    pub(super) fn unmapped(&mut self, start: u64, end: u64) {
+        let rest = |window: &Window| [window.part(0, start, 0), window.part(end, u64::MAX, end)];
+        self.windows = self.windows.iter().flat_map(rest).flatten().collect();
     }
 
     /// The program has moved a part of a mapping by mremap(2).
@@ -105,33 +160,47 @@ impl Space {
         Outcome::Done
     }
 
-    /// Lets the threads go on that wait for a page. With `may_write`, the process may write the page from now on.
-    pub(super) fn answer(&mut self, page: u64, may_write: bool, waits: &Histogram) {
-        while let Some((key, since)) = self.waiting.range((page, 0)..=(page, u64::MAX)).next() {
-            let (key, took) = (*key, since.elapsed());
-            self.waiting.remove(&key);
-            waits.record(took);
-            let (_, address) = key;
-            let allowed = may_write && self.uffd.write_protect(address, PAGE as u64, false).is_ok();
-            // A thread whose page is still protected faults again.
-            if !allowed && let Err(error) = self.uffd.wake(address, PAGE as u64) {
+    /// Lets the threads go on that wait for a page, which exists now. With `may_write`, the process may write it.
+    pub(super) fn answer(&mut self, page: u64, may_write: bool) {
+        let bytes = PAGE as u64;
+        while let Some(address) = self.take_waiting(page) {
+            let mapped = match may_write {
+                true => self.uffd.map_existing(address, bytes),
+                false => self.uffd.map_protected(address, bytes),
+            };
+            let is_awake = mapped.is_ok_and(|mapped| mapped.bytes > 0)
+                || may_write && self.uffd.write_protect(address, bytes, false).is_ok();
+            // A thread whose page is still missing or protected faults again.
+            if !is_awake && let Err(error) = self.uffd.wake(address, bytes) {
                 tracing::debug!(%error, "a thread that waits for a page of a segment is not woken");
             }
         }
     }
 
-    /// Makes every access to a page a SIGBUS.
-    pub(super) fn poison(&mut self, page: u64, waits: &Histogram) -> Outcome {
-        for address in self.addresses(page) {
-            match self.uffd.poison(address, PAGE as u64).map(|done| done.stopped) {
-                Ok(Some(Stop::Changing)) => return Outcome::Changing,
-                Ok(Some(Stop::Gone)) => return Outcome::Gone,
-                Ok(_) => {}
-                Err(error) => tracing::error!(%error, "a lost page of a segment reads as zeros"),
-            }
+    fn take_waiting(&mut self, page: u64) -> Option<u64> {
+        let &(_, address) = self.waiting.range((page, 0)..=(page, u64::MAX)).next()?;
+        self.waiting.remove(&(page, address)).then_some(address)
+    }
+
+    /// Makes every access to a page a SIGBUS. Returns `false` if the address space is changing; its threads fault again.
+    pub(super) fn poison(&mut self, page: u64) -> bool {
+        let bytes = PAGE as u64;
+        let is_done = self.addresses(page).all(|address| {
+            // The kernel does not replace the mark of write protection, so that is removed first.
+            let is_changing = self
+                .uffd
+                .write_protect(address, bytes, false)
+                .is_err_and(|error| error.errno().0 == EAGAIN);
+            !is_changing
+                && self
+                    .uffd
+                    .poison(address, bytes)
+                    .is_ok_and(|done| done.stopped != Some(Stop::Changing))
+        });
+        while let Some(address) = self.take_waiting(page) {
+            let _ = self.uffd.wake(address, bytes);
         }
-        self.answer(page, false, waits);
-        Outcome::Done
+        is_done
     }
 
     fn addresses(&self, page: u64) -> impl Iterator<Item = u64> + '_ {

@@ -4,6 +4,7 @@ use crate::descriptors::met::Met;
 use crate::descriptors::nameless::contents::{self, Contents, Extent};
 use crate::image::space::{MappingKind, Space};
 use crate::image::{SegmentContents, SharedBytes};
+use crate::memory::shared::Memory;
 use crate::memory::{shared, system_v};
 use crate::obstacle;
 use crate::surroundings::Surroundings;
@@ -14,32 +15,34 @@ use dunlin_sys::shared::NAME;
 use std::fs::File;
 use std::io;
 
-/// Reports shared memory that a process that stays here also has mapped.
+/// Reports shared memory that is to travel with the process, although a process that stays or another node uses it, too.
 pub fn look(pid: Pid, space: &Space, around: &Surroundings<'_>, obstacles: &mut Vec<Obstacle>) {
     for mapping in &space.mappings {
-        let (device, memory, name) = match mapping.kind {
-            MappingKind::SystemV(segment) => (shared::SYSTEM_V, segment.id as u64, &b"System V shared memory"[..]),
-            kind => match kind.shared_memory() {
-                Some(memory) if !around.makes_segments() => (shared::ANONYMOUS, memory, NAME),
-                Some(_) | None => continue,
-            },
+        let (memory, other, name) = match (mapping.kind, mapping.kind.shared_memory()) {
+            (MappingKind::SystemV(segment), _) => {
+                let other = around.maps_outside(shared::SYSTEM_V, segment.id as u64);
+                (Memory::SystemV(segment.id), other, &b"System V shared memory"[..])
+            }
+            (_, Some(inode)) => (
+                Memory::Anonymous(inode),
+                around.maps_outside(shared::ANONYMOUS, inode),
+                NAME,
+            ),
+            (_, None) => continue,
         };
-        if let Some(other) = around.maps_outside(device, memory) {
-            let refused = obstacle::mapping(
-                pid,
-                (mapping.start, mapping.end),
-                name,
-                format!("process {other}, which stays here, shares this memory"),
-                match device == shared::ANONYMOUS {
-                    true => "try again: it has begun to share this memory just now",
-                    false => "move the whole tree (--tree), or end the other process",
-                },
-            );
-            obstacles.push(Obstacle {
-                is_passing: device == shared::ANONYMOUS || around.has_new_child(),
-                ..refused
-            });
-        }
+        let why = match other {
+            Some(other) => format!("process {other}, which stays here, shares this memory"),
+            None if around.segment(memory).is_some() => "another node has just begun to use this memory".into(),
+            None => continue,
+        };
+        let hint = "try again, or move the whole tree (--tree)";
+        obstacles.push(obstacle::passing(obstacle::mapping(
+            pid,
+            (mapping.start, mapping.end),
+            name,
+            why,
+            hint,
+        )));
     }
 }
 

@@ -15,6 +15,7 @@ use crate::descriptors::nameless::contents::{Changes, Extent, MAX_BYTES};
 use crate::descriptors::{Look, Recapture, Refusal};
 use crate::error::RestoreError;
 use crate::files::{FileId, Name, name_of};
+use crate::memory::shared::Memory;
 use rustix::fs::{Mode, OFlags, SealFlags, SeekFrom, fcntl_get_seals, fgetxattr, flistxattr, fstat, seek};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -150,6 +151,16 @@ impl Kind for Nameless {
 pub(crate) fn identify(look: &Look<'_>) -> Found {
     let file = look.handle()?;
     let stat = fstat(file)?;
+    if look
+        .around
+        .segment(Memory::File(FileId(stat.st_dev, stat.st_ino)))
+        .is_some()
+    {
+        return look.refuse(
+            "other nodes share this memory, and a descriptor does not reach the pages that are there",
+            "close the descriptor after mmap(2)",
+        );
+    }
     let is_mapped = || look.around.maps_outside(stat.st_dev, stat.st_ino).is_some();
     if look.around.shared_outside(look.host, &look.link()?)? || is_mapped() {
         return look.refuse_shared(

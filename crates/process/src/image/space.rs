@@ -101,7 +101,7 @@ pub enum MappingKind {
         /// The length of the whole memory in bytes.
         length: u64,
     },
-    /// Anonymous shared memory that processes on other nodes use as well. Its pages come when they are needed, and go
+    /// Shared memory that processes on other nodes use as well. Its pages come when they are needed, and go
     /// again.
     Segment {
         /// The same on every node.

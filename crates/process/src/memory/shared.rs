@@ -1,16 +1,20 @@
 //! Handles anonymous shared memory (MAP_SHARED with MAP_ANONYMOUS), which a process shares with its children.
 //!
 //! Small memory travels during the freeze, once for all processes of a move. The pages of large memory are fetched on
-//! demand. No process that stays may have it mapped, because then two nodes would have it at once.
+//! demand. Memory that a process that stays has mapped, too, becomes a segment before the move.
 
+use crate::files::{FileId, reopen};
 use crate::image::space::MappingKind;
 use crate::memory::system_v;
+use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::shared::NAME;
-use std::fs::File;
+use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Up to this length, memory travels during the freeze.
 const SMALL_BYTES: u64 = 256 << 10;
@@ -39,37 +43,98 @@ pub fn open(host: i32, memory: u64) -> io::Result<File> {
     File::open(dir.path(&format!("map_files/{:x}-{:x}", found.start, found.end)))
 }
 
-/// Like [`open`], for reading and writing.
-pub fn open_to_write(host: i32, memory: u64) -> io::Result<File> {
-    let found = places(host).into_iter().find(|place| place.memory == memory);
-    let Place { start, end, .. } = found.ok_or(io::ErrorKind::NotFound)?;
-    system_v::open(&ProcDir::process(host), start, end)
+/// Identifies memory on this node that processes can share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Memory {
+    /// Anonymous memory, by its inode.
+    Anonymous(u64),
+    /// System V shared memory, by its id. That means something in one IPC namespace only.
+    SystemV(i32),
+    /// A file on no block device, such as a memfd or a file in /dev/shm.
+    File(FileId),
 }
 
-/// A mapping of anonymous shared memory.
+impl Memory {
+    /// What a mapping shows. `None` for private memory and for files on disks.
+    pub fn of(mapping: &maps::Mapping) -> Option<Memory> {
+        let (0, minor @ 1..) = mapping.device else { return None };
+        let device = rustix::fs::makedev(0, minor);
+        // A user can give any name to a file of his own, but not this device.
+        match dunlin_sys::shared::device().is_ok_and(|kernels| kernels == device) {
+            true if is(mapping) => Some(Memory::Anonymous(mapping.inode)),
+            true if system_v::is(mapping) => Some(Memory::SystemV(mapping.inode as i32)),
+            true if Foothold::is_arena(mapping) => None,
+            _ => Some(Memory::File(FileId(device, mapping.inode))),
+        }
+    }
+
+    /// The memory that a file is.
+    pub fn of_file(file: &Metadata) -> Memory {
+        Memory::File(FileId(file.dev(), file.ino()))
+    }
+}
+
+/// A mapping of [`Memory`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
-    /// The inode of the memory.
-    pub memory: u64,
+    /// What it shows.
+    pub memory: Memory,
     /// The first address.
     pub start: u64,
     /// The address after the last one.
     pub end: u64,
     /// The offset in the memory.
     pub offset: u64,
+    /// The sum of PROT_READ, PROT_WRITE and PROT_EXEC.
+    pub protection: u64,
+    /// Whether it was made with MAP_SHARED.
+    pub is_shared: bool,
 }
 
-/// Where a process has anonymous shared memory mapped. Empty if the process has ended.
+impl Place {
+    /// The magic link to the memory, in the process with this PID on this machine.
+    pub fn link(&self, host: i32) -> PathBuf {
+        ProcDir::process(host).path(&format!("map_files/{:x}-{:x}", self.start, self.end))
+    }
+
+    /// Whether the process had the right to write when it made the mapping.
+    pub fn may_write(&self, host: i32) -> bool {
+        self.link(host)
+            .symlink_metadata()
+            .is_ok_and(|link| link.mode() & 0o200 != 0)
+    }
+
+    /// Opens the memory for reading and writing. Fails if the process has mapped something else there by now.
+    pub fn open(&self, host: i32) -> io::Result<File> {
+        let path = rustix::fs::open(self.link(host), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let found = rustix::fs::fstat(&path)?;
+        let wanted = match self.memory {
+            Memory::Anonymous(inode) => FileId(dunlin_sys::shared::device()?, inode),
+            Memory::SystemV(id) => FileId(dunlin_sys::shared::device()?, id as u64),
+            Memory::File(id) => id,
+        };
+        match wanted == FileId(found.st_dev, found.st_ino) {
+            true => Ok(reopen(&path, OFlags::RDWR)?.into()),
+            false => Err(io::ErrorKind::NotFound.into()),
+        }
+    }
+}
+
+/// Where a process has [`Memory`] mapped. Empty if the process has ended.
 pub fn places(host: i32) -> Vec<Place> {
     let text = ProcDir::process(host).bytes("maps").unwrap_or_default();
     let all = maps::parse(&text).unwrap_or_default();
-    let place = |m: &maps::Mapping| Place {
-        memory: m.inode,
-        start: m.start,
-        end: m.end,
-        offset: m.offset,
+    let place = |m: &maps::Mapping| {
+        Some(Place {
+            memory: Memory::of(m)?,
+            start: m.start,
+            end: m.end,
+            offset: m.offset,
+            protection: u64::from(m.read) | u64::from(m.write) << 1 | u64::from(m.execute) << 2,
+            is_shared: m.shared,
+        })
     };
-    all.iter().filter(|m| is(m)).map(place).collect()
+    all.iter().filter_map(place).collect()
 }
 
 /// Whether a mapping is anonymous shared memory.

@@ -6,6 +6,7 @@ use crate::files::{FileId, FileRef, NestFiles};
 use crate::image::space::{KernelMapping, Mapping, MappingKind, Space};
 use crate::memory::{hugepages, shared, system_v};
 use crate::obstacle;
+use crate::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
@@ -61,13 +62,14 @@ pub fn relisting(now: Vec<maps::Mapping>, earlier: &[(maps::Mapping, VmFlags)]) 
 pub fn read(
     pid: Pid,
     dir: &ProcDir,
-    nest: &NestFiles<'_>,
+    around: &Surroundings<'_>,
     hole: (u64, u64),
     layout: Layout,
     brk: u64,
     all: &[(maps::Mapping, VmFlags)],
     obstacles: &mut Vec<Obstacle>,
 ) -> io::Result<Space> {
+    let nest = &around.files;
     let mut files = FileTable::new(nest);
     let mut mappings = Vec::with_capacity(all.len());
     let mut future_locks = 0;
@@ -81,7 +83,7 @@ pub fn read(
         if inside || Foothold::is_arena(mapping) || mapping.name == b"[vsyscall]" {
             continue;
         }
-        match classify(dir, mapping, flags, &mut files)? {
+        match classify(dir, mapping, flags, around, &mut files)? {
             Ok(kind) => mappings.push(portable(mapping, flags, kind)),
             Err((why, hint)) => {
                 obstacles.push(obstacle::mapping(
@@ -147,9 +149,19 @@ fn classify(
     dir: &ProcDir,
     mapping: &maps::Mapping,
     flags: &VmFlags,
+    around: &Surroundings<'_>,
     files: &mut FileTable<'_>,
 ) -> io::Result<Result<MappingKind, Refusal>> {
     let has = |flag: &[u8; 2]| flags.contains(flag);
+    let memory = shared::Memory::of(mapping).filter(|_| mapping.shared && !has(b"pk"));
+    if let Some((segment, manager, length)) = memory.and_then(|memory| around.segment(memory)) {
+        return Ok(Ok(MappingKind::Segment {
+            segment,
+            manager,
+            offset: mapping.offset,
+            length,
+        }));
+    }
     Ok(match mapping.name.as_slice() {
         b"[vdso]" => Ok(MappingKind::Kernel(KernelMapping::Vdso)),
         b"[vvar]" => Ok(MappingKind::Kernel(KernelMapping::Vvar)),

@@ -42,6 +42,12 @@ impl Pause {
     ///
     /// Among others [`CaptureError::Obstacles`] if the thread does not stop within two seconds. The program runs on.
     pub fn begin(host: i32) -> Result<Pause, CaptureError> {
+        Pause::begin_with(host, || ())
+    }
+
+    /// Like [`Pause::begin`], for a thread that cannot stop before `release` has ended its wait. The thread runs no further
+    /// instruction after that.
+    pub fn begin_with(host: i32, release: impl FnOnce()) -> Result<Pause, CaptureError> {
         let dir = ProcDir::process(host);
         let pid = Pid(dir.status()?.ns_pids.last().copied().ok_or(CaptureError::Gone)?);
         // Look for the refuge while the program runs, because this takes long.
@@ -51,6 +57,7 @@ impl Pause {
         sleeps.look(host, host);
         let running = Running::seize(host, Options::default())?;
         running.interrupt()?;
+        release();
         let (thread, stop) = await_stop(pid, running, Instant::now() + STOP_PATIENCE)?;
         let mut thread = Borrowed::new(thread)?;
         // Open the memory only now, because the process may have executed another program before it stopped.

@@ -15,7 +15,6 @@ use dunlin_proto::ids::{ImageId, SegmentId};
 use dunlin_proto::pages::ClientId;
 use dunlin_proto::peer::Purpose;
 use dunlin_proto::relocation::Reason;
-use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -115,15 +114,18 @@ impl Incoming {
         Ok(())
     }
 
-    /// Fails if the process has mapped segments elsewhere since the plan was made.
-    pub(super) fn check_segments(&self, index: usize) -> Result<(), Reason> {
-        let (plan, now) = (&self.prepared[index].plan.image.space, self.blanks[index].space());
-        let segments = |space: &Space| -> BTreeSet<SegmentId> {
-            let all = space.mappings.iter();
-            all.filter_map(|mapping| mapping.kind.segment()).collect()
-        };
-        let is_same = |segment: &SegmentId| windows(plan, *segment) == windows(now, *segment);
-        match segments(plan) == segments(now) && segments(now).iter().all(is_same) {
+    /// Fails if the process has changed a mapping of a segment since the plan was made.
+    pub(super) fn check_segments(&self, index: usize, process: &FrozenProcess) -> Result<(), Reason> {
+        fn segments(space: &Space) -> impl Iterator<Item = &Mapping> {
+            space.mappings.iter().filter(|mapping| mapping.kind.segment().is_some())
+        }
+        let planned = segments(&self.prepared[index].plan.image.space);
+        match process
+            .essence
+            .space
+            .as_ref()
+            .is_none_or(|now| segments(now).eq(planned))
+        {
             true => Ok(()),
             false => Err(Reason {
                 is_passing: true,

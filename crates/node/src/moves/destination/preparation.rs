@@ -110,16 +110,14 @@ impl Incoming {
             (own + least, own + most)
         });
         for mapping in &process.plan.image.space.mappings {
-            if let MappingKind::Segment {
-                segment,
-                manager,
-                length,
-                ..
-            } = mapping.kind
+            if let MappingKind::Segment { segment, manager, .. } = mapping.kind
                 && let Entry::Vacant(place) = self.common.memories.entry(segment)
             {
-                let memory = self.mover.segments.open(segment, length, manager);
-                place.insert(memory.map_err(|e| format!("its shared memory: {e}"))?);
+                let memory = self.mover.segments.open(segment, manager);
+                place.insert(memory.map_err(|error| Reason {
+                    is_passing: error.kind() == io::ErrorKind::NotFound,
+                    text: format!("its shared memory: {error}"),
+                })?);
             }
         }
         let blank =

@@ -63,8 +63,8 @@ impl Incoming {
             self.blanks[index]
                 .settle_stop(&process.essence, known)
                 .map_err(|e| e.to_string())?;
+            self.check_segments(index, process)?;
             let remade = self.with_kit(|this, kit| this.blanks[index].load(&process.essence, &stale, kit))?;
-            self.check_segments(index)?;
             self.make_children(index, process)?;
             steps::mark("children");
             let memory = (index, self.memory_of(index, process, came.map(|came| (came, remade)))?);

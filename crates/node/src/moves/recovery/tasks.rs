@@ -91,6 +91,15 @@ impl Mover {
             if self.hidden.kind(pid).is_some() {
                 continue;
             }
+            // Any thread may have been mapping a segment.
+            if self.segments.is_forwarding() {
+                let threads = ProcDir::process(host).threads().unwrap_or_default();
+                for tid in threads.into_iter().filter(|tid| *tid != host) {
+                    if let Err(error) = fetch_from_refuge(tid) {
+                        tracing::debug!(%pid, tid, %error, "whether a thread spins for the last daemon is not known");
+                    }
+                }
+            }
             let Some(abandoned) = found(pid, host) else {
                 match fetch_from_refuge(host) {
                     Ok(_) | Err(CaptureError::Gone) => {}

@@ -52,6 +52,7 @@ impl DepartedMove {
         let needed = mover.needed(&members.iter().map(|(_, host)| *host).collect());
         let stopped = std::mem::take(&mut frozen.prepared.party.stopped);
         for process in &stopped {
+            mover.segments.departs(process.source.host);
             if let Err(error) = process.hush() {
                 tracing::error!(pid = %process.source.pid, %error, "its descriptors may signal it once more");
             }
@@ -149,6 +150,7 @@ impl Mover {
         remember: impl FnOnce(Pid),
     ) -> io::Result<(Pid, i32)> {
         let comm = ProcDir::process(host).bytes("comm")?;
+        self.segments.departs(host);
         let left = into_image().map_err(io::Error::other)?;
         let number = left.keeper;
         self.hidden.insert(number, HiddenKind::Keeper);

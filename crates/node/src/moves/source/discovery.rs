@@ -169,6 +169,15 @@ impl Mover {
                 others.push(host);
             }
         }
+        let mut planned = BTreeSet::new();
+        if let Purpose::Examine { may_split } = purpose {
+            let candidates = self.segments.candidates(party).into_iter();
+            planned.extend(
+                candidates
+                    .filter(|one| may_split || one.staying.is_empty())
+                    .map(|one| one.memory),
+            );
+        }
         let moving = party.iter().map(|(_, host)| *host).collect();
         let files = NestFiles::new(self.nest.root(), &self.config.shared);
         Surroundings::new(
@@ -177,11 +186,7 @@ impl Mover {
             staying,
             others,
             self.edge.inside(),
-            Box::new(View::new(
-                self.nest.clone(),
-                self.segments.clone(),
-                purpose == Purpose::Examine { may_split: true },
-            )),
+            Box::new(View::new(self.nest.clone(), self.segments.clone(), planned)),
             files,
         )
     }

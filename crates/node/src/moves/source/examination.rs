@@ -69,6 +69,9 @@ impl Mover {
     }
 
     fn examine_party(&self, party: &mut Vec<(Pid, i32)>, to: Option<Slot>, may_split: bool) -> MoveOutcome {
+        if may_split && let Err(outcome) = self.memory_to_share(party) {
+            return outcome;
+        }
         let sources = match self.prepare_sources(party, 0, &mut Met::default(), Purpose::Examine { may_split }) {
             Ok(sources) => sources,
             Err(outcome) => return outcome,

@@ -1,77 +1,92 @@
-//! Finds the memory that moving processes share with others, which stay on this node.
+//! Makes segments of the memory that moving processes will reach by paging.
 
 use crate::failure::failure;
 use crate::moves::Mover;
-use dunlin_process::memory::shared;
+use crate::moves::outcome::MoveOutcome;
+use crate::moves::requests::GetClocks;
+use crate::segments::{Candidate, WriteRate};
 use dunlin_proto::control::{Failure, FailureKind};
-use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_proto::relocation::Reason;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::time::Instant;
 
 impl Mover {
-    /// Makes segments of the memory that these processes share with others, which stay here.
-    pub(crate) fn share_memory(&self, party: &[(Pid, i32)]) -> Result<(), Failure> {
-        for (memory, _) in self.shared_outside(party) {
-            if self.segments.segment_of(memory).is_some() {
-                continue;
-            }
-            self.segments.share(memory, &|| self.programs()).map_err(|error| {
-                let root = party.first().map_or(Pid(0), |(pid, _)| *pid);
+    /// The memory of these processes that must be a segment when they move. Fails with what is in the way.
+    pub(crate) fn memory_to_share(&self, party: &[(Pid, i32)]) -> Result<Vec<Candidate>, MoveOutcome> {
+        let candidates = self.segments.candidates(party);
+        let obstacles: Vec<_> = candidates
+            .iter()
+            .flat_map(|candidate| candidate.obstacles.clone())
+            .collect();
+        match obstacles.is_empty() {
+            true => Ok(candidates),
+            false => Err(MoveOutcome::Refused(obstacles)),
+        }
+    }
+
+    /// Makes segments of [that memory](Mover::memory_to_share), and returns them.
+    pub(crate) fn share_memory(&self, party: &[(Pid, i32)], tree: bool) -> Result<Vec<SegmentId>, MoveOutcome> {
+        let root = party.first().map_or(Pid(0), |(pid, _)| *pid);
+        let candidates = self.memory_to_share(party);
+        // A child that was forked just now belongs to the tree, and does not stay.
+        let is_split = candidates
+            .as_ref()
+            .map_or(true, |all| all.iter().any(|one| !one.staying.is_empty()));
+        let has_forked = tree
+            && is_split
+            && self
+                .party(root, true)
+                .is_ok_and(|now| now.iter().any(|member| !party.contains(member)));
+        let mut segments = Vec::new();
+        for candidate in if has_forked { Vec::new() } else { candidates? } {
+            segments.push(self.segments.share(&candidate).map_err(|error| {
                 let message = format!("process {root} was not moved: its shared memory cannot be served: {error}");
-                Failure {
+                MoveOutcome::Failed(Failure {
                     is_passing: Reason::from(error).is_passing,
                     ..failure(FailureKind::MoveFailed, message, Some("move the whole tree (--tree)"))
-                }
-            })?;
+                })
+            })?);
         }
-        Ok(())
+        Ok(segments)
     }
 
-    /// What a user should know before a process, or its tree, leaves others that share its memory. `None` if it does not.
-    pub fn sharing_note(&self, pid: Pid, tree: bool) -> Option<String> {
-        let party = self.party(pid, tree).ok()?;
-        let outside = self.shared_outside(&party);
-        let others: BTreeSet<Pid> = outside.into_values().flatten().collect();
-        let first = others.first()?;
-        let others = match others.len() - 1 {
-            0 => format!("process {first}, which stays"),
-            more => format!("process {first} and {more} more, which stay"),
+    /// What a user should know before a process, or its tree, leaves others that share its memory.
+    pub fn sharing_notes(&self, pid: Pid, to: Option<Slot>, tree: bool) -> Vec<String> {
+        let mut shared = self.segments.candidates(&self.party(pid, tree).unwrap_or_default());
+        shared.retain(|candidate| !candidate.staying.is_empty());
+        let others: BTreeSet<&Pid> = shared.iter().flat_map(|candidate| &candidate.staying).collect();
+        let others = match (others.first(), others.len()) {
+            (None, _) => return Vec::new(),
+            (Some(first), 1) => format!("process {first}, which stays"),
+            (Some(first), all) => format!("process {first} and {} more, which stay", all - 1),
         };
-        let took = match self.segments.median_wait_us() {
-            0.0 => String::new(),
-            us => format!("; that takes {us:.0} µs here (median)"),
+        let took = match to.and_then(|to| self.round_trip_us(to)) {
+            Some(us) => format!("; a round trip to that node takes {us} µs"),
+            None => String::new(),
         };
-        Some(format!(
-            "it shares memory with {others}: a page that both sides use goes over the network each time{took}"
-        ))
+        let WriteRate {
+            pages_per_second,
+            hot_pages,
+        } = WriteRate::measure(&shared);
+        let warning = format!(
+            "sharing may be slow: the memory has at least {pages_per_second:.0} changed pages a second, and {hot_pages} of its \
+             pages changed all the time; move all its processes together (--tree) if both sides use those"
+        );
+        let note =
+            format!("it shares memory with {others}: a page that both sides use goes over the network each time{took}");
+        [note].into_iter().chain((hot_pages > 0).then_some(warning)).collect()
     }
 
-    /// The anonymous memory that these processes share with others, by inode, and the others.
-    fn shared_outside(&self, party: &[(Pid, i32)]) -> BTreeMap<u64, BTreeSet<Pid>> {
-        let memories = |host: i32| {
-            let all = shared::of(host).into_iter();
-            all.filter(|(device, _)| *device == shared::ANONYMOUS)
-                .map(|(_, memory)| memory)
+    /// The shortest of a few requests to a node, in microseconds.
+    fn round_trip_us(&self, to: Slot) -> Option<u128> {
+        let ask = |_| {
+            let asked_at = Instant::now();
+            self.peers
+                .ask(to, &GetClocks)
+                .ok()
+                .map(|_| asked_at.elapsed().as_micros())
         };
-        let of_party: BTreeSet<u64> = party.iter().flat_map(|(_, host)| memories(*host)).collect();
-        let mut outside: BTreeMap<u64, BTreeSet<Pid>> = BTreeMap::new();
-        if of_party.is_empty() {
-            return outside;
-        }
-        for (host, pid) in self.programs() {
-            if party.iter().all(|(_, moving)| *moving != host) {
-                for memory in memories(host).filter(|memory| of_party.contains(memory)) {
-                    outside.entry(memory).or_default().insert(pid);
-                }
-            }
-        }
-        outside
-    }
-
-    /// The processes of the nest that run programs: their PIDs on the machine and in the nest.
-    fn programs(&self) -> Vec<(i32, Pid)> {
-        let mut all = self.neighbours();
-        all.retain(|(_, pid)| pid.0 > LAST_OWN_PID && self.hidden.kind(*pid).is_none());
-        all
+        (0..8).map_while(ask).min()
     }
 }

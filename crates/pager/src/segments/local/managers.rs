@@ -5,6 +5,7 @@ use dunlin_cluster::segment::{Access, Manager, Now, Origin};
 use dunlin_proto::ids::Slot;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 
 impl Local {
     /// A node has died. If it has managed the segment, `heir` does so from now on.
@@ -40,21 +41,32 @@ impl Local {
         self.act(now, None)
     }
 
-    /// Wants pages that this node cannot write yet. Returns whether there are none.
-    pub(in crate::segments) fn bring_home(&mut self, now: Now) -> io::Result<bool> {
-        /// How many pages are wanted at once.
-        const AT_ONCE: usize = 128;
-        let lacking_from = |page| self.member.lacking(page).take(AT_ONCE).collect::<Vec<u64>>();
-        let mut lacking = lacking_from(self.home_until);
-        if lacking.is_empty() {
-            lacking = lacking_from(0);
+    /// Fetches these pages for writing in the background, in place of those of an earlier call.
+    pub(in crate::segments) fn fetch(&mut self, now: Now, runs: Vec<Range<u64>>) -> io::Result<()> {
+        let pages = self.memory.pages();
+        self.to_fetch = runs.into_iter().map(|run| run.start..run.end.min(pages)).collect();
+        self.act(now, None)
+    }
+
+    /// Asks for the next pages of [`Local::fetch`] if few are on their way. Returns whether it did.
+    pub(super) fn fetch_more(&mut self, now: Now) -> bool {
+        /// How many pages are asked for together. A page fault may wait behind twice as many.
+        const BATCH: usize = 32;
+        if self.to_fetch.is_empty() || self.member.unanswered() > BATCH {
+            return false;
         }
-        self.home_until = lacking.first().copied().unwrap_or(0);
-        for page in &lacking {
-            self.member.fault(now, *page, Access::Write);
+        for _ in 0..BATCH {
+            match self.to_fetch.front_mut().and_then(Iterator::next) {
+                Some(page) => self.member.fetch(now, page, Access::Write),
+                None => drop(self.to_fetch.pop_front()),
+            }
         }
-        self.act(now, None)?;
-        Ok(lacking.is_empty())
+        true
+    }
+
+    /// Whether all pages are in the memory of this node, and of no other.
+    pub(in crate::segments) fn is_whole(&self) -> bool {
+        self.stall.is_none() && self.member.runs(1, |access| access != Some(Access::Write)).is_empty()
     }
 
     /// The node that manages the segment, and whether it is this one and ready.

@@ -1,11 +1,12 @@
 //! The words on which threads sleep while their pages are on another node.
 
 use super::Local;
-use crate::segments::message::{SegmentBody, SegmentMsg, WordWatch};
-use dunlin_cluster::segment::{Access, Now};
+use crate::segments::message::{SegmentBody, SegmentMsg};
+use dunlin_cluster::segment::{Access, Now, SleeperAction, WordState, WordWatch};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::segment::PAGE;
 use std::io;
+use std::ops::Range;
 
 impl Local {
     /// Whether there is a word at this offset. A mapping can be longer than the memory.
@@ -15,7 +16,7 @@ impl Local {
 
     /// Watches a word, or has the node do so that has the page.
     pub(in crate::segments) fn watch(&mut self, now: Now, watch: WordWatch) -> io::Result<()> {
-        /// The sleeper's node asks again later.
+        /// The sleepers of a watch that is dropped are woken later.
         const MAX_HOPS: u8 = 8;
         let page = watch.word / PAGE as u64;
         if self.member.access(page).is_some() {
@@ -33,20 +34,66 @@ impl Local {
         Ok(())
     }
 
-    /// A word has changed on which threads of this node sleep. They will write it, so the page is fetched first.
-    pub(super) fn changed(&mut self, now: Now, word: u64) {
-        self.to_wake.insert(word);
-        self.member.fault(now, word / PAGE as u64, Access::Write);
+    /// A thread of this node sleeps on a word and expects `value`.
+    pub(in crate::segments) fn sleeps(&mut self, now: Now, word: u64, value: u32) -> io::Result<()> {
+        if self.has_word(word) && self.stall.is_none() {
+            let state = self.word_state(word)?;
+            self.sleepers.sleeps(now, word, value, state);
+            self.note_mutex(word);
+        }
+        self.act(now, None)
     }
 
-    /// Wakes the threads that sleep on changed words of a page, which is here now.
-    pub(super) fn wake_sleepers(&mut self, page: u64) -> io::Result<()> {
-        let words = page * PAGE as u64..(page + 1) * PAGE as u64;
-        while let Some(word) = self.to_wake.range(words.clone()).next().copied() {
-            self.to_wake.remove(&word);
-            self.memory.wake(word)?;
+    pub(super) fn act_for_sleepers(&mut self, now: Now, action: SleeperAction) -> io::Result<()> {
+        match action {
+            SleeperAction::Watch(word, value) => self.watch(
+                now,
+                WordWatch {
+                    word,
+                    value,
+                    sleeper: self.here,
+                    hops: 0,
+                },
+            ),
+            SleeperAction::Fetch(word) => {
+                self.member.fault(now, word / PAGE as u64, Access::Write);
+                Ok(())
+            }
+        }
+    }
+
+    /// Wakes the threads that have waited for a page, which is here now.
+    pub(super) fn wake_sleepers(&mut self, now: Now, page: u64) -> io::Result<()> {
+        for word in self.sleepers.words(offsets(page)) {
+            let state = self.word_state(word)?;
+            if self.sleepers.page_came(word, state) {
+                self.member.hand_over(now, page);
+                self.memory.wake(word)?;
+            }
         }
         Ok(())
+    }
+
+    /// Wakes the threads that sleep on a lost page, so that they get their SIGBUS.
+    pub(super) fn page_is_lost(&mut self, page: u64) -> io::Result<()> {
+        for word in self.sleepers.words(offsets(page)) {
+            let state = self.word_state(word)?;
+            // The wake fills the hole with zeros for a moment, and no process may see those.
+            if self.sleepers.page_came(word, state) && self.spaces.iter_mut().all(|space| space.poison(page)) {
+                self.memory.wake(word)?;
+                self.memory.punch(page)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn word_state(&self, word: u64) -> io::Result<WordState> {
+        let page = word / PAGE as u64;
+        let value = self.member.access(page).map(|_| self.memory.word(word)).transpose()?;
+        Ok(WordState {
+            turn: self.member.turn(page),
+            value,
+        })
     }
 
     /// Tells the sleepers' node if a watched word has changed.
@@ -55,20 +102,30 @@ impl Local {
             self.watches.remove(watch);
             self.member.hand_over(now, watch.word / PAGE as u64);
             match watch.sleeper == self.here {
-                true => self.memory.wake(watch.word)?,
+                true => self.sleepers.changed(watch.word),
                 false => self.post(watch.sleeper, SegmentBody::Changed(watch.word)),
             }
         }
         Ok(())
     }
 
-    /// Has the next node watch the words of a page that leaves.
-    pub(super) fn pass_watches(&mut self, page: u64, to: Slot) {
-        for watch in self.watches.take(page * PAGE as u64, (page + 1) * PAGE as u64) {
-            if watch.sleeper != to {
-                self.post(to, SegmentBody::Watch(watch));
+    /// Has the next node watch the words of a page that is about to leave.
+    pub(super) fn page_leaves(&mut self, now: Now, page: u64, to: Slot) -> io::Result<()> {
+        for word in self.sleepers.words(offsets(page)) {
+            if self.memory.has(page) && self.memory.has_sleepers(word) {
+                let away = WordState {
+                    turn: self.member.turn(page),
+                    value: None,
+                };
+                self.sleepers.sleeps(now, word, self.memory.word(word)?, away);
             }
         }
+        for watch in self.watches.take(page * PAGE as u64, (page + 1) * PAGE as u64) {
+            if watch.sleeper != to {
+                self.passed_watches.push(watch);
+            }
+        }
+        Ok(())
     }
 
     fn post(&mut self, to: Slot, body: SegmentBody) {
@@ -77,4 +134,8 @@ impl Local {
             self.outbox.push((to, SegmentMsg { segment, body }));
         }
     }
+}
+
+fn offsets(page: u64) -> Range<u64> {
+    page * PAGE as u64..(page + 1) * PAGE as u64
 }

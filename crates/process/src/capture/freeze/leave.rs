@@ -7,7 +7,7 @@
 use crate::capture::PAGE;
 use crate::capture::freeze::Frozen;
 use crate::error::CaptureError;
-use crate::memory::system_v::attached;
+use crate::image::space::MappingKind;
 use crate::tracee::{SCRIPT_MASK, add_take};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::batch::Batch;
@@ -17,7 +17,7 @@ use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 
 impl Frozen {
-    /// Turns off O_ASYNC for all descriptors, and detaches System V shared memory. Call this after the commit and before a
+    /// Turns off O_ASYNC for all descriptors, and unmaps System V memory and segments. Call this after the commit and before a
     /// descriptor of the move is closed. Closing could otherwise send a signal, which would follow the process. And the
     /// process could not return while its keeper still had the segment.
     pub fn hush(&self) -> Result<(), CaptureError> {
@@ -34,8 +34,10 @@ impl Frozen {
                 script.attempt("fcntl", SYS_FCNTL, &[descriptor.number as u64, F_SETFL, flags]);
             }
         }
-        for (start, end, _) in attached(&self.source.plan.image.space.mappings) {
-            script.attempt("munmap", SYS_MUNMAP, &[start, end - start]);
+        for mapping in &self.source.plan.image.space.mappings {
+            if matches!(mapping.kind, MappingKind::SystemV(_) | MappingKind::Segment { .. }) && script.has_room() {
+                script.attempt("munmap", SYS_MUNMAP, &[mapping.start, mapping.end - mapping.start]);
+            }
         }
         if script.is_empty() {
             return Ok(());

@@ -44,17 +44,16 @@ impl Frozen {
             space::relisting(now, &source.listing)
         };
         let layout = source.dir.stat()?.layout;
-        let mut space = space::read(
+        let space = space::read(
             source.pid,
             &source.dir,
-            &around.files,
+            around,
             source.foothold.range(),
             layout,
             brk,
             &listing,
             obstacles,
         )?;
-        around.name_segments(&mut space);
         source.listing = listing;
         Ok(Some(space))
     }

@@ -3,71 +3,79 @@
 //! Only the node that has a page can see when another thread changes a word of it. It looks often at first, and less often
 //! while nothing changes.
 
-use super::message::WordWatch;
-use dunlin_cluster::segment::Now;
+use super::Now;
+use super::sleepers::WAKE_AFTER;
 use dunlin_proto::ids::Slot;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The pause between two looks at a word.
 const MIN_PAUSE: Duration = Duration::from_micros(20);
 const MAX_PAUSE: Duration = Duration::from_millis(1);
-/// A watch that the sleeper does not repeat for this long is over.
-const LASTS: Duration = Duration::from_millis(100);
 /// How many words can be watched in a segment.
 const MAX_WATCHES: usize = 4096;
+
+/// A word on which threads sleep in futex(2).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WordWatch {
+    /// The offset of the word in the segment.
+    pub word: u64,
+    /// The value that the threads expect.
+    pub value: u32,
+    /// The node of the threads.
+    pub sleeper: Slot,
+    /// How often the message was passed on, because the page was not where it was sought.
+    pub hops: u8,
+}
 
 #[derive(Debug)]
 struct Watched {
     value: u32,
     asked_at: Now,
-    pause: Duration,
     at: Now,
 }
 
 /// The watched words of a segment, each with the node of the sleepers.
 #[derive(Debug, Default)]
-pub(super) struct Watches(BTreeMap<(u64, Slot), Watched>);
+pub struct Watches(BTreeMap<(u64, Slot), Watched>);
 
 impl Watches {
-    pub(super) fn add(&mut self, now: Now, watch: &WordWatch) {
-        let known = self.0.get(&(watch.word, watch.sleeper));
-        let same = known.filter(|known| known.value == watch.value);
-        let (pause, at) = same.map_or((MIN_PAUSE, now), |known| (known.pause, known.at));
+    /// Watches a word until its sleepers are woken anyway.
+    pub fn add(&mut self, now: Now, watch: &WordWatch) {
         let watched = Watched {
             value: watch.value,
             asked_at: now,
-            pause,
-            at,
+            at: now + MIN_PAUSE,
         };
-        if known.is_some() || self.0.len() < MAX_WATCHES {
+        if self.0.len() < MAX_WATCHES {
             self.0.insert((watch.word, watch.sleeper), watched);
         }
     }
 
     /// When to call [`Watches::due`].
-    pub(super) fn next_timeout(&self) -> Option<Now> {
+    pub fn next_timeout(&self) -> Option<Now> {
         self.0.values().map(|watched| watched.at).min()
     }
 
     /// The watches whose words have to be looked at now. They are looked at later next time.
-    pub(super) fn due(&mut self, now: Now) -> Vec<WordWatch> {
-        self.0.retain(|_, watched| now < watched.asked_at + LASTS);
+    pub fn due(&mut self, now: Now) -> Vec<WordWatch> {
+        self.0.retain(|_, watched| now < watched.asked_at + WAKE_AFTER);
         let due = self.0.iter_mut().filter(|(_, watched)| watched.at <= now);
         due.map(|((word, sleeper), watched)| {
-            watched.pause = (watched.pause * 2).min(MAX_PAUSE);
-            watched.at = now + watched.pause;
+            watched.at = now + (now.saturating_sub(watched.asked_at) / 4).clamp(MIN_PAUSE, MAX_PAUSE);
             watch(*word, *sleeper, watched)
         })
         .collect()
     }
 
-    pub(super) fn remove(&mut self, watch: &WordWatch) {
+    /// Ends a watch, because the word has changed.
+    pub fn remove(&mut self, watch: &WordWatch) {
         self.0.remove(&(watch.word, watch.sleeper));
     }
 
     /// Takes out the watches of a range of words, because its page leaves.
-    pub(super) fn take(&mut self, from: u64, to: u64) -> Vec<WordWatch> {
+    pub fn take(&mut self, from: u64, to: u64) -> Vec<WordWatch> {
         let keys: Vec<_> = self
             .0
             .range((from, Slot(0))..(to, Slot(0)))

@@ -1,15 +1,47 @@
 //! Processes that leave others which share their memory. All go on with the same memory, on any number of nodes.
 
+mod futexes;
+mod named;
+#[path = "../support/mod.rs"]
 mod support;
 
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use support::agent::Agent;
 use support::{Workshop, spec_in};
 
 const SIGKILL: i32 = 9;
+
+fn set_up(name: &str) -> (Lab, Workshop) {
+    (Lab::up(name, &Options::default()), Workshop::new(name))
+}
+
+/// Starts an agent that has the functions of `programs/sharing.py`. It outlives the daemons.
+fn sharer(lab: &Lab, node: &str, workshop: &Workshop, name: &str) -> Agent {
+    let pid = lab
+        .node(node)
+        .run_detached_as(support::agent::agent_spec(workshop, name));
+    let mut agent = Agent::attach(workshop, name, pid);
+    assert_eq!(
+        agent.ask(&format!("exec({:?})", include_str!("../programs/sharing.py"))),
+        "None"
+    );
+    agent
+}
+
+/// Has an agent execute statements, which must not fail.
+#[track_caller]
+fn run(agent: &mut Agent, statements: &str) {
+    assert_eq!(agent.ask(&format!("{statements}; pass")), "done");
+}
+
+/// All that a command of dunlin prints.
+fn printed(lab: &Lab, arguments: &[&str]) -> String {
+    let output = lab.dunlin(arguments);
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
 
 /// Starts processes that count in the same memory. Returns the PID of the first one. They outlive the daemons.
 fn start_counters(lab: &Lab, workshop: &Workshop, processes: usize) -> Pid {
@@ -46,11 +78,12 @@ fn are_exact(lab: &Lab, workshop: &Workshop, first: Pid) {
 
 #[test]
 fn processes_count_exactly_wherever_they_move() {
-    let (lab, workshop) = (Lab::up("segments", &Options::default()), Workshop::new("segments"));
+    let (lab, workshop) = set_up("segments");
     let first = start_counters(&lab, &workshop, 4);
     let [one, two, three] = [1, 2, 3].map(|number| counter(&lab, first, number));
-    let verdict = lab.dunlin(&["can-move", &one.to_string(), "n2"]);
-    let verdict = String::from_utf8_lossy(&verdict.stdout);
+    let can_move = || printed(&lab, &["can-move", &one.to_string(), "n2"]);
+    lab.until("a warning", |_| can_move().contains("sharing may be slow"));
+    let verdict = can_move();
     assert!(verdict.starts_with("yes"), "{verdict}");
     assert!(verdict.contains("it shares memory with process"), "{verdict}");
     for (pid, to) in [
@@ -68,6 +101,10 @@ fn processes_count_exactly_wherever_they_move() {
     ] {
         lab.move_process(pid, to);
     }
+    lab.until("contended pages", |_| {
+        let listed = printed(&lab, &["ps"]);
+        listed.contains(&format!("{two} on n2 share memory without a name")) && listed.contains("fought over: 0x")
+    });
     are_exact(&lab, &workshop, first);
 }
 
@@ -89,10 +126,7 @@ fn is_served(workshop: &Workshop) -> bool {
 
 #[test]
 fn memory_that_only_one_node_uses_is_ordinary_again() {
-    let (lab, workshop) = (
-        Lab::up("segment-end", &Options::default()),
-        Workshop::new("segment-end"),
-    );
+    let (lab, workshop) = set_up("segment-end");
     let first = start_counters(&lab, &workshop, 2);
     let child = counter(&lab, first, 1);
     lab.move_process(child, "n2");
@@ -104,17 +138,18 @@ fn memory_that_only_one_node_uses_is_ordinary_again() {
 
 #[test]
 fn the_memory_survives_the_daemons_of_all_nodes() {
-    let (lab, workshop) = (
-        Lab::up("segment-kills", &Options::default()),
-        Workshop::new("segment-kills"),
-    );
+    let (lab, workshop) = set_up("segment-kills");
     let first = start_counters(&lab, &workshop, 3);
     for (number, to) in [(1, "n2"), (2, "n3")] {
         lab.move_process(counter(&lab, first, number), to);
     }
-    for round in 0..12 {
+    // `DUNLIN_SEGMENT_KILLS=120 DUNLIN_SEGMENT_PAUSE_MS=5000` makes this last ten minutes.
+    let setting = |name, usual| std::env::var(name).map_or(usual, |value| value.parse().unwrap());
+    for round in 0..setting("DUNLIN_SEGMENT_KILLS", 12usize) {
         let node = ["n1", "n2", "n3"][round % 3];
-        std::thread::sleep(Duration::from_millis(50 + 37 * round as u64));
+        std::thread::sleep(Duration::from_millis(
+            (setting("DUNLIN_SEGMENT_PAUSE_MS", 50) + 37 * (round % 12)) as u64,
+        ));
         lab.signal_daemon(node, SIGKILL);
         lab.start_daemon(node);
     }
@@ -123,10 +158,7 @@ fn the_memory_survives_the_daemons_of_all_nodes() {
 
 #[test]
 fn locks_work_between_nodes() {
-    let (lab, workshop) = (
-        Lab::up("segment-locks", &Options::default()),
-        Workshop::new("segment-locks"),
-    );
+    let (lab, workshop) = set_up("segment-locks");
     const TIMES: usize = 300;
     let program = workshop.compile("locks.c");
     let argv = [program.to_str().unwrap(), &TIMES.to_string()];
@@ -148,7 +180,7 @@ fn locks_work_between_nodes() {
 /// A process with shared memory and its two children. Each has one of the first pages, on a node of its own.
 fn family(lab: &Lab, workshop: &Workshop) -> [Agent; 3] {
     let (mut parent, _) = Agent::start(lab, workshop, "parent");
-    parent.ask("m = mmap.mmap(-1, 64 << 20)");
+    parent.ask("m = mmap.mmap(-1, 16 << 20)");
     parent.ask("m[:] = b'.' * len(m)");
     let (one, two) = (parent.fork("one"), parent.fork("two"));
     [parent, one, two]
@@ -156,24 +188,16 @@ fn family(lab: &Lab, workshop: &Workshop) -> [Agent; 3] {
 
 #[test]
 fn memory_follows_when_all_its_processes_have_left() {
-    let (lab, workshop) = (
-        Lab::up("segment-follows", &Options::default()),
-        Workshop::new("segment-follows"),
-    );
+    let (lab, workshop) = set_up("segment-follows");
     let [mut parent, mut one, mut two] = family(&lab, &workshop);
     for agent in [&one, &two, &parent] {
         lab.move_process(agent.pid, "n2");
     }
-    // The pages come in the background, and the processes have priority.
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while is_served(&workshop) {
-        assert!(Instant::now() < deadline, "its pages do not come");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    // The last move has waited for the pages.
     let output = lab.dunlin(&["lab", "off", "n1"]);
     assert!(output.status.success(), "{output:?}");
     talk(&mut [&mut parent, &mut one, &mut two], 0);
-    assert_eq!(parent.ask("m[:].count(b'.') > (63 << 20)"), "True");
+    assert_eq!(parent.ask("m[:].count(b'.') > (15 << 20)"), "True");
 }
 
 /// Each writes a word, and the others read it.
@@ -190,10 +214,7 @@ fn talk(agents: &mut [&mut Agent], round: usize) {
 
 #[test]
 fn a_dead_node_takes_only_the_pages_that_no_other_has() {
-    let (lab, workshop) = (
-        Lab::up("segment-death", &Options::default()),
-        Workshop::new("segment-death"),
-    );
+    let (lab, workshop) = set_up("segment-death");
     let [mut parent, mut one, mut two] = family(&lab, &workshop);
     lab.move_process(one.pid, "n2");
     lab.move_process(two.pid, "n3");
@@ -212,10 +233,7 @@ fn a_dead_node_takes_only_the_pages_that_no_other_has() {
 
 #[test]
 fn another_node_manages_the_memory_of_a_dead_one() {
-    let (lab, workshop) = (
-        Lab::up("segment-heir", &Options::default()),
-        Workshop::new("segment-heir"),
-    );
+    let (lab, workshop) = set_up("segment-heir");
     let [mut parent, mut one, mut two] = family(&lab, &workshop);
     lab.move_process(one.pid, "n2");
     lab.move_process(two.pid, "n3");
@@ -231,10 +249,7 @@ fn another_node_manages_the_memory_of_a_dead_one() {
 /// The outcomes that x86 forbids must not be seen between nodes either.
 #[test]
 fn programs_see_the_order_that_x86_promises() {
-    let (lab, workshop) = (
-        Lab::up("segment-order", &Options::default()),
-        Workshop::new("segment-order"),
-    );
+    let (lab, workshop) = set_up("segment-order");
     let program = workshop.compile("litmus.c");
     let argv = [program.to_str().unwrap(), "100"];
     let first = lab.node("n1").run_detached_as(spec_in(&workshop.path(""), &argv));

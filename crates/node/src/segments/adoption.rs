@@ -1,0 +1,288 @@
+//! Makes a segment of memory that running processes have mapped.
+//!
+//! Each process is stopped for a moment and *attached*: a userfaultfd(2) reports its accesses from then on. All pages are here
+//! meanwhile, so an attached process behaves like the others.
+//!
+//! The kernel refuses to register two kinds of mappings. They are replaced by mappings of the same memory:
+//! - An attachment of System V memory becomes a mapping of the file behind it.
+//! - A mapping that may never be written becomes one that may, with the same protection. The process needs that right.
+
+use super::names::{Name, Opened, path_of};
+use super::programs::{file_at, window};
+use super::records::{KeptSegment, KeptSpace, Stage};
+use super::table::{FOR_CALL, FOR_MOVE};
+use super::{Candidate, Sharing};
+use dunlin_nest::shm::{SYS_MMAP, SYS_SHMAT};
+use dunlin_pager::segments::{Faults, Window, new_label};
+use dunlin_process::error::CaptureError;
+use dunlin_process::memory::shared::{Memory, Place};
+use dunlin_process::memory::space;
+use dunlin_process::tracee::injection::{Injection, refused};
+use dunlin_process::tracee::pause::Pause;
+use dunlin_proto::ids::{Pid, SegmentId};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::segment::PAGE;
+use dunlin_sys::uffd::Uffd;
+use rustix::io::Errno;
+use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::io;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+const SYS_MPROTECT: i64 = 10;
+const MAP_SHARED_FIXED: u64 = 0x11;
+const SHM_REMAP: u64 = 0o40_000;
+/// How often to look for processes that were forked meanwhile.
+const MAX_ROUNDS: usize = 100;
+
+impl Sharing {
+    /// Makes a segment of memory, unless it is one, for a process that is about to move. After an error, no page has left.
+    pub fn share(&self, candidate: &Candidate) -> Result<SegmentId, CaptureError> {
+        let (memory, (host, place)) = (candidate.memory, candidate.mapped);
+        let open = || match &candidate.name {
+            Some(name) => self.names.open(memory, name),
+            None => Ok(Opened {
+                memory,
+                file: place.open(host)?,
+                attachment: None,
+            }),
+        };
+        self.adopt(memory, open, FOR_MOVE)
+    }
+
+    /// Like [`Sharing::share`]. The segment stays at least for `time`.
+    pub(super) fn adopt(
+        &self,
+        memory: Memory,
+        open: impl FnOnce() -> io::Result<Opened>,
+        time: Duration,
+    ) -> Result<SegmentId, CaptureError> {
+        let known = || self.table.of_memory(memory).map(|record| record.segment);
+        if let Some(segment) = known().filter(|segment| self.table.pin(*segment, time) == Some(Stage::Shared)) {
+            return Ok(segment);
+        }
+        let _adopting = lock(&self.adopting);
+        let segment = match known() {
+            Some(segment) => segment,
+            None => self.begin_adoption(open()?)?,
+        };
+        let record = self.table.get(segment).filter(|record| record.stage == Stage::Adopting);
+        let record = record.ok_or(CaptureError::Changed("its shared memory has changed"))?;
+        self.in_each(&record, |thread| {
+            self.attach_places(thread, &record, &self.places_of(thread.host, memory))
+        })?;
+        if let Memory::SystemV(id) = memory
+            && self.names.attachments(id)? > 1
+        {
+            return Err(CaptureError::Changed("its System V memory was attached"));
+        }
+        self.table.pin(segment, time);
+        self.enter(segment, Stage::Shared)?;
+        Ok(segment)
+    }
+
+    fn begin_adoption(&self, opened: Opened) -> io::Result<SegmentId> {
+        let _changing = lock(&self.changing);
+        if faults_of(opened.memory) == Faults::All {
+            self.begin_forwarding()?;
+        }
+        let segment = SegmentId {
+            manager: self.here,
+            nonce: dunlin_sys::random(),
+        };
+        let name = self.names.name_of(opened.memory);
+        let begun = self.begin(segment, self.here, opened, name, Stage::Adopting);
+        self.end_forwarding().and(begun).map(|()| segment)
+    }
+
+    /// Gives the processes of System V memory their attachments back. All pages are here.
+    pub(super) fn detach_all(&self, record: &KeptSegment) -> Result<(), CaptureError> {
+        let Memory::SystemV(_) = record.memory else {
+            return Ok(());
+        };
+        self.in_each(record, |thread| {
+            for place in self.places_of(thread.host, record.memory) {
+                // A process that has lost the right to attach the memory keeps its mapping.
+                if let Err(error) = attach_natively(thread, record, &place) {
+                    tracing::warn!(segment = %record.segment, %error, "shmdt(2) will fail in a process");
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Does something in each process that has the memory mapped, also in those that are forked meanwhile.
+    fn in_each(
+        &self,
+        record: &KeptSegment,
+        work: impl Fn(&mut Injection<'_>) -> Result<(), CaptureError> + Sync,
+    ) -> Result<(), CaptureError> {
+        let mut done = BTreeSet::new();
+        let has_it = |host| !self.places_of(host, record.memory).is_empty();
+        for _ in 0..MAX_ROUNDS {
+            let mut more = self.programs();
+            more.retain(|(_, host)| !done.contains(host) && has_it(*host));
+            if more.is_empty() {
+                return Ok(());
+            }
+            for (pid, host) in more {
+                self.table.pin(record.segment, FOR_CALL);
+                match self.inject(pid, host, || (), &work) {
+                    Err(error) if has_it(host) && !ProcDir::process(host).is_ending() => return Err(error),
+                    Ok(()) | Err(_) => drop(done.insert(host)),
+                }
+            }
+        }
+        Err(CaptureError::Forked)
+    }
+
+    /// Stops a thread and lets `work` make calls in it. `tid` and `host` are its TIDs in the nest and on this machine.
+    /// See [`Pause::begin_with`] for `release`. Only one thread of a process is used at a time.
+    pub(super) fn inject(
+        &self,
+        tid: Pid,
+        host: i32,
+        release: impl FnOnce() + Send,
+        work: impl FnOnce(&mut Injection<'_>) -> Result<(), CaptureError> + Send,
+    ) -> Result<(), CaptureError> {
+        let status = ProcDir::process(host).status()?;
+        match lock(&self.injected).entry(status.tgid) {
+            Entry::Vacant(place) if status.tracer == 0 => drop(place.insert(None)),
+            _ => return Err(CaptureError::Changed("a process that has the memory was traced")),
+        }
+        let work = |thread: &mut Injection<'_>| {
+            lock(&self.injected).insert(status.tgid, Some(tid));
+            let done = work(thread);
+            lock(&self.injected).insert(status.tgid, None);
+            done
+        };
+        // When this thread ends, the kernel also releases a tracee that has never stopped.
+        let done = std::thread::scope(|scope| {
+            let run = || Injection::run(Pause::begin_with(host, release)?, tid, &self.installer, work);
+            let thread = std::thread::Builder::new()
+                .name("attach".into())
+                .spawn_scoped(scope, run)?;
+            thread.join().unwrap_or_else(|_| Err(refused("see the daemon's log")))
+        });
+        lock(&self.injected).remove(&status.tgid);
+        done
+    }
+
+    /// Serves the page faults of these mappings of a stopped thread's process.
+    pub(super) fn attach_places(
+        &self,
+        thread: &Injection<'_>,
+        record: &KeptSegment,
+        places: &[Place],
+    ) -> Result<(), CaptureError> {
+        let uffd = thread.userfaultfd()?;
+        Faults::negotiate(&uffd).map_err(refused)?;
+        // All calls come first. Once a mapping is registered, they may wait for a message that nobody reads yet.
+        let mut windows = Vec::new();
+        for place in places {
+            if !place.may_write(thread.host) {
+                make_writable(thread, record, place)?;
+            }
+            if let Memory::SystemV(_) = record.memory
+                && !is_attached(thread.host, place)?
+            {
+                let number = thread.install(place.open(thread.host)?.into())?;
+                thread.closing(number, || map_over(thread, place, number))?;
+            }
+        }
+        for place in places {
+            match faults_of(record.memory).register(&uffd, &window(place)) {
+                Ok(()) => windows.push(window(place)),
+                Err(error) if error.errno().0 != Errno::BUSY.raw_os_error() => return Err(refused(error)),
+                // It was forked by a process that is attached, and is attached with it.
+                Err(_) if is_attached(thread.host, place)? => {}
+                Err(_) => return Err(CaptureError::Changed("pages of an earlier move were still coming")),
+            }
+        }
+        Ok(self.serve_space(record.segment, uffd, windows)?)
+    }
+
+    /// Serves the page faults of a process that arrives and does not run yet.
+    pub fn attach(&self, segment: SegmentId, uffd: Uffd, windows: Vec<Window>) -> io::Result<()> {
+        let is_shared = self.table.pin(segment, FOR_CALL) == Some(Stage::Shared);
+        let record = self
+            .table
+            .get(segment)
+            .filter(|_| is_shared)
+            .ok_or(io::ErrorKind::NotFound)?;
+        Faults::negotiate(&uffd).map_err(io::Error::other)?;
+        for window in &windows {
+            faults_of(record.memory)
+                .register(&uffd, window)
+                .map_err(io::Error::other)?;
+        }
+        self.serve_space(segment, uffd, windows)?;
+        self.table.unpin(segment);
+        Ok(())
+    }
+
+    fn serve_space(&self, segment: SegmentId, uffd: Uffd, windows: Vec<Window>) -> io::Result<()> {
+        if windows.is_empty() {
+            return Ok(());
+        }
+        let (label, kept, shelf) = (new_label(), KeptSpace { segment, windows }, self.nest.shelf());
+        shelf.keep(&label, &kept, &[uffd.as_fd()])?;
+        let attached = self.engine.attach(segment, uffd, kept.windows, label.clone());
+        self.alarm.processes_changed();
+        attached.or_else(|error| shelf.forget(&label).and(Err(error)))
+    }
+}
+
+fn faults_of(memory: Memory) -> Faults {
+    match memory {
+        Memory::Anonymous(_) => Faults::Holes,
+        Memory::SystemV(_) | Memory::File(_) => Faults::All,
+    }
+}
+
+/// Whether a mapping is served as a segment. The pager of a move does not ask for write protection.
+fn is_attached(host: i32, place: &Place) -> io::Result<bool> {
+    let listing = space::listing(&ProcDir::process(host))?;
+    let found = listing.iter().find(|(mapping, _)| mapping.start == place.start);
+    Ok(found.is_some_and(|(_, flags)| flags.contains(b"um") && flags.contains(b"uw")))
+}
+
+/// Maps the memory again, with the right to write. The kernel checks that the process has it.
+fn make_writable(thread: &Injection<'_>, record: &KeptSegment, place: &Place) -> Result<(), CaptureError> {
+    let Some(Name::File { name, .. }) = &record.name else {
+        return attach_natively(thread, record, place);
+    };
+    let number = thread.open(&path_of(name))?;
+    thread.closing(number, || {
+        match file_at(thread.host, number as i32) == Some(record.memory) {
+            true => map_over(thread, place, number),
+            false => Err(refused("another file has its name")),
+        }
+    })
+}
+
+fn map_over(thread: &Injection<'_>, place: &Place, number: u64) -> Result<(), CaptureError> {
+    let arguments = [
+        place.start,
+        place.end - place.start,
+        place.protection,
+        MAP_SHARED_FIXED,
+        number,
+        place.offset,
+    ];
+    thread.call(SYS_MMAP, &arguments).map(drop)
+}
+
+/// Replaces a mapping of whole System V memory by an attachment, see shmat(2).
+fn attach_natively(thread: &Injection<'_>, record: &KeptSegment, place: &Place) -> Result<(), CaptureError> {
+    let bytes = record.bytes.next_multiple_of(PAGE as u64);
+    let (Memory::SystemV(id), true) = (record.memory, (place.offset, place.end - place.start) == (0, bytes)) else {
+        return Err(refused("a mapping cannot be made again"));
+    };
+    thread.call(SYS_SHMAT, &[id as u64, place.start, SHM_REMAP])?;
+    thread
+        .call(SYS_MPROTECT, &[place.start, bytes, place.protection])
+        .map(drop)
+}

@@ -1,0 +1,172 @@
+//! Makes this node a member of a segment, and lets it go when its processes have left.
+//!
+//! A node tells the manager each time that it is about to use a segment. So the manager never ends a segment because of
+//! answers that a move has overtaken.
+
+use super::names::{Name, describe};
+use super::records::Stage;
+use super::table::FOR_MOVE;
+use super::upkeep::TidySegments;
+use super::{ANSWER_WITHIN, Sharing};
+use crate::peers::{Request, Services};
+use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_sys::mutex::lock;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io;
+use std::time::{Duration, Instant};
+
+/// Tells the manager that the sender is about to use a segment.
+#[derive(Debug, Serialize, Deserialize)]
+struct JoinSegment {
+    segment: SegmentId,
+}
+
+impl Request for JoinSegment {
+    const NAME: &'static str = "join segment";
+    /// `None` if the segment has ended.
+    type Reply = Option<Shape>;
+}
+
+/// What a node must know to make a replica.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Shape {
+    bytes: u64,
+    name: Option<Name>,
+}
+
+impl Sharing {
+    pub(super) fn serve_joins(self: &std::sync::Arc<Self>, services: &mut Services) {
+        services.add(self, |sharing, _, JoinSegment { segment }| {
+            sharing.table.with(segment, |row| row.joined_at = Instant::now());
+            let is_shared = sharing.table.pin(segment, Duration::ZERO) == Some(Stage::Shared);
+            Ok(sharing.shape_of(segment).filter(|_| is_shared))
+        });
+    }
+
+    pub(super) fn shape_of(&self, segment: SegmentId) -> Option<Shape> {
+        let record = self.table.get(segment)?;
+        // System V memory that was removed has lost its id with the last daemon. Its processes still call shmdt(2).
+        let removed = || match record.name {
+            Some(Name::SystemV(segment)) => Some(Name::SystemV(segment.removed())),
+            Some(Name::File { .. }) | None => None,
+        };
+        Some(Shape {
+            bytes: record.bytes,
+            name: self.names.name_of(record.memory).or_else(removed),
+        })
+    }
+
+    /// The memory of a segment, for a process that arrives. Fails with `NotFound` if the segment has just ended.
+    pub fn open(&self, segment: SegmentId, manager: Slot) -> io::Result<File> {
+        self.join(segment, manager, FOR_MOVE)?;
+        // /proc shows the name by which a mapped file was opened.
+        let record = self.table.get(segment).ok_or(io::ErrorKind::NotFound)?;
+        let name = record.name.filter(|name| matches!(name, Name::File { .. }));
+        match name.and_then(|name| self.names.open(record.memory, &name).ok()) {
+            Some(opened) => Ok(opened.file),
+            None => self.file_of(segment),
+        }
+    }
+
+    /// Makes this node a member of a segment, at least for `time`.
+    pub(super) fn join(&self, segment: SegmentId, manager: Slot, time: Duration) -> io::Result<()> {
+        let ended = || io::Error::new(io::ErrorKind::NotFound, "it has just become ordinary memory");
+        let announce = || {
+            self.peers
+                .ask(manager, &JoinSegment { segment })
+                .map_err(io::Error::other)?
+                .ok_or_else(ended)
+        };
+        if self.table.pin(segment, time).is_none() {
+            self.make_replica(segment, manager, announce()?)?;
+        }
+        if self.table.with(segment, |row| row.is_isolated) == Some(true) {
+            return Err(io::Error::other(
+                "this node was called dead while processes here used it; hint: end them first",
+            ));
+        }
+        let stage = self.table.pin(segment, time);
+        // The manager must hear this after the replica exists.
+        announce()?;
+        match stage {
+            Some(Stage::Shared) => Ok(()),
+            Some(Stage::Joining) => self.publish(segment),
+            Some(Stage::Adopting | Stage::Ending) | None => Err(ended()),
+        }
+    }
+
+    pub(super) fn make_replica(
+        &self,
+        segment: SegmentId,
+        manager: Slot,
+        Shape { bytes, name }: Shape,
+    ) -> io::Result<()> {
+        let _changing = lock(&self.changing);
+        if self.table.get(segment).is_some() {
+            return Ok(());
+        }
+        if name.is_some() {
+            self.begin_forwarding()?;
+        }
+        let made = self
+            .names
+            .make(name.as_ref(), bytes)
+            .map_err(|error| not_made(name.as_ref(), &error));
+        let begun = made.and_then(|opened| {
+            let memory = opened.memory;
+            self.begin(segment, manager, opened, name, Stage::Joining)
+                .or_else(|error| self.names.remove(memory).and(Err(error)))
+        });
+        self.end_forwarding().and(begun)
+    }
+
+    /// Lets the programs of this node find a replica.
+    pub(super) fn publish(&self, segment: SegmentId) -> io::Result<()> {
+        let _changing = lock(&self.changing);
+        if let Some(name) = self.table.get(segment).and_then(|record| record.name) {
+            self.names
+                .publish(&name, &self.file_of(segment)?)
+                .map_err(|error| not_made(Some(&name), &error))?;
+        }
+        self.enter(segment, Stage::Shared)
+    }
+
+    /// Notes that a process has moved to another node. Must be called while it still has its mappings here.
+    pub fn departs(&self, host: i32) {
+        for (segment, _) in self.segments_in(host) {
+            self.table.with(segment, |row| row.departed_at = Instant::now());
+            self.table.unpin(segment);
+        }
+    }
+
+    /// Waits until this node has no page of a segment any more, unless processes here still use it. Returns `false` if the
+    /// pages have stopped leaving.
+    pub fn await_evacuation(&self, segment: SegmentId) -> bool {
+        const PATIENCE: Duration = Duration::from_secs(15);
+        let (mut before, mut changed_at) = (Vec::new(), Instant::now());
+        while let Some(state) = self.state_of(segment).filter(|state| !self.is_used(state)) {
+            let held = self.engine.held(segment);
+            if held.is_empty() && !state.is_waiting {
+                break;
+            }
+            if held != before {
+                (before, changed_at) = (held, Instant::now());
+            } else if changed_at.elapsed() > PATIENCE {
+                return false;
+            } else {
+                let _ = self.peers.ask_within(state.manager, &TidySegments {}, ANSWER_WITHIN);
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        true
+    }
+}
+
+fn not_made(name: Option<&Name>, error: &io::Error) -> io::Error {
+    let hint = "if the node has other memory of this name, remove that";
+    io::Error::new(
+        error.kind(),
+        format!("{} cannot be made: {error}; hint: {hint}", describe(name)),
+    )
+}

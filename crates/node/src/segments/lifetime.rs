@@ -1,0 +1,178 @@
+//! Begins and ends a segment on this node, and continues those of an earlier daemon.
+
+use super::Sharing;
+use super::names::{Name, Opened};
+use super::records::{Forwarding, KeptSegment, KeptSpace, Stage};
+use dunlin_nest::Entry;
+use dunlin_pager::segments::Journal;
+use dunlin_process::memory::shared::Memory;
+use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::segment::SegmentMemory;
+use dunlin_sys::sysv::Attachment;
+use dunlin_sys::uffd::Uffd;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+/// The most segments of a node. Each takes six descriptors of the daemon.
+const MAX_SEGMENTS: usize = 1024;
+
+impl Sharing {
+    /// Serves again what an earlier daemon has served. Until then, its programs wait for pages.
+    pub fn restore(&self) -> io::Result<()> {
+        for Entry { record, fds, .. } in self.nest.shelf::<KeptSegment>().all()? {
+            let segment = record.segment;
+            if let Err(error) = self.take_up(record, fds) {
+                tracing::error!(%segment, %error, "shared memory cannot be served again: its programs wait");
+            }
+        }
+        for Entry { key, record, fds, .. } in self.nest.shelf::<KeptSpace>().all()? {
+            let fd = fds
+                .into_iter()
+                .next()
+                .ok_or(io::Error::from(io::ErrorKind::InvalidData));
+            let uffd = fd.and_then(|fd| Uffd::from_fd(fd).map_err(io::Error::other));
+            if let Err(error) = uffd.and_then(|uffd| self.engine.attach(record.segment, uffd, record.windows, key)) {
+                tracing::error!(segment = %record.segment, %error, "a program cannot be served again, and waits for shared memory");
+            }
+        }
+        self.alarm.processes_changed();
+        self.end_forwarding()
+    }
+
+    fn take_up(&self, record: KeptSegment, fds: Vec<OwnedFd>) -> io::Result<()> {
+        let [file, tape, pages, reader, writer] =
+            <[OwnedFd; 5]>::try_from(fds).map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?;
+        let memory = SegmentMemory::over(File::from(file), record.bytes, (reader, writer))?;
+        let attachment = record
+            .name
+            .as_ref()
+            .and_then(|name| self.names.open(record.memory, name).ok()?.attachment);
+        self.add(record, memory, Journal::take_up(tape, pages)?, attachment)
+    }
+
+    /// Begins to serve memory as a segment, in the stage `Adopting` or `Joining`. The caller holds `changing`.
+    pub(super) fn begin(
+        &self,
+        segment: SegmentId,
+        manager: Slot,
+        opened: Opened,
+        name: Option<Name>,
+        stage: Stage,
+    ) -> io::Result<()> {
+        if self.engine.states().len() >= MAX_SEGMENTS {
+            return Err(io::Error::other(format!(
+                "this node shares {MAX_SEGMENTS} memories with others already"
+            )));
+        }
+        let bytes = opened.file.metadata()?.len();
+        let record = KeptSegment {
+            segment,
+            memory: opened.memory,
+            bytes,
+            name,
+            stage,
+        };
+        let memory = SegmentMemory::over(opened.file, bytes, SegmentMemory::pipe()?)?;
+        let journal = Journal::begin(memory.pages(), manager, stage == Stage::Adopting)?;
+        let ([tape, pages], [reader, writer]) = (journal.parts(), memory.ends());
+        self.nest
+            .shelf()
+            .keep(segment, &record, &[memory.file().as_fd(), tape, pages, reader, writer])?;
+        self.add(record, memory, journal, opened.attachment)
+    }
+
+    fn add(
+        &self,
+        record: KeptSegment,
+        memory: SegmentMemory,
+        journal: Journal,
+        attachment: Option<Attachment>,
+    ) -> io::Result<()> {
+        self.watch_accesses(&record, memory.file(), true);
+        self.engine.add(record.segment, memory, journal)?;
+        self.table.insert(record, attachment);
+        Ok(())
+    }
+
+    /// The memory of a segment, open for reading and writing.
+    pub(super) fn file_of(&self, segment: SegmentId) -> io::Result<File> {
+        let file = self.engine.with_memory(segment, |memory| memory.file().try_clone());
+        file.ok_or(io::ErrorKind::NotFound)?
+    }
+
+    /// Enters the next stage, so that a later daemon knows it. `Ending` is never left.
+    pub(super) fn enter(&self, segment: SegmentId, stage: Stage) -> io::Result<()> {
+        let shelf = self.nest.shelf::<KeptSegment>();
+        let Entry { record, fds, .. } = shelf.get(segment)?.ok_or(io::ErrorKind::NotFound)?;
+        let fds: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
+        let entered = self.table.with(segment, |row| {
+            if row.record.stage == Stage::Ending && stage != Stage::Ending {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+            row.record.stage = stage;
+            shelf.keep_soon(segment, &KeptSegment { stage, ..record }, &fds)
+        });
+        entered.ok_or(io::ErrorKind::NotFound)?
+    }
+
+    /// Stops to serve a segment in the stage `Ending`. If all its pages are here, it is ordinary memory from now on.
+    /// Otherwise nobody here uses it, and it loses its name. After an error, this must be called again.
+    pub(super) fn end(&self, segment: SegmentId) -> io::Result<()> {
+        let _adopting = lock(&self.adopting);
+        let (Some(record), Some(state)) = (self.table.get(segment), self.state_of(segment)) else {
+            return Ok(());
+        };
+        self.enter(segment, Stage::Ending)?;
+        if self.engine.held(segment).first() == Some(&(0..state.pages)) {
+            self.wake_all(segment);
+            self.detach_all(&record).map_err(io::Error::other)?;
+        } else {
+            self.names.remove(record.memory)?;
+        }
+        let _changing = lock(&self.changing);
+        tracing::debug!(%segment, "a segment has ended");
+        self.watch_accesses(&record, &self.file_of(segment)?, false);
+        self.engine.remove(segment);
+        self.table.remove(segment);
+        let id = segment.to_string();
+        lock(&self.segments_of)
+            .values_mut()
+            .for_each(|rows| rows.retain(|row| row.id != id));
+        self.nest.shelf::<KeptSegment>().forget(segment)?;
+        self.end_forwarding()
+    }
+
+    fn watch_accesses(&self, record: &KeptSegment, file: &File, is_watched: bool) {
+        if let (Some(watch), Some(Name::File { .. })) = (&self.names.accesses, &record.name) {
+            // The watch only warns, and ends by itself after the first warning.
+            let _ = watch.set(file, is_watched);
+        }
+    }
+
+    /// Whether this node has a segment that programs can map anew.
+    pub fn is_forwarding(&self) -> bool {
+        self.table
+            .find(|record| !matches!(record.memory, Memory::Anonymous(_)))
+            .is_some()
+    }
+
+    /// Has init pass all new shared mappings to this daemon. The caller holds `changing`.
+    pub(super) fn begin_forwarding(&self) -> io::Result<()> {
+        if !self.nest.notifies_mappings() {
+            return Err(io::Error::other(
+                "this node's nest is of an older version; hint: drain and reboot the node",
+            ));
+        }
+        self.nest.shelf().keep("all", &Forwarding {}, &[])
+    }
+
+    /// Undoes [`Sharing::begin_forwarding`] if no segment needs it.
+    pub(super) fn end_forwarding(&self) -> io::Result<()> {
+        match self.is_forwarding() {
+            true => Ok(()),
+            false => self.nest.shelf::<Forwarding>().forget_soon("all"),
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Finds shared memory on other nodes for shm_open(3), sem_open(3) and shmat(2).
+//!
+//! If this node does not have the name, it asks all others. The one that has it makes a segment of the memory, and this node
+//! joins. Then the kernel carries the call out on the replica.
+//!
+//! A node notes that it is about to create a name before it asks. So of two nodes that create the same name, at least one
+//! learns of the other, and tries again.
+
+use super::Sharing;
+use super::names::Name;
+use super::records::Stage;
+use super::table::FOR_CALL;
+use crate::peers::{PeerError, Request, Services};
+use dunlin_nest::shm;
+use dunlin_process::memory::shared::Memory;
+use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::rights::Rights;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a call waits for memory that cannot be shared yet, and for nodes that do not answer. The voters call a silent
+/// node dead before that.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// How long the kernel may take to create a name.
+const CREATED_WITHIN: Duration = Duration::from_millis(500);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+
+/// Asks whether a node has memory with a name.
+#[derive(Debug, Serialize, Deserialize)]
+struct FindMemory {
+    key: MemoryKey,
+    /// The rights of the process that wants to use the memory. `None` if it only must not exist.
+    rights: Option<Rights>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum MemoryKey {
+    /// A name in /dev/shm.
+    File(Vec<u8>),
+    /// An id of System V shared memory.
+    SystemV(i32),
+}
+
+impl Request for FindMemory {
+    const NAME: &'static str = "find memory";
+    type Reply = FoundMemory;
+}
+
+/// The greatest answer of all nodes counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum FoundMemory {
+    Nothing,
+    /// A node has not answered.
+    Unknown,
+    /// The memory is being created, or cannot be shared at the moment.
+    Busy,
+    /// It exists, and the process may not both read and write it.
+    Denied,
+    /// It is this segment, with this manager.
+    Segment(SegmentId, Slot),
+}
+
+impl Sharing {
+    pub(super) fn serve_lookups(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |sharing, _, wanted: FindMemory| Ok(sharing.offer(&wanted)));
+    }
+
+    /// Prepares the openat(2) of a task, if the path at `address` is in the nest's /dev/shm.
+    pub(super) fn look_up_file(&self, host: i32, address: u64, flags: u32) -> Result<(), Errno> {
+        let (path, flags) = (shm::read_path(host, address), OFlags::from_bits_retain(flags));
+        let directory = || {
+            ProcDir::process(host)
+                .path(&format!("root{}", shm::DIRECTORY))
+                .metadata()
+        };
+        let name = shm::name_in(&path).filter(|_| directory().is_ok_and(|found| found.dev() == self.names.device));
+        let Some(name) = name else { return Ok(()) };
+        let is_exclusive = flags.contains(OFlags::CREATE | OFlags::EXCL);
+        let rights = (!is_exclusive).then(|| self.rights_of(host)).transpose()?;
+        let wanted = FindMemory {
+            key: MemoryKey::File(name.to_vec()),
+            rights,
+        };
+        match self.look_up(&wanted, flags.contains(OFlags::CREATE).then_some(name)) {
+            Err(Errno::ACCESS) if is_exclusive => Err(Errno::EXIST),
+            // The size of a segment is fixed.
+            Ok(Some(_)) if !is_exclusive && flags.contains(OFlags::TRUNC) => Err(Errno::BUSY),
+            found => found.map(drop),
+        }
+    }
+
+    /// Prepares the shmat(2) of a task.
+    pub(super) fn look_up_system_v(&self, host: i32, id: i32) -> Result<(), Errno> {
+        let wanted = FindMemory {
+            key: MemoryKey::SystemV(id),
+            rights: Some(self.rights_of(host)?),
+        };
+        self.look_up(&wanted, None).map(drop)
+    }
+
+    /// Brings memory to this node if another one has it. Returns its segment, if it is one. The caller creates the name
+    /// `creates` if nobody has it.
+    fn look_up(&self, wanted: &FindMemory, creates: Option<&[u8]>) -> Result<Option<SegmentId>, Errno> {
+        let (deadline, mut pause) = (Instant::now() + PATIENCE, Duration::from_millis(1));
+        loop {
+            let found = match self.find_here(&wanted.key) {
+                Ok(Some((memory, _))) => return Ok(self.table.of_memory(memory).map(|record| record.segment)),
+                Ok(None) => self.find_elsewhere(wanted, creates),
+                Err(busy) => busy,
+            };
+            match found {
+                FoundMemory::Nothing => return Ok(None),
+                FoundMemory::Denied => return Err(Errno::ACCESS),
+                FoundMemory::Segment(segment, manager) => match self.join(segment, manager, FOR_CALL) {
+                    Ok(()) => return Ok(Some(segment)),
+                    Err(error) => tracing::info!(%segment, %error, "memory of another node cannot be opened yet"),
+                },
+                // Programs must be able to make new memory while another node's daemon is down.
+                FoundMemory::Unknown if wanted.rights.is_none() || Instant::now() > deadline => return Ok(None),
+                FoundMemory::Unknown | FoundMemory::Busy => {}
+            }
+            if Instant::now() > deadline {
+                return Err(Errno::BUSY);
+            }
+            std::thread::sleep(pause + pause * (dunlin_sys::random() % 16) as u32 / 16);
+            pause = LONGEST_PAUSE.min(pause * 2);
+        }
+    }
+
+    fn find_elsewhere(&self, wanted: &FindMemory, creates: Option<&[u8]>) -> FoundMemory {
+        if let Some(name) = creates {
+            let (mut creating, now) = (lock(&self.creating), Instant::now());
+            creating.retain(|_, creation| creation.lookups > 0 || now < creation.until);
+            creating
+                .entry(name.to_vec())
+                .or_insert(Creation { lookups: 0, until: now })
+                .lookups += 1;
+        }
+        let replies = self.peers.ask_others(wanted, super::ANSWER_WITHIN).into_iter();
+        let replies = replies.map(|(_, reply)| match reply {
+            Ok(found) => found,
+            Err(PeerError::Away(_)) => FoundMemory::Nothing,
+            Err(_) => FoundMemory::Unknown,
+        });
+        let found = replies.max().unwrap_or(FoundMemory::Nothing);
+        if let Some(name) = creates
+            && let Some(creation) = lock(&self.creating).get_mut(name)
+        {
+            creation.lookups -= 1;
+            if found == FoundMemory::Nothing {
+                creation.until = Instant::now() + CREATED_WITHIN;
+            }
+        }
+        found
+    }
+
+    /// The memory with this name on this node, unless a program has removed the name on another one.
+    fn find_here(&self, key: &MemoryKey) -> Result<Option<(Memory, Name)>, FoundMemory> {
+        let find = || match key {
+            MemoryKey::File(name) => self.names.file(name),
+            MemoryKey::SystemV(id) => self
+                .names
+                .name_of(Memory::SystemV(*id))
+                .map(|name| (Memory::SystemV(*id), name)),
+        };
+        let changing = lock(&self.changing);
+        let found = find();
+        let Some(record) = found.as_ref().and_then(|(memory, _)| self.table.of_memory(*memory)) else {
+            return Ok(found);
+        };
+        drop(changing);
+        if let Some(Stage::Ending) | None = self.table.pin(record.segment, FOR_CALL) {
+            // The name stays only where all pages are.
+            return if self.engine.is_whole(record.segment) {
+                Ok(found)
+            } else {
+                Err(FoundMemory::Busy)
+            };
+        }
+        if let Some(members) = self.poll(record.segment) {
+            self.spread_removal(record.segment, &members);
+        }
+        Ok(find())
+    }
+
+    /// Answers the lookup of another node.
+    fn offer(&self, wanted: &FindMemory) -> FoundMemory {
+        let is_created = |creation: &Creation| creation.lookups > 0 || Instant::now() < creation.until;
+        let is_coming =
+            matches!(&wanted.key, MemoryKey::File(name) if lock(&self.creating).get(name).is_some_and(is_created));
+        let (memory, name) = match self.find_here(&wanted.key) {
+            Ok(Some(found)) => found,
+            Ok(None) if is_coming => return FoundMemory::Busy,
+            Ok(None) => return FoundMemory::Nothing,
+            Err(busy) => return busy,
+        };
+        if !wanted.rights.as_ref().is_some_and(|rights| name.admits(rights)) {
+            return FoundMemory::Denied;
+        }
+        let adopt = || {
+            self.adopt(memory, || self.names.open(memory, &name), FOR_CALL)
+                .map_err(|error| error.to_string())
+        };
+        if self.segment_of(memory).is_none()
+            && let Err(why) = self.may_offer(memory, &name).and_then(|()| adopt())
+        {
+            tracing::info!(%name, why, "another node cannot use this memory");
+        }
+        self.segment_of(memory)
+            .map_or(FoundMemory::Busy, |(segment, manager, _)| {
+                FoundMemory::Segment(segment, manager)
+            })
+    }
+
+    fn rights_of(&self, host: i32) -> Result<Rights, Errno> {
+        let status = ProcDir::process(host).status().map_err(|_| Errno::SRCH)?;
+        let capabilities = if self.names.has_namespace(host, "user") {
+            status.capabilities[2]
+        } else {
+            0
+        };
+        Ok(Rights {
+            user: status.uids[3],
+            group: status.gids[3],
+            groups: status.groups,
+            capabilities,
+        })
+    }
+}
+
+/// A name that programs of this node are about to create.
+pub(super) struct Creation {
+    /// How many of their calls are asking the other nodes.
+    lookups: usize,
+    /// Until when the kernel may be carrying a call out.
+    until: Instant,
+}

@@ -1,0 +1,155 @@
+//! Answers the calls by which programs open, map and detach shared memory.
+//!
+//! A new mapping of a segment must be attached before the program uses it. So the caller is stopped, and makes its call
+//! under our control. The kernel still checks its rights. If this daemon dies meanwhile, the caller repeats the call.
+
+use super::Sharing;
+use super::programs::file_at;
+use super::records::{KeptSegment, Stage};
+use super::table::FOR_CALL;
+use crate::calls::{Call, Handler};
+use dunlin_nest::Response;
+use dunlin_nest::shm::{SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMDT};
+use dunlin_process::error::CaptureError;
+use dunlin_process::memory::shared::{Memory, Place};
+use dunlin_process::tracee::injection::{ERESTARTNOINTR, Injection};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::segment::PAGE;
+use rustix::io::Errno;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const SYS_MUNMAP: i64 = 11;
+const SYS_MADVISE: i64 = 28;
+const MADV_DONTNEED_LOCKED: u64 = 24;
+const MAP_POPULATE: u64 = 0x8000;
+/// How long a call waits while a move or a debugger traces its caller.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The handler of the calls in [`dunlin_nest::shm`].
+pub fn handler(sharing: Arc<Sharing>) -> Handler {
+    let take = move |call: Call| {
+        // Where filters cannot be suspended, the calls that this daemon makes in a process come here, too.
+        if sharing.hidden.kind(call.tid()).is_some()
+            || lock(&sharing.injected).values().any(|tid| *tid == Some(call.tid()))
+        {
+            return;
+        }
+        let sharing = sharing.clone();
+        call.answer_by(
+            Response::Errno(Errno::NOMEM.raw_os_error()),
+            move |call| match sharing.answer(call) {
+                Ok(()) => Response::Continue,
+                Err(errno) => Response::Errno(errno.raw_os_error()),
+            },
+        );
+    };
+    Handler {
+        numbers: &[SYS_MMAP, SYS_SHMAT, SYS_SHMDT, SYS_OPENAT],
+        take: Box::new(take),
+    }
+}
+
+impl Sharing {
+    /// `Ok` means that the call is answered, or that the kernel may carry it out.
+    fn answer(&self, call: &Call) -> Result<(), Errno> {
+        let host = self.nest.host_pid(call.tid()).ok().flatten().ok_or(Errno::SRCH)?;
+        let memory = match call.nr {
+            SYS_OPENAT => return self.look_up_file(host, call.number(1), call.number(2) as u32),
+            SYS_MMAP => file_at(host, call.number(4) as i32),
+            SYS_SHMAT if self.names.has_namespace(host, "ipc") => {
+                self.look_up_system_v(host, call.number(0) as i32)?;
+                Some(Memory::SystemV(call.number(0) as i32))
+            }
+            SYS_SHMDT => self.attached_at(host, call.number(0)).first().map(|place| place.memory),
+            _ => None,
+        };
+        let Some(record) = memory.and_then(|memory| self.table.of_memory(memory)) else {
+            return Ok(());
+        };
+        if call.nr == SYS_SHMDT {
+            return self.make_call(call, host, |thread| self.detach(thread, call.number(0)));
+        }
+        match self.table.pin(record.segment, FOR_CALL) {
+            Some(Stage::Adopting | Stage::Joining | Stage::Shared) => {
+                self.make_call(call, host, |thread| self.map(thread, call, &record))
+            }
+            // This replica is being dropped, and the program would see zeros.
+            Some(Stage::Ending) if !self.engine.lacking(record.segment).is_empty() => Err(Errno::AGAIN),
+            Some(Stage::Ending) | None => Ok(()),
+        }
+    }
+
+    /// Stops the caller, and ends its call with the result of `work`.
+    fn make_call(
+        &self,
+        call: &Call,
+        host: i32,
+        work: impl Fn(&Injection<'_>) -> Result<i64, CaptureError> + Sync,
+    ) -> Result<(), Errno> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let mut is_answered = false;
+            let release = || {
+                is_answered = true;
+                call.respond(Response::Errno(ERESTARTNOINTR));
+            };
+            let done = self.inject(call.tid(), host, release, |thread| {
+                if !thread.repeats(call.nr) {
+                    return Ok(());
+                }
+                let result = work(thread);
+                thread.finish_call(*result.as_ref().unwrap_or(&-i64::from(Errno::ACCESS.raw_os_error())));
+                result.map(drop)
+            });
+            match done {
+                Ok(()) => return Ok(()),
+                Err(CaptureError::Changed(_)) if !is_answered && Instant::now() < deadline => {
+                    std::thread::sleep(Duration::from_millis(1))
+                }
+                Err(error) => {
+                    tracing::warn!(tid = %call.tid(), %error, "a program cannot map memory that other nodes share");
+                    return Err(Errno::ACCESS);
+                }
+            }
+        }
+    }
+
+    /// Makes a call of mmap(2) or shmat(2), and attaches the new mapping. After an error, there is no such mapping.
+    fn map(&self, thread: &Injection<'_>, call: &Call, record: &KeptSegment) -> Result<i64, CaptureError> {
+        let (mut arguments, mut bytes): ([u64; 6], _) = (std::array::from_fn(|index| call.number(index)), record.bytes);
+        if call.nr == SYS_MMAP {
+            (bytes, arguments[3]) = (arguments[1], arguments[3] & !MAP_POPULATE);
+        }
+        let result = thread.attempt(call.nr, &arguments)?;
+        let Ok(start) = u64::try_from(result) else {
+            return Ok(result);
+        };
+        let bytes = bytes.next_multiple_of(PAGE as u64);
+        let mut places = self.places_of(thread.host, record.memory);
+        places.retain(|place| place.start < start + bytes && start < place.end);
+        if let Err(error) = self.attach_places(thread, record, &places) {
+            thread.call(SYS_MUNMAP, &[start, bytes])?;
+            return Err(error);
+        }
+        // The kernel has filled the page table already if the memory is locked.
+        thread.call(SYS_MADVISE, &[start, bytes, MADV_DONTNEED_LOCKED])?;
+        Ok(result)
+    }
+
+    fn detach(&self, thread: &Injection<'_>, address: u64) -> Result<i64, CaptureError> {
+        for place in self.attached_at(thread.host, address) {
+            thread.call(SYS_MUNMAP, &[place.start, place.end - place.start])?;
+        }
+        Ok(0)
+    }
+
+    /// The mappings that shmdt(2) removes for this address.
+    fn attached_at(&self, host: i32, address: u64) -> Vec<Place> {
+        let mut places = self.places(host);
+        places.retain(|place| {
+            matches!(place.memory, Memory::SystemV(_)) && place.start.wrapping_sub(place.offset) == address
+        });
+        places
+    }
+}

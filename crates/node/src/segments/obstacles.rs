@@ -1,0 +1,221 @@
+//! Decides which memory of moving processes becomes a segment, and names what is in the way.
+
+use super::Sharing;
+use super::names::{Name, describe};
+use super::programs::open_files;
+use dunlin_process::memory::shared::{Memory, Place};
+use dunlin_process::obstacle::{obstacle, summary};
+use dunlin_proto::control::Obstacle;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::fdinfo::FdInfo;
+use dunlin_sys::procfs::{ProcDir, maps};
+use dunlin_sys::{pthread, vmcopy};
+use rustix::fs::{OFlags, SealFlags, fcntl_get_seals, fgetxattr};
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+/// A file or System V memory with more content than this follows its processes as a segment. Less is compared in the freeze.
+const LARGE_BYTES: u64 = 16 << 20;
+/// How much of a memory is searched for mutexes.
+const SEARCHED_BYTES: u64 = 16 << 20;
+const TOGETHER: &str = "move all its processes together (--tree)";
+
+/// Memory that is a segment, or must become one, when some processes move.
+pub struct Candidate {
+    /// Identifies it on this node.
+    pub memory: Memory,
+    /// The processes that have it mapped and stay.
+    pub staying: BTreeSet<Pid>,
+    /// Why it cannot become a segment.
+    pub obstacles: Vec<Obstacle>,
+    pub(super) name: Option<Name>,
+    /// A moving process's PID on this machine, and its mapping of the memory.
+    pub(super) mapped: (i32, Place),
+}
+
+/// What a process of the nest has mapped and open.
+struct Holdings {
+    pid: Pid,
+    host: i32,
+    places: Vec<Place>,
+    files: OnceCell<Vec<(i32, Memory)>>,
+    /// A descriptor with O_DIRECT.
+    direct: OnceCell<Option<i32>>,
+}
+
+impl Holdings {
+    fn maps(&self, memory: Memory) -> bool {
+        self.places.iter().any(|place| place.memory == memory)
+    }
+
+    fn files(&self) -> &[(i32, Memory)] {
+        self.files.get_or_init(|| open_files(self.host).collect())
+    }
+
+    /// The obstacle that the process has a descriptor of the memory.
+    fn descriptor(&self, memory: Memory, what: &str) -> Option<Obstacle> {
+        let Memory::File(_) = memory else { return None };
+        let (number, _) = self.files().iter().find(|(_, file)| *file == memory)?;
+        let why = "processes that stay here share this memory, and a descriptor does not reach pages on other nodes";
+        let hint = format!("close the descriptor after mmap(2), or {TOGETHER}");
+        Some(obstacle(
+            self.pid,
+            "descriptor",
+            format_args!("fd {number} ({what})"),
+            why,
+            hint,
+        ))
+    }
+
+    /// An obstacle in how the process uses memory that it has mapped.
+    fn mapping(&self, memory: Memory, name: Option<&Name>) -> Option<Obstacle> {
+        let places = || self.places.iter().filter(|place| place.memory == memory);
+        places().next()?;
+        let why = if places().any(|place| !place.is_shared) {
+            "a private mapping of it would miss the pages on other nodes".into()
+        } else if name.is_none()
+            && places().any(|place| !place.may_write(self.host))
+            && !ProcDir::process(self.host).is_ending()
+        {
+            "the kernel does not report the page faults of a process that may only read it".into()
+        } else {
+            let number = (*self.direct.get_or_init(|| self.find_direct()))?;
+            format!("fd {number} has O_DIRECT, and a direct transfer loses data if its page leaves the node")
+        };
+        Some(obstacle(self.pid, "sharing", describe(name), why, TOGETHER))
+    }
+
+    fn find_direct(&self) -> Option<i32> {
+        let dir = ProcDir::process(self.host);
+        self.files().iter().map(|(number, _)| *number).find(|number| {
+            let info = dir
+                .text(&format!("fdinfo/{number}"))
+                .ok()
+                .and_then(|text| FdInfo::parse(&text).ok());
+            // On a pipe, the flag means packets.
+            info.is_some_and(|info| info.flags & OFlags::DIRECT.bits() != 0)
+                && dir.link(&format!("fd/{number}")).is_ok_and(|path| path.is_absolute())
+        })
+    }
+}
+
+impl Sharing {
+    /// The memory of these processes that other nodes will reach by paging: what is a segment already, what processes that
+    /// stay have mapped, too, and large files and System V memory.
+    pub fn candidates(&self, party: &[(Pid, i32)]) -> Vec<Candidate> {
+        let mut mapped = BTreeMap::new();
+        for (pid, host) in party {
+            for place in self.places(*host).into_iter().filter(|place| place.is_shared) {
+                mapped.entry(place.memory).or_insert((*pid, *host, place));
+            }
+        }
+        if mapped.is_empty() {
+            return Vec::new();
+        }
+        let (all, moving): (_, BTreeSet<Pid>) = (self.holdings(), party.iter().map(|(pid, _)| *pid).collect());
+        let candidate = |(memory, (pid, host, place)): (Memory, (Pid, i32, Place))| {
+            let staying = all
+                .iter()
+                .filter(|other| !moving.contains(&other.pid) && other.maps(memory));
+            let staying: BTreeSet<Pid> = staying.map(|other| other.pid).collect();
+            let (name, mut obstacles) = (self.names.name_of(memory), Vec::new());
+            if self.segment_of(memory).is_none() {
+                let file = place.open(host).ok()?;
+                let is_large =
+                    !matches!(memory, Memory::Anonymous(_)) && file.metadata().ok()?.blocks() * 512 > LARGE_BYTES;
+                if staying.is_empty() && !is_large && self.table.of_memory(memory).is_none() {
+                    return None;
+                }
+                let what = describe(name.as_ref());
+                obstacles.extend(all.iter().filter_map(|one| {
+                    one.descriptor(memory, &what)
+                        .or_else(|| one.mapping(memory, name.as_ref()))
+                }));
+                let why = unfit(&file, name.as_ref())
+                    .or_else(|| inherits_priority(&file, host).filter(|_| !staying.is_empty()));
+                obstacles.extend(why.map(|why| obstacle(pid, "sharing", what, why, TOGETHER)));
+            }
+            // Memory that nobody leaves behind can also travel as a copy.
+            (obstacles.is_empty() || !staying.is_empty()).then_some(Candidate {
+                memory,
+                staying,
+                obstacles,
+                name,
+                mapped: (host, place),
+            })
+        };
+        mapped.into_iter().filter_map(candidate).collect()
+    }
+
+    /// Checks that memory can become a segment for a program of another node that opens it. Most programs never close the
+    /// descriptor of shm_open(3). So a descriptor is in the way only if its process has not mapped the memory.
+    pub(super) fn may_offer(&self, memory: Memory, name: &Name) -> Result<(), String> {
+        let file = self.names.open(memory, name).map_err(|error| error.to_string())?.file;
+        let all = self.holdings();
+        let find = |one: &Holdings| match one.maps(memory) {
+            true => one.mapping(memory, Some(name)),
+            false => one.descriptor(memory, &name.to_string()),
+        };
+        let has_mutex = || inherits_priority(&file, all.iter().find(|one| one.maps(memory))?.host);
+        let why = all.iter().find_map(find).map(|found| summary(&[found]));
+        why.or_else(|| unfit(&file, Some(name)))
+            .or_else(has_mutex)
+            .map_or(Ok(()), Err)
+    }
+
+    fn holdings(&self) -> Vec<Holdings> {
+        let of = |(pid, host)| Holdings {
+            pid,
+            host,
+            places: self.places(host),
+            files: OnceCell::new(),
+            direct: OnceCell::new(),
+        };
+        self.programs().into_iter().map(of).collect()
+    }
+}
+
+/// Why another node cannot have a replica of a file.
+fn unfit(file: &File, name: Option<&Name>) -> Option<String> {
+    let meta = file.metadata().ok()?;
+    let why = if meta.len() == 0 {
+        "it has no size yet"
+    } else if fcntl_get_seals(file).is_ok_and(|seals| seals.intersects(SealFlags::WRITE | SealFlags::FUTURE_WRITE)) {
+        "it is sealed against writing, so its pages cannot be taken out"
+    } else if meta.nlink() > u64::from(name.is_some()) {
+        "it has several names, or lies in a directory below /dev/shm"
+    } else {
+        fgetxattr(file, "system.posix_acl_access", &mut [0u8; 0][..]).ok()?;
+        "it has an access control list"
+    };
+    Some(why.into())
+}
+
+/// Looks for a mutex with priority inheritance. A kernel cannot wait for one whose holder is on another node.
+///
+/// Other data can look like such a mutex. So it counts only if the program has the function that makes one.
+fn inherits_priority(file: &File, host: i32) -> Option<String> {
+    const FUNCTION: &[u8] = b"pthread_mutexattr_setprotocol";
+    let mut content = vec![0; file.metadata().ok()?.len().min(SEARCHED_BYTES) as usize];
+    file.read_exact_at(&mut content, 0).ok()?;
+    let (at, _) = pthread::candidates(&content)
+        .into_iter()
+        .find(|(_, head)| head.inherits_priority())?;
+    let (mappings, memory) = (
+        maps::parse(&ProcDir::process(host).bytes("maps").ok()?).ok()?,
+        vmcopy::open_mem(host).ok()?,
+    );
+    // The names of imported functions are in the first mapping of an ELF file.
+    let mut heads = mappings
+        .iter()
+        .filter(|m| m.has_file() && !m.shared && m.offset == 0 && !m.name.ends_with(b"/libc.so.6"));
+    let imports_it = heads.any(|head| {
+        let mut bytes = vec![0; head.length().min(1 << 20) as usize];
+        vmcopy::read(&memory, head.start, &mut bytes).is_ok()
+            && bytes.split(|byte| *byte == 0).any(|name| name == FUNCTION)
+    });
+    imports_it
+        .then(|| format!("the mutex at offset {at:#x} has priority inheritance, which does not work between nodes"))
+}
