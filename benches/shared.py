@@ -6,10 +6,10 @@
     count     two processes that increment the same word without a pause
     semaphore two semaphores that two processes post in turn
     solver    a Jacobi relaxation by two processes on two nodes, against one process
+    relaxed   two processes that write different bytes of the same pages, with release consistency and without
 
 Exit code: 0 if nothing broke, 1 otherwise.
 """
-import subprocess
 import sys
 from pathlib import Path
 from statistics import median
@@ -42,12 +42,13 @@ def round_trip(lab):
     return took
 
 
-def shared(lab, what):
-    """Runs a workload whose child is on another node."""
-    go = lab.work / f"go-{what}"
+def shared(lab, what, node="n2"):
+    """Runs a workload on n1 whose child is on this node."""
+    go = lab.work / f"go-{what}-{node}"
     workload = lab.run("sharing", "LOG", go, what)
     child = Workload(workload.log, int(workload.lines("child")[0][0]), lab=lab)
-    lab.move(child, "n2")
+    if node != "n1":
+        lab.move(child, node)
     go.touch()
     workload.until("done")
     return workload
@@ -84,7 +85,15 @@ def solver(lab, quick):
     alone, both = median(values(workload, "alone")), median(values(workload, "both"))
     yield row("solver", "one iteration by two nodes", "µs", [both], against="µs by one process", reference=alone, ratio=alone / both,
               at_least=1.7, goal=">= 1.7 times as fast")
+    together = median(values(shared(lab, "solver", "n1"), "both"))
+    yield row("solver", "by two processes on one node", "µs", [together], against="µs by one process", reference=alone, ratio=alone / together)
+
+
+def relaxed(lab, quick):
+    """False sharing."""
+    strict = median(values(shared(lab, "strict"), "sweep"))
+    yield row("relaxed", "a sweep", "µs", values(shared(lab, "relaxed"), "sweep"), against="µs with one writer at a time", reference=strict)
 
 
 if __name__ == "__main__":
-    main("shared", __doc__, [faults, count, semaphore, solver])
+    main("shared", __doc__, [faults, count, semaphore, solver, relaxed])

@@ -1,12 +1,13 @@
 // Two processes that use the same memory, for benches/shared.py. One of them moves to another node before "go" appears.
 //
-// sharing LOG GO faults|count|semaphore|solver: writes to LOG
+// sharing LOG GO faults|count|semaphore|solver|strict|relaxed: writes to LOG
 //   ready                        the child's PID follows in a line "child PID"
 //   read MICROSECONDS            the first touch of a page that the other process has written
 //   write MICROSECONDS           the same, by a write
 //   count PER_SECOND             increments of one word by both
 //   round MICROSECONDS           two semaphores, posted in turn
 //   alone|both MICROSECONDS      one iteration of a Jacobi relaxation by one process, and by both
+//   sweep MICROSECONDS           both write their halves of the same pages many times, and meet at a barrier
 //   done
 
 #include <pthread.h>
@@ -22,6 +23,8 @@
 
 #define SIDE 2560
 #define PAGES 4000
+#define MIXED_PAGES 4
+#define MADV_RELEASE_CONSISTENCY 0x64750001
 
 struct shared {
     _Alignas(4096) pthread_barrier_t barrier;
@@ -96,6 +99,21 @@ static void solver(int own) {
     }
 }
 
+static void false_sharing(int own, volatile long (*mixed)[2][256]) {
+    for (int round = 0; round < 50; round++) {
+        double start = now();
+        for (int step = 0; step < 40000; step++)
+            for (int page = 0; page < MIXED_PAGES; page++)
+                for (int at = 64; at < 192; at++)
+                    mixed[page][own][at]++;
+        pthread_barrier_wait(&s->barrier);
+        if (!own)
+            fprintf(out, "sweep %.0f\n", now() - start);
+    }
+    if (mixed[0][!own][64] != 50 * 40000)
+        fprintf(out, "corrupt: writes are lost\n");
+}
+
 int main(int argc, char **argv) {
     (void)argc;
     const char *go = argv[2], *what = argv[3];
@@ -117,6 +135,9 @@ int main(int argc, char **argv) {
             if (i >= 5)
                 fprintf(out, "alone %.0f\n", now() - start);
         }
+    void *mixed = mmap(NULL, MIXED_PAGES * 4096, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    if (strcmp(what, "relaxed") == 0 && madvise(mixed, MIXED_PAGES * 4096, MADV_RELEASE_CONSISTENCY))
+        fprintf(out, "corrupt: no release consistency\n");
     int child = fork(), own = child == 0;
     if (!own)
         fprintf(out, "child %d\nready\n", child);
@@ -129,8 +150,10 @@ int main(int argc, char **argv) {
         count(own);
     else if (strcmp(what, "semaphore") == 0)
         semaphore(own);
-    else
+    else if (strcmp(what, "solver") == 0)
         solver(own);
+    else
+        false_sharing(own, mixed);
     pthread_barrier_wait(&s->barrier);
     if (!own) {
         waitpid(child, NULL, 0);

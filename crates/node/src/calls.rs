@@ -14,7 +14,7 @@
 //! |---|---|---|
 //! | clone, clone3, fork, vfork | none: they make tasks of the nest | `nest/src/init/steer.rs` |
 //! | kill, tkill, tgkill, rt_sigqueueinfo, rt_tgsigqueueinfo, pidfd_open | a process, in the caller's PID namespace | `signals/notified.rs` |
-//! | madvise with MADV_REMOVE | none | `moves/removed_pages.rs` |
+//! | madvise with MADV_REMOVE or MADV_RELEASE_CONSISTENCY | none | `moves/advice.rs` |
 //! | mmap with MAP_SHARED, shmat, shmdt, the openat of shm_open(3) | memory, by the caller's descriptors, IPC namespace or root | `segments/notified.rs` |
 //! | bind, listen | a port, in the socket's network namespace | `network/ports/notified.rs` |
 //! | pidfd_open, made by a traced thread for us | descriptors to be installed | `process/src/tracee/install.rs` |

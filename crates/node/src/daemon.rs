@@ -20,7 +20,7 @@ use crate::config::NodeConfig;
 use crate::directory::Directory;
 use crate::events::Events;
 use crate::members::{MembersError, Membership};
-use crate::moves::{Mover, RunStreams, removed_pages};
+use crate::moves::{Mover, RunStreams, advice};
 use crate::network::edge::{Edge, EdgeError, announce, gateway};
 use crate::network::names;
 use crate::network::ports::{self, Ports};
@@ -288,7 +288,7 @@ fn assemble(
     });
     let handlers = [
         Some(signals::notified::handler(signals.clone())),
-        Some(removed_pages::handler(mover.clone())),
+        Some(advice::handler(mover.clone())),
         Some(crate::segments::notified::handler(mover.segments.clone())),
         ports.clone().map(ports::notified::handler),
     ];

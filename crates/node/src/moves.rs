@@ -9,6 +9,7 @@
 //! thread. The home decides where its messages arrive ([`decisions`]). [`recovery`] continues the moves of an earlier
 //! daemon. Only the state machines decide which copy of a process may run.
 
+pub mod advice;
 mod ahead;
 mod arrivals;
 mod decisions;
@@ -29,7 +30,6 @@ mod rebirth;
 mod records;
 mod recovery;
 mod relatives;
-pub mod removed_pages;
 mod requests;
 mod run_streams;
 mod shared_memory;

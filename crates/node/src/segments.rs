@@ -20,6 +20,7 @@ pub mod notified;
 mod obstacles;
 mod programs;
 mod records;
+mod relaxed;
 mod sleepers;
 mod table;
 mod upkeep;

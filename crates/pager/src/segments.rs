@@ -28,7 +28,7 @@ use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::uffd::Uffd;
 use dunlin_transport::Channel;
 use link::Links;
-use local::Local;
+use local::{Local, Twins};
 use rustix::event::epoll;
 use rustix::fd::OwnedFd;
 use space::Space;
@@ -37,7 +37,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The most runs of pages that are listed at once.
 const MAX_RUNS: usize = 1024;
@@ -57,6 +57,8 @@ pub struct SegmentState {
     pub processes: usize,
     /// Whether this node waits for a page, or for the confirmation of one that it has sent.
     pub is_waiting: bool,
+    /// Whether this node has writes that it has not released.
+    pub has_twins: bool,
     /// What has come to this node lately.
     pub traffic: SegmentTraffic,
 }
@@ -82,6 +84,7 @@ struct Common {
     keys: AtomicU64,
     /// Pages have left since [`Outside::pages_left`] was called.
     have_left: AtomicBool,
+    twins: Twins,
 }
 
 /// The key of the bell in the epoll set.
@@ -129,6 +132,7 @@ impl Segments {
             epoll,
             keys: AtomicU64::new(BELL + 1),
             have_left: AtomicBool::new(false),
+            twins: Twins::default(),
         });
         let this = Arc::new_cyclic(|me| Segments {
             common,
@@ -164,6 +168,7 @@ impl Segments {
                 manager,
                 is_managed_here,
                 processes: segment.spaces.len(),
+                has_twins: !segment.journal.known().twins.is_empty(),
                 is_waiting: segment.member.unanswered() > 0,
                 traffic: segment.traffic.read(now),
             }
@@ -217,6 +222,21 @@ impl Segments {
     /// Whether all pages of a segment are on this node, and on no other.
     pub fn is_whole(&self, id: SegmentId) -> bool {
         self.lock().segments.get(&id).is_some_and(Local::is_whole)
+    }
+
+    /// Waits until all nodes see what threads here have written to relaxed segments. Returns `false` after the deadline.
+    pub fn release(&self, deadline: Instant) -> bool {
+        let Some(pending) = self.common.twins.release() else {
+            return true;
+        };
+        self.bell.ring();
+        while self.common.twins.release() == Some(pending) {
+            if Instant::now() > deadline {
+                return false;
+            }
+            std::thread::sleep(Duration::from_micros(100));
+        }
+        true
     }
 
     /// Stops to serve a segment. All its pages must be here: the programs have it as ordinary memory from now on.

@@ -11,6 +11,7 @@ use std::fs::File;
 use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
 
 const BASE: u64 = 0x1000_0000_0000;
 const PAGES: u64 = 64;
@@ -53,7 +54,7 @@ struct Node {
 }
 
 impl Node {
-    fn start(slot: u16, nodes: &Arc<Nodes>) -> Node {
+    fn start(slot: u16, nodes: &Arc<Nodes>, is_relaxed: bool) -> Node {
         let slot = Slot(slot);
         let segments = Segments::start(slot, Arc::new(Network(slot, nodes.clone()))).unwrap();
         nodes.0.lock().unwrap().insert(slot, Arc::downgrade(&segments));
@@ -61,6 +62,9 @@ impl Node {
         puppet.hand(0).map_shared(BASE, BYTES).unwrap();
         let link = format!("/proc/{}/map_files/{BASE:x}-{:x}", puppet.pid(), BASE + BYTES);
         let file = File::options().read(true).write(true).open(link).unwrap();
+        if is_relaxed {
+            dunlin_sys::shared::relax(&file).unwrap();
+        }
         let memory = SegmentMemory::over(file, BYTES, SegmentMemory::pipe().unwrap()).unwrap();
         segments
             .add(
@@ -88,7 +92,7 @@ impl Node {
 
 fn nodes(count: u16) -> Vec<Node> {
     let nodes = Arc::default();
-    (1..=count).map(|slot| Node::start(slot, &nodes)).collect()
+    (1..=count).map(|slot| Node::start(slot, &nodes, false)).collect()
 }
 
 #[test]
@@ -170,4 +174,27 @@ fn nodes_that_swap_all_their_pages_do_not_wait_for_each_other() {
         assert_eq!(two.verify(BASE, half, round, 0).unwrap(), None);
         assert_eq!(one.verify(BASE + half, half, round, 0).unwrap(), None);
     }
+}
+
+#[test]
+fn two_nodes_write_a_relaxed_page_at_once() {
+    let all = Arc::default();
+    let nodes = [1, 2].map(|slot| Node::start(slot, &all, true));
+    let has_page = |node: &Node| node.segments.with_memory(SEGMENT, |memory| memory.has(0)).unwrap();
+    let mut at_once = 0;
+    for round in 1..=200 {
+        // Reading other pages takes the time for which a node makes no twins after a release.
+        nodes[0].hand().fill(BASE + BYTES / 2, BYTES / 8, round, 0).unwrap();
+        nodes[1].hand().verify(BASE + BYTES / 2, BYTES / 8, round, 0).unwrap();
+        nodes[0].hand().poke(BASE, round).unwrap();
+        nodes[1].hand().poke(BASE + 8, round).unwrap();
+        at_once += usize::from(nodes.iter().all(has_page));
+        for node in &nodes {
+            assert!(node.segments.release(Instant::now() + Duration::from_secs(60)));
+        }
+        for node in &nodes {
+            assert_eq!([BASE, BASE + 8].map(|at| node.hand().peek(at).unwrap()), [round; 2]);
+        }
+    }
+    assert!(at_once > 0, "each write has taken the page from the other node");
 }

@@ -175,6 +175,7 @@ impl Filter {
         p.place(Label::Madvise);
         p.load(ARG2_LOW);
         p.jump_if(JUMP_EQ, MADV_REMOVE, Label::NotifyUnlessCookie);
+        p.jump_if(JUMP_EQ, crate::shared::MADV_RELEASE_CONSISTENCY, Label::Notify);
         p.ret(RET_ALLOW);
         p.place(Label::NotifyUnlessCookie);
         self.test_cookie(&mut p, Label::Notify);

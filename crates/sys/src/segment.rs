@@ -32,6 +32,7 @@ pub struct SegmentMemory {
     reader: OwnedFd,
     writer: OwnedFd,
     is_huge: bool,
+    is_relaxed: bool,
 }
 
 // SAFETY: the mapping belongs to this value alone, and nothing reads or writes it.
@@ -54,6 +55,7 @@ impl SegmentMemory {
         let (at, words) = (map(protection)?, map(ProtFlags::READ)?);
         let is_huge = may_be_huge() || file.metadata()?.blksize() > PAGE as u64;
         let memory = SegmentMemory {
+            is_relaxed: crate::shared::is_relaxed(&file),
             at: NonNull::new(at.cast()).ok_or(io::ErrorKind::OutOfMemory)?,
             words: NonNull::new(words.cast()).ok_or(io::ErrorKind::OutOfMemory)?,
             file,
@@ -90,6 +92,11 @@ impl SegmentMemory {
     /// [taken](SegmentMemory::take).
     pub fn may_be_huge(&self) -> bool {
         self.is_huge
+    }
+
+    /// Whether the memory was [relaxed](crate::shared::relax) when this value was made.
+    pub fn is_relaxed(&self) -> bool {
+        self.is_relaxed
     }
 
     /// Whether a page exists. A page that does not exist is a hole.

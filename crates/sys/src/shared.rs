@@ -1,9 +1,11 @@
 //! Anonymous shared memory, as mmap(2) makes it with MAP_SHARED and MAP_ANONYMOUS, together with a descriptor for it.
 //! No system call returns such a descriptor, so it comes from `/proc/self/map_files`.
 
+use rustix::fs::Mode;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::ptr;
 use std::sync::OnceLock;
 
@@ -21,6 +23,21 @@ pub fn make(bytes: u64) -> io::Result<File> {
     // SAFETY: mapped above, and never handed out.
     unsafe { munmap(at, length) }?;
     file
+}
+
+/// The advice of madvise(2) by which a program asks for release consistency. No kernel knows this number.
+pub const MADV_RELEASE_CONSISTENCY: u32 = 0x6475_0001;
+
+/// Marks such memory as release-consistent. The mark is the sticky bit of its inode, so it lasts as long as the memory.
+pub fn relax(memory: &File) -> io::Result<()> {
+    Ok(rustix::fs::fchmod(memory, Mode::from_raw_mode(0o1777))?)
+}
+
+/// Whether a file is such memory and has the mark of [`relax`].
+pub fn is_relaxed(memory: &File) -> bool {
+    let name = || std::fs::read_link(format!("/proc/self/fd/{}", memory.as_raw_fd()));
+    rustix::fs::fstat(memory).is_ok_and(|stat| stat.st_mode & Mode::SVTX.bits() != 0)
+        && name().is_ok_and(|name| name.as_os_str().as_encoded_bytes() == NAME)
 }
 
 /// The device of such memory, which is also that of memfds and of System V shared memory.
@@ -46,7 +63,6 @@ pub(crate) fn open_own(start: usize, length: usize) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::fd::AsRawFd;
     use std::os::unix::fs::FileExt;
 
     #[test]

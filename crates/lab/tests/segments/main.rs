@@ -157,6 +157,31 @@ fn the_memory_survives_the_daemons_of_all_nodes() {
 }
 
 #[test]
+fn writes_to_relaxed_pages_are_merged_through_moves_and_kills() {
+    let (lab, workshop) = set_up("segment-relaxed");
+    let program = workshop.compile("relaxed.c");
+    let first = lab
+        .node("n1")
+        .run_detached_as(spec_in(&workshop.path(""), &[program.to_str().unwrap()]));
+    for (number, node) in [
+        (1, "n2"),
+        (2, "n3"),
+        (1, "n1"),
+        (2, "n2"),
+        (1, "n3"),
+        (2, "n1"),
+        (2, "n2"),
+    ] {
+        lab.move_process(counter(&lab, first, number), node);
+        let before = lab.node("n1").logs(first);
+        lab.until("more rounds", |_| lab.node("n1").logs(first) != before);
+        lab.signal_daemon(node, SIGKILL);
+        lab.start_daemon(node);
+    }
+    are_exact(&lab, &workshop, first);
+}
+
+#[test]
 fn locks_work_between_nodes() {
     let (lab, workshop) = set_up("segment-locks");
     const TIMES: usize = 300;

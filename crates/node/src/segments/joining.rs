@@ -33,6 +33,7 @@ impl Request for JoinSegment {
 pub(super) struct Shape {
     bytes: u64,
     name: Option<Name>,
+    is_relaxed: bool,
 }
 
 impl Sharing {
@@ -53,6 +54,7 @@ impl Sharing {
         };
         Some(Shape {
             bytes: record.bytes,
+            is_relaxed: self.engine.with_memory(segment, |memory| memory.is_relaxed())?,
             name: self.names.name_of(record.memory).or_else(removed),
         })
     }
@@ -100,7 +102,11 @@ impl Sharing {
         &self,
         segment: SegmentId,
         manager: Slot,
-        Shape { bytes, name }: Shape,
+        Shape {
+            bytes,
+            name,
+            is_relaxed,
+        }: Shape,
     ) -> io::Result<()> {
         let _changing = lock(&self.changing);
         if self.table.get(segment).is_some() {
@@ -114,6 +120,9 @@ impl Sharing {
             .make(name.as_ref(), bytes)
             .map_err(|error| not_made(name.as_ref(), &error));
         let begun = made.and_then(|opened| {
+            if is_relaxed && name.is_none() {
+                dunlin_sys::shared::relax(&opened.file)?;
+            }
             let memory = opened.memory;
             self.begin(segment, manager, opened, name, Stage::Joining)
                 .or_else(|error| self.names.remove(memory).and(Err(error)))

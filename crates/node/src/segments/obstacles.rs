@@ -103,7 +103,7 @@ impl Holdings {
 
 impl Sharing {
     /// The memory of these processes that other nodes will reach by paging: what is a segment already, what processes that
-    /// stay have mapped, too, and large files and System V memory.
+    /// stay have mapped, too, large files and System V memory, and relaxed memory, whose mark a copy would lose.
     pub fn candidates(&self, party: &[(Pid, i32)]) -> Vec<Candidate> {
         let mut mapped = BTreeMap::new();
         for (pid, host) in party {
@@ -125,7 +125,11 @@ impl Sharing {
                 let file = place.open(host).ok()?;
                 let is_large =
                     !matches!(memory, Memory::Anonymous(_)) && file.metadata().ok()?.blocks() * 512 > LARGE_BYTES;
-                if staying.is_empty() && !is_large && self.table.of_memory(memory).is_none() {
+                if staying.is_empty()
+                    && !is_large
+                    && !dunlin_sys::shared::is_relaxed(&file)
+                    && self.table.of_memory(memory).is_none()
+                {
                     return None;
                 }
                 let what = describe(name.as_ref());

@@ -103,6 +103,7 @@ impl Sharing {
         };
         let has_it_open = |(_, host)| open_files(host).any(|(_, file)| file == memory);
         state.processes > 0
+            || state.has_twins
             || is_pinned
             || matches!(memory, Memory::File(_)) && self.programs().into_iter().any(has_it_open)
     }

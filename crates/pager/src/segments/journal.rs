@@ -1,7 +1,7 @@
 //! Records what a later daemon must know of a segment if this one is killed.
 //!
 //! The journal is a log on a [`Tape`]. The pages that were sent and not confirmed are in a file beside it, each at its own
-//! place. Another process holds both.
+//! place. So are twins and their changes. Another process holds both files.
 
 use dunlin_cluster::segment::{Entry, Held, Origin, Sent};
 use dunlin_proto::form;
@@ -11,7 +11,7 @@ use dunlin_sys::tape::Tape;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -21,6 +21,8 @@ const SHORT_BYTES: usize = 4 << 20;
 const TIMES_LONGER: usize = 4;
 /// The room in the log for the records of one page.
 const BYTES_PER_PAGE: usize = 1024;
+/// Where the twins begin in the file of kept pages. Each twin is followed by its changes.
+const TWINS_AT: u64 = 1 << 56;
 
 /// One record of the log.
 #[derive(Debug, Serialize, Deserialize)]
@@ -41,6 +43,8 @@ enum Record {
     Manages(Origin),
     /// Another node manages it from now on.
     Follows(Slot),
+    /// Whether a page has a twin from now on.
+    Twin(u64, bool),
 }
 
 /// What is known of the pages of a segment.
@@ -49,6 +53,7 @@ pub(super) struct Known {
     pub(super) held: BTreeMap<u64, Held>,
     pub(super) kept: BTreeMap<u64, Sent>,
     pub(super) entries: BTreeMap<u64, Entry>,
+    pub(super) twins: BTreeSet<u64>,
     /// A page that was about to be taken out when the daemon died.
     pub(super) taking: Option<(u64, Sent)>,
     /// Set if this node manages the segment.
@@ -67,6 +72,8 @@ impl Known {
                     self.kept.insert(page, sent);
                 }
             }
+            Record::Twin(page, true) => drop(self.twins.insert(page)),
+            Record::Twin(page, false) => drop(self.twins.remove(&page)),
             Record::NotTaken => self.taking = None,
             Record::Forgotten(page) => drop(self.kept.remove(&page)),
             Record::Entry(page, entry) => drop(self.entries.insert(page, entry)),
@@ -181,12 +188,11 @@ impl Journal {
 
     /// A kept page. `None` if it is not kept.
     pub(super) fn kept(&self, page: u64) -> io::Result<Option<Page>> {
-        if !self.known.kept.contains_key(&page) {
-            return Ok(None);
-        }
-        let mut content = [0; PAGE];
-        self.pages.read_exact_at(&mut content, page * PAGE as u64)?;
-        Ok(Some(content))
+        self.known
+            .kept
+            .contains_key(&page)
+            .then(|| self.read(page * PAGE as u64))
+            .transpose()
     }
 
     /// Discards a kept page.
@@ -195,8 +201,45 @@ impl Journal {
             return Ok(());
         }
         self.note(Record::Forgotten(page))?;
+        self.punch(page * PAGE as u64, 1)
+    }
+
+    pub(super) fn has_twin(&self, page: u64) -> bool {
+        self.known.twins.contains(&page)
+    }
+
+    pub(super) fn twin(&self, page: u64) -> io::Result<Option<Page>> {
+        self.has_twin(page).then(|| self.read(twin_at(page))).transpose()
+    }
+
+    pub(super) fn set_twin(&mut self, page: u64, content: &Page) -> io::Result<()> {
+        self.pages.write_all_at(content, twin_at(page))?;
+        self.note(Record::Twin(page, true))
+    }
+
+    pub(super) fn drop_twin(&mut self, page: u64) -> io::Result<()> {
+        self.note(Record::Twin(page, false))?;
+        self.punch(twin_at(page), 2)
+    }
+
+    /// What this node has changed in a twinned page that is elsewhere.
+    pub(super) fn changes(&self, page: u64) -> io::Result<Page> {
+        self.read(twin_at(page) + PAGE as u64)
+    }
+
+    pub(super) fn set_changes(&self, page: u64, changes: &Page) -> io::Result<()> {
+        self.pages.write_all_at(changes, twin_at(page) + PAGE as u64)
+    }
+
+    fn read(&self, offset: u64) -> io::Result<Page> {
+        let mut content = [0; PAGE];
+        self.pages.read_at(&mut content, offset)?;
+        Ok(content)
+    }
+
+    fn punch(&self, offset: u64, pages: u64) -> io::Result<()> {
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(fallocate(&self.pages, hole, page * PAGE as u64, PAGE as u64)?)
+        Ok(fallocate(&self.pages, hole, offset, pages * PAGE as u64)?)
     }
 
     fn note(&mut self, record: Record) -> io::Result<()> {
@@ -214,12 +257,14 @@ impl Journal {
             held,
             kept,
             entries,
+            twins,
             taking,
             origin,
             manager,
         } = self.known.clone();
         let first = origin.into_iter().map(Record::Manages);
         let first = first.chain(manager.into_iter().map(Record::Follows));
+        let first = first.chain(twins.into_iter().map(|page| Record::Twin(page, true)));
         let held = held.into_iter().map(|(page, held)| Record::Held(page, held));
         let kept = kept
             .into_iter()
@@ -233,6 +278,10 @@ impl Journal {
         self.base_bytes = log.len();
         self.tape.replace(&log).map_err(io::Error::other)
     }
+}
+
+fn twin_at(page: u64) -> u64 {
+    TWINS_AT + 2 * page * PAGE as u64
 }
 
 fn framed(record: &Record) -> io::Result<Vec<u8>> {

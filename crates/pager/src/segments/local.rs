@@ -7,7 +7,10 @@
 mod actions;
 mod managers;
 mod robust;
+mod twins;
 mod words;
+
+pub(super) use twins::Twins;
 
 use super::Common;
 use super::journal::Journal;
@@ -51,6 +54,8 @@ pub(super) struct Local {
     mutexes: BTreeSet<u64>,
     pub(super) traffic: TrafficMeter,
     stall: Option<Stall>,
+    /// Whether all twinned pages were asked for.
+    is_releasing: bool,
     /// Messages that came during the stall.
     postponed: VecDeque<(Slot, SegmentMsg)>,
     /// Messages to send to other nodes.
@@ -77,6 +82,7 @@ impl Local {
             }
         }
         let known = journal.known().clone();
+        common.twins.restore(known.twins.len());
         let managed_by = known.manager.unwrap_or(id.manager);
         let is_maker = matches!(known.origin, Some(Origin::Maker(_)));
         let is_there = |page| memory.has(page);
@@ -101,6 +107,7 @@ impl Local {
             mutexes: BTreeSet::new(),
             traffic: TrafficMeter::default(),
             stall: None,
+            is_releasing: false,
             postponed: VecDeque::new(),
             outbox: Vec::new(),
             inbox: VecDeque::new(),
@@ -130,6 +137,7 @@ impl Local {
         others
             .chain(self.member.next_timeout())
             .chain(self.sleepers.next_timeout())
+            .chain(self.release_at())
             .min()
     }
 
@@ -145,6 +153,9 @@ impl Local {
         }
         for watch in self.watches.due(now) {
             self.look_at(now, &watch)?;
+        }
+        if self.release_at().is_some_and(|at| at <= now) {
+            self.release(now);
         }
         self.sleepers.tick(now);
         self.member.tick(now);
@@ -213,9 +224,7 @@ impl Local {
                 Event::Fault { address, write, kind } => match space.faulted(address) {
                     // The file has grown on this node only.
                     Some(page) if page >= self.memory.pages() => drop(space.poison(page)),
-                    Some(page) if write || kind == FaultKind::WriteProtect => {
-                        self.member.fault(now, page, Access::Write)
-                    }
+                    Some(page) if write || kind == FaultKind::WriteProtect => self.write_fault(now, page)?,
                     Some(page) => self.member.fault(now, page, Access::Read),
                     None => {}
                 },

@@ -84,6 +84,13 @@ impl FrozenMove {
         let held = planned.iter().map(|(key, .., socket)| (*key, socket.clone()));
         self.sockets.hold(&mover.edge, by, held).map_err(LeaveError::from)?;
         party.stop()?;
+        let mut mappings = party
+            .stopped
+            .iter()
+            .flat_map(|frozen| &frozen.source.plan.image.space.mappings);
+        if mappings.any(|mapping| mapping.kind.segment().is_some()) {
+            mover.segments.release_writes()?;
+        }
         let parents = party.stopped.iter().map(|frozen| frozen.source.host);
         mover.pass_on_for(parents).map_err(|error| CaptureError::Kernel {
             what: "passing on what it did to its children",

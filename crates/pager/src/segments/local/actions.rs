@@ -2,15 +2,16 @@
 //!
 //! The kernel refuses to write-protect a page while its process forks or unmaps memory. That process may in turn wait for
 //! this daemon to read a message about another segment. So an action never waits: the segment *stalls*, and the action is
-//! tried again later.
+//! tried again later. A page that waits for a [release](super::twins) stalls its segment, too.
 
 use super::Local;
 use crate::segments::message::{SegmentMsg, invalid};
 use crate::segments::space::Outcome;
 use dunlin_cluster::segment::{Access, Body, Manager, ManagerAction, MemberAction, Now, PageMsg};
 use dunlin_proto::ids::Slot;
-use dunlin_sys::segment::Page;
+use dunlin_sys::segment::{PAGE, Page};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -63,10 +64,17 @@ impl Local {
 
     fn act_as_member(&mut self, now: Now, action: MemberAction, content: Option<&Page>) -> io::Result<()> {
         let is_ready = match action {
+            MemberAction::ForbidWrites(_) | MemberAction::Keep(..) if !self.may_publish() => false,
             MemberAction::Install(page, Access::Read)
             | MemberAction::ForbidWrites(page)
             | MemberAction::PutBack(page) => self.protect(page),
-            MemberAction::Keep(page, _) if self.memory.may_be_huge() => self.protect(page),
+            // After this record, a later daemon removes the page before it can protect it.
+            MemberAction::Store(page, held) if held.access.is_none() && self.journal.has_twin(page) => {
+                self.protect(page)
+            }
+            MemberAction::Keep(page, _) if self.memory.may_be_huge() || self.journal.has_twin(page) => {
+                self.protect(page)
+            }
             _ => true,
         };
         if !is_ready {
@@ -79,7 +87,12 @@ impl Local {
             return Ok(());
         }
         match action {
-            MemberAction::Store(page, held) => self.journal.held(page, held)?,
+            MemberAction::Store(page, held) => {
+                self.journal.held(page, held)?;
+                if held.access == Some(Access::Write) {
+                    self.drop_twin(now, page)?;
+                }
+            }
             MemberAction::Install(page, access) => {
                 let content = content.ok_or_else(|| invalid("a page without content"))?;
                 self.install(now, page, access, content)?;
@@ -87,9 +100,7 @@ impl Local {
                 self.note_mutexes(page, content);
             }
             MemberAction::AllowWrites(page) => {
-                self.make(page)?;
-                self.protected.remove(&page);
-                self.answer(page, true);
+                self.allow_writes(page)?;
                 self.wake_sleepers(now, page)?;
             }
             MemberAction::Wake(page) => {
@@ -99,13 +110,14 @@ impl Local {
             MemberAction::ForbidWrites(_) => {}
             MemberAction::Remove(page) => {
                 self.page_leaves(now, page, self.managed_by)?;
+                self.save_changes(page)?;
                 self.memory.punch(page)?;
                 self.common.have_left.store(true, Ordering::Relaxed);
             }
             MemberAction::Keep(page, sent) => {
                 self.page_leaves(now, page, sent.to)?;
                 self.journal.taking(page, sent)?;
-                insist(|| self.memory.take(page, self.journal.pages()))?;
+                self.take(page)?;
                 self.journal.keep(page)?;
                 self.common.have_left.store(true, Ordering::Relaxed);
             }
@@ -123,7 +135,10 @@ impl Local {
                 // An older version may still be kept, until its receiver has confirmed it.
                 let content = match (has_content, access) {
                     (false, _) => None,
-                    (true, Access::Read) => Some(self.memory.read(message.page)?),
+                    (true, Access::Read) => match self.journal.twin(message.page)? {
+                        None => Some(self.memory.read(message.page)?),
+                        twin => twin,
+                    },
                     (true, Access::Write) => {
                         let kept = self.journal.kept(message.page)?;
                         Some(kept.ok_or_else(|| invalid("a page that is not kept"))?)
@@ -136,6 +151,7 @@ impl Local {
                 for space in &mut self.spaces {
                     space.poison(page);
                 }
+                self.drop_twin(now, page)?;
                 self.page_is_lost(page)?;
             }
         }
@@ -146,12 +162,31 @@ impl Local {
         if access == Access::Write {
             self.protected.remove(&page);
         }
+        let merged = self.merge(page, content)?;
+        let content = merged.as_ref().unwrap_or(content);
         while !insist(|| self.memory.install(page, content))? {
             // A killed daemon has left it, or somebody has filled the hole through the file.
             self.memory.punch(page)?;
         }
         self.answer(page, access == Access::Write);
         self.wake_sleepers(now, page)
+    }
+
+    /// Takes a page out of the memory, and puts what the next node gets among the kept pages.
+    fn take(&mut self, page: u64) -> io::Result<()> {
+        let Some(twin) = self.journal.twin(page)? else {
+            return insist(|| self.memory.take(page, self.journal.pages()));
+        };
+        self.save_changes(page)?;
+        self.journal.pages().write_all_at(&twin, page * PAGE as u64)?;
+        self.memory.punch(page)
+    }
+
+    pub(super) fn allow_writes(&mut self, page: u64) -> io::Result<()> {
+        self.make(page)?;
+        self.protected.remove(&page);
+        self.answer(page, true);
+        Ok(())
     }
 
     fn answer(&mut self, page: u64, may_write: bool) {

@@ -1,4 +1,4 @@
-//! Answers madvise(2) with MADV_REMOVE, which removes pages of shared memory.
+//! Answers madvise(2) on shared memory: [`MADV_RELEASE_CONSISTENCY`], and MADV_REMOVE, which removes pages.
 //!
 //! The kernel tells the pager only that a process has dropped pages, not whether the memory has lost them. So a call on
 //! memory whose pages are still coming waits until they are here. On a segment, the call fails as on memory that does not
@@ -7,6 +7,7 @@
 use crate::calls::{Call, Handler};
 use crate::moves::Mover;
 use dunlin_nest::Response;
+use dunlin_sys::shared::MADV_RELEASE_CONSISTENCY;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +16,14 @@ const EOPNOTSUPP: i32 = 95;
 /// How often to check whether the process still exists.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The handler of madvise(2). The nest's filter passes on only calls with MADV_REMOVE.
+/// The handler of madvise(2). The nest's filter passes on only these two kinds of advice.
 pub fn handler(mover: Arc<Mover>) -> Handler {
     let take = move |call: Call| {
         let mover = mover.clone();
         call.answer_by(Response::Continue, move |call| {
+            if call.number(2) as u32 == MADV_RELEASE_CONSISTENCY {
+                return relax(&mover, call);
+            }
             if is_on_segment(&mover, call) {
                 return Response::Errno(EOPNOTSUPP);
             }
@@ -30,6 +34,16 @@ pub fn handler(mover: Arc<Mover>) -> Handler {
     Handler {
         numbers: &[SYS_MADVISE],
         take: Box::new(take),
+    }
+}
+
+fn relax(mover: &Mover, call: &Call) -> Response {
+    let Ok(Some(host)) = mover.nest.host_pid(call.tid()) else {
+        return Response::Continue;
+    };
+    match mover.segments.relax(host, call.number(0), call.number(1)) {
+        Ok(()) => Response::Value(0),
+        Err(errno) => Response::Errno(errno.raw_os_error()),
     }
 }
 
