@@ -19,6 +19,7 @@ pub mod foreground;
 pub mod fuse;
 pub mod handle;
 pub mod inspect;
+pub mod ipc;
 pub mod lending;
 pub mod links;
 pub mod mutex;

@@ -42,6 +42,22 @@ impl Rights {
         Ok(act())
     }
 
+    /// Makes these the effective IDs and capabilities of the calling thread, which must be root and end afterwards.
+    /// System V IPC checks those. The real and saved IDs stay, so the user cannot signal or trace the thread.
+    pub fn assume(&self) -> Result<(), Errno> {
+        const UNCHANGED: u32 = u32::MAX;
+        let [_, permitted, inheritable] = capabilities()?;
+        set_groups(&self.groups)?;
+        for (call, id) in [(libc::SYS_setresgid, self.group), (libc::SYS_setresuid, self.user)] {
+            if id == UNCHANGED {
+                return Err(Errno(libc::EINVAL));
+            }
+            // SAFETY: numbers only; as a raw call it changes the calling thread alone.
+            check(unsafe { libc::syscall(call, UNCHANGED, id, UNCHANGED) })?;
+        }
+        set_capabilities([self.capabilities & permitted, permitted, inheritable])
+    }
+
     /// Whether this group is among the group IDs.
     pub fn has_group(&self, group: u32) -> bool {
         self.group == group || self.groups.contains(&group)

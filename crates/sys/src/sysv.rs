@@ -2,6 +2,7 @@
 //!
 //! Its ids mean something in one IPC namespace only, so each function gets the namespace (`/proc/PID/ns/ipc`).
 
+use crate::ipc::{NextId, ObjectKind};
 use crate::namespace::in_ipc;
 use crate::{Errno, check};
 use rustix::fd::BorrowedFd;
@@ -58,7 +59,7 @@ pub fn make(namespace: BorrowedFd<'_>, segment: &Segment) -> io::Result<()> {
         if segment.key != libc::IPC_PRIVATE && unsafe { libc::shmget(segment.key, 0, 0) } >= 0 {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        std::fs::write("/proc/sys/kernel/shm_next_id", segment.id.to_string())?;
+        let _next = NextId::set(ObjectKind::Memory, segment.id)?;
         let flags = libc::IPC_CREAT | libc::IPC_EXCL | (segment.mode & 0o777) as i32;
         // SAFETY: a call on plain integers.
         let id = done(unsafe { libc::shmget(segment.key, segment.bytes as usize, flags) })?;

@@ -37,6 +37,16 @@ pub fn write(mem: &File, address: u64, bytes: &[u8]) -> io::Result<()> {
     mem.write_all_at(bytes, address)
 }
 
+/// Writes `bytes` at `address` if the process itself could. Returns how many were written.
+pub fn store(pid: i32, address: u64, bytes: &[u8]) -> Result<usize, Errno> {
+    let [local, remote] = [bytes.as_ptr() as u64, address].map(|start| libc::iovec {
+        iov_base: start as *mut libc::c_void,
+        iov_len: bytes.len(),
+    });
+    // SAFETY: the kernel only reads `bytes`, and checks the remote address against the other process's address space.
+    check(unsafe { libc::process_vm_writev(pid, &local, 1, &remote, 1, 0) } as i64).map(|n| n as usize)
+}
+
 /// A range of another process's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
