@@ -11,6 +11,7 @@
 
 mod connection;
 mod failure;
+mod ipc;
 mod lease;
 mod start;
 mod steer;

@@ -4,6 +4,8 @@
 pub const SYS_MMAP: i64 = 9;
 /// That of shmat(2).
 pub const SYS_SHMAT: i64 = 30;
+/// That of shmctl(2).
+pub const SYS_SHMCTL: i64 = 31;
 /// That of shmdt(2).
 pub const SYS_SHMDT: i64 = 67;
 /// That of openat(2).

@@ -16,6 +16,8 @@
 //! | kill, tkill, tgkill, rt_sigqueueinfo, rt_tgsigqueueinfo, pidfd_open | a process, in the caller's PID namespace | `signals/notified.rs` |
 //! | madvise with MADV_REMOVE or MADV_RELEASE_CONSISTENCY | none | `moves/advice.rs` |
 //! | mmap with MAP_SHARED, shmat, shmdt, the openat of shm_open(3) | memory, by the caller's descriptors, IPC namespace or root | `segments/notified.rs` |
+//! | semget, msgget, shmget | a key, in the caller's IPC namespace | `ipc/keys.rs` |
+//! | semop, semtimedop, semctl, msgsnd, msgrcv, msgctl, shmctl | an id, in the caller's IPC namespace | `ipc/forward.rs` |
 //! | bind, listen | a port, in the socket's network namespace | `network/ports/notified.rs` |
 //! | pidfd_open, made by a traced thread for us | descriptors to be installed | `process/src/tracee/install.rs` |
 
@@ -29,10 +31,14 @@ use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::Caller;
 use dunlin_sys::foothold::{Table, take_descriptor};
 use dunlin_sys::namespace;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::status::Status;
+use dunlin_sys::rights::Rights;
+use dunlin_sys::vmcopy::{self, Span};
 use rustix::io::Errno;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// A capability, with its number in `linux/capability.h`. See capabilities(7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +80,7 @@ impl Calls {
             calls: self.clone(),
             id,
             tid,
+            host: OnceLock::new(),
             nr,
             arguments,
             unanswered: Some(Response::Continue),
@@ -90,6 +97,7 @@ pub struct Call {
     calls: Arc<Calls>,
     id: u64,
     tid: Pid,
+    host: OnceLock<i32>,
     /// The x86-64 number of the call.
     pub nr: i64,
     arguments: [u64; 6],
@@ -130,6 +138,55 @@ impl Call {
     pub fn process(&self, index: usize) -> io::Result<Option<Pid>> {
         let is_nests = self.is_in_nests(NamespaceKind::Pid)?;
         Ok(is_nests.then_some(Pid(self.arguments[index] as i32)))
+    }
+
+    /// The arguments of a System V call. `None` if the caller has an IPC namespace of its own.
+    pub fn ipc_arguments(&self) -> io::Result<Option<[u64; 6]>> {
+        Ok(self.is_in_nests(NamespaceKind::Ipc)?.then_some(self.arguments))
+    }
+
+    /// Identifies the call. The next daemon gets an unanswered call with the same number.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Whether a signal, a stop or a tracer waits for the caller.
+    ///
+    /// The caller sleeps interruptibly at first. When it is woken, it sleeps again, and only a fatal signal ends that
+    /// sleep (SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV). So its state tells exactly whether the kernel has chosen it.
+    pub fn is_interrupted(&self) -> io::Result<bool> {
+        let (state, _) = self.calls.directory.proc.activity(self.tid)?.ok_or_else(gone)?;
+        self.check_waiting()?;
+        Ok(state == 'D')
+    }
+
+    /// The caller's effective user and groups, and its capabilities in the nest.
+    pub fn rights(&self) -> io::Result<Rights> {
+        let status = self.status()?;
+        let is_nests = self.is_in_nests(NamespaceKind::User)?;
+        Ok(Rights {
+            user: status.uids[1],
+            group: status.gids[1],
+            groups: status.groups,
+            capabilities: if is_nests { status.capabilities[2] } else { 0 },
+        })
+    }
+
+    /// Reads the caller's memory as its call would: this fails where the caller may not read.
+    pub fn read(&self, address: u64, into: &mut [u8]) -> io::Result<()> {
+        let len = into.len();
+        match vmcopy::gather(self.host()?, &[Span { address, len }], into)? == len {
+            true => self.check_waiting(),
+            false => Err(Errno::FAULT.into()),
+        }
+    }
+
+    /// Writes the caller's memory as its call would.
+    pub fn write(&self, address: u64, bytes: &[u8]) -> io::Result<()> {
+        match vmcopy::store(self.host()?, address, bytes)? == bytes.len() {
+            true => Ok(()),
+            false => Err(Errno::FAULT.into()),
+        }
     }
 
     /// A copy of the socket that an argument names. `None` if the socket belongs to another network namespace than the
@@ -191,24 +248,53 @@ impl Call {
         self.unanswered = Some(otherwise);
         // If the caller cannot be read, it was killed, and nobody needs the answer.
         let Ok(sender) = self.sender() else { return };
+        self.pass_on(sender.who.uid, otherwise, move |call| {
+            let response = decide(&call);
+            call.answer(response);
+        });
+    }
+
+    /// Gives the call to `work` on a thread that counts for the user `uid`. If the call is dropped from now on, the
+    /// answer is `otherwise`.
+    pub fn pass_on(mut self, uid: u32, otherwise: Response, work: impl FnOnce(Call) + Send + 'static) {
+        self.unanswered = Some(otherwise);
         let (crew, nr) = (self.calls.crew.clone(), self.nr);
-        let work = move || {
-            let response = decide(&self);
-            self.answer(response);
-        };
-        if let Err(e) = crew.take(sender.who.uid, work) {
+        if let Err(e) = crew.take(uid, move || work(self)) {
             tracing::error!("no thread to serve system call {nr} of a program: {e}");
         }
     }
 
-    /// Answers the call now. A later answer has no effect.
-    pub fn respond(&self, response: Response) {
-        // ENOENT means that the caller was killed meanwhile.
-        if let Err(e) = self.calls.directory.nest.respond(self.id, response)
-            && e.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!("a program's call stays unanswered: {e}");
-        }
+    /// Answers the call. Returns `false` if the caller was killed, and so never sees the answer.
+    pub fn hand_over(mut self, response: Response) -> bool {
+        const SIGKILL: u64 = 1 << 8;
+        // A killed thread still takes an answer until it gets a processor.
+        let is_killed = self
+            .status()
+            .is_ok_and(|status| (status.pending | status.process_pending) & SIGKILL != 0);
+        self.unanswered = None;
+        self.respond(response) && !is_killed
+    }
+
+    /// Answers the call now. A later answer has no effect. Returns whether the caller still waited.
+    pub fn respond(&self, response: Response) -> bool {
+        let taken = self.calls.directory.nest.respond(self.id, response);
+        taken
+            .inspect_err(|e| tracing::warn!("a program's call stays unanswered: {e}"))
+            .unwrap_or(false)
+    }
+
+    /// The calling thread's ID on the machine.
+    fn host(&self) -> io::Result<i32> {
+        let host = match self.host.get() {
+            Some(host) => *host,
+            None => self.calls.directory.nest.host_pid(self.tid)?.ok_or_else(gone)?,
+        };
+        self.check_waiting()?;
+        Ok(*self.host.get_or_init(|| host))
+    }
+
+    fn status(&self) -> io::Result<Status> {
+        ProcDir::process(self.host()?).status()
     }
 
     fn is_in_nests(&self, kind: NamespaceKind) -> io::Result<bool> {
@@ -218,7 +304,7 @@ impl Call {
     }
 
     /// Fails if the caller was killed. Another task may have its number by now, so what was read must not be used.
-    fn check_waiting(&self) -> io::Result<()> {
+    pub fn check_waiting(&self) -> io::Result<()> {
         match self.calls.directory.nest.listener().is_waiting(self.id) {
             true => Ok(()),
             false => Err(gone()),

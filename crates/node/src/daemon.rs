@@ -19,6 +19,7 @@ use crate::calls::Calls;
 use crate::config::NodeConfig;
 use crate::directory::Directory;
 use crate::events::Events;
+use crate::ipc::Ipc;
 use crate::members::{MembersError, Membership};
 use crate::moves::{Mover, RunStreams, advice};
 use crate::network::edge::{Edge, EdgeError, announce, gateway};
@@ -292,6 +293,8 @@ fn assemble(
         Some(crate::segments::notified::handler(mover.segments.clone())),
         ports.clone().map(ports::notified::handler),
     ];
+    let ipc = Ipc::new(&directory)?;
+    let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();
     let balance = Balance::new(config.clone(), directory.clone(), mover.clone())?;
     let admission = Admission::new(
         config.clone(),
@@ -302,7 +305,8 @@ fn assemble(
     let node = Arc::new(Node {
         admission,
         config,
-        calls: Calls::new(directory.clone(), handlers.into_iter().flatten().collect()),
+        calls: Calls::new(directory.clone(), handlers),
+        ipc,
         directory,
         signals,
         edge,
@@ -327,6 +331,7 @@ fn assemble(
         return Err(io::Error::other("the workers are started once"));
     }
     node.balance.begin()?;
+    node.ipc.start()?;
     bury_later(&node, runs)?;
     let weak = Arc::downgrade(&node);
     thread::Builder::new().name("nest".into()).spawn(move || {

@@ -153,7 +153,8 @@ impl Directory {
         }
     }
 
-    fn find(&self, pid: Pid) -> Result<Place, Failure> {
+    /// Like [`Directory::locate`], but the processes of a dead node are nowhere.
+    pub fn find(&self, pid: Pid) -> Result<Place, Failure> {
         if let Some(pidfd) = self.here(pid).map_err(nest_failure)? {
             return Ok(Place::Here(pidfd));
         }

@@ -7,6 +7,7 @@ use crate::config::NodeConfig;
 use crate::directory::Directory;
 use crate::events::Events;
 use crate::failure::nest_failure;
+use crate::ipc::Ipc;
 use crate::moves::Mover;
 use crate::network::edge::Edge;
 use crate::network::ports::Ports;
@@ -40,6 +41,8 @@ pub struct Node {
     pub signals: Arc<Signals>,
     /// Answers the system calls that the nest's seccomp filter passes to the daemon.
     pub calls: Arc<Calls>,
+    /// Lets programs use the System V objects of all nodes.
+    pub ipc: Ipc,
     /// Steers packets into the nest and out of it.
     pub edge: Edge,
     /// The ports that programs have bound. `None` if the configuration has no network for nests.

@@ -43,6 +43,8 @@ pub enum NamespaceKind {
     Pid,
     /// Gives addresses and ports their meaning.
     Network,
+    /// Gives System V keys and ids their meaning.
+    Ipc,
     /// Limits what capabilities apply to.
     User,
 }
@@ -163,6 +165,7 @@ impl NestProc {
         let file = match kind {
             NamespaceKind::Pid => "pid",
             NamespaceKind::Network => "net",
+            NamespaceKind::Ipc => "ipc",
             NamespaceKind::User => "user",
         };
         let stat = rustix::fs::statat(&self.0, format!("{tid}/ns/{file}"), AtFlags::empty())?;
@@ -179,6 +182,14 @@ impl NestProc {
         let path = format!("{tid}/mem");
         let fd = rustix::fs::openat(&self.0, path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
         File::from(fd).read_exact_at(into, address)
+    }
+
+    /// The state letter of a thread, and the clock ticks for which it has run. `None` if there is no such thread.
+    pub fn activity(&self, tid: Pid) -> io::Result<Option<(char, u64)>> {
+        let stat = self
+            .read(tid, &format!("task/{tid}/stat"))?
+            .and_then(|text| Stat::parse(&text));
+        Ok(stat.map(|stat| (stat.state, stat.cpu_ticks)))
     }
 
     /// The wait status of a zombie. `None` if the process is no zombie, or the kernel does not show the status.

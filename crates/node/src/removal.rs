@@ -8,7 +8,7 @@ use crate::events;
 use crate::members::{KEY, MEMBERS, NEXT_KEY, PROMISES, REFUSED};
 use crate::network::edge;
 use crate::streams::logs;
-use dunlin_nest::{cgroup, wire};
+use dunlin_nest::{cgroup, proxy, wire};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
@@ -20,12 +20,13 @@ use std::path::Path;
 const END_WITHIN_SECONDS: i64 = 20;
 
 /// The files that a node keeps in its state directory.
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "control.sock",
     "daemon.pid",
     "daemon.lock",
     "init.sock",
     "init.log",
+    "ipc.sock",
     "names",
 ];
 
@@ -64,7 +65,9 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
         move |source| RemovalError { what, source }
     };
     end_daemon(state).map_err(failed("ending the daemon"))?;
-    end_nest(state).map_err(failed("ending the nest"))?;
+    end_listener(&state.join(proxy::messages::SOCKET_NAME)).map_err(failed("ending the proxy"))?;
+    // Everything in the nest ends with its PID 1.
+    end_listener(&state.join(wire::SOCKET_NAME)).map_err(failed("ending the nest"))?;
     edge::remove_devices(config).map_err(failed("removing the network devices"))?;
     remove_group(config).map_err(failed("removing the control group"))?;
     for name in FILES {
@@ -115,19 +118,19 @@ fn end_daemon(state: &Path) -> io::Result<()> {
     end(&daemon, Signal::TERM)
 }
 
-/// Kills PID 1 of the nest, and with it everything in the nest.
-fn end_nest(state: &Path) -> io::Result<()> {
+/// Kills the process that listens at a socket.
+fn end_listener(path: &Path) -> io::Result<()> {
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-    let address = SocketAddrUnix::new(state.join(wire::SOCKET_NAME))?;
+    let address = SocketAddrUnix::new(path)?;
     match rustix::net::connect(&socket, &address) {
         Err(Errno::NOENT | Errno::CONNREFUSED) => return Ok(()),
         connected => connected?,
     }
     // SO_PEERCRED names the process that listens, whatever any file says.
-    let init = sockopt::socket_peercred(&socket)?.pid;
-    match pidfd_open(init, PidfdFlags::empty()) {
+    let listener = sockopt::socket_peercred(&socket)?.pid;
+    match pidfd_open(listener, PidfdFlags::empty()) {
         Err(Errno::SRCH) => Ok(()),
-        init => end(&init?, Signal::KILL),
+        listener => end(&listener?, Signal::KILL),
     }
 }
 

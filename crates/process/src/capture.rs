@@ -135,11 +135,13 @@ impl Source {
         let timers = parse_timers(&timers_text).map_err(io::Error::from)?;
 
         let comparison = around.comparison(pid, &status)?;
+        let sets = around.semaphores()?;
         let mut pause = Pause::begin(host)?;
         let (memory, refuge) = (pause.memory().try_clone()?, pause.refuge().cloned());
         let asked = filters::read(pid, &pause, nest_filters).and_then(|seccomp| {
             let trap = Trap::look(&dir)?;
-            let asked = plant(&mut pause, (&timers, comparison), trap, watch)?;
+            let check = |thread: &_, foothold: &_| sets.check((pid, status.uids[1]), thread, foothold);
+            let asked = plant(&mut pause, (&timers, comparison, &check), trap, watch)?;
             Ok((seccomp, asked))
         });
         let ended = pause.end();

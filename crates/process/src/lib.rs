@@ -23,6 +23,7 @@ pub mod loss;
 pub mod memory;
 pub mod obstacle;
 pub mod restore;
+pub mod semaphores;
 pub mod settings;
 pub mod steps;
 pub mod surroundings;

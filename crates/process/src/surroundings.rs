@@ -8,6 +8,7 @@ use crate::error::CaptureError;
 use crate::files::NestFiles;
 use crate::memory::shared::{self, Memory};
 use crate::obstacle::obstacle;
+use crate::semaphores::Sets;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::{Pid, RunId, SegmentId, Slot};
@@ -34,7 +35,7 @@ pub trait Namespace {
     /// The PID of a process that any thread with this user and group may inspect, unless Landlock forbids it. See
     /// [`landlock`](crate::confinement::landlock). The process exists as long as this value.
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid>;
-    /// The System V semaphores or message queues that a process may use, in words. `None` if it uses none.
+    /// The System V semaphores or message queues that keep a process here, in words. `None` if there are none.
     fn shared_objects(&self, pid: Pid) -> io::Result<Option<String>>;
     /// The segment that this memory is, or becomes before the processes move: its id, the node that manages it, and its
     /// length in bytes. `None` if only processes of one node can use it.
@@ -64,6 +65,7 @@ pub struct Surroundings<'a> {
     sockets: OnceCell<HashSet<u64>>,
     mapped: OnceCell<HashMap<(u64, u64), Pid>>,
     pairs: OnceCell<Pairs>,
+    semaphores: OnceCell<Sets>,
 }
 
 impl<'a> Surroundings<'a> {
@@ -97,6 +99,7 @@ impl<'a> Surroundings<'a> {
             sockets: OnceCell::new(),
             mapped: OnceCell::new(),
             pairs: OnceCell::new(),
+            semaphores: OnceCell::new(),
         }
     }
 
@@ -127,6 +130,7 @@ impl<'a> Surroundings<'a> {
         }
         // On an error, the first use tries again and reports it.
         let _ = self.diagnosis();
+        let _ = self.semaphores();
     }
 
     /// Whether a moving process has just forked a child that stays. Until the child ends or executes a program, it has
@@ -169,6 +173,15 @@ impl<'a> Surroundings<'a> {
         Ok(Some(Comparison { process, outsider }))
     }
 
+    /// The semaphore sets of the nest.
+    pub(crate) fn semaphores(&self) -> io::Result<&Sets> {
+        if let Some(sets) = self.semaphores.get() {
+            return Ok(sets);
+        }
+        let sets = Sets::of(self.nest.init())?;
+        Ok(self.semaphores.get_or_init(|| sets))
+    }
+
     /// Reports System V semaphores and message queues that the process may use. If it begins to use one between this
     /// check and its stop, that is missed.
     pub fn shared_objects(&self, pid: Pid) -> io::Result<Option<Obstacle>> {
@@ -178,8 +191,8 @@ impl<'a> Surroundings<'a> {
                 pid,
                 "sharing",
                 format_args!("process {pid}"),
-                format!("it uses {what}, which cannot be moved"),
-                "keep the process on this node; pipes between processes of a tree move with it",
+                format!("it uses {what}, which would stay on this node"),
+                "`dunlin move` moves it, unless the nest is of an older version; it then depends on this node",
             )
         }))
     }

@@ -100,13 +100,6 @@ impl KeyQuery {
     }
 }
 
-/// Whether this call is a shmctl(2) of a segment that exists here.
-pub fn controls_local_memory(nr: i64, id: u64) -> bool {
-    // SAFETY: IPC_STAT to a null pointer writes nothing. It fails with EFAULT after it has found the segment.
-    let stat = || check(unsafe { libc::shmctl(id as i32, libc::IPC_STAT, std::ptr::null_mut()) }.into());
-    nr == libc::SYS_shmctl && stat() != Err(Errno(libc::EINVAL))
-}
-
 /// The residue of a cluster id.
 pub fn residue(id: i32, modulus: u16) -> u16 {
     (id as u32 / INDEXES % u32::from(modulus)) as u16

@@ -11,6 +11,7 @@ mod listener;
 
 pub use listener::{Answer, Listener, Notification};
 
+use crate::ipc;
 use assembler::{AND, Assembler, DIV, JUMP_EQ, JUMP_GE, JUMP_GT, Label, MUL, SUB_X, TAX};
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -56,10 +57,6 @@ const PID_CALLS: [(i64, u32); 6] = [
 /// The calls that bind a port or begin to listen. Those of a 32-bit program are not notified. Where that may matter,
 /// the daemon also looks at the sockets themselves.
 const PORT_CALLS: [i64; 2] = [libc::SYS_bind, libc::SYS_listen];
-
-/// The calls that return the number of a System V semaphore set or message queue. A 32-bit program can also use ipc(2),
-/// but such a program does not move.
-const IPC_CALLS: [i64; 2] = [libc::SYS_semget, libc::SYS_msgget];
 
 /// io_uring_setup(2) is refused with EPERM, as `kernel.io_uring_disabled` does it. The kernel makes the worker threads
 /// of a ring without a call that could be notified, so their TIDs could not be steered. Both entries have the same
@@ -142,7 +139,12 @@ impl Filter {
         for nr in PORT_CALLS.iter().filter(|_| self.ports) {
             p.jump_if(JUMP_EQ, *nr as u32, Label::NotifyUnlessCookie);
         }
-        for nr in IPC_CALLS {
+        // The System V calls of a 32-bit program are not notified. It sees the objects of its own node only.
+        for nr in ipc::operation::ID_CALLS {
+            p.jump_if(JUMP_EQ, nr as u32, Label::ObjectId);
+        }
+        p.jump_if(JUMP_EQ, libc::SYS_shmctl as u32, Label::MemoryId);
+        for nr in ipc::KeyQuery::CALLS {
             p.jump_if(JUMP_EQ, nr as u32, Label::NotifyUnlessCookie);
         }
         p.jump_if(JUMP_EQ, IO_URING_SETUP, Label::Refused);
@@ -160,6 +162,7 @@ impl Filter {
         p.place(Label::NoSuchCall);
         p.ret(RET_ENOSYS);
 
+        self.test_ids(&mut p);
         p.place(Label::Mmap);
         p.load(ARG3_LOW);
         p.op(AND, MAPPING_KIND);
@@ -224,6 +227,26 @@ impl Filter {
         p.place(Label::InvalidArgument);
         p.ret(RET_EINVAL);
         p.finish()
+    }
+
+    /// Notifies calls on System V objects that may be on another node.
+    fn test_ids(&self, p: &mut Assembler) {
+        p.place(Label::ObjectId);
+        p.load(ARG0_LOW);
+        p.op(DIV, ipc::INDEXES * self.modulus);
+        p.op(MUL, self.modulus);
+        p.op(TAX, 0);
+        p.load(ARG0_LOW);
+        p.op(DIV, ipc::INDEXES);
+        p.op(SUB_X, 0);
+        p.jump_if(JUMP_EQ, self.residue, Label::AllowId);
+        // Shared memory moves, so its residue does not tell where it is.
+        p.place(Label::MemoryId);
+        p.load(ARG0_LOW);
+        p.jump_if(JUMP_GE, 0x8000_0000, Label::AllowId);
+        p.jump_if(JUMP_GE, ipc::FIRST_CLUSTER_ID, Label::NotifyUnlessCookie);
+        p.place(Label::AllowId);
+        p.ret(RET_ALLOW);
     }
 
     fn test_cookie(&self, p: &mut Assembler, otherwise: Label) {

@@ -1,4 +1,4 @@
-//! Records which processes may use System V semaphores and message queues. Such a process cannot move.
+//! Records which processes may use System V semaphores and message queues. The balancer leaves them alone.
 //!
 //! The kernel does not know the users of a semaphore set or a queue, only the owner. So the nest's filter notifies
 //! semget(2) and msgget(2), and we record their callers and the children that those fork later. A process that got an

@@ -18,7 +18,7 @@ use super::outbox::Outbox;
 use super::shm::Gate;
 use super::steer::{Served, Steering, is_steered};
 use dunlin_sys::inspect;
-use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
+use dunlin_sys::seccomp::{self, Listener, Notification};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use std::collections::VecDeque;
 
@@ -49,8 +49,7 @@ pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate,
                     requested_object(&call)
                         .into_iter()
                         .for_each(|kind| users.note(call.tid as i32, kind));
-                    // If the caller was killed meanwhile, the answer fails and is not needed.
-                    let _ = listener.answer(call.id, Answer::Continue);
+                    outbox.push_call(&call);
                 }
                 Ok(Some(call)) if gate.take(&call, listener) => {}
                 Ok(Some(call)) if !is_steered(&call) => outbox.push_call(&call),

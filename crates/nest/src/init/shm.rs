@@ -4,7 +4,7 @@
 //! threads do that. If all of them are busy, the daemon gets the call; it has threads for each user.
 
 use super::outbox::Outbox;
-use crate::shm::{self, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMDT};
+use crate::shm::{self, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMCTL, SYS_SHMDT};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
 use std::collections::VecDeque;
@@ -43,6 +43,7 @@ impl Gate {
         let goes_on = match seccomp::wide_number(call.arch, call.nr) {
             SYS_MMAP | SYS_SHMDT => !is_open,
             SYS_SHMAT => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
+            SYS_SHMCTL => dunlin_sys::sysv::exists(call.args[0] as i32),
             SYS_OPENAT => return self.queue(call),
             _ => false,
         };

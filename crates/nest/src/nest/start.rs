@@ -24,7 +24,7 @@ use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
 
 /// The log of init in the state directory.
-const LOG_NAME: &str = "init.log";
+pub(super) const LOG_NAME: &str = "init.log";
 
 /// See [`Nest::open`].
 pub fn open(blueprint: &Blueprint, exe: &Path) -> Result<(Nest, Receiver<NestEvent>), NestError> {
@@ -86,13 +86,13 @@ pub fn open(blueprint: &Blueprint, exe: &Path) -> Result<(Nest, Receiver<NestEve
     Ok((Nest(Arc::new(inner)), events))
 }
 
-fn connect(path: &Path) -> io::Result<OwnedFd> {
+pub(super) fn connect(path: &Path) -> io::Result<OwnedFd> {
     let socket = packet_socket()?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
     Ok(socket)
 }
 
-fn packet_socket() -> io::Result<OwnedFd> {
+pub(super) fn packet_socket() -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC;
     Ok(rustix::net::socket_with(
         AddressFamily::UNIX,

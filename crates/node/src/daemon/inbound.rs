@@ -48,6 +48,7 @@ pub fn services(node: &Arc<Node>) -> Services {
     node.events.serve(&mut services);
     node.directory.runs.serve_peers(&mut services);
     node.signals.serve(&mut services);
+    node.ipc.serve(&mut services);
     node.mover.serve_peers(&mut services);
     node.mover.segments.serve_peers(&mut services);
     node.balance.serve(&mut services);

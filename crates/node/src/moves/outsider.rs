@@ -29,17 +29,20 @@ pub struct View {
     nest: Nest,
     segments: Arc<Sharing>,
     planned: BTreeSet<Memory>,
+    keeps_ipc_users: bool,
     outsiders: RefCell<BTreeMap<(u32, u32), Outsider>>,
 }
 
 impl View {
     /// Makes a view. Outsiders are made when they are needed. If the processes are only examined, `planned` has the memory
-    /// that would become segments before they move.
-    pub fn new(nest: Nest, segments: Arc<Sharing>, planned: BTreeSet<Memory>) -> View {
+    /// that would become segments before they move. With `keeps_ipc_users`, the use of System V semaphores and queues is
+    /// an obstacle.
+    pub fn new(nest: Nest, segments: Arc<Sharing>, planned: BTreeSet<Memory>, keeps_ipc_users: bool) -> View {
         View {
             nest,
             segments,
             planned,
+            keeps_ipc_users,
             outsiders: RefCell::default(),
         }
     }
@@ -60,7 +63,10 @@ impl Namespace for View {
     }
 
     fn shared_objects(&self, pid: Pid) -> io::Result<Option<String>> {
-        self.nest.shared_objects(pid)
+        match self.keeps_ipc_users || !self.nest.shares_objects() {
+            true => self.nest.shared_objects(pid),
+            false => Ok(None),
+        }
     }
 
     fn segment(&self, memory: Memory) -> Option<(SegmentId, Slot, u64)> {

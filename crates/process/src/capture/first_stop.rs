@@ -14,6 +14,9 @@ use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Uffd;
 
+/// Looks for obstacles by running scripts.
+type Check<'a> = &'a dyn Fn(&Stopped, &Foothold) -> Result<(), CaptureError>;
+
 /// What a process has answered at its first stop.
 pub(super) struct FirstAnswers {
     pub(super) answers: ProcessAnswers,
@@ -25,7 +28,7 @@ pub(super) struct FirstAnswers {
 /// Plants the foothold and asks the process what only it can answer. After an error, the foothold is removed.
 pub(super) fn plant(
     pause: &mut Pause,
-    about: (&[PosixTimer], Option<Comparison>),
+    about: (&[PosixTimer], Option<Comparison>, Check<'_>),
     trap: Trap,
     watch: bool,
 ) -> Result<(Foothold, FirstAnswers), CaptureError> {
@@ -44,7 +47,7 @@ pub(super) fn plant(
 fn ask(
     thread: &Stopped,
     foothold: &Foothold,
-    (timers, comparison): (&[PosixTimer], Option<Comparison>),
+    (timers, comparison, check): (&[PosixTimer], Option<Comparison>, Check<'_>),
     trap: Trap,
     watch: bool,
 ) -> Result<FirstAnswers, CaptureError> {
@@ -56,8 +59,10 @@ fn ask(
     let mut answers = questions.read(&answers);
     trap.correct(&mut answers.signals.actions);
     let key = keys::own(thread, &foothold.arena)?;
+    let checked = check(thread, foothold);
     let watched = watch.then(|| ahead::userfaultfd_of(thread, thread.tid(), foothold));
     trap.put_back(thread, foothold, &answers.signals.actions)?;
+    checked?;
     Ok(FirstAnswers {
         answers,
         is_confined,

@@ -103,10 +103,28 @@ fn only_calls_for_pids_of_other_nodes_are_notified() {
 }
 
 #[test]
+fn only_calls_for_objects_of_other_nodes_are_notified() {
+    let id = |slot| ipc::cluster_id(ipc::ObjectKind::Queue, (64, slot), 777) as u64;
+    for nr in ipc::operation::ID_CALLS {
+        assert_eq!(wide(nr, id(2), 0), RET_NOTIFY);
+        for own in [id(3), 0, 32769, u64::MAX] {
+            assert_eq!(wide(nr, own, 0), RET_ALLOW);
+        }
+    }
+    assert_eq!(wide(libc::SYS_shmctl, id(3), 0), RET_NOTIFY);
+}
+
+#[test]
 fn other_calls_are_decided_by_their_number_alone() {
     let listed = |n: u32| {
         let tasks = CLONES.iter().chain(&PID_CALLS).map(|(nr, _)| *nr);
-        tasks.chain(PORT_CALLS).chain(IPC_CALLS).any(|nr| nr as u32 == n)
+        let system_v = ipc::KeyQuery::CALLS.into_iter().chain(ipc::operation::Operation::CALLS);
+        let memory = [libc::SYS_mmap, libc::SYS_shmat, libc::SYS_shmdt, libc::SYS_openat];
+        tasks
+            .chain(PORT_CALLS)
+            .chain(system_v)
+            .chain(memory)
+            .any(|nr| nr as u32 == n)
             || [IO_URING_SETUP, FCNTL.0, MADVISE].contains(&n)
     };
     for nr in (0..600).filter(|n| !listed(*n)) {

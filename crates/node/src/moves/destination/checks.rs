@@ -4,9 +4,11 @@ use crate::moves::destination::Incoming;
 use crate::moves::payload::{self, Acceptance, Proposal};
 use crate::moves::{FILES_PER_PROCESS, Mover};
 use dunlin_cluster::relocation::destination::DestinationEvent;
+use dunlin_nest::proxy::messages::{FromProxy, ToProxy};
 use dunlin_process::files::NestFiles;
 use dunlin_process::image::Plan;
 use dunlin_process::obstacle::{obstacle, passing};
+use dunlin_process::semaphores;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
@@ -29,6 +31,7 @@ impl Mover {
         for plan in plans {
             obstacles.extend(dunlin_process::restore::examine(plan, &files));
             let pid = plan.image.lineage.pid;
+            obstacles.extend(self.adjusted_here(pid)?);
             let in_use = self.nest.host_pid(pid)?.is_some();
             if in_use && self.hidden.kind(pid).is_none() {
                 obstacles.push(obstacle(
@@ -41,6 +44,15 @@ impl Mover {
             }
         }
         Ok(obstacles)
+    }
+
+    /// Reports adjustments (SEM_UNDO) that this node's proxy has for a process. Its native calls would not find them.
+    pub(super) fn adjusted_here(&self, pid: Pid) -> io::Result<Option<Obstacle>> {
+        match self.nest.ask_proxy(&ToProxy::Probe(pid))? {
+            Some(FromProxy::Adjusted(set)) => Ok(set.map(|set| semaphores::adjusted(pid, set))),
+            Some(_) => Err(io::ErrorKind::InvalidData.into()),
+            None => Ok(None),
+        }
     }
 }
 

@@ -40,6 +40,14 @@ impl Incoming {
         let Frozen { sockets } = payload::decode(payload)?;
         let (processes, sockets) = self.read_essences(sockets)?;
         steps::mark("reading the essence");
+        for blank in &self.blanks {
+            if let Some(held) = self.mover.adjusted_here(blank.tracee.pid).map_err(|e| e.to_string())? {
+                return Err(Reason {
+                    text: format!("{}: {}; hint: {}", held.object, held.why, held.hint),
+                    is_passing: true,
+                });
+            }
+        }
         self.rebuild_sockets(sockets)?;
         steps::mark("sockets");
         self.with_kit(|this, kit| {

@@ -186,7 +186,12 @@ impl Mover {
             staying,
             others,
             self.edge.inside(),
-            Box::new(View::new(self.nest.clone(), self.segments.clone(), planned)),
+            Box::new(View::new(
+                self.nest.clone(),
+                self.segments.clone(),
+                planned,
+                purpose == Purpose::Examine { may_split: false },
+            )),
             files,
         )
     }

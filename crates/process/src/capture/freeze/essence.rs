@@ -51,6 +51,8 @@ impl Frozen {
         met: &mut Met,
         along: &BTreeMap<Pid, bool>,
     ) -> Result<Essence, CaptureError> {
+        let who = (self.source.pid, self.status.uids[1]);
+        around.semaphores()?.check(who, self.leader()?, &self.source.foothold)?;
         let timers = parse_timers(&self.source.dir.text("timers")?).map_err(io::Error::from)?;
         let all_cpus = dunlin_sys::inspect::affinity(0).unwrap_or_default();
         steps::mark("list of timers");

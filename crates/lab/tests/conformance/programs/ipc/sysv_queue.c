@@ -1,6 +1,6 @@
 // A System V message queue.
 //
-// expect: refused: queue
+// expect: moves
 #include "state.h"
 #include <sys/msg.h>
 

@@ -1,6 +1,6 @@
 // System V semaphores.
 //
-// expect: refused: semaphore
+// expect: moves
 #include "state.h"
 #include <sys/sem.h>
 

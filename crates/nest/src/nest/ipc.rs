@@ -1,0 +1,77 @@
+//! The daemon's requests to the [proxy](crate::proxy), and its start.
+
+use super::Nest;
+use super::start::{LOG_NAME, connect, packet_socket};
+use crate::proxy::messages::{FromProxy, SOCKET_NAME, ToProxy};
+use crate::proxy::{PATIENCE, ROLE};
+use crate::wire;
+use dunlin_sys::fdpass;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::spawn::with_stdio_alone;
+use rustix::net::SocketAddrUnix;
+use rustix::net::sockopt::{self, Timeout};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::sync::Mutex;
+
+/// The first version of init that passes System V calls to the daemon.
+const SINCE: u32 = 7;
+
+impl Nest {
+    /// Whether init is of a version whose System V objects can be used from other nodes.
+    pub fn shares_objects(&self) -> bool {
+        self.0.version >= SINCE
+    }
+
+    /// Asks the proxy. `None` if the nest has none.
+    pub fn ask_proxy(&self, request: &ToProxy) -> io::Result<Option<FromProxy>> {
+        let Some(socket) = self.connect_proxy()? else {
+            return Ok(None);
+        };
+        sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(PATIENCE))?;
+        fdpass::send(&socket, &wire::encode(request)?, &[], None, false)?;
+        wire::decode(&fdpass::receive(&socket, true)?.bytes).map(Some)
+    }
+
+    /// Starts the proxy unless it runs. It can be asked at once.
+    pub fn start_proxy(&self) -> io::Result<()> {
+        static STARTING: Mutex<()> = Mutex::new(());
+        let _turn = lock(&STARTING);
+        if self.connect_proxy()?.is_some() {
+            return Ok(());
+        }
+        let (path, socket) = (self.0.socket.with_file_name(SOCKET_NAME), packet_socket()?);
+        // If an old socket stays, bind(2) says so.
+        let _ = fs::remove_file(&path);
+        rustix::net::bind(&socket, &SocketAddrUnix::new(&path)?)?;
+        fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+        rustix::net::listen(&socket, i32::MAX)?;
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(path.with_file_name(LOG_NAME))?;
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0("dunlin")
+            .args(["init", ROLE])
+            .args(&self.0.cgroup)
+            .current_dir("/");
+        command.stdin(socket).stdout(self.0.init.try_clone()?).stderr(log);
+        let mut proxy = with_stdio_alone(&mut command).spawn()?;
+        std::thread::Builder::new()
+            .name("reap proxy".into())
+            .spawn(move || proxy.wait())
+            .map(drop)
+    }
+
+    fn connect_proxy(&self) -> io::Result<Option<OwnedFd>> {
+        match connect(&self.0.socket.with_file_name(SOCKET_NAME)) {
+            Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => Ok(None),
+            connected => connected.map(Some),
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The calls that the proxy makes, and their results.
+//!
+//! Each call has a thread with the caller's rights, which blocks in the kernel like a local caller. The result stays
+//! until the caller's next call, or until the daemon releases it. So any daemon may ask for it again.
+
+use super::lists::{self, UndoList};
+use super::messages::{CallProgress, CallerState, FromProxy, ProxyClients, RemoteCall, Ticket, ToProxy};
+use dunlin_proto::ids::{Pid, Slot};
+use dunlin_sys::ipc::operation::{self, Returned};
+use dunlin_sys::mutex::lock;
+use rustix::io::Errno;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Write};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A call that takes longer counts as blocked. An interruption is repeated after the same time.
+const MOMENT: Duration = Duration::from_millis(1);
+/// How long a request waits for calls to return.
+const LONGEST_WAIT: Duration = Duration::from_secs(1);
+/// The most calls and undo lists of one user. Further calls fail with ENOMEM.
+const MAX_PER_USER: usize = 2048;
+/// For so many threads the last ticket is remembered.
+const MAX_THREADS: usize = 64 << 10;
+/// Tickets that are further apart are from different nests.
+const SAME_NEST: u64 = 1 << 40;
+
+type Key = (Slot, Ticket);
+type Guard<'a> = MutexGuard<'a, State>;
+
+/// All that the proxy knows.
+#[derive(Default)]
+pub struct Table {
+    state: Mutex<State>,
+    returned: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    calls: BTreeMap<Key, Made>,
+    lists: BTreeMap<Pid, UndoList>,
+    /// The id of each thread's last ticket. A request that comes late must not make its call again.
+    last: BTreeMap<(Slot, Pid), u64>,
+    /// The keys of `last`, oldest first.
+    threads: VecDeque<(Slot, Pid)>,
+}
+
+struct Made {
+    user: u32,
+    stage: Stage,
+    /// Whether the caller's node has heard `Blocked`, and nothing since.
+    is_awaited: bool,
+    /// Tells the call's thread to give back what it has taken.
+    give_back: Sender<()>,
+}
+
+enum Stage {
+    Starting,
+    Running { tid: i32 },
+    Returned { result: Returned, is_fetched: bool },
+}
+
+impl State {
+    fn is_running(&self, key: Key) -> bool {
+        self.calls
+            .get(&key)
+            .is_some_and(|made| !matches!(made.stage, Stage::Returned { .. }))
+    }
+
+    /// Notes a ticket. Returns whether it is newer than all others of its thread.
+    fn admit(&mut self, (node, ticket): Key) -> bool {
+        let thread = (node, ticket.tid);
+        let is_old = self
+            .last
+            .get(&thread)
+            .is_some_and(|last| last.wrapping_sub(ticket.id) < SAME_NEST);
+        if is_old || self.calls.contains_key(&(node, ticket)) {
+            return false;
+        }
+        if self.last.insert(thread, ticket.id).is_none() {
+            self.threads.push_back(thread);
+        }
+        if self.threads.len() > MAX_THREADS
+            && let Some(oldest) = self.threads.pop_front()
+        {
+            self.last.remove(&oldest);
+        }
+        true
+    }
+}
+
+impl Table {
+    /// Carries out a request.
+    pub fn answer(self: &Arc<Self>, request: ToProxy) -> FromProxy {
+        match request {
+            ToProxy::Call(node, call) => FromProxy::Progress(self.call(node, *call)),
+            ToProxy::Await(node) => FromProxy::Woken(self.woken(node)),
+            ToProxy::Probe(pid) => {
+                let list = lock(&self.state).lists.get(&pid).cloned();
+                FromProxy::Adjusted(list.and_then(|list| list.adjusted()))
+            }
+            ToProxy::Release(ended) => FromProxy::Left(self.release(ended)),
+        }
+    }
+
+    fn call(self: &Arc<Self>, node: Slot, call: RemoteCall) -> CallProgress {
+        let (key, caller) = ((node, call.ticket), call.caller);
+        if let Some(count) = call.operation.missing_values() {
+            return CallProgress::NeedsValues(count);
+        }
+        let mut state = lock(&self.state);
+        let before = state
+            .last
+            .get(&(node, call.ticket.tid))
+            .map(|id| Ticket { id: *id, ..call.ticket });
+        if state.admit(key) && caller != CallerState::Killed {
+            let started = self.start(&mut state, key, call);
+            if let Some(before) = before {
+                state = self.close(state, (node, before), false);
+            }
+            if started.is_err() {
+                return CallProgress::Done(Errno::NOMEM.into());
+            }
+        }
+        state = match caller {
+            CallerState::Waiting => self.wait(state, MOMENT, |state| state.is_running(key)),
+            CallerState::Interrupted => self.interrupt(state, key),
+            CallerState::Killed => self.close(state, key, true),
+        };
+        // A caller that still waits for a closed call is on a node that was called dead.
+        let Some(made) = state.calls.get_mut(&key) else {
+            return CallProgress::Done(Errno::IDRM.into());
+        };
+        match &mut made.stage {
+            Stage::Starting | Stage::Running { .. } => {
+                made.is_awaited = true;
+                CallProgress::Blocked
+            }
+            Stage::Returned { result, is_fetched } => {
+                (*is_fetched, made.is_awaited) = (true, false);
+                CallProgress::Done(result.clone())
+            }
+        }
+    }
+
+    fn start(self: &Arc<Self>, state: &mut State, key: Key, call: RemoteCall) -> io::Result<()> {
+        let (user, pid, set, has_undo) = (
+            call.rights.user,
+            call.pid,
+            call.operation.id(),
+            call.operation.has_undo(),
+        );
+        let users = state
+            .calls
+            .values()
+            .map(|made| made.user)
+            .chain(state.lists.values().map(|list| list.user));
+        if users.filter(|other| *other == user).count() >= MAX_PER_USER {
+            return Err(Errno::NOMEM.into());
+        }
+        let (table, (give_back, order)) = (self.clone(), channel());
+        let work = move || table.make(key, &call, &order);
+        match state.lists.entry(pid) {
+            _ if !has_undo => lists::spawn(work)?,
+            Entry::Occupied(list) => list.into_mut().spawn_on(set, work)?,
+            Entry::Vacant(place) => place.insert(UndoList::new(user)?).spawn_on(set, work)?,
+        }
+        state.calls.insert(
+            key,
+            Made {
+                user,
+                stage: Stage::Starting,
+                is_awaited: false,
+                give_back,
+            },
+        );
+        Ok(())
+    }
+
+    /// The thread of a call.
+    fn make(&self, key: Key, call: &RemoteCall, give_back: &Receiver<()>) {
+        let enter = |stage| lock(&self.state).calls.get_mut(&key).map(|made| made.stage = stage);
+        enter(Stage::Running {
+            tid: rustix::thread::gettid().as_raw_nonzero().get(),
+        });
+        let result = match call.rights.assume() {
+            Ok(()) => call.operation.execute(),
+            Err(_) => Errno::ACCESS.into(),
+        };
+        let reverse = call.operation.reverse(&result);
+        enter(Stage::Returned {
+            result,
+            is_fetched: false,
+        });
+        self.returned.notify_all();
+        if let Some(reverse) = reverse
+            && give_back.recv().is_ok()
+            && reverse.execute().value < 0
+        {
+            let (pid, id) = (call.pid, reverse.id());
+            // There is nobody else to tell.
+            let _ = writeln!(
+                io::stderr(),
+                "dunlin proxy: object {id} does not take back what killed process {pid} got"
+            );
+        }
+    }
+
+    /// Makes a call return. A signal has no effect before the thread sleeps, so it is repeated.
+    fn interrupt<'a>(&self, mut state: Guard<'a>, key: Key) -> Guard<'a> {
+        let deadline = Instant::now() + LONGEST_WAIT;
+        while state.is_running(key) && Instant::now() < deadline {
+            if let Some(Stage::Running { tid }) = state.calls.get(&key).map(|made| &made.stage) {
+                operation::interrupt(*tid);
+            }
+            state = self.wait(state, MOMENT, |state| state.is_running(key));
+        }
+        state
+    }
+
+    /// Forgets a call for which nobody waits any more. If it does not return in time, a later release closes it.
+    fn close<'a>(&self, state: Guard<'a>, key: Key, is_killed: bool) -> Guard<'a> {
+        let mut state = self.interrupt(state, key);
+        if !state.is_running(key)
+            && let Some(made) = state.calls.remove(&key)
+            && (is_killed || matches!(made.stage, Stage::Returned { is_fetched: false, .. }))
+        {
+            // The thread has ended if there is nothing to give back.
+            let _ = made.give_back.send(());
+        }
+        state
+    }
+
+    fn woken(&self, node: Slot) -> Vec<Ticket> {
+        let mut woken = Vec::new();
+        drop(self.wait(lock(&self.state), LONGEST_WAIT, |state| {
+            for ((from, ticket), made) in &mut state.calls {
+                if *from == node && made.is_awaited && matches!(made.stage, Stage::Returned { .. }) {
+                    made.is_awaited = false;
+                    woken.push(*ticket);
+                }
+            }
+            woken.is_empty()
+        }));
+        woken
+    }
+
+    fn release(&self, ended: ProxyClients) -> ProxyClients {
+        let mut state = lock(&self.state);
+        for key in ended.calls {
+            state = self.close(state, key, false);
+        }
+        for pid in ended.processes {
+            state.lists.remove(&pid);
+        }
+        ProxyClients {
+            calls: state.calls.keys().copied().collect(),
+            processes: state.lists.keys().copied().collect(),
+        }
+    }
+
+    fn wait<'a>(&self, state: Guard<'a>, at_most: Duration, goes_on: impl FnMut(&mut State) -> bool) -> Guard<'a> {
+        self.returned
+            .wait_timeout_while(state, at_most, goes_on)
+            .unwrap_or_else(PoisonError::into_inner)
+            .0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_ticket_is_not_admitted_but_one_of_a_new_nest_is() {
+        let mut state = State::default();
+        let admitted =
+            [u64::MAX, u64::MAX, 3, u64::MAX, 1 << 63].map(|id| state.admit((Slot(1), Ticket { tid: Pid(129), id })));
+        assert_eq!(admitted, [true, false, true, false, true]);
+    }
+}

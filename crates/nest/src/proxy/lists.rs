@@ -1,0 +1,82 @@
+//! Keeps the semaphore adjustments (SEM_UNDO) of a process on another node.
+//!
+//! The kernel does the bookkeeping. A thread owns a list of adjustments, and starts a thread for each call of the
+//! process. The kernel applies the list when these threads have ended.
+
+use dunlin_sys::ipc::undo::{self, Probe};
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+/// How long the probes for one process may take.
+const PROBE_WITHIN: Duration = Duration::from_secs(3);
+
+type Work = Box<dyn FnOnce() + Send>;
+
+/// The adjustments of one process. They are applied when the last clone is dropped.
+#[derive(Clone)]
+pub struct UndoList {
+    /// The user for whom it counts.
+    pub user: u32,
+    owner: Sender<(Work, Sender<io::Result<()>>)>,
+    /// The ids of the sets that it may name.
+    sets: BTreeSet<i32>,
+}
+
+impl UndoList {
+    /// An empty list.
+    pub fn new(user: u32) -> io::Result<UndoList> {
+        let (owner, orders) = channel::<(Work, Sender<io::Result<()>>)>();
+        spawn(move || {
+            let begun = undo::begin_list();
+            for (work, started) in orders {
+                // The receiver waits for this.
+                let _ = started.send(begun.map_err(io::Error::from).and_then(|()| spawn(work)));
+            }
+        })?;
+        Ok(UndoList {
+            user,
+            owner,
+            sets: BTreeSet::new(),
+        })
+    }
+
+    /// Starts a thread that uses this list on a set.
+    pub fn spawn_on(&mut self, set: i32, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        if self.sets.insert(set) && self.sets.len().is_power_of_two() {
+            self.sets.retain(|id| undo::size_of_set(*id).is_some());
+        }
+        self.spawn(Box::new(work))
+    }
+
+    /// A set in which this list may have an adjustment.
+    pub fn adjusted(&self) -> Option<i32> {
+        let (sets, (found, result)) = (self.sets.clone(), channel());
+        let probe = move || {
+            let set = sets
+                .into_iter()
+                .find(|id| Probe::all_of(*id).iter().any(Probe::finds_own));
+            // This fails if it took too long.
+            let _ = found.send(set);
+        };
+        let probed = self
+            .spawn(Box::new(probe))
+            .ok()
+            .and_then(|()| result.recv_timeout(PROBE_WITHIN).ok());
+        probed.unwrap_or(self.sets.first().copied())
+    }
+
+    fn spawn(&self, work: Work) -> io::Result<()> {
+        let (started, result) = channel();
+        self.owner
+            .send((work, started))
+            .map_err(|_| io::ErrorKind::BrokenPipe)?;
+        result.recv().map_err(io::Error::other)?
+    }
+}
+
+/// Starts a thread with a small stack. The proxy may have thousands.
+pub fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    std::thread::Builder::new().stack_size(256 << 10).spawn(work).map(drop)
+}

@@ -1,0 +1,90 @@
+//! The messages between a daemon and the proxy. They have the [version](crate::wire::VERSION) of init's messages.
+
+use dunlin_proto::ids::{Pid, Slot};
+use dunlin_sys::ipc::operation::{Operation, Returned};
+use dunlin_sys::rights::Rights;
+use serde::{Deserialize, Serialize};
+
+/// The name of the proxy's socket in the node's state directory.
+pub const SOCKET_NAME: &str = "ipc.sock";
+
+/// Identifies a call among those of its node. The next daemon of that node finds the same ticket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Ticket {
+    /// The calling thread.
+    pub tid: Pid,
+    /// The id of the seccomp notification. The kernel counts it up from a random start.
+    pub id: u64,
+}
+
+/// A call of a process on another node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RemoteCall {
+    /// The call is made once, however often its ticket comes.
+    pub ticket: Ticket,
+    /// The calling process, whose end undoes SEM_UNDO.
+    pub pid: Pid,
+    /// The caller's effective user, groups and capabilities.
+    pub rights: Rights,
+    /// What it asks for.
+    pub operation: Operation,
+    /// What has happened to the caller so far.
+    pub caller: CallerState,
+}
+
+/// The state of a thread that has made a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CallerState {
+    /// It waits for the result.
+    Waiting,
+    /// It has a signal. A call that blocks ends with EINTR.
+    Interrupted,
+    /// It will never see the result. What the call has taken is given back.
+    Killed,
+}
+
+/// How far a call is.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum CallProgress {
+    /// It was not made. It is a SETALL, and must come again with so many values.
+    NeedsValues(u16),
+    /// It has not returned yet.
+    Blocked,
+    /// It has returned.
+    Done(Returned),
+}
+
+/// A request to the proxy.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToProxy {
+    /// Makes a call of this node unless it was made before. The answer is `Progress`.
+    Call(Slot, Box<RemoteCall>),
+    /// Waits a while for blocked calls of this node to return. The answer is `Woken`.
+    Await(Slot),
+    /// Asks whether a process has adjustments. The answer is `Adjusted`.
+    Probe(Pid),
+    /// Forgets these calls, and applies the adjustments of these processes. The answer is `Left`.
+    Release(ProxyClients),
+}
+
+/// Those for whom the proxy keeps something.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ProxyClients {
+    /// Calls, with the nodes of their callers.
+    pub calls: Vec<(Slot, Ticket)>,
+    /// Processes that have used SEM_UNDO.
+    pub processes: Vec<Pid>,
+}
+
+/// An answer of the proxy.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum FromProxy {
+    /// How far the call is.
+    Progress(CallProgress),
+    /// These calls have returned. Each is reported once.
+    Woken(Vec<Ticket>),
+    /// The id of a set in which the process may have an adjustment.
+    Adjusted(Option<i32>),
+    /// The remaining clients.
+    Left(ProxyClients),
+}
