@@ -12,6 +12,7 @@ use crate::directory::Directory;
 use crate::failure::nest_failure;
 use crate::peers::{LOOK_WITHIN, PeerError, Request, Services};
 use dunlin_nest::Response;
+use dunlin_process::tracee::injection::ERESTARTNOINTR;
 use dunlin_sys::ipc::{FIRST_CLUSTER_ID, KeyQuery, NextId, ObjectKind, cluster_id};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::in_ipc;
@@ -28,15 +29,15 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a call waits for nodes that do not answer. A node that is off is called dead sooner.
+/// How long a call waits for another node that makes the same key.
 const DECIDE_WITHIN: Duration = Duration::from_secs(30);
+/// After this time, a silent node counts as not having the key. Otherwise no database could start while a daemon is down.
+const SILENCE: Duration = Duration::from_secs(10);
 /// How long a program may take to make its object after we have let it.
 const CREATE_WITHIN: Duration = Duration::from_secs(5);
 /// The pauses between two looks begin with the first, and double up to the longest.
 const FIRST_PAUSE: Duration = Duration::from_micros(50);
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
-/// Makes the kernel repeat a call after the caller's signal. These calls never fail with EINTR.
-const ERESTARTNOINTR: i32 = 513;
 
 /// Asks a node for the object with a key.
 #[derive(Debug, Serialize, Deserialize)]
@@ -150,6 +151,7 @@ impl Keys {
             rights: call.rights()?,
         };
         let (mut reservation, mut silent) = (None, None);
+        let asked_at = Instant::now();
         for pause in pauses(DECIDE_WITHIN) {
             let name = (query.kind, query.key);
             if query.may_create() && reservation.is_none() && lock(&self.reserved).insert(name) {
@@ -168,6 +170,7 @@ impl Keys {
                     Ok(KeyState::Reserved) if node < self.directory.slot => reservation = None,
                     Ok(KeyState::Reserved) => is_contested = true,
                     Ok(KeyState::Free) | Err(PeerError::NotUnderstood { .. }) => {}
+                    Err(error) if asked_at.elapsed() > SILENCE => tracing::warn!(%error, "a key may exist twice"),
                     Err(error) => silent = Some(error),
                 }
             }
