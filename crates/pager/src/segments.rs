@@ -10,12 +10,14 @@ mod journal;
 mod link;
 mod local;
 mod message;
+mod priority;
 mod space;
 mod threads;
 mod traffic;
 
 pub use journal::Journal;
 pub use message::SegmentMsg;
+pub use priority::thread_time;
 pub use space::{Faults, Window};
 
 use crate::bell::Bell;

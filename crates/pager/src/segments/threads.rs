@@ -1,5 +1,6 @@
 //! The threads that serve segments: one for the page faults and timeouts, and one for the messages of each other node.
 
+use super::priority::Priority;
 use super::{BELL, SegmentMsg, Segments, report};
 use dunlin_cluster::segment::Now;
 use dunlin_proto::ids::Slot;
@@ -19,7 +20,7 @@ const MAX_BATCH: usize = 64;
 impl Segments {
     /// Handles the messages of another node until the connection ends.
     pub fn serve(&self, from: Slot, channel: Channel) -> io::Result<()> {
-        dunlin_sys::inspect::be_prompt();
+        let mut priority = Priority::new(self.now());
         let mut messages = BufReader::with_capacity(READ_BYTES, channel);
         let mut batch = Vec::new();
         loop {
@@ -40,6 +41,8 @@ impl Segments {
                 }
             }
             self.finish(&mut state);
+            drop(state);
+            priority.update(now);
         }
     }
 
@@ -75,7 +78,7 @@ impl Segments {
 }
 
 pub(super) fn answer_faults(segments: &Weak<Segments>) {
-    dunlin_sys::inspect::be_prompt();
+    let mut priority = Priority::new(Now::ZERO);
     let mut checked_at = Now::ZERO;
     while let Some(segments) = segments.upgrade() {
         let keys = segments.wait();
@@ -98,5 +101,10 @@ pub(super) fn answer_faults(segments: &Weak<Segments>) {
             checked_at = now;
         }
         segments.finish(&mut state);
+        let has_segments = !state.segments.is_empty();
+        drop(state);
+        if has_segments {
+            priority.update(now);
+        }
     }
 }

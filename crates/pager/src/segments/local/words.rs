@@ -2,7 +2,7 @@
 
 use super::Local;
 use crate::segments::message::{SegmentBody, SegmentMsg};
-use dunlin_cluster::segment::{Access, Now, SleeperAction, WordState, WordWatch};
+use dunlin_cluster::segment::{Access, Body, Now, PageMsg, SleeperAction, WordState, WordWatch};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::segment::PAGE;
 use std::io;
@@ -104,6 +104,11 @@ impl Local {
             match watch.sleeper == self.here {
                 true => self.sleepers.changed(watch.word),
                 false => self.post(watch.sleeper, SegmentBody::Changed(watch.word)),
+            }
+            // The sleepers' node would ask for the page next.
+            if let Some(manager) = self.manager.as_mut().filter(|_| !self.dead.contains(&watch.sleeper)) {
+                let (page, body) = (watch.word / PAGE as u64, Body::Want(Access::Write));
+                manager.receive(now, watch.sleeper, PageMsg { page, turn: 0, body });
             }
         }
         Ok(())
