@@ -27,7 +27,12 @@ fn row(pid: i32) -> ProcessRow {
         rss_bytes: 4096,
         pages_elsewhere: [("n1".to_owned(), 12)].into(),
         lost_ports: [].into(),
-        segments: ["01-7".to_owned()].into(),
+        segments: vec![dunlin_proto::control::SegmentRow {
+            id: "01-7".into(),
+            name: "/dev/shm/x".into(),
+            bytes: 32,
+            traffic: Default::default(),
+        }],
         moves: 1,
         user: "root".into(),
         name: None,
@@ -93,7 +98,8 @@ fn ps_shows_exactly_the_promised_fields() {
     let expected = json!([{
         "pid": 129, "ppid": 1, "home": "n1", "node": "n2", "state": "R", "threads": 2,
         "cpu": {"used": 0.25, "wanted": 1.0, "waiting": 0.75}, "rss_bytes": 4096,
-        "pages_elsewhere": {"n1": 12}, "lost_ports": {"tcp port 80": "n1"}, "segments": ["01-7"],
+        "pages_elsewhere": {"n1": 12}, "lost_ports": {"tcp port 80": "n1"},
+        "segments": [{"id": "01-7", "name": "/dev/shm/x", "bytes": 32, "traffic": {"pages_per_second": 0, "contended": []}}],
         "moves": 1, "user": "root", "name": null, "command": "sleep 9",
     }]);
     assert_eq!(parsed(&output.stdout), expected);

@@ -46,8 +46,9 @@ use sleepers::Alarm;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsFd;
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread::{self, Thread};
+use std::thread;
 use std::time::Duration;
 use table::Table;
 
@@ -76,7 +77,7 @@ pub struct Sharing {
     injected: Mutex<BTreeMap<i32, Option<Pid>>>,
     /// The names in /dev/shm that programs here are about to create.
     creating: Mutex<BTreeMap<Vec<u8>, lookup::Creation>>,
-    upkeep: OnceLock<Thread>,
+    upkeep: OnceLock<SyncSender<()>>,
 }
 
 /// What the engine needs of this daemon.
@@ -160,6 +161,9 @@ impl Sharing {
 
     /// Starts the threads that look after the segments.
     pub(crate) fn follow(self: &Arc<Self>) -> io::Result<()> {
+        if !self.table.is_empty() {
+            self.end_lost_children();
+        }
         let (mut sleepers, mut holders) = (sleepers::Scanner::new(), holders::Suspects::default());
         self.alarm
             .wakes(self.repeat("sleepers", move |sharing| sleepers.scan(sharing))?);
@@ -170,22 +174,26 @@ impl Sharing {
     }
 
     /// Starts a thread that calls `work` until the daemon ends. `work` returns the longest pause before the next call.
+    /// A message ends the pause.
     fn repeat(
         self: &Arc<Self>,
         name: &str,
         mut work: impl FnMut(&Sharing) -> Duration + Send + 'static,
-    ) -> io::Result<Thread> {
+    ) -> io::Result<SyncSender<()>> {
         /// The pause on a node without segments.
         const IDLE: Duration = Duration::from_secs(1);
         let weak = Arc::downgrade(self);
+        let (bell, rings) = sync_channel(1);
+        let kept_open = bell.clone();
         let run = move || {
+            let _kept_open = kept_open;
             while let Some(sharing) = weak.upgrade() {
                 let pause = if sharing.table.is_empty() { IDLE } else { work(&sharing) };
                 drop(sharing);
-                thread::park_timeout(pause);
+                let _ = rings.recv_timeout(pause);
             }
         };
-        Ok(thread::Builder::new().name(name.into()).spawn(run)?.thread().clone())
+        thread::Builder::new().name(name.into()).spawn(run).map(|_| bell)
     }
 
     /// The segment that memory of this node is: its id, the node that manages it, and its length in bytes.

@@ -243,7 +243,7 @@ fn faults_of(memory: Memory) -> Faults {
 }
 
 /// Whether a mapping is served as a segment. The pager of a move does not ask for write protection.
-fn is_attached(host: i32, place: &Place) -> io::Result<bool> {
+pub(super) fn is_attached(host: i32, place: &Place) -> io::Result<bool> {
     let listing = space::listing(&ProcDir::process(host))?;
     let found = listing.iter().find(|(mapping, _)| mapping.start == place.start);
     Ok(found.is_some_and(|(_, flags)| flags.contains(b"um") && flags.contains(b"uw")))

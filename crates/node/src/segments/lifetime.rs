@@ -1,13 +1,15 @@
 //! Begins and ends a segment on this node, and continues those of an earlier daemon.
 
 use super::Sharing;
+use super::adoption::is_attached;
 use super::names::{Name, Opened};
 use super::records::{Forwarding, KeptSegment, KeptSpace, Stage};
 use dunlin_nest::Entry;
 use dunlin_pager::segments::Journal;
-use dunlin_process::memory::shared::Memory;
+use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::{ProcDir, stat::Stat};
 use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::sysv::Attachment;
 use dunlin_sys::uffd::Uffd;
@@ -39,6 +41,29 @@ impl Sharing {
         }
         self.alarm.processes_changed();
         self.end_forwarding()
+    }
+
+    /// Kills children that were forked just when the last daemon died. It had taken their userfaultfd from the kernel and not
+    /// yet given it to init. Such a child reads zeros in place of pages that are elsewhere.
+    pub(super) fn end_lost_children(&self) {
+        for (pid, host) in self.programs() {
+            let Some(stat) = ProcDir::process(host).stat().ok().filter(Stat::is_only_forked) else {
+                continue;
+            };
+            let is_lost = |place: &Place| {
+                self.segment_of(place.memory).is_some()
+                    && self.places_of(stat.ppid, place.memory).contains(place)
+                    && is_attached(stat.ppid, place).unwrap_or(false)
+                    && !is_attached(host, place).unwrap_or(true)
+                    && self.places(host).contains(place)
+            };
+            if self.places(host).iter().any(is_lost)
+                && let Ok(Some(process)) = self.nest.pidfd(pid)
+            {
+                tracing::error!(%pid, "forked when the daemon was killed, it has lost its shared memory: it is killed");
+                let _ = rustix::process::pidfd_send_signal(process, rustix::process::Signal::KILL);
+            }
+        }
     }
 
     fn take_up(&self, record: KeptSegment, fds: Vec<OwnedFd>) -> io::Result<()> {

@@ -5,13 +5,15 @@
 
 use super::Sharing;
 use super::programs::Sharer;
+use dunlin_pager::segments::thread_time;
 use dunlin_proto::ids::SegmentId;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::segment::PAGE;
 use dunlin_sys::vmcopy;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, Thread};
+use std::sync::mpsc::SyncSender;
+use std::thread;
 use std::time::{Duration, Instant};
 
 /// The pause between two scans while pages are leaving, and otherwise.
@@ -25,19 +27,19 @@ const LIST_EVERY: Duration = Duration::from_secs(1);
 /// Wakes the thread that scans.
 #[derive(Default)]
 pub(super) struct Alarm {
-    thread: OnceLock<Thread>,
+    bell: OnceLock<SyncSender<()>>,
     /// The processes have changed since they were listed.
     have_changed: AtomicBool,
 }
 
 impl Alarm {
-    pub(super) fn wakes(&self, thread: Thread) {
-        let _ = self.thread.set(thread);
+    pub(super) fn wakes(&self, bell: SyncSender<()>) {
+        let _ = self.bell.set(bell);
     }
 
     /// Asks for a scan soon.
     pub(super) fn ring(&self) {
-        self.thread.get().inspect(|thread| thread.unpark());
+        let _ = self.bell.get().map(|bell| bell.try_send(()));
     }
 
     /// Other processes use segments now.
@@ -67,11 +69,11 @@ impl Scanner {
             (self.sharers, self.listed_at) = (sharing.sharers(), Instant::now());
             sharing.show(&self.sharers);
         }
-        let before = cpu_time();
+        let before = thread_time();
         for (segment, word, value) in self.sharers.iter().flat_map(sleepers_of) {
             sharing.engine.sleeps(segment, word, value);
         }
-        thread::sleep(((cpu_time() - before) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE));
+        thread::sleep(((thread_time() - before) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE));
         MAX_PAUSE
     }
 }
@@ -90,11 +92,6 @@ impl Sharing {
             });
         }
     }
-}
-
-fn cpu_time() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 /// The words on which threads of a process sleep: the segment, the offset, and the value that the thread expects.

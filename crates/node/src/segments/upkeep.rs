@@ -93,7 +93,7 @@ impl Sharing {
     }
 
     fn tidy_soon(&self) {
-        self.upkeep.get().inspect(|thread| thread.unpark());
+        let _ = self.upkeep.get().map(|bell| bell.try_send(()));
     }
 
     /// Whether processes here use a segment, or soon may.

@@ -19,6 +19,7 @@ use std::os::fd::OwnedFd;
 /// The kernel's own errno by which a call is made again after a stop, whatever signal comes.
 pub const ERESTARTNOINTR: i32 = 513;
 
+const ERESTARTSYS: i32 = 512;
 const SYS_OPEN: i64 = 2;
 const SYS_CLOSE: i64 = 3;
 const SYS_IOCTL: i64 = 16;
@@ -76,7 +77,11 @@ impl<'a> Injection<'a> {
     /// signal handler, and repeats the call after that.
     pub fn repeats(&self, number: i64) -> bool {
         let registers = &self.pause.own().registers;
-        (registers.orig_rax as i64, registers.rax as i64) == (number, -i64::from(ERESTARTNOINTR))
+        // Older kernels drop an answer that comes just after the interrupt, and return ERESTARTSYS.
+        registers.orig_rax as i64 == number
+            && [ERESTARTSYS, ERESTARTNOINTR]
+                .iter()
+                .any(|errno| registers.rax as i64 == -i64::from(*errno))
     }
 
     /// Ends the call that the thread [would repeat](Injection::repeats) with this result, or negative errno.
