@@ -13,6 +13,7 @@ use crate::failure::nest_failure;
 use crate::peers::{LOOK_WITHIN, PeerError, Request, Services};
 use dunlin_nest::Response;
 use dunlin_process::tracee::injection::ERESTARTNOINTR;
+use dunlin_proto::ids::Pid;
 use dunlin_sys::ipc::{FIRST_CLUSTER_ID, KeyQuery, NextId, ObjectKind, cluster_id};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::in_ipc;
@@ -20,7 +21,7 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -65,6 +66,8 @@ pub struct Keys {
     directory: Arc<Directory>,
     namespace: File,
     reserved: Mutex<BTreeSet<(ObjectKind, i32)>>,
+    /// The thread that was last allowed to make an object of each kind, until it calls again.
+    creators: Mutex<BTreeMap<ObjectKind, Pid>>,
     /// Counts the ids. It begins at random, so that a new daemon or nest does not repeat the last ones.
     count: AtomicU32,
 }
@@ -88,6 +91,7 @@ impl Keys {
             namespace: File::open(ProcDir::process(directory.nest.init_pid()).path("ns/ipc"))?,
             directory,
             reserved: Mutex::default(),
+            creators: Mutex::default(),
             count: AtomicU32::new(dunlin_sys::random() as u32),
         }))
     }
@@ -98,6 +102,7 @@ impl Keys {
 
     /// Answers a call from another thread.
     pub fn take(self: &Arc<Self>, call: Call) {
+        lock(&self.creators).retain(|_, tid| *tid != call.tid());
         let (Ok(Some(arguments)), Ok(sender)) = (call.ipc_arguments(), call.sender()) else {
             return;
         };
@@ -201,11 +206,14 @@ impl Keys {
             let Some((_, before)) = directory.proc.activity(tid)? else {
                 return Ok(());
             };
+            lock(&self.creators).insert(kind, tid);
             call.answer(Response::Continue);
             // The answer has woken the thread, and the call has no interruptible sleep.
             let is_in_call = |(state, ticks)| matches!(state, 'R' | 'D') && ticks < before + TICKS;
             for pause in pauses(CREATE_WITHIN) {
-                if next.is_taken()? || !directory.proc.activity(tid)?.is_some_and(is_in_call) {
+                // A thread that waits in its next call looks like one that is still in this call, if it has a signal.
+                let has_called_again = lock(&self.creators).get(&kind) != Some(&tid);
+                if has_called_again || next.is_taken()? || !directory.proc.activity(tid)?.is_some_and(is_in_call) {
                     return Ok(());
                 }
                 thread::sleep(pause);
