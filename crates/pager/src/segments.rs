@@ -6,6 +6,7 @@
 //! One thread reads the page faults of all segments. Each connection of another node has a thread that handles its
 //! messages at once. So a message wakes one thread, not two.
 
+mod barriers;
 mod journal;
 mod link;
 mod local;
@@ -15,6 +16,7 @@ mod space;
 mod threads;
 mod traffic;
 
+pub use barriers::Barrier;
 pub use journal::Journal;
 pub use message::SegmentMsg;
 pub use priority::thread_time;
@@ -76,6 +78,10 @@ pub trait Outside: Send + Sync {
     fn ended(&self, label: &str);
     /// Pages have left this node because another one writes them. Threads here may sleep until such a page changes.
     fn pages_left(&self);
+    /// What a page of a segment must wait for before it is sent. `None` if it need not wait. This must not block.
+    fn barrier(&self, _segment: SegmentId) -> Option<Barrier> {
+        None
+    }
 }
 
 /// What all segments of this node use.
@@ -119,6 +125,7 @@ pub struct Segments {
 struct State {
     segments: BTreeMap<SegmentId, Local>,
     links: Links,
+    barriers: barriers::Barriers,
     /// When the thread that waits for page faults wakes up by itself.
     wakes_at: Now,
 }
@@ -292,12 +299,14 @@ impl Segments {
     fn finish(&self, state: &mut State) {
         // All messages to a node are one write.
         let mut all: BTreeMap<Slot, Vec<u8>> = BTreeMap::new();
-        for segment in state.segments.values_mut() {
-            for (to, message) in segment.outbox.drain(..) {
-                match frame::encode(&message) {
-                    Ok(bytes) => all.entry(to).or_default().extend(bytes),
-                    Err(error) => tracing::error!(%error, "a message about a segment cannot be encoded"),
-                }
+        let new = state.segments.values_mut().flat_map(|segment| segment.outbox.drain(..));
+        for (to, message) in state
+            .barriers
+            .pass(self.now(), new, |id| self.common.outside.barrier(id))
+        {
+            match frame::encode(&message) {
+                Ok(bytes) => all.entry(to).or_default().extend(bytes),
+                Err(error) => tracing::error!(%error, "a message about a segment cannot be encoded"),
             }
         }
         for (to, bytes) in all {
@@ -323,7 +332,8 @@ impl Segments {
 
 impl State {
     fn next_timeout(&self) -> Option<Now> {
-        self.segments.values().filter_map(Local::next_timeout).min()
+        let timeouts = self.segments.values().filter_map(Local::next_timeout);
+        timeouts.chain(self.barriers.next_timeout()).min()
     }
 }
 
