@@ -230,6 +230,12 @@ pub fn set_option(socket: BorrowedFd<'_>, name: i32, value: u32) -> io::Result<(
     Ok(set_word(socket, SOL, name, value)?)
 }
 
+/// Whether the fdinfo of a socket shows that descriptors wait in it (SCM_RIGHTS).
+pub fn has_descriptors(fdinfo: &str) -> bool {
+    let mut counts = fdinfo.lines().filter_map(|line| line.strip_prefix("scm_fds:"));
+    counts.any(|count| count.trim() != "0")
+}
+
 /// What unix_diag reports about a socket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Relations {
@@ -243,6 +249,8 @@ pub struct Relations {
     pub waiting: Vec<u64>,
     /// For a listening socket: how many connections may wait.
     pub backlog: u32,
+    /// For a connected stream socket: how many bytes wait in it.
+    pub unread: u32,
     /// How many bytes of kernel memory the messages take that this socket sent and nobody has received.
     pub charged: u32,
 }
@@ -316,7 +324,7 @@ fn parse_relations(answer: &[u8]) -> io::Result<Relations> {
                 }
             }
             // UNIX_DIAG_RQLEN. For a listening socket: how many connections wait, and how many may.
-            4 => relations.backlog = word(at + 8)?,
+            4 => (relations.unread, relations.backlog) = (word(at + 4)?, word(at + 8)?),
             // UNIX_DIAG_MEMINFO. The third number is SK_MEMINFO_WMEM_ALLOC.
             5 => relations.charged = word(at + 12)?,
             // UNIX_DIAG_SHUTDOWN
