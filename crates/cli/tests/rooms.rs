@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, ItemMod, ItemUse, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 22] = [
+const ROOMS: [&str; 23] = [
     "config",
     "untrusted",
     "members",
@@ -28,6 +28,7 @@ const ROOMS: [&str; 22] = [
     "signals",
     "ipc",
     "network",
+    "relays",
     "segments",
     "moves",
     "balance",

@@ -91,7 +91,7 @@ fn both_ends_in_a_tree() {
     match lab.move_as(request(parent.pid, "n2")) {
         Err(NotMoved::Refused(obstacles)) => {
             let words = format!("{obstacles:?}");
-            assert!(words.contains("has the same socket"), "{words}");
+            assert!(words.contains("has the socket open"), "{words}");
             assert!(words.contains("--tree"), "{words}");
         }
         other => panic!("a process went away with a socket that another has: {other:?}"),

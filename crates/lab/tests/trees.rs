@@ -164,9 +164,10 @@ fn a_tree_of_three_generations_keeps_its_relations() {
 }
 
 #[test]
-fn one_process_of_a_pipeline_alone_is_refused_with_the_reason() {
+fn a_shared_pipe_of_packets_is_refused_with_the_reason() {
     let (lab, workshop) = (Lab::up("alone", &Options::default()), Workshop::new("alone"));
     let (mut parent, mut child) = couple(&lab, &workshop);
+    parent.ask("import fcntl; fcntl.fcntl(there[1], fcntl.F_SETFL, os.O_DIRECT)");
     let Err(NotMoved::Refused(obstacles)) = lab.move_as(request(child.pid, "n2")) else {
         panic!("it was not refused")
     };

@@ -20,6 +20,7 @@ pub mod network;
 pub mod node;
 pub mod peers;
 pub mod processes;
+pub mod relays;
 pub mod removal;
 pub mod segments;
 pub mod signals;

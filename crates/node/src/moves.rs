@@ -49,6 +49,7 @@ use crate::network::edge::{Edge, EdgeError};
 use crate::peers::Peers;
 use crate::processes::SegmentsOf;
 use crate::processes::exits::Exits;
+use crate::relays::Relays;
 use crate::segments::Sharing;
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::job_control::JobControl;
@@ -64,6 +65,7 @@ use dunlin_pager::spaces::Pager;
 use dunlin_process::tracee::install::{Installer, Verdict};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Modulus, MoveId, Pid, Slot};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::random;
 use dunlin_sys::sockdiag::InetSocket;
 use heirs::Following;
@@ -116,6 +118,8 @@ pub struct Mover {
     pub segments: Arc<Sharing>,
     /// The shared memory that each process has in common with others elsewhere.
     pub segments_of: Arc<SegmentsOf>,
+    /// The pipes and sockets that processes on several nodes use.
+    pub relays: Arc<Relays>,
     arrivals: Arrivals,
     ahead: Ahead,
     links: Links,
@@ -125,7 +129,7 @@ pub struct Mover {
     /// The threads of the moves to this node.
     destinations: Mutex<BTreeMap<MoveId, MoveThread>>,
     /// The processes that a move on this node is dealing with.
-    busy: Mutex<BTreeMap<Pid, MoveId>>,
+    busy: Arc<Mutex<BTreeMap<Pid, MoveId>>>,
     /// Processes that have arrived and ended before the table here knew of their arrival.
     early_ends: Mutex<BTreeMap<Pid, EarlyEnd>>,
     /// Processes that have ended elsewhere before their surrogates here were ready.
@@ -173,12 +177,20 @@ impl Mover {
         let installer = Arc::new(Installer::new(modulus, here));
         let surrogates = Surrogates::new(nest.clone(), hidden.clone(), installer.clone(), peers.boot());
         let home = Arc::new(Home::recover(nest.clone(), modulus, here)?);
+        let busy = Arc::<Mutex<BTreeMap<Pid, MoveId>>>::default();
+        let (tasks, moving) = (hidden.clone(), busy.clone());
+        let is_unsettled = move |pid| {
+            let is_moving = lock(&moving).contains_key(&pid);
+            is_moving || tasks.kind(pid).is_some()
+        };
+        let relays = Relays::restore(nest.clone(), peers.clone(), is_unsettled)?;
         let segments = Sharing::start(
             nest.clone(),
             peers.clone(),
             installer.clone(),
             hidden.clone(),
             events.clone(),
+            relays.clone(),
         )?;
         let segments_of = segments.segments_of.clone();
         Ok(Arc::new_cyclic(|me| Mover {
@@ -202,12 +214,13 @@ impl Mover {
             installer,
             segments,
             segments_of,
+            relays,
             arrivals: Arrivals::default(),
             ahead: Ahead::default(),
             transfers: Transfers::default(),
             sources: Mutex::default(),
             destinations: Mutex::default(),
-            busy: Mutex::default(),
+            busy,
             early_ends: Mutex::default(),
             ends: Mutex::default(),
             ending: Mutex::default(),

@@ -31,9 +31,10 @@ pub use obstacles::Candidate;
 use crate::events::Events;
 use crate::peers::{Peers, Services};
 use crate::processes::SegmentsOf;
+use crate::relays::Relays;
 use crate::surrogates::registry::Hidden;
 use dunlin_nest::Nest;
-use dunlin_pager::segments::{Outside, SegmentState, Segments, Window};
+use dunlin_pager::segments::{Barrier, Outside, SegmentState, Segments, Window};
 use dunlin_process::memory::shared::Memory;
 use dunlin_process::tracee::install::Installer;
 use dunlin_proto::ids::{Pid, SegmentId, Slot};
@@ -82,6 +83,7 @@ pub struct Sharing {
 
 /// What the engine needs of this daemon.
 struct Daemon {
+    relays: Arc<Relays>,
     nest: Nest,
     peers: Arc<Peers>,
     alarm: Arc<Alarm>,
@@ -110,6 +112,10 @@ impl Outside for Daemon {
         self.alarm.processes_changed();
     }
 
+    fn barrier(&self, segment: SegmentId) -> Option<Barrier> {
+        Some(Box::new(self.relays.barrier(segment)?))
+    }
+
     fn pages_left(&self) {
         self.alarm.ring();
     }
@@ -123,9 +129,11 @@ impl Sharing {
         installer: Arc<Installer>,
         hidden: Arc<Hidden>,
         events: Arc<Events>,
+        relays: Arc<Relays>,
     ) -> io::Result<Arc<Sharing>> {
         let (here, alarm) = (peers.own(), Arc::<Alarm>::default());
         let daemon = Daemon {
+            relays,
             nest: nest.clone(),
             peers: peers.clone(),
             alarm: alarm.clone(),

@@ -10,12 +10,14 @@ pub mod file;
 pub mod glimpse;
 pub mod internet;
 pub mod kinds;
+mod listener;
 pub mod met;
 pub mod nameless;
 pub(crate) mod owner;
 pub mod pipe;
 pub mod process;
 mod recapture;
+pub mod relayed;
 pub mod signals;
 pub mod socket;
 pub mod stream;
@@ -30,6 +32,7 @@ pub use table::{Description, Descriptor, FileLock, Files, LockKind};
 use crate::error::{During, RestoreError};
 use crate::files::{NestFiles, proc_fd};
 use crate::obstacle;
+use crate::relaying::Relaying;
 use crate::surroundings::Surroundings;
 use crate::tracee::Tracee;
 use crate::tracee::install::{Installer, Wanted};
@@ -72,6 +75,15 @@ impl Look<'_> {
     /// The target of the descriptor's link in /proc, as bytes.
     pub fn target(&self) -> &[u8] {
         self.glimpse.link.as_os_str().as_encoded_bytes()
+    }
+
+    /// The inode number of an unnamed pipe or a socket, which its link shows. 0 for other files.
+    pub fn inode(&self) -> u64 {
+        let link = self.glimpse.link.to_str().unwrap_or_default();
+        let number = link.strip_prefix("pipe:[").or(link.strip_prefix("socket:["));
+        number
+            .and_then(|number| number.strip_suffix(']')?.parse().ok())
+            .unwrap_or(0)
     }
 
     /// Whether it was opened with O_PATH.
@@ -134,6 +146,23 @@ impl Look<'_> {
         }))
     }
 
+    /// The refusal if a process that does not move along uses the pipe or socket with this inode. `what` names it.
+    pub fn refuse_users(&self, inode: u64, what: &str, hint: &str) -> io::Result<Option<Refusal>> {
+        let refused = match self.around.open_outside(inode)? {
+            Some(other) => {
+                let refused = self.refuse(&format!("process {other}, which stays here, has {what} open"), hint)?;
+                let is_passing = self.around.is_open_in_passing(inode);
+                refused.map_err(|refusal| Box::new(Obstacle { is_passing, ..*refusal }))
+            }
+            None if self.around.relays().is_exported(inode) => self.refuse(
+                &format!("a process on another node has {what} open"),
+                "move that process back first",
+            )?,
+            None => Ok(()),
+        };
+        Ok(refused.err())
+    }
+
     /// Reports that the descriptor cannot move.
     pub fn refuse<T>(&self, why: &str, hint: &str) -> io::Result<Result<T, Refusal>> {
         let what = self.glimpse.link.display();
@@ -157,6 +186,8 @@ pub struct Kit<'a> {
     pub steer: &'a dyn Fn(Pid) -> io::Result<Box<dyn FnOnce() -> io::Result<()> + 'a>>,
     /// Opens the local end of a run's standard stream.
     pub open_stream: &'a dyn Fn(RunId, u8) -> io::Result<OwnedFd>,
+    /// Relays descriptions whose objects are on other nodes.
+    pub relays: &'a dyn Relaying,
     /// Translates a PID of the nest into this machine's.
     pub host_of: &'a dyn Fn(Pid) -> Option<i32>,
     /// The ptrace options of the blank.

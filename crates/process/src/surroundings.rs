@@ -1,5 +1,7 @@
 //! Finds out what the moving processes share with processes that stay.
 
+mod descriptors;
+
 use crate::confinement;
 use crate::confinement::landlock::Comparison;
 use crate::confinement::sharing;
@@ -8,7 +10,9 @@ use crate::error::CaptureError;
 use crate::files::NestFiles;
 use crate::memory::shared::{self, Memory};
 use crate::obstacle::obstacle;
+use crate::relaying::Relaying;
 use crate::semaphores::Sets;
+use descriptors::numbered_files;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::{Pid, RunId, SegmentId, Slot};
@@ -27,11 +31,20 @@ use std::time::Duration;
 
 /// For how long after a fork a child is new.
 const NEW_FOR: Duration = Duration::from_secs(1);
+/// The unit of start times: the kernel's USER_HZ.
+const TICK_MS: u64 = 10;
+
+/// The descriptors of each file, by device and inode: the PID in the nest, the PID on this machine, and the number.
+type Holders = HashMap<(u64, u64), Vec<(Pid, i32, i32)>>;
 
 /// What must be asked of the PID namespace in which the processes live.
 pub trait Namespace {
     /// The PID of its init on this machine.
     fn init(&self) -> i32;
+    /// The relays of this node.
+    fn relays(&self) -> &dyn Relaying;
+    /// Whether the processes may leave others behind that use their pipes and sockets.
+    fn makes_relays(&self) -> bool;
     /// The PID of a process that any thread with this user and group may inspect, unless Landlock forbids it. See
     /// [`landlock`](crate::confinement::landlock). The process exists as long as this value.
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid>;
@@ -52,13 +65,15 @@ pub struct Surroundings<'a> {
     pub staying: Vec<(i32, Pid)>,
     /// The PIDs on this machine of all processes that existed when this value was made.
     known: HashSet<i32>,
+    /// When this value was made, as time since the boot.
+    made_at: Duration,
     /// The addresses of the nest.
     pub inside: Option<Inside>,
     nest: Box<dyn Namespace>,
     namespaces: OnceCell<Vec<OsString>>,
     /// The files of the nest.
     pub files: NestFiles<'a>,
-    holders: OnceCell<HashMap<(u64, u64), Pid>>,
+    holders: OnceCell<Holders>,
     /// The processes that were forked since, and the files that they have open.
     newcomers: RefCell<HashMap<i32, Vec<(u64, u64)>>>,
     diagnosis: OnceCell<OwnedFd>,
@@ -81,6 +96,7 @@ impl<'a> Surroundings<'a> {
     ) -> Surroundings<'a> {
         Surroundings {
             identify,
+            made_at: since_boot(),
             known: moving
                 .iter()
                 .copied()
@@ -136,10 +152,7 @@ impl<'a> Surroundings<'a> {
     /// Whether a moving process has just forked a child that stays. Until the child ends or executes a program, it has
     /// open what its parent has.
     pub fn has_new_child(&self) -> bool {
-        /// The unit of start times: the kernel's USER_HZ.
-        const TICK_MS: u64 = 10;
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-        let now = Duration::new(now.tv_sec as u64, now.tv_nsec as u32);
+        let now = since_boot();
         let newcomers = self.newcomers.borrow();
         let mut staying = self.staying.iter().map(|(host, _)| host).chain(newcomers.keys());
         staying.any(|host| {
@@ -271,22 +284,6 @@ impl<'a> Surroundings<'a> {
         Ok(newly || self.holders().contains_key(&file))
     }
 
-    /// A process that stays and has this pipe or socket open.
-    pub fn open_outside(&self, inode: u64) -> io::Result<Option<Pid>> {
-        let newcomers = self.newcomers.borrow();
-        let newly = newcomers
-            .iter()
-            .find(|(_, open_files)| open_files.iter().any(|(_, ino)| *ino == inode));
-        if let Some((host, _)) = newly {
-            return Ok(Some(nest_pid(*host)));
-        }
-        Ok(self
-            .holders()
-            .iter()
-            .find(|((_, ino), _)| *ino == inode)
-            .map(|(_, pid)| *pid))
-    }
-
     /// A process that stays and shares a mapping of this file or memory, which has this device and inode.
     pub fn maps_outside(&self, device: u64, inode: u64) -> Option<Pid> {
         let file = (device, inode);
@@ -309,15 +306,22 @@ impl<'a> Surroundings<'a> {
         })
     }
 
-    fn holders(&self) -> &HashMap<(u64, u64), Pid> {
+    fn holders(&self) -> &Holders {
         self.holders.get_or_init(|| {
-            let mut holders = HashMap::new();
+            let mut holders = Holders::new();
             for (host, pid) in &self.staying {
-                holders.extend(open_files(*host).into_iter().map(|file| (file, *pid)));
+                for (file, number) in numbered_files(*host) {
+                    holders.entry(file).or_default().push((*pid, *host, number));
+                }
             }
             holders
         })
     }
+}
+
+fn since_boot() -> Duration {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
 /// The PID in the nest; 0 if the process has ended.
@@ -329,10 +333,5 @@ fn nest_pid(host: i32) -> Pid {
 
 /// The device and inode of each open file of a process. Empty if it has ended.
 fn open_files(host: i32) -> Vec<(u64, u64)> {
-    let dir = ProcDir::process(host);
-    let numbers = dir.numbers("fd").unwrap_or_default();
-    let metas = numbers
-        .into_iter()
-        .filter_map(|number| std::fs::metadata(dir.path(&format!("fd/{number}"))).ok());
-    metas.map(|meta| (meta.dev(), meta.ino())).collect()
+    numbered_files(host).into_iter().map(|(file, _)| file).collect()
 }

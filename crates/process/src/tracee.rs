@@ -14,7 +14,7 @@ pub mod known_sleeps;
 pub(crate) mod note;
 pub mod pause;
 pub(crate) mod pending;
-pub(crate) mod pipe_size;
+pub mod pipe_size;
 pub mod privileges;
 pub mod registers;
 pub mod sleep;

@@ -52,6 +52,13 @@ impl Agent {
         (Agent::attach(workshop, name, run.pid), run)
     }
 
+    /// Starts a program on n1 that outlives the daemons.
+    #[track_caller]
+    pub fn start_detached(lab: &Lab, workshop: &Workshop, name: &str) -> Agent {
+        let pid = lab.node("n1").run_detached_as(agent_spec(workshop, name));
+        Agent::attach(workshop, name, pid)
+    }
+
     /// A handle for a program that runs already.
     pub fn attach(workshop: &Workshop, name: &str, pid: Pid) -> Agent {
         Agent {

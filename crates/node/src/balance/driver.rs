@@ -222,7 +222,10 @@ impl Balance {
                 is_passing: true,
             }]
         };
-        let reports = self.mover.move_out(request).map_err(|e| failed(e.to_string(), None))?;
+        let reports = self
+            .mover
+            .move_out(request, false)
+            .map_err(|e| failed(e.to_string(), None))?;
         for report in reports {
             match report {
                 Report::Progress(_) => {}

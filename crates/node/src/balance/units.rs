@@ -69,7 +69,8 @@ impl Balance {
 
     /// Notes that a process was refused. Finds out whether the process cannot leave alone, and whether its tree can.
     pub(super) fn note_refusal(&self, pid: Pid) {
-        let examine = |pid: Pid, tree: bool| match self.mover.examine_here(pid, None, tree, false) {
+        let examine = |pid: Pid, tree: bool| match self.mover.examine_here(pid, None, tree, false, &mut BTreeSet::new())
+        {
             Ok(Ok(obstacles)) => obstacles,
             // It has ended, or is being moved.
             Ok(Err(_)) | Err(_) => Vec::new(),

@@ -5,6 +5,7 @@ use crate::moves::{MoveOutcome, Report};
 use crate::node::Node;
 use dunlin_proto::control::{Failure, FailureKind, MoveRequest, Reply};
 use dunlin_proto::ids::{Pid, Slot};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
@@ -15,7 +16,7 @@ pub type Tell<'a> = &'a mut dyn FnMut(Reply) -> io::Result<()>;
 pub fn move_out(node: &Node, request: &MoveRequest, tell: Tell<'_>) -> Result<Reply, Failure> {
     let reports = node
         .mover
-        .move_out(request.clone())
+        .move_out(request.clone(), true)
         .map_err(|e| not_begun(request.pid, &e))?;
     for report in reports {
         match report {
@@ -35,13 +36,15 @@ pub fn move_out(node: &Node, request: &MoveRequest, tell: Tell<'_>) -> Result<Re
 
 /// Checks whether a process on this node could move, with its descendants if `tree` is set.
 pub fn can_move(node: &Node, pid: Pid, to: Option<Slot>, tree: bool) -> Result<Reply, Failure> {
-    let examined = node.mover.examine_here(pid, to, tree, true);
+    let mut notes = BTreeSet::new();
+    let examined = node.mover.examine_here(pid, to, tree, true, &mut notes);
     let obstacles = examined.map_err(|e| not_begun(pid, &e))??;
     Ok(Reply::Verdict {
         obstacles,
         notes: names_elsewhere(&node.config.shared)
             .into_iter()
             .chain(node.mover.sharing_notes(pid, to, tree))
+            .chain(notes.into_iter().map(String::from))
             .collect(),
     })
 }

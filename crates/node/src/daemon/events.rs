@@ -152,6 +152,7 @@ fn watched_end(node: &Arc<Node>, pid: Pid, status: ExitStatus) {
     if node.directory.residents.get(pid).is_some() {
         // Its output has to arrive before the news of its end.
         node.directory.runs.settle_relays();
+        node.mover.relays.flush_output();
         node.mover.ended(pid, status);
     }
 }

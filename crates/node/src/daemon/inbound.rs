@@ -51,6 +51,7 @@ pub fn services(node: &Arc<Node>) -> Services {
     node.ipc.serve(&mut services);
     node.mover.serve_peers(&mut services);
     node.mover.segments.serve_peers(&mut services);
+    node.mover.relays.serve_peers(&mut services);
     node.balance.serve(&mut services);
     announce::serve_peers(&node.edge, &mut services);
     gateway::serve_peers(&node.edge, &mut services);

@@ -5,10 +5,12 @@
 //! the real user and group of the thread in question, has no capabilities, and is dumpable. It ends with its [`View`],
 //! or with the daemon.
 
+use crate::relays::Relays;
 use crate::segments::Sharing;
 use dunlin_nest::Nest;
 use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::memory::shared::Memory;
+use dunlin_process::relaying::Relaying;
 use dunlin_process::surroundings::Namespace;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId, Slot};
 use dunlin_sys::foothold::syscall_instruction;
@@ -30,6 +32,8 @@ pub struct View {
     segments: Arc<Sharing>,
     planned: BTreeSet<Memory>,
     keeps_ipc_users: bool,
+    relays: Arc<Relays>,
+    makes_relays: bool,
     outsiders: RefCell<BTreeMap<(u32, u32), Outsider>>,
 }
 
@@ -37,12 +41,21 @@ impl View {
     /// Makes a view. Outsiders are made when they are needed. If the processes are only examined, `planned` has the memory
     /// that would become segments before they move. With `keeps_ipc_users`, the use of System V semaphores and queues is
     /// an obstacle.
-    pub fn new(nest: Nest, segments: Arc<Sharing>, planned: BTreeSet<Memory>, keeps_ipc_users: bool) -> View {
+    pub fn new(
+        nest: Nest,
+        segments: Arc<Sharing>,
+        planned: BTreeSet<Memory>,
+        keeps_ipc_users: bool,
+        relays: Arc<Relays>,
+        makes_relays: bool,
+    ) -> View {
         View {
             nest,
             segments,
             planned,
             keeps_ipc_users,
+            relays,
+            makes_relays,
             outsiders: RefCell::default(),
         }
     }
@@ -51,6 +64,14 @@ impl View {
 impl Namespace for View {
     fn init(&self) -> i32 {
         self.nest.init_pid()
+    }
+
+    fn relays(&self) -> &dyn Relaying {
+        &*self.relays
+    }
+
+    fn makes_relays(&self) -> bool {
+        self.makes_relays
     }
 
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid> {

@@ -109,6 +109,7 @@ impl Mover {
         // them any more.
         self.hand_over(withdrawn, None);
         self.segments.follow()?;
+        self.relays.resume()?;
         self.begin()
     }
 

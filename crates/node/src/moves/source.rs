@@ -73,6 +73,7 @@ impl<'a> Outgoing<'a> {
         mover: Arc<Mover>,
         request: MoveRequest,
         stop_first: bool,
+        may_split: bool,
         reporter: &'a Reporter,
     ) -> Result<(), MoveOutcome> {
         let times = Times::start();
@@ -104,7 +105,7 @@ impl<'a> Outgoing<'a> {
             home,
             destination: to,
         };
-        let party = Party::new(mover.clone(), id, members, request.tree);
+        let party = Party::new(mover.clone(), id, members, request.tree, may_split);
         let mut this = Outgoing {
             context: Context {
                 mover: mover.clone(),
@@ -145,8 +146,12 @@ impl<'a> Outgoing<'a> {
             await_own_drain(&mover, &prepared.party.members)?;
         }
         let party = &mut prepared.party;
-        self.segments = mover.share_memory(&party.members, self.context.request.tree)?;
-        party.look(if is_ahead { Purpose::MoveAhead } else { Purpose::Move })?;
+        let may_split = party.may_split;
+        self.segments = mover.share_memory(&party.members, self.context.request.tree, may_split)?;
+        party.look(match is_ahead {
+            true => Purpose::MoveAhead { may_split },
+            false => Purpose::Move { may_split },
+        })?;
         if stop_first && let Err(outcome) = party.stop_first() {
             prepared.abandon(&self.context);
             return Err(outcome);

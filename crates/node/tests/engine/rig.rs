@@ -214,7 +214,7 @@ impl Node {
             wait,
             verify,
         };
-        for report in self.mover.move_out(request).unwrap() {
+        for report in self.mover.move_out(request, true).unwrap() {
             match report {
                 Report::Progress(_) => {}
                 Report::Outcome(MoveOutcome::Moved(reports)) => return Ok(reports),

@@ -184,7 +184,7 @@ fn capture(look: &Look<'_>) -> Found {
         S_IFREG => {
             let writes = flags & O_ACCMODE != 0;
             let offset_matters = flags & O_APPEND == 0;
-            if writes && offset_matters && look.around.shared_outside(look.host, &link)? {
+            if writes && offset_matters && look.around.shares_description(look.handle()?)? {
                 return look.refuse_shared(
                     "a process that stays here writes through the same open file description",
                     "move the tree (--tree), or open the file with O_APPEND",

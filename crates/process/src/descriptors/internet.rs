@@ -1,6 +1,7 @@
 //! Captures TCP and UDP sockets, or tells why one cannot move. The socket does not change.
 
 use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::relayed::Relayed;
 use crate::descriptors::socket::{OptionValue, Socket, SocketOption};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
@@ -62,6 +63,7 @@ impl Kind for Box<Socket> {
     fn capture(found: &Look<'_>) -> Found {
         match look(found.host, found.handle()?, found.around.inside)? {
             Some(Ok(socket)) => match Self::refuse_sharing(found)? {
+                Some(refusal) if socket.listening => Relayed::instead_of(found, refusal),
                 Some(refusal) => Ok(Err(refusal)),
                 None => Ok(Ok(DescriptionKind::Socket(Box::new(socket)))),
             },
@@ -74,14 +76,11 @@ impl Kind for Box<Socket> {
     }
 
     fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
-        if !look.around.shared_outside(look.host, &look.link()?)? {
+        let is_exported = look.around.relays().is_exported(look.inode());
+        if !is_exported && !look.around.shared_outside(look.host, &look.link()?)? {
             return Ok(None);
         }
-        let refused = look.refuse_shared::<()>(
-            "a process that stays here has the same socket",
-            "move the tree (--tree), which shares it",
-        )?;
-        Ok(refused.err())
+        look.refuse_users(look.inode(), "the socket", "move the tree (--tree), which shares it")
     }
 
     /// Sockets are restored once for the whole move, before all other descriptions.

@@ -4,8 +4,8 @@
 
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::{
-    Common, Kit, Look, Recapture, Refusal, epoll, event, file, pipe, process, signals, socket::Socket, stream, timer,
-    unix::UnixSocket,
+    Common, Kit, Look, Recapture, Refusal, epoll, event, file, pipe, process, relayed, signals, socket::Socket, stream,
+    timer, unix::UnixSocket,
 };
 use crate::error::{During, RestoreError};
 use crate::tracee::Tracee;
@@ -217,6 +217,8 @@ kinds! {
         Signals(signals::Mask),
         /// A process, see pidfd_open(2).
         Process(process::Process),
+        /// A pipe or socket that stays on its node, because other processes use it.
+        Relayed(relayed::Relayed),
         /// A unix socket, see unix(7).
         Unix(Box<UnixSocket>),
         /// A TCP or UDP socket. Its content travels separately, once for the whole move.

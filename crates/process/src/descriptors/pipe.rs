@@ -1,10 +1,11 @@
-//! Pipes. All ends of a pipe must move together.
+//! Pipes whose ends all move together. Other pipes are [relayed](super::relayed).
 //!
 //! The content travels during the freeze, with one of the reading ends. It is copied by tee(2), so the original keeps
 //! it.
 
 use crate::descriptors::file::FileType;
 use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::relayed::Relayed;
 use crate::descriptors::{Common, Look, Recapture, Refusal};
 use crate::error::RestoreError;
 use crate::tracee::pipe_size::resize;
@@ -64,7 +65,7 @@ impl Kind for Pipe {
             );
         }
         if let Some(refusal) = Pipe::refuse_sharing(look)? {
-            return Ok(Err(refusal));
+            return Relayed::instead_of(look, refusal);
         }
         Ok(Ok(DescriptionKind::Pipe(Pipe {
             pipe: pipe.ino(),
@@ -76,6 +77,12 @@ impl Kind for Pipe {
     }
 
     fn recapture(&self, look: &Look<'_>, frozen: &mut Recapture<'_>) -> Found {
+        // Another description of the same pipe may have been relayed.
+        if look.around.relays().is_exported(self.pipe)
+            && let Some(refusal) = Pipe::refuse_sharing(look)?
+        {
+            return Ok(Err(refusal));
+        }
         let mut now = self.clone();
         if !self.write && frozen.pipes.insert(self.pipe) {
             (now.capacity, now.contents) = peek(look.host, look.glimpse.number)?;
@@ -85,14 +92,7 @@ impl Kind for Pipe {
 
     fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
         let inode = std::fs::metadata(look.link()?)?.ino();
-        let Some(other) = look.around.open_outside(inode)? else {
-            return Ok(None);
-        };
-        let refused = look.refuse_shared::<()>(
-            &format!("process {other}, which stays here, has the pipe open"),
-            "move the whole pipeline (--tree on its shell)",
-        )?;
-        Ok(refused.err())
+        look.refuse_users(inode, "the pipe", "move the whole pipeline (--tree on its shell)")
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
@@ -193,6 +193,14 @@ fn make(common: &mut Common, pipe: &Pipe, flags: OFlags) -> io::Result<OwnedFd> 
     };
     fcntl_setfl(&end, flags & (OFlags::NONBLOCK | OFlags::DIRECT))?;
     Ok(end)
+}
+
+/// Makes the proxy of a relayed pipe. Returns the end for the process, and the other one.
+pub(super) fn proxy((user, group, mode): (u32, u32, u32), write: bool) -> io::Result<(OwnedFd, OwnedFd)> {
+    let (reading, writing) = pipe_with(PipeFlags::CLOEXEC)?;
+    fchown(&writing, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)))?;
+    fchmod(&writing, Mode::from_raw_mode(mode))?;
+    Ok(if write { (writing, reading) } else { (reading, writing) })
 }
 
 /// Sets the owner of a pipe, and its content if it has none yet. Every process with a reading end brings the content.

@@ -1,10 +1,11 @@
-//! Unix sockets. Both ends of a connection must move together.
+//! Unix sockets. Both ends of a connection move together, or it is [relayed](super::relayed).
 //!
 //! The messages that wait in a socket travel during the freeze. On the new node, the other end sends them again, one by
 //! one, with the descriptors in flight and the sender's credentials. A process of the move makes the socket pair, so
 //! SO_PEERCRED names that process.
 
 use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::relayed::Relayed;
 use crate::descriptors::{Look, Recapture, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle;
@@ -78,8 +79,10 @@ pub struct UnixSocket {
 
 pub(crate) mod make;
 mod name;
+mod shared;
 
 pub use name::{SocketFile, UnixName};
+pub(super) use shared::template;
 
 const SO_PASSCRED: i32 = 16;
 const SO_SNDBUFFORCE: i32 = 32;
@@ -96,6 +99,9 @@ impl Kind for Box<UnixSocket> {
     }
 
     fn capture(look: &Look<'_>) -> Found {
+        if let Some(refusal) = shared::refuse_pair(look)? {
+            return Relayed::instead_of(look, refusal);
+        }
         Ok(read(look)?.map(|socket| DescriptionKind::Unix(Box::new(socket))))
     }
 
@@ -138,13 +144,9 @@ impl Kind for Box<UnixSocket> {
 /// Reads the properties of a unix socket, or tells why it cannot move. The waiting messages are not read yet.
 fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
     let fd = look.handle()?;
-    let what = socket::what(fd.as_fd())?;
     let meta = std::fs::metadata(look.link()?)?;
-    if let Some(other) = look.around.open_outside(meta.ino())? {
-        return look.refuse_shared(
-            &format!("process {other}, which stays here, has the socket open"),
-            "move the whole tree (--tree)",
-        );
+    if let Some(refusal) = look.refuse_users(meta.ino(), "the socket", shared::HINT)? {
+        return Ok(Err(refusal));
     }
     let relations = unix::relations(look.around.diagnosis()?, meta.ino())?;
     if !relations.waiting.is_empty() {
@@ -157,8 +159,7 @@ fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
         Ok(name) => name,
         Err(refusal) => return Ok(Err(refusal)),
     };
-    let peer_credentials = rustix::net::sockopt::socket_peercred(fd).map(|c| (c.uid.as_raw(), c.gid.as_raw()));
-    let peer_credentials = peer_credentials.unwrap_or((0, 0));
+    let socket = settings(look)?;
     let peer_name = rustix::net::getpeername(fd).ok().flatten();
     let peer_name = peer_name.filter(|peer| peer.addr_len() > name::NAMELESS);
     let is_named = relations.peer.is_some() && (name.is_some() || peer_name.is_some());
@@ -166,8 +167,8 @@ fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
         let is_abstract = name.as_ref().is_some_and(UnixName::is_abstract)
             || peer_name.is_some_and(|peer| SocketAddrUnix::try_from(peer).is_ok_and(|p| p.abstract_name().is_some()));
         let status = look.dir.status()?;
-        let is_of_one_user = peer_credentials == (status.uids[1], status.gids[1]);
-        if is_abstract || what.kind == socket::DATAGRAM || !is_of_one_user {
+        let is_of_one_user = socket.peer_credentials == (status.uids[1], status.gids[1]);
+        if is_abstract || socket.kind == socket::DATAGRAM || !is_of_one_user {
             // Most such connections are short.
             return passing(look.refuse(
                 "a connection to a unix socket with an abstract name, of datagrams or between two users cannot be moved yet",
@@ -188,13 +189,27 @@ fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
             "try again when the program has read it",
         );
     }
-    let number = |name| unix::option(fd.as_fd(), name);
-    let Buffers { send, receive, locked } = tcp::buffers(fd)?;
     Ok(Ok(UnixSocket {
-        inode: meta.ino(),
-        kind: what.kind,
         state,
         shutdown: relations.shutdown,
+        name,
+        ..socket
+    }))
+}
+
+/// Reads the properties of a socket that do not depend on its name and its connection.
+fn settings(look: &Look<'_>) -> io::Result<UnixSocket> {
+    let fd = look.handle()?;
+    let what = socket::what(fd.as_fd())?;
+    let meta = std::fs::metadata(look.link()?)?;
+    let peer_credentials = rustix::net::sockopt::socket_peercred(fd).map(|c| (c.uid.as_raw(), c.gid.as_raw()));
+    let number = |name| unix::option(fd.as_fd(), name);
+    let Buffers { send, receive, locked } = tcp::buffers(fd)?;
+    Ok(UnixSocket {
+        inode: meta.ino(),
+        kind: what.kind,
+        state: UnixState::Idle,
+        shutdown: 0,
         options: options::read(fd.as_fd(), what, true)
             .into_iter()
             .map(|option| (option.level, option.name, option.value))
@@ -202,10 +217,10 @@ fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
         passes: [number(SO_PASSCRED)? != 0, number(SO_PASSSEC).unwrap_or(0) != 0],
         buffers: [send, receive, locked],
         owner: (meta.uid(), meta.gid(), meta.mode() & 0o7777),
-        peer_credentials,
-        name,
+        peer_credentials: peer_credentials.unwrap_or((0, 0)),
+        name: None,
         queue: Vec::new(),
-    }))
+    })
 }
 
 /// Finds out with which socket this one is connected, or why that one cannot move along.
@@ -215,11 +230,8 @@ fn state(look: &Look<'_>, inode: u64, relations: &Relations) -> io::Result<Resul
         None => UnixState::Idle,
         Some(0) => UnixState::Alone,
         Some(peer) => {
-            if let Some(other) = look.around.open_outside(peer)? {
-                return look.refuse_shared(
-                    &format!("it is connected with process {other}, which stays here"),
-                    "move the whole tree (--tree), or close the connection",
-                );
+            if let Some(refusal) = look.refuse_users(peer, "its other end", shared::HINT)? {
+                return Ok(Err(refusal));
             }
             let back = unix::relations(look.around.diagnosis()?, peer)
                 .ok()

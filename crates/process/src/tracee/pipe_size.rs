@@ -9,12 +9,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 const LIMIT: &str = "/proc/sys/fs/pipe-max-size";
 
 /// The largest capacity that we give a pipe, in bytes.
-pub(crate) const MAX_PIPE_BYTES: u64 = 16 << 20;
+pub const MAX_PIPE_BYTES: u64 = 16 << 20;
 
 /// Changes the capacity of a pipe and returns the new one in bytes. Without CAP_SYS_RESOURCE, the daemon must raise the
 /// limit for the whole machine (`/proc/sys/fs/pipe-max-size`) for a moment. Daemons on one machine do this one after
 /// another.
-pub(crate) fn resize(pipe: &OwnedFd, size: usize) -> io::Result<usize> {
+pub fn resize(pipe: &OwnedFd, size: usize) -> io::Result<usize> {
     match fcntl_setpipe_size(pipe, size) {
         Err(rustix::io::Errno::PERM) if size as u64 <= MAX_PIPE_BYTES => {}
         answer => return Ok(answer?),

@@ -73,6 +73,9 @@ impl Incoming {
                 .map_err(|e| e.to_string())?;
             self.check_segments(index, process)?;
             let remade = self.with_kit(|this, kit| this.blanks[index].load(&process.essence, &stale, kit))?;
+            let blank = &self.blanks[index];
+            let ordered = self.mover.relays.order_by_segments(blank.files(), blank.space());
+            ordered.map_err(|e| format!("its relayed descriptors: {e}"))?;
             self.make_children(index, process)?;
             steps::mark("children");
             let memory = (index, self.memory_of(index, process, came.map(|came| (came, remade)))?);

@@ -25,15 +25,15 @@ use dunlin_sys::procfs::ProcDir;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Why processes are looked at.
+/// Why processes are looked at. With `may_split`, they may leave others that share their memory, pipes or sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// To find the obstacles of a move. With `may_split`, processes may leave others that share their memory.
+    /// To find the obstacles of a move.
     Examine { may_split: bool },
     /// To move them.
-    Move,
+    Move { may_split: bool },
     /// To move them, with a part of the memory ahead of the freeze. Their writes will be tracked.
-    MoveAhead,
+    MoveAhead { may_split: bool },
 }
 
 /// The nonce that stands for an examination, in place of a real move.
@@ -99,7 +99,7 @@ impl Mover {
     ) -> Result<Vec<Source>, MoveOutcome> {
         let identify = |fd: std::os::fd::BorrowedFd<'_>| self.streams.identify(fd);
         let around = self.surroundings(&identify, party, purpose);
-        let watch = purpose == Purpose::MoveAhead;
+        let watch = matches!(purpose, Purpose::MoveAhead { .. });
         let mut sources: Vec<Source> = Vec::new();
         let mut obstacles = Vec::new();
         let root = party.first().copied();
@@ -180,6 +180,7 @@ impl Mover {
         }
         let moving = party.iter().map(|(_, host)| *host).collect();
         let files = NestFiles::new(self.nest.root(), &self.config.shared);
+        let (Purpose::Examine { may_split } | Purpose::Move { may_split } | Purpose::MoveAhead { may_split }) = purpose;
         Surroundings::new(
             identify,
             moving,
@@ -191,6 +192,8 @@ impl Mover {
                 self.segments.clone(),
                 planned,
                 purpose == Purpose::Examine { may_split: false },
+                self.relays.clone(),
+                may_split,
             )),
             files,
         )

@@ -7,24 +7,31 @@ use crate::moves::requests::Examine;
 use crate::moves::source::discovery::{EXAMINATION, Purpose};
 use crate::moves::source::retry::Attempts;
 use dunlin_process::capture::Source;
+use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_proto::control::{Failure, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_sys::mutex::lock;
+use std::collections::BTreeSet;
+
+/// What a user should know of a move that is possible.
+type Notes = BTreeSet<&'static str>;
 
 impl Mover {
     /// The obstacles for a move of a process here, or of its tree. With `to`, those of that destination are included.
     /// Waits until no one else examines or moves the process. If an obstacle may pass, it examines the process again,
     /// as a move does.
     ///
-    /// With `may_split`, processes may leave others behind that share their memory. That is possible but can be slow.
+    /// With `may_split`, processes may leave others behind that share their memory, pipes or sockets. That can be slow.
+    /// `notes` gets what a user should know about the pipes and sockets.
     pub fn examine_here(
         &self,
         pid: Pid,
         to: Option<Slot>,
         tree: bool,
         may_split: bool,
+        notes: &mut Notes,
     ) -> std::io::Result<Result<Vec<Obstacle>, Failure>> {
         let mut attempts = Attempts::to_examine(tree);
         loop {
@@ -32,9 +39,13 @@ impl Mover {
             // Use a new thread, because ptrace(2) binds a process to a thread.
             let thread = std::thread::Builder::new()
                 .name(format!("examine-{pid}"))
-                .spawn(move || mover.examine_once(pid, to, tree, may_split))?;
+                .spawn(move || {
+                    let mut notes = Notes::new();
+                    (mover.examine_once(pid, to, tree, may_split, &mut notes), notes)
+                })?;
             let examined = thread.join();
-            let outcome = examined.map_err(|_| std::io::Error::other("the examination did not end well"))?;
+            let (outcome, found) = examined.map_err(|_| std::io::Error::other("the examination did not end well"))?;
+            *notes = found;
             match attempts.next(&outcome) {
                 Some(pause) => std::thread::sleep(pause),
                 None => {
@@ -49,7 +60,7 @@ impl Mover {
     }
 
     /// Examines the processes once. The outcome `Moved` means that they could move.
-    fn examine_once(&self, pid: Pid, to: Option<Slot>, tree: bool, may_split: bool) -> MoveOutcome {
+    fn examine_once(&self, pid: Pid, to: Option<Slot>, tree: bool, may_split: bool, notes: &mut Notes) -> MoveOutcome {
         let party = self.party(pid, tree);
         let mut party = match party.and_then(|party| self.has_room_for(&party).map(|()| party)) {
             Ok(party) => party,
@@ -63,12 +74,18 @@ impl Mover {
             return outcome;
         }
         let reserved = party.clone();
-        let examined = self.examine_party(&mut party, to, may_split);
+        let examined = self.examine_party(&mut party, to, may_split, notes);
         lock(&self.busy).retain(|pid, by| *by != id || !reserved.iter().any(|(member, _)| member == pid));
         examined
     }
 
-    fn examine_party(&self, party: &mut Vec<(Pid, i32)>, to: Option<Slot>, may_split: bool) -> MoveOutcome {
+    fn examine_party(
+        &self,
+        party: &mut Vec<(Pid, i32)>,
+        to: Option<Slot>,
+        may_split: bool,
+        notes: &mut Notes,
+    ) -> MoveOutcome {
         if may_split && let Err(outcome) = self.memory_to_share(party) {
             return outcome;
         }
@@ -77,6 +94,11 @@ impl Mover {
             Err(outcome) => return outcome,
         };
         let plans = sources.iter().map(|source| &source.plan);
+        for description in plans.clone().flat_map(|plan| &plan.image.files.descriptions) {
+            if let DescriptionKind::Relayed(relayed) = &description.kind {
+                notes.insert(relayed.note());
+            }
+        }
         let obstacles = to.map_or(Ok(Vec::new()), |to| self.examine_there(plans, to));
         sources.into_iter().for_each(Source::abandon);
         match obstacles {

@@ -59,7 +59,8 @@ impl FrozenMove {
         // Look up as much as possible before the processes are stopped.
         let (mover, by) = (&context.mover, context.plan.move_id);
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
-        let around = mover.surroundings(&identify, &self.prepared.party.members, Purpose::Move);
+        let may_split = self.prepared.party.may_split;
+        let around = mover.surroundings(&identify, &self.prepared.party.members, Purpose::Move { may_split });
         around.look();
         let mut obstacles = Vec::new();
         for (pid, _) in &self.prepared.party.members {
@@ -175,6 +176,9 @@ impl FrozenMove {
         steps::mark("streams");
         let party = &mut self.prepared.party;
         let mut essence = frozen.essence(around, &mut party.met, along)?;
+        // Processes that stay may share its proxies, and its memory may just have become a segment.
+        let image = &frozen.source.plan.image;
+        mover.relays.order_by_segments(&image.files, &image.space)?;
         let lineage = &mut essence.lineage;
         if lineage.terminal.is_some() {
             lineage.terminal = mover.streams.terminal(pid)?;

@@ -35,6 +35,8 @@ pub(crate) struct Party {
     by: MoveId,
     root: Pid,
     is_tree: bool,
+    /// Whether the processes may leave others that share their pipes or sockets.
+    pub(crate) may_split: bool,
     is_stopped_first: bool,
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
@@ -47,12 +49,19 @@ pub(crate) struct Party {
 
 impl Party {
     /// Makes a party of processes that have not been examined yet.
-    pub(crate) fn new(mover: Arc<Mover>, by: MoveId, members: Vec<(Pid, i32)>, is_tree: bool) -> Party {
+    pub(crate) fn new(
+        mover: Arc<Mover>,
+        by: MoveId,
+        members: Vec<(Pid, i32)>,
+        is_tree: bool,
+        may_split: bool,
+    ) -> Party {
         Party {
             mover,
             by,
             root: members.first().map_or(Pid(0), |(pid, _)| *pid),
             is_tree,
+            may_split,
             is_stopped_first: false,
             members,
             met: Met::default(),
@@ -88,11 +97,11 @@ impl Party {
                 return Ok(());
             }
             self.mover.reserve_more(&more, self.by);
-            let known = self.members.len();
+            let (known, may_split) = (self.members.len(), self.may_split);
             self.members.extend(more);
-            self.running = self
-                .mover
-                .prepare_sources(&mut self.members, known, &mut self.met, Purpose::Move)?;
+            self.running =
+                self.mover
+                    .prepare_sources(&mut self.members, known, &mut self.met, Purpose::Move { may_split })?;
         }
         Err(self.not_stopped(CaptureError::Forked))
     }

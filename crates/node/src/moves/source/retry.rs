@@ -30,8 +30,8 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 impl Mover {
     /// Starts to move a process that is here. The receiver gets reports of the progress, and the outcome as the last
-    /// one.
-    pub fn move_out(&self, mut request: MoveRequest) -> std::io::Result<Receiver<Report>> {
+    /// one. With `may_split`, processes may leave others that share their memory, pipes or sockets.
+    pub fn move_out(&self, mut request: MoveRequest, may_split: bool) -> std::io::Result<Receiver<Report>> {
         let (sender, receiver) = channel();
         let mover = self.arc();
         let name = format!("moves-{}", request.pid);
@@ -44,7 +44,7 @@ impl Mover {
                     let name = format!("move-{}", request.pid);
                     let thread = std::thread::Builder::new().name(name);
                     let (still, sender) = (attempts.hold_still(&request), &sender);
-                    let attempt = thread.spawn_scoped(scope, move || Outgoing::run(mover, request, still, sender));
+                    let attempt = thread.spawn_scoped(scope, move || Outgoing::run(mover, request, still, may_split, sender));
                     attempt.map(|attempt| attempt.join())
                 });
                 let outcome = match attempt {

@@ -25,8 +25,14 @@ impl Mover {
         }
     }
 
-    /// Makes segments of [that memory](Mover::memory_to_share), and returns them.
-    pub(crate) fn share_memory(&self, party: &[(Pid, i32)], tree: bool) -> Result<Vec<SegmentId>, MoveOutcome> {
+    /// Makes segments of [that memory](Mover::memory_to_share), and returns them. Without `may_split`, memory that
+    /// others here use stays as it is, and is an obstacle.
+    pub(crate) fn share_memory(
+        &self,
+        party: &[(Pid, i32)],
+        tree: bool,
+        may_split: bool,
+    ) -> Result<Vec<SegmentId>, MoveOutcome> {
         let root = party.first().map_or(Pid(0), |(pid, _)| *pid);
         let candidates = self.memory_to_share(party);
         // A child that was forked just now belongs to the tree, and does not stay.
@@ -40,6 +46,9 @@ impl Mover {
                 .is_ok_and(|now| now.iter().any(|member| !party.contains(member)));
         let mut segments = Vec::new();
         for candidate in if has_forked { Vec::new() } else { candidates? } {
+            if !may_split && !candidate.staying.is_empty() {
+                continue;
+            }
             segments.push(self.segments.share(&candidate).map_err(|error| {
                 let message = format!("process {root} was not moved: its shared memory cannot be served: {error}");
                 MoveOutcome::Failed(Failure {

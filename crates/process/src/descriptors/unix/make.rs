@@ -87,6 +87,11 @@ pub(super) fn make(
     Ok(fd)
 }
 
+/// Makes the proxy of a relayed socket. Returns the end for the process, and the other one.
+pub(crate) fn proxy(tracee: &Tracee, socket: &UnixSocket) -> Result<(OwnedFd, OwnedFd), RestoreError> {
+    pair(tracee, SocketType::STREAM, socket.peer_credentials)
+}
+
 /// Makes the process create the pair, so that SO_PEERCRED names this process on both ends.
 fn pair(tracee: &Tracee, kind: SocketType, (uid, gid): (u32, u32)) -> Result<(OwnedFd, OwnedFd), RestoreError> {
     const SYS_CLOSE: i64 = 3;
@@ -138,7 +143,8 @@ pub(super) fn in_network<T: Send>(
     Ok(socket::in_network(network.as_fd(), make)??)
 }
 
-fn set(fd: &OwnedFd, socket: &UnixSocket) -> io::Result<()> {
+/// Sets the options and the owner.
+pub(crate) fn set(fd: &OwnedFd, socket: &UnixSocket) -> io::Result<()> {
     let all = socket.options.iter().cloned();
     let all: Vec<SocketOption> = all
         .map(|(level, name, value)| SocketOption { level, name, value })

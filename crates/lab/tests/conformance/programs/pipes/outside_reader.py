@@ -1,6 +1,6 @@
 # A pipe to a child that stays where it was.
 #
-# expect: refused: pipe
+# expect: moves
 # with: nobody
 import os, signal
 from state import same, turn

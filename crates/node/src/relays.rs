@@ -1,0 +1,224 @@
+//! Pipes and sockets that processes on several nodes use. See docs/decisions/0043.
+//!
+//! The kernel object stays at its *origin*. There, an [`export`] keeps the description that a moved process had. The
+//! process has a [`proxy`] instead, whose [`pump`] exchanges bytes with the export. The two sides are one *relay*.
+//!
+//! A relay ends when the last process closes its proxy, or when one of the two nodes dies. It need not know how a move
+//! ends, because the copy of a process that does not run closes its descriptors. Init has copies of everything that
+//! the daemon holds, so programs only wait while there is no daemon.
+
+mod buffers;
+mod export;
+mod messages;
+mod proxy;
+mod pump;
+mod readers;
+mod transfer;
+
+use crate::failure::failure;
+use crate::peers::{Peers, Services};
+use dunlin_nest::Nest;
+use dunlin_process::descriptors::{DescriptionKind, Files};
+use dunlin_process::image::space::{MappingKind, Space};
+use dunlin_process::relaying::{Holder, Inode, Original, Relaying, Role};
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::{Pid, SegmentId, Slot};
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::mutex::lock;
+use export::Export;
+use messages::{CloseRelay, Exchange, OpenRelay, WakeRelay};
+use proxy::Proxy;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+/// The most exports, and the most proxies, that one user has on a node. Each has a thread and about ten descriptors.
+const MAX_PER_USER: usize = 256;
+/// How long a freeze, or the news of an exit, waits for a relay.
+const FLUSH_WITHIN: Duration = Duration::from_secs(1);
+/// How often each side of an idle relay checks that the other one still exists.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The relays of this node.
+pub struct Relays {
+    nest: Nest,
+    peers: Arc<Peers>,
+    /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
+    is_unsettled: Box<dyn Fn(Pid) -> bool + Send + Sync>,
+    exports: Mutex<BTreeMap<u64, Arc<Export>>>,
+    proxies: Mutex<BTreeMap<u64, Arc<Proxy>>>,
+    /// Held while a proxy is connected. Its origin knows it before `proxies` does.
+    connecting: Mutex<()>,
+    me: Weak<Relays>,
+}
+
+impl Relays {
+    /// Takes over the relays of an earlier daemon. They stand still until [`Relays::resume`].
+    pub fn restore(
+        nest: Nest,
+        peers: Arc<Peers>,
+        is_unsettled: impl Fn(Pid) -> bool + Send + Sync + 'static,
+    ) -> io::Result<Arc<Relays>> {
+        let (exports, proxies) = (Export::restore_all(&nest)?, Proxy::restore_all(&nest)?);
+        Ok(Arc::new_cyclic(|me| Relays {
+            nest,
+            peers,
+            is_unsettled: Box::new(is_unsettled),
+            exports: Mutex::new(exports),
+            proxies: Mutex::new(proxies),
+            connecting: Mutex::default(),
+            me: me.clone(),
+        }))
+    }
+
+    /// Starts the threads of the restored relays. It must be known by now which tasks are unsettled.
+    pub fn resume(&self) -> io::Result<()> {
+        lock(&self.exports).values().try_for_each(|export| export.start(self))?;
+        let mut proxies = self.proxies(|_| true).into_iter();
+        proxies.try_for_each(|proxy| pump::start(self, proxy))
+    }
+
+    /// Registers the requests of other nodes.
+    pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
+        services.add(self, move |relays, from, OpenRelay { id, original }| {
+            Export::open(relays, id, from, &original).map_err(failed)
+        });
+        services.add(self, move |relays, from, request: Exchange| {
+            let export = relays.export(request.id, from);
+            let answer = export.map(|export| export.exchange(relays, &request));
+            answer.transpose().map_err(failed)
+        });
+        services.add(self, |relays, from, CloseRelay { id }| {
+            relays.export(id, from).inspect(|export| export.close(relays));
+            Ok(())
+        });
+        services.add(self, |relays, _, WakeRelay { id }| {
+            let may_come = relays.connecting.try_lock().is_err();
+            let proxy = lock(&relays.proxies).get(&id).cloned();
+            Ok(proxy.inspect(|proxy| proxy.wake()).is_some() || may_come)
+        });
+    }
+
+    /// Notes that a process with these descriptors may order its writes by locks in the segments that it has mapped.
+    pub fn order_by_segments(&self, files: &Files, space: &Space) -> io::Result<()> {
+        for description in &files.descriptions {
+            let DescriptionKind::Relayed(relayed) = &description.kind else {
+                continue;
+            };
+            let mut segments = BTreeSet::new();
+            for mapping in &space.mappings {
+                if let MappingKind::Segment { segment, .. } = mapping.kind {
+                    segments.insert(segment);
+                }
+            }
+            for proxy in self.proxies(|proxy| proxy.writes_to(&relayed.original)) {
+                proxy.add_segments(&self.nest, &segments)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Flushes what the users of a segment have written to proxies. The result tells whether that is done. `None` if
+    /// there is nothing to wait for. This never blocks.
+    pub fn barrier(&self, segment: SegmentId) -> Option<impl Fn() -> bool + Send + use<>> {
+        let flushes = self.flush(|proxy| proxy.has_segment(segment) && proxy.has_output());
+        let is_needed = !flushes.is_empty();
+        is_needed.then_some(move || flushes.iter().all(|(proxy, ticket)| proxy.is_flushed(*ticket)))
+    }
+
+    /// Delivers what processes here have written, so that it arrives before the news that one of them has ended.
+    pub fn flush_output(&self) {
+        let deadline = Instant::now() + FLUSH_WITHIN;
+        // Nothing tells the pump that a listener was closed.
+        for (proxy, ticket) in self.flush(|proxy| proxy.has_output() || proxy.original.role == Role::Listener) {
+            // What is late is still delivered.
+            let _ = proxy.await_flush(ticket, deadline);
+        }
+    }
+
+    fn flush(&self, which: impl Fn(&Proxy) -> bool) -> Vec<(Arc<Proxy>, u64)> {
+        let proxies = self.proxies(which).into_iter();
+        proxies.map(|proxy| (proxy.clone(), proxy.begin_flush())).collect()
+    }
+
+    fn proxies(&self, which: impl Fn(&Proxy) -> bool) -> Vec<Arc<Proxy>> {
+        let all = lock(&self.proxies);
+        all.values().filter(|proxy| which(proxy)).cloned().collect()
+    }
+
+    fn export(&self, id: u64, node: Slot) -> Option<Arc<Export>> {
+        let all = lock(&self.exports);
+        all.get(&id).filter(|export| export.node() == node).cloned()
+    }
+
+    /// Whether a node was voted dead or has left the cluster. A broken connection does not show that.
+    fn is_dead(&self, node: Slot) -> bool {
+        self.peers.members.node(node).is_none_or(|node| node.is_away)
+    }
+}
+
+impl Relaying for Relays {
+    fn here(&self) -> Slot {
+        self.peers.own()
+    }
+
+    fn is_exported(&self, inode: u64) -> bool {
+        let all = lock(&self.exports);
+        all.values().any(|export| export.inode().number == inode)
+    }
+
+    fn original_of(&self, inode: u64) -> Option<Original> {
+        Some(self.proxies(|proxy| proxy.near.number == inode).pop()?.original)
+    }
+
+    fn settle(&self, inode: u64) -> Result<(), &'static str> {
+        let (proxy, ticket) = self
+            .flush(|proxy| proxy.near.number == inode)
+            .pop()
+            .ok_or(proxy::ENDED)?;
+        proxy.await_flush(ticket, Instant::now() + FLUSH_WITHIN)
+    }
+
+    fn reclaim(&self, original: &Original) -> io::Result<OwnedFd> {
+        let closed = || io::Error::other("the descriptor was closed meanwhile");
+        let fd = match original.holder {
+            Holder::Process(pid, number) => take_descriptor(self.nest.host_pid(pid)?.ok_or_else(closed)?, number)?,
+            Holder::Relay(id) => lock(&self.exports).get(&id).ok_or_else(closed)?.fd.try_clone()?,
+        };
+        let only_writes = rustix::fs::fcntl_getfl(&fd)?.contains(rustix::fs::OFlags::WRONLY);
+        let is_same = Inode::of(&fd)? == original.inode && only_writes == (original.role == Role::Writer);
+        is_same.then_some(fd).ok_or_else(closed)
+    }
+
+    fn connect(&self, original: &Original, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd> {
+        let _connecting = lock(&self.connecting);
+        // All writers of a pipe on this node share one proxy, which keeps their writes in order.
+        if original.role == Role::Writer {
+            for proxy in self.proxies(|proxy| proxy.writes_to(original)) {
+                if let Some(fd) = proxy.add_writer()? {
+                    return Ok(fd);
+                }
+            }
+        }
+        check_limit(self.proxies(|proxy| proxy.near.owner == original.inode.owner).len())?;
+        let (id, original) = (dunlin_sys::random(), *original);
+        let opened = self.peers.ask(original.origin, &OpenRelay { id, original });
+        opened.map_err(io::Error::other)?;
+        let proxy = Proxy::new(&self.nest, id, original, Inode::of(&near)?, far)?;
+        lock(&self.proxies).insert(id, proxy.clone());
+        pump::start(self, proxy.clone()).inspect_err(|_| proxy.close(self))?;
+        Ok(near)
+    }
+}
+
+fn check_limit(relays: usize) -> io::Result<()> {
+    if relays < MAX_PER_USER {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "a user has at most {MAX_PER_USER} relayed descriptors on a node"
+    )))
+}

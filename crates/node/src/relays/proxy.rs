@@ -1,0 +1,218 @@
+//! The pipe or socket that a moved process has in place of the original.
+//!
+//! Programs have the *near* end, and the daemon has the *far* end. Only the proxy's pump reads and writes there. Other
+//! threads ask the pump for a *flush*, and get a ticket by which they see when it is done.
+
+use super::Relays;
+use super::buffers::Buffers;
+use super::messages::CloseRelay;
+use super::transfer::{Watcher, readiness};
+use dunlin_nest::{Entry, Nest, Record};
+use dunlin_process::relaying::{Holder, Inode, Original, Role};
+use dunlin_proto::ids::SegmentId;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use rustix::event::PollFlags;
+use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Instant;
+
+pub(super) const ENDED: &str = "its relay has just ended";
+
+/// What init keeps of a proxy. The descriptors are those of [`Buffers::parts`].
+#[derive(Debug, Serialize, Deserialize)]
+struct KeptProxy {
+    id: u64,
+    original: Original,
+    near: Inode,
+    segments: BTreeSet<SegmentId>,
+}
+
+impl Record for KeptProxy {
+    const KIND: &'static str = "relay-proxy";
+    const VERSION: u16 = 1;
+}
+
+pub(super) struct Proxy {
+    pub id: u64,
+    pub original: Original,
+    pub near: Inode,
+    pub far: OwnedFd,
+    pub buffers: Buffers,
+    pub watcher: Watcher,
+    /// Whether the original may have changed since the last exchange.
+    pub has_news: AtomicBool,
+    /// Whether output may have left the proxy that has not reached the original.
+    pub is_sending: AtomicBool,
+    /// The segments whose pages wait for the output.
+    segments: Mutex<BTreeSet<SegmentId>>,
+    flushes: Mutex<Flushes>,
+    flushed: Condvar,
+    /// Locked while the shelf is changed, or a writer is added.
+    is_closed: Mutex<bool>,
+}
+
+#[derive(Default)]
+struct Flushes {
+    asked: u64,
+    done: u64,
+    /// Why the proxy could not be left at the last flush.
+    obstacle: Option<&'static str>,
+}
+
+impl Proxy {
+    pub fn new(nest: &Nest, id: u64, mut original: Original, near: Inode, far: OwnedFd) -> io::Result<Arc<Proxy>> {
+        original.holder = Holder::Relay(id);
+        let record = KeptProxy {
+            id,
+            original,
+            near,
+            segments: BTreeSet::new(),
+        };
+        let proxy = Proxy::of(record, (Buffers::new()?, far))?;
+        proxy.keep(nest)?;
+        Ok(proxy)
+    }
+
+    pub fn restore_all(nest: &Nest) -> io::Result<BTreeMap<u64, Arc<Proxy>>> {
+        let all = nest.shelf::<KeptProxy>().all()?.into_iter();
+        all.map(|Entry { record, fds, .. }| Ok((record.id, Proxy::of(record, Buffers::from_parts(fds)?)?)))
+            .collect()
+    }
+
+    fn of(record: KeptProxy, (buffers, far): (Buffers, OwnedFd)) -> io::Result<Arc<Proxy>> {
+        Ok(Arc::new(Proxy {
+            id: record.id,
+            original: record.original,
+            near: record.near,
+            watcher: Watcher::new(Some(&far))?,
+            far,
+            buffers,
+            has_news: AtomicBool::new(true),
+            is_sending: AtomicBool::new(true),
+            segments: Mutex::new(record.segments),
+            flushes: Mutex::default(),
+            flushed: Condvar::new(),
+            is_closed: Mutex::new(false),
+        }))
+    }
+
+    fn keep(&self, nest: &Nest) -> io::Result<()> {
+        let is_closed = lock(&self.is_closed);
+        let record = KeptProxy {
+            id: self.id,
+            original: self.original,
+            near: self.near,
+            segments: lock(&self.segments).clone(),
+        };
+        match *is_closed {
+            true => Ok(()),
+            false => nest.shelf().keep(self.id, &record, &self.buffers.parts(&self.far)),
+        }
+    }
+
+    /// Ends the relay. Programs that still have the near end see the end of the input, and get SIGPIPE.
+    pub fn close(&self, relays: &Relays) {
+        *lock(&self.is_closed) = true;
+        if let Err(error) = relays.nest.shelf::<KeptProxy>().forget(self.id) {
+            tracing::error!(%error, "init keeps a relayed descriptor open");
+        }
+        // If this is lost, the origin finds out by its next check.
+        if !relays.is_dead(self.original.origin) {
+            let _ = relays.peers.ask(self.original.origin, &CloseRelay { id: self.id });
+        }
+        lock(&relays.proxies).remove(&self.id);
+        self.end_flush(u64::MAX, Some(ENDED));
+    }
+
+    /// Opens another writing end of a pipe. `None` if the relay is ending.
+    pub fn add_writer(&self) -> io::Result<Option<OwnedFd>> {
+        let is_closed = lock(&self.is_closed);
+        let path = ProcDir::own().path(&format!("fd/{}", self.far.as_raw_fd()));
+        let open = || rustix::fs::open(path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
+        Ok((!*is_closed).then(open).transpose()?)
+    }
+
+    /// Whether a pipe is empty and has no writer. If so, none is added any more.
+    pub fn retire(&self) -> io::Result<bool> {
+        let mut is_closed = lock(&self.is_closed);
+        *is_closed = readiness(&self.far)? == PollFlags::HUP;
+        Ok(*is_closed)
+    }
+
+    pub fn writes_to(&self, other: &Original) -> bool {
+        let own = &self.original;
+        own.role.writes() && (own.origin, own.inode, own.role) == (other.origin, other.inode, other.role)
+    }
+
+    pub fn add_segments(&self, nest: &Nest, more: &BTreeSet<SegmentId>) -> io::Result<()> {
+        if lock(&self.segments).is_superset(more) {
+            return Ok(());
+        }
+        lock(&self.segments).extend(more);
+        self.keep(nest)
+    }
+
+    pub fn has_segment(&self, segment: SegmentId) -> bool {
+        lock(&self.segments).contains(&segment)
+    }
+
+    /// Whether something may have been written that has not reached the original. This never blocks.
+    pub fn has_output(&self) -> bool {
+        let is_empty = match self.original.role {
+            Role::Reader | Role::Listener => return false,
+            Role::Writer => readiness(&self.far).is_ok_and(|ready| !ready.contains(PollFlags::IN)),
+            Role::Peer => rustix::io::ioctl_fionread(&self.far) == Ok(0),
+        };
+        // The pump sets the flag before it takes bytes out.
+        !is_empty || self.is_sending.load(SeqCst)
+    }
+
+    /// Makes the pump ask the origin.
+    pub fn wake(&self) {
+        self.has_news.store(true, SeqCst);
+        self.watcher.wake();
+    }
+
+    /// Asks for a flush, and returns its ticket.
+    pub fn begin_flush(&self) -> u64 {
+        let mut flushes = lock(&self.flushes);
+        flushes.asked += 1;
+        self.watcher.wake();
+        flushes.asked
+    }
+
+    /// The last ticket, unless its flush is done.
+    pub fn open_ticket(&self) -> Option<u64> {
+        let flushes = lock(&self.flushes);
+        (flushes.asked > flushes.done).then_some(flushes.asked)
+    }
+
+    pub fn end_flush(&self, ticket: u64, obstacle: Option<&'static str>) {
+        let mut flushes = lock(&self.flushes);
+        (flushes.done, flushes.obstacle) = (ticket, obstacle);
+        self.flushed.notify_all();
+    }
+
+    pub fn is_flushed(&self, ticket: u64) -> bool {
+        lock(&self.flushes).done >= ticket
+    }
+
+    /// Waits for a flush. The error says why the proxy cannot be left.
+    pub fn await_flush(&self, ticket: u64, deadline: Instant) -> Result<(), &'static str> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let waited = self
+            .flushed
+            .wait_timeout_while(lock(&self.flushes), left, |flushes| flushes.done < ticket);
+        let (flushes, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        match flushes.done >= ticket {
+            true => flushes.obstacle.map_or(Ok(()), Err),
+            false => Err("it is relayed, and the other node does not answer or nobody reads there"),
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Reads, writes and watches the pipes and sockets of programs. Programs share the descriptions, so their flags stay.
+
+use super::messages::Chunk;
+use dunlin_process::tracee::pipe_size::{MAX_PIPE_BYTES, resize};
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::socket::{self, tcp};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
+use rustix::io::{Errno, ioctl_fionread};
+use rustix::net::{RecvFlags, recv};
+use rustix::pipe::{PIPE_BUF, PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, splice, tee};
+use rustix::process::{Gid, Uid, getegid, geteuid, getgid, getuid};
+use rustix::thread::{set_thread_res_gid, set_thread_res_uid};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::time::Duration;
+
+/// How many bytes of a stream are on their way at most: the default capacity of a pipe.
+pub(super) const WINDOW_BYTES: usize = 64 << 10;
+
+pub(super) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
+    Ok(pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?)
+}
+
+/// The number of bytes that a call has moved. 0 if it would block, or if the peer has closed with bytes unread.
+pub(super) fn or_nothing(moved: rustix::io::Result<usize>) -> io::Result<usize> {
+    match moved {
+        Err(Errno::AGAIN | Errno::CONNRESET) => Ok(0),
+        moved => Ok(moved?),
+    }
+}
+
+/// The present state by poll(2). Unlike FIONREAD, this does not wait for the lock of a pipe.
+pub(super) fn readiness(fd: impl AsFd) -> io::Result<PollFlags> {
+    Ok(PollFlags::from_bits_truncate(socket::readiness(fd.as_fd())? as u16))
+}
+
+/// Copies the first bytes of a pipe, a chunk for each slot. The kernel never spreads a small write over two slots.
+pub(super) fn peek_pipe(from: BorrowedFd<'_>) -> io::Result<Vec<Chunk>> {
+    let mut chunks = Vec::new();
+    if ioctl_fionread(from)? == 0 {
+        return Ok(chunks);
+    }
+    let (copy, slot) = (pipe()?, pipe()?);
+    fcntl_setpipe_size(&slot.1, PIPE_BUF)?;
+    // A slot that was spliced in may be larger than a page.
+    let most = MAX_PIPE_BYTES as usize;
+    or_nothing(tee(from, &copy.1, most, SpliceFlags::NONBLOCK))?;
+    while let length @ 1.. = or_nothing(splice(&copy.0, None, &slot.1, None, most, SpliceFlags::NONBLOCK))? {
+        let mut bytes = vec![0; length];
+        rustix::io::read(&slot.0, &mut bytes[..])?;
+        chunks.push(Chunk(bytes));
+    }
+    Ok(chunks)
+}
+
+/// Copies the first bytes that wait in a stream socket.
+pub(super) fn peek_socket(from: BorrowedFd<'_>) -> io::Result<Vec<Chunk>> {
+    let mut bytes = vec![0; WINDOW_BYTES];
+    let peeked = recv(from, &mut bytes[..], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    bytes.truncate(or_nothing(peeked.map(|(length, _)| length))?);
+    Ok(vec![Chunk(bytes)])
+}
+
+/// Logs it if descriptors wait in a socket that is about to be read, and returns whether they do.
+pub(super) fn report_descriptors(socket: BorrowedFd<'_>, inode: u64) -> bool {
+    let info = ProcDir::own().text(&format!("fdinfo/{}", socket.as_raw_fd()));
+    let has_some = info.is_ok_and(|info| socket::unix::has_descriptors(&info));
+    if has_some {
+        tracing::error!(
+            inode,
+            "descriptors that are sent through a relayed socket (SCM_RIGHTS) do not arrive; hint: move its processes \
+             back to the node where it was made"
+        );
+    }
+    has_some
+}
+
+/// Moves the content of a pipe to another one. If that `is_urgent`, a full pipe gets a larger capacity and keeps it.
+pub(super) fn to_pipe(from: BorrowedFd<'_>, to: BorrowedFd<'_>, is_urgent: bool) -> io::Result<()> {
+    loop {
+        or_nothing(splice(from, None, to, None, WINDOW_BYTES, SpliceFlags::NONBLOCK))?;
+        if !is_urgent || ioctl_fionread(from)? == 0 {
+            return Ok(());
+        }
+        let larger = 2 * fcntl_getpipe_size(to)?;
+        if larger as u64 > MAX_PIPE_BYTES || resize(&to.try_clone_to_owned()?, larger).is_err() {
+            return Ok(());
+        }
+    }
+}
+
+/// Moves the content of a pipe to a socket. If that `is_urgent`, it may exceed the socket's buffer.
+pub(super) fn to_socket(from: BorrowedFd<'_>, to: BorrowedFd<'_>, is_urgent: bool) -> io::Result<()> {
+    let has_room = readiness(to)?.intersects(PollFlags::OUT | PollFlags::HUP);
+    if !(has_room || is_urgent && u64::from(tcp::unacknowledged(to)?) < MAX_PIPE_BYTES) {
+        return Ok(());
+    }
+    let send = |most| anonymously(|| or_nothing(splice(from, None, to, None, most, SpliceFlags::NONBLOCK)));
+    // SPLICE_F_NONBLOCK does not apply to the socket. But three quarters of a writable socket's buffer are free.
+    let before = tcp::buffers(to)?;
+    if has_room {
+        while send(before.send as usize / 3)? > 0 && readiness(to)?.contains(PollFlags::OUT) {}
+        return Ok(());
+    }
+    tcp::make_send_room(to, WINDOW_BYTES as u32)?;
+    let sent = send(WINDOW_BYTES);
+    tcp::set_buffers(to, before)?;
+    sent.map(drop)
+}
+
+/// Runs `send` with a real user and group that nobody has. A receiver with SO_PASSCRED sees those, and must not take
+/// the bytes of a user for root's. With the user's own id, the user could signal the daemon.
+fn anonymously<T>(send: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    const UNUSED: u32 = u32::MAX - 1;
+    let set_real = |user: Uid, group: Gid| -> io::Result<()> {
+        set_thread_res_gid(group, getegid(), getegid())?;
+        Ok(set_thread_res_uid(user, geteuid(), geteuid())?)
+    };
+    let (user, group) = (getuid(), getgid());
+    let sent = set_real(Uid::from_raw(UNUSED), Gid::from_raw(UNUSED)).and_then(|()| send());
+    set_real(user, group)?;
+    sent
+}
+
+/// Lets a thread sleep until a pipe or socket changes, or another thread wakes it.
+pub(super) struct Watcher {
+    set: OwnedFd,
+    bell: OwnedFd,
+}
+
+impl Watcher {
+    /// The watch is edge-triggered, because bytes may stay unread for long.
+    pub fn new(fd: Option<&OwnedFd>) -> io::Result<Watcher> {
+        use epoll::{EventData, EventFlags as Flags};
+        let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        epoll::add(&set, &bell, EventData::new_u64(0), Flags::IN | Flags::ET)?;
+        if let Some(fd) = fd {
+            let changes = Flags::IN | Flags::OUT | Flags::RDHUP | Flags::ET;
+            epoll::add(&set, fd, EventData::new_u64(0), changes)?;
+        }
+        Ok(Watcher { set, bell })
+    }
+
+    pub fn wake(&self) {
+        // This fails only if the counter is full.
+        let _ = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
+    }
+
+    /// After an error, this returns early.
+    pub fn wait(&self, longest: Duration) {
+        // epoll_wait(2) counts in milliseconds.
+        let longest = Timespec::try_from(longest).unwrap_or_default();
+        let _ = poll(&mut [PollFd::new(&self.set, PollFlags::IN)], Some(&longest));
+        let mut events = Vec::with_capacity(2);
+        let events = rustix::buffer::spare_capacity(&mut events);
+        let _ = epoll::wait(&self.set, events, Some(&Timespec::default()));
+    }
+}

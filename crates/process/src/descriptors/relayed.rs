@@ -1,0 +1,212 @@
+//! Pipes and sockets that a moving process shares with processes that stay.
+//!
+//! The kernel object stays on its node, the *origin*. The process gets a *proxy*: a new object of the same kind. The
+//! daemons relay between the two. A process that returns to the origin gets its old description back.
+
+use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::unix::{self, UnixSocket};
+use crate::descriptors::{Look, Recapture, Refusal, listener, pipe};
+use crate::error::RestoreError;
+use crate::obstacle;
+use crate::relaying::{Holder, Inode, Original, Role};
+use rustix::fs::{FileType, OFlags, fcntl_getfl, fcntl_setfl, fstat};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+
+/// What a proxy is made like.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Template {
+    /// A pipe with this user id, group id and permissions.
+    Pipe((u32, u32, u32)),
+    /// A unix socket. Its state and its queue are not used.
+    Unix(Box<UnixSocket>),
+    /// A TCP socket that listens at this address.
+    Listener(SocketAddr),
+}
+
+/// A description whose object stays at its origin.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relayed {
+    /// Where it is.
+    pub original: Original,
+    /// What its proxy is made like.
+    pub template: Template,
+}
+
+impl Relayed {
+    /// Captures a description of this node that others use, too. `refusal` says who they are. It is the result if the
+    /// description cannot be relayed.
+    pub(super) fn instead_of(look: &Look<'_>, refusal: Refusal) -> Found {
+        // A new child soon closes the descriptor or moves along, and then no relay is needed.
+        if !may_relay(look) || refusal.is_passing {
+            return Ok(Err(refusal));
+        }
+        let (role, template) = match describe(look)? {
+            Ok(described) => described,
+            Err(why) => return look.refuse(&format!("{}, and {why}", refusal.why), &refusal.hint),
+        };
+        let original = Original {
+            origin: look.around.relays().here(),
+            inode: Inode::of(look.handle()?)?,
+            role,
+            holder: Holder::Process(look.pid, look.glimpse.number),
+            was_nonblocking: look.glimpse.info.flags & OFlags::NONBLOCK.bits() != 0,
+        };
+        Ok(Ok(DescriptionKind::Relayed(Relayed { original, template })))
+    }
+
+    /// What a user should know before a process moves with this description.
+    pub fn note(&self) -> &'static str {
+        match self.original.role {
+            Role::Reader | Role::Writer => "its shared pipes are relayed: they end if the node that has them goes down",
+            Role::Peer => {
+                "its shared socket pairs are relayed: they carry no descriptors (SCM_RIGHTS), and end if the node that \
+                 has them goes down"
+            }
+            Role::Listener => "it gets no new connections while it is away from its shared listening socket",
+        }
+    }
+
+    fn reclaim(&self, making: &Making<'_, '_>) -> io::Result<OwnedFd> {
+        let fd = making.kit.relays.reclaim(&self.original)?;
+        // Others may share the description. Their flags hold, unless the process has changed its own.
+        let is_nonblocking = making.flags.contains(OFlags::NONBLOCK);
+        if is_nonblocking != self.original.was_nonblocking {
+            let mut flags = fcntl_getfl(&fd)?;
+            flags.set(OFlags::NONBLOCK, is_nonblocking);
+            fcntl_setfl(&fd, flags)?;
+        }
+        self.set_options(&fd)?;
+        Ok(fd)
+    }
+
+    fn connect(&self, making: &Making<'_, '_>, (near, far): (OwnedFd, OwnedFd)) -> io::Result<OwnedFd> {
+        self.set_options(&near)?;
+        let fd = making.kit.relays.connect(&self.original, near, far)?;
+        fcntl_setfl(&fd, making.flags & (OFlags::NONBLOCK | OFlags::APPEND))?;
+        Ok(fd)
+    }
+
+    fn set_options(&self, fd: &OwnedFd) -> io::Result<()> {
+        match &self.template {
+            Template::Unix(socket) => unix::make::set(fd, socket),
+            Template::Pipe(_) | Template::Listener(_) => Ok(()),
+        }
+    }
+}
+
+impl Kind for Relayed {
+    const CHANGES_UNSEEN: bool = true;
+
+    /// Recognizes proxies. The other kinds hand their descriptions over by [`Relayed::instead_of`].
+    fn recognizes(look: &Look<'_>) -> io::Result<bool> {
+        Ok(!look.is_path() && look.around.relays().original_of(look.inode()).is_some())
+    }
+
+    fn capture(look: &Look<'_>) -> Found {
+        const HINT: &str = "close it, or keep the process on this node";
+        let inode = Inode::of(look.handle()?)?;
+        let Some(original) = look.around.relays().original_of(inode.number) else {
+            return not_now(look, "its relay has just ended");
+        };
+        if !may_relay(look) {
+            return look.refuse(
+                "it is relayed to another node",
+                "move the process by `dunlin move`, when the descriptor is not in flight",
+            );
+        }
+        // The proxy may hold bytes that either process reads next.
+        if original.role.reads()
+            && let Some(other) = look.around.open_outside(inode.number)?
+        {
+            return look.refuse_shared(
+                &format!("it is relayed from another node, and process {other}, which stays here, may read it too"),
+                "move both (--tree)",
+            );
+        }
+        match describe(look)? {
+            Ok((role, template)) if (role, inode.owner) == (original.role, original.inode.owner) => {
+                Ok(Ok(DescriptionKind::Relayed(Relayed { original, template })))
+            }
+            Ok(_) => look.refuse("it is relayed, and its owner or direction has changed", HINT),
+            Err(why) => look.refuse(why, HINT),
+        }
+    }
+
+    fn recapture(&self, look: &Look<'_>, _: &mut Recapture<'_>) -> Found {
+        let (relays, original) = (look.around.relays(), self.original);
+        if original.origin == relays.here() {
+            return match describe(look)? {
+                Ok((_, template)) => Ok(Ok(DescriptionKind::Relayed(Relayed { original, template }))),
+                Err(why) => not_now(look, why),
+            };
+        }
+        match relays.settle(look.inode()) {
+            Ok(()) => Self::capture(look),
+            Err(why) => not_now(look, why),
+        }
+    }
+
+    fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
+        if self.original.origin == making.kit.relays.here() {
+            return Ok(self.reclaim(making).map_err(|error| not_made(making, &error)));
+        }
+        let ends = match &self.template {
+            Template::Pipe(owner) => pipe::proxy(*owner, self.original.role == Role::Writer),
+            Template::Unix(socket) => Ok(unix::make::proxy(making.tracee, socket)?),
+            Template::Listener(address) => listener::proxy(*address, self.original.inode.owner),
+        };
+        let connected = ends.and_then(|ends| self.connect(making, ends));
+        Ok(connected.map_err(|error| not_made(making, &error)))
+    }
+
+    fn change(&self, before: &Relayed, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
+        let object = |original: &Original| (original.origin, original.inode, original.role);
+        if object(&self.original) != object(&before.original) {
+            return Ok(false);
+        }
+        let set = making.made().and_then(|fd| self.set_options(fd));
+        making.during("setting a unix socket", set).map(|()| true)
+    }
+}
+
+/// A description in flight (SCM_RIGHTS) is not relayed, because no process has it open.
+fn may_relay(look: &Look<'_>) -> bool {
+    look.around.makes_relays() && look.around.moving.contains(&look.host)
+}
+
+/// What the proxy of a description must be like, or why it can have none.
+fn describe(look: &Look<'_>) -> io::Result<Result<(Role, Template), &'static str>> {
+    let stat = fstat(look.handle()?)?;
+    if FileType::from_raw_mode(stat.st_mode) == FileType::Socket {
+        return Ok(match <Box<UnixSocket>>::recognizes(look)? {
+            true => unix::template(look)?.map(|socket| (Role::Peer, Template::Unix(Box::new(socket)))),
+            false => listener::address(look)?.map(|address| (Role::Listener, Template::Listener(address))),
+        });
+    }
+    let flags = OFlags::from_bits_retain(look.glimpse.info.flags);
+    let template = Template::Pipe((stat.st_uid, stat.st_gid, stat.st_mode & 0o7777));
+    Ok(if flags.contains(OFlags::RDWR) {
+        Err("a pipe that is open for reading and writing cannot be relayed")
+    } else if flags.contains(OFlags::DIRECT) || look.around.has_packet_writer(stat.st_dev, stat.st_ino) {
+        Err("a pipe of packets (O_DIRECT) cannot be relayed")
+    } else if flags.contains(OFlags::WRONLY) {
+        Ok((Role::Writer, template))
+    } else {
+        Ok((Role::Reader, template))
+    })
+}
+
+/// The program may just have closed the descriptor, or the daemon of the origin may be starting.
+fn not_made(making: &Making<'_, '_>, error: &io::Error) -> Refusal {
+    let (pid, hint) = (making.tracee.pid, "try again, or move the whole tree (--tree)");
+    let found = obstacle::obstacle(pid, "descriptor", "a relayed pipe or socket", error.to_string(), hint);
+    Box::new(obstacle::passing(found))
+}
+
+fn not_now(look: &Look<'_>, why: &str) -> Found {
+    let refused = look.refuse(why, "try again")?;
+    Ok(refused.map_err(|refusal| Box::new(obstacle::passing(*refusal))))
+}

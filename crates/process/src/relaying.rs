@@ -1,0 +1,98 @@
+//! What capture and restore share with the relays of the daemon. See [`crate::descriptors::relayed`].
+
+use dunlin_proto::ids::{Pid, Slot};
+use rustix::fs::{FileType, fstat};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+/// Identifies a pipe or a socket on its node. Inode numbers wrap around, so a user could make an object with the
+/// number of another user's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inode {
+    /// The inode number.
+    pub number: u64,
+    /// The owner's user id.
+    pub owner: u32,
+    /// Whether it is a socket and not a pipe.
+    pub is_socket: bool,
+}
+
+impl Inode {
+    /// The inode of an open pipe or socket.
+    pub fn of(fd: impl AsFd) -> io::Result<Inode> {
+        let stat = fstat(fd)?;
+        Ok(Inode {
+            number: stat.st_ino,
+            owner: stat.st_uid,
+            is_socket: FileType::from_raw_mode(stat.st_mode) == FileType::Socket,
+        })
+    }
+}
+
+/// What a process does with a relayed description.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// It reads from a pipe.
+    Reader,
+    /// It writes to a pipe.
+    Writer,
+    /// It has one end of a pair of unix stream sockets.
+    Peer,
+    /// It listens at a TCP socket.
+    Listener,
+}
+
+impl Role {
+    /// Whether bytes go to the process.
+    pub fn reads(self) -> bool {
+        matches!(self, Role::Reader | Role::Peer)
+    }
+
+    /// Whether bytes come from the process.
+    pub fn writes(self) -> bool {
+        matches!(self, Role::Writer | Role::Peer)
+    }
+}
+
+/// The description for which a proxy stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Original {
+    /// The node that has it.
+    pub origin: Slot,
+    /// The object on that node.
+    pub inode: Inode,
+    /// Which end of the object it is.
+    pub role: Role,
+    /// Who has it open on that node.
+    pub holder: Holder,
+    /// Whether it had O_NONBLOCK when the process left.
+    pub was_nonblocking: bool,
+}
+
+/// Who has an [`Original`] open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Holder {
+    /// The moving process, under this number.
+    Process(Pid, i32),
+    /// The daemon, for the relay with this id.
+    Relay(u64),
+}
+
+/// What capture and restore need of the relays of a node.
+pub trait Relaying {
+    /// This node.
+    fn here(&self) -> Slot;
+    /// Whether processes on other nodes use the local object with this inode number.
+    fn is_exported(&self, inode: u64) -> bool;
+    /// The original of the proxy with this inode number. `None` if it is no proxy.
+    fn original_of(&self, proxy: u64) -> Option<Original>;
+    /// Returns when the origin has all that was written to a proxy, and knows what was read from it. The error tells
+    /// the user why the proxy cannot be left now.
+    fn settle(&self, proxy: u64) -> Result<(), &'static str>;
+    /// The description itself. This node must be its origin.
+    fn reclaim(&self, original: &Original) -> io::Result<OwnedFd>;
+    /// Starts a relay, and returns the description for the process. `near` is the process's end of a new proxy, and
+    /// `far` is the daemon's.
+    fn connect(&self, original: &Original, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd>;
+}

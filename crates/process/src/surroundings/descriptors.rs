@@ -1,0 +1,106 @@
+//! What the processes that stay do with a file that a moving process has open.
+
+use super::{NEW_FOR, Surroundings, TICK_MS, nest_pid};
+use crate::relaying::Relaying;
+use crate::waiting;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::inspect::same_description;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::fdinfo::FdInfo;
+use rustix::fs::OFlags;
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+impl Surroundings<'_> {
+    /// The relays of this node.
+    pub fn relays(&self) -> &dyn Relaying {
+        self.nest.relays()
+    }
+
+    /// Whether the processes may leave others behind that use their pipes and sockets.
+    pub fn makes_relays(&self) -> bool {
+        self.nest.makes_relays()
+    }
+
+    /// A process that stays and has this pipe or socket open.
+    pub fn open_outside(&self, inode: u64) -> io::Result<Option<Pid>> {
+        let newcomers = self.newcomers.borrow();
+        let newly = newcomers
+            .iter()
+            .find(|(_, open_files)| open_files.iter().any(|(_, ino)| *ino == inode));
+        if let Some((host, _)) = newly {
+            return Ok(Some(nest_pid(*host)));
+        }
+        Ok(self
+            .holders()
+            .iter()
+            .find(|((_, ino), _)| *ino == inode)
+            .and_then(|(_, holders)| Some(holders.last()?.0)))
+    }
+
+    /// Whether only processes that have ended, or new descendants of the moving ones, keep this pipe or socket here.
+    /// The next attempt to move a tree includes them.
+    pub fn is_open_in_passing(&self, inode: u64) -> bool {
+        let of_inode = self.holders().iter().filter(|((_, ino), _)| *ino == inode);
+        let mut holders = of_inode.flat_map(|(_, holders)| holders);
+        holders.all(|(_, host, _)| self.is_new_descendant(*host))
+    }
+
+    fn is_new_descendant(&self, mut host: i32) -> bool {
+        for _ in 0..self.staying.len() {
+            let Ok(stat) = ProcDir::process(host).stat() else {
+                return true;
+            };
+            if Duration::from_millis(TICK_MS * stat.start_time) + NEW_FOR < self.made_at {
+                return false;
+            }
+            if self.moving.contains(&stat.ppid) {
+                return true;
+            }
+            host = stat.ppid;
+        }
+        false
+    }
+
+    /// Whether a process that stays has the same open file description as this descriptor of ours.
+    pub fn shares_description(&self, fd: BorrowedFd<'_>) -> io::Result<bool> {
+        let (stat, own) = (rustix::fs::fstat(fd)?, std::process::id() as i32);
+        let file = (stat.st_dev, stat.st_ino);
+        // If the descriptor is gone, the process may have the description under another number.
+        let may_be_it = |(host, number)| same_description((own, host), (fd.as_raw_fd(), number)).unwrap_or(true);
+        let is_inherited = self.newcomers.borrow().values().any(|files| files.contains(&file));
+        Ok(is_inherited || self.descriptors_of(file).any(may_be_it))
+    }
+
+    /// Whether a process that stays writes packets (O_DIRECT) to a pipe.
+    pub fn has_packet_writer(&self, device: u64, inode: u64) -> bool {
+        self.descriptors_of((device, inode)).any(|(host, number)| {
+            let text = ProcDir::process(host).text(&format!("fdinfo/{number}"));
+            FdInfo::parse(&text.unwrap_or_default()).is_ok_and(|info| info.flags & OFlags::DIRECT.bits() != 0)
+        })
+    }
+
+    /// Whether a process that stays waits for connections at a socket.
+    pub fn is_awaited_outside(&self, device: u64, inode: u64) -> bool {
+        let mut all = self.descriptors_of((device, inode));
+        all.any(|(host, number)| waiting::for_input(host, number, inode).is_some())
+    }
+
+    fn descriptors_of(&self, file: (u64, u64)) -> impl Iterator<Item = (i32, i32)> {
+        let all = self.holders().get(&file).into_iter().flatten();
+        all.map(|(_, host, number)| (*host, *number))
+    }
+}
+
+/// The device, inode and descriptor number of each open file of a process. Empty if it has ended.
+pub(super) fn numbered_files(host: i32) -> Vec<((u64, u64), i32)> {
+    let dir = ProcDir::process(host);
+    let file = |number| {
+        let meta = std::fs::metadata(dir.path(&format!("fd/{number}"))).ok()?;
+        Some(((meta.dev(), meta.ino()), number))
+    };
+    let numbers = dir.numbers("fd").unwrap_or_default();
+    numbers.into_iter().filter_map(file).collect()
+}

@@ -1,0 +1,105 @@
+//! Finds out from /proc whether a process waits for input from a descriptor. The process is not stopped.
+
+use dunlin_sys::procfs::ProcDir;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+const SYS_READ: u64 = 0;
+const SYS_POLL: u64 = 7;
+const SYS_READV: u64 = 19;
+const SYS_SELECT: u64 = 23;
+const SYS_ACCEPT: u64 = 43;
+const SYS_RECVFROM: u64 = 45;
+const SYS_RECVMSG: u64 = 47;
+const SYS_RESTART: u64 = 219;
+const SYS_PSELECT: u64 = 270;
+const SYS_PPOLL: u64 = 271;
+const SYS_SPLICE: u64 = 275;
+const SYS_ACCEPT4: u64 = 288;
+/// POLLIN and POLLRDNORM. Epoll uses the same bits.
+const READABLE: u64 = 0x41;
+/// The most entries that are read of an array in the process.
+const MAX_ENTRIES: u64 = 4096;
+
+/// How a process waits for input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Wait {
+    /// It waits until the descriptor is ready, or for a connection.
+    Ready,
+    /// It is blocked in a read of so many bytes.
+    Read(u64),
+}
+
+/// How a process waits for its descriptor `number`, whose file has this inode. `None` if it does not.
+pub fn for_input(host: i32, number: i32, inode: u64) -> Option<Wait> {
+    let dir = ProcDir::process(host);
+    let threads = dir.threads().unwrap_or_default().into_iter();
+    let waits = threads.filter_map(|tid| of_thread(&ProcDir::thread(host, tid), number as u32));
+    waits.max().or_else(|| is_watched(&dir, inode).then_some(Wait::Ready))
+}
+
+fn of_thread(dir: &ProcDir, fd: u32) -> Option<Wait> {
+    let text = dir.text("syscall").ok()?;
+    let mut fields = text.split_ascii_whitespace();
+    let call: u64 = fields.next()?.parse().ok()?;
+    let mut argument = || u64::from_str_radix(fields.next()?.strip_prefix("0x")?, 16).ok();
+    let [first, second, third, _, fifth] = [argument()?, argument()?, argument()?, argument()?, argument()?];
+    let is_on_it = first as u32 == fd;
+    let wait = match call {
+        SYS_READ | SYS_RECVFROM if is_on_it => Wait::Read(third),
+        SYS_SPLICE if is_on_it => Wait::Read(fifth),
+        SYS_READV if is_on_it => Wait::Read(vector_bytes(dir, second, third)?),
+        SYS_RECVMSG if is_on_it => {
+            let header = words(dir, second, 4)?;
+            Wait::Read(vector_bytes(dir, header[2], header[3])?)
+        }
+        SYS_ACCEPT | SYS_ACCEPT4 if is_on_it => Wait::Ready,
+        // After a stop, poll(2) goes on as restart_syscall(2), with the same registers.
+        SYS_RESTART if !dir.text("wchan").ok()?.contains("poll") => return None,
+        SYS_POLL | SYS_PPOLL | SYS_RESTART => {
+            let asks = |entry: &u64| *entry as u32 == fd && (entry >> 32) & READABLE != 0;
+            words(dir, first, second)?.iter().any(asks).then_some(Wait::Ready)?
+        }
+        SYS_SELECT | SYS_PSELECT if fd < first as u32 => {
+            let word = words(dir, second.checked_add(u64::from(fd / 64 * 8))?, 1)?[0];
+            ((word >> (fd % 64)) & 1 == 1).then_some(Wait::Ready)?
+        }
+        _ => return None,
+    };
+    // A stopped thread still shows its last call.
+    (dir.stat().ok()?.state == 'S' && dir.text("syscall").ok()? == text).then_some(wait)
+}
+
+/// Whether an epoll set of a running process watches a file for input. A busy event loop is seldom seen asleep.
+fn is_watched(dir: &ProcDir, inode: u64) -> bool {
+    let wanted = format!("ino:{inode:x}");
+    let watches = |line: &str| {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let events = fields.get(3).and_then(|events| u64::from_str_radix(events, 16).ok());
+        fields.contains(&&*wanted) && events.is_some_and(|events| events & READABLE != 0)
+    };
+    let is_set = |number: &i32| {
+        let link = dir.link(&format!("fd/{number}"));
+        link.is_ok_and(|link| link.as_os_str() == "anon_inode:[eventpoll]")
+    };
+    let sets = dir.numbers("fd").unwrap_or_default().into_iter().filter(is_set);
+    let mut infos = sets.filter_map(|number| dir.text(&format!("fdinfo/{number}")).ok());
+    infos.any(|info| info.lines().any(watches)) && dir.stat().is_ok_and(|stat| !matches!(stat.state, 't' | 'T'))
+}
+
+/// The total length of an array of `struct iovec`.
+fn vector_bytes(dir: &ProcDir, address: u64, count: u64) -> Option<u64> {
+    let lengths = words(dir, address, count.checked_mul(2)?)?
+        .into_iter()
+        .skip(1)
+        .step_by(2);
+    Some(lengths.fold(0, u64::saturating_add))
+}
+
+fn words(dir: &ProcDir, address: u64, count: u64) -> Option<Vec<u64>> {
+    let mut bytes = vec![0; 8 * count.min(MAX_ENTRIES) as usize];
+    let memory = File::open(dir.path("mem")).ok()?;
+    memory.read_exact_at(&mut bytes, address).ok()?;
+    let word = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_le_bytes);
+    bytes.chunks(8).map(word).collect()
+}
