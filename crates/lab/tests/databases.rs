@@ -2,12 +2,14 @@
 
 mod support;
 
+use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::{MoveRequest, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::path::Path;
 use std::process::Command;
-use support::outside::addresses;
-use support::{LEAST_MOVES, Workshop};
+use support::outside::{Outside, PYTHON, addresses};
+use support::{LEAST_MOVES, Workshop, program};
 
 /// Runs a command to prepare a database.
 fn prepare(command: &mut Command) {
@@ -48,10 +50,15 @@ fn postgres_programs() -> std::path::PathBuf {
     newest.expect("a version of postgresql")
 }
 
-#[test]
-fn postgresql_moves_under_load_with_large_shared_buffers() {
+/// Runs a client of PostgreSQL on the outside host.
+fn postgres_client(lab: &Lab, program: &str, arguments: &[&str]) -> String {
+    let [outside, _] = addresses(lab);
+    client(lab, &[&[program, "-h", &outside, "-U", "postgres"], arguments].concat())
+}
+
+/// Starts PostgreSQL on n1 and waits until it answers. Returns its PID and its directory.
+fn start_postgres(lab: &Lab, workshop: &Workshop, shared_buffers: &str) -> (Pid, String) {
     const AS: [&str; 3] = ["--reuid=postgres", "--regid=postgres", "--clear-groups"];
-    let (lab, workshop) = (Lab::up("postgres", &Options::default()), Workshop::new("postgres"));
     let (data, programs) = (workshop.subdir("data"), postgres_programs());
     prepare(Command::new("chown").arg("postgres").arg(&data));
     let text = |path: &Path| path.to_str().unwrap().to_owned();
@@ -69,7 +76,7 @@ fn postgresql_moves_under_load_with_large_shared_buffers() {
     .unwrap();
     let settings = [
         "listen_addresses=*",
-        "shared_buffers=2GB",
+        &format!("shared_buffers={shared_buffers}"),
         "fsync=off",
         &format!("unix_socket_directories={data}"),
     ];
@@ -81,37 +88,65 @@ fn postgresql_moves_under_load_with_large_shared_buffers() {
         .collect();
     let argv: Vec<&str> = argv.into_iter().chain(settings).collect();
     let server = lab.node("n1").run_detached(&argv);
-    let [outside, _] = addresses(&lab);
-    let address = ["-h", &outside, "-U", "postgres"];
-    let bench = |arguments: &[&str]| {
-        let argv: Vec<&str> = ["/usr/bin/pgbench"]
-            .into_iter()
-            .chain(address)
-            .chain(arguments.iter().copied())
-            .collect();
-        client(&lab, &argv)
-    };
+    let [outside, _] = addresses(lab);
     lab.until("postgresql answers", |_| {
-        let argv: Vec<&str> = ["/usr/bin/pg_isready"].into_iter().chain(address).collect();
+        let argv = ["/usr/bin/pg_isready", "-h", &outside, "-U", "postgres"];
         lab.node("client").exec(&argv).status.success()
     });
+    (server, data)
+}
+
+/// Whether the accounts of pgbench agree.
+const SUMS: &str = "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)
+        and (select sum(tbalance) from pgbench_tellers) = (select sum(bbalance) from pgbench_branches)
+        and (select sum(abalance) from pgbench_accounts) = (select sum(bbalance) from pgbench_branches)";
+
+#[test]
+fn a_backend_of_postgresql_leaves_its_server_and_returns_under_load() {
+    let (lab, workshop) = (Lab::up("backend", &Options::default()), Workshop::new("backend"));
+    let (server, _) = start_postgres(&lab, &workshop, "16MB");
+    postgres_client(&lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
+    let ([outside, _], script) = (addresses(&lab), program("transfers.py"));
+    let mut sessions = Outside::start(&lab, &[PYTHON, script.to_str().unwrap(), &outside]);
+    let [backend, idle] = [(); 2].map(|()| Pid(sessions.line().parse().unwrap()));
+    for (moves, node) in ["n2", "n1"].into_iter().cycle().take(40).enumerate() {
+        // At first, each return makes the shared memory ordinary again. To share it anew takes most of the time.
+        if moves == 3 {
+            lab.move_process(idle, "n3");
+        }
+        let asked = MoveRequest {
+            wait: WaitFor::Resumed,
+            ..request(backend, node)
+        };
+        lab.move_as(asked).unwrap();
+        sessions.say("more");
+        assert_eq!(sessions.line(), "committed");
+    }
+    lab.move_process(backend, "n2");
+    sessions.say("stop");
+    assert_eq!(sessions.line(), "all are in the history");
+    assert_eq!(postgres_client(&lab, "/usr/bin/psql", &["-tAc", SUMS]).trim(), "t");
+    // An idle backend learns of the server's death by the end of a pipe.
+    lab.kill(server, 9);
+    lab.until("the end of the backends", |rows| {
+        rows.iter().all(|row| ![backend, idle].contains(&row.pid))
+    });
+}
+
+#[test]
+fn postgresql_moves_under_load_with_large_shared_buffers() {
+    let (lab, workshop) = (Lab::up("postgres", &Options::default()), Workshop::new("postgres"));
+    let (server, data) = start_postgres(&lab, &workshop, "2GB");
+    let bench = |arguments: &[&str]| postgres_client(&lab, "/usr/bin/pgbench", arguments);
     bench(&["-i", "-q", "-s", "10", "postgres"]);
     let said = move_during(&lab, server, || bench(&["-c", "8", "-j", "2", "-T", "15", "postgres"]));
     assert!(said.contains("number of failed transactions: 0 "), "{said}");
-    let sums = "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)
-        and (select sum(tbalance) from pgbench_tellers) = (select sum(bbalance) from pgbench_branches)
-        and (select sum(abalance) from pgbench_accounts) = (select sum(bbalance) from pgbench_branches)";
-    let ask: Vec<&str> = ["/usr/bin/psql"]
-        .into_iter()
-        .chain(address)
-        .chain(["-tAc", sums])
-        .collect();
-    assert_eq!(client(&lab, &ask).trim(), "t");
+    assert_eq!(postgres_client(&lab, "/usr/bin/psql", &["-tAc", SUMS]).trim(), "t");
     // A program on the server's node finds it at its unix socket.
     let node = &lab.process(server).unwrap().node;
     let local = lab
         .node(node)
-        .run(&["/usr/bin/psql", "-h", &data, "-U", "postgres", "-tAc", sums]);
+        .run(&["/usr/bin/psql", "-h", &data, "-U", "postgres", "-tAc", SUMS]);
     assert_eq!(local.wait().stdout.trim(), "t");
     // A fast shutdown, which writes everything back.
     lab.kill(server, 2);
