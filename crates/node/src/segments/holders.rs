@@ -85,7 +85,7 @@ impl Sharing {
             for (_, reply) in self.peers.ask_others(&FindHolder { segment, tid }, ANSWER_WITHIN) {
                 state = state.max(match reply {
                     Ok(state) => state,
-                    Err(PeerError::Away(_)) => HolderState::Absent,
+                    Err(PeerError::Away(_) | PeerError::NotUnderstood { .. }) => HolderState::Absent,
                     Err(_) => HolderState::Unknown,
                 });
             }

@@ -145,7 +145,7 @@ impl Sharing {
         let replies = self.peers.ask_others(wanted, super::ANSWER_WITHIN).into_iter();
         let replies = replies.map(|(_, reply)| match reply {
             Ok(found) => found,
-            Err(PeerError::Away(_)) => FoundMemory::Nothing,
+            Err(PeerError::Away(_) | PeerError::NotUnderstood { .. }) => FoundMemory::Nothing,
             Err(_) => FoundMemory::Unknown,
         });
         let found = replies.max().unwrap_or(FoundMemory::Nothing);

@@ -126,7 +126,7 @@ impl Sharing {
         for (node, reply) in self.peers.ask_others(&GetSegmentUse { segment }, ANSWER_WITHIN) {
             match reply {
                 Ok(found) => members.extend(found.map(|found| (node, found))),
-                Err(PeerError::Away(_)) => {}
+                Err(PeerError::Away(_) | PeerError::NotUnderstood { .. }) => {}
                 Err(_) => return None,
             }
         }
