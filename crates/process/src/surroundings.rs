@@ -43,8 +43,8 @@ pub trait Namespace {
     fn init(&self) -> i32;
     /// The relays of this node.
     fn relays(&self) -> &dyn Relaying;
-    /// Whether the processes may leave others behind that use their pipes and sockets.
-    fn makes_relays(&self) -> bool;
+    /// Whether the processes may leave others behind that use their memory, pipes and sockets.
+    fn may_split(&self) -> bool;
     /// The PID of a process that any thread with this user and group may inspect, unless Landlock forbids it. See
     /// [`landlock`](crate::confinement::landlock). The process exists as long as this value.
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid>;

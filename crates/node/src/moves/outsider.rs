@@ -31,31 +31,28 @@ pub struct View {
     nest: Nest,
     segments: Arc<Sharing>,
     planned: BTreeSet<Memory>,
-    keeps_ipc_users: bool,
     relays: Arc<Relays>,
-    makes_relays: bool,
+    may_split: bool,
     outsiders: RefCell<BTreeMap<(u32, u32), Outsider>>,
 }
 
 impl View {
     /// Makes a view. Outsiders are made when they are needed. If the processes are only examined, `planned` has the memory
-    /// that would become segments before they move. With `keeps_ipc_users`, the use of System V semaphores and queues is
+    /// that would become segments before they move. Without `may_split`, the use of System V semaphores and queues is
     /// an obstacle.
     pub fn new(
         nest: Nest,
         segments: Arc<Sharing>,
         planned: BTreeSet<Memory>,
-        keeps_ipc_users: bool,
         relays: Arc<Relays>,
-        makes_relays: bool,
+        may_split: bool,
     ) -> View {
         View {
             nest,
             segments,
             planned,
-            keeps_ipc_users,
             relays,
-            makes_relays,
+            may_split,
             outsiders: RefCell::default(),
         }
     }
@@ -70,8 +67,8 @@ impl Namespace for View {
         &*self.relays
     }
 
-    fn makes_relays(&self) -> bool {
-        self.makes_relays
+    fn may_split(&self) -> bool {
+        self.may_split
     }
 
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid> {
@@ -84,7 +81,7 @@ impl Namespace for View {
     }
 
     fn shared_objects(&self, pid: Pid) -> io::Result<Option<String>> {
-        match self.keeps_ipc_users || !self.nest.shares_objects() {
+        match !self.may_split || !self.nest.shares_objects() {
             true => self.nest.shared_objects(pid),
             false => Ok(None),
         }

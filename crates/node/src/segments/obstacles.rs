@@ -4,7 +4,7 @@ use super::Sharing;
 use super::names::{Name, describe};
 use super::programs::open_files;
 use dunlin_process::memory::shared::{Memory, Place};
-use dunlin_process::obstacle::{obstacle, summary};
+use dunlin_process::obstacle::{descriptor, obstacle, summary};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::fdinfo::FdInfo;
@@ -55,18 +55,13 @@ impl Holdings {
     }
 
     /// The obstacle that the process has a descriptor of the memory.
-    fn descriptor(&self, memory: Memory, what: &str) -> Option<Obstacle> {
+    fn descriptor(&self, memory: Memory) -> Option<Obstacle> {
         let Memory::File(_) = memory else { return None };
         let (number, _) = self.files().iter().find(|(_, file)| *file == memory)?;
-        let why = "processes that stay here share this memory, and a descriptor does not reach pages on other nodes";
+        let what = ProcDir::process(self.host).link(&format!("fd/{number}")).ok()?;
+        let why = "a process that stays here shares this memory, and a descriptor does not reach pages on other nodes";
         let hint = format!("close the descriptor after mmap(2), or {TOGETHER}");
-        Some(obstacle(
-            self.pid,
-            "descriptor",
-            format_args!("fd {number} ({what})"),
-            why,
-            hint,
-        ))
+        Some(descriptor(self.pid, *number, what.display(), why, &hint))
     }
 
     /// An obstacle in how the process uses memory that it has mapped.
@@ -104,7 +99,8 @@ impl Holdings {
 impl Sharing {
     /// The memory of these processes that other nodes will reach by paging: what is a segment already, what processes that
     /// stay have mapped, too, large files and System V memory, and relaxed memory, whose mark a copy would lose.
-    pub fn candidates(&self, party: &[(Pid, i32)]) -> Vec<Candidate> {
+    /// With `tree`, children that were forked since the party was listed move, too.
+    pub fn candidates(&self, party: &[(Pid, i32)], tree: bool) -> Vec<Candidate> {
         let mut mapped = BTreeMap::new();
         for (pid, host) in party {
             for place in self.places(*host).into_iter().filter(|place| place.is_shared) {
@@ -114,11 +110,19 @@ impl Sharing {
         if mapped.is_empty() {
             return Vec::new();
         }
-        let (all, moving): (_, BTreeSet<Pid>) = (self.holdings(), party.iter().map(|(pid, _)| *pid).collect());
+        let (all, mut moving): (_, BTreeSet<i32>) = (self.holdings(), party.iter().map(|(_, host)| *host).collect());
+        for other in all.iter().filter(|_| tree) {
+            if ProcDir::process(other.host)
+                .stat()
+                .map_or(true, |stat| moving.contains(&stat.ppid))
+            {
+                moving.insert(other.host);
+            }
+        }
         let candidate = |(memory, (pid, host, place)): (Memory, (Pid, i32, Place))| {
             let staying = all
                 .iter()
-                .filter(|other| !moving.contains(&other.pid) && other.maps(memory));
+                .filter(|other| !moving.contains(&other.host) && other.maps(memory));
             let staying: BTreeSet<Pid> = staying.map(|other| other.pid).collect();
             let (name, mut obstacles) = (self.names.name_of(memory), Vec::new());
             if self.segment_of(memory).is_none() {
@@ -133,10 +137,10 @@ impl Sharing {
                     return None;
                 }
                 let what = describe(name.as_ref());
-                obstacles.extend(all.iter().filter_map(|one| {
-                    one.descriptor(memory, &what)
-                        .or_else(|| one.mapping(memory, name.as_ref()))
-                }));
+                obstacles.extend(
+                    all.iter()
+                        .filter_map(|one| one.descriptor(memory).or_else(|| one.mapping(memory, name.as_ref()))),
+                );
                 let why = unfit(&file, name.as_ref())
                     .or_else(|| inherits_priority(&file, host).filter(|_| !staying.is_empty()));
                 obstacles.extend(why.map(|why| obstacle(pid, "sharing", what, why, TOGETHER)));
@@ -160,7 +164,7 @@ impl Sharing {
         let all = self.holdings();
         let find = |one: &Holdings| match one.maps(memory) {
             true => one.mapping(memory, Some(name)),
-            false => one.descriptor(memory, &name.to_string()),
+            false => one.descriptor(memory),
         };
         let has_mutex = || inherits_priority(&file, all.iter().find(|one| one.maps(memory))?.host);
         let why = all.iter().find_map(find).map(|found| summary(&[found]));

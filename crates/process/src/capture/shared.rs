@@ -36,13 +36,10 @@ pub fn look(pid: Pid, space: &Space, around: &Surroundings<'_>, obstacles: &mut 
             None => continue,
         };
         let hint = "try again, or move the whole tree (--tree)";
-        obstacles.push(obstacle::passing(obstacle::mapping(
-            pid,
-            (mapping.start, mapping.end),
-            name,
-            why,
-            hint,
-        )));
+        obstacles.push(Obstacle {
+            is_passing: around.may_split() || other.is_none() || around.has_new_child(),
+            ..obstacle::mapping(pid, (mapping.start, mapping.end), name, why, hint)
+        });
     }
 }
 

@@ -174,7 +174,7 @@ impl Kind for Relayed {
 
 /// A description in flight (SCM_RIGHTS) is not relayed, because no process has it open.
 fn may_relay(look: &Look<'_>) -> bool {
-    look.around.makes_relays() && look.around.moving.contains(&look.host)
+    look.around.may_split() && look.around.moving.contains(&look.host)
 }
 
 /// What the proxy of a description must be like, or why it can have none.

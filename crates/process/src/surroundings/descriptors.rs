@@ -20,8 +20,8 @@ impl Surroundings<'_> {
     }
 
     /// Whether the processes may leave others behind that use their pipes and sockets.
-    pub fn makes_relays(&self) -> bool {
-        self.nest.makes_relays()
+    pub fn may_split(&self) -> bool {
+        self.nest.may_split()
     }
 
     /// A process that stays and has this pipe or socket open.

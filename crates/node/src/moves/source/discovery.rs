@@ -171,7 +171,7 @@ impl Mover {
         }
         let mut planned = BTreeSet::new();
         if let Purpose::Examine { may_split } = purpose {
-            let candidates = self.segments.candidates(party).into_iter();
+            let candidates = self.segments.candidates(party, false).into_iter();
             planned.extend(
                 candidates
                     .filter(|one| may_split || one.staying.is_empty())
@@ -191,7 +191,6 @@ impl Mover {
                 self.nest.clone(),
                 self.segments.clone(),
                 planned,
-                purpose == Purpose::Examine { may_split: false },
                 self.relays.clone(),
                 may_split,
             )),

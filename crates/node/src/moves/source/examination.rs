@@ -66,6 +66,9 @@ impl Mover {
             Ok(party) => party,
             Err(failure) => return MoveOutcome::Failed(failure),
         };
+        if may_split && let Err(outcome) = self.memory_to_share(&party, tree) {
+            return outcome;
+        }
         let id = MoveId {
             source: self.here,
             nonce: EXAMINATION,
@@ -86,9 +89,6 @@ impl Mover {
         may_split: bool,
         notes: &mut Notes,
     ) -> MoveOutcome {
-        if may_split && let Err(outcome) = self.memory_to_share(party) {
-            return outcome;
-        }
         let sources = match self.prepare_sources(party, 0, &mut Met::default(), Purpose::Examine { may_split }) {
             Ok(sources) => sources,
             Err(outcome) => return outcome,

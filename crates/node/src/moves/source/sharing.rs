@@ -13,8 +13,8 @@ use std::time::Instant;
 
 impl Mover {
     /// The memory of these processes that must be a segment when they move. Fails with what is in the way.
-    pub(crate) fn memory_to_share(&self, party: &[(Pid, i32)]) -> Result<Vec<Candidate>, MoveOutcome> {
-        let candidates = self.segments.candidates(party);
+    pub(crate) fn memory_to_share(&self, party: &[(Pid, i32)], tree: bool) -> Result<Vec<Candidate>, MoveOutcome> {
+        let candidates = self.segments.candidates(party, tree);
         let obstacles: Vec<_> = candidates
             .iter()
             .flat_map(|candidate| candidate.obstacles.clone())
@@ -34,18 +34,8 @@ impl Mover {
         may_split: bool,
     ) -> Result<Vec<SegmentId>, MoveOutcome> {
         let root = party.first().map_or(Pid(0), |(pid, _)| *pid);
-        let candidates = self.memory_to_share(party);
-        // A child that was forked just now belongs to the tree, and does not stay.
-        let is_split = candidates
-            .as_ref()
-            .map_or(true, |all| all.iter().any(|one| !one.staying.is_empty()));
-        let has_forked = tree
-            && is_split
-            && self
-                .party(root, true)
-                .is_ok_and(|now| now.iter().any(|member| !party.contains(member)));
         let mut segments = Vec::new();
-        for candidate in if has_forked { Vec::new() } else { candidates? } {
+        for candidate in self.memory_to_share(party, tree)? {
             if !may_split && !candidate.staying.is_empty() {
                 continue;
             }
@@ -62,7 +52,9 @@ impl Mover {
 
     /// What a user should know before a process, or its tree, leaves others that share its memory.
     pub fn sharing_notes(&self, pid: Pid, to: Option<Slot>, tree: bool) -> Vec<String> {
-        let mut shared = self.segments.candidates(&self.party(pid, tree).unwrap_or_default());
+        let mut shared = self
+            .segments
+            .candidates(&self.party(pid, tree).unwrap_or_default(), tree);
         shared.retain(|candidate| !candidate.staying.is_empty());
         let others: BTreeSet<&Pid> = shared.iter().flat_map(|candidate| &candidate.staying).collect();
         let others = match (others.first(), others.len()) {
