@@ -287,3 +287,37 @@ fn programs_see_the_order_that_x86_promises() {
     assert!(log.ends_with("done\n") && !log.contains("FORBIDDEN"), "{log}");
     println!("{log}");
 }
+
+/// All workers of stress-ng count in memory that they share with their parent. Those of `--futex` wake each other there.
+#[test]
+fn stress_ng_finds_no_fault_with_its_processes_on_three_nodes() {
+    let (lab, workshop) = set_up("segment-stress");
+    // Root's workers would take real-time priority.
+    let command = "/usr/bin/setpriv --reuid=65534 --regid=65534 --clear-groups stress-ng --verify --temp-path /tmp \
+        --shm-bytes 1m --shm-sysv-bytes 1m";
+    for (stressor, workers) in [
+        ("--futex", "1"),
+        ("--sem", "2"),
+        ("--mutex", "2"),
+        ("--shm", "1"),
+        ("--shm-sysv", "1"),
+    ] {
+        let argv: Vec<_> = command.split(' ').chain([stressor, workers]).collect();
+        let first = lab.node("n1").run_detached_as(spec_in(&workshop.path(""), &argv));
+        let mut worker = None;
+        lab.until("the workers", |rows| {
+            worker = rows.iter().find(|row| row.ppid == first).map(|row| row.pid);
+            rows.len() >= 3
+        });
+        for (pid, node) in [(worker.unwrap(), "n2"), (first, "n3")] {
+            lab.move_process(pid, node);
+        }
+        assert!(lab.dunlin(&["kill", "-s", "INT", &first.to_string()]).status.success());
+        let (status, log) = (lab.wait(first), lab.node("n1").logs(first));
+        assert!(
+            status == ExitStatus::Code(0) && log.contains(" successful run completed"),
+            "{stressor}: {log}"
+        );
+        lab.until("an empty cluster", |rows| rows.is_empty());
+    }
+}
