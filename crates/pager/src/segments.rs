@@ -19,7 +19,6 @@ mod traffic;
 pub use barriers::Barrier;
 pub use journal::Journal;
 pub use message::SegmentMsg;
-pub use priority::thread_time;
 pub use space::{Faults, Window};
 
 use crate::bell::Bell;

@@ -148,6 +148,13 @@ pub fn be_prompt() {
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1, 0, 0, 0) };
 }
 
+/// The processor time that the calling thread has used.
+pub fn thread_time() -> std::time::Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
+}
+
 /// The I/O priority of a thread. See ioprio_get(2).
 pub fn io_priority(tid: i32) -> Result<i32, Errno> {
     const IOPRIO_WHO_PROCESS: i32 = 1;

@@ -6,6 +6,7 @@ use dunlin_nest::tasks::descendants_of;
 use dunlin_process::relaying::Inode;
 use dunlin_process::waiting::{self, Wait};
 use dunlin_proto::ids::Pid;
+use dunlin_sys::inspect::thread_time;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use rustix::fs::OFlags;
@@ -63,7 +64,7 @@ impl Readers {
         if began < self.next_search {
             return false;
         }
-        let (used, mut seen) = (cpu_time(), BTreeSet::new());
+        let (used, mut seen) = (thread_time(), BTreeSet::new());
         self.known.clear();
         let is_complete = (0..MAX_LISTINGS).any(|_| {
             let mut new = descendants_of(relays.nest.init_pid());
@@ -75,7 +76,7 @@ impl Readers {
             }
             new.is_empty()
         });
-        self.next_search = began + cpu_time().saturating_sub(used) * SEARCH_SHARE;
+        self.next_search = began + thread_time().saturating_sub(used) * SEARCH_SHARE;
         is_complete
     }
 
@@ -89,9 +90,4 @@ impl Readers {
         let info = FdInfo::parse(&dir.text(&format!("fdinfo/{fd}")).ok()?).ok()?;
         Some(OFlags::from_bits_retain(info.flags)).filter(|flags| !flags.contains(OFlags::WRONLY))
     }
-}
-
-fn cpu_time() -> std::time::Duration {
-    let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    used.try_into().unwrap_or_default()
 }

@@ -5,8 +5,8 @@
 
 use super::Sharing;
 use super::programs::Sharer;
-use dunlin_pager::segments::thread_time;
 use dunlin_proto::ids::SegmentId;
+use dunlin_sys::inspect::thread_time;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::segment::PAGE;
 use dunlin_sys::vmcopy;

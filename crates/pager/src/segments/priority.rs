@@ -4,7 +4,7 @@
 //! thread that is always busy would starve the node, and any user can cause page faults. So the priority has a budget.
 
 use dunlin_cluster::segment::Now;
-use dunlin_sys::inspect;
+use dunlin_sys::inspect::{self, thread_time};
 use std::time::Duration;
 
 /// The thread's processor time is read this often.
@@ -56,10 +56,4 @@ impl Drop for Priority {
     fn drop(&mut self) {
         self.set(false);
     }
-}
-
-/// The processor time that the calling thread has used.
-pub fn thread_time() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
