@@ -127,6 +127,26 @@ fn memory_that_nobody_has_touched_is_zero_everywhere() {
 }
 
 #[test]
+fn holes_stay_holes_when_all_pages_are_fetched() {
+    let nodes = nodes(2);
+    nodes[0].hand().poke(BASE, 7).unwrap();
+    let (segments, deadline) = (&nodes[1].segments, Instant::now() + Duration::from_secs(60));
+    segments.fetch(SEGMENT, segments.lacking(SEGMENT));
+    while !segments.is_whole(SEGMENT) {
+        assert!(Instant::now() < deadline, "the pages do not come");
+        std::thread::yield_now();
+    }
+    assert_eq!(
+        segments.with_memory(SEGMENT, |memory| [memory.has(0), memory.has(1)]),
+        Some([true, false])
+    );
+    assert_eq!(
+        [BASE, BASE + BYTES - 8].map(|at| nodes[1].hand().peek(at).unwrap()),
+        [7, 0]
+    );
+}
+
+#[test]
 fn atomic_counters_are_exact_with_forked_processes_on_three_nodes() {
     const TIMES: u64 = 300_000;
     let nodes = nodes(3);

@@ -175,6 +175,9 @@ fn what_paging_cannot_serve_is_an_obstacle() {
         run(&mut parent, "os.close(fd)");
     }
     lab.move_process(child, "n2");
+    run(&mut parent, "vast = shm_create('/vast', 1 << 45)");
+    let refusal = printed(&lab, &["move", &parent.fork("last").pid.to_string(), "n2"]);
+    assert!(refusal.contains("this node shares at most"), "{refusal}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, stat::Stat};
-use dunlin_sys::segment::SegmentMemory;
+use dunlin_sys::segment::{PAGE, SegmentMemory};
 use dunlin_sys::sysv::Attachment;
 use dunlin_sys::uffd::Uffd;
 use std::fs::File;
@@ -86,12 +86,8 @@ impl Sharing {
         name: Option<Name>,
         stage: Stage,
     ) -> io::Result<()> {
-        if self.engine.states().len() >= MAX_SEGMENTS {
-            return Err(io::Error::other(format!(
-                "this node shares {MAX_SEGMENTS} memories with others already"
-            )));
-        }
         let bytes = opened.file.metadata()?.len();
+        self.check_room(bytes)?;
         let record = KeptSegment {
             segment,
             memory: opened.memory,
@@ -106,6 +102,21 @@ impl Sharing {
             .shelf()
             .keep(segment, &record, &[memory.file().as_fd(), tape, pages, reader, writer])?;
         self.add(record, memory, journal, opened.attachment)
+    }
+
+    /// Fails if this node has too many segments for one more. The daemon keeps an entry for each page, and any user can make
+    /// sparse memory of any size. So all segments together may be twice as large as the machine's memory.
+    fn check_room(&self, bytes: u64) -> io::Result<()> {
+        let (states, machine) = (self.engine.states(), rustix::system::sysinfo());
+        let most = 2 * machine.totalram * u64::from(machine.mem_unit);
+        let used: u64 = states.iter().map(|state| state.pages * PAGE as u64).sum();
+        if states.len() < MAX_SEGMENTS && bytes <= most.saturating_sub(used) {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "this node shares at most {MAX_SEGMENTS} memories of {} MiB in all with others",
+            most >> 20
+        )))
     }
 
     fn add(

@@ -15,6 +15,7 @@ use dunlin_proto::ids::{SegmentId, Slot};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -111,7 +112,16 @@ impl Sharing {
     fn use_of(&self, segment: SegmentId) -> Option<SegmentUse> {
         let is_member = || self.table.with(segment, |row| row.is_member()) == Some(true);
         let (record, state) = (self.table.get(segment)?, self.state_of(segment)?);
-        let has_name = || record.name.is_some() && self.names.name_of(record.memory).is_some_and(|name| name.lasts());
+        let has_name = || match record.memory {
+            // A file that was moved into a directory must not lose its content.
+            Memory::File(_) => self
+                .file_of(segment)
+                .and_then(|file| file.metadata())
+                .map_or(true, |meta| meta.nlink() > 0),
+            Memory::SystemV(_) | Memory::Anonymous(_) => {
+                self.names.name_of(record.memory).is_some_and(|name| name.lasts())
+            }
+        };
         let found = SegmentUse {
             unused: (!self.is_used(&state)).then(|| self.engine.held(segment)),
             has_name: (record.stage != Stage::Joining).then(has_name),

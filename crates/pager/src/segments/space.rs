@@ -177,6 +177,10 @@ impl Space {
         }
     }
 
+    pub(super) fn waits_for(&self, page: u64) -> bool {
+        self.waiting.range((page, 0)..=(page, u64::MAX)).next().is_some()
+    }
+
     fn take_waiting(&mut self, page: u64) -> Option<u64> {
         let &(_, address) = self.waiting.range((page, 0)..=(page, u64::MAX)).next()?;
         self.waiting.remove(&(page, address)).then_some(address)

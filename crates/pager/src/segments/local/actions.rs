@@ -164,6 +164,14 @@ impl Local {
         }
         let merged = self.merge(page, content)?;
         let content = merged.as_ref().unwrap_or(content);
+        // Memory that was never touched takes no room on the next node either.
+        if access == Access::Write
+            && *content == [0; PAGE]
+            && !self.spaces.iter().any(|space| space.waits_for(page))
+            && self.sleepers.words(super::words::offsets(page)).is_empty()
+        {
+            return self.memory.punch(page);
+        }
         while !insist(|| self.memory.install(page, content))? {
             // A killed daemon has left it, or somebody has filled the hole through the file.
             self.memory.punch(page)?;

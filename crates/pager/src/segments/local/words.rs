@@ -141,6 +141,6 @@ impl Local {
     }
 }
 
-fn offsets(page: u64) -> Range<u64> {
+pub(super) fn offsets(page: u64) -> Range<u64> {
     page * PAGE as u64..(page + 1) * PAGE as u64
 }
