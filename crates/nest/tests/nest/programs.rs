@@ -130,7 +130,11 @@ fn the_nest_is_a_place_of_its_own() {
         2
     );
     assert_eq!(f.sh("python3 -c 'import socket as s; a=s.create_server((\"127.0.0.1\",0)); s.create_connection(a.getsockname()); print(1)'"), "1\n");
-    assert_eq!(f.sh("ipcmk -M 1 >/dev/null; ipcs -m | grep -c 0x"), "1\n");
+    // shmget(2) waits for the daemon, because its key belongs to the cluster.
+    let maker = f.start(&["ipcmk", "-M", "1"]);
+    super::surrogates::let_through(&mut f);
+    assert_eq!(f.ended(maker.pid), 0);
+    assert_eq!(f.sh("ipcs -m | grep -c 0x"), "1\n");
     let now = |text: &str| text.split('.').next().unwrap().trim().parse::<i64>().unwrap();
     let inside = now(&f.sh("python3 -c 'import time; print(time.clock_gettime(time.CLOCK_MONOTONIC))'"));
     let outside = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;

@@ -56,9 +56,9 @@ fn next_signal(f: &mut Fixture, wanted: Pid) -> (i32, i32, i32, i32) {
     )
 }
 
-/// Answers the notification of a signal with `Continue`. The filter notifies a signal to a PID of another slot. The
+/// Answers the next notification with `Continue`. The filter notifies a signal to a PID of another slot. The
 /// kernel delivers signals to a process group, and those to the node's own PIDs, without asking.
-fn let_through(f: &mut Fixture) {
+pub fn let_through(f: &mut Fixture) {
     let event = f.wait_for(|e| matches!(e, NestEvent::Notification { .. }));
     let NestEvent::Notification { id, .. } = event else {
         unreachable!()
