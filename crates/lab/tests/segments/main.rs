@@ -288,6 +288,27 @@ fn programs_see_the_order_that_x86_promises() {
     println!("{log}");
 }
 
+#[test]
+fn a_child_that_its_moved_parent_has_killed_and_waited_for_writes_nothing_more() {
+    let (lab, workshop) = set_up("segment-sigkill");
+    let mut parent = sharer(&lab, "n1", &workshop, "parent");
+    run(&mut parent, "m = memoryview(mmap.mmap(-1, 4096)).cast('Q')");
+    let children: Vec<Agent> = (0..4).map(|n| parent.fork(&format!("child{n}"))).collect();
+    lab.move_process(parent.pid, "n2");
+    for mut child in children {
+        let pid = child.pid;
+        run(&mut parent, "m[0] = 0");
+        child.send("while True: m[0] += 1");
+        lab.until("a write", |_| parent.ask("m[0]") != "0");
+        run(
+            &mut parent,
+            &format!("os.kill({pid}, 9); status = os.waitpid({pid}, 0)[1]; last = m[0]"),
+        );
+        lab.until("its end", |rows| rows.iter().all(|row| row.pid != pid));
+        assert_eq!(parent.ask("status, m[0] - last"), "(9, 0)");
+    }
+}
+
 /// All workers of stress-ng count in memory that they share with their parent. Those of `--futex` wake each other there.
 #[test]
 fn stress_ng_finds_no_fault_with_its_processes_on_three_nodes() {

@@ -4,6 +4,8 @@
 //! If the nest has a task with that PID, even a surrogate, the kernel carries the call out. If the surrogate was just
 //! killed on this node, the answer is ESRCH. Otherwise the signal goes to the process's node, and the program gets the
 //! result that kill(2) would have there. That may take time, so it happens in a thread of its own.
+//!
+//! SIGKILL goes to the process and not to its surrogate. Otherwise wait(2) would return while the process still runs.
 
 use super::{Sent, Signals, send};
 use crate::calls::{Call, Handler};
@@ -31,6 +33,7 @@ mod nr {
 /// How long to wait for the report that a surrogate was killed. The nest's init looks for killed surrogates every 20
 /// ms, less often if there are many.
 const LOOKED_AT_WITHIN: Duration = Duration::from_millis(200);
+const SIGKILL: i32 = 9;
 const SI_USER: i32 = 0;
 const SI_TKILL: i32 = -6;
 
@@ -70,6 +73,15 @@ fn take(signals: &Arc<Signals>, call: Call) {
         .host_pid(target)
         .is_ok_and(|found| found.is_some())
     {
+        let wanted = wanted(call.nr, target, |index| call.number(index));
+        let is_program = signals.directory.hidden.kind(call.tid()).is_none();
+        if is_program && matches!(wanted, Wanted::Signal { signal: SIGKILL, .. }) && has_surrogate(signals, target) {
+            let signals = signals.clone();
+            let kill = move |call: &Call| {
+                carry_out(&signals, call, wanted).map_or(Response::Continue, |()| Response::Value(0))
+            };
+            return call.answer_by(Response::Continue, kill);
+        }
         return call.answer(Response::Continue);
     }
     let signals = signals.clone();
@@ -84,18 +96,19 @@ fn take(signals: &Arc<Signals>, call: Call) {
     });
 }
 
+fn has_surrogate(signals: &Signals, pid: Pid) -> bool {
+    matches!(
+        signals.directory.hidden.kind(pid),
+        Some(HiddenKind::Departed | HiddenKind::Relative)
+    )
+}
+
 /// Whether the surrogate of this process was killed here a moment ago. A program that killed it, and waited for its
 /// end, must not find the process alive elsewhere. If a surrogate is registered but has no task, it was just killed or
 /// is about to be made; this waits until it is known which.
 fn was_killed_here(signals: &Signals, pid: Pid) -> bool {
-    let has_surrogate = || {
-        matches!(
-            signals.directory.hidden.kind(pid),
-            Some(HiddenKind::Departed | HiddenKind::Relative)
-        )
-    };
     let deadline = Instant::now() + LOOKED_AT_WITHIN;
-    while has_surrogate()
+    while has_surrogate(signals, pid)
         && Instant::now() < deadline
         && signals.directory.nest.host_pid(pid).is_ok_and(|host| host.is_none())
     {
