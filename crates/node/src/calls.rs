@@ -283,8 +283,8 @@ impl Call {
             .unwrap_or(false)
     }
 
-    /// The calling thread's ID on the machine.
-    fn host(&self) -> io::Result<i32> {
+    /// The calling thread's ID on the machine. Fails if the caller was killed.
+    pub fn host(&self) -> io::Result<i32> {
         let host = match self.host.get() {
             Some(host) => *host,
             None => self.calls.directory.nest.host_pid(self.tid)?.ok_or_else(gone)?,

@@ -38,7 +38,7 @@ pub fn handler(mover: Arc<Mover>) -> Handler {
 }
 
 fn relax(mover: &Mover, call: &Call) -> Response {
-    let Ok(Some(host)) = mover.nest.host_pid(call.tid()) else {
+    let Ok(host) = call.host() else {
         return Response::Continue;
     };
     match mover.segments.relax(host, call.number(0), call.number(1)) {

@@ -53,7 +53,7 @@ pub fn handler(sharing: Arc<Sharing>) -> Handler {
 impl Sharing {
     /// `Ok` means that the call is answered, or that the kernel may carry it out.
     fn answer(&self, call: &Call) -> Result<(), Errno> {
-        let host = self.nest.host_pid(call.tid()).ok().flatten().ok_or(Errno::SRCH)?;
+        let host = call.host().map_err(|_| Errno::SRCH)?;
         let memory = match call.nr {
             SYS_OPENAT => return self.look_up_file(host, call.number(1), call.number(2) as u32),
             SYS_MMAP => file_at(host, call.number(4) as i32),
