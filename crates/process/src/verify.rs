@@ -38,7 +38,7 @@ pub fn compare_space(host: i32, space: &Space, without: (u64, u64)) -> Result<()
         .iter()
         .filter(|m| m.name != b"[vsyscall]" && !kernels(m.start) && !(m.start >= without.0 && m.end <= without.1));
     let here = join(&mut here.map(|m| {
-        let protection = u32::from(m.read) | u32::from(m.write) << 1 | u32::from(m.execute) << 2;
+        let protection = m.protection();
         (m.start, m.end, protection, m.shared, m.has_file())
     }));
     let wanted = space

@@ -130,7 +130,7 @@ pub fn places(host: i32) -> Vec<Place> {
             start: m.start,
             end: m.end,
             offset: m.offset,
-            protection: u64::from(m.read) | u64::from(m.write) << 1 | u64::from(m.execute) << 2,
+            protection: m.protection().into(),
             is_shared: m.shared,
         })
     };

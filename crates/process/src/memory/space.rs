@@ -264,7 +264,7 @@ fn libc_s_ifreg() -> u32 {
 }
 
 fn portable(mapping: &maps::Mapping, flags: &VmFlags, kind: MappingKind) -> Mapping {
-    let protection = u32::from(mapping.read) | u32::from(mapping.write) << 1 | u32::from(mapping.execute) << 2;
+    let protection = mapping.protection();
     let name = mapping
         .name
         .strip_prefix(b"[anon:")

@@ -38,6 +38,11 @@ pub const POLICY: u8 = b'P';
 pub const POLICY_NODE: u8 = b'N';
 
 impl Mapping {
+    /// The sum of PROT_READ, PROT_WRITE and PROT_EXEC, as mmap(2) takes it.
+    pub fn protection(&self) -> u32 {
+        u32::from(self.read) | u32::from(self.write) << 1 | u32::from(self.execute) << 2
+    }
+
     /// The size in bytes.
     pub fn length(&self) -> u64 {
         self.end - self.start
