@@ -25,7 +25,7 @@ impl Drain for ReplySender {
 /// A node with a shelf that outlives its daemon.
 struct Node {
     directory: PathBuf,
-    store: Arc<Memory>,
+    store: Mutex<Arc<Memory>>,
     slot: Slot,
     origin: Mutex<Weak<Runs>>,
 }
@@ -36,7 +36,7 @@ impl Node {
         let _ = std::fs::remove_dir_all(&directory);
         Arc::new(Node {
             directory,
-            store: Arc::default(),
+            store: Mutex::default(),
             slot: Slot(slot),
             origin: Mutex::default(),
         })
@@ -47,14 +47,27 @@ impl Node {
         let proc = NestProc::open(File::open("/").unwrap()).unwrap();
         let node = self.clone();
         let terminal = || terminal::open_master(File::open("/").unwrap());
-        Runs::new(
-            self.slot,
-            self.store.clone(),
-            Box::new(terminal),
-            logs,
-            proc,
-            move |open| node.dial(open),
-        )
+        Runs::new(self.slot, self.store(), Box::new(terminal), logs, proc, move |open| {
+            node.dial(open)
+        })
+    }
+
+    fn store(&self) -> Arc<Memory> {
+        self.store.lock().unwrap().clone()
+    }
+
+    /// Acts as if the daemon was killed. `close` closes its descriptors. Its threads run on for a moment, so the records
+    /// move to another shelf, which they cannot change.
+    fn kill(&self, close: impl FnOnce()) {
+        let old = std::mem::take(&mut *self.store.lock().unwrap());
+        for label in old.labels().unwrap() {
+            if let Some(kept) = old.get(&label).unwrap() {
+                let fds: Vec<_> = kept.fds.iter().map(AsFd::as_fd).collect();
+                self.store().put(&label, &fds, kept.bytes).unwrap();
+                old.remove(&label).unwrap();
+            }
+        }
+        close();
     }
 
     fn dial(&self, open: StreamOpen) -> Result<Channel, PeerError> {
@@ -165,7 +178,7 @@ fn a_detached_run_writes_its_log_and_survives_the_daemon() {
     let mut reader = runs.logs.read(pid).unwrap().unwrap();
     while reader.wait(Duration::from_secs(10)).unwrap() {}
     assert_eq!(reader.read().unwrap(), b"one\ntwo\n");
-    assert!(node.store.labels().unwrap().is_empty());
+    assert!(node.store().labels().unwrap().is_empty());
 }
 
 /// Its first process ends at once; another one writes when its standard input has ended.
@@ -240,21 +253,22 @@ fn a_process_finds_the_ends_of_streams_that_are_over_where_its_run_began() {
     let (run, mut child, _told) = start(&runs, Wiring::Pipes, &["sleep", "1000"]);
     let pid = run.pid().unwrap();
     let [input, output] = [StreamKind::Stdin, StreamKind::Stdout].map(|stream| StreamRef { run: run.id, stream });
-    // As if the daemon was killed. The second daemon after it does not know of any input.
     let cut = |runs: Arc<Runs>, run: Arc<Run>| {
-        run.streams().cut();
+        node.kill(|| run.streams().cut());
         drop((run, runs));
         let runs = node.daemon();
         assert_eq!(runs.restore().unwrap(), [pid]);
         (runs.of(pid).unwrap(), runs)
     };
-    let (run, runs) = cut(runs, run);
-    let (run, runs) = cut(runs, run);
     let at_its_end = |runs: &Runs| {
         let mut stdin = File::from(runs.open_remote(input).unwrap());
         assert_eq!(stdin.read(&mut [0; 4]).unwrap(), 0);
         runs.settle(input).unwrap();
     };
+    let (run, runs) = cut(runs, run);
+    at_its_end(&runs);
+    // The third daemon does not know of any input.
+    let (run, runs) = cut(runs, run);
     at_its_end(&runs);
     // Its output goes to a log now, until the run is abandoned.
     File::from(runs.open_remote(output).unwrap())
@@ -345,7 +359,7 @@ fn the_streams_of_a_run_follow_it_to_another_node_and_back() {
     assert_eq!(outputs(&replies).0, b"aaaabbbbcccc");
     // The descriptors from before the move are closed, too.
     drop((stdin, stdout, stdin3, stdout3));
-    while !remote.lock().relays.is_empty() || !two.store.labels().unwrap().is_empty() {
+    while !remote.lock().relays.is_empty() || !two.store().labels().unwrap().is_empty() {
         thread::yield_now();
     }
 }
@@ -363,14 +377,7 @@ fn a_relay_survives_its_daemon() {
     let mut stdout = File::from(remote.open_remote(out).unwrap());
     stdout.write_all(b"before ").unwrap();
     remote.settle(out).unwrap();
-    // As if the daemon was killed: its ends are closed, and nobody is told.
-    let label = two.store.labels().unwrap()[0].clone();
-    let kept = two.store.get(&label).unwrap().unwrap();
-    remote.relay(|_| true).unwrap().cut();
-    two.store
-        .put(&label, &[kept.fds[0].as_fd()], kept.bytes.clone())
-        .unwrap();
-    drop(kept);
+    two.kill(|| remote.relay(|_| true).unwrap().cut());
     drop(remote);
     stdout.write_all(b"between ").unwrap();
     let remote = two.daemon();
@@ -399,8 +406,7 @@ fn a_relay_goes_on_with_the_next_daemon_of_its_origin() {
     stdout.write_all(b"before ").unwrap();
     remote.settle(output).unwrap();
 
-    // As if the daemon was killed: all its descriptors are closed, but not those that the shelf has.
-    run.streams().cut();
+    one.kill(|| run.streams().cut());
     drop(run);
     *two.origin.lock().unwrap() = Weak::new();
     drop(runs);
