@@ -6,8 +6,8 @@
 //! docs/decisions/0025.
 
 use rmp_serde::config::BytesMode;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::io;
 
 /// How far this build's version numbers are ahead: 1 with the feature `next`, which tests use as the next version, else
@@ -39,11 +39,12 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> io::Result<Vec<u8>> {
 /// Decodes exactly one value. Fails with [`io::ErrorKind::InvalidData`] if the bytes are of another type or more bytes
 /// follow.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    let mut rest = io::Cursor::new(bytes);
-    let value = rmp_serde::from_read(&mut rest).map_err(invalid)?;
-    match rest.position() == bytes.len() as u64 {
-        true => Ok(value),
-        false => Err(invalid("there is something after it")),
+    let mut rest = rmp_serde::Deserializer::from_read_ref(bytes);
+    let value = T::deserialize(&mut rest).map_err(invalid)?;
+    // The decoder does not tell its position. Only the end of the bytes fails in this way.
+    match bool::deserialize(&mut rest) {
+        Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
+        _ => Err(invalid("there is something after it")),
     }
 }
 
@@ -96,7 +97,6 @@ mod next {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde::Deserialize;
     use std::collections::BTreeMap;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -139,10 +139,12 @@ mod tests {
 
     #[test]
     fn malformed_values_are_refused() {
-        let mut bytes = encode(&Kind::Plain).unwrap();
+        let bytes = encode(&Kind::Plain).unwrap();
         assert!(decode::<Old>(&bytes).is_err());
-        bytes.push(0);
-        assert_eq!(decode::<Kind>(&bytes).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        for extra in 0..=u8::MAX {
+            let longer = [&bytes[..], &[extra]].concat();
+            assert_eq!(decode::<Kind>(&longer).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        }
         // An array that claims to have 2^32 - 1 elements.
         assert!(decode::<Vec<u64>>(&[0xdd, 0xff, 0xff, 0xff, 0xff]).is_err());
         assert!(decode::<Vec<Vec<u64>>>(&[0x91; 100_000]).is_err());

@@ -18,16 +18,40 @@ pub fn encode<T: Serialize>(message: &T) -> io::Result<Vec<u8>> {
 
 /// Like [`encode`], with another length limit in bytes, which must be below 4 GiB.
 pub fn encode_within<T: Serialize>(message: &T, bound: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0u8; 4];
-    form::append(message, &mut bytes)?;
-    let length = bytes.len() - 4;
+    let mut bytes = Vec::new();
+    append_within(message, bound, &mut bytes).map(|()| bytes)
+}
+
+/// Appends one frame to `buffer`. After an error, the buffer is as it was.
+pub fn append<T: Serialize>(message: &T, buffer: &mut Vec<u8>) -> io::Result<()> {
+    let before = buffer.len();
+    append_within(message, MAX_FRAME_BYTES, buffer).inspect_err(|_| buffer.truncate(before))
+}
+
+fn append_within<T: Serialize>(message: &T, bound: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
+    buffer.extend([0; 4]);
+    let start = buffer.len();
+    form::append(message, buffer)?;
+    let length = buffer.len() - start;
     if length > bound {
         return Err(invalid(format!(
             "a message of {length} bytes is over the bound of {bound}"
         )));
     }
-    bytes[..4].copy_from_slice(&(length as u32).to_le_bytes());
-    Ok(bytes)
+    buffer[start - 4..start].copy_from_slice(&(length as u32).to_le_bytes());
+    Ok(())
+}
+
+/// Takes the first frame off `bytes`. Returns `None` and takes nothing if the frame is not complete.
+pub fn take<T: DeserializeOwned>(bytes: &mut &[u8], bound: usize) -> io::Result<Option<T>> {
+    let Some((mut header, rest)) = bytes.split_at_checked(4) else {
+        return Ok(None);
+    };
+    let Some((body, rest)) = rest.split_at_checked(read_length(&mut header, bound)?) else {
+        return Ok(None);
+    };
+    *bytes = rest;
+    form::decode(body).map(Some)
 }
 
 /// Writes one frame with a single `write_all`.
@@ -88,6 +112,19 @@ mod tests {
         assert_eq!(read::<(String, u64)>(&mut from).unwrap(), ("page".into(), 7));
         assert_eq!(read::<(String, u64)>(&mut from).unwrap(), ("next".into(), 8));
         assert_eq!(read::<u8>(&mut from).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+    }
+
+    #[test]
+    fn only_a_complete_frame_is_taken() {
+        let mut bytes = encode(&"page").unwrap();
+        let first = bytes.len();
+        append(&"next", &mut bytes).unwrap();
+        for end in first..bytes.len() {
+            let mut rest = &bytes[..end];
+            assert_eq!(take::<String>(&mut rest, 9).unwrap().unwrap(), "page");
+            assert_eq!((take::<String>(&mut rest, 9).unwrap(), rest.len()), (None, end - first));
+        }
+        assert!(take::<String>(&mut &bytes[..4], 2).is_err());
     }
 
     #[test]
