@@ -3,10 +3,10 @@
 //! `dunlin_cluster::segment` decides which node has a page. This module carries that out: it answers the page faults of
 //! the processes, takes pages out of the memory, and sends them to other nodes.
 //!
-//! One thread reads the page faults of all segments. Each connection of another node has a thread that handles its
-//! messages at once. So a message wakes one thread, not two.
+//! One thread serves all segments and all connections. So a page fault wakes one thread on each node.
 
 mod barriers;
+mod connection;
 mod journal;
 mod link;
 mod local;
@@ -24,7 +24,6 @@ pub use space::{Faults, Window};
 use crate::bell::Bell;
 use dunlin_cluster::segment::{Access, Now};
 use dunlin_proto::control::SegmentTraffic;
-use dunlin_proto::frame;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::segment::SegmentMemory;
@@ -33,7 +32,7 @@ use dunlin_transport::Channel;
 use link::Links;
 use local::{Local, Twins};
 use rustix::event::epoll;
-use rustix::fd::OwnedFd;
+use rustix::fd::{AsFd, OwnedFd};
 use space::Space;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -44,6 +43,8 @@ use std::time::{Duration, Instant};
 
 /// The most runs of pages that are listed at once.
 const MAX_RUNS: usize = 1024;
+/// How long a confirmation waits for another message to the same node.
+const CONFIRM_WITHIN: Duration = Duration::from_micros(200);
 
 /// What a node knows of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,10 +99,10 @@ struct Common {
 const BELL: u64 = 0;
 
 impl Common {
-    /// Reports the messages of a userfaultfd from now on. Returns its key.
-    fn watch(&self, uffd: &Uffd) -> io::Result<u64> {
+    /// Reports the messages of a userfaultfd or a connection from now on. Returns its key.
+    fn watch(&self, fd: impl AsFd) -> io::Result<u64> {
         let key = self.keys.fetch_add(1, Ordering::Relaxed);
-        epoll::add(&self.epoll, uffd, epoll::EventData::new_u64(key), epoll::EventFlags::IN)?;
+        epoll::add(&self.epoll, fd, epoll::EventData::new_u64(key), epoll::EventFlags::IN)?;
         Ok(key)
     }
 
@@ -152,7 +153,7 @@ impl Segments {
         let served = Arc::downgrade(&this);
         std::thread::Builder::new()
             .name("segments".into())
-            .spawn(move || threads::answer_faults(&served))?;
+            .spawn(move || threads::run(&served))?;
         Ok(this)
     }
 
@@ -296,21 +297,17 @@ impl Segments {
 
     /// Sends what the segments have to say, and makes the other thread wake up in time.
     fn finish(&self, state: &mut State) {
-        // All messages to a node are one write.
-        let mut all: BTreeMap<Slot, Vec<u8>> = BTreeMap::new();
-        let new = state.segments.values_mut().flat_map(|segment| segment.outbox.drain(..));
-        for (to, message) in state
-            .barriers
-            .pass(self.now(), new, |id| self.common.outside.barrier(id))
-        {
-            match frame::encode(&message) {
-                Ok(bytes) => all.entry(to).or_default().extend(bytes),
-                Err(error) => tracing::error!(%error, "a message about a segment cannot be encoded"),
+        let now = self.now();
+        for segment in state.segments.values_mut() {
+            for (to, message) in segment.confirmations.drain(..) {
+                state.links.queue(to, &message, now + CONFIRM_WITHIN);
             }
         }
-        for (to, bytes) in all {
-            state.links.send(self, to, bytes);
+        let new = state.segments.values_mut().flat_map(|segment| segment.outbox.drain(..));
+        for (to, message) in state.barriers.pass(now, new, |id| self.common.outside.barrier(id)) {
+            state.links.queue(to, &message, now);
         }
+        state.links.flush(self, now);
         if self.common.have_left.swap(false, Ordering::Relaxed) {
             self.common.outside.pages_left();
         }
@@ -332,7 +329,10 @@ impl Segments {
 impl State {
     fn next_timeout(&self) -> Option<Now> {
         let timeouts = self.segments.values().filter_map(Local::next_timeout);
-        timeouts.chain(self.barriers.next_timeout()).min()
+        timeouts
+            .chain(self.barriers.next_timeout())
+            .chain(self.links.next_timeout())
+            .min()
     }
 }
 

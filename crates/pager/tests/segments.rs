@@ -8,8 +8,8 @@ use dunlin_sys::uffd::Uffd;
 use dunlin_transport::Channel;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
-use std::net::{TcpListener, TcpStream};
+use std::io::{self, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,10 @@ const SEGMENT: SegmentId = SegmentId {
 
 /// The nodes of a test.
 #[derive(Default)]
-struct Nodes(Mutex<BTreeMap<Slot, Weak<Segments>>>);
+struct Nodes {
+    engines: Mutex<BTreeMap<Slot, Weak<Segments>>>,
+    connections: Mutex<Vec<TcpStream>>,
+}
 
 /// The connections of one node.
 struct Network(Slot, Arc<Nodes>);
@@ -33,8 +36,15 @@ impl Outside for Network {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let caller = TcpStream::connect(listener.local_addr()?)?;
         let (served, _) = listener.accept()?;
-        caller.set_nodelay(true)?;
-        let other = self.1.0.lock().unwrap()[&to].upgrade().ok_or(io::ErrorKind::NotFound)?;
+        for end in [&caller, &served] {
+            end.set_nodelay(true)?;
+            // A few pages fill the socket.
+            rustix::net::sockopt::set_socket_send_buffer_size(end, 4 * PAGE)?;
+        }
+        self.1.connections.lock().unwrap().push(caller.try_clone()?);
+        let other = self.1.engines.lock().unwrap()[&to]
+            .upgrade()
+            .ok_or(io::ErrorKind::NotFound)?;
         let from = self.0;
         std::thread::spawn(move || other.serve(from, Channel::unencrypted(served)).unwrap());
         Ok(Channel::unencrypted(caller))
@@ -57,7 +67,7 @@ impl Node {
     fn start(slot: u16, nodes: &Arc<Nodes>, is_relaxed: bool) -> Node {
         let slot = Slot(slot);
         let segments = Segments::start(slot, Arc::new(Network(slot, nodes.clone()))).unwrap();
-        nodes.0.lock().unwrap().insert(slot, Arc::downgrade(&segments));
+        nodes.engines.lock().unwrap().insert(slot, Arc::downgrade(&segments));
         let puppet = Puppet::new().unwrap();
         puppet.hand(0).map_shared(BASE, BYTES).unwrap();
         let link = format!("/proc/{}/map_files/{BASE:x}-{:x}", puppet.pid(), BASE + BYTES);
@@ -193,6 +203,25 @@ fn nodes_that_swap_all_their_pages_do_not_wait_for_each_other() {
         }
         assert_eq!(two.verify(BASE, half, round, 0).unwrap(), None);
         assert_eq!(one.verify(BASE + half, half, round, 0).unwrap(), None);
+    }
+}
+
+#[test]
+fn a_connection_that_ends_or_carries_nonsense_is_replaced() {
+    let all = Arc::default();
+    let nodes = [1, 2].map(|slot| Node::start(slot, &all, false));
+    for round in 0..6 {
+        nodes[0].hand().fill(BASE, BYTES, round, 0).unwrap();
+        assert_eq!(nodes[1].hand().verify(BASE, BYTES, round, 0).unwrap(), None);
+        let connections = std::mem::take(&mut *all.connections.lock().unwrap());
+        assert!(!connections.is_empty(), "the old connection is still used");
+        for mut connection in connections {
+            // The other end may have closed it already.
+            let _ = match round % 2 {
+                0 => connection.shutdown(Shutdown::Both),
+                _ => connection.write_all(&[0xff; 8]),
+            };
+        }
     }
 }
 

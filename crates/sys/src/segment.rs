@@ -106,10 +106,8 @@ impl SegmentMemory {
     }
 
     /// Reads a page. A hole reads as zeros, and so does what lies behind the end of the file.
-    pub fn read(&self, page: u64) -> io::Result<Page> {
-        let mut content = [0; PAGE];
-        self.file.read_at(&mut content, page * PAGE as u64)?;
-        Ok(content)
+    pub fn read(&self, page: u64) -> io::Result<Box<Page>> {
+        read_page(&self.file, page * PAGE as u64)
     }
 
     /// Reads the 32-bit word at an offset.
@@ -162,7 +160,7 @@ impl SegmentMemory {
         }
         if self.is_huge {
             // The kernel clears a part of a huge page before it unmaps that.
-            kept.write_all_at(&self.read(page)?, page * PAGE as u64)?;
+            kept.write_all_at(&*self.read(page)?, page * PAGE as u64)?;
             return self.punch(page);
         }
         // The pipe gets a reference to the page, not a copy. So it has what processes write until the page is unmapped.
@@ -226,6 +224,15 @@ impl Drop for SegmentMemory {
             let _ = unsafe { munmap(mapping.as_ptr().cast(), self.length) };
         }
     }
+}
+
+/// Reads a page at an offset of a file. What lies behind the end reads as zeros.
+///
+/// The page is on the heap, because each move of a value with a page in it would copy 4 KiB.
+pub fn read_page(file: &File, offset: u64) -> io::Result<Box<Page>> {
+    let mut content = Box::new([0; PAGE]);
+    file.read_at(&mut *content, offset)?;
+    Ok(content)
 }
 
 fn is_installed(installed: Result<Installed, UffdError>) -> io::Result<bool> {

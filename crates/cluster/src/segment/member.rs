@@ -210,6 +210,12 @@ impl Member {
         self.wanted.len() + self.sent.len()
     }
 
+    /// Whether a message of this member is a confirmation that probably holds nobody up.
+    pub fn may_wait(&self, now: Now, &PageMsg { page, body, .. }: &PageMsg) -> bool {
+        let is_in_demand = || self.wanted.contains_key(&page) || self.stays.has_left_lately(now, page);
+        body == Body::Received || body == Body::Arrived && !is_in_demand()
+    }
+
     /// A thread waits for a page, or to write it.
     pub fn fault(&mut self, now: Now, page: u64, access: Access) {
         match self.held(page).access {
@@ -434,7 +440,10 @@ impl Member {
         } else {
             return;
         }
-        self.send(from, page, turn, Body::Received);
+        // The sender keeps only a page that it has given up.
+        if access == Access::Write {
+            self.send(from, page, turn, Body::Received);
+        }
         self.send(self.manager, page, turn, Body::Arrived);
     }
 

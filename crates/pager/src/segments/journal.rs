@@ -4,9 +4,9 @@
 //! place. So are twins and their changes. Another process holds both files.
 
 use dunlin_cluster::segment::{Entry, Held, Origin, Sent};
-use dunlin_proto::form;
+use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
-use dunlin_sys::segment::{PAGE, Page};
+use dunlin_sys::segment::{PAGE, Page, read_page};
 use dunlin_sys::tape::Tape;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create};
@@ -94,6 +94,8 @@ pub struct Journal {
     known: Known,
     /// The length of the log after it was last rewritten.
     base_bytes: usize,
+    /// Pages that are not kept any more, and still take memory.
+    forgotten: Vec<u64>,
 }
 
 impl Journal {
@@ -116,6 +118,7 @@ impl Journal {
             pages: file.into(),
             known: Known::default(),
             base_bytes: 0,
+            forgotten: Vec::new(),
         })
     }
 
@@ -125,17 +128,16 @@ impl Journal {
         let mut known = Known::default();
         let log = tape.log();
         let mut rest = log.as_slice();
-        while let Some((length, after)) = rest.split_first_chunk::<4>() {
-            let cut = after.split_at_checked(u32::from_le_bytes(*length) as usize);
-            let (bytes, after) = cut.ok_or_else(|| super::message::invalid("a journal ends in the middle"))?;
-            known.apply(form::decode(bytes)?);
-            rest = after;
+        while !rest.is_empty() {
+            let record = frame::take(&mut rest, frame::MAX_FRAME_BYTES)?;
+            known.apply(record.ok_or_else(|| super::message::invalid("a journal ends in the middle"))?);
         }
         Ok(Journal {
             tape,
             pages: pages.into(),
             known,
             base_bytes: log.len(),
+            forgotten: Vec::new(),
         })
     }
 
@@ -168,6 +170,7 @@ impl Journal {
 
     /// Must be called before a page is taken out of the memory, to be kept.
     pub(super) fn taking(&mut self, page: u64, sent: Sent) -> io::Result<()> {
+        self.forgotten.retain(|other| *other != page);
         self.note(Record::Taking(page, sent))
     }
 
@@ -187,11 +190,11 @@ impl Journal {
     }
 
     /// A kept page. `None` if it is not kept.
-    pub(super) fn kept(&self, page: u64) -> io::Result<Option<Page>> {
+    pub(super) fn kept(&self, page: u64) -> io::Result<Option<Box<Page>>> {
         self.known
             .kept
             .contains_key(&page)
-            .then(|| self.read(page * PAGE as u64))
+            .then(|| read_page(&self.pages, page * PAGE as u64))
             .transpose()
     }
 
@@ -201,15 +204,25 @@ impl Journal {
             return Ok(());
         }
         self.note(Record::Forgotten(page))?;
-        self.punch(page * PAGE as u64, 1)
+        self.forgotten.push(page);
+        Ok(())
+    }
+
+    /// Frees the memory of the pages that were discarded.
+    pub(super) fn free_forgotten(&mut self) -> io::Result<()> {
+        let pages = std::mem::take(&mut self.forgotten);
+        let mut runs = pages.chunk_by(|page, next| page + 1 == *next);
+        runs.try_for_each(|run| self.punch(run[0] * PAGE as u64, run.len() as u64))
     }
 
     pub(super) fn has_twin(&self, page: u64) -> bool {
         self.known.twins.contains(&page)
     }
 
-    pub(super) fn twin(&self, page: u64) -> io::Result<Option<Page>> {
-        self.has_twin(page).then(|| self.read(twin_at(page))).transpose()
+    pub(super) fn twin(&self, page: u64) -> io::Result<Option<Box<Page>>> {
+        self.has_twin(page)
+            .then(|| read_page(&self.pages, twin_at(page)))
+            .transpose()
     }
 
     pub(super) fn set_twin(&mut self, page: u64, content: &Page) -> io::Result<()> {
@@ -223,18 +236,12 @@ impl Journal {
     }
 
     /// What this node has changed in a twinned page that is elsewhere.
-    pub(super) fn changes(&self, page: u64) -> io::Result<Page> {
-        self.read(twin_at(page) + PAGE as u64)
+    pub(super) fn changes(&self, page: u64) -> io::Result<Box<Page>> {
+        read_page(&self.pages, twin_at(page) + PAGE as u64)
     }
 
     pub(super) fn set_changes(&self, page: u64, changes: &Page) -> io::Result<()> {
         self.pages.write_all_at(changes, twin_at(page) + PAGE as u64)
-    }
-
-    fn read(&self, offset: u64) -> io::Result<Page> {
-        let mut content = [0; PAGE];
-        self.pages.read_at(&mut content, offset)?;
-        Ok(content)
     }
 
     fn punch(&self, offset: u64, pages: u64) -> io::Result<()> {
@@ -243,7 +250,8 @@ impl Journal {
     }
 
     fn note(&mut self, record: Record) -> io::Result<()> {
-        let bytes = framed(&record)?;
+        let mut bytes = Vec::with_capacity(256);
+        frame::append(&record, &mut bytes)?;
         self.known.apply(record);
         let is_long = self.tape.len() > SHORT_BYTES.max(TIMES_LONGER * self.base_bytes);
         if is_long || self.tape.append(&bytes).is_err() {
@@ -273,7 +281,7 @@ impl Journal {
         let taking = taking.into_iter().map(|(page, sent)| Record::Taking(page, sent));
         let mut log = Vec::new();
         for record in first.chain(held).chain(kept).chain(entries).chain(taking) {
-            log.extend(framed(&record)?);
+            frame::append(&record, &mut log)?;
         }
         self.base_bytes = log.len();
         self.tape.replace(&log).map_err(io::Error::other)
@@ -282,15 +290,6 @@ impl Journal {
 
 fn twin_at(page: u64) -> u64 {
     TWINS_AT + 2 * page * PAGE as u64
-}
-
-fn framed(record: &Record) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(256);
-    bytes.extend([0; 4]);
-    form::append(record, &mut bytes)?;
-    let length = (bytes.len() - 4) as u32;
-    bytes[..4].copy_from_slice(&length.to_le_bytes());
-    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -327,7 +326,7 @@ mod tests {
         assert!(journal.tape.len() <= SHORT_BYTES + 100);
         let next = again(&journal);
         assert_eq!(next.known(), journal.known());
-        assert_eq!(next.kept(1).unwrap(), Some([9; PAGE]));
+        assert_eq!(next.kept(1).unwrap(), Some(Box::new([9; PAGE])));
         assert_eq!((next.known().held[&7], next.known().taking), (held(99_999), None));
         journal.forget(1).unwrap();
         assert_eq!(again(&journal).kept(1).unwrap(), None);

@@ -1,145 +1,118 @@
-//! The connections by which this node sends messages about segments.
+//! The connections that carry the messages about segments.
 //!
-//! A message may be lost: whoever needs the answer repeats it. Sending never waits, because the lock of all segments is held
-//! meanwhile, and the other node may be waiting for this one to read. What finds no room in the socket is sent by a thread.
+//! A message may be lost: whoever needs the answer repeats it. Nothing here waits, because one thread serves all nodes.
+//! A node sends on its newest connection with a peer, whichever end has opened it. So an answer carries the TCP
+//! acknowledgement of its request.
 
-use super::Segments;
+use super::connection::Connection;
+use super::{SegmentMsg, Segments};
+use dunlin_cluster::segment::Now;
+use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
-use dunlin_transport::Channel;
 use std::collections::BTreeMap;
-use std::io::{self, Write};
-use std::os::fd::AsRawFd;
-use std::sync::Weak;
+use std::io;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// How long the other node may take to read anything.
-const WRITE_WITHIN: Duration = Duration::from_secs(5);
 /// The pause before the next attempt to connect.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
-/// How many bytes may wait for a connection or for room in it.
-const MAX_WAITING_BYTES: usize = 16 << 20;
+/// How many bytes may wait for a connection.
+const MAX_QUEUED_BYTES: usize = 16 << 20;
 
-enum Link {
-    /// A thread connects. These messages wait for that.
-    Opening(Vec<u8>),
-    Open(Open),
-    Broken(Instant),
+#[derive(Default)]
+struct Link {
+    /// At most one that each end has opened. The newest is the last.
+    connections: Vec<Connection>,
+    /// Encoded messages, and when they must be sent.
+    queued: Vec<u8>,
+    send_at: Option<Now>,
+    is_connecting: bool,
+    retry_at: Now,
 }
 
-struct Open {
-    channel: Channel,
-    /// Messages that wait for room in the socket.
-    waiting: Vec<u8>,
-    /// Whether a thread sends them.
-    is_drained: bool,
-}
-
-/// The connections to other nodes.
+/// The connections with other nodes.
 #[derive(Default)]
 pub(super) struct Links(BTreeMap<Slot, Link>);
 
 impl Links {
-    /// Sends encoded messages. The first ones to a node also open the connection, in the background.
-    pub(super) fn send(&mut self, segments: &Segments, to: Slot, bytes: Vec<u8>) {
-        let sent = match self.0.get_mut(&to) {
-            Some(Link::Opening(waiting)) => {
-                if waiting.len() < MAX_WAITING_BYTES {
-                    waiting.extend(bytes);
+    /// Uses a new connection in place of the last one that the same end has opened.
+    pub(super) fn add(&mut self, node: Slot, new: Connection) {
+        let link = self.0.entry(node).or_default();
+        link.connections.retain(|old| old.is_accepted() != new.is_accepted());
+        link.connections.push(new);
+        link.send_at = Some(Now::ZERO);
+    }
+
+    /// Queues a message. It is sent with the next one to this node, or at the time `by`.
+    pub(super) fn queue(&mut self, to: Slot, message: &SegmentMsg, by: Now) {
+        let link = self.0.entry(to).or_default();
+        link.send_at = Some(link.send_at.map_or(by, |at| at.min(by)));
+        if link.queued.len() < MAX_QUEUED_BYTES
+            && let Err(error) = frame::append(message, &mut link.queued)
+        {
+            tracing::error!(%error, "a message about a segment cannot be encoded");
+        }
+    }
+
+    /// Sends what is due, by one write for each node. Opens missing connections in the background.
+    pub(super) fn flush(&mut self, segments: &Segments, now: Now) {
+        for (node, link) in &mut self.0 {
+            if link.send_at.take_if(|at| *at <= now).is_none() {
+                continue;
+            }
+            if let Some(connection) = link.connections.last_mut() {
+                if !is_usable(*node, connection.send(now, &mut link.queued)) {
+                    link.connections.pop();
                 }
-                Ok(())
+            } else if !link.is_connecting && now >= link.retry_at {
+                link.is_connecting = is_usable(*node, connect(segments, *node));
             }
-            Some(Link::Open(open)) => open.send(segments, to, &bytes),
-            Some(Link::Broken(at)) if at.elapsed() < RETRY_AFTER => Ok(()),
-            Some(Link::Broken(_)) | None => {
-                self.0.insert(to, Link::Opening(bytes));
-                in_background(segments, move |segments| connect(segments, to))
+            if !link.is_connecting || !link.connections.is_empty() {
+                link.queued.clear();
+                link.queued.shrink_to(1 << 20);
             }
+        }
+    }
+
+    /// Reads the messages that have come. `ready` has the keys that epoll has reported.
+    pub(super) fn receive(&mut self, now: Now, ready: &[u64], mut deliver: impl FnMut(Slot, SegmentMsg)) {
+        for (node, link) in &mut self.0 {
+            link.connections.retain_mut(|connection| {
+                is_usable(*node, connection.serve(now, ready, |message| deliver(*node, message)))
+            });
+        }
+    }
+
+    /// When to call [`Links::receive`] and [`Links::flush`] although epoll reports nothing.
+    pub(super) fn next_timeout(&self) -> Option<Now> {
+        let timeout = |link: &Link| match link.connections.iter().any(Connection::has_more) {
+            true => Some(Now::ZERO),
+            false => link.send_at,
         };
-        if let Err(error) = sent {
-            self.lose(to, &error);
-        }
-    }
-
-    fn lose(&mut self, to: Slot, error: &io::Error) {
-        tracing::info!(%to, %error, "the connection for segments is lost");
-        self.0.insert(to, Link::Broken(Instant::now()));
+        self.0.values().filter_map(timeout).min()
     }
 }
 
-impl Open {
-    fn send(&mut self, segments: &Segments, to: Slot, bytes: &[u8]) -> io::Result<()> {
-        let mut sent = 0;
-        while !self.is_drained && sent < bytes.len() {
-            match self.channel.write_now(&bytes[sent..]) {
-                Ok(taken) => sent += taken,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => return Err(error),
-            }
-        }
-        self.waiting.extend(&bytes[sent..]);
-        if self.waiting.len() > MAX_WAITING_BYTES {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the other node does not read"));
-        }
-        if !self.is_drained && (!self.waiting.is_empty() || self.channel.wants_write()) {
-            self.is_drained = true;
-            let channel = self.channel.clone();
-            in_background(segments, move |segments| drain(segments, to, &channel))?;
-        }
-        Ok(())
-    }
+fn is_usable(node: Slot, done: io::Result<()>) -> bool {
+    done.inspect_err(|error| tracing::info!(%node, %error, "the connection for segments is lost"))
+        .is_ok()
 }
 
-fn in_background(segments: &Segments, work: impl FnOnce(&Weak<Segments>) + Send + 'static) -> io::Result<()> {
+fn connect(segments: &Segments, to: Slot) -> io::Result<()> {
     let segments = segments.me.clone();
-    let thread = thread::Builder::new().name("segments link".into());
-    thread.spawn(move || work(&segments)).map(drop)
-}
-
-/// Sends what waits for room in this connection, until nothing is left.
-fn drain(segments: &Weak<Segments>, to: Slot, mut channel: &Channel) {
-    let mut sent = Ok(());
-    while let Some(segments) = segments.upgrade() {
+    let connect = move || {
+        let Some(segments) = segments.upgrade() else { return };
+        let channel = segments.common.outside.connect(to);
         let mut state = segments.lock();
-        let open = match state.links.0.get_mut(&to) {
-            Some(Link::Open(open)) if open.channel.socket().as_raw_fd() == channel.socket().as_raw_fd() => open,
-            // Another connection has taken its place.
-            _ => return,
-        };
-        let waiting = std::mem::take(&mut open.waiting);
-        if let Err(error) = sent {
-            return state.links.lose(to, &error);
+        let opened = channel.and_then(|channel| Connection::new(&segments.common, channel, None));
+        let is_open = is_usable(to, opened.map(|connection| state.links.add(to, connection)));
+        let link = state.links.0.entry(to).or_default();
+        (link.is_connecting, link.retry_at) = (false, segments.now() + RETRY_AFTER);
+        if !is_open {
+            link.queued.clear();
         }
-        if waiting.is_empty() && !channel.wants_write() {
-            open.is_drained = false;
-            return;
-        }
-        drop(state);
-        sent = channel.write_all(&waiting).and_then(|()| channel.flush());
-    }
-}
-
-fn connect(segments: &Weak<Segments>, to: Slot) {
-    let Some(segments) = segments.upgrade() else { return };
-    let opened = segments.common.outside.connect(to).and_then(|channel| {
-        channel.set_write_timeout(Some(WRITE_WITHIN))?;
-        Ok(channel)
-    });
-    let mut state = segments.lock();
-    let waiting = match state.links.0.remove(&to) {
-        Some(Link::Opening(waiting)) => waiting,
-        _ => Vec::new(),
+        segments.finish(&mut state);
     };
-    match opened {
-        Ok(channel) => {
-            let open = Open {
-                channel,
-                waiting: Vec::new(),
-                is_drained: false,
-            };
-            state.links.0.insert(to, Link::Open(open));
-            state.links.send(&segments, to, waiting);
-        }
-        Err(error) => state.links.lose(to, &error),
-    }
+    let thread = thread::Builder::new().name("segments link".into());
+    thread.spawn(connect).map(drop)
 }

@@ -44,6 +44,8 @@ pub(super) struct Local {
     pub(super) spaces: Vec<Space>,
     /// Pages that are certainly write-protected in all address spaces.
     protected: BTreeSet<u64>,
+    /// The key of the address space with the last page fault.
+    last_faulted: Option<u64>,
     /// The pages that are still to be [fetched](Local::fetch) in the background.
     to_fetch: VecDeque<Range<u64>>,
     watches: Watches,
@@ -60,6 +62,8 @@ pub(super) struct Local {
     postponed: VecDeque<(Slot, SegmentMsg)>,
     /// Messages to send to other nodes.
     pub(super) outbox: Vec<(Slot, SegmentMsg)>,
+    /// Messages that probably nobody waits for. They are sent with the next ones.
+    pub(super) confirmations: Vec<(Slot, SegmentMsg)>,
     /// Messages from this node to itself.
     inbox: VecDeque<PageMsg>,
     common: Arc<Common>,
@@ -100,6 +104,7 @@ impl Local {
             dead: BTreeSet::new(),
             spaces: Vec::new(),
             protected: BTreeSet::new(),
+            last_faulted: None,
             to_fetch: VecDeque::new(),
             watches: Watches::default(),
             passed_watches: Vec::new(),
@@ -110,6 +115,7 @@ impl Local {
             is_releasing: false,
             postponed: VecDeque::new(),
             outbox: Vec::new(),
+            confirmations: Vec::new(),
             inbox: VecDeque::new(),
             common,
         };
@@ -183,7 +189,7 @@ impl Local {
                 }
                 let content = content_of(message, content.as_ref().map(|content| content.0.as_slice()))?;
                 self.deliver(now, from, *message);
-                self.act(now, content.as_ref())
+                self.act(now, content)
             }
             SegmentBody::Watch(watch) => {
                 if !self.has_word(watch.word) {
@@ -217,6 +223,7 @@ impl Local {
         let Some(index) = self.spaces.iter().position(|space| space.key == key) else {
             return Ok(());
         };
+        self.last_faulted = Some(key);
         let before = self.spaces[index].windows.clone();
         for event in self.spaces[index].read().map_err(io::Error::other)? {
             let space = &mut self.spaces[index];

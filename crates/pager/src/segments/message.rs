@@ -5,7 +5,7 @@ use dunlin_proto::frame;
 use dunlin_proto::ids::SegmentId;
 use dunlin_sys::segment::{PAGE, Page};
 use serde::{Deserialize, Serialize};
-use std::io::{self, Read};
+use std::io;
 
 /// The longest message: a page, and what is said about it.
 const MAX_BYTES: usize = PAGE + 1024;
@@ -40,26 +40,31 @@ pub enum SegmentBody {
 pub struct Content(#[serde(with = "dunlin_proto::bytes")] pub Vec<u8>);
 
 impl SegmentMsg {
-    pub(super) fn page(segment: SegmentId, message: PageMsg, content: Option<&Page>) -> SegmentMsg {
+    pub(super) fn page(segment: SegmentId, message: PageMsg, content: Option<Box<Page>>) -> SegmentMsg {
         let content = content.map(|page| match *page == [0; PAGE] {
             true => Content(Vec::new()),
-            false => Content(page.to_vec()),
+            false => Content(<[u8]>::into_vec(page)),
         });
         let body = SegmentBody::Page { message, content };
         SegmentMsg { segment, body }
     }
 
-    pub(super) fn read(from: &mut impl Read) -> io::Result<SegmentMsg> {
-        frame::read_within(from, MAX_BYTES)
+    pub(super) fn is_confirmation(&self) -> bool {
+        matches!(self.body, SegmentBody::Page { message, .. } if matches!(message.body, Body::Received | Body::Arrived))
+    }
+
+    /// Takes the first message off `bytes`, if it is complete.
+    pub(super) fn take(bytes: &mut &[u8]) -> io::Result<Option<SegmentMsg>> {
+        frame::take(bytes, MAX_BYTES)
     }
 }
 
 /// Checks the page that came with a message. Fails if a peer has sent another length, or no page where one is due.
-pub(super) fn content_of(message: &PageMsg, content: Option<&[u8]>) -> io::Result<Option<Page>> {
+pub(super) fn content_of<'a>(message: &PageMsg, content: Option<&'a [u8]>) -> io::Result<Option<&'a Page>> {
     let has_content = matches!(message.body, Body::Page { has_content: true, .. });
     match content {
-        Some([]) => Ok(Some([0; PAGE])),
-        Some(bytes) => match Page::try_from(bytes) {
+        Some([]) => Ok(Some(&[0; PAGE])),
+        Some(bytes) => match <&Page>::try_from(bytes) {
             Ok(page) => Ok(Some(page)),
             Err(_) => Err(invalid("a page of another size")),
         },

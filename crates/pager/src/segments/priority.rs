@@ -1,4 +1,4 @@
-//! Gives the threads that serve segments real-time priority while they have little to do.
+//! Gives the thread that serves segments real-time priority while it has little to do.
 //!
 //! An ordinary thread may wait for milliseconds behind a program that computes, and another node waits with it. A real-time
 //! thread that is always busy would starve the node, and any user can cause page faults. So the priority has a budget.

@@ -160,6 +160,13 @@ impl Space {
         Outcome::Done
     }
 
+    /// Lets the process write a page. If that fails, its first write is a fault.
+    pub(super) fn unprotect(&self, page: u64) {
+        for address in self.addresses(page) {
+            let _ = self.uffd.write_protect(address, PAGE as u64, false);
+        }
+    }
+
     /// Lets the threads go on that wait for a page, which exists now. With `may_write`, the process may write it.
     pub(super) fn answer(&mut self, page: u64, may_write: bool) {
         let bytes = PAGE as u64;

@@ -4,8 +4,8 @@ use super::Now;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long a page stays at least.
-const MIN_STAY: Duration = Duration::from_micros(50);
+/// How long a page stays at least. The daemon installs it in this time, and the thread gets as far as its call of futex(2).
+const MIN_STAY: Duration = Duration::from_micros(120);
 /// How long a page stays at most that several nodes write all the time.
 const MAX_STAY: Duration = Duration::from_millis(1);
 /// A page that returns within this time stays twice as long as the last time.
@@ -30,6 +30,12 @@ impl Stays {
     pub(super) fn until(&self, now: Now, page: u64) -> Option<Now> {
         let until = self.0.get(&page)?.until;
         (now < until).then_some(until)
+    }
+
+    /// Whether another node has wanted a page a short time ago.
+    pub(super) fn has_left_lately(&self, now: Now, page: u64) -> bool {
+        let left_at = self.0.get(&page).and_then(|stay| stay.left_at);
+        left_at.is_some_and(|at| now < at + PEACE)
     }
 
     /// A page has come.

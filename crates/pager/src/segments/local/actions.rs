@@ -6,7 +6,7 @@
 
 use super::Local;
 use crate::segments::message::{SegmentMsg, invalid};
-use crate::segments::space::Outcome;
+use crate::segments::space::{Outcome, Space};
 use dunlin_cluster::segment::{Access, Body, Manager, ManagerAction, MemberAction, Now, PageMsg};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::segment::{PAGE, Page};
@@ -116,6 +116,10 @@ impl Local {
             }
             MemberAction::Keep(page, sent) => {
                 self.page_leaves(now, page, sent.to)?;
+                // A later daemon would take an older version for the content of a hole.
+                if !self.memory.has(page) {
+                    self.memory.clear(self.journal.pages(), page)?;
+                }
                 self.journal.taking(page, sent)?;
                 self.take(page)?;
                 self.journal.keep(page)?;
@@ -144,7 +148,10 @@ impl Local {
                         Some(kept.ok_or_else(|| invalid("a page that is not kept"))?)
                     }
                 };
-                self.send(to, message, content.as_ref());
+                self.send(to, message, content);
+            }
+            MemberAction::Send(to, message) if to != self.here && self.member.may_wait(now, &message) => {
+                self.confirmations.push((to, SegmentMsg::page(self.id, message, None)));
             }
             MemberAction::Send(to, message) => self.send(to, message, None),
             MemberAction::Poison(page) => {
@@ -163,7 +170,7 @@ impl Local {
             self.protected.remove(&page);
         }
         let merged = self.merge(page, content)?;
-        let content = merged.as_ref().unwrap_or(content);
+        let content = merged.as_deref().unwrap_or(content);
         // Memory that was never touched takes no room on the next node either.
         if access == Access::Write
             && *content == [0; PAGE]
@@ -186,13 +193,20 @@ impl Local {
             return insist(|| self.memory.take(page, self.journal.pages()));
         };
         self.save_changes(page)?;
-        self.journal.pages().write_all_at(&twin, page * PAGE as u64)?;
+        self.journal.pages().write_all_at(&*twin, page * PAGE as u64)?;
         self.memory.punch(page)
     }
 
     pub(super) fn allow_writes(&mut self, page: u64) -> io::Result<()> {
         self.make(page)?;
-        self.protected.remove(&page);
+        // A page that nobody waits for was asked for together with the page of the last fault.
+        if self.protected.remove(&page) {
+            let is_next = |space: &&Space| Some(space.key) == self.last_faulted && !space.waits_for(page);
+            self.spaces
+                .iter()
+                .filter(is_next)
+                .for_each(|space| space.unprotect(page));
+        }
         self.answer(page, true);
         Ok(())
     }
@@ -231,7 +245,7 @@ impl Local {
         self.spaces.iter().all(|space| space.is_protected)
     }
 
-    fn send(&mut self, to: Slot, message: PageMsg, content: Option<&Page>) {
+    fn send(&mut self, to: Slot, message: PageMsg, content: Option<Box<Page>>) {
         match to == self.here {
             true => self.inbox.push_back(message),
             false => self.outbox.push((to, SegmentMsg::page(self.id, message, content))),

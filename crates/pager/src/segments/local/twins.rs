@@ -126,20 +126,18 @@ impl Local {
     pub(super) fn save_changes(&mut self, page: u64) -> io::Result<()> {
         match self.journal.twin(page)? {
             // The page is gone already if an earlier daemon has done this.
-            Some(twin) if self.memory.has(page) => {
-                self.journal.set_changes(page, &xor(&twin, &self.memory.read(page)?))
-            }
+            Some(twin) if self.memory.has(page) => self.journal.set_changes(page, &xor(self.memory.read(page)?, &twin)),
             Some(_) | None => Ok(()),
         }
     }
 
     /// A page that has come, with the saved changes. `None` if there are none.
-    pub(super) fn merge(&mut self, page: u64, content: &Page) -> io::Result<Option<Page>> {
+    pub(super) fn merge(&mut self, page: u64, content: &Page) -> io::Result<Option<Box<Page>>> {
         if !self.journal.has_twin(page) {
             return Ok(None);
         }
         self.journal.set_twin(page, content)?;
-        Ok(Some(xor(content, &self.journal.changes(page)?)))
+        Ok(Some(xor(self.journal.changes(page)?, content)))
     }
 
     /// Forgets the twin of a page that no other node has, or that is lost.
@@ -162,6 +160,7 @@ impl Drop for Local {
     }
 }
 
-fn xor(one: &Page, other: &Page) -> Page {
-    std::array::from_fn(|at| one[at] ^ other[at])
+fn xor(mut one: Box<Page>, other: &Page) -> Box<Page> {
+    one.iter_mut().zip(other).for_each(|(one, other)| *one ^= other);
+    one
 }
