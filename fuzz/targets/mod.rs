@@ -5,6 +5,7 @@
 
 mod machines;
 mod messages;
+mod segments;
 
 use dunlin_cluster::page_map::PageMap;
 use dunlin_node::network::edge::park;
@@ -29,7 +30,7 @@ pub struct Target {
     pub examples: fn() -> Vec<Vec<u8>>,
 }
 
-pub const TARGETS: [Target; 8] = [
+pub const TARGETS: [Target; 9] = [
     Target {
         name: "messages",
         run: messages::run,
@@ -65,6 +66,12 @@ pub const TARGETS: [Target; 8] = [
         run: machines::moves,
         mebibytes: 8,
         examples: machines::move_examples,
+    },
+    Target {
+        name: "segments",
+        run: segments::run,
+        mebibytes: 8,
+        examples: segments::examples,
     },
     Target {
         name: "packets",
