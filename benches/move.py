@@ -19,6 +19,7 @@ from statistics import median, quantiles
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive.bench import main
+from drive.floor import floor
 from drive.lab import Broken
 from drive.report import row
 
@@ -86,24 +87,6 @@ def gap(lab, quick):
 
 
 # --- fault and drain: the pages behind the program ------------------------------------------------------------------
-
-
-def floor(lab, spin, count=4096):
-    """Quantiles of the bare round trip between two namespaces of the lab, in us: p50 and p99."""
-    mode = ["spin"] if spin else []
-    port = 7801 + spin
-    server = lab.inside("n2", lab.work / "floor", "serve", port, count // 256, *mode)
-    try:
-        if server.stdout.readline().strip() != "listening":
-            raise Broken("the floor's server did not start")
-        toucher = lab.inside("n1", lab.work / "floor", "touch", lab.address("n2"), port, count, *mode)
-        took = sorted(float(line) for line in toucher.stdout)
-        if toucher.wait() or len(took) != count:
-            raise Broken("the floor's toucher failed")
-        return took[count // 2], took[count * 99 // 100]
-    finally:
-        server.kill()
-        server.wait()
 
 
 def fault(lab, quick):

@@ -2,6 +2,7 @@
 
 Owns the dunlin commands and the workloads' logs. Refuses to know what is measured.
 """
+import contextlib
 import json
 import os
 import signal
@@ -134,6 +135,14 @@ class Lab:
         """A process in a node's network namespace (not in its nest): the floors run there."""
         command = [self.dunlin, "lab", "exec", "--name", self.name, node, "--", *map(str, argv)]
         return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+
+    def confine(self, node, cpu):
+        """Lets a node's daemon run on one CPU only."""
+        network = self.inside(node, "readlink", "/proc/self/ns/net").communicate()[0].strip()
+        for task in Path("/proc").glob("[0-9]*/task/*"):
+            with contextlib.suppress(OSError):  # It has ended.
+                if os.readlink(task / "ns/net") == network:
+                    os.sched_setaffinity(int(task.name), {cpu})
 
     def address(self, node):
         """A node's address on the lab's link."""

@@ -1,16 +1,19 @@
 // Two processes that use the same memory, for benches/shared.py. One of them moves to another node before "go" appears.
 //
-// sharing LOG GO faults|count|semaphore|solver|strict|relaxed: writes to LOG
+// sharing LOG GO faults|stream|count|semaphore|solver|strict|relaxed PARENT_CPU CHILD_CPU: writes to LOG
 //   ready                        the child's PID follows in a line "child PID"
 //   read MICROSECONDS            the first touch of a page that the other process has written
 //   write MICROSECONDS           the same, by a write
+//   reading|writing MIB_PER_S    one pass through 50 MiB that the other process has written
 //   count PER_SECOND             increments of one word by both
 //   round MICROSECONDS           two semaphores, posted in turn
 //   alone|both MICROSECONDS      one iteration of a Jacobi relaxation by one process, and by both
 //   sweep MICROSECONDS           both write their halves of the same pages many times, and meet at a barrier
 //   done
 
+#define _GNU_SOURCE
 #include <pthread.h>
+#include <sched.h>
 #include <semaphore.h>
 #include <stdatomic.h>
 #include <stdio.h>
@@ -80,23 +83,42 @@ static void semaphore(int own) {
     }
 }
 
-static void relax(int from, int first, int last) {
+static void relax(double (*grids)[SIDE][SIDE], int from, int first, int last) {
     for (int y = first; y < last; y++)
         for (int x = 1; x < SIDE - 1; x++)
-            s->grids[!from][y][x] = 0.25 * (s->grids[from][y][x - 1] + s->grids[from][y][x + 1] +
-                                            s->grids[from][y - 1][x] + s->grids[from][y + 1][x]);
+            grids[!from][y][x] = 0.25 * (grids[from][y][x - 1] + grids[from][y][x + 1] + grids[from][y - 1][x] + grids[from][y + 1][x]);
 }
 
+// One process and both take turns, because the speed of a machine drifts.
 static void solver(int own) {
-    int middle = SIDE / 2;
-    for (int i = 0; i < 60; i++) {
+    void *unshared = mmap(NULL, sizeof s->grids, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    if (!own)
+        memset(unshared, 0x3f, sizeof s->grids);
+    for (int i = 0; i < 440; i++) {
+        int is_alone = i / 20 % 2;
         double start = now();
-        relax(i % 2, own ? middle : 1, own ? SIDE - 1 : middle);
-        pthread_barrier_wait(&s->barrier);
-        // The pages come in the first iterations.
-        if (!own && i >= 10)
-            fprintf(out, "both %.0f\n", now() - start);
+        if (!is_alone)
+            relax(s->grids, i % 2, own ? SIDE / 2 : 1, own ? SIDE - 1 : SIDE / 2);
+        else if (!own)
+            relax(unshared, i % 2, 1, SIDE - 1);
+        if (!is_alone || i % 20 == 19)
+            pthread_barrier_wait(&s->barrier);
+        // The pages come in the first turn.
+        if (!own && i >= 40 && i % 20 != 19)
+            fprintf(out, "%s %.0f\n", is_alone ? "alone" : "both", now() - start);
     }
+}
+
+static void stream(int own, int writes) {
+    volatile char *bytes = (char *)s->grids[writes];
+    double start = now();
+    for (size_t at = 0; own && at < sizeof s->grids[0]; at += 4096)
+        if (writes)
+            bytes[at] = 1;
+        else if (bytes[at] != 0x3f)
+            fprintf(out, "corrupt: a page is wrong\n");
+    if (own)
+        fprintf(out, "%s %.0f\n", writes ? "writing" : "reading", (sizeof s->grids[0] >> 20) * 1e6 / (now() - start));
 }
 
 static void false_sharing(int own, volatile long (*mixed)[2][256]) {
@@ -128,13 +150,7 @@ int main(int argc, char **argv) {
     sem_init(&s->ping, 1, 0);
     sem_init(&s->pong, 1, 0);
     memset(s->pages, 7, sizeof s->pages);
-    if (strcmp(what, "solver") == 0)
-        for (int i = 0; i < 20; i++) {
-            double start = now();
-            relax(i % 2, 1, SIDE - 1);
-            if (i >= 5)
-                fprintf(out, "alone %.0f\n", now() - start);
-        }
+    memset(s->grids, 0x3f, sizeof s->grids);
     void *mixed = mmap(NULL, MIXED_PAGES * 4096, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (strcmp(what, "relaxed") == 0 && madvise(mixed, MIXED_PAGES * 4096, MADV_RELEASE_CONSISTENCY))
         fprintf(out, "corrupt: no release consistency\n");
@@ -143,9 +159,14 @@ int main(int argc, char **argv) {
         fprintf(out, "child %d\nready\n", child);
     while (access(go, F_OK) != 0)
         usleep(1000);
+    cpu_set_t cpus = {0};
+    CPU_SET(atoi(argv[4 + own]), &cpus);
+    sched_setaffinity(0, sizeof cpus, &cpus);
     pthread_barrier_wait(&s->barrier);
     if (strcmp(what, "faults") == 0)
         faults(own);
+    else if (strcmp(what, "stream") == 0)
+        stream(own, 0), stream(own, 1);
     else if (strcmp(what, "count") == 0)
         count(own);
     else if (strcmp(what, "semaphore") == 0)
