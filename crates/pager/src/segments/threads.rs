@@ -96,7 +96,8 @@ pub(super) fn run(segments: &Weak<Segments>) {
         state.wakes_at = until;
         let has_segments = !state.segments.is_empty();
         drop(state);
-        if has_segments {
+        // A peer can keep this thread busy without any segment.
+        if has_segments || !ready.is_empty() {
             priority.update(now);
         }
         ready = segments.wait(until);
