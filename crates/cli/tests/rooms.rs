@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, ItemMod, ItemUse, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 23] = [
+const ROOMS: [&str; 24] = [
     "config",
     "untrusted",
     "members",
@@ -26,6 +26,7 @@ const ROOMS: [&str; 23] = [
     "directory",
     "calls",
     "signals",
+    "queues",
     "ipc",
     "network",
     "relays",

@@ -1,5 +1,7 @@
 //! System V semaphores and message queues are found and used from every node.
 
+#[path = "system_v/posix_queues.rs"]
+mod posix_queues;
 mod support;
 
 use dunlin_lab::{Lab, Options};
@@ -43,6 +45,11 @@ fn becomes(lab: &Lab, agent: &mut Agent, command: &str, answer: &str) {
 #[track_caller]
 fn until_receiving(lab: &Lab, owner: &mut Agent) {
     let call = format!("70 {:#x} ", owner.ask("q").parse::<i32>().unwrap());
+    lab.until("a receiver", |_| proxy_calls(&call).next().is_some());
+}
+
+/// The threads of all proxies whose `/proc/TID/syscall` begins so.
+fn proxy_calls(call: &str) -> impl Iterator<Item = std::path::PathBuf> {
     let entries = |dir: std::path::PathBuf| {
         std::fs::read_dir(dir)
             .into_iter()
@@ -51,12 +58,10 @@ fn until_receiving(lab: &Lab, owner: &mut Agent) {
             .map(|entry| entry.path())
     };
     let text = |path| std::fs::read_to_string(path).unwrap_or_default();
-    lab.until("a receiver", |_| {
-        let proxies = entries("/proc".into()).filter(|dir| text(dir.join("comm")) == "dunlin-proxy\n");
-        proxies
-            .flat_map(|dir| entries(dir.join("task")))
-            .any(|task| text(task.join("syscall")).starts_with(&call))
-    });
+    let proxies = entries("/proc".into()).filter(move |dir| text(dir.join("comm")) == "dunlin-proxy\n");
+    proxies
+        .flat_map(move |dir| entries(dir.join("task")))
+        .filter(move |task| text(task.join("syscall")).starts_with(call))
 }
 
 #[test]

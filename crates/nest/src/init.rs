@@ -243,7 +243,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
             oom_score_adj,
             open_files,
         },
-        store: store::Store::new(gate.is_open.clone()),
+        store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone()),
         beats,
         daemon: None,
         launches: Vec::new(),

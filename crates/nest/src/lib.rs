@@ -11,6 +11,7 @@
 
 pub mod cgroup;
 pub mod init;
+pub mod mqueue;
 mod nest;
 pub mod proxy;
 mod shelf;

@@ -1,4 +1,5 @@
 //! The *proxy*: makes System V calls in this nest for processes on other nodes (docs/decisions/0044).
+//! It also makes their calls on POSIX message queues (docs/decisions/0046).
 //!
 //! It is a process of its own, `dunlin init proxy`, because results and SEM_UNDO must outlive the daemon. It has the
 //! nest's IPC namespace and control group, but no PID in the nest. The daemon starts it for the first call, and it ends
@@ -37,6 +38,7 @@ pub(crate) fn run(cgroup: Option<&std::path::Path>) -> io::Result<()> {
     move_into_thread_name_spaces(init.as_fd(), ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION)?;
     rustix::thread::set_name(c"dunlin-proxy")?;
     operation::allow_interrupts()?;
+    dunlin_sys::open_files::raise_limit();
     // A second listen(2) makes this process the peer that clients see (`SO_PEERCRED`).
     rustix::net::listen(&socket, i32::MAX)?;
     let table = Arc::<Table>::default();
@@ -58,6 +60,7 @@ pub(crate) fn run(cgroup: Option<&std::path::Path>) -> io::Result<()> {
 
 fn answer(table: &Arc<Table>, connection: &OwnedFd) -> io::Result<()> {
     sockopt::set_socket_timeout(connection, Timeout::Recv, Some(PATIENCE))?;
-    let request = wire::decode(&fdpass::receive(connection, true)?.bytes)?;
-    fdpass::send(connection, &wire::encode(&table.answer(request))?, &[], None, false)
+    let mut received = fdpass::receive(connection, true)?;
+    let answer = table.answer(wire::decode(&received.bytes)?, received.fds.pop());
+    fdpass::send(connection, &wire::encode(&answer)?, &[], None, false)
 }

@@ -18,6 +18,8 @@
 //! | mmap with MAP_SHARED, shmat, shmdt, the openat of shm_open(3) | memory, by the caller's descriptors, IPC namespace or root | `segments/notified.rs` |
 //! | semget, msgget, shmget | a key, in the caller's IPC namespace | `ipc/keys.rs` |
 //! | semop, semtimedop, semctl, msgsnd, msgrcv, msgctl, shmctl | an id, in the caller's IPC namespace | `ipc/forward.rs` |
+//! | mq_open, mq_unlink | a name, in the caller's IPC namespace | `ipc/queue_names.rs` |
+//! | mq_timedsend, mq_timedreceive, mq_getsetattr, mq_notify | a descriptor of a stand-in | `ipc/forward.rs` |
 //! | bind, listen | a port, in the socket's network namespace | `network/ports/notified.rs` |
 //! | pidfd_open, made by a traced thread for us | descriptors to be installed | `process/src/tracee/install.rs` |
 
@@ -37,7 +39,7 @@ use dunlin_sys::rights::Rights;
 use dunlin_sys::vmcopy::{self, Span};
 use rustix::io::Errno;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, OnceLock};
 
 /// A capability, with its number in `linux/capability.h`. See capabilities(7).
@@ -162,11 +164,20 @@ impl Call {
 
     /// The caller's effective user and groups, and its capabilities in the nest.
     pub fn rights(&self) -> io::Result<Rights> {
+        self.rights_by(1)
+    }
+
+    /// Like [`Call::rights`], with the user and group that count for files. See setfsuid(2).
+    pub fn file_rights(&self) -> io::Result<Rights> {
+        self.rights_by(3)
+    }
+
+    fn rights_by(&self, column: usize) -> io::Result<Rights> {
         let status = self.status()?;
         let is_nests = self.is_in_nests(NamespaceKind::User)?;
         Ok(Rights {
-            user: status.uids[1],
-            group: status.gids[1],
+            user: status.uids[column],
+            group: status.gids[column],
             groups: status.groups,
             capabilities: if is_nests { status.capabilities[2] } else { 0 },
         })
@@ -192,6 +203,13 @@ impl Call {
     /// A copy of the socket that an argument names. `None` if the socket belongs to another network namespace than the
     /// nest's.
     pub fn socket(&self, index: usize) -> io::Result<Option<OwnedFd>> {
+        let socket = self.descriptor(index)?;
+        let network = namespace::of_socket(socket.as_fd())?;
+        Ok((network == self.calls.directory.proc.nests(NamespaceKind::Network)?).then_some(socket))
+    }
+
+    /// A copy of the descriptor that an argument names.
+    pub fn descriptor(&self, index: usize) -> io::Result<OwnedFd> {
         let number = self.arguments[index] as i32;
         // Use the thread's own descriptor table, which may differ from that of its process. Before Linux 6.9, only the
         // table of the process can be reached.
@@ -204,9 +222,15 @@ impl Call {
             }
         };
         self.check_waiting()?;
-        let socket = taken?;
-        let network = namespace::of_socket(socket.as_fd())?;
-        Ok((network == self.calls.directory.proc.nests(NamespaceKind::Network)?).then_some(socket))
+        taken
+    }
+
+    /// Gives the caller a copy of a descriptor, with FD_CLOEXEC. The result is the answer that returns its number.
+    pub fn install(&self, fd: BorrowedFd<'_>) -> Response {
+        match dunlin_sys::addfd::install_anywhere(self.calls.directory.nest.listener().as_fd(), self.id, fd) {
+            Ok(number) => Response::Value(number.into()),
+            Err(errno) => Response::Errno(errno.0),
+        }
     }
 
     /// Fills `into` from the caller's memory. This waits for pages that are on other nodes.

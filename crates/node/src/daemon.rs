@@ -293,7 +293,7 @@ fn assemble(
         Some(crate::segments::notified::handler(mover.segments.clone())),
         ports.clone().map(ports::notified::handler),
     ];
-    let ipc = Ipc::new(&directory)?;
+    let ipc = Ipc::new(&directory, &mover.relays.queues)?;
     let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();
     let balance = Balance::new(config.clone(), directory.clone(), mover.clone())?;
     let admission = Admission::new(

@@ -1,42 +1,55 @@
-//! System V semaphores, message queues and the names of shared memory, for the whole cluster (docs/decisions/0044).
+//! System V objects and POSIX message queues, for the whole cluster (docs/decisions/0044 and 0046).
 //!
-//! A semaphore set or a queue stays in the kernel of the node that made it, and its id names that node. Calls on that
-//! node are native.
+//! A semaphore set or a queue stays in the kernel of the node that made it. Its id or its stand-in names that node.
 //!
 //! - [`keys`] finds objects by key, and gives new ones their ids.
-//! - [`forward`] sends calls to the node that has the object.
+//! - [`queue_names`] finds POSIX message queues by name. Both use [`search`].
+//! - [`forward`] sends calls to the node that has the object. [`queue_calls`] reads those on stand-ins.
 //! - [`clients`] passes them to the nest's proxy there, and tells the proxy which callers have ended.
 
 mod clients;
 mod forward;
 mod keys;
+mod queue_calls;
+mod queue_names;
 mod requests;
+mod search;
 
-use crate::calls::Handler;
+use crate::calls::{Call, Handler};
 use crate::directory::Directory;
 use crate::peers::Services;
+use crate::queues::Queues;
 use clients::Clients;
 use dunlin_sys::ipc::KeyQuery;
+use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::Operation;
 use forward::Forwarder;
 use keys::Keys;
+use queue_names::QueueNames;
+use search::Search;
 use std::io;
 use std::sync::Arc;
 
 /// This node's part in System V IPC.
 pub struct Ipc {
     keys: Arc<Keys>,
+    queue_names: Arc<QueueNames>,
     forwarder: Arc<Forwarder>,
     clients: Arc<Clients>,
 }
 
 impl Ipc {
     /// Starts nothing yet.
-    pub fn new(directory: &Arc<Directory>) -> io::Result<Ipc> {
+    pub fn new(directory: &Arc<Directory>, queues: &Arc<Queues>) -> io::Result<Ipc> {
+        let search = Search::new(directory.clone())?;
         Ok(Ipc {
-            keys: Keys::new(directory.clone())?,
-            forwarder: Forwarder::new(directory.clone()),
-            clients: Clients::new(directory.clone()),
+            keys: Keys::new(search.clone()),
+            queue_names: Arc::new(QueueNames {
+                search,
+                queues: queues.clone(),
+            }),
+            forwarder: Forwarder::new(directory.clone(), queues.clone()),
+            clients: Clients::new(directory.clone(), queues.clone()),
         })
     }
 
@@ -47,24 +60,28 @@ impl Ipc {
     }
 
     /// The handlers of the notified calls.
-    pub fn handlers(&self) -> [Handler; 2] {
-        let (keys, forwarder) = (self.keys.clone(), self.forwarder.clone());
+    pub fn handlers(&self) -> [Handler; 4] {
         [
-            Handler {
-                numbers: &KeyQuery::CALLS,
-                take: Box::new(move |call| keys.take(call)),
-            },
-            Handler {
-                numbers: &Operation::CALLS,
-                take: Box::new(move |call| forwarder.take(call)),
-            },
+            handler(&KeyQuery::CALLS, &self.keys, Keys::take),
+            handler(&Operation::CALLS, &self.forwarder, Forwarder::take),
+            handler(&mqueue::NAME_CALLS, &self.queue_names, QueueNames::take),
+            handler(&mqueue::DESCRIPTOR_CALLS, &self.forwarder, Forwarder::take_queue_call),
         ]
     }
 
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(&self, services: &mut Services) {
         self.keys.serve(services);
+        self.queue_names.serve(services);
         self.forwarder.serve(services);
         self.clients.serve(services);
+    }
+}
+
+fn handler<T: Send + Sync + 'static>(numbers: &'static [i64], part: &Arc<T>, take: fn(&Arc<T>, Call)) -> Handler {
+    let part = part.clone();
+    Handler {
+        numbers,
+        take: Box::new(move |call| take(&part, call)),
     }
 }

@@ -20,6 +20,7 @@ pub mod network;
 pub mod node;
 pub mod peers;
 pub mod processes;
+pub mod queues;
 pub mod relays;
 pub mod removal;
 pub mod segments;

@@ -17,10 +17,11 @@ mod transfer;
 
 use crate::failure::failure;
 use crate::peers::{Peers, Services};
+use crate::queues::Queues;
 use dunlin_nest::Nest;
 use dunlin_process::descriptors::{DescriptionKind, Files};
 use dunlin_process::image::space::{MappingKind, Space};
-use dunlin_process::relaying::{Holder, Inode, Original, Relaying, Role};
+use dunlin_process::relaying::{Holder, Inode, Original, Relaying, Role, SharedQueues};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_sys::foothold::take_descriptor;
@@ -43,6 +44,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The relays of this node.
 pub struct Relays {
+    /// Message queues stay at their origins, too.
+    pub(crate) queues: Arc<Queues>,
     nest: Nest,
     peers: Arc<Peers>,
     /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
@@ -62,7 +65,9 @@ impl Relays {
         is_unsettled: impl Fn(Pid) -> bool + Send + Sync + 'static,
     ) -> io::Result<Arc<Relays>> {
         let (exports, proxies) = (Export::restore_all(&nest)?, Proxy::restore_all(&nest)?);
+        let queues = Queues::start(nest.clone(), peers.clone())?;
         Ok(Arc::new_cyclic(|me| Relays {
+            queues,
             nest,
             peers,
             is_unsettled: Box::new(is_unsettled),
@@ -82,6 +87,7 @@ impl Relays {
 
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        self.queues.serve(services);
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         services.add(self, move |relays, from, OpenRelay { id, original }| {
             Export::open(relays, id, from, &original).map_err(failed)
@@ -163,6 +169,10 @@ impl Relays {
 impl Relaying for Relays {
     fn here(&self) -> Slot {
         self.peers.own()
+    }
+
+    fn queues(&self) -> &dyn SharedQueues {
+        &*self.queues
     }
 
     fn is_exported(&self, inode: u64) -> bool {

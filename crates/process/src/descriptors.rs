@@ -12,6 +12,7 @@ pub mod internet;
 pub mod kinds;
 mod listener;
 pub mod met;
+pub mod mqueue;
 pub mod nameless;
 pub(crate) mod owner;
 pub mod pipe;

@@ -1,10 +1,10 @@
 //! What capture and restore share with the relays of the daemon. See [`crate::descriptors::relayed`].
 
 use dunlin_proto::ids::{Pid, Slot};
-use rustix::fs::{FileType, fstat};
+use rustix::fs::{FileType, OFlags, fstat};
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// Identifies a pipe or a socket on its node. Inode numbers wrap around, so a user could make an object with the
 /// number of another user's.
@@ -83,6 +83,8 @@ pub enum Holder {
 pub trait Relaying {
     /// This node.
     fn here(&self) -> Slot;
+    /// The POSIX message queues that it shares with other nodes.
+    fn queues(&self) -> &dyn SharedQueues;
     /// Whether processes on other nodes use the local object with this inode number.
     fn is_exported(&self, inode: u64) -> bool;
     /// The original of the proxy with this inode number. `None` if it is no proxy.
@@ -95,4 +97,28 @@ pub trait Relaying {
     /// Starts a relay, and returns the description for the process. `near` is the process's end of a new proxy, and
     /// `far` is the daemon's.
     fn connect(&self, original: &Original, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd>;
+}
+
+/// Identifies a POSIX message queue in the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueRef {
+    /// The node that has it.
+    pub origin: Slot,
+    /// The id of its export there.
+    pub id: u64,
+    /// The user for whose limits it counts.
+    pub owner: u32,
+    /// Its `mq_msgsize`.
+    pub message_bytes: u64,
+}
+
+/// What capture and restore need for POSIX message queues.
+pub trait SharedQueues {
+    /// The queue behind a descriptor. Other nodes can open it for a while.
+    fn refer_to(&self, fd: BorrowedFd<'_>) -> io::Result<QueueRef>;
+    /// A new description of the queue or of its stand-in. No permission is checked. Fails with `NotConnected` if the
+    /// origin is silent or has closed its export.
+    fn open(&self, queue: &QueueRef, flags: OFlags) -> io::Result<OwnedFd>;
+    /// Brings what poll(2) reports on this node up to date.
+    fn refresh(&self, queue: &QueueRef) -> io::Result<()>;
 }

@@ -147,6 +147,10 @@ impl Filter {
         for nr in ipc::KeyQuery::CALLS {
             p.jump_if(JUMP_EQ, nr as u32, Label::NotifyUnlessCookie);
         }
+        // The number of a descriptor does not tell where its queue is.
+        for nr in ipc::mqueue::NAME_CALLS.into_iter().chain(ipc::mqueue::DESCRIPTOR_CALLS) {
+            p.jump_if(JUMP_EQ, nr as u32, Label::Notify);
+        }
         p.jump_if(JUMP_EQ, IO_URING_SETUP, Label::Refused);
         p.jump_if(JUMP_EQ, FCNTL.0, Label::Fcntl);
         p.jump_if(JUMP_EQ, MADVISE, Label::Madvise);

@@ -1,10 +1,13 @@
-//! Lets calls that open or map shared memory go on at once, unless they may concern another node.
+//! Lets calls that open or map shared memory go on at once, unless they may concern another node. The same holds for
+//! calls on descriptors of POSIX message queues.
 //!
 //! Reading the path of a call can take any time: its page may be on another node, or in a user's FUSE file system. So other
 //! threads do that. If all of them are busy, the daemon gets the call; it has threads for each user.
 
 use super::outbox::Outbox;
+use crate::mqueue::may_be_stand_in;
 use crate::shm::{self, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMCTL, SYS_SHMDT};
+use dunlin_sys::ipc::mqueue::DESCRIPTOR_CALLS;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
 use std::collections::VecDeque;
@@ -22,6 +25,8 @@ pub const READERS: usize = 2;
 pub struct Gate {
     /// Whether init keeps a record of the kind [`shm::FORWARDING`].
     pub is_open: Arc<AtomicBool>,
+    /// Whether init keeps a stand-in for a queue of another node.
+    pub has_stand_ins: Arc<AtomicBool>,
     /// A copy of the listener for the readers.
     pub listener: OnceLock<Listener>,
     readers: Mutex<Readers>,
@@ -45,6 +50,9 @@ impl Gate {
             SYS_SHMAT => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
             SYS_SHMCTL => dunlin_sys::sysv::exists(call.args[0] as i32),
             SYS_OPENAT => return self.queue(call),
+            nr if DESCRIPTOR_CALLS.contains(&nr) => {
+                !(self.has_stand_ins.load(Ordering::SeqCst) && may_be_stand_in(call.tid, call.args[0] as i32))
+            }
             _ => false,
         };
         if goes_on {

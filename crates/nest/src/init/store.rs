@@ -1,6 +1,7 @@
 //! Descriptors and bytes that must outlive the daemon, by label. They are kept as long as the nest lives. The next
 //! daemon fetches them.
 
+use crate::mqueue::STAND_IN_KIND;
 use crate::shm::FORWARDING;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
@@ -35,13 +36,16 @@ pub struct Store {
     bytes: usize,
     /// Set while there is a record of the kind [`FORWARDING`].
     is_forwarding: Arc<AtomicBool>,
+    /// Set while there is a record of the kind [`STAND_IN_KIND`].
+    has_stand_ins: Arc<AtomicBool>,
 }
 
 impl Store {
-    /// An empty store, which keeps `is_forwarding` up to date.
-    pub fn new(is_forwarding: Arc<AtomicBool>) -> Store {
+    /// An empty store, which keeps these flags up to date.
+    pub fn new(is_forwarding: Arc<AtomicBool>, has_stand_ins: Arc<AtomicBool>) -> Store {
         Store {
             is_forwarding,
+            has_stand_ins,
             ..Store::default()
         }
     }
@@ -61,6 +65,8 @@ impl Store {
         (self.fds, self.bytes) = (fds, bytes);
         self.is_forwarding
             .fetch_or(label.starts_with(FORWARDING), Ordering::SeqCst);
+        self.has_stand_ins
+            .fetch_or(label.starts_with(STAND_IN_KIND), Ordering::SeqCst);
         self.kept.insert(label, kept);
         Ok(())
     }
@@ -78,6 +84,10 @@ impl Store {
             Some(kept) => {
                 self.fds -= kept.fds.len();
                 self.bytes -= kept.blob.len();
+                if label.starts_with(STAND_IN_KIND) {
+                    let is_left = self.kept.keys().any(|other| other.starts_with(STAND_IN_KIND));
+                    self.has_stand_ins.store(is_left, Ordering::SeqCst);
+                }
                 true
             }
             None => false,

@@ -12,7 +12,7 @@ use rustix::net::SocketAddrUnix;
 use rustix::net::sockopt::{self, Timeout};
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -29,11 +29,16 @@ impl Nest {
 
     /// Asks the proxy. `None` if the nest has none.
     pub fn ask_proxy(&self, request: &ToProxy) -> io::Result<Option<FromProxy>> {
+        self.ask_proxy_with(request, None)
+    }
+
+    /// Like [`Nest::ask_proxy`], with the descriptor of the queue that a call names.
+    pub fn ask_proxy_with(&self, request: &ToProxy, queue: Option<BorrowedFd<'_>>) -> io::Result<Option<FromProxy>> {
         let Some(socket) = self.connect_proxy()? else {
             return Ok(None);
         };
         sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(PATIENCE))?;
-        fdpass::send(&socket, &wire::encode(request)?, &[], None, false)?;
+        fdpass::send(&socket, &wire::encode(request)?, queue.as_slice(), None, false)?;
         wire::decode(&fdpass::receive(&socket, true)?.bytes).map(Some)
     }
 

@@ -4,14 +4,18 @@
 //! until the caller's next call, or until the daemon releases it. So any daemon may ask for it again.
 
 use super::lists::{self, UndoList};
-use super::messages::{CallProgress, CallerState, FromProxy, ProxyClients, RemoteCall, Ticket, ToProxy};
+use super::messages::{
+    CallProgress, CallerState, FromProxy, ProxyClients, RemoteCall, RemoteOperation, Ticket, ToProxy,
+};
 use dunlin_proto::ids::{Pid, Slot};
-use dunlin_sys::ipc::operation::{self, Returned};
+use dunlin_sys::ipc::mqueue;
+use dunlin_sys::ipc::operation::{self, Operation, Returned};
 use dunlin_sys::mutex::lock;
 use rustix::io::Errno;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -92,10 +96,10 @@ impl State {
 }
 
 impl Table {
-    /// Carries out a request.
-    pub fn answer(self: &Arc<Self>, request: ToProxy) -> FromProxy {
+    /// Carries out a request. `queue` is the descriptor that came with it.
+    pub fn answer(self: &Arc<Self>, request: ToProxy, queue: Option<OwnedFd>) -> FromProxy {
         match request {
-            ToProxy::Call(node, call) => FromProxy::Progress(self.call(node, *call)),
+            ToProxy::Call(node, call) => FromProxy::Progress(self.call(node, *call, queue)),
             ToProxy::Await(node) => FromProxy::Woken(self.woken(node)),
             ToProxy::Probe(pid) => {
                 let list = lock(&self.state).lists.get(&pid).cloned();
@@ -105,9 +109,9 @@ impl Table {
         }
     }
 
-    fn call(self: &Arc<Self>, node: Slot, call: RemoteCall) -> CallProgress {
+    fn call(self: &Arc<Self>, node: Slot, call: RemoteCall, queue: Option<OwnedFd>) -> CallProgress {
         let (key, caller) = ((node, call.ticket), call.caller);
-        if let Some(count) = call.operation.missing_values() {
+        if let Some(count) = call.operation.system_v().and_then(Operation::missing_values) {
             return CallProgress::NeedsValues(count);
         }
         let mut state = lock(&self.state);
@@ -116,7 +120,7 @@ impl Table {
             .get(&(node, call.ticket.tid))
             .map(|id| Ticket { id: *id, ..call.ticket });
         if state.admit(key) && caller != CallerState::Killed {
-            let started = self.start(&mut state, key, call);
+            let started = self.start(&mut state, key, call, queue);
             if let Some(before) = before {
                 state = self.close(state, (node, before), false);
             }
@@ -145,13 +149,19 @@ impl Table {
         }
     }
 
-    fn start(self: &Arc<Self>, state: &mut State, key: Key, call: RemoteCall) -> io::Result<()> {
-        let (user, pid, set, has_undo) = (
-            call.rights.user,
-            call.pid,
-            call.operation.id(),
-            call.operation.has_undo(),
-        );
+    fn start(
+        self: &Arc<Self>,
+        state: &mut State,
+        key: Key,
+        call: RemoteCall,
+        queue: Option<OwnedFd>,
+    ) -> io::Result<()> {
+        let (user, pid) = (call.rights.user, call.pid);
+        let undo_set = call
+            .operation
+            .system_v()
+            .filter(|operation| operation.has_undo())
+            .map(Operation::id);
         let users = state
             .calls
             .values()
@@ -161,11 +171,11 @@ impl Table {
             return Err(Errno::NOMEM.into());
         }
         let (table, (give_back, order)) = (self.clone(), channel());
-        let work = move || table.make(key, &call, &order);
-        match state.lists.entry(pid) {
-            _ if !has_undo => lists::spawn(work)?,
-            Entry::Occupied(list) => list.into_mut().spawn_on(set, work)?,
-            Entry::Vacant(place) => place.insert(UndoList::new(user)?).spawn_on(set, work)?,
+        let work = move || table.make(key, &call, queue.as_ref(), &order);
+        match (undo_set, state.lists.entry(pid)) {
+            (None, _) => lists::spawn(work)?,
+            (Some(set), Entry::Occupied(list)) => list.into_mut().spawn_on(set, work)?,
+            (Some(set), Entry::Vacant(place)) => place.insert(UndoList::new(user)?).spawn_on(set, work)?,
         }
         state.calls.insert(
             key,
@@ -180,16 +190,28 @@ impl Table {
     }
 
     /// The thread of a call.
-    fn make(&self, key: Key, call: &RemoteCall, give_back: &Receiver<()>) {
+    fn make(&self, key: Key, call: &RemoteCall, queue: Option<&OwnedFd>, give_back: &Receiver<()>) {
         let enter = |stage| lock(&self.state).calls.get_mut(&key).map(|made| made.stage = stage);
         enter(Stage::Running {
             tid: rustix::thread::gettid().as_raw_nonzero().get(),
         });
-        let result = match call.rights.assume() {
-            Ok(()) => call.operation.execute(),
-            Err(_) => Errno::ACCESS.into(),
+        let execute = |operation: &RemoteOperation| match (operation, queue) {
+            (RemoteOperation::SystemV(operation), _) => operation.execute(),
+            (RemoteOperation::Queue(_, operation), Some(queue)) => operation.execute(queue.as_fd()),
+            (RemoteOperation::Queue(..), None) => Errno::BADF.into(),
         };
-        let reverse = call.operation.reverse(&result);
+        let prepared = match call.operation {
+            RemoteOperation::SystemV(_) => call.rights.assume(),
+            // The rights were checked when the queue was opened.
+            RemoteOperation::Queue(..) => mqueue::become_anonymous(),
+        };
+        let result = prepared.map_or(Errno::ACCESS.into(), |()| execute(&call.operation));
+        let reverse = match &call.operation {
+            RemoteOperation::SystemV(operation) => operation.reverse(&result).map(RemoteOperation::SystemV),
+            RemoteOperation::Queue(id, operation) => {
+                operation.reverse(&result).map(|send| RemoteOperation::Queue(*id, send))
+            }
+        };
         enter(Stage::Returned {
             result,
             is_fetched: false,
@@ -197,13 +219,14 @@ impl Table {
         self.returned.notify_all();
         if let Some(reverse) = reverse
             && give_back.recv().is_ok()
-            && reverse.execute().value < 0
+            && execute(&reverse).value < 0
         {
-            let (pid, id) = (call.pid, reverse.id());
+            let (pid, id) = (call.pid, reverse.system_v().map(Operation::id));
+            let object = id.map_or("a POSIX message queue".into(), |id| format!("object {id}"));
             // There is nobody else to tell.
             let _ = writeln!(
                 io::stderr(),
-                "dunlin proxy: object {id} does not take back what killed process {pid} got"
+                "dunlin proxy: {object} does not take back what killed process {pid} got"
             );
         }
     }

@@ -1,6 +1,7 @@
 //! The messages between a daemon and the proxy. They have the [version](crate::wire::VERSION) of init's messages.
 
 use dunlin_proto::ids::{Pid, Slot};
+use dunlin_sys::ipc::mqueue::QueueOperation;
 use dunlin_sys::ipc::operation::{Operation, Returned};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
@@ -27,9 +28,28 @@ pub struct RemoteCall {
     /// The caller's effective user, groups and capabilities.
     pub rights: Rights,
     /// What it asks for.
-    pub operation: Operation,
+    pub operation: RemoteOperation,
     /// What has happened to the caller so far.
     pub caller: CallerState,
+}
+
+/// What a call asks for.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum RemoteOperation {
+    /// A call on a System V object.
+    SystemV(Operation),
+    /// A call on the POSIX message queue that the daemon exports under this id. The proxy gets a descriptor with it.
+    Queue(u64, QueueOperation),
+}
+
+impl RemoteOperation {
+    /// The call, if it is on a System V object.
+    pub fn system_v(&self) -> Option<&Operation> {
+        match self {
+            RemoteOperation::SystemV(operation) => Some(operation),
+            RemoteOperation::Queue(..) => None,
+        }
+    }
 }
 
 /// The state of a thread that has made a call.

@@ -7,10 +7,12 @@ use super::requests::{AwaitCalls, CheckClients, MakeCall};
 use crate::directory::{Directory, Place};
 use crate::failure::nest_failure;
 use crate::peers::{LOOK_WITHIN, Services};
-use dunlin_nest::proxy::messages::{CallProgress, FromProxy, ProxyClients, ToProxy};
+use crate::queues::Queues;
+use dunlin_nest::proxy::messages::{CallProgress, FromProxy, ProxyClients, RemoteOperation, ToProxy};
 use dunlin_proto::ids::{Pid, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -24,14 +26,16 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// The processes of other nodes that use objects of this one.
 pub struct Clients {
     directory: Arc<Directory>,
+    queues: Arc<Queues>,
     /// Whether the proxy may have clients.
     are_there: AtomicBool,
 }
 
 impl Clients {
-    pub fn new(directory: Arc<Directory>) -> Arc<Clients> {
+    pub fn new(directory: Arc<Directory>, queues: Arc<Queues>) -> Arc<Clients> {
         Arc::new(Clients {
             directory,
+            queues,
             are_there: AtomicBool::new(true),
         })
     }
@@ -50,9 +54,17 @@ impl Clients {
 
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
         services.add(self, |this, from, MakeCall { call }| {
-            let progress = this.call(&ToProxy::Call(from, Box::new(call)));
+            let export = match call.operation {
+                RemoteOperation::SystemV(_) => None,
+                RemoteOperation::Queue(id, _) => Some(id),
+            };
+            let queue = export.and_then(|id| this.queues.exports.descriptor(id));
+            let progress = this.call(&ToProxy::Call(from, Box::new(call)), queue.as_ref().map(AsFd::as_fd));
             this.are_there.store(true, Ordering::SeqCst);
-            progress.map_err(nest_failure)
+            Ok((
+                progress.map_err(nest_failure)?,
+                export.and_then(|id| this.queues.exports.read(id)),
+            ))
         });
         services.add(self, |this, from, AwaitCalls| {
             match this
@@ -67,12 +79,12 @@ impl Clients {
         });
     }
 
-    fn call(&self, request: &ToProxy) -> io::Result<CallProgress> {
+    fn call(&self, request: &ToProxy, queue: Option<BorrowedFd<'_>>) -> io::Result<CallProgress> {
         let nest = &self.directory.nest;
-        let mut answer = nest.ask_proxy(request)?;
+        let mut answer = nest.ask_proxy_with(request, queue)?;
         if answer.is_none() {
             nest.start_proxy()?;
-            answer = nest.ask_proxy(request)?;
+            answer = nest.ask_proxy_with(request, queue)?;
         }
         match answer {
             Some(FromProxy::Progress(progress)) => Ok(progress),

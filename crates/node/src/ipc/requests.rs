@@ -1,11 +1,15 @@
 //! The requests between the node of a caller and the node of an object. Each may be repeated.
 
 use crate::peers::Request;
+use crate::queues::messages::LevelReading;
 use dunlin_nest::proxy::messages::{CallProgress, RemoteCall, Ticket};
+use dunlin_process::relaying::QueueRef;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::ipc::KeyQuery;
+use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 
-/// Makes a call on an object of the called node, or asks how far it is.
+/// Makes a call on an object of the called node, or asks how far it is. The reply has the level of a POSIX message queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MakeCall {
     pub call: RemoteCall,
@@ -13,7 +17,7 @@ pub struct MakeCall {
 
 impl Request for MakeCall {
     const NAME: &'static str = "ipc call";
-    type Reply = CallProgress;
+    type Reply = (CallProgress, Option<LevelReading>);
 }
 
 /// Waits a while for blocked calls of the calling node to return.
@@ -43,4 +47,62 @@ pub struct ClientStates {
     pub waiting: Vec<Ticket>,
     pub living: Vec<Pid>,
     pub zombies: Vec<Pid>,
+}
+
+/// What a node knows of a key or a name.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum NameState<T> {
+    /// The node has the object.
+    Found(T),
+    /// It may be about to make the object.
+    Reserved,
+    /// It has neither the object nor a reservation.
+    Free,
+}
+
+/// Asks a node for the object with a key. It finds the result of the call: an id, or a negated error number.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FindKey {
+    pub query: KeyQuery,
+    pub rights: Rights,
+}
+
+impl Request for FindKey {
+    const NAME: &'static str = "ipc key";
+    type Reply = NameState<i64>;
+}
+
+/// Opens or unlinks a POSIX message queue, if the called node has it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FindQueue {
+    pub name: Vec<u8>,
+    pub intent: QueueIntent,
+    pub rights: Rights,
+}
+
+impl Request for FindQueue {
+    const NAME: &'static str = "ipc queue";
+    type Reply = NameState<FoundQueue>;
+}
+
+/// The call that names a queue.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum QueueIntent {
+    /// mq_open(3) with these flags.
+    Open(u32),
+    /// mq_unlink(3).
+    Unlink,
+}
+
+/// What the node of a queue has done.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum FoundQueue {
+    /// Nothing, because the caller is on this node.
+    Local,
+    /// It has checked the caller's rights, and exported the queue.
+    Opened(QueueRef),
+    /// It has removed the name.
+    Unlinked,
+    /// Nothing. The call fails with this error number.
+    Failed(i32),
 }

@@ -133,8 +133,8 @@ fn capture(look: &Look<'_>) -> Found {
     }
     if file.kind() == S_IFREG && is_queue(&link, target)? {
         return look.refuse(
-            "it is a POSIX message queue, and its messages stay here",
-            "keep the process on this node; pipes between processes of a tree move with it",
+            "it is the path (O_PATH) of a POSIX message queue",
+            "close it before the move",
         );
     }
     if target.starts_with(b"/secretmem") {

@@ -4,8 +4,8 @@
 
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::{
-    Common, Kit, Look, Recapture, Refusal, epoll, event, file, pipe, process, relayed, signals, socket::Socket, stream,
-    timer, unix::UnixSocket,
+    Common, Kit, Look, Recapture, Refusal, epoll, event, file, mqueue, pipe, process, relayed, signals, socket::Socket,
+    stream, timer, unix::UnixSocket,
 };
 use crate::error::{During, RestoreError};
 use crate::tracee::Tracee;
@@ -227,6 +227,8 @@ kinds! {
         Stream(stream::Stream),
         /// An end of a pipe. All ends of the pipe move together.
         Pipe(pipe::Pipe),
+        /// A POSIX message queue, see mq_overview(7).
+        Queue(mqueue::OpenQueue),
         /// A deleted file or a memfd. The file itself is in [`Files::nameless`](crate::descriptors::Files::nameless).
         Nameless(Nameless),
         /// A file that the other node finds by its name.

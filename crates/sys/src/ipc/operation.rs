@@ -9,7 +9,7 @@ use libc::{SYS_msgctl, SYS_msgrcv, SYS_msgsnd, SYS_semctl, SYS_semop, SYS_semtim
 use serde::{Deserialize, Serialize};
 
 /// The longest message between nodes. The kernel's default limit is 8 KiB.
-const MAX_TEXT_BYTES: usize = 1 << 20;
+pub const MAX_TEXT_BYTES: usize = 1 << 20;
 /// A message begins with its type.
 const TYPE_BYTES: usize = 8;
 const MSG_COPY: u64 = 0o40_000;
@@ -40,7 +40,8 @@ pub struct Operation {
 pub struct Returned {
     /// The result, or a negated error number.
     pub value: i64,
-    output: Vec<u8>,
+    /// What it has written to memory.
+    pub output: Vec<u8>,
 }
 
 impl From<rustix::io::Errno> for Returned {
@@ -256,7 +257,7 @@ impl Operation {
     }
 }
 
-fn returned(result: Result<(i64, Vec<u8>), Errno>) -> Returned {
+pub(super) fn returned(result: Result<(i64, Vec<u8>), Errno>) -> Returned {
     let (value, output) = result.unwrap_or_else(|Errno(errno)| (-i64::from(errno), Vec::new()));
     Returned { value, output }
 }

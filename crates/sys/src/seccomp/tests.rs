@@ -123,6 +123,8 @@ fn other_calls_are_decided_by_their_number_alone() {
         tasks
             .chain(PORT_CALLS)
             .chain(system_v)
+            .chain(ipc::mqueue::NAME_CALLS)
+            .chain(ipc::mqueue::DESCRIPTOR_CALLS)
             .chain(memory)
             .any(|nr| nr as u32 == n)
             || [IO_URING_SETUP, FCNTL.0, MADVISE].contains(&n)

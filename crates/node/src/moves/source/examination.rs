@@ -97,6 +97,8 @@ impl Mover {
         for description in plans.clone().flat_map(|plan| &plan.image.files.descriptions) {
             if let DescriptionKind::Relayed(relayed) = &description.kind {
                 notes.insert(relayed.note());
+            } else if let DescriptionKind::Queue(_) = description.kind {
+                notes.insert(dunlin_process::descriptors::mqueue::NOTE);
             }
         }
         let obstacles = to.map_or(Ok(Vec::new()), |to| self.examine_there(plans, to));

@@ -1,6 +1,6 @@
 // A POSIX message queue (mq_overview(7)).
 //
-// expect: refused: queue
+// expect: moves
 #include "state.h"
 #include <mqueue.h>
 

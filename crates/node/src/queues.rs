@@ -1,0 +1,228 @@
+//! POSIX message queues that processes on several nodes have open. See docs/decisions/0046.
+//!
+//! A queue stays at its *origin*, where [`exports`] keeps it open for other nodes. Processes there have descriptors of
+//! a [`stand_in`]. This module keeps both alive as long as they are needed, and lets poll(2) work. The room `ipc`
+//! answers the calls.
+//!
+//! Nobody reports a close, because a report could be lost. The origin asks which stand-ins are left.
+
+mod exports;
+pub mod messages;
+pub(crate) mod stand_in;
+
+use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services};
+use dunlin_nest::Nest;
+use dunlin_process::files::proc_fd;
+use dunlin_process::relaying::{QueueRef, SharedQueues};
+use dunlin_proto::ids::Slot;
+use dunlin_sys::mutex::lock;
+use exports::Exports;
+use messages::{ListStandIns, ReadQueue, WatchQueues};
+use rustix::fs::{Mode, OFlags};
+use stand_in::StandIn;
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::{Arc, Mutex, Weak};
+use std::thread;
+use std::time::Duration;
+
+/// The most exports, and the most stand-ins, for the queues of one user on a node.
+const MAX_PER_USER: usize = 256;
+/// The pause between two watches. It limits the work for a busy queue.
+const WATCH_AFTER: Duration = Duration::from_millis(1);
+/// The pause after a watch has failed.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// The exports and stand-ins of this node.
+pub struct Queues {
+    nest: Nest,
+    peers: Arc<Peers>,
+    pub(crate) exports: Arc<Exports>,
+    /// The stand-ins by origin and id. Each origin has a thread, which removes the origin's entry when it ends.
+    stand_ins: Mutex<BTreeMap<Slot, BTreeMap<u64, Arc<StandIn>>>>,
+    me: Weak<Queues>,
+}
+
+impl Queues {
+    /// Takes over from an earlier daemon, and starts the threads.
+    pub(crate) fn start(nest: Nest, peers: Arc<Peers>) -> io::Result<Arc<Queues>> {
+        let exports = Exports::start(&nest, peers.clone())?;
+        let queues = Arc::new_cyclic(|me| Queues {
+            nest,
+            peers,
+            exports,
+            stand_ins: Mutex::default(),
+            me: me.clone(),
+        });
+        for stand_in in StandIn::restore_all(&queues.nest)? {
+            let queue = stand_in.queue;
+            queues.with_origin(queue.origin, |all| Ok(all.insert(queue.id, Arc::new(stand_in))))?;
+        }
+        Ok(queues)
+    }
+
+    /// Registers the requests of other nodes.
+    pub(crate) fn serve(self: &Arc<Self>, services: &mut Services) {
+        services.add(&self.exports, |exports, _, ReadQueue { id }| Ok(exports.read(id)));
+        services.add(&self.exports, |exports, _, watch: WatchQueues| Ok(exports.watch(watch)));
+        services.add(self, |this, from, ListStandIns| {
+            let all = lock(&this.stand_ins);
+            Ok(all.get(&from).into_iter().flat_map(BTreeMap::keys).copied().collect())
+        });
+    }
+
+    /// The stand-in to which a descriptor of a queue belongs.
+    pub(crate) fn stand_in_of(&self, fd: BorrowedFd<'_>) -> io::Result<Option<Arc<StandIn>>> {
+        let device = rustix::fs::fstat(fd)?.st_dev;
+        let all = lock(&self.stand_ins);
+        Ok(all
+            .values()
+            .flat_map(BTreeMap::values)
+            .find(|stand_in| stand_in.device == device)
+            .cloned())
+    }
+
+    fn stand_in(&self, origin: Slot, id: u64) -> Option<Arc<StandIn>> {
+        lock(&self.stand_ins).get(&origin)?.get(&id).cloned()
+    }
+
+    /// Changes the stand-ins of an origin, and makes sure that a thread watches it.
+    fn with_origin<T>(
+        &self,
+        origin: Slot,
+        change: impl FnOnce(&mut BTreeMap<u64, Arc<StandIn>>) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let mut all = lock(&self.stand_ins);
+        if !all.contains_key(&origin) {
+            let (weak, mut since_ns) = (self.me.clone(), 0);
+            let watch = move || {
+                while let Some(pause) = weak.upgrade().and_then(|this| this.watch(origin, &mut since_ns)) {
+                    thread::sleep(pause);
+                }
+            };
+            thread::Builder::new().name("queue watch".into()).spawn(watch)?;
+        }
+        change(all.entry(origin).or_default())
+    }
+
+    /// Waits a while for changes at an origin, and shows them. Returns the pause before the next watch, if one is needed.
+    fn watch(&self, origin: Slot, since_ns: &mut u64) -> Option<Duration> {
+        let request = WatchQueues {
+            ids: self.remove_closed(origin)?,
+            since_ns: std::mem::take(since_ns),
+        };
+        let (lost, pause) = match self.peers.ask(origin, &request) {
+            Ok(changes) => {
+                for (id, reading) in changes.readings {
+                    self.stand_in(origin, id)
+                        .inspect(|stand_in| stand_in.show_change(reading));
+                }
+                *since_ns = changes.until_ns;
+                (changes.lost, WATCH_AFTER)
+            }
+            Err(PeerError::Unknown(_) | PeerError::Away(_)) => (request.ids, RETRY_AFTER),
+            Err(_) => (Vec::new(), RETRY_AFTER),
+        };
+        for id in lost {
+            self.stand_in(origin, id).inspect(|stand_in| stand_in.show_loss());
+        }
+        Some(pause)
+    }
+
+    /// Returns the ids of the stand-ins that are left. `None` if there are none.
+    fn remove_closed(&self, origin: Slot) -> Option<Vec<u64>> {
+        let mut all = lock(&self.stand_ins);
+        let of_origin = all.get_mut(&origin)?;
+        // A call that is under way has a reference.
+        of_origin.retain(|_, stand_in| {
+            Arc::strong_count(stand_in) > 1 || stand_in.is_open() || stand_in.forget(&self.nest).is_err()
+        });
+        if of_origin.is_empty() {
+            all.remove(&origin);
+            return None;
+        }
+        Some(of_origin.keys().copied().collect())
+    }
+
+    fn check_nest(&self) -> io::Result<()> {
+        let old = || {
+            io::Error::new(
+                io::ErrorKind::Unsupported,
+                "the node was not rebooted since its upgrade",
+            )
+        };
+        self.nest.shares_objects().then_some(()).ok_or_else(old)
+    }
+}
+
+impl SharedQueues for Queues {
+    fn refer_to(&self, fd: BorrowedFd<'_>) -> io::Result<QueueRef> {
+        self.check_nest()?;
+        match self.stand_in_of(fd)? {
+            Some(stand_in) => Ok(stand_in.queue),
+            None => self.exports.add(fd),
+        }
+    }
+
+    fn open(&self, queue: &QueueRef, flags: OFlags) -> io::Result<OwnedFd> {
+        self.check_nest()?;
+        if queue.origin == self.peers.own() {
+            return reopen(&*self.exports.descriptor(queue.id).ok_or_else(lost)?, flags);
+        }
+        let owners: Vec<u32> = {
+            let all = lock(&self.stand_ins);
+            all.values()
+                .flat_map(BTreeMap::values)
+                .map(|other| other.queue.owner)
+                .collect()
+        };
+        let fd = self.with_origin(queue.origin, |all| {
+            if let Some(stand_in) = all.get(&queue.id) {
+                return stand_in.open(flags);
+            }
+            check_limit(owners, queue.owner)?;
+            let stand_in = Arc::new(StandIn::new(&self.nest, *queue)?);
+            all.entry(queue.id).or_insert(stand_in).open(flags)
+        })?;
+        // This comes last. So the origin either finds the stand-in when it asks, or sees this request afterwards.
+        self.refresh(queue).map(|()| fd)
+    }
+
+    fn refresh(&self, queue: &QueueRef) -> io::Result<()> {
+        let reading = self
+            .peers
+            .ask_within(queue.origin, &ReadQueue { id: queue.id }, LOOK_WITHIN);
+        let reading = reading
+            .map_err(|error| io::Error::new(io::ErrorKind::NotConnected, error))?
+            .ok_or_else(lost)?;
+        self.stand_in(queue.origin, queue.id)
+            .inspect(|stand_in| stand_in.show(None, reading));
+        Ok(())
+    }
+}
+
+/// A new description of a queue.
+fn reopen(fd: &impl std::os::fd::AsRawFd, flags: OFlags) -> io::Result<OwnedFd> {
+    // Without O_NONBLOCK, the owner could make us wait by a lease.
+    let how = (flags & OFlags::ACCMODE) | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let opened = rustix::fs::open(proc_fd(fd), how, Mode::empty())?;
+    rustix::fs::fcntl_setfl(&opened, flags & (OFlags::NONBLOCK | OFlags::APPEND))?;
+    Ok(opened)
+}
+
+fn lost() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::NotConnected,
+        "the node that made the queue no longer has it",
+    )
+}
+
+fn check_limit(owners: impl IntoIterator<Item = u32>, owner: u32) -> io::Result<()> {
+    if owners.into_iter().filter(|other| *other == owner).count() < MAX_PER_USER {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "a node shares at most {MAX_PER_USER} queues of one user"
+    )))
+}

@@ -1,0 +1,66 @@
+//! The requests between the origin of a queue and the nodes with stand-ins. Each may be repeated.
+//!
+//! Times are those of the origin's monotonic clock, which outlives its daemon.
+
+use crate::peers::Request;
+use serde::{Deserialize, Serialize};
+
+/// What poll(2) tells about a queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FillLevel {
+    /// It is only writable.
+    Empty,
+    /// It is readable and writable.
+    Partial,
+    /// It is only readable.
+    Full,
+}
+
+/// The level of a queue at some time.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct LevelReading {
+    pub(super) level: FillLevel,
+    pub(super) at_ns: u64,
+}
+
+/// Asks for the level of an export. The reply is `None` if there is no such export.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReadQueue {
+    pub(super) id: u64,
+}
+
+impl Request for ReadQueue {
+    const NAME: &'static str = "queue read";
+    type Reply = Option<LevelReading>;
+}
+
+/// Waits a while for any export to change. The caller may get more stand-ins meanwhile.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct WatchQueues {
+    /// The exports for which the caller has stand-ins.
+    pub(super) ids: Vec<u64>,
+    pub(super) since_ns: u64,
+}
+
+impl Request for WatchQueues {
+    const NAME: &'static str = "queue watch";
+    type Reply = QueueChanges;
+}
+
+/// The reply to [`WatchQueues`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct QueueChanges {
+    pub(super) readings: Vec<(u64, LevelReading)>,
+    /// Those of the ids that name no export.
+    pub(super) lost: Vec<u64>,
+    pub(super) until_ns: u64,
+}
+
+/// Asks a node for which exports of the caller it has stand-ins.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListStandIns;
+
+impl Request for ListStandIns {
+    const NAME: &'static str = "queue stand-ins";
+    type Reply = Vec<u64>;
+}
