@@ -1,5 +1,7 @@
 //! System V semaphores and message queues are found and used from every node.
 
+#[path = "system_v/listing.rs"]
+mod listing;
 #[path = "system_v/posix_queues.rs"]
 mod posix_queues;
 mod support;

@@ -18,6 +18,7 @@
 //! | mmap with MAP_SHARED, shmat, shmdt, the openat of shm_open(3) | memory, by the caller's descriptors, IPC namespace or root | `segments/notified.rs` |
 //! | semget, msgget, shmget | a key, in the caller's IPC namespace | `ipc/keys.rs` |
 //! | semop, semtimedop, semctl, msgsnd, msgrcv, msgctl, shmctl | an id, in the caller's IPC namespace | `ipc/forward.rs` |
+//! | semctl, msgctl, shmctl that list objects | an index, in the caller's IPC namespace | `ipc/listing.rs` |
 //! | mq_open, mq_unlink | a name, in the caller's IPC namespace | `ipc/queue_names.rs` |
 //! | mq_timedsend, mq_timedreceive, mq_getsetattr, mq_notify | a descriptor of a stand-in | `ipc/forward.rs` |
 //! | bind, listen | a port, in the socket's network namespace | `network/ports/notified.rs` |

@@ -6,10 +6,12 @@
 //! - [`queue_names`] finds POSIX message queues by name. Both use [`search`].
 //! - [`forward`] sends calls to the node that has the object. [`queue_calls`] reads those on stand-ins.
 //! - [`clients`] passes them to the nest's proxy there, and tells the proxy which callers have ended.
+//! - [`listing`] lists the objects of all nodes.
 
 mod clients;
 mod forward;
 mod keys;
+mod listing;
 mod queue_calls;
 mod queue_names;
 mod requests;
@@ -25,6 +27,7 @@ use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::Operation;
 use forward::Forwarder;
 use keys::Keys;
+use listing::Listing;
 use queue_names::QueueNames;
 use search::Search;
 use std::io;
@@ -33,6 +36,7 @@ use std::sync::Arc;
 /// This node's part in System V IPC.
 pub struct Ipc {
     keys: Arc<Keys>,
+    listing: Arc<Listing>,
     queue_names: Arc<QueueNames>,
     forwarder: Arc<Forwarder>,
     clients: Arc<Clients>,
@@ -44,6 +48,7 @@ impl Ipc {
         let search = Search::new(directory.clone())?;
         Ok(Ipc {
             keys: Keys::new(search.clone()),
+            listing: Listing::new(search.clone()),
             queue_names: Arc::new(QueueNames {
                 search,
                 queues: queues.clone(),
@@ -61,9 +66,15 @@ impl Ipc {
 
     /// The handlers of the notified calls.
     pub fn handlers(&self) -> [Handler; 4] {
+        let listing = self.listing.clone();
+        let list_or_forward = move |forwarder: &Arc<Forwarder>, call| {
+            if let Some(call) = listing.take(call) {
+                forwarder.take(call);
+            }
+        };
         [
             handler(&KeyQuery::CALLS, &self.keys, Keys::take),
-            handler(&Operation::CALLS, &self.forwarder, Forwarder::take),
+            handler(&Operation::CALLS, &self.forwarder, list_or_forward),
             handler(&mqueue::NAME_CALLS, &self.queue_names, QueueNames::take),
             handler(&mqueue::DESCRIPTOR_CALLS, &self.forwarder, Forwarder::take_queue_call),
         ]
@@ -72,13 +83,18 @@ impl Ipc {
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(&self, services: &mut Services) {
         self.keys.serve(services);
+        self.listing.serve(services);
         self.queue_names.serve(services);
         self.forwarder.serve(services);
         self.clients.serve(services);
     }
 }
 
-fn handler<T: Send + Sync + 'static>(numbers: &'static [i64], part: &Arc<T>, take: fn(&Arc<T>, Call)) -> Handler {
+fn handler<T: Send + Sync + 'static>(
+    numbers: &'static [i64],
+    part: &Arc<T>,
+    take: impl Fn(&Arc<T>, Call) + Send + Sync + 'static,
+) -> Handler {
     let part = part.clone();
     Handler {
         numbers,

@@ -5,6 +5,7 @@
 //! The kernel builds an id from a sequence number and an index. A *cluster id* has a sequence number from the upper
 //! half, and its residue names the node that made the object. All lower ids are each node's own.
 
+pub mod listing;
 pub mod mqueue;
 pub mod operation;
 pub mod undo;

@@ -143,7 +143,9 @@ impl Filter {
         for nr in ipc::operation::ID_CALLS {
             p.jump_if(JUMP_EQ, nr as u32, Label::ObjectId);
         }
-        p.jump_if(JUMP_EQ, libc::SYS_shmctl as u32, Label::MemoryId);
+        for kind in ipc::ObjectKind::ALL {
+            p.jump_if(JUMP_EQ, kind.control().nr as u32, Label::Control(kind));
+        }
         for nr in ipc::KeyQuery::CALLS {
             p.jump_if(JUMP_EQ, nr as u32, Label::NotifyUnlessCookie);
         }
@@ -233,8 +235,23 @@ impl Filter {
         p.finish()
     }
 
-    /// Notifies calls on System V objects that may be on another node.
+    /// Notifies calls on System V objects that may be on another node, and calls that list objects.
     fn test_ids(&self, p: &mut Assembler) {
+        for kind in ipc::ObjectKind::ALL {
+            let control = kind.control();
+            let by_id = match kind {
+                ipc::ObjectKind::Semaphores | ipc::ObjectKind::Queue => Label::ObjectId,
+                ipc::ObjectKind::Memory => Label::MemoryId,
+            };
+            p.place(Label::Control(kind));
+            p.load(ARG0_LOW);
+            p.jump_if(JUMP_GE, ipc::FIRST_CLUSTER_ID, by_id);
+            p.load(ARG0_LOW + 8 * control.command_at as u32);
+            for command in (control.stat..control.stat + 3).chain([libc::IPC_INFO]) {
+                p.jump_if(JUMP_EQ, command as u32, Label::Notify);
+            }
+            p.ret(RET_ALLOW);
+        }
         p.place(Label::ObjectId);
         p.load(ARG0_LOW);
         p.op(DIV, ipc::INDEXES * self.modulus);

@@ -48,7 +48,7 @@ def shmat(segment, size, flags=0):
 
 def attachments():
     """How often the kernel counts each System V segment as attached."""
-    return [int(line.split()[6]) for line in open("/proc/sysvipc/shm").readlines()[1:]]
+    return [int(line.split()[6]) for line in open("/proc/sysvipc/local/shm").readlines()[1:]]
 
 
 def in_thread(work):

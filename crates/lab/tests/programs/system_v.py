@@ -1,5 +1,5 @@
 """System V calls for agent.py. Each returns its result, or the name of its error."""
-import ctypes, errno, os, signal, struct, threading, time
+import ctypes, errno, os, signal, struct, subprocess, threading, time
 
 CREAT, EXCL, NOWAIT, UNDO, NOERROR = 0o1000, 0o2000, 0o4000, 0x1000, 0o10000
 RMID, SET, STAT, GETVAL, GETALL, GETNCNT, SETVAL, SETALL = 0, 1, 2, 12, 13, 14, 16, 17
@@ -86,3 +86,24 @@ def count(s, q):
         seen += [semop(s, -1, UNDO | NOWAIT), semctl(s, 1, SETVAL, 1)]
         assert seen == [0, 0, 2, str(number), 0, 0], (number, seen)
     return "exact"
+
+
+def attach(id):
+    libc.shmat.restype = ctypes.c_long
+    return call("shmat")(id, 0, 0) + 0
+
+
+def run(command, user=0):
+    return subprocess.check_output(command.split(), user=user, text=True, env={**os.environ, "LC_ALL": "C"})
+
+
+def listed(option, *columns, user=0):
+    """The numbers in these columns of ipcs(1), for each object."""
+    rows = (line.split() for line in run(f"ipcs {option}", user).splitlines() if line.startswith("0x"))
+    return sorted(tuple(int(row[column], 0) for column in columns) for row in rows)
+
+
+def queue_ids():
+    """The id of the queue at each index."""
+    MSG_STAT, MSG_INFO, buffer = 11, 12, ctypes.create_string_buffer(200)
+    return [msgctl(index, MSG_STAT, buffer) for index in range(msgctl(0, MSG_INFO, buffer) + 1)]

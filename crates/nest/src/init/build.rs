@@ -17,6 +17,9 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+/// Where a nest has the files of `/proc/sysvipc`. They list the objects of one node.
+pub const LOCAL_LISTS: &str = "/proc/sysvipc/local";
+
 /// A step that failed.
 #[derive(Debug)]
 pub struct StepError {
@@ -97,6 +100,7 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     let nodev = MountFlags::NOSUID | MountFlags::NODEV;
     let noexec = nodev | MountFlags::NOEXEC;
     mount("proc", "/proc", noexec, "")?;
+    move_ipc_lists(noexec)?;
     mount("tmpfs", "/dev/shm", nodev, "mode=1777")?;
     let ptys = "newinstance,ptmxmode=0666,mode=0620,gid=5";
     mount("devpts", "/dev/pts", MountFlags::NOSUID | MountFlags::NOEXEC, ptys)?;
@@ -118,6 +122,22 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     // full. The default is 10 places.
     let _ = std::fs::write("/proc/sys/net/unix/max_dgram_qlen", "1024");
     Ok(())
+}
+
+/// Moves the files of `/proc/sysvipc` to [`LOCAL_LISTS`]. Without them ipcs(1) uses system calls, which the daemon
+/// answers for all nodes.
+fn move_ipc_lists(flags: MountFlags) -> Result<(), StepError> {
+    if !Path::new("/proc/sysvipc").is_dir() {
+        return Ok(());
+    }
+    mount("ramfs", "/proc/sysvipc", flags, "mode=555")?;
+    // A user namespace may mount proc only if it has a mount of proc with nothing mounted inside. So this one stays,
+    // although no path leads to it in the end.
+    let whole = format!("{LOCAL_LISTS}/proc");
+    step(&format!("making {whole}"), std::fs::create_dir_all(&whole))?;
+    mount("proc", &whole, flags, "")?;
+    let bound = rustix::mount::mount_bind(format!("{whole}/sysvipc"), LOCAL_LISTS);
+    step(&format!("binding {LOCAL_LISTS}"), bound)
 }
 
 fn mount(kind: &str, target: &str, flags: MountFlags, data: &str) -> Result<(), StepError> {

@@ -4,6 +4,7 @@
 //! semget(2) and msgget(2), and we record their callers and the children that those fork later. A process that got an
 //! id in another way and never called either function is not found.
 
+use super::build::LOCAL_LISTS;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeMap;
@@ -68,7 +69,7 @@ impl Users {
         let asked = self.all().get(&pid.0).copied()?;
         // The list has a heading line.
         let is_there = |list: &str| {
-            let text = std::fs::read_to_string(format!("/proc/sysvipc/{list}"));
+            let text = std::fs::read_to_string(format!("{LOCAL_LISTS}/{list}"));
             text.map_or(true, |text| text.lines().count() > 1)
         };
         match asked {

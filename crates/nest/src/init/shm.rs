@@ -7,6 +7,7 @@
 use super::outbox::Outbox;
 use crate::mqueue::may_be_stand_in;
 use crate::shm::{self, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMCTL, SYS_SHMDT};
+use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::mqueue::DESCRIPTOR_CALLS;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
@@ -48,6 +49,7 @@ impl Gate {
         let goes_on = match seccomp::wide_number(call.arch, call.nr) {
             SYS_MMAP | SYS_SHMDT => !is_open,
             SYS_SHMAT => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
+            SYS_SHMCTL if ListQuery::of(SYS_SHMCTL, call.args).is_some() => false,
             SYS_SHMCTL => dunlin_sys::sysv::exists(call.args[0] as i32),
             SYS_OPENAT => return self.queue(call),
             nr if DESCRIPTOR_CALLS.contains(&nr) => {

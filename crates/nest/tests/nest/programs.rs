@@ -134,7 +134,7 @@ fn the_nest_is_a_place_of_its_own() {
     let maker = f.start(&["ipcmk", "-M", "1"]);
     super::surrogates::let_through(&mut f);
     assert_eq!(f.ended(maker.pid), 0);
-    assert_eq!(f.sh("ipcs -m | grep -c 0x"), "1\n");
+    assert_eq!(f.sh("grep -cv shmid /proc/sysvipc/local/shm"), "1\n");
     let now = |text: &str| text.split('.').next().unwrap().trim().parse::<i64>().unwrap();
     let inside = now(&f.sh("python3 -c 'import time; print(time.clock_gettime(time.CLOCK_MONOTONIC))'"));
     let outside = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;

@@ -5,7 +5,8 @@ use crate::queues::messages::LevelReading;
 use dunlin_nest::proxy::messages::{CallProgress, RemoteCall, Ticket};
 use dunlin_process::relaying::QueueRef;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::ipc::KeyQuery;
+use dunlin_sys::ipc::listing::ListedObject;
+use dunlin_sys::ipc::{KeyQuery, ObjectKind};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 
@@ -105,4 +106,15 @@ pub enum FoundQueue {
     Unlinked,
     /// Nothing. The call fails with this error number.
     Failed(i32),
+}
+
+/// Asks a node for all its objects of a kind.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListObjects {
+    pub kind: ObjectKind,
+}
+
+impl Request for ListObjects {
+    const NAME: &'static str = "ipc list";
+    type Reply = Vec<ListedObject>;
 }

@@ -16,15 +16,8 @@ const MSG_COPY: u64 = 0o40_000;
 /// Interrupts a thread in [`Operation::execute`].
 const INTERRUPT: i32 = libc::SIGUSR1;
 
-/// The calls whose first argument is the id of a semaphore set or a queue.
-pub(crate) const ID_CALLS: [i64; 6] = [
-    SYS_semop,
-    SYS_semtimedop,
-    SYS_semctl,
-    SYS_msgsnd,
-    SYS_msgrcv,
-    SYS_msgctl,
-];
+/// The calls whose first argument is always the id of a semaphore set or a queue.
+pub(crate) const ID_CALLS: [i64; 4] = [SYS_semop, SYS_semtimedop, SYS_msgsnd, SYS_msgrcv];
 
 /// A call, with the memory that it reads.
 #[derive(Debug, Clone, Serialize, Deserialize)]

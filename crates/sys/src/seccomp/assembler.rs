@@ -20,6 +20,7 @@ pub(super) enum Label {
     Allow,
     NoSuchCall,
     NotifyUnlessCookie,
+    Control(crate::ipc::ObjectKind),
     ObjectId,
     MemoryId,
     AllowId,

@@ -1,0 +1,46 @@
+//! ipcs(1) lists the System V objects of all nodes.
+
+use crate::{cluster, is};
+
+#[test]
+fn ipcs_lists_each_object_of_the_cluster_once() {
+    let (_lab, _workshop, mut agents) = cluster("sysv-ipcs");
+    for (key, agent) in (2..).zip(&mut agents) {
+        let make = format!("semget({key}, {key}, CREAT); send(msgget({key}, CREAT), 'ab'); shmget({key}, 5000, CREAT)");
+        is(agent, &make, "done");
+    }
+    let [first, second, third] = &mut agents;
+    is(second, "listed('-s', 0, 4)", "[(1, 3), (2, 2), (3, 3), (4, 4)]");
+    is(third, "listed('-q', 0, 4, user=7)", "[(1, 0), (2, 2), (3, 2), (4, 2)]");
+    // Two nodes have a replica of this memory.
+    is(first, "a = attach(m)", "done");
+    is(second, "a = attach(m)", "done");
+    is(
+        third,
+        "listed('-m', 0, 4)",
+        "[(1, 99), (2, 5000), (3, 5000), (4, 5000)]",
+    );
+    let usage = first.ask("run('ipcs -u')");
+    for line in [
+        "queues = 4",
+        "headers = 3",
+        "space = 6 ",
+        "segments allocated 4",
+        "pages allocated 7",
+        "arrays = 4",
+        "semaphores = 12",
+    ] {
+        assert!(usage.contains(line), "{line}: {usage}");
+    }
+    // An object keeps its index when another one is removed.
+    is(
+        second,
+        "before = queue_ids(); msgctl(before[1], RMID, 0); before[1] = 'EINVAL'",
+        "done",
+    );
+    is(second, "queue_ids() == before, len(before)", "(True, 4)");
+    is(first, "'0x' in run('unshare --ipc ipcs')", "False");
+    // A sandbox can still mount a /proc of its own.
+    is(first, "run('unshare -Urpf --mount-proc echo -n mounted')", "'mounted'");
+    is(third, "run('ipcrm --all=sem'), listed('-s', 0)", "('', [])");
+}

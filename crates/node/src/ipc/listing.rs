@@ -1,0 +1,136 @@
+//! Answers the calls by which ipcs(1) lists System V objects, with the objects of all nodes.
+//!
+//! A program asks for the highest index, and then for the object at each index. The indexes of the kernels overlap, so
+//! this node has a table of its own. An object keeps its place there, because another program may be walking the table.
+
+use super::requests::ListObjects;
+use super::search::Search;
+use crate::calls::Call;
+use crate::directory::Directory;
+use crate::failure::nest_failure;
+use crate::peers::{LOOK_WITHIN, PeerError, Services};
+use dunlin_nest::Response;
+use dunlin_sys::ipc::listing::{ListCommand, ListQuery, ListedObject};
+use dunlin_sys::ipc::{FIRST_CLUSTER_ID, ObjectKind, residue};
+use dunlin_sys::mutex::lock;
+use rustix::io::Errno;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// How long the table answers for an index. A question for the highest index always gets a new table.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+/// The most objects of a kind from one node. A kernel has no more indexes.
+const MAX_OBJECTS: usize = 1 << 15;
+const OTHERWISE: Response = Response::Errno(Errno::NOMEM.raw_os_error());
+
+/// The objects of the cluster, as this node lists them.
+pub struct Listing {
+    search: Arc<Search>,
+    /// One for each kind.
+    tables: [Mutex<Table>; 3],
+}
+
+#[derive(Default)]
+struct Table {
+    places: Vec<Option<ListedObject>>,
+    /// When the nodes were asked, and when they had answered.
+    gathered: Option<(Instant, Instant)>,
+}
+
+impl Table {
+    fn update(&mut self, mut objects: BTreeMap<i32, ListedObject>) {
+        for place in &mut self.places {
+            *place = place.as_ref().and_then(|old| objects.remove(&old.id));
+        }
+        let mut new = objects.into_values();
+        for place in self.places.iter_mut().filter(|place| place.is_none()) {
+            *place = new.next();
+        }
+        self.places.extend(new.map(Some));
+        while self.places.pop_if(|last| last.is_none()).is_some() {}
+    }
+}
+
+impl Listing {
+    pub fn new(search: Arc<Search>) -> Arc<Listing> {
+        Arc::new(Listing {
+            search,
+            tables: Default::default(),
+        })
+    }
+
+    pub fn serve(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |this, _, ListObjects { kind }| {
+            this.own(kind).map_err(nest_failure)
+        });
+    }
+
+    /// Answers a listing call from another thread. Returns any other call.
+    pub fn take(self: &Arc<Self>, call: Call) -> Option<Call> {
+        let Some(query) = ListQuery::of(call.nr, std::array::from_fn(|index| call.number(index))) else {
+            return Some(call);
+        };
+        if let Ok(Some(_)) = call.ipc_arguments() {
+            let this = self.clone();
+            call.answer_by(OTHERWISE, move |call| {
+                match this
+                    .answer(query)
+                    .and_then(|(value, output)| call.write(query.address, &output).map(|()| value))
+                {
+                    Ok(value) => Response::Value(value),
+                    Err(error) => error.raw_os_error().map_or(OTHERWISE, Response::Errno),
+                }
+            });
+        }
+        None
+    }
+
+    /// The result of a call, and what it writes.
+    fn answer(&self, query: ListQuery) -> io::Result<(i64, Vec<u8>)> {
+        let called_at = Instant::now();
+        let mut table = lock(&self.tables[query.kind as usize]);
+        let is_known = matches!(query.command, ListCommand::Status(index) if index < table.places.len());
+        // All callers that have waited for the lock share the next table.
+        let will_do = |(asked_at, answered_at): (Instant, Instant)| {
+            asked_at > called_at || (is_known && answered_at.elapsed() < FRESH_FOR)
+        };
+        if !table.gathered.is_some_and(will_do) {
+            let asked_at = Instant::now();
+            table.update(self.gather(query.kind)?);
+            table.gathered = Some((asked_at, Instant::now()));
+        }
+        if let ListCommand::Status(index) = query.command {
+            let object = table.places.get(index).cloned().flatten().ok_or(Errno::INVAL)?;
+            return Ok((object.id.into(), object.status));
+        }
+        let objects: Vec<&ListedObject> = table.places.iter().flatten().collect();
+        let summary = self.search.in_nest(|| query.summary(&objects))?;
+        Ok((table.places.len().saturating_sub(1) as i64, summary))
+    }
+
+    fn own(&self, kind: ObjectKind) -> io::Result<Vec<ListedObject>> {
+        self.search.in_nest(|| ListedObject::all(kind))
+    }
+
+    fn gather(&self, kind: ObjectKind) -> io::Result<BTreeMap<i32, ListedObject>> {
+        let Directory { peers, modulus, .. } = &*self.search.directory;
+        let mut all: BTreeMap<_, _> = self.own(kind)?.into_iter().map(|object| (object.id, object)).collect();
+        for (node, answer) in peers.ask_others(&ListObjects { kind }, LOOK_WITHIN) {
+            if let Err(error) = &answer
+                && !matches!(error, PeerError::NotUnderstood { .. })
+            {
+                tracing::warn!(%error, "a list of System V objects lacks those of a node");
+            }
+            for object in answer.into_iter().flatten().take(MAX_OBJECTS) {
+                // Several nodes may have a replica of shared memory. The one that made it knows its creator.
+                let is_preferred = !all.contains_key(&object.id) || residue(object.id, modulus.0) == node.0;
+                if object.id >= FIRST_CLUSTER_ID as i32 && object.is_of(kind) && is_preferred {
+                    all.insert(object.id, object);
+                }
+            }
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,189 @@
+//! The commands of semctl(2), msgctl(2) and shmctl(2) that list System V objects by index.
+
+use super::ObjectKind;
+use super::operation::Operation;
+use crate::check;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::mem::offset_of;
+
+/// The control call of a kind.
+pub(crate) struct Control {
+    pub nr: i64,
+    /// Which argument is the command. The next one is the pointer.
+    pub command_at: usize,
+    /// The command `*_STAT`. The next two are `*_INFO` and `*_STAT_ANY`.
+    pub stat: i32,
+    /// The name of the list in `/proc/sysvipc`.
+    list: &'static str,
+    status_bytes: usize,
+}
+
+impl ObjectKind {
+    pub(crate) const ALL: [ObjectKind; 3] = [ObjectKind::Semaphores, ObjectKind::Queue, ObjectKind::Memory];
+
+    pub(crate) fn control(self) -> Control {
+        let (nr, command_at, stat, list, status_bytes) = match self {
+            ObjectKind::Semaphores => (libc::SYS_semctl, 2, 18, "sem", size_of::<libc::semid_ds>()),
+            ObjectKind::Queue => (libc::SYS_msgctl, 1, 11, "msg", size_of::<libc::msqid_ds>()),
+            ObjectKind::Memory => (libc::SYS_shmctl, 1, 13, "shm", size_of::<libc::shmid_ds>()),
+        };
+        Control {
+            nr,
+            command_at,
+            stat,
+            list,
+            status_bytes,
+        }
+    }
+
+    fn arguments(self, id: i32, command: i32, pointer: u64) -> [u64; 6] {
+        let mut arguments = [id as u64, 0, 0, 0, 0, 0];
+        arguments[self.control().command_at..][..2].copy_from_slice(&[command as u64, pointer]);
+        arguments
+    }
+}
+
+/// An object, with the structure that IPC_STAT writes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ListedObject {
+    /// Its id.
+    pub id: i32,
+    /// The structure.
+    pub status: Vec<u8>,
+}
+
+impl ListedObject {
+    /// All objects of a kind in the calling thread's IPC namespace.
+    pub fn all(kind: ObjectKind) -> io::Result<Vec<ListedObject>> {
+        let read = |line: &str| {
+            let id = line.split_ascii_whitespace().nth(1)?.parse().ok()?;
+            let returned = Operation::new(kind.control().nr, kind.arguments(id, libc::IPC_STAT, 0))?.execute();
+            (returned.value == 0).then_some(ListedObject {
+                id,
+                status: returned.output,
+            })
+        };
+        let list = std::fs::read_to_string(format!("/proc/sysvipc/{}", kind.control().list))?;
+        Ok(list.lines().filter_map(read).collect())
+    }
+
+    /// Whether the structure has the size of this kind's.
+    pub fn is_of(&self, kind: ObjectKind) -> bool {
+        self.status.len() == kind.control().status_bytes
+    }
+
+    fn field(&self, offset: usize) -> u64 {
+        self.status
+            .get(offset..)
+            .and_then(<[u8]>::first_chunk)
+            .map_or(0, |bytes| u64::from_le_bytes(*bytes))
+    }
+}
+
+/// What a listing call asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ListCommand {
+    /// IPC_INFO. The call returns the highest index.
+    Limits,
+    /// `*_INFO`. The call returns the highest index.
+    Usage,
+    /// `*_STAT` or `*_STAT_ANY` for this index. The call returns the id.
+    Status(usize),
+}
+
+/// A listing call.
+#[derive(Debug, Clone, Copy)]
+pub struct ListQuery {
+    /// Which objects it lists.
+    pub kind: ObjectKind,
+    /// What it asks for.
+    pub command: ListCommand,
+    /// Where it writes.
+    pub address: u64,
+}
+
+impl ListQuery {
+    /// `None` for other calls, and if the first argument is a cluster id and not an index.
+    pub fn of(nr: i64, arguments: [u64; 6]) -> Option<ListQuery> {
+        let kind = ObjectKind::ALL.into_iter().find(|kind| kind.control().nr == nr)?;
+        let Control { command_at, stat, .. } = kind.control();
+        let index = Some(arguments[0] as u32).filter(|index| *index < super::FIRST_CLUSTER_ID)?;
+        let command = match arguments[command_at] as i32 {
+            libc::IPC_INFO => ListCommand::Limits,
+            command if command == stat + 1 => ListCommand::Usage,
+            command if command == stat || command == stat + 2 => ListCommand::Status(index as usize),
+            _ => return None,
+        };
+        Some(ListQuery {
+            kind,
+            command,
+            address: arguments[command_at + 1],
+        })
+    }
+
+    /// What IPC_INFO or `*_INFO` writes. The counts are those of `objects`, and the rest is the local kernel's.
+    pub fn summary(&self, objects: &[&ListedObject]) -> io::Result<Vec<u8>> {
+        /// The sizes of `struct shminfo` and `struct shm_info`. The first is the largest of all.
+        const SHM_BYTES: (usize, usize) = (72, 48);
+        let (control, is_usage) = (self.kind.control(), self.command == ListCommand::Usage);
+        let mut output = vec![0u8; SHM_BYTES.0];
+        let command = if is_usage { control.stat + 1 } else { libc::IPC_INFO };
+        let [id, second, third, fourth, ..] = self.kind.arguments(0, command, output.as_mut_ptr() as u64);
+        // SAFETY: both commands write one structure, for which `output` has room.
+        check(unsafe { libc::syscall(control.nr, id, second, third, fourth) })?;
+        output.truncate(match self.kind {
+            ObjectKind::Semaphores => size_of::<libc::seminfo>(),
+            ObjectKind::Queue => size_of::<libc::msginfo>(),
+            ObjectKind::Memory if is_usage => SHM_BYTES.1,
+            ObjectKind::Memory => SHM_BYTES.0,
+        });
+        if is_usage {
+            self.count(objects, &mut output);
+        }
+        Ok(output)
+    }
+
+    fn count(&self, objects: &[&ListedObject], output: &mut [u8]) {
+        use libc::{msginfo, msqid_ds, semid_ds, seminfo, shmid_ds};
+        /// The offsets in `struct shm_info`.
+        const USED_IDS: usize = 0;
+        const SHM_TOT: usize = 8;
+        let sum = |offset, unit| {
+            objects
+                .iter()
+                .map(|object| object.field(offset).div_ceil(unit))
+                .fold(0, u64::saturating_add)
+        };
+        let int = |value: u64| i32::try_from(value).unwrap_or(i32::MAX).to_le_bytes();
+        let mut set = |offset: usize, bytes: &[u8]| output[offset..][..bytes.len()].copy_from_slice(bytes);
+        let number = int(objects.len() as u64);
+        match self.kind {
+            ObjectKind::Semaphores => {
+                set(offset_of!(seminfo, semusz), &number);
+                set(
+                    offset_of!(seminfo, semaem),
+                    &int(sum(offset_of!(semid_ds, sem_nsems), 1)),
+                );
+            }
+            ObjectKind::Queue => {
+                set(offset_of!(msginfo, msgpool), &number);
+                set(
+                    offset_of!(msginfo, msgmap),
+                    &int(sum(offset_of!(msqid_ds, msg_qnum), 1)),
+                );
+                set(
+                    offset_of!(msginfo, msgtql),
+                    &int(sum(offset_of!(msqid_ds, __msg_cbytes), 1)),
+                );
+            }
+            ObjectKind::Memory => {
+                set(USED_IDS, &number);
+                set(
+                    SHM_TOT,
+                    &sum(offset_of!(shmid_ds, shm_segsz), crate::segment::PAGE as u64).to_le_bytes(),
+                );
+            }
+        }
+    }
+}
