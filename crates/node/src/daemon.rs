@@ -293,7 +293,12 @@ fn assemble(
         Some(crate::segments::notified::handler(mover.segments.clone())),
         ports.clone().map(ports::notified::handler),
     ];
-    let ipc = Ipc::new(&directory, &mover.relays.queues)?;
+    let segments = mover.segments.clone();
+    let ipc = Ipc::new(
+        &directory,
+        &mover.relays.queues,
+        Box::new(move |ids| segments.attachments(ids)),
+    )?;
     let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();
     let balance = Balance::new(config.clone(), directory.clone(), mover.clone())?;
     let admission = Admission::new(

@@ -6,21 +6,23 @@
 //! - [`queue_names`] finds POSIX message queues by name. Both use [`search`].
 //! - [`forward`] sends calls to the node that has the object. [`queue_calls`] reads those on stand-ins.
 //! - [`clients`] passes them to the nest's proxy there, and tells the proxy which callers have ended.
-//! - [`listing`] lists the objects of all nodes.
+//! - [`listing`] lists the objects of all nodes, and [`attachments`] counts the users of shared memory.
 
+mod attachments;
 mod clients;
 mod forward;
 mod keys;
 mod listing;
 mod queue_calls;
 mod queue_names;
-mod requests;
+pub mod requests;
 mod search;
 
 use crate::calls::{Call, Handler};
 use crate::directory::Directory;
 use crate::peers::Services;
 use crate::queues::Queues;
+use attachments::{Attachments, CountHere};
 use clients::Clients;
 use dunlin_sys::ipc::KeyQuery;
 use dunlin_sys::ipc::mqueue;
@@ -35,6 +37,7 @@ use std::sync::Arc;
 
 /// This node's part in System V IPC.
 pub struct Ipc {
+    attachments: Arc<Attachments>,
     keys: Arc<Keys>,
     listing: Arc<Listing>,
     queue_names: Arc<QueueNames>,
@@ -44,16 +47,21 @@ pub struct Ipc {
 
 impl Ipc {
     /// Starts nothing yet.
-    pub fn new(directory: &Arc<Directory>, queues: &Arc<Queues>) -> io::Result<Ipc> {
+    pub fn new(directory: &Arc<Directory>, queues: &Arc<Queues>, count_here: CountHere) -> io::Result<Ipc> {
         let search = Search::new(directory.clone())?;
+        let attachments = Arc::new(Attachments {
+            peers: directory.peers.clone(),
+            count_here,
+        });
         Ok(Ipc {
+            attachments: attachments.clone(),
             keys: Keys::new(search.clone()),
-            listing: Listing::new(search.clone()),
+            listing: Listing::new(search.clone(), attachments.clone()),
             queue_names: Arc::new(QueueNames {
-                search,
+                search: search.clone(),
                 queues: queues.clone(),
             }),
-            forwarder: Forwarder::new(directory.clone(), queues.clone()),
+            forwarder: Forwarder::new(directory.clone(), queues.clone(), search.clone(), attachments),
             clients: Clients::new(directory.clone(), queues.clone()),
         })
     }
@@ -82,6 +90,7 @@ impl Ipc {
 
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(&self, services: &mut Services) {
+        self.attachments.serve(services);
         self.keys.serve(services);
         self.listing.serve(services);
         self.queue_names.serve(services);

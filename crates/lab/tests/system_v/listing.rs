@@ -1,6 +1,6 @@
 //! ipcs(1) lists the System V objects of all nodes.
 
-use crate::{cluster, is};
+use crate::{becomes, cluster, is};
 
 #[test]
 fn ipcs_lists_each_object_of_the_cluster_once() {
@@ -43,4 +43,25 @@ fn ipcs_lists_each_object_of_the_cluster_once() {
     // A sandbox can still mount a /proc of its own.
     is(first, "run('unshare -Urpf --mount-proc echo -n mounted')", "'mounted'");
     is(third, "run('ipcrm --all=sem'), listed('-s', 0)", "('', [])");
+}
+
+#[test]
+fn the_attachments_of_all_nodes_are_counted() {
+    const COUNTS: &str = "fetch('88xQ', shmctl, m, STAT) + listed('-m', 5)[0]";
+    let (lab, _workshop, mut agents) = cluster("sysv-nattch");
+    is(&mut agents[0], "a = attach(m)", "done");
+    is(&mut agents[1], "a, b = attach(m), attach(m)", "done");
+    for agent in &mut agents {
+        is(agent, COUNTS, "(3, 3)");
+    }
+    let [first, second, _] = &mut agents;
+    is(
+        second,
+        "call('shmdt')(b), as_user(7, lambda: fetch('', shmctl, m, STAT))",
+        "(0, 'EACCES')",
+    );
+    is(first, COUNTS, "(2, 2)");
+    let child = first.fork("child");
+    lab.move_process(child.pid, "n3");
+    becomes(&lab, second, COUNTS, "(3, 3)");
 }

@@ -9,6 +9,7 @@ use crate::mqueue::may_be_stand_in;
 use crate::shm::{self, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMCTL, SYS_SHMDT};
 use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::mqueue::DESCRIPTOR_CALLS;
+use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
 use std::collections::VecDeque;
@@ -50,6 +51,11 @@ impl Gate {
             SYS_MMAP | SYS_SHMDT => !is_open,
             SYS_SHMAT => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
             SYS_SHMCTL if ListQuery::of(SYS_SHMCTL, call.args).is_some() => false,
+            SYS_SHMCTL
+                if is_open && Operation::new(SYS_SHMCTL, call.args).is_some_and(|it| it.counts_attachments()) =>
+            {
+                false
+            }
             SYS_SHMCTL => dunlin_sys::sysv::exists(call.args[0] as i32),
             SYS_OPENAT => return self.queue(call),
             nr if DESCRIPTOR_CALLS.contains(&nr) => {

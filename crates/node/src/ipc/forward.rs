@@ -8,7 +8,9 @@
 
 mod errand;
 
+use super::attachments::Attachments;
 use super::requests::{AwaitCalls, CheckClients, ClientStates};
+use super::search::Search;
 use crate::calls::Call;
 use crate::directory::Directory;
 use crate::failure::nest_failure;
@@ -42,6 +44,8 @@ const OTHERWISE: Response = Response::Errno(Errno::NOMEM.raw_os_error());
 pub struct Forwarder {
     directory: Arc<Directory>,
     queues: Arc<Queues>,
+    search: Arc<Search>,
+    attachments: Arc<Attachments>,
     /// The calls that are being served, and whether each was reported as returned.
     open: Mutex<BTreeMap<Ticket, bool>>,
     parked: Mutex<BTreeMap<Ticket, Parked>>,
@@ -57,10 +61,17 @@ struct Parked {
 }
 
 impl Forwarder {
-    pub fn new(directory: Arc<Directory>, queues: Arc<Queues>) -> Arc<Forwarder> {
+    pub fn new(
+        directory: Arc<Directory>,
+        queues: Arc<Queues>,
+        search: Arc<Search>,
+        attachments: Arc<Attachments>,
+    ) -> Arc<Forwarder> {
         Arc::new(Forwarder {
             directory,
             queues,
+            search,
+            attachments,
             open: Mutex::default(),
             parked: Mutex::default(),
             has_parked: Condvar::new(),
@@ -101,10 +112,8 @@ impl Forwarder {
         };
         let (forwarder, uid) = (self.clone(), sender.who.uid);
         call.pass_on(uid, OTHERWISE, move |call| {
-            // Shared memory moves with its processes, so its id does not tell where it is.
-            let nodes = match operation.is_on_memory() {
-                true => forwarder.directory.peers.others(),
-                false => vec![Slot(residue(operation.id(), forwarder.directory.modulus.0))],
+            let Some(nodes) = forwarder.nodes_for(&operation) else {
+                return call.answer(Response::Continue);
             };
             let operation = RemoteOperation::SystemV(operation);
             let Ok(mut errand) = Errand::new(forwarder, &call, sender, operation, nodes) else {
@@ -115,6 +124,25 @@ impl Forwarder {
                 Err(_) => errand.finish(call, &Errno::FAULT.into()),
             }
         });
+    }
+
+    /// The nodes that may have the object of a call. `None` if this node's kernel can answer it.
+    fn nodes_for(&self, operation: &Operation) -> Option<Vec<Slot>> {
+        let id = operation.id();
+        if !operation.is_on_memory() {
+            return Some(vec![Slot(residue(id, self.directory.modulus.0))]);
+        }
+        // Shared memory moves with its processes, so its id does not tell where it is.
+        let mut nodes = self.directory.peers.others();
+        if operation.counts_attachments()
+            && self
+                .search
+                .in_nest(|| Ok(dunlin_sys::sysv::exists(id)))
+                .unwrap_or(false)
+        {
+            nodes.push(self.attachments.is_segment_here(id).then_some(self.directory.slot)?);
+        }
+        Some(nodes)
     }
 
     /// Answers a call on a descriptor of a POSIX message queue from another thread.

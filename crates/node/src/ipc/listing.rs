@@ -3,6 +3,7 @@
 //! A program asks for the highest index, and then for the object at each index. The indexes of the kernels overlap, so
 //! this node has a table of its own. An object keeps its place there, because another program may be walking the table.
 
+use super::attachments::Attachments;
 use super::requests::ListObjects;
 use super::search::Search;
 use crate::calls::Call;
@@ -10,7 +11,7 @@ use crate::directory::Directory;
 use crate::failure::nest_failure;
 use crate::peers::{LOOK_WITHIN, PeerError, Services};
 use dunlin_nest::Response;
-use dunlin_sys::ipc::listing::{ListCommand, ListQuery, ListedObject};
+use dunlin_sys::ipc::listing::{ListCommand, ListQuery, ListedObject, set_attachments};
 use dunlin_sys::ipc::{FIRST_CLUSTER_ID, ObjectKind, residue};
 use dunlin_sys::mutex::lock;
 use rustix::io::Errno;
@@ -28,6 +29,7 @@ const OTHERWISE: Response = Response::Errno(Errno::NOMEM.raw_os_error());
 /// The objects of the cluster, as this node lists them.
 pub struct Listing {
     search: Arc<Search>,
+    attachments: Arc<Attachments>,
     /// One for each kind.
     tables: [Mutex<Table>; 3],
 }
@@ -54,9 +56,10 @@ impl Table {
 }
 
 impl Listing {
-    pub fn new(search: Arc<Search>) -> Arc<Listing> {
+    pub fn new(search: Arc<Search>, attachments: Arc<Attachments>) -> Arc<Listing> {
         Arc::new(Listing {
             search,
+            attachments,
             tables: Default::default(),
         })
     }
@@ -129,6 +132,12 @@ impl Listing {
                 if object.id >= FIRST_CLUSTER_ID as i32 && object.is_of(kind) && is_preferred {
                     all.insert(object.id, object);
                 }
+            }
+        }
+        if kind == ObjectKind::Memory {
+            for (id, count) in self.attachments.count(all.keys().copied().collect()) {
+                all.entry(id)
+                    .and_modify(|object| set_attachments(&mut object.status, count));
             }
         }
         Ok(all)

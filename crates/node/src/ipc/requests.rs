@@ -9,6 +9,7 @@ use dunlin_sys::ipc::listing::ListedObject;
 use dunlin_sys::ipc::{KeyQuery, ObjectKind};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Makes a call on an object of the called node, or asks how far it is. The reply has the level of a POSIX message queue.
 #[derive(Debug, Serialize, Deserialize)]
@@ -117,4 +118,24 @@ pub struct ListObjects {
 impl Request for ListObjects {
     const NAME: &'static str = "ipc list";
     type Reply = Vec<ListedObject>;
+}
+
+/// Asks a node how often System V memory is attached there. The reply has only the ids of segments.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CountAttachments {
+    pub ids: BTreeSet<i32>,
+}
+
+impl Request for CountAttachments {
+    const NAME: &'static str = "ipc attachments";
+    type Reply = BTreeMap<i32, Attached>;
+}
+
+/// The attachments of a segment.
+#[derive(Debug, Default, Clone, Copy, Serialize, Deserialize)]
+pub struct Attached {
+    /// Those of programs.
+    pub mappings: u64,
+    /// Whether a copy of a process that arrives or has left has one.
+    pub is_in_move: bool,
 }

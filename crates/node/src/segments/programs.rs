@@ -3,6 +3,7 @@
 use super::Sharing;
 use super::names::describe;
 use crate::events::{Program, What};
+use crate::ipc::requests::Attached;
 use dunlin_nest::tasks::descendants_of;
 use dunlin_pager::segments::Window;
 use dunlin_process::files::FileId;
@@ -12,6 +13,7 @@ use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A process that has segments mapped.
 pub(super) struct Sharer {
@@ -38,6 +40,29 @@ impl Sharing {
             windows: self.segments_in(host),
         });
         all.filter(|sharer| !sharer.windows.is_empty()).collect()
+    }
+
+    /// How often System V memory is attached on this node, for those of the ids that are segments.
+    pub(crate) fn attachments(&self, ids: &BTreeSet<i32>) -> BTreeMap<i32, Attached> {
+        let segments = ids
+            .iter()
+            .filter(|id| self.table.of_memory(Memory::SystemV(**id)).is_some());
+        let mut counts: BTreeMap<_, _> = segments.map(|id| (*id, Attached::default())).collect();
+        if counts.is_empty() {
+            return counts;
+        }
+        for (pid, host) in descendants_of(self.nest.init_pid()) {
+            let is_program = pid.0 > LAST_OWN_PID && self.hidden.kind(pid).is_none();
+            for place in self.places(host) {
+                if let Memory::SystemV(id) = place.memory
+                    && let Some(count) = counts.get_mut(&id)
+                {
+                    count.mappings += u64::from(is_program);
+                    count.is_in_move |= !is_program;
+                }
+            }
+        }
+        counts
     }
 
     /// Where a task has memory mapped that is a segment or can become one. Empty if it has ended.

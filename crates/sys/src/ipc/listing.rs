@@ -81,6 +81,16 @@ impl ListedObject {
     }
 }
 
+/// Sets `shm_nattch` in a `struct shmid_ds`.
+pub fn set_attachments(status: &mut [u8], count: u64) {
+    if let Some(field) = status
+        .get_mut(offset_of!(libc::shmid_ds, shm_nattch)..)
+        .and_then(<[u8]>::first_chunk_mut)
+    {
+        *field = count.to_le_bytes();
+    }
+}
+
 /// What a listing call asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListCommand {

@@ -93,6 +93,11 @@ impl Operation {
         self.nr == SYS_shmctl
     }
 
+    /// Whether the output has `shm_nattch`.
+    pub fn counts_attachments(&self) -> bool {
+        self.is_on_memory() && self.arguments[1] as i32 == libc::IPC_STAT
+    }
+
     /// Whether the kernel repeats the call after an interruption that runs no signal handler.
     pub fn restarts(&self) -> bool {
         self.nr == SYS_msgsnd || self.nr == SYS_msgrcv

@@ -8,6 +8,7 @@ use crate::peers::PeerError;
 use dunlin_nest::Response;
 use dunlin_nest::proxy::messages::{CallProgress, CallerState, RemoteCall, RemoteOperation, Ticket};
 use dunlin_proto::ids::Slot;
+use dunlin_sys::ipc::listing::set_attachments;
 use dunlin_sys::ipc::operation::Returned;
 use dunlin_sys::mutex::lock;
 use rustix::io::Errno;
@@ -107,7 +108,10 @@ impl Errand {
                 Ok(CallProgress::Done(result)) if is_error(result.value, Errno::INVAL) && self.nodes.len() > 1 => {
                     self.nodes.pop();
                 }
-                Ok(CallProgress::Done(result)) => return self.finish(call, &result),
+                Ok(CallProgress::Done(mut result)) => {
+                    self.count_attachments(&mut result);
+                    return self.finish(call, &result);
+                }
                 Ok(CallProgress::NeedsValues(count)) => {
                     if std::mem::replace(&mut has_values, true) || self.read(&call, count).is_err() {
                         return self.finish(call, &Errno::FAULT.into());
@@ -129,6 +133,20 @@ impl Errand {
         }
         let absent = self.if_absent.into();
         self.finish(call, &absent);
+    }
+
+    fn count_attachments(&self, result: &mut Returned) {
+        if let Some(operation) = self.request.call.operation.system_v()
+            && operation.counts_attachments()
+            && result.value == 0
+            && let Some(count) = self
+                .forwarder
+                .attachments
+                .count([operation.id()].into())
+                .get(&operation.id())
+        {
+            set_attachments(&mut result.output, *count);
+        }
     }
 
     fn park(self, call: Call, node: Slot, time: Duration) {
