@@ -2,6 +2,10 @@
 
 use dunlin_cluster::lease::Beat;
 use dunlin_cluster::views::ViewMsg;
+use dunlin_node::ipc::requests as ipc;
+use dunlin_node::peers;
+use dunlin_node::queues::messages as queues;
+use dunlin_node::relays::messages as relays;
 use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::digest::Digest;
 use dunlin_process::image::{Essence, Lineage, Plan};
@@ -20,7 +24,7 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 /// A type of message: its parser, and what makes examples of it.
 type Message = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-const MESSAGES: [Message; 17] = [
+const MESSAGES: [Message; 31] = [
     (parse::<Hello>, examples_of::<Hello>),
     (parse::<Welcome>, examples_of::<Welcome>),
     (parse::<JoinRequest>, || vec![encode(&join_request())]),
@@ -41,7 +45,32 @@ const MESSAGES: [Message; 17] = [
     ),
     (parse::<FrozenSocket>, examples_of::<FrozenSocket>),
     (token, || vec![token_text().into_bytes()]),
+    request::<ipc::MakeCall>(),
+    request::<ipc::AwaitCalls>(),
+    request::<ipc::CheckClients>(),
+    request::<ipc::FindKey>(),
+    request::<ipc::FindQueue>(),
+    request::<ipc::ListObjects>(),
+    request::<ipc::CountAttachments>(),
+    request::<queues::ReadQueue>(),
+    request::<queues::WatchQueues>(),
+    request::<queues::ListStandIns>(),
+    request::<relays::OpenRelay>(),
+    request::<relays::CloseRelay>(),
+    request::<relays::WakeRelay>(),
+    request::<relays::Exchange>(),
 ];
+
+/// A request between daemons, and its reply.
+const fn request<R: peers::Request + 'static>() -> Message {
+    (
+        |bytes| {
+            parse::<R>(bytes);
+            parse::<R::Reply>(bytes);
+        },
+        || [examples_of::<R>(), examples_of::<R::Reply>()].concat(),
+    )
+}
 
 pub fn run(input: &[u8]) {
     if let Some((first, rest)) = input.split_first()

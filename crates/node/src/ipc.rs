@@ -36,7 +36,7 @@ use std::io;
 use std::sync::Arc;
 
 /// This node's part in System V IPC.
-pub struct Ipc {
+pub(crate) struct Ipc {
     attachments: Arc<Attachments>,
     keys: Arc<Keys>,
     listing: Arc<Listing>,

@@ -13,7 +13,7 @@ pub mod directory;
 pub mod events;
 pub(crate) mod failure;
 pub mod home;
-mod ipc;
+pub mod ipc;
 pub mod members;
 pub mod moves;
 pub mod network;

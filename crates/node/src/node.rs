@@ -42,7 +42,7 @@ pub struct Node {
     /// Answers the system calls that the nest's seccomp filter passes to the daemon.
     pub calls: Arc<Calls>,
     /// Lets programs use the System V objects of all nodes.
-    pub ipc: Ipc,
+    pub(crate) ipc: Ipc,
     /// Steers packets into the nest and out of it.
     pub edge: Edge,
     /// The ports that programs have bound. `None` if the configuration has no network for nests.

@@ -9,7 +9,7 @@
 
 mod buffers;
 mod export;
-mod messages;
+pub mod messages;
 mod proxy;
 mod pump;
 mod readers;

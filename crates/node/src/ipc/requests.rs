@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Makes a call on an object of the called node, or asks how far it is. The reply has the level of a POSIX message queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MakeCall {
-    pub call: RemoteCall,
+    pub(crate) call: RemoteCall,
 }
 
 impl Request for MakeCall {
@@ -34,8 +34,8 @@ impl Request for AwaitCalls {
 /// Asks a node what it knows of these calls and processes.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CheckClients {
-    pub tickets: Vec<Ticket>,
-    pub processes: Vec<Pid>,
+    pub(crate) tickets: Vec<Ticket>,
+    pub(crate) processes: Vec<Pid>,
 }
 
 impl Request for CheckClients {
@@ -46,9 +46,9 @@ impl Request for CheckClients {
 /// Those of the calls and processes that are on a node.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ClientStates {
-    pub waiting: Vec<Ticket>,
-    pub living: Vec<Pid>,
-    pub zombies: Vec<Pid>,
+    pub(crate) waiting: Vec<Ticket>,
+    pub(crate) living: Vec<Pid>,
+    pub(crate) zombies: Vec<Pid>,
 }
 
 /// What a node knows of a key or a name.
@@ -65,8 +65,8 @@ pub enum NameState<T> {
 /// Asks a node for the object with a key. It finds the result of the call: an id, or a negated error number.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FindKey {
-    pub query: KeyQuery,
-    pub rights: Rights,
+    pub(crate) query: KeyQuery,
+    pub(crate) rights: Rights,
 }
 
 impl Request for FindKey {
@@ -77,9 +77,9 @@ impl Request for FindKey {
 /// Opens or unlinks a POSIX message queue, if the called node has it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FindQueue {
-    pub name: Vec<u8>,
-    pub intent: QueueIntent,
-    pub rights: Rights,
+    pub(crate) name: Vec<u8>,
+    pub(crate) intent: QueueIntent,
+    pub(crate) rights: Rights,
 }
 
 impl Request for FindQueue {
@@ -112,7 +112,7 @@ pub enum FoundQueue {
 /// Asks a node for all its objects of a kind.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListObjects {
-    pub kind: ObjectKind,
+    pub(crate) kind: ObjectKind,
 }
 
 impl Request for ListObjects {
@@ -123,7 +123,7 @@ impl Request for ListObjects {
 /// Asks a node how often System V memory is attached there. The reply has only the ids of segments.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CountAttachments {
-    pub ids: BTreeSet<i32>,
+    pub(crate) ids: BTreeSet<i32>,
 }
 
 impl Request for CountAttachments {
@@ -135,7 +135,7 @@ impl Request for CountAttachments {
 #[derive(Debug, Default, Clone, Copy, Serialize, Deserialize)]
 pub struct Attached {
     /// Those of programs.
-    pub mappings: u64,
+    pub(crate) mappings: u64,
     /// Whether a copy of a process that arrives or has left has one.
-    pub is_in_move: bool,
+    pub(crate) is_in_move: bool,
 }

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// Asks the origin to keep a description for a new relay.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct OpenRelay {
-    pub id: u64,
-    pub original: Original,
+pub struct OpenRelay {
+    pub(super) id: u64,
+    pub(super) original: Original,
 }
 
 impl Request for OpenRelay {
@@ -20,8 +20,8 @@ impl Request for OpenRelay {
 
 /// Tells the origin that a proxy is closed.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct CloseRelay {
-    pub id: u64,
+pub struct CloseRelay {
+    pub(super) id: u64,
 }
 
 impl Request for CloseRelay {
@@ -31,8 +31,8 @@ impl Request for CloseRelay {
 
 /// Tells a proxy that its original may have changed. The reply says whether the proxy exists.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct WakeRelay {
-    pub id: u64,
+pub struct WakeRelay {
+    pub(super) id: u64,
 }
 
 impl Request for WakeRelay {
@@ -48,8 +48,8 @@ pub(super) struct Chunk(#[serde(with = "dunlin_proto::bytes")] pub Vec<u8>);
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Span {
     /// The position of the first byte.
-    pub start: u64,
-    pub chunks: Vec<Chunk>,
+    pub(super) start: u64,
+    pub(super) chunks: Vec<Chunk>,
 }
 
 impl Span {
@@ -69,9 +69,9 @@ impl Span {
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
     /// The bytes before this position outlive the receiving daemon.
-    pub accepted: u64,
+    pub(super) accepted: u64,
     /// The bytes before this position have reached the program's pipe or socket.
-    pub delivered: u64,
+    pub(super) delivered: u64,
 }
 
 impl Receipt {
@@ -83,20 +83,20 @@ impl Receipt {
 
 /// Brings the output of a proxy to the origin, and asks for input. The reply is `None` if the relay has ended.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Exchange {
-    pub id: u64,
+pub struct Exchange {
+    pub(super) id: u64,
     /// The sender's monotonic time. The origin refuses a request that a later one has overtaken.
-    pub sent_ns: u64,
-    pub output: Span,
+    pub(super) sent_ns: u64,
+    pub(super) output: Span,
     /// Whether a full pipe or socket is enlarged for the output.
-    pub is_urgent: bool,
+    pub(super) is_urgent: bool,
     /// Whether the program has shut down receiving, and whether sending.
-    pub shutdown: (bool, bool),
-    pub input: Receipt,
+    pub(super) shutdown: (bool, bool),
+    pub(super) input: Receipt,
     /// The position up to which programs have read the input.
-    pub read: u64,
+    pub(super) read: u64,
     /// For how many bytes a program waits.
-    pub wanted: u64,
+    pub(super) wanted: u64,
 }
 
 impl Request for Exchange {
@@ -106,14 +106,14 @@ impl Request for Exchange {
 
 /// The reply to an [`Exchange`].
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Exchanged {
-    pub output: Receipt,
+pub struct Exchanged {
+    pub(super) output: Receipt,
     /// Whether the output has no reader any more.
-    pub is_broken: bool,
-    pub input: Span,
+    pub(super) is_broken: bool,
+    pub(super) input: Span,
     /// The position up to which the input was taken out of the original. Later bytes are copies.
-    pub taken: u64,
-    pub supply: Supply,
+    pub(super) taken: u64,
+    pub(super) supply: Supply,
 }
 
 /// What else there is to read at the origin.
