@@ -174,7 +174,7 @@ impl ProcDir {
     }
 
     /// Whether a single task is in exit(2), or does not exist.
-    fn is_exiting(&self) -> bool {
+    pub fn is_exiting(&self) -> bool {
         match self.stat() {
             Ok(stat) => stat.is_exiting(),
             Err(error) => matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)),

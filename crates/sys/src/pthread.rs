@@ -1,6 +1,13 @@
 //! Recognizes glibc's process-shared mutexes in memory. Their layout is part of the x86-64 ABI (`bits/struct_mutex.h`).
 //! `Documentation/locking/robust-futex-ABI.rst` describes the first word.
 
+pub mod shim;
+pub mod sites;
+#[cfg(test)]
+mod tests;
+
+/// The offset of the field `__owner`.
+pub const OWNER_AT: usize = 8;
 /// How many bytes of a `pthread_mutex_t` are read.
 pub const HEAD_BYTES: usize = 20;
 /// The first word of a robust mutex whose holder has died.
@@ -34,7 +41,7 @@ impl MutexHead {
         MutexHead {
             word: field(0),
             count: field(4),
-            owner: field(8),
+            owner: field(OWNER_AT),
             kind: field(KIND_AT) & !TYPE,
         }
     }
@@ -45,16 +52,11 @@ impl MutexHead {
         // The holder writes its TID into the word first, and into `owner` a moment later.
         let is_owned =
             self.count > 0 && [tid, INCONSISTENT].contains(&self.owner) || self.owner == 0 && self.word != tid;
-        (self.kind == ROBUST | SHARED && (1..=MAX_TID).contains(&tid) && is_owned).then_some(tid)
-    }
-
-    /// Whether this looks like a mutex with PTHREAD_PRIO_INHERIT.
-    pub fn inherits_priority(&self) -> bool {
-        self.kind & !ROBUST == INHERITS | SHARED && self.word & !OWNER_DIED <= MAX_TID && self.owner <= MAX_TID
+        (self.kind & !INHERITS == ROBUST | SHARED && (1..=MAX_TID).contains(&tid) && is_owned).then_some(tid)
     }
 }
 
-/// The places in this memory that may be robust or priority-inheriting mutexes, each with its offset.
+/// The places in this memory that may be robust mutexes, each with its offset.
 pub fn candidates(memory: &[u8]) -> Vec<(usize, MutexHead)> {
     let (mut found, mut at) = (Vec::new(), 0);
     while at + HEAD_BYTES <= memory.len() {

@@ -1,5 +1,5 @@
 """What an agent needs to use shared memory as a C program does. Python's own mmap keeps a descriptor open."""
-import ctypes, os, threading
+import ctypes, os, threading, time
 from ctypes import c_long, c_void_p
 
 libc = ctypes.CDLL(None, use_errno=True)
@@ -59,11 +59,12 @@ def in_thread(work):
     return results[0]
 
 
-def robust_mutex(place):
+def robust_mutex(place, inherits=False):
     attributes = ctypes.create_string_buffer(8)
     libc.pthread_mutexattr_init(attributes)
     libc.pthread_mutexattr_setpshared(attributes, 1)
     libc.pthread_mutexattr_setrobust(attributes, 1)
+    libc.pthread_mutexattr_setprotocol(attributes, inherits)
     return libc.pthread_mutex_init(place, attributes)
 
 
@@ -75,3 +76,31 @@ def futex(place, operation, value, seconds=0):
 def sleeps(pid):
     """Whether a process of this node sleeps in futex(2)."""
     return "futex" in open(f"/proc/{pid}/wchan").read()
+
+
+def timed_lock(mutex, clock):
+    """Waits 100 ms for a mutex that is held. The call must not end early."""
+    deadline = time.clock_gettime_ns(clock) + 10**8
+    result = libc.pthread_mutex_clocklock(mutex, clock, (c_long * 2)(*divmod(deadline, 10**9)))
+    assert time.clock_gettime_ns(clock) >= deadline
+    return result
+
+
+def is_in_lock_pi(pid):
+    """Whether a thread of a process of this node sleeps in FUTEX_LOCK_PI."""
+    try:
+        calls = [open(f"/proc/{pid}/task/{tid}/syscall").read().split() for tid in os.listdir(f"/proc/{pid}/task")]
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return any(call[:3:2] == ["202", "0x6"] for call in calls)
+
+
+def inherits(mutex):
+    """Whether a thread that waits for this held mutex lends its priority to the holder."""
+    thread = threading.Thread(target=timed_lock, args=(mutex, time.CLOCK_REALTIME))
+    thread.start()
+    found = False
+    while thread.is_alive():
+        found |= is_in_lock_pi(os.getpid())
+        thread.join(0.01)
+    return found

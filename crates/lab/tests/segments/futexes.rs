@@ -1,12 +1,12 @@
 //! Raw futexes and robust mutexes between nodes.
 
+use crate::support::Workshop;
 use crate::support::agent::Agent;
-use crate::support::{Workshop, spec_in};
-use crate::{is_served, printed, run, set_up, sharer};
+use crate::{is_served, run, set_up, sharer};
 use dunlin_lab::Lab;
 
-const EBUSY: &str = "16";
-const EOWNERDEAD: &str = "130";
+pub const EBUSY: &str = "16";
+pub const EOWNERDEAD: &str = "130";
 
 /// A process on n1 with the memory `m`, which begins with a robust mutex.
 fn parent(lab: &Lab, workshop: &Workshop) -> Agent {
@@ -16,7 +16,7 @@ fn parent(lab: &Lab, workshop: &Workshop) -> Agent {
 }
 
 /// Has a child of a process on n1 make a call, and waits until it sleeps in it.
-fn sleeper(lab: &Lab, parent: &mut Agent, name: &str, call: &str) -> Agent {
+pub fn sleeper(lab: &Lab, parent: &mut Agent, name: &str, call: &str) -> Agent {
     let mut child = parent.fork(name);
     child.send(call);
     lab.until("a sleeper", |_| parent.ask(&format!("sleeps({})", child.pid)) == "True");
@@ -24,7 +24,7 @@ fn sleeper(lab: &Lab, parent: &mut Agent, name: &str, call: &str) -> Agent {
 }
 
 /// A child that holds the mutex on another node.
-fn holder(lab: &Lab, parent: &mut Agent, name: &str, node: &str) -> Agent {
+pub fn holder(lab: &Lab, parent: &mut Agent, name: &str, node: &str) -> Agent {
     let mut holder = parent.fork(name);
     lab.move_process(holder.pid, node);
     assert_eq!(holder.ask("libc.pthread_mutex_lock(at(m))"), "0");
@@ -47,12 +47,16 @@ fn a_wake_arrives_although_the_word_is_the_same() {
 #[test]
 fn a_holder_that_dies_gives_eownerdead() {
     let (lab, workshop) = set_up("futex-robust");
-    let mut parent = parent(&lab, &workshop);
+    holders_die(&lab, &workshop, parent(&lab, &workshop));
+}
+
+/// Lets holders of the parent's mutex die in three ways.
+pub fn holders_die(lab: &Lab, workshop: &Workshop, mut parent: Agent) {
     let recover = "libc.pthread_mutex_consistent(at(m)); libc.pthread_mutex_unlock(at(m))";
 
     // A holder that moves is not dead. The waiter has the page when the holder is killed.
-    let mut first = holder(&lab, &mut parent, "first", "n2");
-    let mut waiter = sleeper(&lab, &mut parent, "waiter", "libc.pthread_mutex_lock(at(m))");
+    let mut first = holder(lab, &mut parent, "first", "n2");
+    let mut waiter = sleeper(lab, &mut parent, "waiter", "libc.pthread_mutex_lock(at(m))");
     for node in ["n3", "n1", "n2", "n3"] {
         lab.move_process(first.pid, node);
     }
@@ -63,29 +67,16 @@ fn a_holder_that_dies_gives_eownerdead() {
     run(&mut waiter, recover);
 
     // Nobody waits, and the memory is ordinary again before the next one takes the mutex.
-    let mut second = holder(&lab, &mut parent, "second", "n2");
+    let mut second = holder(lab, &mut parent, "second", "n2");
     run(&mut parent, "m[100] = 1");
     second.send("os._exit(0)");
-    lab.until("an end", |_| !is_served(&workshop));
+    lab.until("an end", |_| !is_served(workshop));
     assert_eq!(parent.ask("libc.pthread_mutex_trylock(at(m))"), EOWNERDEAD);
     run(&mut parent, recover);
 
     // The holder dies with its node.
-    holder(&lab, &mut parent, "third", "n3");
-    let waiter = sleeper(&lab, &mut parent, "last", "libc.pthread_mutex_lock(at(m))");
+    holder(lab, &mut parent, "third", "n3");
+    let waiter = sleeper(lab, &mut parent, "last", "libc.pthread_mutex_lock(at(m))");
     assert!(lab.dunlin(&["lab", "off", "n3"]).status.success());
     assert_eq!(waiter.answer(), EOWNERDEAD);
-}
-
-#[test]
-fn priority_inheritance_is_an_obstacle() {
-    let (lab, workshop) = set_up("futex-pi");
-    let program = workshop.compile("inheriting.c");
-    let pid = lab
-        .node("n1")
-        .run_detached_as(spec_in(&workshop.path(""), &[program.to_str().unwrap()]));
-    lab.until("the child", |_| lab.node("n1").logs(pid) == "ready\n");
-    let refusal = printed(&lab, &["move", &pid.to_string(), "n2"]);
-    assert!(refusal.contains("offset 0x50 has priority inheritance"), "{refusal}");
-    lab.move_tree(pid, "n2");
 }

@@ -1,6 +1,7 @@
 //! Processes that leave others which share their memory. All go on with the same memory, on any number of nodes.
 
 mod futexes;
+mod inheritance;
 mod named;
 #[path = "../support/mod.rs"]
 mod support;

@@ -19,6 +19,7 @@ use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::memory::space;
 use dunlin_process::tracee::injection::{Injection, refused};
 use dunlin_process::tracee::pause::Pause;
+use dunlin_process::tracee::shim;
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
@@ -71,6 +72,9 @@ impl Sharing {
         let record = self.table.get(segment).filter(|record| record.stage == Stage::Adopting);
         let record = record.ok_or(CaptureError::Changed("its shared memory has changed"))?;
         self.in_each(&record, |thread| {
+            if shim::switch_on(thread)? {
+                shim::restart_calls(thread)?;
+            }
             self.attach_places(thread, &record, &self.places_of(thread.host, memory))
         })?;
         if let Memory::SystemV(id) = memory
@@ -111,6 +115,27 @@ impl Sharing {
             }
             Ok(())
         })
+    }
+
+    /// Switches off the shims of the processes whose last segment ends. A shim that stays on only costs priority inheritance.
+    pub(super) fn switch_off_shims(&self, segment: SegmentId) {
+        let has_only_it = |host| {
+            let used = self.segments_in(host);
+            !used.is_empty() && used.iter().all(|(id, _)| *id == segment)
+        };
+        for (pid, host) in self.programs().into_iter().filter(|(_, host)| has_only_it(*host)) {
+            // This keeps the process from mapping another segment meanwhile.
+            match lock(&self.injected).entry(host) {
+                Entry::Vacant(place) => drop(place.insert(None)),
+                Entry::Occupied(_) => continue,
+            }
+            if has_only_it(host)
+                && let Err(error) = shim::switch_off(host)
+            {
+                tracing::debug!(%pid, %error, "a shim stays on");
+            }
+            lock(&self.injected).remove(&host);
+        }
     }
 
     /// Does something in each process that has the memory mapped, also in those that are forked meanwhile.

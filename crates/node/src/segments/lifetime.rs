@@ -163,6 +163,7 @@ impl Sharing {
         self.enter(segment, Stage::Ending)?;
         if self.engine.held(segment).first() == Some(&(0..state.pages)) {
             self.wake_all(segment);
+            self.switch_off_shims(segment);
             self.detach_all(&record).map_err(io::Error::other)?;
         } else {
             self.names.remove(record.memory)?;

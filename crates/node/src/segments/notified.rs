@@ -12,7 +12,8 @@ use dunlin_nest::Response;
 use dunlin_nest::shm::{SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMDT};
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::{Memory, Place};
-use dunlin_process::tracee::injection::{ERESTARTNOINTR, Injection};
+use dunlin_process::tracee::injection::{ERESTARTNOINTR, Injection, refused};
+use dunlin_process::tracee::shim;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::segment::PAGE;
 use rustix::io::Errno;
@@ -117,6 +118,15 @@ impl Sharing {
 
     /// Makes a call of mmap(2) or shmat(2), and attaches the new mapping. After an error, there is no such mapping.
     fn map(&self, thread: &Injection<'_>, call: &Call, record: &KeptSegment) -> Result<i64, CaptureError> {
+        if !shim::switch_on(thread)?
+            && let Some(why) = shim::obstacle(thread.host)
+        {
+            return Err(refused(why));
+        }
+        // A thread that does not stop can make that take longer than the first pin lasts.
+        if let Some(Stage::Ending) | None = self.table.pin(record.segment, FOR_CALL) {
+            return Ok(-i64::from(Errno::AGAIN.raw_os_error()));
+        }
         let (mut arguments, mut bytes): ([u64; 6], _) = (std::array::from_fn(|index| call.number(index)), record.bytes);
         if call.nr == SYS_MMAP {
             (bytes, arguments[3]) = (arguments[1], arguments[3] & !MAP_POPULATE);

@@ -5,21 +5,19 @@ use super::names::{Name, describe};
 use super::programs::open_files;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::obstacle::{descriptor, obstacle, summary};
+use dunlin_process::tracee::shim;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
-use dunlin_sys::procfs::{ProcDir, maps};
-use dunlin_sys::{pthread, vmcopy};
 use rustix::fs::{OFlags, SealFlags, fcntl_get_seals, fgetxattr};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 
 /// A file or System V memory with more content than this follows its processes as a segment. Less is compared in the freeze.
 const LARGE_BYTES: u64 = 16 << 20;
-/// How much of a memory is searched for mutexes.
-const SEARCHED_BYTES: u64 = 16 << 20;
 const TOGETHER: &str = "move all its processes together (--tree)";
 
 /// Memory that is a segment, or must become one, when some processes move.
@@ -141,8 +139,8 @@ impl Sharing {
                     all.iter()
                         .filter_map(|one| one.descriptor(memory).or_else(|| one.mapping(memory, name.as_ref()))),
                 );
-                let why = unfit(&file, name.as_ref())
-                    .or_else(|| inherits_priority(&file, host).filter(|_| !staying.is_empty()));
+                let why =
+                    unfit(&file, name.as_ref()).or_else(|| staying.first().and_then(|_| unknown_library(&all, memory)));
                 obstacles.extend(why.map(|why| obstacle(pid, "sharing", what, why, TOGETHER)));
             }
             // Memory that nobody leaves behind can also travel as a copy.
@@ -166,10 +164,9 @@ impl Sharing {
             true => one.mapping(memory, Some(name)),
             false => one.descriptor(memory),
         };
-        let has_mutex = || inherits_priority(&file, all.iter().find(|one| one.maps(memory))?.host);
         let why = all.iter().find_map(find).map(|found| summary(&[found]));
         why.or_else(|| unfit(&file, Some(name)))
-            .or_else(has_mutex)
+            .or_else(|| unknown_library(&all, memory))
             .map_or(Ok(()), Err)
     }
 
@@ -201,29 +198,10 @@ fn unfit(file: &File, name: Option<&Name>) -> Option<String> {
     Some(why.into())
 }
 
-/// Looks for a mutex with priority inheritance. A kernel cannot wait for one whose holder is on another node.
-///
-/// Other data can look like such a mutex. So it counts only if the program has the function that makes one.
-fn inherits_priority(file: &File, host: i32) -> Option<String> {
-    const FUNCTION: &[u8] = b"pthread_mutexattr_setprotocol";
-    let mut content = vec![0; file.metadata().ok()?.len().min(SEARCHED_BYTES) as usize];
-    file.read_exact_at(&mut content, 0).ok()?;
-    let (at, _) = pthread::candidates(&content)
-        .into_iter()
-        .find(|(_, head)| head.inherits_priority())?;
-    let (mappings, memory) = (
-        maps::parse(&ProcDir::process(host).bytes("maps").ok()?).ok()?,
-        vmcopy::open_mem(host).ok()?,
-    );
-    // The names of imported functions are in the first mapping of an ELF file.
-    let mut heads = mappings
-        .iter()
-        .filter(|m| m.has_file() && !m.shared && m.offset == 0 && !m.name.ends_with(b"/libc.so.6"));
-    let imports_it = heads.any(|head| {
-        let mut bytes = vec![0; head.length().min(1 << 20) as usize];
-        vmcopy::read(&memory, head.start, &mut bytes).is_ok()
-            && bytes.split(|byte| *byte == 0).any(|name| name == FUNCTION)
-    });
-    imports_it
-        .then(|| format!("the mutex at offset {at:#x} has priority inheritance, which does not work between nodes"))
+/// Why a process that has the memory mapped cannot get the shim that it needs. One process of each program is examined.
+fn unknown_library(all: &[Holdings], memory: Memory) -> Option<String> {
+    let mut programs = BTreeSet::new();
+    all.iter()
+        .filter(|one| one.maps(memory) && programs.insert(ProcDir::process(one.host).link("exe").ok()))
+        .find_map(|one| shim::obstacle(one.host).map(String::from))
 }

@@ -73,6 +73,11 @@ impl<'a> Injection<'a> {
         done
     }
 
+    /// The thread's TID on this machine.
+    pub(super) fn host_tid(&self) -> i32 {
+        self.pause.tid()
+    }
+
     /// Whether the thread is about to repeat this call, which was answered with [`ERESTARTNOINTR`]. If not, it has entered a
     /// signal handler, and repeats the call after that.
     pub fn repeats(&self, number: i64) -> bool {

@@ -4,6 +4,7 @@ use super::Local;
 use crate::segments::message::{SegmentBody, SegmentMsg};
 use dunlin_cluster::segment::{Access, Body, Now, PageMsg, SleeperAction, WordState, WordWatch};
 use dunlin_proto::ids::Slot;
+use dunlin_sys::pthread::OWNER_AT;
 use dunlin_sys::segment::PAGE;
 use std::io;
 use std::ops::Range;
@@ -40,6 +41,8 @@ impl Local {
             let state = self.word_state(word)?;
             self.sleepers.sleeps(now, word, value, state);
             self.note_mutex(word);
+            // A shim sleeps on another field of its mutex.
+            self.note_mutex(word.saturating_sub(OWNER_AT as u64));
         }
         self.act(now, None)
     }

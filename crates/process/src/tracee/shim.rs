@@ -1,0 +1,207 @@
+//! Puts the [shim](dunlin_sys::pthread::shim) for priority-inheriting (PI) mutexes into a running program, and switches it.
+//!
+//! The shim and the jumps to it are private memory of the process. So they move with it, children inherit them, and they need
+//! no daemon. The program works after each single write, and the next daemon completes what a killed one has begun.
+
+use super::injection::{Injection, refused};
+use super::pause::Pause;
+use super::stop::STOP_PATIENCE;
+use crate::error::CaptureError;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::maps::{self, Mapping};
+use dunlin_sys::pthread::shim::{self, OFF, ON, SIGNATURE};
+use dunlin_sys::pthread::sites::{self, Site};
+use dunlin_sys::vmcopy;
+use std::fs::File;
+use std::io;
+use std::time::{Duration, Instant};
+
+const PAGE: u64 = 4096;
+const SYS_MMAP: i64 = 9;
+const SYS_MADVISE: i64 = 28;
+const PROT_READ_EXEC: u64 = 5;
+/// MAP_PRIVATE, MAP_ANONYMOUS and MAP_FIXED_NOREPLACE.
+const MAP_FLAGS: u64 = 0x10_0022;
+const MADV_POPULATE_READ: u64 = 22;
+/// How many bytes of a mapping are searched for call sites, and in how many mappings.
+const MAX_CODE_BYTES: u64 = 16 << 20;
+const MAX_SEARCHED: usize = 4;
+/// How far the shim may be from the first call site.
+const REACH: u64 = (1 << 31) - 2 * MAX_CODE_BYTES;
+
+/// The address space of a process, and the PI calls in it.
+struct Code {
+    memory: File,
+    mappings: Vec<Mapping>,
+    /// Empty if the C library is unknown.
+    sites: Vec<Site>,
+}
+
+impl Code {
+    fn read(host: i32) -> io::Result<Code> {
+        let memory = vmcopy::open_mem_writable(host)?;
+        let mappings = maps::parse(&ProcDir::process(host).bytes("maps")?)?;
+        // A program without a C library may be linked statically.
+        let is_static = !mappings.iter().any(is_c_library);
+        let is_searched = |m: &&Mapping| m.execute && !m.shared && m.has_file() && (is_static || is_c_library(m));
+        let mut searched = mappings.iter().filter(is_searched).take(MAX_SEARCHED);
+        let sites = searched.find_map(|m| sites::find(&content(&memory, m, MAX_CODE_BYTES)?, m.start));
+        Ok(Code {
+            sites: sites.unwrap_or_default(),
+            memory,
+            mappings,
+        })
+    }
+
+    fn shim(&self) -> Option<u64> {
+        self.sites.iter().find_map(|site| site.shim)
+    }
+
+    fn is_on(&self, shim: u64) -> io::Result<bool> {
+        let mut head = [0; 1 + SIGNATURE.len()];
+        vmcopy::read(&self.memory, shim, &mut head)?;
+        match head[1..] == SIGNATURE {
+            true => Ok(head[0] == ON),
+            false => Err(io::Error::other("another tool has redirected its futex calls")),
+        }
+    }
+
+    /// Maps a shim that is off, within reach of an address. Returns its address.
+    fn add_shim(&self, thread: &Injection<'_>, near: u64) -> Result<u64, CaptureError> {
+        /// Another thread may take a free page first.
+        const TRIES: usize = 8;
+        for shim in free_pages(&self.mappings, near).into_iter().take(TRIES) {
+            if thread.attempt(SYS_MMAP, &[shim, PAGE, PROT_READ_EXEC, MAP_FLAGS, u64::MAX, 0])? == shim as i64 {
+                vmcopy::write(&self.memory, shim, &shim::page(shim, &self.sites))?;
+                return Ok(shim);
+            }
+        }
+        Err(refused("no page of code can be mapped near its C library"))
+    }
+}
+
+/// Switches on the shim of a stopped thread's process, which gets one if it has none. Returns `false` if its C library is
+/// unknown. Threads that are in a PI call already need [`restart_calls`].
+pub fn switch_on(thread: &Injection<'_>) -> Result<bool, CaptureError> {
+    let code = Code::read(thread.host)?;
+    let shim = match (code.shim(), code.sites.first()) {
+        (Some(shim), _) => shim,
+        (None, Some(site)) => code.add_shim(thread, site.address)?,
+        (None, None) => return Ok(false),
+    };
+    // After a move, the page may still be on another node.
+    thread.call(SYS_MADVISE, &[shim, PAGE, MADV_POPULATE_READ])?;
+    if code.is_on(shim)? {
+        return Ok(true);
+    }
+    if code.sites.iter().any(|site| site.shim.is_none()) {
+        // A running thread could fetch an instruction that is half written.
+        with_callers_stopped(thread, || {
+            let mut direct = code.sites.iter().enumerate().filter(|(_, site)| site.shim.is_none());
+            direct.try_for_each(|(index, site)| {
+                vmcopy::write(&code.memory, site.address, &shim::detour(shim, index, site))
+            })
+        })?;
+    }
+    vmcopy::write(&code.memory, shim, &[ON])?;
+    Ok(true)
+}
+
+/// Makes the other threads of a stopped thread's process leave their PI calls. They repeat them through the shim.
+pub fn restart_calls(thread: &Injection<'_>) -> Result<(), CaptureError> {
+    with_callers_stopped(thread, || Ok(()))
+}
+
+/// Lets the kernel handle the PI mutexes of a running process again.
+pub fn switch_off(host: i32) -> io::Result<()> {
+    let code = Code::read(host)?;
+    match code.shim() {
+        Some(shim) if code.is_on(shim)? => vmcopy::write(&code.memory, shim, &[OFF]),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Why a process must not share memory between nodes: it can make PI mutexes, and cannot get a shim.
+pub fn obstacle(host: i32) -> Option<&'static str> {
+    const FUNCTION: &[u8] = b"pthread_mutexattr_setprotocol";
+    const MAX_FILES: usize = 256;
+    let code = Code::read(host).ok().filter(|code| code.sites.is_empty())?;
+    // The names of imported functions are in the first mapping of an ELF file.
+    let is_head = |m: &&Mapping| m.has_file() && !m.shared && m.offset == 0 && !is_c_library(m);
+    let heads = code.mappings.iter().filter(is_head).take(MAX_FILES);
+    heads
+        .filter_map(|head| content(&code.memory, head, 1 << 20))
+        .any(|bytes| bytes.split(|byte| *byte == 0).any(|name| name == FUNCTION))
+        .then_some(
+            "the program can make mutexes with priority inheritance, and its C library is not a known build of glibc",
+        )
+}
+
+/// Calls `work` while the other threads are stopped that run or are in a PI call.
+fn with_callers_stopped(thread: &Injection<'_>, work: impl FnOnce() -> io::Result<()>) -> Result<(), CaptureError> {
+    let (mut pauses, threads) = (Vec::new(), ProcDir::process(thread.host).threads()?);
+    let mut others = threads.into_iter().filter(|tid| *tid != thread.host_tid());
+    let stopped = others.try_for_each(|tid| stop_caller(thread.host, tid).map(|pause| pauses.extend(pause)));
+    let done = stopped.and_then(|()| Ok(work()?));
+    for pause in pauses {
+        // This fails only if the thread was killed.
+        let _ = pause.end();
+    }
+    done
+}
+
+/// Stops a thread, unless it ends or sleeps in another call.
+fn stop_caller(process: i32, tid: i32) -> Result<Option<Pause>, CaptureError> {
+    let (dir, deadline) = (ProcDir::thread(process, tid), Instant::now() + STOP_PATIENCE);
+    let must_stop = || may_be_in_call(&dir) && !dir.is_exiting();
+    while must_stop() {
+        match Pause::begin(tid) {
+            // Init traces a thread for a moment after a clone(2).
+            Err(_) if Instant::now() < deadline || !must_stop() => std::thread::sleep(Duration::from_millis(1)),
+            stopped => return stopped.map(Some),
+        }
+    }
+    Ok(None)
+}
+
+fn may_be_in_call(thread: &ProcDir) -> bool {
+    let text = thread.text("syscall").unwrap_or_default();
+    match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+        ["running"] => true,
+        ["202", _, operation, ..] => u64::from_str_radix(operation.trim_start_matches("0x"), 16)
+            .is_ok_and(|operation| sites::is_pi_operation(operation as i32)),
+        _ => false,
+    }
+}
+
+fn is_c_library(mapping: &Mapping) -> bool {
+    let file = mapping.name.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    let names = ["libc.so", "libc-2.", "libpthread", "ld-musl"];
+    names.iter().any(|name| file.starts_with(name.as_bytes()))
+}
+
+fn content(memory: &File, mapping: &Mapping, max_bytes: u64) -> Option<Vec<u8>> {
+    let mut bytes = vec![0; mapping.length().min(max_bytes) as usize];
+    vmcopy::read(memory, mapping.start, &mut bytes).ok().map(|()| bytes)
+}
+
+/// Free pages within reach of an address, the best first. None is in the way of the heap or right below the stack.
+///
+/// A program may count on a hole that it has made. It is least likely to have made a large gap above its libraries.
+fn free_pages(mappings: &[Mapping], near: u64) -> Vec<u64> {
+    const LARGE_GAP: u64 = 16 << 20;
+    let lowest = mappings.first().and_then(|first| first.start.checked_sub(PAGE));
+    let mut pages = Vec::from_iter(lowest.map(|page| (false, page)));
+    for (below, above) in mappings.iter().zip(mappings.iter().skip(1)) {
+        let gap = above.start.saturating_sub(below.end);
+        let is_large = gap >= LARGE_GAP;
+        if is_large && below.end > near && below.name != b"[heap]" {
+            pages.push((false, below.end));
+        } else if gap > 0 && above.name != b"[stack]" {
+            pages.push((true, above.start - PAGE));
+        }
+    }
+    pages.retain(|(_, page)| page.abs_diff(near) < REACH);
+    pages.sort_by_key(|(is_hole, page)| (*is_hole, page.abs_diff(near)));
+    pages.into_iter().map(|(_, page)| page).collect()
+}
