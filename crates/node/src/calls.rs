@@ -35,7 +35,7 @@ use dunlin_proto::peer::Caller;
 use dunlin_sys::foothold::{Table, take_descriptor};
 use dunlin_sys::namespace;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::procfs::status::Status;
+use dunlin_sys::procfs::status::{Ids, Status};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::vmcopy::{self, Span};
 use rustix::io::Errno;
@@ -165,23 +165,16 @@ impl Call {
 
     /// The caller's effective user and groups, and its capabilities in the nest.
     pub fn rights(&self) -> io::Result<Rights> {
-        self.rights_by(1)
+        self.rights_by(Ids::Effective)
     }
 
     /// Like [`Call::rights`], with the user and group that count for files. See setfsuid(2).
     pub fn file_rights(&self) -> io::Result<Rights> {
-        self.rights_by(3)
+        self.rights_by(Ids::Files)
     }
 
-    fn rights_by(&self, column: usize) -> io::Result<Rights> {
-        let status = self.status()?;
-        let is_nests = self.is_in_nests(NamespaceKind::User)?;
-        Ok(Rights {
-            user: status.uids[column],
-            group: status.gids[column],
-            groups: status.groups,
-            capabilities: if is_nests { status.capabilities[2] } else { 0 },
-        })
+    fn rights_by(&self, ids: Ids) -> io::Result<Rights> {
+        Ok(self.status()?.rights(ids, self.is_in_nests(NamespaceKind::User)?))
     }
 
     /// Reads the caller's memory as its call would: this fails where the caller may not read.

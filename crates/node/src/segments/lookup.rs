@@ -15,7 +15,7 @@ use dunlin_nest::shm;
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, status::Ids};
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -82,7 +82,7 @@ impl Sharing {
         let name = shm::name_in(&path).filter(|_| directory().is_ok_and(|found| found.dev() == self.names.device));
         let Some(name) = name else { return Ok(()) };
         let is_exclusive = flags.contains(OFlags::CREATE | OFlags::EXCL);
-        let rights = (!is_exclusive).then(|| self.rights_of(host)).transpose()?;
+        let rights = (!is_exclusive).then(|| self.file_rights(host)).transpose()?;
         let wanted = FindMemory {
             key: MemoryKey::File(name.to_vec()),
             rights,
@@ -96,10 +96,10 @@ impl Sharing {
     }
 
     /// Prepares the shmat(2) of a task.
-    pub(super) fn look_up_system_v(&self, host: i32, id: i32) -> Result<(), Errno> {
+    pub(super) fn look_up_system_v(&self, rights: Rights, id: i32) -> Result<(), Errno> {
         let wanted = FindMemory {
             key: MemoryKey::SystemV(id),
-            rights: Some(self.rights_of(host)?),
+            rights: Some(rights),
         };
         self.look_up(&wanted, None).map(drop)
     }
@@ -218,19 +218,9 @@ impl Sharing {
             })
     }
 
-    fn rights_of(&self, host: i32) -> Result<Rights, Errno> {
+    fn file_rights(&self, host: i32) -> Result<Rights, Errno> {
         let status = ProcDir::process(host).status().map_err(|_| Errno::SRCH)?;
-        let capabilities = if self.names.has_namespace(host, "user") {
-            status.capabilities[2]
-        } else {
-            0
-        };
-        Ok(Rights {
-            user: status.uids[3],
-            group: status.gids[3],
-            groups: status.groups,
-            capabilities,
-        })
+        Ok(status.rights(Ids::FileSystem, self.names.has_namespace(host, "user")))
     }
 }
 

@@ -59,7 +59,7 @@ impl Sharing {
             SYS_OPENAT => return self.look_up_file(host, call.number(1), call.number(2) as u32),
             SYS_MMAP => file_at(host, call.number(4) as i32),
             SYS_SHMAT if self.names.has_namespace(host, "ipc") => {
-                self.look_up_system_v(host, call.number(0) as i32)?;
+                self.look_up_system_v(call.rights().map_err(|_| Errno::SRCH)?, call.number(0) as i32)?;
                 Some(Memory::SystemV(call.number(0) as i32))
             }
             SYS_SHMDT => self.attached_at(host, call.number(0)).first().map(|place| place.memory),

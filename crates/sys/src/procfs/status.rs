@@ -1,6 +1,7 @@
 //! Parses `status`: credentials, signals, and the PIDs in each PID namespace.
 
 use super::{ParseError, parse_error};
+use crate::rights::Rights;
 
 /// The fields of `status` that dunlin needs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -53,7 +54,26 @@ pub struct Status {
     pub thread_features: String,
 }
 
+/// Which user and group of a task count. See credentials(7).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ids {
+    /// Those for System V objects.
+    Effective = 1,
+    /// Those for files.
+    FileSystem = 3,
+}
+
 impl Status {
+    /// The rights of the task. Its capabilities count only if it is in the user namespace of the object.
+    pub fn rights(&self, ids: Ids, is_in_namespace: bool) -> Rights {
+        Rights {
+            user: self.uids[ids as usize],
+            group: self.gids[ids as usize],
+            groups: self.groups.clone(),
+            capabilities: if is_in_namespace { self.capabilities[2] } else { 0 },
+        }
+    }
+
     /// Parses a whole `status` file.
     pub fn parse(text: &str) -> Result<Status, ParseError> {
         let mut status = Status {
