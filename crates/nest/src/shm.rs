@@ -8,6 +8,8 @@ pub const SYS_SHMAT: i64 = 30;
 pub const SYS_SHMCTL: i64 = 31;
 /// That of shmdt(2).
 pub const SYS_SHMDT: i64 = 67;
+/// That of link(2). The new path is its second argument, like the path of openat(2).
+pub const SYS_LINK: i64 = 86;
 /// That of openat(2).
 pub const SYS_OPENAT: i64 = 257;
 
@@ -31,6 +33,12 @@ pub fn name_in(path: &[u8]) -> Option<&[u8]> {
 /// Whether this is one component of a path, which names a file.
 pub fn is_name(name: &[u8]) -> bool {
     !name.contains(&b'/') && !matches!(name, b"" | b"." | b"..")
+}
+
+/// Whether Python's `multiprocessing` has drawn this name of a semaphore at random, from 37 to the power of 8. It does that
+/// for each lock, so other nodes are not asked before such a name is made.
+pub fn is_random(name: &[u8]) -> bool {
+    name.strip_prefix(b"sem.mp-").is_some_and(|drawn| drawn.len() == 8)
 }
 
 /// Reads the path that a task has at an address. This waits if its page is on another node. Empty if it cannot be read.

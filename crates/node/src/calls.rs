@@ -15,7 +15,7 @@
 //! | clone, clone3, fork, vfork | none: they make tasks of the nest | `nest/src/init/steer.rs` |
 //! | kill, tkill, tgkill, rt_sigqueueinfo, rt_tgsigqueueinfo, pidfd_open | a process, in the caller's PID namespace | `signals/notified.rs` |
 //! | madvise with MADV_REMOVE or MADV_RELEASE_CONSISTENCY | none | `moves/advice.rs` |
-//! | mmap with MAP_SHARED, shmat, shmdt, the openat of shm_open(3) | memory, by the caller's descriptors, IPC namespace or root | `segments/notified.rs` |
+//! | mmap with MAP_SHARED, shmat, shmdt, the openat of shm_open(3), the link of sem_open(3) | memory, by the caller's descriptors, IPC namespace or root | `segments/notified.rs` |
 //! | semget, msgget, shmget | a key, in the caller's IPC namespace | `ipc/keys.rs` |
 //! | semop, semtimedop, semctl, msgsnd, msgrcv, msgctl, shmctl | an id, in the caller's IPC namespace | `ipc/forward.rs` |
 //! | semctl, msgctl, shmctl that list objects | an index, in the caller's IPC namespace | `ipc/listing.rs` |
@@ -170,7 +170,7 @@ impl Call {
 
     /// Like [`Call::rights`], with the user and group that count for files. See setfsuid(2).
     pub fn file_rights(&self) -> io::Result<Rights> {
-        self.rights_by(Ids::Files)
+        self.rights_by(Ids::FileSystem)
     }
 
     fn rights_by(&self, ids: Ids) -> io::Result<Rights> {

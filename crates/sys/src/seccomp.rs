@@ -82,6 +82,10 @@ const SHM_OPEN_FLAGS: u32 =
     (libc::O_ACCMODE | libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC | libc::O_CLOEXEC | libc::O_NONBLOCK) as u32
         | 0o100_000;
 
+/// link(2) is notified if its paths are less than this many bytes apart. sem_open(3) names a new semaphore by that call,
+/// and has both paths in its stack frame.
+const SEM_OPEN_DISTANCE: u32 = 1024;
+
 /// The parameters of the filter program.
 #[derive(Debug, Clone, Copy)]
 pub struct Filter {
@@ -156,6 +160,7 @@ impl Filter {
         p.jump_if(JUMP_EQ, IO_URING_SETUP, Label::Refused);
         p.jump_if(JUMP_EQ, FCNTL.0, Label::Fcntl);
         p.jump_if(JUMP_EQ, MADVISE, Label::Madvise);
+        p.jump_if(JUMP_EQ, libc::SYS_link as u32, Label::Link);
         for nr in [libc::SYS_shmat, libc::SYS_shmdt] {
             p.jump_if(JUMP_EQ, nr as u32, Label::Notify);
         }
@@ -180,6 +185,14 @@ impl Filter {
         p.load(ARG2_LOW);
         p.op(AND, !SHM_OPEN_FLAGS);
         p.jump_if(JUMP_EQ, libc::O_NOFOLLOW as u32, Label::Notify);
+        p.ret(RET_ALLOW);
+        p.place(Label::Link);
+        p.load(ARG0_LOW);
+        p.op(TAX, 0);
+        p.load(ARG1_LOW);
+        p.op(SUB_X, 0);
+        p.jump_if(JUMP_GT, SEM_OPEN_DISTANCE.wrapping_neg(), Label::Notify);
+        p.jump_unless(JUMP_GE, SEM_OPEN_DISTANCE, Label::Notify);
         p.ret(RET_ALLOW);
         p.place(Label::Madvise);
         p.load(ARG2_LOW);

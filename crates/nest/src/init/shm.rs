@@ -6,7 +6,7 @@
 
 use super::outbox::Outbox;
 use crate::mqueue::may_be_stand_in;
-use crate::shm::{self, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMCTL, SYS_SHMDT};
+use crate::shm::{self, SYS_LINK, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMCTL, SYS_SHMDT};
 use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::mqueue::DESCRIPTOR_CALLS;
 use dunlin_sys::ipc::operation::Operation;
@@ -57,7 +57,7 @@ impl Gate {
                 false
             }
             SYS_SHMCTL => dunlin_sys::sysv::exists(call.args[0] as i32),
-            SYS_OPENAT => return self.queue(call),
+            SYS_OPENAT | SYS_LINK => return self.queue(call),
             nr if DESCRIPTOR_CALLS.contains(&nr) => {
                 !(self.has_stand_ins.load(Ordering::SeqCst) && may_be_stand_in(call.tid, call.args[0] as i32))
             }
@@ -97,8 +97,9 @@ impl Gate {
                     .symlink_metadata()
                     .is_err()
             };
-            let needs_daemon =
-                shm::name_in(&path).is_some_and(|name| self.is_open.load(Ordering::SeqCst) || is_missing(name));
+            let needs_daemon = shm::name_in(&path)
+                .filter(|name| i64::from(call.nr) != SYS_LINK || !shm::is_random(name))
+                .is_some_and(|name| self.is_open.load(Ordering::SeqCst) || is_missing(name));
             lock(&self.readers).busy -= 1;
             match self.listener.get() {
                 Some(listener) if !needs_daemon => drop(listener.answer(call.id, Answer::Continue)),

@@ -71,7 +71,7 @@ impl Sharing {
         services.add(self, |sharing, _, wanted: FindMemory| Ok(sharing.offer(&wanted)));
     }
 
-    /// Prepares the openat(2) of a task, if the path at `address` is in the nest's /dev/shm.
+    /// Prepares the openat(2) or link(2) of a task, if the path at `address` is in the nest's /dev/shm.
     pub(super) fn look_up_file(&self, host: i32, address: u64, flags: u32) -> Result<(), Errno> {
         let (path, flags) = (shm::read_path(host, address), OFlags::from_bits_retain(flags));
         let directory = || {

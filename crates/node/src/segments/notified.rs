@@ -9,13 +9,14 @@ use super::records::{KeptSegment, Stage};
 use super::table::FOR_CALL;
 use crate::calls::{Call, Handler};
 use dunlin_nest::Response;
-use dunlin_nest::shm::{SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMDT};
+use dunlin_nest::shm::{SYS_LINK, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMDT};
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::tracee::injection::{ERESTARTNOINTR, Injection, refused};
 use dunlin_process::tracee::shim;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::segment::PAGE;
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -46,7 +47,7 @@ pub fn handler(sharing: Arc<Sharing>) -> Handler {
         );
     };
     Handler {
-        numbers: &[SYS_MMAP, SYS_SHMAT, SYS_SHMDT, SYS_OPENAT],
+        numbers: &[SYS_MMAP, SYS_SHMAT, SYS_SHMDT, SYS_OPENAT, SYS_LINK],
         take: Box::new(take),
     }
 }
@@ -57,6 +58,7 @@ impl Sharing {
         let host = call.host().map_err(|_| Errno::SRCH)?;
         let memory = match call.nr {
             SYS_OPENAT => return self.look_up_file(host, call.number(1), call.number(2) as u32),
+            SYS_LINK => return self.look_up_file(host, call.number(1), (OFlags::CREATE | OFlags::EXCL).bits()),
             SYS_MMAP => file_at(host, call.number(4) as i32),
             SYS_SHMAT if self.names.has_namespace(host, "ipc") => {
                 self.look_up_system_v(call.rights().map_err(|_| Errno::SRCH)?, call.number(0) as i32)?;

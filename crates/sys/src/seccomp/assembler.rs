@@ -35,6 +35,7 @@ pub(super) enum Label {
     Madvise,
     Mmap,
     Openat,
+    Link,
     InvalidArgument,
 }
 

@@ -119,7 +119,13 @@ fn other_calls_are_decided_by_their_number_alone() {
     let listed = |n: u32| {
         let tasks = CLONES.iter().chain(&PID_CALLS).map(|(nr, _)| *nr);
         let system_v = ipc::KeyQuery::CALLS.into_iter().chain(ipc::operation::Operation::CALLS);
-        let memory = [libc::SYS_mmap, libc::SYS_shmat, libc::SYS_shmdt, libc::SYS_openat];
+        let memory = [
+            libc::SYS_mmap,
+            libc::SYS_shmat,
+            libc::SYS_shmdt,
+            libc::SYS_openat,
+            libc::SYS_link,
+        ];
         tasks
             .chain(PORT_CALLS)
             .chain(system_v)
