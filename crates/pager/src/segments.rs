@@ -11,6 +11,7 @@ mod journal;
 mod link;
 mod local;
 mod message;
+mod pins;
 mod priority;
 mod space;
 mod threads;

@@ -4,6 +4,7 @@
 //! it stays longer. Otherwise two writers would be busy with nothing but passing the page.
 
 mod demand;
+mod pins;
 mod stays;
 
 use super::repeat::Repeat;
@@ -82,6 +83,8 @@ pub struct Member {
     /// What threads wait for, and when to ask again.
     wanted: BTreeMap<u64, (Access, Repeat)>,
     stays: Stays,
+    /// The pages that must stay, by the number of their reader.
+    pins: BTreeMap<u64, Range<u64>>,
     /// The members that have died. The manager may hear of it later, and have a page sent to one of them.
     dead: BTreeSet<Slot>,
     /// Messages that must wait until their page has stayed long enough.
@@ -114,6 +117,7 @@ impl Member {
                 .collect(),
             wanted: BTreeMap::new(),
             stays: Stays::default(),
+            pins: BTreeMap::new(),
             dead: BTreeSet::new(),
             delayed: BTreeMap::new(),
             actions: VecDeque::new(),
@@ -308,7 +312,7 @@ impl Member {
         let order = turn.cmp(&held.turn);
         if let Body::Drop | Body::Pass { .. } = body
             && order == Ordering::Greater
-            && let Some(until) = self.stays.until(now, page)
+            && let Some(until) = self.stays.until(now, page).or_else(|| self.pinned_until(now, message))
         {
             self.delayed.insert(page, (until, from, message));
             return;

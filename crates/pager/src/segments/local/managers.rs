@@ -64,6 +64,13 @@ impl Local {
         true
     }
 
+    /// See [`Member::pin`](dunlin_cluster::segment::Member::pin). `None` while the memory lags behind the state machine.
+    pub(in crate::segments) fn pin(&mut self, now: Now, reader: u64, pages: Range<u64>) -> io::Result<Option<u64>> {
+        let missing = self.member.pin(now, reader, pages);
+        self.act(now, None)?;
+        Ok(self.stall.is_none().then_some(missing))
+    }
+
     /// Whether all pages are in the memory of this node, and of no other.
     pub(in crate::segments) fn is_whole(&self) -> bool {
         self.stall.is_none() && self.member.runs(1, |access| access != Some(Access::Write)).is_empty()

@@ -1,0 +1,81 @@
+//! Keeps pages on this node while the kernel reads them without page faults, as it does for read(2).
+//!
+//! A reader pins its pages in ascending order. So readers on several nodes never wait for each other in a circle.
+
+use super::Member;
+use crate::segment::{Access, Body, Now, PageMsg};
+use std::ops::Range;
+use std::time::Duration;
+
+/// How often a message that waits for a pinned page is looked at.
+const RETRY: Duration = Duration::from_micros(500);
+/// How many pages a reader asks for at once.
+const AHEAD: u64 = 64;
+
+impl Member {
+    /// Pins these pages up to the first one that is not here, and asks for that. Returns the first page that the reader
+    /// still waits for, or the end of the range. Must be repeated with the same pages until it returns the end.
+    pub fn pin(&mut self, now: Now, reader: u64, pages: Range<u64>) -> u64 {
+        let end = pages.end.min(self.pages);
+        let mut pinned = self.pins.remove(&reader).unwrap_or(pages.start..pages.start);
+        let mut missing = pinned.clone().next_back().filter(|last| self.access(*last).is_none());
+        // A page that another node waits for leaves first. Otherwise overlapping readers could keep it for ever.
+        while missing.is_none() && pinned.end < end && !self.delayed.contains_key(&pinned.end) {
+            missing = Some(pinned.end).filter(|page| self.access(*page).is_none());
+            pinned.end += 1;
+        }
+        let next = missing.unwrap_or(pinned.end);
+        self.pins.insert(reader, pinned);
+        for page in next..end.min(next.saturating_add(AHEAD)) {
+            self.fetch(now, page, Access::Read);
+        }
+        if next < end { next } else { pages.end }
+    }
+
+    /// Lets the pages of a reader go.
+    pub fn unpin(&mut self, reader: u64) {
+        self.pins.remove(&reader);
+    }
+
+    /// When to look at a message again, if it would take a pinned page away.
+    pub(super) fn pinned_until(&self, now: Now, PageMsg { page, body, .. }: PageMsg) -> Option<Now> {
+        let is_copied = matches!(
+            body,
+            Body::Pass {
+                access: Access::Read,
+                ..
+            }
+        );
+        let is_pinned = self.pins.values().any(|pages| pages.contains(&page)) && self.access(page).is_some();
+        (is_pinned && !is_copied).then_some(now + RETRY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dunlin_proto::ids::Slot;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn a_page_stays_for_its_reader_and_not_for_later_ones() {
+        let (now, manager) = (Now::ZERO, Slot(1));
+        let mut member = Member::restore(now, 3, manager, true, BTreeMap::new(), BTreeMap::new(), |_| true);
+        assert_eq!(member.pin(now, 1, 0..3), 3);
+        member.receive(
+            now,
+            manager,
+            PageMsg {
+                page: 1,
+                turn: 1,
+                body: Body::Drop,
+            },
+        );
+        member.tick(RETRY);
+        assert!(member.access(1).is_some());
+        assert_eq!(member.pin(RETRY, 2, 0..3), 1);
+        member.unpin(1);
+        member.tick(2 * RETRY);
+        assert_eq!((member.access(1), member.pin(2 * RETRY, 2, 0..3)), (None, 1));
+    }
+}
