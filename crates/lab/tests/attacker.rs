@@ -66,7 +66,7 @@ fn files_planted_on_another_node_gain_a_user_nothing() {
     let lab = Lab::up("attacker", &Options::default());
     let mut broken = Vec::new();
     for (thing, promise) in PROMISES {
-        // Each nest has its own /dev/shm.
+        // A directory in /dev/shm belongs to one node.
         let place = ["/dev/shm/attacker", &secrets];
         let planted = as_user(&lab, "n2", &program, &["plant", thing, place[0], place[1]]).wait();
         assert_eq!(planted.status, ExitStatus::Code(0), "{planted:?}");

@@ -62,7 +62,7 @@ fn memory_that_a_staying_process_shares_is_refused_by_its_name() {
 fn a_file_that_is_there_already_is_refused_by_its_name() {
     let (lab, workshop, mut program) = one("taken");
     program.ask("f = open('/dev/shm/taken', 'w+')");
-    // Each nest has its own /dev/shm.
+    // Other nodes do not see an empty file.
     let other = spec_in(&workshop.subdir("other"), &["sh", "-c", "echo other > /dev/shm/taken"]);
     assert_eq!(lab.node("n2").run_as(other).wait().status, ExitStatus::Code(0));
     let Err(NotMoved::Refused(obstacles)) = lab.move_as(request(program.pid, "n2")) else {

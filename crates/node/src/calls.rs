@@ -28,7 +28,7 @@ mod crew;
 
 use crate::directory::Directory;
 use crate::processes::NamespaceKind;
-use crew::Crew;
+pub(crate) use crew::Crew;
 use dunlin_nest::Response;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::Caller;

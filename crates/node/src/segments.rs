@@ -5,19 +5,25 @@
 //! with a *replica*: memory of the same size and [name](names), without pages. [`upkeep`] makes ordinary memory of a segment
 //! again when one node is left.
 //!
+//! Files in /dev/shm of other nodes show as [`placeholders`]. Calls on those and on segments wait at the [`gate`].
+//!
 //! Init has copies of all descriptors. If this daemon dies, programs wait at the next page that is elsewhere, and the
 //! next daemon goes on.
 
 mod adoption;
+mod descriptors;
 mod forecast;
+mod gate;
 mod heirs;
 mod holders;
 mod joining;
 mod lifetime;
+mod listings;
 mod lookup;
 mod names;
 pub mod notified;
 mod obstacles;
+mod placeholders;
 mod programs;
 mod records;
 mod relaxed;
@@ -67,12 +73,15 @@ pub struct Sharing {
     engine: Arc<Segments>,
     table: Table,
     names: Names,
+    gate: gate::Gate,
+    listings: Mutex<listings::Listings>,
+    placeholders: placeholders::Placeholders,
     alarm: Arc<Alarm>,
     /// What `dunlin ps` shows.
     pub segments_of: Arc<SegmentsOf>,
     /// Held while the processes of a segment are attached or detached.
     adopting: Mutex<()>,
-    /// Held while a segment is added to the table or removed from it.
+    /// Held while a segment or a placeholder is added or removed.
     changing: Mutex<()>,
     /// The processes that this module is stopping, by their PID on this machine, each with the thread that makes calls.
     injected: Mutex<BTreeMap<i32, Option<Pid>>>,
@@ -141,6 +150,9 @@ impl Sharing {
         Ok(Arc::new(Sharing {
             engine: Segments::start(here, Arc::new(daemon))?,
             names: Names::of(&nest)?,
+            gate: gate::Gate::of(&nest)?,
+            listings: Mutex::new(listings::Listings::new()),
+            placeholders: placeholders::Placeholders::of(&nest)?,
             here,
             nest,
             peers,
@@ -162,6 +174,8 @@ impl Sharing {
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
         self.serve_joins(services);
         self.serve_lookups(services);
+        self.serve_listings(services);
+        self.serve_changes(services);
         self.serve_upkeep(services);
         self.serve_heirs(services);
         self.serve_holders(services);
@@ -178,7 +192,7 @@ impl Sharing {
         self.repeat("segment heirs", Sharing::follow_deaths)?;
         self.repeat("mutex holders", move |sharing| holders.check(sharing))?;
         let _ = self.upkeep.set(self.repeat("segment upkeep", Sharing::tidy)?);
-        Ok(())
+        self.follow_names()
     }
 
     /// Starts a thread that calls `work` until the daemon ends. `work` returns the longest pause before the next call.

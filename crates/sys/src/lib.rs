@@ -30,6 +30,7 @@ pub mod open_files;
 pub mod pagemap;
 pub mod peergroups;
 pub mod pidfd;
+pub mod placeholder;
 pub mod probe;
 pub mod procfs;
 pub mod pthread;

@@ -151,6 +151,17 @@ impl ProcDir {
         self.numbers("task")
     }
 
+    /// The number and the arguments of the system call in which a task sleeps. `None` if it runs, or is in no call.
+    pub fn call(&self) -> Option<(i64, [u64; 6])> {
+        let text = self.text("syscall").ok()?;
+        let mut words = text.split_ascii_whitespace();
+        let (number, mut arguments) = (words.next()?.parse().ok()?, [0; 6]);
+        for argument in &mut arguments {
+            *argument = u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok()?;
+        }
+        Some((number, arguments))
+    }
+
     /// Reads and parses `status`.
     pub fn status(&self) -> io::Result<status::Status> {
         Ok(status::Status::parse(&self.text("status")?)?)

@@ -345,6 +345,16 @@ fn blocked_signals(lab: &Lab, node: &str, pid: Pid) -> Vec<String> {
     masks.collect()
 }
 
+/// The placeholder of the family's file in /dev/shm does not count while it has its name.
 fn descriptors_of_init(lab: &Lab, node: &str) -> usize {
-    numbers_in(&format!("/proc/{}/fd", init_of(lab, node))).len()
+    use std::os::unix::fs::MetadataExt;
+    let init = init_of(lab, node);
+    let identity = |path: &str| {
+        std::fs::metadata(format!("/proc/{init}/{path}"))
+            .ok()
+            .map(|meta| (meta.dev(), meta.ino()))
+    };
+    let (numbers, note) = (numbers_in(&format!("/proc/{init}/fd")), identity("root/dev/shm/note"));
+    let has_note = note.is_some() && numbers.iter().any(|number| identity(&format!("fd/{number}")) == note);
+    numbers.len() - usize::from(has_note)
 }

@@ -1,5 +1,6 @@
 //! Processes that leave others which share their memory. All go on with the same memory, on any number of nodes.
 
+mod files;
 mod futexes;
 mod inheritance;
 mod named;

@@ -39,7 +39,7 @@ fn a_process_leaves_memory_of_every_kind_and_returns() {
     assert_eq!(child.ask("libc.shmdt(at(ms[2])), attachments()"), "(0, [1])");
     let mut other = sharer(&lab, "n2", &workshop, "other");
     lab.until("an empty node", |_| {
-        other.ask("os.listdir('/dev/shm'), attachments()") == "([], [])"
+        other.ask("[file.stat().st_blocks for file in os.scandir('/dev/shm')], attachments()") == "([0], [])"
     });
 }
 
@@ -81,7 +81,7 @@ fn new_mappings_and_new_processes_see_the_same_memory() {
     run(&mut parent, "ms[3][1] = 1");
     assert_eq!(child.answer(), "done");
 
-    run(&mut child, "os.read(shm_open('/one'), 1)");
+    run(&mut child, "os.write(shm_open('/one'), b'x')");
     lab.until("a warning", |_| {
         printed(&lab, &["events"]).contains("/dev/shm/one through a descriptor")
     });

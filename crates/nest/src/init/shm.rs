@@ -92,10 +92,8 @@ impl Gate {
             };
             let path = shm::read_path(call.tid as i32, call.args[1]);
             let is_missing = |name| {
-                Path::new(shm::DIRECTORY)
-                    .join(OsStr::from_bytes(name))
-                    .symlink_metadata()
-                    .is_err()
+                let path = Path::new(shm::DIRECTORY).join(OsStr::from_bytes(name));
+                path.symlink_metadata().is_err() || dunlin_sys::placeholder::is_at(&path)
             };
             let needs_daemon = shm::name_in(&path)
                 .filter(|name| i64::from(call.nr) != SYS_LINK || !shm::is_random(name))

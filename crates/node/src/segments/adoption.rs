@@ -43,7 +43,7 @@ impl Sharing {
     pub fn share(&self, candidate: &Candidate) -> Result<SegmentId, CaptureError> {
         let (memory, (host, place)) = (candidate.memory, candidate.mapped);
         let open = || match &candidate.name {
-            Some(name) => self.names.open(memory, name),
+            Some(name) => self.gate.watch(self.names.open(memory, name)?),
             None => Ok(Opened {
                 memory,
                 file: place.open(host)?,

@@ -3,7 +3,7 @@
 //! A node tells the manager each time that it is about to use a segment. So the manager never ends a segment because of
 //! answers that a move has overtaken.
 
-use super::names::{Name, describe};
+use super::names::{Name, Opened, describe};
 use super::records::Stage;
 use super::table::FOR_MOVE;
 use super::upkeep::TidySegments;
@@ -116,8 +116,7 @@ impl Sharing {
             self.begin_forwarding()?;
         }
         let made = self
-            .names
-            .make(name.as_ref(), bytes)
+            .memory_for(name.as_ref(), bytes)
             .map_err(|error| not_made(name.as_ref(), &error));
         let begun = made.and_then(|opened| {
             if is_relaxed && name.is_none() {
@@ -125,15 +124,31 @@ impl Sharing {
             }
             let memory = opened.memory;
             self.begin(segment, manager, opened, name, Stage::Joining)
-                .or_else(|error| self.names.remove(memory).and(Err(error)))
+                .or_else(|error| {
+                    self.discard_placeholder(memory)?;
+                    self.names.remove(memory).and(Err(error))
+                })
         });
         self.end_forwarding().and(begun)
+    }
+
+    fn memory_for(&self, name: Option<&Name>, bytes: u64) -> io::Result<Opened> {
+        let Some(file @ Name::File { .. }) = name else {
+            return self.names.make(name, bytes);
+        };
+        match self.claim_placeholder(file, bytes)? {
+            Some(opened) => Ok(opened),
+            None => self.gate.watch(self.names.make(name, bytes)?),
+        }
     }
 
     /// Lets the programs of this node find a replica.
     pub(super) fn publish(&self, segment: SegmentId) -> io::Result<()> {
         let _changing = lock(&self.changing);
         if let Some(name) = self.table.get(segment).and_then(|record| record.name) {
+            if let Name::File { name, .. } = &name {
+                self.free_name(name)?;
+            }
             self.names
                 .publish(&name, &self.file_of(segment)?)
                 .map_err(|error| not_made(Some(&name), &error))?;

@@ -16,13 +16,14 @@ use dunlin_sys::uffd::Uffd;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
 /// The most segments of a node. Each takes six descriptors of the daemon.
 const MAX_SEGMENTS: usize = 1024;
 
 impl Sharing {
     /// Serves again what an earlier daemon has served. Until then, its programs wait for pages.
-    pub fn restore(&self) -> io::Result<()> {
+    pub fn restore(self: &Arc<Self>) -> io::Result<()> {
         for Entry { record, fds, .. } in self.nest.shelf::<KeptSegment>().all()? {
             let segment = record.segment;
             if let Err(error) = self.take_up(record, fds) {
@@ -40,6 +41,7 @@ impl Sharing {
             }
         }
         self.alarm.processes_changed();
+        self.serve_gate()?;
         self.end_forwarding()
     }
 
@@ -73,6 +75,7 @@ impl Sharing {
         let attachment = record
             .name
             .as_ref()
+            .filter(|name| matches!(name, Name::SystemV(_)))
             .and_then(|name| self.names.open(record.memory, name).ok()?.attachment);
         self.add(record, memory, Journal::take_up(tape, pages)?, attachment)
     }
@@ -126,7 +129,7 @@ impl Sharing {
         journal: Journal,
         attachment: Option<Attachment>,
     ) -> io::Result<()> {
-        self.watch_accesses(&record, memory.file(), true);
+        self.placeholders.release(record.memory, memory.file())?;
         self.engine.add(record.segment, memory, journal)?;
         self.table.insert(record, attachment);
         Ok(())
@@ -154,23 +157,26 @@ impl Sharing {
     }
 
     /// Stops to serve a segment in the stage `Ending`. If all its pages are here, it is ordinary memory from now on.
-    /// Otherwise nobody here uses it, and it loses its name. After an error, this must be called again.
+    /// Otherwise nobody here uses it, and it loses its name or becomes a placeholder.
+    /// After an error, this must be called again.
     pub(super) fn end(&self, segment: SegmentId) -> io::Result<()> {
         let _adopting = lock(&self.adopting);
         let (Some(record), Some(state)) = (self.table.get(segment), self.state_of(segment)) else {
             return Ok(());
         };
         self.enter(segment, Stage::Ending)?;
-        if self.engine.held(segment).first() == Some(&(0..state.pages)) {
+        let is_whole = self.engine.held(segment).first() == Some(&(0..state.pages));
+        if is_whole {
             self.wake_all(segment);
             self.switch_off_shims(segment);
             self.detach_all(&record).map_err(io::Error::other)?;
-        } else {
-            self.names.remove(record.memory)?;
         }
         let _changing = lock(&self.changing);
+        match is_whole {
+            true => self.gate.unwatch(&self.file_of(segment)?),
+            false => self.leave_placeholder(record.memory, self.file_of(segment)?)?,
+        }
         tracing::debug!(%segment, "a segment has ended");
-        self.watch_accesses(&record, &self.file_of(segment)?, false);
         self.engine.remove(segment);
         self.table.remove(segment);
         let id = segment.to_string();
@@ -179,13 +185,6 @@ impl Sharing {
             .for_each(|rows| rows.retain(|row| row.id != id));
         self.nest.shelf::<KeptSegment>().forget(segment)?;
         self.end_forwarding()
-    }
-
-    fn watch_accesses(&self, record: &KeptSegment, file: &File, is_watched: bool) {
-        if let (Some(watch), Some(Name::File { .. })) = (&self.names.accesses, &record.name) {
-            // The watch only warns, and ends by itself after the first warning.
-            let _ = watch.set(file, is_watched);
-        }
     }
 
     /// Whether this node has a segment that programs can map anew.

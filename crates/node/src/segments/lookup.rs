@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 /// How long a call waits for memory that cannot be shared yet, and for nodes that do not answer. The voters call a silent
 /// node dead before that.
-const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// How long the kernel may take to create a name.
 const CREATED_WITHIN: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
@@ -87,12 +87,27 @@ impl Sharing {
             key: MemoryKey::File(name.to_vec()),
             rights,
         };
+        self.pass_on_changes(Some(name));
         match self.look_up(&wanted, flags.contains(OFlags::CREATE).then_some(name)) {
+            Ok(None) => {
+                let _changing = lock(&self.changing);
+                self.free_name(name).map_err(|_| Errno::IO)
+            }
             Err(Errno::ACCESS) if is_exclusive => Err(Errno::EXIST),
             // The size of a segment is fixed.
             Ok(Some(_)) if !is_exclusive && flags.contains(OFlags::TRUNC) => Err(Errno::BUSY),
             found => found.map(drop),
         }
+    }
+
+    /// Makes a replica of the placeholder that a task opens. `None` if no other node has the name.
+    pub(super) fn look_up_original(&self, host: i32, name: &[u8], creates: bool) -> Result<Option<SegmentId>, Errno> {
+        let wanted = FindMemory {
+            key: MemoryKey::File(name.to_vec()),
+            rights: Some(self.file_rights(host)?),
+        };
+        self.pass_on_changes(Some(name));
+        self.look_up(&wanted, creates.then_some(name))
     }
 
     /// Prepares the shmat(2) of a task.
@@ -122,7 +137,12 @@ impl Sharing {
                     Err(error) => tracing::info!(%segment, %error, "memory of another node cannot be opened yet"),
                 },
                 // Programs must be able to make new memory while another node's daemon is down.
-                FoundMemory::Unknown if wanted.rights.is_none() || Instant::now() > deadline => return Ok(None),
+                FoundMemory::Unknown if wanted.rights.is_none() || Instant::now() > deadline => {
+                    return match &wanted.key {
+                        MemoryKey::File(name) if self.names.is_placeholder(name) => Err(Errno::ACCESS),
+                        MemoryKey::File(_) | MemoryKey::SystemV(_) => Ok(None),
+                    };
+                }
                 FoundMemory::Unknown | FoundMemory::Busy => {}
             }
             if Instant::now() > deadline {
@@ -163,7 +183,7 @@ impl Sharing {
     /// The memory with this name on this node, unless a program has removed the name on another one.
     fn find_here(&self, key: &MemoryKey) -> Result<Option<(Memory, Name)>, FoundMemory> {
         let find = || match key {
-            MemoryKey::File(name) => self.names.file(name),
+            MemoryKey::File(name) => self.names.file(name).filter(|_| !self.names.is_placeholder(name)),
             MemoryKey::SystemV(id) => self
                 .names
                 .name_of(Memory::SystemV(*id))
@@ -175,6 +195,10 @@ impl Sharing {
             return Ok(found);
         };
         drop(changing);
+        // A replica that was a placeholder has its name before the node has joined.
+        if let (Stage::Joining, MemoryKey::File(_)) = (record.stage, key) {
+            return Ok(None);
+        }
         if let Some(Stage::Ending) | None = self.table.pin(record.segment, FOR_CALL) {
             // The name stays only where all pages are.
             return if self.engine.is_whole(record.segment) {
@@ -203,14 +227,19 @@ impl Sharing {
         if !wanted.rights.as_ref().is_some_and(|rights| name.admits(rights)) {
             return FoundMemory::Denied;
         }
-        let adopt = || {
-            self.adopt(memory, || self.names.open(memory, &name), FOR_CALL)
-                .map_err(|error| error.to_string())
+        // The file is watched first, so that nobody opens it unseen after the check.
+        let open = || {
+            let opened = self.gate.watch(self.names.open(memory, &name)?)?;
+            self.may_offer(&opened, &name).map_err(|why| {
+                self.gate.unwatch(&opened.file);
+                std::io::Error::other(why)
+            })?;
+            Ok(opened)
         };
         if self.segment_of(memory).is_none()
-            && let Err(why) = self.may_offer(memory, &name).and_then(|()| adopt())
+            && let Err(why) = self.adopt(memory, open, FOR_CALL)
         {
-            tracing::info!(%name, why, "another node cannot use this memory");
+            tracing::info!(%name, %why, "another node cannot use this memory");
         }
         self.segment_of(memory)
             .map_or(FoundMemory::Busy, |(segment, manager, _)| {
@@ -218,7 +247,7 @@ impl Sharing {
             })
     }
 
-    fn file_rights(&self, host: i32) -> Result<Rights, Errno> {
+    pub(super) fn file_rights(&self, host: i32) -> Result<Rights, Errno> {
         let status = ProcDir::process(host).status().map_err(|_| Errno::SRCH)?;
         Ok(status.rights(Ids::FileSystem, self.names.has_namespace(host, "user")))
     }

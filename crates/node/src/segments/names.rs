@@ -4,17 +4,20 @@
 //! the rights of its own programs.
 
 use dunlin_nest::{Nest, shm};
-use dunlin_process::files::{FileId, NestFiles};
+use dunlin_process::files::{FileId, NestFiles, proc_fd};
 use dunlin_process::memory::shared::Memory;
-use dunlin_sys::fanotify::AccessWatch;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::sysv::{self, Attachment};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, linkat, openat, openat2, statat};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::{fmt, io};
 
 /// A name, with the rights that belong to it.
@@ -70,6 +73,15 @@ pub(super) fn path_of(name: &[u8]) -> Vec<u8> {
     [shm::DIRECTORY.as_bytes(), name].concat()
 }
 
+fn rights_of((user, group): (u32, u32)) -> Rights {
+    Rights {
+        user,
+        group,
+        groups: Vec::new(),
+        capabilities: 0,
+    }
+}
+
 /// Memory that this daemon has open for reading and writing.
 pub(super) struct Opened {
     pub(super) memory: Memory,
@@ -84,8 +96,6 @@ pub(super) struct Names {
     /// The device of /dev/shm.
     pub(super) device: u64,
     ipc: File,
-    /// Reports reads and writes through descriptors of segments. `None` on a kernel without fanotify.
-    pub(super) accesses: Option<AccessWatch>,
 }
 
 impl Names {
@@ -97,8 +107,23 @@ impl Names {
             device: rustix::fs::fstat(&directory)?.st_dev,
             directory,
             ipc: File::open(ProcDir::process(nest.init_pid()).path("ns/ipc"))?,
-            accesses: AccessWatch::new().ok(),
         })
+    }
+
+    /// The path by which this daemon reaches a name in /dev/shm.
+    pub(super) fn path(&self, name: &[u8]) -> PathBuf {
+        proc_fd(&self.directory).join(OsStr::from_bytes(name))
+    }
+
+    /// Whether the file with this name is a placeholder.
+    pub(super) fn is_placeholder(&self, name: &[u8]) -> bool {
+        shm::is_name(name) && dunlin_sys::placeholder::is_at(&self.path(name))
+    }
+
+    /// Renames a file with the rights of its owner.
+    pub(super) fn rename(&self, from: &[u8], to: &[u8], owner: (u32, u32)) -> io::Result<()> {
+        let rename = || rustix::fs::renameat(&self.directory, from, &self.directory, to);
+        Ok(rights_of(owner).lend(rename)??)
     }
 
     /// The regular file with this name in /dev/shm.
@@ -189,7 +214,11 @@ impl Names {
         match name {
             Name::File { name, .. } if !shm::is_name(name) => Err(io::ErrorKind::InvalidData.into()),
             Name::File { name, .. } if file.metadata()?.nlink() == 0 => {
-                Ok(linkat(file, "", &self.directory, name.as_slice(), AtFlags::EMPTY_PATH)?)
+                match linkat(file, "", &self.directory, name.as_slice(), AtFlags::EMPTY_PATH) {
+                    // It has had its name, and a program has removed that.
+                    Ok(()) | Err(Errno::NOENT) => Ok(()),
+                    Err(error) => Err(error.into()),
+                }
             }
             Name::File { .. } | Name::SystemV(_) => Ok(()),
         }
@@ -199,21 +228,8 @@ impl Names {
     pub(super) fn remove(&self, memory: Memory) -> io::Result<()> {
         match (self.name_of(memory), memory) {
             (Some(Name::SystemV(segment)), _) => sysv::remove(self.ipc.as_fd(), segment.id),
-            (
-                Some(Name::File {
-                    name,
-                    owner: (user, group),
-                    ..
-                }),
-                Memory::File(FileId(device, inode)),
-            ) => {
-                let rights = Rights {
-                    user,
-                    group,
-                    groups: Vec::new(),
-                    capabilities: 0,
-                };
-                NestFiles::new(self.nest.root(), &[]).remove(&path_of(&name), (device, inode), &rights)
+            (Some(Name::File { name, owner, .. }), Memory::File(FileId(device, inode))) => {
+                NestFiles::new(self.nest.root(), &[]).remove(&path_of(&name), (device, inode), &rights_of(owner))
             }
             _ => Ok(()),
         }

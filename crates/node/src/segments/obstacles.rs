@@ -1,7 +1,7 @@
 //! Decides which memory of moving processes becomes a segment, and names what is in the way.
 
 use super::Sharing;
-use super::names::{Name, describe};
+use super::names::{Name, Opened, describe};
 use super::programs::open_files;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::obstacle::{descriptor, obstacle, summary};
@@ -157,15 +157,15 @@ impl Sharing {
 
     /// Checks that memory can become a segment for a program of another node that opens it. Most programs never close the
     /// descriptor of shm_open(3). So a descriptor is in the way only if its process has not mapped the memory.
-    pub(super) fn may_offer(&self, memory: Memory, name: &Name) -> Result<(), String> {
-        let file = self.names.open(memory, name).map_err(|error| error.to_string())?.file;
+    pub(super) fn may_offer(&self, opened: &Opened, name: &Name) -> Result<(), String> {
+        let (memory, file) = (opened.memory, &opened.file);
         let all = self.holdings();
         let find = |one: &Holdings| match one.maps(memory) {
             true => one.mapping(memory, Some(name)),
             false => one.descriptor(memory),
         };
         let why = all.iter().find_map(find).map(|found| summary(&[found]));
-        why.or_else(|| unfit(&file, Some(name)))
+        why.or_else(|| unfit(file, Some(name)))
             .or_else(|| unknown_library(&all, memory))
             .map_or(Ok(()), Err)
     }

@@ -119,30 +119,29 @@ impl Sharing {
         }
     }
 
-    /// Records an event for each segment that a program has read or written through a descriptor for the first time. The
-    /// kernel offers no way to make such a call wait for pages.
-    pub(super) fn report_accesses(&self) {
-        const AT_ONCE: usize = 4096;
-        let Some(watch) = &self.names.accesses else { return };
-        for (host, file) in std::iter::from_fn(|| watch.take()).take(AT_ONCE) {
-            if host != std::process::id() as i32
-                && let Ok(meta) = file.metadata()
-                && let Some(record) = self.table.of_memory(Memory::of_file(&meta))
-                && watch.set(&file, false).is_ok()
-            {
-                let dir = ProcDir::process(host);
-                let program = dir.status().ok().and_then(|status| {
-                    let name = dir.text("comm").unwrap_or_default().trim_end().to_owned();
-                    Some(Program {
-                        pid: Pid(*status.ns_pids.get(1)?),
-                        uid: status.uids[0],
-                        name,
-                    })
-                });
-                self.events
-                    .record(&What::Incoherent(program, describe(record.name.as_ref())));
-            }
+    /// Records that a task has read or written a segment past the gate, once for each segment.
+    pub(super) fn report_access(&self, host: i32, memory: Memory) {
+        let Some(record) = self.table.of_memory(memory) else {
+            return;
+        };
+        if self
+            .table
+            .with(record.segment, |row| std::mem::replace(&mut row.is_reported, true))
+            != Some(false)
+        {
+            return;
         }
+        let program = || {
+            let dir = ProcDir::process(ProcDir::process(host).status().ok()?.tgid);
+            let status = dir.status().ok()?;
+            Some(Program {
+                pid: Pid(*status.ns_pids.get(1)?),
+                uid: status.uids[0],
+                name: dir.text("comm").unwrap_or_default().trim_end().to_owned(),
+            })
+        };
+        self.events
+            .record(&What::Incoherent(program(), describe(record.name.as_ref())));
     }
 }
 

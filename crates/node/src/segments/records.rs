@@ -1,5 +1,6 @@
 //! What init keeps of segments.
 
+use super::listings::Original;
 use super::names::Name;
 use dunlin_nest::Record;
 use dunlin_pager::segments::Window;
@@ -54,5 +55,27 @@ pub(super) struct KeptSpace {
 
 impl Record for KeptSpace {
     const KIND: &'static str = "segment-space";
+    const VERSION: u16 = 1;
+}
+
+/// The gate of this node. Its descriptor is the fanotify group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct KeptGate {}
+
+impl Record for KeptGate {
+    const KIND: &'static str = "shm-gate";
+    const VERSION: u16 = 1;
+}
+
+/// A placeholder. Its descriptor is the file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct KeptPlaceholder {
+    pub(super) name: Vec<u8>,
+    /// The files that it stands for. A segment has one on each of its nodes.
+    pub(super) originals: Vec<Original>,
+}
+
+impl Record for KeptPlaceholder {
+    const KIND: &'static str = "shm-placeholder";
     const VERSION: u16 = 1;
 }

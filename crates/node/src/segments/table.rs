@@ -29,6 +29,8 @@ pub(super) struct Row {
     pub(super) is_closing: bool,
     /// The other nodes use it without this one, because they have called this one dead.
     pub(super) is_isolated: bool,
+    /// An event has told of a call through a descriptor.
+    pub(super) is_reported: bool,
 }
 
 impl Row {
@@ -58,6 +60,7 @@ impl Table {
             departed_at: now,
             is_closing: false,
             is_isolated: false,
+            is_reported: false,
         };
         lock(&self.0).insert(row.record.segment, row);
     }

@@ -41,6 +41,17 @@ pub(super) struct SegmentUse {
     unused: Option<Vec<Range<u64>>>,
     /// Whether the memory has a name there. `None` if the node cannot tell yet.
     has_name: Option<bool>,
+    users: SegmentUsers,
+}
+
+/// How the processes of a node use a segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum SegmentUsers {
+    Nobody,
+    /// They have it open, are opening it, or have a private mapping of it.
+    Descriptors,
+    /// They have shared mappings of it.
+    Mappings,
 }
 
 /// Tells a node what to do with a segment. The reply is whether that is done.
@@ -99,14 +110,42 @@ impl Sharing {
 
     /// Whether processes here use a segment, or soon may.
     pub(super) fn is_used(&self, state: &SegmentState) -> bool {
-        let Some((is_pinned, memory)) = self.table.with(state.id, |row| (row.is_pinned(), row.record.memory)) else {
-            return false;
+        self.is_pinned(state.id) || self.users(state) != SegmentUsers::Nobody
+    }
+
+    fn is_pinned(&self, segment: SegmentId) -> bool {
+        self.table.with(segment, |row| row.is_pinned()) == Some(true)
+    }
+
+    fn users(&self, state: &SegmentState) -> SegmentUsers {
+        if state.processes > 0 || state.has_twins {
+            return SegmentUsers::Mappings;
+        }
+        let Some(memory @ Memory::File(_)) = self.table.with(state.id, |row| row.record.memory) else {
+            return SegmentUsers::Nobody;
         };
-        let has_it_open = |(_, host)| open_files(host).any(|(_, file)| file == memory);
-        state.processes > 0
-            || state.has_twins
-            || is_pinned
-            || matches!(memory, Memory::File(_)) && self.programs().into_iter().any(has_it_open)
+        let has_it = |(_, host)| {
+            open_files(host).any(|(_, file)| file == memory)
+                || self
+                    .places(host)
+                    .iter()
+                    .any(|place| place.memory == memory && !place.is_shared)
+        };
+        match self.gate.is_wanted(memory) || self.programs().into_iter().any(has_it) {
+            true => SegmentUsers::Descriptors,
+            false => SegmentUsers::Nobody,
+        }
+    }
+
+    /// Who uses a segment on other nodes. `None` if a node does not answer.
+    pub(super) fn users_elsewhere(&self, segment: SegmentId) -> Option<SegmentUsers> {
+        let others = self.poll(segment)?.into_iter().filter(|(node, _)| *node != self.here);
+        Some(
+            others
+                .map(|(_, member)| member.users)
+                .max()
+                .unwrap_or(SegmentUsers::Nobody),
+        )
     }
 
     fn use_of(&self, segment: SegmentId) -> Option<SegmentUse> {
@@ -122,8 +161,10 @@ impl Sharing {
                 self.names.name_of(record.memory).is_some_and(|name| name.lasts())
             }
         };
+        let (is_pinned, users) = (self.is_pinned(segment), self.users(&state));
         let found = SegmentUse {
-            unused: (!self.is_used(&state)).then(|| self.engine.held(segment)),
+            users,
+            unused: (!is_pinned && users == SegmentUsers::Nobody).then(|| self.engine.held(segment)),
             has_name: (record.stage != Stage::Joining).then(has_name),
         };
         // This comes last: a replica that ends loses its name, and no other node may take that for a removal.
@@ -200,7 +241,6 @@ impl Sharing {
 
     /// Looks at all segments. Returns the pause before the next look.
     pub(super) fn tidy(&self) -> Duration {
-        self.report_accesses();
         let mut pause = TIDY_EVERY;
         for state in self.engine.states() {
             let segment = state.id;

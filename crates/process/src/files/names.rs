@@ -6,6 +6,7 @@
 //! directory and in those beside it.
 
 use crate::files::{NestFiles, Renaming, proc_fd, relative};
+use dunlin_sys::placeholder;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with, unlinkat};
 use rustix::io::Errno;
@@ -78,15 +79,39 @@ impl NestFiles<'_> {
         self.identity(Path::new(OsStr::from_bytes(path))).is_some()
     }
 
-    /// Gives a hidden file its own name.
+    /// Whether anything exists under this path, apart from a placeholder of this owner.
+    pub(crate) fn is_taken(&self, path: &[u8], owner: u32) -> bool {
+        let is_owned = |file: &OwnedFd| rustix::fs::fstat(file).is_ok_and(|stat| stat.st_uid == owner);
+        self.locate(path)
+            .is_some_and(|file| !(placeholder::is(&file) && is_owned(&file)))
+    }
+
+    /// A descriptor with O_PATH of what has this path.
+    fn locate(&self, path: &[u8]) -> Option<OwnedFd> {
+        let how = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+        openat2(self.root, relative(path), how, Mode::empty(), resolve).ok()
+    }
+
+    /// Gives a hidden file its own name. A placeholder of that name gives way.
     pub fn carry_out(&self, renaming: &Renaming) -> io::Result<()> {
         let ((old, from), (new, to)) = (self.place(&renaming.from)?, self.place(&renaming.to)?);
         let flags = match renaming.replaces {
             true => RenameFlags::empty(),
             false => RenameFlags::NOREPLACE,
         };
-        let rename = || renameat_with(&old, from, &new, to, flags);
-        Ok(renaming.rights.lend(rename).map_err(io::Error::from)??)
+        let rename = |flags| renaming.rights.lend(|| renameat_with(&old, from, &new, to, flags));
+        match rename(flags)? {
+            Err(Errno::EXIST) => match self.locate(&renaming.to).filter(placeholder::is) {
+                Some(file) => {
+                    placeholder::set(&file, placeholder::State::Void)?;
+                    Ok(rename(RenameFlags::empty())??)
+                }
+                // The placeholder may just have been removed.
+                None => Ok(rename(flags)??),
+            },
+            renamed => Ok(renamed?),
+        }
     }
 
     /// Removes a hidden file that has not got its own name.
@@ -157,10 +182,7 @@ impl NestFiles<'_> {
 
     /// The device and inode of the file under a path.
     fn identity(&self, path: &Path) -> Option<(u64, u64)> {
-        let how = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
-        let path = relative(path.as_os_str().as_bytes());
-        let stat = rustix::fs::fstat(openat2(self.root(), path, how, Mode::empty(), resolve).ok()?).ok()?;
+        let stat = rustix::fs::fstat(self.locate(path.as_os_str().as_bytes())?).ok()?;
         Some((stat.st_dev, stat.st_ino))
     }
 

@@ -22,7 +22,7 @@ pub(super) fn make(
     nest: &NestFiles<'_>,
     tag: &str,
 ) -> io::Result<(File, Vec<u8>)> {
-    if nest.has(path) {
+    if nest.is_taken(path, file.owner.0) {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
     if !could_have_made(rights, file) {
@@ -39,7 +39,7 @@ pub(super) fn make(
 impl NamelessFile {
     /// The obstacle that the node already has a file of this name.
     pub(crate) fn taken(&self, pid: Pid, nest: &NestFiles<'_>) -> Option<Obstacle> {
-        let is_taken = matches!(&self.origin, Origin::Shm(path) if nest.has(path));
+        let is_taken = matches!(&self.origin, Origin::Shm(path) if nest.is_taken(path, self.owner.0));
         is_taken.then(|| *refusal(pid, self, &io::ErrorKind::AlreadyExists.into()))
     }
 }

@@ -1,0 +1,193 @@
+//! Makes threads wait that open or read a placeholder, or a segment in /dev/shm. [`descriptors`](super::descriptors) decides
+//! when they go on.
+//!
+//! Only those files are watched. Init keeps the fanotify group, so threads wait while there is no daemon.
+
+use super::Sharing;
+use super::names::Opened;
+use super::records::KeptGate;
+use crate::calls::Crew;
+use dunlin_nest::Nest;
+use dunlin_process::memory::shared::Memory;
+use dunlin_sys::fanotify::{AccessKind, AccessWatch, FileAccess, QuietOpener};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::placeholder;
+use dunlin_sys::procfs::ProcDir;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// How many threads of one user may wait. Each takes a descriptor of the daemon. Further calls fail.
+const MAX_WAITING: usize = 1024;
+/// How long pages stay for a read that was allowed.
+const READ_WITHIN: Duration = Duration::from_secs(5);
+
+pub(super) struct Gate {
+    /// `None` on a kernel without fanotify.
+    group: Option<Arc<AccessWatch>>,
+    /// Whether the kernel lets threads wait. If not, the gate only reports, and the node has no placeholders.
+    pub(super) blocks: bool,
+    opener: Mutex<Option<QuietOpener>>,
+    /// The threads that are reading. Dropping a sender tells that the read has ended.
+    readers: Mutex<BTreeMap<i32, Sender<()>>>,
+    /// The memory that waiting threads need on this node.
+    wanted: Mutex<BTreeMap<i32, Memory>>,
+}
+
+/// A thread that waits at the gate. Its call fails if this is dropped before [`Waiter::allow`].
+pub(super) struct Waiter {
+    pub(super) access: FileAccess,
+    pub(super) memory: Memory,
+    group: Arc<AccessWatch>,
+}
+
+impl Waiter {
+    pub(super) fn allow(&self) {
+        self.group.answer(&self.access, true);
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.group.answer(&self.access, false);
+    }
+}
+
+impl Gate {
+    pub(super) fn of(nest: &Nest) -> io::Result<Gate> {
+        let shelf = nest.shelf::<KeptGate>();
+        let group = match shelf.get("group")?.and_then(|mut entry| entry.fds.pop()) {
+            Some(kept) => Some(AccessWatch::take_up(kept)),
+            None => {
+                let group = AccessWatch::new().ok();
+                if let Some(group) = &group {
+                    shelf.keep("group", &KeptGate {}, &[group.as_fd()])?;
+                }
+                group
+            }
+        };
+        let any = File::open("/")?;
+        let blocks = group.as_ref().is_some_and(|group| group.can_block(any));
+        if !blocks {
+            tracing::warn!("fanotify cannot make programs wait, so /dev/shm does not list the files of other nodes");
+        }
+        Ok(Gate {
+            group: group.map(Arc::new),
+            blocks,
+            opener: Mutex::default(),
+            readers: Mutex::default(),
+            wanted: Mutex::default(),
+        })
+    }
+
+    /// Begins to watch memory that is a file. Returns it with a description that does not pass the gate.
+    pub(super) fn watch(&self, opened: Opened) -> io::Result<Opened> {
+        let (Some(group), Memory::File(_)) = (&self.group, opened.memory) else {
+            return Ok(opened);
+        };
+        let file = match &mut *lock(&self.opener) {
+            Some(opener) => opener.reopen(&opened.file)?,
+            none => none.insert(QuietOpener::new()?).reopen(&opened.file)?,
+        };
+        group.set(&file, true, self.blocks)?;
+        Ok(Opened { file, ..opened })
+    }
+
+    /// Ends the watch of a file, if it has one.
+    pub(super) fn unwatch(&self, file: &File) {
+        let _ = self.group.as_ref().map(|group| group.set(file, false, self.blocks));
+    }
+
+    /// Lets a thread read, and waits until it has. After [`READ_WITHIN`], the read counts as one past the gate.
+    pub(super) fn let_read(&self, waiter: &Waiter) {
+        let (reading, end) = channel();
+        lock(&self.readers).insert(waiter.access.tid, reading);
+        waiter.allow();
+        if end.recv_timeout(READ_WITHIN) == Err(RecvTimeoutError::Timeout) {
+            lock(&self.readers).remove(&waiter.access.tid);
+        }
+    }
+
+    /// Sets whether a waiting thread counts as a user of its memory.
+    pub(super) fn want(&self, waiter: &Waiter, wants: bool) {
+        match wants {
+            true => lock(&self.wanted).insert(waiter.access.tid, waiter.memory),
+            false => lock(&self.wanted).remove(&waiter.access.tid),
+        };
+    }
+
+    pub(super) fn is_wanted(&self, memory: Memory) -> bool {
+        lock(&self.wanted).values().any(|wanted| *wanted == memory)
+    }
+}
+
+/// The threads that serve waiters.
+#[derive(Default)]
+struct Servers {
+    crew: Arc<Crew>,
+    /// Each waiter has a reference to the entry of its user.
+    tickets: BTreeMap<u32, Arc<()>>,
+}
+
+impl Sharing {
+    /// Starts the thread that takes the events. The table must be complete: a file that it lacks counts as ordinary.
+    pub(super) fn serve_gate(self: &Arc<Self>) -> io::Result<()> {
+        let Some(group) = self.gate.group.clone() else {
+            return Ok(());
+        };
+        let (weak, mut servers) = (Arc::downgrade(self), Servers::default());
+        let run = move || {
+            while let Some(sharing) = weak.upgrade() {
+                if let Some(access) = group.take() {
+                    sharing.take_access(access, &group, &mut servers);
+                    continue;
+                }
+                drop(sharing);
+                let _ = poll(
+                    &mut [PollFd::new(&group, PollFlags::IN)],
+                    Some(&Timespec { tv_sec: 1, tv_nsec: 0 }),
+                );
+            }
+        };
+        std::thread::Builder::new().name("shm gate".into()).spawn(run).map(drop)
+    }
+
+    /// This must not wait for `adopting` or `changing`: their holders open watched files.
+    fn take_access(self: &Arc<Self>, access: FileAccess, group: &Arc<AccessWatch>, servers: &mut Servers) {
+        let was_reading = lock(&self.gate.readers).remove(&access.tid).is_some();
+        let Ok(memory) = access.file.metadata().map(|meta| Memory::of_file(&meta)) else {
+            return group.answer(&access, false);
+        };
+        let status = ProcDir::process(access.tid).status().ok();
+        let is_ours = status.as_ref().is_some_and(|status| {
+            let injected = lock(&self.injected).get(&status.tgid).copied().flatten();
+            status.tgid == std::process::id() as i32
+                || injected.is_some_and(|tid| status.ns_pids.get(1) == Some(&tid.0))
+        });
+        match (access.kind, status) {
+            // A reader that has ended may have been a thread of this daemon.
+            (AccessKind::HasRead, status) if was_reading || is_ours || status.is_none() => {}
+            (AccessKind::HasRead | AccessKind::HasWritten, _) => self.report_access(access.tid, memory),
+            (AccessKind::Opens | AccessKind::Reads, Some(status)) if !is_ours => {
+                let (user, sharing, group) = (status.uids[0], self.clone(), group.clone());
+                servers.tickets.retain(|_, ticket| Arc::strong_count(ticket) > 1);
+                let ticket = servers.tickets.entry(user).or_default().clone();
+                let waiter = Waiter { access, memory, group };
+                if Arc::strong_count(&ticket) <= MAX_WAITING {
+                    let _ = servers.crew.take(user, move || {
+                        sharing.serve_waiter(&waiter);
+                        drop(ticket);
+                    });
+                }
+            }
+            (AccessKind::Opens | AccessKind::Reads, _) => {
+                group.answer(&access, is_ours && !placeholder::is(&access.file))
+            }
+        }
+    }
+}

@@ -1,0 +1,369 @@
+//! Shows the files of other nodes in /dev/shm.
+//!
+//! A *placeholder* has the name, size, owner and mode of its original, and no pages. Whoever opens it waits at the
+//! [gate](super::gate) until it is a replica. If a program removes or renames it, the same is done to the original.
+//!
+//! Init keeps each placeholder open, so a later daemon sees what programs have done meanwhile. A placeholder is
+//! [void](State::Void) whenever dunlin itself changes its name. So no daemon takes that for a removal.
+
+use super::gate::Waiter;
+use super::listings::{FileStamp, ListedFile, is_listed};
+use super::names::{Name, Opened};
+use super::records::KeptPlaceholder;
+use super::{ANSWER_WITHIN, Sharing};
+use crate::peers::{PeerError, Request, Services};
+use dunlin_nest::{Entry, Nest};
+use dunlin_process::files::proc_fd;
+use dunlin_process::memory::shared::Memory;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::placeholder::{self, State};
+use dunlin_sys::procfs::{ProcDir, status::Ids};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FallocateFlags, Mode, inotify};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The most placeholders of a node. Each takes a descriptor of the daemon and one of init.
+const MAX_PLACEHOLDERS: usize = 2048;
+
+/// Tells a node that a program has removed or renamed the placeholder of its file.
+#[derive(Debug, Serialize, Deserialize)]
+struct ChangeShmName {
+    name: Vec<u8>,
+    stamp: FileStamp,
+    /// The new name, if there is one.
+    to: Option<Vec<u8>>,
+}
+
+impl Request for ChangeShmName {
+    const NAME: &'static str = "change shm name";
+    type Reply = ();
+}
+
+#[derive(Clone)]
+struct Placeholder {
+    file: Arc<File>,
+    record: KeptPlaceholder,
+}
+
+/// The placeholders of this node. Whoever changes one holds `changing`.
+pub(super) struct Placeholders {
+    nest: Nest,
+    all: Mutex<BTreeMap<Memory, Placeholder>>,
+    /// An inotify instance that tells early when one may have lost its name.
+    changes: OnceLock<Option<OwnedFd>>,
+}
+
+impl Placeholders {
+    pub(super) fn of(nest: &Nest) -> io::Result<Placeholders> {
+        let this = Placeholders {
+            nest: nest.clone(),
+            all: Mutex::default(),
+            changes: OnceLock::new(),
+        };
+        for Entry { record, mut fds, .. } in nest.shelf::<KeptPlaceholder>().all()? {
+            this.insert(Arc::new(fds.pop().ok_or(io::ErrorKind::InvalidData)?.into()), record)?;
+        }
+        Ok(this)
+    }
+
+    fn insert(&self, file: Arc<File>, record: KeptPlaceholder) -> io::Result<()> {
+        let start = || inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK).ok();
+        if let Some(changes) = self.changes.get_or_init(start) {
+            let _ = inotify::add_watch(
+                changes,
+                proc_fd(&file),
+                inotify::WatchFlags::ATTRIB | inotify::WatchFlags::MOVE_SELF,
+            );
+        }
+        lock(&self.all).insert(Memory::of_file(&file.metadata()?), Placeholder { file, record });
+        Ok(())
+    }
+
+    fn keep(&self, file: &Arc<File>, record: KeptPlaceholder) -> io::Result<()> {
+        self.nest
+            .shelf()
+            .keep(file.metadata()?.ino(), &record, &[file.as_fd()])?;
+        self.insert(file.clone(), record)
+    }
+
+    fn get(&self, memory: Memory) -> Option<Placeholder> {
+        lock(&self.all).get(&memory).cloned()
+    }
+
+    fn forget(&self, memory: Memory) -> io::Result<()> {
+        let Some(one) = lock(&self.all).remove(&memory) else {
+            return Ok(());
+        };
+        self.nest.shelf::<KeptPlaceholder>().forget(one.file.metadata()?.ino())
+    }
+
+    /// Makes a file no placeholder any more, if it is one.
+    pub(super) fn release(&self, memory: Memory, file: &File) -> io::Result<()> {
+        if placeholder::is(file) {
+            placeholder::clear(file)?;
+        }
+        self.forget(memory)
+    }
+
+    /// Sleeps until a placeholder may have changed, or for `time`.
+    pub(super) fn await_change(&self, time: Duration) {
+        let Some(Some(changes)) = self.changes.get() else {
+            return std::thread::sleep(time);
+        };
+        let _ = poll(
+            &mut [PollFd::new(changes, PollFlags::IN)],
+            time.try_into().ok().as_ref(),
+        );
+        let _ = rustix::io::read(changes, &mut [0u8; 64 << 10]);
+    }
+}
+
+impl Sharing {
+    pub(super) fn serve_changes(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |sharing, _, ChangeShmName { name, stamp, to }| {
+            let _changing = lock(&sharing.changing);
+            if is_listed(&name)
+                && to.as_deref().is_none_or(is_listed)
+                && let Ok(meta) = sharing.names.path(&name).symlink_metadata()
+                && FileStamp::of(&meta) == stamp
+                && let Err(error) = match to {
+                    Some(to) => sharing.names.rename(&name, &to, (meta.uid(), meta.gid())),
+                    None => sharing.names.remove(Memory::of_file(&meta)),
+                }
+            {
+                tracing::warn!(name = %name.escape_ascii(), %error, "a file keeps a name that another node has changed");
+            }
+            Ok(())
+        });
+    }
+
+    /// Does to the originals what programs have done to the names of placeholders. With `only`, other names are left.
+    pub(super) fn pass_on_changes(&self, only: Option<&[u8]>) {
+        let named = only.and_then(|name| self.names.file(name)).map(|(memory, _)| memory);
+        let is_meant = |(memory, one): &(&Memory, &Placeholder)| {
+            only.is_none_or(|name| name == one.record.name) || named == Some(**memory)
+        };
+        let meant: Vec<Memory> = lock(&self.placeholders.all)
+            .iter()
+            .filter(is_meant)
+            .map(|(memory, _)| *memory)
+            .collect();
+        let mut silent = BTreeSet::new();
+        for memory in meant {
+            let Some((KeptPlaceholder { name, originals }, to)) = self.change_of(memory) else {
+                continue;
+            };
+            for original in &originals {
+                let change = ChangeShmName {
+                    name: name.clone(),
+                    stamp: original.stamp,
+                    to: to.clone(),
+                };
+                if !silent.contains(&original.node)
+                    && let Err(error) = self.peers.ask_within(original.node, &change, ANSWER_WITHIN)
+                    && !matches!(error, PeerError::Away(_) | PeerError::Unknown(_))
+                {
+                    silent.insert(original.node);
+                }
+            }
+            let _changing = lock(&self.changing);
+            if !originals.iter().any(|original| silent.contains(&original.node))
+                && let Some(one) = self.placeholders.get(memory)
+            {
+                to.iter()
+                    .chain([&name])
+                    .for_each(|name| lock(&self.listings).overrule(name));
+                report(match to {
+                    Some(name) => self.placeholders.keep(&one.file, KeptPlaceholder { name, originals }),
+                    None => self.placeholders.forget(memory),
+                });
+            }
+        }
+    }
+
+    /// The record of a placeholder that a program has removed or renamed, and its new name.
+    fn change_of(&self, memory: Memory) -> Option<(KeptPlaceholder, Option<Vec<u8>>)> {
+        let _changing = lock(&self.changing);
+        let one = self
+            .placeholders
+            .get(memory)
+            .filter(|one| self.intact(memory, one).is_none())?;
+        let to = match self.names.name_of(memory) {
+            Some(Name::File { name, .. }) => Some(name),
+            Some(Name::SystemV(_)) | None => None,
+        };
+        // One that was moved into a directory stands for nothing any more. Its original stays.
+        if (to.is_some() || one.file.metadata().ok()?.nlink() == 0)
+            && placeholder::state(&one.file) == Some(State::Valid)
+        {
+            return Some((one.record, to));
+        }
+        report(self.discard_placeholder(memory));
+        None
+    }
+
+    /// The name of a placeholder, if it still has the recorded one.
+    fn intact(&self, memory: Memory, one: &Placeholder) -> Option<Name> {
+        let (found, name) = self.names.file(&one.record.name)?;
+        (found == memory).then_some(name)
+    }
+
+    /// Makes the placeholders agree with the listings.
+    pub(super) fn update_placeholders(&self) {
+        if !self.gate.blocks || !self.nest.notifies_mappings() {
+            return;
+        }
+        let present: Vec<Memory> = lock(&self.placeholders.all).keys().copied().collect();
+        present
+            .into_iter()
+            .for_each(|memory| report(self.update_placeholder(memory)));
+        let mut missing: BTreeSet<Vec<u8>> = lock(&self.listings).names().cloned().collect();
+        for one in lock(&self.placeholders.all).values() {
+            missing.remove(&one.record.name);
+        }
+        let room = MAX_PLACEHOLDERS.saturating_sub(lock(&self.placeholders.all).len());
+        missing
+            .iter()
+            .take(room)
+            .for_each(|name| report(self.make_placeholder(name)));
+    }
+
+    fn update_placeholder(&self, memory: Memory) -> io::Result<()> {
+        let _changing = lock(&self.changing);
+        let Some(one) = self.placeholders.get(memory) else {
+            return Ok(());
+        };
+        let (listings, name) = (lock(&self.listings), one.record.name.clone());
+        let shown = self.intact(memory, &one);
+        if shown.is_none() || listings.is_in_doubt(&name, &one.record.originals) {
+            return Ok(());
+        }
+        match listings
+            .find(&name)
+            .filter(|_| placeholder::state(&one.file) == Some(State::Valid))
+        {
+            Some((listed, originals)) if shown == Some(listed.named(&name)) => {
+                if originals != one.record.originals {
+                    self.placeholders.keep(&one.file, KeptPlaceholder { name, originals })?;
+                }
+                imitate(&one.file, &listed)
+            }
+            Some(_) | None => self.discard_placeholder(memory),
+        }
+    }
+
+    fn make_placeholder(&self, name: &[u8]) -> io::Result<()> {
+        let _changing = lock(&self.changing);
+        let listings = lock(&self.listings);
+        let Some((listed, originals)) = listings.find(name) else {
+            return Ok(());
+        };
+        let is_here = listed.segment.is_some_and(|segment| self.table.get(segment).is_some());
+        if is_here || listings.is_in_doubt(name, &[]) || self.names.path(name).symlink_metadata().is_ok() {
+            return Ok(());
+        }
+        let (shown, name) = (listed.named(name), name.to_vec());
+        let file = Arc::new(self.gate.watch(self.names.make(Some(&shown), listed.bytes)?)?.file);
+        imitate(&file, &listed)?;
+        placeholder::set(&file, State::Void)?;
+        self.placeholders.keep(&file, KeptPlaceholder { name, originals })?;
+        self.names.publish(&shown, &file)?;
+        placeholder::set(&file, State::Valid)
+    }
+
+    /// Removes a placeholder, and leaves its original alone. The caller holds `changing`.
+    pub(super) fn discard_placeholder(&self, memory: Memory) -> io::Result<()> {
+        if let Some(one) = self.placeholders.get(memory).filter(|one| placeholder::is(&one.file)) {
+            placeholder::set(&one.file, State::Void)?;
+            self.names.remove(memory)?;
+        }
+        self.placeholders.forget(memory)
+    }
+
+    /// Keeps placeholders away from a name for a moment. The caller holds `changing`.
+    pub(super) fn free_name(&self, name: &[u8]) -> io::Result<()> {
+        match self.names.file(name) {
+            Some(_) if !self.names.is_placeholder(name) => return Ok(()),
+            Some((memory, _)) => self
+                .discard_placeholder(memory)
+                .and_then(|()| self.names.remove(memory))?,
+            None => {}
+        }
+        lock(&self.listings).overrule(name);
+        Ok(())
+    }
+
+    /// The placeholder that can become the replica with this name. The kernel has checked the rights of waiting threads
+    /// against its owner and mode, so those must be right. The caller holds `changing`.
+    pub(super) fn claim_placeholder(&self, wanted: &Name, bytes: u64) -> io::Result<Option<Opened>> {
+        if let Name::File { name, .. } = wanted
+            && let Some((memory, _)) = self.names.file(name).filter(|(_, shown)| shown == wanted)
+            && let Some(one) = self.placeholders.get(memory)
+            && placeholder::state(&one.file) == Some(State::Valid)
+        {
+            one.file.set_len(bytes)?;
+            return Ok(Some(Opened {
+                memory,
+                file: one.file.try_clone()?,
+                attachment: None,
+            }));
+        }
+        Ok(None)
+    }
+
+    /// Makes a placeholder of a replica that ends, or removes its name if no other node lists that. The caller holds
+    /// `changing`.
+    pub(super) fn leave_placeholder(&self, memory: Memory, file: File) -> io::Result<()> {
+        let Some(Name::File { name, .. }) = self.names.name_of(memory).filter(|_| self.gate.blocks) else {
+            return self.names.remove(memory);
+        };
+        // Threads may be waiting at the gate. They must not take the file for an ordinary one.
+        placeholder::set(&file, State::Void)?;
+        let Some((_, originals)) = lock(&self.listings).find(&name) else {
+            return self.names.remove(memory);
+        };
+        let (bytes, file) = (file.metadata()?.len(), Arc::new(file));
+        let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        rustix::fs::fallocate(&file, how, 0, bytes + dunlin_sys::segment::PAGE as u64)?;
+        self.placeholders.keep(&file, KeptPlaceholder { name, originals })?;
+        placeholder::set(&file, State::Valid)
+    }
+
+    /// Makes a new, empty file of a placeholder whose original is gone, for its owner's open(2) with O_CREAT.
+    pub(super) fn create_over_placeholder(&self, waiter: &Waiter, mode: u32) -> io::Result<()> {
+        let _changing = lock(&self.changing);
+        let one = self.placeholders.get(waiter.memory).ok_or(io::ErrorKind::NotFound)?;
+        let status = ProcDir::process(waiter.access.tid).status()?;
+        let rights = status.rights(Ids::FileSystem, false);
+        if one.file.metadata()?.uid() != rights.user {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        one.file.set_len(0)?;
+        std::os::unix::fs::fchown(&one.file, None, Some(rights.group))?;
+        rustix::fs::fchmod(&one.file, Mode::from_raw_mode(mode & !status.umask & 0o777))?;
+        self.placeholders.release(waiter.memory, &one.file)
+    }
+}
+
+/// Gives a placeholder the size and the time of its original.
+fn imitate(file: &File, listed: &ListedFile) -> io::Result<()> {
+    let (meta, seconds) = (file.metadata()?, listed.modified_s.clamp(0, u32::MAX.into()));
+    if (meta.len(), meta.mtime()) != (listed.bytes, seconds) {
+        file.set_len(listed.bytes)?;
+        file.set_modified(UNIX_EPOCH + Duration::from_secs(seconds as u64))?;
+    }
+    Ok(())
+}
+
+fn report(done: io::Result<()>) {
+    if let Err(error) = done {
+        tracing::debug!(%error, "a placeholder in /dev/shm is out of date until the next try");
+    }
+}
