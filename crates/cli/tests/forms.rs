@@ -46,6 +46,7 @@ const MESSAGES: [(&str, u32, &[Root]); 3] = [
             ("node/src/moves/payload.rs", "Frozen"),
             ("node/src/moves/payload.rs", "FrozenProcess"),
             ("process/src/descriptors/socket.rs", "FrozenSocket"),
+            ("process/src/descriptors/nameless/bulk.rs", "FilePart"),
         ],
     ),
     (

@@ -179,7 +179,8 @@ impl Blank {
         kit: &mut Kit<'_>,
     ) -> Result<(), RestoreError> {
         for (blank, essence) in blanks.iter_mut().zip(essences) {
-            let same = || kit.common.sockets_remade.then(|| blank.image.files.clone());
+            // The files have their content already, and the plan lacks that of large ones.
+            let same = || kit.common.sockets_remade.then(|| blank.image.files.outline());
             if let Some(files) = essence.files.clone().or_else(same) {
                 kit.options = blank.tracee.options;
                 descriptors::correct(blank, &files, kit)?;

@@ -78,6 +78,17 @@ pub(crate) fn parse_error(file: &'static str, line: &str) -> ParseError {
     }
 }
 
+/// How many bytes of memory the machine can give without swapping.
+pub fn memory_available() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let line = text.lines().find(|line| line.starts_with("MemAvailable:"))?;
+    line.split_ascii_whitespace()
+        .nth(1)?
+        .parse::<u64>()
+        .ok()
+        .map(|kib| kib * 1024)
+}
+
 impl ProcDir {
     /// `/proc/PID`.
     pub fn process(pid: i32) -> ProcDir {

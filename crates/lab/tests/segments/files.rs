@@ -153,3 +153,26 @@ fn nodes_that_create_a_semaphore_at_once_get_the_same_one() {
         assert_eq!(counts[0] + counts[1], 20, "{count}");
     }
 }
+
+#[test]
+fn a_large_file_moves_with_its_descriptor() {
+    let (lab, workshop) = set_up("files-large");
+    let mut program = sharer(&lab, "n1", &workshop, "one");
+    // `DUNLIN_FILE_MIB=1500` makes it larger than a frame.
+    let mib = std::env::var("DUNLIN_FILE_MIB").unwrap_or("260".into());
+    run(
+        &mut program,
+        "import zlib; fd = shm_open('/a', os.O_RDWR | os.O_CREAT); block = random.randbytes(1 << 20)",
+    );
+    run(
+        &mut program,
+        &format!("for n in range({mib}): os.write(fd, b'%d' % n + block)"),
+    );
+    run(&mut program, "m = mmap.mmap(fd, 0)");
+    let state = "zlib.crc32(m), os.pread(fd, 9, len(m) - 5), os.fstat(fd).st_mtime_ns";
+    let before = program.ask(state);
+    let report = lab.move_process(program.pid, "n2");
+    println!("{report:?}");
+    assert!(report.essence_bytes < 4 << 20);
+    assert_eq!(program.ask(state), before);
+}

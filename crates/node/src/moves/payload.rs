@@ -30,6 +30,9 @@ pub struct Prepared<P = Plan> {
     pub clock_offsets_ns: [i64; 2],
     /// Whether its pages are served from now on, while it still runs.
     pub ahead: bool,
+    /// How many of [`FilePart`](dunlin_process::descriptors::nameless::bulk::FilePart) follow.
+    #[serde(default)]
+    pub parts: u64,
 }
 
 /// Announces what is sent during the freeze, on the same connection: a [`FrozenProcess`] for each process, in the same
@@ -86,6 +89,9 @@ pub struct Acceptance {
     /// Whether the destination can change the content of files that the plan had.
     #[serde(default)]
     pub takes_changes: bool,
+    /// Whether it takes the content of large files in parts.
+    #[serde(default)]
+    pub takes_parts: bool,
 }
 
 /// Encodes a payload.

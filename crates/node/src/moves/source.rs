@@ -240,8 +240,7 @@ impl Work for Outgoing<'_> {
     fn act(&mut self, action: SourceAction, driver: &mut Driver<'_>) -> Result<(), MoveOutcome> {
         match (action, &mut self.stage) {
             (SourceAction::Prepare(accepted), Stage::Prepared(prepared)) => {
-                let accepted: Acceptance = payload::decode(&accepted).unwrap_or_default();
-                prepared.takes_changes = accepted.takes_changes;
+                prepared.acceptance = payload::decode::<Acceptance>(&accepted).unwrap_or_default();
                 let event = match prepared.open(&self.context) {
                     Ok(payload) => SourceEvent::Prepared(payload),
                     Err(error) => SourceEvent::Failed(error.into()),

@@ -5,6 +5,7 @@
 //! cannot move. In the processes of a move, a file may have several descriptions and mappings; it is restored only once.
 //! [`make`] does that.
 
+pub mod bulk;
 pub mod contents;
 pub(crate) mod make;
 pub(crate) mod shm;
@@ -92,7 +93,8 @@ impl NamelessFile {
 
 const MEMORY: &[u8] = b"/memfd:";
 const DELETED_SUFFIX: &[u8] = b" (deleted)";
-const TOO_LARGE: &str = "it has no name and is too large to travel (256 MiB)";
+const TOO_LARGE: &str = "it travels as a copy, and this node has too little free memory for one";
+const TOO_BUSY: &str = "it travels as a copy, and more than 256 MiB of it have changed during the move";
 /// The maximum size of an attribute's value, and of the list of names. See xattr(7).
 const MAX_ATTRIBUTES: usize = 64 << 10;
 
@@ -168,8 +170,11 @@ pub(crate) fn identify(look: &Look<'_>) -> Found {
             "move the whole tree (--tree), or close it",
         );
     }
-    if stat.st_blocks as u64 * 512 > MAX_BYTES {
-        return look.refuse(TOO_LARGE, "close it before the move");
+    if stat.st_blocks as u64 * 512 > MAX_BYTES && !look.around.may_split() {
+        return look.refuse(
+            "it travels as a copy, and more than 256 MiB make a long freeze",
+            "use `dunlin move`, or close it",
+        );
     }
     if is_memory(look.target()) {
         if rustix::fs::fstatfs(file)?.f_type != TMPFS_MAGIC {
@@ -242,14 +247,16 @@ fn read(
     let length = stat.st_size as u64;
     // The destination makes a file anew if its origin has changed.
     let planned = planned.filter(|planned| planned.origin.is_alike(&origin));
+    let is_large = stat.st_blocks as u64 * 512 > MAX_BYTES && look.around.may_split();
+    let read_all = if is_large { contents::read_large } else { contents::read };
     let (mut all, mut changes) = (None, None);
     match planned.and_then(|planned| Some((planned.contents.as_ref()?, planned.length))) {
         _ if !with_contents => {}
         Some((before, old_length)) => match contents::compare(&file, length, before)? {
             Some(changed) => changes = (!changed.is_empty() || length != old_length).then_some(changed),
-            None => return look.refuse(TOO_LARGE, "close it before the move"),
+            None => return look.refuse(TOO_BUSY, "close it before the move"),
         },
-        None => match contents::read(&file, length)? {
+        None => match read_all(&file, length)? {
             Some(extents) => all = Some(extents),
             None => return look.refuse(TOO_LARGE, "close it before the move"),
         },

@@ -12,6 +12,7 @@ use dunlin_process::semaphores;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::memory_available;
 use std::io;
 
 impl Mover {
@@ -141,20 +142,12 @@ impl Incoming {
             ));
         }
         if obstacles.is_empty() {
-            DestinationEvent::Accepted(payload::encode(&Acceptance { takes_changes: true }))
+            DestinationEvent::Accepted(payload::encode(&Acceptance {
+                takes_changes: true,
+                takes_parts: true,
+            }))
         } else {
             DestinationEvent::Refused(obstacles)
         }
     }
-}
-
-/// The memory that is available on this machine, in bytes.
-pub(super) fn memory_available() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find(|line| line.starts_with("MemAvailable:"))?;
-    line.split_ascii_whitespace()
-        .nth(1)?
-        .parse::<u64>()
-        .ok()
-        .map(|kib| kib * 1024)
 }

@@ -4,7 +4,6 @@
 //! names.
 
 use crate::moves::Mover;
-use crate::moves::destination::checks::memory_available;
 use crate::moves::destination::{Incoming, Target};
 use crate::moves::payload::{self, Prepare, Prepared};
 use crate::moves::requests::GetClocks;
@@ -12,6 +11,7 @@ use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::Relatives;
 use dunlin_cluster::relocation::Limits;
 use dunlin_process::descriptors::DescriptionKind;
+use dunlin_process::descriptors::nameless::bulk::FilePart;
 use dunlin_process::image::Lineage;
 use dunlin_process::image::space::MappingKind;
 use dunlin_process::restore::Blank;
@@ -19,7 +19,7 @@ use dunlin_process::tracee::clocks;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::relocation::{MAX_MEMBERS, Reason};
 use dunlin_proto::stream::StreamKind;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, memory_available};
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 use std::io;
@@ -66,6 +66,11 @@ impl Incoming {
                 return Err("the plans are not of the processes that were announced".into());
             }
             self.prepare_one(index, process, &ahead)?;
+            let process = &self.prepared[index];
+            for _ in 0..process.parts {
+                let written = state.read::<FilePart>()?.write(&process.plan.image.files, &self.common);
+                written.map_err(|error| format!("filling a file that travels: {error}"))?;
+            }
         }
         self.state = Some(state);
         self.with_kit(|this, kit| Blank::connect(&mut this.blanks, kit))

@@ -13,6 +13,7 @@ use crate::{failure::failure, moves::random};
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_pager::server::NewImage;
 use dunlin_process::capture::{Source, demanded};
+use dunlin_process::descriptors::nameless::bulk::Bulk;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use dunlin_proto::ids::{ImageId, Pid};
@@ -50,8 +51,8 @@ pub(crate) struct PreparedMove {
     pub(crate) party: Party,
     /// The images as which the memory of the processes is served.
     pub(crate) images: BTreeMap<Pid, ImageId>,
-    /// Whether the destination understands the changes of files that the plan had.
-    pub(crate) takes_changes: bool,
+    /// What the destination can take.
+    pub(crate) acceptance: payload::Acceptance,
     /// The connection for plans and essences.
     state: Option<StateWriter>,
 }
@@ -61,7 +62,7 @@ impl PreparedMove {
         PreparedMove {
             party,
             images: BTreeMap::new(),
-            takes_changes: false,
+            acceptance: payload::Acceptance::default(),
             state: None,
         }
     }
@@ -103,16 +104,25 @@ impl PreparedMove {
         let ahead = self.party.stopped.is_empty() && mode != MoveMode::Demand;
         let stopped = self.party.stopped.iter_mut().map(|frozen| &mut frozen.source);
         for source in stopped.chain(&mut self.party.running) {
+            let bulk = match self.acceptance.takes_parts {
+                true => Bulk::take(&mut source.plan.image.files),
+                false => Bulk::default(),
+            };
             let prepared = Prepared {
+                parts: bulk.count(),
                 plan: &source.plan,
                 image: self.images[&source.pid],
                 clock_offsets_ns: source.clock_offsets(),
                 ahead,
             };
             state.write(&prepared).map_err(|error| too_large(source.pid, error))?;
+            for part in bulk.parts() {
+                state.write(&part).map_err(unsent)?;
+            }
+            bulk.put_back(&mut source.plan.image.files);
             // The capture has its own copy.
             source.plan.file_pages = Vec::new();
-            if !self.takes_changes {
+            if !self.acceptance.takes_changes {
                 source.forget_contents();
             }
         }

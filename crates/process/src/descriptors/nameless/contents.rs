@@ -2,6 +2,8 @@
 //!
 //! All of it is sent with the plan, while the program runs. The freeze sends only what has changed since.
 
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::memory_available;
 use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, fcntl_getfl, fcntl_setfl, seek};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -9,6 +11,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
+use std::sync::Mutex;
 
 /// A part of a file between two holes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,14 +47,33 @@ pub enum Contents {
     Changed(Changes),
 }
 
-/// The most bytes of one file that travel.
+/// So many bytes of one file can always travel. No more may change during a move.
 pub(crate) const MAX_BYTES: u64 = 256 << 20;
 /// The unit in which content is read and compared, in bytes.
 const BLOCK: u64 = 64 << 10;
 
 /// Reads the content of a file of `length` bytes without its holes. `None` if it is too large.
 pub(crate) fn read(file: impl AsFd, length: u64) -> io::Result<Option<Vec<Extent>>> {
-    let Some(parts) = parts(&file, length)? else {
+    read_within(file, length, MAX_BYTES)
+}
+
+/// Like [`read`], for a file of any size that this node has room to copy.
+pub(crate) fn read_large(file: impl AsFd, length: u64) -> io::Result<Option<Vec<Extent>>> {
+    /// Two moves must not count on the same free memory.
+    static READING: Mutex<()> = Mutex::new(());
+    let _reading = lock(&READING);
+    let machine = rustix::system::sysinfo();
+    let reserve = machine.totalram * u64::from(machine.mem_unit) / 4;
+    // A file that is first seen in the freeze is copied three times.
+    read_within(
+        file,
+        length,
+        memory_available().unwrap_or(0).saturating_sub(reserve) / 3,
+    )
+}
+
+fn read_within(file: impl AsFd, length: u64, most_bytes: u64) -> io::Result<Option<Vec<Extent>>> {
+    let Some(parts) = parts(&file, length, most_bytes)? else {
         return Ok(None);
     };
     let read = |(offset, length): &(u64, u64)| {
@@ -64,19 +86,23 @@ pub(crate) fn read(file: impl AsFd, length: u64) -> io::Result<Option<Vec<Extent
 }
 
 /// Compares the content of a file with an earlier one. Returns the parts that became holes, and those with new content.
-/// `None` if it is too large.
+/// `None` if too much has changed.
 pub(crate) fn compare(file: impl AsFd, length: u64, before: &[Extent]) -> io::Result<Option<Changes>> {
-    let Some(parts) = parts(&file, length)? else {
+    let Some(parts) = parts(&file, length, bytes_of(before) + MAX_BYTES)? else {
         return Ok(None);
     };
     let mut extents: Vec<Extent> = Vec::new();
-    let mut block = vec![0; BLOCK as usize];
+    let (mut block, mut changed) = (vec![0; BLOCK as usize], 0);
     for (start, length) in &parts {
         for offset in (*start..start + length).step_by(BLOCK as usize) {
             let block = &mut block[..(start + length - offset).min(BLOCK) as usize];
             read_at(&file, block, offset)?;
             if bytes_at(before, offset, block.len()) == Some(block) {
                 continue;
+            }
+            changed += block.len() as u64;
+            if changed > MAX_BYTES {
+                return Ok(None);
             }
             match extents.last_mut() {
                 Some(last) if last.offset + last.bytes.len() as u64 == offset => last.bytes.extend_from_slice(block),
@@ -95,6 +121,15 @@ pub(crate) fn compare(file: impl AsFd, length: u64, before: &[Extent]) -> io::Re
         holes: holes.collect(),
         extents,
     }))
+}
+
+pub(super) fn bytes_of(extents: &[Extent]) -> u64 {
+    extents.iter().map(|extent| extent.bytes.len() as u64).sum()
+}
+
+/// Adds content to a file.
+pub(super) fn add(file: &File, extent: &Extent) -> io::Result<()> {
+    without_flags(file, || file.write_all_at(&extent.bytes, extent.offset))
 }
 
 /// Replaces the content of a file, which gets `length` bytes.
@@ -151,7 +186,7 @@ fn punch(file: &File, holes: &[(u64, u64)]) -> io::Result<()> {
 }
 
 /// The parts of a file that are not holes, as offset and length. `None` if they are too large.
-fn parts(file: &impl AsFd, length: u64) -> io::Result<Option<Vec<(u64, u64)>>> {
+fn parts(file: &impl AsFd, length: u64, most_bytes: u64) -> io::Result<Option<Vec<(u64, u64)>>> {
     let (mut parts, mut at, mut total) = (Vec::new(), 0, 0);
     while at < length {
         let offset = match seek(file, SeekFrom::Data(at)) {
@@ -161,7 +196,7 @@ fn parts(file: &impl AsFd, length: u64) -> io::Result<Option<Vec<(u64, u64)>>> {
         };
         at = seek(file, SeekFrom::Hole(offset))?.min(length);
         total += at.saturating_sub(offset);
-        if total > MAX_BYTES {
+        if total > most_bytes {
             return Ok(None);
         }
         if at > offset {
@@ -196,7 +231,8 @@ fn bytes_at(extents: &[Extent], offset: u64, length: usize) -> Option<&[u8]> {
 /// What remains of a range without the `parts`, as offset and length. The parts are in order.
 fn without(mut start: u64, end: u64, parts: &[(u64, u64)]) -> Vec<(u64, u64)> {
     let mut rest = Vec::new();
-    for (offset, length) in parts {
+    let first = parts.partition_point(|(offset, length)| offset + length <= start);
+    for (offset, length) in parts[first..].iter().take_while(|(offset, _)| *offset < end) {
         if *offset > start && start < end {
             rest.push((start, end.min(*offset) - start));
         }

@@ -192,7 +192,7 @@ pub(super) fn could_have_made(rights: &Rights, file: &NamelessFile) -> bool {
 }
 
 /// Sets owner, mode, attributes and times. The order matters, because some of these steps reset others.
-fn restore_attributes(made: &File, file: &NamelessFile) -> io::Result<()> {
+pub(super) fn restore_attributes(made: &File, file: &NamelessFile) -> io::Result<()> {
     let (user, group, mode) = file.owner;
     fchown(
         made,
