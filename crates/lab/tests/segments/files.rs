@@ -10,7 +10,7 @@ fn agents(lab: &Lab, workshop: &crate::support::Workshop) -> [Agent; 3] {
         let mut agent = sharer(lab, node, workshop, node);
         run(
             &mut agent,
-            "import subprocess; sh = lambda line: subprocess.getoutput('cd /dev/shm; ' + line)",
+            "import subprocess; sh = lambda line: subprocess.getoutput('umask 22; cd /dev/shm; ' + line)",
         );
         agent
     })

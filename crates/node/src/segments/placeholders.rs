@@ -6,12 +6,13 @@
 //! Init keeps each placeholder open, so a later daemon sees what programs have done meanwhile. A placeholder is
 //! [void](State::Void) whenever dunlin itself changes its name. So no daemon takes that for a removal.
 
+mod changes;
+
+use super::Sharing;
 use super::gate::Waiter;
-use super::listings::{FileStamp, ListedFile, is_listed};
+use super::listings::ListedFile;
 use super::names::{Name, Opened};
 use super::records::KeptPlaceholder;
-use super::{ANSWER_WITHIN, Sharing};
-use crate::peers::{PeerError, Request, Services};
 use dunlin_nest::{Entry, Nest};
 use dunlin_process::files::proc_fd;
 use dunlin_process::memory::shared::Memory;
@@ -20,7 +21,6 @@ use dunlin_sys::placeholder::{self, State};
 use dunlin_sys::procfs::{ProcDir, status::Ids};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FallocateFlags, Mode, inotify};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
@@ -31,20 +31,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// The most placeholders of a node. Each takes a descriptor of the daemon and one of init.
 const MAX_PLACEHOLDERS: usize = 2048;
-
-/// Tells a node that a program has removed or renamed the placeholder of its file.
-#[derive(Debug, Serialize, Deserialize)]
-struct ChangeShmName {
-    name: Vec<u8>,
-    stamp: FileStamp,
-    /// The new name, if there is one.
-    to: Option<Vec<u8>>,
-}
-
-impl Request for ChangeShmName {
-    const NAME: &'static str = "change shm name";
-    type Reply = ();
-}
 
 #[derive(Clone)]
 struct Placeholder {
@@ -126,89 +112,6 @@ impl Placeholders {
 }
 
 impl Sharing {
-    pub(super) fn serve_changes(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |sharing, _, ChangeShmName { name, stamp, to }| {
-            let _changing = lock(&sharing.changing);
-            if is_listed(&name)
-                && to.as_deref().is_none_or(is_listed)
-                && let Ok(meta) = sharing.names.path(&name).symlink_metadata()
-                && FileStamp::of(&meta) == stamp
-                && let Err(error) = match to {
-                    Some(to) => sharing.names.rename(&name, &to, (meta.uid(), meta.gid())),
-                    None => sharing.names.remove(Memory::of_file(&meta)),
-                }
-            {
-                tracing::warn!(name = %name.escape_ascii(), %error, "a file keeps a name that another node has changed");
-            }
-            Ok(())
-        });
-    }
-
-    /// Does to the originals what programs have done to the names of placeholders. With `only`, other names are left.
-    pub(super) fn pass_on_changes(&self, only: Option<&[u8]>) {
-        let named = only.and_then(|name| self.names.file(name)).map(|(memory, _)| memory);
-        let is_meant = |(memory, one): &(&Memory, &Placeholder)| {
-            only.is_none_or(|name| name == one.record.name) || named == Some(**memory)
-        };
-        let meant: Vec<Memory> = lock(&self.placeholders.all)
-            .iter()
-            .filter(is_meant)
-            .map(|(memory, _)| *memory)
-            .collect();
-        let mut silent = BTreeSet::new();
-        for memory in meant {
-            let Some((KeptPlaceholder { name, originals }, to)) = self.change_of(memory) else {
-                continue;
-            };
-            for original in &originals {
-                let change = ChangeShmName {
-                    name: name.clone(),
-                    stamp: original.stamp,
-                    to: to.clone(),
-                };
-                if !silent.contains(&original.node)
-                    && let Err(error) = self.peers.ask_within(original.node, &change, ANSWER_WITHIN)
-                    && !matches!(error, PeerError::Away(_) | PeerError::Unknown(_))
-                {
-                    silent.insert(original.node);
-                }
-            }
-            let _changing = lock(&self.changing);
-            if !originals.iter().any(|original| silent.contains(&original.node))
-                && let Some(one) = self.placeholders.get(memory)
-            {
-                to.iter()
-                    .chain([&name])
-                    .for_each(|name| lock(&self.listings).overrule(name));
-                report(match to {
-                    Some(name) => self.placeholders.keep(&one.file, KeptPlaceholder { name, originals }),
-                    None => self.placeholders.forget(memory),
-                });
-            }
-        }
-    }
-
-    /// The record of a placeholder that a program has removed or renamed, and its new name.
-    fn change_of(&self, memory: Memory) -> Option<(KeptPlaceholder, Option<Vec<u8>>)> {
-        let _changing = lock(&self.changing);
-        let one = self
-            .placeholders
-            .get(memory)
-            .filter(|one| self.intact(memory, one).is_none())?;
-        let to = match self.names.name_of(memory) {
-            Some(Name::File { name, .. }) => Some(name),
-            Some(Name::SystemV(_)) | None => None,
-        };
-        // One that was moved into a directory stands for nothing any more. Its original stays.
-        if (to.is_some() || one.file.metadata().ok()?.nlink() == 0)
-            && placeholder::state(&one.file) == Some(State::Valid)
-        {
-            return Some((one.record, to));
-        }
-        report(self.discard_placeholder(memory));
-        None
-    }
-
     /// The name of a placeholder, if it still has the recorded one.
     fn intact(&self, memory: Memory, one: &Placeholder) -> Option<Name> {
         let (found, name) = self.names.file(&one.record.name)?;

@@ -1,0 +1,114 @@
+//! Removes or renames the original when a program has done that to its placeholder.
+
+use super::{Placeholder, report};
+use crate::peers::{PeerError, Request, Services};
+use crate::segments::listings::{FileStamp, is_listed};
+use crate::segments::names::Name;
+use crate::segments::records::KeptPlaceholder;
+use crate::segments::{ANSWER_WITHIN, Sharing};
+use dunlin_process::memory::shared::Memory;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::placeholder::{self, State};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+/// Tells a node that a program has removed or renamed the placeholder of its file.
+#[derive(Debug, Serialize, Deserialize)]
+struct ChangeShmName {
+    name: Vec<u8>,
+    stamp: FileStamp,
+    /// The new name, if there is one.
+    to: Option<Vec<u8>>,
+}
+
+impl Request for ChangeShmName {
+    const NAME: &'static str = "change shm name";
+    type Reply = ();
+}
+
+impl Sharing {
+    pub(in crate::segments) fn serve_changes(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |sharing, _, ChangeShmName { name, stamp, to }| {
+            let _changing = lock(&sharing.changing);
+            if is_listed(&name)
+                && to.as_deref().is_none_or(is_listed)
+                && let Ok(meta) = sharing.names.path(&name).symlink_metadata()
+                && FileStamp::of(&meta) == stamp
+                && let Err(error) = match to {
+                    Some(to) => sharing.names.rename(&name, &to, (meta.uid(), meta.gid())),
+                    None => sharing.names.remove(Memory::of_file(&meta)),
+                }
+            {
+                tracing::warn!(name = %name.escape_ascii(), %error, "a file keeps a name that another node has changed");
+            }
+            Ok(())
+        });
+    }
+
+    /// Does to the originals what programs have done to the names of placeholders. With `only`, other names are left.
+    pub(in crate::segments) fn pass_on_changes(&self, only: Option<&[u8]>) {
+        let named = only.and_then(|name| self.names.file(name)).map(|(memory, _)| memory);
+        let is_meant = |(memory, one): &(&Memory, &Placeholder)| {
+            only.is_none_or(|name| name == one.record.name) || named == Some(**memory)
+        };
+        let meant: Vec<Memory> = lock(&self.placeholders.all)
+            .iter()
+            .filter(is_meant)
+            .map(|(memory, _)| *memory)
+            .collect();
+        let mut silent = BTreeSet::new();
+        for memory in meant {
+            let Some((KeptPlaceholder { name, originals }, to)) = self.change_of(memory) else {
+                continue;
+            };
+            for original in &originals {
+                let change = ChangeShmName {
+                    name: name.clone(),
+                    stamp: original.stamp,
+                    to: to.clone(),
+                };
+                if !silent.contains(&original.node)
+                    && let Err(error) = self.peers.ask_within(original.node, &change, ANSWER_WITHIN)
+                    && !matches!(error, PeerError::Away(_) | PeerError::Unknown(_))
+                {
+                    silent.insert(original.node);
+                }
+            }
+            let _changing = lock(&self.changing);
+            if !originals.iter().any(|original| silent.contains(&original.node))
+                && let Some(one) = self.placeholders.get(memory)
+            {
+                to.iter()
+                    .chain([&name])
+                    .for_each(|name| lock(&self.listings).overrule(name));
+                report(match to {
+                    Some(name) => self.placeholders.keep(&one.file, KeptPlaceholder { name, originals }),
+                    None => self.placeholders.forget(memory),
+                });
+            }
+        }
+    }
+
+    /// The record of a placeholder that a program has removed or renamed, and its new name.
+    fn change_of(&self, memory: Memory) -> Option<(KeptPlaceholder, Option<Vec<u8>>)> {
+        let _changing = lock(&self.changing);
+        let one = self
+            .placeholders
+            .get(memory)
+            .filter(|one| self.intact(memory, one).is_none())?;
+        let to = match self.names.name_of(memory) {
+            Some(Name::File { name, .. }) => Some(name),
+            Some(Name::SystemV(_)) | None => None,
+        };
+        // One that was moved into a directory stands for nothing any more. Its original stays.
+        if (to.is_some() || one.file.metadata().ok()?.nlink() == 0)
+            && placeholder::state(&one.file) == Some(State::Valid)
+        {
+            return Some((one.record, to));
+        }
+        report(self.discard_placeholder(memory));
+        None
+    }
+}
