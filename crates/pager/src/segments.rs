@@ -23,7 +23,7 @@ pub use message::SegmentMsg;
 pub use space::{Faults, Window};
 
 use crate::bell::Bell;
-use dunlin_cluster::segment::{Access, Now};
+use dunlin_cluster::segment::{Access, Manager, Now};
 use dunlin_proto::control::SegmentTraffic;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::mutex::lock;
@@ -207,6 +207,11 @@ impl Segments {
     /// greater than that of earlier managers.
     pub fn take_over(&self, id: SegmentId, turn: u64, members: BTreeSet<Slot>) {
         self.with_segment(id, |segment, now| segment.take_over(now, turn, members));
+    }
+
+    /// Pauses or resumes the manager of a segment, or has it admit a node. `None` if another node manages it.
+    pub fn with_manager<T>(&self, id: SegmentId, work: impl FnOnce(&mut Manager) -> T) -> Option<T> {
+        self.lock().segments.get_mut(&id)?.manager.as_mut().map(work)
     }
 
     /// Begins to fetch these pages for writing, in place of those of an earlier call.

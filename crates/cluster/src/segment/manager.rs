@@ -68,6 +68,10 @@ pub struct Manager {
     pages: BTreeMap<u64, Entry>,
     /// When to repeat the messages of each page with a turn.
     repeats: BTreeMap<u64, Repeat>,
+    /// See [`Manager::pause`].
+    is_paused: bool,
+    /// The nodes that have dropped their replicas.
+    dismissed: BTreeSet<Slot>,
     actions: VecDeque<ManagerAction>,
 }
 
@@ -79,6 +83,8 @@ impl Manager {
             origin,
             repeats: busy.map(|(page, _)| (*page, Repeat::at_once(now))).collect(),
             pages,
+            is_paused: false,
+            dismissed: BTreeSet::new(),
             actions: VecDeque::new(),
         }
     }
@@ -128,6 +134,9 @@ impl Manager {
 
     /// Takes a message of a member.
     pub fn receive(&mut self, now: Now, from: Slot, PageMsg { page, turn, body }: PageMsg) {
+        if matches!(body, Body::Want(_)) && (self.is_paused || self.dismissed.contains(&from)) {
+            return;
+        }
         self.change(now, page, |entry, out| match body {
             Body::Want(access) => entry.want(from, access, out),
             Body::Dropped if turn == entry.turn => entry.dropped(from, out),
@@ -135,6 +144,25 @@ impl Manager {
             Body::Settled(access) if turn == entry.turn => entry.settled(from, access, out),
             _ => {}
         });
+    }
+
+    /// Ignores requests for pages until [`Manager::resume`]; members repeat them. Returns whether all pages are at rest.
+    ///
+    /// Replicas may only be dropped then. A node without processes can still ask for a page, for a sleeper that has left.
+    pub fn pause(&mut self) -> bool {
+        self.is_paused = true;
+        self.repeats.is_empty()
+    }
+
+    /// Serves requests again, except those of the `dismissed` nodes, which have dropped their replicas.
+    pub fn resume(&mut self, dismissed: impl IntoIterator<Item = Slot>) {
+        self.dismissed.extend(dismissed);
+        self.is_paused = false;
+    }
+
+    /// Serves a dismissed node again, because it makes a new replica.
+    pub fn admit(&mut self, node: Slot) {
+        self.dismissed.remove(&node);
     }
 
     /// A member has died. Its pages that nobody else has are lost. After [`Manager::restore`], call this for all dead members.
@@ -360,3 +388,6 @@ impl Entry {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -38,9 +38,12 @@ pub(super) struct Shape {
 
 impl Sharing {
     pub(super) fn serve_joins(self: &std::sync::Arc<Self>, services: &mut Services) {
-        services.add(self, |sharing, _, JoinSegment { segment }| {
+        services.add(self, |sharing, from, JoinSegment { segment }| {
             sharing.table.with(segment, |row| row.joined_at = Instant::now());
             let is_shared = sharing.table.pin(segment, Duration::ZERO) == Some(Stage::Shared);
+            if is_shared {
+                sharing.engine.with_manager(segment, |manager| manager.admit(from));
+            }
             Ok(sharing.shape_of(segment).filter(|_| is_shared))
         });
     }

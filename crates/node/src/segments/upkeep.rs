@@ -2,13 +2,14 @@
 //!
 //! The manager asks all nodes about each segment once a second. It ends a segment in three steps:
 //! 1. The last node that uses it, the *owner*, fetches all pages. Memory with a name and no user goes to the manager.
-//! 2. The other nodes drop their replicas.
+//! 2. The manager pauses, so that no page leaves the owner. The other nodes drop their replicas.
 //! 3. The memory becomes ordinary memory of the owner.
 
 use super::programs::open_files;
 use super::records::Stage;
 use super::{ANSWER_WITHIN, Sharing};
 use crate::peers::{PeerError, Request, Services};
+use dunlin_cluster::segment::Manager;
 use dunlin_pager::segments::SegmentState;
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
@@ -41,16 +42,18 @@ pub(super) struct SegmentUse {
     unused: Option<Vec<Range<u64>>>,
     /// Whether the memory has a name there. `None` if the node cannot tell yet.
     has_name: Option<bool>,
+    #[serde(default)]
     users: SegmentUsers,
 }
 
 /// How the processes of a node use a segment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum SegmentUsers {
     Nobody,
     /// They have it open, are opening it, or have a private mapping of it.
     Descriptors,
-    /// They have shared mappings of it.
+    /// They have shared mappings of it. This is assumed of a node whose version does not tell.
+    #[default]
     Mappings,
 }
 
@@ -299,19 +302,29 @@ impl Sharing {
             row.is_closing
         })?;
         if is_closing {
-            let mut others = members
-                .keys()
-                .filter(|node| **node != self.here && Some(**node) != owner);
-            let is_free = owner == Some(self.here) || self.state_of(segment).is_some_and(|state| state.processes == 0);
-            if is_free
-                && others.all(|node| self.order(*node, segment, SegmentOrder::Forget))
-                && owner.is_none_or(|owner| self.order(owner, segment, SegmentOrder::Own))
-            {
-                self.table.with(segment, |row| row.record.stage = Stage::Ending);
-                self.tidy_soon();
-            }
+            let others = members
+                .into_keys()
+                .filter(|node| *node != self.here && Some(*node) != owner);
+            self.close(segment, owner, others.collect());
             self.table.with(segment, |row| row.is_closing = false);
         }
         None
+    }
+
+    /// Tries the last two steps of ending a segment. `others` are the members except the owner and this node.
+    fn close(&self, segment: SegmentId, owner: Option<Slot>, others: Vec<Slot>) {
+        let is_at_rest = self.engine.with_manager(segment, Manager::pause) == Some(true);
+        let is_free = owner == Some(self.here) || self.state_of(segment).is_some_and(|state| state.processes == 0);
+        // A page may have left the owner before the pause.
+        let may_end =
+            is_free && owner.is_none_or(|owner| is_at_rest && self.order(owner, segment, SegmentOrder::FetchAll));
+        let forgets = |node: &Slot| may_end && self.order(*node, segment, SegmentOrder::Forget);
+        let dismissed: Vec<Slot> = others.iter().copied().take_while(forgets).collect();
+        if may_end && dismissed == others && owner.is_none_or(|owner| self.order(owner, segment, SegmentOrder::Own)) {
+            self.table.with(segment, |row| row.record.stage = Stage::Ending);
+            self.tidy_soon();
+        } else {
+            self.engine.with_manager(segment, |manager| manager.resume(dismissed));
+        }
     }
 }

@@ -36,7 +36,7 @@ pub(super) struct Local {
     pub(super) memory: SegmentMemory,
     pub(super) journal: Journal,
     pub(super) member: Member,
-    manager: Option<Manager>,
+    pub(super) manager: Option<Manager>,
     /// The node of the manager.
     managed_by: Slot,
     /// Nodes that have died. Late messages from them are ignored.
