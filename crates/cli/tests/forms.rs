@@ -69,6 +69,9 @@ const BESIDE: [(&str, &str, &str); 2] = [
     ("segment", "pager/src/segments/journal.rs", "Record"),
 ];
 
+/// The name under which a variant with `#[serde(untagged)]` is listed.
+const UNTAGGED: &str = "untagged";
+
 /// A type that is written: its name and its parts, each with its type, and whether it may be missing.
 type Definition = BTreeMap<String, Part>;
 
@@ -127,6 +130,8 @@ fn a_change_that_the_other_version_cannot_read_is_named() {
         same("struct A\n  a: u32\n  b: u32 ?\n  c: u8\nenum E\n  X: ()\n").len(),
         1
     );
+    assert_eq!(same("struct A\n  a: W\nenum W\n  untagged: (0 u32)\n").len(), 0);
+    assert_eq!(same("struct A\n  a: W\nenum W\n  Tagged: (0 u32)\n").len(), 1);
     assert_eq!(same("struct A\n  b: u32 ?\nenum E\n  X: ()\n").len(), 1);
     assert_eq!(same("struct A\n  a: u64\n  b: u32 ?\nenum E\n  Z: ()\n").len(), 2);
 }
@@ -138,6 +143,7 @@ fn unreadable(old: &Form, new: &Form) -> Vec<String> {
         let Some(now) = new.get(name) else { continue };
         for (part, old) in before {
             match now.get(part) {
+                Some(now) if wraps(new, &now.is, &old.is) => {}
                 Some(new) if new.is != old.is => wrong.push(format!("{name}.{part} was {}, and is {}", old.is, new.is)),
                 Some(_) => {}
                 None if old.may_miss => {}
@@ -151,6 +157,12 @@ fn unreadable(old: &Form, new: &Form) -> Vec<String> {
         wrong.extend(added.map(|(part, _)| format!("{name}.{part} is new: it needs #[serde(default)]")));
     }
     wrong
+}
+
+/// Whether `outer` is an enum that writes one of its variants as a bare `inner`.
+fn wraps(form: &Form, outer: &str, inner: &str) -> bool {
+    let variant = form.get(&format!("enum {outer}")).and_then(|parts| parts.get(UNTAGGED));
+    variant.is_some_and(|variant| variant.is == format!("(0 {inner})"))
 }
 
 /// One line for a type, and one for each part: `name: type`, with a question mark if it may be missing.
@@ -394,7 +406,13 @@ fn definition(file: &syn::File, name: &str) -> Option<(String, Definition, BTree
                     is: format!("({})", inner.join(", ")),
                     may_miss: false,
                 };
-                parts.insert(variant.ident.to_string(), part);
+                let is_untagged = variant.to_token_stream().to_string().contains("serde (untagged)");
+                let name = if is_untagged {
+                    UNTAGGED.into()
+                } else {
+                    variant.ident.to_string()
+                };
+                parts.insert(name, part);
             }
             Some((format!("enum {name}"), parts))
         }

@@ -381,6 +381,11 @@ impl Nest {
         self.0.version >= 7
     }
 
+    /// Whether the nest knows stand-ins of POSIX message queues and placeholders in /dev/shm.
+    pub fn knows_stand_ins(&self) -> bool {
+        self.0.version >= 8
+    }
+
     /// The records of type `T` that init keeps for the next daemon.
     pub fn shelf<T: Record>(&self) -> Shelf<T> {
         Shelf::of(Arc::new(self.clone()))

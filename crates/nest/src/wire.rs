@@ -15,10 +15,10 @@ use std::io;
 use std::net::SocketAddr;
 
 /// The version of these messages. Raise it when one changes; `cli/tests/forms.rs` fails otherwise.
-pub const VERSION: u32 = 7 + form::AHEAD;
+pub const VERSION: u32 = 8 + form::AHEAD;
 
 /// The oldest version of init that this build works with. It is the previous version, once there is one.
-pub const OLDEST_VERSION: u32 = 6;
+pub const OLDEST_VERSION: u32 = 7;
 
 /// The name of the socket in the node's state directory.
 pub const SOCKET_NAME: &str = "init.sock";

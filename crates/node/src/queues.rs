@@ -152,7 +152,7 @@ impl Queues {
                 "the node was not rebooted since its upgrade",
             )
         };
-        self.nest.shares_objects().then_some(()).ok_or_else(old)
+        self.nest.knows_stand_ins().then_some(()).ok_or_else(old)
     }
 }
 

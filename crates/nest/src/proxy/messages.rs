@@ -36,10 +36,11 @@ pub struct RemoteCall {
 /// What a call asks for.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum RemoteOperation {
-    /// A call on a System V object.
-    SystemV(Operation),
     /// A call on the POSIX message queue that the daemon exports under this id. The proxy gets a descriptor with it.
     Queue(u64, QueueOperation),
+    /// A call on a System V object. It has no tag, because the previous version knows no other kind.
+    #[serde(untagged)]
+    SystemV(Operation),
 }
 
 impl RemoteOperation {

@@ -92,7 +92,7 @@ impl Request for ShmListing {
 pub(super) struct Listings {
     started: Instant,
     /// The last listing of each node, and when it came.
-    heard: BTreeMap<Slot, (ShmListing, Instant)>,
+    received: BTreeMap<Slot, (ShmListing, Instant)>,
     /// Names of which this node knows more than the listings, and since when.
     overruled: BTreeMap<Vec<u8>, Instant>,
 }
@@ -101,19 +101,19 @@ impl Listings {
     pub(super) fn new() -> Listings {
         Listings {
             started: Instant::now(),
-            heard: BTreeMap::new(),
+            received: BTreeMap::new(),
             overruled: BTreeMap::new(),
         }
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &Vec<u8>> {
-        self.heard.values().flat_map(|(listing, _)| listing.files.keys())
+        self.received.values().flat_map(|(listing, _)| listing.files.keys())
     }
 
     /// The first file with this name, and all that have its name and its owner.
     pub(super) fn find(&self, name: &[u8]) -> Option<(ListedFile, Vec<Original>)> {
         let all = || {
-            self.heard
+            self.received
                 .iter()
                 .filter_map(|(node, (listing, _))| Some((*node, *listing.files.get(name)?)))
         };
@@ -132,7 +132,7 @@ impl Listings {
 
     /// Notes that the listings are out of date about a name.
     pub(super) fn overrule(&mut self, name: &[u8]) {
-        for (listing, _) in self.heard.values_mut() {
+        for (listing, _) in self.received.values_mut() {
             listing.files.remove(name);
         }
         self.overruled.insert(name.to_vec(), Instant::now());
@@ -140,12 +140,12 @@ impl Listings {
 
     /// Whether the listings cannot tell yet what has become of a name and its originals.
     pub(super) fn is_in_doubt(&self, name: &[u8], originals: &[Original]) -> bool {
-        let is_awaited = |original: &Original| !self.heard.contains_key(&original.node);
+        let is_awaited = |original: &Original| !self.received.contains_key(&original.node);
         self.overruled.contains_key(name) || self.started.elapsed() < PATIENCE && originals.iter().any(is_awaited)
     }
 
     fn expire(&mut self) {
-        self.heard.retain(|_, (_, at)| at.elapsed() < PATIENCE);
+        self.received.retain(|_, (_, at)| at.elapsed() < PATIENCE);
         self.overruled.retain(|_, at| at.elapsed() < STALE_FOR);
     }
 }
@@ -159,7 +159,7 @@ impl Sharing {
                 .take(MAX_FILES)
                 .collect();
             lock(&sharing.listings)
-                .heard
+                .received
                 .insert(from, (ShmListing { files }, Instant::now()));
             Ok(())
         });

@@ -120,7 +120,7 @@ impl Sharing {
 
     /// Makes the placeholders agree with the listings.
     pub(super) fn update_placeholders(&self) {
-        if !self.gate.blocks || !self.nest.notifies_mappings() {
+        if !self.gate.blocks || !self.nest.knows_stand_ins() {
             return;
         }
         let present: Vec<Memory> = lock(&self.placeholders.all).keys().copied().collect();

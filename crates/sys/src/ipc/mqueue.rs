@@ -102,7 +102,7 @@ pub enum Blocking {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum QueueOperation {
     /// Sends a text with a priority.
-    Send(Vec<u8>, u32, Blocking),
+    Send(#[serde(with = "serde_bytes")] Vec<u8>, u32, Blocking),
     /// The output is the priority in four bytes, and the text.
     Receive(Blocking),
     /// The output is the part of `struct mq_attr` from `mq_maxmsg` to `mq_curmsgs`.

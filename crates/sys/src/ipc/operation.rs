@@ -24,7 +24,9 @@ pub(crate) const ID_CALLS: [i64; 4] = [SYS_semop, SYS_semtimedop, SYS_msgsnd, SY
 pub struct Operation {
     nr: i64,
     arguments: [u64; 6],
+    #[serde(with = "serde_bytes")]
     input: Vec<u8>,
+    #[serde(with = "serde_bytes")]
     timeout: Option<[u8; 16]>,
 }
 
