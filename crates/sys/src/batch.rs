@@ -5,13 +5,9 @@
 //! own and a word that says that it is done. What [`crate::script`] promises holds here, too. Even after an error,
 //! every thread that still lives is stopped and has its own registers again.
 
-use crate::ptrace::{Event, Registers, Running, Stop, Stopped, TraceError};
-use crate::script::{Answers, Arena, Buffer, SPINS_AT_END, Script, ScriptError};
+use crate::ptrace::{Event, Registers, Running, Stop, Stopped, TraceError, nap};
+use crate::script::{Answers, Arena, Buffer, Script, ScriptError};
 use std::cell::Cell;
-
-/// Up to this number of threads spin when they are done, because the tracer stops an awake thread sooner. More would
-/// only take CPUs away.
-const MAX_SPINNING: usize = 2;
 
 /// A batch of scripts, each for another thread.
 #[derive(Debug)]
@@ -86,11 +82,6 @@ impl<'a> Batch<'a> {
     /// Points each thread at its records.
     fn point_threads<'l>(&'l self, started: &mut Vec<StartedLane<'l>>) -> Result<(), ScriptError> {
         self.script.write_records()?;
-        let spins = if self.lanes.len() <= MAX_SPINNING {
-            SPINS_AT_END
-        } else {
-            0
-        };
         let ends = self.lanes.iter().skip(1).map(|lane| lane.first);
         for (lane, end) in self.lanes.iter().zip(ends.chain([self.script.len()])) {
             let count = (end - lane.first) as u64;
@@ -99,7 +90,7 @@ impl<'a> Batch<'a> {
             }
             let thread = Stopped::assume(lane.tid);
             let before = thread.registers()?;
-            thread.set_registers(&self.script.entry(&before, lane.first, count, lane.done.address, spins))?;
+            thread.set_registers(&self.script.entry(&before, lane.first, count, lane.done.address))?;
             started.push(StartedLane {
                 lane,
                 before,
@@ -137,13 +128,8 @@ impl<'a> Batch<'a> {
 
     fn await_done(&self, lane: &Lane) -> Result<Running, ScriptError> {
         let mut running = Running::announced(lane.tid);
-        let mut turns = 0u32;
         while !self.arena.is_set(lane.done.offset) {
-            turns = turns.saturating_add(1);
-            crate::script::back_off(turns);
-            if !crate::script::is_poll_due(turns) {
-                continue;
-            }
+            nap();
             running = match running.poll()? {
                 Err(running) => running,
                 Ok(event) => resume_after(lane.tid, event)?,

@@ -168,3 +168,9 @@ fn request_count(
         Err(errno) => Err(TraceError::Refused { tid, what, errno }),
     }
 }
+
+/// Waits a moment for a traced thread. The kernel often wakes it on the tracer's CPU, so spinning would delay it. On a busy
+/// machine, sched_yield(2) would give that CPU to another task for a whole slice.
+pub(crate) fn nap() {
+    std::thread::sleep(std::time::Duration::from_micros(15));
+}

@@ -11,12 +11,10 @@
 pub use crate::arena::{ARENA_BYTES, Arena, Held, MAX_HELD, MAX_LENT, NOTE_WORDS, PAGE};
 
 use crate::arena::{DONE_AT, HELD_AT, LEND_AT, RECORD_BYTES};
-use crate::ptrace::{Event, Registers, Running, Stop, Stopped, TraceError};
+use crate::ptrace::{Event, Registers, Running, Stop, Stopped, TraceError, nap};
 use std::sync::atomic::Ordering;
 
 const MUST_SUCCEED: u64 = 1 << 32;
-/// How many turns a thread spins at the end of its script. The tracer stops it sooner while it is awake.
-pub(crate) const SPINS_AT_END: u64 = 4000;
 const CHILD_PARKS: u64 = 2 << 32;
 const CHILD_LENDS: u64 = 4 << 32;
 
@@ -211,7 +209,7 @@ impl<'a> Script<'a> {
         self.write_records()?;
         self.arena.word(DONE_AT).store(0, Ordering::Release);
         let done = self.arena.base() + DONE_AT;
-        thread.set_registers(&self.entry(before, 0, count, done, SPINS_AT_END))?;
+        thread.set_registers(&self.entry(before, 0, count, done))?;
         Ok(count)
     }
 
@@ -242,13 +240,14 @@ impl<'a> Script<'a> {
     }
 
     /// The registers with which a thread makes `count` calls, beginning with record `first`.
-    pub(crate) fn entry(&self, before: &Registers, first: usize, count: u64, done: u64, spins: u64) -> Registers {
+    pub(crate) fn entry(&self, before: &Registers, first: usize, count: u64, done: u64) -> Registers {
         Registers {
             rip: self.arena.base(),
             rbx: self.arena.base() + PAGE + first as u64 * RECORD_BYTES,
             r12: count,
             r13: done,
-            r14: spins,
+            // No spinning at the end, see `nap`. The loop keeps that code, because other versions recognize an arena by it.
+            r14: 0,
             r15: self.arena.base() + LEND_AT,
             // The thread is in no system call, this says. Else the kernel would move `rip` back to restart an
             // interrupted call.
@@ -278,13 +277,8 @@ impl<'a> Script<'a> {
     /// Waits until the script is over and stops the thread. Returns the signal of the group-stop that the process is in.
     fn await_end(&self, mut running: Running) -> Result<Option<i32>, ScriptError> {
         let tid = running.tid();
-        let mut turns = 0u32;
         while self.arena.word(DONE_AT).load(Ordering::Acquire) == 0 {
-            turns = turns.saturating_add(1);
-            back_off(turns);
-            if !is_poll_due(turns) {
-                continue;
-            }
+            nap();
             running = match running.poll()? {
                 Err(running) => running,
                 Ok(Event::Ended(_)) => return Err(TraceError::Gone { tid }.into()),
@@ -312,21 +306,4 @@ impl<'a> Script<'a> {
             };
         }
     }
-}
-
-/// Waits a little for a thread that runs the loop. Spins at first, then sleeps, as the thread may need this CPU.
-/// sched_yield(2) would be worse: on a busy machine it gives the CPU to some other task for a whole time slice.
-pub(crate) fn back_off(turns: u32) {
-    const SPINS: u32 = 640;
-    const NAP: std::time::Duration = std::time::Duration::from_micros(15);
-    if turns < SPINS {
-        std::hint::spin_loop();
-    } else {
-        std::thread::sleep(NAP);
-    }
-}
-
-/// Whether it is time to ask the kernel if the thread has stopped or ended.
-pub(crate) fn is_poll_due(turns: u32) -> bool {
-    turns.is_multiple_of(128) || turns > 700
 }

@@ -3,7 +3,7 @@
 use super::{Event, Options, Running, Stop, Stopped, TraceError, request};
 use crate::{Errno, check};
 use std::marker::PhantomData;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 impl Running {
     /// Attaches to a thread without stopping it.
@@ -34,37 +34,24 @@ impl Running {
         request(self.tid, "PTRACE_INTERRUPT", libc::PTRACE_INTERRUPT, 0, 0)
     }
 
-    /// Waits until the thread stops or ends. Spins for a while first: a blocking wait costs a wake-up from another CPU.
+    /// Waits until the thread stops or ends.
     pub fn wait(self) -> Result<Event, TraceError> {
         self.wait_until(None)
     }
 
     /// Waits like [`Running::wait`], but at most until `deadline`.
     pub fn wait_until(self, deadline: Option<Instant>) -> Result<Event, TraceError> {
-        /// After this many spins the wait sleeps between its polls: the thread may need this CPU.
-        const SPINS: u32 = 40;
-        const NAP: Duration = Duration::from_micros(15);
-        let mut spins = 0;
         loop {
-            let block = deadline.is_none() && spins >= SPINS;
-            match wait_status(self.tid, !block)? {
-                Some(status) => return self.decode(status),
-                None if spins < SPINS => {
-                    spins += 1;
-                    std::hint::spin_loop();
-                }
-                None => {
-                    if let Some(deadline) = deadline
-                        && Instant::now() >= deadline
-                    {
-                        return Err(TraceError::Unstoppable {
-                            tid: self.tid,
-                            millis: 0,
-                        });
-                    }
-                    std::thread::sleep(NAP);
-                }
+            if let Some(status) = wait_status(self.tid, deadline.is_some())? {
+                return self.decode(status);
             }
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                return Err(TraceError::Unstoppable {
+                    tid: self.tid,
+                    millis: 0,
+                });
+            }
+            super::nap();
         }
     }
 
