@@ -9,6 +9,7 @@
 //!
 //! When the last handle is dropped, the nest stays as it is, for the next daemon.
 
+mod backlog;
 mod connection;
 mod failure;
 mod ipc;
@@ -44,6 +45,8 @@ pub struct Nest(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     connection: Connection,
+    /// `None` in a nest of an older version.
+    backlog: Option<Mutex<backlog::Backlog>>,
     /// The version of init.
     version: u32,
     init_pid: i32,
@@ -384,6 +387,11 @@ impl Nest {
     /// Whether the nest knows stand-ins of POSIX message queues and placeholders in /dev/shm.
     pub fn knows_stand_ins(&self) -> bool {
         self.0.version >= 8
+    }
+
+    /// The directory of the control group with all processes of the nest, if dunlin has made one.
+    pub fn cgroup(&self) -> Option<&Path> {
+        self.0.cgroup.as_deref()
     }
 
     /// The records of type `T` that init keeps for the next daemon.

@@ -20,6 +20,9 @@ pub const VERSION: u32 = 8 + form::AHEAD;
 /// The oldest version of init that this build works with. It is the previous version, once there is one.
 pub const OLDEST_VERSION: u32 = 7;
 
+/// The number of a request that needs no answer.
+pub const UNANSWERED: u64 = 0;
+
 /// The name of the socket in the node's state directory.
 pub const SOCKET_NAME: &str = "init.sock";
 

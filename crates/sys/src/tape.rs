@@ -127,6 +127,17 @@ impl Tape {
         Ok(())
     }
 
+    /// Empties the log. Its memory stays resident, so the next appends cause no page faults.
+    pub fn clear(&mut self) {
+        self.word(STATE_AT).store(self.state() & SECOND, Ordering::Release);
+    }
+
+    /// Makes the memory for the next `bytes` of the log resident.
+    pub fn reserve(&mut self, bytes: usize) {
+        let zeros = vec![0; bytes.min(self.half_bytes - self.len())];
+        self.write(self.half(self.state()) + self.len(), &zeros);
+    }
+
     /// A copy of the whole log.
     pub fn log(&self) -> Vec<u8> {
         self.read(self.half(self.state()), self.len())

@@ -300,7 +300,7 @@ impl Server {
     }
 
     fn reply(&mut self, number: u64, outcome: Outcome) {
-        if let Some(daemon) = &mut self.daemon {
+        if let Some(daemon) = self.daemon.as_mut().filter(|_| number != wire::UNANSWERED) {
             daemon.out.push_back(Packet {
                 message: FromInit::Answer(number, outcome.answer),
                 fds: outcome.fds,

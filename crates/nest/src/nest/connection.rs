@@ -6,6 +6,7 @@
 use super::NestEvent;
 use crate::wire::{self, Answer, Event, FromInit, Request};
 use dunlin_sys::fdpass;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -62,7 +63,21 @@ impl Connection {
 
     /// Sends a request and does not wait for the answer. Init carries it out even if this process dies now.
     pub fn tell(&self, request: Request, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
-        self.begin(request, fds).map(|_| ())
+        self.send(wire::UNANSWERED, request, fds)
+    }
+
+    /// Fails if init has closed the connection.
+    pub fn check_open(&self) -> io::Result<()> {
+        let mut closed = [PollFd::new(&*self.socket, PollFlags::RDHUP)];
+        match rustix::io::retry_on_intr(|| poll(&mut closed, Some(&Timespec::default())))? {
+            0 => Ok(()),
+            _ => Err(gone()),
+        }
+    }
+
+    fn send(&self, number: u64, request: Request, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+        dunlin_sys::fuse::step();
+        fdpass::send(&*self.socket, &wire::encode(&(number, request))?, fds, None, true)
     }
 
     fn begin(&self, request: Request, fds: &[BorrowedFd<'_>]) -> io::Result<Receiver<Reply>> {
@@ -77,10 +92,7 @@ impl Connection {
             waiting.replies.insert(number, sender);
             number
         };
-        dunlin_sys::fuse::step();
-        let sent =
-            wire::encode(&(number, request)).and_then(|bytes| fdpass::send(&*self.socket, &bytes, fds, None, true));
-        if let Err(e) = sent {
+        if let Err(e) = self.send(number, request, fds) {
             lock(&self.waiting).replies.remove(&number);
             return Err(e);
         }

@@ -33,6 +33,10 @@ pub const TESTS: &[Test] = &[
         "descriptors_are_kept_for_the_next_daemon",
         descriptors_are_kept_for_the_next_daemon,
     ),
+    (
+        "records_without_a_message_outlive_the_daemon_in_their_order",
+        records_without_a_message_outlive_the_daemon_in_their_order,
+    ),
     ("the_end_of_init_is_told", the_end_of_init_is_told),
 ];
 
@@ -218,6 +222,28 @@ fn descriptors_are_kept_for_the_next_daemon() {
     assert!(f.nest().get("pipe").unwrap().is_none());
     let fd = fds.into_iter().next_back().unwrap();
     drop(fd);
+}
+
+fn records_without_a_message_outlive_the_daemon_in_their_order() {
+    let mut f = Fixture::new();
+    for label in ["removed", "replaced"] {
+        f.nest().put_soon(label, &[], vec![1]).unwrap();
+    }
+    f.nest().remove_soon("removed").unwrap();
+    f.nest().put("replaced", &[], vec![2]).unwrap();
+    // These fill the backlog once. The last ones are only in it.
+    for round in 0..=60 {
+        f.nest().put_soon("last", &[], vec![round; 100_000]).unwrap();
+    }
+    let replaced = f.nest().clone();
+    f.reopen();
+    assert!(replaced.put_soon("late", &[], vec![3]).is_err());
+    f.reopen();
+    assert_eq!(f.nest().labels().unwrap(), ["last", "replaced"]);
+    assert_eq!(
+        ["last", "replaced"].map(|label| f.nest().get(label).unwrap().unwrap().bytes[0]),
+        [60, 2]
+    );
 }
 
 fn the_end_of_init_is_told() {
