@@ -15,6 +15,8 @@ use std::time::Instant;
 /// The state of one connection.
 pub(crate) struct Session {
     tls: Mutex<Connection>,
+    /// Held while a thread waits for `tls`. Otherwise a busy reader takes that lock again before a writer has woken up.
+    queue: Mutex<()>,
     /// Held by the thread that writes, so that its data is not mixed with another's.
     writing: Mutex<()>,
 }
@@ -157,11 +159,13 @@ impl Session {
     pub(crate) fn new(tls: Connection) -> Session {
         Session {
             tls: Mutex::new(tls),
+            queue: Mutex::default(),
             writing: Mutex::default(),
         }
     }
 
     fn tls(&self) -> MutexGuard<'_, Connection> {
+        let _first = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         self.tls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
