@@ -44,6 +44,9 @@ pub enum JournalError {
     /// The memfd cannot be mapped, or is no tape.
     #[error("the journal of an address space: {0}")]
     Unreadable(#[from] io::Error),
+    /// It never got a map, so its program has not run.
+    #[error("the journal of an address space is empty")]
+    Empty,
     /// The records are malformed or contradict each other.
     #[error("the journal of an address space is not sound: {0}")]
     Unsound(String),
@@ -76,18 +79,28 @@ pub struct Told {
 impl Journal {
     /// Starts a journal. The images are claimed in the name of `client`.
     pub fn begin(client: ClientId, map: &PageMap) -> io::Result<Journal> {
-        let mut journal = Journal {
-            tape: Tape::new()?,
+        let mut journal = Journal::empty(client)?;
+        journal.rewrite(map)?;
+        Ok(journal)
+    }
+
+    /// Makes a journal before its map is known. The program must not run before [`Journal::rewrite`].
+    pub fn empty(client: ClientId) -> io::Result<Journal> {
+        let mut tape = Tape::new()?;
+        tape.reserve(PAGE as usize);
+        Ok(Journal {
+            tape,
             client,
             base_bytes: 0,
-        };
-        journal.rewrite(map).map_err(io::Error::other)?;
-        Ok(journal)
+        })
     }
 
     /// Continues a journal whose writer is dead.
     pub fn take_up(memfd: OwnedFd) -> Result<(Journal, Told), JournalError> {
         let tape = Tape::open(memfd)?;
+        if tape.is_empty() {
+            return Err(JournalError::Empty);
+        }
         let log = tape.log();
         let (landed, base) = match tape.landed() {
             Some((landed, base)) => (changes(&landed), base),
@@ -174,12 +187,17 @@ impl Journal {
         }
     }
 
-    fn rewrite(&mut self, map: &PageMap) -> io::Result<()> {
+    /// Replaces the log by a map.
+    pub fn rewrite(&mut self, map: &PageMap) -> io::Result<()> {
         let begin = Record::Begin(self.client.0, map.to_image(), map.images().collect());
         let bytes = form::encode(&begin)?;
         let framed = [&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat();
         self.base_bytes = framed.len();
-        self.tape.replace(&framed).map_err(io::Error::other)
+        let written = match self.tape.is_empty() {
+            true => self.tape.append(&framed),
+            false => self.tape.replace(&framed),
+        };
+        written.map_err(io::Error::other)
     }
 }
 
@@ -250,6 +268,15 @@ mod tests {
         let mut bytes = vec![kind, 0, 0, 0, 0, 0, 0, 0];
         words.iter().for_each(|word| bytes.extend(word.to_ne_bytes()));
         bytes
+    }
+
+    #[test]
+    fn a_journal_is_empty_until_it_has_a_map() {
+        let mut journal = Journal::empty(ClientId(7)).unwrap();
+        let found = Journal::take_up(journal.as_fd().try_clone_to_owned().unwrap());
+        assert!(matches!(found, Err(JournalError::Empty)));
+        journal.rewrite(&map()).unwrap();
+        assert_eq!(recover(&journal).1.map.to_image(), map().to_image());
     }
 
     #[test]

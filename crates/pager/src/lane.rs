@@ -40,6 +40,8 @@ enum Asked {
 pub(crate) struct Lane {
     stream: Channel,
     out: VecDeque<u8>,
+    /// Whether the stream has encrypted requests that the socket has not taken. Asking it would wait for the reader.
+    is_unflushed: bool,
     asked: VecDeque<Asked>,
     next_tag: u32,
     header: [u8; REPLY_BYTES],
@@ -69,6 +71,7 @@ impl Lane {
         Lane {
             stream,
             out: VecDeque::new(),
+            is_unflushed: false,
             asked: VecDeque::new(),
             next_tag: 0,
             header: [0; REPLY_BYTES],
@@ -120,9 +123,9 @@ impl Lane {
         self.asked.len()
     }
 
-    /// How many requests will be answered before the one for this page. `None` if the page was not requested here.
-    pub(crate) fn position_of(&self, source: u64) -> Option<usize> {
-        self.asked.iter().position(|asked| match asked {
+    /// Whether a request for this page is unanswered.
+    pub(crate) fn has_asked_for(&self, source: u64) -> bool {
+        self.asked.iter().any(|asked| match asked {
             Asked::Pages { want, .. } => {
                 let page = source.wrapping_sub(want.source) / PAGE;
                 page < 64 && want.pages >> page & 1 == 1
@@ -144,7 +147,9 @@ impl Lane {
     /// Writes as many requests as the socket accepts.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         while self.wants_to_write() {
-            match self.stream.write_now(self.out.as_slices().0) {
+            let written = self.stream.write_now(self.out.as_slices().0);
+            self.is_unflushed = self.stream.wants_write();
+            match written {
                 Ok(0) if !self.out.is_empty() => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => drop(self.out.drain(..written)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
@@ -156,7 +161,7 @@ impl Lane {
     }
 
     pub(crate) fn wants_to_write(&self) -> bool {
-        !self.out.is_empty() || self.stream.wants_write()
+        !self.out.is_empty() || self.is_unflushed
     }
 
     /// Whether [`Lane::receive`] may find a reply without waiting for the socket.

@@ -27,6 +27,7 @@ use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
 use dunlin_sys::uffd::Uffd;
 use dunlin_transport::Channel;
+pub use family::Standby;
 use needs::Needs;
 use rustix::fd::BorrowedFd;
 use stats::Shared;
@@ -36,7 +37,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The two connections to the holder of an image. Nothing has been sent on them yet.
 pub struct Connections {
@@ -223,7 +224,20 @@ impl Pager {
     /// one family, of which one map has that memory's pages, see [`SHARED`](dunlin_cluster::page_map::SHARED). The first
     /// one names the observer and the connections for all, and their journals must have the same client.
     pub fn adopt_all(&self, new: Vec<NewSpace>) -> Result<Vec<SpaceHandle>, (io::Error, Vec<NewSpace>)> {
-        family::start(&self.shared, new)
+        let Some(first) = new.first() else {
+            return Ok(Vec::new());
+        };
+        let client = new.iter().find_map(|new| new.journal.as_ref().map(Journal::client));
+        let client = client.unwrap_or_else(|| ClientId(dunlin_sys::random()));
+        match self.stand_by(client, Vec::new(), first.connect.clone()) {
+            Ok(standby) => standby.adopt(new, Instant::now()),
+            Err(error) => Err((error, new)),
+        }
+    }
+
+    /// Starts the thread for a family that comes later. It claims `images` in the name of `client`.
+    pub fn stand_by(&self, client: ClientId, images: Vec<ImageId>, connect: Arc<Connect>) -> io::Result<Standby> {
+        Standby::start(&self.shared, client, images, connect)
     }
 
     /// An id for an address space that will be adopted or taken up.
@@ -303,6 +317,11 @@ impl SpaceHandle {
     /// Sets the program's PID on this machine, which is not known for a forked child.
     pub fn set_pid(&self, pid: i32) {
         self.shared.update(|status| status.pid = Some(pid));
+    }
+
+    /// Begins at this time to fetch the pages that no thread waits for, unless that begins earlier. See [`Standby::adopt`].
+    pub fn drain_from(&self, at: Instant) {
+        self.family.send(Command::Drain(at));
     }
 
     /// What the pager has done so far.

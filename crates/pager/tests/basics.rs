@@ -2,9 +2,11 @@
 
 mod rig;
 
-use dunlin_pager::spaces::{Finish, Pager};
+use dunlin_pager::spaces::{Finish, NewSpace, Pager};
+use dunlin_proto::pages::ClientId;
 use dunlin_sys::puppet::pattern;
 use rig::*;
+use std::time::Instant;
 
 #[test]
 fn every_page_arrives_and_then_nothing_is_left_behind() {
@@ -83,4 +85,43 @@ fn what_the_source_never_had_is_zeros() {
     let progress = space.progress();
     // Pages without content are not transferred.
     assert_eq!(progress.pages_faulted + progress.pages_pushed, 512 / 7 + 1);
+}
+
+#[test]
+fn a_pager_on_standby_connects_early_and_drains_when_it_is_told() {
+    let (regions, holder) = ([(BASE, 4096)], Holder::new(1));
+    let (source, connect) = (filled(&regions, 3), connector(&[&holder]));
+    let (image, unused) = holder.register(&source, &regions);
+    let standby = Pager::new()
+        .stand_by(ClientId(7), vec![image], connect.clone())
+        .unwrap();
+    let deadline = Instant::now() + LONG;
+    while holder.store.status()[0].clients != [ClientId(7)] {
+        assert!(Instant::now() < deadline, "the image is not claimed");
+        std::thread::yield_now();
+    }
+    let (program, uffd) = watched(&regions);
+    let new = NewSpace {
+        id: None,
+        pid: Some(program.pid()),
+        uffd,
+        map: map_of(&regions, image),
+        connect,
+        observer: std::sync::Arc::new(()),
+        claims: None,
+        journal: None,
+        ahead: None,
+    };
+    let space = standby
+        .adopt(vec![new], deadline + 10 * LONG)
+        .map_err(|(error, _)| error)
+        .unwrap()
+        .remove(0);
+    for page in [3000, 2000, 1000] {
+        program.hand(0).peek(BASE + page * PAGE).unwrap();
+    }
+    assert!(holder.store.status()[0].pages_sent < 64, "a bulk request was answered");
+    space.drain_from(Instant::now());
+    assert_eq!(unused.recv_timeout(LONG).unwrap(), image);
+    assert_eq!(program.hand(0).verify(BASE, 4096 * PAGE, 3, 0).unwrap(), None);
 }

@@ -45,7 +45,6 @@ pub(super) fn serve(store: &ImageStore, mut stream: Channel) -> Result<(), Serve
         return Err(ServeError::UnknownImage(hello.image));
     };
     let image = &visit.image;
-    stream.write_all(&Welcome::Come.encode())?;
     let slice = match hello.lane {
         Lane::Faults => FAULTS_SLICE,
         Lane::Bulk => BULK_SLICE,
@@ -54,6 +53,8 @@ pub(super) fn serve(store: &ImageStore, mut stream: Channel) -> Result<(), Serve
     let _ = dunlin_sys::inspect::set_own_slice(slice);
     let mut requests = Requests::new(&stream);
     let mut out = vec![0; REPLY_BYTES + PIECE as usize * PAGE_BYTES];
+    // This comes last, because a freeze may begin as soon as the client is connected.
+    (&stream).write_all(&Welcome::Come.encode())?;
     while let Some(request) = requests.next()? {
         match request {
             Request::Pages { tag, start, want } => {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
+use std::time::Instant;
 
 /// Keeps images from being released while no pager fetches their pages. See [`Withdrawn`].
 pub struct Claims {
@@ -51,6 +52,8 @@ pub(super) enum Command {
         space: SpaceId,
         answer: Sender<Vec<(ImageId, u64, u64)>>,
     },
+    /// Begin to fetch all pages at this time, at the latest.
+    Drain(Instant),
     /// Find the address space of a process. The answer comes when an arriving page has shown it, or never.
     Identify(Probe),
 }

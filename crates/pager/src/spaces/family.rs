@@ -9,6 +9,7 @@
 mod commands;
 mod recovery;
 mod shared;
+mod standby;
 mod start;
 mod supply;
 
@@ -34,7 +35,8 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 use supply::MAX_BULK_DELAY;
 
-pub(super) use start::{resume, start};
+pub use standby::Standby;
+pub(super) use start::resume;
 
 /// The scheduler's slice for this thread.
 const SLICE: Duration = Duration::from_micros(100);
@@ -88,6 +90,8 @@ pub(super) struct Family {
     pub(super) probes: Vec<Probe>,
     pub(super) inherited: Vec<Claims>,
     pub(super) pace: Pace,
+    /// When to begin fetching the pages that no thread waits for. `None` once that has begun.
+    drain_at: Option<Instant>,
     last_life_check: Instant,
     /// The map that says where some shared memory is was withdrawn. All who show that memory are stopped, or will be.
     is_parted: bool,
@@ -131,6 +135,8 @@ impl Family {
         for holder in self.holders.values() {
             timeout = timeout.into_iter().chain(holder.bulk_delay(now)).min();
         }
+        let until_drain = self.drain_at.map(|at| at.saturating_duration_since(now));
+        timeout = timeout.into_iter().chain(until_drain).min();
         if busy {
             timeout = Some(Duration::ZERO);
         }

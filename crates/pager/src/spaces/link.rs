@@ -25,9 +25,7 @@ use std::time::{Duration, Instant};
 const WINDOW: usize = 16;
 /// The same while a program faults. With few CPUs, the holder or the pager keeps its CPU until it has handled all
 /// requests, so there must be fewer.
-const NARROW_WINDOW: usize = 4;
-/// If this many bulk replies come before a page, it arrives sooner after a second request.
-const SOON: usize = 2;
+const NARROW_WINDOW: usize = 2;
 /// The first and the longest pause between two attempts to connect.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 /// How long a holder may take to answer a hello.
@@ -85,6 +83,17 @@ impl Link {
         };
         link.start();
         link
+    }
+
+    /// Waits for the first attempt to connect, at most until `deadline`. Returns `false` if that attempt has failed.
+    pub(super) fn await_connection(&mut self, deadline: Instant, pool: &mut Pool) -> bool {
+        let State::Connecting(result) = &self.state else {
+            return false;
+        };
+        match result.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            Ok(streams) => streams.is_ok_and(|streams| self.set_up(streams, pool)),
+            Err(_) => true,
+        }
     }
 
     fn start(&mut self) {
@@ -208,9 +217,8 @@ impl Store for Link {
 
     fn arrives_soon(&self, source: u64) -> bool {
         match &self.state {
-            State::Up(lanes) => {
-                lanes.faults.position_of(source).is_some() || lanes.bulk.position_of(source).is_some_and(|n| n < SOON)
-            }
+            // A bulk reply can take a millisecond.
+            State::Up(lanes) => lanes.faults.has_asked_for(source),
             State::Connecting(_) | State::Pausing(_) | State::Broken { .. } | State::Released => false,
         }
     }

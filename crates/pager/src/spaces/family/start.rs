@@ -1,9 +1,7 @@
-//! Starts the thread of a family: for a new address space, or for those that a killed daemon has left.
+//! The initial state of a family, and the thread for one that a killed daemon has left.
 
-use super::shared::{away, shared_away};
 use super::{Family, Holder};
 use crate::bell::Bell;
-use crate::journal::Journal;
 use crate::pace::Pace;
 use crate::pool::Pool;
 use crate::spaces::claims::{Claims, Command, FamilyHandle};
@@ -11,80 +9,15 @@ use crate::spaces::link::Link;
 use crate::spaces::needs::Need;
 use crate::spaces::space::Space;
 use crate::spaces::stats::Shared;
-use crate::spaces::store::Store;
-use crate::spaces::{Connect, NewSpace, Observer, Registry, SpaceHandle, Survivor};
+use crate::spaces::store::{Arrival, Store};
+use crate::spaces::{Connect, Observer, Registry, SpaceHandle, Survivor};
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Instant;
-
-/// Starts the thread for new address spaces.
-pub(in crate::spaces) fn start(
-    registry: &Arc<Registry>,
-    mut all: Vec<NewSpace>,
-) -> Result<Vec<SpaceHandle>, (io::Error, Vec<NewSpace>)> {
-    let (bell, journals) = match prepare(&mut all) {
-        Ok(prepared) => prepared,
-        Err(e) => return Err((e, all)),
-    };
-    let (send, commands) = channel();
-    let handle = FamilyHandle {
-        commands: send,
-        bell: Arc::new(bell),
-    };
-    let shared = shared_away(all.iter().map(|new| &new.map));
-    let mut handles = Vec::new();
-    for new in &all {
-        let id = new.id.unwrap_or_else(|| registry.next_id());
-        handles.push(SpaceHandle {
-            shared: Arc::new(Shared::new(id, new.pid, &away(&new.map, &shared))),
-            family: handle.clone(),
-        });
-    }
-    // The thread gets the address spaces through a channel, so we still have them if no thread can be created.
-    let (give, take) = channel::<(Vec<NewSpace>, Vec<Journal>)>();
-    // Who asks whether the images are needed must hear of it as soon as this function has returned.
-    let images = all.iter().flat_map(|new| new.map.images());
-    let needs: Vec<Need> = images.map(|image| Need::new(registry, image)).collect();
-    let (registry_there, handles_there) = (registry.clone(), handles.clone());
-    // Its log lines belong to the move that brings the process.
-    let span = tracing::Span::current();
-    let work = move || {
-        let _in_span = span.enter();
-        if let Ok((all, journals)) = take.recv()
-            && let Some(founders) = Founders::new(all, journals, handles_there, needs)
-        {
-            Family::new(registry_there, handle, commands, founders).run();
-        }
-    };
-    if let Err(e) = std::thread::Builder::new().name("dunlin-pager".into()).spawn(work) {
-        return Err((e, all));
-    }
-    let known = handles.iter().map(|handle| (handle.id(), handle.clone()));
-    registry.spaces().extend(known);
-    // The thread waits for this message, so it fails only if the thread died.
-    give.send((all, journals))
-        .map_err(|e| (io::ErrorKind::BrokenPipe.into(), e.0.0))?;
-    Ok(handles)
-}
-
-/// Makes what may fail: the bell, and the journals that the callers have not made.
-fn prepare(all: &mut [NewSpace]) -> io::Result<(Bell, Vec<Journal>)> {
-    let known = all.iter().find_map(|new| new.journal.as_ref().map(Journal::client));
-    let client = known.map_or_else(random, Ok)?;
-    let bell = Bell::new()?;
-    let made = all.iter().map(|new| match &new.journal {
-        Some(_) => Ok(None),
-        None => Journal::begin(client, &new.map).map(Some),
-    });
-    let made: Vec<Option<Journal>> = made.collect::<io::Result<_>>()?;
-    let journals = all.iter_mut().zip(made);
-    let journals = journals.filter_map(|(new, made)| made.or_else(|| new.journal.take()));
-    Ok((bell, journals.collect()))
-}
 
 /// Starts the thread for a family whose daemon was killed.
 pub(in crate::spaces) fn resume(
@@ -114,6 +47,9 @@ pub(in crate::spaces) fn resume(
         observer,
         inherited: Vec::new(),
         needs: Vec::new(),
+        links: BTreeMap::new(),
+        pool: Pool::default(),
+        drain_at: Instant::now(),
     };
     super::recovery::settle_all(&mut survivors);
     for survivor in survivors {
@@ -142,42 +78,18 @@ pub(in crate::spaces) fn resume(
 }
 
 /// The initial state of a family.
-struct Founders {
-    spaces: Vec<Space>,
-    client: ClientId,
-    connect: Arc<Connect>,
-    observer: Arc<dyn Observer>,
-    inherited: Vec<Claims>,
+pub(super) struct Founders {
+    pub(super) spaces: Vec<Space>,
+    pub(super) client: ClientId,
+    pub(super) connect: Arc<Connect>,
+    pub(super) observer: Arc<dyn Observer>,
+    pub(super) inherited: Vec<Claims>,
+    /// The connections that exist already.
+    pub(super) links: BTreeMap<ImageId, Link>,
+    pub(super) pool: Pool,
+    pub(super) drain_at: Instant,
     /// For each address space, the images that it needs.
-    needs: Vec<Need>,
-}
-
-impl Founders {
-    /// `None` if there are no address spaces.
-    fn new(
-        all: Vec<NewSpace>,
-        journals: Vec<Journal>,
-        handles: Vec<SpaceHandle>,
-        needs: Vec<Need>,
-    ) -> Option<Founders> {
-        let client = journals.first()?.client();
-        let (connect, observer) = all.first().map(|new| (new.connect.clone(), new.observer.clone()))?;
-        let (mut spaces, mut inherited) = (Vec::new(), Vec::new());
-        for ((new, journal), handle) in all.into_iter().zip(journals).zip(handles) {
-            inherited.extend(new.claims);
-            let mut space = Space::new(new.uffd, new.map, handle.shared, journal);
-            space.ahead = new.ahead;
-            spaces.push(space);
-        }
-        Some(Founders {
-            spaces,
-            client,
-            connect,
-            observer,
-            inherited,
-            needs,
-        })
-    }
+    pub(super) needs: Vec<Need>,
 }
 
 /// Address spaces on their way to their thread.
@@ -192,14 +104,13 @@ impl Drop for Undelivered {
     }
 }
 
-fn random() -> io::Result<ClientId> {
-    let mut bytes = [0; 8];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
-    Ok(ClientId(u64::from_le_bytes(bytes)))
-}
-
 impl Family {
-    fn new(registry: Arc<Registry>, handle: FamilyHandle, commands: Receiver<Command>, founders: Founders) -> Family {
+    pub(super) fn new(
+        registry: Arc<Registry>,
+        handle: FamilyHandle,
+        commands: Receiver<Command>,
+        mut founders: Founders,
+    ) -> Family {
         let mut family = Family {
             registry,
             handle,
@@ -210,7 +121,8 @@ impl Family {
             spaces: founders.spaces,
             holders: BTreeMap::new(),
             postponed: VecDeque::new(),
-            pool: Pool::default(),
+            pool: founders.pool,
+            drain_at: Some(founders.drain_at),
             probes: Vec::new(),
             inherited: founders.inherited,
             pace: Pace::new(),
@@ -218,19 +130,16 @@ impl Family {
             is_parted: false,
             is_shared_away: true,
         };
-        let mut sources: BTreeMap<ImageId, Vec<(u64, u64)>> = BTreeMap::new();
-        for space in &mut family.spaces {
-            space.map.forget_asked();
-            // Include the images that have no missing pages any more, because they must be released.
-            for image in space.map.images() {
-                sources.entry(image).or_default().extend(space.map.sources(image));
+        let mut claimed = Vec::new();
+        family.spaces.iter_mut().for_each(|space| space.map.forget_asked());
+        // Include the images that have no missing pages any more, because they must be released.
+        let images = family.spaces.iter().flat_map(|space| space.map.images());
+        for image in images.chain(founders.links.keys().copied()).collect::<BTreeSet<_>>() {
+            let connect = || Link::new(image, family.client, family.connect.clone(), family.handle.bell.clone());
+            let link = founders.links.remove(&image).unwrap_or_else(connect);
+            if link.is_up() {
+                claimed.push(image);
             }
-        }
-        for (image, mut ranges) in sources {
-            ranges.sort_unstable();
-            ranges.dedup();
-            let mut link = Link::new(image, family.client, family.connect.clone(), family.handle.bell.clone());
-            link.survey(ranges);
             let holder = Holder {
                 store: Box::new(link),
                 need: Need::new(&family.registry, image),
@@ -240,6 +149,7 @@ impl Family {
             };
             family.holders.insert(image, holder);
         }
+        claimed.into_iter().for_each(|image| family.arrived(image, Arrival::Up));
         // From here on, the holders have their own.
         drop(founders.needs);
         family

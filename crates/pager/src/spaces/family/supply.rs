@@ -156,7 +156,7 @@ impl Family {
         self.holders.get_mut(&image)?.store.take(urgency, &mut self.pool)
     }
 
-    fn arrived(&mut self, image: ImageId, arrival: Arrival) {
+    pub(super) fn arrived(&mut self, image: ImageId, arrival: Arrival) {
         match arrival {
             Arrival::Pages { want, present, data } => self.install(Postponed { want, present, data }),
             Arrival::Known { from, to, present } => {
@@ -274,7 +274,30 @@ impl Family {
         }
     }
 
+    /// Sends the requests of this turn.
     pub(super) fn ask(&mut self) {
+        if self.drain_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.survey();
+        }
+        if self.drain_at.is_none() {
+            self.ask_for_bulk();
+        }
+        for holder in self.holders.values_mut() {
+            holder.store.flush();
+        }
+    }
+
+    /// Asks the holders which of the missing pages have content.
+    fn survey(&mut self) {
+        for (image, holder) in &mut self.holders {
+            let mut ranges: Vec<_> = self.spaces.iter().flat_map(|space| space.map.sources(*image)).collect();
+            ranges.sort_unstable();
+            ranges.dedup();
+            holder.store.survey(ranges);
+        }
+    }
+
+    fn ask_for_bulk(&mut self) {
         let narrow = self.pace.is_pressed(Instant::now());
         self.holders.values_mut().for_each(|holder| holder.store.narrow(narrow));
         for index in 0..self.spaces.len() {
@@ -286,9 +309,6 @@ impl Family {
                 };
                 self.ask_for(want, Urgency::Later);
             }
-        }
-        for holder in self.holders.values_mut() {
-            holder.store.flush();
         }
     }
 
