@@ -5,12 +5,14 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
+const MAP_CREATE: u32 = 0;
 const MAP_LOOKUP: u32 = 1;
 const MAP_UPDATE: u32 = 2;
 const MAP_DELETE: u32 = 3;
 const MAP_NEXT_KEY: u32 = 4;
 const PROGRAM_LOAD: u32 = 5;
 const OBJECT_INFO: u32 = 15;
+const TYPES_LOAD: u32 = 18;
 const LINK_CREATE: u32 = 28;
 
 const TCX_INGRESS: u32 = 46;
@@ -69,6 +71,29 @@ impl Map {
             value
         };
         Ok(Map { fd, key, value })
+    }
+
+    /// Makes a map with eight bytes for each socket (BPF_MAP_TYPE_SK_STORAGE). Its keys are descriptors of the caller.
+    pub(crate) fn of_sockets() -> io::Result<Map> {
+        const SOCKET_STORAGE: u32 = 24;
+        const NO_PREALLOC: u32 = 1;
+        // The kernel demands the types of key and value, see Documentation/bpf/btf.rst. These are the header, an integer of
+        // 32 bits, one of 64 bits, and their name.
+        let types = [
+            &[0x1_eb9f, 24, 0, 32, 32, 4][..],
+            &[1, 1 << 24, 4, 32],
+            &[1, 1 << 24, 8, 64],
+            &[u32::from_le_bytes(*b"\0n\0\0")],
+        ]
+        .concat();
+        let mut load = [types.as_ptr() as u64, 0, size_of_val(&types[..]) as u64];
+        // SAFETY: the kernel reads `types`, which is as long as said. The result is a new descriptor.
+        let types = unsafe { OwnedFd::from_raw_fd(call(TYPES_LOAD, &mut load)? as i32) };
+        let mut create = [0; 15];
+        create[..5].copy_from_slice(&[SOCKET_STORAGE, 4, 8, 0, NO_PREALLOC]);
+        create[12..].copy_from_slice(&[types.as_raw_fd() as u32, 1, 2]);
+        // SAFETY: the array has no pointers. The result is a new descriptor.
+        Map::from_fd(unsafe { OwnedFd::from_raw_fd(call(MAP_CREATE, &mut create)? as i32) })
     }
 
     /// The value of a key, if the map has it.
@@ -160,6 +185,11 @@ pub struct Instruction {
 /// Loads a program that sees packets (BPF_PROG_TYPE_SCHED_CLS). Its licence is GPL, as some kernel functions demand.
 pub fn load_classifier(name: &str, instructions: &[Instruction]) -> io::Result<OwnedFd> {
     const CLASSIFIER: u32 = 3;
+    load(name, CLASSIFIER, 0, instructions)
+}
+
+/// Loads a program of a type, for a type of attachment.
+pub(crate) fn load(name: &str, kind: u32, hook: u32, instructions: &[Instruction]) -> io::Result<OwnedFd> {
     const MAX_NAME: usize = 15;
     #[repr(C)]
     struct Program {
@@ -173,12 +203,14 @@ pub fn load_classifier(name: &str, instructions: &[Instruction]) -> io::Result<O
         kernel: u32,
         flags: u32,
         name: [u8; 16],
+        device: u32,
+        hook: u32,
     }
     let mut log = Vec::new();
     let mut load = |log_bytes: usize| {
         log.resize(log_bytes, 0u8);
         let mut attr = Program {
-            kind: CLASSIFIER,
+            kind,
             count: instructions.len() as u32,
             instructions: instructions.as_ptr() as u64,
             licence: c"GPL".as_ptr() as u64,
@@ -188,6 +220,8 @@ pub fn load_classifier(name: &str, instructions: &[Instruction]) -> io::Result<O
             kernel: 0,
             flags: 0,
             name: [0; 16],
+            device: 0,
+            hook,
         };
         let length = name.len().min(MAX_NAME);
         attr.name[..length].copy_from_slice(&name.as_bytes()[..length]);
@@ -251,13 +285,12 @@ pub fn attach(program: BorrowedFd<'_>, device: u32, side: Side) -> io::Result<Ow
 /// Attaches a program to connect(2) of all processes in a control group and below it, for IPv4 or IPv6 sockets. It
 /// stays until the last copy of the returned descriptor is closed.
 pub fn attach_to_connect(program: BorrowedFd<'_>, cgroup: BorrowedFd<'_>, six: bool) -> io::Result<OwnedFd> {
+    attach_to_cgroup(program, cgroup, if six { CONNECT6 } else { CONNECT4 })
+}
+
+pub(crate) fn attach_to_cgroup(program: BorrowedFd<'_>, cgroup: BorrowedFd<'_>, hook: u32) -> io::Result<OwnedFd> {
     // The program, the control group, the type of attachment and flags.
-    let mut attr = [
-        program.as_raw_fd() as u32,
-        cgroup.as_raw_fd() as u32,
-        if six { CONNECT6 } else { CONNECT4 },
-        0,
-    ];
+    let mut attr = [program.as_raw_fd() as u32, cgroup.as_raw_fd() as u32, hook, 0];
     // SAFETY: the array has no pointers. The result is a new descriptor that nobody else has.
     unsafe { call(LINK_CREATE, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd as i32)) }
 }

@@ -52,6 +52,14 @@ pub fn mount_point(mountinfo: &str) -> Option<&str> {
     })
 }
 
+/// The directory of this process's group in the unified hierarchy.
+pub fn own() -> Option<PathBuf> {
+    let [groups, mounts] = ["/proc/self/cgroup", "/proc/self/mountinfo"].map(std::fs::read_to_string);
+    let (groups, mounts) = (groups.ok()?, mounts.ok()?);
+    let below = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    Some(Path::new(mount_point(&mounts)?).join(below))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

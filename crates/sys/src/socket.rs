@@ -6,6 +6,7 @@ pub mod callers;
 pub mod multicast;
 pub mod offload;
 pub mod options;
+pub mod seals;
 pub mod tcp;
 pub mod udp;
 pub mod unix;
