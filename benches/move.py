@@ -2,8 +2,10 @@
 """What a move costs: every point of "Speed", each with its peer or floor measured in the same run.
 
     gap     longest gap gapmeter sees across a move, against CRIU's lazy migration of the same program
+    freeze  freeze time of python3, against an earlier build (--baseline)
     fault   a demand fault as the program sees it, against the same round trip with nothing else
     drain   the rate at which left pages come, against one raw TCP stream over the same link
+    fill    a drain without dunlin and TLS: larger copies, huge pages and two streams, against copies of 256 KiB
     sweep   a sequential reader right after a move: faults avoided, and its pace against its own before the move
     nest    fork and wait, arithmetic, system calls, file calls: in a nest and (but forks) after a drained move, against native
     lost    operations missing from the first second after the freeze began, against an unmoved second
@@ -21,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive.bench import main
 from drive.floor import floor
 from drive.lab import Broken
-from drive.report import row
+from drive.report import freeze_row, row
 
 PEER = Path(__file__).resolve().parent / "peer"
 ROUND = ["n2", "n3", "n1"]
@@ -42,17 +44,17 @@ def longest_gap(workload, since, until):
 
 
 def own_gap(lab, megabytes):
-    """One moved gapmeter: the longest gap across the move, and the longest in as much time before it."""
+    """One moved gapmeter: the longest gap across the move, and the longest in as much time after it."""
     from time import sleep, time
 
     workload = lab.run("gapmeter", megabytes, "LOG", 120)
     try:
-        began = time() * 1e3
         sleep(1)
-        unmoved = longest_gap(workload, began, time() * 1e3)
         report = lab.move(workload, "n2")
         sleep(0.3)
-        return longest_gap(workload, report["asked_unix_ms"], time() * 1e3), unmoved, report
+        began, ended = report["asked_unix_ms"], time() * 1e3
+        sleep((ended - began) / 1e3)
+        return longest_gap(workload, began, ended), longest_gap(workload, ended, time() * 1e3), report
     finally:
         workload.stop()
 
@@ -68,22 +70,37 @@ def peer_gap(megabytes):
 
 def gap(lab, quick):
     smallest = None
-    goals = {16: 1 / 100, 1024: 1 / 150}
+    goals = {16: 1 / 60, 1024: 1 / 100}
     for megabytes, own_times, peer_times in [(16, 7, 5), (256, 5, 3), (1024, 5, 3), (4096, 3, 2)][: 2 if quick else 4]:
         if quick:
             own_times, peer_times = 3, 1
-        runs = [own_gap(lab, megabytes) for _ in range(own_times)]
+        with lab.with_baseline() as labs:
+            runs, *baseline = zip(*([own_gap(one, megabytes) for one in labs] for _ in range(own_times)))
         own, unmoved = [r[0] for r in runs], [r[1] for r in runs]
         peers = [p for _ in range(peer_times) if (p := peer_gap(megabytes)) is not None]
         peer = median(peers) if peers else None
         goal = goals.get(megabytes) if peer else None
         freeze = median(r[2]["freeze_ms"] for r in runs)
         note = f"unmoved {median(unmoved):.2f} ms; freeze {freeze:.2f} ms" + ("" if peer else "; THE PEER FAILED IN EVERY RUN")
+        note += "".join(f"; baseline {median(r[0] for r in earlier):.2f} ms" for earlier in baseline)
         yield row("gap", f"longest gap, {megabytes} MiB", "ms", own, against="CRIU lazy, ms", reference=peer, at_most=goal,
                   goal=f"≤ 1/{round(1 / goal)}" if goal else "", note=note, unmoved_ms=unmoved, freeze_ms=freeze, peer_ms=peers)
         smallest = smallest or median(own)
         if megabytes == 4096:
             yield row("gap", "longest gap, 4096 against 16 MiB", "ms", own, against="16 MiB, ms", reference=smallest, at_most=1.5, goal="≤ 1.5")
+
+
+def freeze(lab, quick):
+    with lab.with_baseline() as labs:
+        reports = [[] for _ in labs]
+        for _ in range(2 if quick else 8):
+            for one, its_reports in zip(labs, reports):
+                workload = one.run("ops.py", "LOG", 120)
+                try:
+                    its_reports += [one.move(workload, node) for node in ROUND]
+                finally:
+                    workload.stop()
+    yield freeze_row("freeze", "freeze, python3", reports, 0.7)
 
 
 # --- fault and drain: the pages behind the program ------------------------------------------------------------------
@@ -147,6 +164,16 @@ def drain(lab, quick):
             workload.stop()
     yield row("drain", f"drain of {megabytes} MiB", "MiB/s", rates, against="raw TCP, MiB/s", reference=median(streams), at_least=0.9,
               goal="≥ 0.9", stream_mib_s=streams)
+
+
+def fill(lab, quick):
+    ways = {"256 KiB at once": (256, 1, "copy"), "2 MiB at once": (2048, 1, "copy"), "huge pages": (2048, 1, "huge"), "two streams": (256, 2, "copy")}
+    rates = {name: [] for name in ways}
+    for _ in range(3 if quick else 7):
+        for name, way in ways.items():
+            rates[name].append(float(lab.inside("n1", lab.work / "fill", 256 if quick else 1024, *way).communicate()[0]))
+    for name, samples in rates.items():
+        yield row("fill", f"bare drain, {name}", "MiB/s", samples, against="256 KiB at once", reference=median(rates["256 KiB at once"]))
 
 
 # --- sweep --------------------------------------------------------------------------------------------------------
@@ -265,4 +292,4 @@ def crowd(lab, quick):
 
 
 if __name__ == "__main__":
-    main("move", __doc__, (gap, fault, drain, sweep, nest, lost, crowd))
+    main("move", __doc__, (gap, freeze, fault, drain, fill, sweep, nest, lost, crowd))

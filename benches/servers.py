@@ -11,7 +11,7 @@ from statistics import median
 
 from drive.lab import Broken
 from drive.outside import addresses, again, client
-from drive.report import row
+from drive.report import freeze_row, row
 
 ROUND = ("n2", "n3", "n1")
 EVERY_SECONDS = 2
@@ -150,13 +150,13 @@ def web(lab, quick):
     yield from served("web", lab, start, lambda: client(lab, "curl", "-sf", url), load, flags=("--tree",))
 
 
-def many(lab, quick):
-    megabytes, connections, times = (64 if quick else 1024), 1000, (3 if quick else 6)
+def move_connections(lab, megabytes, connections):
+    """Moves a server round the nodes. Returns the reports, the milliseconds in which it then answered all, and the counters."""
     outside, _ = addresses(lab)
     workload = lab.run("connections", "serve", megabytes, 7000, "LOG")
     command = [lab.dunlin, "lab", "exec", "client", "--name", lab.name, "--", lab.work / "connections", "connect", outside, "7000", connections]
     clients = subprocess.Popen(list(map(str, command)), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    counters, freezes, rounds = Counters(lab), [], []
+    counters, reports, rounds = Counters(lab), [], []
     try:
         def hear(wanted):
             if not (line := clients.stdout.readline()).startswith(wanted):
@@ -164,8 +164,8 @@ def many(lab, quick):
             return line
 
         hear("connected")
-        for n in range(times):
-            freezes.append(lab.move(workload, ROUND[n % 3])["freeze_ms"])
+        for node in ROUND:
+            reports.append(lab.move(workload, node))
             clients.stdin.write("\n")
             clients.stdin.flush()
             rounds.append(float(hear("all").split()[1]) / 1e3)
@@ -174,5 +174,15 @@ def many(lab, quick):
         clients.kill()
         clients.wait()
         workload.stop()
-    note = f"timeouts {bad['timeouts']}, resets {bad['resets']}; afterwards all {connections:,} answered in {median(rounds):.1f} ms"
-    yield row("many", f"freeze, {megabytes} MiB, {connections:,} connections", "ms", freezes, ratio=median(freezes), at_most=60, goal="≤ 60 ms", note=note)
+    return reports, rounds, bad
+
+
+def many(lab, quick):
+    megabytes, connections = (64 if quick else 1024), 1000
+    with lab.with_baseline() as labs:
+        runs = list(zip(*([move_connections(one, megabytes, connections) for one in labs] for _ in range(1 if quick else 3))))
+    _, rounds, counters = zip(*runs[0])
+    note = "".join(f"{name} {sum(bad[name] for bad in counters)}; " for name in ("timeouts", "resets"))
+    note += f"afterwards all {connections:,} answered in {median(sum(rounds, [])):.1f} ms; "
+    reports = [[report for some, _, _ in its_runs for report in some] for its_runs in runs]
+    yield freeze_row("many", f"freeze, {megabytes} MiB, {connections:,} connections", reports, 0.6, note)

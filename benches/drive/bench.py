@@ -26,7 +26,9 @@ def main(name, about, points):
     parser.add_argument("--json", action="store_true", help="all figures as JSON on standard output, progress on standard error")
     parser.add_argument("--quick", action="store_true", help="fewer and shorter samples, no large sizes")
     parser.add_argument("--only", default=",".join(points), help="points, separated by commas (default: all)")
+    parser.add_argument("--baseline", metavar="DUNLIN", help="an earlier build, which some points measure in turns with this one")
     arguments = parser.parse_args()
+    Lab.baseline = arguments.baseline
     wanted = arguments.only.split(",")
     if unknown := set(wanted) - set(points):
         parser.error(f"no point {', '.join(sorted(unknown))}; there are {', '.join(points)}")

@@ -66,6 +66,7 @@ class Lab:
     """Three nodes; `with Lab(dunlin) as lab`. `options` are those of `lab up`, beside its name and nodes."""
 
     made = 0
+    baseline = None  # the path of an earlier build, see `with_baseline`
 
     def __init__(self, dunlin, nodes=3, options=()):
         self.dunlin, self.nodes, self.options, self.name = dunlin, nodes, options, f"bench-{os.getpid()}-{Lab.made}"
@@ -88,6 +89,12 @@ class Lab:
     def __exit__(self, *_):
         subprocess.run([self.dunlin, "lab", "down", "--name", self.name], check=False, capture_output=True)
         self.temporary.cleanup()
+
+    @contextlib.contextmanager
+    def with_baseline(self):
+        """This lab, and one of the earlier build if there is one. Measure them in turns."""
+        with contextlib.ExitStack() as stack:
+            yield [self] + ([stack.enter_context(Lab(self.baseline, self.nodes, self.options))] if self.baseline else [])
 
     def command(self, *arguments, check=True):
         """Runs dunlin; its standard output."""

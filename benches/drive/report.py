@@ -40,6 +40,20 @@ def row(point, figure, unit, values, *, against="", reference=None, ratio=None, 
     return made
 
 
+def freeze_row(point, figure, reports, at_most, note=""):
+    """The freeze of moves, and its longest steps. `reports` has those of this build, and of the baseline if there is one."""
+    own, *baseline = [[report["freeze_ms"] for report in some] for some in reports]
+    steps = {}
+    for report in reports[0]:
+        for step in report["phases_us"]:
+            if "wait" not in step["step"]:
+                steps.setdefault(f"{step['side']}: {step['step']}", []).append(step["us"])
+    steps = dict(sorted(((name, median(us)) for name, us in steps.items()), key=lambda step: -step[1]))
+    note += "longest steps, us: " + ", ".join(f"{name} {us:,.0f}" for name, us in list(steps.items())[:8])
+    goal = dict(against="baseline, ms", reference=median(baseline[0]), at_most=at_most, goal=f"≤ {at_most}") if baseline else {}
+    return row(point, figure, "ms", own, note=note, steps_us=steps, **goal)
+
+
 def broken(point, why):
     """A figure that could not be had."""
     return Row(point, "not measured", "", 0, 0, 0, 0, verdict="broken", note=why)
