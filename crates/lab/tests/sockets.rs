@@ -203,3 +203,30 @@ fn a_move_that_fails_leaves_a_connection_as_it_was() {
     assert_eq!(program.ask("here.send(b'elsewhere')"), "9");
     assert_eq!(program.ask("there.recv(100)"), "b'elsewhere'");
 }
+
+/// The options of so many connections are compared before the freeze.
+#[test]
+fn options_that_are_set_during_a_move_travel() {
+    let (lab, _workshop, mut program) = one("sock-seals");
+    for command in [
+        "import threading, itertools, time",
+        "door = socket.create_server(('127.0.0.1', 0))",
+        "ends = [end for _ in range(70) for end in (socket.create_connection(door.getsockname()), door.accept()[0])]",
+        "option = (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)",
+        "last, lost, lock = dict.fromkeys(ends, 0), [], threading.Lock()",
+        "def check(end): end.getsockopt(*option) == last[end] or lost.append(end.fileno())",
+        "def change(end): check(end); last[end] += 600_000; end.setsockopt(*option, last[end])",
+        "def step(end): lock.acquire(); change(end); lock.release(); time.sleep(0.004)",
+        "_ = threading.Thread(target=lambda: any(map(step, itertools.cycle(ends))), daemon=True).start()",
+    ] {
+        assert_eq!(program.ask(command), "done", "{command}");
+    }
+    for node in ROUND {
+        lab.move_process(program.pid, node);
+        assert_eq!(
+            program.ask("(lock.acquire(), any(map(check, ends)), lock.release(), lost)[-1]"),
+            "[]",
+            "on {node}"
+        );
+    }
+}

@@ -79,7 +79,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use transfer::Transfers;
 use upkeep::TICK;
 
@@ -155,8 +155,6 @@ pub struct Mover {
 const NEST_FILTERS: usize = 1;
 /// The largest number of descriptors that the daemon has open for each process of a move.
 const FILES_PER_PROCESS: usize = 8;
-/// How long the thread of a move polls for a message that should come at once, before it sleeps.
-const POLL_FOR: Duration = Duration::from_micros(40);
 
 impl Mover {
     /// Makes the mover of a node. It sends nothing and moves nothing before [`Mover::recover`].

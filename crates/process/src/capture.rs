@@ -11,6 +11,7 @@
 pub mod abandoned;
 mod ahead;
 pub(crate) mod descriptors;
+mod file_pages;
 mod first_stop;
 pub mod freeze;
 mod questions;
@@ -30,7 +31,7 @@ use crate::descriptors::glimpse::{Glimpse, glimpse};
 use crate::descriptors::met::Met;
 use crate::error::CaptureError;
 use crate::image::space::Space;
-use crate::image::{Lineage, Pages, Plan, ProcessImage, Traits};
+use crate::image::{Lineage, Plan, ProcessImage, Traits};
 use crate::memory::space;
 use crate::surroundings::Surroundings;
 use crate::tracee::clocks::{clock_offsets, clocks};
@@ -39,7 +40,6 @@ use crate::tracee::sleep::Sleeps;
 use crate::tracee::trap::Trap;
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_sys::foothold::Foothold;
-use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::parse_timers;
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
@@ -48,11 +48,14 @@ use first_stop::{FirstAnswers, give_up, plant};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use stop::refuse_at_once;
 use traits::{placeholder, read_tids, read_traits};
 
 const PAGE: u64 = 4096;
+/// Up to this size of resident memory, changed mappings are listed again with their flags during the freeze. That takes
+/// a few milliseconds at most.
+const MAX_LISTED_BYTES: u64 = 256 << 20;
 
 /// A running process that is about to move away.
 pub struct Source {
@@ -63,12 +66,16 @@ pub struct Source {
     /// The state that the destination prepares.
     pub plan: Plan,
     dir: ProcDir,
+    time_namespace: PathBuf,
+    clock_offsets: [i64; 2],
     memory: File,
     pagemap: File,
     foothold: Foothold,
     listing: Vec<(Mapping, VmFlags)>,
     glimpses: Vec<Glimpse>,
     file_pages: BTreeMap<u64, Vec<u8>>,
+    /// The open fdinfo files of the first `glimpses`, if any.
+    infos: Vec<File>,
     /// The threads' TIDs in the nest, by their TIDs on this machine.
     tids: BTreeMap<i32, Pid>,
     sleeps: Sleeps,
@@ -134,6 +141,7 @@ impl Source {
         let timers_text = dir.text("timers")?;
         let timers = parse_timers(&timers_text).map_err(io::Error::from)?;
 
+        let (time_namespace, clock_offsets) = (dir.link("ns/time")?, clock_offsets(&dir));
         let comparison = around.comparison(pid, &status)?;
         let sets = around.semaphores()?;
         let mut pause = Pause::begin(host)?;
@@ -209,19 +217,22 @@ impl Source {
                 },
                 file_pages: Vec::new(),
                 segments: Vec::new(),
-                clocks_ns: clocks(&dir),
+                clocks_ns: clocks(clock_offsets),
                 hole,
                 resident_bytes: observed.resident_bytes,
                 cpu_features: Vec::new(),
                 xstate_bytes: 0,
             },
             dir,
+            time_namespace,
+            clock_offsets,
             memory,
             pagemap: observed.pagemap,
             foothold,
             listing: observed.listing,
             glimpses: observed.glimpses,
             file_pages: BTreeMap::new(),
+            infos: Vec::new(),
             tids: observed.tids,
             sleeps: Sleeps::default(),
             nest_filters,
@@ -288,26 +299,17 @@ impl Source {
 
     /// How far the clocks of the process's time namespace are ahead of this daemon's, in nanoseconds.
     pub fn clock_offsets(&self) -> [i64; 2] {
-        clock_offsets(&self.dir)
+        self.clock_offsets
     }
 
-    /// Reads the pages that the program has written in private mappings of files. They cannot be fetched on demand,
-    /// because the kernel would fill a missing page from the file.
-    fn read_file_pages(&self) -> io::Result<Vec<Pages>> {
-        let mut runs = Vec::new();
-        for mapping in &self.plan.image.space.mappings {
-            if mapping.kind.is_copied() {
-                for range in pagemap::scan(&self.pagemap, mapping.start, mapping.end, Query::CONTENT) {
-                    let range = range.map_err(io::Error::from)?;
-                    let mut bytes = vec![0u8; (range.end - range.start) as usize];
-                    self.memory.read_exact_at(&mut bytes, range.start)?;
-                    runs.push(Pages {
-                        address: range.start,
-                        bytes,
-                    });
-                }
-            }
+    /// Opens the fdinfo files of a large descriptor table, so that the freeze need only read them. Opens at most `budget`
+    /// files, and lowers it.
+    pub fn open_infos(&mut self, budget: &mut usize) {
+        const FEW: usize = 32;
+        if self.glimpses.len() >= FEW {
+            let open = |glimpse: &Glimpse| File::open(self.dir.path(&format!("fdinfo/{}", glimpse.number))).ok();
+            self.infos = self.glimpses.iter().take(*budget).map_while(open).collect();
+            *budget -= self.infos.len();
         }
-        Ok(runs)
     }
 }

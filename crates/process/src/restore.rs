@@ -37,7 +37,7 @@ use crate::steps;
 use crate::tracee::install::Wanted;
 use crate::tracee::note::Note;
 use crate::tracee::pending::add_pending;
-use crate::tracee::{SCRIPT_MASK, Tracee, add_take, parked};
+use crate::tracee::{SCRIPT_MASK, Tracee, add_take, clocks, parked};
 use anew::{start_anew, stop_at_rest};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
@@ -55,16 +55,6 @@ use std::os::unix::fs::FileExt;
 
 /// The descriptor that has the program's file, by which the kernel names the process. No other descriptor is open then.
 const EXE: i32 = 3;
-
-/// A restored process that runs.
-pub struct Resumed {
-    /// Reports page faults, so that the missing pages can be delivered.
-    pub uffd: Uffd,
-    /// The memory that is registered with `uffd`, as first and last address (exclusive).
-    pub regions: Vec<(u64, u64)>,
-    /// The PID on this machine.
-    pub host: i32,
-}
 
 impl Blank {
     /// Does everything that can be done before the freeze. `host` is the PID on this machine of the surrogate or new
@@ -140,6 +130,7 @@ impl Blank {
             image: plan.image.clone(),
             file_pages: BTreeMap::new(),
             memory,
+            clock_offsets: clocks::clock_offsets(&ProcDir::process(host)),
             uffd,
             segments,
             threads: BTreeMap::from([(pid, host)]),
@@ -251,7 +242,7 @@ impl Blank {
         Ok(remade)
     }
 
-    /// Does what may need pages from other nodes. The pager must already serve [`Blank::pages`].
+    /// Does what may need pages from other nodes. The pager must already serve [`Blank::userfaultfd`].
     pub fn complete(&self, essence: &Essence) -> Result<(), RestoreError> {
         threads::register_rest(self, essence)?;
         threads::wait_for_clocks(self, essence)
@@ -278,24 +269,20 @@ impl Blank {
         locks::take(self)
     }
 
-    /// Lets the program run. It must have its locks, and the pager must already serve [`Blank::pages`].
-    pub fn resume(self, essence: &Essence) -> Result<Resumed, RestoreError> {
-        threads::resume(&self, essence)?;
-        let regions = mappings::demanded(&self.image.space.mappings);
-        Ok(Resumed {
-            uffd: self.uffd,
-            regions,
-            host: self.tracee.host,
-        })
+    /// Lets the program run. It must have its locks, and the pager must already serve [`Blank::userfaultfd`].
+    /// Afterwards the blank may only be dropped.
+    pub fn resume(&self, essence: &Essence) -> Result<(), RestoreError> {
+        threads::resume(self, essence)
     }
 
-    /// A copy of the userfaultfd that reports missing pages, and the memory that is registered with it.
-    pub fn pages(&self) -> Result<(Uffd, Vec<(u64, u64)>), RestoreError> {
-        let uffd = self
-            .uffd
-            .try_clone()
-            .during(self.tracee.pid, "copying its userfaultfd")?;
-        Ok((uffd, mappings::demanded(&self.image.space.mappings)))
+    /// A copy of the userfaultfd that reports missing pages.
+    pub fn userfaultfd(&self) -> Result<Uffd, RestoreError> {
+        self.uffd.try_clone().during(self.tracee.pid, "copying its userfaultfd")
+    }
+
+    /// The memory that is registered with the userfaultfd, as first and last address (exclusive).
+    pub fn regions(&self) -> Vec<(u64, u64)> {
+        mappings::demanded(&self.image.space.mappings)
     }
 
     /// Removes events about children that the process has already handled.

@@ -119,6 +119,11 @@ impl<'a> Surroundings<'a> {
         }
     }
 
+    /// The view of the namespace, for a caller that wants its outsiders to end later.
+    pub fn into_namespace(self) -> Box<dyn Namespace> {
+        self.nest
+    }
+
     /// Notes a child of a frozen process. If it was forked after this value was made, it stays on this node with its
     /// parent's descriptors, and so do its own children.
     pub fn meet(&self, host: i32) {

@@ -42,10 +42,15 @@ impl Descriptors {
     pub fn info_into(&self, number: i32, buffer: &mut Vec<u8>) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC;
         let file = rustix::fs::openat(&self.infos, DecInt::new(number), flags, Mode::empty())?;
+        Descriptors::read_info(&file.into(), buffer)
+    }
+
+    /// Like [`Descriptors::info_into`], from an open file. That shows whichever descriptor has its number now.
+    pub fn read_info(file: &File, buffer: &mut Vec<u8>) -> io::Result<()> {
         let mut some = [0; 4096];
         buffer.clear();
         loop {
-            let got = rustix::io::read(&file, &mut some)?;
+            let got = rustix::io::pread(file, &mut some, buffer.len() as u64)?;
             buffer.extend_from_slice(&some[..got]);
             // An fdinfo is one record: the kernel returns less than there is room for only at its end.
             if got < some.len() {
@@ -113,13 +118,19 @@ impl ProcDir {
     /// Reads a whole file into `buffer`, whose old content is dropped and whose memory is used again.
     pub fn read_into(&self, name: &str, buffer: &mut Vec<u8>) -> io::Result<()> {
         buffer.clear();
-        File::open(self.path(name))?.read_to_end(buffer).map(|_| ())
+        // Files in /proc have no size. Without room, the first reads would be tiny; `take` saves the question for the size.
+        buffer.reserve(4096);
+        File::open(self.path(name))?
+            .take(u64::MAX)
+            .read_to_end(buffer)
+            .map(drop)
     }
 
     /// Reads a whole file.
     pub fn bytes(&self, name: &str) -> io::Result<Vec<u8>> {
         let mut buffer = Vec::new();
         self.read_into(name, &mut buffer)?;
+        buffer.shrink_to_fit();
         Ok(buffer)
     }
 

@@ -1,12 +1,13 @@
 //! The destination of a move. One thread handles it from the proposal until the home knows that the processes run.
 //!
 //! A state machine of `dunlin_cluster::relocation` asks for every step. The modules are in the order of the steps:
-//! [`checks`], [`preparation`], [`rebuild`] in the freeze, and [`arrival`] after the decision. [`memory`] makes the
+//! [`checks`], [`preparation`], [`rebuild`] in the freeze, and [`arrival`] after the decision. [`paging`] and [`memory`] make the
 //! pager fetch the pages.
 
 mod arrival;
 mod checks;
 mod memory;
+mod paging;
 mod preparation;
 mod rebuild;
 
@@ -14,8 +15,7 @@ use crate::moves::messages::{MoveEvent, MoveThread};
 use crate::moves::payload::{FrozenProcess, Prepared};
 use crate::moves::records::{KeptDestination, WaitingProcess};
 use crate::moves::transfer::StateReader;
-use crate::moves::userfaultfds::SecondHand;
-use crate::moves::{Mover, NEST_FILTERS, POLL_FOR, span_of};
+use crate::moves::{Mover, NEST_FILTERS, span_of};
 use crate::network::sockets::arriving::Arriving;
 use crate::network::sockets::recovery::KeptSocket;
 use crate::surrogates::tasks::ArrivalTask;
@@ -30,7 +30,6 @@ use dunlin_process::restore::{Blank, Findable};
 use dunlin_process::steps;
 use dunlin_proto::control::Step;
 use dunlin_proto::ids::{MoveId, Pid, RunId, Slot};
-use dunlin_proto::pages::ClientId;
 use dunlin_proto::relocation::{Member, Reason};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::ptrace::Options;
@@ -39,12 +38,12 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 impl Mover {
     /// Starts the thread of a move to this node.
     pub(crate) fn accept_proposal(&self, id: MoveId, home: Slot, proposal: Vec<u8>) {
-        // Two for the pages of the first process, which begin to come as soon as it runs.
+        // Two for the pages of the first process.
         self.peers.make_ready(id.source, 2);
         let (thread, events) = MoveThread::new(home);
         lock(&self.destinations).insert(id, thread);
@@ -103,9 +102,8 @@ pub(crate) struct Incoming {
     pub(crate) spaces: BTreeMap<usize, SpaceHandle>,
     /// What has been made for other programs to find.
     pub(crate) unfinished: Findable,
-    /// For the memory of the processes with shared memory: the client in whose name its images are claimed, and who gives
-    /// init copies of the userfaultfds.
-    pub(crate) family: Option<(ClientId, Arc<SecondHand>)>,
+    /// The memory that the pager does not serve yet.
+    families: Vec<paging::Family>,
     pub(crate) members: Vec<Member>,
     pub(crate) verified: BTreeMap<Pid, u64>,
     pub(crate) sockets: Vec<FrozenSocket>,
@@ -123,6 +121,7 @@ pub(crate) struct Target {
     pub(crate) pid: Pid,
     pub(crate) task: ArrivalTask,
     pub(crate) comm: Vec<u8>,
+    pub(crate) pidfd: Option<OwnedFd>,
 }
 
 impl Incoming {
@@ -138,7 +137,7 @@ impl Incoming {
             blanks: Vec::new(),
             frozen: Vec::new(),
             spaces: BTreeMap::new(),
-            family: None,
+            families: Vec::new(),
             unfinished: Findable::default(),
             members: Vec::new(),
             verified: BTreeMap::new(),
@@ -169,20 +168,8 @@ impl Incoming {
         }
     }
 
-    /// Waits for the next event. When the processes are prepared, it polls for a moment first, because the source is
-    /// frozen or soon will be.
+    /// Waits for the next event.
     fn wait(&self, events: &Receiver<MoveEvent>, until: Option<Duration>) -> DestinationEvent {
-        let spin_until = Instant::now() + POLL_FOR;
-        while !self.blanks.is_empty() && Instant::now() < spin_until {
-            match events.try_recv() {
-                Ok(MoveEvent::Destination(event)) => return event,
-                // Whoever asks does not wait for long.
-                Ok(MoveEvent::Reached(asked)) => drop(asked.send(())),
-                Ok(MoveEvent::Source(..)) | Err(_) => {}
-            }
-            // On a machine with few CPUs, the sender may need this one.
-            std::thread::yield_now();
-        }
         let longest = Duration::from_secs(1);
         let left = until.map_or(longest, |at| at.saturating_sub(self.mover.now()).min(longest));
         loop {

@@ -63,6 +63,13 @@ pub struct FrozenProcess {
     pub ahead: Option<Ahead>,
 }
 
+impl FrozenProcess {
+    /// Whether all its pages must come before it may run.
+    pub fn needs_all_pages(&self) -> bool {
+        self.digest.is_some() || self.ahead.as_ref().is_some_and(|ahead| ahead.all_first)
+    }
+}
+
 /// What the destination must know about the memory that was sent ahead.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Ahead {

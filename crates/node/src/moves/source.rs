@@ -326,10 +326,6 @@ impl Work for Outgoing<'_> {
         }
     }
 
-    fn is_frozen(&self) -> bool {
-        matches!(self.stage, Stage::Frozen(_))
-    }
-
     fn is_received(&self) -> bool {
         matches!(&self.stage, Stage::Frozen(frozen) if frozen.prepared.is_received())
     }

@@ -175,6 +175,11 @@ pub fn kept(nest: &Nest) -> io::Result<Vec<Vec<Kept>>> {
     Ok(families.into_values().collect())
 }
 
+/// Closes init's copies for an address space whose process has not run.
+pub fn discard(nest: &Nest, label: &str) -> io::Result<()> {
+    nest.shelf::<Beside>().forget(label)
+}
+
 /// The part of a key that a process shares with its forked children.
 fn family_of(label: &str) -> &str {
     label.split_once('/').map_or(label, |(family, _)| family)

@@ -50,11 +50,15 @@ fn settable<'a>(options: impl IntoIterator<Item = &'a image::SocketOption>) -> V
     options.into_iter().map(one).collect()
 }
 
-/// The options that can only be set on a socket that has its final state.
+/// The options that can only be set on a socket that has its final state, and that it does not have anyway.
 fn late(options: &[image::SocketOption]) -> impl Iterator<Item = &image::SocketOption> {
-    options
+    // The late options are the last ones.
+    let early = options
         .iter()
-        .filter(|option| options::is_late(option.level, option.name))
+        .rposition(|option| !options::is_late(option.level, option.name));
+    options[early.map_or(0, |last| last + 1)..]
+        .iter()
+        .filter(|o| !options::is_untouched(o.level, o.name, &o.value))
 }
 
 fn finish(buffers: [u32; 3], options: &[image::SocketOption]) -> Finish {

@@ -2,6 +2,7 @@
 
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{Descriptors, ProcDir};
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
@@ -27,11 +28,35 @@ impl Glimpse {
     }
 
     /// Like [`Glimpse::of`], but faster for a table with many descriptors.
-    fn at(table: &Descriptors, number: i32, buffer: &mut Vec<u8>) -> io::Result<Option<Glimpse>> {
-        let (Ok(link), Ok(())) = (table.link(number), table.info_into(number, buffer)) else {
+    fn at(
+        table: &Descriptors,
+        number: i32,
+        (earlier, infos): (&[Glimpse], &[File]),
+        buffer: &mut Vec<u8>,
+    ) -> io::Result<Option<Glimpse>> {
+        let at = earlier.binary_search_by_key(&number, Glimpse::number).ok();
+        let is_read = at
+            .and_then(|at| infos.get(at))
+            .is_some_and(|info| Descriptors::read_info(info, buffer).is_ok());
+        if !is_read && table.info_into(number, buffer).is_err() {
             return Ok(None);
+        }
+        let now = Glimpse::from_texts(number, PathBuf::new(), &String::from_utf8_lossy(buffer))?;
+        // The link of a socket only repeats its inode, which fdinfo shows.
+        let link = match at.map(|at| &earlier[at]) {
+            Some(known) if known.steady == now.steady && known.is_socket() => Some(known.link.clone()),
+            _ => table.link(number).ok(),
         };
-        Glimpse::from_texts(number, link, &String::from_utf8_lossy(buffer)).map(Some)
+        Ok(link.map(|link| Glimpse { link, ..now }))
+    }
+
+    /// Whether link and fdinfo are those of one socket. A running program can replace a descriptor between the two reads.
+    fn is_socket(&self) -> bool {
+        let inode = self
+            .link
+            .to_str()
+            .and_then(|link| link.strip_prefix("socket:[")?.strip_suffix(']'));
+        inode.is_some() && inode == self.line("ino:").and_then(|line| line.split_ascii_whitespace().nth(1))
     }
 
     fn from_texts(number: i32, link: PathBuf, text: &str) -> io::Result<Glimpse> {
@@ -41,11 +66,13 @@ impl Glimpse {
                 .iter()
                 .any(|key| line.starts_with(key))
         };
+        let mut steady = String::with_capacity(text.len());
+        steady.extend(text.split_inclusive('\n').filter(passes));
         Ok(Glimpse {
             number,
             link,
             info,
-            steady: text.lines().filter(passes).flat_map(|line| [line, "\n"]).collect(),
+            steady,
         })
     }
 
@@ -87,13 +114,19 @@ impl Glimpse {
 
 /// Reads all descriptors of a process.
 pub fn glimpse(dir: &ProcDir) -> io::Result<Vec<Glimpse>> {
+    glimpse_after(dir, &[], &[])
+}
+
+/// Like [`glimpse`], but faster for sockets that an `earlier` call has seen. `infos` are the open fdinfo files of
+/// the first descriptors of that call.
+pub(crate) fn glimpse_after(dir: &ProcDir, earlier: &[Glimpse], infos: &[File]) -> io::Result<Vec<Glimpse>> {
     let mut numbers = dir.numbers("fd")?;
     let table = dir.descriptors()?;
     let parts = in_two(&mut numbers, |part| -> io::Result<Vec<Glimpse>> {
         let mut buffer = Vec::new();
         let each = part
             .iter()
-            .map(|number| Glimpse::at(&table, *number, &mut buffer).transpose());
+            .map(|number| Glimpse::at(&table, *number, (earlier, infos), &mut buffer).transpose());
         each.flatten().collect()
     })?;
     Ok(parts.into_iter().flatten().collect())

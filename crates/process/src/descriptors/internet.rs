@@ -173,27 +173,42 @@ pub fn look(host: i32, fd: BorrowedFd<'_>, inside: Option<Inside>) -> io::Result
     })))
 }
 
-/// Checks whether a socket is still as it was `seen`. `None` if it is.
+/// Checks whether a socket is still as it was `seen`. `None` if it is. With `is_sealed`, the caller knows that no option was
+/// set since.
 pub fn look_again(
     host: i32,
     fd: BorrowedFd<'_>,
     seen: &Socket,
+    is_sealed: bool,
     inside: Option<Inside>,
 ) -> io::Result<Option<Result<Socket, Reason>>> {
     let still = match (is_tcp(seen), seen.remote) {
         // The addresses of a connection never change.
-        (true, Some(_)) => tcp::info(fd)?.state.is_connected() && tcp::upper_protocol(fd).is_none(),
+        (true, Some(_)) => tcp::info(fd)?.state.is_connected(),
         (true, None) if seen.listening => tcp::info(fd)?.state == State::Listening,
         _ => false,
     };
-    let options = || seen.options.iter().map(|o| (o.level, o.name, o.value));
-    if still && !socket::is_filtered(fd) && options::are(fd, options()) {
+    if still && (is_sealed || has_options(fd, seen)) && are_options_same(fd, seen, true) {
         return Ok(None);
     }
     Ok(match look(host, fd, inside)? {
         Some(Ok(now)) if now == *seen => None,
         looked => looked,
     })
+}
+
+/// Whether everything of a TCP socket that only setsockopt(2) changes is as it was `seen`.
+pub fn has_options(fd: BorrowedFd<'_>, seen: &Socket) -> bool {
+    tcp::upper_protocol(fd).is_none() && !socket::is_filtered(fd) && are_options_same(fd, seen, false)
+}
+
+/// Compares either the [volatile](options::is_volatile) options or the others.
+fn are_options_same(fd: BorrowedFd<'_>, seen: &Socket, volatile: bool) -> bool {
+    let compared = seen
+        .options
+        .iter()
+        .filter(|o| options::is_volatile(o.level, o.name, &o.value) == volatile);
+    options::are(fd, compared.map(|o| (o.level, o.name, o.value)))
 }
 
 /// Whether shutdown(2) was called for a connected UDP socket. Only the kernel's socket diagnosis shows that, see

@@ -20,6 +20,8 @@ pub struct Blank {
     pub(crate) image: ProcessImage,
     pub(crate) file_pages: BTreeMap<u64, Vec<u8>>,
     pub(crate) memory: File,
+    /// How far its clocks are ahead of this daemon's, in nanoseconds.
+    pub(crate) clock_offsets: [i64; 2],
     pub(crate) uffd: Uffd,
     pub(crate) segments: BTreeMap<SegmentId, Uffd>,
     /// The threads by TID, with their TIDs on this machine. All are stopped and traced by this OS thread.

@@ -14,10 +14,9 @@ use crate::tracee::sleep::{Sleep, let_go, select_limit, select_unit_ns};
 use crate::tracee::trap::Trap;
 use crate::tracee::{SCRIPT_MASK, clocks};
 use crate::{settings, steps};
-use attributes::{add_settings, give_settings, is_here, not_given, set_attributes};
+use attributes::{add_settings, is_here, not_given, set_attributes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::batch::Batch;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::registers::from_words;
 use dunlin_sys::ptrace::{Stopped, TraceError};
 use dunlin_sys::refuge::Others;
@@ -108,14 +107,17 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
             }
             let script = batch.lane(host_of(blank, thread)?);
             add_settings(script, pid, thread, essence);
-            settings::THREAD.give(script, &thread.settings);
-            asked.push((thread, settings::THREAD.ask(script)));
+            let of_process = (thread.tid == pid).then_some((settings::PROCESS, &essence.traits.settings));
+            for (list, wanted) in [(settings::THREAD, &thread.settings)].into_iter().chain(of_process) {
+                list.give(script, wanted);
+                asked.push((thread, list, wanted, list.ask(script)));
+            }
             loaded += 1;
         }
         let answers = batch.run().during(pid, "loading threads")?;
         blank.tracee.stopped.set(answers.stopped_by());
-        for (thread, asked) in asked {
-            let wrong = settings::THREAD.wrong(&thread.settings, &asked.read(&answers));
+        for (thread, list, wanted, asked) in asked {
+            let wrong = list.wrong(wanted, &asked.read(&answers));
             wrong.map_or(Ok(()), |name| Err(not_given(pid, thread.tid, name)))?;
         }
     }
@@ -148,7 +150,6 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
         }
     }
     steps::mark("sleepers");
-    give_settings(blank, &essence.traits.settings)?;
     mappings::lock_later_ones(blank)?;
     mappings::seal(blank)?;
     for (slot, thread) in essence.threads.iter().enumerate() {
@@ -178,7 +179,7 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
 
 /// The time since the essence was made, by the process's own clock.
 fn late_ns(blank: &Blank, essence: &Essence) -> u64 {
-    let [now, _] = clocks::clocks(&ProcDir::process(blank.tracee.host));
+    let [now, _] = clocks::clocks(blank.clock_offsets);
     u64::try_from(now - essence.clocks_ns[0]).unwrap_or(0)
 }
 
@@ -186,9 +187,8 @@ fn late_ns(blank: &Blank, essence: &Essence) -> u64 {
 /// clocks were set by a measurement over the network, so they may be slightly behind.
 pub fn wait_for_clocks(blank: &Blank, essence: &Essence) -> Result<(), RestoreError> {
     const PATIENCE: Duration = Duration::from_millis(500);
-    let dir = ProcDir::process(blank.tracee.host);
     let deadline = Instant::now() + PATIENCE;
-    while clocks::clocks(&dir)
+    while clocks::clocks(blank.clock_offsets)
         .iter()
         .zip(&essence.clocks_ns)
         .any(|(now, then)| now < then)

@@ -2,18 +2,13 @@
 
 use dunlin_sys::procfs::ProcDir;
 
-/// CLOCK_MONOTONIC and CLOCK_BOOTTIME as the process sees them, in nanoseconds.
-pub fn clocks(dir: &ProcDir) -> [i64; 2] {
-    use rustix::time::{ClockId, clock_gettime};
-    let ours = |clock| {
-        let now = clock_gettime(clock);
-        now.tv_sec * 1_000_000_000 + now.tv_nsec
-    };
-    let [monotonic, boottime] = clock_offsets(dir);
-    [ours(ClockId::Monotonic) + monotonic, ours(ClockId::Boottime) + boottime]
+/// CLOCK_MONOTONIC and CLOCK_BOOTTIME of a process with these [offsets](clock_offsets), in nanoseconds.
+pub fn clocks(offsets: [i64; 2]) -> [i64; 2] {
+    let ours = now();
+    [0, 1].map(|clock| ours[clock] + offsets[clock])
 }
 
-/// How far the clocks of a process are ahead of this daemon's, in nanoseconds.
+/// How far the clocks of a process are ahead of this daemon's, in nanoseconds. That is fixed for a time namespace.
 pub fn clock_offsets(dir: &ProcDir) -> [i64; 2] {
     let [monotonic, boottime] = time_offsets(&dir.text("timens_offsets").unwrap_or_default());
     let own = ProcDir::own().text("timens_offsets").unwrap_or_default();

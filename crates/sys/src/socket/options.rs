@@ -73,6 +73,7 @@ const fn late(level: i32, name: i32, bytes: usize, of: Of) -> Known {
 const NAME: usize = 16;
 /// The longest value of an option, in bytes.
 pub const MAX_VALUE: usize = 32;
+const NO_PEEK_OFFSET: [u8; 4] = (-1i32).to_ne_bytes();
 
 const SOL: i32 = libc::SOL_SOCKET;
 const TCP: i32 = libc::IPPROTO_TCP;
@@ -307,6 +308,26 @@ pub fn is_late(level: i32, name: i32) -> bool {
     // The late options are the last of the table.
     let late = KNOWN.iter().rev().take_while(|known| known.when == When::Late);
     late.into_iter().any(|known| known.level == level && known.name == name)
+}
+
+/// Whether an option of a TCP socket can lose this value without setsockopt(2): by traffic, or by MSG_PEEK.
+pub fn is_volatile(level: i32, name: i32, value: &[u8]) -> bool {
+    (level, name) == (TCP, libc::TCP_WINDOW_CLAMP)
+        || (level, name) == (SOL, libc::SO_PEEK_OFF) && value != NO_PEEK_OFFSET
+}
+
+/// Whether this is a late option with the value of a new socket, which rebuilding does not change.
+pub fn is_untouched(level: i32, name: i32, value: &[u8]) -> bool {
+    match (level, name) {
+        (SOL, libc::SO_PEEK_OFF) => value == NO_PEEK_OFFSET,
+        (TCP, libc::TCP_CORK | libc::TCP_NODELAY) => value == [0; 4],
+        _ => false,
+    }
+}
+
+/// Whether this option says that SO_REUSEADDR is set.
+pub fn is_address_reuse(level: i32, name: i32, value: &[u8]) -> bool {
+    (level, name) == (SOL, libc::SO_REUSEADDR) && value != [0; 4]
 }
 
 /// Whether [`set_early`] sets this option.

@@ -21,6 +21,9 @@ use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+/// How long a program runs before the drain and the cleanup begin. Its first page faults must not wait behind them.
+const QUIET: Duration = Duration::from_millis(3);
+
 impl Incoming {
     /// Lets the processes run. From now on they belong to this node.
     pub(super) fn resume(&mut self) {
@@ -55,10 +58,10 @@ impl Incoming {
             }
         }
         steps::mark("locks of files");
-        for (blank, process) in blanks.into_iter().zip(&self.frozen) {
+        for (blank, process) in blanks.iter().zip(&self.frozen) {
             let pid = blank.tracee.pid;
             match blank.resume(&process.essence) {
-                Ok(_) => {}
+                Ok(()) => {}
                 // It was killed. Its end is reported like any other.
                 Err(RestoreError::Died(_)) => tracing::debug!(%pid, "a granted process has ended before it ran"),
                 Err(error) => tracing::error!(%pid, %error, "a granted process could not be resumed"),
@@ -68,6 +71,18 @@ impl Incoming {
         self.steps = steps::take(Side::Destination);
         self.common = Common::default();
         self.arriving.let_go();
+        for target in self.targets.iter().filter(|target| target.task.was_surrogate) {
+            self.mover.log(
+                "unregistering a surrogate",
+                self.mover.nest.unregister_surrogate(target.pid),
+            );
+        }
+        // The source holds the packets of sockets until it is told of the resume.
+        if self.sockets.is_empty() {
+            std::thread::sleep(QUIET.saturating_sub(resumed.elapsed()));
+        }
+        drop(blanks);
+        self.spaces.values().for_each(|space| space.drain_from(resumed + QUIET));
         for index in 0..self.frozen.len() {
             self.arrive(index);
         }
@@ -82,7 +97,7 @@ impl Incoming {
 
     /// The record of a process that waits for the decision.
     pub(super) fn waiting_process(&self, index: usize) -> WaitingProcess {
-        let Target { pid, task, comm } = &self.targets[index];
+        let Target { pid, task, comm, .. } = &self.targets[index];
         WaitingProcess {
             pid: *pid,
             host: task.host,
@@ -155,7 +170,7 @@ impl Incoming {
     }
 
     /// Registers a process as being here. From now on its PID means the process, not the surrogate.
-    fn enter(&self, index: usize) {
+    fn enter(&mut self, index: usize) {
         let record = self.arrival_of(index);
         let (pid, incarnation) = (record.pid, record.incarnation);
         let mover = &self.mover;
@@ -188,7 +203,11 @@ impl Incoming {
         mover.job_control.insert(pid, self.frozen[index].last_applied.clone());
         mover.hidden.remove(pid);
         // Watch it before its first instruction, so that its exit status is known.
-        match mover.nest.pidfd(pid) {
+        let pidfd = self.targets[index]
+            .pidfd
+            .take()
+            .filter(|fd| dunlin_sys::pidfd::send(fd, 0, None).is_ok());
+        match pidfd.map_or_else(|| mover.nest.pidfd(pid), |pidfd| Ok(Some(pidfd))) {
             Ok(Some(pidfd)) => {
                 let uid = self.frozen[index].essence.traits.uids[0];
                 let watched = mover.exits.watch(pid, pidfd, uid);
@@ -205,9 +224,6 @@ impl Incoming {
         let process = &self.frozen[index];
         let lineage = &process.essence.lineage;
         let (pid, mover) = (lineage.pid, &self.mover);
-        if self.targets[index].task.was_surrogate {
-            mover.log("unregistering a surrogate", mover.nest.unregister_surrogate(pid));
-        }
         let streams = streams_of(process, &self.prepared[index].plan);
         mover.streams.arrived(pid, &streams);
         tracing::info!(%pid, from = %self.id.source, moves = lineage.moves + 1, "a process has arrived");
@@ -215,6 +231,7 @@ impl Incoming {
 
     /// Removes everything that was made for the move.
     pub(super) fn destroy(&mut self) {
+        self.families.clear();
         for (process, space) in std::mem::take(&mut self.waiting) {
             self.mover.stand_for(process.pid, process.host, &process.comm);
             if let Some(space) = space {
@@ -226,7 +243,7 @@ impl Incoming {
             .log("removing files and shared memory", self.common.remove(&nest));
         // After a failure, one task is half restored. Those after it are still as they were found or made.
         let touched = std::mem::take(&mut self.blanks).len() + 1;
-        for (index, Target { pid, task, comm }) in std::mem::take(&mut self.targets).into_iter().enumerate() {
+        for (index, Target { pid, task, comm, .. }) in std::mem::take(&mut self.targets).into_iter().enumerate() {
             self.mover.job_control.remove(pid);
             if let Some(space) = self.mover.ahead.remove(self.id, pid) {
                 // The result does not matter: no page is installed after this.

@@ -1,22 +1,18 @@
 //! The memory of arriving processes, which the pager fetches from the nodes that have it.
 
+use crate::moves::Mover;
 use crate::moves::destination::Incoming;
 use crate::moves::payload::FrozenProcess;
-use crate::moves::userfaultfds::SecondHand;
-use crate::moves::{Mover, random};
 use dunlin_cluster::page_map::{MapError, PAGE, PageMap};
-use dunlin_pager::journal::Journal;
 use dunlin_pager::segments::Window;
 use dunlin_pager::spaces::{Connect, Connections, Finish, NewSpace, Withdrawn};
 use dunlin_process::image::space::{Mapping, MappingKind, Space};
 use dunlin_process::restore::Remade;
 use dunlin_process::steps;
 use dunlin_proto::ids::{ImageId, SegmentId};
-use dunlin_proto::pages::ClientId;
 use dunlin_proto::peer::Purpose;
 use dunlin_proto::relocation::Reason;
 use std::io;
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +21,7 @@ impl Incoming {
     pub(super) fn fill_ahead(&mut self, index: usize) -> Result<(), Reason> {
         let image = self.prepared[index].image;
         let blank = &self.blanks[index];
-        let (uffd, regions) = blank.pages().map_err(|e| e.to_string())?;
+        let (uffd, regions) = (blank.userfaultfd().map_err(|e| e.to_string())?, blank.regions());
         let mut map = PageMap::new();
         back_all(&mut map, &regions, image).map_err(|e| e.to_string())?;
         let space = NewSpace {
@@ -57,17 +53,17 @@ impl Incoming {
         }
     }
 
-    /// Makes the page map of a process, and gives init a copy of its userfaultfd. `came` is the memory that was sent ahead,
+    /// Makes the page map of a process. `came` is the memory that was sent ahead,
     /// and how the address space has changed since.
-    pub(super) fn memory_of(
+    pub(super) fn make_page_map(
         &mut self,
         index: usize,
         process: &FrozenProcess,
         came: Option<(Withdrawn, Remade)>,
-    ) -> Result<NewSpace, Reason> {
+    ) -> Result<(), Reason> {
         let image = self.prepared[index].image;
         let blank = &self.blanks[index];
-        let (uffd, regions) = blank.pages().map_err(|e| e.to_string())?;
+        let regions = blank.regions();
         let (mut map, claims) = match came {
             None => (page_map(process, &regions, image).map_err(|e| e.to_string())?, None),
             Some((came, remade)) => {
@@ -76,29 +72,10 @@ impl Incoming {
             }
         };
         add_shared(&mut map, blank.space(), process, image).map_err(|e| e.to_string())?;
-        let new_family = || (ClientId(random()), Arc::new(SecondHand::new(self.mover.nest.clone())));
-        let (client, second) = match process.shared.is_empty() {
-            true => new_family(),
-            false => self.family.get_or_insert_with(new_family).clone(),
-        };
-        let id = self.mover.pager.next_id();
+        let space = self.unserved(index).ok_or("its memory was not prepared")?;
+        (space.map, space.claims) = (map, claims);
         steps::mark("making the page map");
-        let journal = Journal::begin(client, &map).map_err(|e| format!("no journal for it: {e}"))?;
-        second
-            .keep(id, (blank.tracee.pid, blank.tracee.host), uffd.as_fd(), &journal)
-            .map_err(|e| format!("init could not take its userfaultfd: {e}"))?;
-        steps::mark("journal and userfaultfd to init");
-        Ok(NewSpace {
-            id: Some(id),
-            pid: Some(blank.tracee.host),
-            uffd,
-            map,
-            connect: self.mover.connect(),
-            observer: second,
-            claims,
-            journal: Some(journal),
-            ahead: None,
-        })
+        Ok(())
     }
 
     /// Serves the segments that a process uses. It does not run yet, but may need their pages while it is restored.
@@ -131,18 +108,6 @@ impl Incoming {
                 is_passing: true,
                 ..Reason::from("it has mapped or unmapped shared memory meanwhile")
             }),
-        }
-    }
-
-    /// Gives the memory of processes to the pager. Those that show the same shared memory must be given together.
-    pub(super) fn serve(&mut self, processes: Vec<(usize, NewSpace)>) -> Result<(), Reason> {
-        let (indexes, spaces): (Vec<usize>, Vec<NewSpace>) = processes.into_iter().unzip();
-        match self.mover.pager.adopt_all(spaces) {
-            Ok(handles) => {
-                self.spaces.extend(indexes.into_iter().zip(handles));
-                Ok(())
-            }
-            Err((error, _)) => Err(format!("the pager could not take its memory: {error}").into()),
         }
     }
 

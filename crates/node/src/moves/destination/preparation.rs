@@ -73,7 +73,10 @@ impl Incoming {
             }
         }
         self.state = Some(state);
-        self.with_kit(|this, kit| Blank::connect(&mut this.blanks, kit))
+        self.with_kit(|this, kit| Blank::connect(&mut this.blanks, kit))?;
+        self.prepare_paging()
+            .map_err(|error| format!("preparing the pager: {error}"))?;
+        Ok(())
     }
 
     /// Finds or makes the task that will become a process.
@@ -85,6 +88,7 @@ impl Incoming {
         self.targets.push(Target {
             pid: lineage.pid,
             task,
+            pidfd: self.mover.nest.pidfd(lineage.pid).ok().flatten(),
             comm: ProcDir::process(task.host)
                 .bytes("comm")
                 .unwrap_or_default()

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 impl Incoming {
     /// Reads what was captured in the freeze.
     fn read_essences(&mut self, sockets: u32) -> Result<(Vec<FrozenProcess>, Vec<FrozenSocket>), Reason> {
-        let mut state = self.state.take().ok_or("an essence came before its plan")?;
+        let state = self.state.as_mut().ok_or("an essence came before its plan")?;
         state.set_patience(Limits::of(self.blanks.len()).parked);
         let mut processes: Vec<FrozenProcess> = Vec::with_capacity(self.blanks.len());
         for blank in &self.blanks {
@@ -59,7 +59,11 @@ impl Incoming {
         for blank in &self.blanks {
             self.mover.job_control.hold(blank.tracee.pid);
         }
-        let mut family = Vec::new();
+        let unserved = |error| format!("the pager could not take its memory: {error}");
+        let sharing: Vec<usize> = (0..processes.len())
+            .filter(|index| !processes[*index].shared.is_empty())
+            .collect();
+        self.join_families(&sharing).map_err(unserved)?;
         for (index, process) in processes.iter().enumerate() {
             let came = self.stop_filling(index, process)?;
             let mut stale = process.ahead.as_ref().map_or(Vec::new(), |ahead| ahead.stale.clone());
@@ -78,15 +82,10 @@ impl Incoming {
             ordered.map_err(|e| format!("its relayed descriptors: {e}"))?;
             self.make_children(index, process)?;
             steps::mark("children");
-            let memory = (index, self.memory_of(index, process, came.map(|came| (came, remade)))?);
-            match process.shared.is_empty() {
-                true => self.serve(vec![memory])?,
-                false => family.push(memory),
-            }
+            self.make_page_map(index, process, came.map(|came| (came, remade)))?;
         }
-        if !family.is_empty() {
-            self.serve(family)?;
-        }
+        self.serve(processes.iter().any(FrozenProcess::needs_all_pages))
+            .map_err(unserved)?;
         steps::mark("giving the memory to the pager");
         for (index, process) in processes.into_iter().enumerate() {
             self.await_all(index, &process)?;
@@ -122,6 +121,9 @@ impl Incoming {
 
     /// Gives the sockets the state that the old ones have at the source.
     fn rebuild_sockets(&mut self, frozen: Vec<FrozenSocket>) -> Result<(), Reason> {
+        if frozen.is_empty() && self.arriving.is_empty() {
+            return Ok(());
+        }
         let started = Instant::now();
         let network = self.mover.network().map_err(|e| e.to_string())?;
         self.arriving

@@ -7,7 +7,7 @@ use crate::moves::Mover;
 use crate::moves::arrivals::{Arrival, elsewhere};
 use crate::moves::userfaultfds::{self, SecondHand};
 use crate::surrogates::registry::Resident;
-use dunlin_pager::journal::Journal;
+use dunlin_pager::journal::{Journal, JournalError};
 use dunlin_pager::spaces::{SpaceHandle, Survivor, Withdrawn};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
@@ -28,6 +28,10 @@ impl Mover {
                 let label = kept.label;
                 let (journal, told) = match Journal::take_up(kept.journal) {
                     Ok(told) => told,
+                    Err(JournalError::Empty) => {
+                        userfaultfds::discard(&self.nest, &label)?;
+                        continue;
+                    }
                     Err(error) => {
                         // Init keeps the descriptor, so the process waits and never reads zeros.
                         self.has_unread_journals.store(true, Ordering::Relaxed);

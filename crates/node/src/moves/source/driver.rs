@@ -7,7 +7,7 @@
 use crate::failure::failure;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::records::{KeptSource, Left};
-use crate::moves::{MoveEvent, Mover, POLL_FOR};
+use crate::moves::{MoveEvent, Mover};
 use dunlin_cluster::relocation::home::HomeEvent;
 use dunlin_cluster::relocation::source::{
     Plan, SourceAction, SourceEvent, SourceMove, SourceRecord, SourceReport, SourceStage, WhyNot,
@@ -52,11 +52,6 @@ pub(crate) trait Work {
 
     /// Whether nothing is left here that a later daemon would have to clear away.
     fn is_cleared(&self) -> bool;
-
-    /// Whether the processes run nowhere. Then the driver polls for the next message.
-    fn is_frozen(&self) -> bool {
-        false
-    }
 
     /// Whether the destination may have received the whole state of frozen processes.
     fn is_received(&self) -> bool {
@@ -187,13 +182,6 @@ impl<'a> Driver<'a> {
         const LONGEST: Duration = Duration::from_secs(1);
         /// How often the one who asked for the move gets a report about the pages.
         const WHILE_DRAINING: Duration = Duration::from_millis(100);
-        let poll_until = Instant::now() + POLL_FOR;
-        while work.is_frozen() && Instant::now() < poll_until {
-            if let Ok(MoveEvent::Source(event, at)) = self.messages.try_recv() {
-                return self.received(event, at);
-            }
-            std::hint::spin_loop();
-        }
         let longest = if work.is_followed() { WHILE_DRAINING } else { LONGEST };
         let left = until.map_or(longest, |at| at.saturating_sub(self.mover.now()).min(longest));
         loop {
@@ -246,10 +234,10 @@ impl<'a> Driver<'a> {
         event
     }
 
-    /// Waits up to 5 ms until the processes run at the destination. In a lab, both nodes share the CPUs, and the work
+    /// Waits up to 10 ms until the processes run at the destination. In a lab, both nodes share the CPUs, and the work
     /// that follows here would slow the destination down.
     pub(crate) fn await_resume(&mut self) {
-        const PATIENCE: Duration = Duration::from_millis(5);
+        const PATIENCE: Duration = Duration::from_millis(10);
         let until = Instant::now() + PATIENCE;
         loop {
             let left = until.saturating_duration_since(Instant::now());

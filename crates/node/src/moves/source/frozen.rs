@@ -10,7 +10,7 @@ use crate::moves::source::discovery::Purpose;
 use crate::moves::source::discovery::{owner, sockets_of};
 use crate::moves::source::prepared::{Context, PreparedMove, too_large, unsent};
 use crate::network::sockets::error::LeaveError;
-use crate::network::sockets::leaving::{EarlyLook, Leaving, Owner};
+use crate::network::sockets::leaving::{EarlyLook, Leaving, Owner, Sealed};
 use crate::surrogates::registry::HiddenKind;
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::demanded;
@@ -19,7 +19,7 @@ use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::system_v::attached;
 use dunlin_process::steps;
-use dunlin_process::surroundings::Surroundings;
+use dunlin_process::surroundings::{Namespace, Surroundings};
 use dunlin_proto::control::MoveMode;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::relocation::Member;
@@ -36,6 +36,8 @@ pub(crate) struct FrozenMove {
     /// The large shared memory of each process.
     pub(crate) shared: BTreeMap<Pid, Vec<SharedPlace>>,
     pub(crate) sockets: Leaving,
+    /// Has the outsiders of the capture. Ending them takes long, so that is done after the freeze.
+    spent: Option<Box<dyn Namespace>>,
     /// The captured state, until it is sent.
     captured: (Vec<FrozenProcess>, Vec<FrozenSocket>),
 }
@@ -49,6 +51,7 @@ impl FrozenMove {
             regions: BTreeMap::new(),
             shared: BTreeMap::new(),
             sockets: Leaving::default(),
+            spent: None,
             captured: Default::default(),
         }
     }
@@ -57,7 +60,22 @@ impl FrozenMove {
     /// them.
     pub(crate) fn freeze(&mut self, context: &Context) -> Result<(Vec<Member>, Vec<u8>), CaptureError> {
         // Look up as much as possible before the processes are stopped.
-        let (mover, by) = (&context.mover, context.plan.move_id);
+        let (mover, by, party) = (&context.mover, context.plan.move_id, &self.prepared.party);
+        let planned = party.examined().flat_map(|source| {
+            let each = sockets_of(source);
+            each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
+        });
+        let planned: Vec<_> = planned.collect();
+        let sealed = match mover.nest.cgroup().filter(|_| !party.is_stopped_first()) {
+            // A new child may have the sockets, too.
+            Some(cgroup) => Sealed::new(cgroup, &planned, || party.refuse_newcomers().is_ok()),
+            None => Sealed::default(),
+        };
+        // The freeze needs a copy of each socket.
+        let mut budget = dunlin_sys::open_files::left().saturating_sub(planned.len()) / 2;
+        for source in &mut self.prepared.party.running {
+            source.open_infos(&mut budget);
+        }
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
         let may_split = self.prepared.party.may_split;
         let around = mover.surroundings(&identify, &self.prepared.party.members, Purpose::Move { may_split });
@@ -74,11 +92,6 @@ impl FrozenMove {
         if !party.is_stopped_first() {
             party.hold_input()?;
         }
-        let planned = party.examined().flat_map(|source| {
-            let each = sockets_of(source);
-            each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
-        });
-        let planned: Vec<_> = planned.collect();
         if !party.is_stopped_first() {
             self.sockets.hold_ports(&mover.edge, by, &planned)?;
         }
@@ -103,7 +116,7 @@ impl FrozenMove {
             true => party.refuse_newcomers()?,
             false => party.stopped.iter().try_for_each(|frozen| frozen.introduce(&around))?,
         }
-        let early = EarlyLook::at(&mover.edge, &planned);
+        let early = EarlyLook::at(&mover.edge, &planned, &sealed);
         let captured = std::thread::scope(|scope| {
             let other = (!planned.is_empty()).then(|| scope.spawn(|| early.help()));
             let captured = self.capture_all(context, &around);
@@ -114,6 +127,8 @@ impl FrozenMove {
             captured
         });
         let early = early.end();
+        // The seals would slow down the calls that follow.
+        drop(sealed);
         let (members, mut processes) = captured?;
         steps::mark("image and member");
         self.place_shared(context, &mut processes)?;
@@ -132,6 +147,7 @@ impl FrozenMove {
             sockets: sockets.len() as u32,
         });
         self.captured = (processes, sockets);
+        self.spent = Some(around.into_namespace());
         Ok((members, payload))
     }
 
@@ -205,10 +221,8 @@ impl FrozenMove {
                     stale: frozen.source.stale(&regions)?,
                     all_first: context.request.mode == MoveMode::Precopy,
                 });
-                mover.images.set_regions(image, regions);
-            } else {
-                context.serve(&frozen.source, image)?;
             }
+            mover.images.set_regions(image, regions);
         }
         let mut ids = frozen.tids();
         ids.retain(|tid| *tid != pid);

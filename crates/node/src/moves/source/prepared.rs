@@ -29,15 +29,15 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Serves the memory of a process. The process may still run.
-    pub(crate) fn serve(&self, source: &Source, id: ImageId) -> Result<(), CaptureError> {
+    /// Serves the memory of a process. The process may still run. Only `regions` can be read.
+    fn serve(&self, source: &Source, id: ImageId, regions: Vec<(u64, u64)>) -> Result<(), CaptureError> {
         let memory = source.memory()?;
         self.mover.images.register(NewImage {
             id,
             mem: memory.memory,
             pagemap: memory.pagemap,
             keeper: None,
-            regions: demanded(&source.plan),
+            regions,
             shared: Vec::new(),
             had_clients: false,
             on_unused: self.mover.on_unused(&self.plan, source.pid),
@@ -79,11 +79,13 @@ impl PreparedMove {
         };
         self.images = self.party.examined().map(|source| (source.pid, new_image())).collect();
         if context.request.mode != MoveMode::Demand {
-            for source in &mut self.party.running {
-                // Track writes before the first page is served.
-                source.watch_writes()?;
-                context.serve(source, self.images[&source.pid])?;
-            }
+            // Track writes before the first page is served.
+            self.party.running.iter_mut().try_for_each(Source::watch_writes)?;
+        }
+        // The destination connects to all images before the freeze.
+        for source in self.party.examined() {
+            let regions = source.is_sent_ahead().then(|| demanded(&source.plan));
+            context.serve(source, self.images[&source.pid], regions.unwrap_or_default())?;
         }
         Ok(payload::encode(&Prepare {
             processes: self.images.len() as u32,

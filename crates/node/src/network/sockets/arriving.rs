@@ -79,6 +79,11 @@ impl Arriving {
         Ok(())
     }
 
+    /// Whether no socket waits to be rebuilt or to send.
+    pub fn is_empty(&self) -> bool {
+        self.made.is_empty()
+    }
+
     fn open_ways(&mut self, edge: &Edge, network: BorrowedFd<'_>) -> io::Result<()> {
         if self.ways.is_none() {
             self.ways = Some(Ways {

@@ -3,13 +3,16 @@
 //! From [`Leaving::capture`] on, all processes that have these sockets must be stopped. Whatever fails,
 //! [`Leaving::put_back`] restores the sockets. Every hold ends in [`Leaving::release`] or [`Leaving::hand_over`].
 
+mod closer;
 mod early;
+mod sealed;
 
 use crate::network::edge::{Edge, EdgeError, Hold};
 use crate::network::sockets::callers::Callers;
 use crate::network::sockets::endpoints;
 use crate::network::sockets::error::{LeaveError, kernel};
 use crate::network::sockets::taken::{Taken, look_at};
+use closer::Closer;
 use dunlin_process::descriptors::glimpse::in_two;
 use dunlin_process::descriptors::internet::parted;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
@@ -24,6 +27,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 pub use early::{EarlyLook, EarlyLooks};
+pub use sealed::Sealed;
 
 /// How long a server may take to accept waiting connections before the freeze, and how often to check.
 const ACCEPT_WITHIN: Duration = Duration::from_millis(100);
@@ -65,6 +69,7 @@ pub struct Leaving {
     held: BTreeSet<Endpoint>,
     taken: Vec<Taken>,
     callers: Callers,
+    closer: Option<Closer>,
 }
 
 impl Leaving {
@@ -81,6 +86,7 @@ impl Leaving {
             planned: BTreeMap::new(),
             taken: Vec::new(),
             callers: Callers::take_up(edge, by),
+            closer: None,
         }
     }
 
@@ -220,7 +226,7 @@ impl Leaving {
             let each = part.iter_mut().map(|(owner, key, number, flags, seen, fd, looked)| {
                 let looked = match looked.take() {
                     Some(looked) => looked,
-                    None => look_at((owner.pid, owner.host), *number, fd, *seen, edge.inside())?,
+                    None => look_at((owner.pid, owner.host), *number, fd, *seen, false, edge.inside())?,
                 };
                 Ok(looked.map(|looked| (*key, *flags, looked)))
             });
@@ -336,10 +342,14 @@ impl Leaving {
     }
 
     /// Gives up the sockets, because they are on another node now. They are closed, without telling their peers, with
-    /// the old process.
+    /// the old process or soon after it.
     pub fn leave(&mut self, edge: &Edge) {
         self.callers.leave(edge);
-        self.taken.clear();
+        let connections = self
+            .taken
+            .drain(..)
+            .filter(|taken| taken.state == Some(tcp::State::Established));
+        self.closer = Closer::start(connections.map(|taken| taken.fd).collect());
     }
 
     /// Sends the held packets to the node `to`. Call it after that node has said that the processes run there.
@@ -351,6 +361,9 @@ impl Leaving {
         }
         self.held.clear();
         self.callers.close();
+        if let Some(closer) = self.closer.take() {
+            closer.finish();
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use dunlin_proto::control::Obstacle;
 use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::socket::tcp::{self, State};
-use dunlin_sys::socket::{self, FAMILY_V6, udp};
+use dunlin_sys::socket::{self, FAMILY_V6, options, udp};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -182,11 +182,12 @@ pub(crate) fn look_at(
     number: i32,
     fd: &OwnedFd,
     planned: Option<&Socket>,
+    is_sealed: bool,
     inside: Option<Inside>,
 ) -> Result<Looked, LeaveError> {
     let failed = kernel(pid, number);
     let looked = match planned {
-        Some(planned) => look_again(host, fd.as_fd(), planned, inside),
+        Some(planned) => look_again(host, fd.as_fd(), planned, is_sealed, inside),
         None => look(host, fd.as_fd(), inside),
     };
     let changed = match looked.map_err(&failed)? {
@@ -201,13 +202,14 @@ pub(crate) fn look_at(
         return Err(failed(io::ErrorKind::InvalidData.into()));
     };
     let is = Is::of(now);
-    let state = match is.tcp {
-        true => Some(tcp::info(fd.as_fd()).map_err(&failed)?.state),
-        false => None,
-    };
+    // The state of any other TCP socket is read when it is in repair.
+    let state = is.listening.then_some(State::Listening);
     Ok(Ok(Look {
         is,
-        reuse: tcp::reuses_address(fd.as_fd()).map_err(&failed)?,
+        reuse: now
+            .options
+            .iter()
+            .any(|o| options::is_address_reuse(o.level, o.name, &o.value)),
         state,
         changed,
     }))

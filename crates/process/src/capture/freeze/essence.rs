@@ -66,7 +66,7 @@ impl Frozen {
         let more = ProcessQuestions::ask(&mut script, &timers);
         let of_children = self.ask_for_children(&mut script);
         let answers = script.run(&first.thread)?;
-        let (clocks_ns, asked_ns) = (clocks::clocks(&self.source.dir), monotonic_ns());
+        let (clocks_ns, asked_ns) = (clocks::clocks(self.source.clock_offsets), monotonic_ns());
         // Use the answer of the last script, because a SIGSTOP may take effect in any of them.
         let mut stopped_by = answers.stopped_by();
         let mut process = more.read(&answers);
@@ -166,6 +166,9 @@ impl Frozen {
             &self.source.dir,
             around.namespaces()?,
         )?);
+        if self.source.dir.link("ns/time")? != self.source.time_namespace {
+            return Err(CaptureError::Changed("it has entered another time namespace"));
+        }
         obstacles.extend(around.partner(self.source.pid, self.source.host));
         steps::mark("mappings");
         let files = self.files_now(space.as_ref(), around, met, &mut obstacles)?;
@@ -179,11 +182,10 @@ impl Frozen {
         if let Some(space) = &space {
             self.source.plan.image.space = space.clone();
         }
-        let (file_pages, file_pages_dropped) = self.file_pages_now()?;
-        let guards = self.guards_now()?;
-        steps::mark("pages of file mappings");
         let hot_pages = self.hot_pages(&images);
         steps::mark("hot pages");
+        let pages = self.source.search_pages()?;
+        steps::mark("pages of file mappings");
         let (dir, plan) = (&self.source.dir, &self.source.plan);
         let shared = shared::read(dir, &plan.image.space, met)?;
         let segments = shared::read_segments(dir, &plan.image.space, &plan.segments, met)?;
@@ -196,9 +198,9 @@ impl Frozen {
             signals,
             seccomp,
             stopped_by: self.stopped_by,
-            file_pages,
-            file_pages_dropped,
-            guards,
+            file_pages: pages.changed,
+            file_pages_dropped: pages.dropped,
+            guards: pages.guards,
             hot_pages,
             shared,
             segments,

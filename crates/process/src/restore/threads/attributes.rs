@@ -8,24 +8,10 @@ use crate::error::{During, RestoreError};
 use crate::image::{Essence, ThreadImage};
 use crate::obstacle::obstacle;
 use crate::restore::Blank;
-use crate::settings;
 use crate::tracee::pending::add_pending;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
 use dunlin_sys::script::Script;
-
-/// Restores the settings of the whole process.
-pub(super) fn give_settings(blank: &Blank, wanted: &[i64]) -> Result<(), RestoreError> {
-    let mut script = Script::new(&blank.tracee.foothold.arena);
-    settings::PROCESS.give(&mut script, wanted);
-    let asked = settings::PROCESS.ask(&mut script);
-    let answers = script
-        .run(&blank.tracee.leader)
-        .during(blank.tracee.pid, "loading its settings")?;
-    blank.tracee.stopped.set(answers.stopped_by());
-    let wrong = settings::PROCESS.wrong(wanted, &asked.read(&answers));
-    wrong.map_or(Ok(()), |name| Err(not_given(blank.tracee.pid, blank.tracee.pid, name)))
-}
 
 pub(super) fn not_given(pid: Pid, tid: Pid, name: &str) -> RestoreError {
     RestoreError::Obstacles(vec![obstacle(

@@ -54,7 +54,11 @@ pub fn rebuild(
     }
     let unsent = (connection.unsent as usize).min(connection.sending.len());
     let (sent, unsent) = connection.sending.split_at(connection.sending.len() - unsent);
-    queue(SEND_QUEUE)?;
+    let is_idle =
+        connection.state == State::Established && connection.sending.is_empty() && connection.received.is_empty();
+    if !is_idle {
+        queue(SEND_QUEUE)?;
+    }
     if !sent.is_empty() {
         fill(socket, sent, libc::SO_SNDBUF, libc::SO_SNDBUFFORCE)?;
     }
@@ -85,7 +89,9 @@ pub fn rebuild(
         queue_unsent(socket, unsent, connection.fin_unsent, window)?;
         set_window()?;
     }
-    queue(NO_QUEUE)?;
+    if !is_idle {
+        queue(NO_QUEUE)?;
+    }
     if connection.state != State::LastAck {
         fins.deliver(deliver)?;
     }

@@ -1,12 +1,13 @@
-//! Looks at the sockets of processes before the freeze.
+//! Checks the planned sockets as soon as their processes have stopped.
 
+use super::Sealed;
 use crate::network::edge::Edge;
 use crate::network::sockets::taken::{Looked, look_at};
 use dunlin_process::descriptors::socket::Socket;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Table;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
@@ -19,6 +20,7 @@ pub struct EarlyLooks(pub(super) BTreeMap<u64, (i32, i32, OwnedFd, Looked)>);
 /// cannot be checked are left to [`Leaving::capture`](super::Leaving::capture).
 pub struct EarlyLook<'a> {
     pub(super) edge: &'a Edge,
+    sealed: &'a Sealed,
     pub(super) planned: Vec<&'a (u64, Pid, i32, i32, Socket)>,
     /// The index of the first socket that no thread has taken.
     pub(super) next: AtomicUsize,
@@ -27,10 +29,11 @@ pub struct EarlyLook<'a> {
 
 impl<'a> EarlyLook<'a> {
     /// Prepares the checks of these sockets: key, PID, PID on the machine, descriptor number and description.
-    pub fn at(edge: &'a Edge, planned: &'a [(u64, Pid, i32, i32, Socket)]) -> EarlyLook<'a> {
+    pub fn at(edge: &'a Edge, planned: &'a [(u64, Pid, i32, i32, Socket)], sealed: &'a Sealed) -> EarlyLook<'a> {
         let mut seen_keys = BTreeSet::new();
         EarlyLook {
             edge,
+            sealed,
             planned: planned.iter().filter(|(key, ..)| seen_keys.insert(*key)).collect(),
             next: AtomicUsize::new(0),
             found: Mutex::default(),
@@ -54,7 +57,8 @@ impl<'a> EarlyLook<'a> {
                 let Some(fd) = table.as_ref().and_then(|(_, table)| table.take(*number).ok()) else {
                     continue;
                 };
-                if let Ok(looked) = look_at((*pid, *host), *number, &fd, Some(socket), self.edge.inside()) {
+                let is_sealed = self.sealed.is_intact(*key, fd.as_fd());
+                if let Ok(looked) = look_at((*pid, *host), *number, &fd, Some(socket), is_sealed, self.edge.inside()) {
                     found.push((*key, (*host, *number, fd, looked)));
                 }
             }

@@ -3,9 +3,9 @@
 use super::TIMESPEC_BYTES;
 use crate::capture::descriptors::add_mapped;
 use crate::capture::freeze::Frozen;
-use crate::capture::{PAGE, descriptors, reading};
+use crate::capture::{MAX_LISTED_BYTES, PAGE, descriptors, reading};
 use crate::descriptors::Files;
-use crate::descriptors::glimpse::glimpse;
+use crate::descriptors::glimpse::glimpse_after;
 use crate::descriptors::met::Met;
 use crate::descriptors::nameless::NamelessFile;
 use crate::error::CaptureError;
@@ -18,7 +18,7 @@ use dunlin_proto::control::Obstacle;
 use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::procfs::maps;
 use dunlin_sys::ptrace::registers::from_words;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::FileExt;
 
@@ -68,7 +68,7 @@ impl Frozen {
         obstacles: &mut Vec<Obstacle>,
     ) -> Result<Option<Files>, CaptureError> {
         let source = &mut self.source;
-        let glimpses = glimpse(&source.dir)?;
+        let glimpses = glimpse_after(&source.dir, &source.glimpses, &source.infos)?;
         obstacles.extend(reading::look(source.pid, source.host, &glimpses));
         let owner = descriptors::Owner {
             pid: source.pid,
@@ -117,50 +117,6 @@ impl Frozen {
         }
         source.plan.image.files = files.clone();
         Ok(Some(files))
-    }
-
-    pub(super) fn file_pages_now(&mut self) -> Result<(Vec<Pages>, Vec<u64>), CaptureError> {
-        let now = self.source.read_file_pages()?;
-        let mut before = std::mem::take(&mut self.source.file_pages);
-        let mut changed = Vec::new();
-        let mut kept = BTreeMap::new();
-        for run in &now {
-            for (i, bytes) in run.bytes.chunks(PAGE as usize).enumerate() {
-                let address = run.address + i as u64 * PAGE;
-                if before.remove(&address).is_none_or(|old| old != bytes) {
-                    changed.push(Pages {
-                        address,
-                        bytes: bytes.to_vec(),
-                    });
-                }
-                kept.insert(address, bytes.to_vec());
-            }
-        }
-        self.source.file_pages = kept;
-        Ok((changed, before.into_keys().collect()))
-    }
-
-    /// The guard pages, where an access is a SIGSEGV. To find them, the kernel walks the page table. So in a large
-    /// process, only mappings up to [`MAX_GUARDED_BYTES`] are searched, as thread stacks are.
-    pub(super) fn guards_now(&self) -> io::Result<Vec<(u64, u64)>> {
-        let is_small = self.source.plan.resident_bytes <= MAX_LISTED_BYTES;
-        let mappings = self.source.plan.image.space.mappings.iter();
-        let looked_at = mappings.filter(|m| m.kind.has_guards() && (is_small || m.end - m.start <= MAX_GUARDED_BYTES));
-        let mut parts: Vec<(u64, u64)> = Vec::new();
-        for mapping in looked_at {
-            match parts.last_mut() {
-                Some(last) if last.1 == mapping.start => last.1 = mapping.end,
-                _ => parts.push((mapping.start, mapping.end)),
-            }
-        }
-        let mut guards = Vec::new();
-        for (start, end) in parts {
-            for range in pagemap::scan(&self.source.pagemap, start, end, Query::GUARDS) {
-                let range = range.map_err(io::Error::from)?;
-                guards.push((range.start, (range.end - range.start) / PAGE));
-            }
-        }
-        Ok(guards)
     }
 
     /// Reads the pages that will certainly be touched at once: those around the stack pointers, thread-local storage,
@@ -232,13 +188,6 @@ impl Frozen {
         pages
     }
 }
-
-/// Up to this size of resident memory, changed mappings are listed again with their flags during the freeze. That takes
-/// a few milliseconds at most.
-const MAX_LISTED_BYTES: u64 = 256 << 20;
-
-/// The largest mapping of a large process that is searched for guard pages, see `guards_now`.
-const MAX_GUARDED_BYTES: u64 = 64 << 20;
 
 /// The most pages of arguments and environment that travel in the essence. The pager fetches the others.
 const MAX_ARGUMENT_PAGES: usize = 32;

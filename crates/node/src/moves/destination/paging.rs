@@ -1,0 +1,141 @@
+//! Makes everything that the pager needs before the freeze: threads, connections, journals, and init's copies of the
+//! userfaultfds. The freeze only adds the page maps.
+
+use crate::moves::destination::Incoming;
+use crate::moves::random;
+use crate::moves::userfaultfds::SecondHand;
+use dunlin_cluster::page_map::PageMap;
+use dunlin_pager::journal::Journal;
+use dunlin_pager::spaces::{NewSpace, Standby};
+use dunlin_process::image::space::{Mapping, MappingKind};
+use dunlin_proto::pages::ClientId;
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// When the drain begins if the processes do not run by then.
+const DRAIN_WITHIN: Duration = Duration::from_secs(1);
+
+/// Processes that one thread of the pager will serve.
+pub(crate) struct Family {
+    /// The indexes of the processes in their move.
+    members: Vec<usize>,
+    /// Their address spaces, with empty maps and journals until the freeze.
+    spaces: Unserved,
+    standby: Standby,
+}
+
+/// Address spaces that the pager does not have. If they are dropped, init closes its copies of their descriptors.
+struct Unserved(Vec<NewSpace>);
+
+impl Drop for Unserved {
+    fn drop(&mut self) {
+        for space in &self.0 {
+            space.id.inspect(|id| space.observer.let_go(*id));
+        }
+    }
+}
+
+impl Incoming {
+    /// Prepares the pager for all blanks. Those with large shared memory are one family.
+    pub(super) fn prepare_paging(&mut self) -> io::Result<()> {
+        /// How many families connect at once.
+        const AT_ONCE: usize = 4;
+        let is_shared = |mapping: &Mapping| matches!(mapping.kind, MappingKind::LargeSharedMemory { .. });
+        let (sharing, alone): (Vec<usize>, Vec<usize>) =
+            (0..self.blanks.len()).partition(|index| self.blanks[*index].space().mappings.iter().any(is_shared));
+        for members in alone
+            .chunks(1)
+            .chain([&sharing[..]])
+            .filter(|members| !members.is_empty())
+        {
+            self.families.push(self.prepare_family(members)?);
+            if let Some(earlier) = self.families.iter().nth_back(AT_ONCE) {
+                earlier.standby.await_connections();
+            }
+        }
+        self.families
+            .iter()
+            .for_each(|family| family.standby.await_connections());
+        Ok(())
+    }
+
+    /// Joins the families of these processes, which have shared memory in the freeze. One may have mapped it since the plan.
+    /// The source later drops the claims of the former families, see [`image_claims`](crate::moves::image_claims).
+    pub(super) fn join_families(&mut self, sharing: &[usize]) -> io::Result<()> {
+        let shares = |family: &Family| family.members.iter().any(|index| sharing.contains(index));
+        if self.families.iter().filter(|family| shares(family)).count() > 1 {
+            let former = self.families.extract_if(.., |family| shares(family));
+            let members: Vec<usize> = former.flat_map(|family| family.members).collect();
+            self.families.push(self.prepare_family(&members)?);
+        }
+        Ok(())
+    }
+
+    fn prepare_family(&self, members: &[usize]) -> io::Result<Family> {
+        let (mover, client) = (&self.mover, ClientId(random()));
+        let images = members.iter().map(|index| self.prepared[*index].image).collect();
+        let standby = mover.pager.stand_by(client, images, mover.connect())?;
+        let (second, mut spaces) = (Arc::new(SecondHand::new(mover.nest.clone())), Unserved(Vec::new()));
+        for blank in members.iter().map(|index| &self.blanks[*index]) {
+            let (id, uffd, journal) = (
+                mover.pager.next_id(),
+                blank.userfaultfd().map_err(io::Error::other)?,
+                Journal::empty(client)?,
+            );
+            second.keep(id, (blank.tracee.pid, blank.tracee.host), uffd.as_fd(), &journal)?;
+            spaces.0.push(NewSpace {
+                id: Some(id),
+                pid: Some(blank.tracee.host),
+                uffd,
+                map: PageMap::new(),
+                connect: mover.connect(),
+                observer: second.clone(),
+                claims: None,
+                journal: Some(journal),
+                ahead: None,
+            });
+        }
+        Ok(Family {
+            members: members.into(),
+            spaces,
+            standby,
+        })
+    }
+
+    /// The address space of a process, until it is served.
+    pub(super) fn unserved(&mut self, index: usize) -> Option<&mut NewSpace> {
+        let mut all = self
+            .families
+            .iter_mut()
+            .flat_map(|family| family.members.iter().zip(&mut family.spaces.0));
+        all.find_map(|(member, space)| (*member == index).then_some(space))
+    }
+
+    /// Records the page maps, and gives all address spaces to the pager. Unless `drains_now`, it serves only faults at first.
+    pub(super) fn serve(&mut self, drains_now: bool) -> io::Result<()> {
+        let drain_at = Instant::now() + if drains_now { Duration::ZERO } else { DRAIN_WITHIN };
+        for Family {
+            members,
+            mut spaces,
+            standby,
+        } in std::mem::take(&mut self.families)
+        {
+            for space in &mut spaces.0 {
+                space
+                    .journal
+                    .iter_mut()
+                    .try_for_each(|journal| journal.rewrite(&space.map))?;
+            }
+            let handles = standby
+                .adopt(std::mem::take(&mut spaces.0), drain_at)
+                .map_err(|(error, back)| {
+                    spaces.0 = back;
+                    error
+                })?;
+            self.spaces.extend(members.into_iter().zip(handles));
+        }
+        Ok(())
+    }
+}

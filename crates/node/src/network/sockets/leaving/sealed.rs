@@ -1,0 +1,92 @@
+//! Compares the options of connections before the freeze. The freeze then compares only those of which one was set since.
+//!
+//! The order matters. First each connection gets a [seal](dunlin_sys::socket::seals). Then the calls of setsockopt(2) that began
+//! before must end. Then the options are compared. If any step fails, the freeze compares everything.
+
+use dunlin_process::descriptors::internet::{has_options, is_tcp};
+use dunlin_process::descriptors::socket::Socket;
+use dunlin_process::tracee::pause::Pause;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::socket::seals::Seals;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
+
+/// Fewer connections than this are not worth a BPF program.
+const FEW: usize = 32;
+const SYS_SETSOCKOPT: i64 = 54;
+
+/// The connections that had their planned options after they were sealed.
+#[derive(Default)]
+pub struct Sealed {
+    seals: Option<Seals>,
+    keys: BTreeSet<u64>,
+}
+
+impl Sealed {
+    /// Seals the planned connections of running processes in a control group. `is_unshared` tells that no other process
+    /// can have them.
+    pub fn new(cgroup: &Path, planned: &[(u64, Pid, i32, i32, Socket)], is_unshared: impl Fn() -> bool) -> Sealed {
+        let connections = planned
+            .iter()
+            .filter(|(.., socket)| is_tcp(socket) && socket.remote.is_some());
+        let mut connections: BTreeMap<_, _> = connections
+            .map(|(key, _, host, number, socket)| (*key, (*host, *number, socket)))
+            .collect();
+        if connections.len() < FEW {
+            return Sealed::default();
+        }
+        let mut seal = || -> io::Result<Seals> {
+            // A socket belongs to the group of its maker. That is this daemon for one that came by a move.
+            let own = dunlin_sys::cgroup::own().ok_or(io::ErrorKind::NotFound)?;
+            let seals = Seals::new(&[cgroup, &own])?;
+            // Each copy is closed at once, because it would keep a connection open after the program's close(2).
+            connections.retain(|key, (host, number, _)| {
+                take_descriptor(*host, *number)
+                    .and_then(|fd| seals.seal(fd.as_fd(), *key))
+                    .unwrap_or(false)
+            });
+            if !is_unshared() {
+                return Err(io::Error::other("a child that stays may have them"));
+            }
+            let hosts: BTreeSet<i32> = planned.iter().map(|(_, _, host, ..)| *host).collect();
+            hosts.into_iter().try_for_each(await_calls)?;
+            connections.retain(|key, (host, number, socket)| {
+                take_descriptor(*host, *number)
+                    .is_ok_and(|fd| seals.is_intact(fd.as_fd(), *key) && has_options(fd.as_fd(), socket))
+            });
+            Ok(seals)
+        };
+        let seals =
+            seal().inspect_err(|error| tracing::info!(%error, "the freeze compares the options of all connections"));
+        Sealed {
+            seals: seals.ok(),
+            keys: connections.into_keys().collect(),
+        }
+    }
+
+    /// Whether this is the planned connection with this key, and no option was set since the comparison.
+    pub(super) fn is_intact(&self, key: u64, socket: BorrowedFd<'_>) -> bool {
+        self.keys.contains(&key) && self.seals.as_ref().is_some_and(|seals| seals.is_intact(socket, key))
+    }
+}
+
+/// Waits until the threads of a process have ended the calls of setsockopt(2) that they may be in. A thread that runs is
+/// stopped for a moment, because it can only stop between two calls.
+fn await_calls(host: i32) -> io::Result<()> {
+    for tid in ProcDir::process(host).threads()? {
+        if ProcDir::thread(host, tid)
+            .call()
+            .is_none_or(|(call, _)| call == SYS_SETSOCKOPT)
+        {
+            Pause::begin(tid)
+                .map_err(io::Error::other)?
+                .end()
+                .map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
+}
