@@ -2,6 +2,7 @@
 
 use dunlin_cluster::lease::Beat;
 use dunlin_cluster::views::ViewMsg;
+use dunlin_nest::proxy::messages::{RemoteCall, RemoteOperation};
 use dunlin_node::ipc::requests as ipc;
 use dunlin_node::peers;
 use dunlin_node::queues::messages as queues;
@@ -17,6 +18,7 @@ use dunlin_proto::peer::{Hello, Welcome};
 use dunlin_proto::relocation::MoveMsg;
 use dunlin_proto::stream::StreamFrame;
 use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL, form, frame};
+use dunlin_sys::ipc::operation::Operation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_reflection::{Samples, Tracer, TracerConfig};
@@ -45,7 +47,7 @@ const MESSAGES: [Message; 31] = [
     ),
     (parse::<FrozenSocket>, examples_of::<FrozenSocket>),
     (token, || vec![token_text().into_bytes()]),
-    request::<ipc::MakeCall>(),
+    (request::<ipc::MakeCall>().0, remote_calls),
     request::<ipc::AwaitCalls>(),
     request::<ipc::CheckClients>(),
     request::<ipc::FindKey>(),
@@ -125,6 +127,36 @@ pub fn examples_of<T: Serialize + DeserializeOwned + 'static>() -> Vec<Vec<u8>> 
     let traced = Tracer::new(TracerConfig::default()).trace_type::<T>(&samples);
     let (_, values) = traced.unwrap_or_else(|error| panic!("{}: {error}", std::any::type_name::<T>()));
     values.iter().map(encode).collect()
+}
+
+/// The tracer cannot make these, because a variant of their operation has no tag.
+fn remote_calls() -> Vec<Vec<u8>> {
+    fn all<T: Serialize + DeserializeOwned + 'static>() -> Vec<T> {
+        examples_of::<T>()
+            .iter()
+            .map(|bytes| form::decode(bytes).expect("an example"))
+            .collect()
+    }
+    const SYS_SEMOP: i64 = 65;
+    let system_v = Operation::new(SYS_SEMOP, [1, 0, 1, 0, 0, 0]).map(RemoteOperation::SystemV);
+    let operations = all()
+        .into_iter()
+        .map(|operation| RemoteOperation::Queue(1, operation))
+        .chain(system_v);
+    let calls = operations.map(|operation| {
+        let (ticket, pid, rights, caller) = all().remove(0);
+        let call = RemoteCall {
+            ticket,
+            pid,
+            rights,
+            operation,
+            caller,
+        };
+        encode(&ipc::MakeCall { call })
+    });
+    calls
+        .chain(examples_of::<<ipc::MakeCall as peers::Request>::Reply>())
+        .collect()
 }
 
 /// A cluster of five nodes that need leases.

@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Makes a call on an object of the called node, or asks how far it is. The reply has the level of a POSIX message queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MakeCall {
-    pub(crate) call: RemoteCall,
+    /// It is made once, however often the request is repeated.
+    pub call: RemoteCall,
 }
 
 impl Request for MakeCall {

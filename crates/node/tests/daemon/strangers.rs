@@ -39,8 +39,8 @@ fn keep(socket: &Path, label: &str, blob: &[u8]) {
         blob: blob.into(),
     };
     let hello = Request::Hello { version: wire::VERSION };
-    for (number, request) in [hello, request].into_iter().enumerate() {
-        let bytes = wire::encode(&(number as u64, request)).unwrap();
+    for (number, request) in (1u64..).zip([hello, request]) {
+        let bytes = wire::encode(&(number, request)).unwrap();
         fdpass::send(&init, &bytes, &[], None, true).unwrap();
         // Events come in between.
         while !matches!(

@@ -1,4 +1,4 @@
-//! Puts the [shim](dunlin_sys::pthread::shim) for priority-inheriting (PI) mutexes into a running program, and switches it.
+//! Puts the [shim] for priority-inheriting (PI) mutexes into a running program, and switches it.
 //!
 //! The shim and the jumps to it are private memory of the process. So they move with it, children inherit them, and they need
 //! no daemon. The program works after each single write, and the next daemon completes what a killed one has begun.
