@@ -5,6 +5,7 @@ Owns the dunlin commands and the workloads' logs. Refuses to know what is measur
 import contextlib
 import json
 import os
+import shutil
 import signal
 import subprocess
 import tempfile
@@ -20,7 +21,10 @@ class Broken(Exception):
 
 
 def build(directory):
-    """Compiles all workloads into a directory."""
+    """Compiles all workloads into a directory. On a machine without a compiler, WORKLOADS_BUILT names one that has them."""
+    if built := os.environ.get("WORKLOADS_BUILT"):
+        shutil.copytree(built, directory, dirs_exist_ok=True)
+        return
     for source in sorted(WORKLOADS.glob("*.c")):
         command = ["gcc", "-O2", "-pthread", "-o", f"{directory}/{source.stem}", str(source)]
         subprocess.run(command, check=True)
