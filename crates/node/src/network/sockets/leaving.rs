@@ -242,7 +242,8 @@ impl Leaving {
                     flags,
                     fd,
                     is: look.is,
-                    state: look.state,
+                    // The state of any other TCP socket is read when it is in repair.
+                    state: look.is.listening.then_some(tcp::State::Listening),
                     reuse: look.reuse,
                     changed: look.changed,
                     in_repair: false,

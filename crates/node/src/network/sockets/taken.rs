@@ -62,7 +62,6 @@ impl Is {
 pub(crate) struct Look {
     pub(crate) is: Is,
     pub(crate) changed: Option<Socket>,
-    pub(crate) state: Option<State>,
     pub(crate) reuse: bool,
 }
 
@@ -202,15 +201,12 @@ pub(crate) fn look_at(
         return Err(failed(io::ErrorKind::InvalidData.into()));
     };
     let is = Is::of(now);
-    // The state of any other TCP socket is read when it is in repair.
-    let state = is.listening.then_some(State::Listening);
     Ok(Ok(Look {
         is,
         reuse: now
             .options
             .iter()
             .any(|o| options::is_address_reuse(o.level, o.name, &o.value)),
-        state,
         changed,
     }))
 }

@@ -1,4 +1,4 @@
-//! Compares the options of connections before the freeze. The freeze then compares only those of which one was set since.
+//! Compares the options of connections before the freeze. The freeze repeats that only where the program has set an option since.
 //!
 //! The order matters. First each connection gets a [seal](dunlin_sys::socket::seals). Then the calls of setsockopt(2) that began
 //! before must end. Then the options are compared. If any step fails, the freeze compares everything.
