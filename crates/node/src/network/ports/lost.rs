@@ -52,6 +52,9 @@ impl Ports {
     }
 
     /// Names the programs that have these ports, once for each.
+    ///
+    /// The arbiter's table lags behind moves. So a port counts as lost only if its holder confirms that another program has it
+    /// there. During a move, the same program has it on both nodes.
     pub(super) fn name_deaf(&self, lost: &[LostPort]) {
         let known = lock(&self.lost_ports).clone();
         if lost.is_empty() && known.is_empty() {
@@ -64,7 +67,7 @@ impl Ports {
             Vec::new()
         });
         let mut deaf = BTreeMap::<Pid, BTreeMap<String, String>>::new();
-        for (port, program) in owners {
+        for (port, program) in owners.iter().cloned() {
             let holder = holders[&port];
             let (name, holder_name) = (format!("{} port {}", port.proto, port.port), self.peers.name(holder));
             let is_known = known.get(&program.pid).is_some_and(|ports| ports.contains_key(&name));
@@ -75,14 +78,16 @@ impl Ports {
                 .insert(name.clone(), holder_name.clone());
             if before.is_none() && !is_known {
                 match self.peers.ask(holder, &GetOwner { port }) {
-                    Ok(by) => self.events.record(&What::Deaf {
-                        program,
-                        port: name,
-                        holder: holder_name,
-                        by,
-                    }),
-                    // The holder does not count on this node yet. The next report asks again.
-                    Err(_) => drop(deaf.entry(program.pid).or_default().remove(&name)),
+                    Ok(Some(by)) if !owners.iter().any(|(its, owner)| *its == port && owner.pid == by.pid) => {
+                        self.events.record(&What::Deaf {
+                            program,
+                            port: name,
+                            holder: holder_name,
+                            by: Some(by),
+                        });
+                    }
+                    // The next report asks again.
+                    _ => drop(deaf.entry(program.pid).or_default().remove(&name)),
                 }
             }
         }
