@@ -47,8 +47,11 @@ fn a_server_goes_round_while_clients_outside_send_without_pause() {
     nothing_was_broken(&lab);
 }
 
+/// A node scans its ports four times a second, and reports them to the arbiter 2 s after a bind(2). With this many moves, some
+/// scans and reports fall into a move.
 #[test]
 fn a_server_of_datagrams_goes_round() {
+    const ROUNDS: usize = 20;
     let lab = Lab::up("conn-udp", &Options::default());
     let server = echo(&lab, "8001");
     let [v4, v6] = addresses(&lab);
@@ -57,11 +60,23 @@ fn a_server_of_datagrams_goes_round() {
     let (mut one, mut other) = (ask(&v4), ask(&v6));
     hears_more(&mut one);
     hears_more(&mut other);
-    round(&lab, server.pid, &mut [&mut one, &mut other]);
+    for node in ["n2", "n3", "n1"].repeat(ROUNDS) {
+        lab.move_process(server.pid, node);
+        hears_more(&mut one);
+        hears_more(&mut other);
+    }
+    let gateway = lab.dunlin(&["gateway"]);
+    let gateway = String::from_utf8_lossy(&gateway.stdout);
     for client in [&mut one, &mut other] {
         let words = client.last_words();
-        assert!(words.ends_with(" answered, 0 lost"), "{words}");
+        assert!(words.ends_with(" answered, 0 lost"), "{words}\n{gateway}");
     }
+    let events = lab.dunlin(&["events"]);
+    let events = String::from_utf8_lossy(&events.stdout);
+    assert!(
+        events.contains("joined") && !events.contains("nobody reaches"),
+        "{events}"
+    );
 }
 
 #[test]

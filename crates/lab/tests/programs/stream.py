@@ -3,7 +3,7 @@
   echo PORT [ADDRESS]          TCP and UDP on PORT: what comes is sent back
   talk ADDRESS PORT COUNT      COUNT connections, each sends without waiting for answers and checks what comes back, until
                                they are told to end (told.py); at last "BYTES same|DIFFERENT|error, longest silence N ms"
-  ask ADDRESS PORT             the same with datagrams, one at a time; lost ones are asked again
+  ask ADDRESS PORT             the same with datagrams, one at a time; a lost one is sent up to three times
   counters                     prints what TCP has counted in this network: timeouts, resets
 """
 import os
@@ -135,7 +135,7 @@ class Ask(threading.Thread):
             self.bad = str(error)
 
     def round(self, word):
-        while True:
+        for _ in range(3):
             self.socket.send(word)
             try:
                 while self.socket.recv(65536) != word:
@@ -143,6 +143,7 @@ class Ask(threading.Thread):
                 return
             except TimeoutError:
                 self.lost += 1
+        raise TimeoutError(f"datagram {self.said} was lost three times")
 
 
 def ask(address, port):

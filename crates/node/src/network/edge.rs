@@ -44,7 +44,7 @@ use park::Park;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long the entry of a closed connection is kept, for packets that arrive late.
 const CLOSED_FOR: Duration = Duration::from_secs(60);
@@ -87,7 +87,7 @@ pub(crate) struct Inner {
 #[derive(Debug)]
 #[must_use = "what is held stays held until it is released or handed over"]
 pub struct Hold {
-    /// The number of the hold. A move can have several holds.
+    /// The number of the hold, which is also the epoch of its beginning. A move can have several holds.
     id: u64,
     by: MoveId,
     endpoints: Vec<Endpoint>,
@@ -163,16 +163,24 @@ impl Edge {
         self.0.as_ref().map(|inner| inner.slices)
     }
 
-    /// Called at the destination of a move before the program resumes: steers these endpoints to this node, whatever
-    /// was known of them. The source tells the peers when it hands them over. After an abort, [`Edge::forget`] undoes
-    /// this.
+    /// Called at the destination of a move before sockets with these endpoints are opened: keeps this node from
+    /// announcing them while the move can still be aborted.
+    pub fn expect(&self, endpoints: &[Endpoint]) {
+        if let Some(inner) = &self.0 {
+            inner.news.arriving(endpoints);
+        }
+    }
+
+    /// Called at the destination of a move after the commit, before the program resumes: steers these endpoints to this
+    /// node. They get a new epoch, so news from before the move is ignored if it comes late. The source tells the peers when it
+    /// hands them over.
     pub fn arrive(&self, endpoints: &[Endpoint]) -> Result<(), EdgeError> {
         let inner = self.inner()?;
         let _turn = inner.turn();
         for endpoint in endpoints {
             let name = name(endpoint);
             let old = inner.entry_of(&name)?;
-            inner.set(&name, old, inner.own, false, old.map_or(0, |e| e.epoch))?;
+            inner.set(&name, old, inner.own, false, next_epoch(old))?;
         }
         inner.news.arriving(endpoints);
         Ok(())
@@ -190,18 +198,15 @@ impl Edge {
         }
     }
 
-    /// Removes the entry of an endpoint that was closed. Its packets are then steered by what else is known of the
-    /// port. Returns `false` if there was no entry, or the endpoint is held.
-    pub fn forget(&self, endpoint: Endpoint) -> Result<bool, EdgeError> {
+    /// Removes the entry of an endpoint that was closed on a node. Its packets are then steered by what else is known of the
+    /// port. An entry stays if it is held, or if it names another node.
+    pub fn forget(&self, endpoint: Endpoint, on: Slot) -> Result<(), EdgeError> {
         let inner = self.inner()?;
         let _turn = inner.turn();
-        let name = name(&endpoint);
-        if inner.entry_of(&name)?.is_some_and(|entry| entry.hold) {
-            return Ok(false);
+        match inner.entry_of(&name(&endpoint))? {
+            Some(entry) if entry.hold || entry.hop != on.0 => Ok(()),
+            _ => inner.remove(&endpoint),
         }
-        inner.news.arrived(&endpoint);
-        inner.tables.unlearn(&name).map_err(kernel("forgetting", &endpoint))?;
-        inner.tables.remove(&name).map_err(kernel("forgetting", &endpoint))
     }
 
     /// All entries of the steering table.
@@ -326,6 +331,26 @@ impl Inner {
             .set(name, &entry)
             .map_err(|e| kernel("steering", &shown(name))(e))
     }
+
+    /// Removes the entry of an endpoint, and what the kernel has learned of it.
+    fn remove(&self, endpoint: &Endpoint) -> Result<(), EdgeError> {
+        let name = name(endpoint);
+        self.news.arrived(endpoint);
+        let removed = self.tables.unlearn(&name).and_then(|_| self.tables.remove(&name));
+        removed.map(drop).map_err(kernel("forgetting", endpoint))
+    }
+}
+
+/// The epoch of something that happens now. It is later than all earlier ones of this node, and of other nodes if the
+/// clocks agree.
+fn epoch_now() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    since.as_micros() as u64
+}
+
+/// The epoch of an entry that replaces `old` now. It is later than the old one, even if the clocks do not agree.
+fn next_epoch(old: Option<steer::Entry>) -> u64 {
+    epoch_now().max(old.map_or(0, |entry| entry.epoch.saturating_add(1)))
 }
 
 /// A new entry that continues the counters of the old one.

@@ -184,7 +184,7 @@ impl Edge {
         let is_dead = |entry: &super::Entry| !members.is_living(entry.node) && entry.node != inner.own && !entry.held;
         for entry in self.entries()?.into_iter().filter(is_dead) {
             tracing::debug!(name = ?name(&entry.endpoint), node = %entry.node, "a socket has gone with its node");
-            self.forget(entry.endpoint)?;
+            self.forget(entry.endpoint, entry.node)?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@
 //! last the table stops holding, and the packets that came in between are let go. So packets stay in order, except
 //! those that arrive at the moment of the last step.
 
-use crate::network::edge::{Edge, EdgeError, Hold, Inner, entry, kernel, name};
+use crate::network::edge::{Edge, EdgeError, Hold, Inner, entry, epoch_now, kernel, name};
 use dunlin_nest::{Record, Shelf};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::{MoveId, Slot};
@@ -48,7 +48,7 @@ impl Edge {
             .iter()
             .map(|name| inner.entry_of(name))
             .collect::<Result<Vec<_>, _>>()?;
-        let id = park.next_hold(crate::network::edge::announce::epoch_now());
+        let id = park.next_hold(epoch_now());
         let hold = Hold {
             id,
             by,
@@ -78,11 +78,11 @@ impl Edge {
     /// repeated after an error.
     pub fn hand_over(&self, hold: &Hold, to: Slot) -> Result<(), EdgeError> {
         let inner = self.inner()?;
-        let epoch = crate::network::edge::announce::epoch_now();
-        let epochs: Vec<u64> = hold.epochs.iter().map(|before| epoch.max(before + 1)).collect();
+        // The news is dated by the hold. A hand-over can be late, and must not undo a later move of the socket.
+        let dated = |before: &u64| hold.id.max(before.saturating_add(1));
+        let epochs: Vec<u64> = hold.epochs.iter().map(dated).collect();
         inner.end(hold, to, &epochs)?;
-        let moved = hold.endpoints.iter().zip(epochs).map(|(e, epoch)| (*e, to, epoch));
-        inner.news.moved(moved.collect());
+        inner.news.moved(to, hold.endpoints.iter().copied().zip(epochs));
         Ok(())
     }
 

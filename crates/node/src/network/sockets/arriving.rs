@@ -141,6 +141,9 @@ impl Arriving {
             let what = "making a socket".to_owned();
             return Err(ArriveError { what, source });
         }
+        let unconnected = pairs.iter().filter(|(made, _)| made.socket.remote.is_none());
+        let ports: Vec<_> = unconnected.flat_map(|(made, _)| endpoints::of(&made.socket)).collect();
+        edge.expect(&ports);
         // Rebuild the listening sockets first. They do not get in the way of the others, which are bound to their ports
         // already.
         let (mut listening, mut others): (Vec<_>, Vec<_>) =

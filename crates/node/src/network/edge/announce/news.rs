@@ -45,15 +45,20 @@ pub(super) struct Open {
 }
 
 impl News {
-    /// Queues the news that endpoints have moved from this node to others.
-    pub fn moved(&self, moved: Vec<(Endpoint, Slot, u64)>) {
-        let news = moved
-            .into_iter()
-            .map(|(endpoint, node, epoch)| SocketNews::At { endpoint, node, epoch });
-        self.tell(news.collect());
+    /// Queues the news that endpoints have moved from this node to another, each with its epoch. Their ports are not open
+    /// here any more.
+    pub fn moved(&self, node: Slot, moved: impl Iterator<Item = (Endpoint, u64)>) {
+        let mut board = self.board();
+        let news = moved.map(|(endpoint, epoch)| {
+            board.ports.remove(&endpoint);
+            SocketNews::At { endpoint, node, epoch }
+        });
+        let news: Vec<_> = news.collect();
+        drop(board);
+        self.tell(&news);
     }
 
-    pub(super) fn tell(&self, news: Vec<SocketNews>) {
+    pub(super) fn tell(&self, news: &[SocketNews]) {
         for queue in self.board().queues.values_mut() {
             queue.extend(news.iter().cloned());
             let excess = queue.len().saturating_sub(MAX_NEWS);

@@ -1,5 +1,7 @@
 //! Two edges on this machine's kernel, in network namespaces: what is steered, held and handed over, packet by packet.
 
+mod news;
+
 use dunlin_nest::store::Memory;
 use dunlin_node::config::NodeConfig;
 use dunlin_node::members::Membership;

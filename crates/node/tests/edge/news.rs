@@ -1,0 +1,86 @@
+//! News of a port must not contradict a move of its socket, whenever it is made and however late it comes.
+
+use super::{INSIDE, Machine, Rig, by, port, take_numbers, udp, until};
+use dunlin_proto::endpoint::{Endpoint, Proto};
+use dunlin_proto::peer::SocketNews;
+
+/// The epoch of a machine's entry for an endpoint.
+fn epoch(machine: &Machine, endpoint: Endpoint) -> u64 {
+    let entries = machine.edge.entries().unwrap();
+    entries.iter().find(|entry| entry.endpoint == endpoint).unwrap().epoch
+}
+
+#[test]
+fn a_port_is_not_announced_while_it_is_held() {
+    let rig = Rig::new();
+    let [_, two] = &rig.machines;
+    let endpoint = port(Proto::Udp, 5000);
+    let socket = udp(&two.nest, "0.0.0.0:5000");
+    let hold = two.edge.hold(by(1), &[endpoint]).unwrap();
+    assert_eq!(two.edge.scan().unwrap(), []);
+    two.edge.open_now(&[endpoint]).unwrap();
+    two.edge.release(&hold).unwrap();
+    let news = two.edge.scan().unwrap();
+    let (node, epoch) = (two.slot, epoch(two, endpoint));
+    assert_eq!(news, [SocketNews::At { endpoint, node, epoch }]);
+    drop(socket);
+    assert_eq!(two.edge.scan().unwrap(), [SocketNews::Closed { endpoint }]);
+}
+
+#[test]
+fn a_destination_does_not_announce_a_port_before_the_commit() {
+    let rig = Rig::new();
+    let [one, _] = &rig.machines;
+    one.edge.expect(&[port(Proto::Udp, 5000)]);
+    let _rebuilt = udp(&one.nest, "0.0.0.0:5000");
+    assert_eq!(one.edge.scan().unwrap(), []);
+}
+
+#[test]
+fn news_from_before_a_move_does_not_turn_its_packets_back() {
+    let rig = Rig::new();
+    let [one, two] = &rig.machines;
+    let endpoint = port(Proto::Udp, 5000);
+    let _old = udp(&two.nest, "0.0.0.0:5000");
+    let [SocketNews::At { node, epoch, .. }] = two.edge.scan().unwrap()[..] else {
+        panic!("the port is announced");
+    };
+    let hold = two.edge.hold(by(1), &[endpoint]).unwrap();
+    let sender = udp(&two.nest, "0.0.0.0:0");
+    sender.send_to(&0u32.to_ne_bytes(), (INSIDE, 5000)).unwrap();
+    until("it is held", || two.edge.counters().unwrap().held == 1);
+    let new = udp(&one.nest, "0.0.0.0:5000");
+    one.edge.arrive(&[endpoint]).unwrap();
+    assert!(!one.edge.assign(endpoint, node, epoch).unwrap());
+    two.edge.hand_over(&hold, one.slot).unwrap();
+    take_numbers(&new, 0..1);
+}
+
+#[test]
+fn a_late_hand_over_is_older_than_the_next_move() {
+    let rig = Rig::new();
+    let [one, two] = &rig.machines;
+    let endpoint = port(Proto::Udp, 5000);
+    let first = two.edge.hold(by(1), &[endpoint]).unwrap();
+    one.edge.arrive(&[endpoint]).unwrap();
+    let second = one.edge.hold(by(2), &[endpoint]).unwrap();
+    one.edge.hand_over(&second, dunlin_proto::ids::Slot(3)).unwrap();
+    two.edge.hand_over(&first, one.slot).unwrap();
+    assert!(epoch(two, endpoint) < epoch(one, endpoint));
+}
+
+#[test]
+fn a_scan_from_before_the_return_of_a_socket_does_not_close_its_port() {
+    let rig = Rig::new();
+    let [one, two] = &rig.machines;
+    let endpoint = port(Proto::Udp, 5000);
+    let socket = udp(&two.nest, "0.0.0.0:5000");
+    assert_eq!(two.edge.scan().unwrap().len(), 1);
+    let hold = two.edge.hold(by(1), &[endpoint]).unwrap();
+    drop(socket);
+    two.edge.hand_over(&hold, one.slot).unwrap();
+    // The nest has no socket, as in a list that was read just before the return.
+    two.edge.arrive(&[endpoint]).unwrap();
+    assert_eq!(two.edge.scan().unwrap(), []);
+    assert_eq!(two.edge.holder(&endpoint).unwrap(), Some(two.slot));
+}
