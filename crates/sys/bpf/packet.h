@@ -265,11 +265,11 @@ INLINE long rewrite(struct __sk_buff *skb, struct packet *p, int source, const _
 {
   __u8 *from = source ? p->src : p->dst;
   __u32 sum = checksum_at(p);
+  /* A UDP checksum of zero means that there is none, and IPv6 drops such a datagram. So zero is sent as 0xffff. */
+  __u64 zero = p->kind != ERROR && p->proto == IPPROTO_UDP ? BPF_F_MARK_MANGLED_0 : 0;
   long failed;
   if (p->family == 4) {
     __be32 was = *(__be32 *)from, is = *(const __be32 *)to;
-    /* A UDP checksum of zero means that there is none. */
-    __u64 zero = p->kind != ERROR && p->proto == IPPROTO_UDP ? BPF_F_MARK_MANGLED_0 : 0;
     failed = sum ? l4_csum_replace(skb, sum, was, is, BPF_F_PSEUDO_HDR | zero | 4) : 0;
     /* The sum over the whole packet stays the same: the header's checksum takes away what the address adds. */
     void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
@@ -290,7 +290,7 @@ INLINE long rewrite(struct __sk_buff *skb, struct packet *p, int source, const _
     __s64 difference = csum_diff(from, 16, to, 16, 0);
     failed = skb_store(skb, source ? SRC6 : DST6, to, 16, BPF_F_RECOMPUTE_CSUM);
     if (sum)
-      failed |= l4_csum_replace(skb, sum, 0, difference, BPF_F_PSEUDO_HDR);
+      failed |= l4_csum_replace(skb, sum, 0, difference, BPF_F_PSEUDO_HDR | zero);
   }
   __builtin_memcpy(from, to, 16);
   return failed;

@@ -435,6 +435,30 @@ fn errors_find_the_socket_that_they_are_about() {
     }
 }
 
+/// A UDP checksum that comes out as zero must be sent as 0xffff (RFC 768, RFC 8200). The datagrams are fragmented, because the
+/// kernel leaves the checksum of smaller ones to the device.
+#[test]
+fn datagrams_pass_the_gateway_with_every_checksum() {
+    let rig = Rig::new();
+    let [one, _] = &rig.machines;
+    let server = udp(&one.nest, "[::]:5000");
+    for (family, address, bind) in [(Family::V4, OUTSIDE, "0.0.0.0:0"), (Family::V6, OUTSIDE6, "[::]:0")] {
+        rig.assign(Endpoint::port(Proto::Udp, family, 5000), one.slot, 1);
+        let client = udp(&rig.outside, bind);
+        client.connect((address.parse::<IpAddr>().unwrap(), 5000)).unwrap();
+        let mut bytes = [0; 1500];
+        for number in 0..=u16::MAX {
+            bytes[..2].copy_from_slice(&number.to_be_bytes());
+            client.send(&bytes).unwrap();
+            let received = server.recv_from(&mut bytes);
+            let (_, from) = received.unwrap_or_else(|e| panic!("number {number} to {address}: {e}"));
+            server.send_to(&bytes, from).unwrap();
+            let received = client.recv(&mut bytes);
+            received.unwrap_or_else(|e| panic!("number {number} from {address}: {e}"));
+        }
+    }
+}
+
 #[test]
 fn a_new_daemon_takes_up_what_is_held() {
     let mut rig = Rig::new();
