@@ -379,11 +379,6 @@ impl Nest {
         self.0.connection.tell(Request::Release(pids.to_vec()), &[])
     }
 
-    /// Whether init is of a version that notifies the calls in [`crate::shm`].
-    pub fn notifies_mappings(&self) -> bool {
-        self.0.version >= 7
-    }
-
     /// Whether the nest knows stand-ins of POSIX message queues and placeholders in /dev/shm.
     pub fn knows_stand_ins(&self) -> bool {
         self.0.version >= 8

@@ -196,11 +196,6 @@ impl Sharing {
 
     /// Has init pass all new shared mappings to this daemon. The caller holds `changing`.
     pub(super) fn begin_forwarding(&self) -> io::Result<()> {
-        if !self.nest.notifies_mappings() {
-            return Err(io::Error::other(
-                "this node's nest is of an older version; hint: drain and reboot the node",
-            ));
-        }
         self.nest.shelf().keep("all", &Forwarding {}, &[])
     }
 
