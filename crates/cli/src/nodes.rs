@@ -50,6 +50,17 @@ pub fn nodes(json: bool, target: &Target) -> Outcome {
              hint: a third node makes a majority, and so does any machine as a witness (`dunlin witness --help`)",
         );
     }
+    let unwatched = match target.ask(&Request::Unwatched)? {
+        Reply::Unwatched(names) => names,
+        other => return Err(exit::unexpected(other)),
+    };
+    if !unwatched.is_empty() {
+        exit::say(&format!(
+            "no beats have come from {} yet, so a death there would not be noticed\n\
+             hint: if that lasts, let the UDP port after that of `listen` (7118) pass between the nodes",
+            unwatched.join(", ")
+        ));
+    }
     Ok(0)
 }
 

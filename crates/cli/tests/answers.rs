@@ -218,6 +218,7 @@ fn nodes_are_shown_with_their_load() {
     };
     let fake = Fake::new(move |request, client| match request {
         Request::Voting => client.say(voting.clone()),
+        Request::Unwatched => client.say(Reply::Unwatched(Vec::new())),
         _ => client.say(nodes.clone()),
     });
     let output = fake.dunlin(&["nodes", "--json"]);

@@ -9,6 +9,7 @@ use dunlin_proto::events::Seen;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
 
 #[track_caller]
 fn said(output: &Output) -> String {
@@ -262,9 +263,21 @@ fn with_a_witness_two_nodes_notice_each_others_death() {
     let refused = on(&lab, "n3", &["join", &address, &token]);
     assert_eq!(refused.status.code(), Some(2), "{refused:?}");
     said(&on(&lab, "n3", &["witness", &address, &token]));
+    // At first a firewall drops the beats of n2, for longer than a voter waits for a silent node.
+    let firewall = |rules| said(&lab.node("n2").exec(&["nft", rules]));
+    firewall("table ip beats { chain out { type filter hook output priority 0; udp dport 7118 drop; }; }");
     let mut daemon = Command::new(dunlin_lab::harness::binary_under_test());
     daemon.args(["node", "--config"]).arg(&config).stderr(Stdio::null());
     let witness = Killed(exec::spawn(&lab.layout().netns_path("n3"), &mut daemon).unwrap());
+    lab.until("n2 is named", |_| {
+        warning("n1").contains("no beats have come from n2 yet")
+    });
+    let until = Instant::now() + Duration::from_secs(7);
+    lab.until("n2 stays named", |_| {
+        assert!(warning("n1").contains("no beats have come from n2 yet"));
+        Instant::now() > until
+    });
+    firewall("delete table ip beats");
     lab.until("the witness votes", |_| {
         warning("n2") == "dunlin: witnesses, which only vote: w\n"
     });

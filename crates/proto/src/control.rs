@@ -36,6 +36,8 @@ pub enum Request {
     Nodes,
     /// Asks how the cluster votes. The answer is `Voting`.
     Voting,
+    /// Asks which nodes could not be called dead yet. The answer is `Unwatched`.
+    Unwatched,
     /// Asks whether nodes balance themselves, or sets that for the whole cluster, which only root may do. The answer is
     /// `Balancing`.
     Balance {
@@ -267,6 +269,8 @@ pub enum Reply {
         /// Whether the others notice when a node dies. Two nodes without a witness do not.
         deaths_are_noticed: bool,
     },
+    /// The names of the nodes whose death would not be noticed, because no voter has got their beats yet.
+    Unwatched(Vec<String>),
     /// The state of a move that goes on.
     Progress(MoveProgress),
     /// The move is done. There is one report for each process.
@@ -328,6 +332,7 @@ impl Reply {
             | Reply::Processes { .. }
             | Reply::Nodes { .. }
             | Reply::Voting { .. }
+            | Reply::Unwatched(_)
             | Reply::Balancing { .. }
             | Reply::Verdicts(_)
             | Reply::Moved(_)

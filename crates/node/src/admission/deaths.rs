@@ -13,7 +13,7 @@ use dunlin_cluster::lease::DEAD;
 use dunlin_cluster::views::{beat_address, is_bound, plan, voters};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
-use dunlin_proto::members::ClusterNode;
+use dunlin_proto::members::{ClusterNode, Members};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -101,33 +101,46 @@ impl Admission {
         Ok(Refused { refused, bound })
     }
 
+    /// The names of the living nodes that could not be called dead, because no voter knows that they obey leases. Empty if the
+    /// cluster has no leases.
+    pub fn unwatched(&self) -> Vec<String> {
+        let table = self.peers.members.table();
+        if table.leased_since == 0 {
+            return Vec::new();
+        }
+        let living = table.all().filter(|node| !node.is_away).map(|node| node.slot);
+        let unproven = self.unproven(&table, living.collect(), &voters(&table));
+        unproven.into_iter().map(|node| self.peers.name(node)).collect()
+    }
+
+    /// Those of these nodes of which neither the table nor one of these voters knows that they obey leases.
+    fn unproven(&self, table: &Members, mut nodes: Vec<Slot>, voters: &[Slot]) -> Vec<Slot> {
+        nodes.retain(|node| !is_bound(table, *node));
+        if nodes.is_empty() {
+            return nodes;
+        }
+        // There is no view 0, so nobody is refused.
+        let question = RefuseLeases {
+            view: 0,
+            nodes: nodes.clone(),
+        };
+        for (_, answer) in self.peers.ask_each(voters, &question, LOOK_WITHIN) {
+            let bound = answer.map(|answer| answer.bound).unwrap_or_default();
+            nodes.retain(|node| !bound.contains(node));
+        }
+        nodes
+    }
+
     /// Waits until the voters know of each living node that it obeys leases. With the third node of a cluster, leases become
     /// necessary, and a node that died before it has shown that would not be called dead.
     pub(super) fn await_bound(&self) {
         let deadline = Instant::now() + BOUND_WITHIN;
         loop {
-            let table = self.peers.members.table();
-            let living = table.all().filter(|node| !node.is_away).map(|node| node.slot);
-            let unproven = living.filter(|node| !is_bound(&table, *node));
-            let mut unproven: Vec<Slot> = unproven.filter(|_| table.leased_since != 0).collect();
-            if unproven.is_empty() {
-                return;
-            }
-            // There is no view 0, so nobody is refused.
-            let question = RefuseLeases {
-                view: 0,
-                nodes: unproven.clone(),
-            };
-            for (_, answer) in self.peers.ask_each(&voters(&table), &question, LOOK_WITHIN) {
-                let bound = answer.map(|answer| answer.bound).unwrap_or_default();
-                unproven.retain(|node| !bound.contains(node));
-            }
-            if unproven.is_empty() {
+            let names = self.unwatched().join(", ");
+            if names.is_empty() {
                 return;
             }
             if Instant::now() > deadline {
-                let names: Vec<String> = unproven.iter().map(|node| self.peers.name(*node)).collect();
-                let names = names.join(", ");
                 tracing::warn!(
                     nodes = names,
                     "if one of these nodes dies, nobody will notice: does the UDP port after its TCP port reach it?"
@@ -152,17 +165,23 @@ impl Admission {
             .iter()
             .zip(&silences)
             .filter(|(_, silence)| silence.lasts >= DEAD);
-        let silent: Vec<Slot> = is_silent.map(|(node, _)| *node).collect();
+        let mut silent: Vec<Slot> = is_silent.map(|(node, _)| *node).collect();
         // One voter is enough, and several would hinder each other.
         let first = voters.iter().find(|voter| !silent.contains(voter));
         if silent.is_empty() || first != Some(&self.peers.own()) {
+            return Ok(());
+        }
+        let asked: Vec<Slot> = voters.iter().copied().filter(|voter| !silent.contains(voter)).collect();
+        // A refusal lasts until the next view. For a node that cannot be called dead, no such view would come.
+        let unproven = self.unproven(&table, silent.clone(), &asked);
+        silent.retain(|node| !unproven.contains(node));
+        if silent.is_empty() {
             return Ok(());
         }
         let question = RefuseLeases {
             view: table.number,
             nodes: silent.clone(),
         };
-        let asked: Vec<Slot> = voters.iter().copied().filter(|voter| !silent.contains(voter)).collect();
         let answers = self.peers.ask_each(&asked, &question, LOOK_WITHIN);
         let answers: Vec<Refused> = answers.into_iter().filter_map(|(_, answer)| answer.ok()).collect();
         let is_dead = |node: &Slot| {

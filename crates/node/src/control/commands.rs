@@ -58,6 +58,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             .map(|(rows, silent)| Reply::Nodes { rows, silent })
             .map_err(nest_failure),
         Request::Voting => Ok(voting(node)),
+        Request::Unwatched => Ok(Reply::Unwatched(node.admission.unwatched())),
         Request::Status => node.status(true).map(Reply::Status).map_err(nest_failure),
         Request::Kill { pid, signal } => {
             signals::send(&node.signals, *pid, Sent::bare(*signal, caller)).map(|()| Reply::Done)
@@ -94,6 +95,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         | Request::Ps { .. }
         | Request::Nodes
         | Request::Voting
+        | Request::Unwatched
         | Request::Events { .. }
         | Request::Status
         | Request::Token
