@@ -4,7 +4,7 @@
 //! destination after the socket, and source and destination would then send its packets to each other.
 //!
 //! A move can begin or end while the sockets are read. So each decision is made, and its news is queued, under the lock of the
-//! steering table.
+//! steering table. The lock is taken for one port at a time, because moves need it in their freeze.
 
 use super::news::Open;
 use crate::network::edge::{Edge, EdgeError, Inner, kernel, name, next_epoch};
@@ -27,28 +27,34 @@ impl Edge {
     pub fn scan(&self) -> Result<Vec<SocketNews>, EdgeError> {
         let inner = self.inner()?;
         let open = ports(self, &[(Proto::Tcp, &[LISTENING]), (Proto::Udp, &[CLOSED])])?;
-        let _turn = inner.turn();
         let now = Instant::now();
+        let is_due = |known: &Open| known.expected.is_none_or(|until| until <= now);
         let (mut opened, mut closed) = (Vec::new(), Vec::new());
         let mut board = inner.news.board();
         opened.extend(open.keys().filter(|port| !board.ports.contains_key(port)));
         for (port, known) in &mut board.ports {
             if open.contains_key(port) {
                 known.expected = None;
-            } else if known.expected.is_none_or(|until| until <= now) {
+            } else if is_due(known) {
                 closed.push(*port);
             }
         }
         drop(board);
         let mut news = Vec::new();
         for port in opened {
+            let _turn = inner.turn();
             let is_elsewhere = self.holder(&port)?.is_some_and(|node| node != inner.own);
             if !is_elsewhere && !inner.news.is_arriving(&port) {
                 news.extend(inner.announce_open(port, None)?);
             }
         }
         for port in closed {
-            news.extend(inner.announce_closed(port)?);
+            let _turn = inner.turn();
+            // Meanwhile the socket may have moved, or a program may have begun to open the port again.
+            let is_closed = inner.news.board().ports.get(&port).is_some_and(is_due);
+            if is_closed {
+                news.extend(inner.announce_closed(port)?);
+            }
         }
         Ok(news)
     }
