@@ -19,10 +19,10 @@ fn echo(lab: &Lab, port: &str) -> Run {
     run
 }
 
-/// Moves a server through the whole journey. Before each move, all clients must have got an answer from the current
+/// Moves a server to each node of a journey. Before each move, all clients must have got an answer from the current
 /// node.
-fn round(lab: &Lab, server: Pid, clients: &mut [&mut Outside]) {
-    for node in JOURNEY {
+fn round(lab: &Lab, server: Pid, journey: &[&str], clients: &mut [&mut Outside]) {
+    for node in journey {
         lab.move_process(server, node);
         clients.iter_mut().for_each(|client| hears_more(client));
     }
@@ -38,7 +38,7 @@ fn a_server_goes_round_while_clients_outside_send_without_pause() {
     let (mut one, mut other) = (talk(&v4), talk(&v6));
     hears_more(&mut one);
     hears_more(&mut other);
-    round(&lab, server.pid, &mut [&mut one, &mut other]);
+    round(&lab, server.pid, &JOURNEY, &mut [&mut one, &mut other]);
     for client in [&mut one, &mut other] {
         let words = client.last_words();
         eprintln!("{words}");
@@ -60,11 +60,8 @@ fn a_server_of_datagrams_goes_round() {
     let (mut one, mut other) = (ask(&v4), ask(&v6));
     hears_more(&mut one);
     hears_more(&mut other);
-    for node in ["n2", "n3", "n1"].repeat(ROUNDS) {
-        lab.move_process(server.pid, node);
-        hears_more(&mut one);
-        hears_more(&mut other);
-    }
+    let journey = ["n2", "n3", "n1"].repeat(ROUNDS);
+    round(&lab, server.pid, &journey, &mut [&mut one, &mut other]);
     let gateway = lab.dunlin(&["gateway"]);
     let gateway = String::from_utf8_lossy(&gateway.stdout);
     for client in [&mut one, &mut other] {
