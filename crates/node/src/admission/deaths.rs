@@ -113,7 +113,7 @@ impl Admission {
         unproven.into_iter().map(|node| self.peers.name(node)).collect()
     }
 
-    /// Those of these nodes of which neither the table nor one of these voters knows that they obey leases.
+    /// Returns the nodes that are not known to obey leases. The table is read first, and the voters are asked about the rest.
     fn unproven(&self, table: &Members, mut nodes: Vec<Slot>, voters: &[Slot]) -> Vec<Slot> {
         nodes.retain(|node| !is_bound(table, *node));
         if nodes.is_empty() {
@@ -172,7 +172,7 @@ impl Admission {
             return Ok(());
         }
         let asked: Vec<Slot> = voters.iter().copied().filter(|voter| !silent.contains(voter)).collect();
-        // A refusal lasts until the next view. For a node that cannot be called dead, no such view would come.
+        // Do not refuse leases to a node that cannot be called dead. The refusal would last until the members change.
         let unproven = self.unproven(&table, silent.clone(), &asked);
         silent.retain(|node| !unproven.contains(node));
         if silent.is_empty() {
