@@ -15,7 +15,7 @@ use std::io;
 use std::net::SocketAddr;
 
 /// The version of these messages. Raise it when one changes; `cli/tests/forms.rs` fails otherwise.
-pub const VERSION: u32 = 8 + form::AHEAD;
+pub const VERSION: u32 = 9 + form::AHEAD;
 
 /// The oldest version of init that this build works with. It is the previous version, once there is one.
 pub const OLDEST_VERSION: u32 = 7;
