@@ -1,0 +1,111 @@
+//! The section `[network]` of a node's configuration.
+
+use super::{Gateways, NodeConfig};
+use dunlin_cluster::slices::Slices;
+use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// The network that programs see, which has the same addresses in every nest (docs/decisions/0016).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NetworkConfig {
+    /// The inside address, which every nest has. Nothing outside of the nests may have it.
+    pub inside: Ipv4Addr,
+    /// The inside address of IPv6.
+    pub inside6: Ipv6Addr,
+    /// The ports from this one to 65535 are divided among the nodes. A socket that does not ask for a port gets one
+    /// from its node's slice. The value must be the same on every node.
+    #[serde(default = "default_first_port")]
+    pub first_port: u16,
+    /// The gateway, the node through which programs reach the world and are reached. Of several, the first living one is it.
+    #[serde(default, skip_serializing_if = "Gateways::is_empty")]
+    pub gateway: Gateways,
+    /// The outside address, by which the world reaches the programs. The gateway's device must have it in addition to
+    /// its own addresses. If `gateway` has several nodes, dunlin gives it to the device. The value must be the same on
+    /// every node.
+    #[serde(default)]
+    pub outside: Option<Ipv4Addr>,
+    /// The outside address of IPv6.
+    #[serde(default)]
+    pub outside6: Option<Ipv6Addr>,
+    /// On each node that may be the gateway: the name of its network device to the world.
+    #[serde(default)]
+    pub outside_device: Option<String>,
+    /// Set this if the nodes do not share an Ethernet link. Packets between nests then travel in VXLAN, over UDP and
+    /// IPv4, at the port number of `listen`. That number, and this value, must be the same on every node.
+    #[serde(default)]
+    pub tunnel: bool,
+    /// The MTU of packets to the world, in bytes.
+    #[serde(default = "default_outside_mtu")]
+    pub outside_mtu: u32,
+}
+
+impl NetworkConfig {
+    /// A network that programs see, without a way to the world.
+    pub fn inside_only() -> NetworkConfig {
+        NetworkConfig {
+            inside: Ipv4Addr::new(10, 177, 0, 1),
+            inside6: Ipv6Addr::new(0xfd64, 0x756e, 0x6c69, 0x6e00, 0, 0, 0, 1),
+            first_port: default_first_port(),
+            gateway: Gateways::default(),
+            outside: None,
+            outside6: None,
+            outside_device: None,
+            tunnel: false,
+            outside_mtu: default_outside_mtu(),
+        }
+    }
+
+    /// The device to the world, if `node` may be the gateway.
+    pub fn outside_device_of(&self, node: &str) -> Option<&str> {
+        self.outside_device.as_deref().filter(|_| self.gateway.contain(node))
+    }
+
+    /// The outside addresses.
+    pub fn outside_addresses(&self) -> Vec<IpAddr> {
+        let outside = [self.outside.map(IpAddr::V4), self.outside6.map(IpAddr::V6)];
+        outside.into_iter().flatten().collect()
+    }
+
+    /// The outside addresses that the outside device does not have. Nobody answers ARP requests for them.
+    pub fn unanswered(&self, device: &[IpAddr]) -> Vec<IpAddr> {
+        let mut outside = self.outside_addresses();
+        outside.retain(|address| !device.contains(address));
+        outside
+    }
+
+    pub(super) fn check(&self, config: &NodeConfig) -> Result<(), String> {
+        if Slices::new(self.first_port, config.modulus).is_none() {
+            return Err(format!(
+                "first_port = {} leaves no ports to give out to {} slots (it is at least 1024)",
+                self.first_port, config.modulus
+            ));
+        }
+        if self.tunnel && !config.listen.is_ipv4() {
+            return Err("tunnel = true needs an IPv4 address in `listen`".into());
+        }
+        let special = |a: &IpAddr| a.is_unspecified() || a.is_loopback() || a.is_multicast();
+        let outside = [self.outside.map(IpAddr::V4), self.outside6.map(IpAddr::V6)];
+        let mut addresses = vec![IpAddr::V4(self.inside), IpAddr::V6(self.inside6), config.listen.ip()];
+        addresses.extend(outside.into_iter().flatten());
+        for (i, address) in addresses.iter().enumerate() {
+            if special(address) && i != 2 {
+                return Err(format!("{address} cannot be an address of a nest or of the cluster"));
+            }
+            if addresses[..i].contains(address) {
+                return Err(format!(
+                    "{address} is given twice: the inside, the outside and the listening address differ"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn default_first_port() -> u16 {
+    20000
+}
+
+fn default_outside_mtu() -> u32 {
+    1500
+}
