@@ -9,6 +9,7 @@ use crate::descriptors::Files;
 use crate::descriptors::nameless::contents::Contents;
 use crate::files::FileRef;
 use crate::image::space::Space;
+use crate::memory::aio::AioContext;
 use crate::tracee::sleep::Sleep;
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::stream::TtyState;
@@ -343,6 +344,9 @@ pub struct Essence {
     /// The System V shared memory that has changed since the plan.
     #[serde(default)]
     pub segments: Vec<SegmentContents>,
+    /// The state of each AIO ring in the address space.
+    #[serde(default)]
+    pub aio: Vec<AioContext>,
     /// CLOCK_MONOTONIC and CLOCK_BOOTTIME of the process in nanoseconds, during the freeze.
     pub clocks_ns: [i64; 2],
 }

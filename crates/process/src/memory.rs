@@ -1,5 +1,6 @@
 //! Reads the memory of a process: its mappings, and which of their pages have changed.
 
+pub mod aio;
 pub mod dirty;
 pub(crate) mod hugepages;
 pub mod shared;

@@ -33,6 +33,7 @@ use crate::digest::{self, Digest, kernel_areas};
 use crate::error::{During, RestoreError};
 use crate::files::Use;
 use crate::image::{Essence, Plan, ProcessImage, SegmentContents};
+use crate::memory::aio;
 use crate::steps;
 use crate::tracee::install::Wanted;
 use crate::tracee::note::Note;
@@ -224,6 +225,16 @@ impl Blank {
             filled.during(self.tracee.pid, "filling shared memory")?;
         }
         fill_segments(self.tracee.pid, &essence.segments, kit)?;
+        let target = aio::Target {
+            pid: self.tracee.pid,
+            host: self.tracee.host,
+            thread: &self.tracee.leader,
+            foothold: &self.tracee.foothold,
+            memory: &self.memory,
+        };
+        for context in &essence.aio {
+            aio::restore(target, &self.image.space.mappings, context)?;
+        }
         steps::mark("pages of file mappings");
         for run in &essence.hot_pages {
             self.check_pages(run)?;

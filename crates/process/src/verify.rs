@@ -54,6 +54,7 @@ pub fn compare_space(host: i32, space: &Space, without: (u64, u64)) -> Result<()
                 | MappingKind::Segment { .. }
                 | MappingKind::CarriedFile { .. }
                 | MappingKind::SystemV(_)
+                | MappingKind::AioRing
         );
         (m.start, m.end, m.protection, shared, m.kind != MappingKind::Anonymous)
     }));

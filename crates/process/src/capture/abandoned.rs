@@ -8,6 +8,7 @@
 
 use crate::capture::freeze::{LeftBehind, leave_image};
 use crate::error::CaptureError;
+use crate::memory::aio;
 use crate::tracee::borrowed::Borrowed;
 use crate::tracee::note::Note;
 use crate::tracee::pending::bring_back;
@@ -71,6 +72,14 @@ impl Abandoned {
         let first = threads.iter().position(|thread| thread.tid() == self.host);
         let mut leader = threads.swap_remove(first.ok_or(CaptureError::Gone)?);
         bring_back(&leader, self.pid, &self.foothold)?;
+        let memory = std::fs::File::open(ProcDir::process(self.host).path("mem"))?;
+        aio::recover(aio::Target {
+            pid: self.pid,
+            host: self.host,
+            thread: &leader,
+            foothold: &self.foothold,
+            memory: &memory,
+        })?;
         let note = Note::of(&self.foothold);
         let arena = &self.foothold.arena;
         let held = arena.held();
@@ -104,7 +113,6 @@ impl Abandoned {
                 let own = leader.own_mut();
                 own.registers = ended::made_again(&own.registers).unwrap_or(own.registers);
                 own.mask = before.map_or(own.mask, |before| before.mask);
-                let memory = std::fs::File::open(ProcDir::process(self.host).path("mem"))?;
                 abort_sequence(&mut leader, &memory)?;
             }
         }

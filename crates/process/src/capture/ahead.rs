@@ -13,6 +13,7 @@ use dunlin_sys::foothold::{Foothold, take_descriptor};
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Uffd;
+use rustix::fs::OFlags;
 use std::io;
 use std::os::unix::fs::FileExt;
 
@@ -88,8 +89,21 @@ impl Source {
     /// The parts of `regions` that must be read again: all but the pages with content that were not written since the
     /// last call. `regions` are the present ones. Call this only while the program is stopped.
     pub fn stale(&mut self, regions: &[Run]) -> Result<Vec<Run>, CaptureError> {
+        if self.reads_directly() {
+            return Ok(regions.to_vec());
+        }
         let found = self.tracker()?.collect(regions).map_err(untracked)?;
         Ok(without(regions, &runs(found.iter().filter(|c| !c.written))))
+    }
+
+    /// Whether the process can read a file with O_DIRECT. The device then writes to pinned pages, which the tracking
+    /// does not see. So no page that was sent ahead is known to be up to date.
+    pub fn reads_directly(&self) -> bool {
+        let mut all = self.plan.image.files.descriptions.iter();
+        all.any(|description| {
+            let flags = OFlags::from_bits_retain(description.flags);
+            flags.contains(OFlags::DIRECT) && !flags.contains(OFlags::WRONLY)
+        })
     }
 
     /// Whether the address space still exists. It ends with the process, or when the process executes another program.

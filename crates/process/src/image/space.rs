@@ -130,6 +130,8 @@ pub enum MappingKind {
         /// The binary logarithm of the page size. 21 means 2 MiB.
         log2: u32,
     },
+    /// The ring of a context of Linux AIO. Its state travels during the freeze.
+    AioRing,
     /// A mapping that the kernel makes: `[vdso]`, `[vvar]` or `[vvar_vclock]`.
     Kernel(KernelMapping),
 }
@@ -144,7 +146,7 @@ impl MappingKind {
     pub fn has_guards(self) -> bool {
         !matches!(
             self,
-            MappingKind::HugePages { .. } | MappingKind::Segment { .. } | MappingKind::Kernel(_)
+            MappingKind::HugePages { .. } | MappingKind::Segment { .. } | MappingKind::AioRing | MappingKind::Kernel(_)
         )
     }
 
@@ -175,6 +177,7 @@ impl MappingKind {
             | MappingKind::Segment { .. }
             | MappingKind::CarriedFile { .. }
             | MappingKind::SystemV(_)
+            | MappingKind::AioRing
             | MappingKind::HugePages { .. }
             | MappingKind::Kernel(_) => None,
         }

@@ -4,7 +4,7 @@
 use crate::descriptors::nameless;
 use crate::files::{FileId, FileRef, NestFiles};
 use crate::image::space::{KernelMapping, Mapping, MappingKind, Space};
-use crate::memory::{hugepages, shared, system_v};
+use crate::memory::{aio, hugepages, shared, system_v};
 use crate::obstacle;
 use crate::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
@@ -167,6 +167,7 @@ fn classify(
         b"[vvar]" => Ok(MappingKind::Kernel(KernelMapping::Vvar)),
         b"[vvar_vclock]" => Ok(MappingKind::Kernel(KernelMapping::VvarClock)),
         b"[uprobes]" => Err(("it is being probed", "remove the uprobes on the program")),
+        _ if aio::is(mapping) => aio::classify(dir, mapping)?,
         _ if hugepages::is(mapping) => Ok(hugepages::classify(
             &dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end)),
         )?),

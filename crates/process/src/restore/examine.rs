@@ -66,6 +66,7 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
             | MappingKind::Segment { .. }
             | MappingKind::CarriedFile { .. }
             | MappingKind::SystemV(_)
+            | MappingKind::AioRing
             | MappingKind::HugePages { .. }
             | MappingKind::Kernel(_) => {}
         }

@@ -19,6 +19,7 @@ use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
 use crate::files::{FileId, Use};
 use crate::image::space::{Mapping, MappingKind, Space};
+use crate::memory::aio;
 use crate::tracee::install::Wanted;
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::foothold::Foothold;
@@ -117,6 +118,7 @@ pub fn map(
             | MappingKind::Droppable
             | MappingKind::HugePages { .. }
             | MappingKind::SystemV(_)
+            | MappingKind::AioRing
             | MappingKind::Kernel(_) => continue,
         };
         let key = Behind::File(file, flags.bits());
@@ -140,6 +142,7 @@ pub fn map(
     }
     kit.install_by(pid, thread, foothold.syscall_at, wanted)?;
     segments::make(pid, host, mappings, kit)?;
+    aio::rings(mappings).try_for_each(|ring| aio::make(pid, host, thread, foothold, ring))?;
     let mut script = Script::new(&foothold.arena);
     for m in mappings {
         if !script.has_room() {
@@ -192,6 +195,7 @@ fn add_mapping(script: &mut Script<'_>, m: &Mapping, number_of: impl Fn(Behind) 
     }
     let (kind, fd, offset) = match m.kind {
         MappingKind::Kernel(_) => return,
+        MappingKind::AioRing => return add_advice(script, m),
         MappingKind::SystemV(segment) => return segments::attach(script, m, &segment),
         MappingKind::Anonymous => (MAP_PRIVATE | MAP_ANONYMOUS, -1, 0),
         MappingKind::Droppable => (MAP_DROPPABLE | MAP_ANONYMOUS, -1, 0),
@@ -228,6 +232,13 @@ fn add_mapping(script: &mut Script<'_>, m: &Mapping, number_of: impl Fn(Behind) 
             offset,
         ],
     );
+    add_advice(script, m);
+}
+
+/// Adds the calls that set the flags, the memory policy and the name of a mapping.
+fn add_advice(script: &mut Script<'_>, m: &Mapping) {
+    let has = |flag: &[u8; 2]| m.flags.contains(flag);
+    let length = m.end - m.start;
     for (flag, advice) in [
         (b"sr", 2),
         (b"rr", 1),

@@ -3,6 +3,7 @@
 //! It consists of the state of all threads, the changes since the plan, and the few pages that the program will
 //! certainly touch at once.
 
+mod aio;
 mod memory;
 
 use crate::capture::freeze::Frozen;
@@ -14,6 +15,7 @@ use crate::confinement::{filters, landlock, own_namespaces};
 use crate::descriptors::met::Met;
 use crate::error::CaptureError;
 use crate::image::{Essence, Lineage, ThreadImage};
+use crate::memory::aio::rings;
 use crate::steps;
 use crate::surroundings::Surroundings;
 use crate::tracee::known_sleeps::monotonic_ns;
@@ -53,6 +55,8 @@ impl Frozen {
     ) -> Result<Essence, CaptureError> {
         let who = (self.source.pid, self.status.uids[1]);
         around.semaphores()?.check(who, self.leader()?, &self.source.foothold)?;
+        // A request that completes writes to memory and signals an eventfd. Both are read later.
+        let aio = self.aio_contexts()?;
         let timers = parse_timers(&self.source.dir.text("timers")?).map_err(io::Error::from)?;
         let all_cpus = dunlin_sys::inspect::affinity(0).unwrap_or_default();
         steps::mark("list of timers");
@@ -152,6 +156,10 @@ impl Frozen {
         let mut obstacles = Vec::new();
         obstacles.extend(confined.map(|tid| landlock::refused(self.source.pid, tid)));
         let space = self.space_now(process.brk, around, &mut obstacles)?;
+        let planned = rings(&self.source.plan.image.space.mappings);
+        if space.as_ref().is_some_and(|now| rings(&now.mappings).ne(planned)) {
+            return Err(CaptureError::Changed("it has made or destroyed an AIO context"));
+        }
         shared::look(
             self.source.pid,
             space.as_ref().unwrap_or(&self.source.plan.image.space),
@@ -204,6 +212,7 @@ impl Frozen {
             hot_pages,
             shared,
             segments,
+            aio,
             threads: images,
             clocks_ns,
         })

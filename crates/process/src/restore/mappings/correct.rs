@@ -143,7 +143,7 @@ fn behind<'a>(m: &Mapping, space: &'a Space) -> Option<(&'a [u8], u64, u64)> {
         MappingKind::CarriedFile { file, offset, .. } => Some((&[], file.1, offset)),
         MappingKind::SystemV(segment) => Some((&[], segment.id as u64, 0)),
         MappingKind::HugePages { log2 } => Some((&[], u64::from(log2), 0)),
-        MappingKind::Anonymous | MappingKind::Droppable | MappingKind::Kernel(_) => None,
+        MappingKind::Anonymous | MappingKind::Droppable | MappingKind::AioRing | MappingKind::Kernel(_) => None,
     }
 }
 

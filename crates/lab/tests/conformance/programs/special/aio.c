@@ -1,6 +1,6 @@
-// A context for asynchronous input and output (io_setup(2)).
+// A context of Linux AIO (io_setup(2)).
 //
-// expect: refused: aio
+// expect: moves
 #include "state.h"
 #include <linux/aio_abi.h>
 
