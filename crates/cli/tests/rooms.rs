@@ -267,3 +267,27 @@ fn circles_of(graph: &Graph) -> Vec<BTreeSet<Module>> {
     }
     circles.into_iter().collect()
 }
+
+/// Cargo does not look for the tests of a crate that has `tests/main.rs`. A file that is not listed there never runs.
+#[test]
+fn every_file_of_tests_is_a_module() {
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    for tests in fs::read_dir(crates)
+        .unwrap()
+        .map(|entry| entry.unwrap().path().join("tests"))
+    {
+        let Ok(main) = fs::read_to_string(tests.join("main.rs")) else {
+            continue;
+        };
+        for path in fs::read_dir(&tests).unwrap().map(|entry| entry.unwrap().path()) {
+            let name = path.file_stem().unwrap().to_str().unwrap();
+            let is_code = path.extension().is_some_and(|suffix| suffix == "rs")
+                || ["mod.rs", "main.rs"].iter().any(|file| path.join(file).exists());
+            assert!(
+                !is_code || name == "main" || main.contains(&format!("mod {name};")),
+                "{} is no module of main.rs",
+                path.display()
+            );
+        }
+    }
+}

@@ -1,11 +1,9 @@
 //! Moves that send memory ahead of the freeze. Whatever the program writes meanwhile, it never sees an old page.
 
-mod support;
-
+use crate::support::{Workshop, lives, spec_in};
 use dunlin_lab::harness::{NotMoved, Run, request};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{ExitStatus, MoveMode, MoveReport, MoveRequest};
-use support::{Workshop, lives, spec_in};
 
 /// Starts `writer.c`, which constantly writes, drops, enlarges and maps memory and compares it with a model.
 fn writer(name: &str, megabytes: &str) -> (Lab, Workshop, Run) {

@@ -4,15 +4,13 @@
 //! else in its place, and then he moves the program there. The tests cover everything that a restore opens, creates or
 //! compares.
 
-mod support;
-
+use crate::support::Workshop;
 use dunlin_lab::harness::{NotMoved, Run, request, spec};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
-use support::Workshop;
 
 const USER: &[&str] = &["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 
@@ -60,7 +58,7 @@ fn files_planted_on_another_node_gain_a_user_nothing() {
     let workshop = Workshop::new("attacker");
     let program = workshop.file(
         "planted.py",
-        &std::fs::read_to_string(support::program("planted.py")).unwrap(),
+        &std::fs::read_to_string(crate::support::program("planted.py")).unwrap(),
     );
     let secrets = secrets(&workshop);
     let lab = Lab::up("attacker", &Options::default());
@@ -97,7 +95,7 @@ fn objects_recreated_for_a_user_are_his_and_give_him_no_rights() {
     let workshop = Workshop::new("remade");
     let program = workshop.file(
         "remade.py",
-        &std::fs::read_to_string(support::program("remade.py")).unwrap(),
+        &std::fs::read_to_string(crate::support::program("remade.py")).unwrap(),
     );
     let lab = Lab::up("remade", &Options::default());
     let kept = as_user(&lab, "n1", &program, &[]);

@@ -1,15 +1,13 @@
 //! A cluster that balances itself, nodes that are drained, and programs that start where they are told.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::agent::Agent;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::ids::Pid;
 use std::collections::BTreeMap;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
-use support::Workshop;
-use support::agent::Agent;
 
 /// How long the cluster may take to come to rest.
 const PATIENCE: Duration = Duration::from_secs(60);

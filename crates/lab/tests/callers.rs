@@ -1,13 +1,11 @@
 //! Connections that a server has not accepted yet move with its listening socket.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::agent::{Agent, agent_spec};
+use crate::support::fuse::while_fused;
+use crate::support::outside::{Outside, PYTHON, addresses, nothing_was_broken};
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options};
-use support::Workshop;
-use support::agent::{Agent, agent_spec};
-use support::fuse::while_fused;
-use support::outside::{Outside, PYTHON, addresses, nothing_was_broken};
 
 /// A client that evaluates each line of its input and prints the result.
 const CALLERS: &str = "
@@ -201,9 +199,7 @@ fn unaccepted_connections_may_come_from_the_cluster() {
 /// Kills a daemon at one step of each move, while three connections wait to be accepted. Wherever the server runs then,
 /// it can accept them. Each run tries every `stride`-th step; `DUNLIN_KILL_STRIDE=1` tries all.
 fn killed(name: &str, of_source: bool, stride: u64) {
-    let number = |variable: &str| std::env::var(variable).ok().and_then(|n| n.parse::<u64>().ok());
-    let stride = number("DUNLIN_KILL_STRIDE").unwrap_or(stride);
-    let mut steps = number("DUNLIN_KILL_FIRST").unwrap_or_else(|| u64::from(std::process::id()) % stride + 1);
+    let (mut steps, stride) = crate::support::chance::kill_steps(stride);
     let lab = Lab::up(name, &Options::default());
     let workshop = Workshop::new(name);
     let (mut server, _run) = Agent::start(&lab, &workshop, "server");

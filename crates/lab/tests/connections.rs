@@ -1,13 +1,11 @@
 //! Servers and clients move while they communicate, and the other end does not notice.
 
-mod support;
-
+use crate::support::agent::Agent;
+use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
+use crate::support::{JOURNEY, program};
 use dunlin_lab::harness::Run;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::ids::Pid;
-use support::agent::Agent;
-use support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
-use support::{JOURNEY, program};
 
 fn stream() -> String {
     program("stream.py").to_str().unwrap().to_owned()
@@ -79,7 +77,7 @@ fn a_server_of_datagrams_goes_round() {
 #[test]
 fn a_connection_that_is_half_closed_goes_on_in_the_other_direction() {
     let lab = Lab::up("conn-half", &Options::default());
-    let workshop = support::Workshop::new("conn-half");
+    let workshop = crate::support::Workshop::new("conn-half");
     let (mut server, _run) = Agent::start(&lab, &workshop, "server");
     server.ask("door = socket.socket()");
     server.ask("door.setsockopt(1, 2, 1) or door.bind(('', 8002))");
@@ -121,7 +119,7 @@ fn a_connection_that_is_half_closed_goes_on_in_the_other_direction() {
 #[test]
 fn both_ends_of_a_connection_in_the_cluster_move_separately() {
     let lab = Lab::up("conn-inside", &Options::default());
-    let workshop = support::Workshop::new("conn-inside");
+    let workshop = crate::support::Workshop::new("conn-inside");
     let (mut server, _run) = Agent::start(&lab, &workshop, "server");
     let (mut client, _other) = Agent::start(&lab, &workshop, "client");
     let inside = lab.layout().inside().0;
@@ -165,10 +163,10 @@ fn both_ends_of_a_connection_in_the_cluster_move_separately() {
 fn redis_counts_exactly_while_it_goes_round() {
     const TIMES: &str = "150000";
     let lab = Lab::up("conn-redis", &Options::default());
-    let workshop = support::Workshop::new("conn-redis");
+    let workshop = crate::support::Workshop::new("conn-redis");
     let words = ["/usr/bin/redis-server", "--port", "6379", "--bind", "0.0.0.0"];
     let more = ["--protected-mode", "no", "--save", "", "--appendonly", "no"];
-    let spec = support::spec_in(&workshop.path(""), &[&words[..], &more[..]].concat());
+    let spec = crate::support::spec_in(&workshop.path(""), &[&words[..], &more[..]].concat());
     let run = lab.node("n1").run_as(spec);
     run.until_says("Ready to accept connections");
     let [address, _] = addresses(&lab);
@@ -185,7 +183,7 @@ fn redis_counts_exactly_while_it_goes_round() {
         let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success() && !said.contains("rror"), "{said}");
     };
-    let rounds = support::move_under_load(load, |node| drop(lab.move_process(run.pid, node))).len() as u64;
+    let rounds = crate::support::move_under_load(load, |node| drop(lab.move_process(run.pid, node))).len() as u64;
     let times: u64 = TIMES.parse().unwrap();
     assert_eq!(cli(&["get", "counter"]), (rounds * times).to_string());
     nothing_was_broken(&lab);

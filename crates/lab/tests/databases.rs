@@ -1,15 +1,13 @@
 //! Databases, as Debian installs them, go round three nodes while clients outside use them.
 
-mod support;
-
+use crate::support::outside::{Outside, PYTHON, addresses};
+use crate::support::{LEAST_MOVES, Workshop, program};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::path::Path;
 use std::process::Command;
-use support::outside::{Outside, PYTHON, addresses};
-use support::{LEAST_MOVES, Workshop, program};
 
 /// Runs a command to prepare a database.
 fn prepare(command: &mut Command) {

@@ -1,7 +1,7 @@
 //! Nodes that die, or are cut off, while others depend on them.
 
-mod support;
-
+use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
+use crate::support::program;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::ids::Pid;
@@ -9,8 +9,6 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
-use support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
-use support::program;
 
 /// What no wait here may exceed. The design's bound for a death is 7 s.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,13 +1,11 @@
 //! The entry that a process leaves at home: what its relatives see of a process elsewhere, and what it sees of them.
 
-mod support;
-
+use crate::support::agent::Agent;
+use crate::support::{JOURNEY, Workshop};
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{ExitStatus, MoveRequest, Reply, Request, WaitFor};
 use dunlin_proto::ids::Pid;
-use support::agent::Agent;
-use support::{JOURNEY, Workshop};
 
 /// A parent on n1 and its child. Both execute what a test tells them.
 struct Family {

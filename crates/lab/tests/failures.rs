@@ -1,13 +1,11 @@
 //! Moves that are refused, given up or interrupted by a dying daemon. Each time the process is on one node, and runs.
 
-mod support;
-
+use crate::support::agent::Agent;
+use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options, down};
 use dunlin_proto::control::{ExitStatus, FailureKind, MovePhase, MoveRequest, Reply, Request, WaitFor};
 use std::time::Duration;
-use support::agent::Agent;
-use support::{Workshop, spec_in};
 
 /// A lab with one program on n1.
 fn one(name: &str) -> (Lab, Workshop, Agent) {

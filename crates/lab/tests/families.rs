@@ -1,10 +1,8 @@
 //! Parents, children, process groups and sessions keep their relations, wherever each process is.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::agent::Agent;
 use dunlin_lab::{Lab, Options};
-use support::Workshop;
-use support::agent::Agent;
 
 /// The PID, parent, process group and session of a process.
 const FAMILY: &str = "(os.getpid(), os.getppid(), os.getpgrp(), os.getsid(0))";

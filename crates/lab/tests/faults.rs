@@ -1,7 +1,5 @@
 //! Nodes that lose their link or their power.
 
-mod support;
-
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, ProcessRow, WaitFor};

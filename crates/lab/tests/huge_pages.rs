@@ -1,12 +1,10 @@
 //! Explicit huge pages move with their content if the destination has enough of them.
 
-mod support;
-
+use crate::support::agent::Agent;
+use crate::support::{JOURNEY, Workshop};
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options};
 use std::fs;
-use support::agent::Agent;
-use support::{JOURNEY, Workshop};
 
 const COUNT: &str = "/proc/sys/vm/nr_hugepages";
 

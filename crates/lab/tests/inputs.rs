@@ -1,14 +1,12 @@
 //! The standard input of a run that moves, or whose processes are on several nodes. As on one machine, it is one pipe
 //! for all of them.
 
-mod support;
-
+use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::Run;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use std::thread::{self, JoinHandle};
-use support::{Workshop, spec_in};
 
 /// More than a pipe and the window between two nodes can hold, so the rest waits at the caller.
 const LENGTH: usize = 1_500_000;

@@ -3,12 +3,10 @@
 //! The kernel is that of Debian stable (`scripts/kernel-image`, `support/machine.rs`). Everything is one test, because
 //! booting takes most of the time. Each assertion explains its part.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::machine::{Machine, image};
 use dunlin_lab::harness::binary_under_test;
 use std::process::Command;
-use support::Workshop;
-use support::machine::{Machine, image};
 
 const NODES: [&str; 2] = ["n1", "n2"];
 

@@ -67,7 +67,7 @@ fn fake_program() -> PathBuf {
     let path = std::env::temp_dir().join(format!("fake-dunlin-{}", std::process::id()));
     let me = std::env::current_exe().unwrap();
     let script = format!(
-        "#!/bin/sh\n[ $1 = node ] || exit 0\necho 0 > $5/cgroup.procs\nFAKE_DAEMON_CONFIG=$3 exec {} --exact daemon_role --nocapture\n",
+        "#!/bin/sh\n[ $1 = node ] || exit 0\necho 0 > $5/cgroup.procs\nFAKE_DAEMON_CONFIG=$3 exec {} --exact life::daemon_role --nocapture\n",
         me.display()
     );
     // Write the script only once. It must not be open for writing while another test executes it.

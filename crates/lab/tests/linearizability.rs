@@ -302,9 +302,7 @@ fn is_well(lab: &Lab, node: &str) -> bool {
 
 #[test]
 fn what_clients_are_told_fits_one_order_of_events() {
-    let seed = std::env::var("DUNLIN_SEED").ok().and_then(|text| text.parse().ok());
-    let seed = seed.unwrap_or(1);
-    println!("DUNLIN_SEED={seed}");
+    let seed = crate::support::chance::seed();
     let mut rng = Rng::new(seed);
     let lab = Lab::up("linear", &Options::default());
     // A program that has never moved outlives a vote that calls its node dead, because no other node knows of it.

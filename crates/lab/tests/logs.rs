@@ -1,10 +1,8 @@
 //! The logs of all nodes tell one story: each line about a move has the move's id.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::agent::Agent;
 use dunlin_lab::{Lab, Options};
-use support::Workshop;
-use support::agent::Agent;
 
 /// The id of the move in the last line with these words.
 fn move_in(lab: &Lab, node: &str, words: &str) -> String {

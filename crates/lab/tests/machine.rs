@@ -1,11 +1,9 @@
 //! How a nest and its own machine reach each other, and how names are resolved in the nest.
 
-mod support;
-
+use crate::support::outside::{Outside, PYTHON};
+use crate::support::program;
 use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
-use support::outside::{Outside, PYTHON};
-use support::program;
 
 fn talk<'a>(path: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
     [&[PYTHON, path], rest].concat()

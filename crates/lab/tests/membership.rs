@@ -1,7 +1,5 @@
 //! Joining a cluster and leaving it, and what those get that are no members.
 
-mod support;
-
 use dunlin_lab::control::Connection;
 use dunlin_lab::{Lab, Options, exec};
 use dunlin_proto::control::{ProcessRow, Reply, Request};
@@ -89,7 +87,7 @@ fn a_node_leaves_under_running_programs_and_joins_again() {
 fn a_token_lets_one_node_in_and_a_wrong_one_none() {
     let lab = Lab::up("token", &Options::default());
     let (address, token) = token(&lab);
-    let workshop = support::Workshop::new("token");
+    let workshop = crate::support::Workshop::new("token");
     let join = |name: &str, token: &str| {
         let dir = workshop.subdir(name);
         let config = dir.join("node.toml");

@@ -1,8 +1,8 @@
 //! Ports belong to the whole cluster. One program has a port, every node finds it, and no other program gets it before
 //! it is closed.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::agent::Agent;
 use dunlin_lab::harness::Run;
 use dunlin_lab::{Lab, Options};
 use rustix::process::Signal;
@@ -10,8 +10,6 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
-use support::Workshop;
-use support::agent::Agent;
 
 const IN_USE: &str = "OSError: [Errno 98] Address already in use";
 const PORT: u16 = 7000;

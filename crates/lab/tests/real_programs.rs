@@ -1,13 +1,11 @@
 //! Unmodified programs from Debian move again and again while they run. Their results are the same as without moves.
 
-mod support;
-
+use crate::support::{Workshop, program, spec_in, until_it_ends, until_moved_enough};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use support::{Workshop, program, spec_in, until_it_ends, until_moved_enough};
 
 /// The largest number of moves. After that, the program may finish undisturbed.
 const MOST_MOVES: usize = 30;

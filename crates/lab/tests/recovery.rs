@@ -1,12 +1,10 @@
 //! A daemon is killed and restarted while pages are elsewhere. The pages still arrive, with the right content.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::agent::Agent;
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, WaitFor};
-use support::Workshop;
-use support::agent::Agent;
 
 /// Creates several kinds of mappings whose content can be computed again.
 const MEMORY: &str = "import mmap as mm, gc

@@ -1,10 +1,8 @@
 //! Processes that leave others which share their pipes and sockets.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::agent::Agent;
 use dunlin_lab::{Lab, Options};
-use support::Workshop;
-use support::agent::Agent;
 
 const SIGKILL: i32 = 9;
 

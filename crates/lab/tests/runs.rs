@@ -1,15 +1,13 @@
 //! What a program inherits from the caller of `dunlin run`, and what happens to background programs after its end. The
 //! tests use the command line on the real kernel.
 
-mod support;
-
+use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{ExitStatus, MoveRequest, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
-use support::{Workshop, spec_in};
 
 /// Runs a `dunlin` command below `limits`, a command that sets limits and then executes its arguments.
 fn dunlin_under(lab: &Lab, limits: &[&str], arguments: &[&str]) -> Output {

@@ -1,13 +1,11 @@
 //! Programs that check their own state all the time while they move. They print "ok", or the first difference. See
 //! `programs/*.c` for the programs and what each one checks.
 
-mod support;
-
+use crate::support::{Workshop, journey, lives, spec_in};
 use dunlin_lab::harness::{Ended, Run};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
-use support::{Workshop, journey, lives, spec_in};
 
 /// A program under test in a lab.
 struct Traveller {
@@ -67,7 +65,7 @@ fn travels(name: &str, arguments: &[&str]) {
     let traveller = Traveller::start(name, arguments);
     let said = Said(&traveller.run);
     journey(&traveller.lab, traveller.run.pid, false, || lives(&traveller.run));
-    let report = support::verified(&traveller.lab, traveller.run.pid, "n3");
+    let report = crate::support::verified(&traveller.lab, traveller.run.pid, "n3");
     assert!(report.verified_pages.is_some_and(|n| n > 0), "{report:#?}");
     lives(&traveller.run);
     drop(said);
@@ -96,7 +94,7 @@ fn timers_tick_and_sleeps_end() {
         let before = slept(&run.stdout());
         run.until_stdout("two more sleeps of each kind", |said| slept(said) >= before + 2);
     };
-    support::move_under_load(each_has_slept, |node| drop(lab.move_process(run.pid, node)));
+    crate::support::move_under_load(each_has_slept, |node| drop(lab.move_process(run.pid, node)));
     lives(run);
     traveller.end();
 }
@@ -224,8 +222,8 @@ fn parent_and_children_move_without_a_rest() {
     let children = traveller.children();
     let family = [traveller.run.pid, children[0], children[1], children[2]];
     let mut at = [0; 4];
-    // Another order of moves in each run: a linear congruential generator (Numerical Recipes).
-    let mut chance = std::process::id();
+    // A linear congruential generator (Numerical Recipes).
+    let mut chance = crate::support::chance::seed() as u32;
     let mut below = |limit: usize| {
         chance = chance.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         (chance >> 16) as usize % limit

@@ -1,12 +1,10 @@
 //! Real servers move while clients on the outside host use them, and every answer is right.
 
-mod support;
-
+use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
+use crate::support::{JOURNEY, Workshop, program, spec_in};
 use dunlin_lab::harness::Run;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::WindowSize;
-use support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
-use support::{JOURNEY, Workshop, program, spec_in};
 
 /// Starts a lab and a server on n1, and waits until the server is ready.
 #[track_caller]
@@ -159,7 +157,7 @@ fn nginx_with_its_workers_keeps_connections_and_downloads() {
         let output = lab.node("client").exec(&words);
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
     };
-    for said in support::move_under_load(load, |node| drop(lab.move_tree(server.pid, node))) {
+    for said in crate::support::move_under_load(load, |node| drop(lab.move_tree(server.pid, node))) {
         eprintln!("{said}");
         assert!(said.contains("Requests/sec"), "{said}");
         assert!(!said.contains("Socket errors") && !said.contains("Non-2xx"), "{said}");

@@ -1,12 +1,10 @@
 //! Memory that several processes share, when all of them move together.
 
-mod support;
-
+use crate::support::agent::Agent;
+use crate::support::{JOURNEY, Workshop};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, WaitFor};
-use support::agent::Agent;
-use support::{JOURNEY, Workshop};
 
 #[test]
 fn parent_and_child_go_on_writing_to_each_other() {

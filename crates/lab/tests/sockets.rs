@@ -1,11 +1,9 @@
 //! Processes move with their sockets.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::agent::Agent;
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options};
-use support::Workshop;
-use support::agent::Agent;
 
 /// Every node including home, and one more.
 const ROUND: [&str; 4] = ["n2", "n3", "n1", "n2"];
@@ -181,7 +179,9 @@ fn a_move_that_fails_leaves_a_connection_as_it_was() {
     connect_to_itself(&mut program, "AF_INET", "127.0.0.1");
     // Another program has this port on the other node.
     let port: u16 = program.ask("door.getsockname()[1]").parse().unwrap();
-    let run = lab.node("n2").run_as(support::agent::agent_spec(&workshop, "other"));
+    let run = lab
+        .node("n2")
+        .run_as(crate::support::agent::agent_spec(&workshop, "other"));
     let mut other = Agent::attach(&workshop, "other", run.pid);
     other.ask("taken = socket.socket()");
     other.ask(&format!("taken.bind(('127.0.0.1', {port}))"));

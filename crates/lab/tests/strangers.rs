@@ -1,13 +1,11 @@
 //! Programs in namespaces of their own. Their PIDs, ports and capabilities have no meaning in the cluster.
 
-mod support;
-
+use crate::support::Workshop;
+use crate::support::agent::Agent;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::ids::Pid;
 use rustix::process::Signal;
 use std::ops::RangeInclusive;
-use support::Workshop;
-use support::agent::Agent;
 
 const IN_USE: &str = "OSError: [Errno 98] Address already in use";
 const FORBIDDEN: &str = "PermissionError: [Errno 1] Operation not permitted";
@@ -121,7 +119,7 @@ fn what_a_user_reads_during_a_move_does_not_bypass_the_filter() {
         "import threading, time; [threading.Thread(target=time.sleep, args=(1000,)).start() for _ in range(12)]";
     let victim = lab.node("n1").run_detached(&["/usr/bin/python3", "-c", threads]);
     let stop = workshop.path("stop");
-    let script = support::program("peeping.py");
+    let script = crate::support::program("peeping.py");
     let argv = [
         "/usr/bin/python3",
         script.to_str().unwrap(),

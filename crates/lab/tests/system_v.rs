@@ -1,14 +1,11 @@
 //! System V semaphores and message queues are found and used from every node.
 
-#[path = "system_v/listing.rs"]
 mod listing;
-#[path = "system_v/posix_queues.rs"]
 mod posix_queues;
-mod support;
 
+use crate::support::Workshop;
+use crate::support::agent::{Agent, agent_spec};
 use dunlin_lab::{Lab, Options};
-use support::Workshop;
-use support::agent::{Agent, agent_spec};
 
 const SIGKILL: i32 = 9;
 const SIGUSR1: i32 = 10;

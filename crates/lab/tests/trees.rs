@@ -1,13 +1,11 @@
 //! Trees of processes move together with what they share. Moving only one of the processes is refused.
 
-mod support;
-
+use crate::support::agent::Agent;
+use crate::support::{Workshop, journey, spec_in, until_it_ends, until_moved_enough};
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
-use support::agent::Agent;
-use support::{Workshop, journey, spec_in, until_it_ends, until_moved_enough};
 
 /// A parent and its child with two pipes between them.
 fn couple(lab: &Lab, workshop: &Workshop) -> (Agent, Agent) {

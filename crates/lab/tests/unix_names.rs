@@ -1,10 +1,8 @@
 //! Programs find a server at its unix socket on the node where it runs.
 
-mod support;
-
+use crate::support::agent::Agent;
+use crate::support::{JOURNEY, Workshop};
 use dunlin_lab::{Lab, Options};
-use support::agent::Agent;
-use support::{JOURNEY, Workshop};
 
 const PYTHON: &str = "/usr/bin/python3";
 

@@ -1,13 +1,11 @@
 //! `dunlin web` in a real browser.
 
-mod support;
-
+use crate::support::agent::{Agent, agent_spec};
+use crate::support::{Workshop, program};
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use support::agent::{Agent, agent_spec};
-use support::{Workshop, program};
 
 /// Ends the web server when the test ends.
 struct Server(std::process::Child);

@@ -1,13 +1,11 @@
 //! A worker of a real program runs on another node than the rest.
 
-mod support;
-
+use crate::support::agent::Agent;
+use crate::support::outside::{Outside, PYTHON, addresses};
+use crate::support::{Workshop, program};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
-use support::agent::Agent;
-use support::outside::{Outside, PYTHON, addresses};
-use support::{Workshop, program};
 
 fn pids(text: &str) -> Vec<Pid> {
     let words = text.split(|letter: char| !letter.is_ascii_digit());

@@ -1,11 +1,9 @@
 //! Programs run while their pages arrive from elsewhere, on the real kernel.
 
-mod rig;
-
+use crate::rig::*;
 use dunlin_pager::spaces::{Finish, NewSpace, Pager};
 use dunlin_proto::pages::ClientId;
 use dunlin_sys::puppet::pattern;
-use rig::*;
 use std::time::Instant;
 
 #[test]

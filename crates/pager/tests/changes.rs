@@ -1,10 +1,8 @@
 //! A program changes its address space while pages are missing. It must see what it would see without the move.
 
-mod rig;
-
+use crate::rig::*;
 use dunlin_pager::spaces::{Finish, Observer, Pager, SpaceHandle, SpaceId};
 use dunlin_sys::puppet::pattern;
-use rig::*;
 use rustix::fd::BorrowedFd;
 use std::sync::{Arc, Mutex};
 
@@ -326,7 +324,7 @@ fn guard_pages_that_came_with_the_move_stay_guards() {
     const GUARD_INSTALL: i32 = 102;
     let source = filled(&REGION, 5);
     if source.hand(0).advise(BASE + 50 * PAGE, PAGE, GUARD_INSTALL).is_err() {
-        eprintln!("skipped: this kernel has no guard pages (Linux 6.13 has)");
+        println!("NOT RUN: this kernel has no guard pages (Linux 6.13 has)");
         return;
     }
     let holder = Holder::new(1);

@@ -1,11 +1,9 @@
 //! Random changes of address spaces while their pages arrive over connections that break, compared with a model of what
 //! the programs must see. One seed determines a run.
 
-mod rig;
-
+use crate::rig::*;
 use dunlin_pager::spaces::{Finish, Observer, Pager, SpaceHandle, SpaceId};
 use dunlin_sys::puppet::{Hand, Puppet, SLOTS, pattern};
-use rig::*;
 use rustix::fd::BorrowedFd;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,11 +1,9 @@
 //! Holders that are out of reach, several holders, and address spaces that move on while pages are missing.
 
-mod rig;
-
+use crate::rig::*;
 use dunlin_cluster::page_map::PageMap;
 use dunlin_pager::spaces::{Finish, Pager};
 use dunlin_sys::puppet::{Puppet, pattern};
-use rig::*;
 use std::sync::Arc;
 use std::time::Duration;
 

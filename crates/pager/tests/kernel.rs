@@ -1,12 +1,10 @@
 //! Kernel behaviour that the pager relies on, and that may surprise. Each test documents one behaviour.
 
-mod rig;
-
+use crate::rig::*;
 use dunlin_sys::pagemap::{self, Kinds, Query};
 use dunlin_sys::puppet::Puppet;
 use dunlin_sys::uffd::{Event, Features, Installed, Stop, Uffd, Watch};
 use dunlin_sys::vmcopy;
-use rig::*;
 
 const REGION: [(u64, u64); 1] = [(BASE, 16)];
 const DONTNEED: i32 = 4;
@@ -221,7 +219,7 @@ fn a_zero_does_not_replace_a_guard_page() {
     // with the move are safe, because their pages are absent at the source.
     let (puppet, uffd) = watched(&REGION);
     if puppet.hand(0).advise(BASE, 2 * PAGE, 102).is_err() {
-        eprintln!("skipped: this kernel has no guard pages (Linux 6.13 has)");
+        println!("NOT RUN: this kernel has no guard pages (Linux 6.13 has)");
         return;
     }
     assert_eq!(uffd.zero(BASE, PAGE).unwrap(), stopped(0, Stop::Exists));

@@ -1,14 +1,12 @@
 //! Shared memory that several address spaces show while its pages are on another node.
 
-mod rig;
-
+use crate::rig::{BASE, Holder, LONG, PAGE, connector};
 use dunlin_cluster::page_map::{PageMap, SHARED};
 use dunlin_pager::server::SharedMemory;
 use dunlin_pager::spaces::{Finish, NewSpace, Pager, SpaceHandle};
 use dunlin_proto::ids::ImageId;
 use dunlin_sys::puppet::Puppet;
 use dunlin_sys::uffd::{Event, Features, Uffd, Watch};
-use rig::{BASE, Holder, LONG, PAGE, connector};
 use std::fs::File;
 use std::sync::Arc;
 

@@ -1,11 +1,9 @@
 //! Connections that no program has accepted move from the queue of one listening socket to another's. Their peers do
 //! not notice.
 
-mod networks;
-
+use crate::networks::{INSIDE, Networks, address, index_of};
 use dunlin_sys::socket::callers::{Caller, Porter};
 use dunlin_sys::socket::tcp;
-use networks::{INSIDE, Networks, address, index_of};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsFd;

@@ -1,11 +1,9 @@
 //! Connections move from one network namespace to another with the same address. Their peers do not notice.
 
-mod networks;
-
+use crate::networks::{INSIDE, Networks, address};
 use dunlin_sys::socket::options::{self, SocketOption};
 use dunlin_sys::socket::tcp::{self, Connection, Finish, State};
 use dunlin_sys::socket::{self, What};
-use networks::{INSIDE, Networks, address};
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
@@ -382,7 +380,7 @@ fn a_connection_that_is_shut_down_for_reading_stays_so() {
 #[test]
 fn a_connection_attempt_goes_on_after_a_move() {
     let networks = Networks::new();
-    let target = address(networks::CLIENT[0], 7001);
+    let target = address(crate::networks::CLIENT[0], 7001);
     networks.nodes[0].ip("link set eth0 address 02:00:00:00:00:02");
     let opening = networks.nodes[0].within(|| {
         let what = What {

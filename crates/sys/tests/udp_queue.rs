@@ -1,9 +1,7 @@
 //! The datagrams in a socket's queue can be read without being removed, and be delivered again at another node.
 
-mod networks;
-
+use crate::networks::{CLIENT, INSIDE, Networks, address};
 use dunlin_sys::socket::{udp, wire};
-use networks::{CLIENT, INSIDE, Networks, address};
 use std::net::UdpSocket;
 use std::os::fd::AsFd;
 

@@ -1,12 +1,11 @@
 //! Runs all programs of an area, several at a time in one lab.
 
-use crate::journey::{Outcome, Way, make};
-use crate::program::{Program, of_area, programs};
+use super::journey::{Outcome, Way, make};
+use super::program::{Program, of_area, programs};
 use crate::support::Workshop;
+use crate::support::compiler::compile;
 use dunlin_lab::{Lab, Options};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
-use std::process::Command;
 use std::sync::Mutex;
 
 /// How many programs run at the same time. Most of the time they only wait.
@@ -65,7 +64,7 @@ fn failures(programs: &[Program], results: &[(&Program, Way, Result<Outcome, Str
         for (_, way, made) in results.iter().filter(|(of, ..)| *of == program) {
             match made {
                 Ok(Outcome::Conforms) => tried = true,
-                Ok(Outcome::Absent(what)) => println!("{} was not tried: {what}", program.name),
+                Ok(Outcome::Absent(what)) => println!("NOT RUN, {}: {what}", program.name),
                 Err(why) if program.known.is_some() => {
                     wrong = true;
                     println!("known: {} ({way:?}): {why}", program.name);
@@ -88,24 +87,10 @@ fn build(workshop: &Workshop, of: &[Program]) {
         let (source, copy) = (programs().join(&program.name), place.join(&program.name));
         std::fs::create_dir_all(copy.parent().expect("an area")).expect("the area's directory");
         match program.name.strip_suffix(".c") {
-            Some(name) => compile(&source, &place.join(name)),
+            Some(name) => compile(&source, &programs(), &place.join(name)),
             None => drop(std::fs::copy(&source, &copy).expect("a copy of the program")),
         }
     }
-}
-
-fn compile(source: &Path, binary: &Path) {
-    let mut gcc = Command::new("gcc");
-    gcc.args(["-O1", "-g", "-Wall", "-Wno-unused-result", "-pthread", "-I"])
-        .arg(programs());
-    gcc.arg("-o").arg(binary).arg(source).args(["-lm", "-lrt"]);
-    let done = gcc.output().expect("gcc runs; hint: scripts/prepare installs it");
-    assert!(
-        done.status.success(),
-        "{}: {}",
-        source.display(),
-        String::from_utf8_lossy(&done.stderr)
-    );
 }
 
 fn words_of(panic: &(dyn std::any::Any + Send)) -> String {

@@ -1,7 +1,7 @@
 //! Moves one program around the lab and checks what its header promises.
 
-use crate::output::Checked;
-use crate::program::{Expectation, Program};
+use super::output::Checked;
+use super::program::{Expectation, Program};
 use crate::support::Workshop;
 use dunlin_lab::Lab;
 use dunlin_lab::harness::{NotMoved, request};
@@ -92,15 +92,7 @@ pub fn make(lab: &Lab, workshop: &Workshop, program: &Program, way: Way) -> Resu
 }
 
 fn moves(lab: &Lab, program: &Program, way: Way, to: &str, checked: &mut Checked) -> Result<(), String> {
-    let request = way.request(program, checked, to);
-    let moved = match lab.move_as(request.clone()) {
-        // Some memory cannot be sent ahead. The message tells the user to use demand mode.
-        Err(NotMoved::Failed(failure)) if failure.message.contains("use --mode demand") => lab.move_as(MoveRequest {
-            mode: MoveMode::Demand,
-            ..request
-        }),
-        moved => moved,
-    };
+    let moved = lab.move_as(way.request(program, checked, to));
     moved.map_err(|why| match why {
         NotMoved::Refused(obstacles) => format!("refused: {}", in_words(&obstacles)),
         NotMoved::Failed(failure) => format!("failed: {}", failure.message),

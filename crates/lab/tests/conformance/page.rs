@@ -1,6 +1,6 @@
 //! Generates `docs/conformance.md` from the headers of the programs.
 
-use crate::program::{Expectation, Program, areas, of_area};
+use super::program::{Expectation, Program, areas, of_area};
 use std::fmt::Write;
 use std::path::Path;
 
@@ -13,7 +13,7 @@ conformance suite covers. For each of them a small program sets the state up, is
 and checks its state all the time.
 
 The page is made from the programs in `crates/lab/tests/conformance/programs/` by
-`DUNLIN_WRITE_PAGE=1 cargo test -p dunlin-lab --test conformance page`. The tests hold each line true.
+`DUNLIN_WRITE_PAGE=1 cargo test -p dunlin-lab conformance::the_page`. The tests hold each line true.
 ";
 
 /// Fails if the page does not match the headers. If `DUNLIN_WRITE_PAGE` is set, writes the page first.
@@ -26,7 +26,7 @@ pub fn is_up_to_date() {
     let found = std::fs::read_to_string(&file).unwrap_or_default();
     assert!(
         found == page,
-        "docs/conformance.md is out of date\nhint: DUNLIN_WRITE_PAGE=1 cargo test -p dunlin-lab --test conformance page"
+        "docs/conformance.md is out of date\nhint: DUNLIN_WRITE_PAGE=1 cargo test -p dunlin-lab conformance::the_page"
     );
 }
 

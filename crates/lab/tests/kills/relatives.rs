@@ -3,16 +3,14 @@
 //! A session whose leader has ended can only be joined by a child of a member. So when a second member arrives at a node,
 //! the first one has to make its entry there, by an injected clone(2).
 
-use crate::number;
+use super::{PATIENCE, assert_earlier_move_is_open, move_when_free};
 use crate::support::Workshop;
 use crate::support::agent::Agent;
+use crate::support::chance::kill_steps;
 use crate::support::fuse::while_fused;
-use dunlin_lab::harness::{NotMoved, request};
+use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
-use std::time::{Duration, Instant};
-
-/// How long the end of an earlier, interrupted move may take.
-const PATIENCE: Duration = Duration::from_secs(20);
+use std::time::Instant;
 
 #[test]
 fn a_program_that_makes_an_entry_survives_its_daemon() {
@@ -25,8 +23,7 @@ fn a_program_that_makes_an_entry_survives_its_daemon() {
     run.wait();
     lab.move_process(maker.pid, "n2");
 
-    let stride = number("DUNLIN_KILL_STRIDE").unwrap_or(89);
-    let mut steps = number("DUNLIN_KILL_FIRST").unwrap_or_else(|| u64::from(std::process::id()) % stride + 1);
+    let (mut steps, stride) = kill_steps(89);
     let mut deadline = Instant::now() + PATIENCE;
     loop {
         let when = format!("n2 was killed at step {steps}");
@@ -48,17 +45,14 @@ fn a_program_that_makes_an_entry_survives_its_daemon() {
         });
         match (moved, survived) {
             (Ok(_), true) => return,
-            (Err(NotMoved::Refused(_) | NotMoved::Failed(_)), true) => {
-                // The earlier move is still being aborted. Try again.
-                assert!(Instant::now() < deadline, "there is no move: {when}");
+            (Err(why), true) => {
+                assert_earlier_move_is_open(&format!("{why:?}: {when}"), deadline);
                 continue;
             }
             (_, false) => {}
         }
         if rows.iter().any(|row| row.pid == arriving.pid && row.node == "n2") {
-            while let Err(why) = lab.move_as(request(arriving.pid, "n1")) {
-                assert!(Instant::now() < deadline, "it does not return: {why:?}: {when}");
-            }
+            move_when_free(&lab, &request(arriving.pid, "n1"));
         }
         steps += stride;
         deadline = Instant::now() + PATIENCE;

@@ -4,6 +4,7 @@
 //! is over, the moves must have left nothing on any node. Every wait has a limit, and ends early if the program is
 //! gone.
 
+use super::{assert_earlier_move_is_open, move_when_free};
 use crate::support::Workshop;
 use crate::support::agent::Agent;
 use crate::support::fuse::while_fused;
@@ -153,7 +154,7 @@ impl Traveller {
     pub fn moves_on_to(&mut self, to: &str) {
         let deadline = Instant::now() + PATIENCE;
         while let Err(why) = self.move_to(to) {
-            assert!(Instant::now() < deadline, "it does not move to {to} any more: {why}");
+            assert_earlier_move_is_open(&why, deadline);
         }
         self.check(&format!("moved on to {to}"));
     }
@@ -254,10 +255,7 @@ impl Traveller {
                 tree: self.family.len() > 1,
                 ..request(self.pid(), to)
             };
-            let deadline = Instant::now() + PATIENCE;
-            while let Err(why) = self.lab.move_as(asked.clone()) {
-                assert!(Instant::now() < deadline, "moving on to {to}: {why:#?}");
-            }
+            move_when_free(&self.lab, &asked);
             self.check(&format!("moved on to {to}"));
         }
         self.leaves_nothing();
@@ -298,18 +296,20 @@ impl Traveller {
         }
     }
 
-    /// Moves the program and kills a daemon after `delay`, or at the end of the move if that comes first.
-    pub fn move_and_kill_after(&self, to: &str, killed: &str, delay: Duration) {
+    /// Moves the program and kills a daemon after `delay`, or at the end of the move if that comes first. Returns whether
+    /// the move was still under way.
+    pub fn move_and_kill_after(&self, to: &str, killed: &str, delay: Duration) -> bool {
         std::thread::scope(|scope| {
             let (over, is_over) = channel();
             scope.spawn(move || {
                 let _ = self.move_to(to);
                 let _ = over.send(());
             });
-            let _ = is_over.recv_timeout(delay);
+            let is_under_way = is_over.recv_timeout(delay).is_err();
             self.lab.signal_daemon(killed, 9);
             self.lab.start_daemon(killed);
-        });
+            is_under_way
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Ordinary calls on files in /dev/shm of other nodes, and the names of semaphores.
 
+use super::{SIGKILL, printed, run, set_up, sharer};
 use crate::support::agent::Agent;
-use crate::{SIGKILL, printed, run, set_up, sharer};
 use dunlin_lab::Lab;
 
 /// Starts an agent on each node. Its function `sh` runs a shell in /dev/shm.

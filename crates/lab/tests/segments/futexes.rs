@@ -1,8 +1,8 @@
 //! Raw futexes and robust mutexes between nodes.
 
+use super::{is_served, run, set_up, sharer};
 use crate::support::Workshop;
 use crate::support::agent::Agent;
-use crate::{is_served, run, set_up, sharer};
 use dunlin_lab::Lab;
 
 pub const EBUSY: &str = "16";

@@ -1,9 +1,9 @@
 //! Priority-inheriting mutexes between nodes.
 
-use crate::futexes::{EBUSY, EOWNERDEAD, holder, holders_die, sleeper};
+use super::futexes::{EBUSY, EOWNERDEAD, holder, holders_die, sleeper};
+use super::{SIGKILL, are_exact, counter, printed, run, set_up, sharer};
 use crate::support::agent::Agent;
 use crate::support::{Workshop, program, spec_in};
-use crate::{SIGKILL, are_exact, counter, printed, run, set_up, sharer};
 use dunlin_lab::Lab;
 use dunlin_proto::ids::Pid;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! Files in /dev/shm, memfds and System V memory that several nodes use.
 
+use super::{SIGKILL, is_served, printed, run, set_up, sharer};
 use crate::support::agent::Agent;
-use crate::{SIGKILL, is_served, printed, run, set_up, sharer};
 
 /// One memory of each kind in the list `ms`. No size is a multiple of a page.
 const KINDS: &str = "segment = shmget(9000); \

@@ -1,9 +1,9 @@
 //! Helpers for the tests in a lab: a directory for test programs, and moves around the nodes. A test waits for signs of
 //! life from the program and never for a fixed time.
 
-#![allow(dead_code, reason = "each test binary uses a part of it")]
-
 pub mod agent;
+pub mod chance;
+pub mod compiler;
 pub mod fuse;
 pub mod machine;
 pub mod outside;
@@ -14,7 +14,6 @@ use dunlin_proto::control::{MoveReport, MoveRequest, RunSpec, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -62,32 +61,9 @@ impl Workshop {
     /// Compiles a source from `programs/` and returns the path of the binary.
     #[track_caller]
     pub fn compile(&self, source: &str) -> PathBuf {
-        let (stem, language) = source.rsplit_once('.').expect("a source has a suffix");
+        let (stem, _) = source.rsplit_once('.').expect("a source has a suffix");
         let binary = self.path(stem);
-        let out = binary.to_str().expect("a plain path");
-        let c = ["-O1", "-g", "-pthread", "-o", out];
-        let (compiler, flags): (&str, &[&str]) = match language {
-            "c" => ("gcc", &c),
-            "cpp" => ("g++", &c),
-            "go" => ("go", &["build", "-o", out]),
-            "java" => ("javac", &["-d", out]),
-            other => panic!("no compiler for .{other}"),
-        };
-        let mut command = Command::new(compiler);
-        command.args(flags).arg(program(source)).env("GO111MODULE", "off");
-        if language == "c" {
-            command.arg("-lm");
-        }
-        // Go needs a cache directory. This one is removed with the workshop.
-        command.env("GOCACHE", self.path("go-cache"));
-        let done = command
-            .output()
-            .unwrap_or_else(|e| panic!("{compiler}: {e}\nhint: scripts/prepare installs it"));
-        assert!(
-            done.status.success(),
-            "{compiler} {source}: {}",
-            String::from_utf8_lossy(&done.stderr)
-        );
+        compiler::compile(&program(source), &program(""), &binary);
         binary
     }
 }

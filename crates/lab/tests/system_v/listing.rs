@@ -1,6 +1,6 @@
 //! ipcs(1) lists the System V objects of all nodes.
 
-use crate::{becomes, cluster, is};
+use super::{becomes, cluster, is};
 
 #[test]
 fn ipcs_lists_each_object_of_the_cluster_once() {

@@ -1,8 +1,8 @@
 //! POSIX message queues are found and used from every node.
 
+use super::{SIGKILL, SIGUSR1, becomes, is, proxy_calls};
 use crate::support::Workshop;
 use crate::support::agent::Agent;
-use crate::{SIGKILL, SIGUSR1, becomes, is, proxy_calls};
 use dunlin_lab::Lab;
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ const SIGUSR2: i32 = 12;
 
 /// A lab with a program on each node. All have the queue `/p` open as `p`. The first has made it.
 fn cluster(name: &str) -> (Lab, Workshop, [Agent; 3]) {
-    let (lab, workshop, mut agents) = crate::cluster(name);
+    let (lab, workshop, mut agents) = super::cluster(name);
     for agent in &mut agents {
         is(
             agent,

@@ -1,5 +1,4 @@
 //! A test rig: puppets as source and destination, and a page server and a pager between them, over loopback TCP.
-#![allow(dead_code, reason = "each test file uses its part")]
 
 use dunlin_cluster::page_map::PageMap;
 use dunlin_pager::server::{ImageStore, NewImage};

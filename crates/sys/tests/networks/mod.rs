@@ -1,7 +1,5 @@
 //! Two nodes with the same address, and a client whose packets reach one of them at a time.
 
-#![allow(dead_code, reason = "each test uses its part")]
-
 use dunlin_sys::links;
 use dunlin_sys::socket::wire::Frames;
 use dunlin_sys::socket::{in_network, leave_network};

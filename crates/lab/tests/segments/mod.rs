@@ -4,15 +4,13 @@ mod files;
 mod futexes;
 mod inheritance;
 mod named;
-#[path = "../support/mod.rs"]
-mod support;
 
+use crate::support::agent::Agent;
+use crate::support::{Workshop, spec_in};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use std::time::Duration;
-use support::agent::Agent;
-use support::{Workshop, spec_in};
 
 const SIGKILL: i32 = 9;
 
@@ -24,7 +22,7 @@ fn set_up(name: &str) -> (Lab, Workshop) {
 fn sharer(lab: &Lab, node: &str, workshop: &Workshop, name: &str) -> Agent {
     let pid = lab
         .node(node)
-        .run_detached_as(support::agent::agent_spec(workshop, name));
+        .run_detached_as(crate::support::agent::agent_spec(workshop, name));
     let mut agent = Agent::attach(workshop, name, pid);
     assert_eq!(
         agent.ask(&format!("exec({:?})", include_str!("../programs/sharing.py"))),

@@ -2,14 +2,14 @@
 //!
 //! A daemon dies at a certain step of the move, counted by its fuse, or at a certain time. One run tries every n-th
 //! step; `DUNLIN_KILL_STRIDE=1` tries all. That there are never two copies is shown by the answers: each order gets
-//! one. A sweep ends after at most [`LONGEST`] steps in each direction. A move that is refused is repeated for at most
-//! [`PATIENCE`].
+//! one. A sweep ends after at most [`LONGEST`] steps in each direction. A move is repeated only while an earlier
+//! one is open, for at most [`PATIENCE`].
 
 mod relatives;
-#[path = "../support/mod.rs"]
-mod support;
 mod traveller;
 
+use crate::support::chance::kill_steps;
+use dunlin_lab::Lab;
 use dunlin_lab::harness::request;
 use dunlin_proto::control::{MoveRequest, WaitFor};
 use std::collections::BTreeMap;
@@ -32,15 +32,25 @@ enum Role {
     Both,
 }
 
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().and_then(|n| n.parse().ok())
+/// A move is asked for again only while an earlier one is still being aborted or completed. `why` is its error.
+#[track_caller]
+fn assert_earlier_move_is_open(why: &str, deadline: Instant) {
+    assert!(why.contains("is already being moved"), "the move has failed: {why}");
+    assert!(Instant::now() < deadline, "the earlier move does not end: {why}");
 }
 
-/// Kills a daemon at every `stride`-th step of its part in a move, in both directions. Each run begins with another
-/// step.
+/// Makes a move as soon as the earlier one has ended.
+#[track_caller]
+fn move_when_free(lab: &Lab, asked: &MoveRequest) {
+    let deadline = Instant::now() + PATIENCE;
+    while let Err(why) = lab.move_as(asked.clone()) {
+        assert_earlier_move_is_open(&format!("to {}: {why:?}", asked.to), deadline);
+    }
+}
+
+/// Kills a daemon at every `stride`-th step of its part in a move, in both directions.
 fn killed_at_every_step(name: &str, role: Role, children: usize, stride: u64) {
-    let stride = number("DUNLIN_KILL_STRIDE").unwrap_or(stride);
-    let first = number("DUNLIN_KILL_FIRST").unwrap_or_else(|| u64::from(std::process::id()) % stride + 1);
+    let (first, stride) = kill_steps(stride);
     let mut traveller = Traveller::start(name, 4, children);
     if role == Role::Home {
         traveller.moves_on_to("n2");
@@ -70,8 +80,7 @@ fn killed_at_every_step(name: &str, role: Role, children: usize, stride: u64) {
         let outlived = traveller.move_with_fuse(to, killed, steps, with_it);
         traveller.check(&when);
         if let Outlived::Refused(why) = outlived {
-            // An earlier move is still being aborted or completed. Try again.
-            assert!(Instant::now() < deadline, "there is no move: {why}: {when}");
+            assert_earlier_move_is_open(&format!("{why}: {when}"), deadline);
             continue;
         }
         deadline = Instant::now() + PATIENCE;
@@ -125,23 +134,20 @@ fn killed_at_any_time(name: &str, role: Role) {
     traveller.move_to("n2").expect("a move of which nobody dies");
     let whole = asked.elapsed();
     traveller.check("on its way");
-    let (mut moved, mut stayed) = (0, 0);
-    for step in 0..20 {
-        let delay = whole * step / 14;
+    let (mut moved, mut interrupted) = (0, 0);
+    for delay in (0..19).map(|step| whole * step / 14).chain([PATIENCE]) {
         let (from, to) = (traveller.at.clone(), traveller.other());
         let killed = if role == Role::Source { from.as_str() } else { to };
-        traveller.move_and_kill_after(to, killed, delay);
+        interrupted += u32::from(traveller.move_and_kill_after(to, killed, delay));
         traveller.check(&format!(
             "{killed} was killed {delay:?} after a move from {from} to {to} was asked for"
         ));
-        if traveller.at == from {
-            stayed += 1;
-        } else {
-            moved += 1;
-        }
+        moved += u32::from(traveller.at != from);
     }
-    // The two numbers depend on how busy the machine is.
-    println!("moved {moved} times, stayed {stayed} times");
+    assert!(
+        moved > 0 && interrupted > 1,
+        "the kills have missed the moves: {moved} took place, {interrupted} were interrupted"
+    );
     traveller.goes_round();
 }
 
@@ -172,10 +178,7 @@ fn a_daemon_killed_while_its_pages_are_fetched_loses_none_of_them() {
             wait: WaitFor::Resumed,
             ..request(traveller.pid(), to)
         };
-        let deadline = Instant::now() + PATIENCE;
-        while let Err(why) = traveller.lab.move_as(asked.clone()) {
-            assert!(Instant::now() < deadline, "moving on to {to}: {why:#?}");
-        }
+        move_when_free(&traveller.lab, &asked);
         traveller.lab.signal_daemon(killed, 9);
         traveller.lab.start_daemon(killed);
         traveller.at = to.to_owned();

@@ -9,8 +9,6 @@ mod journey;
 mod output;
 mod page;
 mod program;
-#[path = "../support/mod.rs"]
-mod support;
 
 /// Defines one test for each area. The name of the test is the name of the directory.
 macro_rules! areas {

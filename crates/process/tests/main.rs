@@ -1,0 +1,6 @@
+//! Tests on real processes, as root.
+
+mod borrowed;
+mod dirty;
+mod loss;
+mod pause;

@@ -1,0 +1,10 @@
+//! Tests of the system call wrappers on the real kernel, as root.
+
+mod callers;
+mod lending;
+mod networks;
+mod script;
+mod steer;
+mod stops;
+mod tcp_repair;
+mod udp_queue;
