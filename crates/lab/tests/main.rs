@@ -14,7 +14,6 @@ mod families;
 mod faults;
 mod huge_pages;
 mod inputs;
-mod kernels;
 mod kills;
 mod leaks;
 mod life;

@@ -5,7 +5,6 @@ pub mod agent;
 pub mod chance;
 pub mod compiler;
 pub mod fuse;
-pub mod machine;
 pub mod outside;
 
 use dunlin_lab::Lab;

@@ -1,11 +1,8 @@
-//! Moves between two emulated machines, each with a kernel of its own. They share nothing but the network between them.
+//! Programs and connections move between two kernels that share nothing but the network.
 //!
-//! The kernel is that of Debian stable (`scripts/kernel-image`, `support/machine.rs`). Everything is one test, because
-//! booting takes most of the time. Each assertion explains its part.
+//! Both are the kernel of Debian 13, which lacks what later ones have. Each assertion explains its part.
 
-use crate::support::Workshop;
-use crate::support::machine::{Machine, image};
-use dunlin_lab::harness::binary_under_test;
+use crate::site::{ALIKE, Machine, Site};
 use std::process::Command;
 
 const NODES: [&str; 2] = ["n1", "n2"];
@@ -18,7 +15,7 @@ struct Traveller<'a> {
 
 impl<'a> Traveller<'a> {
     #[track_caller]
-    fn start(home: &mut Machine, name: &'a str, command: &str, ready: &str) -> Traveller<'a> {
+    fn start(home: &Machine, name: &'a str, command: &str, ready: &str) -> Traveller<'a> {
         let pid = home
             .must(&format!("dunlin run -d --cwd /tmp -- {command}"))
             .trim()
@@ -30,7 +27,7 @@ impl<'a> Traveller<'a> {
     /// Moves the program and checks that it continues on the other node. `word` begins each line that it prints
     /// regularly.
     #[track_caller]
-    fn moves(&self, home: &mut Machine, to: &str, how: &str, word: &str) {
+    fn moves(&self, home: &Machine, to: &str, how: &str, word: &str) {
         let (pid, name) = (&self.pid, self.name);
         let report = home.must(&format!(
             "dunlin move {pid} {to} {how} --json 2>/tmp/progress || {{ cat /tmp/progress; false; }}"
@@ -49,7 +46,7 @@ impl<'a> Traveller<'a> {
 
     /// Waits for the program to end and checks its last line of output.
     #[track_caller]
-    fn ends(self, home: &mut Machine, last: &str) {
+    fn ends(self, home: &Machine, last: &str) {
         let done = home.does(&format!("dunlin wait {}", self.pid));
         let log = home.must(&format!("dunlin logs {} | grep -v '^round '", self.pid));
         assert_eq!(done.code, 0, "{}: {} {log}", self.name, done.said);
@@ -63,41 +60,22 @@ impl<'a> Traveller<'a> {
 
 #[test]
 fn programs_and_connections_move_between_kernels_of_their_own() {
-    let workshop = Workshop::new("kernels");
-    let mut files: Vec<_> = ["xstate.c", "threads.c", "signals.c", "numbers.c", "talk.c"]
-        .map(|source| workshop.compile(source))
-        .into();
-    files.push(binary_under_test());
-    let image = image(&workshop, &files);
-    let mut machines = [1, 2].map(|number| Machine::start(&workshop, &image, number));
-
+    let site = Site::installed("kernels", ALIKE);
+    for source in ["xstate.c", "threads.c", "signals.c", "numbers.c", "talk.c"] {
+        site.install_program(source);
+    }
     let own = Command::new("uname").arg("-r").output().expect("uname").stdout;
-    for (number, machine) in (1..).zip(&mut machines) {
-        machine.is_up();
+    site.both(|machine| {
         let theirs = machine.must("uname -r");
-        assert_ne!(
-            theirs.trim(),
-            String::from_utf8_lossy(&own).trim(),
-            "it has this machine's kernel"
-        );
+        assert_ne!(theirs.as_bytes(), own, "it has this machine's kernel");
         machine.must("dunlin doctor");
-        // This is the outside network. The gateway has the address by which programs are reached.
-        machine.must(&format!("ip address add 192.0.2.{number}0/24 dev eth1"));
-    }
-    // A cluster is made of two machines as its users make it. Nothing is configured by hand.
-    let [first, second] = &mut machines;
-    let serve = "dunlin node >/tmp/daemon.log 2>&1 &";
-    first.must("dunlin cluster init kernels --listen 10.99.0.1 --outside 192.0.2.10 --outside-device eth1 2>&1");
-    first.must(serve);
-    first.until("dunlin cluster token >/tmp/join");
-    let join = first.must("cat /tmp/join").trim().to_owned();
-    second.must(&format!("{join} 2>&1"));
-    second.must(serve);
-    for machine in [&mut *first, &mut *second] {
-        machine.until(
-            "test $(dunlin nodes 2>/tmp/nodes | grep -c '^n[12] ') = 2 || { cat /tmp/nodes /tmp/daemon.log; false; }",
-        );
-    }
+        // This is the outside network, a VLAN. The gateway has the address by which programs are reached.
+        machine.must("ip link add outside link eth0 up type vlan id 2");
+    });
+    let (first, second) = (&site.n1, &site.n2);
+    first.must("ip address add 192.0.2.10/24 dev outside");
+    second.must("ip address add 192.0.2.20/24 dev outside");
+    site.form_cluster("kernels --listen 10.99.0.1 --outside 192.0.2.10 --outside-device outside");
 
     // Programs check their own state. They move there and back, and there again while pages are missing.
     for name in ["xstate", "threads", "signals"] {
@@ -158,7 +136,7 @@ fn programs_and_connections_move_between_kernels_of_their_own() {
                 client.moves(second, other, "", "answers");
             }
         }
-        for machine in [&mut *first, &mut *second] {
+        for machine in [first, second] {
             machine.must(&format!("touch /tmp/stop-{name}"));
         }
         match client {

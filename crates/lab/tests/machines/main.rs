@@ -1,0 +1,8 @@
+//! Tests on two emulated Debian machines with systemd, NFS and the package, and a third host (`site`).
+//!
+//! Emulation is slow. `scripts/test` runs `readme` alone, and `scripts/soak` the tests below `soak`.
+
+mod site;
+mod soak;
+#[path = "../support/mod.rs"]
+mod support;

@@ -1,0 +1,4 @@
+//! The scenarios that `scripts/soak` runs, one topic in a file.
+
+mod kernels;
+mod site;
