@@ -25,6 +25,9 @@ pub struct NodeArgs {
     /// With --end: kill the programs that run here, and those started here that run elsewhere
     #[arg(long, requires = "end")]
     kill: bool,
+    /// Of dunlin-nest.service: end the programs that run here, within so many seconds, and then the nest.
+    #[arg(long, hide = true, value_name = "SECONDS", conflicts_with = "end")]
+    shut_down: Option<u32>,
     /// Of a lab: leave the caller's session and join this control group first.
     #[arg(long, hide = true, value_name = "DIR")]
     lab_group: Option<PathBuf>,
@@ -42,7 +45,11 @@ pub fn node(args: NodeArgs) -> Outcome {
     }
     start_log();
     let config = NodeConfig::load(&args.config).map_err(|e| Failed::new(FAILED, error_text(&e)))?;
-    dunlin_node::daemon::run(config).map_err(|e| Failed::new(FAILED, error_text(&e)))?;
+    let ran = match args.shut_down {
+        Some(seconds) => dunlin_node::daemon::shut_down(config, std::time::Duration::from_secs(seconds.into())),
+        None => dunlin_node::daemon::run(config),
+    };
+    ran.map_err(|e| Failed::new(FAILED, error_text(&e)))?;
     Ok(0)
 }
 

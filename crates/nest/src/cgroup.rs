@@ -1,4 +1,7 @@
 //! The control group of a node: `dunlin/CLUSTER/NODE` below the mount point of cgroup2. See cgroups(7).
+//!
+//! The nest of the packaged daemon has that path below the group of `dunlin-nest.service` instead, because systemd
+//! leaves only the groups below a unit with `Delegate=yes` to others.
 
 use crate::wire::Limits;
 use dunlin_sys::cgroup::{Hierarchy, mount_point};
@@ -8,9 +11,42 @@ use std::path::{Path, PathBuf};
 /// The name of the group, below that of the node, with the processes that other nodes know of.
 pub(crate) const ENTANGLED: &str = "entangled";
 
+/// The groups of the packaged units, below the mount point.
+const DAEMON_UNIT: &str = "system.slice/dunlin.service";
+const NEST_UNIT: &str = "system.slice/dunlin-nest.service";
+
 /// The directory of a node's cgroup. `mountinfo` is the text of `/proc/self/mountinfo`. An error is a message for the
 /// user.
 pub fn path(mountinfo: &str, cluster: &str, node: &str) -> Result<PathBuf, String> {
+    let (mount, below) = parts(mountinfo, cluster, node)?;
+    let in_unit = mount.join(NEST_UNIT).join(&below);
+    Ok(if in_unit.exists() { in_unit } else { mount.join(below) })
+}
+
+/// The directory for the cgroup of a nest that this process is about to make.
+pub(crate) fn path_for_new(mountinfo: &str, cluster: &str, node: &str) -> Result<PathBuf, String> {
+    let (mount, below) = parts(mountinfo, cluster, node)?;
+    let unit = mount.join(NEST_UNIT);
+    let is_packaged = dunlin_sys::cgroup::own().is_some_and(|own| own == mount.join(DAEMON_UNIT));
+    if !is_packaged || !unit.exists() {
+        return path(mountinfo, cluster, node);
+    }
+    vacate(&unit).map_err(|error| format!("moving the process of {}: {error}", unit.display()))?;
+    Ok(unit.join(below))
+}
+
+/// Moves the unit's own process into a group below it. A group with processes cannot pass controllers on.
+fn vacate(unit: &Path) -> io::Result<()> {
+    let aside = unit.join("unit");
+    std::fs::create_dir_all(&aside)?;
+    let processes = std::fs::read_to_string(unit.join("cgroup.procs"))?;
+    processes
+        .lines()
+        .try_for_each(|pid| std::fs::write(aside.join("cgroup.procs"), pid))
+}
+
+/// The mount point of cgroup2, and `dunlin/CLUSTER/NODE`.
+fn parts<'a>(mountinfo: &'a str, cluster: &str, node: &str) -> Result<(&'a Path, PathBuf), String> {
     for name in [cluster, node] {
         if name.is_empty() || name.starts_with('.') || name.contains('/') {
             return Err(format!("{name:?} cannot be the name of a cgroup; hint: rename it"));
@@ -18,7 +54,18 @@ pub fn path(mountinfo: &str, cluster: &str, node: &str) -> Result<PathBuf, Strin
     }
     let mount = mount_point(mountinfo)
         .ok_or("no cgroup2 file system is mounted; hint: mount -t cgroup2 none /sys/fs/cgroup")?;
-    Ok(Path::new(mount).join("dunlin").join(cluster).join(node))
+    Ok((Path::new(mount), Path::new("dunlin").join(cluster).join(node)))
+}
+
+/// The group in which a controller limits the nest whose cgroup is `nest`.
+fn group_in(hierarchy: &Hierarchy, nest: &Path) -> PathBuf {
+    match hierarchy {
+        Hierarchy::Unified(_) => nest.to_owned(),
+        Hierarchy::Old(mount) => {
+            let names: Vec<_> = nest.iter().collect();
+            mount.join(names[names.len().saturating_sub(3)..].iter().collect::<PathBuf>())
+        }
+    }
 }
 
 /// The cgroup2 directory of a process. `None` if the process is not in a cgroup that dunlin made.
@@ -36,12 +83,10 @@ pub(crate) fn of_process(pid: i32) -> Option<PathBuf> {
 /// they are empty too.
 pub fn remove(path: &Path) {
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let names: Vec<_> = path.iter().collect();
-    let below: PathBuf = names[names.len().saturating_sub(3)..].iter().collect();
     let limits = ["cpu", "memory"]
         .into_iter()
         .filter_map(|controller| Hierarchy::of(&mountinfo, controller));
-    let limits = limits.map(|hierarchy| hierarchy.mount().join(&below));
+    let limits = limits.map(|hierarchy| group_in(&hierarchy, path));
     // It fails if there is none.
     let _ = std::fs::remove_dir(path.join(ENTANGLED));
     for group in limits.chain([path.to_owned()]) {
@@ -54,8 +99,7 @@ pub fn remove(path: &Path) {
 }
 
 /// The control groups that limit a nest: one for each controller, in its own hierarchy.
-pub(crate) fn limit(mountinfo: &str, cluster: &str, node: &str, limits: Limits) -> Result<(), String> {
-    let below = Path::new("dunlin").join(cluster).join(node);
+pub(crate) fn limit(mountinfo: &str, nest: &Path, limits: Limits) -> Result<(), String> {
     if let Some(percent) = limits.cpu_percent {
         let (quota, period) = quota(percent);
         let unified = [("cpu.max", format!("{quota} {period}"))];
@@ -63,12 +107,12 @@ pub(crate) fn limit(mountinfo: &str, cluster: &str, node: &str, limits: Limits) 
             ("cpu.cfs_period_us", period.to_string()),
             ("cpu.cfs_quota_us", quota.to_string()),
         ];
-        set(mountinfo, "cpu", &below, &unified, &old)?;
+        set(mountinfo, "cpu", nest, &unified, &old)?;
     }
     if let Some(bytes) = limits.memory_bytes {
         let unified = [("memory.max", bytes.to_string())];
         let old = [("memory.limit_in_bytes", bytes.to_string())];
-        set(mountinfo, "memory", &below, &unified, &old)?;
+        set(mountinfo, "memory", nest, &unified, &old)?;
     }
     Ok(())
 }
@@ -88,14 +132,14 @@ fn quota(percent: u32) -> (u32, u32) {
 fn set(
     mountinfo: &str,
     controller: &str,
-    below: &Path,
+    nest: &Path,
     unified: &[(&str, String)],
     old: &[(&str, String)],
 ) -> Result<(), String> {
     let hierarchy = Hierarchy::of(mountinfo, controller).ok_or_else(|| {
         format!("this machine has no control groups for {controller}; hint: remove `limits` from the configuration")
     })?;
-    let group = hierarchy.mount().join(below);
+    let group = group_in(&hierarchy, nest);
     let write = |path: PathBuf, value: &str| {
         std::fs::write(&path, value).map_err(|error| format!("writing {value} to {}: {error}", path.display()))
     };
@@ -109,7 +153,12 @@ fn set(
                 .take_while(|path| path.starts_with(mount))
                 .collect();
             for path in above.into_iter().rev() {
-                write(path.join("cgroup.subtree_control"), &format!("+{controller}"))?;
+                // The groups above a unit are systemd's, which has passed the controllers on.
+                let control = path.join("cgroup.subtree_control");
+                let passed = std::fs::read_to_string(&control).unwrap_or_default();
+                if !passed.split_ascii_whitespace().any(|name| name == controller) {
+                    write(control, &format!("+{controller}"))?;
+                }
             }
             unified
         }
@@ -126,7 +175,7 @@ pub fn memory_used(cluster: &str, node: &str) -> io::Result<u64> {
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo")?;
     let missing = || io::Error::new(io::ErrorKind::NotFound, "there are no control groups for memory");
     let hierarchy = Hierarchy::of(&mountinfo, "memory").ok_or_else(missing)?;
-    let group = hierarchy.mount().join("dunlin").join(cluster).join(node);
+    let group = group_in(&hierarchy, &path(&mountinfo, cluster, node).map_err(io::Error::other)?);
     let (used, cached) = match hierarchy {
         Hierarchy::Unified(_) => ("memory.current", "inactive_file "),
         Hierarchy::Old(_) => ("memory.usage_in_bytes", "total_inactive_file "),

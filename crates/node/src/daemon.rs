@@ -9,9 +9,11 @@
 pub(crate) mod events;
 mod inbound;
 mod place;
+mod shutdown;
 mod witness;
 
 pub use crate::node::Node;
+pub use shutdown::shut_down;
 
 use crate::admission::{Admission, LeaseKeeper};
 use crate::balance::Balance;
@@ -328,6 +330,9 @@ fn assemble(
     announce::start(&node.edge, &node.directory.peers)?;
     let (edge, nest, peers) = (&node.edge, &node.directory.nest, &node.directory.peers);
     gateway::start(&node.config, edge, nest, peers, &node.events)?;
+    names::watch(nest, Arc::downgrade(&node), |node| {
+        furnish_names(node, &node.directory.peers.members.table());
+    })?;
     follow_members(&node);
     node.admission.start()?;
     let runs = node.directory.runs.restore()?;
@@ -361,11 +366,15 @@ fn follow_members(node: &Arc<Node>) {
     adapt(node, &members.table());
 }
 
-fn adapt(node: &Node, members: &Members) {
-    let peers = &node.directory.peers;
+fn furnish_names(node: &Node, members: &Members) {
     if let Err(why) = names::furnish(&node.config, members, &node.directory.nest) {
         tracing::warn!("programs in the nest cannot look up all names: {why}");
     }
+}
+
+fn adapt(node: &Node, members: &Members) {
+    let peers = &node.directory.peers;
+    furnish_names(node, members);
     let steered = node.edge.follow_members().map_err(|error| error.to_string());
     let told = announce::follow_members(&node.edge, peers).map_err(|error| error.to_string());
     let introduced = node.mover.follow_members().map_err(|error| error.to_string());

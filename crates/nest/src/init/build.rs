@@ -61,14 +61,14 @@ pub fn join_cgroup(blueprint: &Blueprint) -> Result<(), StepError> {
     let mountinfo = step("reading mountinfo", std::fs::read_to_string("/proc/self/mountinfo"))?;
     let path = step(
         "finding the cgroup",
-        cgroup::path(&mountinfo, &blueprint.cluster, &blueprint.node),
+        cgroup::path_for_new(&mountinfo, &blueprint.cluster, &blueprint.node),
     )?;
     let join = || {
         std::fs::create_dir_all(&path)?;
         std::fs::write(path.join("cgroup.procs"), "0")
     };
     step(&format!("entering cgroup {}", path.display()), join())?;
-    let limited = cgroup::limit(&mountinfo, &blueprint.cluster, &blueprint.node, blueprint.limits);
+    let limited = cgroup::limit(&mountinfo, &path, blueprint.limits);
     step("limiting the nest", limited)
 }
 
@@ -90,8 +90,10 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     step("making a session", rustix::process::setsid())?;
     step("entering /", std::env::set_current_dir("/"))?;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
-    step("making mounts private", rustix::mount::mount_change("/", private))?;
+    // What the machine mounts or unmounts later reaches the nest, and nothing goes the other way (MS_SLAVE).
+    let downstream = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
+    let parted = rustix::mount::mount_change("/", downstream);
+    step("keeping the nest's mounts from the machine", parted)?;
     if let Some(shared) = &blueprint.own_files {
         let path = |bytes: &Vec<u8>| PathBuf::from(OsStr::from_bytes(bytes));
         let scratch = own_files::scratch(&path(&blueprint.state_dir))?;

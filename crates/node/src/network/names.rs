@@ -2,7 +2,8 @@
 //!
 //! The machine's own files do not have the nest's host name. They often name a resolver on the machine's loopback
 //! address, which the nest cannot reach. So the nest sees files of ours in their places: the machine's, with what is
-//! missing. Each daemon updates them at its start, and when nodes join or leave. It writes to the same files, because programs may have them open.
+//! missing. The daemon updates them at its start, when nodes join or leave, and when the machine's files change. It
+//! writes to the same files, because programs may have them open.
 //!
 //! If the machines of two nodes have equal files, these files are equal too, also in their modification times. So a
 //! program that has one open can move if it could move with the machine's file.
@@ -11,6 +12,7 @@ use crate::config::NodeConfig;
 use dunlin_nest::Nest;
 use dunlin_proto::members::Members;
 use dunlin_sys::{namespace, steer};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use std::fmt::Write as _;
@@ -20,6 +22,7 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::{Mutex, PoisonError, Weak};
 use std::time::SystemTime;
 
 const HOSTS: &str = "/etc/hosts";
@@ -32,6 +35,8 @@ const UPSTREAMS: [&str; 3] = [
 ];
 /// The domain of the machines' names in the nests, which are `NODE.dunlin.internal`.
 const DOMAIN: &str = "dunlin.internal";
+/// How often the machine's files are compared with what they were.
+const LOOK_EVERY: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 /// The content of a file of the machine, or one made from it.
 struct Text {
@@ -39,8 +44,39 @@ struct Text {
     modified: SystemTime,
 }
 
+/// Calls `refresh` whenever one of the machine's files has changed, for as long as `owner` lives.
+///
+/// When the machine renames another file onto one of them, the kernel unmounts ours (mount_namespaces(7)). That shows
+/// as an event of the nest's mountinfo, so it is mended at once.
+pub fn watch<T: Send + Sync + 'static>(nest: &Nest, owner: Weak<T>, refresh: fn(&T)) -> io::Result<()> {
+    let mounts = File::open(format!("/proc/{}/mountinfo", nest.init_pid()))?;
+    let mut known = versions();
+    let watch = move || {
+        loop {
+            // After an interruption the files are only compared early.
+            let _ = poll(&mut [PollFd::new(&mounts, PollFlags::PRI)], Some(&LOOK_EVERY));
+            let Some(owner) = owner.upgrade() else { return };
+            let now = versions();
+            if now != known {
+                known = now;
+                refresh(&owner);
+            }
+        }
+    };
+    std::thread::Builder::new().name("names".into()).spawn(watch).map(drop)
+}
+
+/// What tells each of the machine's files from its earlier states.
+fn versions() -> Vec<Option<(u64, u64, i64, i64)>> {
+    let version = |path| fs::metadata(path).map(|meta| (meta.ino(), meta.size(), meta.ctime(), meta.ctime_nsec()));
+    let paths = [HOSTS, RESOLVER].into_iter().chain(UPSTREAMS);
+    paths.map(|path| version(path).ok()).collect()
+}
+
 /// Puts the files into the nest, or updates them.
 pub fn furnish(config: &NodeConfig, members: &Members, nest: &Nest) -> io::Result<()> {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let directory = config.state_dir.join("names");
     fs::create_dir_all(&directory)?;
     let mut files = Vec::new();

@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 const KERNEL_TREES: [&str; 2] = ["/dev", "/sys"];
 
 /// Gives this mount namespace a new root. `scratch` is an existing directory, over which a tmpfs is mounted. The
-/// directories in `shared` stay the machine's. All mounts of the namespace must already be private.
+/// directories in `shared` stay the machine's. No mount of the namespace may propagate to the machine.
+/// Later mounts of the machine arrive only below the shared directories.
 pub fn enter(scratch: &Path, shared: &[PathBuf]) -> Result<(), StepError> {
     let mounts = step("reading mountinfo", std::fs::read_to_string("/proc/self/mountinfo"))?;
     let memory = MountFlags::NOSUID | MountFlags::NODEV;
