@@ -54,6 +54,9 @@ enum LabCommand {
         /// With --own-files: a directory that all nodes share; may be repeated
         #[arg(long, value_name = "DIR", requires = "own_files")]
         shared: Vec<PathBuf>,
+        /// Let the link of each node carry only so much in each direction, such as 1gbit or 100mbit
+        #[arg(long, value_name = "RATE", value_parser = rate)]
+        rate: Option<u64>,
     },
     /// Kill all processes of the lab and remove it; may be repeated
     Down,
@@ -122,6 +125,19 @@ fn size(text: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| "a size is a number of bytes, or of K, M, G or T, such as 512M".into())
 }
 
+/// Parses a rate as tc(8) spells it. Returns bits per second.
+fn rate(text: &str) -> Result<u64, String> {
+    let text = text.to_ascii_lowercase();
+    let units = [("gbit", 1e9), ("mbit", 1e6), ("kbit", 1e3), ("bit", 1.0)];
+    let bits = units
+        .into_iter()
+        .find_map(|(unit, bits)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * bits));
+    match bits {
+        Some(bits) if (1e6..=1e12).contains(&bits) => Ok(bits.round() as u64),
+        _ => Err("a rate is between 1mbit and 1000gbit, such as 1gbit or 2.5gbit".into()),
+    }
+}
+
 /// Runs a `lab` command.
 pub fn main(args: LabArgs, target: &Target) -> Outcome {
     let layout = match &args.name {
@@ -138,6 +154,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
             memory,
             own_files,
             shared,
+            rate,
         } => {
             let program = own_program()?;
             let options = Options {
@@ -148,6 +165,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
                 files: if own_files { Files::Own(shared) } else { Files::Shared },
                 cpu_percent: cpus,
                 memory_bytes: memory,
+                rate_bits: rate,
                 program,
             };
             let record = dunlin_lab::up::up(&layout, &options)?;
@@ -248,5 +266,7 @@ mod tests {
             (Ok(512 << 20), Ok(2 << 30), Ok(7))
         );
         assert!(size("M").is_err() && size("1X").is_err() && size("99999999T").is_err());
+        assert_eq!((rate("2.5Gbit"), rate("100mbit")), (Ok(2_500_000_000), Ok(100_000_000)));
+        assert!(["1g", "1000", "0gbit", "nangbit"].iter().all(|bad| rate(bad).is_err()));
     }
 }

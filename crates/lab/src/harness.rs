@@ -101,6 +101,10 @@ impl Lab {
         if let Some(memory) = &memory {
             arguments.extend(["--memory", memory]);
         }
+        let rate = options.rate_bits.map(|bits| format!("{bits}bit"));
+        if let Some(rate) = &rate {
+            arguments.extend(["--rate", rate]);
+        }
         let output = lab.dunlin(&arguments);
         assert!(
             output.status.success(),

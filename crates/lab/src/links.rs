@@ -25,6 +25,9 @@ const MARKER: &str = "netns-mounted";
 /// The MTU of the link to the outside host, as on the internet.
 const OUTSIDE_MTU: u32 = 1500;
 
+/// The shortest queue of a limited link. TCP hands a device several packets of 64 KiB at once.
+const LEAST_QUEUE_BYTES: u64 = 256 << 10;
+
 /// Creates the namespaces and the links between them. Returns when packets pass through the links.
 pub fn make(layout: &Layout, record: &Record) -> Result<(), LabError> {
     let nodes = &record.nodes;
@@ -58,6 +61,21 @@ pub fn make(layout: &Layout, record: &Record) -> Result<(), LabError> {
     }
     make_outside(layout, record)?;
     self::namespaces(layout).iter().try_for_each(|netns| until_ready(netns))
+}
+
+/// Limits the link of each node to `bits` per second in each direction, by tc-tbf(8) at both of its ends.
+pub fn limit(layout: &Layout, record: &Record, bits: u64) -> Result<(), LabError> {
+    // The bucket holds what 1 ms carries, and at least two frames. The queue holds 2 ms more, as a switch's would.
+    let burst_bytes = (bits / 8000).max(u64::from(2 * MTU));
+    let queue_bytes = (burst_bytes + bits / 4000).clamp(LEAST_QUEUE_BYTES, u64::from(u32::MAX));
+    let tbf = |device: &str| {
+        format!("qdisc add dev {device} root tbf rate {bits}bit burst {burst_bytes} limit {queue_bytes}\n")
+    };
+    for node in &record.nodes {
+        batch("tc", Some(&layout.netns(&node.name)), &tbf("eth0"))?;
+    }
+    let ports: String = record.nodes.iter().map(|node| tbf(&node.name)).collect();
+    batch("tc", Some(&layout.netns(LINK)), &ports)
 }
 
 /// Waits until packets pass through the devices of a namespace.
@@ -205,8 +223,13 @@ fn is_mount_point(path: &str) -> Result<bool, LabError> {
 }
 
 /// Runs `ip` with a batch of commands.
-fn ip(netns: Option<&str>, batch: &str) -> Result<(), LabError> {
-    let mut command = Command::new("ip");
+fn ip(netns: Option<&str>, commands: &str) -> Result<(), LabError> {
+    batch("ip", netns, commands)
+}
+
+/// Runs a program of iproute2 with a batch of commands.
+fn batch(program: &str, netns: Option<&str>, batch: &str) -> Result<(), LabError> {
+    let mut command = Command::new(program);
     if let Some(netns) = netns {
         command.args(["-n", netns]);
     }
@@ -216,7 +239,10 @@ fn ip(netns: Option<&str>, batch: &str) -> Result<(), LabError> {
         .stdout(Stdio::null())
         .stderr(Stdio::piped());
     let failed = |why: String| LabError::Tool {
-        command: format!("ip {}-batch -", netns.map_or(String::new(), |n| format!("-n {n} "))),
+        command: format!(
+            "{program} {}-batch -",
+            netns.map_or(String::new(), |n| format!("-n {n} "))
+        ),
         why,
     };
     let mut child = command.spawn().map_err(|e| match e.kind() {

@@ -35,6 +35,8 @@ pub struct Options {
     pub cpu_percent: Option<u32>,
     /// The memory that they may use together, in bytes.
     pub memory_bytes: Option<u64>,
+    /// What the link of each node carries in each direction, in bits per second.
+    pub rate_bits: Option<u64>,
     /// The `dunlin` binary that runs as the daemons.
     pub program: PathBuf,
 }
@@ -61,6 +63,7 @@ impl Options {
             files: Files::Shared,
             cpu_percent: None,
             memory_bytes: None,
+            rate_bits: None,
             program: program.into(),
         }
     }
@@ -158,6 +161,9 @@ fn make(layout: &Layout, options: &Options) -> Result<Record, (LabError, Daemons
             cgroup::make(&cgroup::of_daemon(&mount, layout.name.as_str(), &node.name))?;
         }
         links::make(layout, &record)?;
+        if let Some(bits) = options.rate_bits {
+            links::limit(layout, &record, bits)?;
+        }
         let mut start_some = |nodes: &mut [NodeRecord], members| {
             for node in nodes {
                 let group = cgroup::of_daemon(&mount, layout.name.as_str(), &node.name);
