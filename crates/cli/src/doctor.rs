@@ -5,6 +5,7 @@
 
 mod checks;
 mod outside;
+mod paths;
 
 use crate::exit::{self, FAILED, Outcome};
 use clap::Args;
@@ -54,6 +55,7 @@ struct Row {
 pub fn main(args: DoctorArgs) -> Outcome {
     let mut rows = checks::all(args.config.as_deref());
     rows.extend(args.config.as_deref().and_then(outside::row));
+    rows.extend(args.config.iter().flat_map(|config| paths::rows(config)));
     if args.json {
         exit::print_json(&rows)
     } else {

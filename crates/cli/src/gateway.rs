@@ -1,19 +1,68 @@
-//! `dunlin gateway` shows which node has which socket, according to the gateway's table.
+//! `dunlin gateway` shows which node has which socket, according to the gateway's table, and sets the outside address.
 
 use crate::exit::{self, Outcome};
 use crate::output::{self, Reader};
 use crate::processes::bytes;
 use crate::table::{self, Column};
 use crate::{Target, terminal};
-use dunlin_proto::control::{GatewayRow, Reply, Request};
+use clap::Subcommand;
+use dunlin_proto::control::{GatewayRow, OutsideRequest, Reply, Request};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::thread;
 use std::time::Duration;
 
 /// How often `--watch` reads the table.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// The commands that change the outside address.
+#[derive(Debug, Subcommand)]
+pub enum GatewayCommand {
+    /// Give the cluster an outside address, which moves to another node when its gateway dies
+    ///
+    /// Every server in a nest becomes reachable at it, and programs reach the world from it. It takes effect on all nodes at
+    /// once, and replaces `gateway`, `outside` and `outside_device` of their configurations.
+    Set {
+        /// A free address of the nodes' network, or one of IPv4 and one of IPv6
+        #[arg(value_name = "ADDRESS", required = true, num_args = 1..=2)]
+        addresses: Vec<IpAddr>,
+        /// The nodes that may be the gateway, separated by commas; the first living one is [default: all]
+        #[arg(long, value_name = "NODES", value_delimiter = ',')]
+        nodes: Vec<String>,
+        /// Their network device to the world [default: the one that leads to the address]
+        #[arg(long, value_name = "DEVICE")]
+        device: Option<String>,
+    },
+    /// Take the outside address away; connections that use it break
+    Unset,
+}
+
+/// Sets the outside address, or takes it away.
+pub fn change(command: GatewayCommand, target: &Target) -> Outcome {
+    let wanted = match command {
+        GatewayCommand::Set {
+            addresses,
+            nodes,
+            device,
+        } => OutsideRequest {
+            addresses,
+            gateways: nodes,
+            device,
+        },
+        GatewayCommand::Unset => OutsideRequest::default(),
+    };
+    match target.ask(&Request::SetOutside(wanted))? {
+        Reply::Gateway { node, outside, .. } => exit::say(&format!(
+            "every server in a nest is reachable at {}; the gateway is {node}",
+            outside.join(" and ")
+        )),
+        Reply::Done => exit::say("the cluster has no outside address"),
+        other => return Err(exit::unexpected(other)),
+    }
+    Ok(0)
+}
 
 /// The output of `--json`. Scripts rely on the names.
 #[derive(Debug, Serialize)]
@@ -60,7 +109,10 @@ pub fn gateway(json: bool, watch: bool, target: &Target) -> Outcome {
         });
     }
     if !watch {
-        exit::say(&format!("gateway {node}, outside address {}", outside.join(", ")));
+        exit::say(&match outside.is_empty() {
+            true => format!("the table of {node}; the cluster has no outside address"),
+            false => format!("gateway {node}, outside address {}", outside.join(", ")),
+        });
         let width = terminal::size(io::stdout()).map(|size| usize::from(size.cols));
         return exit::print(&table::aligned(&COLUMNS, rows.iter().map(cells), width));
     }

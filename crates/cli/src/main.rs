@@ -162,10 +162,13 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Show which node has which socket
+    /// Show which node has which socket, or set the cluster's outside address
     ///
     /// This is the table by which the gateway steers packets from outside.
+    #[command(args_conflicts_with_subcommands = true)]
     Gateway {
+        #[command(subcommand)]
+        change: Option<gateway::GatewayCommand>,
         /// As JSON: {gateway, outside: addresses, entries [{proto, ip, port, peer, node, action, learned, epoch,
         /// packets, bytes, idle_ms}]}; with --watch a line {change, entry} each
         #[arg(long)]
@@ -330,7 +333,10 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Run(args) => run::run(args, target),
         Command::Ps { json } => processes::ps(json, target),
         Command::Nodes { json } => nodes::nodes(json, target),
-        Command::Gateway { json, watch } => gateway::gateway(json, watch, target),
+        Command::Gateway { change, json, watch } => match change {
+            Some(change) => gateway::change(change, target),
+            None => gateway::gateway(json, watch, target),
+        },
         Command::Events { follow, json } => events::events(follow, json, target),
         Command::Top => top::top(target),
         Command::Web(args) => web::web(args, target),

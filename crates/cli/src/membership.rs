@@ -156,7 +156,7 @@ fn found(args: InitArgs) -> Outcome {
             let listen = args.node.listen.map_or_else(own_address, Ok)?;
             let mut config = NodeConfig::founding(&args.cluster, 64, listen);
             config.name = args.node.name.map_or_else(host_name, Ok)?;
-            let mut network = NetworkConfig::inside_only();
+            let mut network = NetworkConfig::founding();
             if let Some(outside) = args.outside {
                 match outside {
                     IpAddr::V4(four) => network.outside = Some(four),
@@ -170,6 +170,7 @@ fn found(args: InitArgs) -> Outcome {
         }
     };
     newcomer::found(&config).map_err(not_in)?;
+    tell_exposure(&config);
     exit::say(&format!(
         "node {} is the first of cluster {}\nhint: `dunlin cluster token` prints the command by which another machine joins",
         config.name, config.cluster
@@ -220,6 +221,9 @@ fn join_as(member: SocketAddr, token: &Token, node: NodeArgs, slot: Option<u16>,
     if known.is_none() {
         write(&node.config, &proposed)?;
     }
+    if !is_witness && let Ok(config) = NodeConfig::load(&node.config) {
+        tell_exposure(&config);
+    }
     exit::say(&format!("{} has joined the cluster", wishes.name));
     start_daemon(&node.config)
 }
@@ -255,6 +259,13 @@ pub fn leave(args: &LeaveArgs) -> Outcome {
         kept.display()
     ));
     Ok(0)
+}
+
+/// Says what becomes reachable on this machine.
+fn tell_exposure(config: &NodeConfig) {
+    if let Some(exposure) = config.network.as_ref().and_then(NetworkConfig::exposure) {
+        exit::say(exposure);
+    }
 }
 
 fn not_in(error: NewcomerError) -> Failed {

@@ -5,9 +5,10 @@ use crate::exit::{self, Outcome};
 use crate::processes::{JsonLoad, bytes, cpus, warn_of_silent};
 use crate::table::{self, Column};
 use crate::terminal;
-use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::control::{PathRow, Reply, Request};
 use dunlin_proto::load::NodeRow;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::io;
 
 /// A node in the output of `--json`. Scripts rely on the names.
@@ -61,7 +62,25 @@ pub fn nodes(json: bool, target: &Target) -> Outcome {
             unwatched.join(", ")
         ));
     }
+    // The daemon of the version before does not know the request.
+    if let Ok(Reply::Paths(paths)) = target.ask(&Request::Paths) {
+        tell_of_paths(&paths);
+    }
     Ok(0)
+}
+
+/// Names the paths between nests that do not pass, and those that take a tunnel.
+fn tell_of_paths(paths: &[PathRow]) {
+    for failure in paths.iter().filter_map(|path| path.failure.as_ref()) {
+        let hint = failure.hint.as_ref().map(|hint| format!("\nhint: {hint}"));
+        exit::say(&format!("{}{}", failure.message, hint.unwrap_or_default()));
+    }
+    let tunnels = paths.iter().filter(|path| path.is_tunnel && path.failure.is_none());
+    let ends: BTreeSet<&str> = tunnels.flat_map(|path| [&*path.from, &*path.to]).collect();
+    if !ends.is_empty() {
+        let ends = Vec::from_iter(ends).join(", ");
+        exit::say(&format!("nodes whose programs reach others by a tunnel: {ends}"));
+    }
 }
 
 /// The row in the form of `--json`.

@@ -13,7 +13,7 @@ pub mod newcomer;
 mod renewal;
 mod votes;
 
-use crate::config::NodeConfig;
+use crate::config::{NetworkConfig, NodeConfig, Tunnel};
 use crate::events::Events;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request, Services, check_protocol};
 use crate::untrusted::DeadlineStream;
@@ -190,6 +190,12 @@ impl Admission {
                 config.cluster
             ));
         }
+        // The first protocol whose daemons read these settings.
+        const NODE_ADDRESSES: u32 = 8;
+        let is_new = |network: &NetworkConfig| network.node_addresses || network.tunnel == Tunnel::Auto;
+        if request.protocol < NODE_ADDRESSES && config.network.as_ref().is_some_and(is_new) {
+            return Err("its dunlin is too old for the network of this cluster; hint: upgrade it first".into());
+        }
         if request.modulus.is_some_and(|modulus| modulus != config.modulus) {
             return Err(format!(
                 "the modulus here is {}; hint: correct `modulus` there",
@@ -224,7 +230,7 @@ impl Admission {
             slot: node.slot.0,
             listen: node.address,
             shared: self.config.shared.clone(),
-            network: self.config.network.clone().map(|network| crate::config::NetworkConfig {
+            network: self.config.network.clone().map(|network| NetworkConfig {
                 outside_device: None,
                 ..network
             }),

@@ -4,7 +4,7 @@ mod gateways;
 mod network;
 
 pub use gateways::Gateways;
-pub use network::NetworkConfig;
+pub use network::{NetworkConfig, Tunnel};
 
 use dunlin_nest::wire::{self, Blueprint, Limits};
 use dunlin_proto::ids::{Modulus, Slot};
@@ -203,7 +203,7 @@ mod tests {
         let error = network(&format!("{inside}outside = \"10.9.9.9\"")).unwrap_err();
         assert!(error.contains("given twice"), "{error}");
         let other = network(&format!("{inside}tunnel = true")).unwrap();
-        assert!(other.network.unwrap().tunnel);
+        assert_eq!(other.network.unwrap().tunnel, Tunnel::Always);
         let error = network(&format!("{inside}first_port = 65530")).unwrap_err();
         assert!(error.contains("first_port"), "{error}");
         let gateway = format!("{inside}gateway = \"n1\"\noutside = \"192.0.2.1\"\noutside_device = \"eth1\"");

@@ -34,7 +34,7 @@ const FILES: [&str; 7] = [
 const LASTING_FILES: [&str; 4] = ["last-pid", "nest", events::FILES[0], events::FILES[1]];
 
 /// The files of `disk_dir` by which a node is a member of its cluster.
-const CLUSTER_FILES: [&str; 5] = [KEY, NEXT_KEY, MEMBERS, PROMISES, REFUSED];
+const CLUSTER_FILES: [&str; 6] = [KEY, NEXT_KEY, MEMBERS, PROMISES, REFUSED, edge::outside::FILE];
 
 /// Forgets the cluster that a node has left.
 pub fn forget_cluster(config: &NodeConfig) -> Result<(), RemovalError> {

@@ -5,6 +5,7 @@
 //! `SO_PEERCRED` (unix(7)), never by the content of a message.
 
 mod moves;
+mod network;
 mod segments;
 
 use crate::events::{ClusterEvent, Seen};
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 pub use moves::{MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, Quantiles, Side, Step, WaitFor};
+pub use network::{OutsideRequest, PathRow};
 pub use segments::{SegmentRow, SegmentTraffic};
 
 /// A command of a user.
@@ -38,6 +40,11 @@ pub enum Request {
     Voting,
     /// Asks which nodes could not be called dead yet. The answer is `Unwatched`.
     Unwatched,
+    /// Asks how packets travel between the nests. The answer is `Paths`.
+    Paths,
+    /// Gives the cluster an outside address, or takes it away. Only root may do that. The answer is `Gateway` without rows,
+    /// or `Done` if there is no address now.
+    SetOutside(OutsideRequest),
     /// Asks whether nodes balance themselves, or sets that for the whole cluster, which only root may do. The answer is
     /// `Balancing`.
     Balance {
@@ -271,6 +278,8 @@ pub enum Reply {
     },
     /// The names of the nodes whose death would not be noticed, because no voter has got their beats yet.
     Unwatched(Vec<String>),
+    /// The paths between the nests that have been probed, in each direction.
+    Paths(Vec<PathRow>),
     /// The state of a move that goes on.
     Progress(MoveProgress),
     /// The move is done. There is one report for each process.
@@ -333,6 +342,7 @@ impl Reply {
             | Reply::Nodes { .. }
             | Reply::Voting { .. }
             | Reply::Unwatched(_)
+            | Reply::Paths(_)
             | Reply::Balancing { .. }
             | Reply::Verdicts(_)
             | Reply::Moved(_)

@@ -1,4 +1,4 @@
-/* Reads the headers of a packet and rewrites the addresses in them. */
+/* Reads the headers of a packet. */
 #pragma once
 
 #include "bpf.h"
@@ -28,6 +28,7 @@ struct packet {
   __u32 fragment_id;
   __u16 l4;    /* offset of the transport header */
   __u16 inner; /* ERROR: offset of the inner packet */
+  __u16 inner_l4; /* ERROR: offset of its transport header */
   __be16 sport; /* ERROR: the inner packet's */
   __be16 dport;
   __u8 family; /* 4, 6; 0: neither */
@@ -37,7 +38,7 @@ struct packet {
   __u8 first; /* this is the first of several fragments */
   __u8 ttl;
   __u8 icmp; /* ICMP's type */
-};
+} __attribute__((aligned(8)));
 
 INLINE int same(const __u8 *a, const __u8 *b)
 {
@@ -115,6 +116,7 @@ INLINE int parse_error(struct __sk_buff *skb, struct packet *p)
     p->proto = ip.nexthdr;
     l4 = at + sizeof ip;
   }
+  p->inner_l4 = l4;
   return parse_ports(skb, p, l4, 1);
 }
 
@@ -133,10 +135,10 @@ INLINE void parse_transport(struct __sk_buff *skb, struct packet *p)
 
 /* The fast path for nearly all packets, without a helper call: IPv4 without options, not fragmented, TCP or UDP.
  * Returns 0 for other packets. */
-INLINE int parse_plain(struct __sk_buff *skb, struct packet *p)
+INLINE int parse_plain(struct __sk_buff *skb, struct packet *p, __u32 base)
 {
   void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-  struct iphdr *ip = data + ETH_HLEN;
+  struct iphdr *ip = data + base;
   __u8 *l4 = (void *)(ip + 1);
   if (skb->protocol != htons(ETH_P_IP) || (void *)(l4 + 8) > end)
     return 0;
@@ -153,7 +155,7 @@ INLINE int parse_plain(struct __sk_buff *skb, struct packet *p)
   p->kind = PORTS;
   p->proto = ip->protocol;
   p->ttl = ip->ttl;
-  p->l4 = ETH_HLEN + sizeof *ip;
+  p->l4 = base + sizeof *ip;
   *(__be32 *)p->src = ip->saddr;
   *(__be32 *)p->dst = ip->daddr;
   p->sport = *(__be16 *)l4;
@@ -161,23 +163,24 @@ INLINE int parse_plain(struct __sk_buff *skb, struct packet *p)
   return 1;
 }
 
-/* Reads everything that steering needs. The family stays 0 if this is no IP packet, or one that is cut short. */
-INLINE void parse(struct __sk_buff *skb, struct packet *p)
+/* Reads everything that steering needs. The family stays 0 if this is no IP packet, or one that is cut short. The
+ * IP header is at the offset `base`. */
+INLINE void parse_at(struct __sk_buff *skb, struct packet *p, __u32 base)
 {
   __builtin_memset(p, 0, sizeof *p);
-  if (parse_plain(skb, p))
+  if (parse_plain(skb, p, base))
     return;
   p->kind = OTHER;
   if (skb->protocol == htons(ETH_P_IP)) {
     struct iphdr ip;
-    if (skb_load(skb, ETH_HLEN, &ip, sizeof ip) || ip.version != 4 || ip.ihl < 5)
+    if (skb_load(skb, base, &ip, sizeof ip) || ip.version != 4 || ip.ihl < 5)
       return;
     p->family = 4;
     p->ttl = ip.ttl;
     p->proto = ip.protocol;
     *(__be32 *)p->src = ip.saddr;
     *(__be32 *)p->dst = ip.daddr;
-    p->l4 = ETH_HLEN + ip.ihl * 4;
+    p->l4 = base + ip.ihl * 4;
     __u16 fragment = ntohs(ip.frag_off);
     p->fragment_id = ip.id;
     if (fragment & 0x1fff) {
@@ -187,14 +190,14 @@ INLINE void parse(struct __sk_buff *skb, struct packet *p)
     p->first = !!(fragment & 0x2000);
   } else if (skb->protocol == htons(ETH_P_IPV6)) {
     struct ipv6hdr ip;
-    if (skb_load(skb, ETH_HLEN, &ip, sizeof ip) || ip.version != 6)
+    if (skb_load(skb, base, &ip, sizeof ip) || ip.version != 6)
       return;
     p->family = 6;
     p->ttl = ip.hop_limit;
     p->proto = ip.nexthdr;
     __builtin_memcpy(p->src, &ip.saddr, 16);
     __builtin_memcpy(p->dst, &ip.daddr, 16);
-    __u32 at = ETH_HLEN + sizeof ip;
+    __u32 at = base + sizeof ip;
 #pragma unroll
     for (int i = 0; i < 3; i++) {
       __u8 head[8];
@@ -225,104 +228,8 @@ INLINE void parse(struct __sk_buff *skb, struct packet *p)
   parse_transport(skb, p);
 }
 
-/* The offset of the transport's checksum, or 0 if that does not cover the addresses. */
-INLINE __u32 checksum_at(const struct packet *p)
+/* The same for an Ethernet frame. */
+INLINE void parse(struct __sk_buff *skb, struct packet *p)
 {
-  if (p->kind == LATER)
-    return 0;
-  if (p->kind == ERROR)
-    return p->family == 6 ? p->l4 + 2 : 0;
-  switch (p->proto) {
-  case IPPROTO_TCP:
-    return p->l4 + 16;
-  case IPPROTO_UDP:
-    return p->l4 + 6;
-  case ICMP6:
-    return p->l4 + 2;
-  default:
-    return 0;
-  }
-}
-
-/* Corrects an internet checksum after four of its bytes have changed (RFC 1624). */
-INLINE __u16 update_checksum(__u16 check, __be32 was, __be32 is)
-{
-  __u32 sum = (__u16)~check;
-  sum += (__u16)~was + (__u16)(~was >> 16);
-  sum += (__u16)is + (__u16)(is >> 16);
-  sum = (sum & 0xffff) + (sum >> 16);
-  sum = (sum & 0xffff) + (sum >> 16);
-  return (__u16)~sum;
-}
-
-#define SRC4 (ETH_HLEN + 12)
-#define DST4 (ETH_HLEN + 16)
-#define SRC6 (ETH_HLEN + 8)
-#define DST6 (ETH_HLEN + 24)
-
-/* Replaces the source or destination address and corrects all checksums that cover it. */
-INLINE long rewrite(struct __sk_buff *skb, struct packet *p, int source, const __u8 *to)
-{
-  __u8 *from = source ? p->src : p->dst;
-  __u32 sum = checksum_at(p);
-  /* A UDP checksum of zero means that there is none, and IPv6 drops such a datagram. So zero is sent as 0xffff. */
-  __u64 zero = p->kind != ERROR && p->proto == IPPROTO_UDP ? BPF_F_MARK_MANGLED_0 : 0;
-  long failed;
-  if (p->family == 4) {
-    __be32 was = *(__be32 *)from, is = *(const __be32 *)to;
-    failed = sum ? l4_csum_replace(skb, sum, was, is, BPF_F_PSEUDO_HDR | zero | 4) : 0;
-    /* The sum over the whole packet stays the same: the header's checksum takes away what the address adds. */
-    void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
-    struct iphdr *ip = data + ETH_HLEN;
-    if ((void *)(ip + 1) > end) {
-      failed |= l3_csum_replace(skb, ETH_HLEN + 10, was, is, 4);
-      failed |= skb_store(skb, source ? SRC4 : DST4, &is, 4, 0);
-    } else {
-      ip->check = update_checksum(ip->check, was, is);
-      if (source)
-        ip->saddr = is;
-      else
-        ip->daddr = is;
-    }
-  } else {
-    /* The sum over the whole packet (CHECKSUM_COMPLETE) stays the same: the transport's checksum takes away what the
-     * address adds. */
-    __s64 difference = csum_diff(from, 16, to, 16, 0);
-    failed = skb_store(skb, source ? SRC6 : DST6, to, 16, BPF_F_RECOMPUTE_CSUM);
-    if (sum)
-      failed |= l4_csum_replace(skb, sum, 0, difference, BPF_F_PSEUDO_HDR | zero);
-  }
-  __builtin_memcpy(from, to, 16);
-  return failed;
-}
-
-/* Replaces an address in the inner packet of an ICMP error. */
-INLINE long rewrite_inner(struct __sk_buff *skb, struct packet *p, int source, const __u8 *to)
-{
-  __u8 *from = source ? p->inner_src : p->inner_dst;
-  long failed;
-  if (p->family == 4) {
-    /* The inner header's checksum takes away what the address adds, so the outer checksum stays the same. */
-    __be32 was = *(__be32 *)from, is = *(const __be32 *)to;
-    failed = l3_csum_replace(skb, p->inner + 10, was, is, 4);
-    failed |= skb_store(skb, p->inner + (source ? 12 : 16), &is, 4, 0);
-  } else {
-    __s64 difference = csum_diff(from, 16, to, 16, 0);
-    failed = skb_store(skb, p->inner + (source ? 8 : 24), to, 16, 0);
-    failed |= l4_csum_replace(skb, p->l4 + 2, 0, difference, 0);
-  }
-  __builtin_memcpy(from, to, 16);
-  return failed;
-}
-
-/* Lowers the TTL by one. Returns 0 if the packet must not travel on. */
-INLINE int decrement_ttl(struct __sk_buff *skb, struct packet *p)
-{
-  if (p->ttl <= 1)
-    return 0;
-  __u8 less = p->ttl - 1;
-  if (p->family == 6)
-    return !skb_store(skb, ETH_HLEN + 7, &less, 1, 0);
-  __be16 was = htons((__u16)(p->ttl << 8)), is = htons((__u16)(less << 8));
-  return !l3_csum_replace(skb, ETH_HLEN + 10, was, is, 2) && !skb_store(skb, ETH_HLEN + 8, &less, 1, 0);
+  parse_at(skb, p, ETH_HLEN);
 }

@@ -1,5 +1,5 @@
 /* The tables of the steering programs. crates/sys/src/steer/ has the same layout: change both together, and raise
- * LAYOUT in crates/sys/src/steer.rs.
+ * LAYOUT in crates/sys/src/steer.rs. Tables outlive daemons, so a new version adds tables and keeps these.
  *
  * An address has 16 bytes: IPv6, or IPv4 in the first four and then zeros. Ports in keys are in network order. */
 #pragma once
@@ -14,13 +14,13 @@ struct config {
   __u8 inside6[16];
   __u8 outside4[16]; /* zeros: there is none */
   __u8 outside6[16];
-  __u8 underlay[16];   /* this node's own address on the link; nobody outside may reach it */
+  __u8 underlay[16];   /* this node's own address on the link */
   __u64 machine;       /* the cookie of this machine's network namespace */
   __u32 nest_if;       /* the host's end of the nest's device */
   __u32 inner_if;      /* the nest's end, in its namespace */
   __u32 park_if;       /* where held packets wait */
   __u32 outside_if;    /* 0: this node is no gateway */
-  __u32 tunnel_if;     /* 0: all peers are on the link */
+  __u32 tunnel_if;     /* 0: there is no tunnel */
   __u16 self;          /* this node's hop */
   __u16 gateway;       /* the gateway's hop, or NOWHERE */
   __u16 slice_first;   /* ports are sliced from this one on */
@@ -151,3 +151,29 @@ struct {
   TYPE(key, __u32);
   TYPE(value, __u64);
 } counters SEC(".maps");
+
+/* What the programs must know about the machine's network: the only element of its table. */
+struct site {
+  __u8 source6[16];  /* the address from which the machine reaches the world by IPv6; zeros: it does not */
+  __u32 source6_if;  /* the device that has it */
+  __u32 link_if;     /* the device on the link between the nodes */
+  __u16 daemon_port; /* host order, as the next two */
+  __u16 spare_first; /* ports that the machine does not give out by itself */
+  __u16 spare_count;
+  __u16 pad;
+};
+
+struct {
+  UINT(type, BPF_MAP_TYPE_ARRAY);
+  UINT(max_entries, 1);
+  TYPE(key, __u32);
+  TYPE(value, struct site);
+} site_of SEC(".maps");
+
+/* The number in the last probe that came from each hop. */
+struct {
+  UINT(type, BPF_MAP_TYPE_ARRAY);
+  UINT(max_entries, 1024);
+  TYPE(key, __u32);
+  TYPE(value, __u64);
+} probes SEC(".maps");

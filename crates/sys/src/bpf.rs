@@ -2,6 +2,11 @@
 //!
 //! The sizes of a map's keys and values are read from the kernel, so no call reads or writes beyond its buffers.
 
+mod links;
+
+pub(crate) use links::{CONNECT4, CONNECT6, NETFILTER, attach_to_cgroup};
+pub use links::{Side, attach, attach_to_connect, attach_to_input, device_of};
+
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
@@ -13,14 +18,7 @@ const MAP_NEXT_KEY: u32 = 4;
 const PROGRAM_LOAD: u32 = 5;
 const OBJECT_INFO: u32 = 15;
 const TYPES_LOAD: u32 = 18;
-const LINK_CREATE: u32 = 28;
-
-const TCX_INGRESS: u32 = 46;
-const TCX_EGRESS: u32 = 47;
-const CONNECT4: u32 = 10;
-const CONNECT6: u32 = 11;
-/// Attaches a program in front of all others.
-const BEFORE: u32 = 1 << 3;
+const MAP_LOOKUP_BATCH: u32 = 24;
 
 /// The types of maps that have a value for each CPU: BPF_MAP_TYPE_PERCPU_HASH and the like.
 const PER_CPU: [u32; 3] = [5, 6, 10];
@@ -50,20 +48,7 @@ impl Map {
     /// Takes the descriptor of a map and reads its sizes.
     pub fn from_fd(fd: OwnedFd) -> io::Result<Map> {
         // The beginning of struct bpf_map_info: type, id, key_size, value_size, max_entries, map_flags.
-        let mut info = [0u32; 6];
-        #[repr(C)]
-        struct Info {
-            fd: u32,
-            length: u32,
-            info: u64,
-        }
-        let mut attr = Info {
-            fd: fd.as_raw_fd() as u32,
-            length: size_of_val(&info) as u32,
-            info: info.as_mut_ptr() as u64,
-        };
-        // SAFETY: the kernel writes at most `length` bytes to `info`, which lives until after the call.
-        unsafe { call(OBJECT_INFO, &mut attr) }?;
+        let info = info(fd.as_fd())?;
         let (kind, key, value) = (info[0], info[2] as usize, info[3] as usize);
         let value = if PER_CPU.contains(&kind) {
             value.next_multiple_of(8) * possible_processors()?
@@ -71,6 +56,12 @@ impl Map {
             value
         };
         Ok(Map { fd, key, value })
+    }
+
+    /// Makes an empty map, from the first fields of `bpf_attr`: type, key size, value size, most entries and flags.
+    pub(crate) fn make(mut definition: [u32; 5]) -> io::Result<Map> {
+        // SAFETY: the array has no pointers. The result is a new descriptor.
+        Map::from_fd(unsafe { OwnedFd::from_raw_fd(call(MAP_CREATE, &mut definition)? as i32) })
     }
 
     /// Makes a map with eight bytes for each socket (BPF_MAP_TYPE_SK_STORAGE). Its keys are descriptors of the caller.
@@ -151,6 +142,35 @@ impl Map {
         Ok(keys.into_iter().collect())
     }
 
+    /// Shows each key of a hash map with its value. It takes one system call for thousands of them.
+    pub fn for_each(&self, mut show: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+        const AT_ONCE: usize = 2048;
+        let (mut keys, mut values) = (vec![0u8; AT_ONCE * self.key], vec![0u8; AT_ONCE * self.value]);
+        let mut place = 0u32;
+        let mut is_first = true;
+        loop {
+            let at = &raw mut place as u64;
+            let count_and_map = AT_ONCE as u64 | (self.fd.as_raw_fd() as u64) << 32;
+            let (keys_at, values_at) = (keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64);
+            let mut attr = [if is_first { 0 } else { at }, at, keys_at, values_at, count_and_map];
+            // SAFETY: the kernel writes at most `AT_ONCE` keys and values of the sizes it has told, and its place in the
+            // map, which has four bytes.
+            let is_last = match unsafe { call(MAP_LOOKUP_BATCH, &mut attr) } {
+                Ok(_) => false,
+                Err(e) if e.raw_os_error() == Some(libc::ENOENT) => true,
+                Err(e) => return Err(e),
+            };
+            let pairs = keys.chunks(self.key).zip(values.chunks(self.value));
+            pairs
+                .take(attr[4] as u32 as usize)
+                .for_each(|(key, value)| show(key, value));
+            if is_last {
+                return Ok(());
+            }
+            is_first = false;
+        }
+    }
+
     fn element(&self, key: &[u8], value_or_next: u64, flags: u64) -> Element {
         Element {
             fd: self.fd.as_raw_fd() as u32,
@@ -180,6 +200,17 @@ pub struct Instruction {
     pub offset: i16,
     /// The constant operand.
     pub immediate: i32,
+}
+
+impl From<&aya_obj::generated::bpf_insn> for Instruction {
+    fn from(parsed: &aya_obj::generated::bpf_insn) -> Instruction {
+        Instruction {
+            code: parsed.code,
+            registers: parsed.dst_reg() | parsed.src_reg() << 4,
+            offset: parsed.off,
+            immediate: parsed.imm,
+        }
+    }
 }
 
 /// Loads a program that sees packets (BPF_PROG_TYPE_SCHED_CLS). Its licence is GPL, as some kernel functions demand.
@@ -244,55 +275,23 @@ pub(crate) fn load(name: &str, kind: u32, hook: u32, instructions: &[Instruction
     }
 }
 
-/// The direction of the packets that a program sees.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
-    /// Packets that the device receives.
-    Ingress,
-    /// Packets that the device sends.
-    Egress,
-}
-
-/// Attaches a program to a device of the calling thread's network namespace, in front of all others. It stays until the
-/// last copy of the returned descriptor is closed or the device is removed.
-pub fn attach(program: BorrowedFd<'_>, device: u32, side: Side) -> io::Result<OwnedFd> {
+/// The first words of what the kernel tells of a map or a link.
+fn info(object: BorrowedFd<'_>) -> io::Result<[u32; 6]> {
     #[repr(C)]
-    struct Link {
-        program: u32,
-        device: u32,
-        kind: u32,
-        flags: u32,
-        relative: u32,
-        pad: u32,
-        revision: u64,
+    struct Info {
+        fd: u32,
+        length: u32,
+        info: u64,
     }
-    let mut attr = Link {
-        program: program.as_raw_fd() as u32,
-        device,
-        kind: match side {
-            Side::Ingress => TCX_INGRESS,
-            Side::Egress => TCX_EGRESS,
-        },
-        flags: BEFORE,
-        relative: 0,
-        pad: 0,
-        revision: 0,
+    let mut info = [0u32; 6];
+    let mut attr = Info {
+        fd: object.as_raw_fd() as u32,
+        length: size_of_val(&info) as u32,
+        info: info.as_mut_ptr() as u64,
     };
-    // SAFETY: the structure has no pointers. The result is a new descriptor that nobody else has.
-    unsafe { call(LINK_CREATE, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd as i32)) }
-}
-
-/// Attaches a program to connect(2) of all processes in a control group and below it, for IPv4 or IPv6 sockets. It
-/// stays until the last copy of the returned descriptor is closed.
-pub fn attach_to_connect(program: BorrowedFd<'_>, cgroup: BorrowedFd<'_>, six: bool) -> io::Result<OwnedFd> {
-    attach_to_cgroup(program, cgroup, if six { CONNECT6 } else { CONNECT4 })
-}
-
-pub(crate) fn attach_to_cgroup(program: BorrowedFd<'_>, cgroup: BorrowedFd<'_>, hook: u32) -> io::Result<OwnedFd> {
-    // The program, the control group, the type of attachment and flags.
-    let mut attr = [program.as_raw_fd() as u32, cgroup.as_raw_fd() as u32, hook, 0];
-    // SAFETY: the array has no pointers. The result is a new descriptor that nobody else has.
-    unsafe { call(LINK_CREATE, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd as i32)) }
+    // SAFETY: the kernel writes at most `length` bytes to `info`, which lives until after the call.
+    unsafe { call(OBJECT_INFO, &mut attr) }?;
+    Ok(info)
 }
 
 /// Calls bpf(2).

@@ -1,8 +1,10 @@
 //! The network devices of the calling thread's network namespace. See getifaddrs(3).
 
 mod announcement;
+mod changes;
 
 pub use announcement::announce;
+pub use changes::Changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CStr;
@@ -22,6 +24,8 @@ pub struct Device {
     pub index: u32,
     /// The hardware address; zeros if the device has no Ethernet address.
     pub mac: [u8; 6],
+    /// Whether its packets have an Ethernet header. Those of WireGuard, for example, have none.
+    pub is_framed: bool,
     /// The IPv4 and IPv6 addresses of the device.
     pub addresses: Vec<IpAddr>,
     /// The longest packet that the device takes, in bytes.
@@ -44,6 +48,8 @@ pub fn devices() -> io::Result<Vec<Device>> {
         let item = unsafe { &*next };
         // SAFETY: each element has a name that ends in NUL.
         let name = unsafe { CStr::from_ptr(item.ifa_name) }.to_string_lossy().into_owned();
+        // An address with a label, such as eth0:1, is listed under that.
+        let name = name.split(':').next().unwrap_or_default().to_owned();
         let device = found.entry(name.clone()).or_default();
         device.name = name;
         device.is_up = item.ifa_flags & libc::IFF_UP as u32 != 0;
@@ -64,9 +70,30 @@ pub fn devices() -> io::Result<Vec<Device>> {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => continue,
             Err(error) => return Err(error),
         }
+        // A device without a hardware address is listed without its index.
+        if device.index == 0 {
+            let socket = rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::DGRAM, None)?;
+            match rustix::net::netdevice::name_to_index(&socket, &device.name) {
+                Ok(index) => device.index = index,
+                Err(rustix::io::Errno::NODEV) => continue,
+                Err(error) => return Err(error.into()),
+            }
+        }
         devices.push(device);
     }
     Ok(devices)
+}
+
+/// The address from which this network namespace would send to `to`. `None` if it has no route there.
+pub fn source_towards(to: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr = match to {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    // Connecting a datagram socket sends nothing.
+    let socket = std::net::UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((to, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Waits until packets pass through all devices that are up, to and from their addresses.
@@ -126,6 +153,7 @@ unsafe fn add_address(device: &mut Device, address: *const libc::sockaddr) {
             libc::AF_PACKET => {
                 let link = &*address.cast::<libc::sockaddr_ll>();
                 device.index = link.sll_ifindex as u32;
+                device.is_framed = [libc::ARPHRD_ETHER, libc::ARPHRD_LOOPBACK].contains(&link.sll_hatype);
                 if link.sll_halen == 6 {
                     device.mac.copy_from_slice(&link.sll_addr[..6]);
                 }

@@ -2,13 +2,17 @@
 //! expects.
 
 use dunlin_sys::steer::{self, Entry, Name};
-use std::os::fd::AsFd;
 use std::time::Duration;
 
 #[test]
 fn programs_pass_the_verifier_and_tables_return_what_was_set() {
-    let (programs, tables) = steer::load().unwrap();
-    assert_eq!(programs.fds().len(), steer::Programs::COUNT);
+    let tables = steer::Tables::complete(Vec::new(), true).unwrap();
+    for has_portals in [false, true] {
+        let programs = steer::Programs::of(&tables, has_portals).unwrap();
+        for program in steer::Program::ALL {
+            programs.load(program).unwrap();
+        }
+    }
     let fds = tables.fds().into_iter().map(|fd| fd.try_clone_to_owned().unwrap());
     let same_tables = steer::Tables::from_fds(fds.collect()).unwrap();
     let port = Name {
@@ -39,5 +43,13 @@ fn programs_pass_the_verifier_and_tables_return_what_was_set() {
     assert!(same_tables.remove(&flow).unwrap() && !tables.remove(&flow).unwrap());
     assert_eq!(tables.learned().unwrap(), []);
     assert_eq!(tables.counters().unwrap(), steer::Counters::default());
-    assert!(programs.park_in.as_fd().try_clone_to_owned().is_ok());
+    // More than one system call lists.
+    let flows: Vec<_> = (1..5000).map(|port| (Name { port, ..flow }, port % 64)).collect();
+    flows
+        .iter()
+        .for_each(|(flow, hop)| tables.set_portal(flow, *hop).unwrap());
+    assert_eq!(same_tables.portal(&flows[6].0).unwrap(), Some(7));
+    let mut listed = same_tables.portals(|_, _| true).unwrap();
+    listed.sort();
+    assert_eq!(listed, flows);
 }

@@ -2,6 +2,7 @@
 
 use super::{Row, Status};
 use dunlin_node::config::NodeConfig;
+use dunlin_node::network::edge::outside::Outside;
 use dunlin_sys::links;
 use std::net::IpAddr;
 use std::path::Path;
@@ -12,7 +13,15 @@ pub fn row(config: &Path) -> Option<Row> {
     let config = NodeConfig::load(config).ok()?;
     let network = config.network.as_ref()?;
     let name = network.outside_device_of(&config.name)?;
+    // `dunlin gateway set` has checked what it has set.
+    Outside::load(&config, network).ok().filter(|set| !set.is_commanded())?;
     let device = links::devices().ok()?.into_iter().find(|device| device.name == name);
+    if device.is_some() && network.manages_outside() {
+        return Some(Row {
+            found: format!("dunlin gives it to {name} while this node is the gateway"),
+            ..row_for(name, Some(Vec::new()))
+        });
+    }
     let unanswered = device.as_ref().map(|device| network.unanswered(&device.addresses));
     Some(row_for(name, unanswered))
 }

@@ -1,7 +1,7 @@
 //! Changes the table of members by a vote.
 
 use super::{Admission, GetMembers, MembersAre};
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, Tunnel};
 use crate::failure::{failure, unreachable};
 use crate::peers::{LOOK_WITHIN, PeerError, Request, Services};
 use dunlin_cluster::views::{successor, voters};
@@ -251,7 +251,10 @@ fn place_of(request: &Admit, members: &[ClusterNode], config: &NodeConfig) -> Re
         let message = format!("node {} has the address {}", node.name, node.address);
         return refused(message, "choose another address by --listen");
     }
-    let tunnels = config.network.as_ref().is_some_and(|network| network.tunnel);
+    let tunnels = config
+        .network
+        .as_ref()
+        .is_some_and(|network| network.tunnel == Tunnel::Always);
     if tunnels && (!request.address.is_ipv4() || request.address.port() != config.listen.port()) {
         let message = format!("{} does not fit `tunnel = true`", request.address);
         return refused(message, "all nodes listen on IPv4, at the same port");

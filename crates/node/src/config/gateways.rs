@@ -36,10 +36,21 @@ impl From<Gateways> for Written {
     }
 }
 
+impl FromIterator<String> for Gateways {
+    fn from_iter<T: IntoIterator<Item = String>>(names: T) -> Gateways {
+        Gateways(names.into_iter().collect())
+    }
+}
+
 impl Gateways {
     /// One node that is always the gateway.
     pub fn only(name: &str) -> Gateways {
         Gateways(vec![name.into()])
+    }
+
+    /// Their names, the preferred one first.
+    pub fn names(&self) -> &[String] {
+        &self.0
     }
 
     /// Whether there is no gateway.

@@ -21,7 +21,7 @@ pub struct NetworkConfig {
     #[serde(default, skip_serializing_if = "Gateways::is_empty")]
     pub gateway: Gateways,
     /// The outside address, by which the world reaches the programs. The gateway's device must have it in addition to
-    /// its own addresses. If `gateway` has several nodes, dunlin gives it to the device. The value must be the same on
+    /// its own addresses. With several gateways or `node_addresses`, dunlin gives it to the device. The value must be the same on
     /// every node.
     #[serde(default)]
     pub outside: Option<Ipv4Addr>,
@@ -31,16 +31,80 @@ pub struct NetworkConfig {
     /// On each node that may be the gateway: the name of its network device to the world.
     #[serde(default)]
     pub outside_device: Option<String>,
-    /// Set this if the nodes do not share an Ethernet link. Packets between nests then travel in VXLAN, over UDP and
-    /// IPv4, at the port number of `listen`. That number, and this value, must be the same on every node.
+    /// Whether packets between nests travel in VXLAN, over UDP and IPv4, at the port number of `listen`. That number, and
+    /// this value, must be the same on every node.
     #[serde(default)]
-    pub tunnel: bool,
+    pub tunnel: Tunnel,
+    /// Whether programs use the addresses of the machines: clients reach what listens in a nest at the address of any
+    /// node, and programs reach what their machine reaches. The value must be the same on every node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub node_addresses: bool,
     /// The MTU of packets to the world, in bytes.
     #[serde(default = "default_outside_mtu")]
     pub outside_mtu: u32,
 }
 
+/// When packets between nests travel in a tunnel. In the file it is `false`, `true` or `"auto"`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "toml::Value", into = "toml::Value")]
+pub enum Tunnel {
+    /// The nodes share an Ethernet link.
+    #[default]
+    Never,
+    /// They share none.
+    Always,
+    /// To each node that frames do not reach.
+    Auto,
+}
+
+impl TryFrom<toml::Value> for Tunnel {
+    type Error = String;
+
+    fn try_from(value: toml::Value) -> Result<Tunnel, String> {
+        match (value.as_bool(), value.as_str()) {
+            (Some(false), _) => Ok(Tunnel::Never),
+            (Some(true), _) => Ok(Tunnel::Always),
+            (None, Some("auto")) => Ok(Tunnel::Auto),
+            (None, _) => Err(format!("`tunnel` is true, false or \"auto\", not {value}")),
+        }
+    }
+}
+
+impl From<Tunnel> for toml::Value {
+    fn from(tunnel: Tunnel) -> toml::Value {
+        match tunnel {
+            Tunnel::Never => false.into(),
+            Tunnel::Always => true.into(),
+            Tunnel::Auto => "auto".into(),
+        }
+    }
+}
+
 impl NetworkConfig {
+    /// The network of a new cluster.
+    pub fn founding() -> NetworkConfig {
+        NetworkConfig {
+            tunnel: Tunnel::Auto,
+            node_addresses: true,
+            ..NetworkConfig::inside_only()
+        }
+    }
+
+    /// What the network of this configuration lets others reach, for the person who founds or joins a cluster.
+    pub fn exposure(&self) -> Option<&'static str> {
+        self.node_addresses.then_some(
+            "a server that any user starts by `dunlin run` is reachable at every address of every node, unless it listens on \
+             localhost only, the machine uses the port itself, or the machine's firewall refuses the client\n\
+             programs reach what their machine reaches; its firewall's rules for outgoing packets do not apply to them\n\
+             hint: `node_addresses = false` in the configuration of every node closes both",
+        )
+    }
+
+    /// Whether dunlin gives the outside address to the gateway's device. Otherwise the machine's owner does.
+    pub fn manages_outside(&self) -> bool {
+        self.node_addresses || self.gateway.are_several()
+    }
+
     /// A network that programs see, without a way to the world.
     pub fn inside_only() -> NetworkConfig {
         NetworkConfig {
@@ -51,7 +115,8 @@ impl NetworkConfig {
             outside: None,
             outside6: None,
             outside_device: None,
-            tunnel: false,
+            tunnel: Tunnel::Never,
+            node_addresses: false,
             outside_mtu: default_outside_mtu(),
         }
     }
@@ -81,7 +146,7 @@ impl NetworkConfig {
                 self.first_port, config.modulus
             ));
         }
-        if self.tunnel && !config.listen.is_ipv4() {
+        if self.tunnel == Tunnel::Always && !config.listen.is_ipv4() {
             return Err("tunnel = true needs an IPv4 address in `listen`".into());
         }
         let special = |a: &IpAddr| a.is_unspecified() || a.is_loopback() || a.is_multicast();

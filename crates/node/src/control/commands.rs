@@ -10,6 +10,7 @@ use crate::control::membership;
 use crate::control::moving::{self, Tell};
 use crate::directory::Place;
 use crate::failure::{failure, named_node, nest_failure, no_process, unreachable};
+use crate::network::edge::paths;
 use crate::node::Node;
 use crate::peers::{self, Services};
 use crate::processes::exits::Seen;
@@ -59,6 +60,8 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             .map_err(nest_failure),
         Request::Voting => Ok(voting(node)),
         Request::Unwatched => Ok(Reply::Unwatched(node.admission.unwatched())),
+        Request::Paths => Ok(Reply::Paths(paths::all(&node.edge, &node.directory.peers))),
+        Request::SetOutside(wanted) => gateway::set(node, caller, wanted),
         Request::Status => node.status(true).map(Reply::Status).map_err(nest_failure),
         Request::Kill { pid, signal } => {
             signals::send(&node.signals, *pid, Sent::bare(*signal, caller)).map(|()| Reply::Done)
@@ -96,6 +99,8 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         | Request::Nodes
         | Request::Voting
         | Request::Unwatched
+        | Request::Paths
+        | Request::SetOutside(_)
         | Request::Events { .. }
         | Request::Status
         | Request::Token

@@ -1,29 +1,48 @@
-//! Shows the gateway's table for `dunlin gateway`.
+//! Shows the gateway's table for `dunlin gateway`, and sets the outside address.
 //!
-//! Every user may see it. It tells only which node has a socket, and everybody can find out open ports by connecting.
+//! Every user may see the table. It tells only which node has a socket, and everybody can find out open ports by connecting.
 
-use crate::failure::failure;
-use crate::network::edge::Entry;
+use crate::control::balancing::only_root;
+use crate::failure::{failure, named_node};
+use crate::network::edge::{Entry, outside};
 use crate::node::Node;
-use dunlin_proto::control::{Failure, FailureKind, GatewayRow, Reply};
+use dunlin_proto::control::{Failure, FailureKind, GatewayRow, OutsideRequest, Reply};
 use dunlin_proto::endpoint::Family;
 use dunlin_proto::ids::Slot;
+use dunlin_proto::peer::Caller;
 
 /// How many entries are shown, in the order of their endpoints. More do not fit into an answer.
 const MAX_ROWS: usize = 20_000;
 
-/// The node that is the cluster's gateway. Fails if the configuration names none.
+/// The node whose table is shown: the gateway. Without one, that is this node if clients come in at every node.
 pub fn holder(node: &Node) -> Result<Slot, Failure> {
-    let network = node.config.network.as_ref();
-    let members = node.directory.peers.members.table();
-    let present = network.and_then(|network| network.gateway.present(&members));
-    present.ok_or_else(|| {
+    let here = node.edge.has_portals().then_some(node.directory.slot);
+    node.edge.gateway().or(here).ok_or_else(|| {
         failure(
             FailureKind::Invalid,
             "this cluster has no gateway",
-            Some("`gateway` in the [network] section of the nodes' configuration names one"),
+            Some("`dunlin gateway set ADDRESS` gives it an outside address"),
         )
     })
+}
+
+/// Gives the cluster an outside address, or takes it away.
+pub fn set(node: &Node, caller: Caller, wanted: &OutsideRequest) -> Result<Reply, Failure> {
+    only_root(caller, "the outside address leads to the programs of all users")?;
+    let peers = &node.directory.peers;
+    for name in &wanted.gateways {
+        named_node(peers, name)?;
+    }
+    outside::set(&node.edge, peers, wanted)?;
+    Ok(node.edge.gateway().map_or(Reply::Done, |gateway| Reply::Gateway {
+        node: peers.name(gateway),
+        outside: addresses(node),
+        rows: Vec::new(),
+    }))
+}
+
+fn addresses(node: &Node) -> Vec<String> {
+    node.edge.outside_addresses().iter().map(ToString::to_string).collect()
 }
 
 /// The table of this node, as a reply.
@@ -34,12 +53,9 @@ pub fn table(node: &Node) -> Result<Reply, Failure> {
         .map_err(|e| failure(FailureKind::Other, e.to_string(), None))?;
     entries.sort_by_key(|entry| entry.endpoint);
     entries.truncate(MAX_ROWS);
-    let network = node.config.network.as_ref();
-    let four = network.and_then(|network| network.outside).map(|a| a.to_string());
-    let six = network.and_then(|network| network.outside6).map(|a| a.to_string());
     Ok(Reply::Gateway {
         node: node.config.name.clone(),
-        outside: four.into_iter().chain(six).collect(),
+        outside: addresses(node),
         rows: entries.into_iter().map(|entry| row(node, &entry)).collect(),
     })
 }

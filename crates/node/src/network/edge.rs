@@ -16,18 +16,23 @@
 //! drops it, so no packet circulates.
 
 pub mod announce;
+mod attached;
 mod away;
 mod devices;
 mod door;
 pub mod gateway;
 mod holds;
+mod machine;
 mod open;
+pub mod outside;
 pub mod park;
+pub mod paths;
+mod portals;
 
-pub use devices::remove as remove_devices;
 pub use door::{Door, Entrance};
+pub use open::remove as remove_devices;
 
-use crate::config::Gateways;
+use crate::config::{NetworkConfig, NodeConfig};
 use crate::members::Membership;
 use announce::News;
 use away::AwayPorts;
@@ -37,12 +42,13 @@ use dunlin_nest::{Record, Shelf};
 use dunlin_proto::endpoint::{Endpoint, Family, Inside, Proto};
 use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_sys::links::Device;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::sockdiag::SockDiag;
 use dunlin_sys::socket::callers::Porter;
-use dunlin_sys::steer::{self, Counters, Hop, Name, Tables};
+use dunlin_sys::steer::{self, Counters, Name, Tables};
 use park::Park;
+use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -59,14 +65,20 @@ pub(crate) struct Inner {
     slices: Slices,
     store: Arc<dyn Store>,
     names: devices::Names,
+    config: NodeConfig,
+    network: NetworkConfig,
     /// The device on the link between the nodes.
-    link: Device,
-    /// The tunnel device, if the nodes do not share a link.
-    tunnel: Option<Device>,
+    link: Mutex<Device>,
+    /// The tunnel device, from the time when a path needs it.
+    tunnel: Mutex<Option<Device>>,
+    /// The programs on the devices. Locked while the edge follows a change of the machine.
+    attached: Mutex<attached::Attached>,
+    /// What is known of the path to each other node.
+    paths: Mutex<BTreeMap<Slot, paths::Path>>,
     members: Arc<Membership>,
-    gateway: Gateways,
-    /// The settings of the programs that steer packets.
-    settings: Mutex<steer::Config>,
+    outside: Mutex<outside::Outside>,
+    /// The settings of the programs that steer packets, without those that follow the machine and the members.
+    settings: steer::Config,
     tables: Tables,
     /// Locked for every change of the tables, because a change depends on what was there before.
     park: Mutex<Park>,
@@ -116,6 +128,9 @@ pub enum EdgeError {
     /// The address of this node on the link is not known yet.
     #[error("packets cannot be sent to {0}: it is not known on the link; hint: is its `dunlin node` running?")]
     UnknownNode(Slot),
+    /// A connection uses the address of a node, and this node's programs do not.
+    #[error("this node has no `node_addresses = true`; hint: give all nodes the same [network] section")]
+    NoPortals,
     /// A system call failed. Changes before that stay, and the operation can be repeated.
     #[error("{what}: {source}")]
     Kernel {
@@ -249,27 +264,7 @@ impl Edge {
 
     /// This node's MAC address on the link between the nodes, which peers need. `None` without a network.
     pub fn station(&self) -> Option<[u8; 6]> {
-        self.0.as_ref().map(|inner| inner.link.mac)
-    }
-
-    /// Sets the MAC address of a peer on the link, as the peer has told it.
-    pub fn neighbour(&self, slot: Slot, mac: [u8; 6]) -> Result<(), EdgeError> {
-        let inner = self.inner()?;
-        let address = inner.members.node(slot).map(|node| node.address.ip());
-        let hop = match (&inner.tunnel, address) {
-            (None, _) => Hop::Neighbour {
-                mac,
-                own_mac: inner.link.mac,
-                device: inner.link.index,
-            },
-            (Some(tunnel), Some(IpAddr::V4(address))) => Hop::Tunnel {
-                address,
-                mac: tunnel.mac,
-                device: tunnel.index,
-            },
-            (Some(_), _) => return Err(EdgeError::UnknownNode(slot)),
-        };
-        inner.tables.set_hop(slot.0, &hop).map_err(kernel("reaching", &slot))
+        self.0.as_ref().map(|inner| inner.mac())
     }
 
     /// Removes the entries of connections that were closed a while ago.
@@ -302,6 +297,10 @@ impl Edge {
 }
 
 impl Inner {
+    fn mac(&self) -> [u8; 6] {
+        lock(&self.link).mac
+    }
+
     /// The program that lets callers from other nodes into the queues of listening sockets. `None` if this kernel does
     /// not support it.
     fn porter(&self) -> Option<&Porter> {

@@ -2,6 +2,8 @@
 //!
 //! A [`Socket`] travels before the freeze, and a [`FrozenSocket`] during it.
 
+use dunlin_proto::endpoint::Endpoint;
+use dunlin_proto::ids::Slot;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -116,6 +118,9 @@ pub struct FrozenSocket {
     pub buffers: [u32; 3],
     /// The state of the connection and the data in its buffers.
     pub state: SocketState,
+    /// Its connections with the world, each with the node at whose address the peer sees it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub portals: Vec<(Endpoint, Slot)>,
 }
 
 /// The state of a socket's connection, with the data in its buffers.

@@ -260,16 +260,7 @@ fn instructions(assign: u32, secret: u64) -> io::Result<Vec<Instruction>> {
     const PSEUDO_KERNEL_FUNCTION: u8 = 2;
     let object = aya_obj::Object::parse(OBJECT).map_err(io::Error::other)?;
     let function = object.functions.values().next().expect("the object has one");
-    let mut all: Vec<Instruction> = function
-        .instructions
-        .iter()
-        .map(|i| Instruction {
-            code: i.code,
-            registers: i.dst_reg() | i.src_reg() << 4,
-            offset: i.off,
-            immediate: i.imm,
-        })
-        .collect();
+    let mut all: Vec<Instruction> = function.instructions.iter().map(Instruction::from).collect();
     let mut placed = (0, 0);
     for at in 0..all.len() {
         if all[at].code == CALL && all[at].immediate == ASSIGN_PLACE {

@@ -21,7 +21,7 @@ pub struct Config {
     pub inside: (Ipv4Addr, Ipv6Addr),
     /// The addresses by which the world reaches the cluster, if it has any.
     pub outside: (Option<Ipv4Addr>, Option<Ipv6Addr>),
-    /// The node's own address on the link. Nobody outside may reach it.
+    /// The node's own address on the link.
     pub underlay: IpAddr,
     /// The cookie of the machine's network namespace, see [`crate::namespace::network_cookie`].
     pub machine: u64,
@@ -45,6 +45,21 @@ pub struct Config {
     pub slice_width: u16,
     /// The number of slices.
     pub slices: u16,
+}
+
+/// What the programs must know about the machine's network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Site {
+    /// The address from which the machine reaches the world by IPv6, and the index of its device.
+    pub source6: Option<(Ipv6Addr, u32)>,
+    /// The index of the device on the link between the nodes.
+    pub link_if: u32,
+    /// The port on which the daemon listens for its peers.
+    pub daemon_port: u16,
+    /// The first of the ports from which programs' connections leave the machine.
+    pub spare_first: u16,
+    /// The number of those ports.
+    pub spare_count: u16,
 }
 
 /// The way to reach a hop.
@@ -169,7 +184,7 @@ pub(super) fn address(address: IpAddr) -> [u8; 16] {
     }
 }
 
-fn family(six: bool) -> u8 {
+pub(super) fn family(six: bool) -> u8 {
     if six { 6 } else { 4 }
 }
 

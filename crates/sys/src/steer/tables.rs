@@ -1,16 +1,19 @@
 //! The tables that the programs at the edge share.
 
-use super::entries::{Config, Counters, Entry, Hop, Name, address, flow_key, parse_flow, parse_port, port_key, u64_at};
+use super::entries::{
+    Config, Counters, Entry, Hop, Name, Site, address, flow_key, parse_flow, parse_port, port_key, u64_at,
+};
 use crate::bpf::Map;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The key of the only element of the table `config_of`.
+/// The key of the only element of the tables `config_of` and `site_of`.
 const CONFIG_KEY: [u8; 4] = [0; 4];
 
-/// The names of the tables, in the order of [`Tables::fds`].
-pub(super) const NAMES: [&str; 8] = [
+/// The names of the tables, in the order of [`Tables::fds`]. New ones are added at the end.
+pub(super) const NAMES: [&str; 16] = [
     "config_of",
     "hops",
     "stations",
@@ -19,6 +22,14 @@ pub(super) const NAMES: [&str; 8] = [
     "ports",
     "fragments",
     "counters",
+    "site_of",
+    "probes",
+    "called",
+    "dialled",
+    "knocks",
+    "portals",
+    "pieces",
+    "addresses",
 ];
 
 /// The tables that all programs of one edge share.
@@ -32,6 +43,14 @@ pub struct Tables {
     ports: Map,
     fragments: Map,
     counters: Map,
+    site: Map,
+    pub(super) probes: Map,
+    called: Map,
+    dialled: Map,
+    knocks: Map,
+    pub(super) portals: Map,
+    pieces: Map,
+    pub(super) addresses: Map,
     /// Whether the programs know that the table `flows` has entries. Before that they do not look into it.
     flows_enabled: AtomicBool,
 }
@@ -48,6 +67,14 @@ impl Tables {
             &self.ports,
             &self.fragments,
             &self.counters,
+            &self.site,
+            &self.probes,
+            &self.called,
+            &self.dialled,
+            &self.knocks,
+            &self.portals,
+            &self.pieces,
+            &self.addresses,
         ];
         all.into_iter().map(AsFd::as_fd).collect()
     }
@@ -55,55 +82,60 @@ impl Tables {
     /// The number of tables.
     pub const COUNT: usize = NAMES.len();
 
+    /// The number of tables in front of those that only portals use.
+    pub const BEFORE_PORTALS: usize = 10;
+
     /// Takes the descriptors in the order of [`Tables::fds`].
     pub fn from_fds(fds: Vec<OwnedFd>) -> io::Result<Tables> {
-        let maps = fds.into_iter().map(Map::from_fd).collect::<io::Result<Vec<Map>>>()?;
-        let wrong = |_| io::Error::from(io::ErrorKind::InvalidData);
-        let [config, hops, stations, flows, learned, ports, fragments, counters]: [Map; 8] =
-            maps.try_into().map_err(wrong)?;
+        let mut fds = fds.into_iter();
+        let mut next = || Map::from_fd(fds.next().ok_or(io::ErrorKind::InvalidData)?);
         Ok(Tables {
-            config,
-            hops,
-            stations,
-            flows,
-            learned,
-            ports,
-            fragments,
-            counters,
+            config: next()?,
+            hops: next()?,
+            stations: next()?,
+            flows: next()?,
+            learned: next()?,
+            ports: next()?,
+            fragments: next()?,
+            counters: next()?,
+            site: next()?,
+            probes: next()?,
+            called: next()?,
+            dialled: next()?,
+            knocks: next()?,
+            portals: next()?,
+            pieces: next()?,
+            addresses: next()?,
             flows_enabled: AtomicBool::new(false),
         })
     }
 
+    /// Writes what the programs must know about the machine's network.
+    pub fn set_site(&self, site: &Site) -> io::Result<()> {
+        let (source6, source6_if) = site
+            .source6
+            .map_or(([0; 16], 0), |(address, device)| (address.octets(), device));
+        let mut value = source6.to_vec();
+        value.extend([source6_if, site.link_if].iter().flat_map(|d| d.to_ne_bytes()));
+        let numbers = [site.daemon_port, site.spare_first, site.spare_count, 0];
+        value.extend(numbers.iter().flat_map(|n| n.to_ne_bytes()));
+        self.site.set(&CONFIG_KEY, &value)
+    }
+
     /// Writes the configuration that the programs read.
     pub fn configure(&self, config: &Config) -> io::Result<()> {
-        let mut value = Vec::new();
-        value.extend(address(config.inside.0.into()));
-        value.extend(address(config.inside.1.into()));
-        value.extend(config.outside.0.map_or([0; 16], |a| address(a.into())));
-        value.extend(config.outside.1.map_or([0; 16], |a| address(a.into())));
-        value.extend(address(config.underlay));
-        value.extend(config.machine.to_ne_bytes());
-        let devices = [
-            config.nest_if,
-            config.inner_if,
-            config.park_if,
-            config.outside_if,
-            config.tunnel_if,
-        ];
-        value.extend(devices.iter().flat_map(|d| d.to_ne_bytes()));
-        let numbers = [
-            config.own,
-            config.gateway,
-            config.slice_first,
-            config.slice_width,
-            config.slices,
-        ];
-        value.extend(numbers.iter().flat_map(|n| n.to_ne_bytes()));
+        let mut value = config_bytes(config);
         let flows = !self.flows.keys()?.is_empty();
         value.extend(u16::from(flows).to_ne_bytes());
         self.config.set(&CONFIG_KEY, &value)?;
         self.flows_enabled.store(flows, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Whether the programs have this configuration.
+    pub fn is_configured(&self, config: &Config) -> io::Result<bool> {
+        let value = self.config.get(&CONFIG_KEY)?;
+        Ok(value.is_some_and(|value| value.starts_with(&config_bytes(config))))
     }
 
     /// Tells the programs to look into the table `flows` from now on.
@@ -118,21 +150,31 @@ impl Tables {
         Ok(())
     }
 
-    /// Sets the way to a hop. Packets from that address are then taken to be from this hop.
+    /// Sets the way to a hop.
     pub fn set_hop(&self, number: u16, hop: &Hop) -> io::Result<()> {
-        let (mac, own_mac, device, tunnel, station) = match *hop {
-            Hop::Neighbour { mac, own_mac, device } => (mac, own_mac, device, 0, mac),
-            Hop::Tunnel { address, mac, device } => {
-                let host = u32::from(address);
-                let mut station = [0xff; 6];
-                station[2..].copy_from_slice(&host.to_ne_bytes());
-                (mac, mac, device, host, station)
-            }
+        let (mac, own_mac, device, tunnel) = match *hop {
+            Hop::Neighbour { mac, own_mac, device } => (mac, own_mac, device, 0),
+            Hop::Tunnel { address, mac, device } => (mac, mac, device, u32::from(address)),
         };
-        let key = u32::from(number).to_ne_bytes();
         let value = [&mac[..], &own_mac, &device.to_ne_bytes(), &tunnel.to_ne_bytes()].concat();
-        self.stations.set(&[&station[..], &[0, 0]].concat(), &key)?;
-        self.hops.set(&key, &value)
+        self.hops.set(&u32::from(number).to_ne_bytes(), &value)
+    }
+
+    /// Whether the way to a hop is a tunnel.
+    pub fn is_tunnelled(&self, number: u16) -> io::Result<bool> {
+        let value = self.hops.get(&u32::from(number).to_ne_bytes())?;
+        Ok(value.is_some_and(|value| value[16..] != [0; 4]))
+    }
+
+    /// Takes frames from this hardware address, and tunnels from this address, to be from a hop.
+    pub fn set_station(&self, number: u16, mac: [u8; 6], address: IpAddr) -> io::Result<()> {
+        let hop = u32::from(number).to_ne_bytes();
+        if mac != [0; 6] {
+            self.stations.set(&[&mac[..], &[0, 0]].concat(), &hop)?;
+        }
+        let IpAddr::V4(address) = address else { return Ok(()) };
+        let key = [&[0xff, 0xff][..], &u32::from(address).to_ne_bytes(), &[0, 0]].concat();
+        self.stations.set(&key, &hop)
     }
 
     /// The entry that was set for an endpoint, if there is one.
@@ -208,6 +250,34 @@ impl Tables {
             None => (&self.ports, port_key(name)),
         }
     }
+}
+
+/// `struct config` without its last field.
+fn config_bytes(config: &Config) -> Vec<u8> {
+    let mut value = Vec::new();
+    value.extend(address(config.inside.0.into()));
+    value.extend(address(config.inside.1.into()));
+    value.extend(config.outside.0.map_or([0; 16], |a| address(a.into())));
+    value.extend(config.outside.1.map_or([0; 16], |a| address(a.into())));
+    value.extend(address(config.underlay));
+    value.extend(config.machine.to_ne_bytes());
+    let devices = [
+        config.nest_if,
+        config.inner_if,
+        config.park_if,
+        config.outside_if,
+        config.tunnel_if,
+    ];
+    value.extend(devices.iter().flat_map(|d| d.to_ne_bytes()));
+    let numbers = [
+        config.own,
+        config.gateway,
+        config.slice_first,
+        config.slice_width,
+        config.slices,
+    ];
+    value.extend(numbers.iter().flat_map(|n| n.to_ne_bytes()));
+    value
 }
 
 fn list(table: &Map, parse: impl Fn(&[u8]) -> Option<Name>) -> io::Result<Vec<(Name, Entry)>> {

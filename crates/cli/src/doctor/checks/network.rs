@@ -4,10 +4,11 @@ use super::{Need, useful};
 use crate::doctor::Row;
 use dunlin_sys::bpf::{self, Side};
 use dunlin_sys::socket::callers::Porter;
+use dunlin_sys::steer::{Program, Programs, Tables};
 use dunlin_sys::tap::Tap;
-use dunlin_sys::{links, namespace, steer};
+use dunlin_sys::{links, namespace};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::process::Command;
 
 const WITHOUT: &str = "nests have a loopback device only: a daemon with a [network] section does not start";
@@ -38,8 +39,14 @@ pub fn all() -> Vec<Row> {
         "a program that has callers it does not accept is moved when it has accepted them",
         "Linux 6.9 or later with CONFIG_DEBUG_INFO_BTF and CONFIG_SYN_COOKIES; sysctl net.ipv4.tcp_syncookies=1",
     );
-    let rows = |needs: [Need; 4]| {
-        let attempts: [fn() -> io::Result<()>; 4] = [try_tap, try_veth, try_steering, try_porter];
+    let firewall = useful(
+        "firewall hook",
+        "the machine's firewall decides which clients reach the programs (a BPF program in netfilter)",
+        "with `node_addresses`, no client comes in at this machine",
+        "a kernel with CONFIG_NETFILTER_BPF_LINK and CONFIG_DEBUG_INFO_BTF",
+    );
+    let rows = |needs: [Need; 5]| {
+        let attempts: [fn() -> io::Result<()>; 5] = [try_tap, try_veth, try_steering, try_porter, try_firewall];
         let rows = needs.iter().zip(attempts).map(|(need, attempt)| {
             let space = namespace::new_network();
             let tried = space.and_then(|space| namespace::in_network(space.as_fd(), attempt));
@@ -47,7 +54,7 @@ pub fn all() -> Vec<Row> {
         });
         rows.collect()
     };
-    rows([tap, veth, steering, porter])
+    rows([tap, veth, steering, porter, firewall])
 }
 
 fn try_tap() -> io::Result<()> {
@@ -67,11 +74,20 @@ fn try_veth() -> io::Result<()> {
     }
 }
 
+/// Loads a program as a node with `node_addresses` does, but for small tables.
+fn load(program: Program) -> io::Result<OwnedFd> {
+    Programs::of(&Tables::complete(Vec::new(), false)?, true)?.load(program)
+}
+
+fn try_firewall() -> io::Result<()> {
+    bpf::attach_to_input(load(Program::Admit)?.as_fd(), false).map(drop)
+}
+
 fn try_steering() -> io::Result<()> {
-    let (programs, _tables) = steer::load()?;
+    let program = load(Program::DeviceIn)?;
     let devices = links::devices()?;
     let lo = devices.iter().find(|d| d.name == "lo").ok_or(io::ErrorKind::NotFound)?;
-    bpf::attach(programs.link_in.as_fd(), lo.index, Side::Ingress).map(drop)
+    bpf::attach(program.as_fd(), lo.index, Side::Ingress).map(drop)
 }
 
 fn try_porter() -> io::Result<()> {

@@ -144,7 +144,7 @@ fn keep_telling(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
         }
         let Some(peers) = peers.upgrade() else { return };
         let request = SocketsAre {
-            mac: inner.link.mac,
+            mac: inner.mac(),
             news: news.clone(),
         };
         match peers.ask(peer, &request) {

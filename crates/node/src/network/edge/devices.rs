@@ -20,7 +20,9 @@ pub const INNER: &str = "eth0";
 /// The number of the routing table with the route to the inside address.
 const TABLE: u32 = 99;
 /// The number of bytes that VXLAN adds to a packet: headers of Ethernet, IPv4, UDP and VXLAN.
-const TUNNEL_BYTES: u32 = 50;
+pub const TUNNEL_BYTES: u32 = 50;
+/// The largest MTU of an Ethernet device. That of the loopback device, for a cluster of one node, is larger.
+pub const MAX_MTU: u32 = 65535;
 /// How many packets can wait in the park.
 const PARKED_PACKETS: u32 = 16384;
 /// The MTU of the park. It is larger than that of any device from which packets come.
@@ -106,18 +108,45 @@ pub fn join_machine(names: &Names, own: Ipv4Addr, inside: Ipv4Addr) -> io::Resul
     ))
 }
 
-/// Makes the tunnel device. It serves all peers, because each packet says which one it is for. Returns the MTU.
-pub fn make_tunnel(names: &Names, port: u16, link: &Device) -> io::Result<u32> {
-    let (tunnel, mtu) = (&names.tunnel, link.mtu.saturating_sub(TUNNEL_BYTES));
-    if links::devices()?.iter().any(|d| d.name == *tunnel) {
-        ip(&format!("link del {tunnel}\n"))?;
-    }
+/// Makes the tunnel device. It serves all peers, because each packet says which one it is for.
+pub fn make_tunnel(names: &Names, port: u16, link: &Device) -> io::Result<Device> {
+    let (tunnel, mtu) = (&names.tunnel, link.mtu.min(MAX_MTU).saturating_sub(TUNNEL_BYTES));
+    remove_tunnel(names)?;
     ip(&format!(
         "link add name {tunnel} mtu {mtu} type vxlan external dstport {port}\n"
     ))?;
     quiet(tunnel)?;
     ip(&format!("link set {tunnel} arp off\nlink set {tunnel} up\n"))?;
-    Ok(mtu)
+    named(tunnel)
+}
+
+/// Deletes the tunnel device, if there is one.
+pub fn remove_tunnel(names: &Names) -> io::Result<()> {
+    match named(&names.tunnel) {
+        Ok(_) => ip(&format!("link del {}\n", names.tunnel)),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Gives the nest's device and its default routes another MTU.
+pub fn resize(names: &Names, nest: BorrowedFd<'_>, network: &NetworkConfig, mtu: u32) -> io::Result<()> {
+    ip(&format!("link set {} mtu {mtu}\n", names.nest))?;
+    let (a4, a6, outside) = (network.inside, network.inside6, network.outside_mtu.min(mtu));
+    let commands = format!(
+        "link set {INNER} mtu {mtu}\n-4 route replace default dev {INNER} src {a4} mtu {outside}\n\
+         -6 route replace default dev {INNER} src {a6} mtu {outside}\n"
+    );
+    namespace::in_network(nest, || ip(&commands))
+}
+
+/// Lets the programs ask the machine's IPv4 routes in the name of the park. No packet is forwarded by that: the program
+/// on the park takes them all.
+pub fn let_route(names: &Names) -> io::Result<()> {
+    let path = format!("/proc/sys/net/ipv4/conf/{}/forwarding", names.park);
+    match std::fs::read_to_string(&path)?.trim() {
+        "1" => Ok(()),
+        _ => std::fs::write(&path, "1"),
+    }
 }
 
 /// Deletes the devices of a node whose nest is gone.
@@ -142,8 +171,22 @@ pub fn remove(config: &NodeConfig) -> io::Result<()> {
 pub fn take(device: &str, address: IpAddr) -> io::Result<()> {
     ip(&match address {
         IpAddr::V4(address) => format!("addr replace {address}/32 dev {device}\n"),
-        IpAddr::V6(address) => format!("addr replace {address}/128 dev {device} nodad\n"),
+        // The machine does not choose a deprecated address for connections of its own.
+        IpAddr::V6(address) => format!("addr replace {address}/128 dev {device} nodad preferred_lft 0\n"),
     })
+}
+
+/// Takes the outside addresses that [`take`] has given from all devices. One that the machine's owner has given stays.
+pub fn take_back(addresses: &[IpAddr]) -> io::Result<()> {
+    for device in links::devices()? {
+        for address in addresses.iter().filter(|address| device.addresses.contains(address)) {
+            let length = if address.is_ipv4() { 32 } else { 128 };
+            if let Err(error) = ip(&format!("addr del {address}/{length} dev {}\n", device.name)) {
+                tracing::info!(%error, %address, device = device.name, "the address stays with the machine");
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Takes an outside address from a device, whatever the length of its prefix is.

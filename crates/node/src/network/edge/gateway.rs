@@ -1,4 +1,4 @@
-//! Gives the outside address to the present gateway, if several nodes may be it.
+//! Gives the outside address to the present gateway.
 //!
 //! The new gateway first asks all nodes for their connections with the world, because what the old one had learned is gone.
 //! Only then it takes the address, and tells the neighbours on the link. Until then the world's packets reach nobody, and TCP
@@ -7,14 +7,15 @@
 //! A gateway that is cut off from the other nodes gives the address up when it loses its lease, which is before another one
 //! takes it.
 
-use crate::config::{NetworkConfig, NodeConfig};
+use crate::config::NodeConfig;
 use crate::events::{Events, What};
 use crate::failure::nest_failure;
-use crate::network::edge::{Edge, devices, name};
+use crate::network::edge::{Edge, Inner, devices, name, outside, paths};
 use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
 use dunlin_nest::Nest;
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_sys::links::{self, Device};
+use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::IpAddr;
@@ -39,9 +40,11 @@ impl Request for ListFlows {
     type Reply = Vec<Endpoint>;
 }
 
-/// Registers the request that a new gateway sends.
+/// Registers the requests about the gateway and the paths between the nests.
 pub fn serve_peers(edge: &Edge, services: &mut Services) {
     if let Some(inner) = &edge.0 {
+        outside::serve_peers(inner, services);
+        paths::serve_peers(inner, services);
         services.add(inner, |inner, _, ListFlows| {
             flows(&Edge(Some(inner.clone()))).map_err(nest_failure)
         });
@@ -65,27 +68,19 @@ fn flows(edge: &Edge) -> io::Result<Vec<Endpoint>> {
     Ok(outside.map(flow).collect())
 }
 
-/// Starts the thread that takes and gives up the outside address. It does nothing unless this node may be the gateway, and
-/// others may, too.
+/// Starts the thread that takes and gives up the outside address, and the one that probes the paths to the other nests.
 pub fn start(
-    config: &Arc<NodeConfig>,
+    config: &NodeConfig,
     edge: &Edge,
     nest: &Nest,
     peers: &Arc<Peers>,
     events: &Arc<Events>,
 ) -> io::Result<()> {
-    let Some(network) = config.network.clone() else {
-        return Ok(());
-    };
-    let Some(device) = network.outside_device_of(&config.name).map(str::to_owned) else {
-        return Ok(());
-    };
-    if !network.gateway.are_several() {
-        return Ok(());
-    }
+    let Some(inner) = &edge.0 else { return Ok(()) };
+    paths::start(inner, peers)?;
     let keeper = Keeper {
-        network,
-        device,
+        name: config.name.clone(),
+        inner: inner.clone(),
         edge: edge.clone(),
         nest: nest.clone(),
         peers: Arc::downgrade(peers),
@@ -98,8 +93,8 @@ pub fn start(
 }
 
 struct Keeper {
-    network: NetworkConfig,
-    device: String,
+    name: String,
+    inner: Arc<Inner>,
     edge: Edge,
     nest: Nest,
     peers: Weak<Peers>,
@@ -110,7 +105,7 @@ impl Keeper {
     fn run(&self) {
         while let Some(peers) = self.peers.upgrade() {
             if let Err(error) = self.follow(&peers) {
-                tracing::warn!(%error, device = self.device, "the outside address is not where it should be");
+                tracing::warn!(%error, "the outside address is not where it should be");
             }
             drop(peers);
             thread::sleep(LOOK_EVERY);
@@ -118,28 +113,38 @@ impl Keeper {
     }
 
     fn follow(&self, peers: &Peers) -> io::Result<()> {
-        let device = devices::named(&self.device)?;
-        let lacks = self.network.unanswered(&device.addresses);
-        let gateway = self.network.gateway.present(&peers.members.table());
-        if gateway == Some(peers.own()) && !self.nest.is_fenced()? {
-            if !lacks.is_empty() {
-                self.learn_flows(peers);
-                lacks
-                    .iter()
-                    .try_for_each(|address| devices::take(&self.device, *address))?;
-                self.events.record(&What::Gateway);
-                return announce(&device, &lacks);
-            }
+        let outside = lock(&self.inner.outside).clone();
+        let members = peers.members.table();
+        let gateways = outside.gateways(&members);
+        if !outside.is_managed(&self.inner.network) || !gateways.contain(&self.name) {
             return Ok(());
         }
-        let has = self
-            .network
-            .outside_addresses()
-            .into_iter()
-            .filter(|address| !lacks.contains(address));
-        for address in has {
-            devices::give_up(&self.device, address)?;
-            self.events.record(&What::NoGateway);
+        let all = links::devices()?;
+        // The daemon has said so when the device went.
+        let Some(device) = self.inner.outside_device(&outside, &all) else {
+            return Ok(());
+        };
+        let addresses = outside.wanted.addresses.iter();
+        let (has, lacks): (Vec<IpAddr>, Vec<IpAddr>) = addresses.partition(|a| device.addresses.contains(a));
+        let is_relieved = gateways.are_several() && self.nest.is_fenced()?;
+        if gateways.present(&members) != Some(peers.own()) || is_relieved {
+            for address in has {
+                devices::give_up(&device.name, address)?;
+                self.events.record(&What::NoGateway);
+            }
+        } else if !lacks.is_empty() {
+            self.learn_flows(peers);
+            let present = lock(&self.inner.outside);
+            // Whoever has changed the setting meanwhile has taken its addresses back already.
+            if *present != outside {
+                return Ok(());
+            }
+            lacks
+                .iter()
+                .try_for_each(|address| devices::take(&device.name, *address))?;
+            drop(present);
+            self.events.record(&What::Gateway);
+            announce(device, &lacks)?;
         }
         Ok(())
     }
@@ -186,6 +191,6 @@ impl Edge {
             tracing::debug!(name = ?name(&entry.endpoint), node = %entry.node, "a socket has gone with its node");
             self.forget(entry.endpoint, entry.node)?;
         }
-        Ok(())
+        inner.forget_dead_portals(&members)
     }
 }

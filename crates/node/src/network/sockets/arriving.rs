@@ -121,6 +121,11 @@ impl Arriving {
         self.made.retain(|key, _| open_keys.contains(key));
         let news = frozen.iter().filter_map(|new| Some((new.key, new.changed.as_ref()?)));
         self.prepare(edge, network, news, common)?;
+        let portals = edge.set_portals(frozen.iter().flat_map(|new| &new.portals));
+        portals.map_err(|error| ArriveError {
+            what: "taking over connections with the world".into(),
+            source: io::Error::other(error),
+        })?;
         let Some(ways) = &mut self.ways else { return Ok(()) };
         let called =
             |new: &&FrozenSocket| matches!(&new.state, SocketState::Listening { callers, .. } if !callers.is_empty());

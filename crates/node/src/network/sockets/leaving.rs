@@ -185,7 +185,9 @@ impl Leaving {
                 }
             }
             if !changed {
-                for frozen in &mut frozen {
+                let mut portals = edge.portals(&self.held)?;
+                for (taken, frozen) in self.taken.iter().zip(&mut frozen) {
+                    frozen.portals = portals.remove(&taken.is.port).unwrap_or_default();
                     if let SocketState::Listening { callers, .. } = &mut frozen.state {
                         *callers = self.callers.of(frozen.key);
                     }

@@ -118,6 +118,7 @@ impl Taken {
             buffers: [send, receive, locked],
             changed: self.changed.clone(),
             state,
+            portals: Vec::new(),
         })
     }
 

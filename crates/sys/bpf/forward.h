@@ -1,0 +1,132 @@
+/* Brings a packet to the hop that has its endpoint. */
+#pragma once
+
+#include "lookup.h"
+#include "passages.h"
+#include "rewrite.h"
+
+INLINE int into_nest(struct __sk_buff *skb, const struct config *c, struct packet *p, enum from from)
+{
+  if (from == MACHINE)
+    return NEXT; /* the packet is leaving by the nest's device already */
+  if (has_portals() && from != NEST) {
+    __u16 portal = portal_named(p, p->dst);
+    note_portal(c, p, portal);
+    if (portal != NOWHERE && rewrite(skb, p, 0, inside(c, p)))
+      return drop(ODD);
+  }
+  if (skb->pkt_type != 0)
+    skb_change_type(skb, 0); /* PACKET_HOST: accept it, whatever its hardware address was */
+  return redirect_peer(c->nest_if, 0);
+}
+
+INLINE int send_to(struct __sk_buff *skb, const struct config *c, __u16 number)
+{
+  __u32 key = number;
+  struct hop *hop = map_lookup(&hops, &key);
+  if (!hop || !hop->ifindex)
+    return drop(UNREACHABLE);
+  if (hop->tunnel4) {
+    struct bpf_tunnel_key tunnel = {.tunnel_id = 7117, .remote_ipv4 = hop->tunnel4, .tunnel_ttl = 64};
+    tunnel.local_ipv4 = ntohl(*(const __be32 *)c->underlay); /* the peer knows this node by it */
+    if (set_tunnel_key(skb, &tunnel, sizeof tunnel, BPF_F_ZERO_CSUM_TX))
+      return drop(ODD);
+  }
+  void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
+  if (data + 12 <= end)
+    __builtin_memcpy(data, hop->to_mac, 12); /* to_mac and from_mac, which lie side by side */
+  else if (skb_store(skb, 0, hop->to_mac, 12, 0))
+    return drop(ODD);
+  return redirect(hop->ifindex, 0);
+}
+
+/* Sends a packet to a hop, or to the device where held packets wait. */
+INLINE int dispatch(struct __sk_buff *skb, const struct config *c, struct packet *p, __u16 hop, __u8 action, enum from from)
+{
+  if (action == HOLD && from != PARK) {
+    __u32 key = HELD;
+    __u64 *count = map_lookup(&counters, &key);
+    if (count)
+      (*count)++;
+    return redirect(c->park_if, 0);
+  }
+  if (hop == c->self)
+    return into_nest(skb, c, p, from);
+  /* A packet that runs in a circle must end. */
+  if (from == LINK && !decrement_ttl(skb, p))
+    return drop(LOOPED);
+  return send_to(skb, c, hop);
+}
+
+/* Sends a packet to the hop that has its endpoint on the inside address, and learns from it. */
+INLINE int steer(struct __sk_buff *skb, const struct config *c, struct packet *p, const struct flow_key *k, struct found *f, __u16 origin, enum from from)
+{
+  int opening = is_opening(p);
+  if (f->action == HOLD && from == PARK)
+    f->action = FORWARD;
+  account(skb, p, f);
+  if (opening && f->action == FORWARD) {
+    if (f->via != FLOW)
+      learn(k, f->hop, BPF_ANY);
+    if (origin != NOWHERE && same(p->src, inside(c, p)))
+      learn_source(c, p, origin);
+  }
+  if (p->first) {
+    struct fragment_key name;
+    fragment_name(p, 1, &name);
+    struct fragment first = {.hop = f->hop, .action = f->action};
+    map_update(&fragments, &name, &first, BPF_ANY);
+  }
+  return dispatch(skb, c, p, f->hop, f->action, from);
+}
+
+/* Sends a later fragment after the first one. */
+INLINE int follow_first(struct __sk_buff *skb, const struct config *c, struct packet *p, enum from from)
+{
+  struct fragment_key name;
+  fragment_name(p, 1, &name);
+  struct fragment *first = map_lookup(&fragments, &name);
+  if (!first)
+    return drop(FRAGMENT);
+  return dispatch(skb, c, p, first->hop, first->action, from);
+}
+
+/* Handles a packet to the inside address. */
+INLINE int to_inside(struct __sk_buff *skb, const struct config *c, struct packet *p, __u16 origin, enum from from)
+{
+  if (p->kind == LATER)
+    return follow_first(skb, c, p, from);
+  if (p->kind == PING || p->kind == OTHER)
+    return into_nest(skb, c, p, from);
+  struct flow_key k;
+  struct found f;
+  destination(p, &k);
+  find(c, &k, is_opening(p), &f);
+  return steer(skb, c, p, &k, &f, origin, from);
+}
+
+INLINE int is_unicast(const struct packet *p)
+{
+  if (p->family == 4)
+    return p->dst[0] && p->dst[0] < 224 && p->dst[0] != 127;
+  return p->dst[0] != 0xff && !(p->dst[0] == 0xfe && (p->dst[1] & 0xc0) == 0x80);
+}
+
+/* Makes the entry by which the answers of the world find the sender: for the first packet of a connection, or any
+ * datagram. */
+INLINE void learn_way_back(const struct config *c, const struct packet *p, __u16 origin)
+{
+  int tcp = p->kind == PORTS && p->proto == IPPROTO_TCP;
+  if ((p->kind != PORTS && p->kind != PING) || (tcp && !(p->flags & (TCP_SYN | TCP_FIN | TCP_RST))))
+    return;
+  struct flow_key k;
+  struct found f;
+  int opening = is_opening(p);
+  source(p, &k);
+  find(c, &k, opening, &f);
+  int other = f.via < PORT || (f.via == LEARNED && f.hop != origin);
+  if (opening ? f.via != FLOW : !tcp && other)
+    learn(&k, origin, BPF_ANY);
+  else if (tcp && f.entry && f.via >= FLOW)
+    f.entry->seen |= p->flags & TCP_RST ? RESET : p->flags & TCP_FIN ? FIN_OUT : 0;
+}

@@ -1,0 +1,183 @@
+/* Finds the hop of an endpoint in the tables of steer.h, and learns from packets. */
+#pragma once
+
+#include "packet.h"
+#include "steer.h"
+
+/* Verdicts of tcx. NEXT: the packet goes on to the other programs of this device, then to the network stack. */
+enum { NEXT = -1, DROP = 2 };
+
+/* Where a packet comes from. */
+enum from { NEST, LINK, OUTSIDE, PARK, MACHINE };
+
+/* How the hop of an endpoint was found. */
+enum via { NOTHING, SLICE, PORT, FLOW, LEARNED };
+
+struct found {
+  struct entry *entry;
+  __u16 hop;
+  __u8 action;
+  __u8 via;
+};
+
+INLINE int drop(enum counter why)
+{
+  __u32 key = why;
+  __u64 *count = map_lookup(&counters, &key);
+  if (count)
+    (*count)++;
+  return DROP;
+}
+
+INLINE struct config *configuration(void)
+{
+  __u32 zero = 0;
+  return map_lookup(&config_of, &zero);
+}
+
+INLINE struct site *site(void)
+{
+  __u32 zero = 0;
+  return map_lookup(&site_of, &zero);
+}
+
+/* The key of a tunnel's sender in `stations`. No hardware address begins with ff:ff. */
+INLINE struct mac_key tunnel_station(__u32 address)
+{
+  struct mac_key sender = {.mac = {0xff, 0xff}};
+  __builtin_memcpy(sender.mac + 2, &address, 4);
+  return sender;
+}
+
+/* Whether another node listens on this address. */
+INLINE int is_peer(const struct packet *p, const __u8 *address)
+{
+  struct mac_key peer = tunnel_station(ntohl(*(const __be32 *)address));
+  return p->family == 4 && map_lookup(&stations, &peer);
+}
+
+INLINE const __u8 *inside(const struct config *c, const struct packet *p)
+{
+  return p->family == 4 ? c->inside4 : c->inside6;
+}
+
+INLINE const __u8 *outside(const struct config *c, const struct packet *p)
+{
+  return p->family == 4 ? c->outside4 : c->outside6;
+}
+
+INLINE int is_outside(const struct config *c, const struct packet *p, const __u8 *address)
+{
+  const __u8 *o = outside(c, p);
+  return same(o, address) && !is_zero(o);
+}
+
+/* The key of the endpoint that the packet is for. */
+INLINE void destination(const struct packet *p, struct flow_key *k)
+{
+  __builtin_memset(k, 0, sizeof *k);
+  k->proto = p->proto;
+  k->family = p->family;
+  if (p->kind == ERROR) {
+    k->port = p->sport;
+    k->peer_port = p->dport;
+    __builtin_memcpy(k->peer, p->inner_dst, 16);
+  } else {
+    k->port = p->dport;
+    k->peer_port = p->sport;
+    __builtin_memcpy(k->peer, p->src, 16);
+  }
+}
+
+/* The key of the endpoint that the packet comes from. */
+INLINE void source(const struct packet *p, struct flow_key *k)
+{
+  __builtin_memset(k, 0, sizeof *k);
+  k->proto = p->proto;
+  k->family = p->family;
+  k->port = p->sport;
+  k->peer_port = p->dport;
+  __builtin_memcpy(k->peer, p->dst, 16);
+}
+
+INLINE __u16 slice_of(const struct config *c, __be16 port)
+{
+  __u32 n = ntohs(port);
+  if (!c->slice_width || n < c->slice_first)
+    return NOWHERE;
+  __u32 slice = (n - (__u32)c->slice_first) / (__u32)c->slice_width;
+  return slice < c->slices ? slice : NOWHERE;
+}
+
+INLINE void take(struct found *f, struct entry *e, enum via via)
+{
+  f->entry = e;
+  f->hop = e->hop;
+  f->action = e->action;
+  f->via = via;
+}
+
+/* Finds the hop that has an endpoint. A segment that opens a connection ignores what was learned from an earlier
+ * one. A datagram is looked up by its port first: only datagrams whose port has no entry are learned. */
+INLINE void find(const struct config *c, const struct flow_key *k, int opening, struct found *f)
+{
+  struct entry *e;
+  int connections = k->proto == IPPROTO_TCP;
+  f->entry = 0;
+  f->action = FORWARD;
+  if (connections && !opening && (e = map_lookup(&learned, k)))
+    return take(f, e, LEARNED);
+  if (c->flows && (e = map_lookup(&flows, k)))
+    return take(f, e, FLOW);
+  struct port_key port = {k->proto, k->family, k->port};
+  if ((e = map_lookup(&ports, &port)))
+    return take(f, e, PORT);
+  if (!connections && (e = map_lookup(&learned, k)))
+    return take(f, e, LEARNED);
+  f->hop = slice_of(c, k->port);
+  f->via = SLICE;
+  if (f->hop == NOWHERE || k->proto == IPPROTO_ICMP || k->proto == ICMP6) {
+    f->hop = c->self;
+    f->via = NOTHING;
+  }
+}
+
+INLINE void learn(const struct flow_key *k, __u16 hop, __u64 how)
+{
+  struct entry e = {.hop = hop, .action = FORWARD, .used_ns = ktime_coarse()};
+  map_update(&learned, k, &e, how);
+}
+
+INLINE void account(struct __sk_buff *skb, const struct packet *p, struct found *f)
+{
+  struct entry *e = f->entry;
+  if (!e)
+    return;
+  __u32 segments = skb->gso_segs;
+  __sync_fetch_and_add(&e->packets, segments ? segments : 1);
+  __sync_fetch_and_add(&e->bytes, skb->len);
+  e->used_ns = ktime_coarse();
+  if (p->kind == PORTS && (p->flags & (TCP_FIN | TCP_RST)))
+    e->seen |= p->flags & TCP_RST ? RESET : FIN_IN;
+}
+
+/* Notes where the sender of a connection's first packet is, unless the tables lead there anyway. */
+INLINE void learn_source(const struct config *c, const struct packet *p, __u16 origin)
+{
+  struct flow_key k;
+  struct found f;
+  source(p, &k);
+  find(c, &k, 1, &f);
+  if (f.via != FLOW && f.hop != origin)
+    learn(&k, origin, BPF_ANY);
+}
+
+INLINE void fragment_name(const struct packet *p, int inwards, struct fragment_key *k)
+{
+  __builtin_memset(k, 0, sizeof *k);
+  __builtin_memcpy(k->src, p->src, 16);
+  k->id = p->fragment_id;
+  k->proto = p->proto;
+  k->family = p->family;
+  k->inwards = inwards;
+}

@@ -1,0 +1,252 @@
+/* A portal translates between the inside address and its machine's own addresses (passages.h).
+ *
+ * The machine comes first: a packet for which it has a socket is never taken. */
+#pragma once
+
+#include "firewall.h"
+#include "forward.h"
+
+#define LOOPBACK_IF 1
+/* How many ports are tried for a new connection. */
+#define TRIES 8
+
+/* BPF_FIB_LOOKUP_SKIP_NEIGH and BPF_FIB_LOOKUP_SRC, which older headers lack. */
+enum { WITHOUT_NEIGHBOUR = 1 << 2, WITH_SOURCE = 1 << 4 };
+
+static struct bpf_sock *(*const sk_lookup_udp)(void *, struct bpf_sock_tuple *, __u32 size, __u64 netns, __u64 flags) = (void *)BPF_FUNC_sk_lookup_udp;
+
+enum use { UNUSED, LISTENED, TAKEN };
+
+/* Whether a socket of the machine would get the packets of an outer key. */
+INLINE enum use use_by_machine(struct __sk_buff *skb, const struct passage_key *k)
+{
+  struct bpf_sock_tuple ends = {};
+  struct bpf_sock *socket;
+  __u32 size;
+  if (k->flow.family == 4) {
+    ends.ipv4.saddr = *(const __be32 *)k->flow.peer;
+    ends.ipv4.daddr = *(const __be32 *)k->address;
+    ends.ipv4.sport = k->flow.peer_port;
+    ends.ipv4.dport = k->flow.port;
+    size = sizeof ends.ipv4;
+  } else {
+    __builtin_memcpy(ends.ipv6.saddr, k->flow.peer, 16);
+    __builtin_memcpy(ends.ipv6.daddr, k->address, 16);
+    ends.ipv6.sport = k->flow.peer_port;
+    ends.ipv6.dport = k->flow.port;
+    size = sizeof ends.ipv6;
+  }
+  if (k->flow.proto == IPPROTO_UDP && (socket = sk_lookup_udp(skb, &ends, size, BPF_F_CURRENT_NETNS, 0))) {
+    sk_release(socket);
+    return TAKEN;
+  }
+  if (k->flow.proto != IPPROTO_TCP || !(socket = sk_lookup(skb, &ends, size, BPF_F_CURRENT_NETNS, 0)))
+    return UNUSED;
+  enum use use = socket->state == BPF_TCP_LISTEN ? LISTENED : TAKEN;
+  sk_release(socket);
+  return use;
+}
+
+/* Handles a packet that arrives at a device of the machine. It is the machine's, unless it belongs to a passage, or a
+ * program listens on its port. A connection whose passage was pushed out of the table knocks again. */
+INLINE int at_node_address(struct __sk_buff *skb, const struct config *c, struct packet *p, int bare)
+{
+  if (p->kind == PING || p->kind == OTHER || skb->pkt_type != 0 || !is_own(p, p->dst))
+    return NEXT;
+  if (p->kind == LATER) {
+    struct piece *first = piece_of(p, ARRIVING);
+    return first && same(first->address, p->dst) && !first->number ? to_second_look(skb, c, bare) : NEXT;
+  }
+  if (p->first) {
+    /* The number of an earlier packet may come again. */
+    struct fragment_key name;
+    fragment_name(p, ARRIVING, &name);
+    map_delete(&pieces, &name);
+  }
+  struct passage_key k;
+  struct passage *outer = 0;
+  outer_key(p, &k);
+  if (!is_opening(p) && !(outer = living(&dialled, &k)))
+    outer = living(&called, &k);
+  if (outer) {
+    if (use_by_machine(skb, &k) == TAKEN)
+      return NEXT;
+    if (p->kind == PORTS)
+      outer->ifindex = skb->ifindex;
+    note_piece(p, ARRIVING, p->dst, 0);
+    return to_second_look(skb, c, bare);
+  }
+  struct port_key port = {p->proto, p->family, p->dport};
+  if (p->kind != PORTS || !map_lookup(&ports, &port))
+    return NEXT;
+  /* A client with one of our own addresses would pass for a program or a machine of the cluster. */
+  int is_forged = same(p->src, inside(c, p)) || is_outside(c, p, p->src) || portal_named(p, p->src) != NOWHERE;
+  if (is_forged || use_by_machine(skb, &k) != UNUSED) {
+    map_delete(&knocks, &k);
+    return NEXT;
+  }
+  return knock(skb, c, &k, bare);
+}
+
+/* Steers a packet that `at_node_address` has taken or copied. */
+INLINE int from_portal(struct __sk_buff *skb, const struct config *c, struct packet *p)
+{
+  if (p->kind == LATER)
+    return name_portal(skb, p, 0, c->self) ? drop(ODD) : follow_first(skb, c, p, OUTSIDE);
+  struct passage_key k;
+  struct found f;
+  outer_key(p, &k);
+  struct passage *outer = is_opening(p) ? 0 : living(&dialled, &k);
+  int is_called = !outer;
+  if (!outer && !(outer = living(&called, &k)))
+    return drop(CLOSED);
+  outer->used_ns = ktime_coarse();
+  if (p->kind == PORTS && (p->flags & (TCP_FIN | TCP_RST)))
+    outer->closed = 1;
+  struct passage inner = {.port = k.flow.port};
+  __builtin_memcpy(inner.address, k.address, 16);
+  __builtin_memset(k.address, 0, 16);
+  k.flow.port = outer->port;
+  if (is_called) {
+    struct passage *known = map_lookup(&called, &k);
+    if (!known || !same(known->address, inner.address))
+      map_update(&called, &k, &inner, BPF_ANY);
+  }
+  int error = p->kind == ERROR;
+  if (rewrite_port(skb, p, error, k.flow.port) || (error && rewrite_inner(skb, p, 1, inside(c, p))))
+    return drop(ODD);
+  if (!error)
+    p->dport = k.flow.port;
+  if (name_portal(skb, p, 0, c->self))
+    return drop(ODD);
+  find(c, &k.flow, is_opening(p), &f);
+  return steer(skb, c, p, &k.flow, &f, NOWHERE, OUTSIDE);
+}
+
+/* Asks the machine's routes for the way to an IPv4 address. The kernel answers only for a device that forwards, which
+ * the park does. */
+INLINE int route(struct __sk_buff *skb, const struct config *c, const struct packet *p, __be32 from, struct bpf_fib_lookup *way)
+{
+  __builtin_memset(way, 0, sizeof *way);
+  way->family = 2; /* AF_INET */
+  way->ifindex = c->park_if;
+  way->ipv4_src = from;
+  way->ipv4_dst = *(const __be32 *)p->dst;
+  long found = fib_lookup(skb, way, sizeof *way, WITHOUT_NEIGHBOUR | (from ? 0 : WITH_SOURCE));
+  return found == BPF_FIB_LKUP_RET_SUCCESS || found == BPF_FIB_LKUP_RET_FRAG_NEEDED;
+}
+
+/* Opens a passage for a program's connection. `k` is the inner key, and becomes the outer one. The passage keeps the
+ * port `before` if that is free, and otherwise gets one that the machine does not give out. */
+INLINE struct passage *dial(struct __sk_buff *skb, const struct config *c, const struct packet *p, struct passage_key *k, __be16 before)
+{
+  const struct site *s = site();
+  if (!s || !s->spare_count)
+    return 0;
+  struct passage fresh = {.used_ns = ktime_coarse(), .ifindex = s->source6_if, .port = k->flow.port};
+  if (is_own(p, p->dst)) {
+    __builtin_memcpy(k->address, p->dst, 16);
+  } else if (p->family == 6) {
+    __builtin_memcpy(k->address, s->source6, 16);
+  } else {
+    struct bpf_fib_lookup way;
+    if (route(skb, c, p, 0, &way))
+      *(__be32 *)k->address = way.ipv4_src;
+  }
+  if (is_zero(k->address))
+    return 0;
+#pragma nounroll
+  for (int turn = 0; turn < TRIES; turn++) {
+    k->flow.port = before ? before : htons(s->spare_first + random32() % s->spare_count);
+    before = 0;
+    struct passage *other = map_lookup(&dialled, k);
+    if (other && other->port != fresh.port && !is_over(k, other))
+      continue;
+    if (use_by_machine(skb, k) != UNUSED || map_update(&dialled, k, &fresh, other ? BPF_ANY : BPF_NOEXIST))
+      continue;
+    struct passage_key inner_key = {.flow = k->flow};
+    struct passage inner = {.port = k->flow.port};
+    inner_key.flow.port = fresh.port;
+    __builtin_memcpy(inner.address, k->address, 16);
+    map_update(&dialled, &inner_key, &inner, BPF_ANY);
+    return map_lookup(&dialled, k);
+  }
+  return 0;
+}
+
+/* Finds or opens the passage of a packet to the world. Returns its device, or -1, and leaves its outer key in `k`. */
+INLINE long passage_out(struct __sk_buff *skb, const struct config *c, const struct packet *p, struct passage_key *k)
+{
+  __builtin_memset(k, 0, sizeof *k);
+  sender(p, &k->flow);
+  __be16 own_port = k->flow.port, before = 0;
+  int opening = is_opening(p);
+  struct passage *inner, *outer = 0;
+  if (opening) {
+    map_delete(&called, k);
+  } else if ((inner = map_lookup(&called, k))) {
+    __builtin_memcpy(k->address, inner->address, 16);
+    outer = living(&called, k);
+    /* The answers of TCP keep their address, even if the client has to knock again. */
+    if (!outer && k->flow.proto == IPPROTO_TCP)
+      return 0;
+    if (!outer)
+      __builtin_memset(k->address, 0, 16);
+  }
+  if (!outer && (inner = map_lookup(&dialled, k))) {
+    before = k->flow.port = inner->port;
+    __builtin_memcpy(k->address, inner->address, 16);
+    outer = opening || !is_own(p, k->address) ? 0 : map_lookup(&dialled, k);
+    if (outer && outer->port != own_port)
+      outer = 0;
+  }
+  if (!outer) {
+    int tcp = k->flow.proto == IPPROTO_TCP;
+    if (p->kind == ERROR || (tcp && !opening && !before))
+      return -1;
+    k->flow.port = own_port;
+    __builtin_memset(k->address, 0, 16);
+    if (!(outer = dial(skb, c, p, k, before)))
+      return -1;
+  }
+  outer->used_ns = ktime_coarse();
+  return outer->ifindex;
+}
+
+/* Sends a packet of a program to the world, from an address of this machine. */
+INLINE int through_portal(struct __sk_buff *skb, const struct config *c, struct packet *p, __u16 origin)
+{
+  struct passage_key k;
+  long device;
+  if (p->kind == OTHER)
+    return drop(UNREACHABLE);
+  if (p->kind == LATER) {
+    struct piece *first = piece_of(p, LEAVING);
+    if (!first)
+      return drop(FRAGMENT);
+    __builtin_memcpy(k.address, first->address, 16);
+    device = first->number;
+  } else {
+    learn_way_back(c, p, origin);
+    if ((device = passage_out(skb, c, p, &k)) < 0)
+      return drop(UNREACHABLE);
+    note_piece(p, LEAVING, k.address, device);
+    int error = p->kind == ERROR;
+    if (rewrite_port(skb, p, !error, k.flow.port) || (error && rewrite_inner(skb, p, 0, k.address)))
+      return drop(ODD);
+  }
+  if (rewrite(skb, p, 1, k.address))
+    return drop(ODD);
+  if (is_own(p, p->dst))
+    return redirect_neigh(LOOPBACK_IF, 0, 0, 0);
+  if (p->family == 6) {
+    const struct site *s = site();
+    return s ? redirect_neigh(device ? device : s->source6_if, 0, 0, 0) : drop(ODD);
+  }
+  struct bpf_fib_lookup way;
+  if (!route(skb, c, p, *(__be32 *)k.address, &way))
+    return drop(UNREACHABLE);
+  struct bpf_redir_neigh next = {.nh_family = way.family};
+  __builtin_memcpy(next.ipv6_nh, way.ipv6_dst, 16);
+  return redirect_neigh(way.ifindex, &next, sizeof next, 0);
+}

@@ -1,0 +1,162 @@
+//! Makes the tables, and loads programs for them.
+
+use super::tables::{NAMES, Tables};
+use crate::bpf::{self, Instruction, Map};
+use aya_obj::Object;
+use aya_obj::btf::BtfKind;
+use std::collections::HashSet;
+use std::io;
+use std::marker::PhantomData;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/steer.bpf.o"));
+
+/// The number that stands for `has_portals` in bpf/passages.h, in both halves of a constant.
+const PORTALS_PLACE: i32 = 0x0b5e_55ed;
+/// The number that stands for bpf_dynptr_from_skb in bpf/firewall.h.
+const VIEW_PLACE: i32 = 0x7ffd;
+
+/// A program, by the packets or calls that it sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Program {
+    /// Packets that leave the nest by its own device. Packets to the same nest turn back here.
+    NestEgress,
+    /// Packets that come out of the host's end of that device: all others that leave the nest.
+    NestOut,
+    /// Packets that arrive by an Ethernet device of the machine, from other nodes or from the world.
+    DeviceIn,
+    /// Packets that arrive by a device of the machine that has no Ethernet headers.
+    BareIn,
+    /// Packets that arrive by a tunnel device.
+    TunnelIn,
+    /// Packets that come from the device where held packets wait.
+    ParkIn,
+    /// Packets that the machine itself sends to the nests.
+    MachineOut,
+    /// connect(2) of IPv4 sockets on the machine to its localhost.
+    MachineConnect4,
+    /// connect(2) of IPv6 sockets on the machine to its localhost.
+    MachineConnect6,
+    /// Packets that have passed the machine's firewall.
+    Admit,
+}
+
+impl Program {
+    /// All programs.
+    pub const ALL: [Program; 10] = [
+        Program::NestEgress,
+        Program::NestOut,
+        Program::DeviceIn,
+        Program::BareIn,
+        Program::TunnelIn,
+        Program::ParkIn,
+        Program::MachineOut,
+        Program::MachineConnect4,
+        Program::MachineConnect6,
+        Program::Admit,
+    ];
+
+    /// Its name in the object, its type, and the type of its attachment.
+    fn definition(self) -> (&'static str, u32, u32) {
+        const CLASSIFIER: u32 = 3;
+        const SOCKET_ADDRESS: u32 = 18;
+        const NETFILTER: u32 = 32;
+        match self {
+            Program::NestEgress => ("nest_egress", CLASSIFIER, 0),
+            Program::NestOut => ("nest_out", CLASSIFIER, 0),
+            Program::DeviceIn => ("device_in", CLASSIFIER, 0),
+            Program::BareIn => ("bare_in", CLASSIFIER, 0),
+            Program::TunnelIn => ("tunnel_in", CLASSIFIER, 0),
+            Program::ParkIn => ("park_in", CLASSIFIER, 0),
+            Program::MachineOut => ("machine_out", CLASSIFIER, 0),
+            Program::MachineConnect4 => ("machine_connect4", SOCKET_ADDRESS, bpf::CONNECT4),
+            Program::MachineConnect6 => ("machine_connect6", SOCKET_ADDRESS, bpf::CONNECT6),
+            Program::Admit => ("admit", NETFILTER, bpf::NETFILTER),
+        }
+    }
+}
+
+/// A number that differs between builds whose programs differ (FNV-1a).
+pub fn fingerprint() -> u64 {
+    let words = OBJECT.chunks_exact(8).map(|word| super::entries::u64_at(word, 0));
+    words.fold(0xcbf2_9ce4_8422_2325, |hash, word| {
+        (hash ^ word).wrapping_mul(0x0100_0000_01b3).rotate_left(29)
+    })
+}
+
+impl Tables {
+    /// Takes the first tables in the order of [`Tables::fds`], and makes the others. Without portals, their tables have
+    /// no room.
+    pub fn complete(mut fds: Vec<OwnedFd>, has_portals: bool) -> io::Result<Tables> {
+        if fds.len() < Tables::COUNT {
+            let object = Object::parse(OBJECT).map_err(io::Error::other)?;
+            for (at, name) in NAMES.iter().enumerate().skip(fds.len()) {
+                let map = &object.maps[*name];
+                let is_used = has_portals || at < Tables::BEFORE_PORTALS;
+                let most = if is_used { map.max_entries() } else { 1 };
+                let made = Map::make([map.map_type(), map.key_size(), map.value_size(), most, map.map_flags()]);
+                let made = made.map_err(|e| io::Error::new(e.kind(), format!("the BPF map {name}: {e}")))?;
+                fds.push(made.as_fd().try_clone_to_owned()?);
+            }
+        }
+        Tables::from_fds(fds)
+    }
+}
+
+/// The programs of this build for one set of tables, ready to be loaded.
+#[derive(Debug)]
+pub struct Programs<'a> {
+    object: Object,
+    has_portals: bool,
+    /// The instructions name the descriptors of the tables.
+    tables: PhantomData<&'a Tables>,
+}
+
+impl<'a> Programs<'a> {
+    /// Prepares the programs. With portals, the nests use the addresses of the machines.
+    pub fn of(tables: &'a Tables, has_portals: bool) -> io::Result<Programs<'a>> {
+        let mut object = Object::parse(OBJECT).map_err(io::Error::other)?;
+        let maps = std::mem::take(&mut object.maps);
+        let named = NAMES.into_iter().zip(tables.fds());
+        let named = named.map(|(name, fd)| (name, fd.as_raw_fd(), &maps[name]));
+        object.relocate_maps(named, &HashSet::new()).map_err(io::Error::other)?;
+        Ok(Programs {
+            object,
+            has_portals,
+            tables: PhantomData,
+        })
+    }
+
+    /// Loads one program into the kernel.
+    pub fn load(&self, program: Program) -> io::Result<OwnedFd> {
+        const CALL: u8 = 0x85;
+        const LOAD_DOUBLE: u8 = 0x18;
+        const PSEUDO_KERNEL_FUNCTION: u8 = 2;
+        let (name, kind, hook) = program.definition();
+        let function = &self.object.functions[&self.object.programs[name].function_key()];
+        let mut all: Vec<Instruction> = function.instructions.iter().map(Instruction::from).collect();
+        for at in 0..all.len() {
+            match (all[at].code, all[at].immediate) {
+                (LOAD_DOUBLE, PORTALS_PLACE) => {
+                    all[at].immediate = i32::from(self.has_portals);
+                    all[at + 1].immediate = 0;
+                }
+                (CALL, VIEW_PLACE) => {
+                    all[at].registers = PSEUDO_KERNEL_FUNCTION << 4;
+                    all[at].immediate = kernel_function("bpf_dynptr_from_skb")? as i32;
+                }
+                _ => {}
+            }
+        }
+        let loaded = bpf::load(name, kind, hook, &all);
+        loaded.map_err(|e| io::Error::new(e.kind(), format!("the BPF program {name}: {e}")))
+    }
+}
+
+/// The number of a function of this kernel.
+fn kernel_function(name: &str) -> io::Result<u32> {
+    let types = aya_obj::btf::Btf::from_sys_fs().map_err(io::Error::other)?;
+    types
+        .id_by_type_name_kind(name, BtfKind::Func)
+        .map_err(io::Error::other)
+}
