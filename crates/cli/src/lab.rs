@@ -42,6 +42,10 @@ enum LabCommand {
         /// The node that connects programs with the outside host. Of several, separated by commas, the first living one does
         #[arg(long, default_value = "n1", value_name = "NODE")]
         gateway: String,
+        /// Give each node one network device, on a link that `client` shares, and the network of `dunlin cluster init`;
+        /// --gateway '' leaves out the outside address
+        #[arg(long)]
+        single_device: bool,
         /// Let the programs of each node use only so much CPU time together: 0.5 is half a CPU
         #[arg(long, value_name = "N", value_parser = cpu_percent)]
         cpus: Option<u32>,
@@ -150,6 +154,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
             modulus,
             pid_limit,
             gateway,
+            single_device,
             cpus,
             memory,
             own_files,
@@ -162,6 +167,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
                 modulus,
                 pid_limit,
                 gateway,
+                single_device,
                 files: if own_files { Files::Own(shared) } else { Files::Shared },
                 cpu_percent: cpus,
                 memory_bytes: memory,
@@ -171,12 +177,16 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
             let record = dunlin_lab::up::up(&layout, &options)?;
             let names: Vec<&str> = record.nodes.iter().map(|n| n.name.as_str()).collect();
             exit::say(&format!("lab {} is up: {}", layout.name, names.join(", ")));
-            exit::say(&format!(
-                "client reaches it at {} and {}, by {}",
-                layout.outside().0,
-                layout.outside().1,
-                record.gateway
-            ));
+            if !record.gateway.is_empty() {
+                let (four, six) = layout.outside();
+                exit::say(&format!("client reaches it at {four} and {six}, by {}", record.gateway));
+            }
+            if single_device {
+                exit::say(&format!(
+                    "client reaches it at the address of each node, such as {}",
+                    layout.address(1)
+                ));
+            }
             Ok(0)
         }
         LabCommand::Down => {
@@ -226,9 +236,13 @@ fn exec(layout: &Layout, node: &str, command: &[OsString]) -> Outcome {
 
 fn table(status: &LabStatus) -> String {
     let dash = || "-".to_owned();
+    let reached = match status.gateway.is_empty() {
+        true => "the address of each node".to_owned(),
+        false => format!("{} by {}", status.outside_address, status.gateway),
+    };
     let mut text = format!(
-        "lab {}, modulus {}; client reaches it at {} by {}; inside address {}\n",
-        status.name, status.modulus, status.outside_address, status.gateway, status.inside_address
+        "lab {}, modulus {}; client reaches it at {reached}; inside address {}\n",
+        status.name, status.modulus, status.inside_address
     );
     writeln!(
         text,

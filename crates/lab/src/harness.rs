@@ -81,6 +81,9 @@ impl Lab {
         let modulus = options.modulus.to_string();
         let mut arguments = vec!["lab", "up", "--nodes", &nodes, "--modulus", &modulus];
         arguments.extend(["--gateway", &options.gateway]);
+        if options.single_device {
+            arguments.push("--single-device");
+        }
         let limit = options.pid_limit.map(|l| l.to_string());
         if let Some(limit) = &limit {
             arguments.extend(["--pid-limit", limit]);

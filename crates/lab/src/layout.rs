@@ -166,7 +166,7 @@ impl Layout {
     /// A node's own addresses on the link to the outside host, if several nodes have one.
     pub fn on_outside(&self, slot: u16) -> (Ipv4Addr, Ipv6Addr) {
         let [a, b, c, _] = self.subnet().octets();
-        let host = 128 + slot % 100;
+        let host = if slot < 127 { 128 + slot } else { slot - 124 };
         (Ipv4Addr::new(a, b + 128, c, host as u8), self.six(1, host))
     }
 
@@ -174,6 +174,11 @@ impl Layout {
     pub fn client(&self) -> (Ipv4Addr, Ipv6Addr) {
         let [a, b, c, _] = self.subnet().octets();
         (Ipv4Addr::new(a, b + 128, c, 2), self.six(1, 2))
+    }
+
+    /// The address of the outside host on the bridge, if the nodes have a single device.
+    pub fn client_on_link(&self) -> Ipv4Addr {
+        self.address(254)
     }
 
     fn six(&self, net: u16, host: u16) -> Ipv6Addr {

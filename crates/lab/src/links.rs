@@ -2,7 +2,7 @@
 //!
 //! Each node is a network namespace with a veth(4) pair to a bridge. The bridge has a namespace of its own, so the host
 //! sees no interface of the lab. One more namespace is the host outside the cluster, with a veth pair to the gateway,
-//! or a bridge to those that may be it.
+//! or a bridge to those that may be it. If the nodes have a single device, that host is on their bridge.
 
 use crate::error::LabError;
 use crate::layout::{CLIENT, LABS_DIR, LINK, Layout, NETNS_DIR, OUTSIDE_DEVICE};
@@ -31,9 +31,10 @@ const LEAST_QUEUE_BYTES: u64 = 256 << 10;
 /// Creates the namespaces and the links between them. Returns when packets pass through the links.
 pub fn make(layout: &Layout, record: &Record) -> Result<(), LabError> {
     let nodes = &record.nodes;
+    let mtu = if record.single_device { OUTSIDE_MTU } else { MTU };
     let mut namespaces = format!("netns add {}\nnetns add {}\n", layout.netns(LINK), layout.netns(CLIENT));
     let mut bridge = format!(
-        "link set lo up\nlink add name br0 mtu {MTU} type bridge forward_delay 0 stp_state 0 mcast_snooping 0\n\
+        "link set lo up\nlink add name br0 mtu {mtu} type bridge forward_delay 0 stp_state 0 mcast_snooping 0\n\
          link set br0 up\n"
     );
     for node in nodes {
@@ -41,7 +42,7 @@ pub fn make(layout: &Layout, record: &Record) -> Result<(), LabError> {
         writeln!(namespaces, "netns add {netns}").expect("strings grow");
         write!(
             bridge,
-            "link add name {name} mtu {MTU} type veth peer name eth0 mtu {MTU} netns {netns}\n\
+            "link add name {name} mtu {mtu} type veth peer name eth0 mtu {mtu} netns {netns}\n\
              link set {name} master br0 up\n"
         )
         .expect("strings grow");
@@ -59,7 +60,10 @@ pub fn make(layout: &Layout, record: &Record) -> Result<(), LabError> {
         );
         ip(Some(&layout.netns(&node.name)), &own)?;
     }
-    make_outside(layout, record)?;
+    match record.single_device {
+        true => share_link(layout, record)?,
+        false => make_outside(layout, record)?,
+    }
     self::namespaces(layout).iter().try_for_each(|netns| until_ready(netns))
 }
 
@@ -98,12 +102,36 @@ pub fn set_carrier(layout: &Layout, node: &str, has_carrier: bool) -> Result<(),
 /// Switches a gateway's device to the outside host on or off.
 pub fn set_outside(layout: &Layout, record: &Record, node: &NodeRecord, is_on: bool) -> Result<(), LabError> {
     match is_on {
+        true if record.single_device => Ok(()),
+        // A machine without power forgets the addresses that dunlin has given it.
+        false if record.single_device => {
+            let (o4, o6) = layout.outside();
+            let flush = format!("addr flush dev eth0 to {o4}\naddr flush dev eth0 to {o6}\n");
+            ip(Some(&layout.netns(&node.name)), &flush)
+        }
         true => open_outside(layout, record, node),
         false => ip(
             Some(&layout.netns(&node.name)),
             &format!("addr flush dev {OUTSIDE_DEVICE}\nlink set {OUTSIDE_DEVICE} down\n"),
         ),
     }
+}
+
+/// Puts the outside host on the nodes' bridge. All of them get addresses in both networks.
+fn share_link(layout: &Layout, record: &Record) -> Result<(), LabError> {
+    let netns = layout.netns(CLIENT);
+    let port =
+        format!("link add name {CLIENT} type veth peer name eth0 netns {netns}\nlink set {CLIENT} master br0 up\n");
+    ip(Some(&layout.netns(LINK)), &port)?;
+    let add = |(four, six)| format!("addr add {four}/24 brd + dev eth0\naddr add {six}/64 dev eth0 nodad\n");
+    let own = format!(
+        "link set lo up\naddr add {}/24 brd + dev eth0\n{}link set eth0 up\n",
+        layout.client_on_link(),
+        add(layout.client())
+    );
+    ip(Some(&netns), &own)?;
+    let mut nodes = record.nodes.iter();
+    nodes.try_for_each(|node| ip(Some(&layout.netns(&node.name)), &add(layout.on_outside(node.slot))))
 }
 
 /// Links the outside host to the gateway, or by a bridge to several.

@@ -16,6 +16,9 @@ pub struct Record {
     pub nodes: Vec<NodeRecord>,
     /// The name of the gateway, or the names of those that may be it, separated by commas.
     pub gateway: String,
+    /// Whether each node has one network device, on a link that the outside host shares.
+    #[serde(default)]
+    pub single_device: bool,
 }
 
 /// The description of one node.

@@ -28,7 +28,11 @@ pub struct Options {
     /// The first PID that is never given out. With a small value, tests reach the end of the PIDs soon.
     pub pid_limit: Option<i32>,
     /// The node that is linked to the outside host. Several are separated by commas: the first living one is the gateway.
+    /// With a single device it may be empty.
     pub gateway: String,
+    /// Whether each node has one network device, on a link that the outside host shares. The network is then that of
+    /// `dunlin cluster init`: programs also use the addresses of the nodes.
+    pub single_device: bool,
     /// Whether programs see the files that programs on other nodes write.
     pub files: Files,
     /// The CPU time that the programs of each node may use together, in percent of one CPU.
@@ -60,6 +64,7 @@ impl Options {
             modulus: 64,
             pid_limit: None,
             gateway: node_name(1),
+            single_device: false,
             files: Files::Shared,
             cpu_percent: None,
             memory_bytes: None,
@@ -83,7 +88,8 @@ impl Options {
             )));
         }
         let is_node = |name: &str| (1..=self.nodes).any(|slot| node_name(slot) == name);
-        if !self.gateway.split(',').all(is_node) {
+        let needs_none = self.single_device && self.gateway.is_empty();
+        if !needs_none && !self.gateway.split(',').all(is_node) {
             return Err(LabError::Options(format!(
                 "--gateway {} is no node of this lab\nhint: its nodes are n1 to n{}",
                 self.gateway, self.nodes
@@ -141,6 +147,7 @@ fn make(layout: &Layout, options: &Options) -> Result<Record, (LabError, Daemons
     let mut record = Record {
         modulus: options.modulus,
         gateway: options.gateway.clone(),
+        single_device: options.single_device,
         nodes: (1..=options.nodes)
             .map(|slot| NodeRecord {
                 name: node_name(slot),
@@ -245,14 +252,21 @@ pub fn config(layout: &Layout, options: &Options, node: &NodeRecord) -> String {
         writeln!(text, "pid_limit = {limit}").expect("strings grow");
     }
     let ((in4, in6), (out4, out6)) = (layout.inside(), layout.outside());
-    write!(
-        text,
-        "\n[network]\ninside = \"{in4}\"\ninside6 = \"{in6}\"\ngateway = {:?}\noutside = \"{out4}\"\noutside6 = \"{out6}\"\n",
-        options.gateway.split(',').collect::<Vec<_>>()
-    )
-    .expect("strings grow");
-    if options.gateway.split(',').any(|name| name == node.name) {
-        writeln!(text, "outside_device = \"{OUTSIDE_DEVICE}\"").expect("strings grow");
+    write!(text, "\n[network]\ninside = \"{in4}\"\ninside6 = \"{in6}\"\n").expect("strings grow");
+    if options.single_device {
+        text.push_str("node_addresses = true\ntunnel = \"auto\"\n");
+    }
+    if !options.gateway.is_empty() {
+        let gateways: Vec<_> = options.gateway.split(',').collect();
+        write!(
+            text,
+            "gateway = {gateways:?}\noutside = \"{out4}\"\noutside6 = \"{out6}\"\n"
+        )
+        .expect("strings grow");
+        if gateways.contains(&&*node.name) {
+            let device = if options.single_device { "eth0" } else { OUTSIDE_DEVICE };
+            writeln!(text, "outside_device = \"{device}\"").expect("strings grow");
+        }
     }
     writeln!(text, "\n[limits]").expect("strings grow");
     if let Some(percent) = options.cpu_percent {
