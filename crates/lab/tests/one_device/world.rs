@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 pub const PYTHON: &str = "/usr/bin/python3";
 pub const SOCKETS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/sockets.py");
-pub const TALK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/talk.py");
+pub const TALK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/converse.py");
 pub const BARE_LINK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/bare_link.py");
 const PATIENCE: Duration = Duration::from_secs(30);
 

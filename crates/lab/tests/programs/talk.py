@@ -1,50 +1,43 @@
-"""One end of a conversation by TCP and UDP at once. Each line of the input goes to the peer by both.
+"""talk.py listen ADDRESS PORT WORD: greets with the word, then says again what it hears.
+talk.py dial ADDRESS PORT: prints the greeting, then a number for each ten that came back; `then`, when it is given a line."""
 
-talk.py listen PORT         prints "ready", and waits for a peer; its datagram socket has no connection
-talk.py dial ADDRESS PORT
-
-Both print "met ADDRESS PORT" with the peer of the connection, and "heard WORD" when a word has come by both.
-"""
-
-import os
 import select
 import socket
 import sys
-from typing import Any
+import threading
+import time
 
 
-def meet() -> tuple[socket.socket, socket.socket, Any]:
-    """Returns the connection, the datagram socket, and where its datagrams go."""
-    port = int(sys.argv[-1])
-    if sys.argv[1] == "dial":
-        stream = socket.create_connection((sys.argv[2], port))
-        datagrams = socket.socket(stream.family, socket.SOCK_DGRAM)
-        datagrams.connect((sys.argv[2], port))
-        datagrams.send(b"hello")
-        return stream, datagrams, datagrams.getpeername()
-    server = socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
-    datagrams = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-    datagrams.bind(("::", port))
+def answer(connection, word):
+    connection.sendall(word.encode().ljust(8))
+    while data := connection.recv(4096):
+        connection.sendall(data)
+
+
+def receive(connection):
+    data = b""
+    while len(data) < 8:
+        data += connection.recv(8 - len(data)) or sys.exit("the connection was closed")
+    return data.strip()
+
+
+role, address, port = sys.argv[1:4]
+if role == "listen":
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    server = socket.create_server((address, int(port)), family=family, dualstack_ipv6=address == "::")
     print("ready", flush=True)
-    with server:
-        return server.accept()[0], datagrams, datagrams.recvfrom(99)[1]
-
-
-def main() -> None:
-    stream, datagrams, peer = meet()
-    address, port = stream.getpeername()[:2]
-    print("met", address.removeprefix("::ffff:"), port, flush=True)
     while True:
-        if 0 in select.select([0, stream], [], [])[0]:
-            if not (word := os.read(0, 99)):
-                return
-            stream.sendall(word)
-            datagrams.sendto(word, peer)
-            continue
-        if not (word := stream.recv(99)):
-            return
-        if datagrams.recvfrom(99) == (word, peer):
-            print("heard", word.decode().strip(), flush=True)
-
-
-main()
+        threading.Thread(target=answer, args=(server.accept()[0], sys.argv[4]), daemon=True).start()
+connection = socket.create_connection((address, int(port)), 10)
+connection.settimeout(30)
+print(receive(connection).decode(), flush=True)
+number = 0
+while True:
+    connection.sendall(b"%8d" % number)
+    assert int(receive(connection)) == number
+    number += 1
+    if number % 10 == 0:
+        print(number, flush=True)
+        if select.select([sys.stdin], [], [], 0)[0] and sys.stdin.readline():
+            print("then", flush=True)
+    time.sleep(0.005)
