@@ -36,6 +36,40 @@ INLINE struct passage *living(void *table, const struct passage_key *k)
   return outer && !is_over(k, outer) ? outer : 0;
 }
 
+static struct bpf_sock *(*const sk_lookup_udp)(void *, struct bpf_sock_tuple *, __u32 size, __u64 netns, __u64 flags) = (void *)BPF_FUNC_sk_lookup_udp;
+
+enum use { UNUSED, LISTENED, TAKEN };
+
+/* Whether a socket of the machine would get the packets of an outer key. */
+INLINE enum use use_by_machine(struct __sk_buff *skb, const struct passage_key *k)
+{
+  struct bpf_sock_tuple ends = {};
+  struct bpf_sock *socket;
+  __u32 size;
+  if (k->flow.family == 4) {
+    ends.ipv4.saddr = *(const __be32 *)k->flow.peer;
+    ends.ipv4.daddr = *(const __be32 *)k->address;
+    ends.ipv4.sport = k->flow.peer_port;
+    ends.ipv4.dport = k->flow.port;
+    size = sizeof ends.ipv4;
+  } else {
+    __builtin_memcpy(ends.ipv6.saddr, k->flow.peer, 16);
+    __builtin_memcpy(ends.ipv6.daddr, k->address, 16);
+    ends.ipv6.sport = k->flow.peer_port;
+    ends.ipv6.dport = k->flow.port;
+    size = sizeof ends.ipv6;
+  }
+  if (k->flow.proto == IPPROTO_UDP && (socket = sk_lookup_udp(skb, &ends, size, BPF_F_CURRENT_NETNS, 0))) {
+    sk_release(socket);
+    return TAKEN;
+  }
+  if (k->flow.proto != IPPROTO_TCP || !(socket = sk_lookup(skb, &ends, size, BPF_F_CURRENT_NETNS, 0)))
+    return UNUSED;
+  enum use use = socket->state == BPF_TCP_LISTEN ? LISTENED : TAKEN;
+  sk_release(socket);
+  return use;
+}
+
 /* Gives a packet of a device without Ethernet headers such a header. */
 INLINE long frame(struct __sk_buff *skb, int bare)
 {

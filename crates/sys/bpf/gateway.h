@@ -37,7 +37,7 @@ INLINE int is_client(const struct packet *p)
   struct port_key port = {p->proto, p->family, p->dport};
   if (!has_portals() || p->kind != PORTS)
     return 0;
-  return is_opening(p) || (p->proto == IPPROTO_UDP && map_lookup(&ports, &port));
+  return (is_opening(p) || p->proto == IPPROTO_UDP) && map_lookup(&ports, &port);
 }
 
 /* Steers a packet to the outside address. */
@@ -62,7 +62,7 @@ INLINE int from_outside(struct __sk_buff *skb, const struct config *c, struct pa
   /* From outside, only endpoints with an entry can be reached. A connection from inside may be older than the
    * tables: the slice of its port tells its node. */
   int old = f.via == SLICE && p->kind == PORTS && p->proto == IPPROTO_TCP && !opening;
-  if (f.via < PORT && !old)
+  if ((f.via < PORT && !old) || (has_portals() && opening && !is_client(p)))
     return drop(CLOSED);
   if (p->kind == ERROR && rewrite_inner(skb, p, 1, in))
     return drop(ODD);
@@ -71,31 +71,48 @@ INLINE int from_outside(struct __sk_buff *skb, const struct config *c, struct pa
   return steer(skb, c, p, &k.flow, &f, NOWHERE, OUTSIDE);
 }
 
-/* Handles a packet that arrives for the outside address, which belongs to the programs alone. */
+/* Whether a packet to the outside address is the machine's own. */
+INLINE int is_for_machine(struct __sk_buff *skb, const struct packet *p, const struct passage_key *k)
+{
+  if (p->kind == OTHER)
+    return 1;
+  if (p->kind == LATER) {
+    struct piece *first = piece_of(p, ARRIVING);
+    return !first || first->number;
+  }
+  enum use use = use_by_machine(skb, k);
+  /* The machine answers for a port that nobody has, or redirects it. */
+  if (use == TAKEN || (is_opening(p) && (use == LISTENED || !is_client(p))))
+    return 1;
+  int is_ping = p->proto == IPPROTO_ICMP || p->proto == ICMP6;
+  return (use == LISTENED || is_ping) && !map_lookup(&learned, &k->flow) && !map_lookup(&flows, &k->flow);
+}
+
+/* Handles a packet that arrives for the outside address. Without portals, that belongs to the programs alone. */
 INLINE int at_outside_address(struct __sk_buff *skb, const struct config *c, struct packet *p, int bare)
 {
   if (is_outside(c, p, p->src) || portal_named(p, p->src) != NOWHERE)
     return drop(SPOOFED);
   if (p->kind == PING || (p->kind == OTHER && p->proto == ICMP6 && p->icmp >= 133 && p->icmp <= 137))
     return NEXT; /* pings and neighbour discovery are for the kernel, which has the address */
-  if (p->kind == OTHER)
-    return drop(CLOSED);
-  if (!has_portals() && !bare)
-    return from_outside(skb, c, p);
-  if (is_client(p)) {
-    struct passage_key k;
-    outer_key(p, &k);
-    if (is_opening(p) || !living(&called, &k)) {
-      note_piece(p, ARRIVING, p->dst, 1);
-      return knock(skb, c, &k, bare);
-    }
+  if (!has_portals()) {
+    if (p->kind == OTHER)
+      return drop(CLOSED);
+    return bare ? to_second_look(skb, c, bare) : from_outside(skb, c, p);
   }
-  if (has_portals() && p->kind == LATER) {
-    struct piece *first = piece_of(p, ARRIVING);
-    if (first && first->number)
-      return NEXT; /* the firewall sees only whole packets */
-  }
-  return to_second_look(skb, c, bare);
+  struct passage_key k;
+  outer_key(p, &k);
+  int is_machines = is_for_machine(skb, p, &k);
+  int must_knock = !is_machines && is_client(p) && (is_opening(p) || !living(&called, &k));
+  /* The firewall sees only whole packets, so it needs the later fragments, too. */
+  note_piece(p, ARRIVING, p->dst, is_machines || must_knock);
+  if (must_knock)
+    return knock(skb, c, &k, bare);
+  if (!is_machines)
+    return to_second_look(skb, c, bare);
+  if (is_client(p))
+    map_delete(&knocks, &k);
+  return NEXT;
 }
 
 /* Whether a packet is for a port of this node's daemon. The world has no business there. */

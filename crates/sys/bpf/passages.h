@@ -69,8 +69,8 @@ struct {
 /* What the first fragment of a packet has found, for the later ones. */
 enum { TO_PORTAL, ARRIVING, LEAVING };
 struct piece {
-  __u8 address[16]; /* LEAVING */
-  __u32 number;     /* TO_PORTAL: the portal; LEAVING: the device */
+  __u8 address[16]; /* the node's address */
+  __u32 number;     /* TO_PORTAL: the portal; ARRIVING: whether it goes up to the machine; LEAVING: the device */
   __u32 pad;
 } __attribute__((aligned(8)));
 struct {
@@ -91,6 +91,32 @@ struct {
   TYPE(key, struct address);
   TYPE(value, __u32);
 } addresses SEC(".maps");
+
+/* The machine's IPv6 routes, as the daemon has read them. The kernel tells its own only for a device that forwards, and
+ * making one forward removes the routes that routers have advertised. */
+struct prefix {
+  __u32 length;
+  __u8 address[16];
+};
+struct route {
+  __u8 source[16];
+  __u32 ifindex;
+  __u32 pad;
+} __attribute__((aligned(8)));
+struct {
+  UINT(type, BPF_MAP_TYPE_LPM_TRIE);
+  UINT(max_entries, 2048);
+  UINT(map_flags, BPF_F_NO_PREALLOC);
+  TYPE(key, struct prefix);
+  TYPE(value, struct route);
+} routes SEC(".maps");
+
+INLINE struct route *route6(const struct packet *p)
+{
+  struct prefix to = {.length = 128};
+  __builtin_memcpy(to.address, p->dst, 16);
+  return map_lookup(&routes, &to);
+}
 
 INLINE int is_own(const struct packet *p, const __u8 *address)
 {

@@ -5,6 +5,7 @@
 
 #include "firewall.h"
 #include "forward.h"
+#include "refusal.h"
 
 #define LOOPBACK_IF 1
 /* How many ports are tried for a new connection. */
@@ -12,40 +13,6 @@
 
 /* BPF_FIB_LOOKUP_SKIP_NEIGH and BPF_FIB_LOOKUP_SRC, which older headers lack. */
 enum { WITHOUT_NEIGHBOUR = 1 << 2, WITH_SOURCE = 1 << 4 };
-
-static struct bpf_sock *(*const sk_lookup_udp)(void *, struct bpf_sock_tuple *, __u32 size, __u64 netns, __u64 flags) = (void *)BPF_FUNC_sk_lookup_udp;
-
-enum use { UNUSED, LISTENED, TAKEN };
-
-/* Whether a socket of the machine would get the packets of an outer key. */
-INLINE enum use use_by_machine(struct __sk_buff *skb, const struct passage_key *k)
-{
-  struct bpf_sock_tuple ends = {};
-  struct bpf_sock *socket;
-  __u32 size;
-  if (k->flow.family == 4) {
-    ends.ipv4.saddr = *(const __be32 *)k->flow.peer;
-    ends.ipv4.daddr = *(const __be32 *)k->address;
-    ends.ipv4.sport = k->flow.peer_port;
-    ends.ipv4.dport = k->flow.port;
-    size = sizeof ends.ipv4;
-  } else {
-    __builtin_memcpy(ends.ipv6.saddr, k->flow.peer, 16);
-    __builtin_memcpy(ends.ipv6.daddr, k->address, 16);
-    ends.ipv6.sport = k->flow.peer_port;
-    ends.ipv6.dport = k->flow.port;
-    size = sizeof ends.ipv6;
-  }
-  if (k->flow.proto == IPPROTO_UDP && (socket = sk_lookup_udp(skb, &ends, size, BPF_F_CURRENT_NETNS, 0))) {
-    sk_release(socket);
-    return TAKEN;
-  }
-  if (k->flow.proto != IPPROTO_TCP || !(socket = sk_lookup(skb, &ends, size, BPF_F_CURRENT_NETNS, 0)))
-    return UNUSED;
-  enum use use = socket->state == BPF_TCP_LISTEN ? LISTENED : TAKEN;
-  sk_release(socket);
-  return use;
-}
 
 /* Handles a packet that arrives at a device of the machine. It is the machine's, unless it belongs to a passage, or a
  * program listens on its port. A connection whose passage was pushed out of the table knocks again. */
@@ -125,7 +92,7 @@ INLINE int from_portal(struct __sk_buff *skb, const struct config *c, struct pac
 
 /* Asks the machine's routes for the way to an IPv4 address. The kernel answers only for a device that forwards, which
  * the park does. */
-INLINE int route(struct __sk_buff *skb, const struct config *c, const struct packet *p, __be32 from, struct bpf_fib_lookup *way)
+INLINE int route4(struct __sk_buff *skb, const struct config *c, const struct packet *p, __be32 from, struct bpf_fib_lookup *way)
 {
   __builtin_memset(way, 0, sizeof *way);
   way->family = 2; /* AF_INET */
@@ -143,14 +110,18 @@ INLINE struct passage *dial(struct __sk_buff *skb, const struct config *c, const
   const struct site *s = site();
   if (!s || !s->spare_count)
     return 0;
-  struct passage fresh = {.used_ns = ktime_coarse(), .ifindex = s->source6_if, .port = k->flow.port};
+  struct passage fresh = {.used_ns = ktime_coarse(), .port = k->flow.port};
   if (is_own(p, p->dst)) {
     __builtin_memcpy(k->address, p->dst, 16);
   } else if (p->family == 6) {
-    __builtin_memcpy(k->address, s->source6, 16);
+    struct route *way = route6(p);
+    if (way) {
+      __builtin_memcpy(k->address, way->source, 16);
+      fresh.ifindex = way->ifindex;
+    }
   } else {
     struct bpf_fib_lookup way;
-    if (route(skb, c, p, 0, &way))
+    if (route4(skb, c, p, 0, &way))
       *(__be32 *)k->address = way.ipv4_src;
   }
   if (is_zero(k->address))
@@ -214,7 +185,7 @@ INLINE long passage_out(struct __sk_buff *skb, const struct config *c, const str
 }
 
 /* Sends a packet of a program to the world, from an address of this machine. */
-INLINE int through_portal(struct __sk_buff *skb, const struct config *c, struct packet *p, __u16 origin)
+INLINE int through_portal(struct __sk_buff *skb, const struct config *c, struct packet *p, __u16 origin, enum from from)
 {
   struct passage_key k;
   long device;
@@ -228,8 +199,10 @@ INLINE int through_portal(struct __sk_buff *skb, const struct config *c, struct 
     device = first->number;
   } else {
     learn_way_back(c, p, origin);
-    if ((device = passage_out(skb, c, p, &k)) < 0)
-      return drop(UNREACHABLE);
+    if ((device = passage_out(skb, c, p, &k)) < 0) {
+      int is_first = is_opening(p) || (p->kind != ERROR && p->proto != IPPROTO_TCP);
+      return from == NEST && is_first ? refuse(skb, c, p) : drop(UNREACHABLE);
+    }
     note_piece(p, LEAVING, k.address, device);
     int error = p->kind == ERROR;
     if (rewrite_port(skb, p, !error, k.flow.port) || (error && rewrite_inner(skb, p, 0, k.address)))
@@ -240,11 +213,14 @@ INLINE int through_portal(struct __sk_buff *skb, const struct config *c, struct 
   if (is_own(p, p->dst))
     return redirect_neigh(LOOPBACK_IF, 0, 0, 0);
   if (p->family == 6) {
-    const struct site *s = site();
-    return s ? redirect_neigh(device ? device : s->source6_if, 0, 0, 0) : drop(ODD);
+    /* A packet from another address than the route's leaves where the peer's last one came in. */
+    struct route *way = route6(p);
+    if (way && (!device || same(way->source, k.address)))
+      device = way->ifindex;
+    return device ? redirect_neigh(device, 0, 0, 0) : drop(UNREACHABLE);
   }
   struct bpf_fib_lookup way;
-  if (!route(skb, c, p, *(__be32 *)k.address, &way))
+  if (!route4(skb, c, p, *(__be32 *)k.address, &way))
     return drop(UNREACHABLE);
   struct bpf_redir_neigh next = {.nh_family = way.family};
   __builtin_memcpy(next.ipv6_nh, way.ipv6_dst, 16);

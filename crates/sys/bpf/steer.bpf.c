@@ -96,7 +96,7 @@ int nest_out(struct __sk_buff *skb)
     return drop(UNREACHABLE);
   __u16 portal = has_portals() ? portal_for(c, &p) : NOWHERE;
   if (portal == c->self)
-    return through_portal(skb, c, &p, c->self);
+    return through_portal(skb, c, &p, c->self, NEST);
   if (portal == NOWHERE && c->gateway == c->self)
     return to_outside(skb, c, &p, c->self);
   if (portal == NOWHERE && c->gateway == NOWHERE)
@@ -158,7 +158,7 @@ INLINE int from_node(struct __sk_buff *skb, const struct config *c, struct packe
   if (is_for_nest(c, p))
     return to_inside(skb, c, p, origin, LINK);
   if (has_portals() && !same(p->src, inside(c, p)))
-    return portal_named(p, p->src) == c->self ? through_portal(skb, c, p, origin) : drop(UNREACHABLE);
+    return portal_named(p, p->src) == c->self ? through_portal(skb, c, p, origin, LINK) : drop(UNREACHABLE);
   __u16 machine = machine_of(p, p->dst);
   if (machine == c->self) {
     if (is_opening(p))

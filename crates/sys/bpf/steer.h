@@ -154,8 +154,6 @@ struct {
 
 /* What the programs must know about the machine's network: the only element of its table. */
 struct site {
-  __u8 source6[16];  /* the address from which the machine reaches the world by IPv6; zeros: it does not */
-  __u32 source6_if;  /* the device that has it */
   __u32 link_if;     /* the device on the link between the nodes */
   __u16 daemon_port; /* host order, as the next two */
   __u16 spare_first; /* ports that the machine does not give out by itself */

@@ -2,9 +2,11 @@
 
 mod announcement;
 mod changes;
+mod routes;
 
 pub use announcement::announce;
 pub use changes::Changes;
+pub use routes::{MAX_ROUTES, Route, routes6};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CStr;

@@ -2,7 +2,7 @@
 
 mod world;
 
-use dunlin_lab::Lab;
+use dunlin_lab::{Lab, Options};
 use world::{BARE_LINK, Host, PYTHON, SOCKETS, Talk, dial, dial_from_nest, lab, paths, serve, sh, until};
 
 /// The IPv4 and the IPv6 address of a node, each with that of the outside host in the same network.
@@ -57,14 +57,18 @@ fn programs_reach_what_their_machine_reaches() {
         let closed = dial_from_nest(&lab, "n1", &client, "9002", "udp").unwrap_err();
         assert!(closed.contains("refused"), "{closed}");
     }
-    // A route that the machine gets later counts at once.
-    let [(own, router), _] = ends(&lab, 1);
-    sh(&lab, "client", "ip address add 198.51.100.7/32 dev lo");
-    sh(&lab, "n1", &format!("ip route add default via {router}"));
-    assert_eq!(
-        dial_from_nest(&lab, "n1", "198.51.100.7", "9000", "tcp"),
-        Ok(format!("world {own}"))
-    );
+    for nowhere in ["198.51.100.7", "2001:db8::7"] {
+        let error = dial_from_nest(&lab, "n1", nowhere, "9000", "tcp").unwrap_err();
+        assert!(error.contains("Network is unreachable"), "{error}");
+    }
+    // Routes that the machine gets later count, too.
+    for ((own, router), far) in ends(&lab, 1).into_iter().zip(["198.51.100.7", "2001:db8::7"]) {
+        sh(&lab, "client", &format!("ip address add {far} dev lo"));
+        sh(&lab, "n1", &format!("ip route add default via {router}"));
+        until("the route is taken", || {
+            dial_from_nest(&lab, "n1", far, "9000", "tcp") == Ok(format!("world {own}"))
+        });
+    }
 }
 
 #[test]
@@ -149,7 +153,16 @@ fn the_machine_keeps_its_packets_and_its_ports() {
     for (port, proto) in [("8001", "tcp"), ("8001", "udp"), ("8002", "tcp")] {
         assert_eq!(reach(port, proto), Ok(format!("machine {client}")), "{port} {proto}");
     }
+    let beside = lab.layout().client().0;
+    assert_eq!(
+        dial(&lab, "client", &outside, "8001", "tcp"),
+        Ok(format!("machine {beside}"))
+    );
     drop(machine);
+    assert_eq!(
+        dial(&lab, "client", &outside, "8001", "tcp"),
+        Ok(format!("nest {beside}"))
+    );
     assert_eq!(reach("8001", "tcp"), Ok(format!("nest {client}")));
     assert!(reach("8004", "tcp").unwrap_err().contains("refused"));
 }
@@ -284,4 +297,41 @@ fn a_device_without_ethernet_headers_serves_like_another() {
     assert_eq!(seen, "198.51.100.1");
     lab.move_process(talk.program.pid, "n2");
     talk.goes_on();
+}
+
+/// The new setting needs other programs, which replace the old ones as those of an upgrade do.
+#[test]
+fn a_cluster_without_node_addresses_is_closed_until_it_gets_them() {
+    let options = Options {
+        nodes: 2,
+        ..Options::default()
+    };
+    let lab = Lab::up("closed", &options);
+    let (address, outside) = (
+        lab.layout().address(1).to_string(),
+        lab.layout().outside().0.to_string(),
+    );
+    sh(&lab, "client", &format!("ip route add {address} via {outside}"));
+    let server = lab
+        .node("n2")
+        .run_detached(&[PYTHON, SOCKETS, "serve", "8001", "::", "nest"]);
+    until("it listens", || lab.node("n2").logs(server).contains("ready"));
+    let relay = format!(
+        "import socket, sys\ns = socket.create_connection(('{outside}', 8001)); s.recv(99); print('ready', flush=True)\n\
+         for line in sys.stdin: s.sendall(line.encode()); print(s.recv(99).decode().strip(), flush=True)"
+    );
+    let mut old = Host::ready(&lab, "client", &["-c", &relay]);
+    let reach = || dial(&lab, "client", &address, "8001", "tcp");
+    assert!(reach().unwrap_err().contains("refused"));
+    for node in ["n1", "n2"] {
+        let file = lab.layout().config(node);
+        let text = std::fs::read_to_string(&file).unwrap();
+        let opened = text.replace("[network]", "[network]\nnode_addresses = true\ntunnel = 'auto'");
+        std::fs::write(file, opened).unwrap();
+        lab.signal_daemon(node, 9);
+        lab.start_daemon(node);
+        old.say(node);
+        assert_eq!(old.line(), node);
+    }
+    assert_eq!(reach(), Ok(format!("nest {}", lab.layout().client().0)));
 }

@@ -1,4 +1,4 @@
-//! Tells when devices or addresses change. See rtnetlink(7).
+//! Tells when devices, addresses or IPv6 routes change. See rtnetlink(7).
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -17,7 +17,7 @@ impl Changes {
     pub fn open() -> io::Result<Changes> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
-        let groups = libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
+        let groups = libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR | libc::RTMGRP_IPV6_ROUTE;
         bind(&socket, &SocketAddrNetlink::new(0, groups as u32))?;
         Ok(Changes(socket))
     }

@@ -50,8 +50,6 @@ pub struct Config {
 /// What the programs must know about the machine's network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Site {
-    /// The address from which the machine reaches the world by IPv6, and the index of its device.
-    pub source6: Option<(Ipv6Addr, u32)>,
     /// The index of the device on the link between the nodes.
     pub link_if: u32,
     /// The port on which the daemon listens for its peers.

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const CONFIG_KEY: [u8; 4] = [0; 4];
 
 /// The names of the tables, in the order of [`Tables::fds`]. New ones are added at the end.
-pub(super) const NAMES: [&str; 16] = [
+pub(super) const NAMES: [&str; 17] = [
     "config_of",
     "hops",
     "stations",
@@ -30,6 +30,7 @@ pub(super) const NAMES: [&str; 16] = [
     "portals",
     "pieces",
     "addresses",
+    "routes",
 ];
 
 /// The tables that all programs of one edge share.
@@ -51,6 +52,7 @@ pub struct Tables {
     pub(super) portals: Map,
     pieces: Map,
     pub(super) addresses: Map,
+    pub(super) routes: Map,
     /// Whether the programs know that the table `flows` has entries. Before that they do not look into it.
     flows_enabled: AtomicBool,
 }
@@ -75,6 +77,7 @@ impl Tables {
             &self.portals,
             &self.pieces,
             &self.addresses,
+            &self.routes,
         ];
         all.into_iter().map(AsFd::as_fd).collect()
     }
@@ -106,17 +109,14 @@ impl Tables {
             portals: next()?,
             pieces: next()?,
             addresses: next()?,
+            routes: next()?,
             flows_enabled: AtomicBool::new(false),
         })
     }
 
     /// Writes what the programs must know about the machine's network.
     pub fn set_site(&self, site: &Site) -> io::Result<()> {
-        let (source6, source6_if) = site
-            .source6
-            .map_or(([0; 16], 0), |(address, device)| (address.octets(), device));
-        let mut value = source6.to_vec();
-        value.extend([source6_if, site.link_if].iter().flat_map(|d| d.to_ne_bytes()));
+        let mut value = site.link_if.to_ne_bytes().to_vec();
         let numbers = [site.daemon_port, site.spare_first, site.spare_count, 0];
         value.extend(numbers.iter().flat_map(|n| n.to_ne_bytes()));
         self.site.set(&CONFIG_KEY, &value)

@@ -7,17 +7,15 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::steer::{self, NOWHERE, Program, Site};
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-/// How often the machine is looked at when no device or address changes. Routes and settings may have.
+/// How often the machine is looked at when the kernel tells of no change. Its settings may have changed.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// The pause after each look. Changes come in bursts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// An address for documentation (RFC 3849). The route to it is the default route.
-const WORLD6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 1);
 /// How many addresses of the machine fit into their table.
 const MAX_ADDRESSES: usize = 4096;
 
@@ -69,11 +67,13 @@ impl Inner {
             let own = covered.iter().flat_map(|device| &device.addresses);
             let own: Vec<IpAddr> = own.copied().filter(is_own).take(MAX_ADDRESSES).collect();
             self.tables.set_addresses(&own)?;
+            let mut routes = links::routes6(&all)?;
+            routes.retain(|route| own.contains(&route.source.into()));
+            self.tables.set_routes(&routes)?;
             devices::let_route(&self.names)?;
         }
         let (spare_first, spare_count) = spare_ports(&std::fs::read_to_string(PORT_RANGE)?)?;
         self.tables.set_site(&Site {
-            source6: source6(&covered, is_own),
             link_if: link.index,
             daemon_port: self.config.listen.port(),
             spare_first,
@@ -123,22 +123,6 @@ fn is_reachable(address: &IpAddr) -> bool {
         IpAddr::V4(four) => !four.is_loopback() && !four.is_link_local(),
         IpAddr::V6(six) => !six.is_loopback() && !six.is_unicast_link_local(),
     }
-}
-
-/// The address and the device by which programs reach the world by IPv6: those of the default route, or else the first.
-fn source6(devices: &[&Device], is_own: impl Fn(&IpAddr) -> bool) -> Option<(Ipv6Addr, u32)> {
-    let all = devices.iter().flat_map(|device| {
-        let own = device.addresses.iter().filter(|address| is_own(address));
-        own.filter_map(|address| match address {
-            IpAddr::V6(six) => Some((*six, device.index)),
-            IpAddr::V4(_) => None,
-        })
-    });
-    let all: Vec<_> = all.collect();
-    let first = *all.first()?;
-    let chosen = links::source_towards(WORLD6.into());
-    let routed = all.into_iter().find(|(address, _)| chosen == Some((*address).into()));
-    Some(routed.unwrap_or(first))
 }
 
 const PORT_RANGE: &str = "/proc/sys/net/ipv4/ip_local_port_range";

@@ -201,7 +201,7 @@ impl Inner {
         let invalid = |message: String, hint: &str| Err(failure(FailureKind::Invalid, message, Some(hint)));
         let (node, all) = (&self.config.name, links::devices().map_err(nest_failure)?);
         let present = lock(&self.outside).wanted.addresses.clone();
-        const FREE: &str = "choose a free address of the nodes' network: it is for the programs alone";
+        const FREE: &str = "choose a free address of the nodes' network: it moves between the gateways";
         for (at, address) in wanted.addresses.iter().enumerate() {
             let is_special = match address {
                 IpAddr::V4(a) => a.is_broadcast() || a.is_link_local() || *a == self.inside.v4,
