@@ -24,6 +24,7 @@ mod relay;
 mod roles;
 mod run;
 mod segments;
+mod service;
 mod signals;
 mod table;
 mod terminal;

@@ -1,11 +1,12 @@
 //! `dunlin cluster`, `dunlin join` and `dunlin leave`: which machines belong to a cluster.
 //!
 //! Founding and joining happen before there is a daemon. They write the node's key, the table of members, and a
-//! configuration if there is none. On a machine with systemd and the packaged unit, they start the daemon, too.
+//! configuration if there is none. On a machine with systemd and the packaged unit, they start the daemon, and return when it answers.
 
 use crate::Target;
 use crate::exit::{self, FAILED, Failed, Outcome, REFUSED, UNREACHABLE, USAGE};
 use crate::roles::{self, error_text};
+use crate::service::{self, CONFIG};
 use clap::{Args, Subcommand};
 use dunlin_lab::control::Connection;
 use dunlin_node::admission::is_name;
@@ -19,10 +20,7 @@ use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-/// The configuration that the packaged unit reads.
-const CONFIG: &str = "/etc/dunlin/node.toml";
 /// The port on which daemons listen, unless the user chooses another.
 const PORT: u16 = 7117;
 
@@ -175,7 +173,7 @@ fn found(args: InitArgs) -> Outcome {
         "node {} is the first of cluster {}\nhint: `dunlin cluster token` prints the command by which another machine joins",
         config.name, config.cluster
     ));
-    start_daemon(&args.node.config)
+    service::start(&args.node.config).map(|()| 0)
 }
 
 pub fn join(args: JoinArgs) -> Outcome {
@@ -225,7 +223,7 @@ fn join_as(member: SocketAddr, token: &Token, node: NodeArgs, slot: Option<u16>,
         tell_exposure(&config);
     }
     exit::say(&format!("{} has joined the cluster", wishes.name));
-    start_daemon(&node.config)
+    service::start(&node.config).map(|()| 0)
 }
 
 /// Leaves the cluster, and removes the node from this machine. The configuration is kept under another name.
@@ -245,9 +243,7 @@ pub fn leave(args: &LeaveArgs) -> Outcome {
             return Err(Failed::new(UNREACHABLE, message));
         }
     }
-    if is_packaged(&args.config) {
-        systemctl(&["disable", "dunlin"])?;
-    }
+    service::disable(&args.config)?;
     let failed = |error: dunlin_node::removal::RemovalError| Failed::new(FAILED, error.to_string());
     dunlin_node::removal::remove(&config).map_err(failed)?;
     dunlin_node::removal::forget_cluster(&config).map_err(failed)?;
@@ -332,37 +328,5 @@ fn own_address() -> Result<SocketAddr, Failed> {
             USAGE,
             "this machine has no route to others, so its address is not known\nhint: give it by --listen",
         )),
-    }
-}
-
-/// Whether the packaged unit runs this configuration.
-fn is_packaged(config: &Path) -> bool {
-    let has_unit = ["/lib/systemd/system", "/etc/systemd/system"]
-        .iter()
-        .any(|dir| Path::new(dir).join("dunlin.service").exists());
-    config == Path::new(CONFIG) && Path::new("/run/systemd/system").exists() && has_unit
-}
-
-fn start_daemon(config: &Path) -> Outcome {
-    if is_packaged(config) {
-        systemctl(&["enable", "--now", "dunlin"])?;
-    } else {
-        exit::say(&format!(
-            "hint: `dunlin node --config {}` runs its daemon",
-            config.display()
-        ));
-    }
-    Ok(0)
-}
-
-fn systemctl(arguments: &[&str]) -> Result<(), Failed> {
-    let done = Command::new("systemctl").arg("--quiet").args(arguments).status();
-    match done {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(failed(format!(
-            "systemctl {} ended with {status}\nhint: `journalctl -u dunlin` tells why",
-            arguments.join(" ")
-        ))),
-        Err(error) => Err(failed(format!("systemctl: {error}"))),
     }
 }

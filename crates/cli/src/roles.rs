@@ -8,7 +8,7 @@ use clap::Args;
 use dunlin_lab::control::Connection;
 use dunlin_node::config::NodeConfig;
 use dunlin_proto::control::{Reply, Request};
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, Slot};
 use std::error::Error;
 use std::path::PathBuf;
 use tracing_subscriber::EnvFilter;
@@ -64,7 +64,7 @@ fn end(args: &NodeArgs) -> Outcome {
 
 /// Fails if programs would end with the node, unless the user accepts that with `--kill`.
 pub fn refuse_with_programs(config: &NodeConfig, kill: bool) -> Result<(), Failed> {
-    let programs = match kill {
+    let programs = match kill || Slot(config.slot).is_witness() {
         true => Vec::new(),
         false => programs_of(config)?,
     };

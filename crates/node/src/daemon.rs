@@ -170,7 +170,10 @@ impl Daemon {
             }
         });
         entering.map_err(io_error("entering the cluster"))?;
-        let control = Acceptor::control(place.control_socket()?, node.clone());
+        let served = node.clone();
+        let control = Acceptor::control(place.control_socket()?, move |visit| {
+            crate::control::serve(&served, visit)
+        });
         let acceptors = vec![peers, control.map_err(io_error("serving control.sock"))?];
         tracing::info!("node {} serves on {}", node.config.name, node.config.listen);
         Ok(Daemon {

@@ -4,8 +4,7 @@
 //! [`MAX_CONNECTIONS`] connections at a time.
 
 use super::{DaemonError, io_error};
-use crate::control::{self, Visitors};
-use crate::node::Node;
+use crate::control::{Visit, Visitors};
 use crate::peers::{Peers, Place};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::fs::FlockOperation;
@@ -139,14 +138,17 @@ impl Acceptor {
     }
 
     /// Accepts the connections of the command line.
-    pub fn control(listener: UnixListener, node: Arc<Node>) -> io::Result<Acceptor> {
+    pub fn control(
+        listener: UnixListener,
+        serve: impl Fn(&Visit) -> io::Result<()> + Send + Sync + 'static,
+    ) -> io::Result<Acceptor> {
         listener.set_nonblocking(true)?;
         let visitors = Arc::<Visitors>::default();
         Acceptor::start(
             "control",
             listener,
             move |l| Ok(visitors.admit(l.accept()?.0)),
-            move |visit| control::serve(&node, &visit),
+            move |visit| serve(&visit),
         )
     }
 

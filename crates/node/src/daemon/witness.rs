@@ -6,13 +6,18 @@ use super::place::{Acceptor, StateDir};
 use super::{DaemonError, ENTER_EVERY, io_error};
 use crate::admission::{Admission, LeaseKeeper};
 use crate::config::NodeConfig;
+use crate::control::Visit;
 use crate::events::Events;
+use crate::failure::failure;
 use crate::members::Membership;
 use crate::peers::{Peers, Place, Services, Visitor};
 use crate::streams::logs::make_private;
+use dunlin_proto::control::{FailureKind, Reply, Request};
+use dunlin_proto::frame;
 use dunlin_proto::peer::Purpose;
 use dunlin_sys::termination;
 use rustix::event::{PollFd, PollFlags, poll};
+use rustix::net::sockopt::socket_peercred;
 use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -55,11 +60,33 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
         }
     });
     entering.map_err(io_error("entering the cluster"))?;
+    let control = Acceptor::control(place.control_socket()?, move |visit| answer(&admission, visit));
+    let control = control.map_err(io_error("serving control.sock"))?;
     tracing::info!("witness {} serves on {}", config.name, config.listen);
     while poll(&mut [PollFd::new(&terminated, PollFlags::IN)], None).is_err() {}
+    control.stop();
     acceptor.stop();
     place.leave();
     Ok(())
+}
+
+/// Answers the command line. The only command for a witness is `dunlin leave`.
+fn answer(admission: &Admission, visit: &Visit) -> io::Result<()> {
+    let is_root = socket_peercred(&visit.stream)?.uid.is_root();
+    let done = visit.request()?.and_then(|request| match request {
+        Request::Leave if is_root => admission.leave(),
+        Request::Leave => Err(failure(
+            FailureKind::Forbidden,
+            "a witness votes for all users",
+            Some("ask root"),
+        )),
+        _ => Err(failure(
+            FailureKind::Invalid,
+            "this machine is a witness, which only votes",
+            Some("give the command on a node"),
+        )),
+    });
+    frame::write(&mut &visit.stream, &done.map_or_else(Reply::Error, |()| Reply::Done))
 }
 
 fn serve(peers: &Peers, stream: TcpStream, place: &Place) -> io::Result<()> {
