@@ -4,14 +4,16 @@
 //! features.
 
 mod checks;
+mod configuration;
 mod outside;
 mod paths;
 
 use crate::exit::{self, FAILED, Outcome};
+use crate::service::CONFIG;
 use clap::Args;
 use serde::Serialize;
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// `dunlin doctor`.
 #[derive(Debug, Args)]
@@ -19,7 +21,7 @@ pub struct DoctorArgs {
     /// As JSON: an array of {name, status (ok, note or missing), found, purpose, consequence, hint}
     #[arg(long)]
     json: bool,
-    /// Check this node configuration too
+    /// Check this node configuration too [default: /etc/dunlin/node.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -53,9 +55,13 @@ struct Row {
 
 /// Runs all checks and shows their results.
 pub fn main(args: DoctorArgs) -> Outcome {
-    let mut rows = checks::all(args.config.as_deref());
-    rows.extend(args.config.as_deref().and_then(outside::row));
-    rows.extend(args.config.iter().flat_map(|config| paths::rows(config)));
+    let mut rows = checks::all();
+    let packaged = Some(Path::new(CONFIG)).filter(|path| path.exists());
+    if let Some(config) = args.config.as_deref().or(packaged) {
+        rows.extend(configuration::rows(config));
+        rows.extend(outside::row(config));
+        rows.extend(paths::rows(config));
+    }
     if args.json {
         exit::print_json(&rows)
     } else {

@@ -12,6 +12,7 @@ mod doctor;
 mod events;
 mod exit;
 mod gateway;
+mod kernel;
 mod lab;
 mod manual;
 mod membership;
@@ -196,7 +197,7 @@ enum Command {
     Leave(membership::LeaveArgs),
     /// Check whether this machine can be a node
     ///
-    /// Tries every kernel interface that dunlin needs.
+    /// Tries every kernel interface that dunlin needs, and names the settings that are wrong or not in effect yet.
     Doctor(doctor::DoctorArgs),
     /// Run the daemon of a node
     ///
@@ -317,7 +318,13 @@ fn main() -> ExitCode {
     // A daemon starts PID 1 of its nest, not a user, so the parser does not know its arguments.
     let role = words.nth(1);
     if role.as_ref().is_some_and(|role| role == "init") {
-        return dunlin_nest::init::main(words.collect());
+        let words: Vec<_> = words.collect();
+        // The daemon passes a socket as standard input. Without one, a user has typed this.
+        if words.is_empty() && rustix::net::sockopt::socket_type(std::io::stdin()).is_err() {
+            let message = "there is no command `init`\nhint: `dunlin cluster init` founds a cluster";
+            return exit::finish(Err(exit::Failed::new(exit::USAGE, message)));
+        }
+        return dunlin_nest::init::main(words);
     }
     if role.is_some_and(|role| role == background::ROLE) {
         return background::main();

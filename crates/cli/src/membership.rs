@@ -11,18 +11,18 @@ use clap::{Args, Subcommand};
 use dunlin_lab::control::Connection;
 use dunlin_node::admission::is_name;
 use dunlin_node::admission::newcomer::{self, NewcomerError, Wishes};
-use dunlin_node::config::{DEFAULT_DISK_DIR, Gateways, NetworkConfig, NodeConfig};
+use dunlin_node::config::{
+    ConfigFile, DEFAULT_DISK_DIR, DEFAULT_PORT, Gateways, NetworkConfig, NodeConfig, parse_address,
+};
+use dunlin_node::daemon::review;
 use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Token;
 use std::fs;
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-
-/// The port on which daemons listen, unless the user chooses another.
-const PORT: u16 = 7117;
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
@@ -62,7 +62,7 @@ pub struct InitArgs {
 #[derive(Debug, Args)]
 pub struct JoinArgs {
     /// The address of a member, as `dunlin cluster token` has printed it
-    #[arg(value_parser = address)]
+    #[arg(value_parser = parse_address)]
     member: SocketAddr,
     /// The token
     token: Token,
@@ -76,7 +76,7 @@ pub struct JoinArgs {
 #[derive(Debug, Args)]
 pub struct WitnessArgs {
     /// The address of a member, as `dunlin cluster token` has printed it
-    #[arg(value_parser = address)]
+    #[arg(value_parser = parse_address)]
     member: SocketAddr,
     /// The token
     token: Token,
@@ -91,7 +91,7 @@ pub struct NodeArgs {
     #[arg(long, value_name = "NAME", value_parser = name)]
     name: Option<String>,
     /// The address on which it listens for other nodes [default: the one by which it reaches them, port 7117]
-    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_address)]
     listen: Option<SocketAddr>,
     /// Its configuration, which is written if there is none
     #[arg(long, value_name = "FILE", default_value = CONFIG)]
@@ -115,19 +115,6 @@ fn name(text: &str) -> Result<String, String> {
     }
 }
 
-/// An address with or without a port, or a host name.
-fn address(text: &str) -> Result<SocketAddr, String> {
-    if let Ok(ip) = text.parse::<IpAddr>() {
-        return Ok(SocketAddr::new(ip, PORT));
-    }
-    let found = match text.contains(':') {
-        true => text.to_socket_addrs(),
-        false => (text, PORT).to_socket_addrs(),
-    };
-    let first = found.map_err(|error| error.to_string())?.next();
-    first.ok_or_else(|| "this name has no address".into())
-}
-
 pub fn cluster(command: ClusterCommand, target: &Target) -> Outcome {
     match command {
         ClusterCommand::Init(args) => found(args),
@@ -148,8 +135,18 @@ fn done(reply: Reply) -> Outcome {
 }
 
 fn found(args: InitArgs) -> Outcome {
-    let config = match read(&args.node.config)? {
-        Some(config) => config,
+    refuse_old_kernel()?;
+    let config = match read(&args.node)? {
+        Some(config) => {
+            let outside: Vec<_> = config
+                .network
+                .iter()
+                .flat_map(NetworkConfig::outside_addresses)
+                .collect();
+            let is_other = args.outside.is_some_and(|address| !outside.contains(&address));
+            args.node.warn_if_ignored("--outside", is_other);
+            config
+        }
         None => {
             let listen = args.node.listen.map_or_else(own_address, Ok)?;
             let mut config = NodeConfig::founding(&args.cluster, 64, listen);
@@ -185,7 +182,15 @@ pub fn witness(args: WitnessArgs) -> Outcome {
 }
 
 fn join_as(member: SocketAddr, token: &Token, node: NodeArgs, slot: Option<u16>, is_witness: bool) -> Outcome {
-    let known = read(&node.config)?;
+    if !is_witness {
+        refuse_old_kernel()?;
+    }
+    let known = read(&node)?;
+    let is_other = known
+        .as_ref()
+        .zip(slot)
+        .is_some_and(|(config, slot)| config.slot != slot);
+    node.warn_if_ignored("--slot", is_other);
     let wishes = match &known {
         Some(config) if Slot(config.slot).is_witness() != is_witness => {
             let message = format!(
@@ -277,12 +282,34 @@ fn failed(why: String) -> Failed {
     Failed::new(FAILED, why)
 }
 
-/// Reads a configuration, if there is one.
-fn read(path: &Path) -> Result<Option<NodeConfig>, Failed> {
-    match path.exists() {
-        true => NodeConfig::load(path).map(Some).map_err(|e| failed(error_text(&e))),
-        false => Ok(None),
+/// Reads the configuration, if there is one, and warns of what is wrong in it. The file outranks the options.
+fn read(node: &NodeArgs) -> Result<Option<NodeConfig>, Failed> {
+    if !node.config.exists() {
+        return Ok(None);
     }
+    let file = ConfigFile::load(&node.config).map_err(|e| failed(error_text(&e)))?;
+    for finding in review::of_file(&file) {
+        exit::say(&format!("configuration {}: {finding}", node.config.display()));
+    }
+    let config = file.config;
+    node.warn_if_ignored("--name", node.name.as_ref().is_some_and(|name| *name != config.name));
+    node.warn_if_ignored("--listen", node.listen.is_some_and(|listen| listen != config.listen));
+    Ok(Some(config))
+}
+
+impl NodeArgs {
+    fn warn_if_ignored(&self, option: &str, is_ignored: bool) {
+        if is_ignored {
+            let path = self.config.display();
+            exit::say(&format!(
+                "{option} is ignored, because {path} exists and says otherwise"
+            ));
+        }
+    }
+}
+
+fn refuse_old_kernel() -> Result<(), Failed> {
+    crate::kernel::complaint().map_or(Ok(()), |complaint| Err(Failed::new(REFUSED, complaint)))
 }
 
 /// Writes a new configuration. An existing file is not touched.
@@ -296,7 +323,7 @@ fn write(path: &Path, text: &str) -> Result<(), Failed> {
             .open(path)?;
         writeln!(
             file,
-            "# The configuration of this dunlin node. README.md explains each key.\n{text}"
+            "# The configuration of this dunlin node. `dunlin doctor` checks it; docs/configuration.md explains each key.\n{text}"
         )
     };
     made().map_err(|e| failed(format!("{}: {e}", path.display())))
@@ -323,7 +350,7 @@ fn own_address() -> Result<SocketAddr, Failed> {
         socket.local_addr()
     };
     match probe() {
-        Ok(found) if !found.ip().is_loopback() => Ok(SocketAddr::new(found.ip(), PORT)),
+        Ok(found) if !found.ip().is_loopback() => Ok(SocketAddr::new(found.ip(), DEFAULT_PORT)),
         _ => Err(Failed::new(
             USAGE,
             "this machine has no route to others, so its address is not known\nhint: give it by --listen",

@@ -6,7 +6,8 @@
 use crate::exit::{self, FAILED, Failed, Outcome, REFUSED, UNREACHABLE};
 use clap::Args;
 use dunlin_lab::control::Connection;
-use dunlin_node::config::NodeConfig;
+use dunlin_node::config::{ConfigFile, NodeConfig};
+use dunlin_node::daemon::{applied, review};
 use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::ids::{Pid, Slot};
 use std::error::Error;
@@ -17,7 +18,7 @@ use tracing_subscriber::EnvFilter;
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     /// The node's configuration (TOML)
-    #[arg(long, value_name = "FILE", default_value = "/etc/dunlin/node.toml")]
+    #[arg(long, value_name = "FILE", default_value = crate::service::CONFIG)]
     config: PathBuf,
     /// Remove the node from this machine instead: its daemon, its nest, and all that they have created here
     #[arg(long)]
@@ -44,10 +45,18 @@ pub fn node(args: NodeArgs) -> Outcome {
         rustix::process::setsid().map_err(|e| Failed::new(FAILED, format!("leaving the session: {e}")))?;
     }
     start_log();
-    let config = NodeConfig::load(&args.config).map_err(|e| Failed::new(FAILED, error_text(&e)))?;
+    let file = ConfigFile::load(&args.config).map_err(|e| Failed::new(FAILED, error_text(&e)))?;
+    // If the node is no member, the daemon says so itself.
+    let of_cluster = review::of_cluster(&file).unwrap_or_default();
+    for finding in [review::of_file(&file), of_cluster, applied::awaiting_reboot(&file)].concat() {
+        tracing::warn!("configuration {}: {finding}", args.config.display());
+    }
+    if let Some(complaint) = crate::kernel::complaint().filter(|_| !Slot(file.config.slot).is_witness()) {
+        tracing::warn!("{}", complaint.replace('\n', "; "));
+    }
     let ran = match args.shut_down {
-        Some(seconds) => dunlin_node::daemon::shut_down(config, std::time::Duration::from_secs(seconds.into())),
-        None => dunlin_node::daemon::run(config),
+        Some(seconds) => dunlin_node::daemon::shut_down(file.config, std::time::Duration::from_secs(seconds.into())),
+        None => dunlin_node::daemon::run(file.config),
     };
     ran.map_err(|e| Failed::new(FAILED, error_text(&e)))?;
     Ok(0)

@@ -1,13 +1,19 @@
 //! The configuration of a node: the TOML file that `dunlin node --config FILE` reads.
 
+mod document;
+mod encoding;
+mod file;
 mod gateways;
 mod network;
+mod values;
 
+pub use file::{ConfigFile, Finding};
 pub use gateways::Gateways;
 pub use network::{NetworkConfig, Tunnel};
+pub use values::{DEFAULT_PORT, parse_address, parse_size};
 
 use dunlin_nest::wire::{self, Blueprint, Limits};
-use dunlin_proto::ids::{Modulus, Slot};
+use dunlin_proto::ids::Modulus;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
@@ -27,6 +33,7 @@ pub struct NodeConfig {
     #[serde(default = "default_modulus")]
     pub modulus: u16,
     /// The address on which this daemon listens for its peers.
+    #[serde(deserialize_with = "values::address")]
     pub listen: SocketAddr,
     /// The directory of `control.sock`, `init.sock` and `daemon.pid`. Each node needs its own.
     pub state_dir: PathBuf,
@@ -53,7 +60,7 @@ pub struct NodeConfig {
     #[serde(default)]
     pub clock_offset_seconds: i64,
     /// What the programs of this node may use together. By default, as much as the machine has.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "values::limits")]
     pub limits: Limits,
     /// The network of the nests. Without it, they have only a loopback device.
     #[serde(default)]
@@ -99,29 +106,12 @@ fn default_modulus() -> u16 {
 impl NodeConfig {
     /// Reads and checks a configuration file.
     pub fn load(path: &Path) -> Result<NodeConfig, ConfigError> {
-        let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
-            path: path.into(),
-            source,
-        })?;
-        Self::parse(&text).map_err(|why| ConfigError::Parse { path: path.into(), why })
+        ConfigFile::load(path).map(|file| file.config)
     }
 
     /// Parses and checks the text of a configuration file. The error says which key is wrong.
     pub fn parse(text: &str) -> Result<NodeConfig, String> {
-        let config: NodeConfig = toml::from_str(text).map_err(|e| e.to_string())?;
-        if config.modulus == 0 || config.modulus > 1024 {
-            return Err(format!("modulus = {} is not between 1 and 1024", config.modulus));
-        }
-        if config.slot >= config.modulus && !Slot(config.slot).is_witness() {
-            return Err(format!(
-                "slot = {} is not below the modulus {}",
-                config.slot, config.modulus
-            ));
-        }
-        if let Some(network) = &config.network {
-            network.check(&config)?;
-        }
-        Ok(config)
+        ConfigFile::parse(text.as_bytes()).map(|file| file.config)
     }
 
     /// What the nest needs to know of this configuration.

@@ -6,9 +6,11 @@
 //! At most one daemon serves a state directory. However a daemon ends, the nest and all programs in it stay as they
 //! are, and the next daemon takes them over. A daemon is ready when its control socket answers.
 
+pub mod applied;
 pub(crate) mod events;
 mod inbound;
 mod place;
+pub mod review;
 mod shutdown;
 mod witness;
 
@@ -151,6 +153,9 @@ impl Daemon {
         let (members, identity) = Membership::load(&config)?;
         let members = Arc::new(members);
         let (nest, nest_events) = Nest::open(&config.blueprint(), exe)?;
+        if let Err(error) = applied::note(&config, nest.init_pid()) {
+            tracing::warn!(%error, "`dunlin doctor` will not know which settings are in effect");
+        }
         // Raise the limit only now: programs of a new nest inherit the limit that this daemon was started with.
         open_files::raise_limit();
         let nest_gone = eventfd(0, EventfdFlags::CLOEXEC).map_err(|e| io_error("an eventfd")(e.into()))?;

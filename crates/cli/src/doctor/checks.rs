@@ -6,11 +6,9 @@ mod network;
 
 use super::{Row, Status};
 use dunlin_lab::cgroup;
-use dunlin_node::config::NodeConfig;
 use dunlin_sys::Errno;
 use dunlin_sys::probe;
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 /// A feature that dunlin uses, and the texts about it.
@@ -64,32 +62,31 @@ const fn useful(name: &'static str, purpose: &'static str, consequence: &'static
     }
 }
 
-/// Runs every check.
-pub fn all(config: Option<&Path>) -> Vec<Row> {
+/// Runs every check of the machine.
+pub fn all() -> Vec<Row> {
     let mut rows = vec![kernel(), machine(), root()];
     rows.extend(capabilities::all());
     rows.extend(features::all());
     rows.extend(surroundings());
     rows.extend(network::all());
-    rows.extend(config.map(configuration));
     rows
 }
 
 fn kernel() -> Row {
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let release = crate::kernel::release();
     let need = necessary(
         "kernel",
         "PAGEMAP_SCAN, asynchronous write protection and poisoned pages came with Linux 6.7",
         "moves cannot track which pages have changed",
         "boot Linux 6.7 or later",
     );
-    let new_enough = version(&release).is_some_and(|v| v >= (6, 7));
-    need.row(if new_enough { Ok(release) } else { Err(release) })
-}
-
-fn version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+    match crate::kernel::remedy() {
+        None => need.row(Ok(release)),
+        Some(hint) => Row {
+            hint,
+            ..need.row(Err(release))
+        },
+    }
 }
 
 fn machine() -> Row {
@@ -174,35 +171,14 @@ fn kill_group() -> Result<String, String> {
         .map_err(|e| format!("cgroup.kill: {e}"))
 }
 
-fn configuration(path: &Path) -> Row {
-    let need = necessary(
-        "configuration",
-        "what the daemon is told",
-        "the daemon does not start",
-        "correct the file",
-    );
-    need.row(match NodeConfig::load(path) {
-        Ok(config) => Ok(format!("node {} of cluster {}", config.name, config.cluster)),
-        Err(e) => Err(e.to_string()),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn releases_are_compared_as_numbers() {
-        assert_eq!(version("6.18.44-fc-v445"), Some((6, 18)));
-        assert!(version("6.10.0").unwrap() > (6, 7));
-        assert!(version("5.15.0-91-generic").unwrap() < (6, 7));
-        assert_eq!(version("unknown"), None);
-    }
-
     /// Tests run on a machine that can be a node: no necessary feature is missing, and each check explains itself.
     #[test]
     fn this_machine_is_fit() {
-        let rows = all(None);
+        let rows = all();
         let missing: Vec<_> = rows.iter().filter(|r| r.status == Status::Missing).collect();
         assert!(missing.is_empty(), "{missing:#?}");
         assert!(
