@@ -2,6 +2,7 @@
 """What a move costs: every point of "Speed", each with its peer or floor measured in the same run.
 
     gap     longest gap gapmeter sees across a move, against CRIU's lazy migration of the same program
+    client  the slowest answer of a busy server with 512 MiB that moves over 1 Gbit/s, and its freeze, for each mode
     freeze  freeze time of python3, against an earlier build (--baseline)
     fault   a demand fault as the program sees it, against the same round trip with nothing else
     drain   the rate at which left pages come, against one raw TCP stream over the same link
@@ -22,7 +23,7 @@ from statistics import median, quantiles
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive.bench import main
 from drive.floor import floor
-from drive.lab import Broken
+from drive.lab import Broken, Lab
 from drive.report import freeze_row, row
 
 PEER = Path(__file__).resolve().parent / "peer"
@@ -101,6 +102,37 @@ def freeze(lab, quick):
                 finally:
                     workload.stop()
     yield freeze_row("freeze", "freeze, python3", reports, 0.7)
+
+
+# --- client -------------------------------------------------------------------------------------------------------
+
+
+def answers(lab, mode):
+    """One moved server: its slowest answer across the move, its late answers, its slowest answer before, and the report."""
+    workload = lab.run("answers", 512, "LOG", 120)
+    try:
+        workload.until("answers", 15)
+        report = lab.move(workload, "n2", mode=mode)
+        # A server that has fallen behind logs nothing until it has answered.
+        lines = workload.until("answers", len(workload.lines("answers")) + 10)
+    finally:
+        workload.stop()
+    before = [float(ms) for ms, _, at in lines[5:] if float(at) < report["asked_unix_ms"]]
+    across = [(float(ms), int(late)) for ms, late, at in lines if float(at) >= report["asked_unix_ms"]]
+    return max(ms for ms, _ in across), sum(late for _, late in across), max(before), report
+
+
+def client(lab, quick):
+    goal_ms = 25
+    with Lab(lab.dunlin, 2, ["--rate", "1gbit"]) as slow:
+        for mode, times in [("auto", 5), ("hybrid", 2), ("demand", 2)]:
+            slowest, late, unmoved, reports = zip(*(answers(slow, mode) for _ in range(1 if quick else times)))
+            freezes, chosen = [r["freeze_ms"] for r in reports], sorted({r["mode"] for r in reports})
+            note = (f"freeze {median(freezes):.2f} ms; {median(late):,.0f} answers later than 20 ms; unmoved {median(unmoved):.2f} ms; "
+                    f"runs there after {median(r['resumed_ms'] for r in reports):,.0f} ms; moved as {' or '.join(chosen)}")
+            goal = dict(against="goal, ms; ratio of the worst", reference=goal_ms, ratio=max(slowest) / goal_ms, at_most=1, goal="≤ 1")
+            yield row("client", f"slowest answer, 1 Gbit/s, {mode}", "ms", slowest, note=note, freeze_ms=freezes, late=late, modes=chosen,
+                      **(goal if mode == "auto" else {}))
 
 
 # --- fault and drain: the pages behind the program ------------------------------------------------------------------
@@ -292,4 +324,4 @@ def crowd(lab, quick):
 
 
 if __name__ == "__main__":
-    main("move", __doc__, (gap, freeze, fault, drain, fill, sweep, nest, lost, crowd))
+    main("move", __doc__, (gap, client, freeze, fault, drain, fill, sweep, nest, lost, crowd))

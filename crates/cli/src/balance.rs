@@ -5,7 +5,7 @@ use crate::exit::{self, Outcome};
 use crate::moving::refused;
 use crate::processes::warn_of_silent;
 use clap::ValueEnum;
-use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::control::{MoveMode, Reply, Request};
 use dunlin_proto::load::{Balancing, Verdict};
 use serde::Serialize;
 use std::fmt::Write as _;
@@ -112,15 +112,22 @@ fn line(verdict: &Verdict, now: Duration) -> String {
 }
 
 /// Sends the programs of a node to others, or lets it take programs in again.
-pub fn drain(node: &str, undo: bool, target: &Target) -> Outcome {
+pub fn drain(node: &str, undo: bool, mode: Option<MoveMode>, target: &Target) -> Outcome {
     let request = Request::Drain {
         node: node.into(),
         undo,
+        mode,
     };
     let last = target.follow(&request, |reply| match reply {
-        Reply::Left { pid, to, remaining } => {
-            exit::print(&format!("process {pid} runs on {to} now; {remaining} left on {node}\n")).map(drop)
-        }
+        Reply::Left {
+            pid,
+            to,
+            remaining,
+            mode,
+        } => exit::print(&format!(
+            "process {pid} runs on {to} now ({mode}); {remaining} left on {node}\n"
+        ))
+        .map(drop),
         other => Err(exit::unexpected(other)),
     })?;
     match last {

@@ -16,6 +16,7 @@ mod kernel;
 mod lab;
 mod manual;
 mod membership;
+mod mode;
 mod moving;
 mod nodes;
 mod output;
@@ -33,8 +34,9 @@ mod top;
 mod web;
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
-use dunlin_proto::control::{MoveMode, WaitFor};
+use dunlin_proto::control::WaitFor;
 use dunlin_proto::ids::Pid;
+use mode::Mode;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -136,6 +138,9 @@ enum Command {
         /// Let it take programs in again
         #[arg(long)]
         undo: bool,
+        /// When the memory of the programs is sent
+        #[arg(long, value_enum, default_value_t = Mode::Auto, conflicts_with = "undo")]
+        mode: Mode,
     },
     /// Show or set whether nodes send programs away by themselves
     Balance {
@@ -254,39 +259,19 @@ pub struct MoveArgs {
     #[arg(long)]
     tree: bool,
     /// When its memory is sent; that of a tree that forks all the time is always sent on demand
-    #[arg(long, value_enum, default_value_t = Mode::Demand)]
+    #[arg(long, value_enum, default_value_t = Mode::Auto)]
     mode: Mode,
     /// Return when this is reached
     #[arg(long, value_enum, default_value_t = Until::Drained)]
     wait: Until,
-    /// As JSON: {pid, from, to, mode, freeze_ms, essence_bytes, prepare_ms, resumed_ms, drained_ms, pages_faulted,
-    /// pages_pushed, faults_avoided_ratio, fault_us {p50, p99}}, with --tree an array of them; if refused, as of
-    /// can-move
+    /// As JSON: {pid, from, to, mode, mode_reason, freeze_ms, essence_bytes, prepare_ms, resumed_ms, drained_ms,
+    /// pages_faulted, pages_pushed, faults_avoided_ratio, fault_us {p50, p99}}, with --tree an array of them; if refused,
+    /// as of can-move
     #[arg(long)]
     json: bool,
     /// Hold both copies and compare them in full (for tests: stops the program for as long as its memory is large).
     #[arg(long, hide = true)]
     verify: bool,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Mode {
-    /// After the program runs on the new node; pages that it waits for come first
-    Demand,
-    /// Before the program stops, in several rounds
-    Precopy,
-    /// Before the program stops, once; pages that have changed since then come afterwards
-    Hybrid,
-}
-
-impl From<Mode> for MoveMode {
-    fn from(mode: Mode) -> MoveMode {
-        match mode {
-            Mode::Demand => MoveMode::Demand,
-            Mode::Precopy => MoveMode::Precopy,
-            Mode::Hybrid => MoveMode::Hybrid,
-        }
-    }
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -360,7 +345,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
             target,
         ),
         Command::Logs { process, follow } => run::logs(target.pid(&process)?, follow, target),
-        Command::Drain { name, undo } => balance::drain(&name, undo, target),
+        Command::Drain { name, undo, mode } => balance::drain(&name, undo, mode.fixed(), target),
         Command::Balance { mode } => balance::balance(mode, target),
         Command::Why { about, json } => balance::why(&about, json, target),
         Command::Cluster(command) => membership::cluster(command, target),
@@ -418,6 +403,7 @@ mod tests {
             "dunlin top",
             "dunlin web --port 8080 --token-file token",
             "dunlin drain n2 --undo",
+            "dunlin drain n2 --mode demand",
             "dunlin balance advise",
             "dunlin balance",
             "dunlin why 129 --json",

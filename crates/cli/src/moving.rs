@@ -4,7 +4,7 @@ use crate::exit::{self, Failed, Outcome, REFUSED};
 use crate::processes::bytes;
 use crate::progress::ProgressLine;
 use crate::{CanMoveArgs, MoveArgs, Target};
-use dunlin_proto::control::{MoveMode, MoveReport, MoveRequest, Obstacle, Reply, Request, Side, Step};
+use dunlin_proto::control::{MoveReport, MoveRequest, Obstacle, Reply, Request, Side, Step};
 use dunlin_proto::ids::Pid;
 use serde::Serialize;
 use std::fmt::Write as _;
@@ -22,7 +22,10 @@ pub struct JsonReport<'a> {
     pid: i32,
     from: &'a str,
     to: &'a str,
-    mode: &'static str,
+    mode: String,
+    /// Present if the source chose the mode.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mode_reason: Option<&'a str>,
     freeze_ms: f64,
     essence_bytes: u64,
     prepare_ms: f64,
@@ -72,7 +75,8 @@ pub fn main(args: MoveArgs, target: &Target) -> Outcome {
         pid,
         to: args.to.clone(),
         tree: args.tree,
-        mode: args.mode.into(),
+        mode: args.mode.fixed().unwrap_or_default(),
+        is_auto: args.mode.fixed().is_none(),
         wait: args.wait.into(),
         verify: args.verify,
     };
@@ -169,7 +173,7 @@ fn sentence(r: &MoveReport) -> String {
         r.pid,
         r.from,
         r.to,
-        mode_name(r.mode),
+        r.mode,
         ms(r.freeze_ms),
         ms(r.resumed_ms)
     );
@@ -187,6 +191,9 @@ fn sentence(r: &MoveReport) -> String {
     if let Some(pages) = r.verified_pages {
         write!(text, "; both copies compared: {pages} pages and all else equal").expect("strings grow");
     }
+    if let Some(reason) = &r.mode_reason {
+        write!(text, "; {} because {reason}", r.mode).expect("strings grow");
+    }
     text + "\n"
 }
 
@@ -195,21 +202,14 @@ fn ms(value: f64) -> String {
     format!("{value:.digits$}")
 }
 
-fn mode_name(mode: MoveMode) -> &'static str {
-    match mode {
-        MoveMode::Demand => "demand",
-        MoveMode::Precopy => "precopy",
-        MoveMode::Hybrid => "hybrid",
-    }
-}
-
 /// The report in the form of `--json`.
 pub fn json_report(r: &MoveReport) -> JsonReport<'_> {
     JsonReport {
         pid: r.pid.0,
         from: &r.from,
         to: &r.to,
-        mode: mode_name(r.mode),
+        mode: r.mode.to_string(),
+        mode_reason: r.mode_reason.as_deref(),
         freeze_ms: r.freeze_ms,
         essence_bytes: r.essence_bytes,
         prepare_ms: r.prepare_ms,

@@ -51,6 +51,7 @@ fn report(pid: i32) -> MoveReport {
         from: "n1".into(),
         to: "n2".into(),
         mode: MoveMode::Hybrid,
+        mode_reason: None,
         freeze_ms: 0.5,
         essence_bytes: 8192,
         prepare_ms: 3.0,

@@ -266,6 +266,11 @@ impl Balancer {
         self.leaving.get(&pid).map(|leaving| &leaving.program)
     }
 
+    /// Why a process is offered to other nodes, or is on its way.
+    pub fn reason(&self, pid: Pid) -> Option<Reason> {
+        self.leaving.get(&pid).map(|leaving| leaving.offer.reason)
+    }
+
     /// Answers another node. A process that may come counts as load from now on.
     pub fn asked(&mut self, now: Duration, offer: &Offer) -> Option<OfferReply> {
         let load = self.grants.with(self.expected(u32::max)?);

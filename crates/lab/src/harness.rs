@@ -307,6 +307,7 @@ pub fn request(pid: Pid, to: &str) -> MoveRequest {
         to: to.into(),
         tree: false,
         mode: MoveMode::Demand,
+        is_auto: false,
         wait: WaitFor::Drained,
         verify: false,
     }

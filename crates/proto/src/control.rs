@@ -68,6 +68,9 @@ pub enum Request {
         node: String,
         /// Take programs in again, and send nobody away. The answer is `Done`.
         undo: bool,
+        /// When the pages travel. Without it, the node chooses for each program.
+        #[serde(default)]
+        mode: Option<MoveMode>,
     },
     /// Moves a process, whichever node it is on. The answers are `Progress`… and then `Moved` or `Refused`.
     Move(MoveRequest),
@@ -261,6 +264,9 @@ pub enum Reply {
         to: String,
         /// How many processes are still there.
         remaining: u32,
+        /// When its pages travel.
+        #[serde(default)]
+        mode: MoveMode,
     },
     /// The nodes, ordered by name.
     Nodes {

@@ -60,6 +60,7 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
                 to: to.clone(),
                 tree,
                 mode: MoveMode::Demand,
+                is_auto: true,
                 wait: WaitFor::Drained,
                 verify: false,
             };
@@ -72,7 +73,8 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
             Ok(News::Said(match last {
                 Reply::Moved(reports) => {
                     let longest = reports.iter().map(|report| report.freeze_ms).fold(0.0, f64::max);
-                    format!("process {pid} runs on {to}; it was stopped for {longest:.1} ms")
+                    let mode = reports.first().map(|report| report.mode).unwrap_or_default();
+                    format!("process {pid} runs on {to}; it was stopped for {longest:.1} ms ({mode})")
                 }
                 Reply::Refused(obstacles) => {
                     let why = obstacles.first().map(ToString::to_string);
@@ -89,11 +91,18 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
             let request = Request::Drain {
                 node: node.clone(),
                 undo,
+                mode: None,
             };
             let last = target.follow(&request, |reply| {
-                if let Reply::Left { pid, to, remaining } = reply {
+                if let Reply::Left {
+                    pid,
+                    to,
+                    remaining,
+                    mode,
+                } = reply
+                {
                     let _ = news.send(News::Said(format!(
-                        "process {pid} runs on {to} now; {remaining} left on {node}"
+                        "process {pid} runs on {to} now ({mode}); {remaining} left on {node}"
                     )));
                 }
                 Ok(())

@@ -220,6 +220,7 @@ async fn start_move(State(shared): State<Arc<Shared>>, Query(dropped): Query<Dro
         to: to.clone(),
         tree,
         mode: MoveMode::Demand,
+        is_auto: true,
         wait: WaitFor::Resumed,
         verify: false,
     };
@@ -250,6 +251,7 @@ async fn drain(State(shared): State<Arc<Shared>>, Query(drained): Query<Drained>
         let request = Request::Drain {
             node: node.clone(),
             undo,
+            mode: None,
         };
         match target.follow(&request, |_| Ok(()))? {
             Reply::Done => Ok(json!({ "node": node })),

@@ -6,7 +6,7 @@ use crate::failure::nest_failure;
 use crate::moves::{MoveOutcome, Report};
 use crate::peers::{Request, Services};
 use dunlin_cluster::balance::{Action, FULL, Offer, OfferReply, Reason, SHORT};
-use dunlin_proto::control::{MoveMode, MoveRequest, Obstacle, WaitFor};
+use dunlin_proto::control::{MoveMode, MoveReport, MoveRequest, Obstacle, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::{Balancing, NodeLoad};
 use dunlin_sys::mutex::lock;
@@ -182,10 +182,16 @@ impl Balance {
             self.verdicts
                 .add(Some(pid), &format!("would move to {name}"), "balancing only advises");
         } else {
-            let (what, why) = match self.move_unit(pid, &name) {
-                Ok(()) => {
+            // While its memory is sent ahead, a program would go on growing here.
+            let is_urgent = lock(&self.machine).reason(pid) == Some(Reason::Memory);
+            let (what, why) = match self.move_unit(pid, &name, is_urgent.then_some(MoveMode::Demand)) {
+                Ok(MoveReport { mode, mode_reason, .. }) => {
                     has_gone = true;
-                    (format!("moved to {name}"), "balancing is on".into())
+                    let reason = mode_reason.unwrap_or_else(|| need(Reason::Memory));
+                    (
+                        format!("moved to {name}"),
+                        format!("balancing is on; {mode} because {reason}"),
+                    )
                 }
                 Err(obstacles) => (format!("could not move to {name}"), first_of(&obstacles)),
             };
@@ -197,8 +203,8 @@ impl Balance {
     }
 
     /// Moves a process, or its tree if it is known that it cannot go alone. Returns when it runs on the other node. After a
-    /// refusal, [`Balance::unit_of`] tells more.
-    pub(super) fn move_unit(&self, pid: Pid, to: &str) -> Result<(), Vec<Obstacle>> {
+    /// refusal, [`Balance::unit_of`] tells more. Without `mode`, one is chosen.
+    pub(super) fn move_unit(&self, pid: Pid, to: &str, mode: Option<MoveMode>) -> Result<MoveReport, Vec<Obstacle>> {
         let (pid, tree) = match self.unit_of(pid) {
             Unit::Alone => (pid, false),
             Unit::Tree(root) => (root, true),
@@ -208,7 +214,8 @@ impl Balance {
             pid,
             to: to.into(),
             tree,
-            mode: MoveMode::Demand,
+            mode: mode.unwrap_or_default(),
+            is_auto: mode.is_none(),
             wait: WaitFor::Resumed,
             verify: false,
         };
@@ -229,7 +236,10 @@ impl Balance {
         for report in reports {
             match report {
                 Report::Progress(_) => {}
-                Report::Outcome(MoveOutcome::Moved(_)) => return Ok(()),
+                Report::Outcome(MoveOutcome::Moved(reports)) => match reports.into_iter().next() {
+                    Some(report) => return Ok(report),
+                    None => break,
+                },
                 Report::Outcome(MoveOutcome::Refused(obstacles)) => {
                     self.note_refusal(pid);
                     return Err(obstacles);

@@ -4,7 +4,7 @@ use super::units::Unit;
 use super::{Balance, Drained, KEY};
 use crate::failure::nest_failure;
 use crate::processes::programs;
-use dunlin_proto::control::{Failure, Obstacle};
+use dunlin_proto::control::{Failure, MoveMode, MoveReport, Obstacle};
 use dunlin_proto::ids::Pid;
 use std::collections::BTreeMap;
 
@@ -20,6 +20,8 @@ pub struct Leaver {
     pub to: String,
     /// How many processes are still here.
     pub remaining: u32,
+    /// When its pages travel.
+    pub mode: MoveMode,
 }
 
 impl Balance {
@@ -33,8 +35,8 @@ impl Balance {
     }
 
     /// Closes this node and sends everybody away. `tell` gets each program that has left. Returns the obstacles of those
-    /// that stay; they run on.
-    pub fn empty(&self, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
+    /// that stay; they run on. Without `mode`, one is chosen for each program.
+    pub fn empty(&self, mode: Option<MoveMode>, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
         self.close(true)?;
         let here = || programs(&self.directory.proc, &self.directory.hidden).map_err(nest_failure);
         let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
@@ -49,11 +51,16 @@ impl Balance {
                 if self.directory.here(pid).map_err(nest_failure)?.is_none() {
                     continue;
                 }
-                match self.send_somewhere(pid)? {
-                    Ok(to) => {
+                match self.send_somewhere(pid, mode)? {
+                    Ok(moved) => {
                         stuck.remove(&pid);
                         let remaining = here()?.len() as u32;
-                        tell(Leaver { pid, to, remaining });
+                        tell(Leaver {
+                            pid,
+                            to: moved.to,
+                            remaining,
+                            mode: moved.mode,
+                        });
                     }
                     Err(obstacles) => drop(stuck.insert(pid, obstacles)),
                 }
@@ -68,9 +75,8 @@ impl Balance {
         Ok(stuck.into_values().flatten().collect())
     }
 
-    /// Moves a process to the least loaded node that takes it. Returns the name of that node, or the obstacles at the
-    /// last one.
-    fn send_somewhere(&self, pid: Pid) -> Result<Result<String, Vec<Obstacle>>, Failure> {
+    /// Moves a process to the least loaded node that takes it. Returns the report, or the obstacles at the last node.
+    fn send_somewhere(&self, pid: Pid, mode: Option<MoveMode>) -> Result<Result<MoveReport, Vec<Obstacle>>, Failure> {
         let (mut rows, _) = self.rows().map_err(nest_failure)?;
         rows.retain(|row| row.name != self.config.name && !row.is_drained);
         rows.sort_by_key(|row| {
@@ -86,12 +92,12 @@ impl Balance {
             is_passing: false,
         }];
         for row in rows {
-            let mut moved = self.move_unit(pid, &row.name);
+            let mut moved = self.move_unit(pid, &row.name, mode);
             if moved.is_err() && matches!(self.unit_of(pid), Unit::Tree(_)) {
-                moved = self.move_unit(pid, &row.name);
+                moved = self.move_unit(pid, &row.name, mode);
             }
             match moved {
-                Ok(()) => return Ok(Ok(row.name)),
+                Ok(report) => return Ok(Ok(report)),
                 Err(theirs) => obstacles = theirs,
             }
         }

@@ -53,17 +53,18 @@ pub fn here(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> R
             verdicts.retain(|verdict| caller.privileged || verdict.pid.is_none());
             Ok(Reply::Verdicts(verdicts))
         }
-        Request::Drain { undo, .. } => {
+        Request::Drain { undo, mode, .. } => {
             only_root(caller, "a node is drained for all users")?;
             if *undo {
                 return node.balance.close(false).map(|()| Reply::Done);
             }
             // The node is emptied even if the caller goes away.
-            let obstacles = node.balance.empty(|leaver| {
+            let obstacles = node.balance.empty(*mode, |leaver| {
                 drop(tell(Reply::Left {
                     pid: leaver.pid,
                     to: leaver.to,
                     remaining: leaver.remaining,
+                    mode: leaver.mode,
                 }));
             })?;
             Ok(match obstacles.is_empty() {

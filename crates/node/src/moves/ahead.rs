@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 
 /// With so few pages left (4 MiB), another round is not worth it: meanwhile the program would write as many again.
 const FEW_PAGES: u64 = 1024;
+/// The same for `--mode auto`, which sends ahead because the link is slow for this program. One request fetches so many.
+const FEW_PAGES_FOR_AUTO: u64 = 64;
 /// If a round leaves more than this share of the pages that the round before has left, it is the last one.
 const SHRINKING: f64 = 0.7;
 const MAX_ROUNDS: u32 = 12;
@@ -83,17 +85,20 @@ pub(crate) struct Rounds<'a> {
     pub(crate) by: MoveId,
     pub(crate) to: Slot,
     pub(crate) mode: MoveMode,
+    /// Whether the source has chosen the mode.
+    pub(crate) is_auto: bool,
 }
 
 impl Rounds<'_> {
     /// Sends memory ahead, and returns when the processes should be frozen. After an error, the pages at the
     /// destination cannot be used, and the move has to be aborted.
     pub(crate) fn run(&self, sources: &mut [Source], mut tell: impl FnMut(MoveProgress)) -> Result<(), CaptureError> {
-        let rounds = match self.mode {
+        let (rounds, few) = match self.mode {
             MoveMode::Demand => return Ok(()),
+            MoveMode::Hybrid if self.is_auto => (MAX_ROUNDS, FEW_PAGES_FOR_AUTO),
             // One more round, for the pages that were written during the long first one.
-            MoveMode::Hybrid => 1,
-            MoveMode::Precopy => MAX_ROUNDS,
+            MoveMode::Hybrid => (1, FEW_PAGES),
+            MoveMode::Precopy => (MAX_ROUNDS, FEW_PAGES),
         };
         let until = Instant::now() + LONGEST;
         let mut before = u64::MAX;
@@ -108,7 +113,7 @@ impl Rounds<'_> {
                 self.recall(source.pid, written)?;
             }
             tracing::debug!(round, sent, "sent ahead again");
-            if sent <= FEW_PAGES || sent as f64 > before as f64 * SHRINKING {
+            if sent <= few || sent as f64 > before as f64 * SHRINKING {
                 return Ok(());
             }
             before = sent;

@@ -3,6 +3,8 @@
 //! A message that cannot be sent is lost, and the next one opens a new connection. The protocol repeats the messages
 //! that matter.
 
+pub(crate) mod speed;
+
 use crate::peers::Peers;
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
@@ -10,6 +12,7 @@ use dunlin_proto::peer::Purpose;
 use dunlin_proto::relocation::MoveMsg;
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
+use speed::Speeds;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -20,6 +23,8 @@ type Link = Arc<Mutex<Option<Channel>>>;
 pub struct Links {
     peers: Arc<Peers>,
     links: Mutex<BTreeMap<Slot, Link>>,
+    /// How fast the links are.
+    pub(crate) speeds: Speeds,
 }
 
 impl Links {
@@ -28,6 +33,7 @@ impl Links {
         Links {
             peers,
             links: Mutex::default(),
+            speeds: Speeds::default(),
         }
     }
 

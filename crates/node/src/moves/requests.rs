@@ -3,6 +3,7 @@
 use crate::failure::failure;
 use crate::moves::Mover;
 use crate::moves::image_claims::GetNeeded;
+use crate::moves::links::speed::LinkProbe;
 use crate::peers::{Reached, Request, Services};
 use dunlin_process::image::Plan;
 use dunlin_process::tracee::clocks;
@@ -92,6 +93,7 @@ impl Mover {
         });
         services.add(self, |mover, _, GetNeeded { images }| Ok(mover.needed_here(&images)));
         services.add(self, |_, _, GetClocks| Ok(clocks::now()));
+        services.add(self, |_, _, _: LinkProbe| Ok(()));
         self.serve_introductions(services);
         self.serve_heirs(services);
         self.serve_orphans(services);

@@ -4,6 +4,7 @@
 //! [`ResumedMove`](resumed::ResumedMove) continues the move of an earlier daemon. A state machine of
 //! `dunlin_cluster::relocation` asks for every step, and [`Driver`] runs it.
 
+mod choice;
 pub(crate) mod departed;
 mod discovery;
 mod driver;
@@ -16,6 +17,7 @@ pub(crate) mod resumed;
 mod retry;
 mod shared_memory;
 mod sharing;
+mod working_set;
 
 use crate::failure::failure;
 use crate::moves::outcome::{MoveOutcome, Reporter};
@@ -40,6 +42,25 @@ use progress::Times;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// What the attempts at one move have in common.
+pub(crate) struct Errand {
+    asked: Instant,
+    /// Why the mode was chosen, unless the user asked for it.
+    mode_reason: Option<String>,
+    /// How many attempts have begun to send memory ahead.
+    sent_ahead: u32,
+}
+
+impl Errand {
+    fn new() -> Errand {
+        Errand {
+            asked: Instant::now(),
+            mode_reason: None,
+            sent_ahead: 0,
+        }
+    }
+}
+
 /// A move away from this node.
 pub(crate) struct Outgoing<'a> {
     context: Context,
@@ -47,6 +68,7 @@ pub(crate) struct Outgoing<'a> {
     members: Vec<Pid>,
     /// The segments that they use.
     segments: Vec<SegmentId>,
+    errand: &'a mut Errand,
     times: Times,
     reporter: &'a Reporter,
     /// The outcome has been reported.
@@ -72,11 +94,15 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn run(
         mover: Arc<Mover>,
         request: MoveRequest,
+        errand: &'a mut Errand,
         stop_first: bool,
         may_split: bool,
         reporter: &'a Reporter,
     ) -> Result<(), MoveOutcome> {
-        let times = Times::start();
+        let times = Times {
+            asked: errand.asked,
+            ..Times::start()
+        };
         let pid = request.pid;
         dunlin_sys::inspect::be_prompt();
         let failed = |kind, message: String| MoveOutcome::Failed(failure(kind, message, None));
@@ -115,6 +141,7 @@ impl<'a> Outgoing<'a> {
             stage: Stage::Prepared(Box::new(PreparedMove::new(party))),
             members: Vec::new(),
             segments: Vec::new(),
+            errand,
             times,
             reporter,
             is_reported: false,
@@ -240,6 +267,7 @@ impl Work for Outgoing<'_> {
     fn act(&mut self, action: SourceAction, driver: &mut Driver<'_>) -> Result<(), MoveOutcome> {
         match (action, &mut self.stage) {
             (SourceAction::Prepare(accepted), Stage::Prepared(prepared)) => {
+                self.errand.sent_ahead += u32::from(self.context.request.mode != MoveMode::Demand);
                 prepared.acceptance = payload::decode::<Acceptance>(&accepted).unwrap_or_default();
                 let event = match prepared.open(&self.context) {
                     Ok(payload) => SourceEvent::Prepared(payload),

@@ -35,6 +35,7 @@ pub enum Reached {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Call {
     name: String,
+    #[serde(with = "dunlin_proto::bytes")]
     body: Vec<u8>,
 }
 

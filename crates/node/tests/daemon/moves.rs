@@ -29,6 +29,7 @@ impl Node {
             to: to.into(),
             tree: false,
             mode: MoveMode::Demand,
+            is_auto: false,
             wait: WaitFor::Drained,
             verify: false,
         };

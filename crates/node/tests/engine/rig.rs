@@ -211,6 +211,7 @@ impl Node {
             to: to.into(),
             tree: false,
             mode: MoveMode::Demand,
+            is_auto: false,
             wait,
             verify,
         };

@@ -2,6 +2,7 @@
 
 use crate::ids::Pid;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// When the pages travel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -13,6 +14,16 @@ pub enum MoveMode {
     Precopy,
     /// All before the freeze, in one round. Pages that are dirty at the freeze follow on demand.
     Hybrid,
+}
+
+impl fmt::Display for MoveMode {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        to.write_str(match self {
+            MoveMode::Demand => "demand",
+            MoveMode::Precopy => "precopy",
+            MoveMode::Hybrid => "hybrid",
+        })
+    }
 }
 
 /// How long `move` waits.
@@ -36,6 +47,9 @@ pub struct MoveRequest {
     pub tree: bool,
     /// When the pages travel.
     pub mode: MoveMode,
+    /// Whether the source chooses the mode. A daemon of protocol 7 does not know this field, and takes `mode`.
+    #[serde(default)]
+    pub is_auto: bool,
     /// How long to wait before the command returns.
     pub wait: WaitFor,
     /// Compare the two copies in full before the source's copy is given up, and report the first difference. For tests:
@@ -88,6 +102,9 @@ pub struct MoveReport {
     pub to: String,
     /// When the pages travelled.
     pub mode: MoveMode,
+    /// Why the source chose that mode. `None` if it was asked for.
+    #[serde(default)]
+    pub mode_reason: Option<String>,
     /// The time from the stop of the first thread until all threads run again, by the source's clock.
     pub freeze_ms: f64,
     /// The number of bytes sent during the freeze.

@@ -146,7 +146,7 @@ async function drop(to) {
   try {
     const reports = await ask('POST', 'api/moves', { pid, to, tree });
     const stopped = Math.max(...reports.map((report) => report.freeze_ms));
-    say(`${name} runs on ${to}; it was stopped for ${stopped.toFixed(1)} ms`);
+    say(`${name} runs on ${to}; it was stopped for ${stopped.toFixed(1)} ms (${reports[0].mode})`);
   } catch (error) {
     say(error.message, true);
   }

@@ -155,6 +155,7 @@ impl PreparedMove {
             by: context.plan.move_id,
             to: context.plan.destination,
             mode: context.request.mode,
+            is_auto: context.request.is_auto,
         };
         let running = &mut self.party.running;
         rounds.run(running, |progress| {

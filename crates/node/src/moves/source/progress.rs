@@ -94,6 +94,7 @@ impl Mover {
             from: self.config.name.clone(),
             to: self.peers.name(to),
             mode,
+            mode_reason: None,
             freeze_ms: (millis(times.frozen, times.resumed) - told_after_ms).max(0.0),
             essence_bytes: times.essence_bytes,
             prepare_ms: millis(Some(times.asked), times.frozen),
@@ -193,7 +194,10 @@ impl Outgoing<'_> {
             let drain = mover.drain_of(*pid, to);
             let verified_pages = drain.as_ref().and_then(|drain| drain.verified_pages);
             let mode = self.context.request.mode;
-            mover.report(*pid, to, mode, &self.times, drain.as_ref(), verified_pages)
+            MoveReport {
+                mode_reason: self.errand.mode_reason.clone(),
+                ..mover.report(*pid, to, mode, &self.times, drain.as_ref(), verified_pages)
+            }
         };
         let reports = self.members.iter().map(report).collect();
         let _ = self.reporter.send(Report::Outcome(MoveOutcome::Moved(reports)));

@@ -73,6 +73,7 @@ impl ResumedMove {
                     to: mover.peers.name(plan.destination),
                     tree: false,
                     mode: MoveMode::Demand,
+                    is_auto: false,
                     wait: WaitFor::Resumed,
                     verify: false,
                 },

@@ -7,11 +7,12 @@
 //!   [`LONGEST_PASSING`].
 //! - If a node does not answer a question either, there is no further attempt.
 //! - A tree that changes faster than it can be examined is stopped first, after [`RUNNING`] attempts.
+//! - If `--mode auto` cannot send memory ahead, the move is made on demand.
 
 use crate::failure::failure;
 use crate::moves::Mover;
 use crate::moves::outcome::{MoveOutcome, Report};
-use crate::moves::source::Outgoing;
+use crate::moves::source::{Errand, Outgoing};
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
@@ -25,6 +26,8 @@ const LONGEST: Duration = Duration::from_secs(2);
 const LONGEST_PASSING: Duration = Duration::from_secs(15);
 /// The number of attempts that examine a tree while it runs.
 const RUNNING: u32 = 2;
+/// The number of attempts in which `--mode auto` sends memory ahead. Each may send all of it.
+const AHEAD: u32 = 2;
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
@@ -36,15 +39,22 @@ impl Mover {
         let mover = self.arc();
         let name = format!("moves-{}", request.pid);
         std::thread::Builder::new().name(name).spawn(move || {
+            let mut errand = Errand::new();
+            if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request)).flatten() {
+                (request.mode, errand.mode_reason) = (choice.mode, Some(choice.reason));
+            }
             let mut attempts = Attempts::new(request.tree);
             loop {
+                let sent_before = errand.sent_ahead;
                 // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
                 let attempt = std::thread::scope(|scope| {
                     let (mover, request) = (mover.clone(), request.clone());
                     let name = format!("move-{}", request.pid);
                     let thread = std::thread::Builder::new().name(name);
                     let (still, sender) = (attempts.hold_still(&request), &sender);
-                    let attempt = thread.spawn_scoped(scope, move || Outgoing::run(mover, request, still, may_split, sender));
+                    let errand = &mut errand;
+                    let run = move || Outgoing::run(mover, request, errand, still, may_split, sender);
+                    let attempt = thread.spawn_scoped(scope, run);
                     attempt.map(|attempt| attempt.join())
                 });
                 let outcome = match attempt {
@@ -59,9 +69,21 @@ impl Mover {
                     }
                 };
                 let next = attempts.next(&outcome);
+                let has_sent = errand.sent_ahead > sent_before;
+                if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome) {
+                    if !has_sent || errand.sent_ahead >= AHEAD {
+                        tracing::info!(pid = %request.pid, ?outcome, "memory cannot be sent ahead");
+                        request.mode = MoveMode::Demand;
+                        errand.mode_reason = Some("its memory could not be sent ahead".into());
+                    }
+                    // The time for sending does not count.
+                    attempts = Attempts::new(request.tree);
+                    continue;
+                }
                 if next.is_none() && is_restless(&request, &outcome) {
                     tracing::info!(pid = %request.pid, "a tree that changes all the time is held still: its pages follow it");
                     request.mode = MoveMode::Demand;
+                    errand.mode_reason = Some("its tree changes all the time".into());
                     attempts = Attempts::held(&request);
                     continue;
                 }
@@ -75,6 +97,17 @@ impl Mover {
         })?;
         Ok(receiver)
     }
+}
+
+/// Whether `--mode auto` chose to send memory ahead, and that may be why the attempt has failed: writes could not be
+/// tracked, or the program has changed meanwhile.
+fn may_succeed_on_demand(request: &MoveRequest, outcome: &MoveOutcome) -> bool {
+    let may_differ = match outcome {
+        MoveOutcome::Moved(_) => false,
+        MoveOutcome::Refused(_) => true,
+        MoveOutcome::Failed(failure) => failure.is_passing || failure.kind == FailureKind::MoveFailed,
+    };
+    request.is_auto && request.mode != MoveMode::Demand && may_differ
 }
 
 /// Whether the memory of a tree could not be sent ahead because its processes change all the time. To send memory
@@ -196,6 +229,7 @@ mod tests {
             to: "n2".into(),
             tree,
             mode,
+            is_auto: false,
             wait: dunlin_proto::control::WaitFor::Resumed,
             verify: false,
         };

@@ -1,0 +1,95 @@
+//! Finds out how much private memory running processes have, and how much of it they use.
+//!
+//! The kernel marks a page as referenced when it is read or written. The marks are cleared, and counted a moment later;
+//! see proc_pid_clear_refs(5). The processes are not stopped for that.
+
+use dunlin_sys::procfs::ProcDir;
+use std::time::Duration;
+
+/// How long the processes are watched.
+pub(super) const WATCHED_FOR: Duration = Duration::from_millis(50);
+/// What a process that has run is taken to have used, at least. Clearing the marks does not flush the TLB, so the hottest
+/// pages may get no new ones.
+const LEAST_PAGES: u64 = 16;
+const PAGE_KIB: u64 = 4;
+
+/// The anonymous memory of processes, in bytes. Only such memory can be sent ahead.
+pub(super) fn private_bytes(processes: &[ProcDir]) -> u64 {
+    let of = |process: &ProcDir| -> u64 {
+        let status = text(process, "status");
+        let sizes = status
+            .lines()
+            .filter_map(|line| kib(line, "RssAnon:").or(kib(line, "VmSwap:")));
+        sizes.sum()
+    };
+    processes.iter().map(of).sum::<u64>() << 10
+}
+
+/// How many anonymous pages processes read or write within [`WATCHED_FOR`]. A process that ends has none.
+pub(super) fn pages_used(processes: &[ProcDir]) -> u64 {
+    /// Clears the marks of anonymous mappings.
+    const ANONYMOUS: &str = "2";
+    let begin = |process: &ProcDir| {
+        // If this fails, old marks count too, and more is sent ahead.
+        let _ = std::fs::write(process.path("clear_refs"), ANONYMOUS);
+        cpu_time(process)
+    };
+    let before: Vec<u64> = processes.iter().map(begin).collect();
+    std::thread::sleep(WATCHED_FOR);
+    let used = |(process, before): (&ProcDir, u64)| match cpu_time(process) != before || is_runnable(process) {
+        true => referenced_pages(&text(process, "smaps")).max(LEAST_PAGES),
+        false => 0,
+    };
+    processes.iter().zip(before).map(used).sum()
+}
+
+/// The time that all threads have run, in nanoseconds.
+fn cpu_time(process: &ProcDir) -> u64 {
+    let ran = |schedstat: String| schedstat.split(' ').next()?.parse::<u64>().ok();
+    of_threads(process, "schedstat").filter_map(ran).sum()
+}
+
+/// Whether a thread runs, or waits for a CPU.
+fn is_runnable(process: &ProcDir) -> bool {
+    of_threads(process, "stat").any(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('R')))
+}
+
+fn of_threads(process: &ProcDir, name: &str) -> impl Iterator<Item = String> {
+    let threads = process.threads().unwrap_or_default().into_iter();
+    threads.map(move |tid| text(process, &format!("task/{tid}/{name}")))
+}
+
+/// The referenced pages of the mappings without a file, by the text of proc_pid_smaps(5).
+fn referenced_pages(smaps: &str) -> u64 {
+    let (mut is_anonymous, mut sum) = (false, 0);
+    for line in smaps.lines() {
+        let mut words = line.split_ascii_whitespace();
+        if words.next().is_some_and(|first| !first.ends_with(':')) {
+            is_anonymous = words.nth(3) == Some("0");
+        } else if is_anonymous {
+            sum += kib(line, "Referenced:").unwrap_or(0);
+        }
+    }
+    sum / PAGE_KIB
+}
+
+fn kib(line: &str, name: &str) -> Option<u64> {
+    line.strip_prefix(name)?.strip_suffix("kB")?.trim().parse().ok()
+}
+
+fn text(process: &ProcDir, name: &str) -> String {
+    String::from_utf8_lossy(&process.bytes(name).unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_of_files_are_not_counted() {
+        let smaps = "1000-9000 r-xp 00000000 fe:00 77    /usr/bin/a b\nReferenced:    32 kB\nVmFlags: rd ex\n\
+                     9000-f000 rw-p 00000000 00:00 0     [heap]\nRss:    24 kB\nReferenced:    12 kB\n\
+                     f000-1f000 rw-p 00000000 00:00 0 \nReferenced:    8 kB\n";
+        assert_eq!(referenced_pages(smaps), 5);
+    }
+}
