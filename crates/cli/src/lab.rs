@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use dunlin_lab::status::LabStatus;
 use dunlin_lab::up::Files;
 use dunlin_lab::{LabError, Layout, Options};
+use dunlin_node::config::parse_size;
 use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::io;
@@ -50,7 +51,7 @@ enum LabCommand {
         #[arg(long, value_name = "N", value_parser = cpu_percent)]
         cpus: Option<u32>,
         /// Let them use only so much memory together, such as 512M or 2G
-        #[arg(long, value_name = "SIZE", value_parser = size)]
+        #[arg(long, value_name = "SIZE", value_parser = parse_size)]
         memory: Option<u64>,
         /// Give each node a root file system of its own, as separate machines have: a copy of this machine's, in memory
         #[arg(long)]
@@ -113,20 +114,6 @@ fn cpu_percent(text: &str) -> Result<u32, String> {
         Ok(cpus) if (0.01..=1024.0).contains(&cpus) => Ok((cpus * 100.0).round() as u32),
         _ => Err("a number of CPUs is between 0.01 and 1024".into()),
     }
-}
-
-/// Parses a size in bytes, with K, M, G or T for powers of 1024.
-fn size(text: &str) -> Result<u64, String> {
-    let units = [('K', 10), ('M', 20), ('G', 30), ('T', 40)];
-    let unit = units
-        .into_iter()
-        .find(|(unit, _)| text.to_ascii_uppercase().ends_with(*unit));
-    let (number, shift) = unit.map_or((text, 0), |(_, shift)| (&text[..text.len() - 1], shift));
-    let bytes = number
-        .parse::<u64>()
-        .ok()
-        .and_then(|number| number.checked_mul(1 << shift));
-    bytes.ok_or_else(|| "a size is a number of bytes, or of K, M, G or T, such as 512M".into())
 }
 
 /// Parses a rate as tc(8) spells it. Returns bits per second.
@@ -275,11 +262,6 @@ mod tests {
     fn limits_are_parsed() {
         assert_eq!((cpu_percent("0.1"), cpu_percent("2")), (Ok(10), Ok(200)));
         assert!(cpu_percent("0").is_err() && cpu_percent("many").is_err());
-        assert_eq!(
-            (size("512M"), size("2g"), size("7")),
-            (Ok(512 << 20), Ok(2 << 30), Ok(7))
-        );
-        assert!(size("M").is_err() && size("1X").is_err() && size("99999999T").is_err());
         assert_eq!((rate("2.5Gbit"), rate("100mbit")), (Ok(2_500_000_000), Ok(100_000_000)));
         assert!(["1g", "1000", "0gbit", "nangbit"].iter().all(|bad| rate(bad).is_err()));
     }

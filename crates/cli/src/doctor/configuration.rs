@@ -45,7 +45,7 @@ fn no_member(error: &MembersError) -> Finding {
     let text = error.to_string();
     let (what, hint) = text
         .split_once("; hint: ")
-        .unwrap_or((&text, "run as root: sudo dunlin doctor"));
+        .unwrap_or((text.as_str(), "run as root: sudo dunlin doctor"));
     Finding {
         line: None,
         what: what.into(),

@@ -12,11 +12,11 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, String> {
     };
     // Without a byte order mark the first character tells the encoding, because it is ASCII in TOML.
     let text = match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] | [1.., 0, 0, 0, ..] | [0, 0, 0, 1.., ..] => {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] | [1..=255, 0, 0, 0, ..] | [0, 0, 0, 1..=255, ..] => {
             return Err(format!("it is in UTF-32; {SAVE}"));
         }
-        [0xff, 0xfe, ..] | [1.., 0, ..] => utf16(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1.., ..] => utf16(u16::from_be_bytes)?,
+        [0xff, 0xfe, ..] | [1..=255, 0, ..] => utf16(u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] | [0, 1..=255, ..] => utf16(u16::from_be_bytes)?,
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
     if text.contains('\0') {
