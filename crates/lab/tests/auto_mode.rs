@@ -7,7 +7,7 @@ use dunlin_proto::control::{ExitStatus, MoveMode, MoveRequest};
 fn slow_lab(name: &str) -> Lab {
     let options = Options {
         nodes: 2,
-        rate_bits: Some(400_000_000),
+        rate_bits: Some(200_000_000),
         ..Options::default()
     };
     Lab::up(name, &options)
@@ -16,7 +16,7 @@ fn slow_lab(name: &str) -> Lab {
 /// Starts a program with 16 MiB on n1, which goes on with `work`. At SIGTERM it ends, with 0 if its memory is intact.
 fn program(lab: &Lab, work: &str) -> Run {
     let text = format!(
-        "import os, resource, signal, zlib\n\
+        "import os, signal, zlib\n\
          data = bytearray(os.urandom(16 << 20)); known = zlib.crc32(data)\n\
          signal.signal(signal.SIGTERM, lambda *_: os._exit(zlib.crc32(data) != known))\n\
          ready = lambda: print('ready', flush=True)\n{work}"
@@ -83,19 +83,19 @@ fn a_drain_chooses_unless_it_is_told_a_mode() {
 }
 
 #[test]
-fn a_program_whose_writes_cannot_be_tracked_moves_on_demand() {
-    let lab = slow_lab("auto-untracked");
-    // The tracking needs a free descriptor in the program.
-    let full = program(
-        &lab,
-        &format!("resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))\n{BUSY}"),
-    );
+fn a_tree_whose_memory_cannot_be_sent_ahead_moves_on_demand() {
+    let lab = slow_lab("auto-restless");
+    // It always has a child, and each of them ends long before the memory is sent.
+    let work = "spawn = lambda: os.posix_spawn('/bin/sleep', ['sleep', '0.02'], {})\nold = spawn(); ready()\n\
+                while True: new = spawn(); os.waitpid(old, 0); old = new";
+    let parent = program(&lab, work);
     let asked = MoveRequest {
+        tree: true,
         is_auto: true,
-        ..request(full.pid, "n2")
+        ..request(parent.pid, "n2")
     };
     let report = lab.move_as(asked).unwrap().remove(0);
     assert_eq!(report.mode, MoveMode::Demand, "{report:#?}");
     assert_eq!(report.mode_reason.unwrap(), "its memory could not be sent ahead");
-    is_intact(&lab, full);
+    is_intact(&lab, parent);
 }
