@@ -1,7 +1,25 @@
-//! System calls on signalfd, timerfd and O_ASYNC descriptors that libc and rustix do not offer.
+//! System calls on files, signalfd, timerfd and O_ASYNC descriptors that libc and rustix do not offer.
 
 use crate::{Errno, check};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+
+/// Closes a copy of a descriptor, and returns the error of close(2). NFS writes the file back then, and reports a failed
+/// write that nobody has seen yet. Unlike fsync(2), this does not mark the error as seen.
+pub fn flush(fd: BorrowedFd<'_>) -> Result<(), Errno> {
+    // SAFETY: numbers only.
+    let copy = check(unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_DUPFD_CLOEXEC, 0) }.into())?;
+    // SAFETY: nobody else knows the copy.
+    check(unsafe { libc::close(copy as i32) }.into()).map(drop)
+}
+
+/// How many pages of a file are in the page cache. See cachestat(2).
+pub fn cached_pages(fd: BorrowedFd<'_>) -> Result<u64, Errno> {
+    const SYS_CACHESTAT: i64 = 451;
+    let (whole, mut counts) = ([0u64; 2], [0u64; 5]);
+    // SAFETY: the kernel reads a range of two words and writes five counts. Both outlive the call.
+    check(unsafe { libc::syscall(SYS_CACHESTAT, fd.as_raw_fd(), whole.as_ptr(), counts.as_mut_ptr(), 0) })?;
+    Ok(counts[0])
+}
 
 /// A new signalfd, close-on-exec. Signal N is bit N − 1 of the mask. See signalfd(2).
 pub fn signalfd(mask: u64, nonblocking: bool) -> Result<OwnedFd, Errno> {

@@ -41,7 +41,7 @@ pub fn can_move(node: &Node, pid: Pid, to: Option<Slot>, tree: bool) -> Result<R
     let obstacles = examined.map_err(|e| not_begun(pid, &e))??;
     Ok(Reply::Verdict {
         obstacles,
-        notes: names_elsewhere(&node.config.shared)
+        notes: names_elsewhere(&node.config.shared, &node.mover.nfs_mount_points())
             .into_iter()
             .chain(node.mover.sharing_notes(pid, to, tree))
             .chain(notes.into_iter().map(String::from))
@@ -50,14 +50,23 @@ pub fn can_move(node: &Node, pid: Pid, to: Option<Slot>, tree: bool) -> Result<R
 }
 
 /// A note that file names mean other files after a move. `None` if the nodes share all files.
-fn names_elsewhere(shared: &[PathBuf]) -> Option<String> {
-    let shared: Vec<_> = shared.iter().map(|path| path.display().to_string()).collect();
-    let elsewhere = "a file that it opens by name after a move is that of the node where it runs then";
-    match &shared[..] {
-        [] => Some(format!("{elsewhere}: no directory is shared between the nodes")),
-        shared if shared.iter().any(|path| path == "/") => None,
-        shared => Some(format!("{elsewhere}; the same on every node: {}", shared.join(", "))),
+fn names_elsewhere(shared: &[PathBuf], nfs: &[PathBuf]) -> Option<String> {
+    let list = |paths: &mut dyn Iterator<Item = &PathBuf>| {
+        let names: Vec<_> = paths.map(|path| path.display().to_string()).collect();
+        names.join(", ")
+    };
+    let mut note = String::from("a file that it opens by name after a move is that of the node where it runs then");
+    let nfs = list(&mut nfs.iter().filter(|point| !shared.contains(point)));
+    match shared {
+        [] if nfs.is_empty() => note += ": no directory is shared between the nodes",
+        [] => {}
+        shared if shared.iter().any(|path| path.as_os_str() == "/") => return None,
+        shared => note += &format!("; the same on every node: {}", list(&mut shared.iter())),
     }
+    if !nfs.is_empty() {
+        note += &format!("; the same on every node that has the same NFS mount: {nfs}");
+    }
+    Some(note)
 }
 
 fn not_begun(pid: Pid, error: &io::Error) -> Failure {

@@ -25,6 +25,7 @@ use dunlin_pager::spaces::{SpaceHandle, Withdrawn};
 use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::descriptors::{Common, Kit};
 use dunlin_process::error::RestoreError;
+use dunlin_process::files::caches::Refresh;
 use dunlin_process::files::{NestFiles, Renaming};
 use dunlin_process::restore::{Blank, Findable};
 use dunlin_process::steps;
@@ -102,6 +103,8 @@ pub(crate) struct Incoming {
     pub(crate) spaces: BTreeMap<usize, SpaceHandle>,
     /// What has been made for other programs to find.
     pub(crate) unfinished: Findable,
+    /// What this node must forget of files on NFS.
+    refresh: Refresh,
     /// The memory that the pager does not serve yet.
     families: Vec<paging::Family>,
     pub(crate) members: Vec<Member>,
@@ -139,6 +142,7 @@ impl Incoming {
             spaces: BTreeMap::new(),
             families: Vec::new(),
             unfinished: Findable::default(),
+            refresh: Refresh::default(),
             members: Vec::new(),
             verified: BTreeMap::new(),
             sockets: Vec::new(),

@@ -95,6 +95,7 @@ impl Mover {
         services.add(self, |_, _, GetClocks| Ok(clocks::now()));
         services.add(self, |_, _, _: LinkProbe| Ok(()));
         self.serve_introductions(services);
+        self.serve_files(services);
         self.serve_heirs(services);
         self.serve_orphans(services);
     }

@@ -6,10 +6,11 @@
 use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal, nameless};
 use crate::error::RestoreError;
-use crate::files::{FileError, FileRef, Name, NestFiles, Use, name_of};
+use crate::files::{FileError, FileHandle, FileRef, Name, NestFiles, Use, name_of};
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::fdcalls::flush;
 use dunlin_sys::rights::Rights;
 pub(crate) use rustix::fs::FileType;
 use rustix::fs::{OFlags, SeekFrom, makedev, seek};
@@ -155,7 +156,8 @@ fn capture(look: &Look<'_>) -> Found {
             return look.refuse(why, "close it before the move");
         }
     }
-    let file = match name_of(&look.around.files, &link, target)? {
+    let is_hidden = |name: &io::Result<Name>| file.is_cached() && matches!(name, Ok(Name::Unknown));
+    let file = match nameless::with_access(look.around, || name_of(&look.around.files, &link, target), is_hidden)? {
         Name::Is(_) if file.kind() == S_IFREG && flags & O_PATH == 0 && nameless::is_in_shm(&link, target)? => {
             return nameless::identify(look);
         }
@@ -189,6 +191,13 @@ fn capture(look: &Look<'_>) -> Found {
                     "a process that stays here writes through the same open file description",
                     "move the tree (--tree), or open the file with O_APPEND",
                 );
+            }
+            if writes
+                && file.handle.as_ref().is_some_and(FileHandle::is_nfs)
+                && let Err(error) = flush(look.handle()?)
+            {
+                let (why, hint) = unwritten(&error.into());
+                return look.refuse(&why, hint);
             }
             Ok(Ok(named(file, NamedKind::Regular)))
         }
@@ -229,11 +238,19 @@ pub(crate) fn is_of_kernel(link: &Path) -> io::Result<bool> {
     ))
 }
 
+/// The cause and the hint for a file with a failed write.
+pub(crate) fn unwritten(error: &io::Error) -> (String, &'static str) {
+    (
+        format!("what was written to it did not reach the file server: {error}"),
+        "remove the cause; the program can move when it has learned of the error, by fsync(2) or by closing the file",
+    )
+}
+
 /// The obstacle for a file that was not found on this node.
 pub(crate) fn missing(pid: Pid, file: &FileRef, error: &FileError) -> Obstacle {
     Obstacle {
         // The next attempt will describe the new file.
-        is_passing: matches!(error, FileError::Replaced),
+        is_passing: matches!(error, FileError::Replaced | FileError::Gone),
         ..obstacle(
             pid,
             "file",

@@ -17,6 +17,9 @@ use crate::descriptors::{Look, Recapture, Refusal};
 use crate::error::RestoreError;
 use crate::files::{FileId, Name, name_of};
 use crate::memory::shared::Memory;
+use crate::surroundings::Surroundings;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::status::Ids;
 use rustix::fs::{Mode, OFlags, SealFlags, SeekFrom, fcntl_get_seals, fgetxattr, flistxattr, fstat, seek};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -95,6 +98,7 @@ const MEMORY: &[u8] = b"/memfd:";
 const DELETED_SUFFIX: &[u8] = b" (deleted)";
 const TOO_LARGE: &str = "it travels as a copy, and this node has too little free memory for one";
 const TOO_BUSY: &str = "it travels as a copy, and more than 256 MiB of it have changed during the move";
+const UNREADABLE: &str = "it travels as a copy, and the file server lets neither root nor its user read it";
 /// The maximum size of an attribute's value, and of the list of names. See xattr(7).
 const MAX_ATTRIBUTES: usize = 64 << 10;
 
@@ -224,8 +228,18 @@ fn read(
     with_contents: bool,
 ) -> io::Result<Result<NamelessFile, Refusal>> {
     // Open a description of our own, so that the program's offset does not change.
-    let how = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK;
-    let file = rustix::fs::open(look.link()?, how, Mode::empty())?;
+    let (link, how) = (
+        look.link()?,
+        OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK,
+    );
+    let file = match with_access(
+        look.around,
+        || Ok(rustix::fs::open(&link, how, Mode::empty())?),
+        is_denied,
+    ) {
+        denied if is_denied(&denied) => return look.refuse(UNREADABLE, "close it before the move"),
+        opened => opened?,
+    };
     let stat = fstat(&file)?;
     let target = look.target();
     let named = target.strip_suffix(DELETED_SUFFIX).unwrap_or(target);
@@ -269,11 +283,35 @@ fn read(
             (stat.st_atime, stat.st_atime_nsec as u32),
             (stat.st_mtime, stat.st_mtime_nsec as u32),
         ],
-        attributes: attributes(&file)?,
+        attributes: with_access(look.around, || attributes(&file), is_denied)?,
         length,
         contents: all,
         changes,
     }))
+}
+
+/// Runs `act` with root's rights. While `is_denied` says so of the result, runs it with those of each user of the move,
+/// because a file server may take root for nobody.
+pub(crate) fn with_access<T>(around: &Surroundings<'_>, act: impl Fn() -> T, is_denied: impl Fn(&T) -> bool) -> T {
+    let (mut result, mut tried) = (act(), Vec::new());
+    for host in &around.moving {
+        if !is_denied(&result) {
+            break;
+        }
+        let rights = ProcDir::process(*host)
+            .status()
+            .map(|status| status.rights(Ids::FileSystem, false));
+        if let Some(rights) = rights.ok().filter(|rights| !tried.contains(rights)) {
+            result = rights.lend(&act).unwrap_or(result);
+            tried.push(rights);
+        }
+    }
+    result
+}
+
+/// Whether an access has failed for lack of rights.
+pub(crate) fn is_denied<T>(result: &io::Result<T>) -> bool {
+    matches!(result, Err(error) if error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// The extended attributes that belong to the file. Labels of a security module belong to the machine and are left out.

@@ -4,11 +4,15 @@
 //! may have another name. Many programs write to a temporary name, then link(2) the final name and unlink(2) the
 //! temporary one (maildirs, lock files, git). So we search where such programs put the final name: in the same
 //! directory and in those beside it.
+//!
+//! NFS keeps a deleted file under a *silly name* while it is open, and the node that has deleted it removes that name at
+//! its last close. So such a name does not count.
 
+use crate::files::identity::NFS;
 use crate::files::{NestFiles, Renaming, proc_fd, relative};
 use dunlin_sys::placeholder;
 use dunlin_sys::rights::Rights;
-use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with, unlinkat};
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags, linkat, openat2, renameat_with, unlinkat};
 use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -18,7 +22,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-const DELETED: &[u8] = b" (deleted)";
+pub(super) const DELETED: &[u8] = b" (deleted)";
 /// The most directory entries that are searched. In larger directories, the file may not be found.
 const MAX_ENTRIES: usize = 50_000;
 
@@ -26,6 +30,26 @@ const MAX_ENTRIES: usize = 50_000;
 /// the original.
 pub(crate) fn hidden_name(tag: &str, inode: u64) -> String {
     format!(".dunlin-{tag}-{inode:x}")
+}
+
+/// Whether a path ends in a name that NFS gives to the deleted file with this inode: `.nfs`, the inode and a counter.
+pub(crate) fn is_silly(path: &[u8], inode: u64) -> bool {
+    let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    name.len() == 28
+        && name.starts_with(b".nfs")
+        && name[4..20] == *format!("{inode:016x}").as_bytes()
+        && name[20..].iter().all(u8::is_ascii_hexdigit)
+}
+
+/// Renames a file unless the new name exists. NFS has no RENAME_NOREPLACE, but link(2) does not replace either.
+fn rename_to_free(old: &OwnedFd, from: &OsStr, new: &OwnedFd, to: &OsStr) -> Result<(), Errno> {
+    match renameat_with(old, from, new, to, RenameFlags::NOREPLACE) {
+        Err(Errno::INVAL) => {
+            linkat(old, from, new, to, AtFlags::empty())?;
+            unlinkat(old, from, AtFlags::empty())
+        }
+        renamed => renamed,
+    }
 }
 
 /// The result of looking for a file's name.
@@ -41,18 +65,23 @@ pub enum Name {
 
 /// Finds the name of the file behind a magic link of /proc. `target` is the link's target.
 pub fn name_of(files: &NestFiles<'_>, link: &Path, target: &[u8]) -> io::Result<Name> {
-    let Some(last) = target.strip_suffix(DELETED) else {
+    let last = target.strip_suffix(DELETED).unwrap_or(target);
+    if last == target && !target.windows(5).any(|part| part == b"/.nfs") {
         return Ok(Name::Is(target.to_vec()));
-    };
+    }
     let meta = std::fs::metadata(link)?;
-    if meta.nlink() == 0 {
+    let has_silly_name = is_silly(last, meta.ino()) && rustix::fs::statfs(link)?.f_type == NFS;
+    if last == target && !has_silly_name {
+        return Ok(Name::Is(target.to_vec()));
+    }
+    if meta.nlink() <= u64::from(has_silly_name) {
         return Ok(Name::Was(last.to_vec()));
     }
     let file = (meta.dev(), meta.ino());
     // The real name may end in " (deleted)".
     let (name, last) = (Path::new(OsStr::from_bytes(target)), Path::new(OsStr::from_bytes(last)));
     let is_it = |path: &Path| files.identity(path).is_some_and(|found| found == file);
-    if is_it(name) {
+    if !has_silly_name && is_it(name) {
         return Ok(Name::Is(target.to_vec()));
     }
     let mut left = MAX_ENTRIES;
@@ -95,20 +124,25 @@ impl NestFiles<'_> {
 
     /// Gives a hidden file its own name. A placeholder of that name gives way.
     pub fn carry_out(&self, renaming: &Renaming) -> io::Result<()> {
-        let ((old, from), (new, to)) = (self.place(&renaming.from)?, self.place(&renaming.to)?);
-        let flags = match renaming.replaces {
-            true => RenameFlags::empty(),
-            false => RenameFlags::NOREPLACE,
+        let rights = &renaming.rights;
+        let ((old, from), (new, to)) = (
+            self.place_for(&renaming.from, rights)?,
+            self.place_for(&renaming.to, rights)?,
+        );
+        let rename = |replaces| {
+            rights.lend(|| match replaces {
+                true => renameat_with(&old, from, &new, to, RenameFlags::empty()),
+                false => rename_to_free(&old, from, &new, to),
+            })
         };
-        let rename = |flags| renaming.rights.lend(|| renameat_with(&old, from, &new, to, flags));
-        match rename(flags)? {
+        match rename(renaming.replaces)? {
             Err(Errno::EXIST) => match self.locate(&renaming.to).filter(placeholder::is) {
                 Some(file) => {
                     placeholder::set(&file, placeholder::State::Void)?;
-                    Ok(rename(RenameFlags::empty())??)
+                    Ok(rename(true)??)
                 }
                 // The placeholder may just have been removed.
-                None => Ok(rename(flags)??),
+                None => Ok(rename(renaming.replaces)??),
             },
             renamed => Ok(renamed?),
         }
@@ -116,7 +150,7 @@ impl NestFiles<'_> {
 
     /// Removes a hidden file that has not got its own name.
     pub fn remove_hidden(&self, renaming: &Renaming) -> io::Result<()> {
-        let (directory, name) = self.place(&renaming.from)?;
+        let (directory, name) = self.place_for(&renaming.from, &renaming.rights)?;
         let remove = || unlinkat(&directory, name, AtFlags::empty());
         match renaming.rights.lend(remove).map_err(io::Error::from)? {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
@@ -131,8 +165,21 @@ impl NestFiles<'_> {
     }
 
     /// Removes the name of a file with the rights of its user, if the path still leads to the file with this device and inode.
+    ///
+    /// On NFS the name stays until the destination's file replaces it. A client that missed the name for a moment would
+    /// remember that for a minute.
     pub fn remove(&self, path: &[u8], file: (u64, u64), rights: &Rights) -> io::Result<()> {
+        if self.is_in_nfs(path, rights) {
+            return Ok(());
+        }
         rights.lend(|| self.unlink(path, file)).map_err(io::Error::from)?
+    }
+
+    /// Whether the directory of a path exists, and is on NFS.
+    pub(super) fn is_in_nfs(&self, path: &[u8], rights: &Rights) -> bool {
+        let is_nfs = |directory| rustix::fs::fstatfs(directory).is_ok_and(|found| found.f_type == NFS);
+        self.place_for(path, rights)
+            .is_ok_and(|(directory, _)| is_nfs(directory))
     }
 
     /// On a shared file system, the destination may give the name to its new file at the same time. So this first takes the
@@ -154,13 +201,21 @@ impl NestFiles<'_> {
         }
         let stat = rustix::fs::statat(&directory, &aside, AtFlags::SYMLINK_NOFOLLOW)?;
         if (stat.st_dev, stat.st_ino) != file {
-            match renameat_with(&directory, &aside, &directory, name, RenameFlags::NOREPLACE) {
+            match rename_to_free(&directory, aside.as_ref(), &directory, name) {
                 // The name was given away once more.
                 Err(Errno::EXIST) => {}
                 put_back => return Ok(put_back?),
             }
         }
         Ok(unlinkat(&directory, &aside, AtFlags::empty())?)
+    }
+
+    /// Like [`NestFiles::place`], also where a file server takes root for nobody.
+    pub(crate) fn place_for<'p>(&self, path: &'p [u8], rights: &Rights) -> io::Result<(OwnedFd, &'p OsStr)> {
+        match self.place(path) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => rights.lend(|| self.place(path))?,
+            found => found,
+        }
     }
 
     /// The directory of a path, and the name in it.
@@ -201,7 +256,8 @@ impl NestFiles<'_> {
         for entry in std::fs::read_dir(proc_fd(&open)).ok()?.flatten() {
             *left = left.checked_sub(1)?;
             let path = directory.join(entry.file_name());
-            if entry.ino() == file.1 && self.identity(&path) == Some(file) {
+            let is_name = entry.ino() == file.1 && !is_silly(entry.file_name().as_bytes(), file.1);
+            if is_name && self.identity(&path) == Some(file) {
                 return Some(path);
             }
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {

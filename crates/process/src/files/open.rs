@@ -1,18 +1,18 @@
 //! Opens a file that a peer has described.
 //!
 //! The file is first found without being opened (O_PATH), then checked, and only then opened. So nothing is opened that
-//! could block or have an effect, such as a pipe or a device, and nothing is mounted by the access. Symbolic links are
-//! not followed: the path came from the kernel, which resolves them.
+//! could block or have an effect, such as a pipe or a device. Symbolic links are not
+//! followed: the path came from the kernel, which resolves them.
 
-use crate::files::{FileHandle, FileRef, NestFiles, handle_of, proc_fd, relative};
+use crate::files::directories::is_exported;
+use crate::files::identity::{Apart, FileHandle, is_local};
+use crate::files::{FileRef, NestFiles, content, mount_of, proc_fd, relative};
 use dunlin_sys::rights::Rights;
-use rustix::fs::{Mode, OFlags, ResolveFlags, Stat, fcntl_setfl, fstat, openat2};
+use rustix::fs::{Mode, OFlags, ResolveFlags, Stat, fcntl_setfl, fstat, fstatfs, openat2};
 use rustix::io::Errno;
-use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 
 const S_IFMT: u32 = 0o170_000;
 const S_IFREG: u32 = 0o100_000;
@@ -35,9 +35,18 @@ pub enum FileError {
     /// next attempt may succeed.
     #[error("is another file of the same name on the destination")]
     Replaced,
+    /// The file server has no file of this name any more. That happens to temporary files. The next attempt may succeed.
+    #[error("has been renamed or deleted on the file server")]
+    Gone,
     /// The process writes to the file, but the nodes do not share it.
     #[error("is open for writing and not below a directory that the nodes share")]
     NotShared,
+    /// The file is on NFS or below a directory of `shared`, but the nodes have different file systems there.
+    #[error("is not shared: {0}")]
+    Apart(Apart),
+    /// The process writes to NFS, and its node runs a version that does not write back in the freeze.
+    #[error("is written over NFS, and the source's dunlin would lose some of the writes")]
+    OldSource,
 }
 
 impl FileError {
@@ -49,12 +58,14 @@ impl FileError {
                 "let the user open it there, or keep it on a shared file system that `shared` of both nodes names"
             }
             FileError::Differs(_) => "bring both nodes to the same version of the file",
-            FileError::Replaced => {
-                "try again; if it stays so, `shared` names a directory that is not one for both nodes"
+            FileError::Replaced | FileError::Gone => {
+                "try again; if it stays so, the nodes have different directories mounted there"
             }
             FileError::NotShared => {
-                "keep the file on a shared file system and name where it is mounted in `shared` of both nodes"
+                "keep the file on NFS, or on another shared file system whose mount point `shared` of both nodes names"
             }
+            FileError::Apart(apart) => apart.hint(),
+            FileError::OldSource => "upgrade dunlin on the source; its programs run on meanwhile",
         }
     }
 }
@@ -62,7 +73,7 @@ impl FileError {
 /// What must be the same about a file, depending on how the process uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Use {
-    /// The process only reads it. Size and modification time must be equal.
+    /// The process only reads it. The size must be equal, and the modification time or the content.
     Content,
     /// The process writes to it or must see changes. It must be the same file.
     Identity,
@@ -73,10 +84,20 @@ pub enum Use {
 /// A file that was found but not opened yet (O_PATH).
 struct Found {
     file: OwnedFd,
-    /// Whether it is the file that the process had open: it is in a shared directory and has the same handle.
-    is_same: bool,
-    /// Whether the handle has a generation. If so, no other file can have the same handle.
-    is_proven: bool,
+    kinship: Kinship,
+}
+
+/// How a file here is related to the one that a peer has described.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kinship {
+    /// It is that file. If that is proven, no other file can have its handle, because the handle has a generation.
+    Same { is_proven: bool },
+    /// It is another file of the same file system.
+    Other,
+    /// The nodes should share it, but have different file systems there.
+    Apart(Apart),
+    /// Each node has its own file at this path.
+    Own,
 }
 
 impl NestFiles<'_> {
@@ -88,31 +109,65 @@ impl NestFiles<'_> {
         if !matches!(file.kind(), S_IFREG | S_IFDIR | S_IFCHR) {
             return Err(FileError::Differs("its type"));
         }
-        match wanted {
-            _ if found.is_same => {}
-            Use::Identity if file.handle.is_some() && self.is_below_shared(file) => return Err(FileError::Replaced),
-            Use::Identity => return Err(FileError::NotShared),
-            Use::Content if stat.st_size as u64 != file.size => return Err(FileError::Differs("its size")),
-            Use::Content if modified_ns(&stat) != file.modified_ns => {
-                return Err(FileError::Differs("its modification time"));
-            }
-            Use::Content | Use::Name => {}
+        let is_of_old_nfs = |handle: &FileHandle| handle.is_nfs() && handle.holder.is_none();
+        match (wanted, found.kinship) {
+            (Use::Identity, _) if file.handle.as_ref().is_some_and(is_of_old_nfs) => return Err(FileError::OldSource),
+            (_, Kinship::Same { .. }) | (Use::Name, _) => {}
+            (Use::Identity, Kinship::Other) => return Err(FileError::Replaced),
+            (Use::Identity, Kinship::Apart(apart)) => return Err(FileError::Apart(apart)),
+            (Use::Identity, Kinship::Own) => return Err(FileError::NotShared),
+            (Use::Content, _) if stat.st_size as u64 != file.size => return Err(FileError::Differs("its size")),
+            (Use::Content, _) if modified_ns(&stat) == file.modified_ns => {}
+            (Use::Content, _) => match content::verdict(&stat, file) {
+                Some(true) => {}
+                Some(false) => return Err(FileError::Differs("its content")),
+                None => return Err(FileError::Differs("its modification time")),
+            },
         }
         let open = || reopen(&found.file, flags);
         match lend(rights, open)? {
             Ok(opened) => Ok(opened),
-            Err(Errno::ACCESS | Errno::PERM) if found.is_proven => open().map_err(|e| FileError::Open(e.into())),
+            Err(Errno::ACCESS | Errno::PERM) if found.kinship == (Kinship::Same { is_proven: true }) => {
+                open().map_err(|error| refused(error, rights))
+            }
             Err(error) => Err(refused(error, rights)),
         }
+    }
+
+    /// Opens this node's file with the user's rights, if only its content can tell whether it equals the peer's.
+    pub fn open_to_compare(&self, file: &FileRef, rights: &Rights) -> Option<OwnedFd> {
+        let found = self.find(file, OFlags::NOFOLLOW, rights).ok()?;
+        let stat = found.check_kind(file).ok()?;
+        let is_in_doubt = file.kind() == S_IFREG
+            && !found.is_same()
+            && stat.st_size as u64 == file.size
+            && modified_ns(&stat) != file.modified_ns
+            && content::verdict(&stat, file).is_none();
+        is_in_doubt.then(|| lend(rights, || reopen(&found.file, OFlags::RDONLY)).ok()?.ok())?
     }
 
     /// Opens a directory that a peer has described, to be a working directory or root directory. The user must be able
     /// to reach it, but need not be able to read it.
     pub fn enter(&self, directory: &FileRef, rights: &Rights) -> Result<OwnedFd, FileError> {
         let found = self.find(directory, OFlags::NOFOLLOW, rights)?;
-        found.check_kind(directory)?;
+        let stat = found.check_kind(directory)?;
+        // What the program writes by relative names would land on this node's disk, below an unused mount point.
+        if let Some(theirs) = directory.handle.as_ref().filter(|handle| handle.is_nfs())
+            && found.kinship == Kinship::Apart(Apart::Types)
+            && directory.path != b"/"
+            && let Some(own) = self.handle_here(&found.file).filter(|own| is_local(own.file_system))
+            && !is_exported((theirs, directory.inode), (&own, stat.st_ino))
+        {
+            return Err(FileError::Apart(Apart::Types));
+        }
         // A descriptor with O_PATH cannot be installed in another process.
-        reopen(&found.file, OFlags::RDONLY | OFlags::DIRECTORY).map_err(|e| FileError::Open(e.into()))
+        let open = || reopen(&found.file, OFlags::RDONLY | OFlags::DIRECTORY);
+        match open() {
+            // A file server may take root for nobody.
+            Err(Errno::ACCESS | Errno::PERM) => lend(rights, open)?,
+            opened => opened,
+        }
+        .map_err(|error| refused(error, rights))
     }
 
     /// Opens what a peer has described with O_PATH only.
@@ -123,47 +178,92 @@ impl NestFiles<'_> {
     }
 
     fn find(&self, file: &FileRef, how: OFlags, rights: &Rights) -> Result<Found, FileError> {
+        let found = self.look_up(file, how, rights);
+        if !file.is_cached() || found.as_ref().is_ok_and(Found::is_same) {
+            return found;
+        }
+        // This node may remember that the name led to another file, or to none.
+        let directories: Vec<_> = file.directories().collect();
+        self.revalidate(directories.into_iter().rev(), rights);
+        match self.look_up(file, how, rights) {
+            Err(FileError::Open(error))
+                if error.kind() == io::ErrorKind::NotFound && self.is_in_nfs(&file.path, rights) =>
+            {
+                Err(FileError::Gone)
+            }
+            found => found,
+        }
+    }
+
+    /// With root's rights, only the same file is found. The user's rights find any file, also where a file server takes
+    /// root for nobody.
+    fn look_up(&self, file: &FileRef, how: OFlags, rights: &Rights) -> Result<Found, FileError> {
         let how = how | OFlags::PATH | OFlags::CLOEXEC;
         if let Some(found) = self.find_same(file, how) {
             return Ok(found);
         }
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
-        let found = lend(rights, || {
-            openat2(self.root, relative(&file.path), how, Mode::empty(), resolve)
-        })?;
-        Ok(Found {
-            file: found.map_err(|error| refused(error, rights))?,
-            is_same: false,
-            is_proven: false,
-        })
-    }
-
-    fn is_below_shared(&self, file: &FileRef) -> bool {
-        let path = Path::new(OsStr::from_bytes(&file.path));
-        self.shared.iter().any(|shared| path.starts_with(&shared.path))
+        let open = || openat2(self.root, relative(&file.path), how, Mode::empty(), resolve);
+        let judge = |found: OwnedFd| {
+            let mut shared = self.shared.iter();
+            let is_listed = shared.any(|shared| {
+                file.as_path().starts_with(&shared.path) && mount_of(&found).is_ok_and(|mount| mount == shared.mount)
+            });
+            self.judge(found, file, is_listed)
+        };
+        match lend(rights, open)? {
+            Ok(found) => Ok(judge(found)),
+            Err(error @ Errno::ACCESS) if file.handle.as_ref().is_some_and(FileHandle::is_nfs) => {
+                let found = open().ok().map(judge).filter(Found::is_same);
+                found.ok_or_else(|| refused(error, rights))
+            }
+            Err(error) => Err(refused(error, rights)),
+        }
     }
 
     /// Looks for the same file, starting from a shared directory and without leaving its mount.
     fn find_same(&self, file: &FileRef, how: OFlags) -> Option<Found> {
-        let wanted = file.handle.as_ref()?;
-        let path = Path::new(OsStr::from_bytes(&file.path));
+        file.handle.as_ref()?;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         self.shared.iter().find_map(|shared| {
-            let below = path.strip_prefix(&shared.path).ok()?.as_os_str().as_bytes();
+            let below = file.as_path().strip_prefix(&shared.path).ok()?.as_os_str().as_bytes();
             let found = openat2(&shared.directory, relative(below), how, Mode::empty(), resolve).ok()?;
-            let inode = fstat(&found).ok()?.st_ino;
-            (handle_of(&found, inode).ok()? == *wanted).then_some(Found {
-                file: found,
-                is_same: true,
-                is_proven: wanted.kind != FileHandle::INODE,
-            })
+            Some(self.judge(found, file, true)).filter(Found::is_same)
         })
+    }
+
+    /// `is_listed` tells that `found` is below a directory that `shared` names, and on its mount.
+    fn judge(&self, found: OwnedFd, file: &FileRef, is_listed: bool) -> Found {
+        let theirs = file.handle.as_ref().filter(|handle| is_listed || handle.is_nfs());
+        let compared = theirs.and_then(|theirs| {
+            let is_same = self.handle_here(&found)?.is_same(theirs, is_listed);
+            Some((is_same, theirs.kind != FileHandle::INODE))
+        });
+        let kinship = match compared {
+            Some((Ok(true), is_proven)) => Kinship::Same { is_proven },
+            Some((Ok(false), _)) => Kinship::Other,
+            Some((Err(apart), _)) => Kinship::Apart(apart),
+            None => Kinship::Own,
+        };
+        Found { file: found, kinship }
+    }
+
+    fn handle_here(&self, file: &OwnedFd) -> Option<FileHandle> {
+        let (stat, file_system) = (fstat(file).ok()?, fstatfs(file).ok()?.f_type);
+        Some(self.handle_of(file, file_system, (stat.st_dev, stat.st_ino)))
     }
 }
 
 impl Found {
+    fn is_same(&self) -> bool {
+        matches!(self.kinship, Kinship::Same { .. })
+    }
+
     fn check_kind(&self, wanted: &FileRef) -> Result<Stat, FileError> {
-        let stat = fstat(&self.file).map_err(|error| FileError::Open(error.into()))?;
+        let stat = fstat(&self.file).map_err(|error| match error {
+            Errno::STALE => FileError::Gone,
+            error => FileError::Open(error.into()),
+        })?;
         if stat.st_mode & S_IFMT != wanted.kind() {
             return Err(FileError::Differs("its type"));
         }
@@ -199,6 +299,7 @@ fn lend<T>(rights: &Rights, act: impl FnOnce() -> T) -> Result<T, FileError> {
 fn refused(error: Errno, rights: &Rights) -> FileError {
     match error {
         Errno::ACCESS | Errno::PERM => FileError::Forbidden(rights.user),
+        Errno::STALE => FileError::Gone,
         Errno::LOOP => FileError::Differs("its path leads over a symbolic link"),
         error => FileError::Open(error.into()),
     }
@@ -209,100 +310,4 @@ fn modified_ns(stat: &Stat) -> i128 {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use std::fs::{self, File};
-    use std::os::fd::AsFd;
-    use std::os::unix::fs::{PermissionsExt, symlink};
-    use std::path::PathBuf;
-
-    static ROOT: Rights = Rights {
-        user: 0,
-        group: 0,
-        groups: Vec::new(),
-        capabilities: u64::MAX,
-    };
-    static NOBODY: Rights = Rights {
-        user: 65534,
-        group: 65534,
-        groups: Vec::new(),
-        capabilities: 0,
-    };
-
-    type Opened = Result<OwnedFd, FileError>;
-    const READ: (OFlags, Use) = (OFlags::RDONLY, Use::Content);
-
-    /// A directory with a file that only root may read.
-    struct Ground(PathBuf);
-
-    impl Ground {
-        fn new(name: &str) -> Ground {
-            let path = std::env::temp_dir().canonicalize().unwrap();
-            let path = path.join(format!("dunlin-open-{name}-{}", std::process::id()));
-            fs::create_dir_all(&path).unwrap();
-            fs::write(path.join("file"), "secret").unwrap();
-            fs::set_permissions(path.join("file"), fs::Permissions::from_mode(0o600)).unwrap();
-            Ground(path)
-        }
-
-        fn described(&self, shared: &[PathBuf]) -> FileRef {
-            let file = File::open(self.0.join("file")).unwrap();
-            let root = File::open("/").unwrap();
-            NestFiles::new(root.as_fd(), shared).describe(&proc_fd(&file)).unwrap()
-        }
-
-        fn open(file: &FileRef, shared: &[PathBuf], (flags, wanted): (OFlags, Use), rights: &Rights) -> Opened {
-            let root = File::open("/").unwrap();
-            NestFiles::new(root.as_fd(), shared).open(file, flags, wanted, rights)
-        }
-    }
-
-    impl Drop for Ground {
-        fn drop(&mut self) {
-            let _ = fs::remove_dir_all(&self.0);
-        }
-    }
-
-    #[test]
-    fn only_the_same_file_is_opened_with_roots_rights() {
-        let ground = Ground::new("same");
-        let shared = [ground.0.clone()];
-        let (known, unknown) = (ground.described(&shared), ground.described(&[]));
-        let open = |file: &FileRef, rights| Ground::open(file, &shared, READ, rights);
-        assert!(open(&known, &NOBODY).is_ok());
-        assert!(matches!(open(&unknown, &NOBODY), Err(FileError::Forbidden(65534))));
-        assert!(open(&unknown, &ROOT).is_ok());
-        // Replace the file by another one with the same name, size and time.
-        let (file, other) = (ground.0.join("file"), ground.0.join("other"));
-        let times = fs::metadata(&file).unwrap().modified().unwrap();
-        fs::write(&other, "SECRET").unwrap();
-        fs::set_permissions(&other, fs::Permissions::from_mode(0o600)).unwrap();
-        File::open(&other).unwrap().set_modified(times).unwrap();
-        fs::rename(&other, &file).unwrap();
-        assert!(matches!(open(&known, &NOBODY), Err(FileError::Forbidden(65534))));
-    }
-
-    #[test]
-    fn a_file_open_for_writing_must_be_shared() {
-        let ground = Ground::new("written");
-        let shared = [ground.0.clone()];
-        let open = |file: &FileRef| Ground::open(file, &shared, (OFlags::RDWR, Use::Identity), &ROOT);
-        assert!(open(&ground.described(&shared)).is_ok());
-        assert!(matches!(open(&ground.described(&[])), Err(FileError::NotShared)));
-    }
-
-    #[test]
-    fn planted_links_and_pipes_are_refused_at_once() {
-        let ground = Ground::new("planted");
-        let described = ground.described(&[]);
-        let open = || Ground::open(&described, &[], READ, &ROOT);
-        let file = ground.0.join("file");
-        fs::rename(&file, ground.0.join("moved")).unwrap();
-        assert!(matches!(open(), Err(FileError::Open(_))));
-        symlink("moved", &file).unwrap();
-        assert!(matches!(open(), Err(FileError::Differs(_))));
-        fs::remove_file(&file).unwrap();
-        rustix::fs::mknodat(rustix::fs::CWD, &file, rustix::fs::FileType::Fifo, 0o666.into(), 0).unwrap();
-        assert!(matches!(open(), Err(FileError::Differs("its type"))));
-    }
-}
+mod tests;

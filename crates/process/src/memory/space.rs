@@ -2,7 +2,7 @@
 //! unknown kind is an obstacle. No content is read here.
 
 use crate::descriptors::nameless;
-use crate::files::{FileId, FileRef, NestFiles};
+use crate::files::{FileId, FileRef, NestFiles, is_silly};
 use crate::image::space::{KernelMapping, Mapping, MappingKind, Space};
 use crate::memory::{aio, hugepages, shared, system_v};
 use crate::obstacle;
@@ -204,10 +204,12 @@ fn classify(
             offset: mapping.offset,
             writable: has(b"mw"),
         }),
-        name if name.ends_with(b" (deleted)") || name.starts_with(b"/memfd:") => Err((
-            "its file was deleted or replaced",
-            "restart the program, so that it maps the file that is there now",
-        )),
+        name if name.ends_with(b" (deleted)") || name.starts_with(b"/memfd:") || is_silly(name, mapping.inode) => {
+            Err((
+                "its file was deleted or replaced",
+                "restart the program, so that it maps the file that is there now",
+            ))
+        }
         name if name.starts_with(b"anon_inode:") || name.starts_with(b"socket:") => Err((
             "a ring or buffer shared with the kernel cannot be moved",
             "run the program with io_uring, perf and packet rings off",
@@ -251,7 +253,10 @@ fn is_carried_file(dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<bool> {
         return Ok(true);
     }
     let meta = std::fs::metadata(&link)?;
-    Ok(name.ends_with(b" (deleted)") && name.starts_with(b"/") && meta.is_file() && meta.nlink() == 0)
+    // On NFS, a deleted file has a name while it is open.
+    let silly_names = u64::from(is_silly(name, mapping.inode));
+    let is_deleted = name.ends_with(b" (deleted)") || silly_names > 0;
+    Ok(is_deleted && name.starts_with(b"/") && meta.is_file() && meta.nlink() == silly_names)
 }
 
 fn libc_s_ifmt() -> u32 {

@@ -10,6 +10,7 @@ use crate::descriptors::nameless::Nameless;
 use crate::descriptors::stream::Stream;
 use crate::descriptors::{Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, epoll, owner, unix};
 use crate::error::{During, RestoreError};
+use crate::files::caches::Holding;
 use crate::restore::Blank;
 use crate::restore::paths::install_path;
 use crate::tracee::install::Wanted;
@@ -237,6 +238,11 @@ fn install_changed(blank: &mut Blank, files: &Files, stage: Stage, kit: &mut Kit
 }
 
 impl Blank {
+    /// The files that it holds.
+    pub fn holding(&self) -> Holding<'_> {
+        Holding::of(self.tracee.host, &self.image)
+    }
+
     /// Makes a process group the foreground group of the session's terminal. This process must lead the session.
     pub fn set_foreground(&self, group: Option<i32>) -> Result<(), RestoreError> {
         const TIOCSPGRP: u64 = 0x5410;

@@ -3,6 +3,8 @@
 //! Privileges are needed for the other steps, so they are given up last. Afterwards, the process has exactly the
 //! privileges of the captured one. Anything else is an error.
 
+mod access;
+
 use crate::descriptors::Kit;
 use crate::descriptors::file::missing;
 use crate::error::{During, RestoreError};
@@ -175,14 +177,14 @@ fn set_directories(blank: &Blank, traits: &Traits, kit: &Kit<'_>) -> Result<(), 
             close_on_exec: true,
         };
         kit.install(&blank.tracee, vec![wanted])?;
-        let mut script = Script::new(&blank.tracee.foothold.arena);
-        script.call("fchdir", SYS_FCHDIR, &[number as u64]);
-        if place == "root" {
-            let here = script.text(b".");
-            script.call("chroot", SYS_CHROOT, &[here.address]);
-        }
-        script.call("close", SYS_CLOSE, &[number as u64]);
-        blank.tracee.run(blank.tracee.host, script, "entering directories")?;
+        blank.run_with_access(directory, "entering directories", |script| {
+            script.call("fchdir", SYS_FCHDIR, &[number as u64]);
+            if place == "root" {
+                let here = script.text(b".");
+                script.call("chroot", SYS_CHROOT, &[here.address]);
+            }
+            script.call("close", SYS_CLOSE, &[number as u64]);
+        })?;
     }
     Ok(())
 }

@@ -12,6 +12,8 @@ use crate::surrogates::tasks::Relatives;
 use dunlin_cluster::relocation::Limits;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::nameless::bulk::FilePart;
+use dunlin_process::error::RestoreError;
+use dunlin_process::files::caches::Refresh;
 use dunlin_process::image::Lineage;
 use dunlin_process::image::space::MappingKind;
 use dunlin_process::restore::Blank;
@@ -74,6 +76,9 @@ impl Incoming {
         }
         self.state = Some(state);
         self.with_kit(|this, kit| Blank::connect(&mut this.blanks, kit))?;
+        let holdings: Vec<_> = self.blanks.iter().map(Blank::holding).collect();
+        let refresh = Refresh::begin(self.mover.nest.root(), &holdings);
+        self.refresh = refresh.map_err(|obstacle| RestoreError::Obstacles(vec![*obstacle]))?;
         self.prepare_paging()
             .map_err(|error| format!("preparing the pager: {error}"))?;
         Ok(())

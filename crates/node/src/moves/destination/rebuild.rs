@@ -84,6 +84,10 @@ impl Incoming {
             steps::mark("children");
             self.make_page_map(index, process, came.map(|came| (came, remade)))?;
         }
+        let holdings: Vec<_> = self.blanks.iter().map(Blank::holding).collect();
+        let refreshed = self.refresh.finish(self.mover.nest.root(), &holdings);
+        refreshed.map_err(|obstacle| RestoreError::Obstacles(vec![*obstacle]))?;
+        steps::mark("caches of files");
         self.serve(processes.iter().any(FrozenProcess::needs_all_pages))
             .map_err(unserved)?;
         steps::mark("giving the memory to the pager");

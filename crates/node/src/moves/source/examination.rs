@@ -110,9 +110,18 @@ impl Mover {
         }
     }
 
-    /// Asks the destination for its obstacles. Each request has a few plans, so that its size and the time for the
-    /// answer do not grow with the tree.
+    /// Asks the destination for its obstacles.
     pub(crate) fn examine_there<'a>(
+        &self,
+        plans: impl Iterator<Item = &'a ProcessPlan>,
+        to: Slot,
+    ) -> Result<Vec<Obstacle>, Failure> {
+        let plans: Vec<_> = plans.collect();
+        self.examine_with_files(&plans, to, || self.send_to_examine(plans.iter().copied(), to))
+    }
+
+    /// Each request has a few plans, so that its size and the time for the answer do not grow with the tree.
+    fn send_to_examine<'a>(
         &self,
         plans: impl Iterator<Item = &'a ProcessPlan>,
         to: Slot,

@@ -8,6 +8,7 @@ use crate::moves::records::Left;
 use crate::moves::shared_memory::SharedPlace;
 use crate::moves::source::discovery::Purpose;
 use crate::moves::source::discovery::{owner, sockets_of};
+use crate::moves::source::party::Party;
 use crate::moves::source::prepared::{Context, PreparedMove, too_large, unsent};
 use crate::network::sockets::error::LeaveError;
 use crate::network::sockets::leaving::{EarlyLook, Leaving, Owner, Sealed};
@@ -17,10 +18,11 @@ use dunlin_process::capture::demanded;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::error::CaptureError;
+use dunlin_process::files::caches::{Holding, WriteBack};
 use dunlin_process::memory::system_v::attached;
 use dunlin_process::steps;
 use dunlin_process::surroundings::{Namespace, Surroundings};
-use dunlin_proto::control::MoveMode;
+use dunlin_proto::control::{MoveMode, Obstacle};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::relocation::Member;
 use std::collections::BTreeMap;
@@ -42,6 +44,12 @@ pub(crate) struct FrozenMove {
     captured: (Vec<FrozenProcess>, Vec<FrozenSocket>),
 }
 
+fn holdings(party: &Party) -> Vec<Holding<'_>> {
+    let each = party.examined();
+    each.map(|source| Holding::of(source.host, &source.plan.image))
+        .collect()
+}
+
 impl FrozenMove {
     /// Takes over a prepared move. This stops nothing.
     pub(crate) fn new(prepared: PreparedMove) -> FrozenMove {
@@ -61,6 +69,8 @@ impl FrozenMove {
     pub(crate) fn freeze(&mut self, context: &Context) -> Result<(Vec<Member>, Vec<u8>), CaptureError> {
         // Look up as much as possible before the processes are stopped.
         let (mover, by, party) = (&context.mover, context.plan.move_id, &self.prepared.party);
+        let refused = |obstacle: Box<Obstacle>| CaptureError::Obstacles(vec![*obstacle]);
+        let write_back = WriteBack::begin(mover.nest.root(), &holdings(party)).map_err(refused)?;
         let planned = party.examined().flat_map(|source| {
             let each = sockets_of(source);
             each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
@@ -131,6 +141,9 @@ impl FrozenMove {
         drop(sealed);
         let (members, mut processes) = captured?;
         steps::mark("image and member");
+        let written = write_back.finish(mover.nest.root(), &holdings(&self.prepared.party));
+        written.map_err(refused)?;
+        steps::mark("writing files back");
         self.place_shared(context, &mut processes)?;
         steps::mark("shared memory");
         let stopped = &mut self.prepared.party.stopped;

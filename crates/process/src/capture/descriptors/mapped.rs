@@ -3,8 +3,9 @@
 use crate::capture::descriptors::Owner;
 use crate::descriptors::glimpse::Glimpse;
 use crate::descriptors::met::Met;
-use crate::descriptors::nameless::{Nameless, NamelessFile, add_file, identify};
+use crate::descriptors::nameless::{Nameless, NamelessFile, add_file, identify, is_denied, with_access};
 use crate::descriptors::{DescriptionKind, Look};
+use crate::files::proc_fd;
 use crate::image::space::{Mapping, MappingKind};
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;
@@ -31,7 +32,10 @@ pub(crate) fn add_mapped(
         }
         let link = dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
         let how = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK;
-        let fd = rustix::fs::open(link, how, Mode::empty())?;
+        // Only root may follow this link.
+        let path = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let open = || Ok(rustix::fs::open(proc_fd(&path), how, Mode::empty())?);
+        let fd = with_access(owner.around, open, is_denied)?;
         let glimpse = Glimpse::of(&own_dir, fd.as_raw_fd())?.ok_or(io::ErrorKind::NotFound)?;
         let look = Look {
             host: std::process::id() as i32,

@@ -20,6 +20,9 @@ impl Frozen {
     /// Turns off O_ASYNC for all descriptors, and unmaps System V memory and segments. Call this after the commit and before a
     /// descriptor of the move is closed. Closing could otherwise send a signal, which would follow the process. And the
     /// process could not return while its keeper still had the segment.
+    ///
+    /// Files that are mapped for writing over NFS are unmapped, too. While the keeper had one, this node would take other
+    /// nodes' changes for its own, and keep its old pages.
     pub fn hush(&self) -> Result<(), CaptureError> {
         const SYS_FCNTL: i64 = 72;
         const SYS_MUNMAP: i64 = 11;
@@ -34,8 +37,13 @@ impl Frozen {
                 script.attempt("fcntl", SYS_FCNTL, &[descriptor.number as u64, F_SETFL, flags]);
             }
         }
-        for mapping in &self.source.plan.image.space.mappings {
-            if matches!(mapping.kind, MappingKind::SystemV(_) | MappingKind::Segment { .. }) && script.has_room() {
+        let space = &self.source.plan.image.space;
+        for mapping in &space.mappings {
+            let must_go = match mapping.kind {
+                MappingKind::SharedFile { file, writable, .. } => writable && space.files[file as usize].is_cached(),
+                kind => matches!(kind, MappingKind::SystemV(_) | MappingKind::Segment { .. }),
+            };
+            if must_go && script.has_room() {
                 script.attempt("munmap", SYS_MUNMAP, &[mapping.start, mapping.end - mapping.start]);
             }
         }

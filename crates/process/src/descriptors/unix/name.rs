@@ -6,7 +6,7 @@
 use crate::descriptors::nameless::shm::beside;
 use crate::descriptors::{Kit, Look, Refusal};
 use crate::error::{During, RestoreError};
-use crate::files::{FileId, Renaming, hidden_name, proc_fd};
+use crate::files::{FileId, Renaming, hidden_name, is_silly, proc_fd};
 use crate::obstacle::obstacle;
 use crate::tracee::Tracee;
 use dunlin_sys::procfs::ProcDir;
@@ -72,7 +72,7 @@ pub(super) fn read(look: &Look<'_>, is_connected: bool) -> io::Result<Result<Opt
         .into_os_string()
         .into_encoded_bytes();
     let stat = rustix::fs::fstat(&file)?;
-    if stat.st_nlink == 0 {
+    if stat.st_nlink == 0 || is_silly(&path, stat.st_ino) {
         return look.refuse(
             "its name was deleted, so that nobody can reach it",
             "close it before the move",
@@ -125,7 +125,7 @@ pub(super) fn give(
         removed.during(tracee.pid, "removing a socket file")?;
     }
     let bound = || -> io::Result<Renaming> {
-        let (directory, _) = kit.files.place(&file.path)?;
+        let (directory, _) = kit.files.place_for(&file.path, rights)?;
         let hidden = hidden_name(&kit.common.tag, file.id.1);
         bind_hidden(
             socket.as_fd(),

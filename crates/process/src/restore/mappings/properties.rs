@@ -16,25 +16,24 @@ pub fn describe(blank: &Blank, space: &Space, exe: Option<i32>) -> Result<(), Re
     const PR_SET_MM: u64 = 35;
     const PR_SET_MM_MAP: u64 = 14;
     const SYS_CLOSE: i64 = 3;
-    let mut script = Script::new(&blank.tracee.foothold.arena);
-    let auxv = script.bytes(&space.auxv);
-    let mut map: Vec<u8> = space.layout.iter().flat_map(|word| word.to_le_bytes()).collect();
-    map.extend(auxv.address.to_le_bytes());
-    map.extend((space.auxv.len() as u32).to_le_bytes());
-    map.extend(exe.unwrap_or(-1).to_le_bytes());
-    let map_length = map.len() as u64;
-    let map = script.bytes(&map);
-    script.call(
-        "prctl",
-        SYS_PRCTL,
-        &[PR_SET_MM, PR_SET_MM_MAP, map.address, map_length, 0],
-    );
-    if let Some(exe) = exe {
-        script.call("close", SYS_CLOSE, &[exe as u64]);
-    }
-    blank
-        .tracee
-        .run(blank.tracee.host, script, "describing its address space")
+    // The kernel checks that the caller may execute the file.
+    blank.run_with_access(&space.exe, "describing its address space", |script| {
+        let auxv = script.bytes(&space.auxv);
+        let mut map: Vec<u8> = space.layout.iter().flat_map(|word| word.to_le_bytes()).collect();
+        map.extend(auxv.address.to_le_bytes());
+        map.extend((space.auxv.len() as u32).to_le_bytes());
+        map.extend(exe.unwrap_or(-1).to_le_bytes());
+        let map_length = map.len() as u64;
+        let map = script.bytes(&map);
+        script.call(
+            "prctl",
+            SYS_PRCTL,
+            &[PR_SET_MM, PR_SET_MM_MAP, map.address, map_length, 0],
+        );
+        if let Some(exe) = exe {
+            script.call("close", SYS_CLOSE, &[exe as u64]);
+        }
+    })
 }
 
 /// Makes guard pages (first address, number of pages), whatever these pages hold.

@@ -1,0 +1,206 @@
+//! What two nodes settle about files before a move: whether their shared directories are one, and whether files with
+//! different times have the same content. `dunlin move` and `dunlin can-move` do the same here.
+
+use crate::failure::unreachable;
+use crate::moves::Mover;
+use crate::peers::{PeerError, Request, Services};
+use dunlin_process::descriptors::DescriptionKind;
+use dunlin_process::files::caches::Holding;
+use dunlin_process::files::content::{self, Hash};
+use dunlin_process::files::{FileRef, NestFiles, SharedDirectory, Use, is_local, nfs_mounts};
+use dunlin_process::image::Plan;
+use dunlin_process::obstacle::obstacle;
+use dunlin_proto::control::{Failure, Obstacle};
+use dunlin_proto::ids::{Pid, Slot};
+use dunlin_sys::rights::Rights;
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a node hashes for one request.
+const HASH_SLICE: Duration = Duration::from_secs(1);
+/// How long the files of one move may be hashed. The next move goes on from there.
+const HASH_PATIENCE: Duration = Duration::from_secs(60);
+
+/// Asks a node which of these directories it does not share with the caller.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CompareShared {
+    /// The process that the obstacles are about.
+    pub pid: Pid,
+    /// The directories that the caller's `shared` names.
+    pub directories: Vec<SharedDirectory>,
+}
+
+impl Request for CompareShared {
+    const NAME: &'static str = "compare-shared";
+    type Reply = Vec<Obstacle>;
+}
+
+/// Asks a node to compare its file with one of the caller, and to keep the verdict for a move.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CompareContent {
+    /// The caller's file.
+    pub file: FileRef,
+    /// The rights of the process's user.
+    pub rights: Rights,
+    /// The hash of the caller's file, after [`Comparison::NeedsHash`].
+    pub hash: Option<Hash>,
+}
+
+impl Request for CompareContent {
+    const NAME: &'static str = "compare-content";
+    type Reply = Comparison;
+}
+
+/// How far a comparison of two files is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Comparison {
+    /// The content would decide nothing. For instance, the file is missing or has another size.
+    Pointless,
+    /// The files differ only in their times, as far as can be seen without the content.
+    NeedsHash,
+    /// The called node has not finished its hash. Ask again.
+    NotYet,
+    /// The called node has the verdict.
+    Done,
+}
+
+/// Those of these directories that are on a file system which no other machine can have mounted.
+pub fn local_directories(shared: &[PathBuf]) -> Vec<&PathBuf> {
+    let is_own = |path: &&PathBuf| rustix::fs::statfs(*path).is_ok_and(|found| is_local(found.f_type));
+    shared.iter().filter(is_own).collect()
+}
+
+impl Mover {
+    /// Registers these requests.
+    pub(super) fn serve_files(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |mover, _, asked: CompareShared| Ok(mover.compare_shared(&asked)));
+        services.add(self, |mover, _, asked: CompareContent| {
+            Ok(mover.compare_content(&asked).unwrap_or(Comparison::Pointless))
+        });
+    }
+
+    /// Where the nest has NFS mounted.
+    pub fn nfs_mount_points(&self) -> Vec<PathBuf> {
+        let mounts = nfs_mounts(self.nest.root()).unwrap_or_default();
+        mounts.into_iter().flat_map(|mount| mount.points).collect()
+    }
+
+    /// The obstacles that a destination has for these plans. `examine` asks it for those that the plans alone show.
+    pub(super) fn examine_with_files(
+        &self,
+        plans: &[&Plan],
+        to: Slot,
+        examine: impl Fn() -> Result<Vec<Obstacle>, Failure>,
+    ) -> Result<Vec<Obstacle>, Failure> {
+        let mut all = self.unshared(plans, to)?;
+        let mut obstacles = examine()?;
+        if self.compare_files(plans, &obstacles, to)? {
+            obstacles = examine()?;
+        }
+        all.extend(obstacles);
+        Ok(all)
+    }
+
+    /// A shared directory that is not shared stops every move, because any program may open a file there by name.
+    fn unshared(&self, plans: &[&Plan], to: Slot) -> Result<Vec<Obstacle>, Failure> {
+        let directories = self.nest_files().shared_directories();
+        let written = plans.iter().find_map(|plan| {
+            let file = Holding::of(0, &plan.image).written().next()?;
+            Some((plan.image.lineage.pid, file))
+        });
+        let Some(root) = plans.first().filter(|_| written.is_some() || !directories.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let pid = root.image.lineage.pid;
+        match self.peers.ask(to, &CompareShared { pid, directories }) {
+            Ok(obstacles) => Ok(obstacles),
+            Err(PeerError::NotUnderstood { name, .. }) => Ok(Vec::from_iter(written.map(|(pid, file)| {
+                let why = "it is written over the network, and the destination's dunlin would lose some of the writes";
+                let hint = format!("upgrade dunlin on {name}; its programs run on meanwhile");
+                obstacle(pid, "file", file.as_path().display(), why, hint)
+            }))),
+            Err(error) => Err(unreachable(&error)),
+        }
+    }
+
+    fn compare_shared(&self, asked: &CompareShared) -> Vec<Obstacle> {
+        let files = self.nest_files();
+        let apart = asked.directories.iter().filter_map(|theirs| {
+            let apart = files.is_apart(theirs)?;
+            let path = String::from_utf8_lossy(&theirs.path);
+            let why = format!("`shared` names it, but it is not shared: {apart}");
+            Some(obstacle(asked.pid, "file", path, why, apart.hint()))
+        });
+        apart.collect()
+    }
+
+    /// Has the content of the files compared that the obstacles name. Returns whether the destination has a new verdict.
+    fn compare_files(&self, plans: &[&Plan], obstacles: &[Obstacle], to: Slot) -> Result<bool, Failure> {
+        let (until, mut seen, mut is_decided) = (Instant::now() + HASH_PATIENCE, BTreeSet::new(), false);
+        for found in obstacles {
+            let Some(plan) = plans.iter().find(|plan| plan.image.lineage.pid == found.pid) else {
+                continue;
+            };
+            for file in files_of(plan).filter(|file| String::from_utf8_lossy(&file.path) == found.object) {
+                if seen.insert(file) {
+                    is_decided |= self.compare_file(file, plan.image.traits.rights(), to, until)?;
+                }
+            }
+        }
+        Ok(is_decided)
+    }
+
+    fn compare_file(&self, file: &FileRef, rights: Rights, to: Slot, until: Instant) -> Result<bool, Failure> {
+        let mut request = CompareContent {
+            file: file.clone(),
+            rights,
+            hash: None,
+        };
+        while let Some(left) = until.checked_duration_since(Instant::now()) {
+            match self.peers.ask(to, &request) {
+                Ok(Comparison::Done) => return Ok(true),
+                Ok(Comparison::NotYet) => {}
+                Ok(Comparison::NeedsHash) if request.hash.is_none() => {
+                    // This also checks that the path still leads to a file of that size and time.
+                    let own = self
+                        .nest_files()
+                        .open(file, OFlags::RDONLY, Use::Content, &request.rights);
+                    request.hash = own.ok().and_then(|own| content::hash(&own, left).ok()?);
+                    if request.hash.is_none() {
+                        break;
+                    }
+                }
+                Ok(Comparison::NeedsHash | Comparison::Pointless) | Err(PeerError::NotUnderstood { .. }) => break,
+                Err(error) => return Err(unreachable(&error)),
+            }
+        }
+        Ok(false)
+    }
+
+    fn compare_content(&self, asked: &CompareContent) -> Option<Comparison> {
+        let own = self.nest_files().open_to_compare(&asked.file, &asked.rights)?;
+        let Some(hash) = &asked.hash else {
+            return Some(Comparison::NeedsHash);
+        };
+        let verdict = content::compare(&own, &asked.file, hash, HASH_SLICE).ok()?;
+        Some(verdict.map_or(Comparison::NotYet, |_| Comparison::Done))
+    }
+
+    fn nest_files(&self) -> NestFiles<'_> {
+        NestFiles::new(self.nest.root(), &self.config.shared)
+    }
+}
+
+/// The files that a process executes, has mapped or has open.
+fn files_of(plan: &Plan) -> impl Iterator<Item = &FileRef> {
+    let (space, descriptions) = (&plan.image.space, plan.image.files.descriptions.iter());
+    let open = descriptions.filter_map(|description| match &description.kind {
+        DescriptionKind::Named(named) => Some(&named.file),
+        _ => None,
+    });
+    std::iter::once(&space.exe).chain(&space.files).chain(open)
+}

@@ -1,0 +1,181 @@
+//! Lists the files that the processes of a move hold on file systems with a cache on each node.
+
+use crate::descriptors::file::{Named, NamedKind};
+use crate::descriptors::{DescriptionKind, Files};
+use crate::files::{FileHandle, FileRef, reopen};
+use crate::image::space::{MappingKind, Space};
+use crate::image::{ProcessImage, Traits};
+use crate::obstacle::{obstacle, passing};
+use dunlin_proto::control::Obstacle;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::{ProcDir, maps};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+
+const O_ACCMODE: u32 = 0o3;
+const PROT_WRITE: u32 = 2;
+
+/// A process of a move on this node, or its blank, with what it holds.
+#[derive(Clone, Copy)]
+pub struct Holding<'a> {
+    /// The PID in the nest.
+    pub pid: Pid,
+    /// The PID on this machine.
+    pub host: i32,
+    /// Its user and directories.
+    pub traits: &'a Traits,
+    /// Its descriptors.
+    pub files: &'a Files,
+    /// Its mappings.
+    pub space: &'a Space,
+}
+
+/// How a process uses a file. Each use needs more care than the one before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    Reads,
+    /// It has a shared mapping that it cannot write to.
+    Maps,
+    Writes,
+}
+
+/// Where a process has a file.
+#[derive(Clone, Copy)]
+enum Place {
+    Descriptor(i32),
+    Address(u64),
+}
+
+impl<'a> Holding<'a> {
+    /// The process with this image.
+    pub fn of(host: i32, image: &'a ProcessImage) -> Holding<'a> {
+        Holding {
+            pid: image.lineage.pid,
+            host,
+            traits: &image.traits,
+            files: &image.files,
+            space: &image.space,
+        }
+    }
+
+    /// The files that it writes on a file system with a cache on each node.
+    pub fn written(self) -> impl Iterator<Item = &'a FileRef> {
+        let written = self.uses().filter(|(_, access, _)| *access == Access::Writes);
+        written.map(|(file, ..)| file)
+    }
+
+    /// Its files and its working directory, as far as they are on such a file system.
+    pub(super) fn cached(self) -> impl Iterator<Item = &'a FileRef> {
+        let cwd = Some(&self.traits.cwd).filter(|cwd| cwd.is_cached());
+        self.uses().map(|(file, ..)| file).chain(cwd)
+    }
+
+    /// Private mappings are left out: Linux does not promise that they show changes.
+    fn uses(self) -> impl Iterator<Item = (&'a FileRef, Access, Place)> {
+        let open = self.files.table.iter().filter_map(move |descriptor| {
+            let description = self.files.descriptions.get(descriptor.description as usize)?;
+            let DescriptionKind::Named(Named { file, kind }) = &description.kind else {
+                return None;
+            };
+            let access = match (kind, description.flags & O_ACCMODE) {
+                (NamedKind::Regular | NamedKind::Directory, 0) => Access::Reads,
+                (NamedKind::Regular | NamedKind::Directory, _) => Access::Writes,
+                (NamedKind::Kernel | NamedKind::Path | NamedKind::Device, _) => return None,
+            };
+            Some((file, access, Place::Descriptor(descriptor.number)))
+        });
+        let mapped = self.space.mappings.iter().filter_map(move |mapping| {
+            let MappingKind::SharedFile { file, writable, .. } = mapping.kind else {
+                return None;
+            };
+            let access = match writable || mapping.protection & PROT_WRITE != 0 {
+                true => Access::Writes,
+                false => Access::Maps,
+            };
+            let file = self.space.files.get(file as usize)?;
+            Some((file, access, Place::Address(mapping.start)))
+        });
+        open.chain(mapped).filter(|(file, ..)| file.is_cached())
+    }
+}
+
+/// A file, with the process that does the most with it.
+pub(super) struct Held<'a> {
+    pub(super) by: Holding<'a>,
+    pub(super) handle: &'a FileHandle,
+    pub(super) access: Access,
+    file: &'a FileRef,
+    /// The name of its link in the process's directory of /proc.
+    link: String,
+}
+
+impl Held<'_> {
+    pub(super) fn name(&self) -> Cow<'_, str> {
+        String::from_utf8_lossy(&self.file.path)
+    }
+
+    /// Opens the file with O_PATH.
+    pub(super) fn path(&self) -> io::Result<OwnedFd> {
+        let link = ProcDir::process(self.by.host).path(&self.link);
+        Ok(rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
+    }
+
+    /// Opens a description of our own. The user comes first, because a server may take root for nobody.
+    pub(super) fn open(&self, flags: OFlags) -> io::Result<OwnedFd> {
+        let path = self.path()?;
+        match self.by.traits.rights().lend(|| reopen(&path, flags))? {
+            Err(Errno::ACCESS | Errno::PERM) => Ok(reopen(&path, flags)?),
+            opened => Ok(opened?),
+        }
+    }
+}
+
+/// Each file once. The processes must be stopped.
+pub(super) fn held<'a>(all: &[Holding<'a>]) -> Result<Vec<Held<'a>>, Box<Obstacle>> {
+    let mut found: BTreeMap<&FileHandle, Held<'a>> = BTreeMap::new();
+    for by in all.iter().copied() {
+        let mut mappings = None;
+        for (file, access, place) in by.uses() {
+            let Some(handle) = &file.handle else { continue };
+            if found.get(handle).is_some_and(|known| known.access >= access) {
+                continue;
+            }
+            let link = link_of(by.host, place, &mut mappings).map_err(|error| {
+                let (name, why) = (
+                    String::from_utf8_lossy(&file.path),
+                    format!("it was not found: {error}"),
+                );
+                Box::new(passing(obstacle(by.pid, "file", name, why, "try again")))
+            })?;
+            let one = Held {
+                by,
+                handle,
+                access,
+                file,
+                link,
+            };
+            found.insert(handle, one);
+        }
+    }
+    Ok(found.into_values().collect())
+}
+
+/// The kernel may have joined neighbouring mappings, so their borders are read from /proc, once.
+fn link_of(host: i32, place: Place, mappings: &mut Option<Vec<maps::Mapping>>) -> io::Result<String> {
+    let address = match place {
+        Place::Descriptor(number) => return Ok(format!("fd/{number}")),
+        Place::Address(address) => address,
+    };
+    let mappings = match mappings {
+        Some(mappings) => mappings,
+        None => mappings.insert(maps::parse(&ProcDir::process(host).bytes("maps")?)?),
+    };
+    let mapping = mappings.get(mappings.partition_point(|mapping| mapping.end <= address));
+    let mapping = mapping.filter(|mapping| mapping.start <= address);
+    let mapping = mapping.ok_or(io::ErrorKind::NotFound)?;
+    Ok(format!("map_files/{:x}-{:x}", mapping.start, mapping.end))
+}

@@ -1,0 +1,147 @@
+//! The NFS mounts of a nest, and work on whole mounts that must not wait for a dead server.
+
+use crate::files::relative;
+use dunlin_sys::mutex::lock;
+use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatxFlags, makedev, openat2, statx};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{self, Read};
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::mpsc::channel;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// A file system that is mounted by NFS.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NfsMount {
+    /// The device number of its files.
+    pub device: u64,
+    /// Where it is mounted, from the nest's root directory.
+    pub points: Vec<PathBuf>,
+    /// The address of its server.
+    pub server: String,
+}
+
+/// Lists the NFS mounts of the nest with this root directory. No server is asked.
+pub fn nfs_mounts(root: BorrowedFd<'_>) -> io::Result<Vec<NfsMount>> {
+    let (how, mut text) = (OFlags::RDONLY | OFlags::CLOEXEC, Vec::new());
+    let file = openat2(root, "proc/1/mountinfo", how, Mode::empty(), ResolveFlags::IN_ROOT)?;
+    std::fs::File::from(file).read_to_end(&mut text)?;
+    Ok(parse(&text))
+}
+
+/// See proc_pid_mountinfo(5).
+fn parse(mountinfo: &[u8]) -> Vec<NfsMount> {
+    let one = |line: &[u8]| {
+        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        let hyphen = fields.iter().position(|field| *field == b"-")?;
+        let [b"nfs" | b"nfs4", _, options] = fields[hyphen + 1..] else {
+            return None;
+        };
+        let (major, minor) = std::str::from_utf8(fields.get(2)?).ok()?.split_once(':')?;
+        let mut options = options.split(|byte| *byte == b',');
+        let server = options.find_map(|option| option.strip_prefix(b"addr="));
+        Some(NfsMount {
+            device: makedev(major.parse().ok()?, minor.parse().ok()?),
+            points: vec![unescape(fields.get(4)?)],
+            server: String::from_utf8_lossy(server.unwrap_or_default()).into_owned(),
+        })
+    };
+    let mut mounts: Vec<NfsMount> = Vec::new();
+    for mount in mountinfo.split(|byte| *byte == b'\n').filter_map(one) {
+        match mounts.iter_mut().find(|known| known.device == mount.device) {
+            Some(known) => known.points.extend(mount.points),
+            None => mounts.push(mount),
+        }
+    }
+    mounts
+}
+
+/// The kernel writes white space and backslashes as a backslash and three octal digits.
+fn unescape(field: &[u8]) -> PathBuf {
+    let mut parts = field.split(|byte| *byte == b'\\');
+    let mut path = parts.next().unwrap_or_default().to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at(part.len().min(3));
+        path.extend(u8::from_str_radix(&String::from_utf8_lossy(digits), 8).ok());
+        path.extend(rest);
+    }
+    OsString::from_vec(path).into()
+}
+
+impl NfsMount {
+    /// Opens a mount point with O_PATH. Another mount may cover some of them.
+    fn open(&self, root: &OwnedFd) -> io::Result<OwnedFd> {
+        let open = |point: &PathBuf| {
+            let (path, how) = (relative(point.as_os_str().as_bytes()), OFlags::PATH | OFlags::CLOEXEC);
+            let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+            let top = openat2(root, path, how, Mode::empty(), resolve).ok()?;
+            let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+            let stat = statx(&top, "", cached, StatxFlags::empty()).ok()?;
+            (makedev(stat.stx_dev_major, stat.stx_dev_minor) == self.device).then_some(top)
+        };
+        let top = self.points.iter().find_map(open);
+        top.ok_or_else(|| io::Error::other("its mount point cannot be reached"))
+    }
+}
+
+/// The threads that have missed their deadline, by device. A server that is down gets one thread, not one for each move.
+static OVERDUE: Mutex<BTreeMap<u64, JoinHandle<()>>> = Mutex::new(BTreeMap::new());
+
+/// Runs `work` on the top directory of each mount, all at once. Each mount has its own patience. The result for one that
+/// takes longer is [`io::ErrorKind::TimedOut`].
+pub(super) fn on_each(
+    root: BorrowedFd<'_>,
+    mounts: &[(&NfsMount, Duration)],
+    work: fn(&OwnedFd) -> io::Result<()>,
+) -> Vec<io::Result<()>> {
+    let began = Instant::now();
+    let start = |(mount, patience): &(&NfsMount, Duration)| -> io::Result<_> {
+        let mut overdue = lock(&OVERDUE);
+        overdue.retain(|_, thread| !thread.is_finished());
+        if overdue.contains_key(&mount.device) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let (own, root, (done, result)) = ((*mount).clone(), root.try_clone_to_owned()?, channel());
+        let run = move || drop(done.send(own.open(&root).and_then(|top| work(&top))));
+        let thread = std::thread::Builder::new().name("nfs".into()).spawn(run)?;
+        Ok((mount.device, *patience, thread, result))
+    };
+    let started: Vec<_> = mounts.iter().map(start).collect();
+    let results = started.into_iter().map(|started| {
+        let (device, patience, thread, result) = started?;
+        let left = patience.saturating_sub(began.elapsed());
+        result.recv_timeout(left).unwrap_or_else(|_| {
+            lock(&OVERDUE).insert(device, thread);
+            Err(io::ErrorKind::TimedOut.into())
+        })
+    });
+    results.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_nfs_file_system_is_listed_once_with_its_server() {
+        let mountinfo = b"20 1 254:1 / / rw shared:1 - ext4 /dev/vda rw\n\
+            31 20 0:45 / /my\\040home rw master:7 - nfs4 files:/home rw,vers=4.2,clientaddr=10.0.0.2,addr=10.0.0.9\n\
+            32 20 0:45 /alice /srv rw - nfs4 files:/home/alice rw,vers=4.2,clientaddr=10.0.0.2,addr=10.0.0.9\n\
+            33 20 0:46 / /old rw - nfs other:/old rw,vers=3,mountaddr=10.0.0.7,addr=10.0.0.8\n\
+            34 20 0:47 / /proc/fs/nfsd rw - nfsd nfsd rw\n";
+        let mount = |minor, points: &[&str], server: &str| NfsMount {
+            device: makedev(0, minor),
+            points: points.iter().map(PathBuf::from).collect(),
+            server: server.into(),
+        };
+        let wanted = [
+            mount(45, &["/my home", "/srv"], "10.0.0.9"),
+            mount(46, &["/old"], "10.0.0.8"),
+        ];
+        assert_eq!(parse(mountinfo), wanted);
+    }
+}
