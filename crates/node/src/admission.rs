@@ -230,6 +230,7 @@ impl Admission {
             slot: node.slot.0,
             listen: node.address,
             shared: self.config.shared.clone(),
+            cpu: self.config.cpu.clone(),
             network: self.config.network.clone().map(|network| NetworkConfig {
                 outside_device: None,
                 ..network

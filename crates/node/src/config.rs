@@ -1,5 +1,6 @@
 //! The configuration of a node: the TOML file that `dunlin node --config FILE` reads.
 
+mod cpu;
 mod document;
 mod encoding;
 mod file;
@@ -7,6 +8,7 @@ mod gateways;
 mod network;
 mod values;
 
+pub use cpu::CpuConfig;
 pub use file::{ConfigFile, Finding};
 pub use gateways::Gateways;
 pub use network::{NetworkConfig, Tunnel};
@@ -62,6 +64,9 @@ pub struct NodeConfig {
     /// What the programs of this node may use together. By default, as much as the machine has.
     #[serde(default, deserialize_with = "values::limits")]
     pub limits: Limits,
+    /// What the programs of this node see of its CPU.
+    #[serde(default, skip_serializing_if = "CpuConfig::is_default")]
+    pub cpu: CpuConfig,
     /// The network of the nests. Without it, they have only a loopback device.
     #[serde(default)]
     pub network: Option<NetworkConfig>,
@@ -152,6 +157,7 @@ impl NodeConfig {
             pid_limit: None,
             clock_offset_seconds: 0,
             limits: Limits::default(),
+            cpu: CpuConfig::default(),
             network: None,
         }
     }

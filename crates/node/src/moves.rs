@@ -22,6 +22,7 @@ mod keepers;
 mod kept_images;
 mod links;
 mod losses;
+pub mod machine;
 mod messages;
 mod orphans;
 mod outcome;
@@ -170,6 +171,9 @@ impl Mover {
         edge: Edge,
         events: Arc<Events>,
     ) -> io::Result<Arc<Mover>> {
+        if let Err(why) = machine::furnish(&config, &nest) {
+            tracing::warn!("/proc/cpuinfo in the nest shows all features of the CPU: {why}");
+        }
         let here = Slot(config.slot);
         let modulus = Modulus(config.modulus);
         let hidden = Arc::<Hidden>::default();

@@ -10,10 +10,12 @@
 
 pub mod abandoned;
 mod ahead;
+mod aim;
 pub(crate) mod descriptors;
 mod file_pages;
 mod first_stop;
 pub mod freeze;
+mod handlers;
 mod questions;
 mod reading;
 mod shared;
@@ -32,6 +34,8 @@ use crate::descriptors::met::Met;
 use crate::error::CaptureError;
 use crate::image::space::Space;
 use crate::image::{Lineage, Plan, ProcessImage, Traits};
+use crate::machine::origin::Origin;
+use crate::machine::{Machine, xsave};
 use crate::memory::space;
 use crate::surroundings::Surroundings;
 use crate::tracee::clocks::{clock_offsets, clocks};
@@ -84,11 +88,18 @@ pub struct Source {
     writes: ahead::Writes,
     /// Whether `listing` is newer than the plan.
     looked_again: bool,
+    /// The addresses of the code of the kernel's vDSO.
+    vdso_code: Option<(u64, u64)>,
+    /// The stack pointer of the first thread when it was stopped for the plan.
+    first_sp: u64,
+    /// The destination's machine, if the threads may not fit it as they are.
+    unlike: Option<Machine>,
 }
 
 /// What was read about a process while it ran.
 struct Observed {
     space: Space,
+    origin: Origin,
     files: Files,
     listing: Vec<(Mapping, VmFlags)>,
     glimpses: Vec<Glimpse>,
@@ -142,10 +153,12 @@ impl Source {
         let timers = parse_timers(&timers_text).map_err(io::Error::from)?;
 
         let (time_namespace, clock_offsets) = (dir.link("ns/time")?, clock_offsets(&dir));
+        let labels = around.labels()?.to_vec();
         let comparison = around.comparison(pid, &status)?;
         let sets = around.semaphores()?;
         let mut pause = Pause::begin(host)?;
         let (memory, refuge) = (pause.memory().try_clone()?, pause.refuge().cloned());
+        let first_sp = pause.own().registers.rsp;
         let asked = filters::read(pid, &pause, nest_filters).and_then(|seccomp| {
             let trap = Trap::look(&dir)?;
             let check = |thread: &_, foothold: &_| sets.check((pid, status.uids[1]), thread, foothold);
@@ -170,6 +183,8 @@ impl Source {
             let listing = space::listing(&dir)?;
             let layout = dir.stat()?.layout;
             let space = space::read(pid, &dir, around, hole, layout, answers.brk, &listing, &mut obstacles)?;
+            let origin = Origin::read(&dir, listing.iter().map(|(mapping, _)| mapping));
+            obstacles.extend(origin.is_none().then(|| aim::origin_changed(pid)));
             shared::look(pid, &space, around, &mut obstacles);
             obstacles.extend(key.iter().map(|key| keys::refused(pid, key)));
             obstacles.extend(is_confined.then(|| landlock::refused(pid, pid)));
@@ -185,6 +200,7 @@ impl Source {
             add_mapped(&owner, &space.mappings, &[], &mut files.nameless, met, &mut obstacles)?;
             let observed = Observed {
                 files,
+                origin: origin.unwrap_or_default(),
                 tids: read_tids(pid, host, &dir, &status, around, &mut obstacles)?,
                 traits: read_traits(pid, &dir, &status, &answers, &around.files, &mut obstacles)?,
                 resident_bytes: dir.stat()?.rss_pages * PAGE,
@@ -201,6 +217,8 @@ impl Source {
             }
         };
         let observed = look(met).map_err(|error| give_up(host, &foothold, error))?;
+        let vdso = observed.listing.iter().find(|(mapping, _)| mapping.name == b"[vdso]");
+        let vdso_code = vdso.map(|(mapping, _)| (mapping.start, mapping.end));
         let mut source = Source {
             pid,
             host,
@@ -221,7 +239,10 @@ impl Source {
                 hole,
                 resident_bytes: observed.resident_bytes,
                 cpu_features: Vec::new(),
-                xstate_bytes: 0,
+                xstate_bytes: xsave::length(xsave::here()) as u32,
+                xsave: xsave::here().to_vec(),
+                origin: observed.origin,
+                labels: Some(labels),
             },
             dir,
             time_namespace,
@@ -239,6 +260,9 @@ impl Source {
             refuge,
             writes: watched.map_or(ahead::Writes::Unwatched, ahead::Writes::Watchable),
             looked_again: false,
+            vdso_code,
+            first_sp,
+            unlike: None,
         };
         source.plan.image.threads = source.tids.values().copied().map(placeholder).collect();
         source.plan.image.threads.sort_by_key(|t| (t.tid != pid, t.tid));

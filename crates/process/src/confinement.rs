@@ -1,11 +1,12 @@
 //! Finds restrictions of a process that a move cannot carry. Such a process does not move, because it must never have
 //! more rights after a move than before.
 //!
-//! This module handles namespaces and the refusal of writable code. Its parts handle seccomp filters, Landlock, keys,
-//! credentials, and what processes share.
+//! This module handles namespaces and the refusal of writable code. Its parts handle seccomp filters, Landlock, the
+//! labels of other security modules, keys, credentials, and what processes share.
 
 pub(crate) mod filters;
 pub(crate) mod keys;
+pub mod labels;
 pub mod landlock;
 pub(crate) mod rights;
 pub(crate) mod sharing;

@@ -9,10 +9,12 @@ use crate::descriptors::Files;
 use crate::descriptors::nameless::contents::Contents;
 use crate::files::FileRef;
 use crate::image::space::Space;
+use crate::machine::origin::Origin;
 use crate::memory::aio::AioContext;
 use crate::tracee::sleep::Sleep;
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::stream::TtyState;
+use dunlin_sys::cpu::Component;
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 
@@ -284,6 +286,15 @@ pub struct Plan {
     pub cpu_features: Vec<String>,
     /// The size of `ThreadImage::xstate` in bytes.
     pub xstate_bytes: u32,
+    /// The layout of `ThreadImage::xstate`. A node of protocol 7 sends neither it nor the size.
+    #[serde(default)]
+    pub xsave: Vec<Component>,
+    /// What the process has from its first machine, where the destination's is unlike that.
+    #[serde(default)]
+    pub origin: Origin,
+    /// The security labels of its threads. `None` from a node of protocol 7.
+    #[serde(default)]
+    pub labels: Option<Vec<String>>,
 }
 
 impl Plan {
@@ -308,6 +319,9 @@ impl Plan {
             resident_bytes: self.resident_bytes,
             cpu_features: self.cpu_features.clone(),
             xstate_bytes: self.xstate_bytes,
+            xsave: self.xsave.clone(),
+            origin: self.origin.clone(),
+            labels: self.labels.clone(),
         }
     }
 }

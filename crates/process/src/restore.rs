@@ -22,17 +22,19 @@ mod threads;
 mod traits;
 
 pub use blank::{Blank, ThreadState};
-pub use examine::examine;
+pub use examine::{examine, examine_surrogate};
 pub use findable::Findable;
 pub use mappings::Remade;
 
+use crate::confinement::labels;
 use crate::descriptors::Kit;
 use crate::descriptors::file::missing;
 use crate::descriptors::nameless::contents;
 use crate::digest::{self, Digest, kernel_areas};
 use crate::error::{During, RestoreError};
 use crate::files::Use;
-use crate::image::{Essence, Plan, ProcessImage, SegmentContents};
+use crate::image::{Essence, Plan, SegmentContents};
+use crate::machine::vdso::Vdso;
 use crate::memory::aio;
 use crate::steps;
 use crate::tracee::install::Wanted;
@@ -72,7 +74,7 @@ impl Blank {
         kit: &mut Kit<'_>,
     ) -> Result<Blank, RestoreError> {
         let pid = plan.image.lineage.pid;
-        check_sound(pid, &plan.image)?;
+        check_sound(pid, plan)?;
         let options = Options {
             exit_kill: expendable,
             follow: true,
@@ -90,7 +92,12 @@ impl Blank {
         surrogate::secure(&thread, host).during(pid, "securing its entry")?;
         let exe = start_anew(pid, host, &thread, clock_offsets_ns, exe, kit)?;
         surrogate::secure(&thread, host).during(pid, "securing its entry")?;
-        let ranges: Vec<(u64, u64)> = plan.image.space.mappings.iter().map(|m| (m.start, m.end)).collect();
+        let has = labels::of(&ProcDir::process(host)).during(pid, "reading its security labels")?;
+        if let Some(changed) = examine::other_labels(plan, &has) {
+            return Err(RestoreError::Obstacles(vec![changed]));
+        }
+        let mut ranges: Vec<(u64, u64)> = plan.image.space.mappings.iter().map(|m| (m.start, m.end)).collect();
+        ranges.extend(plan.origin.vdso.as_ref().map(Vdso::range));
         let foothold = Foothold::plant(&thread, host, &ranges).during(pid, "planting the loop")?;
         let memory = OpenOptions::new()
             .read(true)
@@ -104,7 +111,8 @@ impl Blank {
             .set_registers(&parked(&foothold, &registers))
             .during(pid, "parking the blank")?;
         // Its old registers point into memory that is removed now. So after the script, the thread is parked again.
-        let foothold = mappings::clear(pid, host, &thread, foothold, &plan.image.space)?;
+        let foothold = mappings::clear(pid, host, &thread, foothold, plan)?;
+        mappings::map_origin(pid, host, &thread, &foothold, &plan.origin, kit)?;
         descriptors::make_files(pid, &rights, &plan.image.files, kit)?;
         mappings::map(
             pid,
@@ -129,6 +137,7 @@ impl Blank {
                 stopped: Cell::new(None),
             },
             image: plan.image.clone(),
+            xsave: (plan.xstate_bytes != 0).then(|| plan.xsave.clone()),
             file_pages: BTreeMap::new(),
             memory,
             clock_offsets: clocks::clock_offsets(&ProcDir::process(host)),
@@ -336,10 +345,14 @@ impl Blank {
 }
 
 /// Checks data of a peer before any of it is used.
-fn check_sound(pid: Pid, image: &ProcessImage) -> Result<(), RestoreError> {
+fn check_sound(pid: Pid, plan: &Plan) -> Result<(), RestoreError> {
+    let image = &plan.image;
     let unsound = |why| Err(RestoreError::Unsound { pid, why });
     if let Some(why) = image.space.unsound() {
         return unsound(why);
+    }
+    if plan.origin.vdso.as_ref().is_some_and(|vdso| !vdso.is_sound()) {
+        return unsound("its vDSO is not whole pages");
     }
     if !image.files.is_sound() {
         return unsound("a descriptor of a description that is not listed");

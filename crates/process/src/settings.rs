@@ -4,6 +4,7 @@
 //! Each setting has a call that reads it and a call that restores it. If the value differs after a move, that is an
 //! obstacle with the setting's name.
 
+use crate::machine::xsave::TILES;
 use dunlin_sys::script::{Answers, Buffer, Call, Script};
 
 const SYS_MODIFY_LDT: i64 = 154;
@@ -13,6 +14,8 @@ const SYS_SET_MEMPOLICY: i64 = 238;
 const SYS_GET_MEMPOLICY: i64 = 239;
 const SYS_MEMBARRIER: i64 = 324;
 const PR_SET_MDWE: u64 = 65;
+const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
+const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
 const PR_SPEC_PRCTL: i64 = 1;
 /// The most NUMA nodes that a kernel can support.
 const MAX_NODES: u64 = 1024;
@@ -29,6 +32,8 @@ enum Ask {
     Policy,
     /// modify_ldt(2). The value is the length of the table.
     Segments,
+    /// arch_prctl(2). The value is 1 if the process may use the tiles of AMX.
+    Tiles,
 }
 
 /// A setting of a thread or of a process.
@@ -51,6 +56,8 @@ enum Give {
     Policy,
     /// membarrier(2), once for each registration.
     Barriers,
+    /// ARCH_REQ_XCOMP_PERM for the tiles of AMX.
+    Tiles,
     /// It cannot be restored. A process whose value is not the default does not move.
     Never,
 }
@@ -119,6 +126,12 @@ pub const PROCESS: &Settings = &Settings(&[
         default: 0,
         give: Give::Prctl(PR_SET_MDWE),
     },
+    Setting {
+        name: "the permission to use AMX (ARCH_REQ_XCOMP_PERM)",
+        ask: Ask::Tiles,
+        default: 0,
+        give: Give::Tiles,
+    },
 ]);
 
 const fn speculation(name: &'static str, kind: u64, default: i64) -> Setting {
@@ -134,7 +147,7 @@ const fn speculation(name: &'static str, kind: u64, default: i64) -> Setting {
 pub struct Settings(&'static [Setting]);
 
 /// The calls in a script that read a list of settings.
-pub struct Asked(Vec<(Call, Option<Buffer>)>);
+pub struct Asked(&'static [Setting], Vec<(Call, Option<Buffer>)>);
 
 impl Settings {
     /// Adds the calls that read the settings to a script.
@@ -146,6 +159,11 @@ impl Settings {
             Ask::Written(call, first) => {
                 let answer = script.bytes(&[0; 8]);
                 let call = script.attempt("a setting", call, &[first, answer.address, 0, 0, 0]);
+                (call, Some(answer))
+            }
+            Ask::Tiles => {
+                let answer = script.bytes(&[0; 8]);
+                let call = script.attempt("arch_prctl", SYS_ARCH_PRCTL, &[ARCH_GET_XCOMP_PERM, answer.address]);
                 (call, Some(answer))
             }
             Ask::Segments => {
@@ -162,7 +180,7 @@ impl Settings {
                 (call, Some(answer))
             }
         };
-        Asked(self.0.iter().map(ask).collect())
+        Asked(self.0, self.0.iter().map(ask).collect())
     }
 
     /// Adds the calls that restore these values to a script. Default values need no call.
@@ -177,6 +195,9 @@ impl Settings {
             match setting.give {
                 Give::Prctl(set) => drop(script.attempt("prctl", SYS_PRCTL, &[set, bits, 0, 0, 0])),
                 Give::ArchPrctl(set) => drop(script.attempt("arch_prctl", SYS_ARCH_PRCTL, &[set, bits])),
+                Give::Tiles => {
+                    script.attempt("arch_prctl", SYS_ARCH_PRCTL, &[ARCH_REQ_XCOMP_PERM, TILES.into()]);
+                }
                 Give::MachineCheck => drop(script.attempt("prctl", SYS_PRCTL, &[33, 1, bits, 0, 0])),
                 // Without this bit, the machine decides and not the thread.
                 Give::Speculation(kind) if value & PR_SPEC_PRCTL != 0 => {
@@ -215,6 +236,12 @@ impl Settings {
         all.any(|(setting, value)| matches!(setting.give, Give::Prctl(PR_SET_MDWE)) && *value > 0)
     }
 
+    /// Whether a process with these values may use the tiles of AMX.
+    pub fn permits_tiles(&self, values: &[i64]) -> bool {
+        let mut all = self.0.iter().zip(values);
+        all.any(|(setting, value)| matches!(setting.give, Give::Tiles) && *value > 0)
+    }
+
     /// The name of the first setting whose value is not as wanted.
     pub fn wrong(&self, wanted: &[i64], has: &[i64]) -> Option<&'static str> {
         let mut all = self.0.iter().zip(wanted.iter().zip(has));
@@ -247,7 +274,7 @@ impl Setting {
 impl Asked {
     /// Reads the values after the script has run. A negative value is an errno.
     pub fn read(&self, answers: &Answers<'_>) -> Vec<i64> {
-        let read = |(call, buffer): &(Call, Option<Buffer>)| {
+        let read = |(setting, (call, buffer)): (&Setting, &(Call, Option<Buffer>))| {
             let returned = answers.of(*call);
             let Some(buffer) = buffer.filter(|_| returned >= 0) else {
                 return returned;
@@ -258,9 +285,12 @@ impl Asked {
                     .get(at..at + 4)
                     .map_or(0, |b| i64::from(u32::from_le_bytes([b[0], b[1], b[2], b[3]])))
             };
-            word(0) | word(8) << 32
+            match setting.ask {
+                Ask::Tiles => word(0) >> TILES & 1,
+                Ask::Returned(..) | Ask::Written(..) | Ask::Policy | Ask::Segments => word(0) | word(8) << 32,
+            }
         };
-        self.0.iter().map(read).collect()
+        self.0.iter().zip(&self.1).map(read).collect()
     }
 }
 

@@ -3,6 +3,7 @@
 mod descriptors;
 
 use crate::confinement;
+use crate::confinement::labels;
 use crate::confinement::landlock::Comparison;
 use crate::confinement::sharing;
 use crate::confinement::sharing::Pairs;
@@ -71,6 +72,7 @@ pub struct Surroundings<'a> {
     pub inside: Option<Inside>,
     nest: Box<dyn Namespace>,
     namespaces: OnceCell<Vec<OsString>>,
+    labels: OnceCell<Vec<String>>,
     /// The files of the nest.
     pub files: NestFiles<'a>,
     holders: OnceCell<Holders>,
@@ -108,6 +110,7 @@ impl<'a> Surroundings<'a> {
             inside,
             nest,
             namespaces: OnceCell::new(),
+            labels: OnceCell::new(),
             files,
             holders: OnceCell::new(),
             newcomers: RefCell::default(),
@@ -145,6 +148,7 @@ impl<'a> Surroundings<'a> {
         self.holders();
         self.pairs();
         let _ = self.namespaces();
+        let _ = self.labels();
         for host in &self.moving {
             let status = ProcDir::process(*host).status();
             let _ = status.map(|status| self.comparison(Pid(0), &status));
@@ -175,6 +179,25 @@ impl<'a> Surroundings<'a> {
         }
         let found = confinement::namespaces(&ProcDir::process(self.nest.init()))?;
         Ok(self.namespaces.get_or_init(|| found))
+    }
+
+    /// The security labels that the processes of the nest inherit.
+    pub(crate) fn labels(&self) -> io::Result<&[String]> {
+        if let Some(labels) = self.labels.get() {
+            return Ok(labels);
+        }
+        let found = labels::of(&ProcDir::process(self.nest.init()))?;
+        Ok(self.labels.get_or_init(|| found))
+    }
+
+    /// Reports one of these threads of a process that has other labels than those.
+    pub(crate) fn labelled(
+        &self,
+        pid: Pid,
+        host: i32,
+        threads: impl IntoIterator<Item = i32>,
+    ) -> io::Result<Option<Obstacle>> {
+        labels::of_their_own(pid, host, threads, self.labels()?)
     }
 
     /// The comparison by which a process shows whether Landlock confines it, see [`crate::confinement::landlock`].

@@ -6,6 +6,7 @@ use crate::descriptors::Files;
 use crate::digest::Digest;
 use crate::image::Essence;
 use crate::image::space::{MappingKind, Space};
+use crate::machine::{origin, vdso, xsave};
 use crate::restore::Blank;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, maps};
@@ -28,15 +29,12 @@ pub fn compare_space(host: i32, space: &Space, without: (u64, u64)) -> Result<()
         }
         runs
     };
-    let kernels = |start: u64| {
-        let of_kernel = space.mappings.iter().find(|m| m.start <= start && start < m.end);
-        of_kernel.is_some_and(|m| matches!(m.kind, MappingKind::Kernel(_)))
-    };
+    let is_given = |m: &maps::Mapping| m.name == b"[vsyscall]" || vdso::is_part(m) || origin::is_part(m);
     let text = ProcDir::process(host).bytes("maps").map_err(|e| e.to_string())?;
     let all = maps::parse(&text).map_err(|e| e.to_string())?;
     let here = all
         .iter()
-        .filter(|m| m.name != b"[vsyscall]" && !kernels(m.start) && !(m.start >= without.0 && m.end <= without.1));
+        .filter(|m| !is_given(m) && !(m.start >= without.0 && m.end <= without.1));
     let here = join(&mut here.map(|m| {
         let protection = m.protection();
         (m.start, m.end, protection, m.shared, m.has_file())
@@ -56,7 +54,8 @@ pub fn compare_space(host: i32, space: &Space, without: (u64, u64)) -> Result<()
                 | MappingKind::SystemV(_)
                 | MappingKind::AioRing
         );
-        (m.start, m.end, m.protection, shared, m.kind != MappingKind::Anonymous)
+        let is_anonymous = matches!(m.kind, MappingKind::Anonymous | MappingKind::Droppable);
+        (m.start, m.end, m.protection, shared, !is_anonymous)
     }));
     let differs = wanted
         .iter()
@@ -105,7 +104,8 @@ pub fn compare_threads(blank: &Blank, essence: &Essence) -> Result<(), String> {
         if let Some((index, (a, b))) = pairs.clone().find(|pair| !same(*pair)) {
             return Err(format!("register {index} of thread {} is {b:x}, not {a:x}", wanted.tid));
         }
-        if xstate != wanted.xstate {
+        let converted = blank.xstate_of(wanted).map_err(|e| e.to_string())?;
+        if !xsave::is_same(&xstate, &converted, xsave::here()) {
             return Err(format!("the extended state of thread {} differs", wanted.tid));
         }
     }

@@ -213,8 +213,8 @@ pub fn set_limit(pid: i32, resource: u32, (soft, hard): (u64, u64)) -> Result<()
     check(unsafe { libc::syscall(libc::SYS_prlimit64, pid, resource, &raw const limit, none) }).map(|_| ())
 }
 
-/// The CPU features that programs can see.
-pub fn cpu_features() -> Vec<String> {
+/// The flags in /proc/cpuinfo. See [`crate::cpu`] for those that programs can use.
+pub fn cpu_flags() -> Vec<String> {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let flags = text.lines().find_map(|line| line.strip_prefix("flags"));
     let flags = flags

@@ -11,6 +11,7 @@ pub mod batch;
 pub mod bpf;
 pub mod cgroup;
 pub mod cookie;
+pub mod cpu;
 pub mod epoll;
 pub mod fanotify;
 pub mod fdcalls;

@@ -141,6 +141,7 @@ fn check(config: &NodeConfig) -> Result<(), (&'static str, String)> {
     if slot >= modulus && !Slot(slot).is_witness() {
         return Err(("slot", format!("slot = {slot} is not below the modulus {modulus}")));
     }
+    config.cpu.check().map_err(|why| ("cpu.hide", why))?;
     let network = config.network.as_ref().map_or(Ok(()), |network| network.check(config));
     network.map_err(|why| ("network", format!("in [network], {why}")))
 }

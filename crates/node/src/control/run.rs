@@ -7,6 +7,7 @@
 
 use super::{Identity, bounds, remote_run};
 use crate::failure::failure;
+use crate::moves::machine::hidden_features;
 use crate::node::Node;
 use crate::signals::{self, Sent};
 use crate::streams::outbox::Drain;
@@ -126,13 +127,15 @@ fn start(
     };
     let before = node.directory.exits.latest();
     let nest = node.directory.nest.clone();
+    let mut env = spec.env;
+    hidden_features(&node.config).add_to(&mut env);
     let run = node
         .directory
         .runs
         .start::<SpawnError>(owner, wiring, Some(drain), lost, |stdio| {
             nest.spawn(SpawnSpec {
                 argv: spec.argv,
-                env: spec.env,
+                env,
                 cwd: spec.cwd,
                 umask: spec.umask,
                 uid: identity.uid,

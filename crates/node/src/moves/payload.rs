@@ -10,6 +10,7 @@ use dunlin_proto::form;
 use dunlin_proto::ids::{ImageId, MoveId, Pid};
 use dunlin_proto::pages::MapImage;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::collections::BTreeSet;
 
 /// Announces the plans of a move's processes, parents first. They follow on the move's own connection: first the
 /// [`Lineage`](dunlin_process::image::Lineage) of each, then a [`Prepared`] for each.
@@ -86,7 +87,7 @@ pub struct Proposal {
     pub pids: Vec<Pid>,
     /// Their resident memory in bytes.
     pub resident_bytes: u64,
-    /// The CPU features that the source has.
+    /// The CPU features that they may use, as flags of /proc/cpuinfo. A source of protocol 7 sends all its flags.
     pub cpu_features: Vec<String>,
 }
 
@@ -99,6 +100,14 @@ pub struct Acceptance {
     /// Whether it takes the content of large files in parts.
     #[serde(default)]
     pub takes_parts: bool,
+}
+
+/// The value of [`Proposal::cpu_features`] for these plans.
+pub fn cpu_flags<'a>(plans: impl Iterator<Item = &'a Plan>) -> Vec<String> {
+    let used: BTreeSet<&String> = plans.flat_map(|plan| &plan.cpu_features).collect();
+    let mut flags = dunlin_sys::inspect::cpu_flags();
+    flags.retain(|flag| used.contains(flag));
+    flags
 }
 
 /// Encodes a payload.

@@ -4,6 +4,7 @@ use crate::failure::failure;
 use crate::moves::Mover;
 use crate::moves::image_claims::GetNeeded;
 use crate::moves::links::speed::LinkProbe;
+use crate::moves::machine::GetMachine;
 use crate::peers::{Reached, Request, Services};
 use dunlin_process::image::Plan;
 use dunlin_process::tracee::clocks;
@@ -94,6 +95,10 @@ impl Mover {
         services.add(self, |mover, _, GetNeeded { images }| Ok(mover.needed_here(&images)));
         services.add(self, |_, _, GetClocks| Ok(clocks::now()));
         services.add(self, |_, _, _: LinkProbe| Ok(()));
+        services.add(self, |mover, _, GetMachine| {
+            let machine = mover.machine();
+            machine.map_err(|why| failure(FailureKind::Other, format!("its machine: {why}"), None))
+        });
         self.serve_introductions(services);
         self.serve_files(services);
         self.serve_heirs(services);

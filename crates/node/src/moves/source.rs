@@ -183,7 +183,7 @@ impl<'a> Outgoing<'a> {
             prepared.abandon(&self.context);
             return Err(outcome);
         }
-        let refused = match mover.examine_there(party.plans(), plan.destination) {
+        let refused = match mover.examine_move(party, plan.destination) {
             Ok(obstacles) if obstacles.is_empty() => None,
             Ok(obstacles) => Some(MoveOutcome::Refused(obstacles)),
             Err(failure) => Some(MoveOutcome::Failed(failure)),
@@ -203,7 +203,7 @@ impl<'a> Outgoing<'a> {
         let proposal = payload::encode(&Proposal {
             pids: self.members.clone(),
             resident_bytes: party.plans().map(|plan| plan.resident_bytes).sum(),
-            cpu_features: dunlin_sys::inspect::cpu_features(),
+            cpu_features: payload::cpu_flags(party.plans()),
         });
         let mut machine = SourceMove::start(mover.now(), plan, self.limits(), claims, proposal);
         Driver::new(mover, plan, &messages).drive(&mut machine, self)?;

@@ -20,6 +20,7 @@ fn config(slot: u16, listen: SocketAddr) -> NodeConfig {
         own_files: false,
         pid_limit: None,
         clock_offset_seconds: 0,
+        cpu: Default::default(),
         limits: Default::default(),
         network: None,
     }

@@ -46,6 +46,7 @@ pub fn nodes<const N: usize>() -> [Node; N] {
             own_files: false,
             pid_limit: None,
             clock_offset_seconds: 0,
+            cpu: Default::default(),
             limits: Default::default(),
             network: None,
         };

@@ -78,6 +78,7 @@ impl Rig {
             own_files: false,
             pid_limit: None,
             clock_offset_seconds: 1000 * i as i64,
+            cpu: Default::default(),
             limits: Default::default(),
             network: None,
         });

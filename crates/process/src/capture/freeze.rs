@@ -17,7 +17,6 @@ use crate::capture::{Memory, Source};
 use crate::confinement::{filters, rights};
 use crate::error::CaptureError;
 use crate::image::Essence;
-use crate::image::space::MappingKind;
 use crate::steps;
 use crate::tracee::borrowed::Borrowed;
 use crate::tracee::known_sleeps::monotonic_ns;
@@ -261,18 +260,11 @@ impl Source {
     /// continue with the data of another machine.
     fn leave_vdso(&self, thread: &mut Borrowed) -> Result<(), CaptureError> {
         const MAX_STEPS: u32 = 4000;
-        let kernel_code = self
-            .plan
-            .image
-            .space
-            .mappings
-            .iter()
-            .find(|m| m.kind == MappingKind::Kernel(crate::image::space::KernelMapping::Vdso));
-        let Some(vdso) = kernel_code else {
-            return Ok(());
-        };
-        // A thread in a system call is not reading a clock.
-        let reads = |r: &Registers| r.rip >= vdso.start && r.rip < vdso.end && (r.orig_rax as i64) < 0;
+        /// The results by which the kernel restarts a system call.
+        const RESTARTS: std::ops::RangeInclusive<i64> = -516..=-512;
+        // A thread that waits in a system call is not reading a clock.
+        let waits = |r: &Registers| (r.orig_rax as i64) >= 0 && RESTARTS.contains(&(r.rax as i64));
+        let reads = |r: &Registers| self.is_in_vdso(r.rip) && !waits(r);
         if !reads(&thread.own().registers) {
             return Ok(());
         }

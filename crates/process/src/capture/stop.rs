@@ -55,6 +55,7 @@ pub(crate) fn refuse_at_once(
     obstacles.extend(disturbed(pid, pid.0, dir, host));
     let what = format_args!("process {pid}");
     obstacles.extend(own_namespaces(pid, what, dir, around.namespaces()?)?);
+    obstacles.extend(around.labelled(pid, host, dir.threads()?)?);
     obstacles.extend(around.partner(pid, host));
     obstacles.extend(around.shared_objects(pid)?);
     if obstacles.is_empty() {

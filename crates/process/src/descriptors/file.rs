@@ -182,7 +182,8 @@ fn capture(look: &Look<'_>) -> Found {
     match file.kind() {
         _ if flags & O_PATH != 0 => Ok(Ok(named(file, NamedKind::Path))),
         S_IFDIR => Ok(Ok(named(file, NamedKind::Directory))),
-        S_IFREG if is_of_kernel(&link)? => Ok(Ok(named(file, NamedKind::Kernel))),
+        // The nest has a copy of /proc/cpuinfo.
+        S_IFREG if is_of_kernel(&link)? || file.path == b"/proc/cpuinfo" => Ok(Ok(named(file, NamedKind::Kernel))),
         S_IFREG => {
             let writes = flags & O_ACCMODE != 0;
             let offset_matters = flags & O_APPEND == 0;

@@ -21,7 +21,7 @@ pub struct Space {
     pub mappings: Vec<Mapping>,
     /// The flags of mlockall(2) that apply to later mappings: MCL_FUTURE and MCL_ONFAULT.
     pub future_locks: u32,
-    /// A hash of the vDSO. Both kernels must have the same one, because the program's code points into it.
+    /// A hash of the kernel's vDSO. A destination with another one needs the [`Origin`](crate::machine::origin::Origin).
     pub vdso_hash: [u8; 32],
 }
 

@@ -4,6 +4,7 @@
 use crate::descriptors::nameless;
 use crate::files::{FileId, FileRef, NestFiles, is_silly};
 use crate::image::space::{KernelMapping, Mapping, MappingKind, Space};
+use crate::machine::origin;
 use crate::memory::{aio, hugepages, shared, system_v};
 use crate::obstacle;
 use crate::surroundings::Surroundings;
@@ -80,7 +81,7 @@ pub fn read(
             future_locks = MCL_FUTURE | if flags.contains(b"lf") { MCL_ONFAULT } else { 0 };
         }
         // Another arena belongs to a move whose daemon was killed. It is not part of the program.
-        if inside || Foothold::is_arena(mapping) || mapping.name == b"[vsyscall]" {
+        if inside || Foothold::is_arena(mapping) || origin::is_part(mapping) || mapping.name == b"[vsyscall]" {
             continue;
         }
         match classify(dir, mapping, flags, around, &mut files)? {

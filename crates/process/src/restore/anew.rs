@@ -5,10 +5,13 @@
 
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
+use crate::obstacle::obstacle;
 use crate::tracee::SCRIPT_MASK;
 use crate::tracee::install::Wanted;
+use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::status::Status;
 use dunlin_sys::ptrace::{Running, Stopped, TraceError};
 use std::fs::OpenOptions;
 use std::os::fd::OwnedFd;
@@ -113,6 +116,7 @@ fn set_clocks(
     bounds_ns: [(i64, i64); 2],
 ) -> Result<(), RestoreError> {
     const SYS_UNSHARE: i64 = 272;
+    const EPERM: i64 = 1;
     const CLONE_NEWTIME: u64 = 0x80;
     let now = crate::tracee::clocks::clock_offsets(dir);
     let wanted_ns = [0, 1].map(|i| choose_offset(now[i], bounds_ns[i]));
@@ -122,16 +126,9 @@ fn set_clocks(
     let answer = thread
         .inject(at, SYS_UNSHARE, [CLONE_NEWTIME, 0, 0, 0, 0, 0])
         .during(pid, "unshare")?;
-    // An ordinary user's task may not do this. A small difference is tolerable: the freeze lasts until the clocks have
-    // caught up.
-    const BEARABLE_NS: i64 = 100_000_000;
-    if answer < 0
-        && now
-            .iter()
-            .zip(wanted_ns)
-            .all(|(now, wanted)| (now - wanted).abs() < BEARABLE_NS)
-    {
-        return Ok(());
+    if answer == -EPERM {
+        let behind = clocks_behind(pid, [0, 1].map(|i| wanted_ns[i].saturating_sub(now[i])));
+        return behind.map_or(Ok(()), |obstacle| Err(RestoreError::Obstacles(vec![obstacle])));
     }
     if answer < 0 {
         return Err(dunlin_sys::Errno(-answer as i32)).during(pid, "making a time namespace");
@@ -147,6 +144,34 @@ fn set_clocks(
     };
     let text = line("monotonic", wanted_ns[0] + own_monotonic) + &line("boottime", wanted_ns[1] + own_boottime);
     std::fs::write(dir.path("timens_offsets"), text).during(pid, "setting its clocks")
+}
+
+/// Whether a surrogate with these credentials may make a time namespace. That of an ordinary user may not.
+pub(super) fn may_set_clocks(status: &Status) -> bool {
+    const CAP_SYS_ADMIN: u64 = 1 << 21;
+    status.uids[..3].contains(&0) || status.capabilities[2] & CAP_SYS_ADMIN != 0
+}
+
+/// Reports clocks that cannot be set and are so many nanoseconds behind those of a process.
+///
+/// A step forwards is to the program as if it had been stopped. A small step back is tolerable too: the freeze lasts until
+/// the clocks have caught up.
+pub(super) fn clocks_behind(pid: Pid, [monotonic_ns, boottime_ns]: [i64; 2]) -> Option<Obstacle> {
+    const BEARABLE_NS: i64 = 100_000_000;
+    let behind_ns = monotonic_ns.max(boottime_ns);
+    (behind_ns >= BEARABLE_NS).then(|| {
+        obstacle(
+            pid,
+            "kernel",
+            "the monotonic clock",
+            format!(
+                "the nodes' clocks have drifted apart since the process left, and it would go back by {} ms; only \
+                 root's programs can be given other clocks at home",
+                behind_ns / 1_000_000
+            ),
+            "move it to another node; keep the machines' clocks in step by NTP, and do not suspend them",
+        )
+    })
 }
 
 /// Chooses the offset of a clock that was measured to lie between `least` and `most`. If the present offset may be

@@ -2,9 +2,12 @@
 
 use super::descriptors::Installed;
 use crate::error::{During, RestoreError};
-use crate::image::{Pages, ProcessImage};
+use crate::image::{Pages, ProcessImage, ThreadImage};
+use crate::machine::xsave::{self, Misfit};
+use crate::obstacle::{obstacle, passing};
 use crate::tracee::{Tracee, parked};
 use dunlin_proto::ids::{Pid, SegmentId};
+use dunlin_sys::cpu::Component;
 use dunlin_sys::ptrace::registers::to_words;
 use dunlin_sys::ptrace::{Registers, Stopped};
 use dunlin_sys::refuge::Refuge;
@@ -18,6 +21,8 @@ pub struct Blank {
     /// The task, as a stopped tracee.
     pub tracee: Tracee,
     pub(crate) image: ProcessImage,
+    /// The layout of the source's XSAVE areas, if it has told it.
+    pub(crate) xsave: Option<Vec<Component>>,
     pub(crate) file_pages: BTreeMap<u64, Vec<u8>>,
     pub(crate) memory: File,
     /// How far its clocks are ahead of this daemon's, in nanoseconds.
@@ -49,6 +54,20 @@ impl Blank {
         thread
             .set_registers(&parked(&self.tracee.foothold, &registers))
             .during(self.tracee.pid, "parking a thread")
+    }
+
+    /// The extended state of a thread, laid out for this machine's CPU.
+    pub(crate) fn xstate_of(&self, thread: &ThreadImage) -> Result<Vec<u8>, RestoreError> {
+        let from = self.xsave.as_deref().unwrap_or(xsave::here());
+        xsave::convert(&thread.xstate, from, xsave::here()).map_err(|misfit| {
+            let what = format_args!("thread {}", thread.tid);
+            let refused = |hint| obstacle(self.tracee.pid, "cpu", what, misfit.to_string(), hint);
+            RestoreError::Obstacles(vec![match misfit {
+                Misfit::Layout => refused("install this version of dunlin on the source"),
+                Misfit::Lacking(_) => refused("move it to a node whose CPU has them"),
+                Misfit::Tiles => passing(refused("try again when the program has released them")),
+            }])
+        })
     }
 
     /// The memory, for writing pages before the process runs.

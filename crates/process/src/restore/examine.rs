@@ -1,16 +1,19 @@
 //! Finds out what would keep a plan from being restored on this node.
 
+use super::anew;
+use crate::confinement::labels;
 use crate::descriptors::DescriptionKind;
 use crate::descriptors::file::{self, NamedKind};
 use crate::files::{FileError, FileRef, NestFiles, Use};
 use crate::image::Plan;
 use crate::image::space::MappingKind;
-use crate::memory::{hugepages, space};
+use crate::machine::vdso;
+use crate::memory::hugepages;
+use crate::tracee::clocks;
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::OFlags;
 use std::os::fd::OwnedFd;
-use std::sync::OnceLock;
 
 const O_ACCMODE: u32 = 0o3;
 
@@ -91,24 +94,38 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
             .iter()
             .filter_map(|file| file.taken(pid, files)),
     );
-    if vdso_here().is_some_and(|hash| hash != space.vdso_hash) {
+    // A source of protocol 7 does not send its vDSO.
+    if plan.origin.vdso.is_none() && vdso::here().is_ok_and(|here| here.hash() != space.vdso_hash) {
         obstacles.push(crate::obstacle::obstacle(
             pid,
             "kernel",
             "the vDSO",
             "the destination's kernel has another one, and the program's code points into it",
-            "run the same kernel build on both nodes",
+            "install this version of dunlin on the source",
         ));
     }
     obstacles
 }
 
-/// The hash of the vDSO, which is the same for every process of this machine. It is computed once, because finding the
-/// vDSO takes time in proportion to this process's mappings.
-fn vdso_here() -> Option<[u8; 32]> {
-    static HASH: OnceLock<[u8; 32]> = OnceLock::new();
-    let own = ProcDir::own();
-    let look = || space::listing(&own).and_then(|all| space::vdso_hash(&own, &all)).ok();
-    let known = HASH.get().copied().or_else(look)?;
-    Some(*HASH.get_or_init(|| known))
+/// Returns the obstacles that show in the surrogate of a process, which is to become the process again. `host` is its
+/// PID on this machine.
+pub fn examine_surrogate(plan: &Plan, host: i32) -> Vec<Obstacle> {
+    let (pid, dir) = (plan.image.lineage.pid, ProcDir::process(host));
+    // If the surrogate has just ended, the move finds that out.
+    let mut obstacles = Vec::from_iter(labels::of(&dir).ok().and_then(|has| other_labels(plan, &has)));
+    if dir.status().is_ok_and(|status| !anew::may_set_clocks(&status)) {
+        // The plan is older than this moment, so the clocks are at least so far behind.
+        let now = clocks::clocks(clocks::clock_offsets(&dir));
+        obstacles.extend(anew::clocks_behind(
+            pid,
+            [0, 1].map(|i| plan.clocks_ns[i].saturating_sub(now[i])),
+        ));
+    }
+    obstacles
+}
+
+/// Reports that the task for a process has other security labels than the process.
+pub(super) fn other_labels(plan: &Plan, has: &[String]) -> Option<Obstacle> {
+    let pid = plan.image.lineage.pid;
+    labels::changed(pid, format_args!("process {pid}"), plan.labels.as_ref()?, has)
 }

@@ -7,12 +7,14 @@
 mod clear;
 mod correct;
 mod demand;
+mod origin;
 mod properties;
 mod segments;
 
 pub use clear::clear;
 pub use correct::{Remade, correct, drop_pages, drop_stale};
 pub use demand::{demand, demanded, registered, userfaultfds};
+pub use origin::map_origin;
 pub use properties::{describe, guard, lock_later_ones, seal};
 
 use crate::descriptors::Kit;
@@ -198,7 +200,9 @@ fn add_mapping(script: &mut Script<'_>, m: &Mapping, number_of: impl Fn(Behind) 
         MappingKind::AioRing => return add_advice(script, m),
         MappingKind::SystemV(segment) => return segments::attach(script, m, &segment),
         MappingKind::Anonymous => (MAP_PRIVATE | MAP_ANONYMOUS, -1, 0),
-        MappingKind::Droppable => (MAP_DROPPABLE | MAP_ANONYMOUS, -1, 0),
+        MappingKind::Droppable if crate::machine::vdso::has_droppable() => (MAP_DROPPABLE | MAP_ANONYMOUS, -1, 0),
+        // A kernel need never drop such pages. The flags `wf` and `dd` give them their other properties.
+        MappingKind::Droppable => (MAP_PRIVATE | MAP_ANONYMOUS, -1, 0),
         MappingKind::HugePages { log2 } => {
             let size = u64::from(log2 & MAP_HUGE_MASK) << MAP_HUGE_SHIFT;
             (MAP_PRIVATE | MAP_ANONYMOUS | MAP_HUGETLB | size, -1, 0)

@@ -170,7 +170,7 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
         blank.tracee.foothold.arena.hold(slot, &held);
         blank.loaded.insert(stopped.tid(), registers);
         stopped
-            .set_xstate(&thread.xstate)
+            .set_xstate(&blank.xstate_of(thread)?)
             .during(pid, "setting the extended state")?;
     }
     steps::mark("extended state");

@@ -7,10 +7,12 @@ use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_nest::proxy::messages::{FromProxy, ToProxy};
 use dunlin_process::files::NestFiles;
 use dunlin_process::image::Plan;
+use dunlin_process::machine;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::semaphores;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::cpu::Feature;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::memory_available;
 use std::io;
@@ -33,8 +35,10 @@ impl Mover {
             obstacles.extend(dunlin_process::restore::examine(plan, &files));
             let pid = plan.image.lineage.pid;
             obstacles.extend(self.adjusted_here(pid)?);
-            let in_use = self.nest.host_pid(pid)?.is_some();
-            if in_use && self.hidden.kind(pid).is_none() {
+            let Some(host) = self.nest.host_pid(pid)? else { continue };
+            if self.hidden.kind(pid).is_some() {
+                obstacles.extend(dunlin_process::restore::examine_surrogate(plan, host));
+            } else {
                 obstacles.push(obstacle(
                     pid,
                     "kernel",
@@ -119,8 +123,9 @@ impl Incoming {
                 "raise the limit of that daemon (LimitNOFILE= in dunlin.service)",
             ));
         }
-        let here = dunlin_sys::inspect::cpu_features();
-        let missing: Vec<&String> = proposal.cpu_features.iter().filter(|f| !here.contains(f)).collect();
+        // Only a source of protocol 7 has not compared them itself.
+        let is_missing = |name: &&String| Feature::named(name).is_some() && !machine::features().contains(name);
+        let missing: Vec<&String> = proposal.cpu_features.iter().filter(is_missing).collect();
         if !missing.is_empty() {
             let words: Vec<&str> = missing.iter().map(|f| f.as_str()).collect();
             obstacles.push(obstacle(
@@ -128,7 +133,7 @@ impl Incoming {
                 "cpu",
                 words.join(" "),
                 "the destination's CPU lacks features that the program may use",
-                "move it to a node with the same or a newer CPU",
+                "move it to a node whose CPU has them",
             ));
         }
         let available = memory_available();

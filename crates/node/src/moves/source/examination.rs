@@ -1,19 +1,25 @@
 //! Finds the obstacles of a move without moving anything: for `dunlin can-move`, and before each move.
 
-use crate::failure::unreachable;
+use crate::failure::{failure, unreachable};
 use crate::moves::Mover;
+use crate::moves::machine::{GetMachine, hidden_features};
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::Examine;
 use crate::moves::source::discovery::{EXAMINATION, Purpose};
+use crate::moves::source::party::Party;
 use crate::moves::source::retry::Attempts;
+use crate::peers::PeerError;
 use dunlin_process::capture::Source;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::met::Met;
+use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
-use dunlin_proto::control::{Failure, Obstacle};
+use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
+use dunlin_proto::relocation::Reason;
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// What a user should know of a move that is possible.
 type Notes = BTreeSet<&'static str>;
@@ -24,7 +30,7 @@ impl Mover {
     /// as a move does.
     ///
     /// With `may_split`, processes may leave others behind that share their memory, pipes or sockets. That can be slow.
-    /// `notes` gets what a user should know about the pipes and sockets.
+    /// `notes` gets what a user should know about the pipes, the sockets and the machines.
     pub fn examine_here(
         &self,
         pid: Pid,
@@ -89,19 +95,21 @@ impl Mover {
         may_split: bool,
         notes: &mut Notes,
     ) -> MoveOutcome {
-        let sources = match self.prepare_sources(party, 0, &mut Met::default(), Purpose::Examine { may_split }) {
+        let mut sources = match self.prepare_sources(party, 0, &mut Met::default(), Purpose::Examine { may_split }) {
             Ok(sources) => sources,
             Err(outcome) => return outcome,
         };
         let plans = sources.iter().map(|source| &source.plan);
-        for description in plans.clone().flat_map(|plan| &plan.image.files.descriptions) {
+        for description in plans.flat_map(|plan| &plan.image.files.descriptions) {
             if let DescriptionKind::Relayed(relayed) = &description.kind {
                 notes.insert(relayed.note());
             } else if let DescriptionKind::Queue(_) = description.kind {
                 notes.insert(dunlin_process::descriptors::mqueue::NOTE);
             }
         }
-        let obstacles = to.map_or(Ok(Vec::new()), |to| self.examine_there(plans, to));
+        let obstacles = to.map_or(Ok(Vec::new()), |to| {
+            self.examine_there(&mut sources.iter_mut().collect::<Vec<_>>(), to, notes)
+        });
         sources.into_iter().for_each(Source::abandon);
         match obstacles {
             Ok(obstacles) if obstacles.is_empty() => MoveOutcome::Moved(Vec::new()),
@@ -110,24 +118,63 @@ impl Mover {
         }
     }
 
-    /// Asks the destination for its obstacles.
-    pub(crate) fn examine_there<'a>(
+    /// Finds the obstacles that the destination of a move shows. If there are none, the processes are ready for its
+    /// machine.
+    pub(crate) fn examine_move(&self, party: &mut Party, to: Slot) -> Result<Vec<Obstacle>, Failure> {
+        let stopped = party.stopped.iter_mut().map(|frozen| &mut frozen.source);
+        let mut sources: Vec<&mut Source> = stopped.chain(&mut party.running).collect();
+        let obstacles = self.examine_there(&mut sources, to, &mut Notes::new())?;
+        for source in sources
+            .iter()
+            .filter(|source| obstacles.is_empty() && source.is_aimed_at_unlike())
+        {
+            self.await_pages(source.pid)?;
+            source.adapt().map_err(|error| not_examined(source.pid, error))?;
+        }
+        Ok(obstacles)
+    }
+
+    /// Waits until a process has all pages of its last move.
+    fn await_pages(&self, pid: Pid) -> Result<(), Failure> {
+        const PATIENCE: Duration = Duration::from_secs(60);
+        let space = self.arrivals.get(pid).and_then(|arrival| arrival.space);
+        if space.is_some_and(|space| space.wait_finished(PATIENCE).is_none()) {
+            let message =
+                format!("process {pid} was not moved: before it goes to an unlike machine, it needs all its pages");
+            let hint = "wait until they have come (`pages_elsewhere` in `dunlin ps`)";
+            return Err(failure(FailureKind::Other, message, Some(hint)));
+        }
+        Ok(())
+    }
+
+    /// Compares the processes with the destination's machine, and asks the destination for its obstacles.
+    fn examine_there(
         &self,
-        plans: impl Iterator<Item = &'a ProcessPlan>,
+        sources: &mut [&mut Source],
         to: Slot,
+        notes: &mut Notes,
     ) -> Result<Vec<Obstacle>, Failure> {
-        let plans: Vec<_> = plans.collect();
-        self.examine_with_files(&plans, to, || self.send_to_examine(plans.iter().copied(), to))
+        let machine = match self.peers.ask(to, &GetMachine) {
+            Ok(machine) => Some(machine),
+            Err(PeerError::NotUnderstood { .. }) => None,
+            Err(error) => return Err(unreachable(&error)),
+        };
+        let hidden = hidden_features(&self.config);
+        let mut all = Vec::new();
+        for source in sources.iter_mut() {
+            let aimed = source.aim(machine.as_ref(), (&hidden, self.nest.init_pid()), notes);
+            all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);
+            all.extend(source.sleeps_in_handler());
+        }
+        let plans: Vec<&ProcessPlan> = sources.iter().map(|source| &source.plan).collect();
+        all.extend(self.examine_with_files(&plans, to, || self.send_to_examine(&plans, to))?);
+        Ok(all)
     }
 
     /// Each request has a few plans, so that its size and the time for the answer do not grow with the tree.
-    fn send_to_examine<'a>(
-        &self,
-        plans: impl Iterator<Item = &'a ProcessPlan>,
-        to: Slot,
-    ) -> Result<Vec<Obstacle>, Failure> {
+    fn send_to_examine(&self, plans: &[&ProcessPlan], to: Slot) -> Result<Vec<Obstacle>, Failure> {
         const AT_ONCE: usize = 8;
-        let mut named = plans.map(ProcessPlan::outline);
+        let mut named = plans.iter().map(|plan| plan.outline());
         let mut all = Vec::new();
         loop {
             let plans: Vec<ProcessPlan> = named.by_ref().take(AT_ONCE).collect();
@@ -137,5 +184,13 @@ impl Mover {
             let examined = self.peers.ask(to, &Examine { plans });
             all.extend(examined.map_err(|error| unreachable(&error))?);
         }
+    }
+}
+
+fn not_examined(pid: Pid, error: CaptureError) -> Failure {
+    let message = format!("process {pid} cannot be compared with the destination's machine: {error}");
+    Failure {
+        is_passing: Reason::from(error).is_passing,
+        ..failure(FailureKind::MoveFailed, message, None)
     }
 }

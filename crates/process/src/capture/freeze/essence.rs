@@ -160,6 +160,8 @@ impl Frozen {
         if space.as_ref().is_some_and(|now| rings(&now.mappings).ne(planned)) {
             return Err(CaptureError::Changed("it has made or destroyed an AIO context"));
         }
+        obstacles.extend(self.source.unfit(&images, space.as_ref())?);
+        obstacles.extend(around.labelled(self.source.pid, host, self.threads.iter().map(|t| t.thread.tid()))?);
         shared::look(
             self.source.pid,
             space.as_ref().unwrap_or(&self.source.plan.image.space),

@@ -1,27 +1,23 @@
 //! Empties the address space of a blank, and moves the kernel's own mappings to where the process had them.
 
-use super::SYS_MUNMAP;
+use super::{SYS_MUNMAP, origin};
 use crate::error::{During, RestoreError};
-use crate::image::space::{KernelMapping, Mapping, MappingKind, Space};
+use crate::image::Plan;
+use crate::image::space::{KernelMapping, Mapping, MappingKind};
 use crate::obstacle::mapping as obstacle_of;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::Stopped;
-use dunlin_sys::script::{ARENA_BYTES, Script};
+use dunlin_sys::script::Script;
 
 const SYS_MREMAP: i64 = 25;
 const MREMAP_TO: u64 = 3;
 
 /// Removes all mappings of a blank but the loop and those of the kernel. The kernel's are moved to where the process
-/// had them.
-pub fn clear(
-    pid: Pid,
-    host: i32,
-    thread: &Stopped,
-    foothold: Foothold,
-    space: &Space,
-) -> Result<Foothold, RestoreError> {
+/// had them, unless a bridge comes there.
+pub fn clear(pid: Pid, host: i32, thread: &Stopped, foothold: Foothold, plan: &Plan) -> Result<Foothold, RestoreError> {
+    let space = &plan.image.space;
     let text = ProcDir::process(host)
         .bytes("maps")
         .during(pid, "reading the blank's mappings")?;
@@ -39,47 +35,53 @@ pub fn clear(
         }
     }
     // Move them aside first, because old and new places may overlap. The gap around the loop is three times its size.
-    let mut aside = hole.0 + ARENA_BYTES + (64 << 10);
+    let (aside, _) = origin::aside(&foothold);
+    let first = kernel.first().map_or(0, |(_, m)| m.start);
+    // With a bridge they stay there. They keep their distances, because the code finds its data by them.
+    let block = match origin::foreign(pid, &plan.origin)? {
+        Some(_) => Some(aside),
+        None => plan.origin.vdso.as_ref().map(|known| known.start),
+    };
     let mut places = Vec::new();
     for (kind, m) in &kernel {
         let wanted = space.mappings.iter().find(|w| w.kind == MappingKind::Kernel(*kind));
-        match wanted {
-            Some(wanted) if wanted.end - wanted.start == m.length() => {
-                script.call(
-                    "mremap",
-                    SYS_MREMAP,
-                    &[m.start, m.length(), m.length(), MREMAP_TO, aside],
-                );
-                places.push((aside, wanted.start, m.length()));
-                aside += m.length();
-            }
-            Some(wanted) => return Err(other_kernel(pid, wanted)),
+        let place = match (block, wanted) {
+            (Some(block), _) => block + (m.start - first),
+            (None, Some(wanted)) if wanted.end - wanted.start == m.length() => wanted.start,
+            (None, Some(wanted)) => return Err(other_kernel(pid, wanted)),
             // The process had unmapped it.
-            None if *kind != KernelMapping::Vdso => {
+            (None, None) if *kind != KernelMapping::Vdso => {
                 script.call("munmap", SYS_MUNMAP, &[m.start, m.length()]);
+                continue;
             }
-            None => {}
-        }
+            (None, None) => continue,
+        };
+        let between = aside + (m.start - first);
+        script.call(
+            "mremap",
+            SYS_MREMAP,
+            &[m.start, m.length(), m.length(), MREMAP_TO, between],
+        );
+        places.push((*m, between, place));
     }
-    for wanted in &space.mappings {
+    for wanted in space.mappings.iter().filter(|_| block.is_none()) {
         if let MappingKind::Kernel(kind) = wanted.kind
             && !kernel.iter().any(|(k, _)| *k == kind)
         {
             return Err(other_kernel(pid, wanted));
         }
     }
-    for (aside, place, length) in &places {
-        script.call("mremap", SYS_MREMAP, &[*aside, *length, *length, MREMAP_TO, *place]);
+    for (m, between, place) in places.iter().filter(|(_, between, place)| between != place) {
+        script.call(
+            "mremap",
+            SYS_MREMAP,
+            &[*between, m.length(), m.length(), MREMAP_TO, *place],
+        );
     }
     script.run(thread).during(pid, "clearing the blank")?;
-    let vdso = |m: &&(KernelMapping, &maps::Mapping)| m.0 == KernelMapping::Vdso;
-    let before = kernel.iter().find(vdso).map_or(0, |(_, m)| m.start);
-    let after = space
-        .mappings
-        .iter()
-        .find(|m| m.kind == MappingKind::Kernel(KernelMapping::Vdso));
     let Foothold { arena, syscall_at } = foothold;
-    let syscall_at = after.map_or(syscall_at, |m| syscall_at - before + m.start);
+    let code = places.iter().find(|(m, ..)| m.name == b"[vdso]");
+    let syscall_at = code.map_or(syscall_at, |(m, _, place)| syscall_at - m.start + place);
     Ok(Foothold { arena, syscall_at })
 }
 
@@ -98,6 +100,6 @@ fn other_kernel(pid: Pid, wanted: &Mapping) -> RestoreError {
         (wanted.start, wanted.end),
         b"[vdso]",
         "the destination's kernel has another vDSO",
-        "run the same kernel build on both nodes",
+        "install this version of dunlin on the source",
     )])
 }

@@ -6,6 +6,7 @@ use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
 use crate::image::space::{Mapping, MappingKind, Space};
 use crate::restore::Blank;
+use crate::restore::mappings::origin::aside;
 use crate::restore::mappings::{MADV_DONTNEED, SYS_MADVISE, SYS_MUNMAP, demanded, describe, map, registered};
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Watch;
@@ -37,10 +38,13 @@ pub fn correct(blank: &mut Blank, space: &Space, kit: &mut Kit<'_>) -> Result<Re
         gone: ranges(&mut gone.iter()),
         come: ranges(&mut come.iter()),
     };
+    let ours = (blank.tracee.foothold.range().0, aside(&blank.tracee.foothold).1);
+    let is_of_program = |m: &&Mapping| !matches!(m.kind, MappingKind::Kernel(_));
     if space
         .mappings
         .iter()
-        .any(|m| m.start < blank.tracee.foothold.range().1 && blank.tracee.foothold.range().0 < m.end)
+        .filter(is_of_program)
+        .any(|m| m.start < ours.1 && ours.0 < m.end)
     {
         return Err(RestoreError::Unsound {
             pid,

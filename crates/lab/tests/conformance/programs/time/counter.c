@@ -1,4 +1,4 @@
-// The processor's time stamp counter, and whether a program may read it (PR_SET_TSC).
+// Whether a program may read the time stamp counter (PR_SET_TSC). Between machines, the counter itself jumps.
 //
 // expect: moves
 #include "state.h"

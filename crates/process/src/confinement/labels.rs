@@ -1,0 +1,122 @@
+//! Reads the labels by which AppArmor, SELinux and Smack confine a thread. See proc_pid_attr(5).
+//!
+//! A restored process gets the labels of the destination's nest. A thread with others does not move: the surrogate and the
+//! keeper that stay behind would have to run under its profile, and no profile is written for that.
+
+use crate::obstacle::obstacle;
+use dunlin_proto::control::Obstacle;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::ProcDir;
+use std::fmt::Display;
+use std::io;
+use std::sync::OnceLock;
+
+/// The file in /proc that has a label, and what users call it.
+type Attribute = (&'static str, &'static str);
+
+const APPARMOR: &[Attribute] = &[
+    ("attr/apparmor/current", "the AppArmor profile"),
+    ("attr/apparmor/exec", "for its next program the AppArmor profile"),
+];
+const SMACK: &[Attribute] = &[("attr/smack/current", "the Smack label")];
+/// SELinux has no directory of its own. These files belong to the first module that has labels.
+const SELINUX: &[Attribute] = &[
+    ("attr/current", "the SELinux context"),
+    ("attr/exec", "for its next program the SELinux context"),
+    ("attr/fscreate", "for new files the SELinux context"),
+    ("attr/keycreate", "for new keys the SELinux context"),
+    ("attr/sockcreate", "for new sockets the SELinux context"),
+];
+
+/// The attributes of the modules that this kernel runs. They are chosen at the boot.
+fn attributes() -> &'static [Attribute] {
+    static ACTIVE: OnceLock<Vec<Attribute>> = OnceLock::new();
+    ACTIVE.get_or_init(|| {
+        let own = |module: &[Attribute]| ProcDir::own().bytes(module[0].0).ok();
+        let mut active: Vec<&[Attribute]> = [APPARMOR, SMACK].into();
+        active.retain(|module| own(module).is_some());
+        if own(SELINUX).is_some() && active.iter().all(|module| own(module) != own(SELINUX)) {
+            active.push(SELINUX);
+        }
+        active.concat()
+    })
+}
+
+/// The labels that confine a task, in words. Empty for one that is unconfined.
+pub fn of(dir: &ProcDir) -> io::Result<Vec<String>> {
+    let mut labels = Vec::new();
+    for (file, words) in attributes() {
+        let bytes = match dir.bytes(file) {
+            // AppArmor's answer for a label that is not set.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput && !file.ends_with("current") => continue,
+            bytes => bytes?,
+        };
+        let label = String::from_utf8_lossy(&bytes);
+        let label = label.trim_end_matches(['\0', '\n']);
+        // A label for the next program may also be the way out of a profile.
+        if !label.is_empty() && !(file.ends_with("current") && is_unconfined(label)) {
+            labels.push(format!("{words} {}", label.escape_debug()));
+        }
+    }
+    Ok(labels)
+}
+
+/// Whether a module gives this label to tasks that it does not restrict.
+pub fn is_unconfined(label: &str) -> bool {
+    // `kernel` is SELinux without a policy, and `_` is Smack's default. AppArmor ends each profile with its mode.
+    let selinux_type = label.split(':').nth(2).filter(|_| !label.ends_with(')'));
+    matches!(label, "unconfined" | "kernel" | "_")
+        || matches!(selinux_type, Some("unconfined_t" | "unconfined_service_t"))
+}
+
+/// Reports the first thread of a process whose labels are not those of the nest. `threads` has TIDs on this machine.
+pub(crate) fn of_their_own(
+    pid: Pid,
+    host: i32,
+    threads: impl IntoIterator<Item = i32>,
+    nest: &[String],
+) -> io::Result<Option<Obstacle>> {
+    for tid in threads.into_iter().take_while(|_| !attributes().is_empty()) {
+        let dir = ProcDir::thread(host, tid);
+        let labels = match of(&dir) {
+            Err(_) if dir.is_exiting() || dir.status().is_err() => continue,
+            labels => labels?,
+        };
+        if labels != nest {
+            let number = dir.status()?.ns_pids.last().copied().unwrap_or_default();
+            let what = if tid == host { "process" } else { "thread" };
+            return Ok(Some(obstacle(
+                pid,
+                "permission",
+                format_args!("{what} {number}"),
+                format!("it has {}, which a move cannot carry", in_words(&labels)),
+                "keep the process on this node, or run it without a profile of its own",
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// Reports that a process would have other labels on the destination.
+pub fn changed(pid: Pid, what: impl Display, has: &[String], gets: &[String]) -> Option<Obstacle> {
+    (has != gets).then(|| {
+        obstacle(
+            pid,
+            "permission",
+            what,
+            format!(
+                "it has {}, and would have {} on the destination",
+                in_words(has),
+                in_words(gets)
+            ),
+            "load the same policy on both nodes, and start the program again",
+        )
+    })
+}
+
+fn in_words(labels: &[String]) -> String {
+    match labels {
+        [] => "no security label".into(),
+        labels => labels.join(" and "),
+    }
+}
