@@ -2,8 +2,10 @@
 
 mod ahead;
 mod attacker;
+mod auto_mode;
 mod balancing;
 mod callers;
+mod configuration;
 mod conformance;
 mod connections;
 mod databases;
@@ -12,6 +14,7 @@ mod entry_at_home;
 mod failures;
 mod families;
 mod faults;
+mod files;
 mod huge_pages;
 mod inputs;
 mod kills;
@@ -22,6 +25,7 @@ mod logs;
 mod machine;
 mod membership;
 mod network;
+mod one_device;
 mod own_files;
 mod ports;
 mod real_programs;
