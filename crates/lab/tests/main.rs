@@ -44,6 +44,7 @@ mod system_v;
 mod terminals;
 mod trees;
 mod unix_names;
+mod unlike;
 mod upgrade;
 mod web;
 mod workers;

@@ -1,12 +1,10 @@
 //! What ties a program to its kernel and its CPU, as far as one machine can show it. A program that changes a byte of its
 //! vDSO has another one than every node.
 
-mod support;
-
+use crate::support::{Workshop, journey, lives, spec_in, verified};
 use dunlin_lab::harness::{NotMoved, Run, request};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
-use support::{Workshop, journey, lives, spec_in, verified};
 
 fn start(lab: &Lab, workshop: &Workshop, words: &[&str], first: &str) -> Run {
     let (binary, stop) = (workshop.compile("unlike.c"), workshop.path("stop"));

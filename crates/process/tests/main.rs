@@ -2,5 +2,6 @@
 
 mod borrowed;
 mod dirty;
+mod layouts;
 mod loss;
 mod pause;
