@@ -121,7 +121,19 @@ fn line_at(text: &str, offset: usize) -> usize {
 fn explain(text: &str, error: &Error) -> String {
     /// How many characters of a line are quoted.
     const QUOTED: usize = 80;
-    let message = error.message().replace(" field `", " key `");
+    /// The words of serde, and those of the manual.
+    const WORDS: [(&str, &str); 8] = [
+        (" field `", " key `"),
+        ("expected a sequence", "expected a list, as in [\"a\", \"b\"]"),
+        ("expected a string", "expected a text in quotes"),
+        ("invalid float, expected `nan`", "a text needs quotes"),
+        ("expected u16", "expected a number from 0 to 65535, without quotes"),
+        ("expected u32", "expected a positive whole number, without quotes"),
+        ("expected i32", "expected a whole number, without quotes"),
+        ("expected i64", "expected a whole number, without quotes"),
+    ];
+    let reword = |message: String, (theirs, ours): &(&str, &str)| message.replace(theirs, ours);
+    let message = WORDS.iter().fold(error.message().into(), reword);
     // A key that is missing from the whole document has no line.
     let Some(span) = error
         .span()

@@ -200,6 +200,7 @@ mod tests {
             "{error}"
         );
         assert_eq!(ConfigFile::parse(b"name = 'n1'").unwrap_err(), "missing key `cluster`");
+        assert!(with("shared = '/srv'").unwrap_err().contains("expected a list"));
         assert!(!with("\u{1b}[31m = 1").unwrap_err().contains('\u{1b}'));
     }
 
