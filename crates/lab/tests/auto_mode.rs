@@ -85,9 +85,11 @@ fn a_drain_chooses_unless_it_is_told_a_mode() {
 #[test]
 fn a_tree_whose_memory_cannot_be_sent_ahead_moves_on_demand() {
     let lab = slow_lab("auto-restless");
-    // It always has a child, and each of them ends long before the memory is sent.
-    let work = "spawn = lambda: os.posix_spawn('/bin/sleep', ['sleep', '0.02'], {})\nold = spawn(); ready()\n\
-                while True: new = spawn(); os.waitpid(old, 0); old = new";
+    // It always has a living child, and replaces it long before the memory is sent.
+    let work = "import time; quiet = [(os.POSIX_SPAWN_CLOSE, fd) for fd in range(3)]\n\
+                spawn = lambda: os.posix_spawn('/bin/sleep', ['sleep', '1000'], {}, file_actions=quiet)\n\
+                old = spawn(); ready()\n\
+                while True: time.sleep(0.01); new = spawn(); os.kill(old, 9); os.waitpid(old, 0); old = new";
     let parent = program(&lab, work);
     let asked = MoveRequest {
         tree: true,

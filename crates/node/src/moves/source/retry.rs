@@ -70,7 +70,7 @@ impl Mover {
                 };
                 let next = attempts.next(&outcome);
                 let has_sent = errand.sent_ahead > sent_before;
-                if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome) {
+                if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
                     if !has_sent || errand.sent_ahead >= AHEAD {
                         tracing::info!(pid = %request.pid, ?outcome, "memory cannot be sent ahead");
                         request.mode = MoveMode::Demand;
@@ -101,10 +101,10 @@ impl Mover {
 
 /// Whether `--mode auto` chose to send memory ahead, and that may be why the attempt has failed: writes could not be
 /// tracked, or the program has changed meanwhile.
-fn may_succeed_on_demand(request: &MoveRequest, outcome: &MoveOutcome) -> bool {
+fn may_succeed_on_demand(request: &MoveRequest, outcome: &MoveOutcome, has_sent: bool) -> bool {
     let may_differ = match outcome {
         MoveOutcome::Moved(_) => false,
-        MoveOutcome::Refused(_) => true,
+        MoveOutcome::Refused(_) => has_sent,
         MoveOutcome::Failed(failure) => failure.is_passing || failure.kind == FailureKind::MoveFailed,
     };
     request.is_auto && request.mode != MoveMode::Demand && may_differ
