@@ -179,6 +179,10 @@ impl<'a> Outgoing<'a> {
             true => Purpose::MoveAhead { may_split },
             false => Purpose::Move { may_split },
         })?;
+        if is_ahead && self.context.request.is_auto && party.examined().any(|source| source.reads_directly()) {
+            self.context.request.mode = MoveMode::Demand;
+            self.errand.mode_reason = Some("it reads files with O_DIRECT".into());
+        }
         if stop_first && let Err(outcome) = party.stop_first() {
             prepared.abandon(&self.context);
             return Err(outcome);
