@@ -3,6 +3,7 @@
 use crate::admission::is_name;
 use crate::config::{ConfigFile, Finding, NetworkConfig};
 use crate::members::{MembersError, Membership};
+use dunlin_process::files::is_local;
 use dunlin_proto::ids::Slot;
 use std::io;
 use std::path::Path;
@@ -101,13 +102,18 @@ fn listen(file: &ConfigFile) -> Option<Finding> {
 
 fn shared(file: &ConfigFile) -> impl Iterator<Item = Finding> {
     file.config.shared.iter().enumerate().filter_map(|(index, path)| {
-        let (why, hint) = match path.is_absolute().then(|| is_directory(path)) {
+        let (why, hint) = match path.is_absolute().then(|| local_directory(path)) {
             None => (
                 "is relative".into(),
                 "give the whole path, from /; ~ and $ are not expanded",
             ),
-            Some(Ok(true)) => return None,
-            Some(Ok(false)) => ("is no directory".into(), "name where the shared file system is mounted"),
+            // The nodes of a lab share the machine's disks.
+            Some(Ok(Some(true))) if !file.config.own_files && path != Path::new("/") => (
+                "is on a file system of this machine alone".into(),
+                "mount the shared file system there, or take the entry out",
+            ),
+            Some(Ok(Some(_))) => return None,
+            Some(Ok(None)) => ("is no directory".into(), "name where the shared file system is mounted"),
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => (
                 "does not exist".into(),
                 "correct the path, or mount the shared file system there",
@@ -119,9 +125,14 @@ fn shared(file: &ConfigFile) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn is_directory(path: &Path) -> io::Result<bool> {
+/// Whether a directory is on a file system that no other machine can have. `None` if the path is no directory.
+fn local_directory(path: &Path) -> io::Result<Option<bool>> {
     let ((sender, found), path) = (channel(), path.to_owned());
-    let look = move || drop(sender.send(std::fs::metadata(path).map(|found| found.is_dir())));
+    let look = move || {
+        let is_local = is_local(rustix::fs::statfs(&path)?.f_type);
+        Ok(std::fs::metadata(&path)?.is_dir().then_some(is_local))
+    };
+    let look = move || drop(sender.send(look()));
     std::thread::Builder::new().name("find shared".into()).spawn(look)?;
     found.recv_timeout(FIND_WITHIN).map_err(|_| io::ErrorKind::TimedOut)?
 }
@@ -234,6 +245,11 @@ mod tests {
                 "/proc",
                 "/dev/null",
                 "line 8: the shared directory \"/dev/null\" is no directory",
+            ),
+            (
+                "/proc",
+                "/dev/shm",
+                "line 8: the shared directory \"/dev/shm\" is on a file system of this machine alone",
             ),
             (
                 "['n1', 'n2']",
