@@ -88,18 +88,22 @@ fn a_shared_directory_that_is_not_shared_is_noticed() {
         program
     };
     let append = format!("exec 3>>{path}/log");
-    let (idle, first) = (start(":"), start(&append));
+    let (idle, working, first) = (start(":"), start(&format!("cd {path}")), start(&append));
     assert_eq!(lab.can_move(first.pid, Some("n2")), []);
 
     let cause = "each node has a file system of its own there";
-    let directory = format!("{path}: `shared` names it, but it is not shared: {cause}");
+    let directory = format!("{path}: it is not shared: {cause}");
     let file = format!("{path}/log: it is not shared: {cause}");
     // Below the mount point, each nest has a copy of the machine's files, like a cloned disk.
     shell(&lab, "n2", &format!("umount -l {path}"));
-    assert_eq!(refusals(&lab, idle.pid, "n2"), [&*directory]);
-    assert_eq!(refusals(&lab, first.pid, "n2"), [&*directory, &*file]);
+    assert_eq!(refusals(&lab, working.pid, "n2"), [directory]);
+    assert_eq!(refusals(&lab, first.pid, "n2"), [&*file]);
+    let said = lab.dunlin(&["can-move", &idle.pid.to_string(), "n2"]);
+    let note = format!("`shared` names {path}, but it is not shared with n2: {cause}");
+    assert!(said.status.success() && format!("{said:?}").contains(&note), "{said:?}");
+    lab.move_process(idle.pid, "n2");
 
     shell(&lab, "n1", &format!("umount -l {path}"));
     let second = start(&append);
-    assert_eq!(refusals(&lab, second.pid, "n2"), [directory, file]);
+    assert_eq!(refusals(&lab, second.pid, "n2"), [file]);
 }

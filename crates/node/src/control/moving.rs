@@ -43,6 +43,7 @@ pub fn can_move(node: &Node, pid: Pid, to: Option<Slot>, tree: bool) -> Result<R
         obstacles,
         notes: names_elsewhere(&node.config.shared, &node.mover.nfs_mount_points())
             .into_iter()
+            .chain(to.into_iter().flat_map(|to| node.mover.unshared_notes(to)))
             .chain(node.mover.sharing_notes(pid, to, tree))
             .chain(notes.into_iter().map(String::from))
             .collect(),

@@ -1,5 +1,5 @@
 //! What two nodes settle about files before a move: whether their shared directories are one, and whether files with
-//! different times have the same content. `dunlin move` and `dunlin can-move` do the same here.
+//! different times have the same content.
 
 use crate::failure::unreachable;
 use crate::moves::Mover;
@@ -11,7 +11,7 @@ use dunlin_process::files::{FileRef, NestFiles, SharedDirectory, Use, is_local, 
 use dunlin_process::image::Plan;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, Obstacle};
-use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::ids::Slot;
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -25,18 +25,16 @@ const HASH_SLICE: Duration = Duration::from_secs(1);
 /// How long the files of one move may be hashed. The next move goes on from there.
 const HASH_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Asks a node which of these directories it does not share with the caller.
+/// Asks a node which of these directories it does not share with the caller. The reply has a sentence for each.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CompareShared {
-    /// The process that the obstacles are about.
-    pub pid: Pid,
     /// The directories that the caller's `shared` names.
     pub directories: Vec<SharedDirectory>,
 }
 
 impl Request for CompareShared {
     const NAME: &'static str = "compare-shared";
-    type Reply = Vec<Obstacle>;
+    type Reply = Vec<String>;
 }
 
 /// Asks a node to compare its file with one of the caller, and to keep the verdict for a move.
@@ -96,7 +94,7 @@ impl Mover {
         to: Slot,
         examine: impl Fn() -> Result<Vec<Obstacle>, Failure>,
     ) -> Result<Vec<Obstacle>, Failure> {
-        let mut all = self.unshared(plans, to)?;
+        let mut all = Vec::from_iter(self.too_old(plans, to)?);
         let mut obstacles = examine()?;
         if self.compare_files(plans, &obstacles, to)? {
             obstacles = examine()?;
@@ -105,35 +103,46 @@ impl Mover {
         Ok(all)
     }
 
-    /// A shared directory that is not shared stops every move, because any program may open a file there by name.
-    fn unshared(&self, plans: &[&Plan], to: Slot) -> Result<Vec<Obstacle>, Failure> {
-        let directories = self.nest_files().shared_directories();
+    /// The obstacle that a process writes over the network, and the destination would not refresh its cache. Nodes that
+    /// do so know [`CompareShared`].
+    fn too_old(&self, plans: &[&Plan], to: Slot) -> Result<Option<Obstacle>, Failure> {
         let written = plans.iter().find_map(|plan| {
             let file = Holding::of(0, &plan.image).written().next()?;
             Some((plan.image.lineage.pid, file))
         });
-        let Some(root) = plans.first().filter(|_| written.is_some() || !directories.is_empty()) else {
-            return Ok(Vec::new());
-        };
-        let pid = root.image.lineage.pid;
-        match self.peers.ask(to, &CompareShared { pid, directories }) {
-            Ok(obstacles) => Ok(obstacles),
-            Err(PeerError::NotUnderstood { name, .. }) => Ok(Vec::from_iter(written.map(|(pid, file)| {
+        let Some((pid, file)) = written else { return Ok(None) };
+        let directories = Vec::new();
+        match self.peers.ask(to, &CompareShared { directories }) {
+            Ok(_) => Ok(None),
+            Err(PeerError::NotUnderstood { name, .. }) => {
                 let why = "it is written over the network, and the destination's dunlin would lose some of the writes";
                 let hint = format!("upgrade dunlin on {name}; its programs run on meanwhile");
-                obstacle(pid, "file", file.as_path().display(), why, hint)
-            }))),
+                Ok(Some(obstacle(pid, "file", file.as_path().display(), why, hint)))
+            }
             Err(error) => Err(unreachable(&error)),
         }
     }
 
-    fn compare_shared(&self, asked: &CompareShared) -> Vec<Obstacle> {
-        let files = self.nest_files();
+    /// A note for each directory of `shared` that this node does not share with another. It is an obstacle only for a
+    /// process that works or writes there.
+    pub fn unshared_notes(&self, to: Slot) -> Vec<String> {
+        let directories = self.nest_files().shared_directories();
+        if directories.is_empty() {
+            return Vec::new();
+        }
+        let notes = self.peers.ask(to, &CompareShared { directories }).unwrap_or_default();
+        notes.iter().for_each(|note| tracing::warn!("{note}"));
+        notes
+    }
+
+    fn compare_shared(&self, asked: &CompareShared) -> Vec<String> {
+        let (files, here) = (self.nest_files(), &self.config.name);
         let apart = asked.directories.iter().filter_map(|theirs| {
-            let apart = files.is_apart(theirs)?;
-            let path = String::from_utf8_lossy(&theirs.path);
-            let why = format!("`shared` names it, but it is not shared: {apart}");
-            Some(obstacle(asked.pid, "file", path, why, apart.hint()))
+            let (apart, path) = (files.is_apart(theirs)?, String::from_utf8_lossy(&theirs.path));
+            let hint = apart.hint();
+            Some(format!(
+                "`shared` names {path}, but it is not shared with {here}: {apart}; hint: {hint}"
+            ))
         });
         apart.collect()
     }

@@ -216,7 +216,12 @@ pub(crate) fn add_file(
         return Ok(Ok(()));
     }
     let planned = planned.iter().find(|file| file.id == *id);
-    let file = read(look, *id, planned, met.is_first_of(*id))?;
+    let is_first = met.is_first_of(*id);
+    // The server checks the caller at each step, not only at the open.
+    let file = match with_access(look.around, || read(look, *id, planned, is_first), is_denied) {
+        denied if is_denied(&denied) => return look.refuse(UNREADABLE, "close it before the move"),
+        file => file?,
+    };
     Ok(file.map(|file| files.push(file)))
 }
 
@@ -228,18 +233,8 @@ fn read(
     with_contents: bool,
 ) -> io::Result<Result<NamelessFile, Refusal>> {
     // Open a description of our own, so that the program's offset does not change.
-    let (link, how) = (
-        look.link()?,
-        OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK,
-    );
-    let file = match with_access(
-        look.around,
-        || Ok(rustix::fs::open(&link, how, Mode::empty())?),
-        is_denied,
-    ) {
-        denied if is_denied(&denied) => return look.refuse(UNREADABLE, "close it before the move"),
-        opened => opened?,
-    };
+    let how = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK;
+    let file = rustix::fs::open(look.link()?, how, Mode::empty())?;
     let stat = fstat(&file)?;
     let target = look.target();
     let named = target.strip_suffix(DELETED_SUFFIX).unwrap_or(target);
@@ -283,7 +278,7 @@ fn read(
             (stat.st_atime, stat.st_atime_nsec as u32),
             (stat.st_mtime, stat.st_mtime_nsec as u32),
         ],
-        attributes: with_access(look.around, || attributes(&file), is_denied)?,
+        attributes: attributes(&file)?,
         length,
         contents: all,
         changes,

@@ -151,15 +151,7 @@ impl NestFiles<'_> {
     pub fn enter(&self, directory: &FileRef, rights: &Rights) -> Result<OwnedFd, FileError> {
         let found = self.find(directory, OFlags::NOFOLLOW, rights)?;
         let stat = found.check_kind(directory)?;
-        // What the program writes by relative names would land on this node's disk, below an unused mount point.
-        if let Some(theirs) = directory.handle.as_ref().filter(|handle| handle.is_nfs())
-            && found.kinship == Kinship::Apart(Apart::Types)
-            && directory.path != b"/"
-            && let Some(own) = self.handle_here(&found.file).filter(|own| is_local(own.file_system))
-            && !is_exported((theirs, directory.inode), (&own, stat.st_ino))
-        {
-            return Err(FileError::Apart(Apart::Types));
-        }
+        self.check_shared(directory, &found, &stat)?;
         // A descriptor with O_PATH cannot be installed in another process.
         let open = || reopen(&found.file, OFlags::RDONLY | OFlags::DIRECTORY);
         match open() {
@@ -168,6 +160,27 @@ impl NestFiles<'_> {
             opened => opened,
         }
         .map_err(|error| refused(error, rights))
+    }
+
+    /// Fails if a directory should be shared and is not. What the program writes there by name would land on this node's
+    /// disk, for instance below an unused mount point.
+    fn check_shared(&self, directory: &FileRef, found: &Found, stat: &Stat) -> Result<(), FileError> {
+        let (Some(theirs), Kinship::Apart(apart)) = (&directory.handle, found.kinship) else {
+            return Ok(());
+        };
+        let Some(own) = self.handle_here(&found.file) else {
+            return Ok(());
+        };
+        let is_listed = self
+            .shared
+            .iter()
+            .any(|shared| directory.as_path().starts_with(&shared.path));
+        // Each diskless node has a root directory of its own on NFS.
+        let is_unmounted = is_local(own.file_system) && directory.path != b"/";
+        match (is_listed || is_unmounted) && !is_exported((theirs, directory.inode), (&own, stat.st_ino)) {
+            true => Err(FileError::Apart(apart)),
+            false => Ok(()),
+        }
     }
 
     /// Opens what a peer has described with O_PATH only.

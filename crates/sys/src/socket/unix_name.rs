@@ -90,6 +90,7 @@ fn bind_in(
     made: &mut Vec<PathBuf>,
     rights: &Rights,
 ) -> io::Result<()> {
+    const CAP_SYS_CHROOT: u64 = 1 << 18;
     unshare_directories()?;
     let make = |path: &PathBuf| -> io::Result<()> { Ok(rights.lend(|| mkdirat(directory, path, Mode::RWXU))??) };
     make(&made[0])?;
@@ -106,15 +107,17 @@ fn bind_in(
             }
         }
     }
-    let root = openat(
-        directory,
-        &made[0],
-        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?;
-    rustix::process::fchdir(&root)?;
-    chroot(".")?;
-    chdir("/")?;
+    // Root itself may not get there: a file server may take it for nobody.
+    let with_chroot = Rights {
+        capabilities: rights.capabilities | CAP_SYS_CHROOT,
+        ..rights.clone()
+    };
+    with_chroot.lend(|| {
+        let how = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        rustix::process::fchdir(openat(directory, &made[0], how, Mode::empty())?)?;
+        chroot(".")?;
+        chdir("/")
+    })??;
     let address = SocketAddrUnix::new(name)?;
     Ok(rights.lend(|| bind(socket, &address))??)
 }
