@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct Gateways(Vec<String>);
 
 #[derive(Serialize, Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected the name of a node, or a list of names")]
 enum Written {
     One(String),
     Several(Vec<String>),
