@@ -2,5 +2,6 @@
 
 mod kernels;
 mod nfs;
+mod network;
 mod site;
 mod systemd;
