@@ -4,6 +4,7 @@
  *   vdso     stays in a signal handler that has interrupted the vDSO ("held"), until SIGUSR1 comes ("released")
  *   vectors  the same, with a handler that has interrupted code with values in AVX registers
  *   confine  has its last thread enter the AppArmor profile `unlike`
+ *   slowly   sleeps most of the time and has no time limit, for an emulated machine
  *   load     loads a library at SIGUSR1 ("loaded") */
 #include "check.h"
 #include <dlfcn.h>
@@ -16,6 +17,7 @@
 #include <ucontext.h>
 
 static volatile sig_atomic_t told, in_vectors, was_held;
+static int slowly;
 static uintptr_t vdso;
 static long (*vdso_getrandom)(void *, size_t, unsigned, void *, size_t);
 
@@ -28,7 +30,7 @@ static void hold(int signal, siginfo_t *info, void *context)
 		return;
 	say("held\n");
 	while (!told)
-		usleep(10000);
+		usleep(100000);
 	was_held = 1;
 }
 
@@ -111,8 +113,8 @@ static void *keep_checking(void *confines)
 	}
 	for (unsigned turn = 0;; turn++) {
 		check_clocks();
-		if (turn % 64 == 0)
-			usleep(10000);
+		if (slowly || turn % 64 == 0)
+			usleep(slowly ? 1000000 : 10000);
 	}
 }
 
@@ -130,6 +132,7 @@ int main(int argc, char **argv)
 			close(memory);
 		}
 		confines |= !strcmp(argv[i], "confine");
+		slowly |= !strcmp(argv[i], "slowly");
 		loads |= !strcmp(argv[i], "load");
 		held = !strcmp(argv[i], "vdso") ? 0 : !strcmp(argv[i], "vectors") ? 1 : held;
 	}
@@ -152,7 +155,12 @@ int main(int argc, char **argv)
 			loads = 0;
 			say("loaded\n");
 		}
-		dwell_ms(2);
+		if (slowly) {
+			usleep(300000);
+			start_ns = now_ns(CLOCK_MONOTONIC);
+		} else {
+			dwell_ms(2);
+		}
 	} while (next_round());
 	pid_t child = SYS(fork());
 	if (child == 0) {

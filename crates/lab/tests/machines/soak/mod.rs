@@ -5,3 +5,4 @@ mod nfs;
 mod network;
 mod site;
 mod systemd;
+mod unlike;
