@@ -3,7 +3,7 @@
 use crate::site::{Host, Machine, Site, UNLIKE, repository};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 /// How often the server moves there and back.
@@ -12,6 +12,8 @@ const ROUND_TRIPS: usize = 5;
 const MOST_COMMANDS: usize = 6;
 /// How long the client waits for an answer. Only a server that hangs takes longer.
 const PATIENCE: Duration = Duration::from_secs(300);
+/// A client without pauses would take the one emulated CPU from the moves.
+const BETWEEN_WRITES: Duration = Duration::from_millis(50);
 
 #[test]
 fn redis_on_nfs_serves_a_client_while_it_moves_there_and_back() {
@@ -23,7 +25,13 @@ fn redis_on_nfs_serves_a_client_while_it_moves_there_and_back() {
     let (server_host, server) = setup.last().expect("README.md starts the server");
 
     let site = Site::new("readme", UNLIKE);
-    site.both(|machine| machine.mount_nfs("/srv"));
+    // The first command of each machine installs the package. They do that at the same time.
+    let (installs, setup) = setup.split_at(2);
+    site.both(|machine| {
+        machine.mount_nfs("/srv");
+        let own = installs.iter().find(|(name, _)| *name == machine.name());
+        machine.must(&own.expect("README.md begins with a command for each machine").1);
+    });
     let machine = |name: &str| if name == "n1" { &site.n1 } else { &site.n2 };
     let mut printed = String::new();
     for (name, line) in setup {
@@ -63,10 +71,9 @@ fn redis_on_nfs_serves_a_client_while_it_moves_there_and_back() {
     });
 
     // SIGKILL leaves redis no time to write anything more.
-    let name = option(server, "--name");
-    machine(server_host).must(&format!(
-        "dunlin kill -s KILL {name}; dunlin wait {name}; test $? = 137"
-    ));
+    let pid = printed.lines().last().expect("`dunlin run` has printed the PID");
+    machine(server_host).must(&format!("dunlin kill -s KILL {pid}"));
+    assert_eq!(machine(server_host).does(&format!("dunlin wait {pid}")).code, 128 + 9);
     site.n2.must(server);
     site.n2.until(&is_ready);
     let expected: Vec<String> = (1..=acknowledged).map(|number| number.to_string()).collect();
@@ -123,7 +130,7 @@ impl Client {
     /// Appends 1, 2, 3… to a list until the sender of `is_over` is dropped. Returns the last number.
     fn append_until(mut self, is_over: &Receiver<()>, acknowledged: impl Fn()) -> usize {
         let mut length = 0;
-        while is_over.try_recv() == Err(TryRecvError::Empty) {
+        while is_over.recv_timeout(BETWEEN_WRITES) == Err(RecvTimeoutError::Timeout) {
             length += 1;
             assert_eq!(self.ask(&format!("RPUSH list {length}")), format!(":{length}"));
             acknowledged();

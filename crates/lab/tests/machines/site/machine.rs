@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 const DEVICES: &str = "-accel tcg -smp 1 -m 1024 -nodefaults -display none -qmp stdio -device virtio-blk-pci,drive=disk \
                        -device virtio-serial-pci -device virtserialport,chardev=agent,name=agent -device virtio-rng-pci";
 const KERNEL_OPTIONS: &str = "console=ttyS0 loglevel=4 mitigations=off net.ifnames=0 no_timer_check";
-/// How much longer n1 runs than n2 before it is saved.
+/// How much longer n2 runs than n1 before it is saved.
 const HEAD_START_SECONDS: usize = 30;
 /// How often a condition is checked. Checks take the CPU from what is waited for.
 const POLL: Duration = Duration::from_millis(500);
@@ -96,7 +96,7 @@ impl Machine {
     }
 
     fn save(self) {
-        let head_start = if self.number == 1 { HEAD_START_SECONDS } else { 0 };
+        let head_start = if self.number == 2 { HEAD_START_SECONDS } else { 0 };
         self.must(&format!("modprobe nfsv4 && sleep {head_start} && sync"));
         let mut emulator = locked(&self.emulator);
         emulator.ask("migrate-set-parameters", json!({ "max-bandwidth": 1u64 << 40 }));

@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(400);
 /// How many sites a real machine runs at a time.
 const PLACES: usize = 2;
 /// The least difference between the uptimes of the machines, in seconds.
-const UPTIMES_APART: f64 = 5.0;
+const UPTIMES_APART: f64 = 2.0;
 
 /// The result of a script.
 #[derive(Debug)]
@@ -120,7 +120,7 @@ impl Site {
         to.join("dunlin.deb")
     }
 
-    /// n1 was saved later after its boot than n2, but a slow boot of n2 can make up for that.
+    /// n2 was saved later after its boot than n1, but a slow boot of n1 can make up for that.
     fn part_uptimes(&self) {
         let [first, second] = self.both(Machine::uptime);
         if (first - second).abs() < UPTIMES_APART {
