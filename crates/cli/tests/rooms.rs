@@ -281,10 +281,15 @@ fn every_file_of_tests_is_a_module() {
         };
         for path in fs::read_dir(&tests).unwrap().map(|entry| entry.unwrap().path()) {
             let name = path.file_stem().unwrap().to_str().unwrap();
-            let is_code = path.extension().is_some_and(|suffix| suffix == "rs")
-                || ["mod.rs", "main.rs"].iter().any(|file| path.join(file).exists());
+            let is_module = path.extension().is_some_and(|suffix| suffix == "rs") || path.join("mod.rs").exists();
+            let manifest = fs::read_to_string(tests.with_file_name("Cargo.toml")).unwrap();
             assert!(
-                !is_code || name == "main" || main.contains(&format!("mod {name};")),
+                !path.join("main.rs").exists() || manifest.contains(&format!("tests/{name}/main.rs")),
+                "{} is not in Cargo.toml",
+                path.display()
+            );
+            assert!(
+                !is_module || name == "main" || main.contains(&format!("mod {name};")),
                 "{} is no module of main.rs",
                 path.display()
             );

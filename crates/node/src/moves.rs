@@ -15,7 +15,7 @@ mod arrivals;
 mod decisions;
 mod destination;
 mod fence;
-pub mod files;
+mod files;
 mod heirs;
 mod image_claims;
 mod keepers;

@@ -3,6 +3,7 @@
 //!
 //! `cargo run --release -p dunlin-pager --example rates [MIB]` prints one line of JSON.
 
+#[allow(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/rig/mod.rs"]
 mod rig;
 

@@ -5,5 +5,6 @@
 mod readme;
 mod site;
 mod soak;
+#[allow(dead_code, reason = "the tests in labs use the rest")]
 #[path = "../support/mod.rs"]
 mod support;

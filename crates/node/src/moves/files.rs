@@ -7,7 +7,7 @@ use crate::peers::{PeerError, Request, Services};
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::files::caches::Holding;
 use dunlin_process::files::content::{self, Hash};
-use dunlin_process::files::{FileRef, NestFiles, SharedDirectory, Use, is_local, nfs_mounts};
+use dunlin_process::files::{FileRef, NestFiles, SharedDirectory, Use, nfs_mounts};
 use dunlin_process::image::Plan;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, Obstacle};
@@ -64,12 +64,6 @@ pub enum Comparison {
     NotYet,
     /// The called node has the verdict.
     Done,
-}
-
-/// Those of these directories that are on a file system which no other machine can have mounted.
-pub fn local_directories(shared: &[PathBuf]) -> Vec<&PathBuf> {
-    let is_own = |path: &&PathBuf| rustix::fs::statfs(*path).is_ok_and(|found| is_local(found.f_type));
-    shared.iter().filter(is_own).collect()
 }
 
 impl Mover {

@@ -1,8 +1,8 @@
 //! The scenarios that `scripts/soak` runs, one topic in a file.
 
 mod kernels;
-mod nfs;
 mod network;
+mod nfs;
 mod site;
 mod systemd;
 mod unlike;
