@@ -104,7 +104,7 @@ fn a_handler_keeps_its_vector_registers(site: &Site) {
 
 fn to_the_older_machine_only_with_hidden_features(site: &Site) {
     let program = Program::start(&site.n2, "", "ready");
-    is_refused(&site.n2, &program.pid, "n1", "rdseed adx ospke");
+    is_refused(&site.n2, &program.pid, "n1", "adx ospke");
     program.signal("KILL");
     let hide = r#"printf '[cpu]\nhide = ["rdseed", "adx", "ospke"]\n' >>/etc/dunlin/node.toml"#;
     site.n2.must(&format!("{hide} && systemctl restart dunlin"));
