@@ -130,6 +130,14 @@ fn a_change_that_the_other_version_cannot_read_is_named() {
         same("struct A\n  a: u32\n  b: u32 ?\n  c: u8\nenum E\n  X: ()\n").len(),
         1
     );
+    let variant = |new: &str| {
+        unreadable(
+            &parse("enum E\n  X: (a u8)\n"),
+            &parse(&format!("enum E\n  X: {new}\n")),
+        )
+    };
+    assert_eq!(variant("(a u8, b u8 = default)").len(), 0);
+    assert_eq!(variant("(a u8, b u8)").len() + variant("(b u8 = default)").len(), 2);
     assert_eq!(same("struct A\n  a: W\nenum W\n  untagged: (0 u32)\n").len(), 0);
     assert_eq!(same("struct A\n  a: W\nenum W\n  Tagged: (0 u32)\n").len(), 1);
     assert_eq!(same("struct A\n  b: u32 ?\nenum E\n  X: ()\n").len(), 1);
@@ -143,6 +151,7 @@ fn unreadable(old: &Form, new: &Form) -> Vec<String> {
         let Some(now) = new.get(name) else { continue };
         for (part, old) in before {
             match now.get(part) {
+                Some(now) if name.starts_with("enum ") && extends(&now.is, &old.is) => {}
                 Some(now) if wraps(new, &now.is, &old.is) => {}
                 Some(new) if new.is != old.is => wrong.push(format!("{name}.{part} was {}, and is {}", old.is, new.is)),
                 Some(_) => {}
@@ -157,6 +166,21 @@ fn unreadable(old: &Form, new: &Form) -> Vec<String> {
         wrong.extend(added.map(|(part, _)| format!("{name}.{part} is new: it needs #[serde(default)]")));
     }
     wrong
+}
+
+/// Whether a variant has the fields that it had, and beyond them only such with a default.
+fn extends(now: &str, before: &str) -> bool {
+    /// Each field, and whether it has a default.
+    fn fields(variant: &str) -> BTreeMap<&str, bool> {
+        let each = variant[1..variant.len() - 1].split(", ");
+        each.map(|field| (field.trim_end_matches(" = default"), field.ends_with(" = default")))
+            .collect()
+    }
+    let (now, before) = (fields(now), fields(before));
+    before.keys().all(|field| now.contains_key(field))
+        && now
+            .iter()
+            .all(|(field, has_default)| *has_default || before.contains_key(field))
 }
 
 /// Whether `outer` is an enum that writes one of its variants as a bare `inner`.
@@ -381,10 +405,9 @@ fn definition(file: &syn::File, name: &str) -> Option<(String, Definition, BTree
                 .ident
                 .as_ref()
                 .map_or_else(|| index.to_string(), ToString::to_string);
-            let attributes: String = field.attrs.iter().map(|a| a.to_token_stream().to_string()).collect();
             let part = Part {
                 is: plain(&field.ty),
-                may_miss: attributes.contains("default") || plain(&field.ty).starts_with("Option<"),
+                may_miss: has_default(field) || plain(&field.ty).starts_with("Option<"),
             };
             (name, part)
         };
@@ -400,7 +423,13 @@ fn definition(file: &syn::File, name: &str) -> Option<(String, Definition, BTree
                 let inner = fields(&variant.fields, &mut named);
                 let inner: Vec<String> = inner
                     .into_iter()
-                    .map(|(name, part)| format!("{name} {}", part.is))
+                    .map(|(name, part)| {
+                        let is_named = |field: &&syn::Field| field.ident.as_ref().is_some_and(|own| *own == name);
+                        match variant.fields.iter().find(is_named).is_some_and(has_default) {
+                            true => format!("{name} {} = default", part.is),
+                            false => format!("{name} {}", part.is),
+                        }
+                    })
                     .collect();
                 let part = Part {
                     is: format!("({})", inner.join(", ")),
@@ -427,6 +456,16 @@ fn definition(file: &syn::File, name: &str) -> Option<(String, Definition, BTree
         _ => None,
     })?;
     Some((title, parts, named))
+}
+
+fn has_default(field: &syn::Field) -> bool {
+    let of_serde = field
+        .attrs
+        .iter()
+        .filter(|attribute| attribute.path().is_ident("serde"));
+    of_serde
+        .map(|attribute| attribute.to_token_stream().to_string())
+        .any(|text| text.contains("default"))
 }
 
 /// Can values of this type be written?

@@ -34,7 +34,7 @@ use crate::descriptors::met::Met;
 use crate::error::CaptureError;
 use crate::image::space::Space;
 use crate::image::{Lineage, Plan, ProcessImage, Traits};
-use crate::machine::origin::Origin;
+use crate::machine::origin::FirstMachine;
 use crate::machine::{Machine, xsave};
 use crate::memory::space;
 use crate::surroundings::Surroundings;
@@ -99,7 +99,7 @@ pub struct Source {
 /// What was read about a process while it ran.
 struct Observed {
     space: Space,
-    origin: Origin,
+    origin: FirstMachine,
     files: Files,
     listing: Vec<(Mapping, VmFlags)>,
     glimpses: Vec<Glimpse>,
@@ -183,7 +183,7 @@ impl Source {
             let listing = space::listing(&dir)?;
             let layout = dir.stat()?.layout;
             let space = space::read(pid, &dir, around, hole, layout, answers.brk, &listing, &mut obstacles)?;
-            let origin = Origin::read(&dir, listing.iter().map(|(mapping, _)| mapping));
+            let origin = FirstMachine::read(&dir, listing.iter().map(|(mapping, _)| mapping));
             obstacles.extend(origin.is_none().then(|| aim::origin_changed(pid)));
             shared::look(pid, &space, around, &mut obstacles);
             obstacles.extend(key.iter().map(|key| keys::refused(pid, key)));

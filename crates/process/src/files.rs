@@ -13,7 +13,7 @@ mod names;
 mod open;
 
 pub use directories::SharedDirectory;
-pub use identity::{Apart, FileHandle, Holder, is_local};
+pub use identity::{Apart, FileHandle, Provider, is_local};
 pub use mounts::{NfsMount, nfs_mounts};
 pub use names::{Name, name_of};
 pub(crate) use names::{hidden_name, is_silly};
@@ -175,7 +175,7 @@ impl<'a> NestFiles<'a> {
             file_system,
             kind,
             bytes,
-            holder: Holder::of(file_system, device, server),
+            provider: Provider::of(file_system, device, server),
         }
     }
 

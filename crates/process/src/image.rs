@@ -9,7 +9,7 @@ use crate::descriptors::Files;
 use crate::descriptors::nameless::contents::Contents;
 use crate::files::FileRef;
 use crate::image::space::Space;
-use crate::machine::origin::Origin;
+use crate::machine::origin::FirstMachine;
 use crate::memory::aio::AioContext;
 use crate::tracee::sleep::Sleep;
 use dunlin_proto::ids::{Pid, RunId};
@@ -291,7 +291,7 @@ pub struct Plan {
     pub xsave: Vec<Component>,
     /// What the process has from its first machine, where the destination's is unlike that.
     #[serde(default)]
-    pub origin: Origin,
+    pub origin: FirstMachine,
     /// The security labels of its threads. `None` from a node of protocol 7.
     #[serde(default)]
     pub labels: Option<Vec<String>>,

@@ -163,7 +163,7 @@ impl Source {
     }
 }
 
-/// The obstacle for a process whose [`Origin`](machine::origin::Origin) cannot be read.
+/// The obstacle for a process whose [`FirstMachine`](machine::origin::FirstMachine) cannot be read.
 pub(super) fn origin_changed(pid: Pid) -> Obstacle {
     let why = "the program has changed the mappings that an earlier move gave it (/memfd:dunlin-…)";
     obstacle(

@@ -42,7 +42,7 @@ impl NestFiles<'_> {
             Err(Apart::Types) if is_exported((&own.handle, own.inode), (&theirs.handle, theirs.inode)) => None,
             Err(apart) => Some(apart),
             // Handles of other network file systems, such as FUSE, may differ between clients.
-            Ok(is_same) => (!is_same && own.handle.holder.is_some()).then_some(Apart::Directories),
+            Ok(is_same) => (!is_same && own.handle.provider.is_some()).then_some(Apart::Directories),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Decides whether two nodes see one file.
 //!
 //! A handle identifies a file only within its file system, and disks that were cloned from one image have equal handles.
-//! So a handle comes with its [`Holder`], which tells file systems apart.
+//! So a handle comes with its [`Provider`], which tells file systems apart.
 
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -41,12 +41,12 @@ pub struct FileHandle {
     pub bytes: Vec<u8>,
     /// Who has the file system. `None` for a network file system other than NFS, and from a node of protocol 7.
     #[serde(default)]
-    pub holder: Option<Holder>,
+    pub provider: Option<Provider>,
 }
 
 /// Who has a file system.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Holder {
+pub enum Provider {
     /// One kernel has it, on a disk or in memory.
     Kernel {
         /// The kernel's boot ID.
@@ -60,16 +60,16 @@ pub enum Holder {
     Loopback(String),
 }
 
-impl Holder {
-    /// The holder of a file on this node. `server` is asked only for NFS.
-    pub(super) fn of(file_system: i64, device: u64, server: impl FnOnce() -> String) -> Option<Holder> {
+impl Provider {
+    /// The provider of a file on this node. `server` is asked only for NFS.
+    pub(super) fn of(file_system: i64, device: u64, server: impl FnOnce() -> String) -> Option<Provider> {
         if file_system != NFS {
-            return is_local(file_system).then(|| Holder::Kernel { boot: boot(), device });
+            return is_local(file_system).then(|| Provider::Kernel { boot: boot(), device });
         }
         let server = server();
         Some(match server.parse::<IpAddr>() {
-            Ok(address) if address.is_loopback() => Holder::Loopback(boot()),
-            Ok(_) | Err(_) => Holder::Server(server),
+            Ok(address) if address.is_loopback() => Provider::Loopback(boot()),
+            Ok(_) | Err(_) => Provider::Server(server),
         })
     }
 }
@@ -138,12 +138,12 @@ impl FileHandle {
     /// Whether the handles of two nodes are of one file. With `is_listed`, `shared` names the place, and so vouches for
     /// a server with several addresses.
     pub(super) fn is_same(&self, other: &FileHandle, is_listed: bool) -> Result<bool, Apart> {
-        use Holder::{Kernel, Loopback, Server};
+        use Provider::{Kernel, Loopback, Server};
         if self.file_system != other.file_system {
             let are_local = is_local(self.file_system) && is_local(other.file_system);
             return Err(if are_local { Apart::Local } else { Apart::Types });
         }
-        match (&self.holder, &other.holder) {
+        match (&self.provider, &other.provider) {
             (Some(one @ Kernel { .. }), Some(other)) if one != other => Err(Apart::Local),
             (Some(Loopback(one)), Some(Loopback(other))) if one != other => Err(Apart::Local),
             (Some(Loopback(_)), Some(Loopback(_))) => Ok(()),
@@ -159,12 +159,12 @@ impl FileHandle {
 mod tests {
     use super::*;
 
-    fn handle(file_system: i64, holder: Option<Holder>) -> FileHandle {
+    fn handle(file_system: i64, provider: Option<Provider>) -> FileHandle {
         FileHandle {
             file_system,
             kind: 1,
             bytes: vec![1, 2, 3],
-            holder,
+            provider,
         }
     }
 
@@ -172,7 +172,7 @@ mod tests {
     fn equal_handles_on_cloned_disks_are_not_one_file() {
         let disk = |boot: &str| {
             let (boot, device) = (boot.into(), 7);
-            handle(0xef53, Some(Holder::Kernel { boot, device }))
+            handle(0xef53, Some(Provider::Kernel { boot, device }))
         };
         assert_eq!(disk("a").is_same(&disk("a"), true), Ok(true));
         assert_eq!(disk("a").is_same(&disk("b"), true), Err(Apart::Local));
@@ -181,13 +181,13 @@ mod tests {
 
     #[test]
     fn nfs_needs_no_entry_if_both_nodes_use_one_address() {
-        let from = |address: &str| handle(NFS, Holder::of(NFS, 0, || address.into()));
+        let from = |address: &str| handle(NFS, Provider::of(NFS, 0, || address.into()));
         let (one, other) = (from("10.0.0.1"), from("10.0.0.2"));
         assert_eq!(one.is_same(&one, false), Ok(true));
         assert_eq!(one.is_same(&other, false), Err(Apart::Servers));
         assert_eq!(one.is_same(&other, true), Ok(true));
         assert_eq!(from("").is_same(&from(""), false), Err(Apart::Servers));
-        let elsewhere = handle(NFS, Some(Holder::Loopback("another kernel".into())));
+        let elsewhere = handle(NFS, Some(Provider::Loopback("another kernel".into())));
         assert_eq!(from("127.0.1.1").is_same(&elsewhere, true), Err(Apart::Local));
         assert_eq!(one.is_same(&handle(0xef53, None), true), Err(Apart::Types));
     }

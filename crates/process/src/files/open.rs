@@ -109,7 +109,7 @@ impl NestFiles<'_> {
         if !matches!(file.kind(), S_IFREG | S_IFDIR | S_IFCHR) {
             return Err(FileError::Differs("its type"));
         }
-        let is_of_old_nfs = |handle: &FileHandle| handle.is_nfs() && handle.holder.is_none();
+        let is_of_old_nfs = |handle: &FileHandle| handle.is_nfs() && handle.provider.is_none();
         match (wanted, found.kinship) {
             (Use::Identity, _) if file.handle.as_ref().is_some_and(is_of_old_nfs) => return Err(FileError::OldSource),
             (_, Kinship::Same { .. }) | (Use::Name, _) => {}

@@ -21,7 +21,7 @@ pub struct Space {
     pub mappings: Vec<Mapping>,
     /// The flags of mlockall(2) that apply to later mappings: MCL_FUTURE and MCL_ONFAULT.
     pub future_locks: u32,
-    /// A hash of the kernel's vDSO. A destination with another one needs the [`Origin`](crate::machine::origin::Origin).
+    /// A hash of the kernel's vDSO. A destination with another one needs the [`FirstMachine`](crate::machine::origin::FirstMachine).
     pub vdso_hash: [u8; 32],
 }
 

@@ -25,7 +25,7 @@ const SEALS: SealFlags = SealFlags::WRITE.union(SealFlags::GROW).union(SealFlags
 
 /// What a process has from its first machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
+pub struct FirstMachine {
     /// The vDSO whose addresses the program has. `None` if it is that of the kernel.
     pub vdso: Option<Vdso>,
     /// The CPU that the program has seen. `None` if it is that of the machine.
@@ -41,7 +41,7 @@ pub struct Seen {
     pub code: BTreeSet<u64>,
 }
 
-/// Whether a mapping holds a part of an [`Origin`]. It is no part of the program.
+/// Whether a mapping holds a part of a [`FirstMachine`]. It is no part of the program.
 pub fn is_part(mapping: &maps::Mapping) -> bool {
     is_named(mapping, BRIDGE) || is_named(mapping, FEATURES)
 }
@@ -65,10 +65,10 @@ pub fn code_of(space: &Space) -> impl Iterator<Item = (u64, &[u8])> {
     })
 }
 
-impl Origin {
+impl FirstMachine {
     /// Reads it from the mappings of a process. `None` if the program has changed or forged them.
-    pub fn read<'a>(dir: &ProcDir, mappings: impl IntoIterator<Item = &'a maps::Mapping>) -> Option<Origin> {
-        let mut origin = Origin::default();
+    pub fn read<'a>(dir: &ProcDir, mappings: impl IntoIterator<Item = &'a maps::Mapping>) -> Option<FirstMachine> {
+        let mut origin = FirstMachine::default();
         for mapping in mappings.into_iter().filter(|m| is_part(m)) {
             if is_named(mapping, FEATURES) {
                 origin.cpu = Some(record(dir, mapping)?);

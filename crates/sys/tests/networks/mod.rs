@@ -49,7 +49,7 @@ pub struct Networks {
     /// Options of the client's routes to the nodes.
     route_options: &'static str,
     /// A network that drops every packet.
-    sink: Network,
+    _sink: Network,
 }
 
 impl Networks {
@@ -96,7 +96,7 @@ impl Networks {
             nodes,
             frames,
             route_options: "",
-            sink,
+            _sink: sink,
         };
         all.steer(0);
         all

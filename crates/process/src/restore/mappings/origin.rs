@@ -4,7 +4,7 @@
 use super::{MAP_FIXED_NOREPLACE, MAP_PRIVATE, SYS_CLOSE_RANGE, SYS_MMAP, free_numbers};
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
-use crate::machine::origin::{self, Origin};
+use crate::machine::origin::{self, FirstMachine};
 use crate::machine::vdso::{self, Vdso};
 use crate::obstacle::obstacle;
 use crate::tracee::install::Wanted;
@@ -23,7 +23,7 @@ pub(super) fn aside(foothold: &Foothold) -> (u64, u64) {
 }
 
 /// The vDSO from which a bridge must lead to this kernel's. `None` if the program knows this kernel's.
-pub(super) fn foreign(pid: Pid, origin: &Origin) -> Result<Option<&Vdso>, RestoreError> {
+pub(super) fn foreign(pid: Pid, origin: &FirstMachine) -> Result<Option<&Vdso>, RestoreError> {
     let Some(known) = &origin.vdso else { return Ok(None) };
     let here = vdso::here().during(pid, "reading the vDSO")?;
     Ok((known.image != here.image || known.data_bytes != here.data_bytes).then_some(known))
@@ -35,7 +35,7 @@ pub fn map_origin(
     host: i32,
     thread: &Stopped,
     foothold: &Foothold,
-    origin: &Origin,
+    origin: &FirstMachine,
     kit: &Kit<'_>,
 ) -> Result<(), RestoreError> {
     let (aside, aside_end) = aside(foothold);
