@@ -7,6 +7,7 @@ use crate::config::NodeConfig;
 use crate::daemon::applied;
 use crate::events;
 use crate::members::{KEY, MEMBERS, NEXT_KEY, PROMISES, REFUSED};
+use crate::moves::machine;
 use crate::network::edge;
 use crate::streams::logs;
 use dunlin_nest::{cgroup, proxy, wire};
@@ -71,7 +72,7 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
     end_listener(&state.join(wire::SOCKET_NAME)).map_err(failed("ending the nest"))?;
     edge::remove_devices(config).map_err(failed("removing the network devices"))?;
     remove_group(config).map_err(failed("removing the control group"))?;
-    for name in FILES.into_iter().chain(applied::FILES) {
+    for name in FILES.into_iter().chain(applied::FILES).chain(machine::FILES) {
         remove_file(&state.join(name)).map_err(failed(&format!("removing {name}")))?;
     }
     logs::remove_all(&config.log_dir).map_err(failed("removing the logs"))?;

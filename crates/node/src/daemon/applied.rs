@@ -21,8 +21,12 @@ const OF_DEVICES: [&str; 4] = [
     "network.outside_mtu",
 ];
 
+/// The version of the record. One of another version counts as missing.
+const VERSION: u32 = 1;
+
 #[derive(Serialize, Deserialize)]
 struct Applied {
+    version: u32,
     init_pid: i32,
     /// Tells init from a later process with the same PID.
     init_birth: String,
@@ -34,7 +38,7 @@ impl Applied {
     /// The record of the nest that runs now.
     fn read(config: &NodeConfig) -> Option<Applied> {
         let applied: Applied = serde_json::from_slice(&fs::read(config.state_dir.join(FILES[0])).ok()?).ok()?;
-        (birth(applied.init_pid).ok()? == applied.init_birth).then_some(applied)
+        (applied.version == VERSION && birth(applied.init_pid).ok()? == applied.init_birth).then_some(applied)
     }
 }
 
@@ -47,6 +51,7 @@ fn birth(pid: i32) -> io::Result<String> {
 /// Notes that a daemon has started with `config`. A nest without a record counts as made with it.
 pub(super) fn note(config: &NodeConfig, init_pid: i32) -> io::Result<()> {
     let applied = Applied {
+        version: VERSION,
         init_pid,
         init_birth: birth(init_pid)?,
         nest: Applied::read(config).map_or_else(|| config.clone(), |before| before.nest),

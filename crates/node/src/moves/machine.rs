@@ -19,6 +19,10 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 const CPUINFO: &str = "/proc/cpuinfo";
 /// The file in the state directory that tells since when which features are hidden. A reboot removes it with the nest.
 const HIDDEN: &str = "hidden-cpu-features";
+/// The nest's /proc/cpuinfo, in the state directory.
+const SHOWN: &str = "cpuinfo";
+/// The files that this module keeps in the state directory.
+pub const FILES: [&str; 2] = [HIDDEN, SHOWN];
 /// The unit of start times: the kernel's USER_HZ.
 const TICK_NS: i64 = 10_000_000;
 
@@ -70,7 +74,7 @@ pub(super) fn furnish(config: &NodeConfig, nest: &Nest) -> io::Result<()> {
         .write(true)
         .create(true)
         .truncate(false)
-        .open(config.state_dir.join("cpuinfo"))?;
+        .open(config.state_dir.join(SHOWN))?;
     file.write_all_at(shown.as_bytes(), 0)?;
     file.set_len(shown.len() as u64)?;
     file.set_permissions(fs::Permissions::from_mode(0o444))?;
