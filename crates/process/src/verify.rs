@@ -34,7 +34,7 @@ pub fn compare_space(host: i32, space: &Space, without: (u64, u64)) -> Result<()
     let all = maps::parse(&text).map_err(|e| e.to_string())?;
     let here = all
         .iter()
-        .filter(|m| !is_given(m) && !(m.start >= without.0 && m.end <= without.1));
+        .filter(|m| !(is_given(m) || m.start >= without.0 && m.end <= without.1));
     let here = join(&mut here.map(|m| {
         let protection = m.protection();
         (m.start, m.end, protection, m.shared, m.has_file())

@@ -78,7 +78,7 @@ impl Source {
         if let (Some(seen), Some(None)) = (earlier, loaded) {
             return (seen.clone(), None);
         }
-        let hidden = hidden.from_process(self.host, init);
+        let hidden = hidden.of_process(self.host, init);
         let is_seen = |name: &&String| !hidden.contains(name) || earlier.is_some_and(|e| e.features.contains(name));
         let seen = Seen {
             features: machine::features().iter().filter(is_seen).cloned().collect(),

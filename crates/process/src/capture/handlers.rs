@@ -1,5 +1,5 @@
 //! Searches the stacks of a process for signal handlers that could not return on an unlike destination. See
-//! [`frames`](crate::machine::frames).
+//! [`frames`].
 
 use super::Source;
 use super::aim::lacks_features;

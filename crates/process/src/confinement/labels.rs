@@ -54,7 +54,7 @@ pub fn of(dir: &ProcDir) -> io::Result<Vec<String>> {
         let label = String::from_utf8_lossy(&bytes);
         let label = label.trim_end_matches(['\0', '\n']);
         // A label for the next program may also be the way out of a profile.
-        if !label.is_empty() && !(file.ends_with("current") && is_unconfined(label)) {
+        if !(label.is_empty() || file.ends_with("current") && is_unconfined(label)) {
             labels.push(format!("{words} {}", label.escape_debug()));
         }
     }
