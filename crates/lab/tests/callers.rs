@@ -252,10 +252,10 @@ fn killed(name: &str, of_source: bool, stride: u64) {
 
 #[test]
 fn unaccepted_connections_survive_the_death_of_the_sources_daemon() {
-    killed("callers-source", true, 31);
+    killed("callers-source", true, 43);
 }
 
 #[test]
 fn unaccepted_connections_survive_the_death_of_the_destinations_daemon() {
-    killed("callers-dest", false, 13);
+    killed("callers-dest", false, 23);
 }

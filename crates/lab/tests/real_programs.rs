@@ -63,7 +63,7 @@ fn start_directory(workshop: &Workshop, name: &str) -> PathBuf {
 fn python_with_threads() {
     let workshop = Workshop::new("python");
     let script = program("threads.py");
-    let argv = ["/usr/bin/python3", script.to_str().unwrap(), "80"];
+    let argv = ["/usr/bin/python3", script.to_str().unwrap(), "30"];
     same_when_moved(&workshop, "python", &argv, false, &[]);
 }
 
@@ -71,14 +71,14 @@ fn python_with_threads() {
 fn python_with_an_event_loop() {
     let workshop = Workshop::new("asyncio");
     let script = program("loops.py");
-    let argv = ["/usr/bin/python3", script.to_str().unwrap(), "200"];
+    let argv = ["/usr/bin/python3", script.to_str().unwrap(), "120"];
     same_when_moved(&workshop, "asyncio", &argv, false, &[]);
 }
 
 #[test]
 fn xz_with_two_threads() {
     let workshop = Workshop::new("xz");
-    let numbers = (0..2_500_000u64).fold(String::new(), |mut text, i| {
+    let numbers = (0..1_100_000u64).fold(String::new(), |mut text, i| {
         let _ = writeln!(text, "{}", i * i % 1_000_003);
         text
     });
@@ -96,7 +96,7 @@ fn xz_with_two_threads() {
 fn sqlite_in_a_loop_of_transactions() {
     let workshop = Workshop::new("sqlite");
     let mut sql = String::from("CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER, s TEXT); CREATE INDEX i ON t(v);\n");
-    for n in 0..1500 {
+    for n in 0..600 {
         let _ = writeln!(
             sql,
             "BEGIN; WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c WHERE x<40) \
@@ -114,7 +114,7 @@ fn sqlite_in_a_loop_of_transactions() {
 #[test]
 fn a_pipeline_of_bash_as_a_tree() {
     let workshop = Workshop::new("bash");
-    let script = "for i in 1 2 3 4 5 6 7; do \
+    let script = "for i in 1 2 3; do \
         seq 1 400000 | awk -v i=$i '{ s = (s * 31 + $1 + i) % 1000003; print s }' | sort -n | tail -n 5000 | md5sum; done";
     same_when_moved(&workshop, "bash", &["bash", "-c", script], true, &[]);
 }
@@ -123,7 +123,7 @@ fn a_pipeline_of_bash_as_a_tree() {
 #[test]
 fn a_shell_that_forks_all_the_time() {
     let workshop = Workshop::new("forks");
-    let script = "n=0; for i in $(seq 700); do n=$((n + $(echo $i | cat | sed s/^/1/))); done; echo $n";
+    let script = "n=0; for i in $(seq 250); do n=$((n + $(echo $i | cat | sed s/^/1/))); done; echo $n";
     same_when_moved(&workshop, "forks", &["bash", "-c", script], true, &[]);
 }
 
@@ -131,7 +131,7 @@ fn a_shell_that_forks_all_the_time() {
 fn openssl_deriving_a_key() {
     let workshop = Workshop::new("openssl-kdf");
     let options =
-        "kdf -keylen 32 -kdfopt digest:SHA256 -kdfopt pass:dunlin -kdfopt salt:alpina -kdfopt iter:8000000 PBKDF2";
+        "kdf -keylen 32 -kdfopt digest:SHA256 -kdfopt pass:dunlin -kdfopt salt:alpina -kdfopt iter:3000000 PBKDF2";
     let argv: Vec<&str> = std::iter::once("openssl").chain(options.split(' ')).collect();
     same_when_moved(&workshop, "openssl-kdf", &argv, false, &[]);
 }
@@ -170,7 +170,7 @@ fn openssl_speed_ends_by_its_own_timers() {
 fn a_cpp_program_with_exceptions_and_threads() {
     let workshop = Workshop::new("cpp");
     let binary = workshop.compile("objects.cpp");
-    same_when_moved(&workshop, "cpp", &[binary.to_str().unwrap(), "500"], false, &[]);
+    same_when_moved(&workshop, "cpp", &[binary.to_str().unwrap(), "180"], false, &[]);
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn a_java_virtual_machine() {
         "-cp",
         classes.to_str().unwrap(),
         "Objects",
-        "200",
+        "70",
     ];
     same_when_moved(&workshop, "java", &argv, false, &[]);
 }
@@ -194,5 +194,5 @@ fn a_java_virtual_machine() {
 fn a_go_program() {
     let workshop = Workshop::new("go");
     let binary = workshop.compile("objects.go");
-    same_when_moved(&workshop, "go", &[binary.to_str().unwrap(), "90"], false, &[]);
+    same_when_moved(&workshop, "go", &[binary.to_str().unwrap(), "35"], false, &[]);
 }

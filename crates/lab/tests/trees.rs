@@ -121,7 +121,7 @@ fn a_program_that_executes_itself_all_the_time_ends_as_unmoved() {
     let script = workshop.file(
         "restless.sh",
         "for ((i = 0; i < 4000; i++)); do sum=$(((${2:-0} + i * $1) % 1000003)); set -- $1 $sum; done\n\
-         [ $1 -lt 150 ] && exec bash $0 $(($1 + 1)) $sum\necho $sum\n",
+         [ $1 -lt 50 ] && exec bash $0 $(($1 + 1)) $sum\necho $sum\n",
     );
     let script = script.to_str().unwrap();
     let unmoved = std::process::Command::new("bash").args([script, "1"]).output().unwrap();

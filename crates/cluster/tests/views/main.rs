@@ -304,5 +304,6 @@ fn a_voter_that_stores_no_promise_is_caught() {
         }
     };
     let caught = (0..20_000).find(|seed| std::panic::catch_unwind(|| forgetful(*seed)).is_err());
+    println!("caught by seed {caught:?}");
     assert!(caught.is_some(), "no seed shows it");
 }

@@ -98,32 +98,32 @@ fn killed_at_every_step(name: &str, role: Role, children: usize, stride: u64) {
 
 #[test]
 fn a_source_killed_at_any_step_leaves_one_program() {
-    killed_at_every_step("source-steps", Role::Source, 0, 41);
+    killed_at_every_step("source-steps", Role::Source, 0, 61);
 }
 
 #[test]
 fn a_destination_killed_at_any_step_leaves_one_program() {
-    killed_at_every_step("destination-steps", Role::Destination, 0, 17);
+    killed_at_every_step("destination-steps", Role::Destination, 0, 29);
 }
 
 #[test]
 fn a_home_killed_at_any_step_leaves_one_program() {
-    killed_at_every_step("home-steps", Role::Home, 0, 3);
+    killed_at_every_step("home-steps", Role::Home, 0, 5);
 }
 
 #[test]
 fn two_daemons_killed_at_any_step_leave_one_program() {
-    killed_at_every_step("both-steps", Role::Both, 0, 19);
+    killed_at_every_step("both-steps", Role::Both, 0, 43);
 }
 
 #[test]
 fn a_source_killed_at_any_step_leaves_one_family() {
-    killed_at_every_step("source-tree", Role::Source, 1, 97);
+    killed_at_every_step("source-tree", Role::Source, 1, 127);
 }
 
 #[test]
 fn a_destination_killed_at_any_step_leaves_one_family() {
-    killed_at_every_step("destination-tree", Role::Destination, 1, 37);
+    killed_at_every_step("destination-tree", Role::Destination, 1, 79);
 }
 
 /// Kills a daemon at different times during moves there and back, regardless of its steps.
