@@ -48,7 +48,14 @@ pub fn node(args: NodeArgs) -> Outcome {
     let file = ConfigFile::load(&args.config).map_err(|e| Failed::new(FAILED, error_text(&e)))?;
     // If the node is no member, the daemon says so itself.
     let of_cluster = review::of_cluster(&file).unwrap_or_default();
-    for finding in [review::of_file(&file), of_cluster, applied::awaiting_reboot(&file)].concat() {
+    for finding in [
+        review::of_file(&file),
+        review::of_mounts(&file),
+        of_cluster,
+        applied::awaiting_reboot(&file),
+    ]
+    .concat()
+    {
         tracing::warn!("configuration {}: {finding}", args.config.display());
     }
     if let Some(complaint) = crate::kernel::complaint().filter(|_| !Slot(file.config.slot).is_witness()) {

@@ -10,6 +10,7 @@ use std::path::Path;
 
 const FILE: (&str, &str) = ("configuration", "what the daemon is told");
 const CLUSTER: (&str, &str) = ("membership", "the nodes know each other by name, slot, address and key");
+const MOUNTS: (&str, &str) = ("shared", "programs find their files on every node");
 const NO_START: &str = "the daemon does not start";
 
 /// One row for each finding, or one that says that there is none.
@@ -31,6 +32,10 @@ pub fn rows(path: &Path) -> Vec<Row> {
     findings.sort_by_key(|finding| finding.line);
     let fine = format!("node {} of cluster {}", config.name, config.cluster);
     let mut rows = notes(FILE, findings, fine);
+    if !config.shared.is_empty() {
+        let fine = "no entry is on a file system that other nodes cannot have";
+        rows.extend(notes(MOUNTS, review::of_mounts(&file), fine.into()));
+    }
     let mut findings = review::of_cluster(&file).unwrap_or_else(|error| vec![no_member(&error)]);
     findings.extend(foreign_address(&file));
     rows.extend(notes(

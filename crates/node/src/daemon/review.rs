@@ -6,7 +6,7 @@ use crate::members::{MembersError, Membership};
 use dunlin_process::files::is_local;
 use dunlin_proto::ids::Slot;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
@@ -28,6 +28,25 @@ pub fn of_file(file: &ConfigFile) -> Vec<Finding> {
     }
     findings.sort_by_key(|finding| finding.line);
     findings
+}
+
+/// The directories of `shared` at which this machine has a file system of its own.
+pub fn of_mounts(file: &ConfigFile) -> Vec<Finding> {
+    let config = &file.config;
+    let is_own = |(_, path): &(usize, &PathBuf)| {
+        // The nodes of a lab share the machine's disks.
+        let is_of_lab = config.own_files || *path == Path::new("/");
+        !is_of_lab && path.is_absolute() && matches!(local_directory(path), Ok(Some(true)))
+    };
+    let finding = |(index, path)| {
+        file.finding(
+            &format!("shared.{index}"),
+            format!("the shared directory {path:?} is on a file system of this machine alone"),
+            "programs that work or write there do not move",
+            "mount the shared file system there, or take the entry out",
+        )
+    };
+    config.shared.iter().enumerate().filter(is_own).map(finding).collect()
 }
 
 /// Where the file differs from what the cluster knows. Fails if the node is no member.
@@ -106,11 +125,6 @@ fn shared(file: &ConfigFile) -> impl Iterator<Item = Finding> {
             None => (
                 "is relative".into(),
                 "give the whole path, from /; ~ and $ are not expanded",
-            ),
-            // The nodes of a lab share the machine's disks.
-            Some(Ok(Some(true))) if !file.config.own_files && path != Path::new("/") => (
-                "is on a file system of this machine alone".into(),
-                "mount the shared file system there, or take the entry out",
             ),
             Some(Ok(Some(_))) => return None,
             Some(Ok(None)) => ("is no directory".into(), "name where the shared file system is mounted"),
@@ -220,6 +234,14 @@ mod tests {
     }
 
     #[test]
+    fn a_shared_directory_on_a_local_file_system_is_named() {
+        let file = ConfigFile::parse(GOOD.replace("/proc", "/dev/shm").as_bytes()).unwrap();
+        let found: Vec<String> = of_mounts(&file).iter().map(Finding::located).collect();
+        let own = "line 8: the shared directory \"/dev/shm\" is on a file system of this machine alone";
+        assert_eq!(found, [own]);
+    }
+
+    #[test]
     fn each_mistake_is_named_with_its_line() {
         assert_eq!(found(GOOD), [] as [&str; 0]);
         for (right, wrong, finding) in [
@@ -245,11 +267,6 @@ mod tests {
                 "/proc",
                 "/dev/null",
                 "line 8: the shared directory \"/dev/null\" is no directory",
-            ),
-            (
-                "/proc",
-                "/dev/shm",
-                "line 8: the shared directory \"/dev/shm\" is on a file system of this machine alone",
             ),
             (
                 "['n1', 'n2']",
