@@ -2,7 +2,9 @@
 
 use crate::support::Workshop;
 use crate::support::agent::Agent;
+use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::{MoveRequest, WaitFor};
 
 /// The PID, parent, process group and session of a process.
 const FAMILY: &str = "(os.getpid(), os.getppid(), os.getpgrp(), os.getsid(0))";
@@ -150,4 +152,31 @@ fn a_process_whose_parent_ends_elsewhere_is_left_to_init() {
         lab.move_process(child.pid, to);
         assert_eq!(child.ask("os.getppid()"), "1", "on {to}");
     }
+}
+
+/// Random number generators keep their state in such memory, so that a child does not repeat its parent's numbers.
+#[test]
+fn memory_that_a_fork_wipes_is_empty_in_a_child_while_pages_are_elsewhere() {
+    const MADV_WIPEONFORK: i32 = 18;
+    let options = Options {
+        nodes: 2,
+        rate_bits: Some(100_000_000),
+        ..Options::default()
+    };
+    let (lab, workshop) = (Lab::up("wiped", &options), Workshop::new("wiped"));
+    let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
+    parent.ask("memory = mmap.mmap(-1, 64 << 20, flags=mmap.MAP_PRIVATE); middle = 32 << 20");
+    parent.ask("memory.write(b'x' * len(memory))");
+    assert_eq!(
+        parent.ask(&format!("memory.madvise({MADV_WIPEONFORK}, middle, 4096)")),
+        "None"
+    );
+    let asked = MoveRequest {
+        wait: WaitFor::Resumed,
+        ..request(parent.pid, "n2")
+    };
+    lab.move_as(asked).unwrap();
+    let mut child = parent.fork("child");
+    assert_eq!(child.ask("memory[middle - 1:middle + 1]"), r"b'x\x00'");
+    assert_eq!(parent.ask("memory[middle - 1:middle + 1]"), "b'xx'");
 }

@@ -120,7 +120,8 @@ impl Frozen {
     }
 
     /// Reads the pages that will certainly be touched at once: those around the stack pointers, thread-local storage,
-    /// rseq areas, robust lists, and the words that the kernel clears when a thread ends.
+    /// rseq areas, robust lists, and the words that the kernel clears when a thread ends. Also those that the pager must
+    /// not serve.
     pub(super) fn hot_pages(&self, threads: &[ThreadImage]) -> Vec<Pages> {
         let mut wanted = BTreeSet::new();
         for thread in threads {
@@ -168,8 +169,17 @@ impl Frozen {
         let [.., arg_start, _, _, env_end] = self.source.plan.image.space.layout;
         let words = (arg_start & !(PAGE - 1)..env_end).step_by(PAGE as usize);
         wanted.extend(words.take(MAX_ARGUMENT_PAGES));
+        // The pager does not learn that a fork has wiped these (MADV_WIPEONFORK), and would fill them in the child.
+        let mappings = &self.source.plan.image.space.mappings;
+        for wiped in mappings
+            .iter()
+            .filter(|m| m.kind == MappingKind::Anonymous && m.flags.contains(b"wf"))
+        {
+            for range in pagemap::scan(&self.source.pagemap, wiped.start, wiped.end, Query::CONTENT).flatten() {
+                wanted.extend((range.start..range.end).step_by(PAGE as usize));
+            }
+        }
         let anonymous = |address: u64| {
-            let mappings = &self.source.plan.image.space.mappings;
             let at = mappings.partition_point(|m| m.end <= address);
             mappings
                 .get(at)
