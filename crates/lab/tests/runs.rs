@@ -1,6 +1,7 @@
 //! What a program inherits from the caller of `dunlin run`, and what happens to background programs after its end. The
 //! tests use the command line on the real kernel.
 
+use crate::support::until_it_says;
 use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
@@ -64,13 +65,13 @@ fn background_programs_write_to_the_output_of_their_run() {
 fn background_programs_of_a_detached_run_are_logged_from_every_node() {
     let lab = Lab::up("run-log", &Options::default());
     let count = "i=0; while :; do i=$((i+1)); echo at $i; sleep 0.02; done";
-    let script = format!("setsid sh -c '{count}' & echo $!");
+    let script = format!("setsid sh -c '{count}' & echo pid $!");
     let run = lab.node("n1").run_detached(&["sh", "-c", &script]);
     lab.node("n1").ask(&dunlin_proto::control::Request::Wait { pid: run });
-    let log = lab.node("n1").logs(run);
+    let log = until_it_says(&lab, run, "pid ");
     let counter = Pid(log
         .lines()
-        .find_map(|line| line.parse().ok())
+        .find_map(|line| line.strip_prefix("pid ")?.parse().ok())
         .unwrap_or_else(|| panic!("{log}")));
     for node in ["n2", "n3", "n1", "n2", "n1"] {
         lab.move_process(counter, node);

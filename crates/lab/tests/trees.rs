@@ -1,7 +1,7 @@
 //! Trees of processes move together with what they share. Moving only one of the processes is refused.
 
 use crate::support::agent::Agent;
-use crate::support::{Workshop, journey, spec_in, until_it_ends, until_moved_enough};
+use crate::support::{Workshop, journey, spec_in, until_it_ends, until_it_says, until_moved_enough};
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
@@ -244,13 +244,4 @@ fn a_tree_in_which_processes_come_and_go_all_the_time_moves() {
     }
     lab.kill(parent, 15);
     assert_eq!(lab.wait(parent), ExitStatus::Code(0), "{}", lab.node("n1").logs(parent));
-}
-
-fn until_it_says(lab: &Lab, pid: Pid, what: &str) -> String {
-    let mut said = String::new();
-    lab.until("what the program says first", |_| {
-        said = lab.node("n1").logs(pid);
-        said.contains(what)
-    });
-    said
 }

@@ -97,6 +97,20 @@ pub fn lives(run: &Run) {
     run.until_stdout("two more rounds", |text| rounds(text) >= before + 2);
 }
 
+/// Waits until the log of a detached run on n1 contains a text, and returns the log. It may lag behind the program's end.
+#[track_caller]
+pub fn until_it_says(lab: &Lab, pid: Pid, what: &str) -> String {
+    let mut said = String::new();
+    lab.until(&format!("{pid} says {what:?}"), |_| {
+        let now = lab.node("n1").logs(pid);
+        // The test runner shows this output if the test fails.
+        print!("{}", now.strip_prefix(&said).unwrap_or(&now));
+        said = now;
+        said.contains(what)
+    });
+    said
+}
+
 /// Moves a process or a tree through the whole [`JOURNEY`]. After every other move it does not wait for all pages, so
 /// the next move starts while some are missing.
 #[track_caller]
