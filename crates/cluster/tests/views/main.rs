@@ -303,7 +303,8 @@ fn a_voter_that_stores_no_promise_is_caught() {
             world.step();
         }
     };
-    let caught = (0..20_000).find(|seed| std::panic::catch_unwind(|| forgetful(*seed)).is_err());
+    // Few seeds show it. The search begins at one that does, and goes on if the simulation has changed.
+    let caught = (1308..20_000).find(|seed| std::panic::catch_unwind(|| forgetful(*seed)).is_err());
     println!("caught by seed {caught:?}");
     assert!(caught.is_some(), "no seed shows it");
 }
