@@ -103,7 +103,7 @@ fn programs_and_connections_move_between_kernels_of_their_own() {
     traveller.ends(first, "ok");
 
     // A tree with pipes gives the same result as without a move.
-    let pipeline = "seq 1 1000000 | gzip -1 | sha256sum";
+    let pipeline = "seq 1 8000000 | gzip -1 | sha256sum";
     let unmoved = first.must(pipeline);
     let tree = Traveller::start(first, "a pipeline", &format!("sh -c 'echo ready; {pipeline}'"), "ready");
     first.must(&format!("dunlin move {} n2 --tree 2>&1", tree.pid));
