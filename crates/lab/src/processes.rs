@@ -18,15 +18,38 @@ pub struct Identity {
     pub start_ticks: u64,
 }
 
-impl Identity {
-    /// The process that has this PID now. `None` if there is none or it is a zombie.
-    pub fn of(pid: i32) -> Option<Identity> {
+/// What `/proc/PID/stat` tells of a process's first thread.
+struct Stat {
+    identity: Identity,
+    is_zombie: bool,
+    is_exiting: bool,
+}
+
+impl Stat {
+    fn of(pid: i32) -> Option<Stat> {
+        const PF_EXITING: u32 = 4;
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         // The second field is the name in parentheses, which may contain anything. The third is the state.
         let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
         let state = fields.next()?;
-        let start_ticks = fields.nth(18)?.parse().ok()?;
-        (state != "Z" && state != "X").then_some(Identity { pid, start_ticks })
+        let flags: u32 = fields.nth(5)?.parse().ok()?;
+        let start_ticks = fields.nth(12)?.parse().ok()?;
+        Some(Stat {
+            identity: Identity { pid, start_ticks },
+            is_zombie: state == "Z" || state == "X",
+            is_exiting: flags & PF_EXITING != 0,
+        })
+    }
+}
+
+impl Identity {
+    /// The process that has this PID now. `None` if there is none or it is a zombie.
+    pub fn of(pid: i32) -> Option<Identity> {
+        Stat::of(pid).filter(|stat| !stat.is_zombie).map(|stat| stat.identity)
+    }
+
+    fn stat(self) -> Option<Stat> {
+        Stat::of(self.pid).filter(|stat| stat.identity == self)
     }
 
     /// Whether the process is alive. A zombie is not.
@@ -34,18 +57,20 @@ impl Identity {
         Identity::of(self.pid) == Some(self)
     }
 
-    /// Waits until the process and all its threads have ended.
+    /// Whether the process has begun to exit. It closes its connections after that, and before it is a zombie.
+    pub fn is_ending(self) -> bool {
+        self.stat().is_none_or(|stat| stat.is_exiting)
+    }
+
+    /// Waits until the process and all its threads have ended. Its first thread can be a zombie before that.
     pub fn until_ended(self) {
         let Some(pid) = Pid::from_raw(self.pid) else { return };
         // The descriptor pins the process that has the PID now. Check after that whether it is the right one.
         let Ok(pinned) = pidfd_open(pid, PidfdFlags::empty()) else {
             return;
         };
-        while self.is_alive() {
-            match poll(&mut [PollFd::new(&pinned, PollFlags::IN)], None) {
-                Err(Errno::INTR) => {}
-                _ => return,
-            }
+        if self.stat().is_some() {
+            while poll(&mut [PollFd::new(&pinned, PollFlags::IN)], None) == Err(Errno::INTR) {}
         }
     }
 
@@ -102,8 +127,10 @@ mod tests {
         };
         older.kill();
         assert!(!older.is_alive());
-        assert!(real.is_alive());
+        assert!(real.is_alive() && !real.is_ending());
         real.kill();
+        real.until_ended();
+        assert!(real.is_ending());
         child.wait().unwrap();
         assert!(!real.is_alive());
     }

@@ -31,7 +31,7 @@ pub fn while_fused<T: Send>(
         if fused.is_some() {
             first.recv().expect("both tell of their end");
         }
-        let survived = fused.is_some_and(|daemon| daemon.is_alive());
+        let survived = fused.is_some_and(|daemon| !daemon.is_ending());
         // The daemon may be near its last step, so end it now.
         if let Some(daemon) = fused {
             daemon.kill();
