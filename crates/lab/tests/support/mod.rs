@@ -8,8 +8,8 @@ pub mod fuse;
 pub mod outside;
 
 use dunlin_lab::Lab;
-use dunlin_lab::harness::{Run, request};
-use dunlin_proto::control::{MoveReport, MoveRequest, RunSpec, WaitFor};
+use dunlin_lab::harness::{NotMoved, Run, request};
+use dunlin_proto::control::{FailureKind, MoveReport, MoveRequest, RunSpec, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -140,7 +140,12 @@ pub fn until_it_ends(lab: &Lab, pid: Pid, tree: bool, at_most: usize) -> usize {
             tree,
             ..request(pid, node)
         };
-        match lab.move_as(asked) {
+        let moved = lab.move_as(asked);
+        // A process that has begun to exit cannot move, but `ps` lists it until it has ended.
+        if matches!(&moved, Err(NotMoved::Failed(failure)) if failure.kind == FailureKind::NoProcess) {
+            lab.until("the end that the move has reported", |_| gone(lab, pid));
+        }
+        match moved {
             Ok(_) if gone(lab, pid) => return moves + 1,
             Ok(_) => {}
             Err(why) if gone(lab, pid) => {
