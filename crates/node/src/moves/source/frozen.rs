@@ -76,6 +76,9 @@ impl FrozenMove {
             each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
         });
         let planned: Vec<_> = planned.collect();
+        if planned.iter().any(|(.., socket)| socket.listening) {
+            mover.edge.load_porter();
+        }
         let sealed = match mover.nest.cgroup().filter(|_| !party.is_stopped_first()) {
             // A new child may have the sockets, too.
             Some(cgroup) => Sealed::new(cgroup, &planned, || party.refuse_newcomers().is_ok()),

@@ -37,6 +37,13 @@ pub(crate) struct Duty {
 }
 
 impl Edge {
+    /// Loads the porter, unless it is loaded. That takes long, so a move of a listening socket does it before its freeze.
+    pub fn load_porter(&self) {
+        if let Some(inner) = &self.0 {
+            inner.porter();
+        }
+    }
+
     /// Opens a door with the porter, which stays attached until the last entrance is dropped. `None` if the nest has no
     /// network, or the kernel does not support the porter.
     pub fn entrance(&self, nest: BorrowedFd<'_>) -> io::Result<Option<Entrance>> {

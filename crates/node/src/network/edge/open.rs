@@ -105,11 +105,6 @@ impl Edge {
         let renewed = lock(&inner.attached).renew(&inner.tables, &inner.names, nest);
         renewed.map_err(failed("steering"))?;
         machine::watch(&inner, changes).map_err(failed("serving"))?;
-        let loaded = Arc::downgrade(&inner);
-        std::thread::Builder::new()
-            .name("edge porter".into())
-            .spawn(move || loaded.upgrade().map(|inner| inner.porter().is_some()))
-            .map_err(failed("serving"))?;
         let watched = Arc::downgrade(&inner);
         std::thread::Builder::new()
             .name("edge strays".into())

@@ -65,6 +65,9 @@ impl Arriving {
         if sockets.is_empty() {
             return Ok(());
         }
+        if sockets.iter().any(|(_, socket)| socket.listening) {
+            edge.load_porter();
+        }
         self.open_ways(edge, network).map_err(about(sockets[0].1))?;
         let made = socket::in_network(network, || {
             let each = sockets
