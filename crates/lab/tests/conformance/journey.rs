@@ -75,7 +75,7 @@ pub fn make(lab: &Lab, workshop: &Workshop, program: &Program, way: Way) -> Resu
         };
     }
     match &program.expect {
-        Expectation::Moves => {
+        Expectation::Moves | Expectation::StartsAnew | Expectation::Forbidden => {
             for to in LEGS {
                 moves(lab, program, way, to, &mut checked).map_err(|why| format!("to {to}: {why}"))?;
             }

@@ -7,10 +7,16 @@ use std::path::Path;
 const INTRODUCTION: &str = "\
 # What moves
 
-Every kind of state that Linux gives a process either moves with it, or the move is refused before anything is touched:
-`dunlin can-move PID` names what is in the way, and the program runs on. This page lists the kinds of state that the
-conformance suite covers. For each of them a small program sets the state up, is moved from node to node and home again,
+This page lists the kinds of state that the conformance suite covers, and what a move does with each. A refused program
+runs on where it is. For each kind a small program sets the state up, is moved from node to node and home again,
 and checks its state all the time.
+
+| result | meaning |
+|---|---|
+| moves | The state is the same after a move. |
+| refused | `can-move` and `move` name an obstacle with these words. |
+| starts anew | The program moves, but Linux lets nobody set this state. |
+| forbidden in a nest | The call that makes this state fails in a nest, with or without a move. |
 
 The page is made from the programs in `crates/lab/tests/conformance/programs/` by
 `DUNLIN_WRITE_PAGE=1 cargo test -p dunlin-lab conformance::the_page`. The tests hold each line true.
@@ -46,6 +52,8 @@ fn result(program: &Program) -> String {
     let result = match &program.expect {
         Expectation::Moves if program.only_as_tree => "moves, with `--tree`".to_owned(),
         Expectation::Moves => "moves".to_owned(),
+        Expectation::StartsAnew => "starts anew".to_owned(),
+        Expectation::Forbidden => "forbidden in a nest".to_owned(),
         Expectation::Refused(words) => format!("refused: “{words}”"),
     };
     match &program.known {

@@ -43,6 +43,10 @@ fn names_in(dir: &Path) -> Vec<String> {
 pub enum Expectation {
     /// The program moves with its state.
     Moves,
+    /// The program moves, but Linux lets nobody set this state.
+    StartsAnew,
+    /// No program in a nest can have this state. The program checks that on each node.
+    Forbidden,
     /// The move is refused before the program is touched, and an obstacle contains this text.
     Refused(String),
 }
@@ -103,6 +107,8 @@ impl Program {
             };
             match (key, value) {
                 ("expect", "moves") => expected = true,
+                ("expect", "starts anew") => (program.expect, expected) = (Expectation::StartsAnew, true),
+                ("expect", "forbidden in a nest") => (program.expect, expected) = (Expectation::Forbidden, true),
                 ("expect", other) => {
                     let words = other.strip_prefix("refused: ").ok_or(format!("`expect: {other}`"))?;
                     (program.expect, expected) = (Expectation::Refused(words.into()), true);

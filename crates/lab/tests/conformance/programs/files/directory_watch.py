@@ -1,6 +1,6 @@
 # A directory that is watched by signals (F_NOTIFY): a nest's programs are refused it (EINVAL), and use inotify(7) instead.
 #
-# expect: moves
+# expect: forbidden in a nest
 import errno, fcntl, os
 from state import same, turn, wrong
 

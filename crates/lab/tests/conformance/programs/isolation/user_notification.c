@@ -1,6 +1,6 @@
 // A seccomp filter whose calls another process answers: a nest has one of its own, and the kernel allows no second.
 //
-// expect: moves
+// expect: forbidden in a nest
 #include "state.h"
 #include <linux/filter.h>
 #include <linux/seccomp.h>

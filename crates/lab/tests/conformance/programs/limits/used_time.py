@@ -1,6 +1,6 @@
-# The processor time used so far (getrusage(2), times(2)). The kernel lets nobody set it: it begins anew on each node.
+# The processor time used so far (getrusage(2), times(2)).
 #
-# expect: moves
+# expect: starts anew
 import time
 from state import turn, wrong
 

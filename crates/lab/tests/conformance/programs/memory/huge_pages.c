@@ -1,15 +1,16 @@
-// Huge pages of hugetlbfs (MAP_HUGETLB).
+// More than 16 MiB of explicit huge pages (MAP_HUGETLB). Fewer move, if the destination has them free.
 //
 // expect: refused: huge pages
-// needs: reserved huge pages
+// needs: hugetlbfs
 #include "state.h"
 
 int main(void)
 {
-	volatile char *page = mmap(0, 2 << 20, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_HUGETLB, -1, 0);
-	if (page == MAP_FAILED)
+	// Without a reservation, the machine needs no pool of huge pages.
+	int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_HUGETLB | MAP_NORESERVE;
+	void *pages = mmap(0, 18 << 20, PROT_READ | PROT_WRITE, flags, -1, 0);
+	if (pages == MAP_FAILED)
 		absent("huge pages: %s", strerror(errno));
-	page[5000] = 8;
 	while (turn())
-		same("what it holds", page[5000], 8);
+		same("the mapping", msync(pages, 18 << 20, MS_ASYNC), 0);
 }

@@ -1,7 +1,6 @@
-// How many times a timer expired while its signal was blocked (timer_getoverrun(2)). The kernel does not tell the count of a
-// signal that is pending: that one begins anew with a move.
+// How many times a timer has expired while its signal is pending (timer_getoverrun(2)).
 //
-// expect: moves
+// expect: starts anew
 #include "state.h"
 
 int main(void)

@@ -1,6 +1,6 @@
 // An io_uring: a nest's programs are refused one (EPERM), and use other calls instead.
 //
-// expect: moves
+// expect: forbidden in a nest
 #include "state.h"
 
 int main(void)

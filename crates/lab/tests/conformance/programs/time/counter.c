@@ -1,4 +1,5 @@
-// Whether a program may read the time stamp counter (PR_SET_TSC). Between machines, the counter itself jumps.
+// Whether a program may read the time stamp counter (PR_SET_TSC). Only this permission moves: the counter
+// is each machine's own.
 //
 // expect: moves
 #include "state.h"
