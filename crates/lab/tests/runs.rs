@@ -1,7 +1,8 @@
 //! What a program inherits from the caller of `dunlin run`, and what happens to background programs after its end. The
 //! tests use the command line on the real kernel.
 
-use crate::support::until_it_says;
+use crate::support::Workshop;
+use crate::support::agent::Agent;
 use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
@@ -68,7 +69,7 @@ fn background_programs_of_a_detached_run_are_logged_from_every_node() {
     let script = format!("setsid sh -c '{count}' & echo pid $!");
     let run = lab.node("n1").run_detached(&["sh", "-c", &script]);
     lab.node("n1").ask(&dunlin_proto::control::Request::Wait { pid: run });
-    let log = until_it_says(&lab, run, "pid ");
+    let log = lab.node("n1").logs(run);
     let counter = Pid(log
         .lines()
         .find_map(|line| line.strip_prefix("pid ")?.parse().ok())
@@ -145,5 +146,28 @@ fn a_program_that_ends_as_it_arrives_tells_how() {
             .unwrap_or_else(|e| panic!("{e:#?}"));
             assert_eq!(run.wait().status, ExitStatus::Code(3), "after {journey:?}");
         }
+    }
+}
+
+#[test]
+fn a_log_has_all_that_was_written_before_it_is_read() {
+    let (lab, workshop) = (
+        Lab::up("run-last-lines", &Options::default()),
+        Workshop::new("last-lines"),
+    );
+    // Such a pipe takes the last output at once, so the program ends long before the daemons have passed it on.
+    let last_words =
+        "import fcntl; fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 1 << 20); os.write(1, bytes(1 << 20)); os._exit(0)";
+    for node in ["n1", "n2", "n3"] {
+        let mut program = Agent::start_detached(&lab, &workshop, node);
+        if node != "n1" {
+            program.ask("0");
+            lab.move_process(program.pid, node);
+        }
+        program.ask("os.write(1, b'first')");
+        assert_eq!(lab.node("n2").logs(program.pid), "first");
+        program.send(last_words);
+        lab.wait(program.pid);
+        assert_eq!(lab.node("n1").logs(program.pid).len(), 5 + (1 << 20), "on {node}");
     }
 }

@@ -6,7 +6,6 @@ mod inheritance;
 mod named;
 
 use crate::support::agent::Agent;
-use crate::support::until_it_says;
 use crate::support::{Workshop, spec_in};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
@@ -73,7 +72,7 @@ fn pid_after(text: &str, words: &str) -> Option<Pid> {
 fn are_exact(lab: &Lab, workshop: &Workshop, first: Pid) {
     workshop.file("stop", "");
     lab.until("the end", |rows| rows.iter().all(|row| row.pid != first));
-    let log = until_it_says(lab, first, "exact\n");
+    let log = lab.node("n1").logs(first);
     assert!(log.ends_with("exact\n"), "{log}");
 }
 
@@ -284,7 +283,7 @@ fn programs_see_the_order_that_x86_promises() {
     }
     workshop.file("go", "");
     assert_eq!(lab.wait(first), ExitStatus::Code(0));
-    let log = until_it_says(&lab, first, "done\n");
+    let log = lab.node("n1").logs(first);
     assert!(log.ends_with("done\n") && !log.contains("FORBIDDEN"), "{log}");
     println!("{log}");
 }
@@ -335,7 +334,7 @@ fn stress_ng_finds_no_fault_with_its_processes_on_three_nodes() {
             lab.move_process(pid, node);
         }
         assert!(lab.dunlin(&["kill", "-s", "INT", &first.to_string()]).status.success());
-        let (status, log) = (lab.wait(first), until_it_says(&lab, first, " run completed"));
+        let (status, log) = (lab.wait(first), lab.node("n1").logs(first));
         assert!(
             status == ExitStatus::Code(0) && log.contains(" successful run completed"),
             "{stressor}: {log}"

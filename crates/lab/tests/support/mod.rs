@@ -97,7 +97,7 @@ pub fn lives(run: &Run) {
     run.until_stdout("two more rounds", |text| rounds(text) >= before + 2);
 }
 
-/// Waits until the log of a detached run on n1 contains a text, and returns the log. It may lag behind the program's end.
+/// Waits until the log of a detached run on n1 contains a text, and returns the log.
 #[track_caller]
 pub fn until_it_says(lab: &Lab, pid: Pid, what: &str) -> String {
     let mut said = String::new();

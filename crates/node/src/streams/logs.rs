@@ -133,7 +133,7 @@ impl Logs {
         };
         let growth = lock(&self.growing).get(&kept.nonce).cloned();
         match File::open(&kept.path) {
-            Ok(file) => Ok(Some(Reader::new(file, growth))),
+            Ok(file) => Ok(Some(Reader::new(file, kept.nonce, growth))),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(e),
         }

@@ -158,6 +158,13 @@ impl Streams {
         ports.iter().for_each(|p| p.drain());
     }
 
+    /// The other nodes on which processes have an output of the run.
+    pub fn writing_nodes(&self) -> Vec<Slot> {
+        let switch = self.lock();
+        let outputs = switch.relays.values().filter(|r| r.stream.gives_output());
+        Vec::from_iter(outputs.map(|r| r.node).collect::<BTreeSet<_>>())
+    }
+
     /// Sets the size of the run's terminal, on all nodes that have it.
     pub fn resize(&self, size: WindowSize) -> io::Result<()> {
         let mut switch = self.lock();

@@ -42,6 +42,8 @@ enum Phase {
 struct State {
     queue: VecDeque<Item>,
     bytes: u64,
+    /// The bytes of output that have gone out since the start.
+    passed: u64,
     /// The run has not started, so nothing goes out yet.
     held: bool,
     input_taken: u64,
@@ -60,6 +62,7 @@ impl Outbox {
         let state = State {
             queue: VecDeque::new(),
             bytes: 0,
+            passed: 0,
             held: true,
             input_taken: 0,
             phase: Phase::Open,
@@ -185,6 +188,14 @@ impl Outbox {
         !waited.unwrap_or_else(|e| e.into_inner()).1.timed_out()
     }
 
+    /// Waits until the output that is queued now has gone out, at most for `within`.
+    pub fn flush(&self, within: Duration) {
+        let state = self.lock();
+        let total = state.passed + state.bytes;
+        let is_behind = |s: &mut State| s.passed < total && !matches!(s.phase, Phase::Closed);
+        drop(self.changed.wait_timeout_while(state, within, is_behind));
+    }
+
     fn empty(&self, mut drain: Box<dyn Drain>) -> io::Result<()> {
         loop {
             let mut state = self.lock();
@@ -221,6 +232,7 @@ impl Outbox {
                     }
                     let mut state = self.lock();
                     state.bytes = state.bytes.saturating_sub(length as u64);
+                    state.passed += length as u64;
                     drop(state);
                     self.changed.notify_all();
                     put?;

@@ -53,6 +53,7 @@ pub struct Log {
 #[derive(Debug)]
 pub struct Reader {
     file: File,
+    nonce: u64,
     growth: Option<Arc<Growth>>,
 }
 
@@ -161,8 +162,24 @@ impl Growth {
 }
 
 impl Reader {
-    pub(crate) fn new(file: File, growth: Option<Arc<Growth>>) -> Reader {
-        Reader { file, growth }
+    pub(crate) fn new(file: File, nonce: u64, growth: Option<Arc<Growth>>) -> Reader {
+        Reader { file, nonce, growth }
+    }
+
+    /// The nonce of the log's run.
+    pub fn nonce(&self) -> u64 {
+        self.nonce
+    }
+
+    /// Waits until the writer has gone, at most for `within`.
+    pub fn wait_for_end(&self, within: Duration) {
+        if let Some(growth) = &self.growth {
+            drop(
+                growth
+                    .changed
+                    .wait_timeout_while(lock(&growth.state), within, |state| !state.has_ended),
+            );
+        }
     }
 
     /// The user ID of the run's owner.

@@ -119,10 +119,14 @@ impl Runs {
     /// Waits until everything that processes here have written to runs of other nodes has arrived. Call it before the
     /// end of a process is reported.
     pub fn settle_relays(&self) {
-        let relays: Vec<_> = self.lock().relays.values().cloned().collect();
+        self.settle_those(|_| true);
+    }
+
+    pub(super) fn settle_those(&self, which: impl Fn(&Relay) -> bool) {
+        let relays: Vec<_> = self.lock().relays.values().filter(|r| which(r)).cloned().collect();
         for relay in relays {
             if let Err(e) = relay.settle() {
-                tracing::warn!("the output of a process that has ended may be late: {e}");
+                tracing::warn!("the output of a run may be late: {e}");
             }
         }
     }

@@ -1,11 +1,16 @@
-//! The requests of other nodes to the origin of a run.
+//! The requests between the origin of a run and the nodes of its relays.
 
 use super::Runs;
-use crate::peers::{Request, Services};
+use crate::peers::{Peers, Request, Services};
+use crate::streams::logs::Reader;
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::stream::TtyState;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the reader of a log waits for another node, and for the disk.
+const COMPLETE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Tells the origin that a process of the run has arrived on the calling node. If it is the run's first process, input
 /// goes there from now on. The reply is `false` if unread input must first come back from another node.
@@ -48,7 +53,34 @@ impl Request for GetTerminal {
     type Reply = Option<TtyState>;
 }
 
+/// Has a node send the origin all that its processes have written to the run.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SettleRun {
+    /// The run.
+    pub run: RunId,
+}
+
+impl Request for SettleRun {
+    const NAME: &'static str = "settle run";
+    type Reply = ();
+}
+
 impl Runs {
+    /// Waits until a log has all that was written to its run before this call, on any node that answers.
+    pub fn complete(&self, log: &Reader, peers: &Peers) {
+        let id = RunId {
+            origin: self.own,
+            nonce: log.nonce(),
+        };
+        // The last output of a run that is over may still be queued.
+        let Some(run) = self.run(id) else {
+            return log.wait_for_end(COMPLETE_WITHIN);
+        };
+        peers.ask_each(&run.streams.writing_nodes(), &SettleRun { run: id }, COMPLETE_WITHIN);
+        run.streams.drain();
+        run.streams.outbox().flush(COMPLETE_WITHIN);
+    }
+
     /// Registers these requests.
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
         services.add(
@@ -57,6 +89,10 @@ impl Runs {
         );
         services.add(self, |runs, _, TerminalIs { run, state }| {
             runs.terminal_is(run, state);
+            Ok(())
+        });
+        services.add(self, |runs, _, SettleRun { run }| {
+            runs.settle_those(|relay| relay.stream().run == run);
             Ok(())
         });
         services.add(self, |runs, _, GetTerminal { run }| Ok(runs.terminal(run)));
