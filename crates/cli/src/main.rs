@@ -110,8 +110,8 @@ enum Command {
         #[arg(short, long, value_name = "SIGNAL", value_parser = signals::parse)]
         signal: Option<i32>,
         /// The processes; -9 or -KILL before them is a signal
-        #[arg(required = true, value_name = "PID|NAME", allow_hyphen_values = true)]
-        words: Vec<String>,
+        #[arg(required = true, value_name = "PID|NAME", value_parser = process)]
+        processes: Vec<String>,
     },
     /// Wait for a process to end, and exit with its status
     Wait {
@@ -298,6 +298,14 @@ fn pid(text: &str) -> Result<Pid, String> {
     }
 }
 
+/// Checks a PID or a name, so that a line with a bad one has no effect at all.
+fn process(text: &str) -> Result<String, String> {
+    match text.starts_with(char::is_alphabetic) {
+        true => Ok(text.into()),
+        false => pid(text).map(|_| text.into()),
+    }
+}
+
 fn main() -> ExitCode {
     let mut words = std::env::args_os();
     // A daemon starts PID 1 of its nest, not a user, so the parser does not know its arguments.
@@ -314,7 +322,9 @@ fn main() -> ExitCode {
     if role.is_some_and(|role| role == background::ROLE) {
         return background::main();
     }
-    exit::finish(dispatch(Cli::parse()))
+    exit::finish(dispatch(Cli::parse_from(signals::spell_out(
+        std::env::args_os().collect(),
+    ))))
 }
 
 fn dispatch(cli: Cli) -> exit::Outcome {
@@ -335,11 +345,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Web(args) => web::web(args, target),
         Command::Move(args) => moving::main(args, target),
         Command::CanMove(args) => moving::can_move(args, target),
-        Command::Kill { signal, words } => {
-            let (signal, named) =
-                signals::kill_words(signal, &words).map_err(|why| exit::Failed::new(exit::USAGE, why))?;
-            processes::kill(named, signal, target)
-        }
+        Command::Kill { signal, processes } => processes::kill(&processes, signal.unwrap_or(signals::TERM), target),
         Command::Wait { process } => run::wait(
             target.pid(&process).map_err(exit::Failed::into_program_failure)?,
             target,
@@ -391,10 +397,6 @@ mod tests {
             "dunlin can-move 129 --to n2 --json",
             "dunlin can-move 129 n2 --tree",
             "dunlin",
-            "dunlin kill -s TERM 129",
-            "dunlin kill 129 -s 9",
-            "dunlin kill -9 129 193",
-            "dunlin kill -KILL 129",
             "dunlin wait 129",
             "dunlin logs 129 -f",
             "dunlin doctor --json",
@@ -420,7 +422,7 @@ mod tests {
         ] {
             Cli::try_parse_from(line.split(' ')).unwrap_or_else(|e| panic!("{line}: {e}"));
         }
-        for line in ["dunlin run", "dunlin kill -s NO 7", "dunlin move 7"] {
+        for line in ["dunlin run", "dunlin move 7"] {
             assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
         }
     }

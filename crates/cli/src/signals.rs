@@ -1,5 +1,7 @@
 //! The names of signals on x86-64 Linux, as users write them. See signal(7).
 
+use std::ffi::OsString;
+
 /// The names without `SIG`. The first one is signal 1.
 const NAMES: [&str; 31] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM", "TERM",
@@ -10,7 +12,8 @@ const NAMES: [&str; 31] = [
 const RTMIN: i32 = 34;
 const RTMAX: i32 = 64;
 
-const TERM: i32 = 15;
+/// The signal that `kill` sends by default.
+pub const TERM: i32 = 15;
 
 /// Reads a signal, such as `TERM`, `SIGTERM`, `15` or `RTMIN+2`. `0` sends nothing and only checks that the process
 /// exists.
@@ -39,16 +42,27 @@ pub fn name(signal: i32) -> String {
     name.map_or_else(|| format!("signal {signal}"), |name| format!("SIG{name}"))
 }
 
-/// Reads the arguments of `kill`: processes, with a signal such as `-9` or `-KILL` before them if `--signal` is not given.
-pub fn kill_words(signal: Option<i32>, words: &[String]) -> Result<(i32, &[String]), String> {
-    let (signal, processes) = match (signal, words) {
-        (None, [first, rest @ ..]) if first.starts_with('-') => (parse(&first[1..])?, rest),
-        (signal, words) => (signal.unwrap_or(TERM), words),
-    };
-    if processes.is_empty() {
-        return Err("no process is named\nhint: dunlin kill -9 PID".into());
+/// Turns `kill -9` or `kill -KILL` in a command line into `kill --signal=9`. The parser has no such options, and would take
+/// all options after a PID for processes if it allowed hyphens there.
+///
+/// After a process, the word stays and is refused, because kill(1) takes a negative number there for a process group.
+pub fn spell_out(mut line: Vec<OsString>) -> Vec<OsString> {
+    let (mut is_kill, mut is_value) = (false, false);
+    for word in line.iter_mut().skip(1) {
+        let text = word.to_string_lossy().into_owned();
+        if std::mem::take(&mut is_value) {
+            continue;
+        }
+        match text.strip_prefix('-').map(parse) {
+            None if text == "kill" && !is_kill => is_kill = true,
+            None => break,
+            Some(Ok(signal)) if is_kill => *word = format!("--signal={signal}").into(),
+            Some(_) if text == "--" => break,
+            // All options that are allowed here have a value, except those that only print a text.
+            Some(_) => is_value = text == "-s" || text.starts_with("--") && !text.contains('='),
+        }
     }
-    Ok((signal, processes))
+    line
 }
 
 fn real_time(name: &str) -> Option<i32> {
@@ -66,18 +80,6 @@ fn real_time(name: &str) -> Option<i32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn kill_takes_a_signal_as_people_write_it() {
-        let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        assert_eq!(kill_words(None, &words("129")), Ok((15, &words("129")[..])));
-        assert_eq!(kill_words(None, &words("-9 129 193")), Ok((9, &words("129 193")[..])));
-        assert_eq!(kill_words(None, &words("-SIGHUP 129")), Ok((1, &words("129")[..])));
-        assert_eq!(kill_words(Some(10), &words("129")), Ok((10, &words("129")[..])));
-        for bad in ["-9", "-NO 129"] {
-            assert!(kill_words(None, &words(bad)).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn every_way_to_write_a_signal() {

@@ -1,6 +1,8 @@
 //! Tests commands that have one answer, against a fake daemon: their JSON, their texts and their exit codes.
 
 mod fake;
+#[path = "answers/lines.rs"]
+mod lines;
 
 use dunlin_proto::control::*;
 use dunlin_proto::events::ClusterEvent;
@@ -383,29 +385,6 @@ fn a_daemon_that_is_not_there_or_goes_away_is_unreachable() {
         socket: "/nonexistent/control.sock".into(),
     };
     assert_eq!(gone.dunlin(&["ps"]).status.code(), Some(5));
-}
-
-#[test]
-fn a_signal_goes_by_name_or_number() {
-    let fake = Fake::new(|request, client| {
-        let asked = Request::Kill {
-            pid: Pid(129),
-            signal: 10,
-        };
-        client.say(if request == asked {
-            Reply::Done
-        } else {
-            failing(FailureKind::Invalid)
-        });
-    });
-    for way in [
-        ["kill", "-s", "USR1", "129"],
-        ["kill", "-s", "sigusr1", "129"],
-        ["kill", "-s", "10", "129"],
-    ] {
-        assert_eq!(fake.dunlin(&way).status.code(), Some(0));
-    }
-    assert_eq!(fake.dunlin(&["kill", "-s", "NO", "129"]).status.code(), Some(2));
 }
 
 #[test]
