@@ -130,7 +130,7 @@ enum Command {
     },
     /// Send the programs of a node to the others, so that it can be stopped or repaired
     ///
-    /// The node takes no programs in until --undo. What cannot go runs on, is named, and the exit code is 4.
+    /// Returns when their memory has left, too. The node takes no programs in until --undo. What cannot go runs on, is named, and the exit code is 4.
     Drain {
         /// The node
         #[arg(value_name = "NODE")]

@@ -10,6 +10,7 @@ mod conformance;
 mod connections;
 mod databases;
 mod deaths;
+mod draining;
 mod entry_at_home;
 mod failures;
 mod families;

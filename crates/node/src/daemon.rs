@@ -242,11 +242,17 @@ fn assemble(
         }
     })?;
     let dialled = peers.clone();
-    let dial =
-        move |open: dunlin_proto::stream::StreamOpen| dialled.open(open.stream.run.origin, Purpose::Stream(open));
+    let dial = move |open: dunlin_proto::stream::StreamOpen| {
+        match dialled.open(open.stream.run.origin, Purpose::Stream(open)) {
+            // No program may wait for an origin that has left the cluster.
+            Err(crate::peers::PeerError::Unknown(slot)) => Err(crate::peers::PeerError::Away(slot.to_string())),
+            opened => opened,
+        }
+    };
     let terminals = nest.clone();
     let runs = Runs::new(
         slot,
+        crate::streams::runs::NestMark::of(nest.init_pid())?,
         Arc::new(nest.clone()),
         Box::new(move || terminal::open_master(terminals.root())),
         logs.clone(),

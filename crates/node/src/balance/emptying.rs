@@ -2,14 +2,18 @@
 
 use super::units::Unit;
 use super::{Balance, Drained, KEY};
-use crate::failure::nest_failure;
+use crate::failure::{failure, nest_failure};
 use crate::processes::programs;
-use dunlin_proto::control::{Failure, MoveMode, MoveReport, Obstacle};
+use dunlin_proto::control::{Failure, FailureKind, MoveMode, MoveReport, Obstacle};
 use dunlin_proto::ids::Pid;
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 /// How often the list of processes is gone through. Programs may start others meanwhile.
 const ROUNDS: usize = 4;
+/// How long to wait for memory of which no page leaves this node, and how often to check.
+const STALLED_AFTER: Duration = Duration::from_secs(30);
+const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// A program that has left.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,11 +39,13 @@ impl Balance {
     }
 
     /// Closes this node and sends everybody away. `tell` gets each program that has left. Returns the obstacles of those
-    /// that stay; they run on. Without `mode`, one is chosen for each program.
+    /// that stay; they run on. Without `mode`, one is chosen for each program. If nobody stays, it returns when the memory
+    /// of all programs has left, too.
     pub fn empty(&self, mode: Option<MoveMode>, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
         self.close(true)?;
         let here = || programs(&self.directory.proc, &self.directory.hidden).map_err(nest_failure);
         let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
+        let mut left = Vec::new();
         for _ in 0..ROUNDS {
             let mut found = here()?;
             self.note_wishes(&found).map_err(nest_failure)?;
@@ -65,14 +71,42 @@ impl Balance {
                     Err(obstacles) => drop(stuck.insert(pid, obstacles)),
                 }
             }
-            let left = here()?;
+            left = here()?;
             stuck.retain(|pid, _| left.contains(pid));
             let may_pass = stuck.values().flatten().any(|obstacle| obstacle.is_passing);
             if !may_pass && left.iter().all(|pid| stuck.contains_key(pid)) {
                 break;
             }
         }
-        Ok(stuck.into_values().flatten().collect())
+        if left.is_empty() {
+            return self.wait_for_memory().map(|()| Vec::new());
+        }
+        let obstacles = |pid| stuck.remove(&pid).unwrap_or_else(|| vec![newcomer(pid)]);
+        Ok(left.into_iter().flat_map(obstacles).collect())
+    }
+
+    /// Waits until no program on another node needs a page of this one. That includes programs that left earlier.
+    fn wait_for_memory(&self) -> Result<(), Failure> {
+        let look = || (self.mover.images.status(), self.mover.segments.pages_to_give());
+        let (mut held, mut changed_at) = (look(), Instant::now());
+        while !held.0.is_empty() || !held.1.is_empty() {
+            if changed_at.elapsed() > STALLED_AFTER {
+                let message = format!(
+                    "{} has no programs, but still has memory of some: no page has left for {} s",
+                    self.config.name,
+                    STALLED_AFTER.as_secs()
+                );
+                let hint =
+                    "do not switch it off; `dunlin ps` shows whose memory is elsewhere, and which nodes do not answer";
+                return Err(failure(FailureKind::Other, message, Some(hint)));
+            }
+            std::thread::sleep(CHECK_EVERY);
+            let now = look();
+            if now != held {
+                (held, changed_at) = (now, Instant::now());
+            }
+        }
+        Ok(())
     }
 
     /// Moves a process to the least loaded node that takes it. Returns the report, or the obstacles at the last node.
@@ -102,5 +136,17 @@ impl Balance {
             }
         }
         Ok(Err(obstacles))
+    }
+}
+
+/// The obstacle of a process that no round has tried to move.
+fn newcomer(pid: Pid) -> Obstacle {
+    Obstacle {
+        pid,
+        kind: "process".into(),
+        object: pid.to_string(),
+        why: "it was started while the node was drained".into(),
+        hint: "drain the node again".into(),
+        is_passing: true,
     }
 }

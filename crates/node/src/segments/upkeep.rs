@@ -174,6 +174,16 @@ impl Sharing {
         is_member().then_some(found)
     }
 
+    /// The first runs of the pages here, for each segment that other nodes will take them from when no process here uses it.
+    pub fn pages_to_give(&self) -> Vec<(SegmentId, Vec<Range<u64>>)> {
+        let held = |state: SegmentState| {
+            let runs = self.engine.held(state.id);
+            let stays = || state.is_managed_here && self.users_elsewhere(state.id) == Some(SegmentUsers::Nobody);
+            (!runs.is_empty() && !stays()).then_some((state.id, runs))
+        };
+        self.engine.states().into_iter().filter_map(held).collect()
+    }
+
     /// How the living members use a segment. `None` if a node does not answer.
     pub(super) fn poll(&self, segment: SegmentId) -> Option<BTreeMap<Slot, SegmentUse>> {
         let mut members = BTreeMap::from([(self.here, self.use_of(segment)?)]);

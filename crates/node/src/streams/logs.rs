@@ -139,6 +139,12 @@ impl Logs {
         }
     }
 
+    /// The PID and the owner of the run with this nonce. `None` if it has no log under a PID.
+    pub fn run_of(&self, nonce: u64) -> io::Result<Option<(Pid, u32)>> {
+        let kept = self.all()?.into_iter().find(|kept| kept.nonce == nonce);
+        Ok(kept.and_then(|kept| Some((kept.pid?, kept.uid))))
+    }
+
     fn grow(&self, file: File, nonce: u64, uid: u32) -> io::Result<Log> {
         let log = Log::new(file, uid, self.myself.clone())?;
         lock(&self.growing).insert(nonce, log.growth());

@@ -17,6 +17,7 @@ mod following;
 mod record;
 pub mod requests;
 mod restoring;
+mod revival;
 #[cfg(test)]
 mod tests;
 
@@ -40,6 +41,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
+
+pub use revival::NestMark;
 
 /// What the standard streams of a run are connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,6 +112,9 @@ pub type OpenTerminal = Box<dyn Fn() -> io::Result<OwnedFd> + Send + Sync>;
 /// All runs and relays of a node.
 pub struct Runs {
     own: Slot,
+    mark: NestMark,
+    /// Held while a run of an earlier nest is revived, so that its relays find the same one.
+    reviving: Mutex<()>,
     kept: Shelf<RunRecord>,
     relay_records: Shelf<RelayRecord>,
     /// Makes a new terminal in the nest and returns its master.
@@ -124,6 +130,7 @@ impl Runs {
     /// Makes an empty registry. `dial` connects a stream to its run's origin.
     pub fn new(
         own: Slot,
+        mark: NestMark,
         store: Arc<dyn Store>,
         terminal: OpenTerminal,
         logs: Arc<Logs>,
@@ -133,6 +140,8 @@ impl Runs {
         let (dial, state) = (Box::new(dial), Mutex::default());
         Arc::new_cyclic(|myself| Runs {
             own,
+            mark,
+            reviving: Mutex::default(),
             kept: Shelf::of(store.clone()),
             relay_records: Shelf::of(store),
             terminal,
@@ -169,7 +178,7 @@ impl Runs {
     ) -> Result<Arc<Run>, E> {
         let id = RunId {
             origin: self.own,
-            nonce: random()?,
+            nonce: self.mark.put_on(random()?),
         };
         let log = if wiring == Wiring::Detached {
             Some(self.logs.create(id.nonce, owner.uid, owner.gid)?)

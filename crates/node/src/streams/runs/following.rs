@@ -42,7 +42,7 @@ impl Runs {
     /// origin, the other end of the descriptor is closed.
     pub fn open_remote(&self, stream: StreamRef) -> io::Result<OwnedFd> {
         if stream.run.origin == self.own {
-            let run = self.run(stream.run);
+            let run = self.run_of(stream)?;
             return match run.and_then(|r| r.streams.port(stream.stream)) {
                 Some(port) => port.near(),
                 None => self.open_ended(stream.stream),
@@ -273,7 +273,7 @@ impl Runs {
 
     /// Serves the connection of another node's relay until it ends.
     pub fn serve(&self, from: Slot, open: StreamOpen, mut stream: Channel) -> io::Result<()> {
-        match self.run(open.stream.run) {
+        match self.run_of(open.stream)? {
             Some(run) => run.streams.serve(from, open, stream),
             None => dunlin_proto::frame::write(&mut stream, &dunlin_proto::stream::StreamFrame::Close),
         }

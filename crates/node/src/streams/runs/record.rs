@@ -17,6 +17,9 @@ pub enum Sort {
     Detached,
 }
 
+/// The first process of a run that was revived without a log.
+pub const UNKNOWN_PID: Pid = Pid(0);
+
 /// A run. With it are kept the daemon's ends of `streams`, in that order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRecord {

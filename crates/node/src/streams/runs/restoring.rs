@@ -2,10 +2,12 @@
 //!
 //! The caller of a run was lost with that daemon. So its input ends, and its output goes to a log.
 
-use crate::streams::outbox::Outbox;
-use crate::streams::runs::record::{RelayRecord, RunRecord};
+use crate::streams::origin::Streams;
+use crate::streams::outbox::{Drain, Outbox};
+use crate::streams::runs::record::{RelayRecord, RunRecord, UNKNOWN_PID};
 use crate::streams::runs::{Owner, Run, Runs, gone};
 use dunlin_nest::Entry;
+use dunlin_proto::control::Reply;
 use dunlin_proto::ids::{Pid, RunId};
 use std::io;
 use std::os::fd::AsFd;
@@ -16,6 +18,15 @@ use std::time::Duration;
 
 /// How long the relays on other nodes may take to connect to this daemon.
 const RELAYS_WITHIN: Duration = Duration::from_secs(30);
+
+/// Takes the output of a run whose owner is not known, and who therefore cannot get a log.
+struct Discard;
+
+impl Drain for Discard {
+    fn put(&mut self, _: Reply) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 impl Runs {
     /// Restores all runs and relays. Returns the first processes of the runs. Some of them may have ended meanwhile,
@@ -58,19 +69,32 @@ impl Runs {
             origin: self.own,
             nonce,
         };
-        let log = self.logs.resume(nonce, record.pid, record.uid)?;
-        let outbox = Outbox::start(Box::new(log), || {})?;
-        outbox.release(None);
-        let streams = self.streams(id, outbox);
+        let streams = self.logged_streams(id, &record)?;
         for (stream, fd) in record.streams.iter().zip(fds) {
             streams.adopt(*stream, fd)?;
         }
+        self.take_up(&record, streams).map(drop)
+    }
+
+    /// Makes the streams of a run whose caller is gone, with no pipe or terminal yet.
+    pub(super) fn logged_streams(&self, id: RunId, record: &RunRecord) -> io::Result<Arc<Streams>> {
+        let drain: Box<dyn Drain> = match record.pid {
+            UNKNOWN_PID => Box::new(Discard),
+            pid => Box::new(self.logs.resume(id.nonce, pid, record.uid)?),
+        };
+        let outbox = Outbox::start(drain, || {})?;
+        outbox.release(None);
+        Ok(self.streams(id, outbox))
+    }
+
+    /// Registers a run whose caller is gone.
+    pub(super) fn take_up(&self, record: &RunRecord, streams: Arc<Streams>) -> io::Result<Arc<Run>> {
         let owner = Owner {
             uid: record.uid,
             gid: record.gid,
         };
         let run = Arc::new(Run {
-            id,
+            id: streams.run(),
             pid: Arc::new(OnceLock::from(record.pid)),
             owner,
             sort: record.sort,
@@ -80,14 +104,13 @@ impl Runs {
             recorded: Mutex::new(true),
         });
         run.streams.set_top(record.pid);
-        self.lock().runs.insert(nonce, run.clone());
-        // The caller is gone. End the input only now that the run is registered, so that the nest closes its copy of
-        // the writing end, too.
+        self.lock().runs.insert(run.id.nonce, run.clone());
+        // End the input only now that the run is registered, so that the nest closes its copy of the writing end, too.
         run.streams.end_input();
         if record.ended {
             self.release_later(&run)?;
         }
-        Ok(())
+        Ok(run)
     }
 
     fn restore_relay(&self, entry: Entry<RelayRecord>) -> io::Result<()> {

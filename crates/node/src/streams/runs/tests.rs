@@ -47,9 +47,15 @@ impl Node {
         let proc = NestProc::open(File::open("/").unwrap()).unwrap();
         let node = self.clone();
         let terminal = || terminal::open_master(File::open("/").unwrap());
-        Runs::new(self.slot, self.store(), Box::new(terminal), logs, proc, move |open| {
-            node.dial(open)
-        })
+        Runs::new(
+            self.slot,
+            super::NestMark(1),
+            self.store(),
+            Box::new(terminal),
+            logs,
+            proc,
+            move |open| node.dial(open),
+        )
     }
 
     fn store(&self) -> Arc<Memory> {
