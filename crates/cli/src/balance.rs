@@ -4,6 +4,7 @@ use crate::Target;
 use crate::exit::{self, Outcome};
 use crate::moving::refused;
 use crate::processes::warn_of_silent;
+use crate::text::plain;
 use clap::ValueEnum;
 use dunlin_proto::control::{MoveMode, Reply, Request};
 use dunlin_proto::load::{Balancing, Verdict};
@@ -104,7 +105,7 @@ fn line(verdict: &Verdict, now: Duration) -> String {
     if let Some(pid) = verdict.pid {
         write!(line, ", process {pid}").expect("strings grow");
     }
-    write!(line, ": {}", verdict.text).expect("strings grow");
+    write!(line, ": {}", plain(&verdict.text)).expect("strings grow");
     if verdict.times > 1 {
         write!(line, " ({} times)", verdict.times).expect("strings grow");
     }

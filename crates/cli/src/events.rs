@@ -3,7 +3,8 @@
 use crate::Target;
 use crate::exit::{self, Failed, Outcome, UNREACHABLE};
 use crate::output::{self, Reader};
-use crate::processes::{plain, warn_of_silent};
+use crate::processes::warn_of_silent;
+use crate::text::plain;
 use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::events::{ClusterEvent, Seen};
 use serde::Serialize;

@@ -1,5 +1,6 @@
 //! Exit codes, and the messages of commands that failed. Scripts rely on the codes, which `--help` documents.
 
+use crate::text::{plain, plain_json, plain_lines};
 use dunlin_lab::LabError;
 use dunlin_proto::control::{Failure, FailureKind, Reply};
 use dunlin_proto::ids::Pid;
@@ -101,8 +102,13 @@ impl From<Failure> for Failed {
             FailureKind::Invalid => USAGE,
             FailureKind::Forbidden | FailureKind::MoveFailed | FailureKind::Other => FAILED,
         };
-        let hint = failure.hint.map(|h| format!("\nhint: {h}")).unwrap_or_default();
-        Failed::new(code, failure.message + &hint)
+        let hint = failure
+            .hint
+            .map(|h| format!("\nhint: {}", plain(&h)))
+            .unwrap_or_default();
+        // A message may name a file, and may end in hints of its own.
+        let lines: Vec<String> = failure.message.split("\nhint: ").map(plain).collect();
+        Failed::new(code, lines.join("\nhint: ") + &hint)
     }
 }
 
@@ -116,7 +122,7 @@ pub fn about(pid: Pid, reply: Reply) -> Failed {
     {
         let message = format!(
             "\nhint: {pid} is a program of this machine ({}); only programs started by `dunlin run` can be moved and seen",
-            comm.trim()
+            plain(comm.trim())
         );
         failed.message += &message;
     }
@@ -146,13 +152,13 @@ pub fn finish(outcome: Outcome) -> ExitCode {
 
 /// Writes a message for the user to standard error. Errors are ignored, because nobody may read it.
 pub fn say(message: &str) {
-    let _ = writeln!(io::stderr(), "dunlin: {message}");
+    let _ = writeln!(io::stderr(), "dunlin: {}", plain_lines(message));
 }
 
 /// Writes data to standard output. A closed pipe is no error, because the reader has what it wanted.
 pub fn print(data: &str) -> Outcome {
     let mut out = io::stdout().lock();
-    match out.write_all(data.as_bytes()).and_then(|()| out.flush()) {
+    match out.write_all(plain_lines(data).as_bytes()).and_then(|()| out.flush()) {
         Err(e) if e.kind() != io::ErrorKind::BrokenPipe => {
             Err(Failed::new(FAILED, format!("writing to standard output: {e}")))
         }
@@ -163,12 +169,13 @@ pub fn print(data: &str) -> Outcome {
 /// Writes data to standard output as indented JSON.
 pub fn print_json(data: &impl serde::Serialize) -> Outcome {
     let text = serde_json::to_string_pretty(data).expect("our own types have string keys and finite depth");
-    print(&(text + "\n"))
+    print(&(plain_json(&text) + "\n"))
 }
 
 /// Formats data as one line of JSON.
 pub fn json_line(data: &impl serde::Serialize) -> String {
-    serde_json::to_string(data).expect("our own types have string keys and finite depth") + "\n"
+    let text = serde_json::to_string(data).expect("our own types have string keys and finite depth");
+    plain_json(&text) + "\n"
 }
 
 #[cfg(test)]

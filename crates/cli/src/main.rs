@@ -30,6 +30,7 @@ mod service;
 mod signals;
 mod table;
 mod terminal;
+mod text;
 mod top;
 mod web;
 

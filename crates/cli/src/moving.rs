@@ -3,6 +3,7 @@
 use crate::exit::{self, Failed, Outcome, REFUSED};
 use crate::processes::bytes;
 use crate::progress::ProgressLine;
+use crate::text::plain;
 use crate::{CanMoveArgs, MoveArgs, Target};
 use dunlin_proto::control::{MoveReport, MoveRequest, Obstacle, Reply, Request, Side, Step};
 use dunlin_proto::ids::Pid;
@@ -137,7 +138,7 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
     if obstacles.is_empty() {
         exit::print(&format!("yes: process {pid} can move{what}{place}\n"))?;
         for note in notes {
-            exit::print(&format!("  note: {note}\n"))?;
+            exit::print(&format!("  note: {}\n", plain(&note)))?;
         }
         return Ok(code);
     }
@@ -162,7 +163,8 @@ pub fn refused(what: &str, obstacles: &[Obstacle]) -> Failed {
 fn obstacle_lines(obstacles: &[Obstacle]) -> String {
     let mut text = String::new();
     for o in obstacles {
-        writeln!(text, "process {}: {o}\n  hint: {}", o.pid, o.hint).expect("strings grow");
+        let (what, hint) = (plain(&o.to_string()), plain(&o.hint));
+        writeln!(text, "process {}: {what}\n  hint: {hint}", o.pid).expect("strings grow");
     }
     text
 }

@@ -2,6 +2,7 @@
 
 use crate::exit::{self, Outcome};
 use crate::table::{self, Column};
+use crate::text::plain;
 use crate::{Target, terminal};
 use dunlin_proto::control::{ProcessRow, Reply, Request, SegmentRow};
 use dunlin_proto::ids::Pid;
@@ -208,11 +209,6 @@ pub fn bytes(bytes: u64) -> String {
         value /= 1024.0;
     }
     unreachable!("the last unit takes everything")
-}
-
-/// Replaces control characters in a program's name, which could be commands to the terminal.
-pub fn plain(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
 #[cfg(test)]

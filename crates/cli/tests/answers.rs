@@ -436,3 +436,60 @@ fn version_needs_no_daemon() {
     let output = gone.dunlin(&["version"]);
     assert_eq!(text(&output.stdout), format!("dunlin {}\n", env!("CARGO_PKG_VERSION")));
 }
+
+#[test]
+fn names_that_users_have_chosen_stay_text_in_every_verb() {
+    const NAME: &str = "a\u{1b}[2J\u{9b}\r\nforged\u{202e}\u{2066}z";
+    let fake = Fake::new(|request, client| {
+        let obstacles = vec![Obstacle {
+            object: NAME.into(),
+            why: NAME.into(),
+            hint: NAME.into(),
+            ..obstacle()
+        }];
+        client.say(match request {
+            Request::Move(_) | Request::Drain { .. } => Reply::Refused(obstacles),
+            Request::CanMove { to: Some(_), .. } => verdict(obstacles),
+            Request::CanMove { .. } => Reply::Verdict {
+                obstacles: vec![],
+                notes: vec![NAME.into()],
+            },
+            Request::Ps { .. } => Reply::Processes {
+                rows: vec![ProcessRow {
+                    command: NAME.into(),
+                    ..row(129)
+                }],
+                silent: vec![],
+            },
+            Request::Events { seen } => Reply::Events {
+                events: vec![event("n1", NAME, 1)],
+                seen,
+                has_more: false,
+                silent: vec![],
+            },
+            _ => Reply::Error(Failure {
+                kind: FailureKind::Other,
+                message: NAME.into(),
+                hint: Some(NAME.into()),
+                is_passing: false,
+            }),
+        });
+    });
+    let verbs = ["move 129 n2", "can-move 129 n2", "can-move 129", "ps", "events"];
+    let with_json = verbs.map(|verb| format!("{verb} --json"));
+    let others = ["drain n1", "kill 129", "why 129"];
+    for line in verbs
+        .into_iter()
+        .chain(others)
+        .chain(with_json.iter().map(String::as_str))
+    {
+        let output = fake.dunlin(&Vec::from_iter(line.split(' ')));
+        let said = text(&[output.stdout, output.stderr].concat());
+        let is_text = said.chars().all(|c| c == '\n' || (' '..='~').contains(&c));
+        assert!(
+            is_text && said.contains("forged") && !said.contains("\nforged"),
+            "{line}: {said:?}"
+        );
+    }
+    assert_eq!(parsed(&fake.dunlin(&["ps", "--json"]).stdout)[0]["command"], NAME);
+}

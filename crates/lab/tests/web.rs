@@ -23,7 +23,7 @@ fn programs_are_moved_in_a_browser() {
     let workshop = Workshop::new("web");
     let (traveller, _run) = Agent::start(&lab, &workshop, "traveller");
     let mut spec = agent_spec(&workshop, "sitter");
-    spec.argv.push("<b>bold</b>".into());
+    spec.argv.push("<b>bold</b>\u{202e}".into());
     let sits = lab.node("n1").run_as(spec);
     let mut sitter = Agent::attach(&workshop, "sitter", sits.pid);
     let watched = sitter.ask("ctypes.CDLL(None).inotify_add_watch(ctypes.CDLL(None).inotify_init(), b'/tmp', 2)");

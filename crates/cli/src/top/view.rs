@@ -3,7 +3,8 @@
 use super::app::{App, Following, HISTORY, Order, Pane};
 use super::dialog::{Choice, Dialog, SIGNALS};
 use crate::nodes::whole_cpus;
-use crate::processes::{bytes, cpus, plain, shared_over_nodes};
+use crate::processes::{bytes, cpus, shared_over_nodes};
+use crate::text::{is_active, plain};
 use dunlin_proto::control::{MovePhase, ProcessRow};
 use dunlin_proto::load::{Balancing, NodeRow};
 use ratatui::Frame;
@@ -19,6 +20,17 @@ const SEGMENT_LINES: usize = 4;
 
 /// Draws everything, and notes in the state where the lists are.
 pub fn draw(app: &mut App, frame: &mut Frame<'_>) {
+    draw_parts(app, frame);
+    // A character without width shares the cell of the one before it.
+    for cell in &mut frame.buffer_mut().content {
+        if cell.symbol().contains(is_active) {
+            let rest = cell.symbol().replace(is_active, "");
+            cell.set_symbol(if rest.is_empty() { "?" } else { &rest });
+        }
+    }
+}
+
+fn draw_parts(app: &mut App, frame: &mut Frame<'_>) {
     let mut moves = moves(app);
     moves.extend(
         shared_over_nodes(&app.processes)
@@ -393,6 +405,14 @@ mod tests {
         let buffer = terminal.backend().buffer().clone();
         let row = |y: u16| (0..80).map(|x| buffer[(x, y)].symbol().to_owned()).collect::<String>();
         (0..24).map(|y| row(y).trim_end().to_owned()).collect()
+    }
+
+    #[test]
+    fn a_message_cannot_command_the_terminal() {
+        let mut app = app();
+        app.learn(News::Said("file a\u{1b}[2J\u{9b}b\u{202e}c".into()));
+        let shown = screen(&mut app).concat();
+        assert!(shown.contains("file a") && !shown.contains(is_active), "{shown:?}");
     }
 
     fn press(app: &mut App, code: KeyCode) -> Vec<Task> {

@@ -6,6 +6,7 @@ use super::metrics;
 use super::token::Token;
 use crate::cluster::{self, Cluster};
 use crate::exit::{self, Failed, NOT_THERE, REFUSED, UNREACHABLE, USAGE};
+use crate::text::plain_lines;
 use crate::{Target, moving, nodes, processes};
 use axum::extract::{Query, Request as HttpRequest, State};
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
@@ -54,8 +55,22 @@ impl IntoResponse for Refusal {
             UNREACHABLE => StatusCode::BAD_GATEWAY,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        (status, Json(json!({ "error": self.0.message }))).into_response()
+        (status, shown(json!({ "error": self.0.message }))).into_response()
     }
+}
+
+/// An answer for the page. No text in it can turn the page's words around.
+fn shown(mut answer: Value) -> Json<Value> {
+    let mut rest = vec![&mut answer];
+    while let Some(value) = rest.pop() {
+        match value {
+            Value::String(text) => *text = plain_lines(text),
+            Value::Array(items) => rest.extend(items),
+            Value::Object(fields) => rest.extend(fields.values_mut()),
+            Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+    }
+    Json(answer)
 }
 
 /// All routes. Those for data need the token.
@@ -145,7 +160,7 @@ impl Shared {
 
 async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refusal> {
     let cluster = shared.look().await?;
-    Ok(Json(json!({
+    Ok(shown(json!({
         "nodes": cluster.nodes.iter().map(nodes::json_row).collect::<Vec<_>>(),
         "processes": cluster.processes.iter().map(processes::json_row).collect::<Vec<_>>(),
         "silent": cluster.silent,
@@ -200,7 +215,7 @@ async fn verdicts(State(shared): State<Arc<Shared>>, Query(lifted): Query<Lifted
             .map(|to| (to.clone(), judge(to)))
             .collect::<serde_json::Map<_, _>>())
     });
-    Ok(Json(Value::Object(verdicts.await?)))
+    Ok(shown(Value::Object(verdicts.await?)))
 }
 
 #[derive(Debug, Deserialize)]
@@ -234,7 +249,7 @@ async fn start_move(State(shared): State<Arc<Shared>>, Query(dropped): Query<Dro
             other => Err(exit::about(pid, other)),
         },
     );
-    Ok(Json(moved.await?))
+    Ok(shown(moved.await?))
 }
 
 #[derive(Debug, Deserialize)]
@@ -262,5 +277,5 @@ async fn drain(State(shared): State<Arc<Shared>>, Query(drained): Query<Drained>
             other => Err(exit::unexpected(other)),
         }
     });
-    Ok(Json(done.await?))
+    Ok(shown(done.await?))
 }

@@ -109,10 +109,10 @@ try:
     tap(find('#choices button[data-to="n1"]'))
     until("it runs on n1", lambda: card(traveller, "n1"))
 
-    # The filter, and what a name does that looks like a tag.
+    # The filter, and what a name does that looks like a tag and ends in U+202E.
     find("#filter").send_keys("<b>bold</b>")
     until("one card is left", lambda: len(browser.find_elements(By.CSS_SELECTOR, ".card[data-pid]")) == 1)
-    assert "<b>bold</b>" in card(sitter).text
+    assert "<b>bold</b>?" in card(sitter).text
 finally:
     browser.quit()
 print("done")
