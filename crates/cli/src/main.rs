@@ -76,6 +76,8 @@ enum Command {
     /// Run a program on a node
     Run(run::RunArgs),
     /// List the processes of the whole cluster
+    ///
+    /// Root sees all, and other users their own.
     Ps {
         /// As JSON: an array of {pid, ppid, home, node, state, threads, cpu {used, wanted, waiting}, rss_bytes,
         /// pages_elsewhere {node: count}, lost_ports {port: node}, segments [{id, name, bytes, traffic}], moves, user, name,

@@ -234,6 +234,7 @@ mod tests {
             segments: Vec::new(),
             moves: 3,
             user: "root".into(),
+            uid: Some(0),
             name: None,
             command: command.into(),
         }

@@ -37,6 +37,7 @@ fn row(pid: i32) -> ProcessRow {
         }],
         moves: 1,
         user: "root".into(),
+        uid: Some(0),
         name: None,
         command: "sleep 9".into(),
     }

@@ -171,3 +171,32 @@ fn a_log_has_all_that_was_written_before_it_is_read() {
         assert_eq!(lab.node("n1").logs(program.pid).len(), 5 + (1 << 20), "on {node}");
     }
 }
+
+#[test]
+fn a_user_sees_only_his_own_programs_on_every_node() {
+    let lab = Lab::up("run-users", &Options::default());
+    let as_user = |words: &[&str]| {
+        let mut command = Command::new("setpriv");
+        command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]);
+        command.arg(dunlin_lab::harness::binary_under_test());
+        command.args(["--lab", lab.name(), "--node", "n1"]).args(words);
+        let output = command.current_dir("/").output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        text(&output.stdout)
+    };
+    for node in ["n1", "n2"] {
+        lab.node(node).run_detached(&["sleep", "1000.1"]);
+        as_user(&["run", "-d", "--on", node, "--", "sleep", "1000.2"]);
+    }
+    lab.until("root sees all four", |rows| {
+        rows.iter().filter(|row| row.command.starts_with("sleep")).count() == 4
+    });
+    for words in [&["ps"][..], &["ps", "--json"]] {
+        let seen = as_user(words);
+        assert_eq!(
+            (seen.matches("sleep").count(), seen.matches("sleep 1000.2").count()),
+            (2, 2),
+            "{seen}"
+        );
+    }
+}

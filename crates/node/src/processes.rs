@@ -14,6 +14,7 @@ use crate::surrogates::registry::{Hidden, Residents};
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::control::SegmentRow;
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid};
+use dunlin_proto::peer::Caller;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace;
 use load::Meter;
@@ -343,11 +344,23 @@ pub fn rows(
                 .get(&status.uid)
                 .cloned()
                 .unwrap_or_else(|| status.uid.to_string()),
+            uid: Some(status.uid),
             command,
         });
     }
     rows.sort_by_key(|row| row.pid);
     Ok(rows)
+}
+
+/// The rows that a caller may see: all for root, and their own for other users.
+pub fn seen_by(caller: Caller, mut rows: Vec<ProcessRow>) -> Vec<ProcessRow> {
+    if !caller.privileged {
+        let name = user_names()
+            .remove(&caller.uid)
+            .unwrap_or_else(|| caller.uid.to_string());
+        rows.retain(|row| row.uid.map_or(row.user == name, |uid| uid == caller.uid));
+    }
+    rows
 }
 
 /// The user names from this node's `/etc/passwd`. Without that file, users are shown by number.

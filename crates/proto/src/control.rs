@@ -26,7 +26,7 @@ pub enum Request {
     /// only `Started`. Background processes that the program left may go on writing. Their output follows, then `Done`
     /// when no process has the streams open.
     Run(RunSpec),
-    /// Lists the processes of the cluster. The answer is `Processes`.
+    /// Lists the processes of the cluster: all for root, else those of the caller. The answer is `Processes`.
     Ps {
         /// List only the processes of this node.
         local: bool,
@@ -488,6 +488,9 @@ pub struct ProcessRow {
     pub moves: u32,
     /// The name of the real user, or the number if the node knows no name.
     pub user: String,
+    /// The real user ID. `None` from a node of protocol 7.
+    #[serde(default)]
+    pub uid: Option<u32>,
     /// The command line, with spaces between the arguments.
     pub command: String,
     /// The name that its user has given it.

@@ -383,6 +383,7 @@ mod tests {
             segments: Default::default(),
             moves: 0,
             user: "root".into(),
+            uid: Some(0),
             name: None,
             command: format!("program{pid}"),
         }

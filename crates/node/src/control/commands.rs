@@ -14,6 +14,7 @@ use crate::network::edge::paths;
 use crate::node::Node;
 use crate::peers::{self, Services};
 use crate::processes::exits::Seen;
+use crate::processes::seen_by;
 use crate::signals::{self, Sent};
 use dunlin_cluster::views::voters;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Reply, Request};
@@ -46,12 +47,18 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         Request::Ps { local: true, load } => node
             .directory
             .local_rows(*load)
-            .map(|rows| Reply::Processes { rows, silent: vec![] })
+            .map(|rows| Reply::Processes {
+                rows: seen_by(caller, rows),
+                silent: vec![],
+            })
             .map_err(nest_failure),
         Request::Ps { local: false, load } => node
             .directory
             .all_rows(*load)
-            .map(|(rows, silent)| Reply::Processes { rows, silent })
+            .map(|(rows, silent)| Reply::Processes {
+                rows: seen_by(caller, rows),
+                silent,
+            })
             .map_err(nest_failure),
         Request::Nodes => node
             .balance

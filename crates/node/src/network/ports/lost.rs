@@ -79,6 +79,14 @@ impl Ports {
             if before.is_none() && !is_known {
                 match self.peers.ask(holder, &GetOwner { port }) {
                     Ok(Some(by)) if !owners.iter().any(|(its, owner)| *its == port && owner.pid == by.pid) => {
+                        // The user of the deaf program reads this event, and must not learn what others run.
+                        let by = match by.uid == program.uid {
+                            true => by,
+                            false => Program {
+                                name: String::new(),
+                                ..by
+                            },
+                        };
                         self.events.record(&What::Deaf {
                             program,
                             port: name,
