@@ -1,10 +1,10 @@
 //! `dunlin balance`, `dunlin why` and `dunlin drain`.
 
-use crate::Target;
 use crate::exit::{self, Outcome};
 use crate::moving::refused;
 use crate::processes::warn_of_silent;
 use crate::text::plain;
+use crate::{Target, own_files};
 use clap::ValueEnum;
 use dunlin_proto::control::{MoveMode, Reply, Request};
 use dunlin_proto::load::{Balancing, Verdict};
@@ -119,16 +119,22 @@ pub fn drain(node: &str, undo: bool, mode: Option<MoveMode>, target: &Target) ->
         undo,
         mode,
     };
+    let mut has_warned = false;
     let last = target.follow(&request, |reply| match reply {
         Reply::Left {
             pid,
             to,
             remaining,
             mode,
-        } => exit::print(&format!(
-            "process {pid} runs on {to} now ({mode}); {remaining} left on {node}\n"
-        ))
-        .map(drop),
+        } => {
+            if !std::mem::replace(&mut has_warned, true) {
+                own_files::warn(target);
+            }
+            exit::print(&format!(
+                "process {pid} runs on {to} now ({mode}); {remaining} left on {node}\n"
+            ))
+            .map(drop)
+        }
         other => Err(exit::unexpected(other)),
     })?;
     match last {

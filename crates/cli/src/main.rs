@@ -20,6 +20,7 @@ mod mode;
 mod moving;
 mod nodes;
 mod output;
+mod own_files;
 mod processes;
 mod progress;
 mod relay;

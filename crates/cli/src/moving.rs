@@ -4,7 +4,7 @@ use crate::exit::{self, Failed, Outcome, REFUSED};
 use crate::processes::bytes;
 use crate::progress::ProgressLine;
 use crate::text::plain;
-use crate::{CanMoveArgs, MoveArgs, Target};
+use crate::{CanMoveArgs, MoveArgs, Target, own_files};
 use dunlin_proto::control::{MoveReport, MoveRequest, Obstacle, Reply, Request, Side, Step};
 use dunlin_proto::ids::Pid;
 use serde::Serialize;
@@ -90,7 +90,10 @@ pub fn main(args: MoveArgs, target: &Target) -> Outcome {
     });
     drop(line);
     match reply? {
-        Reply::Moved(reports) => moved(&reports, &args),
+        Reply::Moved(reports) => {
+            own_files::warn(target);
+            moved(&reports, &args)
+        }
         Reply::Refused(obstacles) => {
             if args.json {
                 exit::print_json(&json_verdict(pid, Some(&args.to), &obstacles))?;

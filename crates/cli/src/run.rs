@@ -6,7 +6,7 @@ use crate::background;
 use crate::connect::lost;
 use crate::exit::{self, FAILED, Failed, OWN_FAILURE, Outcome, USAGE};
 use crate::relay::{Input, Relay};
-use crate::{Target, output, terminal};
+use crate::{Target, output, own_files, terminal};
 use clap::Args;
 use dunlin_lab::control::Connection;
 use dunlin_proto::control::{ExitStatus, Labels, Placement, Reply, Request, RunSpec};
@@ -45,7 +45,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "K=V")]
     env: Vec<OsString>,
     /// Start it on this node, on the least loaded of several, or on the `best` of all [default: the node that is asked; with
-    /// -d, `best` if the cluster balances itself]
+    /// -d, `best` if the cluster balances itself and the directory is shared]
     #[arg(long, value_name = "NODE,…", value_delimiter = ',')]
     on: Vec<String>,
     /// Give it a name, which commands take in place of its PID
@@ -112,6 +112,9 @@ pub fn logs(pid: Pid, follow: bool, target: &Target) -> Outcome {
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
     let detach = args.detach;
     let spec = spec(args, target.names_daemon())?;
+    if let Placement::Best(nodes) = &spec.placement {
+        own_files::warn_unless(target, |asked| *nodes == [asked]);
+    }
     // If the terminal is not ours, the program still gets one, but no input from us.
     let input = match (&spec.tty, terminal::is_ours()) {
         (None, _) => Input::Stream,

@@ -1,8 +1,9 @@
 //! Labs in which each node has its own root file system, like separate machines.
 
+use crate::support::{Workshop, spec_in};
 use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A directory of the machine, which is removed when this is dropped.
 struct Shared(PathBuf);
@@ -57,4 +58,41 @@ fn a_program_moves_between_equal_installations() {
     lab.move_process(program.pid, "n2");
     let said = program.stdout().len();
     program.until_stdout("more", |stdout| stdout.len() > said);
+}
+
+#[test]
+fn programs_leave_their_files_only_by_command_and_with_a_warning() {
+    let workshop = Workshop::new("own-balance");
+    let shared = workshop.subdir("shared");
+    let options = Options {
+        nodes: 2,
+        cpu_percent: Some(20),
+        files: Files::Own(vec![shared.clone()]),
+        ..Options::default()
+    };
+    let lab = Lab::up("own-balance", &options);
+    let start = |dir: &Path| {
+        lab.node("n1")
+            .run_detached_as(spec_in(dir, &["sh", "-c", "while :; do :; done"]))
+    };
+    let (bound, free) = ([start(Path::new("/usr")), start(Path::new("/usr"))], start(&shared));
+    lab.dunlin(&["balance", "on"]);
+    lab.until("one has left", |rows| rows.iter().any(|row| row.node == "n2"));
+    for row in lab.ps() {
+        assert_eq!(row.node == "n2", row.pid == free, "{row:?}");
+    }
+    let why = lab.dunlin(&["why", &bound[0].to_string()]).stdout;
+    assert!(String::from_utf8_lossy(&why).contains("it works in /usr, which the nodes do not share"));
+    lab.dunlin(&["balance", "off"]);
+
+    let warns = |line: &str| {
+        let output = lab.dunlin(&Vec::from_iter(["--node", "n1"].into_iter().chain(line.split(' '))));
+        assert!(output.status.success(), "{line}: {output:?}");
+        let said = String::from_utf8_lossy(&output.stderr);
+        said.contains("each node has files of its own") && said.contains(shared.to_str().unwrap())
+    };
+    assert!(!warns("run --cwd / --on n1 true"));
+    assert!(warns("run --cwd / --on n2 true"));
+    assert!(warns(&format!("move {} n2", bound[0])));
+    assert!(warns("drain n1"));
 }

@@ -35,6 +35,7 @@ mod relatives;
 mod requests;
 mod run_streams;
 mod shared_memory;
+mod shared_paths;
 mod source;
 mod transfer;
 mod upkeep;

@@ -22,10 +22,13 @@ use parse::{Stat, Status};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -135,6 +138,12 @@ impl NestProc {
         };
         let entries = Dir::read_from(&dir)?;
         Ok(entries.filter_map(|entry| inode(entry.map_err(Into::into))).collect())
+    }
+
+    /// The working directory of a process. `None` if it has ended.
+    pub fn directory(&self, pid: Pid) -> Option<PathBuf> {
+        let link = rustix::fs::readlinkat(&self.0, format!("{pid}/cwd"), Vec::new()).ok()?;
+        Some(OsString::from_vec(link.into_bytes()).into())
     }
 
     /// The real and the saved user ID of a process. `None` if there is no such process.

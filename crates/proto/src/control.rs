@@ -40,6 +40,8 @@ pub enum Request {
     Voting,
     /// Asks which nodes could not be called dead yet. The answer is `Unwatched`.
     Unwatched,
+    /// Asks which directories the nodes share. The answer is `Shared`.
+    Shared,
     /// Asks how packets travel between the nests. The answer is `Paths`.
     Paths,
     /// Gives the cluster an outside address, or takes it away. Only root may do that. The answer is `Gateway` without rows,
@@ -154,7 +156,7 @@ pub enum Placement {
     /// On the node that is asked.
     #[default]
     Here,
-    /// On the least loaded node if the cluster balances itself, else on the node that is asked.
+    /// On the least loaded node if the cluster balances itself and the directory is shared, else on the node that is asked.
     Automatic,
     /// On the least loaded of these nodes, by their names; of all nodes if there are none.
     Best(Vec<String>),
@@ -284,6 +286,13 @@ pub enum Reply {
     },
     /// The names of the nodes whose death would not be noticed, because no voter has got their beats yet.
     Unwatched(Vec<String>),
+    /// The directories that the nodes share.
+    Shared {
+        /// The name of the node that answers.
+        node: String,
+        /// Their paths. With `/` among them, no node has files of its own.
+        directories: Vec<String>,
+    },
     /// The paths between the nests that have been probed, in each direction.
     Paths(Vec<PathRow>),
     /// The state of a move that goes on.
@@ -348,6 +357,7 @@ impl Reply {
             | Reply::Nodes { .. }
             | Reply::Voting { .. }
             | Reply::Unwatched(_)
+            | Reply::Shared { .. }
             | Reply::Paths(_)
             | Reply::Balancing { .. }
             | Reply::Verdicts(_)

@@ -142,7 +142,8 @@ impl Balance {
         std::iter::successors(Some(pid), parent).take(MAX_DEPTH)
     }
 
-    /// The programs that could leave, each with its whole unit. With `by_memory`, also those that need no CPU.
+    /// The programs that could leave, each with its whole unit. With `by_memory`, also those that need no CPU. A unit
+    /// stays if a member works in a directory of this node's own, because it would find other files there after a move.
     pub(super) fn programs(&self, by_memory: bool) -> io::Result<Vec<Program>> {
         lock(&self.units)
             .refused
@@ -191,14 +192,24 @@ impl Balance {
                 .any(|above| roots.get(&above) == Some(&true))
         };
         let separate = roots.iter().filter(|(root, _)| !in_tree(**root));
-        let described = separate.map(|(root, is_tree)| {
+        let shared = self.mover.shared_paths();
+        let described = separate.filter_map(|(root, is_tree)| {
             let is_member = |pid: &Pid| pid == root || *is_tree && ancestors(&lives, *pid).any(|above| above == *root);
+            let mut workplaces = lives
+                .keys()
+                .filter(|pid| is_member(pid))
+                .filter_map(|pid| directory.proc.directory(*pid));
+            if let Some(own) = workplaces.find(|path| !shared.contains(path)) {
+                let why = format!("it works in {}, which the nodes do not share", own.display());
+                self.verdicts.add(Some(*root), "stays", &why);
+                return None;
+            }
             let members: Vec<(&Life, CpuLoad)> = lives
                 .iter()
                 .filter(|(pid, _)| is_member(pid))
                 .map(|(pid, life)| (life, load(pid)))
                 .collect();
-            self.describe(*root, &members)
+            Some(self.describe(*root, &members))
         });
         Ok(described.collect())
     }

@@ -67,6 +67,10 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             .map_err(nest_failure),
         Request::Voting => Ok(voting(node)),
         Request::Unwatched => Ok(Reply::Unwatched(node.admission.unwatched())),
+        Request::Shared => Ok(Reply::Shared {
+            node: node.config.name.clone(),
+            directories: node.mover.shared_paths().all(),
+        }),
         Request::Paths => Ok(Reply::Paths(paths::all(&node.edge, &node.directory.peers))),
         Request::SetOutside(wanted) => gateway::set(node, caller, wanted),
         Request::Status => node.status(true).map(Reply::Status).map_err(nest_failure),
@@ -106,6 +110,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         | Request::Nodes
         | Request::Voting
         | Request::Unwatched
+        | Request::Shared
         | Request::Paths
         | Request::SetOutside(_)
         | Request::Events { .. }

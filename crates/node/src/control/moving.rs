@@ -7,7 +7,6 @@ use dunlin_proto::control::{Failure, FailureKind, MoveRequest, Reply};
 use dunlin_proto::ids::{Pid, Slot};
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
 
 /// Sends the caller of a command a reply that is not the last one. After an error nobody listens any more.
 pub type Tell<'a> = &'a mut dyn FnMut(Reply) -> io::Result<()>;
@@ -41,33 +40,16 @@ pub fn can_move(node: &Node, pid: Pid, to: Option<Slot>, tree: bool) -> Result<R
     let obstacles = examined.map_err(|e| not_begun(pid, &e))??;
     Ok(Reply::Verdict {
         obstacles,
-        notes: names_elsewhere(&node.config.shared, &node.mover.nfs_mount_points())
+        notes: node
+            .mover
+            .shared_paths()
+            .note()
             .into_iter()
             .chain(to.into_iter().flat_map(|to| node.mover.unshared_notes(to)))
             .chain(node.mover.sharing_notes(pid, to, tree))
             .chain(notes.into_iter().map(String::from))
             .collect(),
     })
-}
-
-/// A note that file names mean other files after a move. `None` if the nodes share all files.
-fn names_elsewhere(shared: &[PathBuf], nfs: &[PathBuf]) -> Option<String> {
-    let list = |paths: &mut dyn Iterator<Item = &PathBuf>| {
-        let names: Vec<_> = paths.map(|path| path.display().to_string()).collect();
-        names.join(", ")
-    };
-    let mut note = String::from("a file that it opens by name after a move is that of the node where it runs then");
-    let nfs = list(&mut nfs.iter().filter(|point| !shared.contains(point)));
-    match shared {
-        [] if nfs.is_empty() => note += ": no directory is shared between the nodes",
-        [] => {}
-        shared if shared.iter().any(|path| path.as_os_str() == "/") => return None,
-        shared => note += &format!("; the same on every node: {}", list(&mut shared.iter())),
-    }
-    if !nfs.is_empty() {
-        note += &format!("; the same on every node that has the same NFS mount: {nfs}");
-    }
-    Some(note)
 }
 
 fn not_begun(pid: Pid, error: &io::Error) -> Failure {

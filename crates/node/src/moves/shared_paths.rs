@@ -1,0 +1,58 @@
+//! Tells which paths mean the same file on every node, by the configuration and the mounts of this one. No file server
+//! is asked.
+
+use crate::moves::Mover;
+use std::path::{Path, PathBuf};
+
+/// The directories that the nodes share.
+#[derive(Debug)]
+pub struct SharedPaths {
+    /// What `shared` names.
+    listed: Vec<PathBuf>,
+    /// The other mount points of NFS.
+    nfs: Vec<PathBuf>,
+}
+
+impl Mover {
+    /// The directories that the nodes share, as this node sees them.
+    pub fn shared_paths(&self) -> SharedPaths {
+        let (listed, mut nfs) = (self.config.shared.clone(), self.nfs_mount_points());
+        nfs.retain(|point| !listed.contains(point));
+        SharedPaths { listed, nfs }
+    }
+}
+
+impl SharedPaths {
+    /// Whether an absolute path without links is below a shared directory.
+    pub fn contains(&self, path: &Path) -> bool {
+        self.listed.iter().chain(&self.nfs).any(|top| path.starts_with(top))
+    }
+
+    /// A note that file names mean other files on another node. `None` if the nodes share all files.
+    pub fn note(&self) -> Option<String> {
+        if self.contains(Path::new("/")) {
+            return None;
+        }
+        let list = |paths: &[PathBuf]| Vec::from_iter(paths.iter().map(|path| path.to_string_lossy())).join(", ");
+        let mut note = String::from("a file that it opens by name after a move is that of the node where it runs then");
+        if !self.listed.is_empty() {
+            note += &format!("; the same on every node: {}", list(&self.listed));
+        }
+        if !self.nfs.is_empty() {
+            note += &format!(
+                "; the same on every node that has the same NFS mount: {}",
+                list(&self.nfs)
+            );
+        }
+        if self.listed.is_empty() && self.nfs.is_empty() {
+            note += ": no directory is shared between the nodes";
+        }
+        Some(note)
+    }
+
+    /// All shared directories.
+    pub fn all(&self) -> Vec<String> {
+        let paths = self.listed.iter().chain(&self.nfs);
+        paths.map(|path| path.display().to_string()).collect()
+    }
+}
