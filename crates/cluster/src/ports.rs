@@ -101,6 +101,19 @@ impl Arbiter {
         gone.into_iter().for_each(|port| self.drop_port(port));
     }
 
+    /// Takes a node's word that at `seen_at` these ports were not bound there, and no call that claimed them was under way.
+    pub fn closed(&mut self, node: Slot, ports: &[Endpoint], seen_at: Instant) {
+        for port in ports {
+            if self
+                .held
+                .get(port)
+                .is_some_and(|held| held.node == node && held.since <= seen_at)
+            {
+                self.drop_port(*port);
+            }
+        }
+    }
+
     /// Frees everything that a node held, because the node is gone.
     pub fn lost(&mut self, node: Slot) {
         self.contested.values_mut().for_each(|reports| {

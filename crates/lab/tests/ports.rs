@@ -94,6 +94,13 @@ fn a_port_is_bound_on_one_node_until_it_is_closed() {
     assert_eq!(scene.steered(PORT), ["n2"]);
     two.ask("s.close()");
     scene.until_not_steered(PORT);
+    // No report shows a port that is closed at once. A stopped thread is certainly not in bind(2) any more.
+    one.ask("t = socket.socket(); t.bind(('', 7001)); t.close()");
+    scene.lab.kill(one.pid, Signal::STOP.as_raw());
+    scene
+        .lab
+        .until("it stops", |rows| rows.iter().any(|row| row.state == 'T'));
+    assert_eq!(listen(&mut two, 7001), "None");
 }
 
 #[test]

@@ -121,3 +121,19 @@ fn a_lost_node_holds_nothing() {
     arbiter.lost(ONE);
     assert_eq!(arbiter.claim(TWO, &[http()], now), Verdict::Granted);
 }
+
+#[test]
+fn a_claim_ends_when_its_call_is_over_and_the_port_is_closed() {
+    let (mut arbiter, now) = (Arbiter::default(), Instant::now());
+    let later = now + Duration::from_millis(1);
+    arbiter.claim(ONE, &[http()], later);
+    arbiter.closed(ONE, &[http()], now);
+    arbiter.closed(TWO, &[http()], later);
+    assert_eq!(
+        arbiter.holder(&http()),
+        Some(ONE),
+        "neither says anything of this claim"
+    );
+    arbiter.closed(ONE, &[http()], later);
+    assert_eq!(arbiter.claim(TWO, &[http()], later), Verdict::Granted);
+}

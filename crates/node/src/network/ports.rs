@@ -10,6 +10,7 @@
 
 pub mod bound;
 mod claim;
+mod closed;
 mod lost;
 pub mod notified;
 
@@ -19,6 +20,7 @@ use crate::failure::{failure, nest_failure};
 use crate::network::edge::Edge;
 use crate::peers::{Peers, Request, Services};
 use crate::processes::{LostPorts, NestProc};
+use closed::{Claimants, GetClosed};
 use dunlin_cluster::ports::{Arbiter, CLAIM_STANDS, MAX_PORTS, Verdict};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::endpoint::Endpoint;
@@ -92,6 +94,7 @@ pub struct Ports {
     proc: NestProc,
     /// The programs here that have lost ports to other nodes.
     lost_ports: Arc<LostPorts>,
+    claimants: Claimants,
     look_now: SyncSender<()>,
     /// The arbiter did not answer a claim, and has accepted no report since. Until it does, claims do not wait for it.
     is_away: AtomicBool,
@@ -127,6 +130,7 @@ impl Ports {
             events,
             proc,
             lost_ports,
+            claimants: Claimants::default(),
             look_now,
             is_away: AtomicBool::new(false),
             is_gathering: AtomicBool::new(false),
@@ -223,6 +227,7 @@ impl Ports {
                 )
             })
         });
+        services.add(self, |this, _, GetClosed { ports }| Ok(this.closed(ports)));
         services.add(self, |this, _, GetOwner { port }| {
             let owners = this.owners(&[port]).map_err(nest_failure)?;
             Ok(owners.into_iter().next().map(|(_, program)| program))
@@ -251,10 +256,15 @@ impl Ports {
         }
         let claim = || self.decide(|arbiter| arbiter.claim(from, ports, Instant::now()));
         let mut verdict = claim();
-        if let Some(Verdict::Taken(_)) = verdict {
+        if let Some(Verdict::Taken(holder)) = verdict {
             // The holder may have closed the port since its last report. Or the port has moved to a node that has not
             // reported yet.
-            self.ask_all();
+            let (asked_at, question) = (Instant::now(), GetClosed { ports: ports.to_vec() });
+            let closed = thread::scope(|scope| {
+                scope.spawn(|| self.ask_all());
+                self.peers.ask_within(holder, &question, ASK_WITHIN).unwrap_or_default()
+            });
+            self.decide(|arbiter| arbiter.closed(holder, &closed, asked_at));
             verdict = claim();
         }
         verdict

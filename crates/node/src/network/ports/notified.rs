@@ -28,10 +28,13 @@ const ADDRESS_BYTES: [usize; 2] = [16, 28];
 pub fn handler(ports: Arc<Ports>) -> Handler {
     let take = move |call: Call| {
         let ports = ports.clone();
-        call.answer_by(Response::Continue, move |call| {
-            let response = decide(&ports, call);
+        // If the caller cannot be read, it was killed.
+        let Ok(sender) = call.sender() else { return };
+        call.pass_on(sender.who.uid, Response::Continue, move |call| {
+            let (tid, id, response) = (call.tid(), call.id(), decide(&ports, &call));
+            call.answer(response);
+            ports.claimants.answered(tid, id);
             ports.look_soon();
-            response
         });
     };
     Handler {
@@ -51,6 +54,7 @@ fn decide(ports: &Ports, call: &Call) -> Response {
             return Response::Continue;
         }
     };
+    ports.claimants.begin(tid, call.id(), &wanted.ports);
     match ports.claim(&wanted.ports, wanted.open) {
         Ok(()) => Response::Continue,
         Err(Taken(holder)) => {
