@@ -258,9 +258,16 @@ impl Filter {
             };
             p.place(Label::Control(kind));
             p.load(ARG0_LOW);
+            p.jump_if(JUMP_GE, 0x8000_0000, Label::AllowId);
+            // These two commands ignore the first argument, so programs may pass an id there.
+            p.load(ARG0_LOW + 8 * control.command_at as u32);
+            for command in [control.stat + 1, libc::IPC_INFO] {
+                p.jump_if(JUMP_EQ, command as u32, Label::Notify);
+            }
+            p.load(ARG0_LOW);
             p.jump_if(JUMP_GE, ipc::FIRST_CLUSTER_ID, by_id);
             p.load(ARG0_LOW + 8 * control.command_at as u32);
-            for command in (control.stat..control.stat + 3).chain([libc::IPC_INFO]) {
+            for command in [control.stat, control.stat + 2] {
                 p.jump_if(JUMP_EQ, command as u32, Label::Notify);
             }
             p.ret(RET_ALLOW);

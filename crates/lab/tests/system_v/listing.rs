@@ -32,6 +32,25 @@ fn ipcs_lists_each_object_of_the_cluster_once() {
     ] {
         assert!(usage.contains(line), "{line}: {usage}");
     }
+    // The commands that return the highest index ignore the id, and a listing shows the caller's latest changes.
+    for agent in [&mut *first, &mut *second] {
+        is(
+            agent,
+            "info = ctypes.create_string_buffer(200); MSG_STAT, MSG_INFO, IPC_INFO = 11, 12, 3",
+            "done",
+        );
+        is(agent, "msgctl(q, MSG_INFO, info), msgctl(q, IPC_INFO, info)", "(3, 3)");
+        is(
+            agent,
+            "at = queue_ids().index(q); count = lambda: msgctl(at, MSG_STAT, info) and info.raw[80]",
+            "done",
+        );
+        is(
+            agent,
+            "count(), send(q, 'x'), count(), receive(q), count()",
+            "(0, 0, 1, 'x', 0)",
+        );
+    }
     // An object keeps its index when another one is removed.
     is(
         second,

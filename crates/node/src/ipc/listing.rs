@@ -2,6 +2,7 @@
 //!
 //! A program asks for the highest index, and then for the object at each index. The indexes of the kernels overlap, so
 //! this node has a table of its own. An object keeps its place there, because another program may be walking the table.
+//! The status at an index is read when it is asked for, so a program sees its own changes.
 
 use super::attachments::Attachments;
 use super::requests::ListObjects;
@@ -11,6 +12,7 @@ use crate::directory::Directory;
 use crate::failure::nest_failure;
 use crate::peers::{LOOK_WITHIN, PeerError, Services};
 use dunlin_nest::Response;
+use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::listing::{ListCommand, ListQuery, ListedObject, set_attachments};
 use dunlin_sys::ipc::{FIRST_CLUSTER_ID, ObjectKind, residue};
 use dunlin_sys::mutex::lock;
@@ -20,7 +22,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How long the table answers for an index. A question for the highest index always gets a new table.
+/// How long the table tells which object is at an index. A question for the highest index always gets a new table.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 /// The most objects of a kind from one node. A kernel has no more indexes.
 const MAX_OBJECTS: usize = 1 << 15;
@@ -65,8 +67,8 @@ impl Listing {
     }
 
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |this, _, ListObjects { kind }| {
-            this.own(kind).map_err(nest_failure)
+        services.add(self, |this, _, ListObjects { kind, only }| {
+            this.own(kind, only).map_err(nest_failure)
         });
     }
 
@@ -94,12 +96,16 @@ impl Listing {
     fn answer(&self, query: ListQuery) -> io::Result<(i64, Vec<u8>)> {
         let called_at = Instant::now();
         let mut table = lock(&self.tables[query.kind as usize]);
-        let is_known = matches!(query.command, ListCommand::Status(index) if index < table.places.len());
+        let is_fresh = table.gathered.is_some_and(|(_, at)| at.elapsed() < FRESH_FOR);
+        if let (ListCommand::Status(index), true) = (query.command, is_fresh)
+            && let Some(place) = table.places.get(index)
+            // If the object is not found, it was removed or has moved. A new table tells which.
+            && let Some(object) = self.present(query.kind, place.as_ref().ok_or(Errno::INVAL)?.id)
+        {
+            return Ok((object.id.into(), object.status));
+        }
         // All callers that have waited for the lock share the next table.
-        let will_do = |(asked_at, answered_at): (Instant, Instant)| {
-            asked_at > called_at || (is_known && answered_at.elapsed() < FRESH_FOR)
-        };
-        if !table.gathered.is_some_and(will_do) {
+        if table.gathered.is_none_or(|(asked_at, _)| asked_at <= called_at) {
             let asked_at = Instant::now();
             table.update(self.gather(query.kind)?);
             table.gathered = Some((asked_at, Instant::now()));
@@ -113,14 +119,39 @@ impl Listing {
         Ok((table.places.len().saturating_sub(1) as i64, summary))
     }
 
-    fn own(&self, kind: ObjectKind) -> io::Result<Vec<ListedObject>> {
-        self.search.in_nest(|| ListedObject::all(kind))
+    fn own(&self, kind: ObjectKind, only: Option<i32>) -> io::Result<Vec<ListedObject>> {
+        self.search.in_nest(|| match only {
+            Some(id) => Ok(Vec::from_iter(ListedObject::one(kind, id))),
+            None => ListedObject::all(kind),
+        })
+    }
+
+    /// The present status of an object, from the node that has made it or else from this one.
+    fn present(&self, kind: ObjectKind, id: i32) -> Option<ListedObject> {
+        let Directory { peers, modulus, .. } = &*self.search.directory;
+        let (maker, only) = (Slot(residue(id, modulus.0)), Some(id));
+        let find =
+            |objects: Vec<ListedObject>| objects.into_iter().find(|object| object.id == id && object.is_of(kind));
+        let made = peers.ask_within(maker, &ListObjects { kind, only }, LOOK_WITHIN);
+        let mut object = made.ok().and_then(find).or_else(|| find(self.own(kind, only).ok()?))?;
+        let may_be_segment = || maker != peers.own() || self.attachments.is_segment_here(id);
+        if kind == ObjectKind::Memory
+            && may_be_segment()
+            && let Some(count) = self.attachments.count([id].into()).get(&id)
+        {
+            set_attachments(&mut object.status, *count);
+        }
+        Some(object)
     }
 
     fn gather(&self, kind: ObjectKind) -> io::Result<BTreeMap<i32, ListedObject>> {
         let Directory { peers, modulus, .. } = &*self.search.directory;
-        let mut all: BTreeMap<_, _> = self.own(kind)?.into_iter().map(|object| (object.id, object)).collect();
-        for (node, answer) in peers.ask_others(&ListObjects { kind }, LOOK_WITHIN) {
+        let mut all: BTreeMap<_, _> = self
+            .own(kind, None)?
+            .into_iter()
+            .map(|object| (object.id, object))
+            .collect();
+        for (node, answer) in peers.ask_others(&ListObjects { kind, only: None }, LOOK_WITHIN) {
             if let Err(error) = &answer
                 && !matches!(error, PeerError::NotUnderstood { .. })
             {

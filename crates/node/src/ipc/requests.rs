@@ -114,6 +114,9 @@ pub enum FoundQueue {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListObjects {
     pub(crate) kind: ObjectKind,
+    /// Only the object with this id is wanted. A node of protocol 7 lists all.
+    #[serde(default)]
+    pub(crate) only: Option<i32>,
 }
 
 impl Request for ListObjects {

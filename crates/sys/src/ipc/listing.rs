@@ -56,16 +56,18 @@ pub struct ListedObject {
 impl ListedObject {
     /// All objects of a kind in the calling thread's IPC namespace.
     pub fn all(kind: ObjectKind) -> io::Result<Vec<ListedObject>> {
-        let read = |line: &str| {
-            let id = line.split_ascii_whitespace().nth(1)?.parse().ok()?;
-            let returned = Operation::new(kind.control().nr, kind.arguments(id, libc::IPC_STAT, 0))?.execute();
-            (returned.value == 0).then_some(ListedObject {
-                id,
-                status: returned.output,
-            })
-        };
+        let read = |line: &str| ListedObject::one(kind, line.split_ascii_whitespace().nth(1)?.parse().ok()?);
         let list = std::fs::read_to_string(format!("/proc/sysvipc/{}", kind.control().list))?;
         Ok(list.lines().filter_map(read).collect())
+    }
+
+    /// The object with this id in the calling thread's IPC namespace.
+    pub fn one(kind: ObjectKind, id: i32) -> Option<ListedObject> {
+        let returned = Operation::new(kind.control().nr, kind.arguments(id, libc::IPC_STAT, 0))?.execute();
+        (returned.value == 0).then_some(ListedObject {
+            id,
+            status: returned.output,
+        })
     }
 
     /// Whether the structure has the size of this kind's.
@@ -114,14 +116,15 @@ pub struct ListQuery {
 }
 
 impl ListQuery {
-    /// `None` for other calls, and if the first argument is a cluster id and not an index.
+    /// `None` for other calls, and for `*_STAT` with a cluster id in place of an index.
     pub fn of(nr: i64, arguments: [u64; 6]) -> Option<ListQuery> {
         let kind = ObjectKind::ALL.into_iter().find(|kind| kind.control().nr == nr)?;
         let Control { command_at, stat, .. } = kind.control();
-        let index = Some(arguments[0] as u32).filter(|index| *index < super::FIRST_CLUSTER_ID)?;
+        let index = u32::try_from(arguments[0] as i32).ok()?;
         let command = match arguments[command_at] as i32 {
             libc::IPC_INFO => ListCommand::Limits,
             command if command == stat + 1 => ListCommand::Usage,
+            _ if index >= super::FIRST_CLUSTER_ID => return None,
             command if command == stat || command == stat + 2 => ListCommand::Status(index as usize),
             _ => return None,
         };
