@@ -40,7 +40,6 @@ impl Runs {
         let is_earlier = id.origin == self.own && self.mark.put_on(id.nonce) != id.nonce;
         let _reviving = lock(&self.reviving);
         match self.run(id) {
-            Some(run) if run.has_terminal() != (stream.stream == StreamKind::Tty) => Ok(None),
             None if is_earlier && stream.stream != StreamKind::Tty => self.revive(id).map(Some),
             run => Ok(run),
         }
