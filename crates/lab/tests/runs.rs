@@ -6,6 +6,7 @@ use crate::support::agent::Agent;
 use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::ProcessRow;
 use dunlin_proto::control::{ExitStatus, MoveRequest, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::process::{Command, Output};
@@ -181,7 +182,7 @@ fn a_user_sees_only_his_own_programs_on_every_node() {
         command.arg(dunlin_lab::harness::binary_under_test());
         command.args(["--lab", lab.name(), "--node", "n1"]).args(words);
         let output = command.current_dir("/").output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        assert!(matches!(output.status.code(), Some(0 | 4)), "{output:?}");
         text(&output.stdout)
     };
     for node in ["n1", "n2"] {
@@ -199,4 +200,17 @@ fn a_user_sees_only_his_own_programs_on_every_node() {
             "{seen}"
         );
     }
+
+    // The user's process has a child of root, as under sudo(8).
+    let workshop = Workshop::new("run-users");
+    let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
+    let mut child = parent.fork("child");
+    child.ask("s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)");
+    parent.send("os.setresuid(65534, 65534, 65534); time.sleep(1000)");
+    let is_users = |row: &ProcessRow| row.pid == parent.pid && row.uid == Some(65534);
+    lab.until("it is the user's", |rows| rows.iter().any(is_users));
+    let question = ["can-move", &parent.pid.to_string(), "--tree"];
+    assert!(text(&lab.dunlin(&question).stdout).contains("socket"));
+    let told = as_user(&question);
+    assert!(told.contains("of another user") && !told.contains("socket"), "{told}");
 }

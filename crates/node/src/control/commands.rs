@@ -167,11 +167,23 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
         ));
     }
     node.directory.permit_details(caller, pid)?;
-    match request {
+    let mut reply = match request {
         Request::Move(request) => moving::move_out(node, request, tell),
         Request::CanMove { tree, .. } => moving::can_move(node, pid, to, *tree),
         _ => Err(failure(FailureKind::Invalid, "not a move", None)),
+    }?;
+    if let Reply::Refused(obstacles) | Reply::Verdict { obstacles, .. } = &mut reply {
+        // A tree may have processes of other users, whose files the caller must not learn.
+        for obstacle in obstacles {
+            let permitted = node.directory.permit_details(caller, obstacle.pid);
+            if permitted.is_err_and(|refusal| refusal.kind == FailureKind::Forbidden) {
+                obstacle.object = "of another user".into();
+                obstacle.why = "it keeps the process from moving".into();
+                obstacle.hint = "ask root".into();
+            }
+        }
     }
+    Ok(reply)
 }
 
 fn moved(request: &Request) -> Result<Pid, Failure> {
