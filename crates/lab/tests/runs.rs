@@ -1,13 +1,11 @@
 //! What a program inherits from the caller of `dunlin run`, and what happens to background programs after its end. The
 //! tests use the command line on the real kernel.
 
-use crate::support::Workshop;
 use crate::support::agent::Agent;
 use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
-use dunlin_proto::control::ProcessRow;
-use dunlin_proto::control::{ExitStatus, MoveRequest, WaitFor};
+use dunlin_proto::control::{ExitStatus, MoveRequest, ProcessRow, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
