@@ -6,13 +6,14 @@
 //! - [`queue_names`] finds POSIX message queues by name. Both use [`search`].
 //! - [`forward`] sends calls to the node that has the object. [`queue_calls`] reads those on stand-ins.
 //! - [`clients`] passes them to the nest's proxy there, and tells the proxy which callers have ended.
-//! - [`listing`] lists the objects of all nodes, and [`attachments`] counts the users of shared memory.
+//! - [`listing`] lists the objects of all nodes, also for [`proc_lists`], and [`attachments`] counts the users of shared memory.
 
 mod attachments;
 mod clients;
 mod forward;
 mod keys;
 mod listing;
+mod proc_lists;
 mod queue_calls;
 mod queue_names;
 pub mod requests;
@@ -24,6 +25,7 @@ use crate::peers::Services;
 use crate::queues::Queues;
 use attachments::{Attachments, CountHere};
 use clients::Clients;
+use dunlin_nest::Nest;
 use dunlin_sys::ipc::KeyQuery;
 use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::Operation;
@@ -37,6 +39,7 @@ use std::sync::Arc;
 
 /// This node's part in System V IPC.
 pub(crate) struct Ipc {
+    nest: Nest,
     attachments: Arc<Attachments>,
     keys: Arc<Keys>,
     listing: Arc<Listing>,
@@ -54,6 +57,7 @@ impl Ipc {
             count_here,
         });
         Ok(Ipc {
+            nest: directory.nest.clone(),
             attachments: attachments.clone(),
             keys: Keys::new(search.clone()),
             listing: Listing::new(search.clone(), attachments.clone()),
@@ -68,6 +72,7 @@ impl Ipc {
 
     /// Starts the threads. The directory must know by now where the processes are.
     pub fn start(&self) -> io::Result<()> {
+        proc_lists::start(&self.nest, &self.listing)?;
         self.forwarder.start()?;
         self.clients.start()
     }

@@ -51,6 +51,29 @@ fn ipcs_lists_each_object_of_the_cluster_once() {
             "(0, 0, 1, 'x', 0)",
         );
     }
+    // The files and the calls name the same queues, and the PIDs of the nest.
+    is(first, "send(q, 'x'), receive(q)", "(0, 'x')");
+    is(
+        third,
+        "rows = [line.split() for line in open('/proc/sysvipc/msg')][1:]",
+        "done",
+    );
+    is(
+        third,
+        "sorted(int(row[1]) for row in rows) == sorted(queue_ids())",
+        "True",
+    );
+    let pid = first.pid;
+    is(
+        third,
+        "[row[5] for row in rows if int(row[1]) == q]",
+        &format!("['{pid}']"),
+    );
+    is(
+        first,
+        "msgctl(at, MSG_STAT, info) and struct.unpack_from('96xi', info)",
+        &format!("({pid},)"),
+    );
     // An object keeps its index when another one is removed.
     is(
         second,

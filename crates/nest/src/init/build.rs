@@ -126,8 +126,7 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     Ok(())
 }
 
-/// Moves the files of `/proc/sysvipc` to [`LOCAL_LISTS`]. Without them ipcs(1) uses system calls, which the daemon
-/// answers for all nodes.
+/// Moves the files of `/proc/sysvipc` to [`LOCAL_LISTS`]. The daemon puts lists of all nodes in their place.
 fn move_ipc_lists(flags: MountFlags) -> Result<(), StepError> {
     if !Path::new("/proc/sysvipc").is_dir() {
         return Ok(());

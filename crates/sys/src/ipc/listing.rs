@@ -6,6 +6,7 @@ use crate::check;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::mem::offset_of;
+use std::path::Path;
 
 /// The control call of a kind.
 pub(crate) struct Control {
@@ -20,7 +21,13 @@ pub(crate) struct Control {
 }
 
 impl ObjectKind {
-    pub(crate) const ALL: [ObjectKind; 3] = [ObjectKind::Semaphores, ObjectKind::Queue, ObjectKind::Memory];
+    /// Every kind.
+    pub const ALL: [ObjectKind; 3] = [ObjectKind::Semaphores, ObjectKind::Queue, ObjectKind::Memory];
+
+    /// The name of its list in `/proc/sysvipc`.
+    pub fn list(self) -> &'static str {
+        self.control().list
+    }
 
     pub(crate) fn control(self) -> Control {
         let (nr, command_at, stat, list, status_bytes) = match self {
@@ -51,23 +58,52 @@ pub struct ListedObject {
     pub id: i32,
     /// The structure.
     pub status: Vec<u8>,
+    /// Its line in `/proc/sysvipc`. `None` from a node of protocol 7.
+    #[serde(default)]
+    pub line: Option<String>,
 }
 
+/// The column of `shm_nattch` in the list of shared memory.
+const ATTACHMENTS_COLUMN: usize = 6;
+
 impl ListedObject {
-    /// All objects of a kind in the calling thread's IPC namespace.
-    pub fn all(kind: ObjectKind) -> io::Result<Vec<ListedObject>> {
-        let read = |line: &str| ListedObject::one(kind, line.split_ascii_whitespace().nth(1)?.parse().ok()?);
-        let list = std::fs::read_to_string(format!("/proc/sysvipc/{}", kind.control().list))?;
+    /// All objects of a kind in the calling thread's IPC namespace, or the one with the id `only`. `lists` is the
+    /// directory `sysvipc` of a proc file system. The objects have the PIDs of its namespace.
+    pub fn all(kind: ObjectKind, lists: &Path, only: Option<i32>) -> io::Result<Vec<ListedObject>> {
+        use libc::{msqid_ds, shmid_ds};
+        // The column of each PID, and its offset in the structure.
+        let pids: &[(usize, usize)] = match kind {
+            ObjectKind::Semaphores => &[],
+            ObjectKind::Queue => &[
+                (5, offset_of!(msqid_ds, msg_lspid)),
+                (6, offset_of!(msqid_ds, msg_lrpid)),
+            ],
+            ObjectKind::Memory => &[(4, offset_of!(shmid_ds, shm_cpid)), (5, offset_of!(shmid_ds, shm_lpid))],
+        };
+        let read = |line: &str| {
+            let number = |column| line.split_ascii_whitespace().nth(column)?.parse::<i32>().ok();
+            let id = number(1).filter(|id| only.is_none_or(|only| only == *id))?;
+            let returned = Operation::new(kind.control().nr, kind.arguments(id, libc::IPC_STAT, 0))?.execute();
+            let mut status = (returned.value == 0).then_some(returned.output)?;
+            for (column, offset) in pids {
+                *status.get_mut(*offset..)?.first_chunk_mut()? = number(*column)?.to_le_bytes();
+            }
+            let line = Some(line.to_owned());
+            Some(ListedObject { id, status, line })
+        };
+        let list = std::fs::read_to_string(lists.join(kind.list()))?;
         Ok(list.lines().filter_map(read).collect())
     }
 
-    /// The object with this id in the calling thread's IPC namespace.
-    pub fn one(kind: ObjectKind, id: i32) -> Option<ListedObject> {
-        let returned = Operation::new(kind.control().nr, kind.arguments(id, libc::IPC_STAT, 0))?.execute();
-        (returned.value == 0).then_some(ListedObject {
-            id,
-            status: returned.output,
-        })
+    /// Sets how often shared memory is attached.
+    pub fn set_attachments(&mut self, count: u64) {
+        set_attachments(&mut self.status, count);
+        let count = count.to_string();
+        self.line = self.line.as_ref().and_then(|line| {
+            let mut columns = Vec::from_iter(line.split_ascii_whitespace());
+            *columns.get_mut(ATTACHMENTS_COLUMN)? = &count;
+            Some(columns.join(" "))
+        });
     }
 
     /// Whether the structure has the size of this kind's.
