@@ -17,6 +17,7 @@ pub(crate) mod pending;
 pub mod pipe_size;
 pub mod privileges;
 pub mod registers;
+pub(crate) mod restart;
 pub mod shim;
 pub mod sleep;
 pub(crate) mod stop;

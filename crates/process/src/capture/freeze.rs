@@ -25,7 +25,7 @@ use crate::tracee::pending::{bring_back, set_aside};
 use crate::tracee::registers::abort_sequence;
 use crate::tracee::stop::{STOP_PATIENCE, await_stop};
 use crate::tracee::trap::Trap;
-use crate::tracee::{SIGTRAP, STEP_MASK, ended, parked, sleep, waker, writes};
+use crate::tracee::{SIGTRAP, STEP_MASK, ended, parked, restart, sleep, waker, writes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
@@ -335,7 +335,8 @@ impl Frozen {
         source.foothold.uproot(&leader.thread)?;
         leader.thread.finish()?;
         for thread in threads {
-            if thread.is_ended && thread.sleep.is_some() {
+            let repeats = thread.is_ended || restart::again(&thread.thread.own().registers).is_some();
+            if repeats && thread.sleep.is_some() {
                 sleep::let_go(host, thread.thread.tid());
             }
             thread.thread.release()?;

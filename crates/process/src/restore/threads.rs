@@ -12,7 +12,7 @@ use crate::tracee::borrowed::Borrowed;
 use crate::tracee::known_sleeps::{monotonic_ns, remember};
 use crate::tracee::sleep::{Sleep, let_go, select_limit, select_unit_ns};
 use crate::tracee::trap::Trap;
-use crate::tracee::{SCRIPT_MASK, clocks};
+use crate::tracee::{SCRIPT_MASK, clocks, restart};
 use crate::{settings, steps};
 use attributes::{add_settings, is_here, not_given, set_attributes};
 use dunlin_proto::ids::Pid;
@@ -145,6 +145,7 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
             if let Some(answer) = sleeper::fall_asleep(blank, host, sleep)? {
                 blank.slept.insert(host, answer);
             } else if let Some(registers) = from_words(&thread.registers) {
+                let registers = restart::again(&registers).unwrap_or(registers);
                 remember(host, &registers, sleep.number, ends_ns);
             }
         }

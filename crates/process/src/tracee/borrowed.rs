@@ -4,7 +4,7 @@
 //! Whoever changes one of these holds a [`Borrowed`]. When that is dropped, also after an error or in a panic, the thread
 //! gets its state back and runs on. If the daemon dies meanwhile, see [`dunlin_sys::refuge`].
 
-use crate::tracee::SCRIPT_MASK;
+use crate::tracee::{SCRIPT_MASK, restart};
 use dunlin_sys::ptrace::{Stopped, TraceError};
 use dunlin_sys::refuge::{Others, Refuge, Trodden};
 use dunlin_sys::script::Held;
@@ -39,17 +39,23 @@ enum End {
 }
 
 impl Borrowed {
-    /// Reads the state that the thread gets back. Changes nothing yet.
+    /// Reads the state that the thread gets back. Changes only how an interrupted sleep continues, see [`restart`].
     ///
     /// # Errors
     ///
     /// If the state cannot be read. The thread then runs on.
     pub fn new(thread: Stopped) -> Result<Borrowed, TraceError> {
         let read = || -> Result<Held, TraceError> {
+            let mut registers = thread.registers()?;
+            if let Some(spared) = restart::avoid(&thread, &registers) {
+                // Set them at once, because this daemon may die before the borrowing ends.
+                thread.set_registers(&spared)?;
+                registers = spared;
+            }
             Ok(Held {
                 tid: thread.tid(),
                 mask: thread.signal_mask()?,
-                registers: thread.registers()?,
+                registers,
             })
         };
         match read() {

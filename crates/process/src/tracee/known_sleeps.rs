@@ -28,6 +28,8 @@ pub(crate) struct KnownSleep {
     /// The instruction pointer and the arguments of the call. If the same thread makes another call, one of them
     /// differs, or the call has its own number instead of restart_syscall's.
     pub(crate) place: (u64, [u64; 6]),
+    /// Whether the call is repeated with its full timeout. Otherwise the kernel knows its end.
+    pub(crate) is_repeated: bool,
     /// For a call that is repeated: how often the thread had gone to sleep when it was released, and how long it had
     /// run in nanoseconds.
     pub(crate) let_go: Option<(u64, u64)>,
@@ -84,6 +86,7 @@ pub fn remember(tid: i32, registers: &Registers, number: i64, ends_ns: u64) {
         number,
         ends_ns,
         place,
+        is_repeated: registers.orig_rax == u64::MAX,
         let_go: None,
     };
     known.insert(tid, known_sleep);

@@ -9,7 +9,7 @@ use super::borrowed::Borrowed;
 use super::registers::abort_sequence;
 use super::sleep::{Sleeps, let_go};
 use super::stop::{STOP_PATIENCE, await_stop};
-use super::{ended, waker, writes};
+use super::{ended, restart, waker, writes};
 use crate::error::CaptureError;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::syscall_instruction;
@@ -29,7 +29,7 @@ pub struct Pause {
     refuge: Option<Refuge>,
     /// Whether the thread will repeat a call that failed with EINTR because of the stop.
     is_repeated: bool,
-    /// Whether that call has a timeout.
+    /// Whether it will repeat a call with a timeout, for that reason or because of [`restart`].
     is_timed: bool,
     _claim: waker::Claim,
 }
@@ -81,7 +81,7 @@ impl Pause {
             memory,
             refuge,
             is_repeated: repeated.is_some(),
-            is_timed: repeated.is_some() && sleep.is_some(),
+            is_timed: repeated.or(restart::again(&registers)).is_some() && sleep.is_some(),
             _claim: claim,
         })
     }

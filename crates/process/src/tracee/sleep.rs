@@ -12,7 +12,11 @@
 use super::known_sleeps::{
     KNOWN, KnownSleep, SchedRecord, arguments_of, known, monotonic_ns, parse_sched, read_sched, remember,
 };
-use super::{ended, waker};
+use super::restart::{
+    ERESTART_RESTARTBLOCK, ERESTARTNOHAND, FUTEX_WAIT_BITSET, SYS_CLOCK_NANOSLEEP, SYS_FUTEX, SYS_NANOSLEEP, SYS_POLL,
+    SYS_RESTART,
+};
+use super::{ended, restart, waker};
 use dunlin_sys::inspect;
 use dunlin_sys::ptrace::Registers;
 use serde::{Deserialize, Serialize};
@@ -32,17 +36,9 @@ pub struct Sleep {
     pub remaining_ns: u64,
 }
 
-const ERESTART_RESTARTBLOCK: i64 = -516;
-const ERESTARTNOHAND: i64 = -514;
-const SYS_POLL: i64 = 7;
 const SYS_SELECT: i64 = 23;
-const SYS_NANOSLEEP: i64 = 35;
-const SYS_FUTEX: i64 = 202;
-const SYS_RESTART: i64 = 219;
-const SYS_CLOCK_NANOSLEEP: i64 = 230;
 const SYS_PSELECT6: i64 = 270;
 const SYS_PPOLL: i64 = 271;
-const FUTEX_WAIT_BITSET: u64 = 9;
 
 /// The addresses that the kernel uses when the call is repeated: it reads the arguments, and writes the remaining time
 /// if the call is interrupted. They are at most a page apart.
@@ -110,6 +106,10 @@ impl Sleeps {
     pub fn find(&mut self, process: i32, tid: i32, registers: &Registers, memory: &File) -> Option<Sleep> {
         let now = monotonic_ns();
         let arguments = arguments_of(registers);
+        if let Some(again) = restart::again(registers) {
+            let ends_ns = self.ends(process, tid, again.rax as i64, arguments, now, memory);
+            return Some(repeated(process, tid, &again, ends_ns, now));
+        }
         match registers.rax as i64 {
             ERESTART_RESTARTBLOCK => {}
             ERESTARTNOHAND => return select_left(registers, memory),
@@ -146,20 +146,8 @@ impl Sleeps {
     pub fn find_ended(&mut self, process: i32, tid: i32, again: &Registers, memory: &File) -> Option<Sleep> {
         let (number, arguments, now) = (again.rax as i64, arguments_of(again), monotonic_ns());
         let length = ended::length_ns(process, number, arguments, memory)?;
-        // Check whether this is the call that was repeated before.
-        let sched = read_sched(process, tid);
-        let is_same =
-            |known: &KnownSleep| known.number == number && sched.and_then(|now| known.slept(now, 1)).is_some();
-        let ends_ns = match known(tid, again).filter(is_same) {
-            Some(known) => known.ends_ns,
-            None => self.began(process, tid, now).saturating_add(length),
-        };
-        remember(tid, again, number, ends_ns);
-        Some(Sleep {
-            number,
-            arguments,
-            remaining_ns: ends_ns.saturating_sub(now),
-        })
+        let ends_ns = self.began(process, tid, now).saturating_add(length);
+        Some(repeated(process, tid, again, ends_ns, now))
     }
 
     fn ends(&mut self, process: i32, tid: i32, number: i64, arguments: [u64; 6], now: u64, memory: &File) -> u64 {
@@ -175,9 +163,9 @@ impl Sleeps {
         if remainder != 0
             && let Some(left) = timespec(remainder)
         {
-            return now + left;
+            return now.saturating_add(left);
         }
-        self.began(process, tid, now) + length.unwrap_or(0)
+        self.began(process, tid, now).saturating_add(length.unwrap_or(0))
     }
 
     /// When the thread fell asleep, by CLOCK_MONOTONIC. If that is not certain, `now`.
@@ -211,6 +199,21 @@ impl Sleeps {
     }
 }
 
+/// Records the sleep of a thread that repeats a call with these registers. It ends at `ends_ns`, unless it is a call that
+/// was repeated before.
+fn repeated(process: i32, tid: i32, again: &Registers, ends_ns: u64, now: u64) -> Sleep {
+    let number = again.rax as i64;
+    let has_only_repeated = |known: &KnownSleep| read_sched(process, tid).and_then(|now| known.slept(now, 1)).is_some();
+    let before = known(tid, again).filter(|known| known.number == number && has_only_repeated(known));
+    let ends_ns = before.map_or(ends_ns, |known| known.ends_ns);
+    remember(tid, again, number, ends_ns);
+    Sleep {
+        number,
+        arguments: arguments_of(again),
+        remaining_ns: ends_ns.saturating_sub(now),
+    }
+}
+
 /// Measures by how much CLOCK_MONOTONIC is ahead of the scheduler's clock of this CPU, in nanoseconds.
 ///
 /// CLOCK_MONOTONIC is read last. So the result is never too small, even if this thread is preempted on the way, and a
@@ -238,7 +241,7 @@ fn measure_offset() -> Option<i64> {
 /// will end that call in time.
 pub fn let_go(process: i32, tid: i32) {
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(known) = known.get_mut(&tid).filter(|known| ended::is_one(known.number)) {
+    if let Some(known) = known.get_mut(&tid).filter(|known| known.is_repeated) {
         known.let_go = read_sched(process, tid).map(|sched| (sched.voluntary_switches, sched.run_ns));
         waker::schedule(process, tid, known.ends_ns);
     }

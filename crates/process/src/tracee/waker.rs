@@ -8,7 +8,7 @@
 //! A thread that has done anything else since is left alone. So is a process that is [claimed](claim) by a capture.
 
 use super::borrowed::Borrowed;
-use super::{ended, known_sleeps, writes};
+use super::{ended, known_sleeps, restart, writes};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Running, Stop, TraceError};
@@ -166,6 +166,9 @@ fn end(due: &Due) -> Result<bool, TraceError> {
             registers.orig_rax = u64::MAX;
         }
         thread.own_mut().registers = registers;
+    } else if restart::again(&own.registers).is_some_and(|again| known_sleeps::is_remembered(tid, &again, due.ends_ns))
+    {
+        thread.own_mut().registers = restart::timed_out(&own.registers);
     } else if let Ok(memory) = File::open(ProcDir::process(process).path("mem"))
         && writes::complete(&mut thread, process, &memory).is_err()
     {
