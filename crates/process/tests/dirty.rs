@@ -21,7 +21,7 @@ fn filled(regions: &[(u64, u64)]) -> Puppet {
 
 fn tracker(puppet: &Puppet) -> DirtyTracker {
     let uffd = Uffd::from_fd(puppet.hand(0).userfaultfd().unwrap()).unwrap();
-    DirtyTracker::new(uffd, vmcopy::open_pagemap(puppet.pid()).unwrap()).unwrap()
+    DirtyTracker::new(uffd, vmcopy::open_pagemap(puppet.pid()).unwrap(), puppet.pid()).unwrap()
 }
 
 /// Shortens the result: first page, number of pages, and whether they were written.
@@ -161,4 +161,15 @@ fn reserved_memory_costs_no_page_tables() {
     let tables = status.lines().find(|l| l.starts_with("VmPTE")).unwrap();
     let kb: u64 = tables.split_whitespace().nth(1).unwrap().parse().unwrap();
     assert!(kb < 1000, "{tables}");
+}
+
+#[test]
+fn a_mapping_that_has_grown_since_it_was_listed_is_not_split() {
+    let puppet = filled(&[(BASE, 100)]);
+    let hand = puppet.hand(0);
+    let mut tracker = tracker(&puppet);
+    tracker.collect(&[(BASE, 60)]).unwrap();
+    hand.remap(BASE, 100 * PAGE, 110 * PAGE, None, false).unwrap();
+    tracker.disarm();
+    hand.remap(BASE, 110 * PAGE, 120 * PAGE, None, false).unwrap();
 }

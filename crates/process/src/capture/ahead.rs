@@ -72,7 +72,7 @@ impl Source {
             }
         };
         let pagemap = self.pagemap.try_clone()?;
-        let mut tracker = DirtyTracker::new(uffd, pagemap).map_err(untracked)?;
+        let mut tracker = DirtyTracker::new(uffd, pagemap, self.host).map_err(untracked)?;
         tracker.collect(&demanded(&self.plan)).map_err(untracked)?;
         self.writes = Writes::Watched(tracker);
         Ok(())

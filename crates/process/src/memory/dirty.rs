@@ -9,6 +9,8 @@
 
 use dunlin_sys::Errno;
 use dunlin_sys::pagemap::{self, Kinds, Query};
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::maps::{self, Mapping};
 use dunlin_sys::uffd::{Features, Uffd, UffdError, Watch};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -54,19 +56,24 @@ pub enum DirtyError {
 pub struct DirtyTracker {
     uffd: Uffd,
     pagemap: File,
+    dir: ProcDir,
     /// The protected regions, as first address and number of pages.
     armed: BTreeSet<(u64, u64)>,
+    /// Those that were registered since their last scan. Their marks may be those of a mapping that has moved there.
+    fresh: BTreeSet<(u64, u64)>,
 }
 
 impl DirtyTracker {
     /// `uffd` must have been made in the program, without any negotiated features. `pagemap` is its
-    /// `/proc/PID/pagemap`.
-    pub fn new(uffd: Uffd, pagemap: File) -> Result<DirtyTracker, DirtyError> {
+    /// `/proc/PID/pagemap`, and `host` its PID on this machine.
+    pub fn new(uffd: Uffd, pagemap: File, host: i32) -> Result<DirtyTracker, DirtyError> {
         uffd.negotiate(Features::WP_ASYNC).map_err(DirtyError::Unsupported)?;
         Ok(DirtyTracker {
             uffd,
             pagemap,
+            dir: ProcDir::process(host),
             armed: BTreeSet::new(),
+            fresh: BTreeSet::new(),
         })
     }
 
@@ -79,18 +86,22 @@ impl DirtyTracker {
         let mut all = Vec::new();
         let now: BTreeSet<(u64, u64)> = regions.iter().copied().collect();
         self.armed.retain(|region| now.contains(region));
+        let new: Vec<(u64, u64)> = now.difference(&self.armed).copied().collect();
+        if !new.is_empty() {
+            let mappings = self.mappings();
+            new.iter()
+                .try_for_each(|&(start, pages)| self.arm(&mappings, start, pages))?;
+        }
         for &(start, pages) in &now {
-            let fresh = !self.armed.contains(&(start, pages));
-            if fresh {
-                self.arm(start, pages)?;
-            }
+            let fresh = self.fresh.remove(&(start, pages));
             let before = all.len();
             match self.scan(start, pages, fresh, &mut all) {
                 Ok(()) => {}
                 // The range is the same, but another mapping is there now.
-                Err(EPERM) if !fresh => {
+                Err(EPERM) if new.binary_search(&(start, pages)).is_err() => {
                     all.truncate(before);
-                    self.arm(start, pages)?;
+                    self.arm(&self.mappings(), start, pages)?;
+                    self.fresh.remove(&(start, pages));
                     let again = self.scan(start, pages, true, &mut all);
                     again.map_err(|errno| DirtyError::Changed { start, errno })?;
                 }
@@ -100,10 +111,20 @@ impl DirtyTracker {
         Ok(all)
     }
 
-    fn arm(&mut self, start: u64, pages: u64) -> Result<(), DirtyError> {
-        match self.uffd.register(start, pages * PAGE, Watch::WRITE_PROTECT) {
+    /// The present mappings. A program that has ended has none.
+    fn mappings(&self) -> Vec<Mapping> {
+        maps::parse(&self.dir.bytes("maps").unwrap_or_default()).unwrap_or_default()
+    }
+
+    /// The region may have grown since it was listed, and its mapping must not be split.
+    fn arm(&mut self, mappings: &[Mapping], start: u64, pages: u64) -> Result<(), DirtyError> {
+        let (from, to) = maps::uncut(mappings, (start, start + pages * PAGE));
+        match self.uffd.register(from, to - from, Watch::WRITE_PROTECT) {
             Ok(()) => {
                 self.armed.insert((start, pages));
+                let before = self.armed.range(..(to, 0)).rev();
+                self.fresh
+                    .extend(before.take_while(|(start, pages)| start + pages * PAGE > from));
                 Ok(())
             }
             Err(error) if error.errno() == EBUSY => Err(DirtyError::Draining(start)),
@@ -141,9 +162,11 @@ impl DirtyTracker {
 
     /// Ends the tracking, even if another process also has the userfaultfd.
     pub fn disarm(self) {
-        for (start, pages) in &self.armed {
+        let mappings = self.mappings();
+        for &(start, pages) in &self.armed {
+            let (from, to) = maps::uncut(&mappings, (start, start + pages * PAGE));
             // This fails if the region is no longer mapped, and then it is not tracked either.
-            let _ = self.uffd.unregister(*start, pages * PAGE);
+            let _ = self.uffd.unregister(from, to - from);
         }
     }
 }

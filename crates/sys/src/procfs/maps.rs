@@ -54,6 +54,21 @@ impl Mapping {
     }
 }
 
+/// Widens a range so that it cuts none of these mappings, even if the last one in it grows meanwhile.
+///
+/// A change of flags, such as a registration with a userfaultfd, splits a mapping at the ends of its range. mremap(2)
+/// then fails with EFAULT, because it takes only one mapping. And a mapping grows in place without any event.
+pub fn uncut(mappings: &[Mapping], (start, end): (u64, u64)) -> (u64, u64) {
+    const END_OF_USER_SPACE: u64 = 0x7fff_ffff_f000;
+    let first = mappings.get(mappings.partition_point(|m| m.end <= start));
+    let next = mappings.get(mappings.partition_point(|m| m.start < end));
+    (
+        first.map_or(start, |m| m.start.min(start)),
+        next.map_or(END_OF_USER_SPACE, |m| m.start.min(END_OF_USER_SPACE))
+            .max(end),
+    )
+}
+
 /// Parses a whole `maps` file.
 pub fn parse(text: &[u8]) -> Result<Vec<Mapping>, ParseError> {
     text.split(|b| *b == b'\n')
