@@ -49,29 +49,33 @@ impl CaptureError {
 
 impl From<CaptureError> for Reason {
     fn from(error: CaptureError) -> Reason {
-        Reason {
-            text: error.to_string(),
-            is_passing: match &error {
-                // A tree moves without a member that has ended. If it was the only one, the next attempt finds none.
-                CaptureError::Gone | CaptureError::Forked | CaptureError::Changed(_) => true,
-                CaptureError::Obstacles(all) => is_passing(all),
-                CaptureError::Kernel { .. } => false,
-            },
+        match error {
+            // A tree moves without a member that has ended. If it was the only one, the next attempt finds none.
+            CaptureError::Gone | CaptureError::Forked | CaptureError::Changed(_) => Reason::passing(error.to_string()),
+            CaptureError::Obstacles(all) => refusal(all),
+            CaptureError::Kernel { .. } => error.to_string().into(),
         }
     }
 }
 
 impl From<RestoreError> for Reason {
     fn from(error: RestoreError) -> Reason {
-        Reason {
-            text: error.to_string(),
-            is_passing: matches!(&error, RestoreError::Obstacles(all) if is_passing(all)),
+        match error {
+            RestoreError::Obstacles(all) => refusal(all),
+            RestoreError::Died(_) | RestoreError::Unsound { .. } | RestoreError::Kernel { .. } => {
+                error.to_string().into()
+            }
         }
     }
 }
 
-fn is_passing(obstacles: &[Obstacle]) -> bool {
-    obstacles.iter().any(|obstacle| obstacle.is_passing)
+/// A peer of protocol 7 reads only the text and whether it passes.
+fn refusal(obstacles: Vec<Obstacle>) -> Reason {
+    Reason {
+        text: obstacle::summary(&obstacles),
+        is_passing: obstacles.iter().any(|obstacle| obstacle.is_passing),
+        obstacles,
+    }
 }
 
 impl From<TraceError> for CaptureError {

@@ -21,6 +21,19 @@ pub struct Reason {
     /// The cause is temporary: another attempt may succeed.
     #[serde(default)]
     pub is_passing: bool,
+    /// The obstacles, if they are the cause. The move then counts as refused.
+    #[serde(default)]
+    pub obstacles: Vec<Obstacle>,
+}
+
+impl Reason {
+    /// A cause that is temporary.
+    pub fn passing(text: impl Into<String>) -> Reason {
+        Reason {
+            is_passing: true,
+            ..Reason::from(text)
+        }
+    }
 }
 
 impl fmt::Display for Reason {
@@ -34,6 +47,7 @@ impl<T: Into<String>> From<T> for Reason {
         Reason {
             text: text.into(),
             is_passing: false,
+            obstacles: Vec::new(),
         }
     }
 }

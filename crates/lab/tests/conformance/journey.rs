@@ -117,8 +117,6 @@ fn is_refused(lab: &Lab, program: &Program, way: Way, words: &str, checked: &Che
     match lab.move_as(request) {
         Err(NotMoved::Refused(obstacles)) if in_words(&obstacles).contains(words) => Ok(()),
         Err(NotMoved::Refused(obstacles)) => Err(format!("move does not say {words:?} but {:?}", in_words(&obstacles))),
-        // Some obstacles are found during the freeze only. Then the move fails with a message about it.
-        Err(NotMoved::Failed(failure)) if failure.message.contains(words) => Ok(()),
         Err(NotMoved::Failed(failure)) => Err(format!("not refused, but failed: {}", failure.message)),
         Ok(_) => Err(format!("it moved, and was to be refused with {words:?}")),
     }

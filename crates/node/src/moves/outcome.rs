@@ -1,6 +1,7 @@
 //! The result of a move, and how it is reported to the one who asked for the move.
 
 use dunlin_proto::control::{Failure, MoveProgress, MoveReport, Obstacle};
+use dunlin_proto::relocation::Reason;
 use std::sync::mpsc::Sender;
 
 /// The result of a move.
@@ -8,10 +9,24 @@ use std::sync::mpsc::Sender;
 pub enum MoveOutcome {
     /// The processes have moved. Their missing pages may still be on the way, unless the request was to wait for them.
     Moved(Vec<MoveReport>),
-    /// The move was refused before the freeze. All processes still run where they were.
+    /// The move was refused. All processes still run where they were.
     Refused(Vec<Obstacle>),
     /// The move failed. The message says where the process runs.
     Failed(Failure),
+}
+
+impl MoveOutcome {
+    /// The outcome of a move that did not take place: a refusal if obstacles are the reason, and otherwise `failure`.
+    pub(crate) fn because(reason: impl Into<Reason>, failure: Failure) -> MoveOutcome {
+        let reason = reason.into();
+        match reason.obstacles.is_empty() {
+            true => MoveOutcome::Failed(Failure {
+                is_passing: reason.is_passing,
+                ..failure
+            }),
+            false => MoveOutcome::Refused(reason.obstacles),
+        }
+    }
 }
 
 /// Receives the reports of a move. Dropping the receiver does not stop the move.

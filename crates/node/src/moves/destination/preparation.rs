@@ -130,7 +130,7 @@ impl Incoming {
                 let memory = self.mover.segments.open(segment, manager);
                 place.insert(memory.map_err(|error| Reason {
                     is_passing: error.kind() == io::ErrorKind::NotFound,
-                    text: format!("its shared memory: {error}"),
+                    ..Reason::from(format!("its shared memory: {error}"))
                 })?);
             }
         }

@@ -42,10 +42,7 @@ impl Incoming {
         steps::mark("reading the essence");
         for blank in &self.blanks {
             if let Some(held) = self.mover.adjusted_here(blank.tracee.pid).map_err(|e| e.to_string())? {
-                return Err(Reason {
-                    text: format!("{}: {}; hint: {}", held.object, held.why, held.hint),
-                    is_passing: true,
-                });
+                return Err(RestoreError::Obstacles(vec![held]).into());
             }
         }
         self.rebuild_sockets(sockets)?;
@@ -72,9 +69,7 @@ impl Incoming {
             stale.extend(awaited.map(|(_, start, pages)| (start, pages)));
             let known = self.mover.hidden.job(self.blanks[index].tracee.pid);
             let known = known.is_some_and(|job| lock(&job).stopped);
-            self.blanks[index]
-                .settle_stop(&process.essence, known)
-                .map_err(|e| e.to_string())?;
+            self.blanks[index].settle_stop(&process.essence, known)?;
             self.check_segments(index, process)?;
             let remade = self.with_kit(|this, kit| this.blanks[index].load(&process.essence, &stale, kit))?;
             let blank = &self.blanks[index];
@@ -93,9 +88,7 @@ impl Incoming {
         steps::mark("giving the memory to the pager");
         for (index, process) in processes.into_iter().enumerate() {
             self.await_all(index, &process)?;
-            self.blanks[index]
-                .complete(&process.essence)
-                .map_err(|e| e.to_string())?;
+            self.blanks[index].complete(&process.essence)?;
             steps::mark("rseq areas and clocks");
             self.verify(index, &process)?;
             self.frozen.push(process);

@@ -18,7 +18,7 @@ use dunlin_process::obstacle::obstacle;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{LAST_OWN_PID, MoveId, Pid, RunId};
-use dunlin_proto::relocation::{MAX_MEMBERS, Reason};
+use dunlin_proto::relocation::MAX_MEMBERS;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::open_files;
 use dunlin_sys::procfs::ProcDir;
@@ -122,10 +122,10 @@ impl Mover {
                         return Err(MoveOutcome::Failed(failure(FailureKind::NoProcess, message, None)));
                     }
                     let message = format!("process {pid} cannot be captured: {error}; it runs on here");
-                    return Err(MoveOutcome::Failed(Failure {
-                        is_passing: Reason::from(error).is_passing,
-                        ..failure(FailureKind::MoveFailed, message, None)
-                    }));
+                    return Err(MoveOutcome::because(
+                        error,
+                        failure(FailureKind::MoveFailed, message, None),
+                    ));
                 }
             }
         }

@@ -20,7 +20,6 @@ use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
-use dunlin_proto::relocation::Reason;
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -221,9 +220,6 @@ impl Party {
             "process {} was not moved: its tree cannot be stopped: {error}; it runs on here",
             self.root
         );
-        MoveOutcome::Failed(Failure {
-            is_passing: Reason::from(error).is_passing,
-            ..failure(FailureKind::MoveFailed, message, None)
-        })
+        MoveOutcome::because(error, failure(FailureKind::MoveFailed, message, None))
     }
 }

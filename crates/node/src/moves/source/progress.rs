@@ -122,7 +122,6 @@ impl Outgoing<'_> {
             self.context.request.pid, self.context.mover.config.name
         );
         let is_passing = match &why {
-            WhyNot::DestinationFailed(reason) | WhyNot::SourceFailed(reason) => reason.is_passing,
             // Only a connection may have broken, or one of the nodes was cut off and is back.
             WhyNot::HomeSilent(node) | WhyNot::DestinationLost(node) => {
                 let peers = &self.context.mover.peers;
@@ -132,11 +131,12 @@ impl Outgoing<'_> {
         };
         let kind = match why {
             WhyNot::Refused(obstacles) => return MoveOutcome::Refused(obstacles),
+            WhyNot::DestinationFailed(reason) | WhyNot::SourceFailed(reason) => {
+                return MoveOutcome::because(reason, failure(FailureKind::MoveFailed, message, None));
+            }
             WhyNot::HomeSilent(_) | WhyNot::DestinationLost(_) => FailureKind::Unreachable,
             WhyNot::SourceRestarted | WhyNot::Cancelled => FailureKind::Other,
-            WhyNot::NotLeased(_) | WhyNot::EndedByHome | WhyNot::DestinationFailed(_) | WhyNot::SourceFailed(_) => {
-                FailureKind::MoveFailed
-            }
+            WhyNot::NotLeased(_) | WhyNot::EndedByHome => FailureKind::MoveFailed,
         };
         MoveOutcome::Failed(Failure {
             is_passing,

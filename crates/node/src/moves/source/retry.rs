@@ -80,7 +80,7 @@ impl Mover {
                     attempts = Attempts::new(request.tree);
                     continue;
                 }
-                if next.is_none() && is_restless(&request, &outcome) {
+                if next.is_none() && is_restless(&request, &outcome, has_sent) {
                     tracing::info!(pid = %request.pid, "a tree that changes all the time is held still: its pages follow it");
                     request.mode = MoveMode::Demand;
                     errand.mode_reason = Some("its tree changes all the time".into());
@@ -112,8 +112,13 @@ fn may_succeed_on_demand(request: &MoveRequest, outcome: &MoveOutcome, has_sent:
 
 /// Whether the memory of a tree could not be sent ahead because its processes change all the time. To send memory
 /// ahead, the tree must run.
-fn is_restless(request: &MoveRequest, outcome: &MoveOutcome) -> bool {
-    let has_changed = matches!(outcome, MoveOutcome::Failed(failure) if failure.kind == FailureKind::MoveFailed);
+fn is_restless(request: &MoveRequest, outcome: &MoveOutcome, has_sent: bool) -> bool {
+    let has_changed = match outcome {
+        MoveOutcome::Moved(_) => false,
+        // The obstacle was not there when the attempt began.
+        MoveOutcome::Refused(_) => has_sent,
+        MoveOutcome::Failed(failure) => failure.kind == FailureKind::MoveFailed,
+    };
     request.tree && request.mode != MoveMode::Demand && has_changed
 }
 

@@ -5,9 +5,8 @@ use crate::moves::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::GetClocks;
 use crate::segments::{Candidate, WriteRate};
-use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{Pid, SegmentId, Slot};
-use dunlin_proto::relocation::Reason;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -41,10 +40,8 @@ impl Mover {
             }
             segments.push(self.segments.share(&candidate).map_err(|error| {
                 let message = format!("process {root} was not moved: its shared memory cannot be served: {error}");
-                MoveOutcome::Failed(Failure {
-                    is_passing: Reason::from(error).is_passing,
-                    ..failure(FailureKind::MoveFailed, message, Some("move the whole tree (--tree)"))
-                })
+                let hint = (!tree).then_some("move the whole tree (--tree)");
+                MoveOutcome::because(error, failure(FailureKind::MoveFailed, message, hint))
             })?);
         }
         Ok(segments)
