@@ -10,6 +10,8 @@ mod discovery;
 mod driver;
 mod examination;
 mod frozen;
+mod hints;
+mod lasting;
 mod party;
 mod prepared;
 mod progress;

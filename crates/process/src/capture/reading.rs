@@ -39,7 +39,11 @@ pub fn look(pid: Pid, host: i32, glimpses: &[Glimpse]) -> Vec<Obstacle> {
                 pid,
                 glimpse.number(),
                 glimpse.link().display(),
-                "it is being read just now, and its text goes on otherwise on the other node",
+                // The position tells the next attempt that the program has read on.
+                &format!(
+                    "it is being read just now (at byte {}), and its text goes on otherwise on the other node",
+                    glimpse.position()
+                ),
                 "try again: reading it takes a moment only",
             )));
         }

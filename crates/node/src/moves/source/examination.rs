@@ -6,6 +6,7 @@ use crate::moves::machine::{GetMachine, hidden_features};
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::Examine;
 use crate::moves::source::discovery::{EXAMINATION, Purpose};
+use crate::moves::source::hints;
 use crate::moves::source::party::Party;
 use crate::moves::source::retry::Attempts;
 use crate::peers::PeerError;
@@ -56,7 +57,7 @@ impl Mover {
                 Some(pause) => std::thread::sleep(pause),
                 None => {
                     return Ok(match outcome {
-                        MoveOutcome::Refused(obstacles) => Ok(obstacles),
+                        MoveOutcome::Refused(obstacles) => Ok(hints::fit(obstacles, tree)),
                         MoveOutcome::Failed(failure) => Err(failure),
                         MoveOutcome::Moved(_) => Ok(Vec::new()),
                     });

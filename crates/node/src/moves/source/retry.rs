@@ -4,7 +4,7 @@
 //! process of a tree ends or forks. So a failed move is attempted again.
 //!
 //! - The same outcome is final after [`SAME`] attempts. If it passes by its nature, the attempts go on for
-//!   [`LONGEST_PASSING`].
+//!   [`LONGEST_PASSING`], or until an obstacle [lasts](super::lasting).
 //! - If a node does not answer a question either, there is no further attempt.
 //! - A tree that changes faster than it can be examined is stopped first, after [`RUNNING`] attempts.
 //! - If `--mode auto` cannot send memory ahead, the move is made on demand.
@@ -12,7 +12,8 @@
 use crate::failure::failure;
 use crate::moves::Mover;
 use crate::moves::outcome::{MoveOutcome, Report};
-use crate::moves::source::{Errand, Outgoing};
+use crate::moves::source::lasting::{Found, Moment};
+use crate::moves::source::{Errand, Outgoing, hints};
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
@@ -88,6 +89,10 @@ impl Mover {
                     continue;
                 }
                 let Some(pause) = next else {
+                    let outcome = match outcome {
+                        MoveOutcome::Refused(obstacles) => MoveOutcome::Refused(hints::fit(obstacles, request.tree)),
+                        MoveOutcome::Moved(_) | MoveOutcome::Failed(_) => outcome,
+                    };
                     let _ = sender.send(Report::Outcome(outcome));
                     return;
                 };
@@ -128,6 +133,7 @@ pub(crate) struct Attempts {
     pause: Duration,
     last: Option<MoveOutcome>,
     same: u32,
+    found: Found,
     made: u32,
     /// The least number of attempts, however long they take.
     least: u32,
@@ -142,6 +148,7 @@ impl Attempts {
             pause: FIRST_PAUSE,
             last: None,
             same: 0,
+            found: Found::default(),
             longest_passing: LONGEST_PASSING,
             made: 0,
             least: if tree { RUNNING + 2 } else { 1 },
@@ -187,7 +194,11 @@ impl Attempts {
         let is_obstacle = matches!(outcome, MoveOutcome::Refused(_)) && self.same > 1;
         let longest = if is_passing { self.longest_passing } else { LONGEST };
         let is_late = self.started.elapsed() > longest && (self.made >= self.least || is_obstacle);
-        if self.same >= SAME || is_late {
+        let obstacles = match outcome {
+            MoveOutcome::Refused(obstacles) => &obstacles[..],
+            MoveOutcome::Moved(_) | MoveOutcome::Failed(_) => &[],
+        };
+        if self.found.lasts(obstacles, Moment::now(), SAME) || self.same >= SAME || is_late {
             return None;
         }
         let pause = self.pause;
