@@ -125,7 +125,7 @@ fn capture(look: &Look<'_>) -> Found {
             true => Ok(Ok(named(file, NamedKind::Device))),
             false => look.refuse(
                 "a device or a foreign terminal cannot be moved",
-                "start the program with `dunlin run`",
+                "close it before the move; only the terminal that dunlin gave the program moves with it",
             ),
         };
     }
