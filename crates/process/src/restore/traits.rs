@@ -46,6 +46,13 @@ const PR_CAP_AMBIENT_CLEAR_ALL: u64 = 4;
 /// the credentials.
 pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     set_directories(blank, traits, kit)?;
+    // Filters come before the credentials: without no_new_privs they need CAP_SYS_ADMIN. They are suspended for now.
+    let mut script = Script::new(&blank.tracee.foothold.arena);
+    if traits.no_new_privs {
+        script.call("prctl", SYS_PRCTL, &[PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0]);
+    }
+    add_filters(blank, &mut script, seccomp, kit)?;
+    blank.tracee.run(blank.tracee.host, script, "setting seccomp filters")?;
     let mut script = Script::new(&blank.tracee.foothold.arena);
     add_free_traits(&mut script, traits);
     // Limits come before the credentials, because they can only be lowered afterwards.
@@ -58,10 +65,6 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
     blank.tracee.run(blank.tracee.host, script, "setting credentials")?;
     verify_limits(blank, traits)?;
     let mut script = Script::new(&blank.tracee.foothold.arena);
-    if traits.no_new_privs {
-        script.call("prctl", SYS_PRCTL, &[PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0]);
-    }
-    add_filters(blank, &mut script, seccomp, kit)?;
     // A change of credentials resets this. The value 2 cannot be set, but a set-user-ID program has it anyway.
     if traits.dumpable <= 1 {
         script.call(
