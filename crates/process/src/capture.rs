@@ -27,7 +27,7 @@ pub use ahead::{Run, Watch, demanded};
 
 use crate::capture::descriptors::add_mapped;
 use crate::confinement::landlock;
-use crate::confinement::{self, filters, keys, rights};
+use crate::confinement::{self, filters, keys, rights, tasks};
 use crate::descriptors::Files;
 use crate::descriptors::glimpse::{Glimpse, glimpse};
 use crate::descriptors::met::Met;
@@ -210,6 +210,7 @@ impl Source {
                 glimpses,
             };
             obstacles.extend(rights::of_root_directory(pid, &dir, &status, &observed.traits.root));
+            obstacles.extend(tasks::no_room(pid, &observed.traits, 1, "the keeper of its memory"));
             if obstacles.is_empty() {
                 Ok(observed)
             } else {

@@ -2,7 +2,7 @@
 //! more rights after a move than before.
 //!
 //! This module handles namespaces and the refusal of writable code. Its parts handle seccomp filters, Landlock, the
-//! labels of other security modules, keys, credentials, and what processes share.
+//! labels of other security modules, keys, credentials, the limit of tasks, and what processes share.
 
 pub(crate) mod filters;
 pub(crate) mod keys;
@@ -10,6 +10,7 @@ pub mod labels;
 pub mod landlock;
 pub(crate) mod rights;
 pub(crate) mod sharing;
+pub(crate) mod tasks;
 
 use crate::image::space::{Mapping, Space};
 use crate::obstacle::obstacle;

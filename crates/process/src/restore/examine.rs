@@ -1,7 +1,7 @@
 //! Finds out what would keep a plan from being restored on this node.
 
 use super::anew;
-use crate::confinement::labels;
+use crate::confinement::{labels, tasks};
 use crate::descriptors::DescriptionKind;
 use crate::descriptors::file::{self, NamedKind};
 use crate::files::{FileError, FileRef, NestFiles, Use};
@@ -31,7 +31,11 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
             "raise vm.nr_hugepages on the destination (sysctl)",
         ));
     }
-    let rights = plan.image.traits.rights();
+    let (traits, threads) = (&plan.image.traits, plan.image.threads.len());
+    if threads > 1 {
+        obstacles.extend(tasks::no_room(pid, traits, threads, "its threads on the destination"));
+    }
+    let rights = traits.rights();
     let mut say = |file: &FileRef, looked: Result<OwnedFd, FileError>| {
         if let Err(error) = looked {
             let obstacle = file::missing(pid, file, &error);

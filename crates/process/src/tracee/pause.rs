@@ -11,8 +11,9 @@ use super::sleep::{Sleeps, let_go};
 use super::stop::{STOP_PATIENCE, await_stop};
 use super::{ended, restart, waker, writes};
 use crate::error::CaptureError;
+use crate::obstacle::obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::foothold::syscall_instruction;
+use dunlin_sys::foothold::{FootholdError, syscall_instruction};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running, Stop, TraceError};
 use dunlin_sys::refuge::{Others, Refuge};
@@ -51,7 +52,10 @@ impl Pause {
         let dir = ProcDir::process(host);
         let pid = Pid(dir.status()?.ns_pids.last().copied().ok_or(CaptureError::Gone)?);
         // Look for the refuge while the program runs, because this takes long.
-        let refuge = Refuge::find(host, syscall_instruction(&dir)?)?;
+        let refuge = match syscall_instruction(&dir) {
+            Err(FootholdError::NoVdso) => return Err(without_vdso(pid)),
+            at => Refuge::find(host, at?)?,
+        };
         let claim = waker::claim(host);
         let mut sleeps = Sleeps::default();
         sleeps.look(host, host);
@@ -126,6 +130,16 @@ impl Pause {
         }
         self.thread.release()
     }
+}
+
+fn without_vdso(pid: Pid) -> CaptureError {
+    CaptureError::Obstacles(vec![obstacle(
+        pid,
+        "kernel",
+        "the vDSO",
+        "the process has none, and a move makes its system calls there",
+        "keep the process on this node; if the machine was booted with vdso=0, remove that",
+    )])
 }
 
 impl Deref for Pause {
