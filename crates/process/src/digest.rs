@@ -2,6 +2,7 @@
 
 use crate::image::ThreadImage;
 use crate::image::space::{Mapping, MappingKind};
+use crate::tracee::sleep;
 use dunlin_sys::pagemap::{self, Query};
 use std::fs::File;
 use std::io;
@@ -12,13 +13,14 @@ const PAGE: usize = 4096;
 /// The address and hash of each private page that is not zero. A hash is the first eight bytes of BLAKE3.
 pub type Digest = Vec<(u64, u64)>;
 
-/// The rseq areas of the threads. The kernel writes to them whenever a thread runs, so they are not compared. See
-/// `struct rseq` in the kernel's `linux/rseq.h`.
+/// The memory that the kernel writes to when a thread is restored, and that is not compared: the rseq areas (see
+/// `struct rseq` in the kernel's `linux/rseq.h`), and the remaining times of sleeps.
 pub fn kernel_areas(threads: &[ThreadImage]) -> Vec<(u64, u64)> {
-    threads
+    let rseq = threads
         .iter()
-        .filter_map(|t| t.rseq.map(|[area, length, _]| (area, length)))
-        .collect()
+        .filter_map(|t| t.rseq.map(|[area, length, _]| (area, length)));
+    let remainders = threads.iter().filter_map(|t| sleep::remainder(t.sleep.as_ref()?));
+    rseq.chain(remainders).collect()
 }
 
 /// Hashes all private pages of a process that does not run. The areas in `without` (address, length) count as zeros.
@@ -35,7 +37,7 @@ pub fn digest(memory: &File, pagemap: &File, mappings: &[Mapping], without: &[(u
                 memory.read_exact_at(&mut page, address)?;
                 for (area, length) in without {
                     let from = area.clamp(&address, &(address + PAGE as u64)) - address;
-                    let to = (area + length).clamp(address, address + PAGE as u64) - address;
+                    let to = area.saturating_add(*length).clamp(address, address + PAGE as u64) - address;
                     page[from as usize..to as usize].fill(0);
                 }
                 // In anonymous memory, a page of zeros equals a missing page. In a mapping of a file it does not,

@@ -64,6 +64,17 @@ pub fn reads(sleep: &Sleep) -> Vec<u64> {
     }
 }
 
+/// The memory (address, length) to which the kernel writes the remaining time when the call is interrupted.
+pub fn remainder(sleep: &Sleep) -> Option<(u64, u64)> {
+    const TIMESPEC_BYTES: u64 = 16;
+    let address = match sleep.number {
+        SYS_NANOSLEEP => sleep.arguments[1],
+        SYS_CLOCK_NANOSLEEP => sleep.arguments[3],
+        _ => 0,
+    };
+    (address != 0).then_some((address, TIMESPEC_BYTES))
+}
+
 /// The address at which a call updates its timeout for the program. `None` for other calls.
 pub fn select_limit(number: i64, arguments: [u64; 6]) -> Option<u64> {
     match number {
