@@ -17,6 +17,7 @@ mod prepared;
 mod progress;
 pub(crate) mod resumed;
 mod retry;
+mod sessions;
 mod shared_memory;
 mod sharing;
 mod working_set;

@@ -156,6 +156,11 @@ fn once_free<T>(mut make: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
+/// The error for a family that the kernel cannot be made to build here.
+fn impossible(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, why.into())
+}
+
 fn other(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::other(error)
 }

@@ -16,6 +16,7 @@ use dunlin_process::error::RestoreError;
 use dunlin_process::files::caches::Refresh;
 use dunlin_process::image::Lineage;
 use dunlin_process::image::space::MappingKind;
+use dunlin_process::obstacle::obstacle;
 use dunlin_process::restore::Blank;
 use dunlin_process::tracee::clocks;
 use dunlin_proto::ids::{Pid, Slot};
@@ -87,7 +88,7 @@ impl Incoming {
     /// Finds or makes the task that will become a process.
     fn make_place(&mut self, lineage: &Lineage, relatives: &mut Relatives) -> Result<(), Reason> {
         let task = self.mover.surrogates.task_for_arrival(lineage, relatives);
-        let task = task.map_err(|e| format!("making its entry: {e}"))?;
+        let task = task.map_err(|e| family_not_made(lineage.pid, "making its entry", &e))?;
         let fenced = self.mover.nest.entangle(task.host);
         fenced.map_err(|e| format!("putting it behind the fence: {e}"))?;
         self.targets.push(Target {
@@ -172,6 +173,16 @@ impl Incoming {
             .prepare(&self.mover.edge, network.as_fd(), sockets.into_iter(), &mut self.common)
             .map_err(|e| e.to_string().into())
     }
+}
+
+/// Why surrogates were not made. A family that cannot be built here is an obstacle.
+pub(super) fn family_not_made(pid: Pid, what: &str, error: &io::Error) -> Reason {
+    if error.kind() != io::ErrorKind::Unsupported {
+        return format!("{what}: {error}").into();
+    }
+    let why = format!("its family cannot be made at the destination: {error}");
+    let hint = "try again when that relative has ended, or choose another node";
+    RestoreError::Obstacles(vec![obstacle(pid, "family", format_args!("process {pid}"), why, hint)]).into()
 }
 
 impl Mover {

@@ -3,6 +3,7 @@
 //! No program runs here before the decision. A blank that has its state waits in the script loop, even if this daemon
 //! dies.
 
+use crate::moves::destination::preparation::family_not_made;
 use crate::moves::destination::{Incoming, Target};
 use crate::moves::payload::{self, Frozen, FrozenProcess};
 use crate::network::sockets;
@@ -172,7 +173,7 @@ impl Incoming {
             self.mover
                 .surrogates
                 .make_children(blank.tracee.host, blank.scratch(), &children)
-                .map_err(|e| format!("making surrogates of its children: {e}"))?;
+                .map_err(|e| family_not_made(blank.tracee.pid, "making surrogates of its children", &e))?;
         }
         let compared = self
             .mover

@@ -130,6 +130,7 @@ impl Mover {
             }
         }
         party.retain(|member| !ended.contains(member));
+        obstacles.extend(self.torn_sessions(party));
         obstacles.extend(self.torn_terminals(&sources, party));
         for source in &sources {
             let watched = source.is_watched() && self.arrivals.get(source.pid).is_none_or(|a| a.space.is_none());

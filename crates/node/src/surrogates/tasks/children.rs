@@ -7,7 +7,7 @@
 use crate::surrogates::job_control::{self, own_sigcont, wait_until_stopped};
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group};
-use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, other};
+use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, other};
 use dunlin_nest::tasks::{children_of, task};
 use dunlin_process::capture::abandoned::stop_all;
 use dunlin_process::image::{Child, Lineage, Relative};
@@ -54,7 +54,7 @@ impl Surrogates {
                 let group = match (child.sid == child.pid, child.pgid) {
                     (true, _) => Group::NewSession,
                     (false, _) if child.sid != parent.session => {
-                        return Err(io::Error::other(format!(
+                        return Err(impossible(format!(
                             "its child {} is in session {}, which it has left itself",
                             child.pid, child.sid
                         )));
@@ -93,7 +93,13 @@ impl Surrogates {
                 continue;
             }
             self.hidden.insert(child.pid, HiddenKind::Relative);
-            make(&mut led)?;
+            make(&mut led).map_err(|error| match error.kind() {
+                io::ErrorKind::AlreadyExists => impossible(format!(
+                    "the PID of its child {} is in use there, as the number of a process group or session",
+                    child.pid
+                )),
+                _ => error,
+            })?;
             self.match_state(child)?;
         }
         led.into_iter().try_for_each(|leader| self.reap(maker, leader))

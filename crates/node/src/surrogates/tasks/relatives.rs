@@ -7,7 +7,7 @@
 
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group, can_clone};
-use crate::surrogates::tasks::{INIT, PATIENCE, POLL, Surrogates, other};
+use crate::surrogates::tasks::{INIT, PATIENCE, POLL, Surrogates, impossible, other};
 use dunlin_nest::tasks::{Task, children_of, task};
 use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::image::Relative;
@@ -191,7 +191,7 @@ impl Surrogates {
         }
         match members(&self.tasks()).first() {
             Some((_, _, host)) => self.make_intermediate(*host, relatives).map(|between| (between, false)),
-            None => Err(io::Error::other(format!(
+            None => Err(impossible(format!(
                 "no entry can be made in session {sid}: it has no member here that could make one"
             ))),
         }
@@ -202,7 +202,7 @@ impl Surrogates {
         const SYS_PRCTL: i64 = 157;
         const PR_SET_CHILD_SUBREAPER: u64 = 36;
         if !surrogate::is_one(host) {
-            return Err(io::Error::other(
+            return Err(impossible(
                 "a child of a process here, in a session that the process has left, can only be made where both are away",
             ));
         }

@@ -2,7 +2,7 @@
 //! another node.
 
 use crate::surrogates::registry::HiddenKind;
-use crate::surrogates::tasks::{INIT, PATIENCE, POLL, Relatives, Surrogates, other};
+use crate::surrogates::tasks::{INIT, PATIENCE, POLL, Relatives, Surrogates, impossible, other};
 use dunlin_nest::tasks::task;
 use dunlin_process::image::Relative;
 use dunlin_sys::foothold::syscall_instruction;
@@ -59,7 +59,7 @@ impl Surrogates {
             .iter()
             .any(|(other, task)| *other != host && (task.group == pid || task.session == pid));
         if leads || (parent != INIT && self.hidden.kind(parent).is_none()) {
-            return Err(io::Error::other(format!(
+            return Err(impossible(format!(
                 "what stands here for process {pid} is not where the process is in its family, and others need it there"
             )));
         }
