@@ -168,6 +168,11 @@ impl ProcDir {
         self.text("autogroup").ok()?.trim().rsplit(' ').next()?.parse().ok()
     }
 
+    /// The login user of audit. `u32::MAX` if it is not set, and `None` if the kernel has no audit.
+    pub fn login_uid(&self) -> Option<u32> {
+        self.text("loginuid").ok()?.trim().parse().ok()
+    }
+
     /// The TIDs of a process's threads, in the reader's PID namespace.
     pub fn threads(&self) -> io::Result<Vec<i32>> {
         self.numbers("task")

@@ -33,7 +33,7 @@ impl Source {
         self.plan.cpu_features.clone_from(&seen.features);
         let Some(there) = there else {
             notes.insert(COUNTER_NOTE);
-            return Ok(self.beyond_protocol_7());
+            return Ok(self.beyond_protocol_7(init));
         };
         notes.extend((!there.is_this_one()).then_some(COUNTER_NOTE));
         notes.extend(lacks_features(there).then_some(CPUID_NOTE));
@@ -139,12 +139,14 @@ impl Source {
     }
 
     /// What a node of protocol 7 would drop without a word.
-    fn beyond_protocol_7(&self) -> Vec<Obstacle> {
+    fn beyond_protocol_7(&self, init: i32) -> Vec<Obstacle> {
         let plan = &self.plan;
         let label = plan.labels.iter().flatten().next();
         let bridge = plan.origin.vdso.as_ref().map(|_| "the vDSO of another kernel");
         let tiles = settings::PROCESS.permits_tiles(&plan.image.traits.settings);
+        let has_logged_in = plan.image.traits.login_uid != ProcDir::process(init).login_uid();
         let all = [
+            ("permission", has_logged_in.then_some("a login user (loginuid)")),
             ("permission", label.map(String::as_str)),
             ("kernel", bridge),
             ("cpu", tiles.then_some("the permission to use AMX")),

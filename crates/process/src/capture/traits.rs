@@ -110,6 +110,7 @@ pub(super) fn read_traits(
         oom_score_adj: dir.text("oom_score_adj")?.trim().parse().unwrap_or(0),
         core_filter: u32::from_str_radix(dir.text("coredump_filter")?.trim(), 16).unwrap_or(DEFAULT_CORE_FILTER),
         autogroup_nice: dir.autogroup_nice(),
+        login_uid: dir.login_uid(),
         settings: answers.settings.clone(),
     })
 }

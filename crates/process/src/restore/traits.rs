@@ -4,6 +4,7 @@
 //! privileges of the captured one. Anything else is an error.
 
 mod access;
+mod login;
 
 use crate::descriptors::Kit;
 use crate::descriptors::file::missing;
@@ -45,6 +46,8 @@ const PR_CAP_AMBIENT_CLEAR_ALL: u64 = 4;
 /// Restores everything, with the credentials last. The blank must have only one thread, because later threads inherit
 /// the credentials.
 pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    // This needs /proc, so it comes before a chroot(2).
+    login::set(blank, traits.login_uid)?;
     set_directories(blank, traits, kit)?;
     // Filters come before the credentials: without no_new_privs they need CAP_SYS_ADMIN. They are suspended for now.
     let mut script = Script::new(&blank.tracee.foothold.arena);
@@ -118,6 +121,7 @@ pub fn correct(blank: &mut Blank, essence: &Essence, kit: &mut Kit<'_>) -> Resul
         && old.capabilities == new.capabilities
         && old.securebits == new.securebits
         && old.no_new_privs == new.no_new_privs
+        && old.login_uid == new.login_uid
         && old.root == new.root;
     if !same_credentials || essence.seccomp != blank.image.seccomp {
         return Err(RestoreError::Unsound {
