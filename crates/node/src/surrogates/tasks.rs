@@ -9,6 +9,7 @@
 //! - [`replace`], [`terminal`] and [`end`] change and end existing surrogates.
 
 mod children;
+mod core_flag;
 mod end;
 mod make;
 mod relatives;

@@ -1,6 +1,7 @@
 //! Ends a surrogate with the exit status of its process, or because no process here needs it any more.
 
 use crate::surrogates::registry::HiddenKind;
+use crate::surrogates::tasks::core_flag::RLIMIT_CORE;
 use crate::surrogates::tasks::{PATIENCE, Surrogates, other};
 use dunlin_process::tracee::borrowed::Borrowed;
 use dunlin_process::tracee::fatal::die_by;
@@ -13,7 +14,6 @@ use std::io;
 use std::time::{Duration, Instant};
 
 const SYS_EXIT_GROUP: i64 = 231;
-const RLIMIT_CORE: u32 = 4;
 /// The longest time that the preparation of a move may take.
 const LONGEST_MOVE: Duration = Duration::from_secs(1800);
 
@@ -45,31 +45,36 @@ impl Surrogates {
         }
         // Do this before it ends: no other node is to be told of its end.
         self.hidden.insert(pid, HiddenKind::Leaving);
-        let ended = self.end_as(host, status);
+        let ended = self.end_as(pid, host, status);
         if ended.is_err() {
             self.hidden.insert(pid, kind);
         }
         ended
     }
 
-    fn end_as(&self, host: i32, status: ExitStatus) -> io::Result<()> {
-        let running = Running::seize(
-            host,
-            Options {
-                suspend_seccomp: true,
-                ..Options::default()
-            },
-        )
-        .map_err(other)?;
+    fn end_as(&self, pid: Pid, host: i32, status: ExitStatus) -> io::Result<()> {
+        let options = Options {
+            suspend_seccomp: true,
+            ..Options::default()
+        };
+        let running = Running::seize(host, options).map_err(other)?;
         let (thread, _) = running.stop(Instant::now() + PATIENCE).map_err(other)?;
         let thread = Borrowed::new(thread).map_err(other)?;
         let at = syscall_instruction(&ProcDir::process(host)).map_err(other)?;
         let code = match status {
             ExitStatus::Code(code) => code,
             ExitStatus::Unknown => 0,
-            ExitStatus::Signal { signal, .. } => {
-                // It dumps no core: that was written where the process was.
-                let _ = dunlin_sys::inspect::set_limit(host, RLIMIT_CORE, (0, 0));
+            ExitStatus::Signal { signal, core } => {
+                let dumps = core && {
+                    let arranged = self.arrange_dump(pid, &thread, at, options);
+                    let log =
+                        |error: &io::Error| tracing::debug!(%pid, %error, "its parent is not told of its core dump");
+                    arranged.inspect_err(log).is_ok()
+                };
+                if !dumps {
+                    // The core was written where the process was.
+                    let _ = dunlin_sys::inspect::set_limit(host, RLIMIT_CORE, (0, 0));
+                }
                 return die_by(thread.into_thread(), host, at, signal).map_err(other);
             }
         };

@@ -1,0 +1,76 @@
+//! Lets a surrogate end with the flag of a core dump (WCOREDUMP), as its process did.
+//!
+//! The kernel sets that flag only for a task that has begun to write a dump. The real dump was written where the process
+//! was, and must not get a rival. So the surrogate dumps into an empty file system that is mounted nowhere. That works
+//! only if `kernel.core_pattern` names a file in the working directory. See core(5).
+
+use crate::surrogates::tasks::{Surrogates, other};
+use dunlin_process::tracee::install::Wanted;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::{ProcDir, limits};
+use dunlin_sys::ptrace::{Options, Stopped};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+use std::fs::OpenOptions;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+pub(super) const RLIMIT_CORE: u32 = 4;
+const SYS_FCHDIR: i64 = 81;
+const SYS_PRCTL: i64 = 157;
+const SYS_SETRLIMIT: i64 = 160;
+const PR_SET_DUMPABLE: u64 = 4;
+/// With a lower limit, the kernel begins no dump.
+const LEAST_BYTES: u64 = 4096;
+const DIRECTORY_FD: i32 = 3;
+
+impl Surrogates {
+    /// Prepares a stopped surrogate to write a dump that nobody sees. `at` is the address of a `syscall` instruction.
+    pub(super) fn arrange_dump(&self, pid: Pid, thread: &Stopped, at: u64, options: Options) -> io::Result<()> {
+        if !is_in_working_directory(&std::fs::read_to_string("/proc/sys/kernel/core_pattern")?) {
+            return Err(io::Error::other("kernel.core_pattern is not a plain name"));
+        }
+        let call = |number, [first, second]: [u64; 2]| -> io::Result<()> {
+            match thread.inject(at, number, [first, second, 0, 0, 0, 0]).map_err(other)? {
+                0 => Ok(()),
+                errno => Err(io::Error::from_raw_os_error(-errno as i32)),
+            }
+        };
+        let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+        fsconfig_create(&context)?;
+        let directory = Wanted {
+            fd: fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?,
+            number: DIRECTORY_FD,
+            close_on_exec: true,
+        };
+        let installed = self.installer.install(thread, at, pid, vec![directory], options);
+        installed.map_err(other)?;
+        call(SYS_FCHDIR, [DIRECTORY_FD as u64, 0])?;
+        let dir = ProcDir::process(thread.tid());
+        let all = limits::parse(&dir.text("limits")?)?;
+        let hard = all.get(RLIMIT_CORE as usize).map_or(0, |(_, hard)| *hard);
+        let limit = [LEAST_BYTES, hard.max(LEAST_BYTES)].map(u64::to_le_bytes).concat();
+        let place = (thread.registers().map_err(other)?.rsp - 1024) & !15;
+        let memory = OpenOptions::new().write(true).open(dir.path("mem"))?;
+        memory.write_all_at(&limit, place)?;
+        call(SYS_SETRLIMIT, [u64::from(RLIMIT_CORE), place])?;
+        call(SYS_PRCTL, [PR_SET_DUMPABLE, 1])
+    }
+}
+
+/// A pattern may also name a path, a program (`|`) or a socket (`@`).
+fn is_in_working_directory(pattern: &str) -> bool {
+    !pattern.starts_with(['|', '@']) && !pattern.contains('/')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_in_working_directory;
+
+    #[test]
+    fn only_a_plain_name_keeps_the_dump_unseen() {
+        assert!(is_in_working_directory("core.%p\n"));
+        for pattern in ["/var/crash/core", "../core", "|collect", "@socket"] {
+            assert!(!is_in_working_directory(pattern));
+        }
+    }
+}
