@@ -301,6 +301,7 @@ fn assemble(
         directory: directory.clone(),
         job_control: mover.job_control.clone(),
         surrogates: mover.surrogates.clone(),
+        senders: Default::default(),
         boot,
     });
     let handlers = [

@@ -9,6 +9,7 @@
 
 pub mod notified;
 pub mod reports;
+pub mod senders;
 
 use crate::directory::{Directory, Place};
 use crate::failure::{failure, nest_failure, no_process, unreachable};
@@ -46,6 +47,8 @@ pub struct Signals {
     pub job_control: Arc<JobControl>,
     /// The surrogates on this node.
     pub surrogates: Arc<Surrogates>,
+    /// The processes here that have signalled surrogates.
+    pub senders: senders::Senders,
     /// A random number that identifies this run of the daemon.
     pub boot: u64,
 }

@@ -1,8 +1,8 @@
 //! Handles the events of the nest.
 //!
 //! One thread receives all events and never blocks. Worker threads handle those that may have to wait for another node:
-//! in order for one process, and at the same time for different ones. The only exception is news of a child whose
-//! parent is being moved: it is retried later, and other news may overtake it.
+//! in order for one process, and at the same time for different ones. Other news may overtake two kinds: news of a child
+//! whose parent is being moved, and the end of a process whose signals are still on their way.
 
 use crate::events::What;
 use crate::node::Node;
@@ -12,7 +12,7 @@ use crate::surrogates::event_queues::{EventQueues, ProcessEvent};
 use dunlin_nest::NestEvent;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -23,6 +23,8 @@ const WORKERS: usize = 16;
 /// memory takes that long.
 const AGAIN_AT_MOST: Duration = Duration::from_secs(60);
 const AGAIN_AFTER: Duration = Duration::from_millis(10);
+/// How long the end of a process waits for its signals.
+const SIGNALS_WITHIN: Duration = Duration::from_secs(3);
 
 /// Hands the events of processes to the worker threads.
 #[derive(Clone)]
@@ -106,16 +108,46 @@ fn work(node: &Weak<Node>, processes: &Mutex<Receiver<Pid>>, put_off: &Sender<Ne
             return;
         };
         while let Some(next) = node.mover.event_queues.next(pid) {
-            match next {
-                ProcessEvent::Ended(status) => watched_end(&node, pid, status),
-                ProcessEvent::Event(event) => match reports::act(&node.signals, &event) {
-                    Acted::NotYet => drop(put_off.send(event)),
-                    // If no parent here sees the stop, the surrogate has to continue, so that it passes signals on.
-                    Acted::Done if matches!(event, NestEvent::SurrogateStopped { .. }) => node.mover.sweep_soon(),
-                    Acted::Done => {}
-                },
+            let ended = match &next {
+                ProcessEvent::Ended(_) => Some(pid),
+                ProcessEvent::Event(event) => reports::ended_child(event),
+            };
+            match ended.filter(|ended| !node.signals.senders.signalled_by(*ended).is_empty()) {
+                Some(sender) => handle_after_signals(&node, sender, (pid, next), put_off),
+                None => handle(&node, pid, next, put_off),
             }
         }
+    }
+}
+
+fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &Sender<NestEvent>) {
+    match event {
+        ProcessEvent::Ended(status) => watched_end(node, pid, status),
+        ProcessEvent::Event(event) => match reports::act(&node.signals, &event) {
+            Acted::NotYet => drop(put_off.send(event)),
+            // If no parent here sees the stop, the surrogate has to continue, so that it passes signals on.
+            Acted::Done if matches!(event, NestEvent::SurrogateStopped { .. }) => node.mover.sweep_soon(),
+            Acted::Done => {}
+        },
+    }
+}
+
+/// Handles the end of `sender` when its signals have arrived. A thread of its own waits, because the workers pass them on.
+fn handle_after_signals(node: &Arc<Node>, sender: Pid, (pid, end): (Pid, ProcessEvent), put_off: &Sender<NestEvent>) {
+    let (give, take) = channel();
+    let (there, put_off_there) = (node.clone(), put_off.clone());
+    let wait = move || {
+        let surrogates = there.signals.senders.signalled_by(sender);
+        if let Err(error) = there.mover.pass_on_pending(surrogates, SIGNALS_WITHIN) {
+            tracing::debug!(%sender, %error, "the end of a process may overtake its signals");
+        }
+        there.signals.senders.forget(sender);
+        take.iter().for_each(|end| handle(&there, pid, end, &put_off_there));
+    };
+    // If no thread could be started, the end comes back.
+    let _ = thread::Builder::new().name("end after signals".into()).spawn(wait);
+    if let Err(SendError(end)) = give.send(end) {
+        handle(node, pid, end, put_off);
     }
 }
 

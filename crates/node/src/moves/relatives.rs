@@ -146,21 +146,24 @@ impl Mover {
     /// After the move, their signals take another way and could overtake the earlier ones.
     pub(super) fn pass_on_for(&self, parents: impl Iterator<Item = i32>) -> io::Result<()> {
         const PATIENCE: Duration = Duration::from_secs(1);
+        let surrogates = parents.flat_map(|parent| self.surrogates_under(parent));
+        self.pass_on_pending(surrogates.collect(), PATIENCE)
+    }
+
+    /// Like [`Mover::pass_on`], but also for the signals that the surrogates have not reported yet.
+    pub fn pass_on_pending(&self, mut surrogates: Vec<Pid>, patience: Duration) -> io::Result<()> {
         const LOOK: Duration = Duration::from_micros(50);
-        let surrogates: Vec<Pid> = parents.flat_map(|parent| self.surrogates_under(parent)).collect();
+        surrogates.retain(|pid| self.stands(*pid));
         if surrogates.is_empty() {
             return Ok(());
         }
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + patience;
         // A stopped surrogate reports nothing before it continues.
         let is_stopped = |pid| self.status(pid).is_some_and(|status| status.state == 'T');
         let is_busy = |pid: &Pid| !self.is_quiet(*pid) && !is_stopped(*pid);
         while surrogates.iter().any(is_busy) {
             if Instant::now() > until {
-                return Err(io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    "what stands for a child does not report",
-                ));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "a surrogate does not report"));
             }
             std::thread::sleep(LOOK);
         }

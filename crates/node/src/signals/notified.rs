@@ -82,6 +82,13 @@ fn take(signals: &Arc<Signals>, call: Call) {
             };
             return call.answer_by(Response::Continue, kill);
         }
+        if is_program
+            && matches!(wanted, Wanted::Signal { signal: 1.., .. })
+            && has_surrogate(signals, target)
+            && let Ok(sender) = call.sender()
+        {
+            signals.senders.add(sender.process, target);
+        }
         return call.answer(Response::Continue);
     }
     let signals = signals.clone();

@@ -49,6 +49,15 @@ pub fn act(signals: &Arc<Signals>, event: &NestEvent) -> Acted {
     Acted::Done
 }
 
+/// The child whose end a report tells, if it tells one.
+pub fn ended_child(event: &NestEvent) -> Option<Pid> {
+    let NestEvent::SurrogateChild { siginfo, .. } = event else {
+        return None;
+    };
+    let has_ended = matches!(change(word(siginfo, 8), word(siginfo, 24)), Some(Change::Ended(_)));
+    has_ended.then(|| Pid(word(siginfo, 16)))
+}
+
 fn signal(signals: &Arc<Signals>, pid: Pid, info: &[u8; 128]) {
     let (signal, code, sender) = (word(info, 0), word(info, 8), word(info, 16));
     // What the kernel tells a parent about its children has a report of its own.

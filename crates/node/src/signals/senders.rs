@@ -1,0 +1,39 @@
+//! Remembers which processes have signalled surrogates, so that the news of their end does not overtake those signals.
+//!
+//! kill(2) returns when the surrogate has the signal. The end of the sender takes other ways to the same process. On one
+//! machine, a parent has its child's last signal before wait(2) returns.
+
+use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+
+/// Above this number, the pairs of the lowest senders are dropped. Senders that end unwatched, or move away, leave theirs.
+const MAX_PAIRS: usize = 4096;
+
+/// Pairs of a sender and a surrogate that it has signalled.
+#[derive(Debug, Default)]
+pub struct Senders(Mutex<BTreeSet<(Pid, Pid)>>);
+
+impl Senders {
+    /// Records that a process is about to signal a surrogate.
+    pub(super) fn add(&self, sender: Pid, surrogate: Pid) {
+        let mut pairs = lock(&self.0);
+        if pairs.len() >= MAX_PAIRS {
+            pairs.pop_first();
+        }
+        pairs.insert((sender, surrogate));
+    }
+
+    /// The surrogates that a process has signalled.
+    pub fn signalled_by(&self, sender: Pid) -> Vec<Pid> {
+        let pairs = lock(&self.0);
+        let own = pairs.range((sender, Pid(0))..=(sender, Pid(i32::MAX)));
+        own.map(|(_, surrogate)| *surrogate).collect()
+    }
+
+    /// Records that all signals of a process have been passed on.
+    pub fn forget(&self, sender: Pid) {
+        lock(&self.0).retain(|(by, _)| *by != sender);
+    }
+}
