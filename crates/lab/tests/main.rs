@@ -27,6 +27,7 @@ mod machine;
 mod membership;
 mod network;
 mod one_device;
+mod outcomes;
 mod own_files;
 mod ports;
 mod real_programs;
