@@ -5,3 +5,4 @@ mod dirty;
 mod layouts;
 mod loss;
 mod pause;
+mod writes;

@@ -10,6 +10,7 @@ mod arena;
 pub mod batch;
 pub mod bpf;
 pub mod cgroup;
+pub mod continuation;
 pub mod cookie;
 pub mod cpu;
 pub mod epoll;

@@ -13,7 +13,7 @@ use crate::tracee::borrowed::Borrowed;
 use crate::tracee::note::Note;
 use crate::tracee::pending::bring_back;
 use crate::tracee::registers::abort_sequence;
-use crate::tracee::{SCRIPT_MASK, STEP_MASK, ended};
+use crate::tracee::{SCRIPT_MASK, STEP_MASK, ended, writes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{Foothold, inject, syscall_instruction};
 use dunlin_sys::procfs::{ProcDir, maps};
@@ -127,6 +127,15 @@ impl Abandoned {
         }
         note.trap.put_back(&leader, &self.foothold, &note.actions())?;
         self.close_userfaultfd(&leader)?;
+        // Only the first thread may make calls, because only it has a refuge.
+        let calls = Stopped::find(self.host)?;
+        for thread in threads.iter_mut().chain([&mut leader]) {
+            let mut call = |number, arguments| Ok(calls.inject(self.foothold.syscall_at, number, arguments)?);
+            if let Some(resumed) = writes::resuming(&thread.own().registers, self.host, &memory, &mut call)? {
+                thread.own_mut().registers = resumed;
+                thread.expect_release();
+            }
+        }
         // This also removes the loop.
         clear_away(&leader, self.host, self.foothold.syscall_at)?;
         leader.release()?;
@@ -194,9 +203,18 @@ fn place_of(host: i32, tid: i32) -> Option<(u64, u64)> {
     let (thread, _) = running.stop(Instant::now() + PATIENCE).ok()?;
     let mut thread = Borrowed::new(thread).ok()?;
     let now = thread.own().registers;
-    make_again(&mut thread, host);
+    hide_stop(&mut thread, host);
     thread.release().ok()?;
     Some((now.rip, now.rsp))
+}
+
+/// Has a thread that was stopped only to be looked at go on with the call that the stop has ended.
+fn hide_stop(thread: &mut Borrowed, host: i32) {
+    make_again(thread, host);
+    let memory = std::fs::File::open(ProcDir::process(host).path("mem")).map_err(CaptureError::from);
+    if let Err(error) = memory.and_then(|memory| writes::continue_cut(thread, host, &memory)) {
+        tracing::debug!(host, %error, "a write that a stop has cut short may stay short");
+    }
 }
 
 /// Makes a stopped thread repeat a call that failed with EINTR because of our stop. If a signal would have interrupted
@@ -276,7 +294,7 @@ pub fn is_abandoned_clone(host: i32) -> Result<bool, CaptureError> {
     };
     let is_clone = Refuge::is_clone(&thread, host)?;
     if !is_clone {
-        make_again(&mut thread, host);
+        hide_stop(&mut thread, host);
     }
     thread.release()?;
     Ok(is_clone)
@@ -293,7 +311,7 @@ fn in_refuge<T>(
     let done = match Refuge::escaped(&thread, host)? {
         Some(held) => Some(work(&mut thread, held)?),
         None => {
-            make_again(&mut thread, host);
+            hide_stop(&mut thread, host);
             None
         }
     };

@@ -183,7 +183,7 @@ impl Source {
     /// Releases a thread that was stopped but not settled.
     fn release_thread(&mut self, mut thread: Borrowed) {
         let tid = thread.tid();
-        if let Err(error) = writes::complete(&mut thread, self.host, &self.memory) {
+        if let Err(error) = writes::continue_cut(&mut thread, self.host, &self.memory) {
             tracing::warn!(tid, %error, "a write that a stop has cut short stays short");
         }
         let Held { mask, registers, .. } = *thread.own();
@@ -228,7 +228,7 @@ impl Source {
         if let Some(again) = again {
             thread.own_mut().registers = again;
         }
-        writes::complete_at(&mut thread, self.host, self.foothold.syscall_at, &self.memory)?;
+        writes::continue_held(&mut thread, self.host, &self.foothold, &self.memory)?;
         abort_sequence(&mut thread, &self.memory)?;
         self.foothold.arena.hold(slot, thread.own());
         let sleep = match &again {

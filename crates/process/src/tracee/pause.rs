@@ -2,7 +2,7 @@
 //!
 //! The program must not notice the stop. When it runs on, also after an error:
 //! - a system call that failed with EINTR because of the stop is repeated, and ends in time (see [`ended`]);
-//! - a write that was cut short has been completed (see [`writes`]);
+//! - a write that was cut short goes on (see [`writes`]);
 //! - a restartable sequence has been aborted, as after a preemption (see [`registers`](super::registers)).
 
 use super::borrowed::Borrowed;
@@ -78,7 +78,7 @@ impl Pause {
         };
         thread.own_mut().registers = repeated.unwrap_or(registers);
         abort_sequence(&mut thread, &memory)?;
-        writes::complete(&mut thread, host, &memory)?;
+        writes::continue_cut(&mut thread, host, &memory)?;
         Ok(Pause {
             thread,
             host,

@@ -170,9 +170,9 @@ fn end(due: &Due) -> Result<bool, TraceError> {
     {
         thread.own_mut().registers = restart::timed_out(&own.registers);
     } else if let Ok(memory) = File::open(ProcDir::process(process).path("mem"))
-        && writes::complete(&mut thread, process, &memory).is_err()
+        && writes::continue_cut(&mut thread, process, &memory).is_err()
     {
-        tracing::warn!(tid, "a write that was interrupted is not completed");
+        tracing::warn!(tid, "a write that a stop has cut short stays short");
     }
     thread.release()?;
     Ok(true)

@@ -1,254 +1,192 @@
-//! Completes writes to pipes and stream sockets that our stop has cut short.
+//! Lets a thread continue a blocking write that our stop has cut short.
 //!
 //! If a thread is stopped while write(2) or send(2) waits for room, the call returns the number of bytes written so
 //! far. SIGSTOP has the same effect, but here the program was sent no signal, and some programs then lose the rest,
-//! such as CPython's buffered writer. So the call is completed before the program sees its result.
-//! - Into a pipe, the daemon writes for the thread, through a non-blocking description of its own. A full pipe gets a
-//!   larger capacity and keeps it.
-//! - Into a socket, the thread itself sends the rest, because the peer may ask for the sender's credentials. The socket
-//!   gets a larger buffer for that moment.
+//! such as unbuffered CPython. So the thread is sent to the [`continuation`], where it writes the rest when it runs again.
 //!
-//! Nobody blocks for this. If no room can be made within the limit [`MAX_PIPE_BYTES`], the write stays short. See
-//! pipe(7), F_SETPIPE_SZ in fcntl(2) and SO_SNDBUFFORCE in socket(7).
+//! Only the thread's registers change, in one step, and nobody else writes for it. So no byte is doubled if the daemon
+//! dies. The process gets the continuation's page at its first cut write, and keeps it.
 
 #[cfg(test)]
 mod tests;
 
 use super::borrowed::Borrowed;
-use super::pipe_size::{MAX_PIPE_BYTES, resize};
 use crate::error::CaptureError;
-use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::procfs::fdinfo::FdInfo;
-use dunlin_sys::ptrace::{Registers, Stopped, TraceError};
-use dunlin_sys::socket::{self, tcp};
-use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
-use rustix::pipe::fcntl_getpipe_size;
+use dunlin_sys::foothold::{Foothold, syscall_instruction, take_descriptor};
+use dunlin_sys::procfs::{ProcDir, maps};
+use dunlin_sys::ptrace::Registers;
+use dunlin_sys::refuge::{Others, Refuge};
+use dunlin_sys::script::Script;
+use dunlin_sys::{continuation, socket, vmcopy};
+use rustix::fs::{FileType, OFlags, fcntl_getfl, fstat};
 use std::fs::File;
-use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::io::{self, IsTerminal};
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
 const SYS_WRITE: i64 = 1;
+const SYS_MMAP: i64 = 9;
 const SYS_WRITEV: i64 = 20;
+const SYS_MADVISE: i64 = 28;
+const SYS_SENDFILE: i64 = 40;
 const SYS_SENDTO: i64 = 44;
 const SYS_SENDMSG: i64 = 46;
-const MSG_OOB: u64 = 1;
 const MSG_DONTWAIT: u64 = 0x40;
-const MSG_NOSIGNAL: u64 = 0x4000;
-const MSG_MORE: u64 = 0x8000;
 const MSG_ZEROCOPY: u64 = 0x400_0000;
-const POLLERR_OR_HUP: i16 = 8 | 16;
-const O_NONBLOCK: u32 = 0o4000;
+const PROT_READ_EXEC: u64 = 5;
+const MAP_PRIVATE_ANONYMOUS: u64 = 0x22;
+const MADV_POPULATE_READ: u64 = 22;
+const EINTR: i64 = -4;
 const PAGE: u64 = 4096;
 const IOV_MAX: u64 = 1024;
+const SYSCALL: [u8; 2] = [0x0f, 0x05];
+/// The most bytes that the kernel writes by one call.
+const MAX_WRITE_BYTES: u64 = 0x7fff_f000;
 
-/// The most bytes copied at once.
-const CHUNK_BYTES: u64 = 64 << 10;
+/// Makes a system call in the process. The answer is its result, or the negative errno.
+pub type Call<'a> = &'a mut dyn FnMut(i64, [u64; 6]) -> Result<i64, CaptureError>;
 
-/// Completes the write that a stopped thread was in, if there was one. The program then gets the result of the whole
-/// write. After an error, it gets the number of bytes that were written.
-pub fn complete(thread: &mut Borrowed, host: i32, memory: &File) -> Result<(), CaptureError> {
-    if !is_short(&thread.own().registers, memory) {
-        return Ok(());
-    }
-    let at = dunlin_sys::foothold::syscall_instruction(&ProcDir::process(host))?;
-    thread.block_signals()?;
-    complete_at(thread, host, at, memory)?;
-    Ok(thread.give_back()?)
-}
-
-/// Like [`complete`], for a thread whose signals are blocked, and stay blocked. `at` is the address of a `syscall`
-/// instruction.
-pub fn complete_at(thread: &mut Borrowed, host: i32, at: u64, memory: &File) -> Result<(), TraceError> {
-    let mut registers = thread.own().registers;
-    let Some(rest) = rest(&registers, memory) else {
-        return Ok(());
-    };
-    let fd = registers.rdi as i32;
-    let done = match blocking(host, fd) {
-        Some(Sink::Pipe(pipe)) => into_pipe(thread, at, &mut registers, memory, &pipe, rest),
-        Some(Sink::Stream(socket)) => into_socket(thread, at, &mut registers, &socket, &rest),
-        None => return Ok(()),
-    };
-    thread.own_mut().registers = registers;
-    done?;
-    if is_short(&registers, memory) {
-        tracing::warn!(
-            host,
-            fd,
-            "a write that a stop has cut short stays short: there is no room to be had"
-        );
-    }
-    Ok(())
-}
-
-fn into_pipe(
-    thread: &Stopped,
-    at: u64,
-    registers: &mut Registers,
-    memory: &File,
-    pipe: &OwnedFd,
-    rest: Vec<(u64, u64)>,
-) -> Result<(), TraceError> {
-    let fd = registers.rdi;
-    let done = write_buffers(pipe, memory, &rest);
-    registers.rax += done;
-    let rest = skip_bytes(rest, done);
-    let wanted: u64 = rest.iter().map(|(_, length)| length).sum();
-    if wanted == 0 {
-        return Ok(());
-    }
-    // The rest lies in pages that are on another node. The thread itself can wait for them.
-    let mut room = enlarge(pipe, wanted).unwrap_or(0);
-    for (address, length) in rest {
-        let length = length.min(room);
-        if length == 0 {
-            break;
-        }
-        let answer = thread.inject(at, SYS_WRITE, [fd, address, length, 0, 0, 0])?;
-        if answer <= 0 {
-            break;
-        }
-        registers.rax += answer as u64;
-        room -= answer as u64;
-        if (answer as u64) < length {
-            break;
-        }
-    }
-    Ok(())
-}
-
-/// Makes the thread send the rest. Afterwards, the socket's buffer has its old size and grows by itself if it did
-/// before.
-fn into_socket(
-    thread: &Stopped,
-    at: u64,
-    registers: &mut Registers,
-    socket: &OwnedFd,
-    rest: &[(u64, u64)],
-) -> Result<(), TraceError> {
-    let wanted: u64 = rest.iter().map(|(_, length)| length).sum();
-    // The kernel reports a socket's error only once, so leave it for the program.
-    let is_broken = socket::readiness(socket.as_fd()).is_ok_and(|ready| ready & POLLERR_OR_HUP != 0);
-    if wanted > MAX_PIPE_BYTES || is_broken {
-        return Ok(());
-    }
-    let widened = tcp::buffers(socket.as_fd()).and_then(|before| {
-        tcp::make_send_room(socket.as_fd(), wanted as u32)?;
-        Ok(before)
-    });
-    let before = match widened {
-        Ok(before) => before,
-        Err(error) => {
-            tracing::warn!(%error, "the buffer of a socket cannot be made larger");
-            return Ok(());
-        }
-    };
-    let sent = send_rest(thread, at, registers, rest);
-    if let Err(error) = tcp::set_buffers(socket.as_fd(), before) {
-        tracing::warn!(%error, "the buffer of a socket stays large");
-    }
-    sent
-}
-
-fn send_rest(thread: &Stopped, at: u64, registers: &mut Registers, rest: &[(u64, u64)]) -> Result<(), TraceError> {
-    let flags = send_flags(registers) & (MSG_OOB | MSG_MORE) | MSG_DONTWAIT | MSG_NOSIGNAL;
-    for (address, length) in rest {
-        let answer = thread.inject(at, SYS_SENDTO, [registers.rdi, *address, *length, flags, 0, 0])?;
-        let Some(answer) = u64::try_from(answer).ok().filter(|answer| *answer > 0) else {
-            break;
+/// Has a stopped thread continue its write, if the stop has cut one short. After an error, the program gets the number
+/// of bytes that were written.
+pub fn continue_cut(thread: &mut Borrowed, host: i32, memory: &File) -> Result<(), CaptureError> {
+    let (cut, mut at) = (thread.own().registers, None);
+    let resumed = resuming(&cut, host, memory, &mut |number, arguments| {
+        let at = match at {
+            Some(at) => at,
+            None => *at.insert(ready_for_calls(thread, host)?),
         };
-        registers.rax += answer;
-        if answer < *length {
-            break;
-        }
+        Ok(thread.inject(at, number, arguments)?)
+    })?;
+    if resumed.is_some() || at.is_some() {
+        thread.own_mut().registers = resumed.unwrap_or(cut);
+        thread.give_back()?;
     }
     Ok(())
 }
 
-/// The flags argument of a call that sends.
-fn send_flags(registers: &Registers) -> u64 {
-    match registers.orig_rax as i64 {
-        SYS_SENDTO => registers.r10,
-        SYS_SENDMSG => registers.rdx,
-        _ => 0,
+/// Like [`continue_cut`], for a thread whose signals are blocked, and whose state the foothold's arena holds.
+pub fn continue_held(thread: &mut Borrowed, host: i32, foothold: &Foothold, memory: &File) -> Result<(), CaptureError> {
+    let resumed = resuming(&thread.own().registers, host, memory, &mut |number, arguments| {
+        let mut script = Script::new(&foothold.arena);
+        let call = script.attempt("a call for the continuation", number, &arguments);
+        Ok(script.run(thread)?.of(call))
+    })?;
+    if let Some(resumed) = resumed {
+        thread.own_mut().registers = resumed;
+        // If this daemon dies before the thread is parked, the thread runs on with the registers that it has.
+        thread.set_registers(&resumed)?;
     }
+    Ok(())
 }
 
-/// Writes buffers of a process into a pipe, and enlarges the pipe as long as possible. Returns the number of bytes
-/// written. Stops at memory that the daemon cannot read.
-fn write_buffers(pipe: &OwnedFd, memory: &File, buffers: &[(u64, u64)]) -> u64 {
-    let mut done = 0;
-    let total: u64 = buffers.iter().map(|(_, length)| length).sum();
-    let mut bytes = vec![0u8; CHUNK_BYTES.min(total) as usize];
-    let pieces = buffers.iter().flat_map(|(address, length)| {
-        let (address, length) = (*address, *length);
-        let at = (0..length).step_by(CHUNK_BYTES as usize);
-        at.map(move |from| (address + from, CHUNK_BYTES.min(length - from)))
-    });
-    for (address, length) in pieces {
-        let piece = &mut bytes[..length as usize];
-        if memory.read_exact_at(piece, address).is_err() {
-            return done;
-        }
-        let mut left = &piece[..];
-        while !left.is_empty() {
-            match rustix::io::write(pipe, left) {
-                Ok(written) => {
-                    done += written as u64;
-                    left = &left[written..];
-                }
-                Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) if enlarge(pipe, total - done).is_some_and(|room| room > 0) => {}
-                // The pipe has no reader left. The thread learns that by its next write.
-                Err(_) => return done,
+/// The registers with which a stopped thread continues its write. `None` if none was cut short, or if it must stay short.
+pub fn resuming(cut: &Registers, host: i32, memory: &File, call: Call<'_>) -> Result<Option<Registers>, CaptureError> {
+    // With SO_SNDTIMEO, a stop ends a call that has written nothing with EINTR.
+    if cut.rax as i64 == EINTR && (cut.orig_rax as i64) >= 0 {
+        let page = continuation::page_of_call(cut.rip).filter(|page| is_continuation(memory, *page) == Some(true));
+        return Ok(page.map(|page| continuation::resuming(page, &Registers { rax: 0, ..*cut })));
+    }
+    if !is_short(cut, memory) || !blocks(host, cut).unwrap_or(false) {
+        return Ok(None);
+    }
+    let page = match continuation::page_of_call(cut.rip) {
+        Some(page) if is_continuation(memory, page) == Some(true) => Some(page),
+        _ => find_or_map(host, memory, call)?,
+    };
+    Ok(page.map(|page| continuation::resuming(page, cut)))
+}
+
+/// Prepares a thread for injected calls. Returns the address of a `syscall` instruction.
+fn ready_for_calls(thread: &mut Borrowed, host: i32) -> Result<u64, CaptureError> {
+    let at = syscall_instruction(&ProcDir::process(host))?;
+    thread.suspend_filters()?;
+    if let Some(refuge) = Refuge::find(host, at)? {
+        thread.enter_refuge(&refuge, Others::Run)?;
+    }
+    thread.block_signals()?;
+    Ok(at)
+}
+
+/// The address of the process's continuation. `None` if it may not map one.
+fn find_or_map(host: i32, memory: &File, call: Call<'_>) -> Result<Option<u64>, CaptureError> {
+    /// The kernel joins the page with a neighbour of its kind, such as the shim. Longer mappings are the program's.
+    const MAX_JOINED_BYTES: u64 = 4 * PAGE;
+    let mappings = maps::parse(&ProcDir::process(host).bytes("maps")?).map_err(io::Error::from)?;
+    for mapping in mappings.iter().filter(|m| m.execute && !m.write && m.name.is_empty()) {
+        let is_small = mapping.length() <= MAX_JOINED_BYTES;
+        let end = if is_small { mapping.end } else { mapping.start + PAGE };
+        for page in (mapping.start..end).step_by(PAGE as usize) {
+            // After a move, the page may still be on another node. Only the process itself can wait for it.
+            if is_small && is_continuation(memory, page).is_none() {
+                call(SYS_MADVISE, [page, PAGE, MADV_POPULATE_READ, 0, 0, 0])?;
+            }
+            if is_continuation(memory, page) == Some(true) {
+                return Ok(Some(page));
             }
         }
     }
-    done
-}
-
-/// Whether a stopped thread was in a write that returned early.
-pub fn is_short(registers: &Registers, memory: &File) -> bool {
-    rest(registers, memory).is_some()
-}
-
-/// The addresses and lengths of the buffers that a short write has left. `None` if the write was complete.
-fn rest(registers: &Registers, memory: &File) -> Option<Vec<(u64, u64)>> {
-    let done = u64::try_from(registers.rax as i64).ok().filter(|done| *done > 0)?;
-    if send_flags(registers) & (MSG_DONTWAIT | MSG_ZEROCOPY) != 0 {
-        return None;
-    }
-    let buffers = match registers.orig_rax as i64 {
-        SYS_WRITE | SYS_SENDTO => vec![(registers.rsi, registers.rdx)],
-        SYS_WRITEV => vector(memory, registers.rsi, registers.rdx)?,
-        SYS_SENDMSG => {
-            // In `struct msghdr`, the iovec array and its length follow the name and its length.
-            let words = words(memory, registers.rsi + 16, 2)?;
-            vector(memory, words[0], words[1])?
-        }
-        _ => return None,
+    let mapped = call(SYS_MMAP, [0, PAGE, PROT_READ_EXEC, MAP_PRIVATE_ANONYMOUS, u64::MAX, 0])?;
+    let written = match u64::try_from(mapped) {
+        Ok(page) => vmcopy::write(&vmcopy::open_mem_writable(host)?, page, continuation::code()).map(|()| page),
+        Err(_) => Err(io::Error::from_raw_os_error(-mapped as i32)),
     };
-    let left = skip_bytes(buffers, done);
-    (!left.is_empty()).then_some(left)
+    let warn = |error: &io::Error| tracing::warn!(host, %error, "a write stays short: no page of code can be mapped");
+    Ok(written.inspect_err(warn).ok())
 }
 
-/// Reads an array of `struct iovec`.
-fn vector(memory: &File, address: u64, count: u64) -> Option<Vec<(u64, u64)>> {
+/// `None` if the page cannot be read.
+fn is_continuation(memory: &File, page: u64) -> Option<bool> {
+    let mut code = vec![0; continuation::code().len()];
+    memory.read_exact_at(&mut code, page).ok()?;
+    Some(code == continuation::code())
+}
+
+/// Whether a thread is about to return from a write that has written only a part of its bytes.
+fn is_short(registers: &Registers, memory: &File) -> bool {
+    let done = registers.rax;
+    (1..MAX_WRITE_BYTES).contains(&done)
+        && wanted(registers, memory).is_some_and(|wanted| done < wanted)
+        && has_returned(registers, memory)
+}
+
+/// How many bytes a call was to write. `None` if it is no write that could be continued.
+fn wanted(registers: &Registers, memory: &File) -> Option<u64> {
+    // The program counts the completions of MSG_ZEROCOPY, one for each call.
+    let may_go_on = |flags: u64| flags & (MSG_DONTWAIT | MSG_ZEROCOPY) == 0;
+    match registers.orig_rax as i64 {
+        SYS_WRITE => Some(registers.rdx),
+        SYS_SENDTO if may_go_on(registers.r10) => Some(registers.rdx),
+        SYS_SENDFILE => Some(registers.r10),
+        SYS_WRITEV => vector_bytes(memory, registers.rsi, registers.rdx),
+        SYS_SENDMSG if may_go_on(registers.rdx) => {
+            // In `struct msghdr`, the iovec array and its length follow the name and its length.
+            let words = words(memory, registers.rsi.checked_add(16)?, 2)?;
+            vector_bytes(memory, words[0], words[1])
+        }
+        _ => None,
+    }
+}
+
+/// Whether rax is the result of a call. A thread can also be stopped after the kernel has prepared to restart its call.
+/// Then rax is the call's number, and the thread is in front of its `syscall` instruction.
+fn has_returned(registers: &Registers, memory: &File) -> bool {
+    let is_call = |at: u64| {
+        let mut code = [0; 2];
+        memory.read_exact_at(&mut code, at).is_ok() && code == SYSCALL
+    };
+    is_call(registers.rip.wrapping_sub(2)) && !(registers.rax == registers.orig_rax && is_call(registers.rip))
+}
+
+/// The sum of the lengths in an array of `struct iovec`.
+fn vector_bytes(memory: &File, address: u64, count: u64) -> Option<u64> {
     if count > IOV_MAX {
         return None;
     }
-    let words = words(memory, address, 2 * count as usize)?;
-    Some(
-        words
-            .as_chunks::<2>()
-            .0
-            .iter()
-            .map(|[base, length]| (*base, *length))
-            .collect(),
-    )
+    let lengths = words(memory, address, 2 * count as usize)?
+        .into_iter()
+        .skip(1)
+        .step_by(2);
+    Some(lengths.fold(0, u64::saturating_add))
 }
 
 fn words(memory: &File, address: u64, count: usize) -> Option<Vec<u64>> {
@@ -264,67 +202,16 @@ fn words(memory: &File, address: u64, count: usize) -> Option<Vec<u64>> {
     )
 }
 
-/// Removes the first `done` bytes from a list of buffers.
-fn skip_bytes(buffers: Vec<(u64, u64)>, mut done: u64) -> Vec<(u64, u64)> {
-    let mut left = Vec::new();
-    for (address, length) in buffers {
-        let skipped = done.min(length);
-        done -= skipped;
-        if length > skipped {
-            left.push((address + skipped, length - skipped));
-        }
-    }
-    left
-}
-
-/// The target of a blocking write.
-enum Sink {
-    /// A non-blocking description of our own.
-    Pipe(OwnedFd),
-    Stream(OwnedFd),
-}
-
-/// The target of a descriptor, if writes to it block until all bytes are written.
-fn blocking(host: i32, fd: i32) -> Option<Sink> {
-    let dir = ProcDir::process(host);
-    let link = dir.link(&format!("fd/{fd}")).ok()?;
-    let name = link.as_os_str().as_encoded_bytes();
-    let info = FdInfo::parse(&dir.text(&format!("fdinfo/{fd}")).ok()?).ok()?;
-    if info.flags & O_NONBLOCK != 0 {
-        return None;
-    }
-    if name.starts_with(b"pipe:") {
-        let theirs = take_descriptor(host, fd).ok()?;
-        let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let ours = rustix::fs::open(crate::files::proc_fd(&theirs), flags, Mode::empty()).ok()?;
-        return Some(Sink::Pipe(ours));
-    }
-    if !name.starts_with(b"socket:") {
-        return None;
-    }
-    let ours = take_descriptor(host, fd).ok()?;
-    let what = socket::what(ours.as_fd()).ok()?;
-    let families = [socket::FAMILY_V4, socket::FAMILY_V6, socket::unix::FAMILY];
-    (what.kind == socket::STREAM && families.contains(&what.family)).then_some(Sink::Stream(ours))
-}
-
-/// Makes room in a full pipe. Returns how many bytes can certainly be written now.
-fn enlarge(pipe: &OwnedFd, wanted: u64) -> Option<u64> {
-    let made = make_room(pipe, wanted);
-    if let Err(error) = &made {
-        tracing::warn!(%error, wanted, "a pipe cannot be made larger");
-    }
-    made.ok().flatten()
-}
-
-/// `None` if the pipe would exceed [`MAX_PIPE_BYTES`].
-fn make_room(pipe: &OwnedFd, wanted: u64) -> io::Result<Option<u64>> {
-    // Each page of the pipe may be in use for only a few bytes.
-    let before = fcntl_getpipe_size(pipe)? as u64;
-    let size = before + wanted.div_ceil(PAGE) * PAGE + PAGE;
-    if size > MAX_PIPE_BYTES {
-        return Ok(None);
-    }
-    let after = resize(pipe, size as usize)?;
-    Ok(Some((after as u64).saturating_sub(before + PAGE)))
+/// Whether a thread's call would have waited until all bytes are written.
+fn blocks(host: i32, call: &Registers) -> io::Result<bool> {
+    // `host` may name any thread.
+    let ours = take_descriptor(ProcDir::process(host).status()?.tgid, call.rdi as i32)?;
+    let is_stream = match FileType::from_raw_mode(fstat(&ours)?.st_mode) {
+        // sendfile(2) returns as soon as a pipe is full.
+        FileType::Fifo => call.orig_rax as i64 != SYS_SENDFILE,
+        FileType::Socket => socket::what(ours.as_fd())?.kind == socket::STREAM,
+        FileType::CharacterDevice => ours.is_terminal(),
+        _ => false,
+    };
+    Ok(is_stream && !fcntl_getfl(&ours)?.contains(OFlags::NONBLOCK))
 }

@@ -1,61 +1,54 @@
 use super::*;
 
-#[test]
-fn written_bytes_are_skipped() {
-    assert_eq!(skip_bytes(vec![(100, 10), (200, 20)], 4), [(104, 6), (200, 20)]);
-    assert_eq!(skip_bytes(vec![(100, 10), (200, 20)], 10), [(200, 20)]);
-    assert_eq!(skip_bytes(vec![(100, 10), (200, 20)], 15), [(205, 15)]);
-    assert_eq!(skip_bytes(vec![(100, 10)], 10), []);
-}
+/// Code with a `syscall` instruction in its middle.
+static CODE: [u8; 6] = [0x90, 0x90, 0x0f, 0x05, 0x90, 0x90];
 
-#[test]
-fn only_a_short_write_has_a_rest() {
-    let nowhere = File::open("/dev/null").unwrap();
-    let registers = |orig_rax: i64, rax: i64| Registers {
-        orig_rax: orig_rax as u64,
-        rax: rax as u64,
-        rsi: 4096,
+/// The registers after a call that was to write 100 bytes.
+fn after(number: i64, result: i64) -> Registers {
+    Registers {
+        orig_rax: number as u64,
+        rax: result as u64,
+        rip: CODE.as_ptr() as u64 + 4,
         rdx: 100,
         ..dunlin_sys::ptrace::registers::from_words(&[0; 27]).unwrap()
-    };
-    assert_eq!(rest(&registers(SYS_WRITE, 40), &nowhere), Some(vec![(4136, 60)]));
-    let send = |flags| Registers {
-        r10: flags,
-        ..registers(SYS_SENDTO, 40)
-    };
-    assert_eq!(rest(&send(MSG_OOB), &nowhere), Some(vec![(4136, 60)]));
-    assert_eq!(rest(&send(MSG_DONTWAIT), &nowhere), None);
-    for other in [
-        registers(SYS_WRITE, 100),
-        registers(SYS_WRITE, -512),
-        registers(SYS_WRITE, 0),
-        registers(-1, 40),
-        registers(0, 40),
-    ] {
-        assert_eq!(rest(&other, &nowhere), None);
+    }
+}
+
+fn short(registers: Registers) -> bool {
+    is_short(&registers, &File::open("/proc/self/mem").unwrap())
+}
+
+#[test]
+fn only_a_write_with_bytes_left_is_short() {
+    assert!(short(after(SYS_WRITE, 40)) && short(after(SYS_SENDTO, 40)));
+    assert!(!short(Registers {
+        r10: MSG_DONTWAIT,
+        ..after(SYS_SENDTO, 40)
+    }));
+    for (number, result) in [(SYS_WRITE, 100), (SYS_WRITE, -512), (SYS_WRITE, 0), (-1, 40), (0, 40)] {
+        assert!(!short(after(number, result)), "{number}, {result}");
     }
 }
 
 #[test]
-fn a_full_pipe_takes_the_rest_and_grows_only_if_it_must() {
-    let (reading, writing) = rustix::pipe::pipe().unwrap();
-    let host = std::process::id() as i32;
-    let own = std::os::fd::AsRawFd::as_raw_fd(&writing);
-    let Some(Sink::Pipe(ours)) = blocking(host, own) else {
-        panic!("a pipe that blocks");
+fn the_buffers_of_a_vector_count_together() {
+    let vector: [u64; 6] = [4096, 10, 0, 0, 8192, 20];
+    let writev = |result| Registers {
+        rsi: std::hint::black_box(&vector).as_ptr() as u64,
+        rdx: 3,
+        ..after(SYS_WRITEV, result)
     };
-    let source = vec![7u8; 3 << 20];
-    let memory = File::open("/proc/self/mem").unwrap();
-    let before = fcntl_getpipe_size(&writing).unwrap();
-    let at = source.as_ptr() as u64;
-    assert_eq!(write_buffers(&ours, &memory, &[(at, 10_000), (at, 20_000)]), 30_000);
-    assert_eq!(fcntl_getpipe_size(&writing).unwrap(), before, "there was room");
-    assert_eq!(write_buffers(&ours, &memory, &[(at, 3 << 20)]), 3 << 20);
-    let mut total = 0;
-    let mut bytes = vec![0u8; 1 << 20];
-    while total < (3 << 20) + 30_000 {
-        total += rustix::io::read(&reading, &mut bytes[..]).unwrap();
+    assert!(short(writev(10)) && short(writev(29)) && !short(writev(30)));
+}
+
+#[test]
+fn the_number_of_a_restarted_call_is_no_count_of_bytes() {
+    for number in [SYS_WRITE, SYS_SENDTO] {
+        let returned = after(number, number);
+        assert!(short(returned));
+        assert!(!short(Registers {
+            rip: returned.rip - 2,
+            ..returned
+        }));
     }
-    // The second buffer is at an address that is not mapped.
-    assert_eq!(write_buffers(&ours, &memory, &[(at, 100), (8, 4096)]), 100);
 }

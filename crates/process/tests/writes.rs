@@ -1,0 +1,113 @@
+//! A blocking write that a stop cuts short goes on, and returns what it would have returned without the stop.
+
+use dunlin_process::tracee::pause::Pause;
+use dunlin_sys::procfs::ProcDir;
+use rustix::process::{Pid, Signal, kill_process};
+use std::io::Read;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::{Child, Command, Stdio};
+
+const BYTES: usize = 251 * 8000;
+
+/// A program that makes one call to write [`BYTES`] to its standard output, and tells the result.
+struct Writer(Child);
+
+impl Writer {
+    fn start(call: &str, output: OwnedFd) -> Writer {
+        let program = format!(
+            "import os, signal, socket, sys\n\
+             signal.signal(signal.SIGUSR1, lambda *_: None)\n\
+             data = bytes(range(251)) * 8000\n\
+             parts = [data[:7], b'', data[7:500_000], data[500_000:]]\n\
+             file = os.memfd_create('data')\n\
+             os.pwrite(file, data, 0)\n\
+             print({call}, file=sys.stderr)"
+        );
+        let mut command = Command::new("python3");
+        command.args(["-c", &program]).stdin(Stdio::null());
+        Writer(command.stdout(output).stderr(Stdio::piped()).spawn().unwrap())
+    }
+
+    fn dir(&self) -> ProcDir {
+        ProcDir::process(self.0.id() as i32)
+    }
+
+    /// Returns when the program waits in a call on its standard output.
+    fn until_blocked(&self) {
+        while self.dir().text("syscall").unwrap().split(' ').nth(1) != Some("0x1") {
+            assert!(!self.dir().is_ending(), "the write has returned early");
+            std::thread::yield_now();
+        }
+    }
+
+    fn pause(&self) -> Pause {
+        self.until_blocked();
+        Pause::begin(self.0.id() as i32).unwrap()
+    }
+
+    fn result(mut self) -> String {
+        let mut text = String::new();
+        self.0.stderr.take().unwrap().read_to_string(&mut text).unwrap();
+        text.trim().to_owned()
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn is_written_whole(call: &str, mut input: impl Read, output: OwnedFd) {
+    let writer = Writer::start(call, output);
+    let (mut bytes, mut mappings) = (vec![0; BYTES], Vec::new());
+    let (early, late) = bytes.split_at_mut(900_000);
+    for part in early.chunks_mut(300_000) {
+        input.read_exact(part).unwrap();
+        // The second stop finds a call that has written nothing more.
+        for _ in 0..2 {
+            writer.pause().end().unwrap();
+        }
+        mappings.push(writer.dir().text("maps").unwrap());
+    }
+    input.read_exact(late).unwrap();
+    assert_eq!(writer.result(), BYTES.to_string(), "{call}");
+    assert_eq!(input.read(&mut [0]).unwrap(), 0, "{call}");
+    let is_right = |(at, byte): (usize, &u8)| usize::from(*byte) == at % 251;
+    assert!(bytes.iter().enumerate().all(is_right), "{call}");
+    assert_eq!(mappings[0], mappings[2], "one page serves all stops");
+}
+
+#[test]
+fn each_call_that_writes_returns_the_sum() {
+    for call in ["os.write(1, data)", "os.writev(1, parts)"] {
+        let (input, output) = std::io::pipe().unwrap();
+        is_written_whole(call, &input, output.into());
+        assert_eq!(rustix::pipe::fcntl_getpipe_size(&input).unwrap(), 1 << 16);
+    }
+    for call in [
+        "socket.socket(fileno=1).send(data)",
+        "socket.socket(fileno=1).sendmsg(parts)",
+        "os.sendfile(1, file, 0, len(data))",
+    ] {
+        let (input, output) = UnixStream::pair().unwrap();
+        is_written_whole(call, input, output.into());
+    }
+}
+
+#[test]
+fn a_signal_handler_still_ends_the_write() {
+    for is_stopped in [true, false] {
+        let (mut input, output) = std::io::pipe().unwrap();
+        let writer = Writer::start("os.write(1, data)", output.into());
+        input.read_exact(&mut [0]).unwrap();
+        writer.pause().end().unwrap();
+        writer.until_blocked();
+        let pause = is_stopped.then(|| writer.pause());
+        kill_process(Pid::from_child(&writer.0), Signal::USR1).unwrap();
+        drop(pause);
+        assert_eq!(writer.result(), "65536");
+    }
+}

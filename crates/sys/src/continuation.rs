@@ -1,0 +1,178 @@
+//! The *continuation*: a page of code in a program that makes the rest of a write which a stop has cut short.
+//!
+//! A thread is sent there by its registers alone. It repeats its own system call for the bytes that are left, and returns
+//! to the program with the sum. The progress is in its registers and on its stack. So it moves with the thread, and
+//! needs no tracer.
+//!
+//! Both entries look to the kernel like a call that has returned ERESTARTNOHAND. If no signal handler runs, the kernel
+//! goes back two bytes, to a jump that continues the write. After a handler, the write returns what it has written, as
+//! write(2) does.
+
+use crate::ptrace::Registers;
+
+const ERESTARTNOHAND: i64 = -514;
+/// The length of a `syscall` instruction, and of the jump that stands in for it.
+const CALL_BYTES: u64 = 2;
+/// The offsets of the two entries.
+const FIRST_AT: u64 = CALL_BYTES;
+const AGAIN_AT: u64 = 16 + CALL_BYTES;
+/// The offset after the continuation's own `syscall` instruction.
+const CALLED_AT: u64 = 32 + CALL_BYTES;
+
+std::arch::global_asm!(
+    ".pushsection .text.dunlin_continuation, \"ax\"",
+    ".globl dunlin_continuation_begin",
+    ".globl dunlin_continuation_end",
+    // rax: the call's number. r11: the bytes written. rcx: the place in the program. Only these three change.
+    "dunlin_continuation_begin:",
+    "   jmp .Lrest_first",
+    ".org dunlin_continuation_begin + {first_at}",
+    "   mov rax, r11",
+    "   jmp rcx",
+    ".Lrest_first:",
+    "   jmp .Lrest_enter",
+    ".org dunlin_continuation_begin + {again_at} - 2",
+    "   jmp .Lrest_again",
+    ".org dunlin_continuation_begin + {again_at}",
+    "   jmp .Lrest_sum",
+    ".Lrest_again:",
+    "   jmp .Lrest_next",
+    ".org dunlin_continuation_begin + {called_at} - 2",
+    ".Lrest_call:",
+    "   syscall",
+    "   test rax, rax",
+    "   js .Lrest_failed",
+    "   add rbx, rax",
+    "   cmp rax, [rsp + {length}]",
+    "   je .Lrest_next",
+    "   jmp .Lrest_sum",
+    // A socket reports the loss of its connection only once, so the program must get that error now.
+    ".Lrest_failed:",
+    "   cmp rax, -{first_network_error}",
+    "   jle .Lrest_leave",
+    ".Lrest_sum:",
+    "   mov rax, rbx",
+    ".Lrest_leave:",
+    "   add rsp, {number} + 8",
+    "   .irp register, rsi, rdx, r10, r8, r9, rbx, rcx",
+    "   pop \\register",
+    "   .endr",
+    "   popfq",
+    "   lea rsp, [rsp + {red_zone}]",
+    "   jmp rcx",
+    // rbx: the bytes written. rsp: a `struct msghdr`, a `struct iovec`, the call's number, and the saved registers.
+    ".Lrest_enter:",
+    "   lea rsp, [rsp - {red_zone}]",
+    "   pushfq",
+    "   .irp register, rcx, rbx, r9, r8, r10, rdx, rsi, rax",
+    "   push \\register",
+    "   .endr",
+    "   .rept {number} / 8",
+    "   push 0",
+    "   .endr",
+    "   mov rbx, r11",
+    ".Lrest_next:",
+    "   mov rax, [rsp + {number}]",
+    "   mov rsi, [rsp + {number} + 8]",
+    "   mov rdx, [rsp + {number} + 16]",
+    "   mov r10, [rsp + {number} + 24]",
+    "   cmp eax, {writev}",
+    "   je .Lrest_vector",
+    "   cmp eax, {sendmsg}",
+    "   je .Lrest_message",
+    "   cmp eax, {sendfile}",
+    "   je .Lrest_file",
+    // write(2) and sendto(2). The socket is connected by now.
+    "   add rsi, rbx",
+    "   sub rdx, rbx",
+    "   jbe .Lrest_sum",
+    "   mov [rsp + {length}], rdx",
+    "   and r10d, ~{fast_open}",
+    "   xor r8d, r8d",
+    "   xor r9d, r9d",
+    "   jmp .Lrest_call",
+    // The kernel has advanced the file's offset.
+    ".Lrest_file:",
+    "   sub r10, rbx",
+    "   jbe .Lrest_sum",
+    "   mov [rsp + {length}], r10",
+    "   jmp .Lrest_call",
+    ".Lrest_message:",
+    "   mov r10, rdx",
+    "   mov rdx, [rsi + 24]",
+    "   mov rsi, [rsi + 16]",
+    // Each call writes one buffer: the first that has bytes left.
+    ".Lrest_vector:",
+    "   mov rcx, rbx",
+    ".Lrest_skip:",
+    "   sub rdx, 1",
+    "   jb .Lrest_sum",
+    "   mov r8, [rsi]",
+    "   add r8, rcx",
+    "   add rsi, 16",
+    "   sub rcx, [rsi - 8]",
+    "   jae .Lrest_skip",
+    "   neg rcx",
+    "   mov [rsp + {base}], r8",
+    "   mov [rsp + {length}], rcx",
+    "   lea rsi, [rsp + {base}]",
+    "   mov edx, 1",
+    "   cmp eax, {writev}",
+    "   je .Lrest_call",
+    // The message has no control data. That went with the first bytes.
+    "   mov [rsp + 16], rsi",
+    "   mov [rsp + 24], rdx",
+    "   mov rsi, rsp",
+    "   mov edx, r10d",
+    "   and edx, ~{fast_open}",
+    "   jmp .Lrest_call",
+    "dunlin_continuation_end:",
+    ".popsection",
+    first_at = const FIRST_AT,
+    again_at = const AGAIN_AT,
+    called_at = const CALLED_AT,
+    red_zone = const 128,
+    base = const size_of::<libc::msghdr>(),
+    length = const size_of::<libc::msghdr>() + 8,
+    number = const size_of::<libc::msghdr>() + size_of::<libc::iovec>(),
+    writev = const libc::SYS_writev,
+    sendmsg = const libc::SYS_sendmsg,
+    sendfile = const libc::SYS_sendfile,
+    fast_open = const libc::MSG_FASTOPEN,
+    first_network_error = const libc::ENETDOWN,
+);
+
+unsafe extern "C" {
+    static dunlin_continuation_begin: u8;
+    static dunlin_continuation_end: u8;
+}
+
+/// The bytes with which the page begins.
+pub fn code() -> &'static [u8] {
+    // SAFETY: the two symbols bound one run of instructions in this program's own text.
+    unsafe {
+        let begin = &raw const dunlin_continuation_begin;
+        std::slice::from_raw_parts(begin, (&raw const dunlin_continuation_end).offset_from(begin) as usize)
+    }
+}
+
+/// The registers with which a thread continues its write by the continuation at `page`. `cut` are those with which
+/// write(2), writev(2), sendto(2), sendmsg(2) or sendfile(2) has returned a count. The continuation itself may have made
+/// that call.
+pub fn resuming(page: u64, cut: &Registers) -> Registers {
+    let mut registers = Registers {
+        rax: ERESTARTNOHAND as u64,
+        ..*cut
+    };
+    if cut.rip == page + CALLED_AT {
+        (registers.rip, registers.rbx) = (page + AGAIN_AT, cut.rbx.wrapping_add(cut.rax));
+    } else {
+        (registers.rip, registers.rcx, registers.r11) = (page + FIRST_AT, cut.rip, cut.rax);
+    }
+    registers
+}
+
+/// The address that the page has if this is the place after the continuation's own call.
+pub fn page_of_call(rip: u64) -> Option<u64> {
+    rip.checked_sub(CALLED_AT).filter(|page| page % 4096 == 0)
+}
