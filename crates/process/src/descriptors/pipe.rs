@@ -14,7 +14,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Gid, Uid};
 use rustix::fs::{Mode, OFlags, fchmod, fchown, fcntl_getfl, fcntl_setfl, fstat};
 use rustix::io::ioctl_fionread;
-use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, pipe_with, tee};
+use rustix::pipe::{PIPE_BUF, PipeFlags, SpliceFlags, fcntl_getpipe_size, pipe_with, tee};
 use serde::{Deserialize, Serialize};
 use std::collections::btree_map::Entry;
 use std::io::{self, Read, Write};
@@ -132,14 +132,13 @@ fn is_ready(fd: &OwnedFd) -> io::Result<bool> {
     Ok(poll(&mut polled, Some(&no_time))? > 0)
 }
 
-/// Reads the capacity and the content of a pipe through a reading end, without removing anything. The capacity may have
-/// grown since the plan, because a write was completed.
+/// Reads the capacity and the content of a pipe through a reading end, without removing anything.
 fn peek(host: i32, number: i32) -> io::Result<(u32, PipeContents)> {
     let original = take_descriptor(host, number)?;
     let capacity = fcntl_getpipe_size(&original)?;
     let mut copy = copy(&original, capacity)?;
     let mut contents = PipeContents::default();
-    let mut buffer = vec![0; capacity];
+    let mut buffer = vec![0; ioctl_fionread(&copy)? as usize];
     // One read returns one packet, or all bytes of a stream.
     loop {
         match copy.read(&mut buffer)? {
@@ -164,11 +163,12 @@ fn is_packet(original: &OwnedFd, capacity: usize) -> io::Result<bool> {
     Ok(before > 1 && ioctl_fionread(&copy)? == 0)
 }
 
-/// A pipe of our own with the same content.
+/// A pipe of our own with the same content. The capacity counts slots of a page each. A slot that came by splice(2) can
+/// be larger, so the capacity is no limit for the bytes.
 fn copy(original: &OwnedFd, capacity: usize) -> io::Result<std::fs::File> {
     let (copy_out, copy_in) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
     resize(&copy_in, capacity)?;
-    match tee(original, &copy_in, capacity, SpliceFlags::NONBLOCK) {
+    match tee(original, &copy_in, i32::MAX as usize, SpliceFlags::NONBLOCK) {
         Ok(_) | Err(rustix::io::Errno::AGAIN) => {}
         Err(error) => return Err(error.into()),
     }
@@ -215,13 +215,20 @@ fn fill(common: &mut Common, pipe: &Pipe) -> io::Result<bool> {
         fchown(writing, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)))?;
         fchmod(writing, Mode::from_raw_mode(mode))?;
     }
-    // The capacity may have grown since the plan. And if the content did not fit, the write below would block for ever.
+    if common.filled.contains(&pipe.pipe) {
+        return Ok(true);
+    }
+    // Spliced content may need more pages than the capacity has. If it did not fit, the write below would block for ever.
     let PipeContents { bytes, packets } = &pipe.contents;
-    let wanted = (pipe.capacity as usize).max(bytes.len());
+    let in_packets = packets
+        .iter()
+        .map(|length| (*length as usize).next_multiple_of(PIPE_BUF));
+    let wanted = (pipe.capacity as usize).max(bytes.len()).max(in_packets.sum());
     if fcntl_getpipe_size(writing)? != wanted {
         resize(writing, wanted)?;
     }
-    if !bytes.is_empty() && common.filled.insert(pipe.pipe) {
+    if !bytes.is_empty() {
+        common.filled.insert(pipe.pipe);
         // The program may already have this description, so restore its flags afterwards.
         let flags = fcntl_getfl(writing)?;
         let mut end = std::fs::File::from(writing.try_clone()?);
