@@ -59,6 +59,14 @@ impl Kind for Named {
         capture(look)
     }
 
+    /// The plan has checked the processes that existed then.
+    fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+        match look.around.has_newcomers() && look.file_type()? != Some(FileType::CharacterDevice) {
+            true => refuse_shared_offset(look),
+            false => Ok(None),
+        }
+    }
+
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
         let opened = self.open(making.flags - OFlags::LARGEFILE, making.rights, &making.kit.files);
         Ok(opened.map_err(|error| Box::new(missing(making.tracee.pid, &self.file, &error))))
@@ -179,6 +187,9 @@ fn capture(look: &Look<'_>) -> Found {
             );
         }
     };
+    if let Some(refusal) = refuse_shared_offset(look)? {
+        return Ok(Err(refusal));
+    }
     match file.kind() {
         _ if flags & O_PATH != 0 => Ok(Ok(named(file, NamedKind::Path))),
         S_IFDIR => Ok(Ok(named(file, NamedKind::Directory))),
@@ -186,13 +197,6 @@ fn capture(look: &Look<'_>) -> Found {
         S_IFREG if is_of_kernel(&link)? || file.path == b"/proc/cpuinfo" => Ok(Ok(named(file, NamedKind::Kernel))),
         S_IFREG => {
             let writes = flags & O_ACCMODE != 0;
-            let offset_matters = flags & O_APPEND == 0;
-            if writes && offset_matters && look.around.shares_description(look.handle()?)? {
-                return look.refuse_shared(
-                    "a process that stays here writes through the same open file description",
-                    "move the tree (--tree), or open the file with O_APPEND",
-                );
-            }
             if writes
                 && file.handle.as_ref().is_some_and(FileHandle::is_nfs)
                 && let Err(error) = flush(look.handle()?)
@@ -204,6 +208,24 @@ fn capture(look: &Look<'_>) -> Found {
         }
         _ => look.refuse("a descriptor of this kind cannot be moved", "close it before the move"),
     }
+}
+
+/// The refusal if a process that stays has the same description, and so the same offset. Each would have its own after
+/// the move. That does no harm if the description only appends.
+fn refuse_shared_offset(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+    const O_WRONLY: u32 = 1;
+    let flags = look.glimpse.info.flags;
+    let only_writes = flags & O_ACCMODE == O_WRONLY;
+    let has_offset = flags & O_PATH == 0 && !(only_writes && flags & O_APPEND != 0);
+    if !has_offset || !look.around.shares_description(look.handle()?)? {
+        return Ok(None);
+    }
+    let hint = match only_writes {
+        true => "move the tree (--tree), or open the file with O_APPEND",
+        false => "move the tree (--tree), or open the file in each process",
+    };
+    let why = "a process that stays here has the same open file description, and shares its offset";
+    Ok(look.refuse_shared::<()>(why, hint)?.err())
 }
 
 fn named(file: FileRef, kind: NamedKind) -> DescriptionKind {

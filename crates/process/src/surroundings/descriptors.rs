@@ -24,6 +24,11 @@ impl Surroundings<'_> {
         self.nest.may_split()
     }
 
+    /// Whether a process was forked since the plan, and stays.
+    pub fn has_newcomers(&self) -> bool {
+        !self.newcomers.borrow().is_empty()
+    }
+
     /// A process that stays and has this pipe or socket open.
     pub fn open_outside(&self, inode: u64) -> io::Result<Option<Pid>> {
         let newcomers = self.newcomers.borrow();
@@ -68,8 +73,13 @@ impl Surroundings<'_> {
     pub fn shares_description(&self, fd: BorrowedFd<'_>) -> io::Result<bool> {
         let (stat, own) = (rustix::fs::fstat(fd)?, std::process::id() as i32);
         let file = (stat.st_dev, stat.st_ino);
+        let is_it = |host, number| same_description((own, host), (fd.as_raw_fd(), number));
         // If the descriptor is gone, the process may have the description under another number.
-        let may_be_it = |(host, number)| same_description((own, host), (fd.as_raw_fd(), number)).unwrap_or(true);
+        let has_another = |host| {
+            let mut same_file = numbered_files(host).into_iter().filter(|(other, _)| *other == file);
+            same_file.any(|(_, number)| is_it(host, number).unwrap_or(true))
+        };
+        let may_be_it = |(host, number)| is_it(host, number).unwrap_or_else(|_| has_another(host));
         let is_inherited = self.newcomers.borrow().values().any(|files| files.contains(&file));
         Ok(is_inherited || self.descriptors_of(file).any(may_be_it))
     }
