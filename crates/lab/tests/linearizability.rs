@@ -4,16 +4,12 @@
 //! stateright looks for that order. A question without an answer may have had its effect at any time after it, or never.
 //! `DUNLIN_SEED` chooses what the clients do and what breaks.
 
-#[path = "../../cluster/tests/simulation/rng.rs"]
-#[allow(dead_code, reason = "the simulation uses all of it")]
-mod rng;
-
+use crate::support::chance::rng::Rng;
 use dunlin_lab::control::Connection;
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{FailureKind, MoveRequest, Reply, Request, WaitFor};
 use dunlin_proto::ids::Pid;
-use rng::Rng;
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 use std::fmt::Write as _;
 use std::sync::Mutex;

@@ -4,6 +4,7 @@ mod ahead;
 mod attacker;
 mod auto_mode;
 mod balancing;
+mod bytes;
 mod callers;
 mod configuration;
 mod conformance;

@@ -1,6 +1,11 @@
 //! The choices that a test leaves to a seed or a stride. They are the same in each run; `scripts/soak` sets others.
 
-fn number(variable: &str) -> Option<u64> {
+#[path = "../../../cluster/tests/simulation/rng.rs"]
+#[allow(dead_code, reason = "the simulation uses all of it")]
+pub mod rng;
+
+/// The number in an environment variable, if that is set.
+pub fn number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(
         text.parse()
