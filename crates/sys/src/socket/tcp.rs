@@ -149,7 +149,7 @@ pub fn capture_as(socket: BorrowedFd<'_>, info: &Info) -> io::Result<Connection>
     if asked.is_ok_and(|got| got > 0) || asked == Err(Errno(libc::EAGAIN)) {
         return Err(io::ErrorKind::WouldBlock.into());
     }
-    let window: Window = get_numbers(socket, TCP, TCP_REPAIR_WINDOW)?;
+    let window = get_numbers(socket, TCP, TCP_REPAIR_WINDOW).map(Window::settable)?;
     let outstanding = ioctl_number(socket, SIOCOUTQ)?;
     // No thread writes to the socket any more, so an empty queue stays empty.
     let has_nothing_to_send = outstanding == 0;
@@ -238,6 +238,17 @@ struct Window([u32; 5]);
 // SAFETY: five numbers, no padding.
 unsafe impl Numbers for Window {}
 
+impl Window {
+    /// The kernel refuses to set an snd_wl1 that lies beyond the receive window. It reports one itself after a segment
+    /// has come out of order and the window has closed. An earlier value only lets the next segment update snd_wnd.
+    fn settable(self) -> Window {
+        let [updated_by, send, largest, receive, receive_from] = self.0;
+        let is_beyond = updated_by.wrapping_sub(receive_from.wrapping_add(receive)) as i32 > 0;
+        let updated_by = if is_beyond { receive_from } else { updated_by };
+        Window([updated_by, send, largest, receive, receive_from])
+    }
+}
+
 fn with_closed_window(mut window: [u32; 5]) -> [u32; 5] {
     window[1] = 0;
     window
@@ -277,4 +288,22 @@ fn send_now(socket: BorrowedFd<'_>) -> io::Result<()> {
         set_word(socket, TCP, libc::TCP_NODELAY, 0)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsFd;
+
+    #[test]
+    fn a_closed_window_that_was_updated_out_of_order_can_be_set() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        enter_repair(stream.as_fd()).unwrap();
+        let [_, send, largest, _, next] = capture(stream.as_fd()).unwrap().window;
+        let reported = Window([next.wrapping_add(1000), send, largest, 0, next]);
+        assert!(set_window(stream.as_fd(), reported.0).is_err());
+        set_window(stream.as_fd(), reported.settable().0).unwrap();
+    }
 }
