@@ -109,7 +109,8 @@ impl Traffic {
         loop {
             let words = self.choose_move();
             let Err(why) = run(&self.lab, &words) else { return };
-            let is_open = why.contains("is already being moved");
+            // The interrupted move may also have taken the process to the same node just now.
+            let is_open = why.contains("is already being moved") || why.trim_end().ends_with("already");
             assert!(is_open && Instant::now() < deadline, "{words:?}: {why}");
         }
     }
