@@ -7,6 +7,7 @@
 //! Each side works on the files that the processes hold, and on all NFS mounts: a program may have closed, unmapped or
 //! renamed a file that it will open by name. Without such files and mounts, the freeze makes no system call here.
 
+mod deadline;
 mod held;
 mod whole;
 
@@ -25,13 +26,17 @@ use rustix::io::pread;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use whole::Mounts;
 
 /// The errors that only fdatasync(2) has shown, by process and file. The kernel shows them to no later description, so
 /// the next attempt would leave them behind.
 static SEEN_ERRORS: Mutex<BTreeMap<(i32, FileHandle), rustix::io::Errno>> = Mutex::new(BTreeMap::new());
 const MAX_SEEN_ERRORS: usize = 1024;
+/// How long the files of a move may take to be written back in the freeze. The destination needs no such limit, because
+/// the source gives the move up.
+const FILES_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The source's part.
 #[derive(Default)]
@@ -52,12 +57,17 @@ impl WriteBack {
 
     /// Writes back in the freeze. Afterwards this node has nothing of these processes that it could write later.
     pub fn finish(&self, root: BorrowedFd<'_>, all: &[Holding<'_>]) -> Result<(), Box<Obstacle>> {
-        for file in held(all)? {
-            write_back(&file).map_err(|error| {
-                let (why, hint) = unwritten(&error);
-                Box::new(obstacle(file.by.pid, "file", file.name(), why, hint))
-            })?;
-        }
+        let files = Arc::from(held(all)?);
+        deadline::each(&files, FILES_PATIENCE, write_back).map_err(|(file, error)| {
+            let (why, hint) = match error.kind() {
+                io::ErrorKind::TimedOut => (
+                    format!("its file server has not answered within {FILES_PATIENCE:?} of the freeze"),
+                    "see whether the server answers, and whether another program writes much to it",
+                ),
+                _ => unwritten(&error),
+            };
+            Box::new(obstacle(file.pid, "file", &file.name, why, hint))
+        })?;
         if self.mounts.is_empty() || (self.written.is_some() && self.written == written_bytes(all)) {
             return Ok(());
         }
@@ -75,18 +85,19 @@ fn written_bytes(all: &[Holding<'_>]) -> Option<Vec<u64>> {
     all.iter().map(of).collect()
 }
 
-fn write_back(file: &Held<'_>) -> io::Result<()> {
+fn write_back(file: &Held) -> io::Result<()> {
+    let path = file.path()?;
     // To tell the time of a file, NFS waits for the writes of all processes of this node.
-    statx(&file.path()?, "", AtFlags::EMPTY_PATH, StatxFlags::MTIME)?;
+    statx(&path, "", AtFlags::EMPTY_PATH, StatxFlags::MTIME)?;
     if file.access != Access::Writes {
         return Ok(());
     }
-    let key = (file.by.host, file.handle.clone());
+    let key = (file.host, file.handle.clone());
     if let Some(error) = lock(&SEEN_ERRORS).get(&key) {
         return Err((*error).into());
     }
     // The kernel reports an error once to each description, so this must not be the program's.
-    let own = file.open(OFlags::WRONLY)?;
+    let own = file.open(&path, OFlags::WRONLY)?;
     // After any fsync(2), the program's write(2) and close(2) would not report the error either. A close leaves it.
     flush(own.as_fd())?;
     // With a write delegation, a close may only start the writes.
@@ -123,7 +134,7 @@ impl Refresh {
         for file in held(all)? {
             refresh(&file).map_err(|error| {
                 let why = format!("the destination cannot get its present state from the file server: {error}");
-                Box::new(passing(obstacle(file.by.pid, "file", file.name(), why, "try again")))
+                Box::new(passing(obstacle(file.pid, "file", &file.name, why, "try again")))
             })?;
         }
         // Other programs here may use names in these directories, and so keep them in the cache.
@@ -139,23 +150,24 @@ impl Refresh {
     }
 }
 
-fn refresh(file: &Held<'_>) -> io::Result<()> {
+fn refresh(file: &Held) -> io::Result<()> {
     // An append goes to the cached size. If the file has changed, the next read drops its pages.
     let from_server = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-    statx(&file.path()?, "", from_server, StatxFlags::BASIC_STATS)?;
+    let path = file.path()?;
+    statx(&path, "", from_server, StatxFlags::BASIC_STATS)?;
     match file.access {
         Access::Reads => {}
         // A page fault checks nothing.
-        Access::Maps => read_nothing(&file.open(OFlags::RDONLY)?)?,
+        Access::Maps => read_nothing(&file.open(&path, OFlags::RDONLY)?)?,
         // While the file is open for writing here, NFS takes every change for its own, and keeps the pages.
         Access::Writes => {
-            let own = file.open(OFlags::WRONLY)?;
+            let own = file.open(&path, OFlags::WRONLY)?;
             fadvise(&own, 0, None, Advice::DontNeed)?;
             // A user who may not read the file sees no old page either.
             if cached_pages(own.as_fd()) != Ok(0)
-                && let Ok(reader) = file.open(OFlags::RDONLY)
+                && let Ok(reader) = file.open(&path, OFlags::RDONLY)
             {
-                unmap_everywhere(&reader, file.handle)?;
+                unmap_everywhere(&reader, &file.handle)?;
                 fadvise(&own, 0, None, Advice::DontNeed)?;
             }
         }

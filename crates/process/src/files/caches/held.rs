@@ -9,9 +9,9 @@ use crate::obstacle::{obstacle, passing};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::{ProcDir, maps};
+use dunlin_sys::rights::Rights;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -104,39 +104,37 @@ impl<'a> Holding<'a> {
 }
 
 /// A file, with the process that does the most with it.
-pub(super) struct Held<'a> {
-    pub(super) by: Holding<'a>,
-    pub(super) handle: &'a FileHandle,
+pub(super) struct Held {
+    pub(super) pid: Pid,
+    pub(super) host: i32,
+    pub(super) handle: FileHandle,
     pub(super) access: Access,
-    file: &'a FileRef,
+    pub(super) name: String,
+    rights: Rights,
     /// The name of its link in the process's directory of /proc.
     link: String,
 }
 
-impl Held<'_> {
-    pub(super) fn name(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(&self.file.path)
-    }
-
+impl Held {
     /// Opens the file with O_PATH.
     pub(super) fn path(&self) -> io::Result<OwnedFd> {
-        let link = ProcDir::process(self.by.host).path(&self.link);
+        let link = ProcDir::process(self.host).path(&self.link);
         Ok(rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
     }
 
-    /// Opens a description of our own. The user comes first, because a server may take root for nobody.
-    pub(super) fn open(&self, flags: OFlags) -> io::Result<OwnedFd> {
-        let path = self.path()?;
-        match self.by.traits.rights().lend(|| reopen(&path, flags))? {
-            Err(Errno::ACCESS | Errno::PERM) => Ok(reopen(&path, flags)?),
+    /// Opens a description of our own through [`Held::path`]. The user comes first, because a server may take root for
+    /// nobody.
+    pub(super) fn open(&self, path: &OwnedFd, flags: OFlags) -> io::Result<OwnedFd> {
+        match self.rights.lend(|| reopen(path, flags))? {
+            Err(Errno::ACCESS | Errno::PERM) => Ok(reopen(path, flags)?),
             opened => Ok(opened?),
         }
     }
 }
 
 /// Each file once. The processes must be stopped.
-pub(super) fn held<'a>(all: &[Holding<'a>]) -> Result<Vec<Held<'a>>, Box<Obstacle>> {
-    let mut found: BTreeMap<&FileHandle, Held<'a>> = BTreeMap::new();
+pub(super) fn held(all: &[Holding<'_>]) -> Result<Vec<Held>, Box<Obstacle>> {
+    let mut found: BTreeMap<&FileHandle, Held> = BTreeMap::new();
     for by in all.iter().copied() {
         let mut mappings = None;
         for (file, access, place) in by.uses() {
@@ -152,10 +150,12 @@ pub(super) fn held<'a>(all: &[Holding<'a>]) -> Result<Vec<Held<'a>>, Box<Obstacl
                 Box::new(passing(obstacle(by.pid, "file", name, why, "try again")))
             })?;
             let one = Held {
-                by,
-                handle,
+                pid: by.pid,
+                host: by.host,
+                handle: handle.clone(),
                 access,
-                file,
+                name: String::from_utf8_lossy(&file.path).into_owned(),
+                rights: by.traits.rights(),
                 link,
             };
             found.insert(handle, one);
