@@ -23,6 +23,7 @@ mod kills;
 mod leaks;
 mod life;
 mod linearizability;
+mod locks;
 mod logs;
 mod machine;
 mod membership;

@@ -21,6 +21,7 @@ mod image_claims;
 mod keepers;
 mod kept_images;
 mod links;
+mod locks;
 mod losses;
 pub mod machine;
 mod messages;
@@ -127,6 +128,7 @@ pub struct Mover {
     ahead: Ahead,
     links: Links,
     transfers: Transfers,
+    takers: locks::Takers,
     /// The threads of the moves away from this node.
     sources: Mutex<BTreeMap<MoveId, MoveThread>>,
     /// The threads of the moves to this node.
@@ -199,6 +201,7 @@ impl Mover {
         let segments_of = segments.segments_of.clone();
         Ok(Arc::new_cyclic(|me| Mover {
             links: Links::new(peers.clone()),
+            takers: locks::Takers::default(),
             config,
             nest,
             peers,

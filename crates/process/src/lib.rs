@@ -8,6 +8,7 @@
 //! - [`confinement`] finds restrictions that a move cannot carry.
 //! - [`memory`] reads the mappings of a process.
 //! - [`machine`] bridges the differences between CPUs and between kernels.
+//! - [`locks`] hands file locks from a process to its copy.
 //! - [`loss`] ends a process when a part of its memory is lost.
 //!
 //! This crate knows no nodes and no connections, and does not decide when a process moves. The caller passes in what it
@@ -20,6 +21,7 @@ pub mod digest;
 pub mod error;
 pub mod files;
 pub mod image;
+pub mod locks;
 pub mod loss;
 pub mod machine;
 pub mod memory;

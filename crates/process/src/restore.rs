@@ -12,7 +12,6 @@ mod blank;
 mod descriptors;
 mod examine;
 mod findable;
-mod locks;
 mod mappings;
 mod paths;
 mod signals;
@@ -34,6 +33,7 @@ use crate::digest::{self, Digest, kernel_areas};
 use crate::error::{During, RestoreError};
 use crate::files::Use;
 use crate::image::{Essence, Plan, SegmentContents};
+use crate::locks::{self, Holder};
 use crate::machine::vdso::Vdso;
 use crate::memory::aio;
 use crate::steps;
@@ -187,7 +187,10 @@ impl Blank {
                 descriptors::correct(blank, &files, kit)?;
             }
         }
-        descriptors::connect_at_last(blanks, kit)
+        descriptors::connect_at_last(blanks, kit)?;
+        blanks
+            .iter()
+            .try_for_each(|blank| locks::take_unshared(&blank.tracee, blank.files()))
     }
 
     /// Prepares that other programs find what the processes have: files in /dev/shm and unix sockets. Their names are in
@@ -284,9 +287,12 @@ impl Blank {
         Ok(())
     }
 
-    /// Takes the process's file locks, which the original has just released.
-    pub fn take_locks(&self) -> Result<(), RestoreError> {
-        locks::take(self)
+    /// The process as the holder of the file locks that it is to get. `None` if the original had none.
+    pub fn holder(&self) -> Option<Holder<'_>> {
+        let Tracee {
+            pid, leader, foothold, ..
+        } = &self.tracee;
+        Holder::new(*pid, leader, foothold, locks::of(&self.image.files))
     }
 
     /// Lets the program run. It must have its locks, and the pager must already serve [`Blank::userfaultfd`].

@@ -1,8 +1,9 @@
-//! Finds out from /proc whether a process waits for input from a descriptor. The process is not stopped.
+//! Finds out from /proc whether a process waits for input from a descriptor, or for a file lock. The process is not stopped.
 
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, Waiter};
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 const SYS_READ: u64 = 0;
 const SYS_POLL: u64 = 7;
@@ -38,12 +39,61 @@ pub fn for_input(host: i32, number: i32, inode: u64) -> Option<Wait> {
     waits.max().or_else(|| is_watched(&dir, inode).then_some(Wait::Ready))
 }
 
-fn of_thread(dir: &ProcDir, fd: u32) -> Option<Wait> {
-    let text = dir.text("syscall").ok()?;
+/// The locks for which the threads of a process wait, on the file with this device and inode. `listed` is that file as
+/// /proc/locks names it.
+pub fn for_locks(host: i32, file: (u64, u64), listed: LockedFile) -> Vec<Waiter> {
+    const SYS_FCNTL: u64 = 72;
+    const SYS_FLOCK: u64 = 73;
+    const LOCK_SH: u32 = 1;
+    const LOCK_EX: u32 = 2;
+    const F_SETLKW: u32 = 7;
+    const F_OFD_SETLKW: u32 = 38;
+    const F_WRLCK: u16 = 1;
+    const F_UNLCK: u16 = 2;
+    let of_thread = |tid| {
+        let dir = ProcDir::thread(host, tid);
+        let (call, [fd, how, address, ..]) = parse_call(&dir.text("syscall").ok()?)?;
+        let whole = |kind, write| Lock {
+            kind,
+            write,
+            file: listed,
+            start: 0,
+            last: None,
+        };
+        let record = |kind| {
+            let [head, start, length] = words(&dir, address, 3)?[..] else {
+                return None;
+            };
+            let whole = (head as u16 != F_UNLCK).then(|| whole(kind, head as u16 == F_WRLCK))?;
+            // A range that is not counted forwards from the start of the file is taken for all of it.
+            let is_plain = (head >> 16) as u16 == 0 && length as i64 >= 0;
+            let last = length.checked_sub(1).map(|more| start.saturating_add(more));
+            Some(if is_plain { Lock { start, last, ..whole } } else { whole })
+        };
+        let wanted = match (call, how as u32) {
+            (SYS_FLOCK, how @ (LOCK_SH | LOCK_EX)) => whole(LockKind::Flock, how == LOCK_EX),
+            (SYS_FCNTL, F_SETLKW) => record(LockKind::Posix)?,
+            (SYS_FCNTL, F_OFD_SETLKW) => record(LockKind::OpenFile)?,
+            _ => return None,
+        };
+        let meta = std::fs::metadata(dir.path(&format!("fd/{}", fd as u32))).ok()?;
+        ((meta.dev(), meta.ino()) == file).then_some(Waiter { pid: host, wanted })
+    };
+    let threads = ProcDir::process(host).threads().unwrap_or_default();
+    threads.into_iter().filter_map(of_thread).collect()
+}
+
+/// The number and the first arguments of a system call, from `/proc/PID/syscall`.
+fn parse_call(text: &str) -> Option<(u64, [u64; 5])> {
     let mut fields = text.split_ascii_whitespace();
     let call: u64 = fields.next()?.parse().ok()?;
     let mut argument = || u64::from_str_radix(fields.next()?.strip_prefix("0x")?, 16).ok();
-    let [first, second, third, _, fifth] = [argument()?, argument()?, argument()?, argument()?, argument()?];
+    Some((call, [argument()?, argument()?, argument()?, argument()?, argument()?]))
+}
+
+fn of_thread(dir: &ProcDir, fd: u32) -> Option<Wait> {
+    let text = dir.text("syscall").ok()?;
+    let (call, [first, second, third, _, fifth]) = parse_call(&text)?;
     let is_on_it = first as u32 == fd;
     let wait = match call {
         SYS_READ | SYS_RECVFROM if is_on_it => Wait::Read(third),

@@ -67,7 +67,7 @@ pub(crate) struct KeptDestination {
 
 impl Record for KeptDestination {
     const KIND: &'static str = "destination";
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 }
 
 /// A process that was rebuilt and waits for the decision.
@@ -79,6 +79,9 @@ pub(crate) struct WaitingProcess {
     pub(crate) arrival: ArrivalRecord,
     /// Its sockets, which are in repair.
     pub(crate) sockets: Vec<KeptSocket>,
+    /// The file locks that it must get before it runs.
+    #[serde(default)]
+    pub(crate) locks: Vec<(i32, dunlin_process::descriptors::FileLock)>,
 }
 
 /// What a source must know after a restart: the record of the state machine, and the processes that it has frozen.

@@ -93,6 +93,7 @@ impl Mover {
             Ok(mover.recall_here(by, pid, ranges))
         });
         services.add(self, |mover, _, GetNeeded { images }| Ok(mover.needed_here(&images)));
+        services.add(self, |mover, from, step| Ok(mover.follow_locks(from, step)));
         services.add(self, |_, _, GetClocks| Ok(clocks::now()));
         services.add(self, |_, _, _: LinkProbe| Ok(()));
         services.add(self, |mover, _, GetMachine| {

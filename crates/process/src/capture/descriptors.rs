@@ -158,7 +158,7 @@ fn unchanged<'a>(glimpse: &Glimpse, glimpses: &[Glimpse], files: &'a Files) -> O
     same.then(|| &files.descriptions[files.table[at].description as usize].kind)
 }
 
-fn locks(info: &FdInfo) -> Vec<FileLock> {
+pub(super) fn locks(info: &FdInfo) -> Vec<FileLock> {
     let portable = |lock: &Lock| {
         let kind = match lock.kind {
             LockKind::Posix => descriptors::LockKind::Process,

@@ -56,6 +56,12 @@ impl Recapture<'_> {
             around: self.around,
             handle: OnceCell::new(),
         };
+        if !glimpse.info.locks.is_empty() {
+            return look.refuse(
+                "it holds a lock, and is on its way through a unix socket (SCM_RIGHTS)",
+                "try again when it has been received",
+            );
+        }
         let kind = match DescriptionKind::capture(&look)? {
             Ok(DescriptionKind::Epoll(_)) => {
                 return look.refuse(

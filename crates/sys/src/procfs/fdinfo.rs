@@ -20,10 +20,37 @@ pub struct Lock {
     pub kind: LockKind,
     /// Whether it is a write lock (exclusive).
     pub write: bool,
+    /// The locked file.
+    pub file: LockedFile,
     /// The first locked byte.
     pub start: u64,
     /// The last locked byte; `None` if the lock reaches to the end of the file, also when the file grows.
     pub last: Option<u64>,
+}
+
+/// A file as the kernel's lists of locks name it: the major and minor number of its file system, and its inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LockedFile(u32, u32, u64);
+
+/// A process that waits for a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Waiter {
+    /// Its PID. /proc/locks has -1 for a lock of an open file description.
+    pub pid: i32,
+    /// The lock that it has asked for.
+    pub wanted: Lock,
+}
+
+/// The waiters in `/proc/locks`. Their lines have an arrow after the number.
+pub fn parse_waiters(text: &str) -> Vec<Waiter> {
+    let one = |line: &str| {
+        let line = &line[line.find("->")?..];
+        Some(Waiter {
+            pid: line.split_ascii_whitespace().nth(4)?.parse().ok()?,
+            wanted: Lock::parse(line)?,
+        })
+    };
+    text.lines().filter_map(one).collect()
 }
 
 /// The kinds of file locks.
@@ -40,6 +67,13 @@ pub enum LockKind {
 }
 
 impl Lock {
+    /// Whether this lock keeps another owner from getting `wanted`. On NFS, flock(2) and fcntl(2) block each other, so the
+    /// kinds do not count.
+    pub fn blocks(&self, wanted: &Lock) -> bool {
+        let reaches = |one: &Lock, other: &Lock| one.last.is_none_or(|last| last >= other.start);
+        self.file == wanted.file && (self.write || wanted.write) && reaches(self, wanted) && reaches(wanted, self)
+    }
+
     /// Parses what follows `lock:`, such as `1: POSIX  ADVISORY  WRITE 1234 fe:00:77 0 EOF`.
     fn parse(text: &str) -> Option<Lock> {
         let mut words = text.split_ascii_whitespace().skip(1);
@@ -51,7 +85,10 @@ impl Lock {
             _ => return None,
         };
         let write = words.nth(1)? == "WRITE";
-        let start = words.nth(2)?.parse().ok()?;
+        let mut parts = words.nth(1)?.split(':');
+        let mut device = || u32::from_str_radix(parts.next()?, 16).ok();
+        let file = LockedFile(device()?, device()?, parts.next()?.parse().ok()?);
+        let start = words.next()?.parse().ok()?;
         let last = match words.next()? {
             "EOF" => None,
             last => Some(last.parse().ok()?),
@@ -59,6 +96,7 @@ impl Lock {
         Some(Lock {
             kind,
             write,
+            file,
             start,
             last,
         })
@@ -152,6 +190,19 @@ fn parse_timer_line(timers: &mut Vec<PosixTimer>, key: &str, value: &str) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn waiters_are_told_from_holders() {
+        let waiters = parse_waiters(
+            "1: POSIX  ADVISORY  WRITE 70 fe:00:77 0 9\n\
+             1: -> OFDLCK ADVISORY  READ -1 fe:00:77 9 EOF\n\
+             1:  -> POSIX  ADVISORY  WRITE 72 fe:00:77 10 12\n\
+             2: -> FLOCK  ADVISORY  WRITE 73 fe:01:77 0 EOF\n",
+        );
+        let held = Lock::parse("1: POSIX  ADVISORY  WRITE 70 fe:00:77 0 9").unwrap();
+        let found: Vec<_> = waiters.iter().map(|w| (w.pid, held.blocks(&w.wanted))).collect();
+        assert_eq!(found, [(-1, true), (72, false), (73, false)]);
+    }
 
     #[test]
     fn position_and_flags_are_parsed() {

@@ -10,13 +10,15 @@ use crate::moves::payload::FrozenProcess;
 use crate::moves::records::{ArrivalRecord, WaitingProcess};
 use crate::surrogates::registry::{HiddenKind, Resident};
 use dunlin_nest::tasks::children_of;
-use dunlin_process::descriptors::Common;
+use dunlin_process::capture::abandoned::{Abandoned, Locker};
+use dunlin_process::descriptors::{Common, Files};
 use dunlin_process::error::RestoreError;
 use dunlin_process::files::NestFiles;
 use dunlin_process::image::Plan;
-use dunlin_process::steps;
+use dunlin_process::restore::Blank;
+use dunlin_process::{locks, steps};
 use dunlin_proto::control::Side;
-use dunlin_proto::ids::{ImageId, MoveId, RunId};
+use dunlin_proto::ids::{ImageId, MoveId};
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -49,14 +51,8 @@ impl Incoming {
         steps::mark("sockets and signals");
         let blanks = std::mem::take(&mut self.blanks);
         // Take all file locks before any process runs, because it could take a lock that another one has.
-        for blank in &blanks {
-            match blank.take_locks() {
-                Ok(()) | Err(RestoreError::Died(_)) => {}
-                Err(error) => {
-                    tracing::error!(pid = %blank.tracee.pid, %error, "a granted process could not take its locks of files");
-                }
-            }
-        }
+        let copies = blanks.iter().filter_map(Blank::holder);
+        self.mover.take_locks(self.id, copies.collect());
         steps::mark("locks of files");
         for (blank, process) in blanks.iter().zip(&self.frozen) {
             let pid = blank.tracee.pid;
@@ -104,6 +100,7 @@ impl Incoming {
             comm: comm.clone(),
             arrival: self.arrival_of(index),
             sockets: self.kept_sockets[index].clone(),
+            locks: locks::of(files_of(&self.frozen[index], &self.prepared[index].plan)),
         }
     }
 
@@ -112,7 +109,7 @@ impl Incoming {
         /// The daemon of the node that has the pages may have to be restarted, too.
         const PATIENCE: Duration = Duration::from_secs(60);
         let (mover, mut spaces) = (&self.mover, BTreeMap::new());
-        let mut waiting = Vec::new();
+        let (mut waiting, mut wanted) = (Vec::new(), Vec::new());
         for (process, space) in std::mem::take(&mut self.waiting) {
             let pid = process.pid;
             // If the earlier daemon was about to resume the process, it is known already, and its pages are served.
@@ -124,9 +121,14 @@ impl Incoming {
                 false => mover.recover_arrival(process.arrival),
             };
             spaces.extend(space.map(|space| (pid, space)));
+            wanted.extend((!process.locks.is_empty()).then_some((pid, process.host, process.locks)));
             waiting.push((pid, process.host, process.sockets, arrived));
         }
         mover.serve_spaces_again(spaces);
+        let stop = |(pid, host, locks)| mover.locker(pid, host, |_: &Abandoned| Ok(locks));
+        let lockers: Vec<Locker> = wanted.into_iter().filter_map(stop).collect();
+        mover.take_locks(self.id, lockers.iter().filter_map(Locker::holder).collect());
+        drop(lockers);
         for (pid, host, sockets, arrived) in waiting {
             mover.log("unregistering a surrogate", mover.nest.unregister_surrogate(pid));
             let spoken = crate::network::sockets::recovery::speak(&mover.edge, host, &sockets);
@@ -224,7 +226,7 @@ impl Incoming {
         let process = &self.frozen[index];
         let lineage = &process.essence.lineage;
         let (pid, mover) = (lineage.pid, &self.mover);
-        let streams = streams_of(process, &self.prepared[index].plan);
+        let streams = files_of(process, &self.prepared[index].plan).streams();
         mover.streams.arrived(pid, &streams);
         tracing::info!(%pid, from = %self.id.source, moves = lineage.moves + 1, "a process has arrived");
     }
@@ -271,7 +273,7 @@ impl Incoming {
     }
 }
 
-fn streams_of(process: &FrozenProcess, plan: &Plan) -> Vec<(RunId, u8)> {
-    let files = process.essence.files.as_ref().unwrap_or(&plan.image.files);
-    files.streams()
+/// The descriptors of a process in the freeze.
+fn files_of<'a>(process: &'a FrozenProcess, plan: &'a Plan) -> &'a Files {
+    process.essence.files.as_ref().unwrap_or(&plan.image.files)
 }

@@ -33,6 +33,7 @@ impl Mover {
         }
         for plan in plans {
             obstacles.extend(dunlin_process::restore::examine(plan, &files));
+            obstacles.extend(dunlin_process::locks::kept_by_mapping(plan));
             let pid = plan.image.lineage.pid;
             obstacles.extend(self.adjusted_here(pid)?);
             let Some(host) = self.nest.host_pid(pid)? else { continue };

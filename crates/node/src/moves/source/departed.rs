@@ -13,7 +13,7 @@ use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::tasks::{children_of, has_ended};
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::Watch;
-use dunlin_process::capture::freeze::LeftBehind;
+use dunlin_process::capture::freeze::{Frozen, LeftBehind};
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::{FileId, NestFiles};
 use dunlin_proto::ids::{ImageId, Pid};
@@ -48,6 +48,14 @@ impl DepartedMove {
     pub(crate) fn leave(mut frozen: FrozenMove, context: &Context) -> DepartedMove {
         let (mover, to) = (&context.mover, context.plan.destination);
         frozen.sockets.leave(&mover.edge);
+        let originals: Vec<_> = frozen
+            .prepared
+            .party
+            .stopped
+            .iter()
+            .filter_map(Frozen::holder)
+            .collect();
+        mover.give_locks(context.plan.move_id, to, &originals);
         let members = &frozen.prepared.party.members;
         let needed = mover.needed(&members.iter().map(|(_, host)| *host).collect());
         let stopped = std::mem::take(&mut frozen.prepared.party.stopped);

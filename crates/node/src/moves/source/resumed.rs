@@ -106,6 +106,7 @@ impl ResumedMove {
         let mover = self.context.mover.clone();
         self.departed.sockets.leave(&mover.edge);
         let mut left = std::mem::take(&mut self.departed.remains);
+        self.give_locks(&left);
         let needed = match left.is_empty() {
             true => BTreeSet::new(),
             false => mover.needed(&left.iter().map(|left| left.host).collect()),
@@ -123,6 +124,20 @@ impl ResumedMove {
             Some(SourceStage::Image { undrained, .. }) => self.departed.missing(undrained),
             Some(SourceStage::Freezing(_) | SourceStage::Parked(_)) | None => Vec::new(),
         }
+    }
+
+    /// Hands over the file locks that the parked processes still hold.
+    fn give_locks(&self, left: &[Left]) {
+        let (mover, plan) = (&self.context.mover, self.context.plan);
+        let stop = |left: &Left| {
+            mover.locker(left.pid, left.host, |found| match Some(found.arena()?) == left.arena {
+                true => found.locks(),
+                false => Ok(Vec::new()),
+            })
+        };
+        let lockers: Vec<_> = left.iter().filter_map(stop).collect();
+        let originals: Vec<_> = lockers.iter().filter_map(|locker| locker.holder()).collect();
+        mover.give_locks(plan.move_id, plan.destination, &originals);
     }
 
     /// Clears away a process that runs on another node now. Returns `false` if the next daemon has to try again.

@@ -182,6 +182,7 @@ impl Frozen {
         obstacles.extend(around.partner(self.source.pid, self.source.host));
         steps::mark("mappings");
         let files = self.files_now(space.as_ref(), around, met, &mut obstacles)?;
+        self.source.look_at_locks(around, &mut obstacles)?;
         steps::mark("descriptors");
         let (pid, dir) = (self.source.pid, &self.source.dir);
         let traits = read_traits(pid, dir, &self.status, &process, &around.files, &mut obstacles)?;

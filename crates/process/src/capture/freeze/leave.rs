@@ -8,6 +8,7 @@ use crate::capture::PAGE;
 use crate::capture::freeze::Frozen;
 use crate::error::CaptureError;
 use crate::image::space::MappingKind;
+use crate::locks::{self, Holder};
 use crate::tracee::{SCRIPT_MASK, add_take};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::batch::Batch;
@@ -17,6 +18,17 @@ use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 
 impl Frozen {
+    /// The parked process as the holder of its file locks. `None` if it has none.
+    pub fn holder(&self) -> Option<Holder<'_>> {
+        let (source, leader) = (&self.source, self.leader().ok()?);
+        Holder::new(
+            source.pid,
+            leader,
+            &source.foothold,
+            locks::of(&source.plan.image.files),
+        )
+    }
+
     /// Turns off O_ASYNC for all descriptors, and unmaps System V memory and segments. Call this after the commit and before a
     /// descriptor of the move is closed. Closing could otherwise send a signal, which would follow the process. And the
     /// process could not return while its keeper still had the segment.

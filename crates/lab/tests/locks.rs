@@ -1,0 +1,204 @@
+//! A move keeps the file locks of a program from the processes that want them.
+
+use crate::support::agent::Agent;
+use crate::support::fuse::while_fused;
+use crate::support::{Workshop, chance};
+use dunlin_lab::harness::{NotMoved, request};
+use dunlin_lab::up::Files;
+use dunlin_lab::{Lab, Options};
+use dunlin_proto::ids::Pid;
+use std::os::unix::fs::MetadataExt;
+
+/// The kinds of locks. Each is used on a file of its name.
+const KINDS: [&str; 3] = ["flock", "process", "description"];
+
+/// Teaches an agent `lock(kind, mode)`, and `want(kind, mode)`, which waits in a thread and then adds the kind to `got`.
+fn teach(agent: &mut Agent) {
+    for line in [
+        "import fcntl, struct, threading; files, got = {}, []",
+        "file = lambda kind: files.get(kind) or files.setdefault(kind, os.open(kind, os.O_RDWR | os.O_CREAT))",
+        "record = lambda mode: struct.pack('hhqqq', ['SH', 'EX', 'UN'].index(mode), 0, 5, 10, 0)",
+        "commands = dict(process=(fcntl.F_SETLK, fcntl.F_SETLKW), description=(fcntl.F_OFD_SETLK, fcntl.F_OFD_SETLKW))",
+        "def whole(mode, waits): fcntl.flock(file('flock'), getattr(fcntl, 'LOCK_' + mode) | fcntl.LOCK_NB * (not waits))",
+        "def part(kind, mode, waits): fcntl.fcntl(file(kind), commands[kind][waits], record(mode))",
+        "lock = lambda kind, mode, waits=False: whole(mode, waits) if kind == 'flock' else part(kind, mode, waits)",
+        "want = lambda kind, mode: threading.Thread(target=lambda: (lock(kind, mode, True), got.append(kind))).start()",
+    ] {
+        assert_eq!(agent.ask(line), "done", "{line}");
+    }
+}
+
+/// A program on n1 that holds an exclusive lock of each kind, and another program on a node.
+fn holder_and_other(lab: &Lab, workshop: &Workshop, node: &str) -> (Agent, Agent) {
+    let mut holder = Agent::start_detached(lab, workshop, "holder");
+    let spec = crate::support::agent::agent_spec(workshop, "other");
+    let mut other = Agent::attach(workshop, "other", lab.node(node).run_detached_as(spec));
+    teach(&mut holder);
+    teach(&mut other);
+    for kind in KINDS {
+        assert_eq!(holder.ask(&format!("lock('{kind}', 'EX')")), "None");
+    }
+    (holder, other)
+}
+
+/// Has an agent wait for a lock, and returns when the kernel lists it as a waiter.
+fn wait_for(lab: &Lab, workshop: &Workshop, agent: &mut Agent, kind: &str, mode: &str) {
+    agent.ask(&format!("want('{kind}', '{mode}')"));
+    let inode = format!(":{} ", workshop.path(kind).metadata().unwrap().ino());
+    lab.until("it waits for the lock", |_| {
+        let listed = std::fs::read_to_string("/proc/locks").unwrap();
+        listed.lines().any(|line| line.contains("->") && line.contains(&inode))
+    });
+}
+
+/// Checks that the holder runs, and still keeps both writers and readers out.
+#[track_caller]
+fn still_holds(holder: &mut Agent, other: &mut Agent, when: &str) {
+    assert_eq!(holder.ask("1"), "1");
+    assert_eq!(other.ask("got"), "[]", "{when}");
+    for kind in KINDS {
+        let read = other.ask(&format!("lock('{kind}', 'SH')"));
+        assert!(read.starts_with("BlockingIOError"), "{kind}, {when}: {read}");
+    }
+}
+
+#[track_caller]
+fn is_refused(lab: &Lab, pid: Pid, words: &str) {
+    let Err(NotMoved::Refused(obstacles)) = lab.move_as(request(pid, "n2")) else {
+        panic!("it was not refused with {words:?}")
+    };
+    for found in [obstacles, lab.can_move(pid, Some("n2"))] {
+        assert!(found.iter().any(|one| one.why.contains(words)), "{found:?}");
+    }
+}
+
+#[test]
+fn writers_wait_on_while_the_holder_moves() {
+    let (lab, workshop) = (Lab::up("locks-kept", &Options::default()), Workshop::new("locks-kept"));
+    let (mut holder, mut other) = holder_and_other(&lab, &workshop, "n1");
+    holder.ask("os.ftruncate(file('flock'), 4096); view = mmap.mmap(file('flock'), 4096)");
+    for kind in KINDS {
+        wait_for(&lab, &workshop, &mut other, kind, "EX");
+    }
+    for node in ["n2", "n3", "n1"].into_iter().cycle().take(10) {
+        lab.move_process(holder.pid, node);
+        still_holds(&mut holder, &mut other, node);
+    }
+    holder.ask("[lock(kind, 'UN') for kind in files]");
+    lab.until("the writers have the locks", |_| other.ask("len(got)") == "3");
+}
+
+#[test]
+fn a_lock_that_another_process_would_get_is_refused() {
+    let (lab, workshop) = (Lab::up("locks-stay", &Options::default()), Workshop::new("locks-stay"));
+    let (mut holder, mut other) = holder_and_other(&lab, &workshop, "n1");
+    // This description has no offset that the two could share.
+    holder.ask("log = open('log', 'a'); fcntl.flock(log, fcntl.LOCK_EX)");
+    let mut child = holder.fork("child");
+    is_refused(&lab, child.pid, "a lock together with a process that stays");
+    child.send("os._exit(0)");
+    holder.ask("os.wait()");
+    for (index, kind) in KINDS.into_iter().enumerate() {
+        wait_for(&lab, &workshop, &mut other, kind, "SH");
+        is_refused(&lab, holder.pid, "it waits for a shared lock");
+        assert_eq!(other.ask("len(got)"), index.to_string());
+        holder.ask(&format!("lock('{kind}', 'UN')"));
+        lab.until("the reader has the lock", |_| {
+            other.ask("len(got)") != index.to_string()
+        });
+    }
+    other.ask("lock('process', 'UN')");
+    holder.ask("files['process'] = os.open('process', os.O_WRONLY); lock('process', 'EX')");
+    wait_for(&lab, &workshop, &mut other, "process", "EX");
+    is_refused(&lab, holder.pid, "open for writing only");
+}
+
+#[test]
+fn a_lock_of_a_nodes_own_file_moves_only_if_nobody_else_wants_it() {
+    let workshop = Workshop::new("locks-own");
+    let options = Options {
+        files: Files::Own(vec![workshop.path("")]),
+        ..Options::default()
+    };
+    let lab = Lab::up("locks-own", &options);
+    let (mut holder, _holder) = Agent::start(&lab, &workshop, "holder");
+    let (mut here, _here) = Agent::start(&lab, &workshop, "here");
+    let (mut there, _there) = Agent::start_on(&lab, "n2", &workshop, "there");
+    for agent in [&mut holder, &mut here, &mut there] {
+        teach(agent);
+        agent.ask("files['flock'] = os.open('/etc/passwd', os.O_RDONLY)");
+    }
+    for agent in [&mut holder, &mut there] {
+        assert_eq!(agent.ask("lock('flock', 'EX')"), "None");
+    }
+    let refused = format!("{:?}", lab.move_as(request(holder.pid, "n2")).unwrap_err());
+    assert!(refused.contains("holds its lock on the destination"), "{refused}");
+    there.ask("lock('flock', 'UN')");
+    lab.move_process(holder.pid, "n2");
+    assert!(there.ask("lock('flock', 'SH')").starts_with("BlockingIOError"));
+    there.ask("want('flock', 'EX')");
+    lab.until("the waiter is an obstacle", |_| {
+        let found = lab.can_move(holder.pid, Some("n1"));
+        found.iter().any(|one| one.why.contains("not on a shared file system"))
+    });
+}
+
+#[test]
+fn a_reader_that_gets_in_between_does_not_stop_the_program_for_good() {
+    let (lab, workshop) = (Lab::up("locks-late", &Options::default()), Workshop::new("locks-late"));
+    let (mut holder, mut other) = holder_and_other(&lab, &workshop, "n3");
+    let poll =
+        r"while not got:\n try: lock('process', 'SH'); got.append('process')\n except OSError: time.sleep(0.0005)";
+    other.ask(&format!(
+        "threading.Thread(target=exec, args=(\"{poll}\", globals())).start()"
+    ));
+    let mut nodes = ["n2", "n1"].into_iter().cycle();
+    lab.until("the reader has got in", |_| {
+        lab.move_process(holder.pid, nodes.next().unwrap());
+        other.ask("got") != "[]"
+    });
+    assert_eq!(holder.ask("1"), "1");
+    assert!(other.ask("lock('process', 'EX')").starts_with("BlockingIOError"));
+}
+
+/// Kills a daemon at every `stride`-th step of a move, while writers wait.
+fn killed(name: &str, of_source: bool, stride: u64) {
+    let (mut steps, stride) = chance::kill_steps(stride);
+    let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
+    let (mut holder, mut other) = holder_and_other(&lab, &workshop, "n3");
+    for kind in KINDS {
+        wait_for(&lab, &workshop, &mut other, kind, "EX");
+    }
+    loop {
+        let mut at = String::new();
+        lab.until("the holder is in one place with all it has", |rows| {
+            let here: Vec<_> = rows.iter().filter(|row| row.pid == holder.pid).collect();
+            at = here.first().map(|row| row.node.clone()).unwrap_or_default();
+            here.len() == 1 && here[0].pages_elsewhere.is_empty()
+        });
+        let to = if at == "n1" { "n2" } else { "n1" };
+        let dies = if of_source { at.as_str() } else { to };
+        lab.signal_daemon(dies, 9);
+        lab.start_daemon_with_fuse(dies, steps);
+        let pid = holder.pid.to_string();
+        let words = ["--node", "n3", "move", &pid, to, "--wait", "resumed"];
+        let (moved, survived) = while_fused(&lab, dies, None, || lab.dunlin(&words).status.success());
+        let when = format!("{dies} was killed at step {steps} of a move from {at} to {to}");
+        println!("{when}: moved {moved}");
+        still_holds(&mut holder, &mut other, &when);
+        if survived && moved {
+            break;
+        }
+        steps += stride;
+    }
+}
+
+#[test]
+fn locks_survive_the_death_of_the_sources_daemon() {
+    killed("locks-source", true, 61);
+}
+
+#[test]
+fn locks_survive_the_death_of_the_destinations_daemon() {
+    killed("locks-dest", false, 71);
+}

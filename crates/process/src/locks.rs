@@ -1,0 +1,189 @@
+//! Shares, releases and takes the file locks of a parked process. See fcntl(2) and flock(2).
+//!
+//! No kernel gives a lock to another owner. But a lock changes between exclusive and shared in one step, and two owners
+//! can share one. So the original and its copy take turns, and one of them holds the lock at all times:
+//!
+//! 1. The original [shares](Holder::share) it.
+//! 2. The copy shares it, too.
+//! 3. The original [releases](Holder::release) it.
+//! 4. The copy [takes](Holder::take) it as it was.
+//!
+//! No writer gets in between. A reader can, so a waiting reader is an obstacle of the capture.
+
+use crate::descriptors::file::{Named, NamedKind};
+use crate::descriptors::{DescriptionKind, FileLock, Files, LockKind};
+use crate::error::{During, RestoreError};
+use crate::files::FileRef;
+use crate::image::Plan;
+use crate::obstacle::obstacle;
+use crate::tracee::Tracee;
+use dunlin_proto::control::Obstacle;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::Errno;
+use dunlin_sys::foothold::Foothold;
+use dunlin_sys::ptrace::Stopped;
+use dunlin_sys::script::{Script, ScriptError};
+
+const SYS_FCNTL: i64 = 72;
+const SYS_FLOCK: i64 = 73;
+const F_SETLK: u64 = 6;
+const F_OFD_SETLK: u64 = 37;
+const LOCK_NB: u64 = 4;
+const EAGAIN: i64 = -11;
+const EACCES: i64 = -13;
+
+/// File locks, each with the number of a descriptor.
+pub type Locks = Vec<(i32, FileLock)>;
+
+/// The locks of a descriptor table.
+pub fn of(files: &Files) -> Locks {
+    let numbered = files.numbers().into_iter().zip(&files.descriptions);
+    let each = numbered.flat_map(|(number, all)| all.locks.iter().filter_map(move |lock| Some((number?, *lock))));
+    each.collect()
+}
+
+/// The obstacle for a lock that a source of protocol 7 would never release, because the old memory maps its file.
+pub fn kept_by_mapping(plan: &Plan) -> Option<Obstacle> {
+    // Only that protocol has no labels.
+    let image = plan.labels.is_none().then_some(&plan.image)?;
+    let is_mapped = |file: &FileRef| image.space.files.iter().any(|mapped| mapped.path == file.path);
+    let mut all = image.files.descriptions.iter();
+    let file = all.find_map(|description| match &description.kind {
+        DescriptionKind::Named(Named { file, .. }) if file.handle.is_some() && is_mapped(file) => {
+            let is_kept = |lock: &FileLock| lock.write && lock.kind != LockKind::Process;
+            description.locks.iter().any(is_kept).then_some(file)
+        }
+        _ => None,
+    })?;
+    Some(obstacle(
+        image.lineage.pid,
+        "file",
+        String::from_utf8_lossy(&file.path),
+        "it is locked and mapped, and the source's older dunlin would keep the lock",
+        "install this version of dunlin on the source",
+    ))
+}
+
+/// Has a blank take the locks of files that each node has for itself, before the commit. The original holds another
+/// file's, so whoever prevents one is a third process.
+pub(crate) fn take_unshared(tracee: &Tracee, files: &Files) -> Result<(), RestoreError> {
+    let unshared = |number: i32| match &files.at(number)?.kind {
+        DescriptionKind::Named(Named {
+            file,
+            kind: NamedKind::Regular | NamedKind::Directory,
+        }) if file.handle.is_none() => Some(String::from_utf8_lossy(&file.path)),
+        _ => None,
+    };
+    let mut locks = of(files);
+    locks.retain(|(number, _)| unshared(*number).is_some());
+    let Some(mut holder) = Holder::new(tracee.pid, &tracee.leader, &tracee.foothold, locks) else {
+        return Ok(());
+    };
+    holder.take().during(tracee.pid, "taking locks of files")?;
+    let Some(path) = holder.missing().into_iter().find_map(unshared) else {
+        return Ok(());
+    };
+    let why = "another process holds its lock on the destination";
+    let hint = "end that process, or choose another node";
+    Err(RestoreError::Obstacles(vec![obstacle(
+        tracee.pid, "file", path, why, hint,
+    )]))
+}
+
+/// A parked process with the locks that it has, or is to get.
+pub struct Holder<'a> {
+    pid: Pid,
+    thread: &'a Stopped,
+    foothold: &'a Foothold,
+    locks: Locks,
+}
+
+#[derive(Clone, Copy)]
+enum Mode {
+    Shared,
+    Exclusive,
+    Unlocked,
+}
+
+impl<'a> Holder<'a> {
+    /// `None` if there are no locks.
+    pub(crate) fn new(pid: Pid, thread: &'a Stopped, foothold: &'a Foothold, locks: Locks) -> Option<Holder<'a>> {
+        (!locks.is_empty()).then_some(Holder {
+            pid,
+            thread,
+            foothold,
+            locks,
+        })
+    }
+
+    /// The PID in the nest.
+    pub fn pid(&self) -> Pid {
+        self.pid
+    }
+
+    /// The descriptors whose locks are not [taken](Holder::take) yet.
+    pub fn missing(&self) -> Vec<i32> {
+        self.locks.iter().map(|(number, _)| *number).collect()
+    }
+
+    /// Holds each lock as a shared one, where that is possible now. A lock on a write-only descriptor may stay as it is.
+    pub fn share(&self) -> Result<(), ScriptError> {
+        self.set(|_| Mode::Shared).map(drop)
+    }
+
+    /// Releases all locks. Closing the descriptors is not enough: a mapping keeps its description, and so its locks.
+    pub fn release(&self) -> Result<(), ScriptError> {
+        self.set(|_| Mode::Unlocked).map(drop)
+    }
+
+    /// Tries once to take the missing locks in their own modes. Those that another process prevents stay missing.
+    pub fn take(&mut self) -> Result<(), ScriptError> {
+        let results = self.set(|lock| if lock.write { Mode::Exclusive } else { Mode::Shared })?;
+        for (lock, result) in std::mem::take(&mut self.locks).into_iter().zip(results) {
+            match result {
+                EAGAIN | EACCES => self.locks.push(lock),
+                refused if refused < 0 => {
+                    // This may mean that there is no lock server. Not to run at all would be worse for the process.
+                    let error = Errno(-refused as i32);
+                    tracing::error!(pid = %self.pid, descriptor = lock.0, %error,
+                        "a lock of a file could not be taken again; the process runs on without it");
+                }
+                _ => {}
+            }
+        }
+        // A failed conversion of flock(2) drops the shared lock.
+        self.share()
+    }
+
+    /// Sets each lock without waiting, and returns the results of the calls.
+    fn set(&self, mode_of: impl Fn(&FileLock) -> Mode) -> Result<Vec<i64>, ScriptError> {
+        const AT_ONCE: usize = 256;
+        let mut results = Vec::with_capacity(self.locks.len());
+        for some in self.locks.chunks(AT_ONCE) {
+            let mut script = Script::new(&self.foothold.arena);
+            let mut asked = Vec::with_capacity(some.len());
+            for (number, lock) in some {
+                let fd = *number as u64;
+                // LOCK_SH, LOCK_EX or LOCK_UN; and F_RDLCK, F_WRLCK or F_UNLCK.
+                let (operation, kind): (u64, u64) = match mode_of(lock) {
+                    Mode::Shared => (1, 0),
+                    Mode::Exclusive => (2, 1),
+                    Mode::Unlocked => (8, 2),
+                };
+                let mut fcntl = |command| {
+                    // A `struct flock` of x86-64.
+                    let words = script.bytes(&[kind, lock.start, lock.length, 0].map(u64::to_le_bytes).concat());
+                    script.attempt("fcntl", SYS_FCNTL, &[fd, command, words.address])
+                };
+                asked.push(match lock.kind {
+                    LockKind::Process => fcntl(F_SETLK),
+                    LockKind::Description => fcntl(F_OFD_SETLK),
+                    LockKind::Whole => script.attempt("flock", SYS_FLOCK, &[fd, operation | LOCK_NB]),
+                });
+            }
+            let answers = script.run(self.thread)?;
+            results.extend(asked.into_iter().map(|answer| answers.of(answer)));
+        }
+        Ok(results)
+    }
+}
