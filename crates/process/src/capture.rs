@@ -16,6 +16,7 @@ mod file_pages;
 mod first_stop;
 pub mod freeze;
 mod handlers;
+mod locks;
 mod questions;
 mod reading;
 mod shared;
@@ -197,6 +198,7 @@ impl Source {
             let owner = descriptors::Owner { pid, host, around };
             rights::look(pid, &status, answers.securebits, &mut obstacles);
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
+            locks::look(&owner, &glimpses, &files, &mut obstacles)?;
             add_mapped(&owner, &space.mappings, &[], &mut files.nameless, met, &mut obstacles)?;
             let observed = Observed {
                 files,

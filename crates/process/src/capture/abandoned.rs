@@ -6,6 +6,10 @@
 //! The recorded registers are restored only if the thread is in the arena's loop, where nothing of the program runs. If
 //! the thread is in a refuge, the frame there has its state. Any other thread runs the program and simply continues.
 
+mod locker;
+
+pub use locker::Locker;
+
 use crate::capture::freeze::{LeftBehind, leave_image};
 use crate::error::CaptureError;
 use crate::memory::aio;

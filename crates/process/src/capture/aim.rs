@@ -145,10 +145,12 @@ impl Source {
         let bridge = plan.origin.vdso.as_ref().map(|_| "the vDSO of another kernel");
         let tiles = settings::PROCESS.permits_tiles(&plan.image.traits.settings);
         let has_logged_in = plan.image.traits.login_uid != ProcDir::process(init).login_uid();
+        let is_awaited = super::locks::is_awaited(&self.glimpses);
         let all = [
             ("permission", has_logged_in.then_some("a login user (loginuid)")),
             ("permission", label.map(String::as_str)),
             ("kernel", bridge),
+            ("file", is_awaited.then_some("a lock that another process waits for")),
             ("cpu", tiles.then_some("the permission to use AMX")),
         ];
         let refuse = |(kind, what): (&str, Option<&str>)| {

@@ -98,6 +98,13 @@ impl Surroundings<'_> {
         all.any(|(host, number)| waiting::for_input(host, number, inode).is_some())
     }
 
+    /// The processes that stay and have the file with this device and inode open, by their PIDs on this machine.
+    pub fn openers(&self, file: (u64, u64)) -> Vec<i32> {
+        let mut hosts: Vec<i32> = self.descriptors_of(file).map(|(host, _)| host).collect();
+        hosts.dedup();
+        hosts
+    }
+
     fn descriptors_of(&self, file: (u64, u64)) -> impl Iterator<Item = (i32, i32)> {
         let all = self.holders().get(&file).into_iter().flatten();
         all.map(|(_, host, number)| (*host, *number))
