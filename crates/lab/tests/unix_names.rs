@@ -80,3 +80,62 @@ fn a_client_stays_connected_with_a_server_that_moves_along() {
     client.ask("d = socket.socket(socket.AF_UNIX)");
     client.ask(&format!("d.connect({path})"));
 }
+
+/// Ten moves, of which the last leads to n2.
+fn ten_nodes() -> impl Iterator<Item = &'static str> {
+    ["n2", "n3", "n1"].into_iter().cycle().take(10)
+}
+
+#[test]
+fn each_end_of_a_connection_names_the_other_process() {
+    let (lab, workshop) = (Lab::up("unix-peers", &Options::default()), Workshop::new("unix-peers"));
+    std::os::unix::fs::chown(workshop.path(""), Some(1234), Some(1234)).unwrap();
+    // The files of the agents must belong to that user, too.
+    let (mut root, _run) = Agent::start(&lab, &workshop, "root");
+    root.ask("def become(): os.setgid(1234); os.setuid(1234)");
+    root.ask("os.umask(0)");
+    root.ask("peer = lambda s: memoryview(s.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)).cast('i').tolist()");
+    let mut server = root.fork("server");
+    assert_eq!(server.ask("become()"), "None");
+    let mut client = server.fork("client");
+    server.ask("s = socket.create_server('door', family=socket.AF_UNIX)");
+    client.ask("c = socket.socket(socket.AF_UNIX); c.connect('door')");
+    server.ask("a = s.accept()[0]");
+    for node in ten_nodes() {
+        lab.move_tree(server.pid, node);
+        assert_eq!(server.ask("peer(a)"), format!("[{}, 1234, 1234]", client.pid), "{node}");
+        assert_eq!(client.ask("peer(c)"), format!("[{}, 1234, 1234]", server.pid), "{node}");
+        assert_eq!(
+            client.ask("c.getpeername(), os.get_blocking(c.fileno())"),
+            "('door', True)"
+        );
+    }
+}
+
+#[test]
+fn the_file_of_a_socket_lets_the_same_users_in() {
+    /// Prints the error number of connect(2), as a user.
+    const CALL: &str = "import os, socket, sys
+os.setgroups([]); os.setgid(int(sys.argv[2])); os.setuid(int(sys.argv[2]))
+print(socket.socket(socket.AF_UNIX).connect_ex(sys.argv[1]))";
+    let (lab, workshop) = (Lab::up("unix-owner", &Options::default()), Workshop::new("unix-owner"));
+    let (mut server, _run) = Agent::start(&lab, &workshop, "server");
+    let path = workshop.path("door");
+    server.ask("s = socket.create_server('door', family=socket.AF_UNIX); os.chown('door', 1234, 1235)");
+    // The owner and user 1236 may read and write, and nobody else. See acl(5).
+    server.ask("entries = [(1, 6, -1), (2, 6, 1236), (4, 0, -1), (16, 6, -1), (32, 0, -1)]; import struct");
+    server.ask("acl = struct.pack('I', 2) + b''.join(struct.pack('HHi', *entry) for entry in entries)");
+    assert_eq!(
+        server.ask("os.setxattr('door', 'system.posix_acl_access', acl)"),
+        "None"
+    );
+    for node in ten_nodes() {
+        lab.move_process(server.pid, node);
+        let file = server.ask("(f := os.stat('door')).st_uid, f.st_gid, oct(f.st_mode & 0o777)");
+        assert_eq!(file, "(1234, 1235, '0o660')", "{node}");
+    }
+    for (user, error) in [("1234", "0"), ("1236", "0"), ("1237", "13")] {
+        let client = lab.node("n2").run(&[PYTHON, "-c", CALL, path.to_str().unwrap(), user]);
+        assert_eq!(client.wait().stdout.trim(), error, "user {user}");
+    }
+}

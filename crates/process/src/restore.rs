@@ -179,6 +179,10 @@ impl Blank {
         essences: impl Iterator<Item = &'a Essence>,
         kit: &mut Kit<'_>,
     ) -> Result<(), RestoreError> {
+        let essences: Vec<&Essence> = essences.collect();
+        let each = blanks.iter().zip(&essences);
+        let tables = each.map(|(blank, essence)| (&blank.tracee, essence.files.as_ref().unwrap_or(blank.files())));
+        crate::descriptors::unix::call::connect_all(&tables.collect::<Vec<_>>(), kit)?;
         for (blank, essence) in blanks.iter_mut().zip(essences) {
             // The files have their content already, and the plan lacks that of large ones.
             let same = || kit.common.sockets_remade.then(|| blank.image.files.outline());

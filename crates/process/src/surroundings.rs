@@ -353,7 +353,7 @@ fn since_boot() -> Duration {
 }
 
 /// The PID in the nest; 0 if the process has ended.
-fn nest_pid(host: i32) -> Pid {
+pub(crate) fn nest_pid(host: i32) -> Pid {
     let status = ProcDir::process(host).status();
     let pid = status.ok().and_then(|status| status.ns_pids.last().copied());
     Pid(pid.unwrap_or(0))

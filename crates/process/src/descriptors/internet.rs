@@ -199,7 +199,11 @@ pub fn look_again(
 
 /// Whether everything of a TCP socket that only setsockopt(2) changes is as it was `seen`.
 pub fn has_options(fd: BorrowedFd<'_>, seen: &Socket) -> bool {
-    tcp::upper_protocol(fd).is_none() && !socket::is_filtered(fd) && are_options_same(fd, seen, false)
+    let had_no_check = seen.options.iter().any(|o| options::is_no_check(o.level, o.name));
+    options::has_no_check(fd) == had_no_check
+        && tcp::upper_protocol(fd).is_none()
+        && !socket::is_filtered(fd)
+        && are_options_same(fd, seen, false)
 }
 
 /// Compares either the [volatile](options::is_volatile) options or the others.

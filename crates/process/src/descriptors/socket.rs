@@ -133,6 +133,9 @@ pub enum SocketState {
         /// Received bytes that the program has not read.
         #[serde(with = "dunlin_proto::bytes")]
         received: Vec<u8>,
+        /// The peer that SO_PEERNAME still tells.
+        #[serde(default)]
+        peer: Option<SocketAddr>,
     },
     /// A listening TCP socket.
     Listening {

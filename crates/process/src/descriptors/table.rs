@@ -5,6 +5,7 @@
 
 use crate::descriptors::DescriptionKind;
 use crate::descriptors::nameless::{NamelessFile, Origin};
+use crate::descriptors::unix::SocketFile;
 use crate::files::FileId;
 use dunlin_proto::ids::{Pid, RunId};
 use serde::{Deserialize, Serialize};
@@ -56,16 +57,19 @@ impl Files {
         self.table.iter().all(listed) && self.table.is_sorted_by(|a, b| a.number < b.number)
     }
 
+    /// The files of unix sockets.
+    pub(crate) fn socket_files(&self) -> impl Iterator<Item = &SocketFile> {
+        self.descriptions
+            .iter()
+            .filter_map(|description| match &description.kind {
+                DescriptionKind::Unix(socket) => socket.name.as_ref()?.file.as_ref(),
+                _ => None,
+            })
+    }
+
     /// The paths of what travels and can be found by name: files in /dev/shm and unix sockets.
     pub fn names(&self) -> Vec<(Vec<u8>, FileId)> {
-        let socket = |description: &Description| match &description.kind {
-            DescriptionKind::Unix(socket) => {
-                let file = socket.name.as_ref()?.file.as_ref()?;
-                Some((file.path.clone(), file.id))
-            }
-            _ => None,
-        };
-        let sockets = self.descriptions.iter().filter_map(socket);
+        let sockets = self.socket_files().map(|file| (file.path.clone(), file.id));
         let name = |file: &NamelessFile| match &file.origin {
             Origin::Shm(path) => Some((path.clone(), file.id)),
             Origin::Deleted(_) | Origin::Memory { .. } => None,

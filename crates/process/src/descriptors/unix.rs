@@ -1,16 +1,16 @@
 //! Unix sockets. Both ends of a connection move together, or it is [relayed](super::relayed).
 //!
 //! The messages that wait in a socket travel during the freeze. On the new node, the other end sends them again, one by
-//! one, with the descriptors in flight and the sender's credentials. A process of the move makes the socket pair, so
-//! SO_PEERCRED names that process.
+//! one, with the descriptors in flight and the sender's credentials. Processes of the move make the pair or
+//! [the connection](call), so SO_PEERCRED names them.
 
 use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
 use crate::descriptors::relayed::Relayed;
 use crate::descriptors::{Look, Recapture, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle;
+use crate::surroundings::nest_pid;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket;
 use dunlin_sys::socket::options;
 use dunlin_sys::socket::tcp::{self, Buffers};
@@ -34,6 +34,9 @@ pub struct UnixMessage {
     pub descriptors: Vec<u64>,
     /// The sender's PID, user id and group id, if the socket recorded them (SCM_CREDENTIALS).
     pub credentials: Option<(Pid, u32, u32)>,
+    /// In a socket that is not connected: the sender's address, which is empty if it has none.
+    #[serde(default)]
+    pub from: Option<Vec<u8>>,
 }
 
 /// Whether a unix socket is connected.
@@ -70,6 +73,9 @@ pub struct UnixSocket {
     pub owner: (u32, u32, u32),
     /// The user id and group id that SO_PEERCRED returns.
     pub peer_credentials: (u32, u32),
+    /// In a connection to a named socket: the process that SO_PEERCRED returns.
+    #[serde(default)]
+    pub peer_process: Option<Pid>,
     /// The name by which others find it.
     #[serde(default)]
     pub name: Option<UnixName>,
@@ -77,6 +83,7 @@ pub struct UnixSocket {
     pub queue: Vec<UnixMessage>,
 }
 
+pub(crate) mod call;
 pub(crate) mod make;
 mod name;
 mod shared;
@@ -126,6 +133,7 @@ impl Kind for Box<UnixSocket> {
                 bytes: message.bytes,
                 descriptors,
                 credentials: message.credentials.map(sender),
+                from: (socket.state == UnixState::Idle).then_some(message.from),
             });
         }
         Ok(Ok(DescriptionKind::Unix(Box::new(socket))))
@@ -138,6 +146,10 @@ impl Kind for Box<UnixSocket> {
     fn change(&self, before: &Self, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
         let changed = making.made().and_then(|fd| make::change(fd, before, self));
         making.during("setting a unix socket", changed)
+    }
+
+    fn needs_all_processes(&self) -> bool {
+        self.peer_process.is_some()
     }
 }
 
@@ -189,8 +201,15 @@ fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
             "try again when the program has read it",
         );
     }
+    let peer_process = match is_named && state != UnixState::Alone {
+        true => Some(nest_pid(
+            rustix::net::sockopt::socket_peercred(fd)?.pid.as_raw_nonzero().get(),
+        )),
+        false => None,
+    };
     Ok(Ok(UnixSocket {
         state,
+        peer_process,
         shutdown: relations.shutdown,
         name,
         ..socket
@@ -218,6 +237,7 @@ fn settings(look: &Look<'_>) -> io::Result<UnixSocket> {
         buffers: [send, receive, locked],
         owner: (meta.uid(), meta.gid(), meta.mode() & 0o7777),
         peer_credentials: peer_credentials.unwrap_or((0, 0)),
+        peer_process: None,
         name: None,
         queue: Vec::new(),
     })
@@ -311,10 +331,5 @@ fn is_as_sent(look: &Look<'_>, socket: &UnixSocket, all: &[Waiting]) -> io::Resu
 
 /// The sender of a message, with its PID in the nest.
 fn sender(credentials: Credentials) -> (Pid, u32, u32) {
-    let status = ProcDir::process(credentials.pid).status();
-    let pid = status
-        .ok()
-        .and_then(|status| status.ns_pids.last().copied())
-        .unwrap_or(0);
-    (Pid(pid), credentials.uid, credentials.gid)
+    (nest_pid(credentials.pid), credentials.uid, credentials.gid)
 }

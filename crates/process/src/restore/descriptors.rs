@@ -95,6 +95,8 @@ pub fn make_files(pid: Pid, rights: &Rights, files: &Files, kit: &mut Kit<'_>) -
 
 /// Makes the connections that need the descriptors of all processes of a move.
 pub fn connect(blanks: &mut [Blank], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let tables: Vec<_> = blanks.iter().map(|blank| (&blank.tracee, blank.files())).collect();
+    unix::call::connect_all(&tables, kit)?;
     for blank in blanks.iter_mut() {
         if blank
             .image

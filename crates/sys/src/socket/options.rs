@@ -124,7 +124,7 @@ static KNOWN: &[Known] = &[
     early(SOL, libc::SO_BROADCAST, 4, Of::All),
     early(SOL, libc::SO_KEEPALIVE, 4, Of::All),
     early(SOL, libc::SO_OOBINLINE, 4, Of::All),
-    early(SOL, SO_NO_CHECK, 4, Of::Udp),
+    early(SOL, SO_NO_CHECK, 4, Of::All),
     early(SOL, libc::SO_LINGER, 8, Of::All),
     early(SOL, libc::SO_REUSEPORT, 4, Of::All),
     early(SOL, libc::SO_RCVLOWAT, 4, Of::All),
@@ -229,14 +229,17 @@ fn applies(known: &Known, what: What) -> bool {
 }
 
 /// Reads all options that a socket of this kind has. If it is `connected`, the segment size is left out: the path
-/// determines it, not the program.
+/// determines it, not the program. SO_NO_CHECK of a stream is listed only if it is on, because a node of protocol 7
+/// fails to verify a list that has it.
 pub fn read(socket: BorrowedFd<'_>, what: What, connected: bool) -> Vec<SocketOption> {
     let mut all = Vec::with_capacity(KNOWN.len());
     let of_path = |known: &Known| connected && known.level == TCP && known.name == libc::TCP_MAXSEG;
     for known in KNOWN.iter().filter(|known| applies(known, what) && !of_path(known)) {
         let mut value = [0; MAX_VALUE];
         // An error means that this kernel or this kind of socket does not have the option.
-        if let Ok(length) = get(socket, known.level, known.name, &mut value[..known.bytes]) {
+        if let Ok(length) = get(socket, known.level, known.name, &mut value[..known.bytes])
+            && !(what.kind == STREAM && is_no_check(known.level, known.name) && value == [0; MAX_VALUE])
+        {
             all.push(SocketOption {
                 level: known.level,
                 name: known.name,
@@ -245,6 +248,16 @@ pub fn read(socket: BorrowedFd<'_>, what: What, connected: bool) -> Vec<SocketOp
         }
     }
     all
+}
+
+/// Whether this option is SO_NO_CHECK.
+pub fn is_no_check(level: i32, name: i32) -> bool {
+    (level, name) == (SOL, SO_NO_CHECK)
+}
+
+/// Whether SO_NO_CHECK is on.
+pub fn has_no_check(socket: BorrowedFd<'_>) -> bool {
+    super::get_word(socket, SOL, SO_NO_CHECK).is_ok_and(|value| value != 0)
 }
 
 /// Whether all options still have the values that [`read`] returned.
@@ -265,6 +278,9 @@ pub fn are(socket: BorrowedFd<'_>, options: impl Iterator<Item = (i32, i32, impl
 ///
 /// Errors: InvalidData for an option that is not in the table. An error of the kernel names the option.
 pub fn set_early(socket: BorrowedFd<'_>, options: &[SocketOption]) -> io::Result<()> {
+    if !options.iter().any(|option| is_no_check(option.level, option.name)) && has_no_check(socket) {
+        set(socket, SOL, SO_NO_CHECK, &[0; 4])?;
+    }
     set_all(socket, options, When::Early)
 }
 
@@ -328,6 +344,16 @@ pub fn is_untouched(level: i32, name: i32, value: &[u8]) -> bool {
 /// Whether this option says that SO_REUSEADDR is set.
 pub fn is_address_reuse(level: i32, name: i32, value: &[u8]) -> bool {
     (level, name) == (SOL, libc::SO_REUSEADDR) && value != [0; 4]
+}
+
+/// Whether this option says that SO_REUSEPORT is set.
+pub fn is_port_reuse(level: i32, name: i32, value: &[u8]) -> bool {
+    (level, name) == (SOL, libc::SO_REUSEPORT) && value != [0; 4]
+}
+
+/// Switches SO_REUSEPORT on or off.
+pub fn set_port_reuse(socket: BorrowedFd<'_>, is_on: bool) -> io::Result<()> {
+    Ok(set(socket, SOL, libc::SO_REUSEPORT, &i32::from(is_on).to_ne_bytes())?)
 }
 
 /// Whether [`set_early`] sets this option.

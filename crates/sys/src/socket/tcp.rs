@@ -10,6 +10,7 @@ mod rebuild;
 use super::{Numbers, get_numbers, get_word, ioctl_number, readiness, receive, set_numbers, set_word};
 use crate::Errno;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 
 pub use info::{Buffers, Info, State, buffers, info, make_send_room, set_buffers};
@@ -220,6 +221,19 @@ pub fn unread(socket: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
         set_word(socket, TCP, TCP_REPAIR_QUEUE, NO_QUEUE)?;
     }
     bytes
+}
+
+/// The peer of a connection, also of one that has ended. getpeername(2) does not tell that, but SO_PEERNAME does.
+pub fn last_peer(socket: BorrowedFd<'_>) -> Option<SocketAddr> {
+    // The kernel refuses a buffer that is longer than the address.
+    let (mut six, mut four) = ([0; 28], [0; 16]);
+    if super::get(socket, SOL, libc::SO_PEERNAME, &mut six) == Ok(six.len()) {
+        let address: [u8; 16] = six[8..24].try_into().ok()?;
+        return Some((address, u16::from_be_bytes([six[2], six[3]])).into());
+    }
+    super::get(socket, SOL, libc::SO_PEERNAME, &mut four).ok()?;
+    let address: [u8; 4] = four[4..8].try_into().ok()?;
+    Some((address, u16::from_be_bytes([four[2], four[3]])).into())
 }
 
 /// The protocol above TCP that the kernel itself speaks on this socket (such as "tls"), if any.

@@ -175,6 +175,18 @@ pub fn send(
     descriptors: &[BorrowedFd<'_>],
     credentials: Option<Credentials>,
 ) -> io::Result<usize> {
+    send_to(socket, None, bytes, descriptors, credentials)
+}
+
+/// Like [`send`]. `to` is the receiver's address, as bytes of `sun_path`, for a socket that is not connected.
+pub fn send_to(
+    socket: BorrowedFd<'_>,
+    to: Option<&[u8]>,
+    bytes: &[u8],
+    descriptors: &[BorrowedFd<'_>],
+    credentials: Option<Credentials>,
+) -> io::Result<usize> {
+    let address = to.map(|name| [&(FAMILY as u16).to_ne_bytes(), name].concat());
     let mut control = [0u64; (MAX_FDS * 4 + 256) / 8];
     let mut part = libc::iovec {
         iov_base: bytes.as_ptr().cast_mut().cast(),
@@ -184,6 +196,10 @@ pub fn send(
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
     header.msg_iov = &raw mut part;
     header.msg_iovlen = 1;
+    if let Some(address) = &address {
+        header.msg_name = address.as_ptr().cast_mut().cast();
+        header.msg_namelen = address.len() as libc::socklen_t;
+    }
     let raw: Vec<u8> = descriptors.iter().flat_map(|fd| fd.as_raw_fd().to_ne_bytes()).collect();
     let sender = credentials.map(|c| [c.pid as u32, c.uid, c.gid].map(u32::to_ne_bytes).concat());
     let parts = [

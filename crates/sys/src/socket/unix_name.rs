@@ -56,8 +56,12 @@ pub fn bind_hidden(
     in_own_thread(bind_there)
 }
 
-/// Binds a socket to `name`, which is a path, without a socket file. Nobody can connect to it by this name.
-pub fn bind_without_file(socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+/// The name of the socket file in the directory that [`bind_without_file`] returns.
+pub const APART: &str = ".dunlin-socket";
+
+/// Binds a socket to `name`, which is a path, without a socket file there. Nobody can connect to it by this name. Returns
+/// a directory through which any user can, by the name [`APART`].
+pub fn bind_without_file(socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
     let name = Path::new(OsStr::from_bytes(name));
     in_own_thread(|| {
         unshare_directories()?;
@@ -69,12 +73,15 @@ pub fn bind_without_file(socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> 
         chroot(".")?;
         chdir("/")?;
         std::fs::create_dir_all(name.parent().unwrap_or(Path::new("")))?;
-        Ok(bind(socket, &SocketAddrUnix::new(name)?)?)
+        bind(socket, &SocketAddrUnix::new(name)?)?;
+        rustix::fs::rename(name, APART)?;
+        rustix::fs::chmod(APART, Mode::from_raw_mode(0o666))?;
+        Ok(std::fs::File::open("/")?.into())
     })
 }
 
 /// Runs a function in a thread that may end with another root directory.
-fn in_own_thread(work: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
+fn in_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let worker = std::thread::Builder::new().name("bind".into());
         let worker = worker.spawn_scoped(scope, work)?;

@@ -5,6 +5,7 @@
 //! without consequences. Data from the source is checked by the kernel and by the table of socket options.
 
 mod made;
+mod port_sharing;
 
 use crate::network::edge::Edge;
 use crate::network::sockets::{endpoints, what};
@@ -14,11 +15,11 @@ use dunlin_process::descriptors::internet::is_tcp;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
 use dunlin_sys::sockdiag::SockDiag;
 use dunlin_sys::socket::wire::Loop;
-use dunlin_sys::socket::{self};
+use dunlin_sys::socket::{self, options};
 use made::{FEW, Made, Then, Ways, make};
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Mutex;
 
 /// A socket could not be made. The move has to be aborted.
@@ -136,11 +137,21 @@ impl Arriving {
             ways.entrance = edge.entrance(network).map_err(about(&made.socket))?;
         }
         let ways = &*ways;
+        for new in frozen {
+            if let Some(made) = self.made.get_mut(&new.key) {
+                made.update(new).map_err(about(&made.socket))?;
+            }
+        }
+        let lacking = port_sharing::lacking(&self.made);
+        let reuse_ports = |all: &BTreeMap<u64, Made>, is_on| {
+            let mut each = lacking.iter().filter_map(|key| all.get(key));
+            each.try_for_each(|made| options::set_port_reuse(made.fd.as_fd(), is_on).map_err(about(&made.socket)))
+        };
+        reuse_ports(&self.made, true)?;
         let mut pairs = Vec::with_capacity(frozen.len());
         let mut news: BTreeMap<u64, &FrozenSocket> = frozen.iter().map(|new| (new.key, new)).collect();
         for (key, made) in &mut self.made {
             if let Some(new) = news.remove(key) {
-                made.update(new).map_err(about(&made.socket))?;
                 pairs.push((made, new));
             }
         }
@@ -164,7 +175,7 @@ impl Arriving {
         };
         become_all(&mut listening)?;
         in_two(&mut others, become_all)?;
-        Ok(())
+        reuse_ports(&self.made, false)
     }
 
     /// The description of a socket, by its key.

@@ -149,6 +149,7 @@ impl Taken {
                 match ready & socket::ENDED != 0 {
                     true => SocketState::Over {
                         received: tcp::unread(fd)?,
+                        peer: tcp::last_peer(fd),
                     },
                     false => SocketState::Idle,
                 }

@@ -1,15 +1,18 @@
 //! Restores unix sockets and their waiting messages.
 //!
 //! A pair is made when its first end is needed. The messages that waited in one end are sent again by the other. If the
-//! peer had closed its end, we close ours after that.
+//! peer had closed its end, we close ours after that. A datagram in a socket that is not connected is sent again by a
+//! socket with the address of its sender.
 
 use crate::descriptors::kinds::DescriptionKind;
 use crate::descriptors::unix::name;
 use crate::descriptors::unix::{
-    REFILL_BYTES, SO_PASSCRED, SO_PASSSEC, SO_SNDBUFFORCE, UnixMessage, UnixSocket, UnixState,
+    REFILL_BYTES, SO_PASSCRED, SO_PASSSEC, SO_SNDBUFFORCE, UnixMessage, UnixName, UnixSocket, UnixState,
 };
 use crate::descriptors::{Kit, Recipient};
 use crate::error::{During, RestoreError};
+use crate::files::proc_fd;
+use crate::obstacle::obstacle;
 use crate::tracee::Tracee;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
@@ -20,8 +23,9 @@ use dunlin_sys::socket;
 use dunlin_sys::socket::options::{self, SocketOption};
 use dunlin_sys::socket::tcp::{self, Buffers};
 use dunlin_sys::socket::unix::{self, Credentials};
+use dunlin_sys::socket::unix_name::{bind_without_file, file_of};
 use rustix::fs::{Mode, OFlags};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, getsockname, socket_with, socketpair};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -37,6 +41,21 @@ pub(crate) struct Making {
     /// The other end of each socket, by inode on the source. It sends the messages that waited in the socket.
     far: BTreeMap<u64, OwnedFd>,
     filled: Vec<u64>,
+}
+
+impl Making {
+    /// Whether the socket with this inode has been made with its other end.
+    pub(super) fn has(&self, inode: u64) -> bool {
+        self.far.contains_key(&inode)
+    }
+
+    /// Keeps both ends of a connection until they are needed.
+    pub(super) fn keep(&mut self, ends: [(u64, OwnedFd); 2]) -> io::Result<()> {
+        let [(one, near), (other, far)] = &ends;
+        self.far.extend([(*one, far.try_clone()?), (*other, near.try_clone()?)]);
+        self.ready.extend(ends);
+        Ok(())
+    }
 }
 
 /// Makes an unconnected socket, or one end of a pair. The pair is made when its first end is needed.
@@ -63,7 +82,7 @@ pub(super) fn make(
     let fd = match (socket.state, making.ready.remove(&socket.inode)) {
         (UnixState::Connected(_), Some(fd)) => fd,
         (UnixState::Idle | UnixState::Listening(_), _) => in_network(tracee, || {
-            rustix::net::socket_with(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)
+            socket_with(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)
         })
         .during(pid, "making a unix socket")?,
         (UnixState::Connected(_) | UnixState::Alone, _) => {
@@ -81,7 +100,9 @@ pub(super) fn make(
         rustix::fs::fcntl_setfl(&fd, OFlags::NONBLOCK).during(pid, "setting flags")?;
     }
     set(&fd, socket).during(pid, "setting a unix socket's options")?;
-    if let Some(name) = &socket.name {
+    // An accepted socket has the name of its listener.
+    let is_nameless = || getsockname(&fd).is_ok_and(|address| address.addr_len() <= name::NAMELESS);
+    if let Some(name) = socket.name.as_ref().filter(|_| is_nameless()) {
         name::give(tracee, rights, &fd, socket.inode, name, kit)?;
     }
     Ok(fd)
@@ -221,13 +242,31 @@ pub(crate) fn fill(blanks: &[Recipient<'_>], kit: &mut Kit<'_>) -> Result<(), Re
             continue;
         }
         making.filled.push(socket.inode);
+        if let (UnixState::Idle, Some(near)) = (socket.state, kit.common.descriptions.get(&key)) {
+            send_datagrams(blank.tracee, socket, near, blanks, &hosts, kit).map_err(|error| {
+                let why = format!("a datagram waits in it that the destination cannot send again: {error}");
+                let name = socket.name.as_ref().map(UnixName::to_string).unwrap_or_default();
+                let hint = "try again when the program has read it";
+                RestoreError::Obstacles(vec![obstacle(pid, "socket", name, why, hint)])
+            })?;
+            continue;
+        }
         let (Some(near), Some(far)) = (kit.common.descriptions.get(&key), making.far.get(&socket.inode)) else {
             return Err(RestoreError::Unsound {
                 pid,
                 why: "a unix socket whose other end is not there",
             });
         };
-        let send = || send_all(&socket.queue, near, far, socket.kind == socket::STREAM, &hosts, kit);
+        let send = || {
+            send_all(
+                &socket.queue,
+                near,
+                (far, None),
+                socket.kind == socket::STREAM,
+                &hosts,
+                kit,
+            )
+        };
         send().during(pid, "filling a unix socket")?;
     }
     for (blank, key, socket) in sockets(blanks) {
@@ -261,10 +300,61 @@ fn sockets<'a>(blanks: &[Recipient<'a>]) -> impl Iterator<Item = (Recipient<'a>,
     })
 }
 
+/// Fills a socket that is not connected. `near` is the new one.
+fn send_datagrams(
+    tracee: &Tracee,
+    socket: &UnixSocket,
+    near: &OwnedFd,
+    blanks: &[Recipient<'_>],
+    hosts: &BTreeMap<Pid, i32>,
+    kit: &Kit<'_>,
+) -> io::Result<()> {
+    let name = socket.name.as_ref().ok_or(io::ErrorKind::InvalidData)?;
+    // The socket file has a hidden name until the commit.
+    let file = name.file.as_ref().map(|_| file_of(near.as_fd())).transpose()?;
+    let path = file.as_ref().map(proc_fd);
+    let to = path
+        .as_ref()
+        .map_or(&name.address[..], |path| path.as_os_str().as_encoded_bytes());
+    for some in socket.queue.chunk_by(|one, next| one.from == next.from) {
+        let from = some[0].from.as_deref();
+        let from = from.ok_or_else(|| io::Error::other("the source's older dunlin does not tell its sender"))?;
+        let far = sender(tracee, from, blanks, kit)?;
+        send_all(some, near, (&far, Some(to)), false, hosts, kit)?;
+    }
+    Ok(())
+}
+
+/// A datagram socket with this address. Its datagrams keep the address when it is closed.
+fn sender(tracee: &Tracee, address: &[u8], blanks: &[Recipient<'_>], kit: &Kit<'_>) -> io::Result<OwnedFd> {
+    let new = || socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None);
+    let [0, name @ ..] = address else {
+        let fd = in_network(tracee, new)?;
+        if let Some(path) = address.split(|byte| *byte == 0).next().filter(|path| !path.is_empty()) {
+            bind_without_file(fd.as_fd(), path)?;
+        }
+        return Ok(fd);
+    };
+    // Only one socket can have an abstract name.
+    let has_it = |socket: &UnixSocket| {
+        socket.kind == socket::DATAGRAM && socket.name.as_ref().is_some_and(|name| name.address == address)
+    };
+    let moved = sockets(blanks).find(|(.., socket)| has_it(socket));
+    match moved.and_then(|(_, key, _)| kit.common.descriptions.get(&key)) {
+        Some(fd) => fd.try_clone(),
+        None => in_network(tracee, || {
+            let fd = new()?;
+            rustix::net::bind(&fd, &SocketAddrUnix::new_abstract_name(name)?)?;
+            Ok(fd)
+        }),
+    }
+}
+
+/// `far` sends the messages to `near`, whose address is `to` if the two are not connected.
 fn send_all(
     queue: &[UnixMessage],
     near: &OwnedFd,
-    far: &OwnedFd,
+    (far, to): (&OwnedFd, Option<&[u8]>),
     is_stream: bool,
     hosts: &BTreeMap<Pid, i32>,
     kit: &Kit<'_>,
@@ -290,7 +380,7 @@ fn send_all(
             let pid = host.unwrap_or(std::process::id() as i32);
             Credentials { pid, uid, gid }
         });
-        let mut sent = unix::send(far.as_fd(), &message.bytes, &fds, credentials)?;
+        let mut sent = unix::send_to(far.as_fd(), to, &message.bytes, &fds, credentials)?;
         while is_stream && sent < message.bytes.len() {
             sent += unix::send(far.as_fd(), &message.bytes[sent..], &[], credentials)?;
         }

@@ -12,13 +12,18 @@ use crate::tracee::Tracee;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::{bind_hidden, bind_without_file, file_of};
+use rustix::fs::{Mode, XattrFlags, getxattr, setxattr};
+use rustix::io::Errno;
 use rustix::net::{SocketAddrUnix, bind, getsockname};
 use serde::{Deserialize, Serialize};
-use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::{fmt, io};
 
 /// The length of an address without a name: just the family.
 pub(super) const NAMELESS: u32 = 2;
+const ACL: &str = "system.posix_acl_access";
+/// The kernel's XATTR_SIZE_MAX.
+const MAX_ACL_BYTES: usize = 64 << 10;
 
 /// The name of a unix socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +42,12 @@ impl UnixName {
     }
 }
 
+impl fmt::Display for UnixName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&String::from_utf8_lossy(&self.address).replace('\0', "@"))
+    }
+}
+
 /// A socket file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketFile {
@@ -46,6 +57,49 @@ pub struct SocketFile {
     pub id: FileId,
     /// The permissions.
     pub mode: u32,
+    /// The user and group that own it.
+    #[serde(default)]
+    pub owner: Option<(u32, u32)>,
+    /// The access ACL, as the kernel stores it. Empty if it has none.
+    #[serde(default)]
+    pub acl: Vec<u8>,
+}
+
+impl SocketFile {
+    /// Whether a new file of a process with these rights would let other users in, or keep them out.
+    pub(crate) fn is_given_away(&self, rights: &Rights) -> bool {
+        !self.acl.is_empty() || self.owner.is_some_and(|owner| owner != (rights.user, rights.group))
+    }
+
+    /// Fails if the process could not give the hidden file its name after the commit.
+    fn check_renaming(&self, directory: &OwnedFd, rights: &Rights) -> io::Result<()> {
+        const CAP_FOWNER: u64 = 1 << 3;
+        let stat = rustix::fs::fstat(directory)?;
+        let is_sticky = Mode::from_raw_mode(stat.st_mode).contains(Mode::SVTX);
+        let is_foreign = self.owner.is_some_and(|(user, _)| user != rights.user) && stat.st_uid != rights.user;
+        match is_sticky && is_foreign && rights.capabilities & CAP_FOWNER == 0 {
+            true => Err(io::Error::other(
+                "its file belongs to another user, in a directory with the sticky bit",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Gives the file of a new socket the ACL and the owner. The file is reached through the socket, so the user cannot
+    /// put another one in its place.
+    fn give_away(&self, socket: &OwnedFd, rights: &Rights) -> io::Result<()> {
+        let file = file_of(socket.as_fd())?;
+        if !self.acl.is_empty() {
+            rights.lend(|| setxattr(proc_fd(&file), ACL, &self.acl, XattrFlags::empty()))??;
+        }
+        let stat = rustix::fs::fstat(&file)?;
+        if let Some((user, group)) = self.owner.filter(|owner| *owner != (stat.st_uid, stat.st_gid)) {
+            let give = || std::os::unix::fs::chown(proc_fd(&file), Some(user), Some(group));
+            // The user comes first, because a file server may take root for nobody.
+            rights.lend(give)?.or_else(|_| give())?;
+        }
+        Ok(())
+    }
 }
 
 /// Reads the name of a socket. `None` if it has none.
@@ -78,12 +132,19 @@ pub(super) fn read(look: &Look<'_>, is_connected: bool) -> io::Result<Result<Opt
             "close it before the move",
         );
     }
+    let mut acl = vec![0; MAX_ACL_BYTES];
+    let length = match getxattr(proc_fd(&file), ACL, &mut acl[..]) {
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => 0,
+        length => length?,
+    };
     Ok(Ok(Some(UnixName {
         address: address.to_vec(),
         file: Some(SocketFile {
             path,
             id: FileId(stat.st_dev, stat.st_ino),
             mode: stat.st_mode & 0o7777,
+            owner: Some((stat.st_uid, stat.st_gid)),
+            acl: acl[..length].to_vec(),
         }),
     })))
 }
@@ -98,14 +159,15 @@ pub(super) fn give(
     kit: &mut Kit<'_>,
 ) -> Result<(), RestoreError> {
     let refused = |error: io::Error| {
-        let what = String::from_utf8_lossy(&name.address).replace('\0', "@");
         let why = format!("the destination cannot give the socket its name: {error}");
         let hint = "the directory must exist there, and no other program may listen at this name";
-        RestoreError::Obstacles(vec![obstacle(tracee.pid, "socket", what, why, hint)])
+        RestoreError::Obstacles(vec![obstacle(tracee.pid, "socket", name, why, hint)])
     };
     let Some(file) = &name.file else {
         if !name.is_abstract() {
-            return bind_without_file(socket.as_fd(), &name.address).map_err(refused);
+            return bind_without_file(socket.as_fd(), &name.address)
+                .map(drop)
+                .map_err(refused);
         }
         let address = SocketAddrUnix::new_abstract_name(&name.address[1..]).map_err(|e| refused(e.into()))?;
         return super::make::in_network(tracee, || bind(socket, &address)).map_err(refused);
@@ -126,6 +188,7 @@ pub(super) fn give(
     }
     let bound = || -> io::Result<Renaming> {
         let (directory, _) = kit.files.place_for(&file.path, rights)?;
+        file.check_renaming(&directory, rights)?;
         let hidden = hidden_name(&kit.common.tag, file.id.1);
         bind_hidden(
             socket.as_fd(),
@@ -144,7 +207,11 @@ pub(super) fn give(
     };
     let renaming = bound().map_err(refused)?;
     kit.common.renamings.insert(inode, renaming);
-    Ok(())
+    file.give_away(socket, rights).map_err(|error| {
+        let why = format!("the destination cannot give its file the owner and the ACL that it has: {error}");
+        let hint = "the file system there must allow that, as NFS with root_squash does not";
+        RestoreError::Obstacles(vec![obstacle(tracee.pid, "socket", name, why, hint)])
+    })
 }
 
 /// Whether a line of `/proc/net/unix` shows a socket to which one can connect at this path. A connected socket only shows the name

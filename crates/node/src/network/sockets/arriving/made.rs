@@ -54,12 +54,12 @@ impl Ways {
         door.deliver(packet)
     }
 
-    /// Removes connections in TIME_WAIT from a port, because they would prevent listening on it.
-    fn clear_port(&self, port: u16) -> io::Result<()> {
+    /// Removes the connections in TIME_WAIT that keep a new socket from its addresses.
+    fn clear_time_wait(&self, is_in_the_way: impl Fn(&sockdiag::InetSocket) -> bool) -> io::Result<()> {
         let mut diag = self.diag.lock().unwrap_or_else(PoisonError::into_inner);
         for six in [false, true] {
             let all = diag.list(socket::TCP as u8, six, &[sockdiag::TIME_WAIT])?;
-            for old in all.iter().filter(|old| old.local.port() == port) {
+            for old in all.iter().filter(|old| is_in_the_way(old)) {
                 diag.destroy(old)?;
             }
         }
@@ -106,14 +106,15 @@ impl Made {
         let unsound = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
         match (&new.state, is_tcp(&self.socket)) {
             (SocketState::Idle, true) => self.then = Then::Finish(done),
-            (SocketState::Over { received }, true) => {
-                self.end(received, ways)?;
+            (SocketState::Over { received, peer }, true) => {
+                self.end(received, *peer, ways)?;
                 self.then = Then::Finish(done);
             }
             (SocketState::Listening { backlog, callers }, true) => {
                 match tcp::listen(fd, *backlog, &done) {
                     Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                        ways.clear_port(self.socket.local.map_or(0, |local| local.port()))?;
+                        let port = self.socket.local.map_or(0, |local| local.port());
+                        ways.clear_time_wait(|old| old.local.port() == port)?;
                         tcp::listen(fd, *backlog, &done)?;
                     }
                     listening => listening?,
@@ -207,7 +208,7 @@ impl Made {
                         .all(|(is, was)| (is.from, &is.bytes) == (was.from, &was.bytes));
                 Ok((!same).then(|| "its queue differs".to_owned()))
             }
-            SocketState::Over { received } => {
+            SocketState::Over { received, .. } => {
                 Ok((tcp::unread(fd)? != *received).then(|| "its queue differs".to_owned()))
             }
             SocketState::Idle | SocketState::Listening { .. } | SocketState::Opening { .. } => Ok(None),
@@ -221,9 +222,9 @@ impl Made {
         ways.deliver(&wire::datagram(datagram.from, to, &datagram.bytes)?)
     }
 
-    /// Gives the socket the state after a connection has ended. For that, it gets a connection with an address that
-    /// nobody has, which is then reset.
-    fn end(&self, received: &[u8], ways: &Ways) -> io::Result<()> {
+    /// Gives the socket the state after a connection has ended. For that, it gets a connection with its last peer,
+    /// which is then reset. Without a peer, or if a new connection has the same ends, an address that nobody has is taken.
+    fn end(&self, received: &[u8], peer: Option<SocketAddr>, ways: &Ways) -> io::Result<()> {
         let fd = self.fd.as_fd();
         let local = match self.socket.local {
             Some(local) => local,
@@ -263,9 +264,18 @@ impl Made {
             deaf: false,
         };
         let deliver = |packet: &[u8]| ways.deliver(packet);
-        tcp::rebuild(fd, local, nobody, &connection, &deliver)?;
+        let connect = |remote| tcp::rebuild(fd, local, remote, &connection, &deliver).map(|()| remote);
+        let is_taken = |error: &io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;
+        let peer = peer.filter(|_| self.socket.local.is_some()).unwrap_or(nobody);
+        let remote = match connect(peer) {
+            Err(error) if is_taken(&error) => {
+                ways.clear_time_wait(|old| (old.local.port(), old.remote.port()) == (local.port(), peer.port()))?;
+                connect(peer).or_else(|error| if is_taken(&error) { connect(nobody) } else { Err(error) })?
+            }
+            connected => connected?,
+        };
         let broken_off = Segment {
-            from: nobody,
+            from: remote,
             to: local,
             sequence: 1u32.wrapping_add(received.len() as u32),
             acknowledges: 1,

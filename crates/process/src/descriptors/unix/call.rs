@@ -1,0 +1,130 @@
+//! Restores a connection to a named unix socket by listen(2) and connect(2).
+//!
+//! SO_PEERCRED names the process that has listened on one end, and the one that has connected on the other. The kernel
+//! takes both from the calls, so the blanks of those processes make them. The listener is used only for that.
+
+use crate::descriptors::kinds::DescriptionKind;
+use crate::descriptors::unix::make::in_network;
+use crate::descriptors::unix::{UnixSocket, UnixState};
+use crate::descriptors::{Files, Kit};
+use crate::error::{During, RestoreError};
+use crate::tracee::Tracee;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::script::Script;
+use dunlin_sys::socket::unix_name::{APART, bind_without_file};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, accept_with, socket_with};
+use std::collections::BTreeMap;
+use std::os::fd::{AsFd, OwnedFd};
+
+const SYS_CLOSE: i64 = 3;
+const SYS_CONNECT: i64 = 42;
+const SYS_LISTEN: i64 = 50;
+const AF_UNIX: u16 = 1;
+
+/// Makes the connections to named sockets that do not exist yet. All processes must have their users.
+///
+/// A connection that cannot be made in this way, as in a process without /proc, becomes a socket pair later.
+pub(crate) fn connect_all(blanks: &[(&Tracee, &Files)], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let mut missing: BTreeMap<u64, (&Tracee, &UnixSocket)> = BTreeMap::new();
+    for (holder, files) in blanks {
+        for description in &files.descriptions {
+            if let DescriptionKind::Unix(socket) = &description.kind
+                && socket.peer_process.is_some()
+                && !kit.common.descriptions.contains_key(&description.key)
+            {
+                missing.entry(socket.inode).or_insert((holder, socket));
+            }
+        }
+    }
+    for (server, accepted) in missing.values() {
+        let (UnixState::Connected(peer), Some(name)) = (accepted.state, &accepted.name) else {
+            continue;
+        };
+        let Some((client, calling)) = missing.get(&peer).filter(|_| !kit.common.unix.has(accepted.inode)) else {
+            continue;
+        };
+        // The process that an end names. If that does not move along, the holder of the other end stands for it.
+        let named_by = |end: &UnixSocket| {
+            let mut all = blanks.iter().map(|(tracee, _)| *tracee);
+            all.find(|tracee| Some(tracee.pid) == end.peer_process && ids_of(tracee) == Some(end.peer_credentials))
+        };
+        let server = named_by(calling).unwrap_or(server);
+        let client = named_by(accepted).unwrap_or(client);
+        let kind = SocketType::from_raw(accepted.kind as u32);
+        if let Some((near, far)) = connect(server, client, kind, &name.address, kit)? {
+            let kept = kit.common.unix.keep([(accepted.inode, near), (peer, far)]);
+            kept.during(server.pid, "dup")?;
+        }
+    }
+    Ok(())
+}
+
+/// The effective user and group.
+fn ids_of(tracee: &Tracee) -> Option<(u32, u32)> {
+    let status = ProcDir::process(tracee.host).status().ok()?;
+    Some((status.uids[1], status.gids[1]))
+}
+
+/// Returns the accepted end, which has this name, and the end that has called.
+fn connect(
+    server: &Tracee,
+    client: &Tracee,
+    kind: SocketType,
+    name: &[u8],
+    kit: &Kit<'_>,
+) -> Result<Option<(OwnedFd, OwnedFd)>, RestoreError> {
+    const WHAT: &str = "connecting unix sockets";
+    let new = || {
+        socket_with(
+            AddressFamily::UNIX,
+            kind,
+            SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
+            None,
+        )
+    };
+    let (listener, calling) = in_network(server, || Ok((new()?, new()?))).during(server.pid, WHAT)?;
+    let directory = bind_without_file(listener.as_fd(), name).during(server.pid, WHAT)?;
+    let listens = with_descriptors(server, [&listener], kit, |script, [listener]| {
+        script.attempt("listen", SYS_LISTEN, &[listener, 1]);
+    })?;
+    let has_called = listens
+        && with_descriptors(client, [&calling, &directory], kit, |script, [calling, directory]| {
+            let path = format!("/proc/self/fd/{directory}/{APART}\0");
+            let address = [&AF_UNIX.to_ne_bytes(), path.as_bytes()].concat();
+            let place = script.bytes(&address);
+            script.attempt("connect", SYS_CONNECT, &[calling, place.address, address.len() as u64]);
+        })?;
+    if !has_called || rustix::net::getpeername(&calling).is_err() {
+        return Ok(None);
+    }
+    let accepted = accept_with(&listener, SocketFlags::CLOEXEC).during(server.pid, WHAT)?;
+    rustix::io::ioctl_fionbio(&calling, false).during(client.pid, WHAT)?;
+    // Another process of the user could have called first, through the blank's descriptor.
+    let caller = rustix::net::sockopt::socket_peercred(&accepted).during(server.pid, WHAT)?;
+    Ok((caller.pid.as_raw_nonzero().get() == client.host).then_some((accepted, calling)))
+}
+
+/// Has a blank make calls with descriptors of ours, and close them. Returns `false` if its table has no room for them.
+fn with_descriptors<const N: usize>(
+    tracee: &Tracee,
+    descriptors: [&OwnedFd; N],
+    kit: &Kit<'_>,
+    calls: impl FnOnce(&mut Script<'_>, [u64; N]),
+) -> Result<bool, RestoreError> {
+    let (at, installer) = (tracee.foothold.syscall_at, kit.installer);
+    let install = |fd: &OwnedFd| {
+        let number = installer.install_anywhere(&tracee.leader, at, tracee.pid, fd.try_clone().ok()?, tracee.options);
+        number.ok().map(|number| number as u64)
+    };
+    let numbers: Vec<u64> = descriptors.into_iter().map_while(install).collect();
+    let mut script = Script::new(&tracee.foothold.arena);
+    let all = <[u64; N]>::try_from(&numbers[..]).ok();
+    if let Some(all) = all {
+        calls(&mut script, all);
+    }
+    for number in numbers {
+        script.call("close", SYS_CLOSE, &[number]);
+    }
+    tracee.run(tracee.host, script, "connecting unix sockets")?;
+    Ok(all.is_some())
+}
