@@ -146,10 +146,16 @@ impl Source {
         let tiles = settings::PROCESS.permits_tiles(&plan.image.traits.settings);
         let has_logged_in = plan.image.traits.login_uid != ProcDir::process(init).login_uid();
         let is_awaited = super::locks::is_awaited(&self.glimpses);
+        let rights = plan.image.traits.rights();
+        let is_given = plan.image.files.socket_files().any(|file| file.is_given_away(&rights));
         let all = [
             ("permission", has_logged_in.then_some("a login user (loginuid)")),
             ("permission", label.map(String::as_str)),
             ("kernel", bridge),
+            (
+                "socket",
+                is_given.then_some("a socket file with another owner or an ACL"),
+            ),
             ("file", is_awaited.then_some("a lock that another process waits for")),
             ("cpu", tiles.then_some("the permission to use AMX")),
         ];
