@@ -4,9 +4,8 @@
 import errno, select, socket
 from state import same, turn
 
-free = socket.create_server(("127.0.0.1", 0))
-address = free.getsockname()
-free.close()
+# No other program of the suite gets this port, as it could get one that was free a moment ago.
+address = ("127.0.0.1", 1)
 while turn():
     s = socket.socket()
     s.setblocking(False)
