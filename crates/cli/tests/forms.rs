@@ -2,7 +2,7 @@
 //!
 //! For each kind of record and message, `tests/forms/KIND-VERSION` lists the types that it is made of. The test reads the
 //! types from the source and fails if they differ from the list of the present version, or if this build and one of the
-//! version before could not read each other. See docs/decisions/0025.
+//! version before could not read each other. See docs/design/versions.md.
 //!
 //! After a change: raise the version, then `DUNLIN_WRITE_FORMS=1 cargo test -p dunlin --test forms`.
 

@@ -14,7 +14,7 @@
 //! So a move for CPU leaves both nodes less loaded than the source was. The list of all loads, sorted from the top,
 //! becomes smaller with each move, and no arrangement comes twice: with unchanged programs, the moves end.
 //!
-//! `tests/balance` simulates clusters. docs/decisions/0027 compares the rule with others.
+//! `tests/balance` simulates clusters. docs/design/balancer.md compares the rule with others.
 
 mod choice;
 mod grants;

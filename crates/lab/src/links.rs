@@ -1,4 +1,4 @@
-//! The network of a lab, built with `ip -batch` (docs/decisions/0002).
+//! The network of a lab, built with `ip -batch` (docs/design/tests.md).
 //!
 //! Each node is a network namespace with a veth(4) pair to a bridge. The bridge has a namespace of its own, so the host
 //! sees no interface of the lab. One more namespace is the host outside the cluster, with a veth pair to the gateway,

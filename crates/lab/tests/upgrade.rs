@@ -1,4 +1,4 @@
-//! Nodes are upgraded one after another, under a program that goes on: docs/decisions/0025.
+//! Nodes are upgraded one after another, under a program that goes on: docs/design/versions.md.
 
 use crate::support::Workshop;
 use crate::support::agent::Agent;

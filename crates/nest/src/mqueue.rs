@@ -1,4 +1,4 @@
-//! What init and the daemon agree on about POSIX message queues (docs/decisions/0046).
+//! What init and the daemon agree on about POSIX message queues (docs/design/ipc.md).
 
 use std::ffi::CStr;
 use std::os::unix::ffi::OsStrExt;

@@ -1,5 +1,5 @@
-//! The *proxy*: makes System V calls in this nest for processes on other nodes (docs/decisions/0044).
-//! It also makes their calls on POSIX message queues (docs/decisions/0046).
+//! The *proxy*: makes System V calls in this nest for processes on other nodes (docs/design/ipc.md).
+//! It also makes their calls on POSIX message queues.
 //!
 //! It is a process of its own, `dunlin init proxy`, because results and SEM_UNDO must outlive the daemon. It has the
 //! nest's IPC namespace and control group, but no PID in the nest. The daemon starts it for the first call, and it ends

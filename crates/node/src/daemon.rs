@@ -1,7 +1,7 @@
 //! The daemon of a node, `dunlin node`: its start, its end, and the threads in between.
 //!
-//! It uses plain threads and blocking calls (docs/decisions/0003), because ptrace(2) binds a process to a thread, page
-//! faults need low latency, and peers are few.
+//! It uses plain threads and blocking calls (docs/design/daemon.md), because ptrace(2) binds a process to a thread,
+//! page faults need low latency, and peers are few.
 //!
 //! At most one daemon serves a state directory. However a daemon ends, the nest and all programs in it stay as they
 //! are, and the next daemon takes them over. A daemon is ready when its control socket answers.

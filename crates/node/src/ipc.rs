@@ -1,4 +1,4 @@
-//! System V objects and POSIX message queues, for the whole cluster (docs/decisions/0044 and 0046).
+//! System V objects and POSIX message queues, for the whole cluster (docs/design/ipc.md).
 //!
 //! A semaphore set or a queue stays in the kernel of the node that made it. Its id or its stand-in names that node.
 //!

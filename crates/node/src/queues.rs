@@ -1,4 +1,4 @@
-//! POSIX message queues that processes on several nodes have open. See docs/decisions/0046.
+//! POSIX message queues that processes on several nodes have open. See docs/design/ipc.md.
 //!
 //! A queue stays at its *origin*, where [`exports`] keeps it open for other nodes. Processes there have descriptors of
 //! a [`stand_in`]. This module keeps both alive as long as they are needed, and lets poll(2) work. The room `ipc`

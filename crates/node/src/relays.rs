@@ -1,4 +1,4 @@
-//! Pipes and sockets that processes on several nodes use. See docs/decisions/0043.
+//! Pipes and sockets that processes on several nodes use. See docs/design/relays.md.
 //!
 //! The kernel object stays at its *origin*. There, an [`export`] keeps the description that a moved process had. The
 //! process has a [`proxy`] instead, whose [`pump`] exchanges bytes with the export. The two sides are one *relay*.

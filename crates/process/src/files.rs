@@ -2,7 +2,7 @@
 //!
 //! A file is opened with root's rights only if it is proven to be the file that the process had open. Any other file is
 //! opened with the process's own rights, and refused if a difference can be seen. See
-//! `docs/decisions/0022-what-proves-the-right-to-open-a-file.md`.
+//! `docs/design/files.md`.
 
 pub mod caches;
 pub mod content;

@@ -3,7 +3,7 @@
 //!
 //! Two neighbouring versions of dunlin read each other's values, because a reader skips fields that it does not know.
 //! So a new field needs `#[serde(default)]`, and an existing field or variant keeps its name and type. See
-//! docs/decisions/0025.
+//! docs/design/versions.md.
 
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;

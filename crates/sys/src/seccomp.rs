@@ -4,7 +4,7 @@
 //!   without running the filter.
 //! - A call with the cookie in its sixth argument is never notified.
 //! - The other ways into the kernel (32 bit, x32) are no way around the filter.
-//! - Nothing makes a task without a notification (docs/decisions/0010).
+//! - Nothing makes a task without a notification (docs/design/nest.md).
 
 mod assembler;
 mod listener;

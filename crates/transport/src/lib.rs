@@ -2,7 +2,7 @@
 //!
 //! Each node has an [`Identity`], an Ed25519 key that it has made itself. The members of a cluster know each other's
 //! public keys, as hosts do with SSH or WireGuard. These keys are the nodes' certificates (raw public keys, RFC 7250), so
-//! there is no authority whose key could be stolen (docs/decisions/0031).
+//! there is no authority whose key could be stolen (docs/design/trust.md).
 //!
 //! An [`Endpoint`] makes a [`Channel`] of a TCP connection. A channel is used like a
 //! [`TcpStream`](std::net::TcpStream). Where the kernel can encrypt (`CONFIG_TLS`, see tls.rst in its documentation), it

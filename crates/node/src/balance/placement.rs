@@ -1,7 +1,7 @@
 //! Chooses the node on which a new program starts.
 //!
 //! A good start is worth more than all later moves: a program that is started on the least loaded node need not move at
-//! all (docs/decisions/0027).
+//! all (docs/design/balancer.md).
 
 use super::Balance;
 use super::loads::decisive;

@@ -5,7 +5,7 @@ use dunlin_cluster::slices::Slices;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The network that programs see, which has the same addresses in every nest (docs/decisions/0016).
+/// The network that programs see, which has the same addresses in every nest (docs/design/edge.md).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkConfig {

@@ -1,6 +1,6 @@
 //! POSIX message queues, see mq_overview(7).
 //!
-//! A queue stays at its origin. On other nodes the process has a stand-in (docs/decisions/0046).
+//! A queue stays at its origin. On other nodes the process has a stand-in (docs/design/ipc.md).
 
 use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
 use crate::descriptors::{Look, Recapture, Refusal};
