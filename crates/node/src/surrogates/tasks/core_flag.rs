@@ -9,6 +9,7 @@ use dunlin_process::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::{ProcDir, limits};
 use dunlin_sys::ptrace::{Options, Stopped};
+use rustix::fs::{Mode, OFlags, openat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use std::fs::OpenOptions;
 use std::io;
@@ -37,8 +38,10 @@ impl Surrogates {
         };
         let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_create(&context)?;
+        // The descriptor of a mount has O_PATH, and the kernel installs no such descriptor.
+        let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
         let directory = Wanted {
-            fd: fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?,
+            fd: openat(&mount, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?,
             number: DIRECTORY_FD,
             close_on_exec: true,
         };
