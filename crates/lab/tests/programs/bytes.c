@@ -32,6 +32,19 @@ static atomic_int over, short_writes;
 
 static off_t place(struct channel *c) { return (c->at + c->number * 100003ul) % PERIOD; }
 
+/* The pages of a file never wait for a daemon. A thread that waits for a page inside read(2) or write(2) holds the lock
+ * of its pipe, and a killed daemon that waits for this lock does not end: see docs/known-faults.md. */
+static unsigned char *buffer(struct channel *c, size_t size)
+{
+	char name[32];
+	snprintf(name, sizeof name, "buffer-%d-%d", getpid(), c->number);
+	int file = SYS(open(name, O_RDWR | O_CREAT, 0600));
+	SYS(ftruncate(file, size));
+	unsigned char *bytes = SYS(mmap(0, size, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0));
+	SYS(close(file));
+	return bytes;
+}
+
 /* Bytes that are spliced from a socket lie in slots that are larger than a page. */
 static ssize_t spliced(struct channel *c, const unsigned char *bytes, size_t n, int pair[2], int through[2])
 {
@@ -47,7 +60,7 @@ static ssize_t spliced(struct channel *c, const unsigned char *bytes, size_t n, 
 static void *writes(void *arg)
 {
 	struct channel *c = arg;
-	unsigned char *bytes = malloc(MOST);
+	unsigned char *bytes = buffer(c, MOST);
 	int pair[2], through[2], is_pipe = c->number < PIPES;
 	SYS(socketpair(AF_UNIX, SOCK_STREAM, 0, pair));
 	SYS(pipe(through));
@@ -80,7 +93,7 @@ static void *writes(void *arg)
 static void *reads(void *arg)
 {
 	struct channel *c = arg;
-	unsigned char *bytes = malloc(MOST_READ);
+	unsigned char *bytes = buffer(c, MOST_READ);
 	for (ssize_t n; (n = SYS(read(c->in, bytes, 1 + rnd(&c->seed) % MOST_READ))); c->at += n) {
 		const unsigned char *right = code + place(c);
 		if (memcmp(bytes, right, n)) {
