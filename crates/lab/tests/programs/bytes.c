@@ -1,7 +1,7 @@
 /* bytes STOPFILE SEED ADDRESS: a parent and a child send each other position-coded bytes through a pipe, a socket pair and
  * TCP, by every call that writes. Both append lines to the file "log":
  *   "pid NAME PID" at the start;
- *   "round NAME N SHORT" when the symbolic link "round" says a new N, and all its readers have got more since. SHORT
+ *   "round NAME N SHORT" when the symbolic link "round" says a new N, and all its threads have got further since. SHORT
  *   counts the blocking writes that have returned early;
  *   "total NAME CHANNEL BYTES" for each reader and each writer, when STOPFILE exists.
  * Any other line is a difference. */
@@ -136,14 +136,14 @@ static void connect_two(const char *address, int ends[2])
 	SYS(close(listening));
 }
 
-/* Returns when each channel that this process reads has brought more bytes. */
+/* Returns when each reader and each writer has finished another call. A write that was cut before is counted by then. */
 static void await_bytes(void)
 {
 	unsigned long before[CHANNELS];
 	for (int i = 0; i < CHANNELS; i++)
 		before[i] = channels[i].at;
 	for (int i = 0; i < CHANNELS; i++)
-		while (channels[i].in >= 0 && channels[i].at == before[i])
+		while (channels[i].at == before[i])
 			usleep(5000);
 }
 
