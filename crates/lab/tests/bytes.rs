@@ -199,7 +199,19 @@ fn spliced_bytes_move_and_a_shared_offset_is_refused() {
     parent.ask("a.close()");
     assert_eq!(parent.ask("os.read(r, 1 << 20) + b.recv(1 << 20) == data"), "True");
 
-    parent.ask("os.close(r); os.close(w); b.close(); log = open('log', 'a'); null = open('/dev/null')");
+    // A splice(2) that waits for a socket holds the lock of its pipe.
+    parent.ask("import threading; a, b = socket.socketpair(); a.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)");
+    parent.ask("os.write(w, data[:60_000])");
+    parent.ask("def forward(left): left and forward(left - os.splice(r, a.fileno(), left))");
+    parent.ask("thread = threading.Thread(target=forward, args=[60_000]); thread.start(); b.recv(1, socket.MSG_PEEK)");
+    lab.move_process(parent.pid, "n1");
+    assert_eq!(
+        parent.ask("b.recv(60_000, socket.MSG_WAITALL) == data[:60_000]"),
+        "True"
+    );
+
+    parent.ask("thread.join(); os.close(r); os.close(w); a.close(); b.close()");
+    parent.ask("log = open('log', 'a'); null = open('/dev/null')");
     parent.ask("shared = [open('log'), open('log', 'a+')]; directory = os.open('.', os.O_RDONLY)");
     let mut child = parent.fork("child");
     let obstacles = lab.can_move(child.pid, None);

@@ -32,6 +32,8 @@ pub struct PipeContents {
 }
 
 const O_ACCMODE: u32 = 0o3;
+/// The capacity of a new pipe, in bytes.
+const USUAL_CAPACITY: u32 = 64 << 10;
 
 /// One end of a pipe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +57,8 @@ impl Kind for Pipe {
         Ok(!look.is_path() && look.file_type()? == Some(FileType::Fifo))
     }
 
-    /// The content is read during the freeze.
+    /// The capacity and the content are read during the freeze. Both need the pipe's lock, which a running thread holds
+    /// for as long as its splice(2) waits for a socket.
     fn capture(look: &Look<'_>) -> Found {
         let pipe = std::fs::metadata(look.link()?)?;
         if !look.target().starts_with(b"pipe:") {
@@ -70,7 +73,7 @@ impl Kind for Pipe {
         Ok(Ok(DescriptionKind::Pipe(Pipe {
             pipe: pipe.ino(),
             write: look.glimpse.info.flags & O_ACCMODE == 1,
-            capacity: fcntl_getpipe_size(look.handle()?)? as u32,
+            capacity: USUAL_CAPACITY,
             owner: (pipe.uid(), pipe.gid(), pipe.mode() & 0o7777),
             contents: PipeContents::default(),
         })))
@@ -86,6 +89,8 @@ impl Kind for Pipe {
         let mut now = self.clone();
         if !self.write && frozen.pipes.insert(self.pipe) {
             (now.capacity, now.contents) = peek(look.host, look.glimpse.number)?;
+        } else {
+            now.capacity = fcntl_getpipe_size(look.handle()?)? as u32;
         }
         Ok(Ok(DescriptionKind::Pipe(now)))
     }
