@@ -11,8 +11,7 @@ use crate::calls::Call;
 use crate::directory::Directory;
 use crate::failure::nest_failure;
 use crate::peers::{LOOK_WITHIN, PeerError, Services};
-use dunlin_nest::{Nest, Response};
-use dunlin_process::files::proc_fd;
+use dunlin_nest::Response;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::listing::{ListCommand, ListQuery, ListedObject};
 use dunlin_sys::ipc::{FIRST_CLUSTER_ID, ObjectKind, residue};
@@ -20,7 +19,6 @@ use dunlin_sys::mutex::lock;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -30,20 +28,10 @@ const FRESH_FOR: Duration = Duration::from_secs(1);
 const MAX_OBJECTS: usize = 1 << 15;
 const OTHERWISE: Response = Response::Errno(Errno::NOMEM.raw_os_error());
 
-/// The subdirectory of `/proc/sysvipc` to which init has moved the kernel's lists.
-pub const LOCAL: &str = "local";
-
-/// The path by which the daemon reaches `/proc/sysvipc` of its nest.
-pub fn lists_of(nest: &Nest) -> PathBuf {
-    proc_fd(&nest.root()).join("proc/sysvipc")
-}
-
 /// The objects of the cluster, as this node lists them.
 pub struct Listing {
     search: Arc<Search>,
     attachments: Arc<Attachments>,
-    /// The directory in which the kernel lists the objects of this node, with the PIDs of the nest.
-    kernel_lists: PathBuf,
     /// One for each kind.
     tables: [Mutex<Table>; 3],
 }
@@ -71,9 +59,7 @@ impl Table {
 
 impl Listing {
     pub fn new(search: Arc<Search>, attachments: Arc<Attachments>) -> Arc<Listing> {
-        let lists = lists_of(&search.directory.nest);
         Arc::new(Listing {
-            kernel_lists: Some(lists.join(LOCAL)).filter(|local| local.is_dir()).unwrap_or(lists),
             search,
             attachments,
             tables: Default::default(),
@@ -134,15 +120,12 @@ impl Listing {
     }
 
     fn own(&self, kind: ObjectKind, only: Option<i32>) -> io::Result<Vec<ListedObject>> {
-        self.search
-            .in_nest(|| ListedObject::all(kind, &self.kernel_lists, only))
+        self.search.in_nest(|| ListedObject::all(kind, only))
     }
 
     /// A list of `/proc/sysvipc` with the objects of all nodes.
     pub fn text(&self, kind: ObjectKind) -> io::Result<String> {
-        let own = self
-            .search
-            .in_nest(|| std::fs::read_to_string(self.kernel_lists.join(kind.list())))?;
+        let own = self.search.in_nest(|| kind.kernel_list())?;
         let mut text = format!("{}\n", own.lines().next().unwrap_or_default());
         for object in self.gather(kind)?.into_values() {
             let line = object

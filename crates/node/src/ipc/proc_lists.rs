@@ -6,8 +6,9 @@
 //! Init keeps the fanotify group, so openers wait while there is no daemon. If no list can be made, open(2) fails with
 //! EPERM, and ipcs(1) uses system calls. That is so in another IPC namespace, too.
 
-use super::listing::{LOCAL, Listing, lists_of};
+use super::listing::Listing;
 use dunlin_nest::{Nest, Record};
+use dunlin_process::files::proc_fd;
 use dunlin_sys::fanotify::{AccessKind, AccessWatch, FileAccess};
 use dunlin_sys::ipc::ObjectKind;
 use dunlin_sys::procfs::ProcDir;
@@ -21,6 +22,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 const KEY: &str = "group";
+/// The subdirectory of `/proc/sysvipc` to which init has moved the kernel's lists.
+const LOCAL: &str = "local";
 
 /// Init keeps the fanotify group with this record.
 #[derive(Debug, Serialize, Deserialize)]
@@ -44,7 +47,8 @@ struct Lists {
 /// Makes the files, and starts the thread that fills them. Does nothing if the kernel cannot make an opener wait, or if
 /// init has left the kernel's lists in their place.
 pub fn start(nest: &Nest, listing: &Arc<Listing>) -> io::Result<()> {
-    let (directory, shelf) = (lists_of(nest), nest.shelf::<KeptLists>());
+    let directory = proc_fd(&nest.root()).join("proc/sysvipc");
+    let shelf = nest.shelf::<KeptLists>();
     let group = match shelf.get(KEY)?.and_then(|mut entry| entry.fds.pop()) {
         Some(kept) => AccessWatch::take_up(kept),
         None => match AccessWatch::new() {

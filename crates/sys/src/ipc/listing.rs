@@ -3,10 +3,10 @@
 use super::ObjectKind;
 use super::operation::Operation;
 use crate::check;
+use crate::procfs::ProcDir;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::mem::offset_of;
-use std::path::Path;
 
 /// The control call of a kind.
 pub(crate) struct Control {
@@ -27,6 +27,11 @@ impl ObjectKind {
     /// The name of its list in `/proc/sysvipc`.
     pub fn list(self) -> &'static str {
         self.control().list
+    }
+
+    /// The kernel's list for the calling thread's IPC namespace. It has the PIDs of the caller's namespace.
+    pub fn kernel_list(self) -> io::Result<String> {
+        std::fs::read_to_string(format!("/proc/sysvipc/{}", self.list()))
     }
 
     pub(crate) fn control(self) -> Control {
@@ -67,9 +72,10 @@ pub struct ListedObject {
 const ATTACHMENTS_COLUMN: usize = 6;
 
 impl ListedObject {
-    /// All objects of a kind in the calling thread's IPC namespace, or the one with the id `only`. `lists` is the
-    /// directory `sysvipc` of a proc file system. The objects have the PIDs of its namespace.
-    pub fn all(kind: ObjectKind, lists: &Path, only: Option<i32>) -> io::Result<Vec<ListedObject>> {
+    /// All objects of a kind in the calling thread's IPC namespace, or the one with the id `only`.
+    ///
+    /// The objects have the PIDs of the namespace below the caller's. The PID of a process that has ended is 0.
+    pub fn all(kind: ObjectKind, only: Option<i32>) -> io::Result<Vec<ListedObject>> {
         use libc::{msqid_ds, shmid_ds};
         // The column of each PID, and its offset in the structure.
         let pids: &[(usize, usize)] = match kind {
@@ -85,25 +91,24 @@ impl ListedObject {
             let id = number(1).filter(|id| only.is_none_or(|only| only == *id))?;
             let returned = Operation::new(kind.control().nr, kind.arguments(id, libc::IPC_STAT, 0))?.execute();
             let mut status = (returned.value == 0).then_some(returned.output)?;
+            let mut line = line.to_owned();
             for (column, offset) in pids {
-                *status.get_mut(*offset..)?.first_chunk_mut()? = number(*column)?.to_le_bytes();
+                let pid = inner_pid(number(*column)?).unwrap_or(0);
+                *status.get_mut(*offset..)?.first_chunk_mut()? = pid.to_le_bytes();
+                line = with_column(&line, *column, &pid.to_string())?;
             }
-            let line = Some(line.to_owned());
+            let line = Some(line);
             Some(ListedObject { id, status, line })
         };
-        let list = std::fs::read_to_string(lists.join(kind.list()))?;
-        Ok(list.lines().filter_map(read).collect())
+        Ok(kind.kernel_list()?.lines().filter_map(read).collect())
     }
 
     /// Sets how often shared memory is attached.
     pub fn set_attachments(&mut self, count: u64) {
         set_attachments(&mut self.status, count);
         let count = count.to_string();
-        self.line = self.line.as_ref().and_then(|line| {
-            let mut columns = Vec::from_iter(line.split_ascii_whitespace());
-            *columns.get_mut(ATTACHMENTS_COLUMN)? = &count;
-            Some(columns.join(" "))
-        });
+        let line = self.line.as_deref();
+        self.line = line.and_then(|line| with_column(line, ATTACHMENTS_COLUMN, &count));
     }
 
     /// Whether the structure has the size of this kind's.
@@ -117,6 +122,18 @@ impl ListedObject {
             .and_then(<[u8]>::first_chunk)
             .map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
+}
+
+/// The PID of a process in the namespace below the caller's.
+fn inner_pid(pid: i32) -> Option<i32> {
+    ProcDir::process(pid).status().ok()?.ns_pids.get(1).copied()
+}
+
+/// A line of a list with another value in one column.
+fn with_column(line: &str, column: usize, value: &str) -> Option<String> {
+    let mut columns = Vec::from_iter(line.split_ascii_whitespace());
+    *columns.get_mut(column)? = value;
+    Some(columns.join(" "))
 }
 
 /// Sets `shm_nattch` in a `struct shmid_ds`.
