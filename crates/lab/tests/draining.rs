@@ -30,6 +30,11 @@ fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
     must(&lab, &["drain", "n2", "--mode", "demand"]);
     must(&lab, &["lab", "off", "n2"]);
     logged.ask("os.write(1, b'between ')");
+    // n2 manages the shared memory, and gets an heir only when it is called dead.
+    lab.until("n2 is dead", |_| {
+        let events = lab.dunlin(&["--node", "n1", "events"]).stdout;
+        String::from_utf8_lossy(&events).contains("n2 is dead")
+    });
     must(&lab, &["lab", "on", "n2"]);
 
     assert_eq!(
