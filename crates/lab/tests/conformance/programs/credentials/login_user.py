@@ -4,6 +4,7 @@
 # as: root
 # needs: audit in the kernel
 import threading
+
 from state import absent, blocked, same, turn
 
 try:

@@ -1,7 +1,9 @@
 # A process that has forbidden itself further processes (RLIMIT_NPROC).
 #
 # expect: refused: RLIMIT_NPROC
-import os, resource
+import os
+import resource
+
 from state import same, turn
 
 if os.getuid() == 0:

@@ -1,7 +1,11 @@
 # Locks of a file that is mapped through the same descriptor, as etcd has it.
 #
 # expect: moves
-import fcntl, mmap, os, struct
+import fcntl
+import mmap
+import os
+import struct
+
 from state import same, turn, wrong
 
 

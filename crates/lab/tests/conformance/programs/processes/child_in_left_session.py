@@ -2,7 +2,9 @@
 #
 # expect: refused: which its parent has left
 # with: tree
-import os, signal
+import os
+import signal
+
 from state import same, turn
 
 done, tell = os.pipe()

@@ -1,7 +1,9 @@
 # A child that has started a daemon in its own session, has ended, and was not waited for.
 #
 # expect: refused: is still in its session
-import os, select
+import os
+import select
+
 from state import same, turn
 
 ends, alive = os.pipe()

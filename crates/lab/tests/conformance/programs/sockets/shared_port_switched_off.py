@@ -2,6 +2,7 @@
 #
 # expect: moves
 import socket
+
 from state import same, turn
 
 OPTION = socket.SOL_SOCKET, socket.SO_REUSEPORT

@@ -2,6 +2,7 @@
 #
 # expect: moves
 import socket
+
 from state import same, turn
 
 SO_NO_CHECK, SO_PEERNAME = 11, 28

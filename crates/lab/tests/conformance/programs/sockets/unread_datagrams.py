@@ -2,7 +2,10 @@
 #
 # expect: moves
 # with: tree
-import os, signal, socket
+import os
+import signal
+import socket
+
 from state import same, turn
 
 
