@@ -111,7 +111,12 @@ impl Traffic {
             let Err(why) = run(&self.lab, &words) else { return };
             // The interrupted move may also have taken the process to the same node just now.
             let is_open = why.contains("is already being moved") || why.trim_end().ends_with("already");
-            assert!(is_open && Instant::now() < deadline, "{words:?}: {why}");
+            // A stopped process does not read what a relay has fetched for it, and is refused until it has.
+            let must_read = why.contains("has not read the bytes that it has waited for");
+            assert!((is_open || must_read) && Instant::now() < deadline, "{words:?}: {why}");
+            if must_read {
+                self.pids.iter().for_each(|pid| self.lab.kill(*pid, SIGCONT));
+            }
         }
     }
 
