@@ -43,6 +43,8 @@ const CANCEL_ON_SET: u32 = 2;
 const NANOS: i64 = 1_000_000_000;
 /// How long the kernel may take to count an expiration that is due.
 const EXPIRES_WITHIN: Duration = Duration::from_micros(300);
+/// The same for a timer with an interval. Such a timer is seldom off, so waiting longer costs few moves anything.
+const TICKS_WITHIN: Duration = Duration::from_millis(50);
 
 impl Kind for TimerFd {
     const CHANGES_UNSEEN: bool = true;
@@ -95,8 +97,10 @@ impl Kind for TimerFd {
 /// Reads the state of a timer. `before` is its state in the plan.
 fn read(look: &Look<'_>, before: Option<&TimerFd>) -> Found {
     let fd = look.handle()?;
-    let deadline = Instant::now() + EXPIRES_WITHIN;
+    let mut over_since: Option<Instant> = None;
     loop {
+        // Only a look that begins late is final. This thread may have lost its CPU during an earlier one.
+        let waited = over_since.map_or(Duration::ZERO, |since| since.elapsed());
         let (info, now) = ask(look, fd)?;
         let clock = clock_of(info.clock, info.flags)?;
         let offset = match is_real(info.clock, info.flags) {
@@ -122,9 +126,17 @@ fn read(look: &Look<'_>, before: Option<&TimerFd>) -> Found {
         let same = before.is_some_and(|b| TimerFd { ticks: 0, ..*b } == timer && b.ticks == 0);
         let settled = !is_over || same || (info.interval_ns == 0 && info.ticks > 0);
         let idle = is_over && before.is_none();
-        if settled || idle || Instant::now() > deadline {
+        if settled || idle {
             return Ok(Ok(DescriptionKind::Timer(timer)));
         }
+        // A timer that has an interval and has expired is armed, even if it expires again before each look.
+        let is_ticking = info.interval_ns > 0 && info.ticks > 0;
+        let is_in_doubt = info.interval_ns > 0 && !is_ticking;
+        if waited > if is_in_doubt { TICKS_WITHIN } else { EXPIRES_WITHIN } {
+            let expires_ns = is_ticking.then_some(now + offset);
+            return Ok(Ok(DescriptionKind::Timer(TimerFd { expires_ns, ..timer })));
+        }
+        over_since.get_or_insert_with(Instant::now);
         std::hint::spin_loop();
     }
 }
@@ -181,8 +193,14 @@ fn set(fd: &OwnedFd, timer: &TimerFd, host: i32) -> io::Result<()> {
     };
     let mut timer = *timer;
     timer.expires_ns = timer.expires_ns.map(|expires_ns| expires_ns - offset);
-    for _ in 0..TRIES {
-        count_passed(&mut timer, now_ns(clock));
+    for tried in 0..TRIES {
+        // An interval may be shorter than these calls take. So each further try counts more expirations in advance.
+        let lead_ns = if timer.interval_ns > 0 {
+            (1000 << tried) - 1000
+        } else {
+            0
+        };
+        count_passed(&mut timer, now_ns(clock) + lead_ns);
         arm(fd, &timer, clock)?;
         if timer.ticks == 0 {
             return Ok(());
