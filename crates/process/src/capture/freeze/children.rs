@@ -100,6 +100,32 @@ pub(crate) fn children(dir: &ProcDir, along: &BTreeMap<Pid, bool>) -> Result<Vec
     Ok(children)
 }
 
+/// Corrects the list for a child that has ended since it was read, if the SIGCHLD of that end is among the captured
+/// signals. The process would otherwise get that signal a second time, when its new node learns of the end.
+pub(crate) fn note_late_end(dir: &ProcDir, listed: &mut Vec<Child>, pending: &[Vec<u8>]) -> Result<(), CaptureError> {
+    const SIGCHLD: i32 = 17;
+    /// CLD_EXITED, CLD_KILLED and CLD_DUMPED.
+    const ENDS: [i32; 3] = [1, 2, 3];
+    let word = |info: &[u8], at: usize| Some(i32::from_le_bytes(*info.get(at..)?.first_chunk()?));
+    let ended = pending.iter().find_map(|info| {
+        let is_end = word(info, 0)? == SIGCHLD && ENDS.contains(&word(info, 8)?);
+        word(info, 16).filter(|_| is_end).map(Pid)
+    });
+    let is_late = |child: &Child| Some(child.pid) == ended && child.ended.is_none() && !child.along;
+    let Some(at) = listed.iter().position(is_late) else {
+        return Ok(());
+    };
+    let mut now = children(dir, &BTreeMap::new())?.into_iter();
+    match now.find(|child| Some(child.pid) == ended) {
+        Some(child) if child.ended.is_some() => listed[at] = child,
+        // The signal is of an earlier child with this PID.
+        Some(_) => {}
+        // With SA_NOCLDWAIT, it has left no zombie.
+        None => drop(listed.remove(at)),
+    }
+    Ok(())
+}
+
 /// The PIDs of a process's children on this machine.
 fn child_hosts(dir: &ProcDir) -> io::Result<Vec<i32>> {
     let mut hosts = Vec::new();
@@ -108,4 +134,28 @@ fn child_hosts(dir: &ProcDir) -> io::Result<Vec<i32>> {
         hosts.extend(text.split_ascii_whitespace().filter_map(|n| n.parse::<i32>().ok()));
     }
     Ok(hosts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::process::{WaitId, WaitIdOptions, waitid};
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn a_child_whose_signal_is_captured_counts_as_ended() {
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let (dir, pid) = (ProcDir::process(std::process::id() as i32), child.id() as i32);
+        let mut listed = children(&dir, &BTreeMap::new()).unwrap();
+        drop(child.stdin.take());
+        let id = WaitId::Pid(rustix::process::Pid::from_child(&child));
+        waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();
+        let mut end_with = |pending: &[Vec<u8>]| {
+            note_late_end(&dir, &mut listed, pending).unwrap();
+            listed.iter().find(|child| child.pid == Pid(pid)).unwrap().ended
+        };
+        assert_eq!(end_with(&[]), None);
+        assert_eq!(end_with(&[[17, 0, 1, 0, pid].map(i32::to_le_bytes).concat()]), Some(0));
+        child.wait().unwrap();
+    }
 }

@@ -7,7 +7,7 @@ mod aio;
 mod memory;
 
 use crate::capture::freeze::Frozen;
-use crate::capture::freeze::children::children;
+use crate::capture::freeze::children::{children, note_late_end};
 use crate::capture::questions::{ProcessQuestions, ThreadAnswers, ThreadQuestions};
 use crate::capture::threads::{FrozenThread, ThreadAttributes};
 use crate::capture::{read_traits, shared, threads};
@@ -144,6 +144,7 @@ impl Frozen {
             .into_iter()
             .map(|s| s.to_vec())
             .collect();
+        note_late_end(&self.source.dir, &mut lineage.children, &signals.pending)?;
         for (timer, host) in signals.timers.iter_mut().zip(&process.timer_threads) {
             timer.thread = self.source.tids.get(host).copied();
         }
