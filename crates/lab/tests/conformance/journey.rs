@@ -29,7 +29,9 @@ impl Way {
         match self {
             Way::Plain | Way::UserPrecopy => true,
             // If the program needs its tree, the other two journeys move the tree already.
-            Way::UserTree => !program.only_as_tree && !program.only_alone,
+            Way::UserTree if program.only_as_tree || program.only_alone => false,
+            // A tree of one process moves much as the process alone. `scripts/soak` makes that journey, too.
+            Way::UserTree => program.may_have_children || std::env::var_os("DUNLIN_ALL_JOURNEYS").is_some(),
         }
     }
 

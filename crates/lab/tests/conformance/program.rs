@@ -2,6 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
+const MAKES_TASKS: [&str; 7] = [
+    "fork",
+    "clone",
+    "spawn",
+    "subprocess",
+    "multiprocessing",
+    "system(",
+    "popen",
+];
+
 /// The directory with the programs.
 pub fn programs() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/conformance/programs")
@@ -62,6 +72,8 @@ pub struct Program {
     pub only_as_tree: bool,
     /// It can move only without its descendants.
     pub only_alone: bool,
+    /// Its text has a word by which programs make processes.
+    pub may_have_children: bool,
     /// Only root can set up this state.
     pub only_root: bool,
     /// What the machine must support. Without it, the program prints `absent` and is skipped.
@@ -96,6 +108,7 @@ impl Program {
             expect: Expectation::Moves,
             only_as_tree: false,
             only_alone: false,
+            may_have_children: MAKES_TASKS.iter().any(|word| text.contains(word)),
             only_root: false,
             needs: None,
             known: None,
