@@ -29,12 +29,25 @@ const MCL_ONFAULT: u32 = 4;
 /// Reads all mappings with their flags from `smaps`. The kernel walks the page tables for that, so this is too slow for
 /// the freeze.
 pub fn listing(dir: &ProcDir) -> io::Result<Vec<(maps::Mapping, VmFlags)>> {
-    let mut all = maps::parse_with_flags(&dir.bytes("smaps")?)?;
+    let mut all = without_overlaps(maps::parse_with_flags(&dir.bytes("smaps")?)?);
     // The file does not exist if the kernel has no NUMA support.
     if let Ok(policies) = dir.text("numa_maps") {
         maps::add_policies(&mut all, &policies, Foothold::is_arena);
     }
     Ok(all)
+}
+
+/// The list of a running program takes several reads, and mappings can merge between them. The later entry is the newer one.
+fn without_overlaps(listed: Vec<(maps::Mapping, VmFlags)>) -> Vec<(maps::Mapping, VmFlags)> {
+    let mut all: Vec<(maps::Mapping, VmFlags)> = Vec::with_capacity(listed.len());
+    for (mapping, flags) in listed {
+        all.truncate(all.partition_point(|(earlier, _)| earlier.start < mapping.start));
+        if let Some((earlier, _)) = all.last_mut() {
+            earlier.end = earlier.end.min(mapping.start);
+        }
+        all.push((mapping, flags));
+    }
+    all
 }
 
 /// Adds flags to the mappings that were read during the freeze. Only `smaps` shows flags, and it is too slow then. So
@@ -335,4 +348,19 @@ pub fn vdso_hash(dir: &ProcDir, all: &[(maps::Mapping, VmFlags)]) -> io::Result<
     let mut code = vec![0u8; vdso.length() as usize];
     std::fs::File::open(dir.path("mem"))?.read_exact_at(&mut code, vdso.start)?;
     Ok(*blake3::hash(&code).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mapping_that_has_merged_replaces_those_listed_before() {
+        let text =
+            "1000-3000 rw-p 0 00:00 0\n3000-4000 r--p 0 00:00 0\n2000-6000 rw-p 0 00:00 0\n7000-8000 r--p 0 00:00 0\n";
+        let listed = maps::parse(text.as_bytes()).unwrap().into_iter();
+        let all = without_overlaps(listed.map(|mapping| (mapping, VmFlags::default())).collect());
+        let ranges: Vec<_> = all.iter().map(|(mapping, _)| (mapping.start, mapping.end)).collect();
+        assert_eq!(ranges, [(0x1000, 0x2000), (0x2000, 0x6000), (0x7000, 0x8000)]);
+    }
 }
