@@ -12,7 +12,6 @@ pub mod messages;
 use crate::wire;
 use calls::Table;
 use dunlin_sys::fdpass;
-use dunlin_sys::ipc::operation;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::sockopt::{self, Timeout};
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
@@ -37,7 +36,7 @@ pub(crate) fn run(cgroup: Option<&std::path::Path>) -> io::Result<()> {
     }
     move_into_thread_name_spaces(init.as_fd(), ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION)?;
     rustix::thread::set_name(c"dunlin-proxy")?;
-    operation::allow_interrupts()?;
+    dunlin_sys::interruption::allow()?;
     dunlin_sys::open_files::raise_limit();
     // A second listen(2) makes this process the peer that clients see (`SO_PEERCRED`).
     rustix::net::listen(&socket, i32::MAX)?;

@@ -22,6 +22,7 @@ pub mod foreground;
 pub mod fuse;
 pub mod handle;
 pub mod inspect;
+pub mod interruption;
 pub mod ipc;
 pub mod lending;
 pub mod links;

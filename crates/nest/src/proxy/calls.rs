@@ -9,7 +9,7 @@ use super::messages::{
 };
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::mqueue;
-use dunlin_sys::ipc::operation::{self, Operation, Returned};
+use dunlin_sys::ipc::operation::{Operation, Returned};
 use dunlin_sys::mutex::lock;
 use rustix::io::Errno;
 use std::collections::btree_map::Entry;
@@ -236,7 +236,7 @@ impl Table {
         let deadline = Instant::now() + LONGEST_WAIT;
         while state.is_running(key) && Instant::now() < deadline {
             if let Some(Stage::Running { tid }) = state.calls.get(&key).map(|made| &made.stage) {
-                operation::interrupt(*tid);
+                dunlin_sys::interruption::send(*tid);
             }
             state = self.wait(state, MOMENT, |state| state.is_running(key));
         }

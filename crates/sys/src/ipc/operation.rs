@@ -13,8 +13,6 @@ pub const MAX_TEXT_BYTES: usize = 1 << 20;
 /// A message begins with its type.
 const TYPE_BYTES: usize = 8;
 const MSG_COPY: u64 = 0o40_000;
-/// Interrupts a thread in [`Operation::execute`].
-const INTERRUPT: i32 = libc::SIGUSR1;
 
 /// The calls whose first argument is always the id of a semaphore set or a queue.
 pub(crate) const ID_CALLS: [i64; 4] = [SYS_semop, SYS_semtimedop, SYS_msgsnd, SYS_msgrcv];
@@ -260,22 +258,4 @@ impl Operation {
 pub(super) fn returned(result: Result<(i64, Vec<u8>), Errno>) -> Returned {
     let (value, output) = result.unwrap_or_else(|Errno(errno)| (-i64::from(errno), Vec::new()));
     Returned { value, output }
-}
-
-/// Makes [`interrupt`] work in this process. Call it before a thread is started.
-pub fn allow_interrupts() -> Result<(), Errno> {
-    extern "C" fn nothing(_: i32) {}
-    // SAFETY: zeros are an action and an empty signal set. The handler does nothing.
-    unsafe {
-        let mut action: libc::sigaction = std::mem::zeroed();
-        action.sa_sigaction = nothing as extern "C" fn(i32) as usize;
-        check(libc::sigaction(INTERRUPT, &action, std::ptr::null_mut()).into())?;
-        check(libc::sigprocmask(libc::SIG_SETMASK, &action.sa_mask, std::ptr::null_mut()).into()).map(drop)
-    }
-}
-
-/// Ends the call in which a thread of this process sleeps with EINTR. It has no effect if the thread does not sleep yet.
-pub fn interrupt(tid: i32) {
-    // SAFETY: calls on plain integers.
-    unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), tid, INTERRUPT) };
 }
