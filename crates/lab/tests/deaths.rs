@@ -1,10 +1,11 @@
 //! Nodes that die, or are cut off, while others depend on them.
 
 use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
-use crate::support::program;
+use crate::support::{Workshop, program};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::ProcDir;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -42,13 +43,17 @@ impl<F: Fn()> Drop for OnDrop<F> {
     }
 }
 
-/// Whether the processes of a node that others know of are stopped.
-fn is_fenced(lab: &Lab, node: &str) -> bool {
+/// A file of the control group with the processes of a node that others know of.
+fn of_fence(lab: &Lab, node: &str, file: &str) -> String {
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
     let mount = PathBuf::from(dunlin_sys::cgroup::mount_point(&mountinfo).unwrap());
     let group = mount.join("dunlin").join(lab.name()).join(node).join("entangled");
-    let events = std::fs::read_to_string(group.join("cgroup.events")).unwrap();
-    events.contains("frozen 1")
+    std::fs::read_to_string(group.join(file)).unwrap()
+}
+
+/// Whether those processes are stopped.
+fn is_fenced(lab: &Lab, node: &str) -> bool {
+    of_fence(lab, node, "cgroup.events").contains("frozen 1")
 }
 
 fn knows(lab: &Lab, node: &str, pid: Pid) -> bool {
@@ -382,4 +387,31 @@ fn a_short_cut_is_not_noticed() {
     said(&lab.dunlin(&["lab", "join", "n3"]));
     until("n1 sees the program", || knows(&lab, "n1", pid));
     lab.move_process(pid, "n2");
+}
+
+#[test]
+fn blocked_calls_go_on_after_a_node_was_cut_off() {
+    let workshop = Workshop::new("thawed");
+    let lab = Lab::up("thawed", &Options::default());
+    let mut run = lab.node("n1").run(&[workshop.compile("frozen.c")]);
+    run.until_says("ready");
+    lab.move_process(run.pid, "n3");
+    run.type_in("1");
+    run.until_says("waits");
+    // With all three apart, no majority can call n3 dead.
+    for node in ["n1", "n2"] {
+        said(&lab.dunlin(&["lab", "cut", node]));
+    }
+    until("the writer is held", || {
+        let is_held = |tid: &str| {
+            ProcDir::process(tid.parse().unwrap())
+                .status()
+                .is_ok_and(|it| it.state == 't')
+        };
+        is_fenced(&lab, "n3") && of_fence(&lab, "n3", "cgroup.threads").lines().any(is_held)
+    });
+    said(&lab.dunlin(&["lab", "join", "n1"]));
+    until("the fence is open", || !is_fenced(&lab, "n3"));
+    run.type_in("2");
+    run.until_says("ok");
 }

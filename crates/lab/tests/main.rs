@@ -13,6 +13,7 @@ mod databases;
 mod deaths;
 mod draining;
 mod entry_at_home;
+mod escorts;
 mod failures;
 mod families;
 mod faults;

@@ -15,6 +15,7 @@
 
 pub mod beats;
 mod build;
+mod exposure;
 mod ipc;
 mod lasting;
 mod launch;
@@ -195,16 +196,25 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         )?;
     }
     let notify_gate = gate.clone();
+    let exposure = Arc::new(exposure::Exposure::new(outbox.clone()));
+    let seen = exposure.clone();
     let notify = move || {
         if let Ok(listener) = receive_listener.recv() {
-            notify::run(&listener, &notify_steering, &noted_users, &notify_gate, &for_notify);
+            notify::run(
+                &listener,
+                &notify_steering,
+                &noted_users,
+                &notify_gate,
+                &seen,
+                &for_notify,
+            );
         }
         // Without this thread, every fork in the nest would hang for ever. So its end ends the nest.
         complain(format_args!("the notification thread has ended, and the nest with it"));
         std::process::exit(70);
     };
     step("starting a thread", thread("dunlin-steer", notify))?;
-    let nudge = move || nudger::run(&nudges, &for_nudger);
+    let nudge = move || nudger::run(&nudges, &exposure, &for_nudger);
     step("starting a thread", thread("dunlin-nudge", nudge))?;
     let (beats, beat) = beats::Beats::new({
         let outbox = outbox.clone();

@@ -205,6 +205,10 @@ pub enum NestEvent {
         /// The milliseconds since 1970.
         at_ms: u64,
     },
+    /// This thread makes notified calls that a signal is likely to interrupt, so it needs an escort.
+    Exposed(Pid),
+    /// Init needs to attach to this thread, so its escort must end.
+    GiveWay(Pid),
     /// Init has ended, and so has everything in the nest. No event follows.
     InitGone,
 }

@@ -13,6 +13,7 @@ use dunlin_proto::members::Secret;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 /// The version of these messages. Raise it when one changes; `cli/tests/forms.rs` fails otherwise.
 pub const VERSION: u32 = 9 + form::AHEAD;
@@ -22,6 +23,9 @@ pub const OLDEST_VERSION: u32 = 7;
 
 /// The number of a request that needs no answer.
 pub const UNANSWERED: u64 = 0;
+
+/// How long an escort stays with its thread after [`Event::Exposed`].
+pub const ESCORT_LASTS: Duration = Duration::from_secs(1);
 
 /// The name of the socket in the node's state directory.
 pub const SOCKET_NAME: &str = "init.sock";
@@ -350,6 +354,10 @@ pub enum Event {
         /// The milliseconds since 1970.
         at_ms: u64,
     },
+    /// This thread makes notified calls that a signal is likely to interrupt, so it needs an escort.
+    Exposed(Pid),
+    /// Init needs to attach to this thread, so its escort must end.
+    GiveWay(Pid),
 }
 
 /// A packet from init to the daemon.

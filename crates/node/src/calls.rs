@@ -22,9 +22,11 @@
 //! | mq_open, mq_unlink | a name, in the caller's IPC namespace | `ipc/queue_names.rs` |
 //! | mq_timedsend, mq_timedreceive, mq_getsetattr, mq_notify | a descriptor of a stand-in | `ipc/forward.rs` |
 //! | bind, listen | a port, in the socket's network namespace | `network/ports/notified.rs` |
+//! | ptrace that attaches | a thread that may have an escort | `calls/escorts.rs` |
 //! | pidfd_open, made by a traced thread for us | descriptors to be installed | `process/src/tracee/install.rs` |
 
 mod crew;
+pub(crate) mod escorts;
 
 use crate::directory::Directory;
 use crate::processes::NamespaceKind;

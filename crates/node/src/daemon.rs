@@ -306,6 +306,7 @@ fn assemble(
     });
     let handlers = [
         Some(signals::notified::handler(signals.clone())),
+        Some(crate::calls::escorts::handler(directory.nest.clone())),
         Some(advice::handler(mover.clone())),
         Some(crate::segments::notified::handler(mover.segments.clone())),
         ports.clone().map(ports::notified::handler),

@@ -7,7 +7,9 @@
 pub mod borrowed;
 pub mod clocks;
 pub mod ended;
+pub mod escorted;
 pub mod fatal;
+pub mod freezer;
 pub mod injection;
 pub mod install;
 pub mod known_sleeps;
@@ -23,6 +25,7 @@ pub mod sleep;
 pub(crate) mod stop;
 pub mod trap;
 pub(crate) mod waker;
+mod woken;
 pub(crate) mod writes;
 
 use crate::error::{During, RestoreError};

@@ -5,6 +5,7 @@
 //! burnt down, no thread gets past a step.
 
 use rustix::process::{Signal, getpid, kill_process};
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const NEVER: u64 = u64::MAX;
@@ -15,9 +16,18 @@ pub fn light(steps: u64) {
     LEFT.store(steps.min(NEVER - 1), Ordering::Relaxed);
 }
 
+thread_local! {
+    static IS_EXEMPT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Stops counting the steps of the calling thread. That is for a thread whose steps come at random times.
+pub(crate) fn exempt_this_thread() {
+    IS_EXEMPT.set(true);
+}
+
 /// To be called before each step.
 pub fn step() {
-    if LEFT.load(Ordering::Relaxed) != NEVER {
+    if LEFT.load(Ordering::Relaxed) != NEVER && !IS_EXEMPT.get() {
         burn();
     }
 }

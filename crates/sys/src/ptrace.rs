@@ -6,6 +6,7 @@
 //! `Send`. If a request fails with ESRCH, somebody has killed the thread: that is [`TraceError::Gone`].
 
 mod calls;
+pub mod escort;
 pub mod registers;
 mod running;
 mod stopped;

@@ -9,15 +9,15 @@
 mod assembler;
 mod listener;
 
+pub use crate::verdict::ARCH_X86_64;
 pub use listener::{Answer, Listener, Notification};
 
 use crate::ipc;
 use assembler::{AND, Assembler, DIV, JUMP_EQ, JUMP_GE, JUMP_GT, Label, MUL, SUB_X, TAX};
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
+use std::sync::LazyLock;
 
-/// `AUDIT_ARCH_X86_64`: a call by the 64-bit entry.
-pub const ARCH_X86_64: u32 = 0xc000_003e;
 /// `AUDIT_ARCH_I386`: a call by the 32-bit entry.
 pub const ARCH_I386: u32 = 0x4000_0003;
 
@@ -85,6 +85,32 @@ const SHM_OPEN_FLAGS: u32 =
 /// link(2) is notified if its paths are less than this many bytes apart. sem_open(3) names a new semaphore by that call,
 /// and has both paths in its stack frame.
 const SEM_OPEN_DISTANCE: u32 = 1024;
+
+/// ptrace(2) is notified if it attaches, because the thread may have an escort that must give way first.
+pub const SYS_PTRACE: i64 = libc::SYS_ptrace;
+const ATTACHING: [u32; 3] = [libc::PTRACE_TRACEME, libc::PTRACE_ATTACH, libc::PTRACE_SEIZE];
+
+/// The thread to which a notified ptrace(2) with these arguments attaches. `None` if that is the caller.
+pub fn tracee_of(arguments: [u64; 6]) -> Option<i32> {
+    (arguments[0] as u32 != libc::PTRACE_TRACEME).then_some(arguments[1] as i32)
+}
+
+/// Whether the filter of some nest notifies this call of a 64-bit program.
+pub fn may_be_notified(number: i64, arguments: [u64; 6]) -> bool {
+    static PROGRAM: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        // No PID has this residue.
+        let filter = Filter {
+            cookie: crate::random(),
+            last_own_pid: 0,
+            modulus: 1,
+            residue: 1,
+            ports: true,
+        };
+        let bytes = |it: libc::sock_filter| [&it.code.to_le_bytes()[..], &[it.jt, it.jf], &it.k.to_le_bytes()].concat();
+        filter.program().into_iter().flat_map(bytes).collect()
+    });
+    crate::verdict::action_for(&PROGRAM, number, arguments) == Some(RET_NOTIFY)
+}
 
 /// The parameters of the filter program.
 #[derive(Debug, Clone, Copy)]
@@ -161,6 +187,7 @@ impl Filter {
         p.jump_if(JUMP_EQ, FCNTL.0, Label::Fcntl);
         p.jump_if(JUMP_EQ, MADVISE, Label::Madvise);
         p.jump_if(JUMP_EQ, libc::SYS_link as u32, Label::Link);
+        p.jump_if(JUMP_EQ, SYS_PTRACE as u32, Label::Ptrace);
         for nr in [libc::SYS_shmat, libc::SYS_shmdt] {
             p.jump_if(JUMP_EQ, nr as u32, Label::Notify);
         }
@@ -193,6 +220,12 @@ impl Filter {
         p.op(SUB_X, 0);
         p.jump_if(JUMP_GT, SEM_OPEN_DISTANCE.wrapping_neg(), Label::Notify);
         p.jump_unless(JUMP_GE, SEM_OPEN_DISTANCE, Label::Notify);
+        p.ret(RET_ALLOW);
+        p.place(Label::Ptrace);
+        p.load(ARG0_LOW);
+        for request in ATTACHING {
+            p.jump_if(JUMP_EQ, request, Label::Notify);
+        }
         p.ret(RET_ALLOW);
         p.place(Label::Madvise);
         p.load(ARG2_LOW);

@@ -3,8 +3,8 @@
 //! This is an interpreter for the classic BPF that seccomp(2) accepts; `seccomp_check_filter` in the kernel's
 //! kernel/seccomp.c lists its instructions. An instruction that it does not know forbids the call.
 
-use crate::seccomp::ARCH_X86_64;
-
+/// `AUDIT_ARCH_X86_64`: a call by the 64-bit entry.
+pub const ARCH_X86_64: u32 = 0xc000_003e;
 /// The actions that allow a call. The second one also logs it.
 const ALLOW: u32 = 0x7fff_0000;
 const LOG: u32 = 0x7ffc_0000;
@@ -27,7 +27,7 @@ pub fn spares(filter: &[u8], number: i64, arguments: [u64; 6]) -> bool {
     matches!(action_for(filter, number, arguments), Some(ALLOW | LOG | ERRNO))
 }
 
-fn action_for(filter: &[u8], number: i64, arguments: [u64; 6]) -> Option<u32> {
+pub(crate) fn action_for(filter: &[u8], number: i64, arguments: [u64; 6]) -> Option<u32> {
     let mut data = [0u32; DATA_WORDS];
     (data[0], data[1]) = (number as u32, ARCH_X86_64);
     for (words, argument) in data[4..].chunks_exact_mut(2).zip(arguments) {

@@ -28,6 +28,9 @@ const MAX_BYTES: usize = 16 << 10;
 const MAX_READ: usize = 256;
 /// The length of the keyed hash before each message.
 const HASH_BYTES: usize = 32;
+/// How long the fence stays closed at least when the leases run out. In this time, the daemon lets the calls go on that
+/// the freezer has ended.
+const CLOSED_AT_LEAST: Now = Now::from_millis(500);
 /// SCHED_RR with the lowest real-time priority, see sched(7).
 const ROUND_ROBIN: [i64; 4] = [2, 0, 0, 1];
 
@@ -112,6 +115,7 @@ fn run(leases: &Mutex<Option<Leases>>, given: &Receiver<Outside>, report: impl F
     let _ = rustix::mm::mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
     let mut is_closed = None;
     let (mut had_lease, mut is_cut_off) = (false, false);
+    let mut closed_until = Now::ZERO;
     let mut buffer = vec![0; MAX_BYTES];
     loop {
         if let Some(newer) = given.try_iter().last() {
@@ -138,7 +142,7 @@ fn run(leases: &Mutex<Option<Leases>>, given: &Receiver<Outside>, report: impl F
             for (to, beat) in leases.tick(now()) {
                 let _ = send(&beat, to);
             }
-            let close = !leases.is_held(now());
+            let close = !leases.is_held(now()) || now() < closed_until;
             if is_closed != Some(close) {
                 match outside.fence.write_all_at(if close { b"1" } else { b"0" }, 0) {
                     Ok(()) => is_closed = Some(close),
@@ -149,6 +153,9 @@ fn run(leases: &Mutex<Option<Leases>>, given: &Receiver<Outside>, report: impl F
             had_lease = leases.is_living() && (had_lease || !close);
             if is_cut_off != (close && (is_cut_off || had_lease)) {
                 is_cut_off = close;
+                if is_cut_off {
+                    closed_until = now() + CLOSED_AT_LEAST;
+                }
                 let at = clock_gettime(ClockId::Realtime);
                 report(Event::Lease {
                     is_held: !is_cut_off,

@@ -5,20 +5,21 @@
 //! This thread has no filter, so no call of its own can
 //! wait for it.
 //!
-//! Until a call is received here, any signal interrupts its caller, and the program sees EINTR from fork(2), which
-//! never happens natively. So this thread has real-time priority and receives a call as soon as the caller waits.
+//! Until a call is received here, any signal interrupts its caller, and only an escort can hide that
+//! ([`super::exposure`]). So this thread has real-time priority and receives a call as soon as the caller waits.
 //!
 //! Usually the call before has its PID by then, and the new one is let through at once. Otherwise calls are queued
 //! here, and the thread checks again after short sleeps that become longer. Without real-time priority, it first yields
 //! the processor several times. A new call ends a sleep. New calls are received even while others wait, because a
 //! caller that makes a new call has provably left its last one.
 
+use super::exposure::Exposure;
 use super::ipc::{Kind, Users};
 use super::outbox::Outbox;
 use super::shm::Gate;
 use super::steer::{Served, Steering, is_steered};
 use dunlin_sys::inspect;
-use dunlin_sys::seccomp::{self, Listener, Notification};
+use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use std::collections::VecDeque;
 
@@ -32,7 +33,7 @@ const FIRST_NAP_NS: i64 = 20_000;
 const LAST_NAP_NS: i64 = 1_000_000;
 
 /// Receives calls until the listener fails.
-pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate, outbox: &Outbox) {
+pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate, exposure: &Exposure, outbox: &Outbox) {
     // By default, the kernel may extend a sleep by 50 µs (`PR_SET_TIMERSLACK`).
     let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
     // A thread with real-time priority does not yield to normal ones, so yielding is useless for it.
@@ -44,7 +45,17 @@ pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate,
     let mut looks = 0;
     loop {
         if waiting.is_empty() || has_call(listener, steering, if looks > yields { nap(looks - yields) } else { 0 }) {
-            match listener.receive() {
+            let received = listener.receive();
+            if let Ok(Some(call)) = &received
+                && !is_ptrace(call)
+            {
+                exposure.look(call);
+            }
+            match received {
+                Ok(Some(call)) if is_ptrace(&call) && !exposure.is_in_the_way_of(&call) => {
+                    // If the caller was killed meanwhile, the answer fails and is not needed.
+                    let _ = listener.answer(call.id, Answer::Continue);
+                }
                 Ok(Some(call)) if requested_object(&call).is_some() => {
                     requested_object(&call)
                         .into_iter()
@@ -92,6 +103,10 @@ pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate,
             }
         }
     }
+}
+
+fn is_ptrace(call: &Notification) -> bool {
+    seccomp::wide_number(call.arch, call.nr) == seccomp::SYS_PTRACE
 }
 
 /// The kind of System V object that the call returns, or `None` for other calls.

@@ -4,6 +4,7 @@
 //! Every request gets one outcome. A thread that waits for its vfork(2) child cannot stop now. It is released as soon
 //! as it stops.
 
+use super::exposure::Exposure;
 use super::outbox::Outbox;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nudge::{Nudge, Probe, Progress};
@@ -11,10 +12,12 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often we check whether a thread has stopped.
 const LOOK: Duration = Duration::from_micros(300);
+/// How long the daemon may take to end an escort.
+const GIVE_WAY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,18 +75,39 @@ enum Effort {
     Nudge(Nudge),
     /// For a thread that another process traces.
     Probe(Probe),
+    /// For a thread whose escort was asked to end at this time.
+    AfterEscort(i32, Instant),
 }
 
 impl Effort {
-    fn begin(tid: i32) -> io::Result<Effort> {
-        Nudge::start(tid)
-            .map(Effort::Nudge)
-            .or_else(|_| Probe::start(tid).map(Effort::Probe))
+    fn begin(tid: i32, exposure: &Exposure) -> io::Result<Effort> {
+        match Nudge::start(tid) {
+            Ok(nudge) => Ok(Effort::Nudge(nudge)),
+            Err(_) if exposure.ask_for_way(tid) => Ok(Effort::AfterEscort(tid, Instant::now())),
+            Err(_) => Probe::start(tid).map(Effort::Probe),
+        }
+    }
+
+    fn poll(&mut self) -> Progress {
+        let next = match self {
+            Effort::Nudge(nudge) => return nudge.poll(),
+            Effort::Probe(probe) => return probe.poll(),
+            Effort::AfterEscort(tid, since) => match Nudge::start(*tid) {
+                Ok(nudge) => Ok(Effort::Nudge(nudge)),
+                Err(e) if e.kind() == io::ErrorKind::PermissionDenied && since.elapsed() < GIVE_WAY_TIMEOUT => {
+                    return Progress::Waiting;
+                }
+                Err(_) => Probe::start(*tid).map(Effort::Probe),
+            },
+        };
+        let Ok(next) = next else { return Progress::Gone(None) };
+        *self = next;
+        Progress::Waiting
     }
 }
 
 /// Works on requests until all senders are gone.
-pub fn run(requests: &Receiver<(i32, Request)>, outbox: &Outbox) {
+pub fn run(requests: &Receiver<(i32, Request)>, exposure: &Exposure, outbox: &Outbox) {
     let mut under_way: Vec<(Effort, Request)> = Vec::new();
     loop {
         let next = if under_way.is_empty() {
@@ -93,7 +117,7 @@ pub fn run(requests: &Receiver<(i32, Request)>, outbox: &Outbox) {
             requests.try_recv()
         };
         match next {
-            Ok((tid, request)) => match Effort::begin(tid) {
+            Ok((tid, request)) => match Effort::begin(tid, exposure) {
                 Ok(effort) => under_way.push((effort, request)),
                 // The thread has ended. The requester learns that from /proc.
                 Err(_) => request.decide(2),
@@ -102,11 +126,7 @@ pub fn run(requests: &Receiver<(i32, Request)>, outbox: &Outbox) {
             Err(TryRecvError::Disconnected) => return,
         }
         under_way.retain_mut(|(effort, request)| {
-            let progress = match effort {
-                Effort::Nudge(nudge) => nudge.poll(),
-                Effort::Probe(probe) => probe.poll(),
-            };
-            match (progress, effort) {
+            match (effort.poll(), effort) {
                 (Progress::Waiting, _) => return true,
                 (Progress::Gone(Some(status)), Effort::Nudge(nudge)) => outbox.reaped(Pid(nudge.tid()), status),
                 (Progress::Gone(_) | Progress::LetGo, _) => {}

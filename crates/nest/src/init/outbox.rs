@@ -54,6 +54,16 @@ impl Outbox {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
+    /// Appends an event that is worthless if it comes late. Returns `false` if too many wait, as when there is no daemon.
+    pub fn offer(&self, event: Event) -> bool {
+        const MAX_AHEAD: usize = 256;
+        let is_taken = self.events().len() < MAX_AHEAD;
+        if is_taken {
+            self.push(event);
+        }
+        is_taken
+    }
+
     /// Passes a notified call to the daemon.
     pub fn push_call(&self, call: &Notification) {
         self.push(Event::Notification {

@@ -378,6 +378,8 @@ fn is_waiting(listener: &Listener, event: &Event) -> bool {
         | Event::SurrogateContinued(_)
         | Event::SurrogateGone(_)
         | Event::Told(_)
+        | Event::Exposed(_)
+        | Event::GiveWay(_)
         | Event::Lease { .. } => false,
     }
 }

@@ -167,6 +167,8 @@ fn event_of(event: Event) -> Option<NestEvent> {
         Event::SurrogateGone(pid) => NestEvent::SurrogateGone { pid },
         Event::Told(number) => NestEvent::Told(number),
         Event::Lease { is_held, at_ms } => NestEvent::Lease { is_held, at_ms },
+        Event::Exposed(tid) => NestEvent::Exposed(tid),
+        Event::GiveWay(tid) => NestEvent::GiveWay(tid),
     })
 }
 

@@ -125,13 +125,18 @@ impl Fixture {
         }
     }
 
-    /// Asserts that no events have arrived but the ends of orphans.
+    /// Asserts that no events have arrived but the ends of orphans, and those about escorts.
     pub fn assert_quiet(&mut self) {
         self.put_by.extend(self.events.try_iter());
         let strange: Vec<_> = self
             .put_by
             .iter()
-            .filter(|e| !matches!(e, NestEvent::Reaped { .. }))
+            .filter(|e| {
+                !matches!(
+                    e,
+                    NestEvent::Reaped { .. } | NestEvent::Exposed(_) | NestEvent::GiveWay(_)
+                )
+            })
             .collect();
         assert!(strange.is_empty(), "{strange:?}");
     }

@@ -125,8 +125,8 @@ fn threads_and_vforks_are_steered() {
     assert_eq!(assert_ours(&output).values().sum::<u32>(), 8 * 20 * 3);
 }
 
-/// Natively, fork(2) never fails with EINTR. In the nest it does if a signal arrives in the microseconds before init
-/// receives the call. This test sends signals all the time, to a handler without SA_RESTART, on a busy machine. Each
+/// Natively, fork(2) never fails with EINTR. In a nest without a daemon, and so without escorts, it does if a signal
+/// arrives in the microseconds before init receives the call. This test sends signals all the time, to a handler without SA_RESTART, on a busy machine. Each
 /// fork lasts for several signals, so all would fail if a signal could interrupt them later, too. On two cores, up to
 /// 4 of 600 fail, and up to 22 if init may not have real-time priority, as in some containers.
 fn signals_hardly_ever_interrupt_a_fork() {

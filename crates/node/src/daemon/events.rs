@@ -4,12 +4,14 @@
 //! in order for one process, and at the same time for different ones. Other news may overtake two kinds: news of a child
 //! whose parent is being moved, and the end of a process whose signals are still on their way.
 
+use crate::calls::escorts;
 use crate::events::What;
 use crate::node::Node;
 use crate::processes::exits::Ended;
 use crate::signals::reports::{self, Acted};
 use crate::surrogates::event_queues::{EventQueues, ProcessEvent};
 use dunlin_nest::NestEvent;
+use dunlin_process::tracee::freezer;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, channel};
@@ -81,7 +83,12 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: &Receiver<NestEvent>) 
             }
             NestEvent::Told(mark) => node.mover.event_queues.reached(mark),
             NestEvent::Lease { is_held: true, at_ms } => node.events.record_at(at_ms, &What::Resumed),
-            NestEvent::Lease { is_held: false, at_ms } => node.events.record_at(at_ms, &What::Stopped),
+            NestEvent::Lease { is_held: false, at_ms } => {
+                hide_freeze(&node);
+                node.events.record_at(at_ms, &What::Stopped);
+            }
+            NestEvent::Exposed(tid) => escorts::order(&node.directory.nest, tid),
+            NestEvent::GiveWay(tid) => escorts::give_way(&node.directory.nest, tid),
             NestEvent::SurrogateSignal { pid, .. }
             | NestEvent::SurrogateStopped { pid }
             | NestEvent::SurrogateContinued { pid }
@@ -90,6 +97,20 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: &Receiver<NestEvent>) 
         }
     }
     true
+}
+
+/// Lets the calls go on that the closing of the fence has ended.
+fn hide_freeze(node: &Node) {
+    let nest = node.directory.nest.clone();
+    let hide = move || {
+        let is_frozen = || nest.is_fenced().unwrap_or(false);
+        if let (true, Ok(fenced)) = (is_frozen(), nest.fenced()) {
+            freezer::hide(&fenced.into_iter().map(|(host, _)| host).collect::<Vec<_>>(), is_frozen);
+        }
+    };
+    if let Err(error) = thread::Builder::new().name("fence".into()).spawn(hide) {
+        tracing::warn!(%error, "blocked calls of the programs behind the fence may end");
+    }
 }
 
 fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {

@@ -174,7 +174,9 @@ impl Sharing {
     ) -> Result<(), CaptureError> {
         let status = ProcDir::process(host).status()?;
         match lock(&self.injected).entry(status.tgid) {
-            Entry::Vacant(place) if status.tracer == 0 => drop(place.insert(None)),
+            Entry::Vacant(place) if dunlin_sys::ptrace::escort::other_tracer(&status).is_none() => {
+                drop(place.insert(None))
+            }
             _ => return Err(CaptureError::Changed("a process that has the memory was traced")),
         }
         let work = |thread: &mut Injection<'_>| {

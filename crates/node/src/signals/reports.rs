@@ -43,6 +43,8 @@ pub fn act(signals: &Arc<Signals>, event: &NestEvent) -> Acted {
         NestEvent::Reaped { .. }
         | NestEvent::Notification { .. }
         | NestEvent::Told(_)
+        | NestEvent::Exposed(_)
+        | NestEvent::GiveWay(_)
         | NestEvent::Lease { .. }
         | NestEvent::InitGone => {}
     }

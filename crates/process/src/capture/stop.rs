@@ -9,6 +9,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
+use dunlin_sys::ptrace::escort;
 use std::time::Duration;
 
 /// Reports the obstacles that can be seen without touching the process.
@@ -33,13 +34,13 @@ pub(crate) fn refuse_at_once(
             "such a process cannot be moved; start it again where it should run",
         )]));
     }
-    if status.tracer != 0 {
-        let name = ProcDir::process(status.tracer).text("comm").unwrap_or_default();
+    if let Some(tracer) = escort::other_tracer(status) {
+        let name = ProcDir::process(tracer).text("comm").unwrap_or_default();
         obstacles.push(obstacle(
             pid,
             "thread",
             format_args!("process {pid}"),
-            format!("it is traced by process {} ({})", status.tracer, name.trim()),
+            format!("it is traced by process {tracer} ({})", name.trim()),
             "end the debugger or strace session first",
         ));
     }

@@ -8,12 +8,11 @@
 //! A thread that has done anything else since is left alone. So is a process that is [claimed](claim) by a capture.
 
 use super::borrowed::Borrowed;
-use super::{ended, known_sleeps, restart, writes};
+use super::{ended, known_sleeps, restart, woken};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Running, Stop, TraceError};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::sync::{Condvar, Mutex, Once, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -169,10 +168,8 @@ fn end(due: &Due) -> Result<bool, TraceError> {
     } else if restart::again(&own.registers).is_some_and(|again| known_sleeps::is_remembered(tid, &again, due.ends_ns))
     {
         thread.own_mut().registers = restart::timed_out(&own.registers);
-    } else if let Ok(memory) = File::open(ProcDir::process(process).path("mem"))
-        && writes::continue_cut(&mut thread, process, &memory).is_err()
-    {
-        tracing::warn!(tid, "a write that a stop has cut short stays short");
+    } else {
+        woken::continue_write(&mut thread);
     }
     thread.release()?;
     Ok(true)

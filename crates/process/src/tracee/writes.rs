@@ -86,7 +86,7 @@ pub fn resuming(cut: &Registers, host: i32, memory: &File, call: Call<'_>) -> Re
         let page = continuation::page_of_call(cut.rip).filter(|page| is_continuation(memory, *page) == Some(true));
         return Ok(page.map(|page| continuation::resuming(page, &Registers { rax: 0, ..*cut })));
     }
-    if !is_short(cut, memory) || !blocks(host, cut).unwrap_or(false) {
+    if !is_cut(cut, host, memory) {
         return Ok(None);
     }
     let page = match continuation::page_of_call(cut.rip) {
@@ -94,6 +94,16 @@ pub fn resuming(cut: &Registers, host: i32, memory: &File, call: Call<'_>) -> Re
         _ => find_or_map(host, memory, call)?,
     };
     Ok(page.map(|page| continuation::resuming(page, cut)))
+}
+
+/// Whether a stop can cut this call short.
+pub(super) fn is_one(number: i64) -> bool {
+    [SYS_WRITE, SYS_WRITEV, SYS_SENDFILE, SYS_SENDTO, SYS_SENDMSG].contains(&number)
+}
+
+/// Whether a stopped thread is about to return from a write that would have waited for room.
+pub(super) fn is_cut(registers: &Registers, host: i32, memory: &File) -> bool {
+    is_short(registers, memory) && blocks(host, registers).unwrap_or(false)
 }
 
 /// Prepares a thread for injected calls. Returns the address of a `syscall` instruction.
@@ -169,7 +179,7 @@ fn wanted(registers: &Registers, memory: &File) -> Option<u64> {
 
 /// Whether rax is the result of a call. A thread can also be stopped after the kernel has prepared to restart its call.
 /// Then rax is the call's number, and the thread is in front of its `syscall` instruction.
-fn has_returned(registers: &Registers, memory: &File) -> bool {
+pub(super) fn has_returned(registers: &Registers, memory: &File) -> bool {
     let is_call = |at: u64| {
         let mut code = [0; 2];
         memory.read_exact_at(&mut code, at).is_ok() && code == SYSCALL

@@ -1,14 +1,18 @@
 //! A running traced thread: waits until it stops or ends, and stops it.
 
-use super::{Event, Options, Running, Stop, Stopped, TraceError, request};
+use super::{Event, Options, Running, Stop, Stopped, TraceError, escort, request};
 use crate::{Errno, check};
 use std::marker::PhantomData;
 use std::time::Instant;
 
 impl Running {
-    /// Attaches to a thread without stopping it.
+    /// Attaches to a thread without stopping it. An [escort] of the thread gives way.
     pub fn seize(tid: i32, options: Options) -> Result<Running, TraceError> {
-        request(tid, "PTRACE_SEIZE", libc::PTRACE_SEIZE, 0, options.bits() as usize)?;
+        let attach = || request(tid, "PTRACE_SEIZE", libc::PTRACE_SEIZE, 0, options.bits() as usize);
+        match attach() {
+            Err(TraceError::Refused { .. }) => escort::without(tid, attach)?,
+            attached => attached?,
+        }
         Ok(Running {
             tid,
             not_send: PhantomData,

@@ -36,6 +36,7 @@ pub(super) enum Label {
     Mmap,
     Openat,
     Link,
+    Ptrace,
     InvalidArgument,
 }
 

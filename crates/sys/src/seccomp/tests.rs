@@ -168,6 +168,27 @@ fn only_the_removal_of_shared_pages_is_notified() {
 }
 
 #[test]
+fn ptrace_is_notified_only_if_it_attaches() {
+    for request in ATTACHING {
+        assert_eq!(wide(SYS_PTRACE, request.into(), 0), RET_NOTIFY);
+    }
+    assert_eq!(wide(SYS_PTRACE, libc::PTRACE_CONT.into(), 0), RET_ALLOW);
+}
+
+#[test]
+fn a_call_may_be_notified_whatever_residue_it_names() {
+    for number in [libc::SYS_clone, libc::SYS_kill, libc::SYS_bind, libc::SYS_shmat] {
+        assert!(
+            (300..308).all(|pid| may_be_notified(number, [pid, 0, 0, 0, 0, 0])),
+            "{number}"
+        );
+    }
+    for number in [libc::SYS_read, libc::SYS_wait4, libc::SYS_openat, libc::SYS_fcntl, -1] {
+        assert!(!may_be_notified(number, [300, 0, 0, 0, 0, 0]), "{number}");
+    }
+}
+
+#[test]
 fn call_numbers_of_both_entries_are_known() {
     assert!(is_clone(ARCH_X86_64, 56) && is_clone(ARCH_I386, 120) && !is_clone(ARCH_I386, 56));
     assert_eq!(wide_number(ARCH_I386, 37), libc::SYS_kill);

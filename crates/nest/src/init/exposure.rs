@@ -1,0 +1,116 @@
+//! Finds the threads whose notified calls a signal is likely to interrupt, and asks the daemon for an escort of each.
+//!
+//! A signal that comes before init has received a call ends that call. A handler without SA_RESTART then makes it fail
+//! with EINTR, which fork(2) or mmap(2) never do outside a nest. An escort has the kernel start the call again
+//! (docs/design/nest.md).
+//!
+//! The kernel does not show SA_RESTART. So a thread counts as *exposed* if it makes a call while it would handle a
+//! signal of the kind that comes often and at any time.
+
+use super::outbox::Outbox;
+use crate::wire::{ESCORT_LASTS, Event};
+use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::status::Status;
+use dunlin_sys::seccomp::{self, Notification};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// SIGCHLD; the timers' SIGALRM, SIGVTALRM and SIGPROF; SIGIO; and the real-time signals but the two of libc.
+const FREQUENT: u64 = 1 << 16 | 1 << 13 | 1 << 25 | 1 << 26 | 1 << 28 | u64::MAX << 33;
+/// How long after a request the daemon may still have the escort.
+const ESCORTED_AT_MOST: Duration = Duration::from_secs(5);
+/// The most entries of each table.
+const MAX_ENTRIES: usize = 4096;
+
+/// What init knows of exposed threads.
+#[derive(Debug)]
+pub struct Exposure {
+    outbox: Arc<Outbox>,
+    /// When a thread was last looked at, by its TID and the address of its call. Its signal mask depends on that place.
+    looked: Mutex<HashMap<(u32, u64), Instant>>,
+    /// When an escort was last requested for a thread.
+    requested: Mutex<HashMap<i32, Instant>>,
+}
+
+impl Exposure {
+    /// Knows no thread yet.
+    pub fn new(outbox: Arc<Outbox>) -> Exposure {
+        Exposure {
+            outbox,
+            looked: Mutex::default(),
+            requested: Mutex::default(),
+        }
+    }
+
+    /// Requests an escort for the caller if it is exposed. Call this before the call is answered.
+    pub fn look(&self, call: &Notification) {
+        let (now, tid) = (Instant::now(), call.tid as i32);
+        {
+            let mut looked = lock(&self.looked);
+            let place = (call.tid, call.ip);
+            if looked.get(&place).is_some_and(|at| now - *at < ESCORT_LASTS / 2) {
+                return;
+            }
+            if looked.len() >= MAX_ENTRIES {
+                looked.clear();
+            }
+            looked.insert(place, now);
+        }
+        if !ProcDir::process(tid).status().is_ok_and(|status| is_exposed(&status)) {
+            return;
+        }
+        let mut requested = lock(&self.requested);
+        if requested.len() >= MAX_ENTRIES {
+            requested.retain(|_, at| now - *at < ESCORTED_AT_MOST);
+        }
+        if requested.len() < MAX_ENTRIES && self.outbox.offer(Event::Exposed(Pid(tid))) {
+            requested.insert(tid, now);
+        }
+    }
+
+    /// Whether a ptrace(2) call wants to attach to a thread that may have an escort.
+    pub fn is_in_the_way_of(&self, call: &Notification) -> bool {
+        self.may_have_escort(seccomp::tracee_of(call.args).unwrap_or(call.tid as i32))
+    }
+
+    /// Asks the daemon to end the escort of a thread. Returns `false` if it has none.
+    pub fn ask_for_way(&self, tid: i32) -> bool {
+        self.may_have_escort(tid) && self.outbox.offer(Event::GiveWay(Pid(tid)))
+    }
+
+    fn may_have_escort(&self, tid: i32) -> bool {
+        let requested = lock(&self.requested);
+        requested.get(&tid).is_some_and(|at| at.elapsed() < ESCORTED_AT_MOST)
+    }
+}
+
+/// A thread in a PID namespace of its own gets no escort, because init could not tell when a debugger wants it.
+fn is_exposed(status: &Status) -> bool {
+    status.caught & !status.blocked & FREQUENT != 0 && status.tracer == 0 && status.ns_pids.len() == 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_thread_that_would_handle_a_frequent_signal_is_exposed() {
+        let exposed = |caught: &[i32], blocked: &[i32]| {
+            let mask = |signals: &[i32]| signals.iter().map(|signal| 1u64 << (signal - 1)).sum();
+            is_exposed(&Status {
+                caught: mask(caught),
+                blocked: mask(blocked),
+                ns_pids: vec![300],
+                ..Status::default()
+            })
+        };
+        for signal in [14, 17, 26, 27, 29, 34, 64] {
+            assert!(exposed(&[signal], &[]), "{signal}");
+            assert!(!exposed(&[signal], &[signal]), "{signal}");
+        }
+        assert!(!exposed(&[1, 2, 7, 11, 15, 28, 32, 33], &[]));
+    }
+}

@@ -1,0 +1,40 @@
+//! Gives escorts to the threads that init names, and ends one when a debugger asks for its thread.
+//! docs/design/nest.md tells why.
+
+use super::{Call, Handler};
+use dunlin_nest::Nest;
+use dunlin_nest::wire::ESCORT_LASTS;
+use dunlin_process::tracee::escorted;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::ptrace::escort;
+use dunlin_sys::seccomp::{self, SYS_PTRACE};
+
+/// Gives a thread of the nest an escort, or makes it stay longer.
+pub fn order(nest: &Nest, tid: Pid) {
+    if let Ok(Some(host)) = nest.host_pid(tid) {
+        escorted::order(tid, host, ESCORT_LASTS);
+    }
+}
+
+/// Ends the escort of a thread of the nest, if it has one.
+pub fn give_way(nest: &Nest, tid: Pid) {
+    if let Ok(Some(host)) = nest.host_pid(tid) {
+        escort::give_way(host);
+    }
+}
+
+/// The handler of the ptrace(2) calls that attach. The kernel carries out each of them.
+pub fn handler(nest: Nest) -> Handler {
+    let take = move |call: Call| {
+        let tracee = seccomp::tracee_of(call.arguments).map_or(call.tid(), Pid);
+        let nest = nest.clone();
+        call.answer_by(dunlin_nest::Response::Continue, move |_| {
+            give_way(&nest, tracee);
+            dunlin_nest::Response::Continue
+        });
+    };
+    Handler {
+        numbers: &[SYS_PTRACE],
+        take: Box::new(take),
+    }
+}
