@@ -1,6 +1,7 @@
 //! The main job on unlike machines, by the commands that README.md gives for it.
 
-use crate::site::{Host, Machine, Site, UNLIKE, repository};
+use crate::site::{Host, Machine, Site, UNLIKE};
+use crate::support::manual::steps;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -82,15 +83,8 @@ fn redis_on_nfs_serves_a_client_while_it_moves_there_and_back() {
 
 /// The commands of the section "On several machines", each with the name in its prompt and without its comment.
 fn commands_of_readme() -> Vec<(String, String)> {
-    let readme = std::fs::read_to_string(repository().join("README.md")).expect("README.md");
-    let (_, section) = readme.split_once("\n## On several machines\n").expect("the section");
-    let lines = section.lines().take_while(|line| !line.starts_with("## "));
-    let command = |line: &str| {
-        let (name, rest) = line.strip_prefix("    ")?.split_once("# ")?;
-        let command = rest.split(" #").next()?.trim_end();
-        ["n1", "n2"].contains(&name).then(|| (name.into(), command.into()))
-    };
-    lines.filter_map(command).collect()
+    let steps = steps("README.md", "On several machines").into_iter();
+    steps.map(|step| (step.host, step.command)).collect()
 }
 
 /// The value of an option in a command line.

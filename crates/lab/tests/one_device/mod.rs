@@ -2,8 +2,9 @@
 
 mod world;
 
+use crate::support::until;
 use dunlin_lab::{Lab, Options};
-use world::{BARE_LINK, Host, PYTHON, SOCKETS, Talk, dial, dial_from_nest, lab, paths, serve, sh, until};
+use world::{BARE_LINK, Host, PYTHON, SOCKETS, Talk, dial, dial_from_nest, lab, paths, serve, sh};
 
 /// The IPv4 and the IPv6 address of a node, each with that of the outside host in the same network.
 fn ends(lab: &Lab, slot: u16) -> [(String, String); 2] {

@@ -1,12 +1,13 @@
 //! A lab whose nodes have one device each, and the programs that talk to its nests from outside.
 
+use crate::support::until;
 use dunlin_lab::harness::{Run, binary_under_test};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{PathRow, Reply, Request};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub const PYTHON: &str = "/usr/bin/python3";
 pub const SOCKETS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/sockets.py");
@@ -26,15 +27,6 @@ pub fn lab(name: &str, nodes: u16, gateway: &str) -> Lab {
     let all = usize::from(nodes * (nodes - 1));
     until("all paths are probed", || paths(&lab).len() == all);
     lab
-}
-
-#[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 pub fn paths(lab: &Lab) -> Vec<PathRow> {

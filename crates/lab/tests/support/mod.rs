@@ -5,6 +5,7 @@ pub mod agent;
 pub mod chance;
 pub mod compiler;
 pub mod fuse;
+pub mod manual;
 pub mod outside;
 
 use dunlin_lab::Lab;
@@ -86,6 +87,16 @@ pub fn spec_in(dir: &Path, argv: &[&str]) -> RunSpec {
     RunSpec {
         cwd: dir.as_os_str().as_encoded_bytes().to_vec(),
         ..dunlin_lab::harness::spec(argv)
+    }
+}
+
+/// Looks until this holds.
+#[track_caller]
+pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < deadline, "not in time: {what}");
+        std::thread::sleep(Duration::from_millis(50));
     }
 }
 
