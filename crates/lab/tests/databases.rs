@@ -95,7 +95,7 @@ fn start_postgres(lab: &Lab, workshop: &Workshop, shared_buffers: &str) -> (Pid,
 }
 
 /// Whether the accounts of pgbench agree.
-const SUMS: &str = "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)
+pub const SUMS: &str = "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)
         and (select sum(tbalance) from pgbench_tellers) = (select sum(bbalance) from pgbench_branches)
         and (select sum(abalance) from pgbench_accounts) = (select sum(bbalance) from pgbench_branches)";
 

@@ -33,6 +33,7 @@ mod outcomes;
 mod own_files;
 mod ports;
 mod real_programs;
+mod recipes;
 mod recovery;
 mod relays;
 mod removal;
