@@ -22,6 +22,14 @@ The page is made from the programs in `crates/lab/tests/conformance/programs/` b
 `DUNLIN_WRITE_PAGE=1 cargo test -p dunlin-lab conformance::the_page`. The tests hold each line true.
 ";
 
+const LIMITS: &str = "
+## Limits
+
+- A kind of state that has no line here is not covered by the suite.
+- The suite runs in a lab, whose nodes share one kernel and one CPU. [machines.md](machines.md) tells what unlike machines add.
+- Each topic's page ends with the limits of its kinds, and [known-faults.md](known-faults.md) lists the cases that go wrong.
+";
+
 /// Fails if the page does not match the headers. If `DUNLIN_WRITE_PAGE` is set, writes the page first.
 pub fn is_up_to_date() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/conformance.md");
@@ -45,7 +53,7 @@ fn page() -> String {
             writeln!(page, "| {} | {} |", program.state.replace('|', "\\|"), result(&program)).expect("strings grow");
         }
     }
-    page
+    page + LIMITS
 }
 
 fn result(program: &Program) -> String {
