@@ -94,6 +94,17 @@ pub fn memory_available() -> Option<u64> {
         .map(|kib| kib * 1024)
 }
 
+/// A thread whose directory shows the descriptors of a process, and their numbers. A first thread that has ended shows
+/// none, although the others use them. The list is empty if the process has ended.
+pub fn descriptor_numbers(pid: i32) -> (i32, Vec<i32>) {
+    let shown = |tid| {
+        let numbers = ProcDir::process(tid).numbers("fd").ok()?;
+        (!numbers.is_empty()).then_some((tid, numbers))
+    };
+    let by_another = || ProcDir::process(pid).threads().ok()?.into_iter().find_map(shown);
+    shown(pid).or_else(by_another).unwrap_or((pid, Vec::new()))
+}
+
 impl ProcDir {
     /// `/proc/PID`.
     pub fn process(pid: i32) -> ProcDir {

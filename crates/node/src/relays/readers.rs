@@ -7,8 +7,8 @@ use dunlin_process::relaying::Inode;
 use dunlin_process::waiting::{self, Wait};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect::thread_time;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
+use dunlin_sys::procfs::{ProcDir, descriptor_numbers};
 use rustix::fs::OFlags;
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -17,11 +17,15 @@ use std::time::Instant;
 const SEARCH_SHARE: u32 = 20;
 /// How often a search lists the processes. A reader may fork and close its descriptor meanwhile.
 const MAX_LISTINGS: usize = 4;
+/// How often the descriptors of a running process are read before it counts as no reader.
+const MAX_PASSES: usize = 128;
+/// No further pass begins when so many descriptors of one process have been read.
+const MAX_LINKS: usize = 4096;
 
 /// The readers of one object.
 pub(super) struct Readers {
     inode: Inode,
-    /// The PID in the nest, the PID on this machine, and the number of the descriptor.
+    /// The PID in the nest, a thread's id on this machine, and the number of the descriptor.
     known: Vec<(Pid, i32, i32)>,
     next_search: Instant,
 }
@@ -38,12 +42,13 @@ impl Readers {
     /// Whether a search has just shown that no process can read the object.
     pub fn are_gone(&mut self, relays: &Relays) -> bool {
         let has_one = self.known.iter().any(|(_, host, fd)| self.flags(*host, *fd).is_some());
-        !has_one && self.search(relays) && self.known.is_empty()
+        !has_one && self.search(relays, MAX_PASSES) && self.known.is_empty()
     }
 
     /// For how many bytes a program waits. The object must be empty.
     pub fn demand(&mut self, relays: &Relays) -> u64 {
-        self.search(relays);
+        // A reader that is missed only waits for the next search.
+        self.search(relays, 1);
         let programs = self.known.iter().filter(|(pid, ..)| !(relays.is_unsettled)(*pid));
         let demands = programs.filter_map(|(_, host, fd)| {
             let flags = self.flags(*host, *fd)?;
@@ -59,7 +64,7 @@ impl Readers {
     }
 
     /// Searches the nest, if that is due. Returns whether it has seen all processes.
-    fn search(&mut self, relays: &Relays) -> bool {
+    fn search(&mut self, relays: &Relays, passes: usize) -> bool {
         let began = Instant::now();
         if began < self.next_search {
             return false;
@@ -70,14 +75,31 @@ impl Readers {
             let mut new = descendants_of(relays.nest.init_pid());
             new.retain(|(_, host)| seen.insert(*host));
             for (pid, host) in &new {
-                for fd in ProcDir::process(*host).numbers("fd").unwrap_or_default() {
-                    self.known.extend(self.flags(*host, fd).map(|_| (*pid, *host, fd)));
-                }
+                let found = self.descriptors_of(*host, passes).into_iter();
+                self.known.extend(found.map(|(thread, fd)| (*pid, thread, fd)));
             }
             new.is_empty()
         });
         self.next_search = began + thread_time().saturating_sub(used) * SEARCH_SHARE;
         is_complete
+    }
+
+    /// The descriptors by which a process reads the object, each after a thread that shows it.
+    ///
+    /// /proc shows one descriptor at a time. So a pass misses one that gets another number meanwhile, as the input of
+    /// a shell does at each redirection. Only a pass during which the process has slept is certain.
+    fn descriptors_of(&self, host: i32, passes: usize) -> Vec<(i32, i32)> {
+        let mut links = 0;
+        for left in (0..passes).rev() {
+            let before = (left > 0).then(|| sleep_of(host)).flatten();
+            let (thread, mut numbers) = descriptor_numbers(host);
+            links += numbers.len();
+            numbers.retain(|fd| self.flags(thread, *fd).is_some());
+            if !numbers.is_empty() || links >= MAX_LINKS || before.is_some() && before == sleep_of(host) {
+                return numbers.into_iter().map(|fd| (thread, fd)).collect();
+            }
+        }
+        Vec::new()
     }
 
     /// The flags of a descriptor. `None` if it does not read the object.
@@ -89,5 +111,82 @@ impl Readers {
         }
         let info = FdInfo::parse(&dir.text(&format!("fdinfo/{fd}")).ok()?).ok()?;
         Some(OFlags::from_bits_retain(info.flags)).filter(|flags| !flags.contains(OFlags::WRONLY))
+    }
+}
+
+/// The context switches of each thread of a process. They stay the same while it sleeps. `None` if a thread runs.
+fn sleep_of(host: i32) -> Option<Vec<(i32, String)>> {
+    let of_thread = |tid| {
+        let status = ProcDir::thread(host, tid).text("status").ok()?;
+        let switches = status.lines().filter(|line| line.contains("ctxt_switches:"));
+        (!status.contains("\nState:\tR")).then(|| (tid, switches.collect()))
+    };
+    let threads = ProcDir::process(host).threads().unwrap_or_default();
+    threads.into_iter().map(of_thread).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{PipeWriter, Read};
+    use std::process::{Child, Command, Stdio};
+
+    /// A program whose input is a pipe.
+    struct Program {
+        child: Child,
+        readers: Readers,
+        _input: PipeWriter,
+    }
+
+    impl Program {
+        /// Returns when the program has printed a byte.
+        fn start(interpreter: &str, script: &str) -> Program {
+            let (reading, writing) = std::io::pipe().unwrap();
+            let mut command = Command::new(interpreter);
+            command.args(["-c", script]).stdin(reading).stdout(Stdio::piped());
+            let mut program = Program {
+                child: command.spawn().unwrap(),
+                readers: Readers::of(Inode::of(&writing).unwrap()),
+                _input: writing,
+            };
+            program.child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            program
+        }
+
+        fn is_reader(&self) -> bool {
+            let found = self.readers.descriptors_of(self.child.id() as i32, MAX_PASSES);
+            !found.is_empty()
+        }
+    }
+
+    impl Drop for Program {
+        fn drop(&mut self) {
+            let _ = self.child.kill();
+            let _ = self.child.wait();
+        }
+    }
+
+    #[test]
+    fn a_shell_that_redirects_its_input_stays_a_reader() {
+        let shell = Program::start("sh", "echo; while :; do : </dev/null; done");
+        assert!((0..500).all(|_| shell.is_reader()));
+    }
+
+    #[test]
+    fn a_process_that_has_closed_the_pipe_is_no_reader() {
+        for rest in ["while :; do :; done", "exec sleep 600"] {
+            assert!(!Program::start("sh", &format!("exec </dev/null; echo; {rest}")).is_reader());
+        }
+    }
+
+    #[test]
+    fn a_process_whose_first_thread_has_ended_stays_a_reader() {
+        let script = "import ctypes, os, threading, time\n\
+                      def rest():\n    \
+                          while ') Z ' not in open('/proc/self/stat').read(): time.sleep(0.001)\n    \
+                          os.write(1, b'x'); time.sleep(600)\n\
+                      threading.Thread(target=rest).start()\n\
+                      ctypes.CDLL(None).syscall(60, 0)";
+        assert!(Program::start("python3", script).is_reader());
     }
 }

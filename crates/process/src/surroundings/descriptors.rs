@@ -5,8 +5,8 @@ use crate::relaying::Relaying;
 use crate::waiting;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect::same_description;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
+use dunlin_sys::procfs::{ProcDir, descriptor_numbers};
 use rustix::fs::OFlags;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -113,11 +113,11 @@ impl Surroundings<'_> {
 
 /// The device, inode and descriptor number of each open file of a process. Empty if it has ended.
 pub(super) fn numbered_files(host: i32) -> Vec<((u64, u64), i32)> {
-    let dir = ProcDir::process(host);
+    let (thread, numbers) = descriptor_numbers(host);
+    let dir = ProcDir::process(thread);
     let file = |number| {
         let meta = std::fs::metadata(dir.path(&format!("fd/{number}"))).ok()?;
         Some(((meta.dev(), meta.ino()), number))
     };
-    let numbers = dir.numbers("fd").unwrap_or_default();
     numbers.into_iter().filter_map(file).collect()
 }
