@@ -7,7 +7,7 @@
 use super::messages::{Receipt, Span};
 use super::transfer::{self, WINDOW_BYTES, or_nothing};
 use dunlin_sys::fuse;
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{FlockOperation, MemfdFlags, fcntl_lock, memfd_create};
 use rustix::io::ioctl_fionread;
 use rustix::pipe::{SpliceFlags, splice};
 use std::fs::File;
@@ -140,7 +140,17 @@ impl ReceiveBuffer {
     }
 }
 
-/// The buffers of one side of a relay. One thread at a time may use them.
+/// Keeps other daemons from using the buffers. See [`Buffers::turn`].
+pub(super) struct Turn<'a>(&'a File);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        // This fails only for a bad descriptor.
+        let _ = fcntl_lock(self.0, FlockOperation::NonBlockingUnlock);
+    }
+}
+
+/// The buffers of one side of a relay. One thread at a time may use them, and only in its daemon's [`Turn`].
 pub(super) struct Buffers {
     pub send: SendBuffer,
     pub receive: ReceiveBuffer,
@@ -152,6 +162,17 @@ impl Buffers {
             send: SendBuffer(Buffer::new()?),
             receive: ReceiveBuffer(Buffer::new()?),
         })
+    }
+
+    /// Fails while an earlier daemon uses the buffers. One that ends by SIGTERM lets the next one in before its
+    /// threads have ended, and a splice(2) that waits for the lock of a pipe still moves its bytes afterwards.
+    ///
+    /// A lock of fcntl(2) belongs to the process. It lasts until the last thread has left the kernel.
+    pub fn turn(&self) -> io::Result<Turn<'_>> {
+        let file = &self.send.0.position;
+        let locked = fcntl_lock(file, FlockOperation::NonBlockingLockExclusive);
+        locked.map_err(|error| io::Error::other(format!("an earlier daemon still uses the relay: {error}")))?;
+        Ok(Turn(file))
     }
 
     /// The descriptors that init keeps. `end` is the pipe or socket that the buffers belong to.
@@ -175,5 +196,30 @@ impl Buffers {
         };
         let (send, receive) = (SendBuffer(buffer()?), ReceiveBuffer(buffer()?));
         Ok((Buffers { send, receive }, end))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn the_buffers_wait_until_an_earlier_daemon_has_ended() {
+        let buffers = Buffers::new().unwrap();
+        let script = "import fcntl, os; fcntl.lockf(2, fcntl.LOCK_EX); os.write(1, b'x'); os.read(0, 1)";
+        let mut command = Command::new("python3");
+        command
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let position = buffers.send.0.position.try_clone().unwrap();
+        let mut earlier = command.stderr(position).spawn().unwrap();
+        earlier.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        assert!(buffers.turn().is_err());
+        // This closes its input.
+        earlier.wait().unwrap();
+        assert!(buffers.turn().is_ok());
     }
 }

@@ -169,6 +169,7 @@ impl Export {
         let state = state.filter(|state| request.sent_ns >= state.last_sent_ns);
         let mut state = state.ok_or_else(|| io::Error::other("two requests of a relay have crossed"))?;
         state.last_sent_ns = request.sent_ns;
+        let _turn = self.buffers.turn()?;
         self.is_armed.store(true, SeqCst);
         let (role, mut reply) = (self.record().role, Exchanged::default());
         if role.writes() {

@@ -122,6 +122,7 @@ impl Pump {
 
     fn step(&mut self, relays: &Relays) -> io::Result<Next> {
         let proxy = self.proxy.clone();
+        let _turn = proxy.buffers.turn()?;
         if self.flush.is_none()
             && let Some(ticket) = proxy.open_ticket()
         {
