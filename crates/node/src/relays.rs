@@ -204,6 +204,9 @@ impl Relaying for Relays {
     }
 
     fn connect(&self, original: &Original, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd> {
+        if original.role == Role::Peer {
+            transfer::check_socket_counts()?;
+        }
         let _connecting = lock(&self.connecting);
         // All writers of a pipe on this node share one proxy, which keeps their writes in order.
         if original.role == Role::Writer {

@@ -10,8 +10,9 @@ use rustix::net::{RecvFlags, recv};
 use rustix::pipe::{PIPE_BUF, PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, splice, tee};
 use rustix::process::{Gid, Uid, getegid, geteuid, getgid, getuid};
 use rustix::thread::{set_thread_res_gid, set_thread_res_uid};
-use std::io;
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 /// How many bytes of a stream are on their way at most: the default capacity of a pipe.
@@ -59,6 +60,21 @@ pub(super) fn peek_socket(from: BorrowedFd<'_>) -> io::Result<Vec<Chunk>> {
     let peeked = recv(from, &mut bytes[..], RecvFlags::PEEK | RecvFlags::DONTWAIT);
     bytes.truncate(or_nothing(peeked.map(|(length, _)| length))?);
     Ok(vec![Chunk(bytes)])
+}
+
+/// Fails if the kernel counts bytes of a unix socket as unread that a program has read. The reader of a proxy would get
+/// them again after its next move. Linux 6.17 began to count a message in full until its last byte is read. Commit
+/// c1f07a7f2d47 mends that, and stable kernels got it at different versions.
+pub(super) fn check_socket_counts() -> io::Result<()> {
+    let (mut sending, mut receiving) = UnixStream::pair()?;
+    sending.write_all(&[0; 2])?;
+    receiving.read_exact(&mut [0])?;
+    match ioctl_fionread(&receiving)? {
+        1 => Ok(()),
+        _ => Err(io::Error::other(
+            "the kernel of the destination miscounts the unread bytes of unix sockets (SIOCINQ), and needs an update",
+        )),
+    }
 }
 
 /// Logs it if descriptors wait in a socket that is about to be read, and returns whether they do.
