@@ -101,6 +101,9 @@ fn no_byte_is_lost_or_doubled_when_daemons_are_killed() {
     parent.ask("os.close(forth); t.start(t.produce, w); t.start(t.consume, back)");
     child.ask("os.close(w); t.start(t.produce, forth); t.start(t.consume, r)");
     lab.move_process(child.pid, "n2");
+    // Wrong bytes from the move must not be blamed on a kill.
+    advances(&mut child);
+    advances(&mut parent);
     for (round, node) in (0..10).zip(["n1", "n2"].into_iter().cycle()) {
         lab.signal_daemon(node, SIGKILL);
         lab.start_daemon_with_fuse(node, 300 + 7 * round);
