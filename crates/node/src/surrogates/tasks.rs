@@ -16,7 +16,7 @@ mod relatives;
 mod replace;
 mod terminal;
 
-pub use relatives::Relatives;
+pub use relatives::KnownRelatives;
 
 use crate::surrogates::registry::{Hidden, HiddenKind};
 use dunlin_nest::Nest;
@@ -69,7 +69,7 @@ impl Surrogates {
 
     /// The task for a process that arrives: its surrogate if it has one, otherwise a new blank under its parent's
     /// entry. Fails if the PID is in use, or if the process would lose its controlling terminal.
-    pub fn task_for_arrival(&self, lineage: &Lineage, relatives: &mut Relatives) -> io::Result<ArrivalTask> {
+    pub fn task_for_arrival(&self, lineage: &Lineage, relatives: &mut KnownRelatives) -> io::Result<ArrivalTask> {
         relatives.add(&lineage.relatives);
         self.restore_terminal(lineage, relatives)?;
         let relative = Relative {

@@ -8,7 +8,7 @@ use crate::moves::destination::{Incoming, Target};
 use crate::moves::payload::{self, Prepare, Prepared};
 use crate::moves::requests::GetClocks;
 use crate::surrogates::registry::HiddenKind;
-use crate::surrogates::tasks::Relatives;
+use crate::surrogates::tasks::KnownRelatives;
 use dunlin_cluster::relocation::Limits;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::nameless::bulk::FilePart;
@@ -52,7 +52,7 @@ impl Incoming {
             lineages.push(state.read()?);
         }
         let moving: BTreeSet<Pid> = lineages.iter().map(|lineage| lineage.pid).collect();
-        let mut relatives = Relatives::default();
+        let mut relatives = KnownRelatives::default();
         for lineage in &mut lineages {
             lineage.children.retain(|child| !moving.contains(&child.pid));
             if let Some((run, _)) = lineage.terminal
@@ -86,7 +86,7 @@ impl Incoming {
     }
 
     /// Finds or makes the task that will become a process.
-    fn make_place(&mut self, lineage: &Lineage, relatives: &mut Relatives) -> Result<(), Reason> {
+    fn make_place(&mut self, lineage: &Lineage, relatives: &mut KnownRelatives) -> Result<(), Reason> {
         let task = self.mover.surrogates.task_for_arrival(lineage, relatives);
         let task = task.map_err(|e| family_not_made(lineage.pid, "making its entry", &e))?;
         let fenced = self.mover.nest.entangle(task.host);

@@ -22,7 +22,7 @@ use std::time::Instant;
 
 /// What a source has told about the relatives of the processes that it moves.
 #[derive(Debug, Default)]
-pub struct Relatives {
+pub struct KnownRelatives {
     known: BTreeMap<Pid, Relative>,
     /// Surrogates that are needed only to make others, and end afterwards.
     temporary: Vec<Pid>,
@@ -32,7 +32,7 @@ pub struct Relatives {
     pub(super) terminals: BTreeMap<Pid, OwnedFd>,
 }
 
-impl Relatives {
+impl KnownRelatives {
     /// Remembers the controlling terminal of a session.
     pub fn add_terminal(&mut self, sid: Pid, terminal: OwnedFd) {
         self.terminals.insert(sid, terminal);
@@ -52,13 +52,13 @@ impl Relatives {
 
 impl Surrogates {
     /// Makes a surrogate, and first those of relatives that it needs.
-    pub(crate) fn make(&self, relative: &Relative, relatives: &mut Relatives, comm: &[u8]) -> io::Result<i32> {
+    pub(crate) fn make(&self, relative: &Relative, relatives: &mut KnownRelatives, comm: &[u8]) -> io::Result<i32> {
         let host = self.make_task(relative, relatives, comm)?;
         self.set_terminal(relative.pid, host, relatives)?;
         Ok(host)
     }
 
-    fn make_task(&self, relative: &Relative, relatives: &mut Relatives, comm: &[u8]) -> io::Result<i32> {
+    fn make_task(&self, relative: &Relative, relatives: &mut KnownRelatives, comm: &[u8]) -> io::Result<i32> {
         let leads = relative.sid == relative.pid;
         if relative.ppid == INIT && (leads || relative.sid.0 <= 1) {
             let group = (!leads && relative.pgid == relative.pid).then_some(relative.pid);
@@ -90,7 +90,7 @@ impl Surrogates {
 
     /// Returns the task of a relative: the relative itself if it is here, or its surrogate. Makes the surrogate if
     /// there is none.
-    fn find_or_make(&self, pid: Pid, relatives: &mut Relatives) -> io::Result<i32> {
+    fn find_or_make(&self, pid: Pid, relatives: &mut KnownRelatives) -> io::Result<i32> {
         if let Some(host) = self.find(pid)? {
             return Ok(host);
         }
@@ -111,7 +111,7 @@ impl Surrogates {
 
     /// Makes the first member of a process group on this node, which is its leader. If the leader has ended, its
     /// surrogate exists only for a moment.
-    pub(super) fn make_leader(&self, group: Pid, sid: Pid, relatives: &mut Relatives) -> io::Result<()> {
+    pub(super) fn make_leader(&self, group: Pid, sid: Pid, relatives: &mut KnownRelatives) -> io::Result<()> {
         relatives.known.entry(group).or_insert(Relative {
             pid: group,
             ppid: INIT,
@@ -123,7 +123,7 @@ impl Surrogates {
     }
 
     /// Ends the surrogates that were only needed to make others.
-    pub(crate) fn end_temporary(&self, relatives: &mut Relatives) {
+    pub(crate) fn end_temporary(&self, relatives: &mut KnownRelatives) {
         let makers = std::mem::take(&mut relatives.temporary);
         makers.iter().for_each(|maker| self.discard(*maker));
         let deadline = Instant::now() + PATIENCE;
@@ -150,7 +150,7 @@ impl Surrogates {
         parent: Pid,
         parent_host: i32,
         sid: Pid,
-        relatives: &mut Relatives,
+        relatives: &mut KnownRelatives,
     ) -> io::Result<(i32, bool)> {
         let members = |tasks: &BTreeMap<i32, Task>| -> Vec<(bool, bool, i32)> {
             let members = tasks.iter().filter(|(_, task)| task.session == sid && !task.ended);
@@ -215,7 +215,7 @@ impl Surrogates {
 
     /// Makes a child of a surrogate that ends when it has a child itself. It gets one of the low PIDs that every nest
     /// has for itself.
-    fn make_intermediate(&self, maker: i32, relatives: &mut Relatives) -> io::Result<i32> {
+    fn make_intermediate(&self, maker: i32, relatives: &mut KnownRelatives) -> io::Result<i32> {
         let options = ChildOptions {
             group: Group::Inherited,
             is_sibling: false,

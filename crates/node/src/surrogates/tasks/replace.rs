@@ -2,7 +2,7 @@
 //! another node.
 
 use crate::surrogates::registry::HiddenKind;
-use crate::surrogates::tasks::{INIT, PATIENCE, POLL, Relatives, Surrogates, impossible, other};
+use crate::surrogates::tasks::{INIT, KnownRelatives, PATIENCE, POLL, Surrogates, impossible, other};
 use dunlin_nest::tasks::task;
 use dunlin_process::image::Relative;
 use dunlin_sys::foothold::syscall_instruction;
@@ -16,7 +16,12 @@ const SYS_SETPGID: i64 = 109;
 impl Surrogates {
     /// Puts a surrogate into the group and session that its process has, which may have changed on another node.
     /// Returns its PID on the machine, which is a new one if the surrogate had to be made again.
-    pub(crate) fn correct_family(&self, host: i32, relative: &Relative, relatives: &mut Relatives) -> io::Result<i32> {
+    pub(crate) fn correct_family(
+        &self,
+        host: i32,
+        relative: &Relative,
+        relatives: &mut KnownRelatives,
+    ) -> io::Result<i32> {
         let now = task(host).ok_or(io::ErrorKind::NotFound)?;
         if now.parent == relative.ppid && now.session == relative.sid {
             if now.group == relative.pgid {

@@ -5,7 +5,7 @@
 //! moves to another node.
 
 use crate::surrogates::registry::HiddenKind;
-use crate::surrogates::tasks::{Relatives, Surrogates, other};
+use crate::surrogates::tasks::{KnownRelatives, Surrogates, other};
 use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
@@ -19,7 +19,7 @@ const SYS_CLOSE: i64 = 3;
 impl Surrogates {
     /// Gives the surrogate of a session leader its controlling terminal again. It may have lost the terminal while
     /// nobody here used it.
-    pub(crate) fn restore_terminal(&self, lineage: &Lineage, relatives: &Relatives) -> io::Result<()> {
+    pub(crate) fn restore_terminal(&self, lineage: &Lineage, relatives: &KnownRelatives) -> io::Result<()> {
         let is_surrogate = matches!(
             self.hidden.kind(lineage.sid),
             Some(HiddenKind::Departed | HiddenKind::Relative)
@@ -33,7 +33,12 @@ impl Surrogates {
     /// Returns a surrogate that has the controlling terminal of its session. The kernel takes the terminal from all
     /// members when the leader of the session ends, which also happens when a shell moves away. Then the surrogate is
     /// made again, by a task that has the terminal.
-    pub(crate) fn ensure_terminal(&self, host: i32, relative: &Relative, relatives: &mut Relatives) -> io::Result<i32> {
+    pub(crate) fn ensure_terminal(
+        &self,
+        host: i32,
+        relative: &Relative,
+        relatives: &mut KnownRelatives,
+    ) -> io::Result<i32> {
         match ProcDir::process(host).stat()?.tty_nr {
             0 => self.replace(host, relative, || self.make(relative, relatives, b"dunlin-entry")),
             _ => Ok(host),
@@ -42,7 +47,7 @@ impl Surrogates {
 
     /// Gives the surrogate of a session's leader the controlling terminal. Other members inherit it from their maker,
     /// so this comes before any of them is made.
-    pub(super) fn set_terminal(&self, pid: Pid, host: i32, relatives: &Relatives) -> io::Result<()> {
+    pub(super) fn set_terminal(&self, pid: Pid, host: i32, relatives: &KnownRelatives) -> io::Result<()> {
         const SYS_IOCTL: i64 = 16;
         const TIOCSCTTY: u64 = 0x540e;
         /// A free descriptor number. A surrogate has few descriptors.
