@@ -16,12 +16,16 @@ mod talks;
 mod units;
 mod verdicts;
 
+use crate::basics::Basics;
 use crate::config::NodeConfig;
 use crate::directory::Directory;
 use crate::moves::Mover;
+use crate::network::edge::Edge;
 use crate::peers::Services;
+use crate::segments::Sharing;
 use dunlin_cluster::balance::Balancer;
 use dunlin_nest::Record;
+use dunlin_pager::server::ImageStore;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::Balancing;
 use dunlin_sys::mutex::lock;
@@ -60,6 +64,9 @@ fn unix_ms() -> u64 {
 pub struct Balance {
     config: Arc<NodeConfig>,
     directory: Arc<Directory>,
+    images: ImageStore,
+    segments: Arc<Sharing>,
+    edge: Edge,
     mover: Arc<Mover>,
     machine: Mutex<Balancer>,
     setting: Mutex<Setting>,
@@ -75,7 +82,14 @@ pub struct Balance {
 
 impl Balance {
     /// Continues with the settings of the last daemon. Decides nothing before [`Balance::begin`].
-    pub fn new(config: Arc<NodeConfig>, directory: Arc<Directory>, mover: Arc<Mover>) -> io::Result<Arc<Balance>> {
+    pub fn new(
+        basics: &Basics,
+        directory: Arc<Directory>,
+        segments: Arc<Sharing>,
+        edge: Edge,
+        mover: Arc<Mover>,
+    ) -> io::Result<Arc<Balance>> {
+        let config = basics.config.clone();
         let setting = directory.nest.shelf::<Setting>().get(KEY)?;
         let drained = directory.nest.shelf::<Drained>().get(KEY)?;
         mover.close(drained.is_some_and(|entry| entry.record.is_drained));
@@ -92,6 +106,9 @@ impl Balance {
             started: Instant::now(),
             config,
             directory,
+            images: basics.images.clone(),
+            segments,
+            edge,
             mover,
             me: me.clone(),
         }))

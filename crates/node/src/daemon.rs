@@ -19,20 +19,29 @@ pub use shutdown::shut_down;
 
 use crate::admission::{Admission, LeaseKeeper};
 use crate::balance::Balance;
+use crate::basics::Basics;
 use crate::calls::Calls;
 use crate::config::NodeConfig;
 use crate::directory::Directory;
+use crate::ends::Ends;
 use crate::events::Events;
+use crate::heirs::Heirs;
+use crate::home::Home;
 use crate::ipc::Ipc;
 use crate::members::{MembersError, Membership};
-use crate::moves::{Mover, RunStreams, advice};
+use crate::memory::{Arrivals, Keepers, advice};
+use crate::moves::{Mover, Parts, RunStreams, machine};
 use crate::network::edge::{Edge, EdgeError, announce, gateway};
 use crate::network::names;
 use crate::network::ports::{self, Ports};
 use crate::peers::Peers;
 use crate::processes::exits::Exits;
 use crate::processes::load::Meter;
-use crate::processes::{LostPorts, NestProc};
+use crate::processes::{LostPorts, NestProc, fence};
+use crate::queues::Queues;
+use crate::relatives::Relatives;
+use crate::relays::Relays;
+use crate::segments::Sharing;
 use crate::signals::{self, Signals};
 use crate::streams::logs::{Logs, make_private};
 use crate::streams::runs::Runs;
@@ -199,7 +208,7 @@ impl Daemon {
         for acceptor in self.acceptors {
             acceptor.stop();
         }
-        self.node.directory.runs.finish(FINISH_WITHIN);
+        self.node.runs.finish(FINISH_WITHIN);
         self.place.leave();
     }
 }
@@ -212,7 +221,7 @@ fn random() -> io::Result<u64> {
 }
 
 fn serve_peers(listener: TcpListener, node: &Arc<Node>) -> io::Result<Acceptor> {
-    let (peers, node) = (node.directory.peers.clone(), node.clone());
+    let (peers, node) = (node.peers.clone(), node.clone());
     Acceptor::peers(listener, peers, move |stream, place| {
         inbound::serve(&node, stream, place)
     })
@@ -263,15 +272,29 @@ fn assemble(
         runs: runs.clone(),
         peers: peers.clone(),
     });
-    let mover = Mover::new(
-        config.clone(),
-        nest.clone(),
-        peers.clone(),
-        exits.clone(),
-        run_streams,
-        edge.clone(),
-        events.clone(),
-    )?;
+    if let Err(why) = machine::furnish(&config, &nest) {
+        tracing::warn!("/proc/cpuinfo in the nest shows all features of the CPU: {why}");
+    }
+    let basics = Basics::new(config.clone(), nest.clone(), peers.clone(), events.clone(), exits)?;
+    let restored = Relays::restore(&nest)?;
+    let queues = Queues::start(nest.clone(), peers.clone())?;
+    let relays = Relays::new(&basics, restored, queues.clone());
+    let segments = Sharing::start(&basics, relays.clone())?;
+    let arrivals = Arrivals::new(&basics);
+    let relatives = Relatives::new(&basics, arrivals.clone());
+    let ends = Ends::new(&basics, arrivals.clone(), relatives.clone());
+    let parts = Parts {
+        streams: run_streams,
+        edge: edge.clone(),
+        segments: segments.clone(),
+        relays: relays.clone(),
+        arrivals: arrivals.clone(),
+        keepers: Keepers::new(&basics, arrivals.clone()),
+        relatives: relatives.clone(),
+        ends: ends.clone(),
+    };
+    let mover = Mover::new(&basics, parts);
+    let heirs = Heirs::new(&basics, arrivals.clone(), relatives.clone(), mover.clone());
     let lost_ports = Arc::<LostPorts>::default();
     let gateways = config.network.as_ref().map(|network| network.gateway.clone());
     let ports = Ports::start(
@@ -287,41 +310,43 @@ fn assemble(
         modulus,
         proc: proc()?,
         meter: Meter::default(),
-        nest,
-        peers,
-        hidden: mover.hidden.clone(),
-        residents: mover.residents.clone(),
+        nest: nest.clone(),
+        peers: peers.clone(),
+        hidden: basics.hidden.clone(),
+        residents: basics.residents.clone(),
         lost_ports,
-        segments_of: mover.segments_of.clone(),
-        exits,
-        runs,
-        home: mover.home.clone(),
+        segments_of: basics.segments_of.clone(),
+        exits: basics.exits.clone(),
+        runs: runs.clone(),
+        home: basics.home.clone(),
     });
     let signals = Arc::new(Signals {
         directory: directory.clone(),
-        job_control: mover.job_control.clone(),
-        surrogates: mover.surrogates.clone(),
+        job_control: basics.job_control.clone(),
+        surrogates: basics.surrogates.clone(),
         senders: Default::default(),
         boot,
     });
     let handlers = [
         Some(signals::notified::handler(signals.clone())),
-        Some(advice::handler(mover.clone())),
-        Some(crate::segments::notified::handler(mover.segments.clone())),
+        Some(advice::handler(&basics, segments.clone())),
+        Some(crate::segments::notified::handler(segments.clone())),
         ports.clone().map(ports::notified::handler),
     ];
-    let segments = mover.segments.clone();
-    let ipc = Ipc::new(
-        &directory,
-        &mover.relays.queues,
-        Box::new(move |ids| segments.attachments(ids)),
-    )?;
+    let counted = segments.clone();
+    let ipc = Ipc::new(&directory, &queues, Box::new(move |ids| counted.attachments(ids)))?;
     let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();
-    let balance = Balance::new(config.clone(), directory.clone(), mover.clone())?;
+    let balance = Balance::new(
+        &basics,
+        directory.clone(),
+        segments.clone(),
+        edge.clone(),
+        mover.clone(),
+    )?;
     let admission = Admission::new(
         config.clone(),
-        directory.peers.clone(),
-        LeaseKeeper::Init(directory.nest.clone()),
+        peers.clone(),
+        LeaseKeeper::Init(nest.clone()),
         events.clone(),
     )?;
     let node = Arc::new(Node {
@@ -334,23 +359,38 @@ fn assemble(
         edge,
         ports,
         logs,
+        nest,
+        peers,
+        runs,
+        exits: basics.exits,
+        hidden: basics.hidden,
+        residents: basics.residents,
+        event_queues: basics.event_queues,
+        images: basics.images,
+        segments,
+        relays,
+        queues,
+        arrivals,
+        relatives,
+        ends,
+        heirs,
         mover,
         balance,
         events,
     });
-    node.directory.peers.serve(inbound::services(&node));
+    node.peers.serve(inbound::services(&node));
     node.admission.catch_up();
-    node.mover.recover()?;
-    node.mover.introduce()?;
-    announce::start(&node.edge, &node.directory.peers)?;
-    let (edge, nest, peers) = (&node.edge, &node.directory.nest, &node.directory.peers);
+    recover(&node, &basics.home)?;
+    node.heirs.introduce()?;
+    announce::start(&node.edge, &node.peers)?;
+    let (edge, nest, peers) = (&node.edge, &node.nest, &node.peers);
     gateway::start(&node.config, edge, nest, peers, &node.events)?;
     names::watch(nest, Arc::downgrade(&node), |node| {
-        furnish_names(node, &node.directory.peers.members.table());
+        furnish_names(node, &node.peers.members.table());
     })?;
     follow_members(&node);
     node.admission.start()?;
-    let runs = node.directory.runs.restore()?;
+    let runs = node.runs.restore()?;
     let started = Workers::start(&node)?;
     if workers.set(started.clone()).is_err() {
         return Err(io::Error::other("the workers are started once"));
@@ -368,31 +408,47 @@ fn assemble(
     Ok(node)
 }
 
+/// Has the parts restore their records. Only then do their threads start and the home's messages go out, so that
+/// answers find their moves.
+fn recover(node: &Node, home: &Home) -> io::Result<()> {
+    node.mover.recover_commits()?;
+    node.segments.restore()?;
+    node.mover.recover()?;
+    node.segments.follow()?;
+    node.relays.resume()?;
+    node.mover.begin()?;
+    node.relatives.start()?;
+    node.heirs.start()?;
+    home.carry_out(&*node.mover);
+    home.send_notices(&*node.mover);
+    Ok(())
+}
+
 /// Has all parts of the daemon follow when nodes join or leave. Some may have done so while this daemon started.
 fn follow_members(node: &Arc<Node>) {
     let weak = Arc::downgrade(node);
-    let members = &node.directory.peers.members;
+    let members = &node.peers.members;
     members.watch(move |members| {
         if let Some(node) = weak.upgrade() {
             adapt(&node, members);
-            close_others(&node.directory.peers);
+            close_others(&node.peers);
         }
     });
     adapt(node, &members.table());
 }
 
 fn furnish_names(node: &Node, members: &Members) {
-    if let Err(why) = names::furnish(&node.config, members, &node.directory.nest) {
+    if let Err(why) = names::furnish(&node.config, members, &node.nest) {
         tracing::warn!("programs in the nest cannot look up all names: {why}");
     }
 }
 
 fn adapt(node: &Node, members: &Members) {
-    let peers = &node.directory.peers;
+    let peers = &node.peers;
     furnish_names(node, members);
     let steered = node.edge.follow_members().map_err(|error| error.to_string());
     let told = announce::follow_members(&node.edge, peers).map_err(|error| error.to_string());
-    let introduced = node.mover.follow_members().map_err(|error| error.to_string());
+    let introduced = node.heirs.follow_members().map_err(|error| error.to_string());
     let claimed = node.ports.as_ref().map_or(Ok(()), Ports::follow_members);
     let claimed = claimed.map_err(|error| error.to_string());
     for error in [steered, told, introduced, claimed].into_iter().filter_map(Result::err) {
@@ -405,10 +461,10 @@ fn enter(node: &Node) {
     if !node.admission.is_away() {
         return;
     }
-    if let Err(error) = node.mover.end_fenced() {
+    if let Err(error) = fence::end_fenced(&node.nest, &node.hidden, &node.events) {
         return tracing::error!(%error, "this node cannot return: processes that were called dead have not ended");
     }
-    if let Err(error) = node.mover.forget_decisions() {
+    if let Err(error) = node.heirs.forget_decisions() {
         return tracing::error!(%error, "this node cannot return: the nest does not store what it has to");
     }
     if let Err(error) = node.admission.enter() {
@@ -431,14 +487,14 @@ fn close_others(peers: &Arc<Peers>) {
 /// Settles the runs that have ended while there was no daemon. PID 1 reports their exit status as soon as a daemon
 /// listens. If there is no report within [`WORD_WITHIN`], the status is unknown.
 fn bury_later(node: &Arc<Node>, runs: Vec<Pid>) -> io::Result<()> {
-    let gone = |node: &Node, pid: &Pid| node.directory.nest.host_pid(*pid).is_ok_and(|found| found.is_none());
+    let gone = |node: &Node, pid: &Pid| node.nest.host_pid(*pid).is_ok_and(|found| found.is_none());
     let silent: Vec<Pid> = runs.into_iter().filter(|pid| gone(node, pid)).collect();
     let node = Arc::downgrade(node);
     let bury = move || {
         thread::sleep(WORD_WITHIN);
         let Some(node) = node.upgrade() else { return };
         for pid in silent {
-            if let Some(run) = node.directory.runs.of(pid).filter(|_| gone(&node, &pid)) {
+            if let Some(run) = node.runs.of(pid).filter(|_| gone(&node, &pid)) {
                 node.run_ended(&run, pid, ExitStatus::Unknown);
             }
         }

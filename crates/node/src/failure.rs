@@ -53,3 +53,18 @@ pub fn nest_failure(error: io::Error) -> Failure {
         Some("see init.log in the node's state directory"),
     )
 }
+
+/// The answer to a question that came too early.
+pub fn not_yet(why: &str) -> Failure {
+    Failure {
+        is_passing: true,
+        ..failure(FailureKind::Other, why.to_owned(), Some("ask again"))
+    }
+}
+
+/// Logs the failure of a step of which no caller hears.
+pub fn log(what: &str, done: io::Result<()>) {
+    if let Err(error) = done {
+        tracing::error!(%error, "{what} failed");
+    }
+}

@@ -4,6 +4,9 @@
 //! stores their decisions in the nest, which outlives the daemon. A decision is handed to the nest before any message
 //! that depends on it is sent.
 
+pub mod introductions;
+
+use crate::failure::log;
 use dunlin_cluster::relocation::Now;
 use dunlin_cluster::relocation::home::{self, Durable, HomeAction, HomeEvent, Ledger};
 use dunlin_cluster::relocation::outbox::{Outbox, OutboxAction};
@@ -149,8 +152,16 @@ impl Home {
         self.send_notices(effects);
     }
 
-    /// Sends a notice to a node, and repeats it until the node confirms it.
+    /// Sends a notice to a node, and repeats it until the node confirms it. If the node is dead, its heir gets it, too.
     pub fn post(&self, to: Slot, notice: Notice, effects: &dyn Effects) {
+        self.post_to(to, notice, effects);
+        let keeper = self.table(|table| table.keeper_of(to));
+        if keeper != to && matches!(notice, Notice::Ended { .. }) {
+            self.post_to(keeper, notice, effects);
+        }
+    }
+
+    fn post_to(&self, to: Slot, notice: Notice, effects: &dyn Effects) {
         if let Err(error) = lock(&self.outbox).post(self.now(), to, notice) {
             tracing::error!(%error, "a notice is lost");
         }
@@ -241,12 +252,6 @@ impl Home {
     /// The monotonic time since the start, which the state machines count in.
     fn now(&self) -> Now {
         self.started.elapsed()
-    }
-}
-
-fn log(what: &str, done: io::Result<()>) {
-    if let Err(error) = done {
-        tracing::error!(%error, "{what} failed");
     }
 }
 

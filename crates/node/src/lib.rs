@@ -5,22 +5,27 @@
 
 pub mod admission;
 pub(crate) mod balance;
+pub mod basics;
 mod calls;
 pub mod config;
 pub mod control;
 pub mod daemon;
 pub mod directory;
+pub mod ends;
 pub mod events;
 pub(crate) mod failure;
+pub(crate) mod heirs;
 pub mod home;
 pub mod ipc;
 pub mod members;
+pub mod memory;
 pub mod moves;
 pub mod network;
 pub mod node;
 pub mod peers;
 pub mod processes;
 pub mod queues;
+pub mod relatives;
 pub mod relays;
 pub mod removal;
 pub mod segments;

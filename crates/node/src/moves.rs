@@ -1,130 +1,118 @@
 //! Moves processes between nodes: drives the state machines of the move protocol (`dunlin_cluster::relocation`) with
 //! real processes.
 //!
-//! A [`Mover`] is the source of some moves and the destination of others, and the home of the processes that were made
-//! here. It also holds the images that moves have left on this node, and serves the missing pages of processes that
-//! have arrived.
+//! A [`Mover`] is the source of some moves and the destination of others. What outlasts a move belongs to other parts:
+//! [`crate::home`], [`crate::memory`], [`crate::relatives`] and [`crate::ends`].
 //!
 //! Each move has one thread at its [`source`] and one at its [`destination`], because ptrace(2) binds a process to a
-//! thread. The home decides where its messages arrive ([`decisions`]). [`recovery`] continues the moves of an earlier
+//! thread. The home decides where its messages arrive ([`messages`]). [`recovery`] continues the moves of an earlier
 //! daemon. Only the state machines decide which copy of a process may run.
 
-pub mod advice;
 mod ahead;
-mod arrivals;
-mod decisions;
 mod destination;
-mod fence;
 mod files;
-mod heirs;
-mod image_claims;
-mod keepers;
 mod kept_images;
 mod links;
 mod locks;
-mod losses;
 pub mod machine;
 mod messages;
 mod orphans;
 mod outcome;
 mod outsider;
 mod payload;
-mod rebirth;
 mod records;
 mod recovery;
-mod relatives;
 mod requests;
 mod run_streams;
-mod shared_memory;
 mod shared_paths;
 mod source;
 mod transfer;
 mod upkeep;
-mod userfaultfds;
-mod withdrawn;
 
 pub use outcome::{MoveOutcome, Report, Reporter};
 pub use run_streams::{RunStreams, Streams};
+pub(crate) use upkeep::TICK;
 
+use crate::basics::Basics;
 use crate::config::NodeConfig;
-use crate::events::Events;
+use crate::ends::Ends;
 use crate::home::Home;
-use crate::network::edge::{Edge, EdgeError};
+use crate::home::introductions::Introductions;
+use crate::memory::{Arrivals, Keepers};
+use crate::network::edge::Edge;
 use crate::peers::Peers;
-use crate::processes::SegmentsOf;
+use crate::processes::Busy;
 use crate::processes::exits::Exits;
+use crate::relatives::Relatives;
 use crate::relays::Relays;
 use crate::segments::Sharing;
-use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::job_control::JobControl;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::surrogates::tasks::Surrogates;
 use ahead::Ahead;
-use arrivals::Arrivals;
-use decisions::EarlyEnd;
 use dunlin_cluster::relocation::Now;
 use dunlin_nest::{Nest, Response};
 use dunlin_pager::server::ImageStore;
 use dunlin_pager::spaces::Pager;
 use dunlin_process::tracee::install::{Installer, Verdict};
-use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Modulus, MoveId, Pid, Slot};
-use dunlin_sys::mutex::lock;
 use dunlin_sys::random;
-use dunlin_sys::sockdiag::InetSocket;
-use heirs::Following;
-use keepers::Spent;
 use links::Links;
 use messages::{MoveEvent, MoveThread};
 use orphans::Commits;
-use rebirth::Introductions;
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 use transfer::Transfers;
-use upkeep::TICK;
+
+/// The parts that a [`Mover`] uses, beside the [`Basics`].
+pub struct Parts {
+    /// The streams and terminals of runs.
+    pub streams: Arc<dyn Streams>,
+    /// Steers the packets of sockets that move.
+    pub edge: Edge,
+    /// The shared memory that processes on several nodes use.
+    pub segments: Arc<Sharing>,
+    /// The pipes and sockets that processes on several nodes use.
+    pub relays: Arc<Relays>,
+    /// Takes the processes that have arrived.
+    pub arrivals: Arc<Arrivals>,
+    /// Takes the images of processes that have left.
+    pub keepers: Keepers,
+    /// Knows which surrogates are needed.
+    pub relatives: Arc<Relatives>,
+    /// Passes on the ends of processes that have moved.
+    pub ends: Arc<Ends>,
+}
 
 /// Moves processes to this node and away from it.
 pub struct Mover {
-    /// The configuration of this node.
-    pub config: Arc<NodeConfig>,
-    /// The nest whose processes move.
-    pub nest: Nest,
-    /// The connections to the other nodes.
-    pub peers: Arc<Peers>,
-    /// The tasks of the nest that are no ordinary programs.
-    pub hidden: Arc<Hidden>,
-    /// The processes here that came from other nodes.
-    pub residents: Arc<Residents>,
-    /// Makes and ends the surrogates of the nest.
-    pub surrogates: Arc<Surrogates>,
-    /// The job signals from other nodes that the processes here have applied.
-    pub job_control: Arc<JobControl>,
-    /// The events of processes and surrogates that have not been passed on yet.
-    pub event_queues: Arc<EventQueues>,
-    /// The home of the processes that were made here.
-    pub home: Arc<Home>,
-    /// The images that moves have left on this node.
-    pub images: ImageStore,
-
     here: Slot,
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
     exits: Arc<Exits>,
-    streams: Arc<dyn Streams>,
-    edge: Edge,
-    events: Arc<Events>,
-    /// Fetches the missing pages of processes that have arrived.
+    hidden: Arc<Hidden>,
+    residents: Arc<Residents>,
+    surrogates: Arc<Surrogates>,
+    job_control: Arc<JobControl>,
+    home: Arc<Home>,
+    introductions: Arc<Introductions>,
+    busy: Arc<Busy>,
+    images: ImageStore,
     pager: Pager,
     installer: Arc<Installer>,
-    /// The shared memory that processes on several nodes use.
-    pub segments: Arc<Sharing>,
-    /// The shared memory that each process has in common with others elsewhere.
-    pub segments_of: Arc<SegmentsOf>,
-    /// The pipes and sockets that processes on several nodes use.
-    pub relays: Arc<Relays>,
-    arrivals: Arrivals,
+    streams: Arc<dyn Streams>,
+    edge: Edge,
+    segments: Arc<Sharing>,
+    relays: Arc<Relays>,
+    arrivals: Arc<Arrivals>,
+    keepers: Keepers,
+    relatives: Arc<Relatives>,
+    ends: Arc<Ends>,
+
     ahead: Ahead,
     links: Links,
     transfers: Transfers,
@@ -133,24 +121,8 @@ pub struct Mover {
     sources: Mutex<BTreeMap<MoveId, MoveThread>>,
     /// The threads of the moves to this node.
     destinations: Mutex<BTreeMap<MoveId, MoveThread>>,
-    /// The processes that a move on this node is dealing with.
-    busy: Arc<Mutex<BTreeMap<Pid, MoveId>>>,
-    /// Processes that have arrived and ended before the table here knew of their arrival.
-    early_ends: Mutex<BTreeMap<Pid, EarlyEnd>>,
-    /// Processes that have ended elsewhere before their surrogates here were ready.
-    ends: Mutex<BTreeMap<Pid, ExitStatus>>,
-    /// Processes that are ended because a part of their memory is lost.
-    ending: Mutex<BTreeSet<Pid>>,
-    /// Keepers that still have to be ended.
-    spent: Mutex<Vec<Spent>>,
     /// Whether this node takes no processes in.
     is_closed: AtomicBool,
-    /// Set if init has the journal of an address space that this daemon cannot read.
-    has_unread_journals: AtomicBool,
-    /// Set if a surrogate may not be needed any more, or must continue. The next tick looks.
-    is_to_sweep: AtomicBool,
-    introductions: Introductions,
-    following: Following,
     commits: Commits,
     started: Instant,
     me: Weak<Mover>,
@@ -163,84 +135,42 @@ const FILES_PER_PROCESS: usize = 8;
 
 impl Mover {
     /// Makes the mover of a node. It sends nothing and moves nothing before [`Mover::recover`].
-    ///
-    /// Fails if the decisions that an earlier daemon has stored in the nest cannot be read.
-    pub fn new(
-        config: Arc<NodeConfig>,
-        nest: Nest,
-        peers: Arc<Peers>,
-        exits: Arc<Exits>,
-        streams: Arc<dyn Streams>,
-        edge: Edge,
-        events: Arc<Events>,
-    ) -> io::Result<Arc<Mover>> {
-        if let Err(why) = machine::furnish(&config, &nest) {
-            tracing::warn!("/proc/cpuinfo in the nest shows all features of the CPU: {why}");
-        }
-        let here = Slot(config.slot);
-        let modulus = Modulus(config.modulus);
-        let hidden = Arc::<Hidden>::default();
-        let installer = Arc::new(Installer::new(modulus, here));
-        let surrogates = Surrogates::new(nest.clone(), hidden.clone(), installer.clone(), peers.boot());
-        let home = Arc::new(Home::recover(nest.clone(), modulus, here)?);
-        let busy = Arc::<Mutex<BTreeMap<Pid, MoveId>>>::default();
-        let (tasks, moving) = (hidden.clone(), busy.clone());
-        let is_unsettled = move |pid| {
-            let is_moving = lock(&moving).contains_key(&pid);
-            is_moving || tasks.kind(pid).is_some()
-        };
-        let relays = Relays::restore(nest.clone(), peers.clone(), is_unsettled)?;
-        let segments = Sharing::start(
-            nest.clone(),
-            peers.clone(),
-            installer.clone(),
-            hidden.clone(),
-            events.clone(),
-            relays.clone(),
-        )?;
-        let segments_of = segments.segments_of.clone();
-        Ok(Arc::new_cyclic(|me| Mover {
-            links: Links::new(peers.clone()),
-            takers: locks::Takers::default(),
-            config,
-            nest,
-            peers,
-            hidden,
-            residents: Arc::default(),
-            surrogates: Arc::new(surrogates),
-            job_control: Arc::default(),
-            event_queues: Arc::default(),
-            home,
-            images: ImageStore::new(),
-            here,
-            exits,
-            streams,
-            edge,
-            events,
-            pager: Pager::new(),
-            installer,
-            segments,
-            segments_of,
-            relays,
-            arrivals: Arrivals::default(),
+    pub fn new(basics: &Basics, parts: Parts) -> Arc<Mover> {
+        Arc::new_cyclic(|me| Mover {
+            here: Slot(basics.config.slot),
+            config: basics.config.clone(),
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            exits: basics.exits.clone(),
+            hidden: basics.hidden.clone(),
+            residents: basics.residents.clone(),
+            surrogates: basics.surrogates.clone(),
+            job_control: basics.job_control.clone(),
+            home: basics.home.clone(),
+            introductions: basics.introductions.clone(),
+            busy: basics.busy.clone(),
+            images: basics.images.clone(),
+            pager: basics.pager.clone(),
+            installer: basics.installer.clone(),
+            streams: parts.streams,
+            edge: parts.edge,
+            segments: parts.segments,
+            relays: parts.relays,
+            arrivals: parts.arrivals,
+            keepers: parts.keepers,
+            relatives: parts.relatives,
+            ends: parts.ends,
             ahead: Ahead::default(),
+            links: Links::new(basics.peers.clone()),
             transfers: Transfers::default(),
+            takers: locks::Takers::default(),
             sources: Mutex::default(),
             destinations: Mutex::default(),
-            busy,
-            early_ends: Mutex::default(),
-            ends: Mutex::default(),
-            ending: Mutex::default(),
-            spent: Mutex::default(),
             is_closed: AtomicBool::default(),
-            has_unread_journals: AtomicBool::default(),
-            is_to_sweep: AtomicBool::default(),
-            introductions: Introductions::default(),
-            following: Following::default(),
             commits: Commits::default(),
             started: Instant::now(),
             me: me.clone(),
-        }))
+        })
     }
 
     /// Answers a system call that the nest's filter has reported, if a traced thread has made it for the mover.
@@ -263,11 +193,6 @@ impl Mover {
         self.is_closed.store(is_closed, Ordering::Relaxed);
     }
 
-    /// The TCP connections of the nest.
-    pub fn connections(&self) -> Result<Vec<InetSocket>, EdgeError> {
-        self.edge.connections()
-    }
-
     /// Whether this node refuses all processes that want to come.
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
@@ -279,7 +204,7 @@ impl Mover {
     }
 
     /// The cluster's modulus.
-    pub fn modulus(&self) -> Modulus {
+    fn modulus(&self) -> Modulus {
         Modulus(self.config.modulus)
     }
 

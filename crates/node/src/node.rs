@@ -5,17 +5,29 @@ use crate::balance::Balance;
 use crate::calls::Calls;
 use crate::config::NodeConfig;
 use crate::directory::Directory;
+use crate::ends::Ends;
 use crate::events::Events;
 use crate::failure::nest_failure;
+use crate::heirs::Heirs;
 use crate::ipc::Ipc;
+use crate::memory::Arrivals;
 use crate::moves::Mover;
 use crate::network::edge::Edge;
 use crate::network::ports::Ports;
-use crate::peers::{LOOK_WITHIN, Request, Services};
+use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
+use crate::processes::exits::Exits;
 use crate::processes::programs;
+use crate::queues::Queues;
+use crate::relatives::Relatives;
+use crate::relays::Relays;
+use crate::segments::Sharing;
 use crate::signals::Signals;
 use crate::streams::logs::Logs;
-use crate::streams::runs::Run;
+use crate::streams::runs::{Run, Runs};
+use crate::surrogates::event_queues::EventQueues;
+use crate::surrogates::registry::{Hidden, Residents};
+use dunlin_nest::Nest;
+use dunlin_pager::server::ImageStore;
 use dunlin_proto::control::{ExitStatus, NodeStatus};
 use dunlin_proto::ids::Pid;
 use serde::{Deserialize, Serialize};
@@ -49,6 +61,21 @@ pub struct Node {
     pub ports: Option<Arc<Ports>>,
     /// The output of detached runs.
     pub logs: Arc<Logs>,
+    pub(crate) nest: Nest,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) runs: Arc<Runs>,
+    pub(crate) exits: Arc<Exits>,
+    pub(crate) hidden: Arc<Hidden>,
+    pub(crate) residents: Arc<Residents>,
+    pub(crate) event_queues: Arc<EventQueues>,
+    pub(crate) images: ImageStore,
+    pub(crate) segments: Arc<Sharing>,
+    pub(crate) relays: Arc<Relays>,
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) arrivals: Arc<Arrivals>,
+    pub(crate) relatives: Arc<Relatives>,
+    pub(crate) ends: Arc<Ends>,
+    pub(crate) heirs: Arc<Heirs>,
     /// Moves processes to this node and away from it.
     pub mover: Arc<Mover>,
     /// Lets nodes join and leave.
@@ -68,30 +95,30 @@ impl Node {
     /// The state of this node. With `peers`, it asks all other nodes and says which of them answered.
     pub fn status(&self, peers: bool) -> io::Result<NodeStatus> {
         let answers = if peers {
-            self.directory.peers.ask_others(&GetStatus, LOOK_WITHIN)
+            self.peers.ask_others(&GetStatus, LOOK_WITHIN)
         } else {
             Vec::new()
         };
-        let programs = programs(&self.directory.proc, &self.directory.hidden)?;
+        let programs = programs(&self.directory.proc, &self.hidden)?;
         Ok(NodeStatus {
             name: self.config.name.clone(),
             slot: self.directory.slot,
             modulus: self.directory.modulus.0,
             version: env!("CARGO_PKG_VERSION").into(),
             daemon_pid: std::process::id() as i32,
-            init_pid: self.directory.nest.init_pid(),
+            init_pid: self.nest.init_pid(),
             processes: programs.len() as u32,
             peers: answers
                 .into_iter()
-                .map(|(slot, reply)| (self.directory.peers.name(slot), reply.is_ok()))
+                .map(|(slot, reply)| (self.peers.name(slot), reply.is_ok()))
                 .collect(),
         })
     }
 
     /// Records that the first process of a run has ended. A second call for the same process does no harm.
     pub fn run_ended(&self, run: &Run, pid: Pid, status: ExitStatus) {
-        self.directory.exits.record(pid, status, run.owner().uid);
-        self.directory.runs.ended(pid, status);
+        self.exits.record(pid, status, run.owner().uid);
+        self.runs.ended(pid, status);
         self.directory.unlabel(pid);
     }
 }

@@ -203,6 +203,11 @@ impl Peers {
         self.members.own()
     }
 
+    /// Whether a node is dead, or has left the cluster.
+    pub fn is_dead(&self, node: Slot) -> bool {
+        node != self.own() && !self.members.table().is_living(node)
+    }
+
     /// The slots of all other nodes, but those that are [away](dunlin_proto::members::ClusterNode::is_away).
     pub fn others(&self) -> Vec<Slot> {
         let mut others = self.members.others();

@@ -5,15 +5,18 @@
 
 pub mod capacity;
 pub mod exits;
+pub(crate) mod fence;
 pub mod load;
 mod parse;
 
 use crate::events::Program;
 use crate::peers::Peers;
 use crate::surrogates::registry::{Hidden, Residents};
+use dunlin_nest::Nest;
+use dunlin_nest::tasks::descendants_of;
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::control::SegmentRow;
-use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid};
+use dunlin_proto::ids::{LAST_OWN_PID, Modulus, MoveId, Pid};
 use dunlin_proto::peer::Caller;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace;
@@ -83,6 +86,25 @@ pub struct Life {
 pub type LostPorts = Mutex<BTreeMap<Pid, BTreeMap<String, String>>>;
 /// The shared memory that processes here have in common with those of other nodes, see [`ProcessRow::segments`].
 pub type SegmentsOf = Mutex<BTreeMap<Pid, Vec<SegmentRow>>>;
+/// The processes that a move on this node is dealing with.
+pub type Busy = Mutex<BTreeMap<Pid, MoveId>>;
+
+/// Whose process this is, and what it runs, as far as this node has it or a surrogate of it.
+pub fn program(nest: &Nest, pid: Pid) -> Program {
+    let proc = NestProc::open(nest.root());
+    let known = proc.and_then(|proc| proc.program(pid)).ok().flatten();
+    known.unwrap_or(Program {
+        pid,
+        uid: 0,
+        name: String::new(),
+    })
+}
+
+/// All processes of the nest: their PIDs on the machine and in the nest.
+pub fn neighbours(nest: &Nest) -> Vec<(i32, Pid)> {
+    let all = descendants_of(nest.init_pid()).into_iter();
+    all.map(|(pid, host)| (host, pid)).collect()
+}
 
 /// The `/proc` of the nest. It shows processes under the PIDs that they have in the nest.
 #[derive(Debug)]

@@ -46,7 +46,7 @@ pub struct Queues {
 
 impl Queues {
     /// Takes over from an earlier daemon, and starts the threads.
-    pub(crate) fn start(nest: Nest, peers: Arc<Peers>) -> io::Result<Arc<Queues>> {
+    pub fn start(nest: Nest, peers: Arc<Peers>) -> io::Result<Arc<Queues>> {
         let exports = Exports::start(&nest, peers.clone())?;
         let queues = Arc::new_cyclic(|me| Queues {
             nest,

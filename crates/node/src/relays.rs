@@ -15,6 +15,7 @@ mod pump;
 mod readers;
 mod transfer;
 
+use crate::basics::Basics;
 use crate::failure::failure;
 use crate::peers::{Peers, Services};
 use crate::queues::Queues;
@@ -45,7 +46,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The relays of this node.
 pub struct Relays {
     /// Message queues stay at their origins, too.
-    pub(crate) queues: Arc<Queues>,
+    queues: Arc<Queues>,
     nest: Nest,
     peers: Arc<Peers>,
     /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
@@ -57,25 +58,32 @@ pub struct Relays {
     me: Weak<Relays>,
 }
 
+/// The exports and proxies of an earlier daemon.
+pub struct Restored(BTreeMap<u64, Arc<Export>>, BTreeMap<u64, Arc<Proxy>>);
+
 impl Relays {
+    /// Reads the records of an earlier daemon's relays.
+    pub fn restore(nest: &Nest) -> io::Result<Restored> {
+        Ok(Restored(Export::restore_all(nest)?, Proxy::restore_all(nest)?))
+    }
+
     /// Takes over the relays of an earlier daemon. They stand still until [`Relays::resume`].
-    pub fn restore(
-        nest: Nest,
-        peers: Arc<Peers>,
-        is_unsettled: impl Fn(Pid) -> bool + Send + Sync + 'static,
-    ) -> io::Result<Arc<Relays>> {
-        let (exports, proxies) = (Export::restore_all(&nest)?, Proxy::restore_all(&nest)?);
-        let queues = Queues::start(nest.clone(), peers.clone())?;
-        Ok(Arc::new_cyclic(|me| Relays {
+    pub fn new(basics: &Basics, Restored(exports, proxies): Restored, queues: Arc<Queues>) -> Arc<Relays> {
+        let (hidden, busy) = (basics.hidden.clone(), basics.busy.clone());
+        let is_unsettled = move |pid| {
+            let is_moving = lock(&busy).contains_key(&pid);
+            is_moving || hidden.kind(pid).is_some()
+        };
+        Arc::new_cyclic(|me| Relays {
             queues,
-            nest,
-            peers,
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
             is_unsettled: Box::new(is_unsettled),
             exports: Mutex::new(exports),
             proxies: Mutex::new(proxies),
             connecting: Mutex::default(),
             me: me.clone(),
-        }))
+        })
     }
 
     /// Starts the threads of the restored relays. It must be known by now which tasks are unsettled.
@@ -87,7 +95,6 @@ impl Relays {
 
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
-        self.queues.serve(services);
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         services.add(self, move |relays, from, OpenRelay { id, original }| {
             Export::open(relays, id, from, &original).map_err(failed)

@@ -34,6 +34,7 @@ mod upkeep;
 pub use forecast::WriteRate;
 pub use obstacles::Candidate;
 
+use crate::basics::Basics;
 use crate::events::Events;
 use crate::peers::{Peers, Services};
 use crate::processes::SegmentsOf;
@@ -78,7 +79,7 @@ pub struct Sharing {
     placeholders: placeholders::Placeholders,
     alarm: Arc<Alarm>,
     /// What `dunlin ps` shows.
-    pub segments_of: Arc<SegmentsOf>,
+    segments_of: Arc<SegmentsOf>,
     /// Held while the processes of a segment are attached or detached.
     adopting: Mutex<()>,
     /// Held while a segment or a placeholder is added or removed.
@@ -132,14 +133,8 @@ impl Outside for Daemon {
 
 impl Sharing {
     /// Starts to serve segments. [`Sharing::restore`] must be called before programs run on.
-    pub fn start(
-        nest: Nest,
-        peers: Arc<Peers>,
-        installer: Arc<Installer>,
-        hidden: Arc<Hidden>,
-        events: Arc<Events>,
-        relays: Arc<Relays>,
-    ) -> io::Result<Arc<Sharing>> {
+    pub fn start(basics: &Basics, relays: Arc<Relays>) -> io::Result<Arc<Sharing>> {
+        let (nest, peers) = (basics.nest.clone(), basics.peers.clone());
         let (here, alarm) = (peers.own(), Arc::<Alarm>::default());
         let daemon = Daemon {
             relays,
@@ -156,12 +151,12 @@ impl Sharing {
             here,
             nest,
             peers,
-            installer,
-            hidden,
-            events,
+            installer: basics.installer.clone(),
+            hidden: basics.hidden.clone(),
+            events: basics.events.clone(),
             table: Table::default(),
             alarm,
-            segments_of: Arc::default(),
+            segments_of: basics.segments_of.clone(),
             adopting: Mutex::default(),
             changing: Mutex::default(),
             injected: Mutex::default(),

@@ -87,7 +87,7 @@ impl Balance {
 
     /// Waits until no program on another node needs a page of this one. That includes programs that left earlier.
     fn wait_for_memory(&self) -> Result<(), Failure> {
-        let look = || (self.mover.images.status(), self.mover.segments.pages_to_give());
+        let look = || (self.images.status(), self.segments.pages_to_give());
         let (mut held, mut changed_at) = (look(), Instant::now());
         while !held.0.is_empty() || !held.1.is_empty() {
             if changed_at.elapsed() > STALLED_AFTER {

@@ -54,7 +54,7 @@ impl Talks {
 impl Balance {
     /// Those of these processes that talk all the time to others on this node. Nobody does at the first call.
     pub(super) fn talkers(&self, pids: &[Pid]) -> io::Result<BTreeSet<Pid>> {
-        let connections = self.mover.connections().map_err(io::Error::other)?;
+        let connections = self.edge.connections().map_err(io::Error::other)?;
         let mut talks = lock(&self.talks);
         talks.learn(Instant::now(), &connections);
         let mut talkers = BTreeSet::new();

@@ -30,7 +30,7 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
             Place::Nowhere => Err(no_process(*pid)),
         },
         Request::WhyNode { node: name } | Request::Drain { node: name, .. } => {
-            let slot = named_node(&node.directory.peers, name)?;
+            let slot = named_node(&node.peers, name)?;
             match slot == node.directory.slot {
                 true => here(node, caller, request, tell),
                 false => pass_on(node, slot, caller, request, tell),

@@ -71,7 +71,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             node: node.config.name.clone(),
             directories: node.mover.shared_paths().all(),
         }),
-        Request::Paths => Ok(Reply::Paths(paths::all(&node.edge, &node.directory.peers))),
+        Request::Paths => Ok(Reply::Paths(paths::all(&node.edge, &node.peers))),
         Request::SetOutside(wanted) => gateway::set(node, caller, wanted),
         Request::Status => node.status(true).map(Reply::Status).map_err(nest_failure),
         Request::Kill { pid, signal } => {
@@ -84,7 +84,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         },
         Request::Move(_) | Request::CanMove { .. } => move_anywhere(node, caller, request, tell),
         Request::Gateway => gateway(node, caller, request, tell),
-        Request::Events { seen } => Ok(node.events.gather(&node.directory.peers, seen.clone(), caller)),
+        Request::Events { seen } => Ok(node.events.gather(&node.peers, seen.clone(), caller)),
         Request::Balance { .. } | Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain { .. } => {
             balancing::local(node, caller, request, tell)
         }
@@ -131,7 +131,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
 }
 
 fn voting(node: &Node) -> Reply {
-    let members = node.directory.peers.members.table();
+    let members = node.peers.members.table();
     Reply::Voting {
         witnesses: members.witnesses.iter().map(|witness| witness.name.clone()).collect(),
         deaths_are_noticed: voters(&members).len() > 1,
@@ -201,7 +201,7 @@ fn destination(node: &Node, request: &Request) -> Result<Option<Slot>, Failure> 
         _ => None,
     };
     let Some(name) = name else { return Ok(None) };
-    named_node(&node.directory.peers, name).map(Some)
+    named_node(&node.peers, name).map(Some)
 }
 
 fn logs(node: &Node, pid: Pid, follow: bool, caller: Caller, tell: Tell<'_>) -> Result<Reply, Failure> {
@@ -216,7 +216,7 @@ fn logs(node: &Node, pid: Pid, follow: bool, caller: Caller, tell: Tell<'_>) -> 
     let mut log = node.logs.read(pid).map_err(broken)?.ok_or_else(missing)?;
     node.directory.permit(caller, log.owner().map_err(broken)?, pid)?;
     if !follow {
-        node.directory.runs.complete(&log, &node.directory.peers);
+        node.runs.complete(&log, &node.peers);
     }
     loop {
         let more = follow && log.wait(FOLLOW_WITHIN).map_err(broken)?;
@@ -273,7 +273,7 @@ fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Resu
             Place::Here(_) => wait_here(node, pid, caller)?,
             Place::At(slot) => {
                 let request = Wait { pid, by: caller };
-                let peers = &node.directory.peers;
+                let peers = &node.peers;
                 let answer = peers.ask_within(slot, &request, WAIT_ANSWER_WITHIN);
                 answer.map_err(|e| unreachable(&e))?
             }
@@ -297,7 +297,7 @@ fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Resu
 /// Waits for the end of a process that should be here, at most for [`WAIT_WITHIN`].
 fn wait_here(node: &Arc<Node>, pid: Pid, by: Caller) -> Result<Waited, Failure> {
     let Some(pidfd) = node.directory.here(pid).map_err(nest_failure)? else {
-        let Some(ended) = node.directory.exits.ended(pid) else {
+        let Some(ended) = node.exits.ended(pid) else {
             return Ok(Waited::NotHere);
         };
         node.directory.permit(by, ended.uid, pid)?;

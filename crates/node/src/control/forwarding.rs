@@ -12,7 +12,6 @@ use std::io;
 /// Passes a command on to another node, and its replies back.
 pub fn pass_on(node: &Node, to: Slot, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
     let mut stream = node
-        .directory
         .peers
         .open(to, Purpose::Command(caller))
         .map_err(|e| unreachable(&e))?;
@@ -27,10 +26,7 @@ pub fn pass_on(node: &Node, to: Slot, caller: Caller, request: &Request, tell: T
         }
     };
     exchange().map_err(|e| {
-        let message = format!(
-            "node {} was lost before it had the last word: {e}",
-            node.directory.peers.name(to)
-        );
+        let message = format!("node {} was lost before it had the last word: {e}", node.peers.name(to));
         failure(
             FailureKind::Unreachable,
             message,

@@ -29,7 +29,7 @@ pub fn holder(node: &Node) -> Result<Slot, Failure> {
 /// Gives the cluster an outside address, or takes it away.
 pub fn set(node: &Node, caller: Caller, wanted: &OutsideRequest) -> Result<Reply, Failure> {
     only_root(caller, "the outside address leads to the programs of all users")?;
-    let peers = &node.directory.peers;
+    let peers = &node.peers;
     for name in &wanted.gateways {
         named_node(peers, name)?;
     }
@@ -69,7 +69,7 @@ fn row(node: &Node, entry: &Entry) -> GatewayRow {
         },
         port: entry.endpoint.port,
         peer: entry.endpoint.peer().map(|peer| peer.to_string()),
-        node: node.directory.peers.name(entry.node),
+        node: node.peers.name(entry.node),
         held: entry.held,
         learned: entry.learned,
         epoch: entry.epoch,

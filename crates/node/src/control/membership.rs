@@ -19,10 +19,10 @@ pub fn local(node: &Node, caller: Caller, request: &Request) -> Result<Reply, Fa
         }
         Request::RenewKey => node.admission.renew().map(|()| Reply::Done),
         Request::RemoveNodes { nodes } => {
-            let table = node.directory.peers.members.table();
+            let table = node.peers.members.table();
             let named = |name: &String| match table.witnesses.iter().find(|witness| witness.name == *name) {
                 Some(witness) => Ok(witness.slot),
-                None => named_node(&node.directory.peers, name),
+                None => named_node(&node.peers, name),
             };
             let slots: Result<Vec<_>, _> = nodes.iter().map(named).collect();
             node.admission.remove(&slots?).map(|()| Reply::Done)

@@ -26,7 +26,7 @@ pub fn start(node: &Node, identity: Identity, spec: &RunSpec, stream: &UnixStrea
         gid: identity.gid,
         groups: identity.groups,
     };
-    let peers = &node.directory.peers;
+    let peers = &node.peers;
     let mut there = peers.open(to, Purpose::Run(starter)).map_err(|e| unreachable(&e))?;
     let asked = frame::write(&mut there, &bounds).and_then(|()| frame::write(&mut there, spec));
     asked.map_err(|e| {

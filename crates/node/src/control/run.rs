@@ -84,7 +84,7 @@ pub fn serve(
             break;
         }
     }
-    if node.directory.runs.is_live(&run) {
+    if node.runs.is_live(&run) {
         hang_up(node, &run);
     }
     Ok(())
@@ -104,7 +104,7 @@ fn start(
     wiring: Wiring,
     stream: &UnixStream,
 ) -> Result<Arc<Run>, Failure> {
-    if identity.uid != 0 && node.directory.runs.count_of(identity.uid) >= MAX_RUNS {
+    if identity.uid != 0 && node.runs.count_of(identity.uid) >= MAX_RUNS {
         let message = format!(
             "user {} has {MAX_RUNS} runs on this node, and gets no more",
             identity.uid
@@ -125,12 +125,11 @@ fn start(
         uid: identity.uid,
         gid: identity.gid,
     };
-    let before = node.directory.exits.latest();
-    let nest = node.directory.nest.clone();
+    let before = node.exits.latest();
+    let nest = node.nest.clone();
     let mut env = spec.env;
     hidden_features(&node.config).add_to(&mut env);
     let run = node
-        .directory
         .runs
         .start::<SpawnError>(owner, wiring, Some(drain), lost, |stdio| {
             nest.spawn(SpawnSpec {
@@ -149,7 +148,7 @@ fn start(
     let run = run.map_err(|e| not_started(&e))?;
     // The program may have ended before it was registered as a run. Then its end has been reported already.
     if let Some(pid) = run.pid()
-        && let Some(status) = node.directory.exits.reaped_after(pid, before)
+        && let Some(status) = node.exits.reaped_after(pid, before)
     {
         node.run_ended(&run, pid, status);
     }
@@ -159,11 +158,11 @@ fn start(
 /// Acts on one message of the caller. `false` ends the connection.
 fn take(node: &Arc<Node>, run: &Run, input: RunInput, received: &mut u64) -> bool {
     let Some(pid) = run.pid() else { return false };
-    if !node.directory.runs.is_live(run) {
+    if !node.runs.is_live(run) {
         // The program ended while this message was on its way. Only SIGPIPE still matters: nobody reads the output of
         // the processes left in the background.
         if input == RunInput::Signal(Signal::PIPE.as_raw()) {
-            node.directory.runs.abandon(run);
+            node.runs.abandon(run);
             return false;
         }
         return true;
@@ -203,7 +202,7 @@ fn hang_up(node: &Arc<Node>, run: &Run) {
     {
         tracing::warn!("run {pid} does not hear that its caller is gone: {}", e.message);
     }
-    node.directory.runs.abandon(run);
+    node.runs.abandon(run);
 }
 
 fn not_started(error: &SpawnError) -> Failure {

@@ -50,7 +50,7 @@ impl Workers {
         thread::Builder::new()
             .name("events put off".into())
             .spawn(move || try_again(&weak, &reports))?;
-        let queues = node.mover.event_queues.clone();
+        let queues = node.event_queues.clone();
         Ok(Workers { queues, ready })
     }
 
@@ -79,7 +79,7 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: &Receiver<NestEvent>) 
                     node.calls.take(id, pid, nr, args);
                 }
             }
-            NestEvent::Told(mark) => node.mover.event_queues.reached(mark),
+            NestEvent::Told(mark) => node.event_queues.reached(mark),
             NestEvent::Lease { is_held: true, at_ms } => node.events.record_at(at_ms, &What::Resumed),
             NestEvent::Lease { is_held: false, at_ms } => node.events.record_at(at_ms, &What::Stopped),
             NestEvent::SurrogateSignal { pid, .. }
@@ -95,8 +95,8 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: &Receiver<NestEvent>) 
 fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
     let status = dunlin_nest::status::decode(status);
     // The order matters. A run that is just being started is registered first, and then looks for its end here.
-    node.directory.exits.reaped(pid, status);
-    if let Some(run) = node.directory.runs.of(pid) {
+    node.exits.reaped(pid, status);
+    if let Some(run) = node.runs.of(pid) {
         node.run_ended(&run, pid, status);
     }
 }
@@ -107,7 +107,7 @@ fn work(node: &Weak<Node>, processes: &Mutex<Receiver<Pid>>, put_off: &Sender<Ne
         let (Ok(pid), Some(node)) = (next, node.upgrade()) else {
             return;
         };
-        while let Some(next) = node.mover.event_queues.next(pid) {
+        while let Some(next) = node.event_queues.next(pid) {
             let ended = match &next {
                 ProcessEvent::Ended(_) => Some(pid),
                 ProcessEvent::Event(event) => reports::ended_child(event),
@@ -126,7 +126,7 @@ fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &Sender<Nest
         ProcessEvent::Event(event) => match reports::act(&node.signals, &event) {
             Acted::NotYet => drop(put_off.send(event)),
             // If no parent here sees the stop, the surrogate has to continue, so that it passes signals on.
-            Acted::Done if matches!(event, NestEvent::SurrogateStopped { .. }) => node.mover.sweep_soon(),
+            Acted::Done if matches!(event, NestEvent::SurrogateStopped { .. }) => node.relatives.sweep_soon(),
             Acted::Done => {}
         },
     }
@@ -138,7 +138,7 @@ fn handle_after_signals(node: &Arc<Node>, sender: Pid, (pid, end): (Pid, Process
     let (there, put_off_there) = (node.clone(), put_off.clone());
     let wait = move || {
         let surrogates = there.signals.senders.signalled_by(sender);
-        if let Err(error) = there.mover.pass_on_pending(surrogates, SIGNALS_WITHIN) {
+        if let Err(error) = there.relatives.pass_on_pending(surrogates, SIGNALS_WITHIN) {
             tracing::debug!(%sender, %error, "the end of a process may overtake its signals");
         }
         there.signals.senders.forget(sender);
@@ -181,10 +181,10 @@ fn try_again(node: &Weak<Node>, reports: &Receiver<NestEvent>) {
 
 /// A watched process has ended on this node.
 fn watched_end(node: &Arc<Node>, pid: Pid, status: ExitStatus) {
-    if node.directory.residents.get(pid).is_some() {
+    if node.residents.get(pid).is_some() {
         // Its output has to arrive before the news of its end.
-        node.directory.runs.settle_relays();
-        node.mover.relays.flush_output();
-        node.mover.ended(pid, status);
+        node.runs.settle_relays();
+        node.relays.flush_output();
+        node.ends.ended(pid, status, &*node.mover);
     }
 }

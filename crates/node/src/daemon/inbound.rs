@@ -13,20 +13,20 @@ use std::sync::Arc;
 
 /// Serves a connection that another node has opened, until it ends.
 pub fn serve(node: &Arc<Node>, stream: TcpStream, place: Place) -> io::Result<()> {
-    let visitor = node.directory.peers.greet(stream, &place)?;
+    let visitor = node.peers.greet(stream, &place)?;
     let (hello, mut stream) = match visitor {
         Visitor::Member(hello, stream) => (hello, stream),
         Visitor::Newcomer(request, key, stream) => return node.admission.serve_newcomer(&request, key, &stream),
     };
     match hello.purpose {
-        Purpose::Rpc => node.directory.peers.answer_all(hello.from, &mut stream),
+        Purpose::Rpc => node.peers.answer_all(hello.from, &mut stream),
         Purpose::Command(caller) => {
             let request: Request = frame::read(&mut stream)?;
             let last = control::forwarded(node, caller, &request, &mut |reply| frame::write(&mut &stream, &reply));
             frame::write(&mut stream, &last)
         }
         Purpose::Run(starter) => control::remote_run::serve(node, starter, stream),
-        Purpose::Stream(open) => node.directory.runs.serve(hello.from, open, stream),
+        Purpose::Stream(open) => node.runs.serve(hello.from, open, stream),
         Purpose::Relocation => {
             node.mover.serve(hello.from, stream);
             Ok(())
@@ -35,8 +35,8 @@ pub fn serve(node: &Arc<Node>, stream: TcpStream, place: Place) -> io::Result<()
             node.mover.take_state(hello.from, id, stream);
             Ok(())
         }
-        Purpose::Segments => node.mover.segments.serve(hello.from, stream),
-        Purpose::Pages(_) => node.mover.images.serve(stream).map_err(io::Error::other),
+        Purpose::Segments => node.segments.serve(hello.from, stream),
+        Purpose::Pages(_) => node.images.serve(stream).map_err(io::Error::other),
     }
 }
 
@@ -46,12 +46,15 @@ pub fn services(node: &Arc<Node>) -> Services {
     node.directory.serve(&mut services);
     node.admission.serve(&mut services);
     node.events.serve(&mut services);
-    node.directory.runs.serve_peers(&mut services);
+    node.runs.serve_peers(&mut services);
     node.signals.serve(&mut services);
     node.ipc.serve(&mut services);
     node.mover.serve_peers(&mut services);
-    node.mover.segments.serve_peers(&mut services);
-    node.mover.relays.serve_peers(&mut services);
+    node.arrivals.serve_peers(&mut services);
+    node.heirs.serve_peers(&mut services);
+    node.queues.serve(&mut services);
+    node.segments.serve_peers(&mut services);
+    node.relays.serve_peers(&mut services);
     node.balance.serve(&mut services);
     announce::serve_peers(&node.edge, &mut services);
     gateway::serve_peers(&node.edge, &mut services);

@@ -51,13 +51,13 @@ fn end_programs(node: &Node, grace: Duration) -> io::Result<()> {
     loop {
         let running = running(node)?;
         for pid in running.iter().filter(|pid| untold.remove(pid)) {
-            if let Some(process) = directory.nest.pidfd(*pid)? {
+            if let Some(process) = node.nest.pidfd(*pid)? {
                 // It fails only if the process has ended. A stopped one handles SIGTERM only after SIGCONT.
                 let _ = [Signal::TERM, Signal::CONT].map(|signal| pidfd_send_signal(&process, signal));
             }
         }
         // A keeper has pages without which a program on another node would end.
-        let keepers = directory.hidden.all(HiddenKind::Keeper, Duration::ZERO);
+        let keepers = node.hidden.all(HiddenKind::Keeper, Duration::ZERO);
         if running.is_empty() && keepers.is_empty() {
             break;
         }
@@ -72,7 +72,7 @@ fn end_programs(node: &Node, grace: Duration) -> io::Result<()> {
         std::thread::sleep(LOOK_EVERY);
     }
     let deadline = Instant::now() + REAPED_WITHIN;
-    while !programs(&directory.proc, &directory.hidden)?.is_empty() && Instant::now() < deadline {
+    while !programs(&directory.proc, &node.hidden)?.is_empty() && Instant::now() < deadline {
         std::thread::sleep(LOOK_EVERY);
     }
     tracing::info!("the programs of this node have ended");
@@ -83,8 +83,8 @@ fn end_programs(node: &Node, grace: Duration) -> io::Result<()> {
 fn running(node: &Node) -> io::Result<Vec<Pid>> {
     let directory = &node.directory;
     let mut running = Vec::new();
-    for pid in programs(&directory.proc, &directory.hidden)? {
-        if directory.nest.host_pid(pid)?.is_some_and(|host| !has_exited(host)) {
+    for pid in programs(&directory.proc, &node.hidden)? {
+        if node.nest.host_pid(pid)?.is_some_and(|host| !has_exited(host)) {
             running.push(pid);
         }
     }

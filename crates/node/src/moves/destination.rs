@@ -11,6 +11,8 @@ mod paging;
 mod preparation;
 mod rebuild;
 
+use crate::failure::log;
+use crate::home::Effects;
 use crate::moves::messages::{MoveEvent, MoveThread};
 use crate::moves::payload::{FrozenProcess, Prepared};
 use crate::moves::records::{KeptDestination, WaitingProcess};
@@ -232,7 +234,7 @@ impl Incoming {
             }
             DestinationAction::Forget => {
                 self.mover.keep_commit(self.id);
-                self.mover.log(
+                log(
                     "dropping a record",
                     self.mover.nest.shelf::<KeptDestination>().forget_soon(self.id),
                 );
@@ -242,8 +244,8 @@ impl Incoming {
                 self.resume();
             }
             DestinationAction::Destroy => self.destroy(),
-            DestinationAction::Learn(changes) => self.mover.learned(changes),
-            DestinationAction::Post { to, notice } => self.mover.post(to, notice),
+            DestinationAction::Learn(changes) => self.mover.ends.learned(changes, &*self.mover),
+            DestinationAction::Post { to, notice } => self.mover.home.post(to, notice, &*self.mover),
         }
         true
     }

@@ -3,13 +3,11 @@
 //! An image is served, or promised, as long as a node may need it. If all nodes have released it, it is not served,
 //! because they will not ask again.
 
-use crate::moves::records::{ImageRecord, KeptSource, image_key};
+use crate::memory::keepers::{Kept, image_key};
+use crate::moves::records::KeptSource;
 use dunlin_cluster::relocation::source::{SourceRecord, SourceStage};
 use dunlin_proto::ids::{ImageId, Pid};
 use std::collections::BTreeSet;
-
-/// An image, and the PID of its keeper on the machine.
-pub(crate) type Kept = (ImageRecord, i32);
 
 /// The images of one move.
 #[derive(Debug, Default)]
@@ -82,6 +80,7 @@ pub(crate) fn parked(record: &SourceRecord) -> Vec<Pid> {
 mod tests {
     use super::super::records::Left;
     use super::*;
+    use crate::memory::keepers::ImageRecord;
     use dunlin_cluster::relocation::source::Plan;
     use dunlin_proto::ids::{Incarnation, MoveId, Slot};
     use dunlin_proto::relocation::Member;

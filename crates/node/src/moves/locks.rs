@@ -70,7 +70,7 @@ impl Mover {
             tell(LockStep::Shared),
             Ok(Reached::Done) | Err(PeerError::NotUnderstood { .. })
         ) {
-            if self.is_dead(to) || began.elapsed() > PEER_PATIENCE {
+            if self.peers.is_dead(to) || began.elapsed() > PEER_PATIENCE {
                 tracing::warn!(
                     "locks of files are released, although the destination has not confirmed that it has them"
                 );

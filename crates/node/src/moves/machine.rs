@@ -57,7 +57,7 @@ fn hidden_since(config: &NodeConfig, hidden: &Hidden) -> Option<u64> {
 }
 
 /// Gives the nest a /proc/cpuinfo without the flags that are hidden. Call this at the start of a daemon.
-pub(super) fn furnish(config: &NodeConfig, nest: &Nest) -> io::Result<()> {
+pub fn furnish(config: &NodeConfig, nest: &Nest) -> io::Result<()> {
     let hidden = hidden_features(config);
     let mut flags = hidden.names();
     if hidden_since(config, &hidden).is_none() {

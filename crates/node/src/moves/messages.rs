@@ -1,13 +1,15 @@
 //! Passes the messages of the move protocol to the home, or to the thread of their move.
 
+use crate::ends::Moves;
+use crate::home::Effects;
 use crate::moves::{Mover, span_of};
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::home::HomeEvent;
 use dunlin_cluster::relocation::source::SourceEvent;
 use dunlin_cluster::relocation::stray;
 use dunlin_proto::frame;
-use dunlin_proto::ids::{MoveId, Slot};
-use dunlin_proto::relocation::{MoveMsg, Notice, SourceToDestination};
+use dunlin_proto::ids::{MoveId, Pid, Slot};
+use dunlin_proto::relocation::{Ending, MoveMsg, Notice, SourceToDestination};
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -42,7 +44,38 @@ impl MoveThread {
     }
 }
 
+impl Effects for Mover {
+    fn send(&self, to: Slot, msg: MoveMsg) {
+        if to == self.here {
+            self.receive(to, msg);
+        } else {
+            self.links.send(to, &msg);
+        }
+    }
+
+    fn entry_ended(&self, pid: Pid, at: Slot, ending: Ending) {
+        self.ends.entry_ended(pid, at, ending);
+    }
+}
+
+impl Moves for Mover {
+    fn is_arriving(&self, pid: Pid) -> bool {
+        let by = lock(&self.busy).get(&pid).copied();
+        by.is_some_and(|id| lock(&self.destinations).contains_key(&id))
+    }
+}
+
 impl Mover {
+    /// Passes an event to the home, and carries out the actions that follow.
+    pub(crate) fn decide(&self, event: HomeEvent) {
+        self.home.decide(event, self);
+    }
+
+    /// Forgets the connection to a node that has lost everything.
+    pub(crate) fn forget_link(&self, node: Slot) {
+        self.links.forget(node);
+    }
+
     /// Handles the move messages of a peer until its connection ends. Then the threads of all moves are told that the
     /// peer was lost.
     pub fn serve(&self, from: Slot, mut stream: Channel) {
@@ -54,7 +87,7 @@ impl Mover {
     }
 
     /// Tells the threads of all moves that messages to or from a node may have been lost.
-    pub(super) fn lost_touch(&self, node: Slot) {
+    pub(crate) fn lost_touch(&self, node: Slot) {
         for threads in [&self.sources, &self.destinations] {
             for thread in lock(threads).values() {
                 // Each thread ignores the event that is not for its kind.
@@ -71,15 +104,6 @@ impl Mover {
         let destinations = lock(&self.destinations);
         if id.source == from && destinations.contains_key(&id) {
             self.transfers.enter(id, stream);
-        }
-    }
-
-    /// Sends a message to a node, which may be this one. It may be lost.
-    pub(super) fn send(&self, to: Slot, msg: MoveMsg) {
-        if to == self.here {
-            self.receive(to, msg);
-        } else {
-            self.links.send(to, &msg);
         }
     }
 
@@ -157,7 +181,7 @@ impl Mover {
         // Keep the lock: what was sent before a death is known must be in the queue before anybody asks for the outcome.
         let sources = lock(&self.sources);
         if let SourceEvent::FromHome(from, _) | SourceEvent::FromDestination(from, _) = &event
-            && self.is_dead(*from)
+            && self.peers.is_dead(*from)
         {
             return true;
         }
@@ -172,7 +196,7 @@ impl Mover {
             return Err(event);
         };
         if let DestinationEvent::FromHome(from, _) | DestinationEvent::FromSource(from, _) = &event
-            && self.is_dead(*from)
+            && self.peers.is_dead(*from)
         {
             return Ok(());
         }

@@ -7,7 +7,7 @@
 //! A proof must not be forgotten while the source waits for the outcome. So the destination keeps it until the source says
 //! that it knows.
 
-use crate::failure::failure;
+use crate::failure::{log, not_yet};
 use crate::moves::messages::MoveEvent;
 use crate::moves::records::{KeptDestination, KeptSource, records};
 use crate::moves::{MoveThread, Mover};
@@ -15,7 +15,7 @@ use crate::peers::{LOOK_WITHIN, PeerError, Request, Services};
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::source::{SourceEvent, SourceStage};
 use dunlin_nest::Record;
-use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::control::Failure;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::{Claim, Member};
 use dunlin_sys::mutex::lock;
@@ -90,7 +90,7 @@ impl Commits {
 impl Mover {
     pub(super) fn serve_orphans(self: &Arc<Self>, services: &mut Services) {
         services.add(self, |mover, _, request: WasCommitted| {
-            match mover.is_dead(request.home) {
+            match mover.peers.is_dead(request.home) {
                 true => mover.has_proof(&request),
                 false => Err(not_yet("it does not know yet that the home of the move is dead")),
             }
@@ -103,17 +103,22 @@ impl Mover {
     }
 
     /// Restores the proofs that an earlier daemon has kept.
-    pub(super) fn recover_commits(&self) -> io::Result<()> {
+    pub(crate) fn recover_commits(&self) -> io::Result<()> {
         let proofs = records::<Proof>(&self.nest)?;
         proofs.into_iter().for_each(|Proof(id)| self.commits.insert(id));
         Ok(())
+    }
+
+    /// The moves from and to this node that are known to be committed.
+    pub(crate) fn committed(&self) -> Vec<MoveId> {
+        self.commits.all()
     }
 
     /// Keeps the proof of a move to this node that was committed, when everything else about the move is forgotten.
     pub(super) fn keep_commit(&self, id: MoveId) {
         if self.commits.contains(id) {
             let kept = self.nest.shelf().keep_soon(id, &Proof(id), &[]);
-            self.log("keeping the proof of a move", kept);
+            log("keeping the proof of a move", kept);
         }
     }
 
@@ -127,7 +132,7 @@ impl Mover {
         }
         drop(arrivals);
         for (source, moves) in by_source {
-            let undecided = match self.is_dead(source) {
+            let undecided = match self.peers.is_dead(source) {
                 true => Vec::new(),
                 false => match self
                     .peers
@@ -140,7 +145,7 @@ impl Mover {
             };
             for id in moves.into_iter().filter(|id| !undecided.contains(id)) {
                 self.commits.remove(id);
-                self.log(
+                log(
                     "dropping the proof of a move",
                     self.nest.shelf::<Proof>().forget_soon(id),
                 );
@@ -173,8 +178,9 @@ impl Mover {
     }
 
     /// Decides the moves from and to this node that wait for a dead home.
-    pub(super) fn decide_orphans(&self) {
-        let waits = |(id, thread): (&MoveId, &MoveThread)| self.is_dead(thread.home).then_some((*id, thread.home));
+    pub(crate) fn decide_orphans(&self) {
+        let waits =
+            |(id, thread): (&MoveId, &MoveThread)| self.peers.is_dead(thread.home).then_some((*id, thread.home));
         let leaving: Vec<_> = lock(&self.sources).iter().filter_map(waits).collect();
         let arriving: Vec<_> = lock(&self.destinations).iter().filter_map(waits).collect();
         // A source that knows of the commit needs its home no more.
@@ -249,13 +255,5 @@ impl Mover {
             .collect();
         members.retain(|member| self.residents.get(member.pid).is_none() && !others.contains(&member.pid));
         Ok((self.here, claims(members)))
-    }
-}
-
-/// The answer to a question that came too early.
-pub(super) fn not_yet(why: &str) -> Failure {
-    Failure {
-        is_passing: true,
-        ..failure(FailureKind::Other, why.to_owned(), Some("ask again"))
     }
 }

@@ -3,7 +3,7 @@
 //! The protocol passes these payloads on without reading them. They have a fixed size; everything that grows with the
 //! processes travels on a connection of its own ([`crate::moves::transfer`]).
 
-use crate::moves::shared_memory::SharedPlace;
+use crate::memory::shared::SharedPlace;
 use crate::surrogates::job_control::LastApplied;
 use dunlin_process::image::{Essence, Plan};
 use dunlin_proto::form;

@@ -1,58 +1,21 @@
 //! The records that init keeps of moves, for a later daemon. [`recovery`](super::recovery) reads them.
-//!
-//! The note that an image is not needed any more is a record of its own. All pages of an image can be fetched before
-//! this node knows of the commit, and so before there is a keeper and a record of the image.
 
+use crate::failure::log;
+use crate::memory::arrivals::ArrivalRecord;
+use crate::memory::shared::SharedPlace;
 use crate::moves::Mover;
-use crate::moves::shared_memory::SharedPlace;
 use crate::network::sockets::recovery::KeptSocket;
 use dunlin_cluster::relocation::destination::DestinationRecord;
 use dunlin_cluster::relocation::source::{Plan, SourceEvent, SourceRecord};
 use dunlin_nest::{Nest, Record};
 use dunlin_process::files::{FileId, NestFiles, Renaming};
 use dunlin_process::restore::Findable;
-use dunlin_proto::ids::{ImageId, Incarnation, MoveId, Pid, RunId};
+use dunlin_proto::ids::{ImageId, MoveId, Pid, RunId};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-
-/// What must be known of a process that came by a move.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct ArrivalRecord {
-    pub(crate) pid: Pid,
-    pub(crate) moves: u32,
-    pub(crate) command: String,
-    pub(crate) incarnation: Incarnation,
-    pub(crate) ids: Vec<Pid>,
-    pub(crate) images: Vec<(ImageId, MoveId)>,
-    pub(crate) relatives: Vec<Pid>,
-    pub(crate) uid: u32,
-}
-
-impl Record for ArrivalRecord {
-    const KIND: &'static str = "arrival";
-    const VERSION: u16 = 1;
-}
-
-/// An image that is served on this node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct ImageRecord {
-    pub(crate) id: ImageId,
-    pub(crate) by: MoveId,
-    pub(crate) pid: Pid,
-    pub(crate) keeper: Pid,
-    pub(crate) regions: Vec<(u64, u64)>,
-    #[serde(default)]
-    pub(crate) shared: Vec<SharedPlace>,
-}
-
-impl Record for ImageRecord {
-    const KIND: &'static str = "image";
-    const VERSION: u16 = 2;
-}
 
 /// What a destination must know after a restart: the record of the state machine, and the processes that it has
 /// rebuilt.
@@ -136,28 +99,7 @@ impl Record for Unfinished {
     const VERSION: u16 = 1;
 }
 
-/// A note that no node needs the image of a process any more. Its key has the move and the PID.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Unused;
-
-impl Record for Unused {
-    const KIND: &'static str = "unused";
-    const VERSION: u16 = 1;
-}
-
 impl Mover {
-    /// Stores the record of a process that has arrived.
-    pub(crate) fn remember_arrival(&self, record: &ArrivalRecord) {
-        let kept = self.nest.shelf().keep_soon(record.pid, record, &[]);
-        self.log("keeping an arrival", kept);
-    }
-
-    /// Removes the record of a process that has left or ended.
-    pub(crate) fn forget_arrival(&self, pid: Pid) {
-        let dropped = self.nest.shelf::<ArrivalRecord>().forget(pid);
-        self.log("dropping an arrival", dropped);
-    }
-
     /// Stores what a move is about to make for other programs to find.
     pub(crate) fn remember_unfinished(&self, id: MoveId, made: &Findable) -> io::Result<()> {
         let made = made.clone();
@@ -172,59 +114,19 @@ impl Mover {
             let files = NestFiles::new(self.nest.root(), &self.config.shared);
             let removed = File::open(format!("/proc/{}/ns/ipc", self.nest.init_pid()))
                 .and_then(|namespace| entry.record.made.remove(&files, namespace.as_fd()));
-            self.log("removing what an aborted move has made", removed);
+            log("removing what an aborted move has made", removed);
         }
-        self.log("dropping the record of what a move has made", shelf.forget(id));
-    }
-
-    /// Stores the record of an image that is served here.
-    pub(crate) fn remember_image(&self, record: &ImageRecord) {
-        tracing::debug!(by = %record.by, pid = %record.pid, keeper = %record.keeper, id = ?record.id, "an image is kept");
-        let kept = self.nest.shelf().keep(image_key(record.by, record.pid), record, &[]);
-        self.log("keeping an image's record", kept);
-    }
-
-    /// Notes that all nodes have released an image. They get the answer only after this is stored, and do not ask
-    /// again.
-    pub(crate) fn image_is_unused(&self, by: MoveId, pid: Pid) {
-        let kept = self.nest.shelf().keep(image_key(by, pid), &Unused, &[]);
-        self.log("noting that an image is not needed", kept);
+        log("dropping the record of what a move has made", shelf.forget(id));
     }
 
     /// What is done when all nodes have released the image that a move has left of a process.
     pub(crate) fn on_unused(&self, plan: &Plan, pid: Pid) -> Box<dyn FnOnce(ImageId) + Send> {
         let (mover, id, destination) = (self.arc(), plan.move_id, plan.destination);
         Box::new(move |_| {
-            mover.image_is_unused(id, pid);
+            mover.keepers.image_is_unused(id, pid);
             mover.to_source(id, SourceEvent::Drained(destination, pid));
         })
     }
-
-    /// Ends the serving of images whose processes run on here.
-    pub(crate) fn withdraw_images(&self, by: MoveId, images: &BTreeMap<Pid, ImageId>) {
-        for (pid, image) in images {
-            self.images.remove(*image);
-            self.forget_unused(by, *pid);
-        }
-    }
-
-    /// Removes the record of an image that no node needs any more.
-    pub(crate) fn drop_image_record(&self, by: MoveId, pid: Pid) {
-        let dropped = self.nest.shelf::<ImageRecord>().forget(image_key(by, pid));
-        self.log("dropping an image's record", dropped);
-        self.forget_unused(by, pid);
-    }
-
-    /// Removes the note about an image that does not exist any more.
-    pub(crate) fn forget_unused(&self, by: MoveId, pid: Pid) {
-        let dropped = self.nest.shelf::<Unused>().forget_soon(image_key(by, pid));
-        self.log("dropping what was noted of an image", dropped);
-    }
-}
-
-/// The key of the records about the image that a move has left of a process.
-pub(crate) fn image_key(by: MoveId, pid: Pid) -> String {
-    format!("{by}/{pid}")
 }
 
 /// All records of one type.

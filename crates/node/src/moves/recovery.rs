@@ -1,24 +1,20 @@
 //! Restores the moves of an earlier daemon.
 //!
-//! It uses the [`records`](super::records) that init keeps, the journals of address spaces ([`spaces`]), and what the
+//! It uses the [`records`](super::records) that init keeps, the journals of address spaces, and what the
 //! tasks of the nest are ([`tasks`]). Before this node answers anybody or sends a message, all hidden tasks are hidden
 //! again and all moves are known again. An image is served again as long as its keeper lives. A process with pages on
 //! other nodes is served again from its journal.
 
-mod spaces;
 mod tasks;
 
-use crate::moves::arrivals::Arrival;
-use crate::moves::keepers::Spent;
-use crate::moves::kept_images::{Kept, KeptImages, members, parked};
-use crate::moves::records::{
-    ArrivalRecord, ImageRecord, KeptDestination, KeptSource, Unfinished, Unused, has_unread_moves, image_key, records,
-};
+use crate::memory::keepers::{Kept, image_key};
+use crate::memory::shared::open_served;
+use crate::moves::kept_images::{KeptImages, members, parked};
+use crate::moves::records::{KeptDestination, KeptSource, Unfinished, has_unread_moves, records};
 use crate::moves::recovery::tasks::ToldOf;
-use crate::moves::shared_memory::open_served;
 use crate::moves::source::resumed::ResumedMove;
 use crate::moves::{MoveThread, Mover, span_of};
-use crate::surrogates::registry::{HiddenKind, Resident};
+use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::destination::{DestinationMove, Found};
 use dunlin_cluster::relocation::source::{SourceEvent, SourceRecord, SourceStage};
@@ -33,38 +29,24 @@ use dunlin_sys::procfs::ProcDir;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::sync::Arc;
 
 impl Mover {
-    /// Restores everything. It must be called before other nodes and callers are served.
+    /// Restores the moves, and between them the keepers and arrivals that they have left. It must be called after the
+    /// segments are restored, and before other nodes and callers are served.
     pub fn recover(&self) -> io::Result<()> {
         // Keep the lock, so that no surrogate is ended before it is known which are needed.
         let quiet = lock(&self.destinations);
-        self.recover_commits()?;
-        self.segments.restore()?;
         self.hide_surrogates();
-        let mut images: BTreeMap<MoveId, Vec<Kept>> = BTreeMap::new();
-        for record in records::<ImageRecord>(&self.nest)? {
-            match self.nest.host_pid(record.keeper)? {
-                Some(host) => {
-                    self.hidden.insert(record.keeper, HiddenKind::Keeper);
-                    images.entry(record.by).or_default().push((record, host));
-                }
-                None => self.drop_image_record(record.by, record.pid),
-            }
-        }
+        let mut images = self.keepers.restore()?;
         let destinations = records::<KeptDestination>(&self.nest)?;
         let mut sources = records::<KeptSource>(&self.nest)?;
-        let mut ended = Vec::new();
-        for record in records::<ArrivalRecord>(&self.nest)? {
-            ended.extend(self.recover_arrival(record)?);
-        }
+        let mut ended = self.arrivals.restore()?;
         for source in &mut sources {
             self.find_frozen(source)?;
         }
         let undecided: BTreeSet<Pid> = sources.iter().flat_map(|source| parked(&source.record)).collect();
         let told_of = ToldOf::by(&sources, &destinations);
-        let mut withdrawn = self.take_up_spaces(&undecided)?;
+        let mut withdrawn = self.arrivals.take_up_spaces(&undecided)?;
         let unused = self.unused_images(&sources, &images)?;
         // Do this only now, because it may need pages, and they are served again.
         if has_unread_moves(&self.nest)? {
@@ -93,59 +75,22 @@ impl Mover {
         for kept in destinations {
             self.recover_destination(kept, &mut withdrawn)?;
         }
-        ended.into_iter().for_each(|pid| self.vanished(pid));
+        ended.into_iter().for_each(|pid| self.ends.vanished(pid, self));
         for source in sources {
             let id = source.record.plan.move_id;
             let mut fates = KeptImages::of(&source, images.remove(&id).unwrap_or_default(), &unused);
-            lock(&self.spent).extend(std::mem::take(&mut fates.over).into_iter().map(spent));
+            self.keepers.end_later(std::mem::take(&mut fates.over));
             let pids = parked(&source.record);
             lock(&self.busy).extend(pids.iter().map(|pid| (*pid, id)));
             let theirs = pids.iter().filter_map(|pid| withdrawn.remove_entry(pid)).collect();
             self.recover_source(source, fates, theirs)?;
         }
         // These moves have ended, and only the keepers are left.
-        lock(&self.spent).extend(images.into_values().flatten().map(spent));
+        self.keepers.end_later(images.into_values().flatten());
         // These processes run on other nodes now. The holders of their pages must learn that this node does not need
         // them any more.
-        self.hand_over(withdrawn, None);
-        self.segments.follow()?;
-        self.relays.resume()?;
-        self.begin()
-    }
-
-    /// Restores what is known of a process that came by a move. Returns its PID if it has ended since.
-    pub(crate) fn recover_arrival(&self, record: ArrivalRecord) -> io::Result<Option<Pid>> {
-        let pid = record.pid;
-        self.residents.insert(
-            pid,
-            Resident {
-                moves: record.moves,
-                command: record.command,
-                incarnation: record.incarnation,
-                frozen: false,
-                elsewhere: Arc::new(BTreeMap::new),
-            },
-        );
-        self.arrivals.insert(
-            pid,
-            Arrival {
-                ids: record.ids,
-                images: record.images.into_iter().collect(),
-                space: None,
-                relatives: record.relatives,
-                verified_pages: None,
-                by: None,
-                steps: Vec::new(),
-                told_after_us: 0.0,
-            },
-        );
-        match self.nest.pidfd(pid)? {
-            Some(pidfd) if self.hidden.kind(pid).is_none() => {
-                self.exits.watch(pid, pidfd, record.uid)?;
-                Ok(None)
-            }
-            _ => Ok(Some(pid)),
-        }
+        self.arrivals.hand_over(withdrawn, None);
+        Ok(())
     }
 
     /// Continues a move to this node, and tells the home what has become of the processes.
@@ -219,13 +164,7 @@ impl Mover {
         let known: BTreeSet<String> = (sources.iter().flat_map(|source| of(&source.record)))
             .chain(images.map(|(image, _)| image_key(image.by, image.pid)))
             .collect();
-        let shelf = self.nest.shelf::<Unused>();
-        let kept = shelf.keys()?.into_iter();
-        let (unused, stale): (BTreeSet<String>, BTreeSet<String>) = kept.partition(|key| known.contains(key));
-        for key in stale {
-            self.log("dropping what was noted of an image", shelf.forget_soon(key));
-        }
-        Ok(unused)
+        self.keepers.unused_among(&known)
     }
 
     /// Serves the images of a move from this node again, and continues the move.
@@ -279,14 +218,5 @@ impl Mover {
             lock(&mover.busy).retain(|_, by| *by != id);
         })?;
         Ok(())
-    }
-}
-
-/// The keeper of an image that is not needed any more.
-fn spent((image, host): Kept) -> Spent {
-    Spent {
-        by: image.by,
-        pid: image.pid,
-        host,
     }
 }

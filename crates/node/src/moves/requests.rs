@@ -2,7 +2,6 @@
 
 use crate::failure::failure;
 use crate::moves::Mover;
-use crate::moves::image_claims::GetNeeded;
 use crate::moves::links::speed::LinkProbe;
 use crate::moves::machine::GetMachine;
 use crate::peers::{Reached, Request, Services};
@@ -10,22 +9,8 @@ use dunlin_process::image::Plan;
 use dunlin_process::tracee::clocks;
 use dunlin_proto::control::{FailureKind, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid};
-use dunlin_proto::peer::Drain;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-
-/// Asks the node of a process how many of its pages have come. The reply is `None` if the process did not come by a
-/// move.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct GetDrain {
-    /// The PID of the process.
-    pub pid: Pid,
-}
-
-impl Request for GetDrain {
-    const NAME: &'static str = "drain";
-    type Reply = Option<Drain>;
-}
 
 /// Asks a possible destination what would prevent these processes from being restored there.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,7 +68,6 @@ impl Request for GetClocks {
 impl Mover {
     /// Registers these requests.
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |mover, _, GetDrain { pid }| Ok(mover.drain_here(pid)));
         services.add(self, |mover, _, Examine { plans }| {
             let examined = mover.examine_plans(&plans);
             examined.map_err(|why| failure(FailureKind::Other, format!("the nest: {why}"), None))
@@ -92,7 +76,6 @@ impl Mover {
         services.add(self, |mover, _, Recall { by, pid, ranges }| {
             Ok(mover.recall_here(by, pid, ranges))
         });
-        services.add(self, |mover, _, GetNeeded { images }| Ok(mover.needed_here(&images)));
         services.add(self, |mover, from, step| Ok(mover.follow_locks(from, step)));
         services.add(self, |_, _, GetClocks| Ok(clocks::now()));
         services.add(self, |_, _, _: LinkProbe| Ok(()));
@@ -100,9 +83,7 @@ impl Mover {
             let machine = mover.machine();
             machine.map_err(|why| failure(FailureKind::Other, format!("its machine: {why}"), None))
         });
-        self.serve_introductions(services);
         self.serve_files(services);
-        self.serve_heirs(services);
         self.serve_orphans(services);
     }
 }

@@ -154,7 +154,9 @@ impl<'a> Outgoing<'a> {
         };
         let outcome = this.go(stop_first);
         if let (Ok(()), Stage::Departed(departed)) = (&outcome, &mut this.stage) {
-            mover.hand_over(std::mem::take(&mut departed.withdrawn), Some(to));
+            mover
+                .arrivals
+                .hand_over(std::mem::take(&mut departed.withdrawn), Some(to));
         }
         lock(&mover.sources).remove(&id);
         mover.commits.remove(id);

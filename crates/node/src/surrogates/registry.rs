@@ -1,7 +1,7 @@
 //! Says which tasks of the nest are not ordinary programs ([`Hidden`]), and which processes came from other nodes
 //! ([`Residents`]).
 //!
-//! The mover fills both. An entry of [`Hidden`] is made before its task can be seen. It is removed after the task is
+//! Moves fill both. An entry of [`Hidden`] is made before its task can be seen. It is removed after the task is
 //! gone, or has become the process whose PID it has.
 
 use dunlin_proto::ids::{Incarnation, Pid, Slot};

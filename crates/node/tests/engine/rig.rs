@@ -1,13 +1,21 @@
 //! Nodes of one machine, each with a nest and a mover, and nothing of a daemon but the connections between them.
 
 use dunlin_nest::{Nest, NestEvent, Response, SpawnSpec};
+use dunlin_node::basics::Basics;
 use dunlin_node::config::NodeConfig;
+use dunlin_node::ends::Ends;
 use dunlin_node::events::Events;
 use dunlin_node::members::Membership;
-use dunlin_node::moves::{Mover, Streams};
+use dunlin_node::memory::{Arrivals, Keepers};
+use dunlin_node::moves::{Mover, Parts, Streams, machine};
 use dunlin_node::peers::{Peers, Services, Visitor};
 use dunlin_node::processes::NestProc;
 use dunlin_node::processes::exits::Exits;
+use dunlin_node::queues::Queues;
+use dunlin_node::relatives::Relatives;
+use dunlin_node::relays::Relays;
+use dunlin_node::segments::Sharing;
+use dunlin_pager::server::ImageStore;
 use dunlin_proto::control::{MoveMode, MoveReport, MoveRequest, WaitFor};
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::peer::Purpose;
@@ -118,38 +126,48 @@ impl Node {
         let members = Arc::new(members);
         let story = Events::open(&config, &members);
         let peers = Arc::new(Peers::new(&config, members, &identity, 7));
-        let late: Arc<OnceLock<Arc<Mover>>> = Arc::default();
+        let late: Arc<OnceLock<(Arc<Ends>, Arc<Mover>)>> = Arc::default();
         let ended = late.clone();
         let proc = NestProc::open(nest.root()).unwrap();
         let exits = Exits::start(proc, move |pid, how| {
-            if let Some(mover) = ended.get() {
-                mover.ended(pid, how.status);
+            if let Some((ends, mover)) = ended.get() {
+                ends.ended(pid, how.status, &**mover);
             }
         });
-        let mover = Mover::new(
-            Arc::new(config),
-            nest.clone(),
-            peers.clone(),
-            exits.unwrap(),
-            Arc::new(NoStreams),
-            dunlin_node::network::edge::Edge::none(),
-            story,
-        )
-        .unwrap();
-        let _ = late.set(mover.clone());
+        machine::furnish(&config, &nest).ok();
+        let basics = Basics::new(Arc::new(config), nest.clone(), peers.clone(), story, exits.unwrap()).unwrap();
+        let queues = Queues::start(nest.clone(), peers.clone()).unwrap();
+        let relays = Relays::new(&basics, Relays::restore(&nest).unwrap(), queues);
+        let arrivals = Arrivals::new(&basics);
+        let relatives = Relatives::new(&basics, arrivals.clone());
+        let ends = Ends::new(&basics, arrivals.clone(), relatives.clone());
+        let parts = Parts {
+            streams: Arc::new(NoStreams),
+            edge: dunlin_node::network::edge::Edge::none(),
+            segments: Sharing::start(&basics, relays.clone()).unwrap(),
+            relays,
+            arrivals: arrivals.clone(),
+            keepers: Keepers::new(&basics, arrivals.clone()),
+            relatives,
+            ends: ends.clone(),
+        };
+        let mover = Mover::new(&basics, parts);
+        let _ = late.set((ends, mover.clone()));
         let mut services = Services::default();
         mover.serve_peers(&mut services);
+        arrivals.serve_peers(&mut services);
         peers.serve(services);
-        let watcher = mover.clone();
+        let (watcher, watched, node) = (mover.clone(), nest.clone(), name.clone());
+        let (event_queues, images) = (basics.event_queues, basics.images);
         std::thread::spawn(move || {
             for event in events {
-                tracing::debug!(?event, node = watcher.config.name, "nest");
+                tracing::debug!(?event, node, "nest");
                 match event {
                     NestEvent::Notification { id, pid, nr, args } if !watcher.notified(id, pid, nr, &args) => {
-                        let _ = watcher.nest.respond(id, Response::Continue);
+                        let _ = watched.respond(id, Response::Continue);
                     }
                     // Nobody signals a surrogate here: there is nothing to pass on.
-                    NestEvent::Told(mark) => watcher.event_queues.reached(mark),
+                    NestEvent::Told(mark) => event_queues.reached(mark),
                     _ => {}
                 }
             }
@@ -157,13 +175,13 @@ impl Node {
         let server = mover.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (mover, peers) = (server.clone(), peers.clone());
+                let (mover, peers, images) = (server.clone(), peers.clone(), images.clone());
                 std::thread::spawn(move || {
                     if let Ok(stream) = stream
                         && let Ok(place) = peers.expect(&stream)
                         && let Ok(Visitor::Member(hello, stream)) = peers.greet(stream, &place)
                     {
-                        serve(&mover, hello.from, hello.purpose, stream);
+                        serve(&mover, &peers, &images, hello.from, hello.purpose, stream);
                     }
                 });
             }
@@ -228,13 +246,13 @@ impl Node {
     }
 }
 
-fn serve(mover: &Arc<Mover>, from: Slot, purpose: Purpose, mut stream: Channel) {
+fn serve(mover: &Mover, peers: &Peers, images: &ImageStore, from: Slot, purpose: Purpose, mut stream: Channel) {
     match purpose {
         Purpose::Relocation => mover.serve(from, stream),
         Purpose::State(id) => mover.take_state(from, id, stream),
-        Purpose::Pages(_) => drop(mover.images.serve(stream)),
+        Purpose::Pages(_) => drop(images.serve(stream)),
         // It ends with an error when the other node is taken down.
-        Purpose::Rpc => drop(mover.peers.answer_all(from, &mut stream)),
+        Purpose::Rpc => drop(peers.answer_all(from, &mut stream)),
         _ => {}
     }
 }

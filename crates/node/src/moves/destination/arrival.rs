@@ -4,10 +4,11 @@
 //! stored before the process runs. After an abort, a task that was made for the move is ended, and one that was a
 //! surrogate becomes one again.
 
-use crate::moves::arrivals::{Arrival, elsewhere};
+use crate::failure::log;
+use crate::memory::arrivals::{Arrival, ArrivalRecord, elsewhere};
 use crate::moves::destination::{Incoming, Target};
 use crate::moves::payload::FrozenProcess;
-use crate::moves::records::{ArrivalRecord, WaitingProcess};
+use crate::moves::records::WaitingProcess;
 use crate::surrogates::registry::{HiddenKind, Resident};
 use dunlin_nest::tasks::children_of;
 use dunlin_process::capture::abandoned::{Abandoned, Locker};
@@ -39,7 +40,7 @@ impl Incoming {
         self.resume_waiting();
         steps::mark("asking the home");
         for index in 0..self.frozen.len() {
-            self.mover.remember_arrival(&self.arrival_of(index));
+            self.mover.arrivals.remember(&self.arrival_of(index));
         }
         steps::mark("keeping the record of the arrival");
         self.arriving.speak(&self.mover.edge);
@@ -68,7 +69,7 @@ impl Incoming {
         self.common = Common::default();
         self.arriving.let_go();
         for target in self.targets.iter().filter(|target| target.task.was_surrogate) {
-            self.mover.log(
+            log(
                 "unregistering a surrogate",
                 self.mover.nest.unregister_surrogate(target.pid),
             );
@@ -114,29 +115,29 @@ impl Incoming {
             let pid = process.pid;
             // If the earlier daemon was about to resume the process, it is known already, and its pages are served.
             let is_known = mover.arrivals.get(pid).is_some();
-            mover.remember_arrival(&process.arrival);
+            mover.arrivals.remember(&process.arrival);
             mover.hidden.remove(pid);
             let arrived = match is_known {
                 true => Ok(None),
-                false => mover.recover_arrival(process.arrival),
+                false => mover.arrivals.restore_one(process.arrival),
             };
             spaces.extend(space.map(|space| (pid, space)));
             wanted.extend((!process.locks.is_empty()).then_some((pid, process.host, process.locks)));
             waiting.push((pid, process.host, process.sockets, arrived));
         }
-        mover.serve_spaces_again(spaces);
+        mover.arrivals.serve_spaces_again(spaces);
         let stop = |(pid, host, locks)| mover.locker(pid, host, |_: &Abandoned| Ok(locks));
         let lockers: Vec<Locker> = wanted.into_iter().filter_map(stop).collect();
         mover.take_locks(self.id, lockers.iter().filter_map(Locker::holder).collect());
         drop(lockers);
         for (pid, host, sockets, arrived) in waiting {
-            mover.log("unregistering a surrogate", mover.nest.unregister_surrogate(pid));
+            log("unregistering a surrogate", mover.nest.unregister_surrogate(pid));
             let spoken = crate::network::sockets::recovery::speak(&mover.edge, host, &sockets);
-            mover.log("letting sockets of an earlier daemon go on", spoken);
+            log("letting sockets of an earlier daemon go on", spoken);
             mover.let_run_on_within(pid, host, PATIENCE);
             match arrived {
                 Ok(None) => {}
-                Ok(Some(ended)) => mover.vanished(ended),
+                Ok(Some(ended)) => mover.ends.vanished(ended, &**mover),
                 Err(error) => tracing::error!(%pid, %error, "an arrived process cannot be watched"),
             }
         }
@@ -213,10 +214,10 @@ impl Incoming {
             Ok(Some(pidfd)) => {
                 let uid = self.frozen[index].essence.traits.uids[0];
                 let watched = mover.exits.watch(pid, pidfd, uid);
-                mover.log("watching an arrived process", watched.map(|_| ()));
+                log("watching an arrived process", watched.map(|_| ()));
             }
             // It was killed. The kernel has told its parent here.
-            Ok(None) => mover.vanished(pid),
+            Ok(None) => mover.ends.vanished(pid, &**mover),
             Err(error) => tracing::error!(%pid, %error, "an arrived process cannot be watched"),
         }
     }
@@ -237,12 +238,13 @@ impl Incoming {
         for (process, space) in std::mem::take(&mut self.waiting) {
             self.mover.stand_for(process.pid, process.host, &process.comm);
             if let Some(space) = space {
-                self.mover.hand_over(BTreeMap::from([(process.pid, space)]), None);
+                self.mover
+                    .arrivals
+                    .hand_over(BTreeMap::from([(process.pid, space)]), None);
             }
         }
         let nest = NestFiles::new(self.mover.nest.root(), &self.mover.config.shared);
-        self.mover
-            .log("removing files and shared memory", self.common.remove(&nest));
+        log("removing files and shared memory", self.common.remove(&nest));
         // After a failure, one task is half restored. Those after it are still as they were found or made.
         let touched = std::mem::take(&mut self.blanks).len() + 1;
         for (index, Target { pid, task, comm, .. }) in std::mem::take(&mut self.targets).into_iter().enumerate() {
@@ -263,7 +265,7 @@ impl Incoming {
                 }
             } else if index < touched {
                 let restored = self.mover.surrogates.become_surrogate_again(pid, task.host, &comm);
-                self.mover.log("making a surrogate stand again", restored);
+                log("making a surrogate stand again", restored);
             }
         }
         self.relatives.clear();

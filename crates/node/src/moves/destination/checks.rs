@@ -75,7 +75,7 @@ impl Incoming {
         for node in deciders
             .into_iter()
             .flatten()
-            .filter(|node| !self.mover.is_known_by(*node))
+            .filter(|node| *node != self.mover.here && !self.mover.introductions.is_known_by(*node))
         {
             let unknown = obstacle(
                 root,
@@ -89,7 +89,7 @@ impl Incoming {
             );
             obstacles.push(passing(unknown));
         }
-        if self.mover.is_dead(self.id.source) {
+        if self.mover.peers.is_dead(self.id.source) {
             let returned = obstacle(
                 root,
                 "node",

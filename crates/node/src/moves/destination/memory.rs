@@ -1,18 +1,15 @@
 //! The memory of arriving processes, which the pager fetches from the nodes that have it.
 
-use crate::moves::Mover;
 use crate::moves::destination::Incoming;
 use crate::moves::payload::FrozenProcess;
 use dunlin_cluster::page_map::{MapError, PAGE, PageMap};
 use dunlin_pager::segments::Window;
-use dunlin_pager::spaces::{Connect, Connections, Finish, NewSpace, Withdrawn};
+use dunlin_pager::spaces::{Finish, NewSpace, Withdrawn};
 use dunlin_process::image::space::{Mapping, MappingKind, Space};
 use dunlin_process::restore::Remade;
 use dunlin_process::steps;
 use dunlin_proto::ids::{ImageId, SegmentId};
-use dunlin_proto::peer::Purpose;
 use dunlin_proto::relocation::Reason;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +26,7 @@ impl Incoming {
             pid: Some(blank.tracee.host),
             uffd,
             map,
-            connect: self.mover.connect(),
+            connect: self.mover.arrivals.connect(),
             observer: Arc::new(()),
             claims: None,
             journal: None,
@@ -122,23 +119,6 @@ impl Incoming {
             Some(Finish::Gone | Finish::Withdrawn) => Err("its blank was lost while the last pages came".into()),
             None => Err("its last pages did not come in time".into()),
         }
-    }
-}
-
-impl Mover {
-    /// Returns the function by which the pager connects to the holders of images.
-    pub(crate) fn connect(&self) -> Arc<Connect> {
-        let peers = self.peers.clone();
-        Arc::new(move |image: ImageId| {
-            let open = || {
-                let purpose = Purpose::Pages(image);
-                peers.open(image.holder, purpose).map_err(io::Error::other)
-            };
-            Ok(Connections {
-                faults: open()?,
-                bulk: open()?,
-            })
-        })
     }
 }
 

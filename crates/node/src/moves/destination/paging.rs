@@ -1,9 +1,9 @@
 //! Makes everything that the pager needs before the freeze: threads, connections, journals, and init's copies of the
 //! userfaultfds. The freeze only adds the page maps.
 
+use crate::memory::userfaultfds::SecondHand;
 use crate::moves::destination::Incoming;
 use crate::moves::random;
-use crate::moves::userfaultfds::SecondHand;
 use dunlin_cluster::page_map::PageMap;
 use dunlin_pager::journal::Journal;
 use dunlin_pager::spaces::{NewSpace, Standby};
@@ -62,7 +62,7 @@ impl Incoming {
     }
 
     /// Joins the families of these processes, which have shared memory in the freeze. One may have mapped it since the plan.
-    /// The source later drops the claims of the former families, see [`image_claims`](crate::moves::image_claims).
+    /// The source later drops the claims of the former families, see [`Keepers::drop_unneeded_images`](crate::memory::Keepers::drop_unneeded_images).
     pub(super) fn join_families(&mut self, sharing: &[usize]) -> io::Result<()> {
         let shares = |family: &Family| family.members.iter().any(|index| sharing.contains(index));
         if self.families.iter().filter(|family| shares(family)).count() > 1 {
@@ -76,7 +76,7 @@ impl Incoming {
     fn prepare_family(&self, members: &[usize]) -> io::Result<Family> {
         let (mover, client) = (&self.mover, ClientId(random()));
         let images = members.iter().map(|index| self.prepared[*index].image).collect();
-        let standby = mover.pager.stand_by(client, images, mover.connect())?;
+        let standby = mover.pager.stand_by(client, images, mover.arrivals.connect())?;
         let (second, mut spaces) = (Arc::new(SecondHand::new(mover.nest.clone())), Unserved(Vec::new()));
         for blank in members.iter().map(|index| &self.blanks[*index]) {
             let (id, uffd, journal) = (
@@ -90,7 +90,7 @@ impl Incoming {
                 pid: Some(blank.tracee.host),
                 uffd,
                 map: PageMap::new(),
-                connect: mover.connect(),
+                connect: mover.arrivals.connect(),
                 observer: second.clone(),
                 claims: None,
                 journal: Some(journal),

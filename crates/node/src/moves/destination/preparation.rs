@@ -143,7 +143,7 @@ impl Incoming {
         // that are sent to the process here would overtake it.
         if task.was_surrogate {
             let pid = process.plan.image.lineage.pid;
-            let passed_on = self.mover.pass_on(&[pid], Instant::now() + PASSED_ON_WITHIN);
+            let passed_on = self.mover.relatives.pass_on(&[pid], Instant::now() + PASSED_ON_WITHIN);
             passed_on.map_err(|e| e.to_string())?;
         }
         // The blank has these pages now.

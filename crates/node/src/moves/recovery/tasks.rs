@@ -3,9 +3,11 @@
 //! A surrogate is recognised by the program that it runs. Processes that were stopped only for a moment continue. Tasks
 //! that a record names are left to the recovery of their move.
 
+use crate::failure::log;
 use crate::moves::Mover;
 use crate::moves::kept_images::parked;
 use crate::moves::records::{KeptDestination, KeptSource, Left};
+use crate::processes::neighbours;
 use crate::surrogates::job_control::is_stopped;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_process::capture::abandoned::{Abandoned, fetch_from_refuge, is_abandoned_clone, stop_all};
@@ -82,12 +84,12 @@ impl Mover {
                 None
             }
         };
-        for (host, pid) in self.neighbours() {
+        for (host, pid) in neighbours(&self.nest) {
             if self.hidden.kind(pid).is_none() && is_abandoned_clone(host).unwrap_or(false) {
                 self.end_unborn(pid, host);
             }
         }
-        for (host, pid) in self.neighbours() {
+        for (host, pid) in neighbours(&self.nest) {
             if self.hidden.kind(pid).is_some() {
                 continue;
             }
@@ -158,12 +160,12 @@ impl Mover {
             .map_err(io::Error::other)
             .and_then(|()| self.surrogates.become_surrogate_again(pid, host, comm));
         self.hidden.insert(pid, kind);
-        self.log("making a surrogate stand again", done);
+        log("making a surrogate stand again", done);
     }
 
     /// Hides all surrogates of the nest, which are recognised by the program that they run.
     pub(crate) fn hide_surrogates(&self) {
-        for (host, pid) in self.neighbours() {
+        for (host, pid) in neighbours(&self.nest) {
             // A surrogate that is becoming a process still has the surrogate's program. It is none any more if it waits
             // in the script loop.
             let in_loop = || Abandoned::find(pid, host).is_ok_and(|found| found.is_some_and(|found| found.waits()));
@@ -193,7 +195,7 @@ impl Mover {
         self.hidden.insert(pid, HiddenKind::Leaving);
         if let Some(host) = rustix::process::Pid::from_raw(host) {
             let ended = rustix::process::kill_process(host, rustix::process::Signal::KILL);
-            self.log("ending what was to become a surrogate", ended.map_err(io::Error::from));
+            log("ending what was to become a surrogate", ended.map_err(io::Error::from));
         }
     }
 }

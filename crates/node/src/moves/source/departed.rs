@@ -2,10 +2,11 @@
 //!
 //! Each image has a keeper. It is served until the state machine says that no node needs it any more.
 
+use crate::failure::log;
+use crate::memory::keepers::{ImageRecord, Spent};
+use crate::memory::shared::SharedPlace;
 use crate::moves::Mover;
-use crate::moves::keepers::Spent;
-use crate::moves::records::{ImageRecord, Left};
-use crate::moves::shared_memory::SharedPlace;
+use crate::moves::records::Left;
 use crate::moves::source::frozen::FrozenMove;
 use crate::moves::source::prepared::Context;
 use crate::network::sockets::leaving::Leaving;
@@ -57,7 +58,7 @@ impl DepartedMove {
             .collect();
         mover.give_locks(context.plan.move_id, to, &originals);
         let members = &frozen.prepared.party.members;
-        let needed = mover.needed(&members.iter().map(|(_, host)| *host).collect());
+        let needed = mover.relatives.needed(&members.iter().map(|(_, host)| *host).collect());
         let stopped = std::mem::take(&mut frozen.prepared.party.stopped);
         for process in &stopped {
             mover.segments.departs(process.source.host);
@@ -97,7 +98,7 @@ impl DepartedMove {
             }
             mover.streams.departed(pid, &streams, to);
             tracing::info!(%pid, %to, "a process has left");
-            mover.forget_process(pid);
+            mover.arrivals.remove(pid);
             mover.job_control.remove(pid);
         }
         mover.sweep();
@@ -107,7 +108,7 @@ impl DepartedMove {
     /// Stores the record of an image with init.
     pub(crate) fn keep_record(&mut self, context: &Context, pid: Pid, keeper: Pid) {
         if let Some(id) = self.images.get(&pid) {
-            context.mover.remember_image(&ImageRecord {
+            context.mover.keepers.remember_image(&ImageRecord {
                 id: *id,
                 by: context.plan.move_id,
                 pid,
@@ -129,7 +130,7 @@ impl DepartedMove {
             context.mover.images.remove(*image);
         }
         if let Some(keeper) = self.keepers.remove(&pid) {
-            context.mover.end_keeper(Spent {
+            context.mover.keepers.end_keeper(Spent {
                 by: context.plan.move_id,
                 pid,
                 host: keeper,
@@ -148,7 +149,7 @@ impl Mover {
     /// Clears away a process that runs on another node now. Its memory stays with a keeper, whose PID in the nest and
     /// on the machine is returned.
     ///
-    /// The process becomes a surrogate if this is its home, if its PID is among those that are [needed](Mover::needed)
+    /// The process becomes a surrogate if this is its home, if its PID is among those that are [needed](crate::relatives::Relatives::needed)
     /// here, or if signals for it still have to be passed on. Otherwise it ends.
     pub(super) fn leave_behind(
         &self,
@@ -184,7 +185,7 @@ impl Mover {
                 self.look_for_ended_children(host);
             }
         }
-        self.end_if_ended(pid);
+        self.ends.end_if_ended(pid);
         Ok((number, keeper))
     }
 
@@ -196,7 +197,7 @@ impl Mover {
             .any(|(child, host)| self.hidden.kind(child).is_none() && has_ended(host));
         if ended && let Some(surrogate) = rustix::process::Pid::from_raw(surrogate) {
             let told = rustix::process::kill_process(surrogate, rustix::process::Signal::CHILD);
-            self.log(
+            log(
                 "having a surrogate look for its children",
                 told.map_err(io::Error::from),
             );
@@ -209,7 +210,7 @@ impl Mover {
         let files = NestFiles::new(self.nest.root(), &self.config.shared);
         for (path, FileId(device, inode)) in &left.names {
             if let Some(rights) = &left.rights {
-                self.log("removing a file", files.remove(path, (*device, *inode), rights));
+                log("removing a file", files.remove(path, (*device, *inode), rights));
             }
         }
         for id in &left.segments {
@@ -220,15 +221,7 @@ impl Mover {
                 io::ErrorKind::InvalidInput => Ok(()),
                 _ => Err(error),
             });
-            self.log("removing a System V segment", removed);
-        }
-    }
-
-    /// Forgets a process that came by a move and has left again.
-    pub(super) fn forget_process(&self, pid: Pid) {
-        self.residents.remove(pid);
-        if self.arrivals.remove(pid).is_some() {
-            self.forget_arrival(pid);
+            log("removing a System V segment", removed);
         }
     }
 }

@@ -7,7 +7,8 @@ use crate::moves::outcome::MoveOutcome;
 use crate::moves::outsider::View;
 use crate::moves::{FILES_PER_PROCESS, Mover, NEST_FILTERS};
 use crate::network::sockets::leaving::Owner;
-use dunlin_nest::tasks::{children_of, descendants_of, has_ended, task};
+use crate::processes::neighbours;
+use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::capture::Source;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::descriptors::socket::Socket;
@@ -163,7 +164,7 @@ impl Mover {
     ) -> Surroundings<'a> {
         let moving: BTreeSet<i32> = party.iter().map(|(_, host)| *host).collect();
         let (mut staying, mut others) = (Vec::new(), Vec::new());
-        for (host, pid) in self.neighbours() {
+        for (host, pid) in neighbours(&self.nest) {
             if !moving.contains(&host) && pid.0 > LAST_OWN_PID && self.hidden.kind(pid).is_none() {
                 staying.push((host, pid));
             } else {
@@ -197,12 +198,6 @@ impl Mover {
             )),
             files,
         )
-    }
-
-    /// All processes of the nest: their PIDs on the machine and in the nest.
-    pub(crate) fn neighbours(&self) -> Vec<(i32, Pid)> {
-        let all = descendants_of(self.nest.init_pid()).into_iter();
-        all.map(|(pid, host)| (host, pid)).collect()
     }
 
     /// The relatives of a process. `named` has those that the destination knows already, and gets the others.

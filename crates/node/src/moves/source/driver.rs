@@ -4,7 +4,8 @@
 //! messages and keeps the record of the move with init. Everything that is done to a process is in an implementation of
 //! [`Work`].
 
-use crate::failure::failure;
+use crate::failure::{failure, log};
+use crate::home::Effects;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::records::{KeptSource, Left};
 use crate::moves::{MoveEvent, Mover};
@@ -208,7 +209,7 @@ impl<'a> Driver<'a> {
         };
         let is_undecided = !self.mover.home.table(|table| table.was_aborted(parked));
         let is_sent = !parked.is_empty() && is_undecided && work.is_received();
-        let is_lost = (was_committed || is_sent) && self.mover.is_dead(self.plan.destination);
+        let is_lost = (was_committed || is_sent) && self.mover.peers.is_dead(self.plan.destination);
         if is_lost {
             tracing::warn!(id = %self.plan.move_id, "a process is lost: its home and its destination died while it moved");
             for member in parked {
@@ -217,7 +218,10 @@ impl<'a> Driver<'a> {
                     incarnation: member.incarnation.after_commit(),
                     ending: Ending::Lost,
                 };
-                member.homes.iter().for_each(|home| self.mover.post(*home, notice));
+                member
+                    .homes
+                    .iter()
+                    .for_each(|home| self.mover.home.post(*home, notice, &*self.mover));
             }
         }
         SourceEvent::HomeDied {
@@ -279,7 +283,7 @@ impl<'a> Driver<'a> {
             SourceAction::Forget if work.is_cleared() => {
                 self.record = None;
                 let dropped = self.mover.nest.shelf::<KeptSource>().forget_soon(self.plan.move_id);
-                self.mover.log("dropping a record", dropped);
+                log("dropping a record", dropped);
             }
             // Some processes could not be cleared away. They must not continue, so the next daemon needs the record.
             SourceAction::Forget => {}

@@ -3,9 +3,9 @@
 //! Meanwhile the packets of their sockets are held, and address spaces with pages on other nodes are withdrawn from the
 //! pager. If the move is aborted, [`FrozenMove::thaw`] undoes all of this and lets the processes continue.
 
+use crate::memory::shared::SharedPlace;
 use crate::moves::payload::{self, Ahead, Frozen as FrozenPayload, FrozenProcess};
 use crate::moves::records::Left;
-use crate::moves::shared_memory::SharedPlace;
 use crate::moves::source::discovery::Purpose;
 use crate::moves::source::discovery::{owner, sockets_of};
 use crate::moves::source::party::Party;
@@ -119,10 +119,13 @@ impl FrozenMove {
             mover.segments.release_writes()?;
         }
         let parents = party.stopped.iter().map(|frozen| frozen.source.host);
-        mover.pass_on_for(parents).map_err(|error| CaptureError::Kernel {
-            what: "passing on what it did to its children",
-            source: error.into(),
-        })?;
+        mover
+            .relatives
+            .pass_on_for(parents)
+            .map_err(|error| CaptureError::Kernel {
+                what: "passing on what it did to its children",
+                source: error.into(),
+            })?;
         // Do this for all processes before any is captured: a child that was forked since the plan shares descriptions
         // with the others.
         match party.is_tree() {
@@ -329,9 +332,11 @@ impl FrozenMove {
     pub(crate) fn thaw(mut self, context: &Context) {
         let mover = &context.mover;
         self.sockets.put_back(&mover.edge);
-        mover.withdraw_images(context.plan.move_id, &self.prepared.images);
+        mover
+            .keepers
+            .withdraw_images(context.plan.move_id, &self.prepared.images);
         // The pager must serve again before a program can fault again.
-        mover.serve_spaces_again(std::mem::take(&mut self.withdrawn));
+        mover.arrivals.serve_spaces_again(std::mem::take(&mut self.withdrawn));
         self.prepared.party.release(|_| ());
         self.sockets.release(&mover.edge);
         self.prepared.party.release_input();

@@ -11,6 +11,7 @@ use crate::failure::{failure, nest_failure};
 use crate::moves::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::source::discovery::Purpose;
+use crate::processes::fence;
 use crate::surrogates::job_control::LastApplied;
 use dunlin_nest::tasks::has_ended;
 use dunlin_process::capture::Source;
@@ -20,7 +21,6 @@ use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
-use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -80,7 +80,7 @@ impl Party {
     }
 
     fn fence_relatives(&self) -> Result<(), MoveOutcome> {
-        let fenced = self.mover.fence_relatives(&self.members);
+        let fenced = fence::fence_relatives(&self.mover.nest, &self.members);
         fenced.map_err(|error| MoveOutcome::Failed(nest_failure(error)))
     }
 
@@ -183,7 +183,7 @@ impl Party {
     /// Lets all members continue. `before` is called for each stopped process before it runs.
     pub(crate) fn release(&mut self, mut before: impl FnMut(Pid)) {
         for (pid, _) in &self.members {
-            lock(&self.mover.ends).remove(pid);
+            self.mover.ends.forget(*pid);
         }
         for frozen in self.stopped.drain(..) {
             let pid = frozen.source.pid;

@@ -167,7 +167,10 @@ impl PreparedMove {
 
     /// Gives the move up. The processes continue as if nothing had happened.
     pub(crate) fn abandon(&mut self, context: &Context) {
-        context.mover.withdraw_images(context.plan.move_id, &self.images);
+        context
+            .mover
+            .keepers
+            .withdraw_images(context.plan.move_id, &self.images);
         let was_stopped = !self.party.stopped.is_empty();
         self.party.release(|_| ());
         if was_stopped || self.party.is_stopped_first() {

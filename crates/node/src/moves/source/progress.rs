@@ -1,9 +1,10 @@
 //! Measures a move at its source, and reports it to the one who asked for the move.
 
 use crate::failure::failure;
+use crate::memory::arrivals::GetDrain;
 use crate::moves::Mover;
 use crate::moves::outcome::{MoveOutcome, Report};
-use crate::moves::requests::{GetClocks, GetDrain};
+use crate::moves::requests::GetClocks;
 use crate::moves::source::Outgoing;
 use crate::peers::LOOK_WITHIN;
 use dunlin_cluster::relocation::source::WhyNot;
@@ -50,24 +51,6 @@ impl Mover {
     /// Asks the destination how many pages of a process have come. `None` if it does not answer.
     pub(crate) fn drain_of(&self, pid: Pid, at: Slot) -> Option<Drain> {
         self.peers.ask(at, &GetDrain { pid }).ok().flatten()
-    }
-
-    /// How many pages have come of a process that arrived here.
-    pub fn drain_here(&self, pid: Pid) -> Option<Drain> {
-        let arrival = self.arrivals.get(pid)?;
-        let progress = arrival.space.as_ref()?.progress();
-        Some(Drain {
-            pages_total: progress.pages_total,
-            pages_left: progress.pages_left,
-            pages_faulted: progress.pages_faulted,
-            pages_pushed: progress.pages_pushed,
-            bytes_per_second: progress.bytes_per_second as u64,
-            fault_us: progress.fault_us,
-            finished: progress.finished.is_some(),
-            verified_pages: arrival.verified_pages,
-            steps: arrival.steps,
-            told_after_us: arrival.told_after_us,
-        })
     }
 
     /// Makes the report of one process that has moved.

@@ -3,10 +3,10 @@
 //! The processes that the earlier daemon had parked continue here after an abort, and are cleared away after a commit.
 //! A parked process is recognised by the arena in its memory (see `capture::abandoned`).
 
+use crate::memory::shared::open_served;
 use crate::moves::kept_images::KeptImages;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::records::{KeptSource, Left};
-use crate::moves::shared_memory::open_served;
 use crate::moves::source::departed::DepartedMove;
 use crate::moves::source::driver::{Driver, Work};
 use crate::moves::source::prepared::Context;
@@ -93,8 +93,12 @@ impl ResumedMove {
     fn thaw(&mut self) {
         let mover = &self.context.mover;
         self.departed.sockets.put_back(&mover.edge);
-        mover.withdraw_images(self.context.plan.move_id, &self.departed.images);
-        mover.serve_spaces_again(std::mem::take(&mut self.departed.withdrawn));
+        mover
+            .keepers
+            .withdraw_images(self.context.plan.move_id, &self.departed.images);
+        mover
+            .arrivals
+            .serve_spaces_again(std::mem::take(&mut self.departed.withdrawn));
         for left in std::mem::take(&mut self.departed.remains) {
             mover.let_run_on(left.pid, left.host);
         }
@@ -109,7 +113,7 @@ impl ResumedMove {
         self.give_locks(&left);
         let needed = match left.is_empty() {
             true => BTreeSet::new(),
-            false => mover.needed(&left.iter().map(|left| left.host).collect()),
+            false => mover.relatives.needed(&left.iter().map(|left| left.host).collect()),
         };
         left.retain(|one| {
             let is_cleared = self.clear_away(one, &needed);
@@ -169,7 +173,7 @@ impl ResumedMove {
         mover
             .streams
             .departed(pid, &left.streams, self.context.plan.destination);
-        mover.forget_process(pid);
+        mover.arrivals.remove(pid);
         true
     }
 

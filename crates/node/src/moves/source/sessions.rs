@@ -3,6 +3,7 @@
 //! A task gets its session from the task that makes it, and a PID is not free while a session has that number.
 
 use crate::moves::Mover;
+use crate::processes::neighbours;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::tasks::{Task, children_of, task};
 use dunlin_process::obstacle::{obstacle, passing};
@@ -64,7 +65,7 @@ impl Mover {
             return None;
         }
         let is_member = |(host, _): &(i32, Pid)| task(*host).is_some_and(|task| task.session == pid && !task.ended);
-        let (_, member) = self.neighbours().into_iter().find(is_member)?;
+        let (_, member) = neighbours(&self.nest).into_iter().find(is_member)?;
         Some(passing(obstacle(
             leader.parent,
             "family",

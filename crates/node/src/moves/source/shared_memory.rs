@@ -3,8 +3,8 @@
 //! Some of its pages may still be on earlier nodes. Then the memory keeps its shared addresses, because the page map says
 //! by them where the pages are.
 
+use crate::memory::shared::{SharedPlace, open_served};
 use crate::moves::payload::FrozenProcess;
-use crate::moves::shared_memory::{SharedPlace, open_served};
 use crate::moves::source::frozen::FrozenMove;
 use crate::moves::source::prepared::Context;
 use dunlin_cluster::page_map::{PAGE, PageMap, Place, SHARED};

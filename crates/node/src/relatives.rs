@@ -8,49 +8,119 @@
 //!
 //! Nothing is ended while a process arrives, because it is not yet recorded what that process needs.
 
+use crate::basics::Basics;
 use crate::directory::Locate;
-use crate::moves::Mover;
-use crate::surrogates::registry::HiddenKind;
+use crate::failure::log;
+use crate::home::Home;
+use crate::memory::Arrivals;
+use crate::peers::Peers;
+use crate::processes::neighbours;
+use crate::surrogates::event_queues::EventQueues;
+use crate::surrogates::job_control::JobControl;
+use crate::surrogates::registry::{Hidden, HiddenKind};
+use crate::surrogates::tasks::Surrogates;
+use dunlin_nest::Nest;
 use dunlin_nest::tasks::{children_of, task};
 use dunlin_proto::control::ExitStatus;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Modulus, Pid, Slot};
 use dunlin_proto::peer::Located;
-use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long an ended task stays hidden. By then, all reports of its end have come.
 const FORGET_AFTER: Duration = Duration::from_secs(5);
 
+/// How often to ask whether relatives on other nodes still live.
+const FOLLOW_AFTER: Duration = Duration::from_secs(1);
 /// How many relatives are checked in one call.
 const FOLLOWED_AT_ONCE: usize = 64;
 
-/// What [`Mover::follow_ends`] knows from one call to the next.
+/// What [`Relatives::follow_ends`] knows from one call to the next.
 #[derive(Debug, Default)]
-pub(crate) struct Followed {
+struct Followed {
     /// The relative that was checked last.
     last: Option<Pid>,
     /// How often each relative was found to have ended.
     gone: BTreeMap<Pid, u32>,
 }
 
-impl Mover {
-    /// Ends the surrogates of relatives that no process here needs any more.
-    pub(crate) fn sweep(&self) {
+/// Looks after the surrogates that this node has of relatives.
+pub struct Relatives {
+    here: Slot,
+    modulus: Modulus,
+    nest: Nest,
+    peers: Arc<Peers>,
+    hidden: Arc<Hidden>,
+    surrogates: Arc<Surrogates>,
+    job_control: Arc<JobControl>,
+    event_queues: Arc<EventQueues>,
+    home: Arc<Home>,
+    arrivals: Arc<Arrivals>,
+    /// Set if a surrogate may not be needed any more, or must continue. The next tick looks.
+    is_to_sweep: AtomicBool,
+}
+
+impl Relatives {
+    /// Starts nothing yet.
+    pub fn new(basics: &Basics, arrivals: Arc<Arrivals>) -> Arc<Relatives> {
+        Arc::new(Relatives {
+            here: Slot(basics.config.slot),
+            modulus: Modulus(basics.config.modulus),
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            hidden: basics.hidden.clone(),
+            surrogates: basics.surrogates.clone(),
+            job_control: basics.job_control.clone(),
+            event_queues: basics.event_queues.clone(),
+            home: basics.home.clone(),
+            arrivals,
+            is_to_sweep: AtomicBool::default(),
+        })
+    }
+
+    /// Starts the thread that asks whether relatives still live.
+    pub(crate) fn start(self: &Arc<Self>) -> io::Result<()> {
+        let weak = Arc::downgrade(self);
+        let follow = move || {
+            let mut followed = Followed::default();
+            while let Some(relatives) = weak.upgrade() {
+                relatives.follow_ends(&mut followed);
+                drop(relatives);
+                std::thread::sleep(FOLLOW_AFTER);
+            }
+        };
+        std::thread::Builder::new()
+            .name("relatives".into())
+            .spawn(follow)
+            .map(drop)
+    }
+
+    /// Makes the next tick look for surrogates that are not needed any more.
+    pub fn sweep_soon(&self) {
+        self.is_to_sweep.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Relatives::sweep_soon`] was called since the last call.
+    pub(crate) fn take_sweep_request(&self) -> bool {
+        self.is_to_sweep.swap(false, Ordering::Relaxed)
+    }
+
+    /// Stops hiding the tasks that have ended a while ago.
+    pub(crate) fn forget_ended(&self) {
         for pid in self.hidden.all(HiddenKind::Leaving, FORGET_AFTER) {
             if self.nest.host_pid(pid).is_ok_and(|found| found.is_none()) {
                 self.hidden.remove(pid);
             }
         }
-        self.end_spent_keepers();
-        // Keep the lock, so that no process can begin to arrive.
-        let arriving = lock(&self.destinations);
-        if !arriving.is_empty() {
-            return self.sweep_soon();
-        }
+    }
+
+    /// Ends the surrogates of relatives that no process here needs any more. No process may be arriving meanwhile.
+    pub(crate) fn sweep(&self) {
         self.let_unseen_go_on();
         self.job_control.remove_all(|pid| {
             self.hidden.kind(pid).is_some() || self.nest.host_pid(pid).is_ok_and(|found| found.is_none())
@@ -77,14 +147,14 @@ impl Mover {
     ///
     /// The end of a child is reported to a parent here at once, with its status (see [`crate::signals`]). But a child
     /// can end unseen: while its parent moved, and the kernel reaped it because the parent ignores SIGCHLD.
-    pub(crate) fn follow_ends(&self, followed: &mut Followed) {
+    fn follow_ends(&self, followed: &mut Followed) {
         let relatives = self.hidden.all(HiddenKind::Relative, Duration::ZERO);
         followed.gone.retain(|pid, _| relatives.binary_search(pid).is_ok());
         let next = relatives.partition_point(|pid| Some(*pid) <= followed.last);
         let (before, after) = relatives.split_at(next);
         for pid in after.iter().chain(before).take(FOLLOWED_AT_ONCE).copied() {
             followed.last = Some(pid);
-            let Some(home) = self.modulus().home(pid) else { continue };
+            let Some(home) = self.modulus.home(pid) else { continue };
             let keeper = self.home.table(|table| table.keeper_of(home));
             let status = match self.peers.ask(keeper, &Locate { pid }) {
                 Ok(Located::Ended { status, .. }) => status,
@@ -113,7 +183,7 @@ impl Mover {
                 continue;
             }
             tracing::debug!(%pid, "a relative has ended elsewhere");
-            self.log("ending what stands for a relative", self.surrogates.end(pid, status));
+            log("ending what stands for a relative", self.surrogates.end(pid, status));
         }
     }
 
@@ -129,7 +199,7 @@ impl Mover {
     }
 
     /// Waits until everything that was done to these surrogates has reached their processes.
-    pub(super) fn pass_on(&self, surrogates: &[Pid], until: Instant) -> io::Result<()> {
+    pub(crate) fn pass_on(&self, surrogates: &[Pid], until: Instant) -> io::Result<()> {
         let mark = self
             .event_queues
             .mark(|mark| self.nest.tell(surrogates.to_vec(), mark))?;
@@ -144,13 +214,13 @@ impl Mover {
 
     /// Waits until everything that stopped processes have done here to their children elsewhere has reached those.
     /// After the move, their signals take another way and could overtake the earlier ones.
-    pub(super) fn pass_on_for(&self, parents: impl Iterator<Item = i32>) -> io::Result<()> {
+    pub(crate) fn pass_on_for(&self, parents: impl Iterator<Item = i32>) -> io::Result<()> {
         const PATIENCE: Duration = Duration::from_secs(1);
         let surrogates = parents.flat_map(|parent| self.surrogates_under(parent));
         self.pass_on_pending(surrogates.collect(), PATIENCE)
     }
 
-    /// Like [`Mover::pass_on`], but also for the signals that the surrogates have not reported yet.
+    /// Like [`Relatives::pass_on`], but also for the signals that the surrogates have not reported yet.
     pub fn pass_on_pending(&self, mut surrogates: Vec<Pid>, patience: Duration) -> io::Result<()> {
         const LOOK: Duration = Duration::from_micros(50);
         surrogates.retain(|pid| self.stands(*pid));
@@ -171,7 +241,7 @@ impl Mover {
     }
 
     /// The surrogates of this process's children.
-    pub(super) fn surrogates_under(&self, parent: i32) -> Vec<Pid> {
+    fn surrogates_under(&self, parent: i32) -> Vec<Pid> {
         let children = children_of(parent).into_iter().map(|(pid, _)| pid);
         children.filter(|pid| self.stands(*pid)).collect()
     }
@@ -186,7 +256,7 @@ impl Mover {
         for pid in self.hidden.stopped() {
             let host = self.nest.host_pid(pid).ok().flatten();
             if self.stands(pid) && host.and_then(task).is_some_and(|task| !is_seen(task.parent)) {
-                self.log("having a surrogate go on", self.surrogates.continue_unseen(pid));
+                log("having a surrogate go on", self.surrogates.continue_unseen(pid));
             }
         }
     }
@@ -199,13 +269,13 @@ impl Mover {
         let mut needed = BTreeSet::new();
         let mut living = BTreeSet::new();
         let mut absent = Vec::new();
-        for (host, pid) in self.neighbours() {
+        for (host, pid) in neighbours(&self.nest) {
             let Some(task) = task(host) else { continue };
             let leaves = leaving.contains(&host);
             let anchor = match self.hidden.kind(pid) {
                 // This includes a zombie, until the surrogate of its parent has reported its end. A process that leaves
                 // its home gets a surrogate here, which needs the same relatives.
-                None => !leaves || self.modulus().home(pid) == Some(self.here),
+                None => !leaves || self.modulus.home(pid) == Some(self.here),
                 Some(HiddenKind::Departed | HiddenKind::Blank) => !task.ended && !leaves,
                 Some(HiddenKind::Relative | HiddenKind::Keeper | HiddenKind::Leaving) => false,
             };

@@ -1,11 +1,11 @@
-//! Serves the address spaces again that an earlier daemon has served.
+//! Restores the arrivals of an earlier daemon, and serves their address spaces again.
 //!
 //! Init keeps their userfaultfds and journals ([`userfaultfds`]). If a space cannot be served again, init keeps its
 //! descriptors, so its process waits and never reads zeros in place of missing pages.
 
-use crate::moves::Mover;
-use crate::moves::arrivals::{Arrival, elsewhere};
-use crate::moves::userfaultfds::{self, SecondHand};
+use crate::memory::arrivals::{Arrival, ArrivalRecord, Arrivals, elsewhere};
+use crate::memory::userfaultfds::{self, SecondHand};
+use crate::processes::neighbours;
 use crate::surrogates::registry::Resident;
 use dunlin_pager::journal::{Journal, JournalError};
 use dunlin_pager::spaces::{SpaceHandle, Survivor, Withdrawn};
@@ -17,7 +17,51 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-impl Mover {
+impl Arrivals {
+    /// Restores what is known of the processes that came by a move. Returns those that have ended since.
+    pub(crate) fn restore(&self) -> io::Result<Vec<Pid>> {
+        let mut ended = Vec::new();
+        for entry in self.nest.shelf::<ArrivalRecord>().all()? {
+            ended.extend(self.restore_one(entry.record)?);
+        }
+        Ok(ended)
+    }
+
+    /// Restores what is known of a process that came by a move. Returns its PID if it has ended since.
+    pub(crate) fn restore_one(&self, record: ArrivalRecord) -> io::Result<Option<Pid>> {
+        let pid = record.pid;
+        self.residents.insert(
+            pid,
+            Resident {
+                moves: record.moves,
+                command: record.command,
+                incarnation: record.incarnation,
+                frozen: false,
+                elsewhere: Arc::new(BTreeMap::new),
+            },
+        );
+        self.insert(
+            pid,
+            Arrival {
+                ids: record.ids,
+                images: record.images.into_iter().collect(),
+                space: None,
+                relatives: record.relatives,
+                verified_pages: None,
+                by: None,
+                steps: Vec::new(),
+                told_after_us: 0.0,
+            },
+        );
+        match self.nest.pidfd(pid)? {
+            Some(pidfd) if self.hidden.kind(pid).is_none() => {
+                self.exits.watch(pid, pidfd, record.uid)?;
+                Ok(None)
+            }
+            _ => Ok(Some(pid)),
+        }
+    }
+
     /// Serves all address spaces again. Those whose processes have left, or whose move is not decided, are withdrawn
     /// and returned.
     pub(crate) fn take_up_spaces(&self, undecided: &BTreeSet<Pid>) -> io::Result<BTreeMap<Pid, Withdrawn>> {
@@ -67,7 +111,7 @@ impl Mover {
     /// Connects a process with its address space. Returns `false` if the process is not here.
     fn give_space(&self, pid: Pid, host: i32, space: &SpaceHandle) -> io::Result<bool> {
         let is_here = self.hidden.kind(pid).is_none() && self.nest.host_pid(pid)? == Some(host);
-        let Some(arrival) = self.arrivals.get(pid).filter(|_| is_here) else {
+        let Some(arrival) = self.get(pid).filter(|_| is_here) else {
             return Ok(false);
         };
         if let Some(resident) = self.residents.get(pid) {
@@ -75,7 +119,7 @@ impl Mover {
             self.residents.insert(pid, Resident { elsewhere, ..resident });
         }
         let space = Some(space.clone());
-        self.arrivals.insert(pid, Arrival { space, ..arrival });
+        self.insert(pid, Arrival { space, ..arrival });
         Ok(true)
     }
 
@@ -94,8 +138,7 @@ impl Mover {
             return;
         };
         let parents = layout(host);
-        let mut children: Vec<(i32, Pid)> = self
-            .neighbours()
+        let mut children: Vec<(i32, Pid)> = neighbours(&self.nest)
             .into_iter()
             .filter(|(other, child)| {
                 *other != host && self.hidden.kind(*child).is_none() && layout(*other) == parents && !is_watched(*other)

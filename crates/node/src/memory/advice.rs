@@ -4,9 +4,11 @@
 //! memory whose pages are still coming waits until they are here. On a segment, the call fails as on memory that does not
 //! support it: other nodes would keep the pages.
 
+use crate::basics::Basics;
 use crate::calls::{Call, Handler};
-use crate::moves::Mover;
-use dunlin_nest::Response;
+use crate::segments::Sharing;
+use dunlin_nest::{Nest, Response};
+use dunlin_pager::spaces::Pager;
 use dunlin_sys::shared::MADV_RELEASE_CONSISTENCY;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,17 +19,18 @@ const EOPNOTSUPP: i32 = 95;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The handler of madvise(2). The nest's filter passes on only these two kinds of advice.
-pub fn handler(mover: Arc<Mover>) -> Handler {
+pub fn handler(basics: &Basics, segments: Arc<Sharing>) -> Handler {
+    let parts = (basics.nest.clone(), basics.pager.clone(), segments);
     let take = move |call: Call| {
-        let mover = mover.clone();
+        let (nest, pager, segments) = parts.clone();
         call.answer_by(Response::Continue, move |call| {
             if call.number(2) as u32 == MADV_RELEASE_CONSISTENCY {
-                return relax(&mover, call);
+                return relax(&segments, call);
             }
-            if is_on_segment(&mover, call) {
+            if is_on_segment(&nest, &segments, call) {
                 return Response::Errno(EOPNOTSUPP);
             }
-            await_pages(&mover, call);
+            await_pages(&nest, &pager, call);
             Response::Continue
         });
     };
@@ -37,26 +40,26 @@ pub fn handler(mover: Arc<Mover>) -> Handler {
     }
 }
 
-fn relax(mover: &Mover, call: &Call) -> Response {
+fn relax(segments: &Sharing, call: &Call) -> Response {
     let Ok(host) = call.host() else {
         return Response::Continue;
     };
-    match mover.segments.relax(host, call.number(0), call.number(1)) {
+    match segments.relax(host, call.number(0), call.number(1)) {
         Ok(()) => Response::Value(0),
         Err(errno) => Response::Errno(errno.raw_os_error()),
     }
 }
 
-fn is_on_segment(mover: &Mover, call: &Call) -> bool {
+fn is_on_segment(nest: &Nest, segments: &Sharing, call: &Call) -> bool {
     let Ok(sender) = call.sender() else { return false };
-    let host = mover.nest.host_pid(sender.process).ok().flatten();
-    host.is_some_and(|host| mover.segments.has_at(host, call.number(0), call.number(1)))
+    let host = nest.host_pid(sender.process).ok().flatten();
+    host.is_some_and(|host| segments.has_at(host, call.number(0), call.number(1)))
 }
 
-fn await_pages(mover: &Mover, call: &Call) {
+fn await_pages(nest: &Nest, pager: &Pager, call: &Call) {
     let Ok(sender) = call.sender() else { return };
-    let host = || mover.nest.host_pid(sender.process).ok().flatten();
-    let Some(space) = host().and_then(|host| mover.pager.space_of(host, CHECK_EVERY)) else {
+    let host = || nest.host_pid(sender.process).ok().flatten();
+    let Some(space) = host().and_then(|host| pager.space_of(host, CHECK_EVERY)) else {
         return;
     };
     while space.wait_finished(CHECK_EVERY).is_none() && host().is_some() {}

@@ -9,8 +9,8 @@
 //! `dunlin_nest::init`.
 
 use crate::events::What;
-use crate::failure::nest_failure;
-use crate::moves::{Mover, random};
+use crate::failure::{log, nest_failure};
+use crate::heirs::Heirs;
 use crate::peers::{Request, Services};
 use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::home::{HomeEvent, Recollection};
@@ -19,11 +19,10 @@ use dunlin_nest::Record;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::relocation::EntryChange;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::random;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -71,29 +70,19 @@ impl Request for Introduce {
     type Reply = Recollection;
 }
 
-/// The nodes that know the nest of this one.
-#[derive(Debug, Default)]
-pub(super) struct Introductions {
-    known_by: Mutex<BTreeSet<Slot>>,
-    /// Whether the nest is introduced at all. It is not where a test has movers without daemons.
-    has_begun: AtomicBool,
-    /// Locked while an introduction is answered.
-    turn: Mutex<()>,
-}
-
-impl Mover {
+impl Heirs {
     pub(super) fn serve_introductions(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |mover, from, Introduce { nest, number }| {
-            mover.is_up_to_date(number)?;
-            mover.meet(from, nest).map_err(nest_failure)?;
-            Ok(mover.remembered(from))
+        services.add(self, |heirs, from, Introduce { nest, number }| {
+            heirs.is_up_to_date(number)?;
+            heirs.meet(from, nest).map_err(nest_failure)?;
+            Ok(heirs.remembered(from))
         });
     }
 
     /// Gives the nest its number. After a reboot, the nodes that can be reached have told which PIDs are in use when this
-    /// returns. [`Mover::follow_members`] introduces the nest to the others.
+    /// returns. [`Heirs::follow_members`] introduces the nest to the others.
     pub fn introduce(&self) -> io::Result<()> {
-        self.introductions.has_begun.store(true, Ordering::Relaxed);
+        self.introductions.begin();
         let shelf = self.nest.shelf::<OwnNest>();
         let known = shelf.get(KEY)?.map(|entry| entry.record);
         let own = match known {
@@ -112,25 +101,25 @@ impl Mover {
         }
         if self.had_another_nest(own.number)? {
             self.events.record(&What::Rebooted);
-            self.introduce_to(&self.strangers(), own.number);
+            self.introduce_to(&self.introductions.strangers(&self.peers), own.number);
         }
         Ok(())
     }
 
     /// Introduces the nest to all nodes that do not know it, until each has answered. What was on nodes that have left it is lost.
-    pub fn follow_members(&self) -> io::Result<()> {
+    pub fn follow_members(self: &Arc<Self>) -> io::Result<()> {
         let members = self.peers.others();
         let own = self.peers.members.node(self.here);
         // Whoever called this node dead has forgotten its nest.
         let is_away = own.is_some_and(|own| own.is_away);
-        lock(&self.introductions.known_by).retain(|node| !is_away && members.contains(node));
+        self.introductions.retain(|node| !is_away && members.contains(node));
         if is_away {
             return Ok(());
         }
         let met = self.nest.shelf::<MetNest>();
         for node in met.keys()?.iter().filter_map(|key| key.parse().ok()).map(Slot) {
             if !members.contains(&node) {
-                let _turn = lock(&self.introductions.turn);
+                let _turn = lock(&self.turn);
                 self.lose(node);
                 met.forget(node.0)?;
             }
@@ -142,26 +131,19 @@ impl Mover {
         }
     }
 
-    /// The other nodes that do not know this nest.
-    fn strangers(&self) -> Vec<Slot> {
-        let known_by = lock(&self.introductions.known_by);
-        let others = self.peers.others().into_iter();
-        others.filter(|node| !known_by.contains(node)).collect()
-    }
-
     /// Introduces the nest to all others, on a thread that ends when they have answered.
-    fn go_on_introducing(&self, own: OwnNest) -> io::Result<()> {
-        let weak = self.me.clone();
+    fn go_on_introducing(self: &Arc<Self>, own: OwnNest) -> io::Result<()> {
+        let weak = Arc::downgrade(self);
         let go_on = move || {
             let mut pause = FIRST_PAUSE;
-            while let Some(mover) = weak.upgrade() {
-                let strangers = mover.strangers();
+            while let Some(heirs) = weak.upgrade() {
+                let strangers = heirs.introductions.strangers(&heirs.peers);
                 if strangers.is_empty() {
-                    mover.log("recording that all nodes know this one", mover.know_all(&own));
+                    log("recording that all nodes know this one", heirs.know_all(&own));
                     return;
                 }
-                mover.introduce_to(&strangers, own.number);
-                drop(mover);
+                heirs.introduce_to(&strangers, own.number);
+                drop(heirs);
                 thread::sleep(pause);
                 pause = (pause * 2).min(LONGEST_PAUSE);
             }
@@ -191,7 +173,7 @@ impl Mover {
             if processes > 0 {
                 tracing::info!(node = %self.peers.name(node), processes, "processes of this node run elsewhere");
             }
-            lock(&self.introductions.known_by).insert(node);
+            self.introductions.add(node);
         }
     }
 
@@ -207,17 +189,9 @@ impl Mover {
         self.nest.shelf::<OwnNest>().keep(KEY, &own, &[])
     }
 
-    /// Whether another node knows the nest of this one. Until then, it may take a process that comes here for one that the
-    /// old nest had.
-    pub(super) fn is_known_by(&self, node: Slot) -> bool {
-        let introductions = &self.introductions;
-        let has_begun = introductions.has_begun.load(Ordering::Relaxed);
-        !has_begun || node == self.here || lock(&introductions.known_by).contains(&node)
-    }
-
     /// Notes which nest a node has. If it had another one, everything is lost that was there.
     fn meet(&self, node: Slot, nest: u64) -> io::Result<()> {
-        let _turn = lock(&self.introductions.turn);
+        let _turn = lock(&self.turn);
         let shelf = self.nest.shelf::<MetNest>();
         let known = shelf.get(node.0)?.map(|entry| entry.record.number);
         if known == Some(nest) {
@@ -232,13 +206,13 @@ impl Mover {
 
     /// Ends what depended on the old nest of a node.
     fn lose(&self, node: Slot) {
-        self.links.forget(node);
+        self.mover.forget_link(node);
         self.peers.forget_connections(node);
-        self.decide(HomeEvent::NodeLost(node));
+        self.mover.decide(HomeEvent::NodeLost(node));
         for (pid, resident) in self.residents.all() {
-            self.end_if_incomplete(pid, &resident, |other| other == node);
+            self.arrivals.end_if_incomplete(pid, &resident, |other| other == node);
         }
-        self.sweep_soon();
+        self.relatives.sweep_soon();
     }
 
     /// The other nodes have called this one dead, and it returns. They have decided without it.
@@ -246,9 +220,9 @@ impl Mover {
         self.home.begin_anew();
         for node in self.peers.others() {
             // They have ignored what came from here.
-            self.lost_touch(node);
+            self.mover.lost_touch(node);
         }
-        self.decide(HomeEvent::Outvoted);
+        self.mover.decide(HomeEvent::Outvoted);
         let shelf = self.nest.shelf::<OwnNest>();
         match shelf.get(KEY)?.map(|entry| entry.record) {
             Some(own) if own.is_complete => {
@@ -267,7 +241,7 @@ impl Mover {
         let mut remembered = Recollection {
             entries: self.home.entries_for(keeper),
             waiting: self.hidden.all(HiddenKind::Blank, Duration::ZERO),
-            committed: self.commits.all(),
+            committed: self.mover.committed(),
         };
         for (pid, arrival) in self.arrivals.all() {
             let entry = self.home.table(|table| {

@@ -1,7 +1,8 @@
 //! Ends processes of which a part of the memory was on a node that is gone.
 
 use crate::events::What;
-use crate::moves::Mover;
+use crate::memory::Arrivals;
+use crate::processes::program;
 use crate::surrogates::registry::Resident;
 use dunlin_process::loss::{Missing, end_by_bus_error};
 use dunlin_proto::ids::{Pid, Slot};
@@ -9,14 +10,15 @@ use dunlin_proto::pages::PAGE_BYTES;
 use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long the pager may search for the address space of a process that was forked while pages were missing.
 const SEARCH_WITHIN: Duration = Duration::from_millis(200);
 
-impl Mover {
+impl Arrivals {
     /// Ends a process by SIGBUS if some of its pages were on a node that is gone. Its core dump names them.
-    pub(super) fn end_if_incomplete(&self, pid: Pid, resident: &Resident, is_gone: impl Fn(Slot) -> bool) {
+    pub(crate) fn end_if_incomplete(self: &Arc<Self>, pid: Pid, resident: &Resident, is_gone: impl Fn(Slot) -> bool) {
         let mut elsewhere = (resident.elsewhere)();
         elsewhere.retain(|node, _| is_gone(*node));
         if elsewhere.is_empty() || !lock(&self.ending).insert(pid) {
@@ -25,13 +27,13 @@ impl Mover {
         let gone: BTreeSet<Slot> = elsewhere.keys().copied().collect();
         let pages: u64 = elsewhere.values().sum();
         let nodes: Vec<String> = gone.iter().map(|node| self.peers.name(*node)).collect();
-        let what = What::Incomplete(self.program(pid), pages, nodes.join(", "));
+        let what = What::Incomplete(program(&self.nest, pid), pages, nodes.join(", "));
         self.events.record(&what);
-        let mover = self.arc();
+        let arrivals = self.clone();
         // Whatever happens to this thread, the processes that it traces do not run on.
         let end = move || {
-            mover.end_incomplete(pid, &gone);
-            lock(&mover.ending).remove(&pid);
+            arrivals.end_incomplete(pid, &gone);
+            lock(&arrivals.ending).remove(&pid);
         };
         if let Err(error) = std::thread::Builder::new().name("end-incomplete".into()).spawn(end) {
             self.kill_incomplete(pid, &error);

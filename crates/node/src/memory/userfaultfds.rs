@@ -52,7 +52,7 @@ impl SecondHand {
     pub fn new(nest: Nest) -> SecondHand {
         SecondHand {
             nest,
-            root: format!("{:016x}", crate::moves::random()),
+            root: format!("{:016x}", dunlin_sys::random()),
             labels: Mutex::default(),
         }
     }
@@ -89,7 +89,7 @@ impl SecondHand {
     }
 
     fn new_label(&self) -> String {
-        format!("{}/{:016x}", self.root, crate::moves::random())
+        format!("{}/{:016x}", self.root, dunlin_sys::random())
     }
 
     fn store(

@@ -4,12 +4,22 @@
 //! the processes whose entries it keeps from now on. Whatever only the dead node knew is found by a second question some time
 //! later: a process that no node has is lost.
 
-use crate::events::What;
-use crate::moves::orphans::not_yet;
+mod rebirth;
+
+use crate::basics::Basics;
+use crate::config::NodeConfig;
+use crate::events::{Events, What};
+use crate::failure::not_yet;
+use crate::home::Home;
+use crate::home::introductions::Introductions;
+use crate::memory::Arrivals;
 use crate::moves::{Mover, TICK};
-use crate::peers::{PeerError, Request, Services};
+use crate::peers::{PeerError, Peers, Request, Services};
+use crate::relatives::Relatives;
+use crate::surrogates::registry::{Hidden, Residents};
 use dunlin_cluster::relocation::home::{AUDIT_AFTER, HomeEvent, Recollection};
 use dunlin_cluster::succession::Succession;
+use dunlin_nest::Nest;
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
@@ -35,14 +45,6 @@ impl Request for ListKept {
     type Reply = Recollection;
 }
 
-/// How far this node has followed the changes of the living nodes.
-#[derive(Debug, Default)]
-pub(super) struct Following {
-    state: Mutex<State>,
-    /// The number of the last table of members that the home follows.
-    number: AtomicU64,
-}
-
 #[derive(Debug, Default)]
 struct State {
     succession: Succession,
@@ -55,35 +57,76 @@ struct State {
     is_audit: bool,
 }
 
-impl Mover {
-    pub(super) fn serve_heirs(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |mover, from, ListKept { number }| {
-            mover.is_up_to_date(number)?;
-            Ok(mover.remembered(from))
+/// Follows the deaths, returns and reboots of nodes, for the home of this one.
+pub struct Heirs {
+    here: Slot,
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    events: Arc<Events>,
+    hidden: Arc<Hidden>,
+    residents: Arc<Residents>,
+    home: Arc<Home>,
+    introductions: Arc<Introductions>,
+    arrivals: Arc<Arrivals>,
+    relatives: Arc<Relatives>,
+    /// Carries the messages of the home, and has the moves that wait for a dead one.
+    mover: Arc<Mover>,
+    /// How far this node has followed the changes of the living nodes.
+    state: Mutex<State>,
+    /// The number of the last table of members that the home follows.
+    number: AtomicU64,
+    /// Locked while an introduction is answered.
+    turn: Mutex<()>,
+}
+
+impl Heirs {
+    /// Starts nothing yet.
+    pub fn new(basics: &Basics, arrivals: Arc<Arrivals>, relatives: Arc<Relatives>, mover: Arc<Mover>) -> Arc<Heirs> {
+        Arc::new(Heirs {
+            here: Slot(basics.config.slot),
+            config: basics.config.clone(),
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            events: basics.events.clone(),
+            hidden: basics.hidden.clone(),
+            residents: basics.residents.clone(),
+            home: basics.home.clone(),
+            introductions: basics.introductions.clone(),
+            arrivals,
+            relatives,
+            mover,
+            state: Mutex::default(),
+            number: AtomicU64::default(),
+            turn: Mutex::default(),
+        })
+    }
+
+    /// Registers the requests of other nodes.
+    pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        self.serve_introductions(services);
+        services.add(self, |heirs, from, ListKept { number }| {
+            heirs.is_up_to_date(number)?;
+            Ok(heirs.remembered(from))
         });
     }
 
     /// Checks that the home here follows at least the table of members with this number.
-    pub(super) fn is_up_to_date(&self, number: u64) -> Result<(), Failure> {
-        match self.following.number.load(Ordering::Relaxed) >= number {
+    fn is_up_to_date(&self, number: u64) -> Result<(), Failure> {
+        match self.number.load(Ordering::Relaxed) >= number {
             true => Ok(()),
             false => Err(not_yet("it does not know the present members yet")),
         }
     }
 
-    /// Whether a node is dead, or has left the cluster.
-    pub(super) fn is_dead(&self, node: Slot) -> bool {
-        node != self.here && !self.peers.members.table().is_living(node)
-    }
-
     /// Starts the thread that does what follows from deaths.
-    pub(super) fn watch_deaths(&self) -> std::io::Result<()> {
-        let weak = self.me.clone();
+    pub fn start(self: &Arc<Self>) -> std::io::Result<()> {
+        let weak = Arc::downgrade(self);
         let watch = move || {
-            while let Some(mover) = weak.upgrade() {
-                mover.follow_deaths();
-                mover.decide_orphans();
-                drop(mover);
+            while let Some(heirs) = weak.upgrade() {
+                heirs.follow_deaths();
+                heirs.mover.decide_orphans();
+                drop(heirs);
                 std::thread::sleep(TICK);
             }
         };
@@ -97,7 +140,7 @@ impl Mover {
             // The others have called this node dead. It keeps nothing until it has returned.
             return;
         }
-        let state = &mut *lock(&self.following.state);
+        let state = &mut *lock(&self.state);
         if living != state.succession {
             let known = std::mem::replace(&mut state.succession, living.clone());
             let all: Vec<Slot> = table.nodes.iter().map(|node| node.slot).collect();
@@ -108,13 +151,13 @@ impl Mover {
             if known != Succession::default() {
                 state.inherits.extend(all.iter().filter(|slot| inherits(slot)));
             }
-            self.decide(HomeEvent::Succeed {
+            self.mover.decide(HomeEvent::Succeed {
                 living: living.clone(),
                 has_died: must_ask,
             });
             // What waits for dead nodes goes to their heirs, too.
             for (to, notice) in self.home.unconfirmed_notices() {
-                self.post(to, notice);
+                self.home.post(to, notice, &*self.mover);
             }
             state.audit_at = None;
             state.to_ask = all
@@ -125,7 +168,7 @@ impl Mover {
                 self.home.inherit();
             }
         }
-        self.following.number.store(table.number, Ordering::Relaxed);
+        self.number.store(table.number, Ordering::Relaxed);
         if state.to_ask.is_empty() {
             if state.audit_at.is_none() && self.home.has_unconfirmed() {
                 state.audit_at = Some(Instant::now() + AUDIT_AFTER);
@@ -142,7 +185,7 @@ impl Mover {
             return;
         }
         let is_audit = std::mem::take(&mut state.is_audit);
-        self.decide(HomeEvent::Asked { is_audit });
+        self.mover.decide(HomeEvent::Asked { is_audit });
         let is_new = !self.home.has_inherited();
         if is_new || is_audit && self.home.has_unconfirmed() {
             self.home.inherit();
@@ -162,7 +205,8 @@ impl Mover {
     /// Asks nodes for the processes whose entries are kept here. Removes those that have answered.
     fn ask_for_kept(&self, to_ask: &mut BTreeSet<Slot>, number: u64) {
         if to_ask.remove(&self.here) {
-            self.decide(HomeEvent::Recalled(self.here, self.remembered(self.here)));
+            self.mover
+                .decide(HomeEvent::Recalled(self.here, self.remembered(self.here)));
         }
         let slots: Vec<Slot> = to_ask.iter().copied().collect();
         for (node, _) in self.collect(&slots, &ListKept { number }) {
@@ -171,7 +215,7 @@ impl Mover {
     }
 
     /// Has the home take what these nodes know. Returns those that have answered, each with the number of its processes.
-    pub(super) fn collect<R>(&self, nodes: &[Slot], request: &R) -> Vec<(Slot, usize)>
+    fn collect<R>(&self, nodes: &[Slot], request: &R) -> Vec<(Slot, usize)>
     where
         R: Request<Reply = Recollection> + Sync,
     {
@@ -180,7 +224,7 @@ impl Mover {
             match answer {
                 Ok(known) => {
                     answered.push((node, known.entries.len()));
-                    self.decide(HomeEvent::Recalled(node, known));
+                    self.mover.decide(HomeEvent::Recalled(node, known));
                 }
                 // The version before notices neither deaths nor reboots.
                 Err(PeerError::NotUnderstood { .. }) => answered.push((node, 0)),

@@ -1,16 +1,17 @@
 //! Address spaces whose missing pages were served here until their process was frozen for its next move.
 //!
-//! If that move is aborted, a space is served again. Otherwise it is [handed over](Mover::hand_over).
+//! If that move is aborted, a space is served again. Otherwise it is [handed over](Arrivals::hand_over).
 
-use crate::moves::{Mover, random};
+use crate::memory::Arrivals;
 use dunlin_pager::journal::Journal;
 use dunlin_pager::spaces::{NewSpace, Withdrawn};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::pages::ClientId;
+use dunlin_sys::random;
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 
-impl Mover {
+impl Arrivals {
     /// Serves address spaces again, because the move was aborted. Those that were served together are served together
     /// again. If that fails, the processes wait for ever at their next missing page.
     pub(crate) fn serve_spaces_again(&self, withdrawn: BTreeMap<Pid, Withdrawn>) {
@@ -25,9 +26,9 @@ impl Mover {
             match self.pager.adopt_all(spaces.collect()) {
                 Ok(handles) => {
                     for (pid, handle) in pids.into_iter().zip(handles) {
-                        if let Some(mut arrival) = self.arrivals.get(pid) {
+                        if let Some(mut arrival) = self.get(pid) {
                             arrival.space = Some(handle);
-                            self.arrivals.insert(pid, arrival);
+                            self.insert(pid, arrival);
                         }
                     }
                 }

@@ -4,22 +4,20 @@
 //! client's may have died before its release, and the holder's has forgotten who had claimed the image. And a node that
 //! a process has left must keep its claims until the process's new node has claimed the same images.
 
-use crate::moves::Mover;
+use crate::memory::Arrivals;
 use crate::peers::{LOOK_WITHIN, PeerError, Request};
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long an image may be without a connection before the other nodes are asked about it.
-const IDLE: Duration = Duration::from_secs(5);
-/// How often to look for such images, and to ask whether others have claimed an image.
+/// How often to ask whether others have claimed an image.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The most images in one request.
-const IMAGES_AT_ONCE: usize = 1000;
+pub(crate) const IMAGES_AT_ONCE: usize = 1000;
 
 /// Asks a node which of these images it needs.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,9 +40,9 @@ impl Request for GetNeeded {
     type Reply = Vec<Needed>;
 }
 
-impl Mover {
+impl Arrivals {
     /// Which of these images this node needs.
-    pub(super) fn needed_here(&self, images: &[ImageId]) -> Vec<Needed> {
+    pub(crate) fn needed_here(&self, images: &[ImageId]) -> Vec<Needed> {
         let needed = |image: &ImageId| {
             // Without its journal, a process cannot be served. A later daemon may be able to read it.
             let needed = self
@@ -59,40 +57,20 @@ impl Mover {
         images.iter().filter_map(needed).collect()
     }
 
-    /// Drops the images here that no node needs, although a claim is left or the claims are not known.
-    pub(super) fn drop_unneeded_images(&self) {
-        let mut doubtful = self.images.doubtful(IDLE);
-        doubtful.truncate(IMAGES_AT_ONCE);
-        if doubtful.is_empty() {
-            return;
-        }
-        let images: Vec<ImageId> = doubtful.iter().map(|image| image.id).collect();
-        let (mut needed, silent) = self.peers.survey(&GetNeeded { images: images.clone() });
-        if !silent.is_empty() {
-            tracing::debug!(
-                ?images,
-                ?silent,
-                "images stay until these nodes say whether they need them"
-            );
-            return;
-        }
-        needed.push(self.needed_here(&images));
-        let is_needed = |id: ImageId| needed.iter().flatten().any(|needed| needed.image == id);
-        doubtful.retain(|image| !is_needed(image.id));
-        doubtful.into_iter().for_each(|image| self.images.drop_unneeded(image));
-    }
-
     /// Keeps the claims of address spaces whose processes have moved on, until the new node has claimed the older images
     /// itself. `to` is that node; if it is not known, all nodes are asked.
-    pub(super) fn hand_over(&self, withdrawn: BTreeMap<Pid, Withdrawn>, to: Option<Slot>) {
+    pub(crate) fn hand_over(self: &Arc<Self>, withdrawn: BTreeMap<Pid, Withdrawn>, to: Option<Slot>) {
         if withdrawn.is_empty() {
             return;
         }
         let images: Vec<ImageId> = withdrawn.values().flat_map(|space| space.claims.images()).collect();
-        let (weak, span) = (self.me.clone(), tracing::Span::current());
+        let (weak, span) = (Arc::downgrade(self), tracing::Span::current());
         let keep = move || {
             let _in_span = span.entered();
-            while weak.upgrade().is_some_and(|mover| !mover.are_claimed(&images, to)) {
+            while weak
+                .upgrade()
+                .is_some_and(|arrivals| !arrivals.are_claimed(&images, to))
+            {
                 std::thread::sleep(LOOK_EVERY);
             }
             // Until now, a later daemon would have done the same.
@@ -123,19 +101,5 @@ impl Mover {
                 Err(_) => false,
             })
         })
-    }
-
-    /// Starts the thread that drops unneeded images.
-    pub(super) fn watch_images(&self) -> io::Result<()> {
-        let weak = self.me.clone();
-        let watch = move || {
-            while let Some(mover) = weak.upgrade() {
-                mover.drop_unneeded_images();
-                mover.drop_proofs();
-                drop(mover);
-                std::thread::sleep(LOOK_EVERY);
-            }
-        };
-        std::thread::Builder::new().name("images".into()).spawn(watch).map(drop)
     }
 }

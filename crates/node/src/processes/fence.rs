@@ -1,0 +1,60 @@
+//! The processes that other nodes know of: behind the fence, so that init can stop them when this node is cut off.
+//!
+//! A process gets there when it arrives by a move, or when a relative of it leaves. Its later children are there, too. Nobody
+//! else can know of the others, so they run on whatever happens.
+
+use crate::events::{Events, What};
+use crate::processes::program;
+use crate::surrogates::registry::Hidden;
+use dunlin_nest::Nest;
+use dunlin_nest::tasks::{children_of, has_ended, task};
+use dunlin_proto::ids::Pid;
+use std::collections::BTreeSet;
+use std::io;
+use std::time::{Duration, Instant};
+
+/// How long killed processes may take to end.
+const END_WITHIN: Duration = Duration::from_secs(5);
+
+/// Puts the relatives of processes that are about to leave behind the fence: the destination will have surrogates of them.
+pub(crate) fn fence_relatives(nest: &Nest, leaving: &[(Pid, i32)]) -> io::Result<()> {
+    let moving: BTreeSet<i32> = leaving.iter().map(|(_, host)| *host).collect();
+    let mut relatives = BTreeSet::new();
+    for host in &moving {
+        let Some(task) = task(*host) else { continue };
+        for pid in [task.parent, task.group, task.session] {
+            // PID 1 is the same on all nodes.
+            if pid.0 > 1 {
+                relatives.extend(nest.host_pid(pid)?);
+            }
+        }
+        relatives.extend(children_of(*host).into_iter().map(|(_, host)| host));
+    }
+    let staying = relatives.difference(&moving);
+    staying.copied().try_for_each(|host| nest.entangle(host))
+}
+
+/// Kills what the other nodes have called dead, and waits until it has ended. What only stands for a process elsewhere
+/// stays.
+pub(crate) fn end_fenced(nest: &Nest, hidden: &Hidden, events: &Events) -> io::Result<()> {
+    let mut programs = nest.fenced()?;
+    programs.retain(|(_, pid)| hidden.kind(*pid).is_none());
+    for (host, pid) in &programs {
+        events.record(&What::Outvoted(program(nest, *pid)));
+        if let Some(host) = rustix::process::Pid::from_raw(*host) {
+            // It fails if the process has ended.
+            let _ = rustix::process::kill_process(host, rustix::process::Signal::KILL);
+        }
+    }
+    let deadline = Instant::now() + END_WITHIN;
+    while !programs.iter().all(|(host, _)| has_ended(*host)) {
+        if Instant::now() > deadline {
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "killed processes have not ended",
+            ));
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(())
+}
