@@ -21,10 +21,11 @@ use crate::config::NodeConfig;
 use crate::directory::Directory;
 use crate::moves::Mover;
 use crate::network::edge::Edge;
-use crate::peers::Services;
+use crate::peers::{Peers, Services};
 use crate::segments::Sharing;
+use crate::surrogates::registry::{Hidden, Residents};
 use dunlin_cluster::balance::Balancer;
-use dunlin_nest::Record;
+use dunlin_nest::{Nest, Record};
 use dunlin_pager::server::ImageStore;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::Balancing;
@@ -63,6 +64,10 @@ fn unix_ms() -> u64 {
 /// The part of a daemon that balances.
 pub struct Balance {
     config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    hidden: Arc<Hidden>,
+    residents: Arc<Residents>,
     directory: Arc<Directory>,
     images: ImageStore,
     segments: Arc<Sharing>,
@@ -90,8 +95,8 @@ impl Balance {
         mover: Arc<Mover>,
     ) -> io::Result<Arc<Balance>> {
         let config = basics.config.clone();
-        let setting = directory.nest.shelf::<Setting>().get(KEY)?;
-        let drained = directory.nest.shelf::<Drained>().get(KEY)?;
+        let setting = basics.nest.shelf::<Setting>().get(KEY)?;
+        let drained = basics.nest.shelf::<Drained>().get(KEY)?;
         mover.close(drained.is_some_and(|entry| entry.record.is_drained));
         let mut seed = [0; 8];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
@@ -105,6 +110,10 @@ impl Balance {
             verdicts: Verdicts::new(config.name.clone()),
             started: Instant::now(),
             config,
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            hidden: basics.hidden.clone(),
+            residents: basics.residents.clone(),
             directory,
             images: basics.images.clone(),
             segments,

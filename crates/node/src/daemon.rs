@@ -36,7 +36,6 @@ use crate::network::names;
 use crate::network::ports::{self, Ports};
 use crate::peers::Peers;
 use crate::processes::exits::Exits;
-use crate::processes::load::Meter;
 use crate::processes::{LostPorts, NestProc, fence};
 use crate::queues::Queues;
 use crate::relatives::Relatives;
@@ -48,7 +47,7 @@ use crate::streams::runs::Runs;
 use crate::streams::terminal;
 use dunlin_nest::{Nest, NestError, NestEvent};
 use dunlin_proto::control::ExitStatus;
-use dunlin_proto::ids::{Modulus, Pid, Slot};
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::Members;
 use dunlin_proto::peer::Purpose;
 use dunlin_sys::{open_files, termination};
@@ -238,7 +237,7 @@ fn assemble(
 ) -> io::Result<Arc<Node>> {
     let boot = random()?;
     let config = Arc::new(config);
-    let (slot, modulus) = (Slot(config.slot), Modulus(config.modulus));
+    let slot = Slot(config.slot);
     let logs = Logs::open(&config.log_dir)?;
     let proc = || NestProc::open(nest.root());
     let events = Events::open(&config, &members);
@@ -305,28 +304,8 @@ fn assemble(
         proc()?,
         lost_ports.clone(),
     )?;
-    let directory = Arc::new(Directory {
-        slot,
-        modulus,
-        proc: proc()?,
-        meter: Meter::default(),
-        nest: nest.clone(),
-        peers: peers.clone(),
-        hidden: basics.hidden.clone(),
-        residents: basics.residents.clone(),
-        lost_ports,
-        segments_of: basics.segments_of.clone(),
-        exits: basics.exits.clone(),
-        runs: runs.clone(),
-        home: basics.home.clone(),
-    });
-    let signals = Arc::new(Signals {
-        directory: directory.clone(),
-        job_control: basics.job_control.clone(),
-        surrogates: basics.surrogates.clone(),
-        senders: Default::default(),
-        boot,
-    });
+    let directory = Directory::new(&basics, runs.clone(), lost_ports)?;
+    let signals = Signals::new(&basics, directory.clone(), runs.clone());
     let handlers = [
         Some(signals::notified::handler(signals.clone())),
         Some(advice::handler(&basics, segments.clone())),

@@ -5,6 +5,7 @@
 
 mod labels;
 
+use crate::basics::Basics;
 use crate::failure::{failure, nest_failure, no_process, unreachable};
 use crate::home::Home;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request, Services};
@@ -84,17 +85,17 @@ pub struct Directory {
     /// The tasks of the nest that are no ordinary programs.
     pub hidden: Arc<Hidden>,
     /// The processes here that came from other nodes.
-    pub residents: Arc<Residents>,
+    residents: Arc<Residents>,
     /// The programs here that have lost ports to other nodes.
-    pub lost_ports: Arc<LostPorts>,
+    lost_ports: Arc<LostPorts>,
     /// The shared memory that programs here have in common with those of other nodes.
-    pub segments_of: Arc<SegmentsOf>,
+    segments_of: Arc<SegmentsOf>,
     /// How processes have ended, and which are watched for their end.
-    pub exits: Arc<Exits>,
+    exits: Arc<Exits>,
     /// The programs that `dunlin run` has started here, and their streams.
-    pub runs: Arc<Runs>,
+    runs: Arc<Runs>,
     /// Where the processes are that were made on this node.
-    pub home: Arc<Home>,
+    home: Arc<Home>,
 }
 
 /// Where a process is.
@@ -116,6 +117,25 @@ pub enum Place {
 }
 
 impl Directory {
+    /// Opens the nest's `/proc`.
+    pub fn new(basics: &Basics, runs: Arc<Runs>, lost_ports: Arc<LostPorts>) -> io::Result<Arc<Directory>> {
+        Ok(Arc::new(Directory {
+            slot: Slot(basics.config.slot),
+            modulus: Modulus(basics.config.modulus),
+            proc: NestProc::open(basics.nest.root())?,
+            meter: Meter::default(),
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            hidden: basics.hidden.clone(),
+            residents: basics.residents.clone(),
+            segments_of: basics.segments_of.clone(),
+            exits: basics.exits.clone(),
+            home: basics.home.clone(),
+            lost_ports,
+            runs,
+        }))
+    }
+
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
         services.add(self, |directory, _, ListProcesses { load }| {

@@ -11,11 +11,15 @@ pub mod notified;
 pub mod reports;
 pub mod senders;
 
+use crate::basics::Basics;
 use crate::directory::{Directory, Place};
 use crate::failure::{failure, nest_failure, no_process, unreachable};
-use crate::peers::{PeerError, Reached, Request, Services};
+use crate::peers::{PeerError, Peers, Reached, Request, Services};
+use crate::streams::runs::Runs;
 use crate::surrogates::job_control::{self, JobControl};
+use crate::surrogates::registry::Hidden;
 use crate::surrogates::tasks::Surrogates;
+use dunlin_nest::Nest;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
@@ -41,16 +45,17 @@ const CAPTURED_AT_MOST: Duration = Duration::from_secs(300);
 
 /// What is needed to send a signal to any process of the cluster.
 pub struct Signals {
-    /// Finds the node on which a process runs.
-    pub directory: Arc<Directory>,
-    /// The job signals that the processes on this node have applied.
-    pub job_control: Arc<JobControl>,
-    /// The surrogates on this node.
-    pub surrogates: Arc<Surrogates>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    hidden: Arc<Hidden>,
+    job_control: Arc<JobControl>,
+    surrogates: Arc<Surrogates>,
+    directory: Arc<Directory>,
+    runs: Arc<Runs>,
     /// The processes here that have signalled surrogates.
     pub senders: senders::Senders,
     /// A random number that identifies this run of the daemon.
-    pub boot: u64,
+    boot: u64,
 }
 
 /// Asks the node of a process to send it a signal.
@@ -113,6 +118,21 @@ impl Sent<'_> {
 }
 
 impl Signals {
+    /// Knows no sender yet.
+    pub fn new(basics: &Basics, directory: Arc<Directory>, runs: Arc<Runs>) -> Arc<Signals> {
+        Arc::new(Signals {
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            hidden: basics.hidden.clone(),
+            job_control: basics.job_control.clone(),
+            surrogates: basics.surrogates.clone(),
+            directory,
+            runs,
+            senders: Default::default(),
+            boot: basics.peers.boot(),
+        })
+    }
+
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
         services.add(self, |signals, from, request: SendSignal| {
@@ -171,7 +191,7 @@ fn ask(signals: &Signals, slot: Slot, pid: Pid, sent: Sent<'_>) -> Result<Option
         by: sent.by,
         sequence: sent.sequence,
     };
-    match signals.directory.peers.ask(slot, &request) {
+    match signals.peers.ask(slot, &request) {
         Ok(reply) => Ok(Some(reply)),
         Err(PeerError::Lost { .. }) if sent.sequence.is_some() => Ok(None),
         Err(e) => Err(unreachable(&e)),
@@ -223,7 +243,7 @@ fn deliver_to(signals: &Signals, from: Slot, pid: Pid, process: OwnedFd, sent: S
             }
             let done = put(signals, pid, &process, sent)?;
             if signal == number::STOP
-                && let Some(host) = signals.directory.nest.host_pid(pid)?
+                && let Some(host) = signals.nest.host_pid(pid)?
             {
                 job_control::wait_until_stopped(host);
             }
@@ -247,7 +267,7 @@ fn put(signals: &Signals, pid: Pid, process: &OwnedFd, sent: Sent<'_>) -> io::Re
     match sent.info {
         // PID 1 of the nest sends it, because the kernel sets the sender of a signal from outside the PID namespace to
         // 0. PID 1 uses the number of the process, as kill(2) does, and no pidfd.
-        Some(info) if sent.signal != 0 => signals.directory.nest.signal(pid, sent.signal, info),
+        Some(info) if sent.signal != 0 => signals.nest.signal(pid, sent.signal, info),
         Some(_) | None => match pidfd::send(process, sent.signal, None) {
             Err(e) if e.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => Ok(false),
             sent => sent.map(|()| true),
@@ -278,7 +298,7 @@ pub fn child_changed(
         Change::Ended(_) if signals.job_control.is_held(parent) => return Ok(Reached::NotYet),
         Change::Ended(status) => {
             let is_here = is_here()?;
-            if signals.directory.nest.host_pid(child)?.is_some() {
+            if signals.nest.host_pid(child)?.is_some() {
                 end(signals, child, status)?;
             }
             return Ok(if is_here { Reached::Done } else { Reached::NotHere });
@@ -298,9 +318,9 @@ pub fn child_changed(
 
 fn show_stop(signals: &Signals, child: Pid, stops: bool, last_applied: u64) -> io::Result<Reached> {
     let (Some(job), Some(surrogate), Some(host)) = (
-        signals.directory.hidden.job(child),
-        signals.directory.nest.pidfd(child)?,
-        signals.directory.nest.host_pid(child)?,
+        signals.hidden.job(child),
+        signals.nest.pidfd(child)?,
+        signals.nest.host_pid(child)?,
     ) else {
         return Ok(Reached::Done);
     };

@@ -32,7 +32,7 @@ impl Balance {
     /// Takes nobody in from now on, or takes programs in again. Holds for later daemons, too.
     pub fn close(&self, is_closed: bool) -> Result<(), Failure> {
         let record = Drained { is_drained: is_closed };
-        let shelf = self.directory.nest.shelf::<Drained>();
+        let shelf = self.nest.shelf::<Drained>();
         shelf.keep(KEY, &record, &[]).map_err(nest_failure)?;
         self.mover.close(is_closed);
         Ok(())
@@ -43,7 +43,7 @@ impl Balance {
     /// of all programs has left, too.
     pub fn empty(&self, mode: Option<MoveMode>, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
         self.close(true)?;
-        let here = || programs(&self.directory.proc, &self.directory.hidden).map_err(nest_failure);
+        let here = || programs(&self.directory.proc, &self.hidden).map_err(nest_failure);
         let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
         let mut left = Vec::new();
         for _ in 0..ROUNDS {

@@ -42,7 +42,7 @@ impl Balance {
     /// The load of the CPUs for the programs of this node, and the number of these programs.
     pub(super) fn cpu(&self) -> io::Result<(CpuLoad, u32)> {
         let directory = &self.directory;
-        let programs = programs(&directory.proc, &directory.hidden)?;
+        let programs = programs(&directory.proc, &self.hidden)?;
         let loads = directory.meter.measure(&directory.proc, &programs)?;
         let load = match self.config.limits.cpu_percent {
             Some(_) => loads.nest(),
@@ -53,8 +53,8 @@ impl Balance {
 
     /// The loads of all nodes, ordered by name, and the names of the nodes that did not answer.
     pub fn rows(&self) -> io::Result<(Vec<NodeRow>, Vec<String>)> {
-        let (mut rows, mut silent) = self.directory.peers.survey(&GetLoad);
-        silent.extend(self.directory.peers.away());
+        let (mut rows, mut silent) = self.peers.survey(&GetLoad);
+        silent.extend(self.peers.away());
         rows.push(self.row()?);
         rows.sort_by(|a, b| a.name.cmp(&b.name));
         Ok((rows, silent))

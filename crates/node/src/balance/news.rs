@@ -69,7 +69,7 @@ impl Balance {
 
     /// Tells one other node what this one knows.
     pub(super) fn spread_news(&self, own: NodeLoad) {
-        let others = self.directory.peers.others();
+        let others = self.peers.others();
         let now = self.now();
         let Some(to) = others.get(now.as_nanos() as usize % others.len().max(1)) else {
             return;
@@ -85,7 +85,7 @@ impl Balance {
             setting: *lock(&self.setting),
         };
         // A node that does not answer hears of it from another one.
-        if let Ok(setting) = self.directory.peers.ask_within(*to, &told, TELL_WITHIN)
+        if let Ok(setting) = self.peers.ask_within(*to, &told, TELL_WITHIN)
             && let Err(failure) = self.adopt(setting)
         {
             tracing::warn!("the setting for balancing is not kept: {}", failure.message);
@@ -102,12 +102,12 @@ impl Balance {
         };
         self.adopt(setting)?;
         let told = TellNews { news: vec![], setting };
-        let answers = self.directory.peers.ask_others(&told, TELL_WITHIN);
+        let answers = self.peers.ask_others(&told, TELL_WITHIN);
         let silent = answers.into_iter().filter(|(_, answer)| {
             let is_old = matches!(answer, Err(PeerError::NotUnderstood { .. }));
             answer.is_err() && !is_old
         });
-        Ok(silent.map(|(slot, _)| self.directory.peers.name(slot)).collect())
+        Ok(silent.map(|(slot, _)| self.peers.name(slot)).collect())
     }
 
     /// Takes a setting if it is later than that of this node. Returns the one that counts. A setting of the future is not
@@ -115,7 +115,7 @@ impl Balance {
     fn adopt(&self, setting: Setting) -> Result<Setting, Failure> {
         let mut own = lock(&self.setting);
         if setting.at_ms > own.at_ms && setting.at_ms <= unix_ms() + CLOCKS_DIFFER_MS {
-            let shelf = self.directory.nest.shelf::<Setting>();
+            let shelf = self.nest.shelf::<Setting>();
             shelf.keep(KEY, &setting, &[]).map_err(nest_failure)?;
             *own = setting;
             tracing::info!(mode = ?setting.mode, "balancing is set");

@@ -31,7 +31,7 @@ impl Balance {
             Placement::Best(nodes) => nodes,
         };
         for name in named {
-            named_node(&self.directory.peers, name)?;
+            named_node(&self.peers, name)?;
         }
         let (mut rows, silent) = self.rows().map_err(nest_failure)?;
         rows.retain(|row| !row.is_drained && (named.is_empty() || named.contains(&row.name)));
@@ -45,17 +45,16 @@ impl Balance {
             let after = load.with(1000, 0);
             (after.pressure().max(load.fullness()), row.name != self.config.name)
         });
-        best.and_then(|row| self.directory.peers.slot_of(&row.name))
-            .ok_or_else(|| {
-                let silent = match &silent[..] {
-                    [] => String::new(),
-                    silent => format!("; no answer from {}", silent.join(", ")),
-                };
-                failure(
-                    FailureKind::Unreachable,
-                    format!("no node can take the program{silent}"),
-                    Some("`dunlin nodes` shows which are drained; --apart excludes those that have one of the group"),
-                )
-            })
+        best.and_then(|row| self.peers.slot_of(&row.name)).ok_or_else(|| {
+            let silent = match &silent[..] {
+                [] => String::new(),
+                silent => format!("; no answer from {}", silent.join(", ")),
+            };
+            failure(
+                FailureKind::Unreachable,
+                format!("no node can take the program{silent}"),
+                Some("`dunlin nodes` shows which are drained; --apart excludes those that have one of the group"),
+            )
+        })
     }
 }

@@ -149,7 +149,7 @@ impl Balance {
             .refused
             .retain(|_, (since, _)| since.elapsed() < KNOWN_FOR);
         let directory = &self.directory;
-        let pids = programs(&directory.proc, &directory.hidden)?;
+        let pids = programs(&directory.proc, &self.hidden)?;
         self.note_wishes(&pids)?;
         let loads = directory.meter.measure(&directory.proc, &pids)?;
         let mut lives = BTreeMap::new();

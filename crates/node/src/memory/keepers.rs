@@ -188,8 +188,8 @@ impl Keepers {
         lock(&self.spent).extend(images.into_iter().map(spent));
     }
 
-    /// Ends a keeper. If that is not possible now, [`Keepers::end_spent_keepers`] tries again. The calling
-    /// thread must not trace any process.
+    /// Ends a keeper. If that is not possible now, [`Keepers::end_spent_keepers`] tries again. The calling thread
+    /// must not trace any process.
     pub(crate) fn end_keeper(&self, spent: Spent) {
         tracing::debug!(?spent, "a keeper is ended");
         match self.end(spent.host) {

@@ -16,8 +16,7 @@ const SWEEP_SHARE: u32 = 50;
 const DROP_EVERY: Duration = Duration::from_secs(1);
 
 impl Mover {
-    /// Starts the threads. All records of the last daemon must have been restored, so that
-    /// answers find their moves.
+    /// Starts the threads. All records of the last daemon must have been restored, so that answers find their moves.
     pub(crate) fn begin(&self) -> io::Result<()> {
         let weak = self.me.clone();
         std::thread::Builder::new().name("mover-tick".into()).spawn(move || {

@@ -67,14 +67,9 @@ fn take(signals: &Arc<Signals>, call: Call) {
     let Ok(Some(target)) = call.process(0) else {
         return call.answer(Response::Continue);
     };
-    if signals
-        .directory
-        .nest
-        .host_pid(target)
-        .is_ok_and(|found| found.is_some())
-    {
+    if signals.nest.host_pid(target).is_ok_and(|found| found.is_some()) {
         let wanted = wanted(call.nr, target, |index| call.number(index));
-        let is_program = signals.directory.hidden.kind(call.tid()).is_none();
+        let is_program = signals.hidden.kind(call.tid()).is_none();
         if is_program && matches!(wanted, Wanted::Signal { signal: SIGKILL, .. }) && has_surrogate(signals, target) {
             let signals = signals.clone();
             let kill = move |call: &Call| {
@@ -105,7 +100,7 @@ fn take(signals: &Arc<Signals>, call: Call) {
 
 fn has_surrogate(signals: &Signals, pid: Pid) -> bool {
     matches!(
-        signals.directory.hidden.kind(pid),
+        signals.hidden.kind(pid),
         Some(HiddenKind::Departed | HiddenKind::Relative)
     )
 }
@@ -117,11 +112,11 @@ fn was_killed_here(signals: &Signals, pid: Pid) -> bool {
     let deadline = Instant::now() + LOOKED_AT_WITHIN;
     while has_surrogate(signals, pid)
         && Instant::now() < deadline
-        && signals.directory.nest.host_pid(pid).is_ok_and(|host| host.is_none())
+        && signals.nest.host_pid(pid).is_ok_and(|host| host.is_none())
     {
         thread::sleep(Duration::from_millis(1));
     }
-    signals.directory.hidden.was_killed(pid)
+    signals.hidden.was_killed(pid)
 }
 
 fn wanted(nr: i64, pid: Pid, number: impl Fn(usize) -> u64) -> Wanted {

@@ -85,7 +85,7 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &[u8; 128]) {
     if info[..32] == job_control::own_sigcont(signals.boot)[..32] {
         return;
     }
-    let sequence = match signals.directory.hidden.job(pid) {
+    let sequence = match signals.hidden.job(pid) {
         Some(job) => {
             let mut job = job.lock().unwrap_or_else(PoisonError::into_inner);
             job.stopped = false;
@@ -101,15 +101,15 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &[u8; 128]) {
 /// Whether the terminal of its session is not the one that it has here: the leader is on another node, or the process
 /// is the first one of a run with a terminal.
 fn is_led_elsewhere(signals: &Signals, pid: Pid) -> bool {
-    let host = signals.directory.nest.host_pid(pid).ok().flatten();
+    let host = signals.nest.host_pid(pid).ok().flatten();
     let session = host.and_then(task).map(|task| task.session);
-    let is_run = || signals.directory.runs.of(pid).is_some_and(|run| run.has_terminal());
-    session.is_some_and(|leader| signals.directory.hidden.kind(leader).is_some()) || is_run()
+    let is_run = || signals.runs.of(pid).is_some_and(|run| run.has_terminal());
+    session.is_some_and(|leader| signals.hidden.kind(leader).is_some()) || is_run()
 }
 
 /// Passes on that a surrogate was seen stopped. If it was continued since, there will be a report of that.
 fn stopped(signals: &Arc<Signals>, pid: Pid) {
-    let (Some(job), Ok(Some(host))) = (signals.directory.hidden.job(pid), signals.directory.nest.host_pid(pid)) else {
+    let (Some(job), Ok(Some(host))) = (signals.hidden.job(pid), signals.nest.host_pid(pid)) else {
         return;
     };
     let sequence = {
@@ -141,13 +141,13 @@ fn pass_on(signals: &Arc<Signals>, pid: Pid, signal: i32, info: Option<&[u8; 128
 
 /// Kills the process of a surrogate that was killed by SIGKILL. A surrogate cannot catch that signal and report it.
 fn gone(signals: &Arc<Signals>, pid: Pid) {
-    match signals.directory.hidden.kind(pid) {
+    match signals.hidden.kind(pid) {
         // A later task has this PID by now and lives, so the entry describes that one.
         Some(HiddenKind::Departed | HiddenKind::Relative) if lives(signals, pid) => {}
         Some(HiddenKind::Departed | HiddenKind::Relative) => {
             // Programs here must find it dead from now on, although its process is still dying elsewhere (see
             // `notified`).
-            signals.directory.hidden.set_killed(pid);
+            signals.hidden.set_killed(pid);
             pass_on(signals, pid, number::KILL, None, None);
         }
         Some(HiddenKind::Keeper | HiddenKind::Blank | HiddenKind::Leaving) | None => {}
@@ -160,12 +160,12 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &[u8; 128]) -> Acted {
         tracing::warn!("process {child}: its parent is told {code}, which is not known here");
         return Acted::Done;
     };
-    if let Some(kind) = signals.directory.hidden.kind(child) {
+    if let Some(kind) = signals.hidden.kind(child) {
         // The child is a surrogate that follows its process: the process's node tells the parent. Or the task is left
         // over from a move, or prepared for one. If a task with this PID lives, the entry may describe that later task.
         match (change, kind) {
             (Change::Ended(_), HiddenKind::Leaving | HiddenKind::Keeper) => {
-                signals.directory.hidden.remove(child);
+                signals.hidden.remove(child);
                 return Acted::Done;
             }
             // The child itself has ended here. Its parent arrived before this report, so it got a surrogate of a child
@@ -206,7 +206,7 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &[u8; 128]) -> Acted {
 
 /// Whether a task with this PID exists and has not ended.
 fn lives(signals: &Signals, pid: Pid) -> bool {
-    let host = signals.directory.nest.host_pid(pid).ok().flatten();
+    let host = signals.nest.host_pid(pid).ok().flatten();
     host.and_then(|host| ProcDir::process(host).stat().ok())
         .is_some_and(|stat| !matches!(stat.state, 'Z' | 'X'))
 }
@@ -214,9 +214,9 @@ fn lives(signals: &Signals, pid: Pid) -> bool {
 /// Ends the surrogate of a child that had already ended here when the surrogate was made. The kernel then tells the
 /// parent.
 fn end_late(signals: &Arc<Signals>, child: Pid, status: ExitStatus) {
-    let is_surrogate = matches!(signals.directory.hidden.kind(child), Some(HiddenKind::Relative));
+    let is_surrogate = matches!(signals.hidden.kind(child), Some(HiddenKind::Relative));
     if is_surrogate
-        && signals.directory.nest.host_pid(child).is_ok_and(|host| host.is_some())
+        && signals.nest.host_pid(child).is_ok_and(|host| host.is_some())
         && let Err(e) = crate::signals::end(signals, child, status)
     {
         tracing::warn!("what stands for process {child} does not end: {e}");
@@ -237,7 +237,7 @@ enum State {
 
 /// Reads the state of a child while nobody can signal it.
 fn current_state(signals: &Arc<Signals>, child: Pid, change: Change, slot: Slot) -> State {
-    let host = signals.directory.nest.host_pid(child).ok().flatten();
+    let host = signals.nest.host_pid(child).ok().flatten();
     signals.job_control.inspect(child, |last_applied| {
         let last_applied = last_applied.get(&slot).copied().unwrap_or(0);
         let stops = match change {
@@ -270,7 +270,7 @@ fn tell(
         change,
         last_applied,
     };
-    match signals.directory.peers.ask(slot, &request) {
+    match signals.peers.ask(slot, &request) {
         Ok(reply) => Some(reply),
         Err(e) => {
             tracing::warn!("process {parent} may not hear of its child {child}: {e}");

@@ -62,7 +62,7 @@ impl Incoming {
     }
 
     /// Joins the families of these processes, which have shared memory in the freeze. One may have mapped it since the plan.
-    /// The source later drops the claims of the former families, see [`Keepers::drop_unneeded_images`](crate::memory::Keepers::drop_unneeded_images).
+    /// The source later drops the claims of the former families, see [`Keepers`](crate::memory::Keepers).
     pub(super) fn join_families(&mut self, sharing: &[usize]) -> io::Result<()> {
         let shares = |family: &Family| family.members.iter().any(|index| sharing.contains(index));
         if self.families.iter().filter(|family| shares(family)).count() > 1 {

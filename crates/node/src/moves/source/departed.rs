@@ -149,7 +149,7 @@ impl Mover {
     /// Clears away a process that runs on another node now. Its memory stays with a keeper, whose PID in the nest and
     /// on the machine is returned.
     ///
-    /// The process becomes a surrogate if this is its home, if its PID is among those that are [needed](crate::relatives::Relatives::needed)
+    /// The process becomes a surrogate if this is its home, if its PID is among those that are `needed`
     /// here, or if signals for it still have to be passed on. Otherwise it ends.
     pub(super) fn leave_behind(
         &self,
