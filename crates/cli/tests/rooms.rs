@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use syn::visit::{self, Visit};
-use syn::{Attribute, ItemMod, ItemUse, UseTree};
+use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 24] = [
+const ROOMS: [&str; 29] = [
     "config",
     "untrusted",
     "members",
@@ -21,6 +21,7 @@ const ROOMS: [&str; 24] = [
     "surrogates",
     "home",
     "processes",
+    "basics",
     "streams",
     "admission",
     "directory",
@@ -31,7 +32,11 @@ const ROOMS: [&str; 24] = [
     "network",
     "relays",
     "segments",
+    "memory",
+    "relatives",
+    "ends",
     "moves",
+    "heirs",
     "balance",
     "node",
     "control",
@@ -39,6 +44,19 @@ const ROOMS: [&str; 24] = [
 ];
 /// A module outside this order, which removes what a node has left on its machine.
 const APART: &str = "removal";
+
+/// The parts of the daemon whose `impl` blocks are in at most [`MAX_FILES`] files.
+const PARTS: [&str; 8] = [
+    "Home",
+    "Basics",
+    "Directory",
+    "Arrivals",
+    "Keepers",
+    "Relatives",
+    "Ends",
+    "Heirs",
+];
+const MAX_FILES: usize = 5;
 
 /// The path of a module in its crate, without `crate`. The path of the crate's root is empty.
 type Module = Vec<String>;
@@ -87,6 +105,27 @@ fn rooms_use_only_rooms_below_them() {
     assert!(upwards.is_empty(), "{}", upwards.join("\n"));
 }
 
+#[test]
+fn a_part_is_implemented_in_few_files() {
+    let mut files = BTreeMap::new();
+    collect(&crates().join("node/src"), &mut Vec::new(), &mut files);
+    let mut places: BTreeMap<String, BTreeSet<&PathBuf>> = BTreeMap::new();
+    for file in files.values() {
+        for item in parse(file).items {
+            if let Item::Impl(block) = item
+                && let Type::Path(of) = *block.self_ty
+                && let Some(name) = of.path.segments.last()
+            {
+                places.entry(name.ident.to_string()).or_default().insert(file);
+            }
+        }
+    }
+    for part in PARTS {
+        let files = places.get(part).unwrap_or_else(|| panic!("there is no part {part}"));
+        assert!(files.len() <= MAX_FILES, "split {part}, which is in {files:#?}");
+    }
+}
+
 /// A cycle is found. A module and its own children do not count as one.
 #[test]
 fn circles_are_seen() {
@@ -124,14 +163,17 @@ fn graph_of(source: &Path) -> Graph {
     let modules: BTreeSet<Module> = files.keys().cloned().collect();
     let mut graph = Graph::new();
     for (module, file) in &files {
-        let text = fs::read_to_string(file).expect("a source file");
-        let parsed = syn::parse_file(&text).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
         let mut reader = Reader::default();
-        reader.visit_file(&parsed);
+        reader.visit_file(&parse(file));
         let named = reader.resolve(module, &modules);
         graph.insert(module.clone(), named);
     }
     graph
+}
+
+fn parse(file: &Path) -> syn::File {
+    let text = fs::read_to_string(file).expect("a source file");
+    syn::parse_file(&text).unwrap_or_else(|e| panic!("{}: {e}", file.display()))
 }
 
 fn collect(directory: &Path, path: &mut Module, files: &mut BTreeMap<Module, PathBuf>) {
