@@ -95,7 +95,7 @@ impl Refuge {
                 if memory.read_exact_at(&mut chunk[..length], at).is_err() {
                     break;
                 }
-                if let Some(found) = chunk[..length].windows(2).position(|w| w == JUMP_TO_ITSELF) {
+                if let Some(found) = memchr::memmem::find(&chunk[..length], &JUMP_TO_ITSELF) {
                     return Ok(Some(Refuge {
                         jump_at: at + found as u64,
                         syscall_at,

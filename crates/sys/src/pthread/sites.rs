@@ -7,6 +7,7 @@
 //! its address. So a thread may be anywhere in the site, also below a signal handler.
 
 use crate::segment::PAGE;
+use memchr::memchr_iter;
 
 /// `mov eax, 202`.
 pub(super) const LOAD_NUMBER: [u8; 5] = [0xb8, 0xca, 0, 0, 0];
@@ -39,7 +40,7 @@ impl Site {
 /// or if a site has an unknown form.
 pub fn find(code: &[u8], start: u64) -> Option<Vec<Site>> {
     let (mut sites, mut seen) = (Vec::new(), Vec::new());
-    for at in positions(code, LOAD_NUMBER[1]).filter_map(|at| at.checked_sub(1)) {
+    for at in memchr_iter(LOAD_NUMBER[1], code).filter_map(|at| at.checked_sub(1)) {
         let Some(rest) = code[at..].strip_prefix(&LOAD_NUMBER) else {
             continue;
         };
@@ -58,7 +59,7 @@ pub fn find(code: &[u8], start: u64) -> Option<Vec<Site>> {
     }
     for between in BETWEEN {
         let back = jump_back(between);
-        for at in positions(code, back[1]).filter_map(|last| (last + 1).checked_sub(length(between))) {
+        for at in memchr_iter(back[1], code).filter_map(|last| (last + 1).checked_sub(length(between))) {
             if let [JUMP, a, b, c, d, ref rest @ ..] = code[at..at + length(between)]
                 && rest.strip_prefix(between) == Some(&back)
             {
@@ -114,15 +115,4 @@ fn operations(code: &[u8]) -> Vec<i32> {
     };
     let all = (0..code.len()).filter_map(loaded);
     all.filter(|operation| is_pi_operation(*operation)).collect()
-}
-
-/// The offsets of a byte. A program is stopped during the search, so this uses memchr(3).
-fn positions(code: &[u8], byte: u8) -> impl Iterator<Item = usize> {
-    let next = move |from: usize| {
-        let rest = &code[from..];
-        // SAFETY: memchr reads only the bytes of `rest`.
-        let found = unsafe { libc::memchr(rest.as_ptr().cast(), byte.into(), rest.len()) };
-        (!found.is_null()).then(|| found as usize - code.as_ptr() as usize)
-    };
-    std::iter::successors(next(0), move |at| next(at + 1))
 }
