@@ -2,7 +2,8 @@
 //!
 //! Everything is one test, because the machines take most of its time.
 
-use crate::site::{Hardware, Kernel, Machine, Site, UNLIKE};
+use crate::site::{Hardware, Kernel, Machine, Site, UNLIKE, repository};
+use std::process::Command;
 
 /// MPX and protection keys lengthen the XSAVE area. glibc saves the registers of MPX when it binds a function.
 const NEWER: Hardware = Hardware {
@@ -72,6 +73,7 @@ fn programs_move_between_unlike_kernels_and_cpus() {
     site.install_program("unlike.c");
     site.form_cluster("");
     to_the_newer_machine_and_back(&site);
+    the_timers_of_valkey_go_on(&site);
     a_handler_keeps_its_vector_registers(&site);
     to_the_older_machine_only_with_hidden_features(&site);
     no_move_changes_a_profile(&site);
@@ -92,6 +94,39 @@ fn to_the_newer_machine_and_back(site: &Site) {
     program.says("loaded");
     is_refused(&site.n1, &program.pid, "n1", "libresolv");
     program.signal("KILL");
+}
+
+/// Valkey takes its time from the time stamp counter since 9.1. Debian 13 has an older one, so it comes from conda-forge.
+fn the_timers_of_valkey_go_on(site: &Site) {
+    let prefix = repository().join("target/tools/valkey-9.1");
+    let server = prefix.join("bin/valkey-server");
+    if !server.exists() {
+        let mut install = Command::new("micromamba");
+        install.args("create --quiet --yes --channel conda-forge valkey-server=9.1 --prefix".split(' '));
+        let Ok(status) = install.arg(&prefix).status() else {
+            return println!("NOT RUN, Valkey: micromamba is not installed");
+        };
+        assert!(status.success(), "installing Valkey: {status}");
+    }
+    site.both(|machine| machine.put(&server, "/usr/local/bin/valkey-server"));
+    let start = "valkey-server --save '' --protected-mode no --port";
+    let clock = |port: u16| {
+        site.n1
+            .until(&format!("redis-cli -p {port} info server | grep monotonic_clock"))
+    };
+    site.n1.must(&format!("{start} 7001 --daemonize yes"));
+    assert!(clock(7001).contains("TSC"), "outside a nest");
+    site.n1.must("redis-cli -p 7001 shutdown");
+
+    site.n1
+        .must(&format!("dunlin run -d --name valkey --cwd / -- {start} 7000"));
+    assert!(clock(7000).contains("clock_gettime"), "in a nest");
+    for node in ["n2", "n1"] {
+        site.n1.must(&format!("dunlin move valkey {node}"));
+        // Only the server's timer ends this command.
+        site.n1.must("redis-cli -p 7000 blpop nothing 0.1");
+    }
+    site.n1.must("dunlin kill -KILL valkey");
 }
 
 fn a_handler_keeps_its_vector_registers(site: &Site) {
