@@ -1,18 +1,5 @@
 //! What init and the daemon agree on about the calls that open or map shared memory.
 
-/// The x86-64 number of mmap(2).
-pub const SYS_MMAP: i64 = 9;
-/// That of shmat(2).
-pub const SYS_SHMAT: i64 = 30;
-/// That of shmctl(2).
-pub const SYS_SHMCTL: i64 = 31;
-/// That of shmdt(2).
-pub const SYS_SHMDT: i64 = 67;
-/// That of link(2). The new path is its second argument, like the path of openat(2).
-pub const SYS_LINK: i64 = 86;
-/// That of openat(2).
-pub const SYS_OPENAT: i64 = 257;
-
 /// The directory of shm_open(3) and sem_open(3).
 pub const DIRECTORY: &str = "/dev/shm/";
 /// The longest path of a file there, with its NUL.

@@ -3,8 +3,9 @@
 use dunlin_pager::segments::{Faults, Journal, Outside, Segments, Window};
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::puppet::{Hand, Puppet};
-use dunlin_sys::segment::{PAGE, SegmentMemory};
+use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::uffd::Uffd;
+use dunlin_sys::{PAGE, PAGE_BYTES};
 use dunlin_transport::Channel;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant};
 
 const BASE: u64 = 0x1000_0000_0000;
 const PAGES: u64 = 64;
-const BYTES: u64 = PAGES * PAGE as u64;
+const BYTES: u64 = PAGES * PAGE;
 const SEGMENT: SegmentId = SegmentId {
     manager: Slot(1),
     nonce: 7,
@@ -39,7 +40,7 @@ impl Outside for Network {
         for end in [&caller, &served] {
             end.set_nodelay(true)?;
             // A few pages fill the socket.
-            rustix::net::sockopt::set_socket_send_buffer_size(end, 4 * PAGE)?;
+            rustix::net::sockopt::set_socket_send_buffer_size(end, 4 * PAGE_BYTES)?;
         }
         self.1.connections.lock().unwrap().push(caller.try_clone()?);
         let other = self.1.engines.lock().unwrap()[&to]
@@ -178,7 +179,7 @@ fn atomic_counters_are_exact_with_forked_processes_on_three_nodes() {
 fn atomics_across_the_border_of_two_pages_are_exact() {
     const TIMES: u64 = 2000;
     let nodes = nodes(2);
-    let at = BASE + PAGE as u64 - 4;
+    let at = BASE + PAGE - 4;
     nodes
         .iter()
         .for_each(|node| node.hand().start_count(at, TIMES).unwrap());

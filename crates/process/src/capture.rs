@@ -44,6 +44,7 @@ use crate::tracee::pause::Pause;
 use crate::tracee::sleep::Sleeps;
 use crate::tracee::trap::Trap;
 use dunlin_proto::ids::{Pid, RunId};
+use dunlin_sys::PAGE;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::parse_timers;
@@ -57,7 +58,6 @@ use std::path::PathBuf;
 use stop::refuse_at_once;
 use traits::{placeholder, read_tids, read_traits};
 
-const PAGE: u64 = 4096;
 /// Up to this size of resident memory, changed mappings are listed again with their flags during the freeze. That takes
 /// a few milliseconds at most.
 const MAX_LISTED_BYTES: u64 = 256 << 20;

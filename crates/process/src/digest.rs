@@ -4,11 +4,10 @@ use crate::image::ThreadImage;
 use crate::image::space::{Mapping, MappingKind};
 use crate::tracee::sleep;
 use dunlin_sys::pagemap::{self, Query};
+use dunlin_sys::{PAGE, PAGE_BYTES};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-
-const PAGE: usize = 4096;
 
 /// The address and hash of each private page that is not zero. A hash is the first eight bytes of BLAKE3.
 pub type Digest = Vec<(u64, u64)>;
@@ -26,18 +25,18 @@ pub fn kernel_areas(threads: &[ThreadImage]) -> Vec<(u64, u64)> {
 /// Hashes all private pages of a process that does not run. The areas in `without` (address, length) count as zeros.
 pub fn digest(memory: &File, pagemap: &File, mappings: &[Mapping], without: &[(u64, u64)]) -> io::Result<Digest> {
     let mut digest = Digest::new();
-    let mut page = [0u8; PAGE];
+    let mut page = [0u8; PAGE_BYTES];
     for mapping in mappings {
         if mapping.kind != MappingKind::Anonymous && !mapping.kind.is_copied() {
             continue;
         }
         for range in pagemap::scan(pagemap, mapping.start, mapping.end, Query::CONTENT) {
             let range = range.map_err(io::Error::from)?;
-            for address in (range.start..range.end).step_by(PAGE) {
+            for address in (range.start..range.end).step_by(PAGE_BYTES) {
                 memory.read_exact_at(&mut page, address)?;
                 for (area, length) in without {
-                    let from = area.clamp(&address, &(address + PAGE as u64)) - address;
-                    let to = area.saturating_add(*length).clamp(address, address + PAGE as u64) - address;
+                    let from = area.clamp(&address, &(address + PAGE)) - address;
+                    let to = area.saturating_add(*length).clamp(address, address + PAGE) - address;
                     page[from as usize..to as usize].fill(0);
                 }
                 // In anonymous memory, a page of zeros equals a missing page. In a mapping of a file it does not,

@@ -21,11 +21,10 @@ use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::Errno;
 use dunlin_sys::foothold::Foothold;
+use dunlin_sys::nr;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::{Script, ScriptError};
 
-const SYS_FCNTL: i64 = 72;
-const SYS_FLOCK: i64 = 73;
 const F_SETLK: u64 = 6;
 const F_OFD_SETLK: u64 = 37;
 const LOCK_NB: u64 = 4;
@@ -173,12 +172,12 @@ impl<'a> Holder<'a> {
                 let mut fcntl = |command| {
                     // A `struct flock` of x86-64.
                     let words = script.bytes(&[kind, lock.start, lock.length, 0].map(u64::to_le_bytes).concat());
-                    script.attempt("fcntl", SYS_FCNTL, &[fd, command, words.address])
+                    script.attempt("fcntl", nr::FCNTL, &[fd, command, words.address])
                 };
                 asked.push(match lock.kind {
                     LockKind::Process => fcntl(F_SETLK),
                     LockKind::Description => fcntl(F_OFD_SETLK),
-                    LockKind::Whole => script.attempt("flock", SYS_FLOCK, &[fd, operation | LOCK_NB]),
+                    LockKind::Whole => script.attempt("flock", nr::FLOCK, &[fd, operation | LOCK_NB]),
                 });
             }
             let answers = script.run(self.thread)?;

@@ -8,6 +8,7 @@
 use crate::tracee::fatal::{die_by, fresh_page};
 use crate::tracee::{SCRIPT_MASK, waker};
 use dunlin_sys::foothold::syscall_instruction;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Event, Options, Running, Stopped, TraceError};
 use std::collections::BTreeSet;
@@ -16,8 +17,6 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-const SYS_MMAP: i64 = 9;
-const SYS_MEMFD_CREATE: i64 = 319;
 /// MFD_CLOEXEC | MFD_NOEXEC_SEAL
 const MEMFD_FLAGS: u64 = 1 | 8;
 /// MAP_PRIVATE | MAP_FIXED
@@ -156,9 +155,9 @@ fn name_missing(thread: &Stopped, dir: &ProcDir, at: u64, missing: &[Missing]) -
         let mut name = name.as_bytes()[..name.len().min(LONGEST_NAME)].to_vec();
         name.push(0);
         memory.write_all_at(&name, page)?;
-        let file = call(SYS_MEMFD_CREATE, [page, MEMFD_FLAGS, 0, 0, 0, 0])?;
+        let file = call(nr::MEMFD_CREATE, [page, MEMFD_FLAGS, 0, 0, 0, 0])?;
         for (_, start, length) in ranges.iter().filter(|range| range.0 == index) {
-            call(SYS_MMAP, [*start, *length, 0, IN_PLACE, file, 0])?;
+            call(nr::MMAP, [*start, *length, 0, IN_PLACE, file, 0])?;
         }
     }
     Ok(())

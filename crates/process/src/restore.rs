@@ -44,6 +44,7 @@ use crate::tracee::{SCRIPT_MASK, Tracee, add_take, clocks, parked};
 use anew::{start_anew, stop_at_rest};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running, Stopped};
 use dunlin_sys::refuge::Refuge;
@@ -321,7 +322,6 @@ impl Blank {
     /// to the parent, as a SIGCHLD and by wait(2). `has_past` tells that the task may have received such reports before
     /// the process arrived. `reaped` tells that a child for which the process has already waited has ended here.
     pub fn unhear_children(&self, essence: &Essence, has_past: bool, reaped: bool) -> Result<(), RestoreError> {
-        const SYS_WAITID: i64 = 247;
         const P_PID: u64 = 1;
         /// WSTOPPED, WCONTINUED, WNOHANG.
         const HEAR: u64 = 2 | 8 | 1;
@@ -332,7 +332,7 @@ impl Blank {
             any |= has_past || child.stop.is_some() || child.continued;
             let waitable = child.stop.as_ref().map_or(child.continued, |stop| stop.waitable);
             if !waitable && (has_past || child.stop.is_some()) {
-                script.attempt("waitid", SYS_WAITID, &[P_PID, child.pid.0 as u64, 0, HEAR, 0]);
+                script.attempt("waitid", nr::WAITID, &[P_PID, child.pid.0 as u64, 0, HEAR, 0]);
             }
         }
         any |= essence.lineage.children.iter().any(|child| child.ended.is_some());

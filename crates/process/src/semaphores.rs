@@ -10,6 +10,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::ipc::undo::Probe;
 use dunlin_sys::namespace::in_ipc;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
@@ -21,7 +22,6 @@ use std::os::fd::AsFd;
 const MAX_PROBED: u64 = 4096;
 /// So many probes fit into any script.
 const PROBES_PER_SCRIPT: usize = 64;
-const SYS_SEMOP: i64 = 65;
 
 /// The semaphore sets of a nest.
 pub(crate) struct Sets {
@@ -57,7 +57,7 @@ impl Sets {
                 let entries = script.bytes(&probe.entries).address;
                 calls.push((
                     probe.id,
-                    script.attempt("semop", SYS_SEMOP, &[probe.id as u64, entries, probe.count()]),
+                    script.attempt("semop", nr::SEMOP, &[probe.id as u64, entries, probe.count()]),
                 ));
             }
             let answers = script.run(thread)?;

@@ -5,14 +5,9 @@
 //! obstacle with the setting's name.
 
 use crate::machine::xsave::TILES;
+use dunlin_sys::nr;
 use dunlin_sys::script::{Answers, Buffer, Call, Script};
 
-const SYS_MODIFY_LDT: i64 = 154;
-const SYS_PRCTL: i64 = 157;
-const SYS_ARCH_PRCTL: i64 = 158;
-const SYS_SET_MEMPOLICY: i64 = 238;
-const SYS_GET_MEMPOLICY: i64 = 239;
-const SYS_MEMBARRIER: i64 = 324;
 const PR_SET_MDWE: u64 = 65;
 const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
 const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
@@ -66,19 +61,19 @@ enum Give {
 pub const THREAD: &Settings = &Settings(&[
     Setting {
         name: "the time stamp counter's use (PR_SET_TSC)",
-        ask: Ask::Written(SYS_PRCTL, 25),
+        ask: Ask::Written(nr::PRCTL, 25),
         default: 1,
         give: Give::Prctl(26),
     },
     Setting {
         name: "CPUID's use (ARCH_SET_CPUID)",
-        ask: Ask::Returned(SYS_ARCH_PRCTL, [0x1011, 0]),
+        ask: Ask::Returned(nr::ARCH_PRCTL, [0x1011, 0]),
         default: 1,
         give: Give::ArchPrctl(0x1012),
     },
     Setting {
         name: "what a memory error does (PR_MCE_KILL)",
-        ask: Ask::Returned(SYS_PRCTL, [34, 0]),
+        ask: Ask::Returned(nr::PRCTL, [34, 0]),
         default: 2,
         give: Give::MachineCheck,
     },
@@ -87,7 +82,7 @@ pub const THREAD: &Settings = &Settings(&[
     speculation("flushing of the L1 cache (PR_SET_SPECULATION_CTRL)", 2, 5),
     Setting {
         name: "its part in input and output (PR_SET_IO_FLUSHER)",
-        ask: Ask::Returned(SYS_PRCTL, [58, 0]),
+        ask: Ask::Returned(nr::PRCTL, [58, 0]),
         default: 0,
         give: Give::Prctl(57),
     },
@@ -110,19 +105,19 @@ pub const PROCESS: &Settings = &Settings(&[
     },
     Setting {
         name: "merging of equal pages (PR_SET_MEMORY_MERGE)",
-        ask: Ask::Returned(SYS_PRCTL, [68, 0]),
+        ask: Ask::Returned(nr::PRCTL, [68, 0]),
         default: 0,
         give: Give::Prctl(67),
     },
     Setting {
         name: "registration for memory barriers (membarrier)",
-        ask: Ask::Returned(SYS_MEMBARRIER, [512, 0]),
+        ask: Ask::Returned(nr::MEMBARRIER, [512, 0]),
         default: 0,
         give: Give::Barriers,
     },
     Setting {
         name: "the refusal of writable code (PR_SET_MDWE)",
-        ask: Ask::Returned(SYS_PRCTL, [66, 0]),
+        ask: Ask::Returned(nr::PRCTL, [66, 0]),
         default: 0,
         give: Give::Prctl(PR_SET_MDWE),
     },
@@ -137,7 +132,7 @@ pub const PROCESS: &Settings = &Settings(&[
 const fn speculation(name: &'static str, kind: u64, default: i64) -> Setting {
     Setting {
         name,
-        ask: Ask::Returned(SYS_PRCTL, [52, kind]),
+        ask: Ask::Returned(nr::PRCTL, [52, kind]),
         default,
         give: Give::Speculation(kind),
     }
@@ -163,20 +158,20 @@ impl Settings {
             }
             Ask::Tiles => {
                 let answer = script.bytes(&[0; 8]);
-                let call = script.attempt("arch_prctl", SYS_ARCH_PRCTL, &[ARCH_GET_XCOMP_PERM, answer.address]);
+                let call = script.attempt("arch_prctl", nr::ARCH_PRCTL, &[ARCH_GET_XCOMP_PERM, answer.address]);
                 (call, Some(answer))
             }
             Ask::Segments => {
                 let table = script.bytes(&[0; 8]);
                 (
-                    script.attempt("modify_ldt", SYS_MODIFY_LDT, &[0, table.address, 8]),
+                    script.attempt("modify_ldt", nr::MODIFY_LDT, &[0, table.address, 8]),
                     None,
                 )
             }
             Ask::Policy => {
                 let answer = script.bytes(&[0; 8 + MAX_NODES as usize / 8]);
                 let (policy, nodes) = (answer.address, answer.address + 8);
-                let call = script.attempt("get_mempolicy", SYS_GET_MEMPOLICY, &[policy, nodes, MAX_NODES, 0, 0]);
+                let call = script.attempt("get_mempolicy", nr::GET_MEMPOLICY, &[policy, nodes, MAX_NODES, 0, 0]);
                 (call, Some(answer))
             }
         };
@@ -193,16 +188,16 @@ impl Settings {
             }
             let bits = value as u64;
             match setting.give {
-                Give::Prctl(set) => drop(script.attempt("prctl", SYS_PRCTL, &[set, bits, 0, 0, 0])),
-                Give::ArchPrctl(set) => drop(script.attempt("arch_prctl", SYS_ARCH_PRCTL, &[set, bits])),
+                Give::Prctl(set) => drop(script.attempt("prctl", nr::PRCTL, &[set, bits, 0, 0, 0])),
+                Give::ArchPrctl(set) => drop(script.attempt("arch_prctl", nr::ARCH_PRCTL, &[set, bits])),
                 Give::Tiles => {
-                    script.attempt("arch_prctl", SYS_ARCH_PRCTL, &[ARCH_REQ_XCOMP_PERM, TILES.into()]);
+                    script.attempt("arch_prctl", nr::ARCH_PRCTL, &[ARCH_REQ_XCOMP_PERM, TILES.into()]);
                 }
-                Give::MachineCheck => drop(script.attempt("prctl", SYS_PRCTL, &[33, 1, bits, 0, 0])),
+                Give::MachineCheck => drop(script.attempt("prctl", nr::PRCTL, &[33, 1, bits, 0, 0])),
                 // Without this bit, the machine decides and not the thread.
                 Give::Speculation(kind) if value & PR_SPEC_PRCTL != 0 => {
                     let control = (value & !PR_SPEC_PRCTL) as u64;
-                    script.attempt("prctl", SYS_PRCTL, &[53, kind, control, 0, 0]);
+                    script.attempt("prctl", nr::PRCTL, &[53, kind, control, 0, 0]);
                 }
                 Give::Speculation(_) | Give::Never => {}
                 Give::Policy => {
@@ -210,11 +205,11 @@ impl Settings {
                     nodes[..4].copy_from_slice(&((bits >> 32) as u32).to_le_bytes());
                     let nodes = script.bytes(&nodes);
                     let policy = bits & 0xffff_ffff;
-                    script.attempt("set_mempolicy", SYS_SET_MEMPOLICY, &[policy, nodes.address, MAX_NODES]);
+                    script.attempt("set_mempolicy", nr::SET_MEMPOLICY, &[policy, nodes.address, MAX_NODES]);
                 }
                 Give::Barriers => {
                     for command in REGISTRATIONS.iter().filter(|command| value & **command != 0) {
-                        script.attempt("membarrier", SYS_MEMBARRIER, &[*command as u64, 0, 0]);
+                        script.attempt("membarrier", nr::MEMBARRIER, &[*command as u64, 0, 0]);
                     }
                 }
             }

@@ -31,6 +31,7 @@ pub(crate) mod writes;
 use crate::error::{During, RestoreError};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
+use dunlin_sys::nr;
 use dunlin_sys::ptrace::{Options, Registers, Stopped};
 use dunlin_sys::script::Script;
 use std::cell::Cell;
@@ -84,7 +85,6 @@ pub fn parked(foothold: &Foothold, registers: &Registers) -> Registers {
 /// Makes the process take its oldest pending signal of this number, without waiting. For a signal that is delivered on
 /// the other node.
 pub(crate) fn add_take(script: &mut Script<'_>, signal: i32) {
-    const SYS_RT_SIGTIMEDWAIT: i64 = 128;
     if !(1..=64).contains(&signal) {
         return;
     }
@@ -92,7 +92,7 @@ pub(crate) fn add_take(script: &mut Script<'_>, signal: i32) {
     let no_time = script.bytes(&[0; 16]);
     script.attempt(
         "rt_sigtimedwait",
-        SYS_RT_SIGTIMEDWAIT,
+        nr::RT_SIGTIMEDWAIT,
         &[set.address, 0, no_time.address, 8],
     );
 }

@@ -1,22 +1,11 @@
 //! Finds out from /proc whether a process waits for input from a descriptor, or for a file lock. The process is not stopped.
 
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, Waiter};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-const SYS_READ: u64 = 0;
-const SYS_POLL: u64 = 7;
-const SYS_READV: u64 = 19;
-const SYS_SELECT: u64 = 23;
-const SYS_ACCEPT: u64 = 43;
-const SYS_RECVFROM: u64 = 45;
-const SYS_RECVMSG: u64 = 47;
-const SYS_RESTART: u64 = 219;
-const SYS_PSELECT: u64 = 270;
-const SYS_PPOLL: u64 = 271;
-const SYS_SPLICE: u64 = 275;
-const SYS_ACCEPT4: u64 = 288;
 /// POLLIN and POLLRDNORM. Epoll uses the same bits.
 const READABLE: u64 = 0x41;
 /// The most entries that are read of an array in the process.
@@ -42,8 +31,6 @@ pub fn for_input(host: i32, number: i32, inode: u64) -> Option<Wait> {
 /// The locks for which the threads of a process wait, on the file with this device and inode. `listed` is that file as
 /// /proc/locks names it.
 pub fn for_locks(host: i32, file: (u64, u64), listed: LockedFile) -> Vec<Waiter> {
-    const SYS_FCNTL: u64 = 72;
-    const SYS_FLOCK: u64 = 73;
     const LOCK_SH: u32 = 1;
     const LOCK_EX: u32 = 2;
     const F_SETLKW: u32 = 7;
@@ -71,9 +58,9 @@ pub fn for_locks(host: i32, file: (u64, u64), listed: LockedFile) -> Vec<Waiter>
             Some(if is_plain { Lock { start, last, ..whole } } else { whole })
         };
         let wanted = match (call, how as u32) {
-            (SYS_FLOCK, how @ (LOCK_SH | LOCK_EX)) => whole(LockKind::Flock, how == LOCK_EX),
-            (SYS_FCNTL, F_SETLKW) => record(LockKind::Posix)?,
-            (SYS_FCNTL, F_OFD_SETLKW) => record(LockKind::OpenFile)?,
+            (nr::FLOCK, how @ (LOCK_SH | LOCK_EX)) => whole(LockKind::Flock, how == LOCK_EX),
+            (nr::FCNTL, F_SETLKW) => record(LockKind::Posix)?,
+            (nr::FCNTL, F_OFD_SETLKW) => record(LockKind::OpenFile)?,
             _ => return None,
         };
         let meta = std::fs::metadata(dir.path(&format!("fd/{}", fd as u32))).ok()?;
@@ -84,9 +71,9 @@ pub fn for_locks(host: i32, file: (u64, u64), listed: LockedFile) -> Vec<Waiter>
 }
 
 /// The number and the first arguments of a system call, from `/proc/PID/syscall`.
-fn parse_call(text: &str) -> Option<(u64, [u64; 5])> {
+fn parse_call(text: &str) -> Option<(i64, [u64; 5])> {
     let mut fields = text.split_ascii_whitespace();
-    let call: u64 = fields.next()?.parse().ok()?;
+    let call = fields.next()?.parse().ok()?;
     let mut argument = || u64::from_str_radix(fields.next()?.strip_prefix("0x")?, 16).ok();
     Some((call, [argument()?, argument()?, argument()?, argument()?, argument()?]))
 }
@@ -96,21 +83,21 @@ fn of_thread(dir: &ProcDir, fd: u32) -> Option<Wait> {
     let (call, [first, second, third, _, fifth]) = parse_call(&text)?;
     let is_on_it = first as u32 == fd;
     let wait = match call {
-        SYS_READ | SYS_RECVFROM if is_on_it => Wait::Read(third),
-        SYS_SPLICE if is_on_it => Wait::Read(fifth),
-        SYS_READV if is_on_it => Wait::Read(vector_bytes(dir, second, third)?),
-        SYS_RECVMSG if is_on_it => {
+        nr::READ | nr::RECVFROM if is_on_it => Wait::Read(third),
+        nr::SPLICE if is_on_it => Wait::Read(fifth),
+        nr::READV if is_on_it => Wait::Read(vector_bytes(dir, second, third)?),
+        nr::RECVMSG if is_on_it => {
             let header = words(dir, second, 4)?;
             Wait::Read(vector_bytes(dir, header[2], header[3])?)
         }
-        SYS_ACCEPT | SYS_ACCEPT4 if is_on_it => Wait::Ready,
+        nr::ACCEPT | nr::ACCEPT4 if is_on_it => Wait::Ready,
         // After a stop, poll(2) goes on as restart_syscall(2), with the same registers.
-        SYS_RESTART if !dir.text("wchan").ok()?.contains("poll") => return None,
-        SYS_POLL | SYS_PPOLL | SYS_RESTART => {
+        nr::RESTART_SYSCALL if !dir.text("wchan").ok()?.contains("poll") => return None,
+        nr::POLL | nr::PPOLL | nr::RESTART_SYSCALL => {
             let asks = |entry: &u64| *entry as u32 == fd && (entry >> 32) & READABLE != 0;
             words(dir, first, second)?.iter().any(asks).then_some(Wait::Ready)?
         }
-        SYS_SELECT | SYS_PSELECT if fd < first as u32 => {
+        nr::SELECT | nr::PSELECT6 if fd < first as u32 => {
             let word = words(dir, second.checked_add(u64::from(fd / 64 * 8))?, 1)?[0];
             ((word >> (fd % 64)) & 1 == 1).then_some(Wait::Ready)?
         }

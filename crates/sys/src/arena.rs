@@ -4,6 +4,7 @@
 //! saved state of the target's threads. The loop never returns into the program: at its end is the *park*, where a
 //! thread waits for ever. If a tracer dies, the next one finds here what it needs to restore the threads.
 
+use crate::PAGE;
 use crate::ptrace::Registers;
 use crate::ptrace::registers::{from_words, to_words};
 use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
@@ -118,8 +119,6 @@ fn park_offset() -> u64 {
     unsafe { (&raw const dunlin_script_park).offset_from(&raw const dunlin_script_begin) as u64 }
 }
 
-/// The size of a page, in bytes.
-pub const PAGE: u64 = 4096;
 /// How much address space an arena takes in the target, in bytes.
 pub const ARENA_BYTES: u64 = 4 << 20;
 pub(crate) const RECORD_BYTES: u64 = 64;

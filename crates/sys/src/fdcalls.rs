@@ -1,5 +1,6 @@
 //! System calls on files, signalfd, timerfd and O_ASYNC descriptors that libc and rustix do not offer.
 
+use crate::nr;
 use crate::{Errno, check};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
@@ -14,10 +15,9 @@ pub fn flush(fd: BorrowedFd<'_>) -> Result<(), Errno> {
 
 /// How many pages of a file are in the page cache. See cachestat(2).
 pub fn cached_pages(fd: BorrowedFd<'_>) -> Result<u64, Errno> {
-    const SYS_CACHESTAT: i64 = 451;
     let (whole, mut counts) = ([0u64; 2], [0u64; 5]);
     // SAFETY: the kernel reads a range of two words and writes five counts. Both outlive the call.
-    check(unsafe { libc::syscall(SYS_CACHESTAT, fd.as_raw_fd(), whole.as_ptr(), counts.as_mut_ptr(), 0) })?;
+    check(unsafe { libc::syscall(nr::CACHESTAT, fd.as_raw_fd(), whole.as_ptr(), counts.as_mut_ptr(), 0) })?;
     Ok(counts[0])
 }
 

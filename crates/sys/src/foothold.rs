@@ -4,9 +4,10 @@
 //! program's text is changed, as that would make a private copy of a page of a file mapping. The descriptor that the
 //! target needs for the mapping is closed again.
 
+use crate::PAGE;
 use crate::procfs::{ProcDir, maps};
 use crate::ptrace::{Stopped, TraceError};
-use crate::script::{ARENA_BYTES, Arena, PAGE};
+use crate::script::{ARENA_BYTES, Arena};
 use crate::{Errno, inspect, refuge};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::fs::File;

@@ -1,12 +1,13 @@
 //! Reads and sets properties of another task that have a system call of their own: kcmp(2), get_robust_list(2),
 //! sched_getattr(2), ioprio_get(2), prlimit(2).
 
+use crate::nr;
 use crate::{Errno, check};
 use std::cmp::Ordering;
 
 /// Rounds an address down to the start of its page.
 pub fn page_down(address: u64) -> u64 {
-    address & !(crate::script::PAGE - 1)
+    address & !(crate::PAGE - 1)
 }
 
 /// Whether two descriptors of two processes refer to the same open file description. The caller must be allowed to
@@ -78,11 +79,10 @@ fn kcmp(pids: (i32, i32), kind: i32, indexes: (u64, u64)) -> Result<i64, Errno> 
 
 /// Whether programs can use Landlock on this machine. See landlock_create_ruleset(2).
 pub fn has_landlock() -> bool {
-    const SYS_LANDLOCK_CREATE_RULESET: i64 = 444;
     const VERSION: u32 = 1;
     let nothing = std::ptr::null::<u8>();
     // SAFETY: asked for its version, the call reads no memory and makes no descriptor.
-    check(unsafe { libc::syscall(SYS_LANDLOCK_CREATE_RULESET, nothing, 0usize, VERSION) }).is_ok()
+    check(unsafe { libc::syscall(nr::LANDLOCK_CREATE_RULESET, nothing, 0usize, VERSION) }).is_ok()
 }
 
 /// The address and the length of a thread's robust list head. See get_robust_list(2).

@@ -28,6 +28,7 @@ pub mod lending;
 pub mod links;
 pub mod mutex;
 pub mod namespace;
+pub mod nr;
 pub mod nudge;
 pub mod open_files;
 pub mod pagemap;
@@ -59,6 +60,11 @@ pub mod termination;
 pub mod uffd;
 pub mod verdict;
 pub mod vmcopy;
+
+/// The size of a page in bytes.
+pub const PAGE_BYTES: usize = 4096;
+/// The same as a `u64`, for address arithmetic.
+pub const PAGE: u64 = PAGE_BYTES as u64;
 
 /// A kernel error number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 //! A scan needs a buffer of fixed size, however many ranges there are. If the address space is gone, the scan fails
 //! with ESRCH; it does not seem empty. An open pagemap outlives its task for as long as any process shares the memory.
 
+use crate::PAGE;
 use crate::{Errno, check};
 use rustix::fd::{AsFd, AsRawFd};
 use std::fs::File;
@@ -11,7 +12,6 @@ use std::ops::BitOr;
 use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
-const PAGE: u64 = 4096;
 const RANGES_PER_CALL: usize = 256;
 
 /// A set of properties of a page.

@@ -6,6 +6,7 @@
 mod tests;
 
 use crate::{Errno, check};
+use crate::{PAGE, PAGE_BYTES};
 use std::ffi::CStr;
 use std::mem::zeroed;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -103,7 +104,7 @@ pub fn user_faults() -> Result<UserFaults, Errno> {
     let mut api = [API, 0, 0];
     ioctl(&fd, UFFDIO_API, &mut api)?;
     let page = Page::map()?;
-    let mut register = [page.0 as u64, PAGE as u64, MISSING_AND_WP, 0];
+    let mut register = [page.0 as u64, PAGE, MISSING_AND_WP, 0];
     let registered = ioctl(&fd, UFFDIO_REGISTER, &mut register).is_ok();
     let write_protect = registered && register[3] & COPY_AND_WRITEPROTECT == COPY_AND_WRITEPROTECT;
     Ok(UserFaults {
@@ -120,7 +121,7 @@ pub fn pagemap_scan() -> Result<bool, Errno> {
     // SAFETY: the page is mapped, writable and ours.
     unsafe { (page.0 as *mut u8).write_volatile(1) };
     let mut region = [0u64; 3];
-    let (start, end) = (page.0 as u64, page.0 as u64 + PAGE as u64);
+    let (start, end) = (page.0 as u64, page.0 as u64 + PAGE);
     let present = PAGE_IS_PRESENT;
     let mut arg = [
         96,
@@ -244,8 +245,6 @@ pub fn pseudo_terminal() -> Result<(), Errno> {
     open(c"/dev/ptmx", libc::O_RDWR | libc::O_NOCTTY).map(drop)
 }
 
-const PAGE: usize = 4096;
-
 /// One anonymous page, unmapped on drop.
 struct Page(usize);
 
@@ -253,7 +252,7 @@ impl Page {
     fn map() -> Result<Page, Errno> {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // SAFETY: a fresh mapping at an address of the kernel's choice replaces nothing.
-        let at = unsafe { libc::mmap(null_mut(), PAGE, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
+        let at = unsafe { libc::mmap(null_mut(), PAGE_BYTES, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
         check(at as i64).map(|at| Page(at as usize))
     }
 }
@@ -261,7 +260,7 @@ impl Page {
 impl Drop for Page {
     fn drop(&mut self) {
         // SAFETY: the mapping is ours, and nothing refers into it any more.
-        unsafe { libc::munmap(self.0 as *mut libc::c_void, PAGE) };
+        unsafe { libc::munmap(self.0 as *mut libc::c_void, PAGE_BYTES) };
     }
 }
 

@@ -17,6 +17,7 @@ use crate::arena::MAX_SAVED;
 use crate::procfs::{ProcDir, maps};
 use crate::ptrace::{Registers, Stopped, TraceError};
 use crate::script::Held;
+use crate::{PAGE, nr};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -26,9 +27,7 @@ const JUMP_TO_ITSELF: [u8; 2] = [0xeb, 0xfe];
 const SYSCALL: [u8; 2] = [0x0f, 0x05];
 const MAGIC: u64 = 0x6567_7566_6572_6e64;
 const MAGIC_OF_CLONE: u64 = 0x656e_6f6c_6372_6e64;
-const SYS_MADVISE: i64 = 28;
 const MADV_POPULATE_WRITE: u64 = 23;
-const PAGE: u64 = 4096;
 /// How far below the stack pointer the frame lies: the red zone (128 bytes) and room for the frame.
 const BELOW: u64 = 128 + 512;
 /// How far below the frame of its maker a clone has its frame.
@@ -160,7 +159,7 @@ impl Refuge {
             let first = frame_at & !(PAGE - 1);
             let bytes = (frame_at + bytes.len() as u64 - first).next_multiple_of(PAGE);
             let arguments = [first, bytes, MADV_POPULATE_WRITE, 0, 0, 0];
-            thread.inject(self.syscall_at, SYS_MADVISE, arguments)?;
+            thread.inject(self.syscall_at, nr::MADVISE, arguments)?;
             written = write();
         }
         let Ok(trodden) = written else { return Ok(None) };

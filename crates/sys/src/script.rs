@@ -8,8 +8,9 @@
 //!   [`Arena::held`] what the thread did before.
 //! - Each record is run by one thread only.
 
-pub use crate::arena::{ARENA_BYTES, Arena, Held, MAX_HELD, MAX_LENT, NOTE_WORDS, PAGE};
+pub use crate::arena::{ARENA_BYTES, Arena, Held, MAX_HELD, MAX_LENT, NOTE_WORDS};
 
+use crate::PAGE;
 use crate::arena::{DONE_AT, HELD_AT, LEND_AT, RECORD_BYTES};
 use crate::ptrace::{Event, Registers, Running, Stop, Stopped, TraceError, nap};
 use std::sync::atomic::Ordering;

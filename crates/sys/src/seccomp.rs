@@ -13,6 +13,7 @@ pub use crate::verdict::ARCH_X86_64;
 pub use listener::{Answer, Listener, Notification};
 
 use crate::ipc;
+use crate::nr;
 use assembler::{AND, Assembler, DIV, JUMP_EQ, JUMP_GE, JUMP_GT, Label, MUL, SUB_X, TAX};
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -87,7 +88,6 @@ const SHM_OPEN_FLAGS: u32 =
 const SEM_OPEN_DISTANCE: u32 = 1024;
 
 /// ptrace(2) is notified if it attaches, because the thread may have an escort that must give way first.
-pub const SYS_PTRACE: i64 = libc::SYS_ptrace;
 const ATTACHING: [u32; 3] = [libc::PTRACE_TRACEME, libc::PTRACE_ATTACH, libc::PTRACE_SEIZE];
 
 /// The thread to which a notified ptrace(2) with these arguments attaches. `None` if that is the caller.
@@ -187,7 +187,7 @@ impl Filter {
         p.jump_if(JUMP_EQ, FCNTL.0, Label::Fcntl);
         p.jump_if(JUMP_EQ, MADVISE, Label::Madvise);
         p.jump_if(JUMP_EQ, libc::SYS_link as u32, Label::Link);
-        p.jump_if(JUMP_EQ, SYS_PTRACE as u32, Label::Ptrace);
+        p.jump_if(JUMP_EQ, nr::PTRACE as u32, Label::Ptrace);
         for nr in [libc::SYS_shmat, libc::SYS_shmdt] {
             p.jump_if(JUMP_EQ, nr as u32, Label::Notify);
         }

@@ -4,6 +4,7 @@
 //! userfaultfd(2) and never read. Pages are installed through it, so nothing depends on the address space of a program.
 
 use crate::uffd::{Features, Installed, Stop, Uffd, UffdError, Watch};
+use crate::{PAGE, PAGE_BYTES};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::ioctl_fionread;
@@ -14,11 +15,8 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::ptr::NonNull;
 
-/// The size of a page in bytes.
-pub const PAGE: usize = 4096;
-
 /// The content of a page.
-pub type Page = [u8; PAGE];
+pub type Page = [u8; PAGE_BYTES];
 
 /// Shared memory whose pages can be taken out and put in while processes use it.
 #[derive(Debug)]
@@ -47,13 +45,13 @@ impl SegmentMemory {
     /// Uses the first `bytes` of the shared memory `file`, which must be open for reading and writing.
     pub fn over(file: File, bytes: u64, (reader, writer): (OwnedFd, OwnedFd)) -> io::Result<SegmentMemory> {
         let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::InvalidInput)?;
-        let length = length.next_multiple_of(PAGE);
+        let length = length.next_multiple_of(PAGE_BYTES);
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: new mappings at addresses of the kernel's choice.
         let map = |protection| unsafe { mmap(std::ptr::null_mut(), length, protection, flags, &file, 0) };
         let (at, words) = (map(protection)?, map(ProtFlags::READ)?);
-        let is_huge = may_be_huge() || file.metadata()?.blksize() > PAGE as u64;
+        let is_huge = may_be_huge() || file.metadata()?.blksize() > PAGE;
         let memory = SegmentMemory {
             is_relaxed: crate::shared::is_relaxed(&file),
             at: NonNull::new(at.cast()).ok_or(io::ErrorKind::OutOfMemory)?,
@@ -80,7 +78,7 @@ impl SegmentMemory {
 
     /// The number of pages.
     pub fn pages(&self) -> u64 {
-        (self.length / PAGE) as u64
+        (self.length / PAGE_BYTES) as u64
     }
 
     /// The shared memory.
@@ -101,13 +99,13 @@ impl SegmentMemory {
 
     /// Whether a page exists. A page that does not exist is a hole.
     pub fn has(&self, page: u64) -> bool {
-        let at = page * PAGE as u64;
+        let at = page * PAGE;
         seek(&self.file, SeekFrom::Data(at)).is_ok_and(|found| found == at)
     }
 
     /// Reads a page. A hole reads as zeros, and so does what lies behind the end of the file.
     pub fn read(&self, page: u64) -> io::Result<Box<Page>> {
-        read_page(&self.file, page * PAGE as u64)
+        read_page(&self.file, page * PAGE)
     }
 
     /// Reads the 32-bit word at an offset.
@@ -142,7 +140,7 @@ impl SegmentMemory {
 
     /// Makes a page of zeros, unless the page exists.
     pub fn zero(&self, page: u64) -> io::Result<bool> {
-        is_installed(self.uffd.zero(self.address(page), PAGE as u64))
+        is_installed(self.uffd.zero(self.address(page), PAGE))
     }
 
     /// Makes a hole of a page. All processes lose it at once.
@@ -160,17 +158,17 @@ impl SegmentMemory {
         }
         if self.is_huge {
             // The kernel clears a part of a huge page before it unmaps that.
-            kept.write_all_at(&*self.read(page)?, page * PAGE as u64)?;
+            kept.write_all_at(&*self.read(page)?, page * PAGE)?;
             return self.punch(page);
         }
         // The pipe gets a reference to the page, not a copy. So it has what processes write until the page is unmapped.
-        let mut at = page * PAGE as u64;
+        let mut at = page * PAGE;
         let passed = splice(
             &self.file,
             Some(&mut at),
             &self.writer,
             None,
-            PAGE,
+            PAGE_BYTES,
             SpliceFlags::empty(),
         )?;
         // The last page of a file may be shorter.
@@ -192,8 +190,15 @@ impl SegmentMemory {
     }
 
     fn empty_pipe(&self, page: u64, kept: &File) -> io::Result<()> {
-        let mut at = page * PAGE as u64;
-        let passed = splice(&self.reader, None, kept, Some(&mut at), PAGE, SpliceFlags::empty())?;
+        let mut at = page * PAGE;
+        let passed = splice(
+            &self.reader,
+            None,
+            kept,
+            Some(&mut at),
+            PAGE_BYTES,
+            SpliceFlags::empty(),
+        )?;
         match passed {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(()),
@@ -203,7 +208,7 @@ impl SegmentMemory {
     /// Makes a hole in `file` at the place of a page.
     pub fn clear(&self, file: &File, page: u64) -> io::Result<()> {
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(fallocate(file, how, page * PAGE as u64, PAGE as u64)?)
+        Ok(fallocate(file, how, page * PAGE, PAGE)?)
     }
 
     /// The ends of the pipe, for whoever keeps them.
@@ -213,7 +218,7 @@ impl SegmentMemory {
 
     fn address(&self, page: u64) -> u64 {
         assert!(page < self.pages(), "a page outside of the segment");
-        self.at.as_ptr() as u64 + page * PAGE as u64
+        self.at.as_ptr() as u64 + page * PAGE
     }
 }
 
@@ -230,7 +235,7 @@ impl Drop for SegmentMemory {
 ///
 /// The page is on the heap, because each move of a value with a page in it would copy 4 KiB.
 pub fn read_page(file: &File, offset: u64) -> io::Result<Box<Page>> {
-    let mut content = Box::new([0; PAGE]);
+    let mut content = Box::new([0; PAGE_BYTES]);
     file.read_at(&mut *content, offset)?;
     Ok(content)
 }

@@ -1,10 +1,11 @@
 //! A child that shares a program's memory lends it to others.
 
+use dunlin_sys::PAGE;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::lending::Lender;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running};
-use dunlin_sys::script::{PAGE, Script};
+use dunlin_sys::script::Script;
 use dunlin_sys::vmcopy::{self, Span};
 use std::io::Read;
 use std::os::unix::net::UnixStream;

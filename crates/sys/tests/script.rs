@@ -1,12 +1,13 @@
 //! Footholds, scripts and refuges in real programs.
 
+use dunlin_sys::PAGE;
 use dunlin_sys::batch::Batch;
 use dunlin_sys::foothold::{Foothold, FootholdError};
 use dunlin_sys::inspect::set_limit;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Registers, Running, Stop, Stopped, TraceError};
 use dunlin_sys::refuge::{Others, Refuge};
-use dunlin_sys::script::{Held, NOTE_WORDS, PAGE, Script, ScriptError};
+use dunlin_sys::script::{Held, NOTE_WORDS, Script, ScriptError};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 

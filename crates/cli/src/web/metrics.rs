@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicU64;
 /// The media type of the text.
 pub const CONTENT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-const PAGE_BYTES: f64 = 4096.0;
+const PAGE_BYTES: f64 = dunlin_sys::PAGE as f64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct OfNode {

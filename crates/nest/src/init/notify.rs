@@ -19,6 +19,7 @@ use super::outbox::Outbox;
 use super::shm::Gate;
 use super::steer::{Served, Steering, is_steered};
 use dunlin_sys::inspect;
+use dunlin_sys::nr;
 use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use std::collections::VecDeque;
@@ -106,16 +107,14 @@ pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate,
 }
 
 fn is_ptrace(call: &Notification) -> bool {
-    seccomp::wide_number(call.arch, call.nr) == seccomp::SYS_PTRACE
+    seccomp::wide_number(call.arch, call.nr) == nr::PTRACE
 }
 
 /// The kind of System V object that the call returns, or `None` for other calls.
 fn requested_object(call: &Notification) -> Option<Kind> {
-    const SYS_SEMGET: i64 = 64;
-    const SYS_MSGGET: i64 = 68;
     match seccomp::wide_number(call.arch, call.nr) {
-        SYS_SEMGET => Some(Kind::Semaphores),
-        SYS_MSGGET => Some(Kind::Queue),
+        nr::SEMGET => Some(Kind::Semaphores),
+        nr::MSGGET => Some(Kind::Queue),
         _ => None,
     }
 }

@@ -6,11 +6,12 @@
 
 use super::outbox::Outbox;
 use crate::mqueue::may_be_stand_in;
-use crate::shm::{self, SYS_LINK, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMCTL, SYS_SHMDT};
+use crate::shm;
 use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::mqueue::DESCRIPTOR_CALLS;
 use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::nr;
 use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -48,16 +49,16 @@ impl Gate {
     pub fn take(&self, call: &Notification, listener: &Listener) -> bool {
         let is_open = self.is_open.load(Ordering::SeqCst);
         let goes_on = match seccomp::wide_number(call.arch, call.nr) {
-            SYS_MMAP | SYS_SHMDT => !is_open,
-            SYS_SHMAT => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
-            SYS_SHMCTL if ListQuery::of(SYS_SHMCTL, call.args).is_some() => false,
-            SYS_SHMCTL
-                if is_open && Operation::new(SYS_SHMCTL, call.args).is_some_and(|it| it.counts_attachments()) =>
+            nr::MMAP | nr::SHMDT => !is_open,
+            nr::SHMAT => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
+            nr::SHMCTL if ListQuery::of(nr::SHMCTL, call.args).is_some() => false,
+            nr::SHMCTL
+                if is_open && Operation::new(nr::SHMCTL, call.args).is_some_and(|it| it.counts_attachments()) =>
             {
                 false
             }
-            SYS_SHMCTL => dunlin_sys::sysv::exists(call.args[0] as i32),
-            SYS_OPENAT | SYS_LINK => return self.queue(call),
+            nr::SHMCTL => dunlin_sys::sysv::exists(call.args[0] as i32),
+            nr::OPENAT | nr::LINK => return self.queue(call),
             nr if DESCRIPTOR_CALLS.contains(&nr) => {
                 !(self.has_stand_ins.load(Ordering::SeqCst) && may_be_stand_in(call.tid, call.args[0] as i32))
             }
@@ -90,13 +91,14 @@ impl Gate {
             let Some(call) = readers.unwrap_or_else(PoisonError::into_inner).calls.pop_front() else {
                 continue;
             };
+            // The new path of link(2) is its second argument, like the path of openat(2).
             let path = shm::read_path(call.tid as i32, call.args[1]);
             let is_missing = |name| {
                 let path = Path::new(shm::DIRECTORY).join(OsStr::from_bytes(name));
                 path.symlink_metadata().is_err() || dunlin_sys::placeholder::is_at(&path)
             };
             let needs_daemon = shm::name_in(&path)
-                .filter(|name| i64::from(call.nr) != SYS_LINK || !shm::is_random(name))
+                .filter(|name| i64::from(call.nr) != nr::LINK || !shm::is_random(name))
                 .is_some_and(|name| self.is_open.load(Ordering::SeqCst) || is_missing(name));
             lock(&self.readers).busy -= 1;
             match self.listener.get() {

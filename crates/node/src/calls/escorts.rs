@@ -6,8 +6,9 @@ use dunlin_nest::Nest;
 use dunlin_nest::wire::ESCORT_LASTS;
 use dunlin_process::tracee::escorted;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::ptrace::escort;
-use dunlin_sys::seccomp::{self, SYS_PTRACE};
+use dunlin_sys::seccomp;
 
 /// Gives a thread of the nest an escort, or makes it stay longer.
 pub fn order(nest: &Nest, tid: Pid) {
@@ -34,7 +35,7 @@ pub fn handler(nest: Nest) -> Handler {
         });
     };
     Handler {
-        numbers: &[SYS_PTRACE],
+        numbers: &[nr::PTRACE],
         take: Box::new(take),
     }
 }

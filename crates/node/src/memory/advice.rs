@@ -9,11 +9,11 @@ use crate::calls::{Call, Handler};
 use crate::segments::Sharing;
 use dunlin_nest::{Nest, Response};
 use dunlin_pager::spaces::Pager;
+use dunlin_sys::nr;
 use dunlin_sys::shared::MADV_RELEASE_CONSISTENCY;
 use std::sync::Arc;
 use std::time::Duration;
 
-const SYS_MADVISE: i64 = 28;
 const EOPNOTSUPP: i32 = 95;
 /// How often to check whether the process still exists.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub fn handler(basics: &Basics, segments: Arc<Sharing>) -> Handler {
         });
     };
     Handler {
-        numbers: &[SYS_MADVISE],
+        numbers: &[nr::MADVISE],
         take: Box::new(take),
     }
 }

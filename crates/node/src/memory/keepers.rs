@@ -20,6 +20,7 @@ use dunlin_process::tracee::pause::Pause;
 use dunlin_proto::ids::{ImageId, MoveId, Pid};
 use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::nr;
 use dunlin_sys::pidfd;
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -257,11 +258,10 @@ fn until_reaped(pidfd: &OwnedFd) -> io::Result<()> {
 
 /// Makes a program reap a child that wait(2) returns only with `__WALL`.
 fn reap(program: i32, child: i32) -> Result<(), CaptureError> {
-    const SYS_WAIT4: i64 = 61;
     const WALL_NOHANG: u64 = 0x4000_0001;
     let mut pause = Pause::begin(program)?;
     let at = syscall_instruction(&ProcDir::process(program))?;
     pause.ready_for_calls()?;
-    pause.inject(at, SYS_WAIT4, [child as u64, 0, WALL_NOHANG, 0, 0, 0])?;
+    pause.inject(at, nr::WAIT4, [child as u64, 0, WALL_NOHANG, 0, 0, 0])?;
     Ok(pause.end()?)
 }

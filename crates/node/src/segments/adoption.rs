@@ -12,7 +12,6 @@ use super::programs::{file_at, window};
 use super::records::{KeptSegment, KeptSpace, Stage};
 use super::table::{FOR_CALL, FOR_MOVE};
 use super::{Candidate, Sharing};
-use dunlin_nest::shm::{SYS_MMAP, SYS_SHMAT};
 use dunlin_pager::segments::{Faults, Window, new_label};
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::{Memory, Place};
@@ -23,8 +22,8 @@ use dunlin_process::tracee::shim;
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::segment::PAGE;
 use dunlin_sys::uffd::Uffd;
+use dunlin_sys::{PAGE, nr};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
@@ -32,7 +31,6 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-const SYS_MPROTECT: i64 = 10;
 const MAP_SHARED_FIXED: u64 = 0x11;
 const SHM_REMAP: u64 = 0o40_000;
 /// How often to look for processes that were forked meanwhile.
@@ -299,17 +297,17 @@ fn map_over(thread: &Injection<'_>, place: &Place, number: u64) -> Result<(), Ca
         number,
         place.offset,
     ];
-    thread.call(SYS_MMAP, &arguments).map(drop)
+    thread.call(nr::MMAP, &arguments).map(drop)
 }
 
 /// Replaces a mapping of whole System V memory by an attachment, see shmat(2).
 fn attach_natively(thread: &Injection<'_>, record: &KeptSegment, place: &Place) -> Result<(), CaptureError> {
-    let bytes = record.bytes.next_multiple_of(PAGE as u64);
+    let bytes = record.bytes.next_multiple_of(PAGE);
     let (Memory::SystemV(id), true) = (record.memory, (place.offset, place.end - place.start) == (0, bytes)) else {
         return Err(refused("a mapping cannot be made again"));
     };
-    thread.call(SYS_SHMAT, &[id as u64, place.start, SHM_REMAP])?;
+    thread.call(nr::SHMAT, &[id as u64, place.start, SHM_REMAP])?;
     thread
-        .call(SYS_MPROTECT, &[place.start, bytes, place.protection])
+        .call(nr::MPROTECT, &[place.start, bytes, place.protection])
         .map(drop)
 }

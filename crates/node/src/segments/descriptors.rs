@@ -10,21 +10,16 @@ use super::records::{KeptSegment, Stage};
 use super::table::FOR_CALL;
 use super::upkeep::{SegmentUsers, TidySegments};
 use super::{ANSWER_WITHIN, Sharing};
-use dunlin_nest::shm::SYS_OPENAT;
 use dunlin_proto::ids::SegmentId;
 use dunlin_sys::fanotify::AccessKind;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::placeholder;
 use dunlin_sys::procfs::{ProcDir, fdinfo::FdInfo};
-use dunlin_sys::segment::PAGE;
+use dunlin_sys::{PAGE, nr};
 use rustix::fs::OFlags;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-const SYS_READ: i64 = 0;
-const SYS_OPEN: i64 = 2;
-const SYS_PREAD: i64 = 17;
-const SYS_CREAT: i64 = 85;
 /// How many pages are fetched together for a thread that opens a file.
 const BATCH: u64 = 256;
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
@@ -152,7 +147,7 @@ impl Sharing {
         }
         match intent {
             Intent::Read(bytes) if bytes.start < bytes.end.min(record.bytes) => {
-                let pages = bytes.start / PAGE as u64..bytes.end.min(record.bytes).div_ceil(PAGE as u64);
+                let pages = bytes.start / PAGE..bytes.end.min(record.bytes).div_ceil(PAGE);
                 let read = self
                     .engine
                     .with_pages(segment, pages, PATIENCE, || self.gate.let_read(waiter));
@@ -176,7 +171,7 @@ impl Sharing {
     /// Fetches each page once. Private mappings and SEEK_DATA do not pass the gate, and would find holes.
     fn fetch_copy(&self, waiter: &Waiter, record: &KeptSegment) -> Result<(), &'static str> {
         let goes_on = |_: &u64| self.keeps(record.segment) && !ProcDir::process(waiter.access.tid).is_ending();
-        let firsts = (0..record.bytes.div_ceil(PAGE as u64)).step_by(BATCH as usize);
+        let firsts = (0..record.bytes.div_ceil(PAGE)).step_by(BATCH as usize);
         let fetch = |first| {
             self.engine
                 .with_pages(record.segment, first..first + BATCH, PATIENCE, || ())
@@ -193,17 +188,17 @@ fn intent_of(waiter: &Waiter) -> Option<(Intent, Option<u32>)> {
     if waiter.access.kind == AccessKind::Reads {
         let info = || FdInfo::parse(&dir.text(&format!("fdinfo/{}", first as u32)).ok()?).ok();
         let start = match number {
-            SYS_READ => info().map(|info| info.position),
-            SYS_PREAD => Some(fourth),
+            nr::READ => info().map(|info| info.position),
+            nr::PREAD64 => Some(fourth),
             _ => None,
         };
         let bytes = start.map_or(0..u64::MAX, |start| start..start.saturating_add(third));
         return Some((Intent::Read(bytes), None));
     }
     let (flags, mode) = match number {
-        SYS_OPEN => (OFlags::from_bits_retain(second as u32), third),
-        SYS_OPENAT => (OFlags::from_bits_retain(third as u32), fourth),
-        SYS_CREAT => (OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC, second),
+        nr::OPEN => (OFlags::from_bits_retain(second as u32), third),
+        nr::OPENAT => (OFlags::from_bits_retain(third as u32), fourth),
+        nr::CREAT => (OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC, second),
         _ => (OFlags::RDWR, 0),
     };
     let intent = match () {

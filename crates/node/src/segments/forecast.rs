@@ -4,7 +4,7 @@
 //! page, and it counts many writes between two reads as one.
 
 use super::Candidate;
-use dunlin_sys::segment::PAGE;
+use dunlin_sys::{PAGE, PAGE_BYTES};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -36,20 +36,20 @@ impl WriteRate {
         let mut samples = Vec::new();
         for file in &files {
             let (pages, half) = (
-                file.metadata().map_or(0, |meta| meta.len()).div_ceil(PAGE as u64),
+                file.metadata().map_or(0, |meta| meta.len()).div_ceil(PAGE),
                 SAMPLED_PAGES / 2,
             );
             let spread = (half..pages).step_by((pages / half).max(1) as usize);
             samples.extend(
                 (0..half.min(pages))
                     .chain(spread)
-                    .map(|page| (file, page * PAGE as u64, [0; PAGE], 0)),
+                    .map(|page| (file, page * PAGE, [0; PAGE_BYTES], 0)),
             );
         }
         let started = Instant::now();
         for round in 0..=ROUNDS {
             for (file, offset, before, changes) in &mut samples {
-                let mut now = [0; PAGE];
+                let mut now = [0; PAGE_BYTES];
                 if file.read_at(&mut now, *offset).is_ok() && now != *before {
                     (*before, *changes) = (now, *changes + round.min(1));
                 }

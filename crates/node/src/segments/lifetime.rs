@@ -8,9 +8,10 @@ use dunlin_nest::Entry;
 use dunlin_pager::segments::Journal;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_sys::PAGE;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, stat::Stat};
-use dunlin_sys::segment::{PAGE, SegmentMemory};
+use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::sysv::Attachment;
 use dunlin_sys::uffd::Uffd;
 use std::fs::File;
@@ -112,7 +113,7 @@ impl Sharing {
     fn check_room(&self, bytes: u64) -> io::Result<()> {
         let (states, machine) = (self.engine.states(), rustix::system::sysinfo());
         let most = 2 * machine.totalram * u64::from(machine.mem_unit);
-        let used: u64 = states.iter().map(|state| state.pages * PAGE as u64).sum();
+        let used: u64 = states.iter().map(|state| state.pages * PAGE).sum();
         if states.len() < MAX_SEGMENTS && bytes <= most.saturating_sub(used) {
             return Ok(());
         }

@@ -9,20 +9,17 @@ use super::records::{KeptSegment, Stage};
 use super::table::FOR_CALL;
 use crate::calls::{Call, Handler};
 use dunlin_nest::Response;
-use dunlin_nest::shm::{SYS_LINK, SYS_MMAP, SYS_OPENAT, SYS_SHMAT, SYS_SHMDT};
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::tracee::injection::{ERESTARTNOINTR, Injection, refused};
 use dunlin_process::tracee::shim;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::segment::PAGE;
+use dunlin_sys::{PAGE, nr};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const SYS_MUNMAP: i64 = 11;
-const SYS_MADVISE: i64 = 28;
 const MADV_DONTNEED_LOCKED: u64 = 24;
 const MAP_POPULATE: u64 = 0x8000;
 /// How long a call waits while a move or a debugger traces its caller.
@@ -47,7 +44,7 @@ pub fn handler(sharing: Arc<Sharing>) -> Handler {
         );
     };
     Handler {
-        numbers: &[SYS_MMAP, SYS_SHMAT, SYS_SHMDT, SYS_OPENAT, SYS_LINK],
+        numbers: &[nr::MMAP, nr::SHMAT, nr::SHMDT, nr::OPENAT, nr::LINK],
         take: Box::new(take),
     }
 }
@@ -57,20 +54,20 @@ impl Sharing {
     fn answer(&self, call: &Call) -> Result<(), Errno> {
         let host = call.host().map_err(|_| Errno::SRCH)?;
         let memory = match call.nr {
-            SYS_OPENAT => return self.look_up_file(host, call.number(1), call.number(2) as u32),
-            SYS_LINK => return self.look_up_file(host, call.number(1), (OFlags::CREATE | OFlags::EXCL).bits()),
-            SYS_MMAP => file_at(host, call.number(4) as i32),
-            SYS_SHMAT if self.names.has_namespace(host, "ipc") => {
+            nr::OPENAT => return self.look_up_file(host, call.number(1), call.number(2) as u32),
+            nr::LINK => return self.look_up_file(host, call.number(1), (OFlags::CREATE | OFlags::EXCL).bits()),
+            nr::MMAP => file_at(host, call.number(4) as i32),
+            nr::SHMAT if self.names.has_namespace(host, "ipc") => {
                 self.look_up_system_v(call.rights().map_err(|_| Errno::SRCH)?, call.number(0) as i32)?;
                 Some(Memory::SystemV(call.number(0) as i32))
             }
-            SYS_SHMDT => self.attached_at(host, call.number(0)).first().map(|place| place.memory),
+            nr::SHMDT => self.attached_at(host, call.number(0)).first().map(|place| place.memory),
             _ => None,
         };
         let Some(record) = memory.and_then(|memory| self.table.of_memory(memory)) else {
             return Ok(());
         };
-        if call.nr == SYS_SHMDT {
+        if call.nr == nr::SHMDT {
             return self.make_call(call, host, |thread| self.detach(thread, call.number(0)));
         }
         match self.table.pin(record.segment, FOR_CALL) {
@@ -130,28 +127,28 @@ impl Sharing {
             return Ok(-i64::from(Errno::AGAIN.raw_os_error()));
         }
         let (mut arguments, mut bytes): ([u64; 6], _) = (std::array::from_fn(|index| call.number(index)), record.bytes);
-        if call.nr == SYS_MMAP {
+        if call.nr == nr::MMAP {
             (bytes, arguments[3]) = (arguments[1], arguments[3] & !MAP_POPULATE);
         }
         let result = thread.attempt(call.nr, &arguments)?;
         let Ok(start) = u64::try_from(result) else {
             return Ok(result);
         };
-        let bytes = bytes.next_multiple_of(PAGE as u64);
+        let bytes = bytes.next_multiple_of(PAGE);
         let mut places = self.places_of(thread.host, record.memory);
         places.retain(|place| place.start < start + bytes && start < place.end);
         if let Err(error) = self.attach_places(thread, record, &places) {
-            thread.call(SYS_MUNMAP, &[start, bytes])?;
+            thread.call(nr::MUNMAP, &[start, bytes])?;
             return Err(error);
         }
         // The kernel has filled the page table already if the memory is locked.
-        thread.call(SYS_MADVISE, &[start, bytes, MADV_DONTNEED_LOCKED])?;
+        thread.call(nr::MADVISE, &[start, bytes, MADV_DONTNEED_LOCKED])?;
         Ok(result)
     }
 
     fn detach(&self, thread: &Injection<'_>, address: u64) -> Result<i64, CaptureError> {
         for place in self.attached_at(thread.host, address) {
-            thread.call(SYS_MUNMAP, &[place.start, place.end - place.start])?;
+            thread.call(nr::MUNMAP, &[place.start, place.end - place.start])?;
         }
         Ok(0)
     }

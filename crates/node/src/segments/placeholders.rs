@@ -234,7 +234,7 @@ impl Sharing {
         };
         let (bytes, file) = (file.metadata()?.len(), Arc::new(file));
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        rustix::fs::fallocate(&file, how, 0, bytes + dunlin_sys::segment::PAGE as u64)?;
+        rustix::fs::fallocate(&file, how, 0, bytes + dunlin_sys::PAGE)?;
         self.placeholders.keep(&file, KeptPlaceholder { name, originals })?;
         placeholder::set(&file, State::Valid)
     }

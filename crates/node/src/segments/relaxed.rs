@@ -4,8 +4,8 @@
 use super::Sharing;
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::Memory;
+use dunlin_sys::PAGE;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::segment::PAGE;
 use dunlin_sys::shared;
 use rustix::io::Errno;
 use std::time::{Duration, Instant};
@@ -23,9 +23,7 @@ impl Sharing {
             .ok_or(Errno::INVAL)?;
         let file = place.open(host).map_err(|_| Errno::INVAL)?;
         let bytes = place.end - place.start;
-        if length.checked_next_multiple_of(PAGE as u64) != Some(bytes)
-            || rustix::fs::fstat(&file)?.st_size as u64 != bytes
-        {
+        if length.checked_next_multiple_of(PAGE) != Some(bytes) || rustix::fs::fstat(&file)?.st_size as u64 != bytes {
             return Err(Errno::INVAL);
         }
         let _changing = lock(&self.changing);

@@ -8,8 +8,8 @@ use super::programs::Sharer;
 use dunlin_proto::ids::SegmentId;
 use dunlin_sys::inspect::thread_time;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::segment::PAGE;
 use dunlin_sys::vmcopy;
+use dunlin_sys::{PAGE, nr};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
@@ -88,7 +88,7 @@ impl Sharing {
             .filter(|(of, ..)| *of == segment)
         {
             self.engine.with_memory(segment, |memory| {
-                word + 4 <= memory.pages() * PAGE as u64 && memory.wake(word).is_ok()
+                word + 4 <= memory.pages() * PAGE && memory.wake(word).is_ok()
             });
         }
     }
@@ -112,11 +112,6 @@ fn sleepers_of(sharer: &Sharer) -> Vec<(SegmentId, u64, u32)> {
 
 /// The addresses of the shared words on which a thread sleeps, and the values that it expects.
 fn waits_of(process: i32, tid: i32) -> Option<Vec<(u64, u32)>> {
-    const SYS_FUTEX: u32 = 202;
-    /// A wait with a timeout goes on as this call after a stop. Its arguments stay in the registers.
-    const SYS_RESTART_SYSCALL: u32 = 219;
-    const SYS_FUTEX_WAITV: u32 = 449;
-    const SYS_FUTEX_WAIT: u32 = 455;
     /// FUTEX_WAIT and FUTEX_WAIT_BITSET, without FUTEX_PRIVATE_FLAG.
     const WAITS: [u8; 2] = [0, 9];
     let text = ProcDir::thread(process, tid).text("syscall").ok()?;
@@ -125,9 +120,10 @@ fn waits_of(process: i32, tid: i32) -> Option<Vec<(u64, u32)>> {
     let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
     let (address, second, third) = (argument()?, argument()?, argument()?);
     match number {
-        SYS_FUTEX | SYS_RESTART_SYSCALL if WAITS.contains(&(second as u8)) => Some(vec![(address, third as u32)]),
-        SYS_FUTEX_WAIT => Some(vec![(address, second as u32)]),
-        SYS_FUTEX_WAITV => {
+        // A wait with a timeout goes on as restart_syscall(2) after a stop. Its arguments stay in the registers.
+        nr::FUTEX | nr::RESTART_SYSCALL if WAITS.contains(&(second as u8)) => Some(vec![(address, third as u32)]),
+        nr::FUTEX_WAIT => Some(vec![(address, second as u32)]),
+        nr::FUTEX_WAITV => {
             // Up to 128 of `struct futex_waitv`: the value, the address, and flags.
             let mut list = vec![0; 24 * (second as u32).min(128) as usize];
             vmcopy::read(&vmcopy::open_mem(process).ok()?, address, &mut list).ok()?;

@@ -13,22 +13,12 @@ use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::Response;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::pidfd::SIGINFO_BYTES;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
-
-/// x86-64 numbers of the notified calls.
-mod nr {
-    pub const KILL: i64 = 62;
-    pub const RT_SIGQUEUEINFO: i64 = 129;
-    pub const TKILL: i64 = 200;
-    pub const TGKILL: i64 = 234;
-    pub const RT_TGSIGQUEUEINFO: i64 = 297;
-    pub const PIDFD_OPEN: i64 = 434;
-    pub const ALL: &[i64] = &[KILL, RT_SIGQUEUEINFO, TKILL, TGKILL, RT_TGSIGQUEUEINFO, PIDFD_OPEN];
-}
 
 /// How long to wait for the report that a surrogate was killed. The nest's init looks for killed surrogates every 20
 /// ms, less often if there are many.
@@ -57,7 +47,14 @@ enum Payload {
 /// The handler of the calls that name a process.
 pub fn handler(signals: Arc<Signals>) -> Handler {
     Handler {
-        numbers: nr::ALL,
+        numbers: &[
+            nr::KILL,
+            nr::RT_SIGQUEUEINFO,
+            nr::TKILL,
+            nr::TGKILL,
+            nr::RT_TGSIGQUEUEINFO,
+            nr::PIDFD_OPEN,
+        ],
         take: Box::new(move |call| take(&signals, call)),
     }
 }

@@ -6,7 +6,8 @@
 use dunlin_cluster::segment::{Entry, Held, Origin, Sent};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
-use dunlin_sys::segment::{PAGE, Page, read_page};
+use dunlin_sys::PAGE;
+use dunlin_sys::segment::{Page, read_page};
 use dunlin_sys::tape::Tape;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create};
@@ -112,7 +113,7 @@ impl Journal {
 
     fn empty(pages: u64) -> io::Result<Journal> {
         let file = memfd_create("dunlin-kept-pages", MemfdFlags::CLOEXEC)?;
-        ftruncate(&file, pages * PAGE as u64)?;
+        ftruncate(&file, pages * PAGE)?;
         Ok(Journal {
             tape: Tape::with_room(pages as usize * BYTES_PER_PAGE)?,
             pages: file.into(),
@@ -194,7 +195,7 @@ impl Journal {
         self.known
             .kept
             .contains_key(&page)
-            .then(|| read_page(&self.pages, page * PAGE as u64))
+            .then(|| read_page(&self.pages, page * PAGE))
             .transpose()
     }
 
@@ -212,7 +213,7 @@ impl Journal {
     pub(super) fn free_forgotten(&mut self) -> io::Result<()> {
         let pages = std::mem::take(&mut self.forgotten);
         let mut runs = pages.chunk_by(|page, next| page + 1 == *next);
-        runs.try_for_each(|run| self.punch(run[0] * PAGE as u64, run.len() as u64))
+        runs.try_for_each(|run| self.punch(run[0] * PAGE, run.len() as u64))
     }
 
     pub(super) fn has_twin(&self, page: u64) -> bool {
@@ -237,16 +238,16 @@ impl Journal {
 
     /// What this node has changed in a twinned page that is elsewhere.
     pub(super) fn changes(&self, page: u64) -> io::Result<Box<Page>> {
-        read_page(&self.pages, twin_at(page) + PAGE as u64)
+        read_page(&self.pages, twin_at(page) + PAGE)
     }
 
     pub(super) fn set_changes(&self, page: u64, changes: &Page) -> io::Result<()> {
-        self.pages.write_all_at(changes, twin_at(page) + PAGE as u64)
+        self.pages.write_all_at(changes, twin_at(page) + PAGE)
     }
 
     fn punch(&self, offset: u64, pages: u64) -> io::Result<()> {
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(fallocate(&self.pages, hole, offset, pages * PAGE as u64)?)
+        Ok(fallocate(&self.pages, hole, offset, pages * PAGE)?)
     }
 
     fn note(&mut self, record: Record) -> io::Result<()> {
@@ -289,13 +290,14 @@ impl Journal {
 }
 
 fn twin_at(page: u64) -> u64 {
-    TWINS_AT + 2 * page * PAGE as u64
+    TWINS_AT + 2 * page * PAGE
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use dunlin_cluster::segment::Access;
+    use dunlin_sys::PAGE_BYTES;
 
     fn again(journal: &Journal) -> Journal {
         let [tape, pages] = journal.parts().map(|fd| fd.try_clone_to_owned().unwrap());
@@ -318,7 +320,7 @@ mod tests {
         let mut journal = Journal::begin(8, Slot(1), true).unwrap();
         journal.taking(1, sent).unwrap();
         assert_eq!(again(&journal).known().taking, Some((1, sent)));
-        journal.pages().write_all_at(&[9; PAGE], PAGE as u64).unwrap();
+        journal.pages().write_all_at(&[9; PAGE_BYTES], PAGE).unwrap();
         journal.keep(1).unwrap();
         for turn in 0..100_000 {
             journal.held(turn % 8, held(turn)).unwrap();
@@ -326,7 +328,7 @@ mod tests {
         assert!(journal.tape.len() <= SHORT_BYTES + 100);
         let next = again(&journal);
         assert_eq!(next.known(), journal.known());
-        assert_eq!(next.kept(1).unwrap(), Some(Box::new([9; PAGE])));
+        assert_eq!(next.kept(1).unwrap(), Some(Box::new([9; PAGE_BYTES])));
         assert_eq!((next.known().held[&7], next.known().taking), (held(99_999), None));
         journal.forget(1).unwrap();
         assert_eq!(again(&journal).kept(1).unwrap(), None);

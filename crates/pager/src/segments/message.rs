@@ -3,12 +3,13 @@
 use dunlin_cluster::segment::{Body, PageMsg, WordWatch};
 use dunlin_proto::frame;
 use dunlin_proto::ids::SegmentId;
-use dunlin_sys::segment::{PAGE, Page};
+use dunlin_sys::PAGE_BYTES;
+use dunlin_sys::segment::Page;
 use serde::{Deserialize, Serialize};
 use std::io;
 
 /// The longest message: a page, and what is said about it.
-const MAX_BYTES: usize = PAGE + 1024;
+const MAX_BYTES: usize = PAGE_BYTES + 1024;
 
 /// One message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +42,7 @@ pub struct Content(#[serde(with = "dunlin_proto::bytes")] pub Vec<u8>);
 
 impl SegmentMsg {
     pub(super) fn page(segment: SegmentId, message: PageMsg, content: Option<Box<Page>>) -> SegmentMsg {
-        let content = content.map(|page| match *page == [0; PAGE] {
+        let content = content.map(|page| match *page == [0; PAGE_BYTES] {
             true => Content(Vec::new()),
             false => Content(<[u8]>::into_vec(page)),
         });
@@ -63,7 +64,7 @@ impl SegmentMsg {
 pub(super) fn content_of<'a>(message: &PageMsg, content: Option<&'a [u8]>) -> io::Result<Option<&'a Page>> {
     let has_content = matches!(message.body, Body::Page { has_content: true, .. });
     match content {
-        Some([]) => Ok(Some(&[0; PAGE])),
+        Some([]) => Ok(Some(&[0; PAGE_BYTES])),
         Some(bytes) => match <&Page>::try_from(bytes) {
             Ok(page) => Ok(Some(page)),
             Err(_) => Err(invalid("a page of another size")),

@@ -1,6 +1,6 @@
 //! The address space of one process that uses a segment.
 
-use dunlin_sys::segment::PAGE;
+use dunlin_sys::PAGE;
 use dunlin_sys::uffd::{Event, Features, MESSAGES_PER_READ, Stop, Uffd, UffdError, Watch};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -112,23 +112,23 @@ impl Space {
 
     /// Notes that a thread waits at this address. Returns the page of the segment, or `None` if the thread was made to try again.
     pub(super) fn faulted(&mut self, address: u64) -> Option<u64> {
-        let address = address & !(PAGE as u64 - 1);
+        let address = address & !(PAGE - 1);
         let known = self.windows.iter().find_map(|window| window.offset_of(address));
-        let page = known.or_else(|| self.grow_to(address))? / PAGE as u64;
+        let page = known.or_else(|| self.grow_to(address))? / PAGE;
         self.waiting.insert((page, address));
         Some(page)
     }
 
     /// Extends the window before an address, because mremap(2) does not report that a mapping grows. Returns the offset.
     fn grow_to(&mut self, address: u64) -> Option<u64> {
-        if self.uffd.write_protect(address, PAGE as u64, true).is_err() {
+        if self.uffd.write_protect(address, PAGE, true).is_err() {
             // The mapping is gone, or the message about its new place is still to come.
-            let _ = self.uffd.wake(address, PAGE as u64);
+            let _ = self.uffd.wake(address, PAGE);
             return None;
         }
         let before = self.windows.iter_mut().filter(|window| window.start < address);
         let window = before.max_by_key(|window| window.start)?;
-        window.bytes = address + PAGE as u64 - window.start;
+        window.bytes = address + PAGE - window.start;
         window.offset_of(address)
     }
 
@@ -147,7 +147,7 @@ impl Space {
     /// Makes writes to a page faults.
     pub(super) fn protect(&self, page: u64) -> Outcome {
         for address in self.addresses(page) {
-            match self.uffd.write_protect(address, PAGE as u64, true) {
+            match self.uffd.write_protect(address, PAGE, true) {
                 Ok(()) => {}
                 Err(error) => match error.errno().0 {
                     EAGAIN => return Outcome::Changing,
@@ -163,13 +163,13 @@ impl Space {
     /// Lets the process write a page. If that fails, its first write is a fault.
     pub(super) fn unprotect(&self, page: u64) {
         for address in self.addresses(page) {
-            let _ = self.uffd.write_protect(address, PAGE as u64, false);
+            let _ = self.uffd.write_protect(address, PAGE, false);
         }
     }
 
     /// Lets the threads go on that wait for a page, which exists now. With `may_write`, the process may write it.
     pub(super) fn answer(&mut self, page: u64, may_write: bool) {
-        let bytes = PAGE as u64;
+        let bytes = PAGE;
         while let Some(address) = self.take_waiting(page) {
             let mapped = match may_write {
                 true => self.uffd.map_existing(address, bytes),
@@ -195,7 +195,7 @@ impl Space {
 
     /// Makes every access to a page a SIGBUS. Returns `false` if the address space is changing; its threads fault again.
     pub(super) fn poison(&mut self, page: u64) -> bool {
-        let bytes = PAGE as u64;
+        let bytes = PAGE;
         let is_done = self.addresses(page).all(|address| {
             // The kernel does not replace the mark of write protection, so that is removed first.
             let is_changing = self
@@ -215,7 +215,7 @@ impl Space {
     }
 
     fn addresses(&self, page: u64) -> impl Iterator<Item = u64> + '_ {
-        let at = page * PAGE as u64;
+        let at = page * PAGE;
         let shown = self
             .windows
             .iter()

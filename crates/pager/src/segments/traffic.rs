@@ -2,7 +2,7 @@
 
 use dunlin_cluster::segment::Now;
 use dunlin_proto::control::SegmentTraffic;
-use dunlin_sys::segment::PAGE;
+use dunlin_sys::PAGE;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ impl TrafficMeter {
         let mut contended: Vec<_> = arrivals.into_iter().filter(|(_, times)| *times >= CONTENDED).collect();
         contended.sort_by_key(|(_, times)| Reverse(*times));
         let named = contended.into_iter().take(MAX_NAMED);
-        let contended = named.map(|(page, times)| (page * PAGE as u64, times)).collect();
+        let contended = named.map(|(page, times)| (page * PAGE, times)).collect();
         self.last = SegmentTraffic {
             pages_per_second,
             contended,

@@ -5,6 +5,7 @@ use super::shared::SharedMemory;
 use dunlin_cluster::page_map::SHARED;
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::PAGE_BYTES;
+use dunlin_sys::PAGE;
 use dunlin_sys::lending::{Lender, Loan};
 use dunlin_sys::{pagemap, vmcopy};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -13,8 +14,6 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, TryLockError};
-
-const PAGE: u64 = PAGE_BYTES as u64;
 
 /// The memory that a process left on this node.
 pub(super) struct Image {

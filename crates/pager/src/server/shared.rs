@@ -2,14 +2,12 @@
 //!
 //! It is read through a file, because the page table of one process does not tell which pages the memory has.
 
-use dunlin_proto::pages::PAGE_BYTES;
+use dunlin_sys::PAGE;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-
-const PAGE: u64 = PAGE_BYTES as u64;
 
 /// Shared memory that an image serves at shared addresses. See [`SHARED`](dunlin_cluster::page_map::SHARED).
 pub struct SharedMemory {

@@ -20,6 +20,7 @@ use crate::tracee::registers::abort_sequence;
 use crate::tracee::{SCRIPT_MASK, STEP_MASK, ended, writes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{Foothold, inject, syscall_instruction};
+use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::{Options, Running, Stopped, TraceError};
 use dunlin_sys::refuge::{Others, Refuge};
@@ -149,11 +150,9 @@ impl Abandoned {
 
     /// Closes the userfaultfd that the dead daemon was taking out of the process.
     fn close_userfaultfd(&self, thread: &Stopped) -> Result<(), CaptureError> {
-        const SYS_CLOSE: i64 = 3;
-        const SYS_USERFAULTFD: i64 = 323;
         let fd = match self.foothold.arena.first_call() {
-            (SYS_USERFAULTFD, _, answer) => answer as u64,
-            (SYS_CLOSE, [fd, ..], _) => fd,
+            (nr::USERFAULTFD, _, answer) => answer as u64,
+            (nr::CLOSE, [fd, ..], _) => fd,
             _ => return Ok(()),
         };
         let link = ProcDir::process(self.host)
@@ -163,7 +162,7 @@ impl Abandoned {
             return Ok(());
         }
         let at = self.foothold.syscall_at;
-        inject(thread, at, "close", SYS_CLOSE, [fd, 0, 0, 0, 0, 0])?;
+        inject(thread, at, "close", nr::CLOSE, [fd, 0, 0, 0, 0, 0])?;
         Ok(())
     }
 
@@ -268,8 +267,6 @@ pub fn fetch_from_refuge(host: i32) -> Result<bool, CaptureError> {
 
 /// Makes a thread close and unmap what exists of an arena, even if it was only partly planted.
 fn clear_away(thread: &Stopped, host: i32, at: u64) -> Result<(), CaptureError> {
-    const SYS_CLOSE: i64 = 3;
-    const SYS_MUNMAP: i64 = 11;
     let dir = ProcDir::process(host);
     for entry in std::fs::read_dir(dir.path("fd"))? {
         let entry = entry?;
@@ -277,13 +274,13 @@ fn clear_away(thread: &Stopped, host: i32, at: u64) -> Result<(), CaptureError> 
         // If a descriptor is closed meanwhile, it was not an arena's.
         let link = std::fs::read_link(entry.path()).unwrap_or_default();
         if let Some(number) = number.filter(|_| Foothold::is_arena_name(link.as_os_str().as_encoded_bytes())) {
-            inject(thread, at, "close", SYS_CLOSE, [number, 0, 0, 0, 0, 0])?;
+            inject(thread, at, "close", nr::CLOSE, [number, 0, 0, 0, 0, 0])?;
         }
     }
     for arena in maps::parse(&dir.bytes("maps")?).map_err(std::io::Error::from)? {
         if Foothold::is_arena(&arena) {
             let place = [arena.start, arena.length(), 0, 0, 0, 0];
-            inject(thread, at, "munmap", SYS_MUNMAP, place)?;
+            inject(thread, at, "munmap", nr::MUNMAP, place)?;
         }
     }
     Ok(())

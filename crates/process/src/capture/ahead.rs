@@ -3,7 +3,7 @@
 //! The tracking uses a userfaultfd, which was made in the process and taken out of it, so the program has no descriptor
 //! of it. When the [`Source`] is dropped, the last descriptor is closed and the tracking ends.
 
-use crate::capture::{PAGE, Source};
+use crate::capture::Source;
 use crate::error::CaptureError;
 use crate::image::Plan;
 use crate::image::space::MappingKind;
@@ -13,6 +13,7 @@ use dunlin_sys::foothold::{Foothold, take_descriptor};
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Uffd;
+use dunlin_sys::{PAGE, nr};
 use rustix::fs::OFlags;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -37,20 +38,18 @@ pub type Run = (u64, u64);
 
 /// Makes a userfaultfd in a stopped process with a foothold, and moves it to the daemon.
 pub(crate) fn userfaultfd_of(thread: &Stopped, host: i32, foothold: &Foothold) -> Result<Uffd, CaptureError> {
-    const SYS_USERFAULTFD: i64 = 323;
-    const SYS_CLOSE: i64 = 3;
     /// Any user may make such a userfaultfd. It does not report faults of the kernel, but write tracking reports no
     /// faults at all.
     const USER_MODE_ONLY: u64 = 1;
     const O_CLOEXEC_NONBLOCK: u64 = 0o2_004_000;
     // These calls are scripts. If this daemon dies between them, the arena tells which descriptor must be closed.
     let mut script = Script::new(&foothold.arena);
-    let made = script.call("userfaultfd", SYS_USERFAULTFD, &[O_CLOEXEC_NONBLOCK | USER_MODE_ONLY]);
+    let made = script.call("userfaultfd", nr::USERFAULTFD, &[O_CLOEXEC_NONBLOCK | USER_MODE_ONLY]);
     let answers = script.run(thread)?;
     let fd = answers.of(made);
     let taken = take_descriptor(host, fd as i32);
     let mut script = Script::new(&foothold.arena);
-    script.call("close", SYS_CLOSE, &[fd as u64]);
+    script.call("close", nr::CLOSE, &[fd as u64]);
     script.run(thread)?;
     Uffd::from_fd(taken?).map_err(|source| CaptureError::Kernel {
         what: "watching its writes",

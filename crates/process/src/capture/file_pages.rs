@@ -1,9 +1,10 @@
 //! Finds the pages that the pager cannot bring: guard pages, and pages that the program has written in private mappings of
 //! files. The kernel would fill such a page from the file if it were missing.
 
-use super::{MAX_LISTED_BYTES, PAGE, Source};
+use super::{MAX_LISTED_BYTES, Source};
 use crate::image::Pages;
 use crate::image::space::Mapping;
+use dunlin_sys::PAGE;
 use dunlin_sys::pagemap::{self, Query, Range};
 use dunlin_sys::vmcopy::{self, Span};
 use std::io;

@@ -5,6 +5,7 @@ use crate::confinement::landlock::Comparison;
 use crate::image::{Signals, Timer};
 use crate::settings;
 use crate::settings::Asked;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::fdinfo::PosixTimer;
 use dunlin_sys::script::{Answers, Buffer, Call, Script};
 
@@ -14,13 +15,6 @@ const PR_GET_SECUREBITS: u64 = 27;
 const PR_GET_CHILD_SUBREAPER: u64 = 37;
 const PR_GET_TID_ADDRESS: u64 = 40;
 const PR_GET_THP_DISABLE: u64 = 42;
-const SYS_RT_SIGACTION: i64 = 13;
-const SYS_BRK: i64 = 12;
-const SYS_GETITIMER: i64 = 36;
-const SYS_PRCTL: i64 = 157;
-const SYS_SIGALTSTACK: i64 = 131;
-const SYS_TIMER_GETTIME: i64 = 224;
-const SYS_TIMER_GETOVERRUN: i64 = 225;
 
 /// The calls in a script that ask about the whole process.
 pub struct ProcessQuestions {
@@ -63,36 +57,36 @@ impl ProcessQuestions {
         let actions = script.space(64 * 32);
         for signal in 1..=64u64 {
             let into = actions.address + (signal - 1) * 32;
-            script.call("rt_sigaction", SYS_RT_SIGACTION, &[signal, 0, into, 8]);
+            script.call("rt_sigaction", nr::RT_SIGACTION, &[signal, 0, into, 8]);
         }
         let interval = script.space(3 * 32);
         for which in 0..3 {
-            script.call("getitimer", SYS_GETITIMER, &[which, interval.address + which * 32]);
+            script.call("getitimer", nr::GETITIMER, &[which, interval.address + which * 32]);
         }
         let timers = timers
             .iter()
             .map(|timer| {
                 let spec = script.space(32);
                 let id = timer.id as u64;
-                let time = script.attempt("timer_gettime", SYS_TIMER_GETTIME, &[id, spec.address]);
-                let overrun = script.attempt("timer_getoverrun", SYS_TIMER_GETOVERRUN, &[id]);
+                let time = script.attempt("timer_gettime", nr::TIMER_GETTIME, &[id, spec.address]);
+                let overrun = script.attempt("timer_getoverrun", nr::TIMER_GETOVERRUN, &[id]);
                 (*timer, time, spec, overrun)
             })
             .collect();
         let subreaper = script.bytes(&[0; 4]);
         script.attempt(
             "prctl",
-            SYS_PRCTL,
+            nr::PRCTL,
             &[PR_GET_CHILD_SUBREAPER, subreaper.address, 0, 0, 0],
         );
         ProcessQuestions {
             actions,
             interval,
             timers,
-            brk: script.call("brk", SYS_BRK, &[0]),
-            dumpable: script.attempt("prctl", SYS_PRCTL, &[PR_GET_DUMPABLE, 0, 0, 0, 0]),
-            securebits: script.attempt("prctl", SYS_PRCTL, &[PR_GET_SECUREBITS, 0, 0, 0, 0]),
-            thp: script.attempt("prctl", SYS_PRCTL, &[PR_GET_THP_DISABLE, 0, 0, 0, 0]),
+            brk: script.call("brk", nr::BRK, &[0]),
+            dumpable: script.attempt("prctl", nr::PRCTL, &[PR_GET_DUMPABLE, 0, 0, 0, 0]),
+            securebits: script.attempt("prctl", nr::PRCTL, &[PR_GET_SECUREBITS, 0, 0, 0, 0]),
+            thp: script.attempt("prctl", nr::PRCTL, &[PR_GET_THP_DISABLE, 0, 0, 0, 0]),
             subreaper,
             settings: settings::PROCESS.ask(script),
         }
@@ -170,9 +164,9 @@ impl ThreadQuestions {
         let alt_stack = script.space(24);
         let clear_tid = script.bytes(&[0; 8]);
         let death = script.bytes(&[0; 4]);
-        script.call("sigaltstack", SYS_SIGALTSTACK, &[0, alt_stack.address]);
-        script.attempt("prctl", SYS_PRCTL, &[PR_GET_TID_ADDRESS, clear_tid.address, 0, 0, 0]);
-        script.attempt("prctl", SYS_PRCTL, &[PR_GET_PDEATHSIG, death.address, 0, 0, 0]);
+        script.call("sigaltstack", nr::SIGALTSTACK, &[0, alt_stack.address]);
+        script.attempt("prctl", nr::PRCTL, &[PR_GET_TID_ADDRESS, clear_tid.address, 0, 0, 0]);
+        script.attempt("prctl", nr::PRCTL, &[PR_GET_PDEATHSIG, death.address, 0, 0, 0]);
         ThreadQuestions {
             alt_stack,
             clear_tid,

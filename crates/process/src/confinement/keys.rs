@@ -7,10 +7,10 @@ use crate::error::CaptureError;
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::{Arena, Buffer, Call, Script};
 
-const SYS_KEYCTL: i64 = 250;
 const KEYCTL_DESCRIBE: u64 = 6;
 const KEYCTL_READ: u64 = 11;
 /// KEY_SPEC_THREAD_KEYRING, KEY_SPEC_PROCESS_KEYRING and KEY_SPEC_SESSION_KEYRING.
@@ -32,7 +32,7 @@ pub(crate) fn own(thread: &Stopped, arena: &Arena) -> Result<Option<String>, Cap
             list.address,
             (KEY_BYTES * MAX_LISTED) as u64,
         ];
-        (script.attempt("keyctl", SYS_KEYCTL, &arguments), list)
+        (script.attempt("keyctl", nr::KEYCTL, &arguments), list)
     };
     let lists = KEYRINGS.map(read);
     let answers = script.run(thread)?;
@@ -51,7 +51,7 @@ pub(crate) fn own(thread: &Stopped, arena: &Arena) -> Result<Option<String>, Cap
     let describe = |key: &u32| -> (Call, Buffer) {
         let text = script.bytes(&[0; DESCRIPTION_BYTES]);
         let arguments = [KEYCTL_DESCRIBE, u64::from(*key), text.address, DESCRIPTION_BYTES as u64];
-        (script.attempt("keyctl", SYS_KEYCTL, &arguments), text)
+        (script.attempt("keyctl", nr::KEYCTL, &arguments), text)
     };
     let texts: Vec<(Call, Buffer)> = keys.iter().map(describe).collect();
     let answers = script.run(thread)?;

@@ -11,9 +11,9 @@
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::script::{Answers, Call, Script};
 
-const SYS_KCMP: i64 = 312;
 const KCMP_VM: u64 = 1;
 const EPERM: i64 = -1;
 
@@ -41,7 +41,7 @@ pub(crate) fn refused(pid: Pid, tid: Pid) -> Obstacle {
 pub(crate) fn ask(script: &mut Script<'_>, comparison: Option<Comparison>) -> Option<Call> {
     let Comparison { process, outsider } = comparison?;
     let arguments = [process.0 as u64, outsider.0 as u64, KCMP_VM, 0, 0];
-    Some(script.attempt("kcmp", SYS_KCMP, &arguments))
+    Some(script.attempt("kcmp", nr::KCMP, &arguments))
 }
 
 /// Whether the comparison failed because the thread is confined.

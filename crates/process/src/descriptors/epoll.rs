@@ -72,8 +72,6 @@ impl Kind for Watches {
     }
 }
 
-const SYS_CLOSE: i64 = 3;
-const SYS_EPOLL_CTL: i64 = 233;
 const ADD: u64 = 1;
 const DELETE: u64 = 2;
 const ONESHOT: u32 = 1 << 30;

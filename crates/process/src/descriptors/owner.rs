@@ -6,6 +6,7 @@ use crate::descriptors::Recipient;
 use crate::error::RestoreError;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::fdcalls;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::Script;
 use rustix::fs::OFlags;
@@ -25,7 +26,6 @@ pub(crate) fn look(handle: BorrowedFd<'_>) -> io::Result<Option<(i32, Pid, i32)>
 
 /// Sets the owners of all descriptions of the move.
 pub(crate) fn set(blanks: &[Recipient<'_>]) -> Result<(), RestoreError> {
-    const SYS_FCNTL: i64 = 72;
     const F_SETFL: u64 = 4;
     const F_SETSIG: u64 = 10;
     const F_SETOWN_EX: u64 = 15;
@@ -41,11 +41,11 @@ pub(crate) fn set(blanks: &[Recipient<'_>]) -> Result<(), RestoreError> {
             let number = descriptor.number as u64;
             let owner = script.bytes(&[kind, pid.0].map(i32::to_le_bytes).concat());
             if pid.0 > 0 {
-                script.attempt("fcntl", SYS_FCNTL, &[number, F_SETOWN_EX, owner.address]);
+                script.attempt("fcntl", nr::FCNTL, &[number, F_SETOWN_EX, owner.address]);
             }
-            script.attempt("fcntl", SYS_FCNTL, &[number, F_SETSIG, signal as u64]);
+            script.attempt("fcntl", nr::FCNTL, &[number, F_SETSIG, signal as u64]);
             let flags = u64::from(description.flags & !OFlags::LARGEFILE.bits());
-            script.call("fcntl", SYS_FCNTL, &[number, F_SETFL, flags]);
+            script.call("fcntl", nr::FCNTL, &[number, F_SETFL, flags]);
         }
         blank
             .tracee

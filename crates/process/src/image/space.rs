@@ -2,6 +2,7 @@
 
 use crate::files::{FileId, FileRef};
 use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_sys::PAGE;
 use dunlin_sys::sysv::Segment;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +30,6 @@ impl Space {
     /// Checks an address space from a peer, and returns what is wrong with it. Mappings must be whole pages in the
     /// order of their addresses, and their files must be listed.
     pub fn unsound(&self) -> Option<&'static str> {
-        const PAGE: u64 = 4096;
         let whole = |m: &Mapping| m.start < m.end && m.start.is_multiple_of(PAGE) && m.end.is_multiple_of(PAGE);
         let ordered = self.mappings.windows(2).all(|pair| pair[0].end <= pair[1].start);
         if !ordered || !self.mappings.iter().all(whole) {

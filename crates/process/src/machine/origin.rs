@@ -8,8 +8,8 @@
 use super::vdso::{self, Vdso};
 use crate::image::space::{MappingKind, Space};
 use dunlin_proto::form;
+use dunlin_sys::PAGE;
 use dunlin_sys::procfs::{ProcDir, maps};
-use dunlin_sys::script::PAGE;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -4,8 +4,8 @@
 //! But that code fits only the data pages of its own kernel build. So on another kernel, a *bridge* takes the place of
 //! code and data: a copy of the old vDSO, in which each function is a jump to the new one's. The new vDSO lies elsewhere.
 
+use dunlin_sys::PAGE;
 use dunlin_sys::procfs::{ProcDir, maps};
-use dunlin_sys::script::PAGE;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;

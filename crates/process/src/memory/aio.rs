@@ -18,7 +18,8 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::Stopped;
-use dunlin_sys::script::{PAGE, Script};
+use dunlin_sys::script::Script;
+use dunlin_sys::{PAGE, nr};
 use ring::{EVENT_BYTES, Ring};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -152,9 +153,6 @@ pub(crate) fn make(
     foothold: &Foothold,
     mapping: &Mapping,
 ) -> Result<(), RestoreError> {
-    const SYS_MMAP: i64 = 9;
-    const SYS_MREMAP: i64 = 25;
-    const SYS_IO_SETUP: i64 = 206;
     /// MAP_PRIVATE, MAP_ANONYMOUS and MAP_FIXED_NOREPLACE.
     const RESERVE: u64 = 0x10_0022;
     const MREMAP_TO: u64 = 3;
@@ -166,11 +164,11 @@ pub(crate) fn make(
     };
     let mut script = Script::new(&foothold.arena);
     // The kernel chooses the first place of the ring, which must not overlap the second.
-    script.call("mmap", SYS_MMAP, &[start, length, 0, RESERVE, u64::MAX, 0]);
+    script.call("mmap", nr::MMAP, &[start, length, 0, RESERVE, u64::MAX, 0]);
     let handle = script.bytes(&[0; 8]);
     let made = script.attempt(
         "io_setup",
-        SYS_IO_SETUP,
+        nr::IO_SETUP,
         &[ring::requests_for(length / PAGE), handle.address],
     );
     let answers = script.run(thread).during(pid, WHAT)?;
@@ -191,7 +189,7 @@ pub(crate) fn make(
         ));
     }
     let mut script = Script::new(&foothold.arena);
-    script.call("mremap", SYS_MREMAP, &[at, length, length, MREMAP_TO, start]);
+    script.call("mremap", nr::MREMAP, &[at, length, length, MREMAP_TO, start]);
     script.run(thread).during(pid, WHAT).map(|_| ())
 }
 

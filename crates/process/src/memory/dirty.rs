@@ -8,6 +8,7 @@
 //! are protected, so reserved but unused memory costs no page tables.
 
 use dunlin_sys::Errno;
+use dunlin_sys::PAGE;
 use dunlin_sys::pagemap::{self, Kinds, Query};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{self, Mapping};
@@ -15,7 +16,6 @@ use dunlin_sys::uffd::{Features, Uffd, UffdError, Watch};
 use std::collections::BTreeSet;
 use std::fs::File;
 
-const PAGE: u64 = 4096;
 /// A scan found a mapping that is not write-protected.
 const EPERM: Errno = Errno(1);
 /// The mapping is registered with another userfaultfd.

@@ -10,6 +10,7 @@ use crate::tracee::SCRIPT_MASK;
 use crate::tracee::install::Wanted;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::ptrace::{Running, Stopped, TraceError};
@@ -18,9 +19,6 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-const SYS_EXECVEAT: i64 = 322;
-const SYS_CLOSE_RANGE: i64 = 436;
-const SYS_SETRESUID: i64 = 117;
 const AT_EMPTY_PATH: u64 = 0x1000;
 const NO_CHANGE: u64 = u32::MAX as u64;
 const STOP_PATIENCE: Duration = Duration::from_secs(2);
@@ -28,12 +26,11 @@ const STOP_PATIENCE: Duration = Duration::from_secs(2);
 /// Stops a surrogate while it waits for signals. At any other place, it may have taken a signal that it has not
 /// reported yet.
 pub(crate) fn stop_at_rest(mut running: Running) -> Result<Stopped, TraceError> {
-    const SYS_RT_SIGTIMEDWAIT: u64 = 128;
     let deadline = Instant::now() + STOP_PATIENCE;
     loop {
         let (thread, _) = running.stop(deadline)?;
         let registers = thread.registers()?;
-        if registers.orig_rax == SYS_RT_SIGTIMEDWAIT && (registers.rax as i64) < 0 {
+        if registers.orig_rax as i64 == nr::RT_SIGTIMEDWAIT && (registers.rax as i64) < 0 {
             return Ok(thread);
         }
         running = thread.resume(0)?;
@@ -61,10 +58,10 @@ pub(crate) fn start_anew(
     let at = syscall_address(pid, &dir)?;
     // If the real, effective or saved user is root, become root for the restore. The final credentials are set last.
     thread
-        .inject(at, SYS_SETRESUID, [NO_CHANGE, 0, NO_CHANGE, 0, 0, 0])
+        .inject(at, nr::SETRESUID, [NO_CHANGE, 0, NO_CHANGE, 0, 0, 0])
         .during(pid, "regaining privilege")?;
     thread
-        .inject(at, SYS_CLOSE_RANGE, [0, u64::from(u32::MAX), 0, 0, 0, 0])
+        .inject(at, nr::CLOSE_RANGE, [0, u64::from(u32::MAX), 0, 0, 0, 0])
         .during(pid, "closing descriptors")?;
     set_clocks(pid, &dir, thread, at, clock_offsets_ns)?;
     let effective = dir.status().during(pid, "reading its capabilities")?.capabilities[2];
@@ -99,7 +96,7 @@ pub(crate) fn start_anew(
         .during(pid, "writing arguments")?;
     let arguments = [3, place + 16, place, 0, AT_EMPTY_PATH, 0];
     let executed = thread
-        .inject_exec(at, SYS_EXECVEAT, arguments)
+        .inject_exec(at, nr::EXECVEAT, arguments)
         .during(pid, "executing the program")?;
     executed.during(pid, "executing the program")?;
     thread.set_signal_mask(SCRIPT_MASK).during(pid, "blocking signals")?;
@@ -115,7 +112,6 @@ fn set_clocks(
     at: u64,
     bounds_ns: [(i64, i64); 2],
 ) -> Result<(), RestoreError> {
-    const SYS_UNSHARE: i64 = 272;
     const EPERM: i64 = 1;
     const CLONE_NEWTIME: u64 = 0x80;
     let now = crate::tracee::clocks::clock_offsets(dir);
@@ -124,7 +120,7 @@ fn set_clocks(
         return Ok(());
     }
     let answer = thread
-        .inject(at, SYS_UNSHARE, [CLONE_NEWTIME, 0, 0, 0, 0, 0])
+        .inject(at, nr::UNSHARE, [CLONE_NEWTIME, 0, 0, 0, 0, 0])
         .during(pid, "unshare")?;
     if answer == -EPERM {
         let behind = clocks_behind(pid, [0, 1].map(|i| wanted_ns[i].saturating_sub(now[i])));

@@ -15,14 +15,13 @@ use crate::restore::Blank;
 use crate::restore::paths::install_path;
 use crate::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::script::Script;
 use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 
-const SYS_CLOSE: i64 = 3;
-const SYS_IOCTL: i64 = 16;
 const O_LARGEFILE: u32 = 0o100_000;
 
 /// The installed descriptors by number. Each has the key of its description, the counter of that description's making,
@@ -228,7 +227,7 @@ fn install_changed(blank: &mut Blank, files: &Files, stage: Stage, kit: &mut Kit
     }
     let mut script = Script::new(&blank.tracee.foothold.arena);
     for number in blank.installed.keys().filter(|number| !installed.contains_key(number)) {
-        script.attempt("close", SYS_CLOSE, &[*number as u64]);
+        script.attempt("close", nr::CLOSE, &[*number as u64]);
     }
     blank.tracee.run(blank.tracee.host, script, "closing descriptors")?;
     kit.install(&blank.tracee, wanted)?;
@@ -268,7 +267,7 @@ impl Blank {
         // If the group has just ended, the terminal has no foreground group. The same would happen at its home.
         script.attempt(
             "ioctl(TIOCSPGRP)",
-            SYS_IOCTL,
+            nr::IOCTL,
             &[terminal.number as u64, TIOCSPGRP, group.address],
         );
         self.tracee

@@ -25,6 +25,7 @@ use crate::memory::aio;
 use crate::tracee::install::Wanted;
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::foothold::Foothold;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::rights::Rights;
@@ -33,13 +34,6 @@ use rustix::fs::OFlags;
 use std::collections::btree_map::Entry;
 use std::os::fd::OwnedFd;
 
-const SYS_MMAP: i64 = 9;
-const SYS_MUNMAP: i64 = 11;
-const SYS_MADVISE: i64 = 28;
-const SYS_PRCTL: i64 = 157;
-const SYS_MBIND: i64 = 237;
-const SYS_MLOCK2: i64 = 325;
-const SYS_CLOSE_RANGE: i64 = 436;
 const MAP_SHARED: u64 = 1;
 const MAP_PRIVATE: u64 = 2;
 const MAP_DROPPABLE: u64 = 8;
@@ -153,7 +147,7 @@ pub fn map(
         }
         add_mapping(&mut script, m, |behind| numbers[&behind]);
     }
-    script.attempt("close_range", SYS_CLOSE_RANGE, &[first as u64, u64::from(u32::MAX), 0]);
+    script.attempt("close_range", nr::CLOSE_RANGE, &[first as u64, u64::from(u32::MAX), 0]);
     script.run(thread).during(pid, "mapping")?;
     segments::open(host, mappings, kit).during(pid, "opening System V shared memory")
 }
@@ -226,7 +220,7 @@ fn add_mapping(script: &mut Script<'_>, m: &Mapping, number_of: impl Fn(Behind) 
     let length = m.end - m.start;
     script.call(
         "mmap",
-        SYS_MMAP,
+        nr::MMAP,
         &[
             m.start,
             length,
@@ -254,20 +248,20 @@ fn add_advice(script: &mut Script<'_>, m: &Mapping) {
         (b"wf", 18),
     ] {
         if has(flag) {
-            script.attempt("madvise", SYS_MADVISE, &[m.start, length, advice]);
+            script.attempt("madvise", nr::MADVISE, &[m.start, length, advice]);
         }
     }
     if has(b"lo") {
         // Lock pages only when they are touched. Otherwise, the call would wait for pages that nobody delivers yet.
-        script.attempt("mlock2", SYS_MLOCK2, &[m.start, length, MLOCK_ONFAULT]);
+        script.attempt("mlock2", nr::MLOCK2, &[m.start, length, MLOCK_ONFAULT]);
     }
     if let Some((mode, nodes)) = policy(m) {
         let nodes = script.bytes(&nodes.to_le_bytes());
-        script.call("mbind", SYS_MBIND, &[m.start, length, mode, nodes.address, 65, 0]);
+        script.call("mbind", nr::MBIND, &[m.start, length, mode, nodes.address, 65, 0]);
     }
     if let Some(name) = &m.name {
         let name = script.text(name);
-        script.attempt("prctl", SYS_PRCTL, &[0x5356_4d41, 0, m.start, length, name.address]);
+        script.attempt("prctl", nr::PRCTL, &[0x5356_4d41, 0, m.start, length, name.address]);
     }
 }
 

@@ -10,14 +10,12 @@ use crate::error::{During, RestoreError};
 use crate::restore::Blank;
 use crate::tracee::install::Wanted;
 use dunlin_sys::fdpass;
+use dunlin_sys::nr;
 use dunlin_sys::script::Script;
 use rustix::fs::OFlags;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use std::os::fd::AsFd;
 
-const SYS_CLOSE: i64 = 3;
-const SYS_RECVMSG: i64 = 47;
-const SYS_DUP3: i64 = 292;
 const MSG_CMSG_CLOEXEC: u64 = 0x4000_0000;
 /// The size of `struct cmsghdr`. The descriptor's number follows it.
 const HEADER: usize = 16;
@@ -52,7 +50,7 @@ pub(crate) fn install_path(blank: &Blank, files: &Files, index: usize, kit: &Kit
     let message = [0, 0, body.address, 1, control.address, HEADER as u64 + 8, 0];
     let message = script.bytes(&message.map(u64::to_le_bytes).concat());
     let above = above as u64;
-    script.call("recvmsg", SYS_RECVMSG, &[above, message.address, MSG_CMSG_CLOEXEC]);
+    script.call("recvmsg", nr::RECVMSG, &[above, message.address, MSG_CMSG_CLOEXEC]);
     let answers = script.run(&blank.tracee.leader).during(pid, "receiving a path")?;
     let control = answers.bytes(control);
     let number = control[HEADER..]
@@ -64,12 +62,12 @@ pub(crate) fn install_path(blank: &Blank, files: &Files, index: usize, kit: &Kit
     let close_on_exec = u64::from(OFlags::CLOEXEC.bits());
     // Move it to the number of the socket first, because the number that it was received under may be needed by another
     // descriptor.
-    script.call("dup3", SYS_DUP3, &[received, above, close_on_exec]);
-    script.call("close", SYS_CLOSE, &[received]);
+    script.call("dup3", nr::DUP3, &[received, above, close_on_exec]);
+    script.call("close", nr::CLOSE, &[received]);
     for descriptor in files.table.iter().filter(|d| d.description as usize == index) {
         let flags = if descriptor.close_on_exec { close_on_exec } else { 0 };
-        script.call("dup3", SYS_DUP3, &[above, descriptor.number as u64, flags]);
+        script.call("dup3", nr::DUP3, &[above, descriptor.number as u64, flags]);
     }
-    script.call("close", SYS_CLOSE, &[above]);
+    script.call("close", nr::CLOSE, &[above]);
     blank.tracee.run(blank.tracee.host, script, "installing a path")
 }

@@ -3,14 +3,9 @@
 use crate::error::{During, RestoreError};
 use crate::image::{Signals, Timer};
 use crate::restore::Blank;
+use dunlin_sys::nr;
 use dunlin_sys::script::Script;
 
-const SYS_RT_SIGACTION: i64 = 13;
-const SYS_SETITIMER: i64 = 38;
-const SYS_PRCTL: i64 = 157;
-const SYS_TIMER_CREATE: i64 = 222;
-const SYS_TIMER_SETTIME: i64 = 223;
-const SYS_TIMER_DELETE: i64 = 226;
 const SIGKILL: u64 = 9;
 const SIGSTOP: u64 = 19;
 const PR_TIMER_CREATE_RESTORE_IDS: u64 = 77;
@@ -37,7 +32,7 @@ pub fn set_actions(blank: &Blank, before: Option<&[[u64; 4]]>, actions: &[[u64; 
         }
         let bytes: Vec<u8> = action.iter().flat_map(|word| word.to_le_bytes()).collect();
         let action = script.bytes(&bytes);
-        script.call("rt_sigaction", SYS_RT_SIGACTION, &[signal, action.address, 0, 8]);
+        script.call("rt_sigaction", nr::RT_SIGACTION, &[signal, action.address, 0, 8]);
     }
     blank.tracee.run(blank.tracee.host, script, "setting signal actions")
 }
@@ -77,7 +72,7 @@ pub fn set_timers(blank: &Blank, signals: &Signals, late_ns: u64) -> Result<(), 
             value % 1_000_000,
         ];
         let value = script.bytes(&words.map(u64::to_le_bytes).concat());
-        script.call("setitimer", SYS_SETITIMER, &[which, value.address, 0]);
+        script.call("setitimer", nr::SETITIMER, &[which, value.address, 0]);
     }
     blank.tracee.run(blank.tracee.host, script, "setting interval timers")
 }
@@ -105,7 +100,7 @@ pub fn skip_timer_ids_early(blank: &Blank, signals: &Signals) -> Result<(), Rest
 fn chooses_numbers(blank: &Blank) -> Result<bool, RestoreError> {
     const GET: u64 = 2;
     let mut script = Script::new(&blank.tracee.foothold.arena);
-    let asked = script.attempt("prctl", SYS_PRCTL, &[PR_TIMER_CREATE_RESTORE_IDS, GET, 0, 0, 0]);
+    let asked = script.attempt("prctl", nr::PRCTL, &[PR_TIMER_CREATE_RESTORE_IDS, GET, 0, 0, 0]);
     let answers = script
         .run(&blank.tracee.leader)
         .during(blank.tracee.pid, "asking how timers are numbered")?;
@@ -133,7 +128,7 @@ fn make_timer(blank: &Blank, timer: &Timer) -> Result<(), RestoreError> {
     let spec = script.bytes(&words.map(u64::to_le_bytes).concat());
     script.call(
         "timer_settime",
-        SYS_TIMER_SETTIME,
+        nr::TIMER_SETTIME,
         &[timer.id as u64, 0, spec.address, 0],
     );
     blank.tracee.run(blank.tracee.host, script, "setting a timer")
@@ -142,15 +137,15 @@ fn make_timer(blank: &Blank, timer: &Timer) -> Result<(), RestoreError> {
 /// Creates a timer and returns its id. It has the requested id if the kernel supports that.
 fn create(blank: &Blank, timer: &Timer) -> Result<i32, RestoreError> {
     let mut script = Script::new(&blank.tracee.foothold.arena);
-    script.attempt("prctl", SYS_PRCTL, &[PR_TIMER_CREATE_RESTORE_IDS, 1, 0, 0, 0]);
+    script.attempt("prctl", nr::PRCTL, &[PR_TIMER_CREATE_RESTORE_IDS, 1, 0, 0, 0]);
     let event = script.bytes(&event(timer));
     let id = script.bytes(&timer.id.to_le_bytes());
     script.call(
         "timer_create",
-        SYS_TIMER_CREATE,
+        nr::TIMER_CREATE,
         &[timer.clock as u64, event.address, id.address],
     );
-    script.attempt("prctl", SYS_PRCTL, &[PR_TIMER_CREATE_RESTORE_IDS, 0, 0, 0, 0]);
+    script.attempt("prctl", nr::PRCTL, &[PR_TIMER_CREATE_RESTORE_IDS, 0, 0, 0, 0]);
     let answers = script
         .run(&blank.tracee.leader)
         .during(blank.tracee.pid, "making a timer")?;
@@ -160,7 +155,7 @@ fn create(blank: &Blank, timer: &Timer) -> Result<i32, RestoreError> {
 
 fn delete(blank: &Blank, id: i32) -> Result<(), RestoreError> {
     let mut script = Script::new(&blank.tracee.foothold.arena);
-    script.call("timer_delete", SYS_TIMER_DELETE, &[id as u64]);
+    script.call("timer_delete", nr::TIMER_DELETE, &[id as u64]);
     blank.tracee.run(blank.tracee.host, script, "counting timers")
 }
 
@@ -180,10 +175,10 @@ fn count(blank: &Blank, next: i32, wanted: i32) -> Result<(), RestoreError> {
         {
             script.attempt(
                 "timer_create",
-                SYS_TIMER_CREATE,
+                nr::TIMER_CREATE,
                 &[CLOCK_MONOTONIC as u64, event.address, id.address],
             );
-            script.attempt("timer_delete", SYS_TIMER_DELETE, &[number as u64]);
+            script.attempt("timer_delete", nr::TIMER_DELETE, &[number as u64]);
         }
         blank.tracee.run(blank.tracee.host, script, "counting timers")?;
     }

@@ -8,15 +8,12 @@
 use crate::error::{During, RestoreError};
 use crate::restore::Blank;
 use crate::tracee::sleep::Sleep;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Event, Running, Stop, Stopped, TraceError};
 use dunlin_sys::script::Script;
 use std::time::{Duration, Instant};
 
-const SYS_POLL: i64 = 7;
-const SYS_NANOSLEEP: i64 = 35;
-const SYS_FUTEX: i64 = 202;
-const SYS_CLOCK_NANOSLEEP: i64 = 230;
 const FUTEX_WAIT_BITSET: u64 = 9;
 const ERESTART_RESTARTBLOCK: i64 = -516;
 /// How long the thread may take to fall asleep, even on a busy machine. If it were stopped before it makes the call, it
@@ -73,13 +70,13 @@ fn arguments(script: &mut Script<'_>, sleep: &Sleep) -> Option<[u64; 6]> {
     let left = script.bytes(&[seconds, nanos].map(u64::to_le_bytes).concat());
     let mut arguments = sleep.arguments;
     match sleep.number {
-        SYS_NANOSLEEP => arguments[0] = left.address,
-        SYS_CLOCK_NANOSLEEP => arguments[2] = left.address,
+        nr::NANOSLEEP => arguments[0] = left.address,
+        nr::CLOCK_NANOSLEEP => arguments[2] = left.address,
         // Rounded up, so that the sleep is not too short.
-        SYS_POLL if (arguments[2] as i32) >= 0 => arguments[2] = sleep.remaining_ns.div_ceil(1_000_000),
-        SYS_POLL => {}
-        SYS_FUTEX if arguments[1] & 0x7f == FUTEX_WAIT_BITSET || arguments[3] == 0 => {}
-        SYS_FUTEX => arguments[3] = left.address,
+        nr::POLL if (arguments[2] as i32) >= 0 => arguments[2] = sleep.remaining_ns.div_ceil(1_000_000),
+        nr::POLL => {}
+        nr::FUTEX if arguments[1] & 0x7f == FUTEX_WAIT_BITSET || arguments[3] == 0 => {}
+        nr::FUTEX => arguments[3] = left.address,
         _ => return None,
     }
     Some(arguments)

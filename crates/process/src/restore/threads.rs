@@ -17,6 +17,7 @@ use crate::{settings, steps};
 use attributes::{add_settings, is_here, not_given, set_attributes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::batch::Batch;
+use dunlin_sys::nr;
 use dunlin_sys::ptrace::registers::from_words;
 use dunlin_sys::ptrace::{Stopped, TraceError};
 use dunlin_sys::refuge::Others;
@@ -26,13 +27,6 @@ use std::time::{Duration, Instant};
 
 pub use attributes::register_rest;
 
-const SYS_CLONE: i64 = 56;
-const SYS_EXIT: i64 = 60;
-const SYS_SIGALTSTACK: i64 = 131;
-const SYS_PRCTL: i64 = 157;
-const SYS_SET_TID_ADDRESS: i64 = 218;
-const SYS_SET_ROBUST_LIST: i64 = 273;
-const SYS_RSEQ: i64 = 334;
 const PR_SET_PDEATHSIG: u64 = 1;
 const PR_SET_NAME: u64 = 15;
 const SS_DISABLE: u64 = 2;
@@ -57,7 +51,7 @@ pub fn make(blank: &mut Blank, tids: impl Iterator<Item = Pid>, kit: &mut Kit<'_
         let (answer, child) = blank
             .tracee
             .leader
-            .inject_clone(blank.tracee.foothold.syscall_at, SYS_CLONE, arguments)
+            .inject_clone(blank.tracee.foothold.syscall_at, nr::CLONE, arguments)
             .during(blank.tracee.pid, "making a thread")?;
         taken().during(blank.tracee.pid, "steering a thread's number")?;
         let child = child
@@ -88,7 +82,7 @@ pub fn end_others(blank: &mut Blank, wanted: &[ThreadImage]) -> Result<(), Resto
     for (tid, host) in gone {
         // The call does not return; its result says that the thread has ended.
         let _ =
-            Stopped::find(host).and_then(|thread| thread.inject(blank.tracee.foothold.syscall_at, SYS_EXIT, [0; 6]));
+            Stopped::find(host).and_then(|thread| thread.inject(blank.tracee.foothold.syscall_at, nr::EXIT, [0; 6]));
         blank.threads.remove(&tid);
     }
     Ok(())

@@ -13,24 +13,10 @@ use crate::image::{Essence, Traits};
 use crate::obstacle::obstacle;
 use crate::restore::Blank;
 use crate::tracee::install::Wanted;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, limits};
 use dunlin_sys::script::Script;
 
-const SYS_FCHDIR: i64 = 81;
-const SYS_UMASK: i64 = 95;
-const SYS_CAPSET: i64 = 126;
-const SYS_SETGROUPS: i64 = 116;
-const SYS_SETRESUID: i64 = 117;
-const SYS_SETRESGID: i64 = 119;
-const SYS_SETFSUID: i64 = 122;
-const SYS_SETFSGID: i64 = 123;
-const SYS_PERSONALITY: i64 = 135;
-const SYS_PRCTL: i64 = 157;
-const SYS_CHROOT: i64 = 161;
-const SYS_KEYCTL: i64 = 250;
-const SYS_PRLIMIT: i64 = 302;
-const SYS_SECCOMP: i64 = 317;
-const SYS_CLOSE: i64 = 3;
 const KEYCTL_JOIN_SESSION_KEYRING: u64 = 1;
 const PR_SET_DUMPABLE: u64 = 4;
 const PR_SET_KEEPCAPS: u64 = 8;
@@ -52,7 +38,7 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
     // Filters come before the credentials: without no_new_privs they need CAP_SYS_ADMIN. They are suspended for now.
     let mut script = Script::new(&blank.tracee.foothold.arena);
     if traits.no_new_privs {
-        script.call("prctl", SYS_PRCTL, &[PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0]);
+        script.call("prctl", nr::PRCTL, &[PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0]);
     }
     add_filters(blank, &mut script, seccomp, kit)?;
     blank.tracee.run(blank.tracee.host, script, "setting seccomp filters")?;
@@ -72,13 +58,13 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
     if traits.dumpable <= 1 {
         script.call(
             "prctl",
-            SYS_PRCTL,
+            nr::PRCTL,
             &[PR_SET_DUMPABLE, u64::from(traits.dumpable), 0, 0, 0],
         );
     }
     // The task may share the session keyring of all surrogates. A process with keys in its own was refused.
-    script.attempt("keyctl", SYS_KEYCTL, &[KEYCTL_JOIN_SESSION_KEYRING, 0]);
-    let secure = script.attempt("prctl", SYS_PRCTL, &[PR_GET_SECUREBITS, 0, 0, 0, 0]);
+    script.attempt("keyctl", nr::KEYCTL, &[KEYCTL_JOIN_SESSION_KEYRING, 0]);
+    let secure = script.attempt("prctl", nr::PRCTL, &[PR_GET_SECUREBITS, 0, 0, 0, 0]);
     let answers = script
         .run(&blank.tracee.leader)
         .during(blank.tracee.pid, "setting privileges")?;
@@ -132,7 +118,7 @@ pub fn correct(blank: &mut Blank, essence: &Essence, kit: &mut Kit<'_>) -> Resul
     let mut script = Script::new(&blank.tracee.foothold.arena);
     add_free_traits(&mut script, new);
     if new.dumpable <= 1 {
-        script.call("prctl", SYS_PRCTL, &[PR_SET_DUMPABLE, u64::from(new.dumpable), 0, 0, 0]);
+        script.call("prctl", nr::PRCTL, &[PR_SET_DUMPABLE, u64::from(new.dumpable), 0, 0, 0]);
     }
     add_limits(blank, &mut script, new)?;
     blank.tracee.run(blank.tracee.host, script, "correcting traits")?;
@@ -147,16 +133,16 @@ pub fn correct(blank: &mut Blank, essence: &Essence, kit: &mut Kit<'_>) -> Resul
 
 /// Adds the calls for what may be set at any time, before the credentials and after them.
 fn add_free_traits(script: &mut Script<'_>, traits: &Traits) {
-    script.call("umask", SYS_UMASK, &[u64::from(traits.umask)]);
-    script.call("personality", SYS_PERSONALITY, &[u64::from(traits.personality)]);
+    script.call("umask", nr::UMASK, &[u64::from(traits.umask)]);
+    script.call("personality", nr::PERSONALITY, &[u64::from(traits.personality)]);
     script.call(
         "prctl",
-        SYS_PRCTL,
+        nr::PRCTL,
         &[PR_SET_CHILD_SUBREAPER, u64::from(traits.subreaper), 0, 0, 0],
     );
     script.call(
         "prctl",
-        SYS_PRCTL,
+        nr::PRCTL,
         &[PR_SET_THP_DISABLE, u64::from(traits.thp_disable), 0, 0, 0],
     );
 }
@@ -185,12 +171,12 @@ fn set_directories(blank: &Blank, traits: &Traits, kit: &Kit<'_>) -> Result<(), 
         };
         kit.install(&blank.tracee, vec![wanted])?;
         blank.run_with_access(directory, "entering directories", |script| {
-            script.call("fchdir", SYS_FCHDIR, &[number as u64]);
+            script.call("fchdir", nr::FCHDIR, &[number as u64]);
             if place == "root" {
                 let here = script.text(b".");
-                script.call("chroot", SYS_CHROOT, &[here.address]);
+                script.call("chroot", nr::CHROOT, &[here.address]);
             }
-            script.call("close", SYS_CLOSE, &[number as u64]);
+            script.call("close", nr::CLOSE, &[number as u64]);
         })?;
     }
     Ok(())
@@ -204,7 +190,7 @@ fn add_limits(blank: &Blank, script: &mut Script<'_>, traits: &Traits) -> Result
         .filter(|(_, (a, b))| a != b)
     {
         let words = script.bytes(&[limit.0, limit.1].map(u64::to_le_bytes).concat());
-        script.attempt("prlimit", SYS_PRLIMIT, &[0, resource, words.address, 0]);
+        script.attempt("prlimit", nr::PRLIMIT64, &[0, resource, words.address, 0]);
     }
     Ok(())
 }
@@ -244,10 +230,10 @@ fn limits_of(blank: &Blank) -> Result<Vec<(u64, u64)>, RestoreError> {
 fn add_credentials(script: &mut Script<'_>, traits: &Traits, has: u64) {
     const KEEP_CAPS: u32 = 1 << 4;
     let [inheritable, permitted, effective, bounding, ambient] = traits.capabilities;
-    script.attempt("prctl", SYS_PRCTL, &[PR_SET_KEEPCAPS, 1, 0, 0, 0]);
+    script.attempt("prctl", nr::PRCTL, &[PR_SET_KEEPCAPS, 1, 0, 0, 0]);
     for capability in (0..64).filter(|c| bounding & (1 << c) == 0) {
         // The call fails with EINVAL above the last capability that the kernel knows.
-        script.attempt("prctl", SYS_PRCTL, &[PR_CAPBSET_DROP, capability, 0, 0, 0]);
+        script.attempt("prctl", nr::PRCTL, &[PR_CAPBSET_DROP, capability, 0, 0, 0]);
     }
     let groups: Vec<u8> = traits.groups.iter().flat_map(|g| g.to_le_bytes()).collect();
     let groups = script.bytes(&groups);
@@ -256,13 +242,13 @@ fn add_credentials(script: &mut Script<'_>, traits: &Traits, has: u64) {
     // A task that already has the right credentials may not be permitted to change them. The result is verified below.
     script.attempt(
         "setgroups",
-        SYS_SETGROUPS,
+        nr::SETGROUPS,
         &[traits.groups.len() as u64, groups.address],
     );
-    script.attempt("setresgid", SYS_SETRESGID, &[rgid, egid, sgid]);
-    script.attempt("setresuid", SYS_SETRESUID, &[ruid, euid, suid]);
-    script.attempt("setfsgid", SYS_SETFSGID, &[fsgid]);
-    script.attempt("setfsuid", SYS_SETFSUID, &[fsuid]);
+    script.attempt("setresgid", nr::SETRESGID, &[rgid, egid, sgid]);
+    script.attempt("setresuid", nr::SETRESUID, &[ruid, euid, suid]);
+    script.attempt("setfsgid", nr::SETFSGID, &[fsgid]);
+    script.attempt("setfsuid", nr::SETFSUID, &[fsuid]);
     let header = script.bytes(&[0x2008_0522u32.to_le_bytes(), [0; 4]].concat());
     let sets = |sets: [u64; 3]| -> Vec<u8> {
         let halves = |shift: u32| sets.map(|set| ((set >> shift) as u32).to_le_bytes());
@@ -271,22 +257,22 @@ fn add_credentials(script: &mut Script<'_>, traits: &Traits, has: u64) {
     // A change from root to another user clears the effective set. But the secure bits need CAP_SETPCAP, so raise the
     // set again for now.
     let all = script.bytes(&sets([has, has, inheritable]));
-    script.attempt("capset", SYS_CAPSET, &[header.address, all.address]);
+    script.attempt("capset", nr::CAPSET, &[header.address, all.address]);
     let data = script.bytes(&sets([effective, permitted, inheritable]));
     script.attempt(
         "prctl",
-        SYS_PRCTL,
+        nr::PRCTL,
         &[PR_SET_SECUREBITS, u64::from(traits.securebits), 0, 0, 0],
     );
     // Any process may change this bit, and it was changed above.
     let keeps = u64::from(traits.securebits & KEEP_CAPS != 0);
-    script.attempt("prctl", SYS_PRCTL, &[PR_SET_KEEPCAPS, keeps, 0, 0, 0]);
-    script.attempt("capset", SYS_CAPSET, &[header.address, data.address]);
+    script.attempt("prctl", nr::PRCTL, &[PR_SET_KEEPCAPS, keeps, 0, 0, 0]);
+    script.attempt("capset", nr::CAPSET, &[header.address, data.address]);
     // The task may have more ambient capabilities than the process had.
-    script.attempt("prctl", SYS_PRCTL, &[PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0]);
+    script.attempt("prctl", nr::PRCTL, &[PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0]);
     for capability in (0..64).filter(|c| ambient & (1 << c) != 0) {
         const RAISE: u64 = 2;
-        script.attempt("prctl", SYS_PRCTL, &[PR_CAP_AMBIENT, RAISE, capability, 0, 0]);
+        script.attempt("prctl", nr::PRCTL, &[PR_CAP_AMBIENT, RAISE, capability, 0, 0]);
     }
 }
 
@@ -302,7 +288,7 @@ fn add_filters(blank: &Blank, script: &mut Script<'_>, seccomp: &[Vec<u8>], kit:
         let mut program = ((filter.len() / 8) as u64).to_le_bytes().to_vec();
         program.extend(code.address.to_le_bytes());
         let program = script.bytes(&program);
-        script.call("seccomp", SYS_SECCOMP, &[SECCOMP_SET_MODE_FILTER, 0, program.address]);
+        script.call("seccomp", nr::SECCOMP, &[SECCOMP_SET_MODE_FILTER, 0, program.address]);
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 //! program has caused is not hidden.
 
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Registers;
 use rustix::net::sockopt::{self, Timeout};
@@ -14,23 +15,6 @@ use std::os::unix::fs::FileExt;
 const EINTR: i64 = -4;
 const EAGAIN: i64 = -11;
 const EINPROGRESS: i64 = -115;
-const SYS_SELECT: i64 = 23;
-const SYS_ACCEPT: i64 = 43;
-const SYS_SENDTO: i64 = 44;
-const SYS_CONNECT: i64 = 42;
-const SYS_RECVFROM: i64 = 45;
-const SYS_SENDMSG: i64 = 46;
-const SYS_RECVMSG: i64 = 47;
-const SYS_SEMOP: i64 = 65;
-const SYS_RT_SIGTIMEDWAIT: i64 = 128;
-const SYS_IO_GETEVENTS: i64 = 208;
-const SYS_SEMTIMEDOP: i64 = 220;
-const SYS_EPOLL_WAIT: i64 = 232;
-const SYS_PSELECT6: i64 = 270;
-const SYS_PPOLL: i64 = 271;
-const SYS_EPOLL_PWAIT: i64 = 281;
-const SYS_ACCEPT4: i64 = 288;
-const SYS_EPOLL_PWAIT2: i64 = 441;
 
 /// Where a call has its timeout.
 enum Limit {
@@ -47,18 +31,18 @@ enum Limit {
 /// The timeout of such a call, and what the call returns when the time is over. `None` for other calls.
 fn known(number: i64) -> Option<(Limit, i64)> {
     Some(match number {
-        SYS_SEMOP => (Limit::None, EAGAIN),
-        SYS_RT_SIGTIMEDWAIT => (Limit::Timespec(2), EAGAIN),
-        SYS_SEMTIMEDOP => (Limit::Timespec(3), EAGAIN),
-        SYS_IO_GETEVENTS => (Limit::Timespec(4), 0),
-        SYS_EPOLL_WAIT | SYS_EPOLL_PWAIT => (Limit::Millis(3), 0),
-        SYS_EPOLL_PWAIT2 => (Limit::Timespec(3), 0),
-        SYS_ACCEPT | SYS_ACCEPT4 | SYS_RECVFROM | SYS_RECVMSG => (Limit::Socket(Timeout::Recv), EAGAIN),
-        SYS_SENDTO | SYS_SENDMSG => (Limit::Socket(Timeout::Send), EAGAIN),
-        SYS_CONNECT => (Limit::Socket(Timeout::Send), EINPROGRESS),
+        nr::SEMOP => (Limit::None, EAGAIN),
+        nr::RT_SIGTIMEDWAIT => (Limit::Timespec(2), EAGAIN),
+        nr::SEMTIMEDOP => (Limit::Timespec(3), EAGAIN),
+        nr::IO_GETEVENTS => (Limit::Timespec(4), 0),
+        nr::EPOLL_WAIT | nr::EPOLL_PWAIT => (Limit::Millis(3), 0),
+        nr::EPOLL_PWAIT2 => (Limit::Timespec(3), 0),
+        nr::ACCEPT | nr::ACCEPT4 | nr::RECVFROM | nr::RECVMSG => (Limit::Socket(Timeout::Recv), EAGAIN),
+        nr::SENDTO | nr::SENDMSG => (Limit::Socket(Timeout::Send), EAGAIN),
+        nr::CONNECT => (Limit::Socket(Timeout::Send), EINPROGRESS),
         // These fail with EINTR only if the kernel cannot write the remaining time to the program's memory. Otherwise
         // they restart.
-        SYS_SELECT | SYS_PSELECT6 | SYS_PPOLL => (Limit::None, 0),
+        nr::SELECT | nr::PSELECT6 | nr::PPOLL => (Limit::None, 0),
         _ => return None,
     })
 }
@@ -112,12 +96,12 @@ pub fn length_ns(process: i32, number: i64, arguments: [u64; 6], memory: &File) 
 pub fn reads(number: i64, arguments: [u64; 6]) -> Vec<u64> {
     let [first, second, third, fourth, fifth, _] = arguments;
     match number {
-        SYS_RT_SIGTIMEDWAIT => vec![first, third],
-        SYS_SEMTIMEDOP => vec![second, fourth],
-        SYS_IO_GETEVENTS => vec![fourth, fifth],
-        SYS_EPOLL_WAIT => vec![second],
-        SYS_EPOLL_PWAIT => vec![second, fifth],
-        SYS_EPOLL_PWAIT2 => vec![second, fourth, fifth],
+        nr::RT_SIGTIMEDWAIT => vec![first, third],
+        nr::SEMTIMEDOP => vec![second, fourth],
+        nr::IO_GETEVENTS => vec![fourth, fifth],
+        nr::EPOLL_WAIT => vec![second],
+        nr::EPOLL_PWAIT => vec![second, fifth],
+        nr::EPOLL_PWAIT2 => vec![second, fourth, fifth],
         _ => Vec::new(),
     }
 }
@@ -163,12 +147,12 @@ mod tests {
 
     #[test]
     fn only_calls_that_a_stop_has_ended_are_repeated() {
-        let ended = registers(SYS_EPOLL_WAIT, EINTR);
+        let ended = registers(nr::EPOLL_WAIT, EINTR);
         let again = made_again(&ended).unwrap();
         assert_eq!((again.rip, again.rax, again.orig_rax), (0xffe, 232, u64::MAX));
         let words = dunlin_sys::ptrace::registers::to_words;
         assert_eq!(words(&interrupted(&again)), words(&ended));
-        assert!(made_again(&registers(SYS_EPOLL_WAIT, 1)).is_none());
+        assert!(made_again(&registers(nr::EPOLL_WAIT, 1)).is_none());
         assert!(made_again(&registers(0, EINTR)).is_none());
         assert!(made_again(&registers(-1, EINTR)).is_none());
     }
@@ -176,10 +160,10 @@ mod tests {
     #[test]
     fn timeouts_are_read_from_arguments_and_memory() {
         let nowhere = File::open("/dev/zero").unwrap();
-        let wait = |ms: i32| length_ns(0, SYS_EPOLL_WAIT, [3, 0, 1, ms as u32 as u64, 0, 0], &nowhere);
+        let wait = |ms: i32| length_ns(0, nr::EPOLL_WAIT, [3, 0, 1, ms as u32 as u64, 0, 0], &nowhere);
         assert_eq!(wait(20), Some(20_000_000));
         assert_eq!(wait(-1), None);
-        assert_eq!(length_ns(0, SYS_SEMOP, [0; 6], &nowhere), None);
-        assert_eq!(length_ns(0, SYS_RT_SIGTIMEDWAIT, [0, 0, 8, 0, 0, 0], &nowhere), Some(0));
+        assert_eq!(length_ns(0, nr::SEMOP, [0; 6], &nowhere), None);
+        assert_eq!(length_ns(0, nr::RT_SIGTIMEDWAIT, [0, 0, 8, 0, 0, 0], &nowhere), Some(0));
     }
 }

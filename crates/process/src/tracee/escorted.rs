@@ -7,6 +7,7 @@ use super::borrowed::Borrowed;
 use super::known_sleeps::arguments_of;
 use super::{woken, writes};
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Registers, Stopped, TraceError, escort};
 use dunlin_sys::seccomp;
@@ -18,9 +19,6 @@ use std::time::Duration;
 
 const ERESTARTSYS: i64 = -512;
 const ERESTARTNOINTR: i64 = -513;
-const SYS_MQ_TIMEDSEND: i64 = 242;
-const SYS_MQ_TIMEDRECEIVE: i64 = 243;
-const SYS_OPENAT: i64 = 257;
 /// SIGCHLD, SIGCONT, SIGURG and SIGWINCH.
 const IGNORED_BY_DEFAULT: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 27;
 const PATH_MAX: usize = 4096;
@@ -67,12 +65,12 @@ fn was_ended_unseen(tid: i32, registers: &Registers) -> io::Result<bool> {
     }
     let never_blocks = |flags: u64| flags & u64::from(OFlags::NONBLOCK.bits()) != 0;
     Ok(match number {
-        SYS_MQ_TIMEDSEND | SYS_MQ_TIMEDRECEIVE => {
+        nr::MQ_TIMEDSEND | nr::MQ_TIMEDRECEIVE => {
             let info = dir.text(&format!("fdinfo/{}", arguments[0] as i32))?;
             let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
             flags.is_some_and(|flags| u64::from_str_radix(flags.trim(), 8).is_ok_and(never_blocks))
         }
-        SYS_OPENAT => never_blocks(arguments[2]) || !may_block_opening(&dir, &memory, arguments[1])?,
+        nr::OPENAT => never_blocks(arguments[2]) || !may_block_opening(&dir, &memory, arguments[1])?,
         _ => true,
     })
 }

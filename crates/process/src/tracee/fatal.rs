@@ -2,11 +2,9 @@
 
 use super::SCRIPT_MASK;
 use dunlin_sys::ptrace::{Event, Stop, Stopped, TraceError};
+use dunlin_sys::{PAGE, nr};
 use std::time::{Duration, Instant};
 
-const SYS_MMAP: i64 = 9;
-const SYS_RT_SIGACTION: i64 = 13;
-const PAGE: u64 = 4096;
 /// PROT_READ | PROT_WRITE
 const READ_WRITE: u64 = 3;
 /// MAP_PRIVATE | MAP_ANONYMOUS
@@ -17,7 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// Maps a page of zeros in the process of a stopped thread, whose signals are blocked. `at` is the address of a
 /// `syscall` instruction there. Returns the page's address.
 pub(crate) fn fresh_page(thread: &Stopped, at: u64) -> Result<Option<u64>, TraceError> {
-    let answer = thread.inject(at, SYS_MMAP, [0, PAGE, READ_WRITE, FRESH, u64::MAX, 0])?;
+    let answer = thread.inject(at, nr::MMAP, [0, PAGE, READ_WRITE, FRESH, u64::MAX, 0])?;
     Ok((answer > 0).then_some(answer as u64))
 }
 
@@ -48,7 +46,7 @@ pub fn die_by(thread: Stopped, host: i32, at: u64, signal: i32) -> Result<(), Tr
     thread.set_signal_mask(SCRIPT_MASK)?;
     // Zeros are the default action (SIG_DFL).
     let zeros = fresh_page(&thread, at)?.ok_or_else(|| refused("mmap"))?;
-    thread.inject(at, SYS_RT_SIGACTION, [named.as_raw() as u64, zeros, 0, 8, 0, 0])?;
+    thread.inject(at, nr::RT_SIGACTION, [named.as_raw() as u64, zeros, 0, 8, 0, 0])?;
     thread.set_signal_mask(!(1u64 << (named.as_raw() - 1)))?;
     send()?;
     let deadline = Instant::now() + PATIENCE;

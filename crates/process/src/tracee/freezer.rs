@@ -4,8 +4,8 @@
 //! thread has not returned from its call yet, and ptrace can stop it there and let the call [go on](super::woken).
 
 use super::borrowed::Borrowed;
-use super::restart::{SYS_CLOCK_NANOSLEEP, SYS_FUTEX, SYS_NANOSLEEP, SYS_POLL};
 use super::{ended, woken, writes};
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running, Stop, TraceError};
 use std::fs::File;
@@ -44,7 +44,7 @@ fn may_be_affected(tid: i32) -> bool {
     match (status.state, thread.call()) {
         ('R', _) => true,
         ('S', None) => thread.text("syscall").is_ok_and(|call| call.starts_with("running")),
-        ('S', Some((SYS_POLL | SYS_NANOSLEEP | SYS_FUTEX | SYS_CLOCK_NANOSLEEP, _))) => {
+        ('S', Some((nr::POLL | nr::NANOSLEEP | nr::FUTEX | nr::CLOCK_NANOSLEEP, _))) => {
             status.seccomp_filters != Some(1)
         }
         ('S', Some((number, _))) => ended::is_one(number) || writes::is_one(number),

@@ -8,6 +8,7 @@ use super::trap::Trap;
 use crate::error::CaptureError;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{Foothold, take_descriptor};
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Options;
 use dunlin_sys::script::Script;
@@ -20,9 +21,6 @@ use std::os::fd::OwnedFd;
 pub const ERESTARTNOINTR: i32 = 513;
 
 const ERESTARTSYS: i32 = 512;
-const SYS_OPEN: i64 = 2;
-const SYS_CLOSE: i64 = 3;
-const SYS_IOCTL: i64 = 16;
 const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 const O_CLOEXEC_NONBLOCK: u64 = 0o2_004_000;
 const O_RDWR: u64 = 2;
@@ -110,7 +108,7 @@ impl<'a> Injection<'a> {
     pub fn open(&self, path: &[u8]) -> Result<u64, CaptureError> {
         let mut script = Script::new(&self.foothold.arena);
         let path = script.text(path);
-        let call = script.attempt("open", SYS_OPEN, &[path.address, O_RDWR | O_CLOEXEC_NONBLOCK]);
+        let call = script.attempt("open", nr::OPEN, &[path.address, O_RDWR | O_CLOEXEC_NONBLOCK]);
         succeeded(script.run(&self.pause)?.of(call))
     }
 
@@ -131,7 +129,7 @@ impl<'a> Injection<'a> {
     /// Calls `work`, and then closes the program's descriptor with this number.
     pub fn closing<T>(&self, number: u64, work: impl FnOnce() -> Result<T, CaptureError>) -> Result<T, CaptureError> {
         let done = work();
-        self.call(SYS_CLOSE, &[number])?;
+        self.call(nr::CLOSE, &[number])?;
         done
     }
 
@@ -141,7 +139,7 @@ impl<'a> Injection<'a> {
         let device = OpenOptions::new().read(true).write(true).open("/dev/userfaultfd");
         let device = self.install(device.map_err(refused)?.into())?;
         let made = self.closing(device, || {
-            self.call(SYS_IOCTL, &[device, USERFAULTFD_IOC_NEW, O_CLOEXEC_NONBLOCK])
+            self.call(nr::IOCTL, &[device, USERFAULTFD_IOC_NEW, O_CLOEXEC_NONBLOCK])
         })?;
         let taken = self.closing(made, || Ok(take_descriptor(self.host, made as i32)?))?;
         Uffd::from_fd(taken).map_err(refused)

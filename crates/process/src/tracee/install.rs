@@ -17,7 +17,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// pidfd_open(2). For a PID that belongs to another node, the filter notifies it.
-const TRIGGER_CALL: i64 = 434;
+const TRIGGER_CALL: i64 = dunlin_sys::nr::PIDFD_OPEN;
 
 /// Why descriptors were not installed. Some of them may be installed nevertheless.
 #[derive(Debug, thiserror::Error)]

@@ -8,6 +8,7 @@
 use crate::tracee::add_take;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
+use dunlin_sys::nr;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::{Script, ScriptError};
 
@@ -16,8 +17,6 @@ type SigInfo = [u8; 128];
 
 /// Makes signals pending again, for the whole process or for the thread that runs the script.
 pub fn add_pending(script: &mut Script<'_>, process: Pid, thread: Option<Pid>, pending: &[Vec<u8>]) {
-    const SYS_RT_SIGQUEUEINFO: i64 = 129;
-    const SYS_RT_TGSIGQUEUEINFO: i64 = 297;
     for info in pending {
         let Some(signal) = info.first_chunk::<4>().map(|word| i32::from_le_bytes(*word)) else {
             continue;
@@ -27,11 +26,11 @@ pub fn add_pending(script: &mut Script<'_>, process: Pid, thread: Option<Pid>, p
         match thread {
             None => {
                 let arguments = [process, signal, info.address];
-                script.attempt("rt_sigqueueinfo", SYS_RT_SIGQUEUEINFO, &arguments);
+                script.attempt("rt_sigqueueinfo", nr::RT_SIGQUEUEINFO, &arguments);
             }
             Some(thread) => {
                 let arguments = [process, thread.0 as u64, signal, info.address];
-                script.attempt("rt_tgsigqueueinfo", SYS_RT_TGSIGQUEUEINFO, &arguments);
+                script.attempt("rt_tgsigqueueinfo", nr::RT_TGSIGQUEUEINFO, &arguments);
             }
         }
     }

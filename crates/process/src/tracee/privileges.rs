@@ -4,6 +4,7 @@
 //! returns into this task, it needs them again. The task regains no more than its own credentials permit. If a process
 //! would lose something nevertheless, it is not moved at all ([`lost`]).
 
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::ptrace::{Options, Stopped};
@@ -11,9 +12,6 @@ use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-const SYS_SETRESUID: i64 = 117;
-const SYS_CAPSET: i64 = 126;
-const SYS_PRCTL: i64 = 157;
 const PR_CAP_AMBIENT: u64 = 47;
 const PR_CAP_AMBIENT_RAISE: u64 = 2;
 const VERSION: u32 = 0x2008_0522;
@@ -78,7 +76,7 @@ pub fn regain(thread: &Stopped, at: u64, place: u64) -> io::Result<()> {
     let [inheritable, permitted, _, bounding, _] = status.capabilities;
     let is_root = status.uids[..3].contains(&0) && {
         let asked = [PR_GET_SECUREBITS, 0, 0, 0, 0, 0];
-        let bits = thread.inject(at, SYS_PRCTL, asked).map_err(io::Error::other)?;
+        let bits = thread.inject(at, nr::PRCTL, asked).map_err(io::Error::other)?;
         bits as u64 & SECBIT_NOROOT == 0
     };
     if permitted != 0 && !is_root {
@@ -92,13 +90,13 @@ pub fn regain(thread: &Stopped, at: u64, place: u64) -> io::Result<()> {
             .open(dir.path("mem"))?
             .write_all_at(&[&VERSION.to_le_bytes()[..], &[0; 4], &sets].concat(), place)?;
         let call = |number, arguments| thread.inject(at, number, arguments).map_err(io::Error::other);
-        call(SYS_CAPSET, [place, place + 8, 0, 0, 0, 0])?;
+        call(nr::CAPSET, [place, place + 8, 0, 0, 0, 0])?;
         for capability in (0..64).filter(|c| kept & (1 << c) != 0) {
-            call(SYS_PRCTL, [PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, capability, 0, 0, 0])?;
+            call(nr::PRCTL, [PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, capability, 0, 0, 0])?;
         }
     }
     let root = [KEEP, 0, KEEP, 0, 0, 0];
-    thread.inject(at, SYS_SETRESUID, root).map_err(io::Error::other)?;
+    thread.inject(at, nr::SETRESUID, root).map_err(io::Error::other)?;
     Ok(())
 }
 

@@ -6,16 +6,12 @@
 //! The repeated call has its full timeout, so the [`waker`](super::waker) ends it in time.
 
 use super::known_sleeps::arguments_of;
+use dunlin_sys::nr;
 use dunlin_sys::ptrace::{Registers, Stopped};
 use dunlin_sys::verdict;
 
 pub(super) const ERESTART_RESTARTBLOCK: i64 = -516;
 pub(super) const ERESTARTNOHAND: i64 = -514;
-pub(super) const SYS_POLL: i64 = 7;
-pub(super) const SYS_NANOSLEEP: i64 = 35;
-pub(super) const SYS_FUTEX: i64 = 202;
-pub(super) const SYS_RESTART: i64 = 219;
-pub(super) const SYS_CLOCK_NANOSLEEP: i64 = 230;
 pub(super) const FUTEX_WAIT_BITSET: u64 = 9;
 const ETIMEDOUT: i64 = -110;
 const TIMER_ABSTIME: u64 = 1;
@@ -26,7 +22,7 @@ const STEADY_CLOCKS: [u64; 3] = [0, 1, 7];
 /// repeats its own call.
 pub(super) fn avoid(thread: &Stopped, registers: &Registers) -> Option<Registers> {
     let would_restart = registers.rax as i64 == ERESTART_RESTARTBLOCK
-        && [SYS_POLL, SYS_NANOSLEEP, SYS_FUTEX, SYS_CLOCK_NANOSLEEP].contains(&(registers.orig_rax as i64));
+        && [nr::POLL, nr::NANOSLEEP, nr::FUTEX, nr::CLOCK_NANOSLEEP].contains(&(registers.orig_rax as i64));
     (would_restart && !is_allowed(thread, arguments_of(registers))).then_some(Registers {
         rax: ERESTARTNOHAND as u64,
         ..*registers
@@ -36,7 +32,7 @@ pub(super) fn avoid(thread: &Stopped, registers: &Registers) -> Option<Registers
 /// Filters that cannot be read count as forbidding the call.
 fn is_allowed(thread: &Stopped, arguments: [u64; 6]) -> bool {
     let mut filters = (0..).map_while(|index| thread.seccomp_filter(index).transpose());
-    filters.all(|filter| filter.is_ok_and(|filter| verdict::passes(&filter, SYS_RESTART, arguments)))
+    filters.all(|filter| filter.is_ok_and(|filter| verdict::passes(&filter, nr::RESTART_SYSCALL, arguments)))
 }
 
 /// If the kernel will repeat a call with a relative timeout because of [`avoid`], returns the registers with which the
@@ -44,10 +40,10 @@ fn is_allowed(thread: &Stopped, arguments: [u64; 6]) -> bool {
 pub(crate) fn again(registers: &Registers) -> Option<Registers> {
     let [first, second, third, ..] = arguments_of(registers);
     let is_relative = match registers.orig_rax as i64 {
-        SYS_POLL => third as i32 >= 0,
-        SYS_NANOSLEEP => true,
-        SYS_CLOCK_NANOSLEEP => second & TIMER_ABSTIME == 0 && STEADY_CLOCKS.contains(&first),
-        SYS_FUTEX => second & 0x7f != FUTEX_WAIT_BITSET,
+        nr::POLL => third as i32 >= 0,
+        nr::NANOSLEEP => true,
+        nr::CLOCK_NANOSLEEP => second & TIMER_ABSTIME == 0 && STEADY_CLOCKS.contains(&first),
+        nr::FUTEX => second & 0x7f != FUTEX_WAIT_BITSET,
         _ => false,
     };
     (is_relative && registers.rax as i64 == ERESTARTNOHAND).then(|| Registers {
@@ -61,7 +57,7 @@ pub(crate) fn again(registers: &Registers) -> Option<Registers> {
 /// The registers of a thread whose call, which it would enter [`again`], has reached its timeout.
 pub(super) fn timed_out(registers: &Registers) -> Registers {
     let result = match registers.orig_rax as i64 {
-        SYS_FUTEX => ETIMEDOUT,
+        nr::FUTEX => ETIMEDOUT,
         _ => 0,
     };
     Registers {

@@ -12,13 +12,11 @@ use dunlin_sys::procfs::maps::{self, Mapping};
 use dunlin_sys::pthread::shim::{self, OFF, ON, SIGNATURE};
 use dunlin_sys::pthread::sites::{self, Site};
 use dunlin_sys::vmcopy;
+use dunlin_sys::{PAGE, nr};
 use std::fs::File;
 use std::io;
 use std::time::{Duration, Instant};
 
-const PAGE: u64 = 4096;
-const SYS_MMAP: i64 = 9;
-const SYS_MADVISE: i64 = 28;
 const PROT_READ_EXEC: u64 = 5;
 /// MAP_PRIVATE, MAP_ANONYMOUS and MAP_FIXED_NOREPLACE.
 const MAP_FLAGS: u64 = 0x10_0022;
@@ -71,7 +69,7 @@ impl Code {
         /// Another thread may take a free page first.
         const TRIES: usize = 8;
         for shim in free_pages(&self.mappings, near).into_iter().take(TRIES) {
-            if thread.attempt(SYS_MMAP, &[shim, PAGE, PROT_READ_EXEC, MAP_FLAGS, u64::MAX, 0])? == shim as i64 {
+            if thread.attempt(nr::MMAP, &[shim, PAGE, PROT_READ_EXEC, MAP_FLAGS, u64::MAX, 0])? == shim as i64 {
                 vmcopy::write(&self.memory, shim, &shim::page(shim, &self.sites))?;
                 return Ok(shim);
             }
@@ -90,7 +88,7 @@ pub fn switch_on(thread: &Injection<'_>) -> Result<bool, CaptureError> {
         (None, None) => return Ok(false),
     };
     // After a move, the page may still be on another node.
-    thread.call(SYS_MADVISE, &[shim, PAGE, MADV_POPULATE_READ])?;
+    thread.call(nr::MADVISE, &[shim, PAGE, MADV_POPULATE_READ])?;
     if code.is_on(shim)? {
         return Ok(true);
     }

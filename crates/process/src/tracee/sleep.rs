@@ -12,12 +12,10 @@
 use super::known_sleeps::{
     KNOWN, KnownSleep, SchedRecord, arguments_of, known, monotonic_ns, parse_sched, read_sched, remember,
 };
-use super::restart::{
-    ERESTART_RESTARTBLOCK, ERESTARTNOHAND, FUTEX_WAIT_BITSET, SYS_CLOCK_NANOSLEEP, SYS_FUTEX, SYS_NANOSLEEP, SYS_POLL,
-    SYS_RESTART,
-};
+use super::restart::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND, FUTEX_WAIT_BITSET};
 use super::{ended, restart, waker};
 use dunlin_sys::inspect;
+use dunlin_sys::nr;
 use dunlin_sys::ptrace::Registers;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,20 +34,16 @@ pub struct Sleep {
     pub remaining_ns: u64,
 }
 
-const SYS_SELECT: i64 = 23;
-const SYS_PSELECT6: i64 = 270;
-const SYS_PPOLL: i64 = 271;
-
 /// The addresses that the kernel uses when the call is repeated: it reads the arguments, and writes the remaining time
 /// if the call is interrupted. They are at most a page apart.
 pub fn reads(sleep: &Sleep) -> Vec<u64> {
     const POLLFD: u64 = 8;
     let [first, count, third, fourth, ..] = sleep.arguments;
     match sleep.number {
-        SYS_FUTEX => vec![first, fourth],
-        SYS_NANOSLEEP => vec![count],
-        SYS_CLOCK_NANOSLEEP => vec![third, fourth],
-        SYS_POLL => {
+        nr::FUTEX => vec![first, fourth],
+        nr::NANOSLEEP => vec![count],
+        nr::CLOCK_NANOSLEEP => vec![third, fourth],
+        nr::POLL => {
             let length = count.saturating_mul(POLLFD).min(1 << 20);
             (0..length)
                 .step_by(4096)
@@ -68,8 +62,8 @@ pub fn reads(sleep: &Sleep) -> Vec<u64> {
 pub fn remainder(sleep: &Sleep) -> Option<(u64, u64)> {
     const TIMESPEC_BYTES: u64 = 16;
     let address = match sleep.number {
-        SYS_NANOSLEEP => sleep.arguments[1],
-        SYS_CLOCK_NANOSLEEP => sleep.arguments[3],
+        nr::NANOSLEEP => sleep.arguments[1],
+        nr::CLOCK_NANOSLEEP => sleep.arguments[3],
         _ => 0,
     };
     (address != 0).then_some((address, TIMESPEC_BYTES))
@@ -78,15 +72,15 @@ pub fn remainder(sleep: &Sleep) -> Option<(u64, u64)> {
 /// The address at which a call updates its timeout for the program. `None` for other calls.
 pub fn select_limit(number: i64, arguments: [u64; 6]) -> Option<u64> {
     match number {
-        SYS_SELECT | SYS_PSELECT6 => Some(arguments[4]),
-        SYS_PPOLL => Some(arguments[2]),
+        nr::SELECT | nr::PSELECT6 => Some(arguments[4]),
+        nr::PPOLL => Some(arguments[2]),
         _ => None,
     }
 }
 
 /// The unit of the second word of such a timeout, in nanoseconds. select(2) counts microseconds.
 pub fn select_unit_ns(number: i64) -> u64 {
-    if number == SYS_SELECT { 1000 } else { 1 }
+    if number == nr::SELECT { 1000 } else { 1 }
 }
 
 /// What is known about the sleeps of one process.
@@ -127,10 +121,10 @@ impl Sleeps {
             _ => return None,
         }
         let (number, ends_ns) = match (registers.orig_rax as i64, known(tid, registers)) {
-            (SYS_RESTART, Some(known)) => (known.number, known.ends_ns),
+            (nr::RESTART_SYSCALL, Some(known)) => (known.number, known.ends_ns),
             // Someone else interrupted the sleep before us, such as SIGSTOP or a debugger. Assume the longest time.
-            (SYS_RESTART, None) => {
-                let number = number_in_code(registers.rip, memory).unwrap_or(SYS_RESTART);
+            (nr::RESTART_SYSCALL, None) => {
+                let number = number_in_code(registers.rip, memory).unwrap_or(nr::RESTART_SYSCALL);
                 (number, self.ends(process, tid, number, arguments, now, memory))
             }
             (number, _) => (number, self.ends(process, tid, number, arguments, now, memory)),
@@ -164,11 +158,11 @@ impl Sleeps {
     fn ends(&mut self, process: i32, tid: i32, number: i64, arguments: [u64; 6], now: u64, memory: &File) -> u64 {
         let timespec = |address: u64| ended::timespec(memory, address);
         let (length, remainder) = match number {
-            SYS_NANOSLEEP => (timespec(arguments[0]), arguments[1]),
-            SYS_CLOCK_NANOSLEEP => (timespec(arguments[2]), arguments[3]),
-            SYS_POLL => (u64::try_from(arguments[2] as i32).ok().map(|ms| ms * 1_000_000), 0),
-            SYS_FUTEX if arguments[1] & 0x7f == FUTEX_WAIT_BITSET => (Some(0), 0),
-            SYS_FUTEX => (timespec(arguments[3]), 0),
+            nr::NANOSLEEP => (timespec(arguments[0]), arguments[1]),
+            nr::CLOCK_NANOSLEEP => (timespec(arguments[2]), arguments[3]),
+            nr::POLL => (u64::try_from(arguments[2] as i32).ok().map(|ms| ms * 1_000_000), 0),
+            nr::FUTEX if arguments[1] & 0x7f == FUTEX_WAIT_BITSET => (Some(0), 0),
+            nr::FUTEX => (timespec(arguments[3]), 0),
             _ => (None, 0),
         };
         if remainder != 0

@@ -5,13 +5,13 @@
 //! first step, and [`Trap::put_back`] restores it after the last.
 
 use dunlin_sys::foothold::{Foothold, FootholdError, inject};
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 use std::io;
 
-const SYS_RT_SIGACTION: i64 = 13;
 const SIGTRAP: u64 = 5;
 const SIG_IGN: u64 = 1;
 
@@ -70,6 +70,6 @@ impl Trap {
         let bytes: Vec<u8> = words.iter().flat_map(|w| w.to_le_bytes()).collect();
         let place = Script::new(&foothold.arena).bytes(&bytes);
         let arguments = [SIGTRAP, place.address, 0, 8, 0, 0];
-        inject(thread, foothold.syscall_at, "rt_sigaction", SYS_RT_SIGACTION, arguments).map(drop)
+        inject(thread, foothold.syscall_at, "rt_sigaction", nr::RT_SIGACTION, arguments).map(drop)
     }
 }

@@ -17,6 +17,7 @@ use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::Registers;
 use dunlin_sys::refuge::{Others, Refuge};
 use dunlin_sys::script::Script;
+use dunlin_sys::{PAGE, nr};
 use dunlin_sys::{continuation, socket, vmcopy};
 use rustix::fs::{FileType, OFlags, fcntl_getfl, fstat};
 use std::fs::File;
@@ -24,20 +25,12 @@ use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
-const SYS_WRITE: i64 = 1;
-const SYS_MMAP: i64 = 9;
-const SYS_WRITEV: i64 = 20;
-const SYS_MADVISE: i64 = 28;
-const SYS_SENDFILE: i64 = 40;
-const SYS_SENDTO: i64 = 44;
-const SYS_SENDMSG: i64 = 46;
 const MSG_DONTWAIT: u64 = 0x40;
 const MSG_ZEROCOPY: u64 = 0x400_0000;
 const PROT_READ_EXEC: u64 = 5;
 const MAP_PRIVATE_ANONYMOUS: u64 = 0x22;
 const MADV_POPULATE_READ: u64 = 22;
 const EINTR: i64 = -4;
-const PAGE: u64 = 4096;
 const IOV_MAX: u64 = 1024;
 const SYSCALL: [u8; 2] = [0x0f, 0x05];
 /// The most bytes that the kernel writes by one call.
@@ -98,7 +91,7 @@ pub fn resuming(cut: &Registers, host: i32, memory: &File, call: Call<'_>) -> Re
 
 /// Whether a stop can cut this call short.
 pub(super) fn is_one(number: i64) -> bool {
-    [SYS_WRITE, SYS_WRITEV, SYS_SENDFILE, SYS_SENDTO, SYS_SENDMSG].contains(&number)
+    [nr::WRITE, nr::WRITEV, nr::SENDFILE, nr::SENDTO, nr::SENDMSG].contains(&number)
 }
 
 /// Whether a stopped thread is about to return from a write that would have waited for room.
@@ -128,14 +121,14 @@ fn find_or_map(host: i32, memory: &File, call: Call<'_>) -> Result<Option<u64>, 
         for page in (mapping.start..end).step_by(PAGE as usize) {
             // After a move, the page may still be on another node. Only the process itself can wait for it.
             if is_small && is_continuation(memory, page).is_none() {
-                call(SYS_MADVISE, [page, PAGE, MADV_POPULATE_READ, 0, 0, 0])?;
+                call(nr::MADVISE, [page, PAGE, MADV_POPULATE_READ, 0, 0, 0])?;
             }
             if is_continuation(memory, page) == Some(true) {
                 return Ok(Some(page));
             }
         }
     }
-    let mapped = call(SYS_MMAP, [0, PAGE, PROT_READ_EXEC, MAP_PRIVATE_ANONYMOUS, u64::MAX, 0])?;
+    let mapped = call(nr::MMAP, [0, PAGE, PROT_READ_EXEC, MAP_PRIVATE_ANONYMOUS, u64::MAX, 0])?;
     let written = match u64::try_from(mapped) {
         Ok(page) => vmcopy::write(&vmcopy::open_mem_writable(host)?, page, continuation::code()).map(|()| page),
         Err(_) => Err(io::Error::from_raw_os_error(-mapped as i32)),
@@ -164,11 +157,11 @@ fn wanted(registers: &Registers, memory: &File) -> Option<u64> {
     // The program counts the completions of MSG_ZEROCOPY, one for each call.
     let may_go_on = |flags: u64| flags & (MSG_DONTWAIT | MSG_ZEROCOPY) == 0;
     match registers.orig_rax as i64 {
-        SYS_WRITE => Some(registers.rdx),
-        SYS_SENDTO if may_go_on(registers.r10) => Some(registers.rdx),
-        SYS_SENDFILE => Some(registers.r10),
-        SYS_WRITEV => vector_bytes(memory, registers.rsi, registers.rdx),
-        SYS_SENDMSG if may_go_on(registers.rdx) => {
+        nr::WRITE => Some(registers.rdx),
+        nr::SENDTO if may_go_on(registers.r10) => Some(registers.rdx),
+        nr::SENDFILE => Some(registers.r10),
+        nr::WRITEV => vector_bytes(memory, registers.rsi, registers.rdx),
+        nr::SENDMSG if may_go_on(registers.rdx) => {
             // In `struct msghdr`, the iovec array and its length follow the name and its length.
             let words = words(memory, registers.rsi.checked_add(16)?, 2)?;
             vector_bytes(memory, words[0], words[1])
@@ -218,7 +211,7 @@ fn blocks(host: i32, call: &Registers) -> io::Result<bool> {
     let ours = take_descriptor(ProcDir::process(host).status()?.tgid, call.rdi as i32)?;
     let is_stream = match FileType::from_raw_mode(fstat(&ours)?.st_mode) {
         // sendfile(2) returns as soon as a pipe is full.
-        FileType::Fifo => call.orig_rax as i64 != SYS_SENDFILE,
+        FileType::Fifo => call.orig_rax as i64 != nr::SENDFILE,
         FileType::Socket => socket::what(ours.as_fd())?.kind == socket::STREAM,
         FileType::CharacterDevice => ours.is_terminal(),
         _ => false,

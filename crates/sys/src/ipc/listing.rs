@@ -247,7 +247,7 @@ impl ListQuery {
                 set(USED_IDS, &number);
                 set(
                     SHM_TOT,
-                    &sum(offset_of!(shmid_ds, shm_segsz), crate::segment::PAGE as u64).to_le_bytes(),
+                    &sum(offset_of!(shmid_ds, shm_segsz), crate::PAGE).to_le_bytes(),
                 );
             }
         }

@@ -6,7 +6,7 @@
 //! In a redirected site, the `mov` is a jump to the shim, and the `syscall` is a jump back to that jump. Each instruction keeps
 //! its address. So a thread may be anywhere in the site, also below a signal handler.
 
-use crate::segment::PAGE;
+use crate::PAGE;
 use memchr::memchr_iter;
 
 /// `mov eax, 202`.
@@ -67,7 +67,7 @@ pub fn find(code: &[u8], start: u64) -> Option<Vec<Site>> {
                 let entry = (address + 5).wrapping_add_signed(i32::from_le_bytes([a, b, c, d]).into());
                 let found = operations(before(code, at));
                 if !found.is_empty() && !(start..start + code.len() as u64).contains(&entry) {
-                    let shim = Some(entry & !(PAGE as u64 - 1));
+                    let shim = Some(entry & !(PAGE - 1));
                     seen.extend(found);
                     sites.push(Site { address, shim, between });
                 }

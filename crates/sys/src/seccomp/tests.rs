@@ -2,6 +2,7 @@
 
 use super::assembler::{JUMP, LOAD, RETURN};
 use super::*;
+use crate::nr;
 
 const FILTER: Filter = Filter {
     cookie: 0x1122_3344_5566_7788,
@@ -170,9 +171,9 @@ fn only_the_removal_of_shared_pages_is_notified() {
 #[test]
 fn ptrace_is_notified_only_if_it_attaches() {
     for request in ATTACHING {
-        assert_eq!(wide(SYS_PTRACE, request.into(), 0), RET_NOTIFY);
+        assert_eq!(wide(nr::PTRACE, request.into(), 0), RET_NOTIFY);
     }
-    assert_eq!(wide(SYS_PTRACE, libc::PTRACE_CONT.into(), 0), RET_ALLOW);
+    assert_eq!(wide(nr::PTRACE, libc::PTRACE_CONT.into(), 0), RET_ALLOW);
 }
 
 #[test]

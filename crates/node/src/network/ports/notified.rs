@@ -9,6 +9,7 @@ use crate::calls::{Call, Capability, Handler};
 use crate::network::edge::announce;
 use dunlin_nest::Response;
 use dunlin_proto::endpoint::{Endpoint, Proto};
+use dunlin_sys::nr;
 use rustix::io::Errno;
 use rustix::net::sockopt;
 use rustix::net::{AddressFamily, SocketType};
@@ -17,8 +18,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
-const SYS_BIND: i64 = 49;
-const SYS_LISTEN: i64 = 50;
 /// Ports below this need CAP_NET_BIND_SERVICE.
 const FIRST_UNPRIVILEGED: u16 = 1024;
 /// The sizes of `sockaddr_in` and `sockaddr_in6`.
@@ -38,7 +37,7 @@ pub fn handler(ports: Arc<Ports>) -> Handler {
         });
     };
     Handler {
-        numbers: &[SYS_BIND, SYS_LISTEN],
+        numbers: &[nr::BIND, nr::LISTEN],
         take: Box::new(take),
     }
 }
@@ -86,13 +85,13 @@ fn wanted(call: &Call) -> io::Result<Option<Wanted>> {
         _ => return Ok(None),
     };
     let address = match call.nr {
-        SYS_BIND => address_at(call, call.number(1), call.number(2), six)?,
+        nr::BIND => address_at(call, call.number(1), call.number(2), six)?,
         _ => bound_to(&socket)?,
     };
     let v6_only = six && sockopt::ipv6_v6only(&socket)?;
     let ports = announce::answers_for(proto, address, v6_only);
     let may = address.port() >= FIRST_UNPRIVILEGED || call.may(Capability::NetBindService)?;
-    let open = call.nr == SYS_LISTEN || proto == Proto::Udp;
+    let open = call.nr == nr::LISTEN || proto == Proto::Udp;
     Ok((may && !ports.is_empty()).then_some(Wanted { ports, open }))
 }
 

@@ -14,13 +14,13 @@ use dunlin_process::image::{Child, Lineage, Relative};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Stopped, TraceError};
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
 
-const SYS_WAITID: i64 = 247;
 const SIGCONT: i32 = 18;
 
 impl Surrogates {
@@ -160,7 +160,7 @@ impl Surrogates {
         let at = syscall_instruction(&ProcDir::process(parent)).map_err(other)?;
         let arguments = [P_PID, child.0 as u64, 0, END, 0, 0];
         let answer = Stopped::find(parent)
-            .and_then(|thread| thread.inject(at, SYS_WAITID, arguments))
+            .and_then(|thread| thread.inject(at, nr::WAITID, arguments))
             .map_err(other)?;
         match answer {
             0 => Ok(()),

@@ -7,6 +7,7 @@
 use crate::surrogates::tasks::{Surrogates, other};
 use dunlin_process::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, limits};
 use dunlin_sys::ptrace::{Options, Stopped};
 use rustix::fs::{Mode, OFlags, openat};
@@ -16,9 +17,6 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 pub(super) const RLIMIT_CORE: u32 = 4;
-const SYS_FCHDIR: i64 = 81;
-const SYS_PRCTL: i64 = 157;
-const SYS_SETRLIMIT: i64 = 160;
 const PR_SET_DUMPABLE: u64 = 4;
 /// With a lower limit, the kernel begins no dump.
 const LEAST_BYTES: u64 = 4096;
@@ -47,7 +45,7 @@ impl Surrogates {
         };
         let installed = self.installer.install(thread, at, pid, vec![directory], options);
         installed.map_err(other)?;
-        call(SYS_FCHDIR, [DIRECTORY_FD as u64, 0])?;
+        call(nr::FCHDIR, [DIRECTORY_FD as u64, 0])?;
         let dir = ProcDir::process(thread.tid());
         let all = limits::parse(&dir.text("limits")?)?;
         let hard = all.get(RLIMIT_CORE as usize).map_or(0, |(_, hard)| *hard);
@@ -55,8 +53,8 @@ impl Surrogates {
         let place = (thread.registers().map_err(other)?.rsp - 1024) & !15;
         let memory = OpenOptions::new().write(true).open(dir.path("mem"))?;
         memory.write_all_at(&limit, place)?;
-        call(SYS_SETRLIMIT, [u64::from(RLIMIT_CORE), place])?;
-        call(SYS_PRCTL, [PR_SET_DUMPABLE, 1])
+        call(nr::SETRLIMIT, [u64::from(RLIMIT_CORE), place])?;
+        call(nr::PRCTL, [PR_SET_DUMPABLE, 1])
     }
 }
 

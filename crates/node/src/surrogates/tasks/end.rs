@@ -8,12 +8,12 @@ use dunlin_process::tracee::fatal::die_by;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::syscall_instruction;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running, TraceError};
 use std::io;
 use std::time::{Duration, Instant};
 
-const SYS_EXIT_GROUP: i64 = 231;
 /// The longest time that the preparation of a move may take.
 const LONGEST_MOVE: Duration = Duration::from_secs(1800);
 
@@ -78,7 +78,7 @@ impl Surrogates {
                 return die_by(thread.into_thread(), host, at, signal).map_err(other);
             }
         };
-        match thread.inject(at, SYS_EXIT_GROUP, [code as u64, 0, 0, 0, 0, 0]) {
+        match thread.inject(at, nr::EXIT_GROUP, [code as u64, 0, 0, 0, 0, 0]) {
             Err(TraceError::Gone { .. }) | Ok(_) => Ok(()),
             Err(error) => Err(other(error)),
         }

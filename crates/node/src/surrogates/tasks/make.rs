@@ -10,6 +10,7 @@ use dunlin_process::tracee::pause::Pause;
 use dunlin_process::tracee::{SCRIPT_MASK, privileges};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{Foothold, syscall_instruction};
+use dunlin_sys::nr;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::{Options, Stopped};
@@ -21,12 +22,6 @@ use std::os::unix::fs::FileExt;
 
 /// The number of seccomp filters that every task of the nest inherits from init.
 const NEST_FILTERS: u32 = 1;
-const SYS_CLONE: i64 = 56;
-const SYS_SETPGID: i64 = 109;
-const SYS_SETSID: i64 = 112;
-const SYS_EXECVEAT: i64 = 322;
-const SYS_CLOSE_RANGE: i64 = 436;
-const SYS_GETPID: i64 = 39;
 const AT_EMPTY_PATH: u64 = 0x1000;
 const CLONE_VM: u64 = 0x100;
 const CLONE_PARENT: u64 = 0x8000;
@@ -116,7 +111,7 @@ impl Surrogates {
             surrogate::secure(&thread, host)?;
         }
         clear_async(&thread, at, &dir)?;
-        thread.inject(at, SYS_CLOSE_RANGE, all).map_err(other)?;
+        thread.inject(at, nr::CLOSE_RANGE, all).map_err(other)?;
         // The exec ends the other threads, which wait in the script loop. It also waits until the tracer of each has
         // seen its end, but the tracer is this thread, which waits for the exec. So detach them first.
         for tid in dir.threads()?.into_iter().filter(|tid| *tid != host) {
@@ -147,7 +142,7 @@ impl Surrogates {
         };
         // With 0, the child has the stack pointer of its maker.
         let arguments = [CLONE_VM | is_sibling | SIGCHLD, stack.unwrap_or(0), 0, 0, 0, 0];
-        let made = thread.inject_clone(at, SYS_CLONE, arguments);
+        let made = thread.inject_clone(at, nr::CLONE, arguments);
         if let Some(secured) = secured {
             thread.set_registers(&secured).map_err(other)?;
         }
@@ -186,9 +181,9 @@ impl Surrogates {
         }
         child.set_signal_mask(u64::MAX).map_err(other)?;
         let (number, arguments) = match options.group {
-            Group::Inherited => (SYS_GETPID, [0; 6]),
-            Group::NewSession => (SYS_SETSID, [0; 6]),
-            Group::Of(group) => (SYS_SETPGID, [0, group.0 as u64, 0, 0, 0, 0]),
+            Group::Inherited => (nr::GETPID, [0; 6]),
+            Group::NewSession => (nr::SETSID, [0; 6]),
+            Group::Of(group) => (nr::SETPGID, [0, group.0 as u64, 0, 0, 0, 0]),
         };
         let answer = child.inject(at, number, arguments).map_err(other)?;
         if answer < 0 {
@@ -198,7 +193,7 @@ impl Surrogates {
             )));
         }
         let all = [0, u64::from(u32::MAX), 0, 0, 0, 0];
-        child.inject(at, SYS_CLOSE_RANGE, all).map_err(other)?;
+        child.inject(at, nr::CLOSE_RANGE, all).map_err(other)?;
         self.execute(child, pid, at, place, maker, comm)
     }
 
@@ -238,7 +233,7 @@ impl Surrogates {
             .open(memory.path("mem"))?
             .write_all_at(&words, place)?;
         let arguments = [3, place + 16, place, 0, AT_EMPTY_PATH, 0];
-        let executed = thread.inject_exec(at, SYS_EXECVEAT, arguments).map_err(other)?;
+        let executed = thread.inject_exec(at, nr::EXECVEAT, arguments).map_err(other)?;
         executed?;
         thread.set_signal_mask(u64::MAX).map_err(other)?;
         thread.detach(0).map_err(other)
@@ -248,14 +243,13 @@ impl Surrogates {
 /// Removes O_ASYNC from all descriptors of a task, before they are closed. Otherwise a descriptor could signal the
 /// task, and the surrogate that it becomes would pass that on to the process.
 fn clear_async(thread: &Stopped, at: u64, dir: &ProcDir) -> io::Result<()> {
-    const SYS_FCNTL: i64 = 72;
     const F_SETFL: u64 = 4;
     const O_ASYNC: u32 = 0o20_000;
     for number in dir.numbers("fd")? {
         let info = FdInfo::parse(&dir.text(&format!("fdinfo/{number}"))?).map_err(io::Error::from)?;
         if info.flags & O_ASYNC != 0 {
             let arguments = [number as u64, F_SETFL, u64::from(info.flags & !O_ASYNC), 0, 0, 0];
-            thread.inject(at, SYS_FCNTL, arguments).map_err(other)?;
+            thread.inject(at, nr::FCNTL, arguments).map_err(other)?;
         }
     }
     Ok(())

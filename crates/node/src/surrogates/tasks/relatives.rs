@@ -13,6 +13,7 @@ use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::image::Relative;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::foothold::syscall_instruction;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::surrogate;
 use std::collections::BTreeMap;
@@ -199,7 +200,6 @@ impl Surrogates {
 
     /// Makes a surrogate a subreaper, or ends that. See PR_SET_CHILD_SUBREAPER in prctl(2).
     fn set_subreaper(&self, host: i32, reaps: bool) -> io::Result<()> {
-        const SYS_PRCTL: i64 = 157;
         const PR_SET_CHILD_SUBREAPER: u64 = 36;
         if !surrogate::is_one(host) {
             return Err(impossible(
@@ -209,7 +209,7 @@ impl Surrogates {
         let arguments = [PR_SET_CHILD_SUBREAPER, u64::from(reaps), 0, 0, 0, 0];
         self.with_stopped(host, |thread| {
             let at = syscall_instruction(&ProcDir::process(host)).map_err(other)?;
-            thread.inject(at, SYS_PRCTL, arguments).map(drop).map_err(other)
+            thread.inject(at, nr::PRCTL, arguments).map(drop).map_err(other)
         })
     }
 

@@ -6,12 +6,11 @@ use crate::surrogates::tasks::{INIT, KnownRelatives, PATIENCE, POLL, Surrogates,
 use dunlin_nest::tasks::task;
 use dunlin_process::image::Relative;
 use dunlin_sys::foothold::syscall_instruction;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::surrogate;
 use std::io;
 use std::time::Instant;
-
-const SYS_SETPGID: i64 = 109;
 
 impl Surrogates {
     /// Puts a surrogate into the group and session that its process has, which may have changed on another node.
@@ -33,7 +32,7 @@ impl Surrogates {
             let answer = self.with_stopped(host, |thread| {
                 let at = syscall_instruction(&ProcDir::process(host)).map_err(other)?;
                 let arguments = [0, relative.pgid.0 as u64, 0, 0, 0, 0];
-                thread.inject(at, SYS_SETPGID, arguments).map_err(other)
+                thread.inject(at, nr::SETPGID, arguments).map_err(other)
             })?;
             if answer == 0 {
                 return Ok(host);

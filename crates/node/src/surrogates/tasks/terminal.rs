@@ -10,11 +10,10 @@ use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::syscall_instruction;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Options;
 use std::io;
-
-const SYS_CLOSE: i64 = 3;
 
 impl Surrogates {
     /// Gives the surrogate of a session leader its controlling terminal again. It may have lost the terminal while
@@ -48,7 +47,6 @@ impl Surrogates {
     /// Gives the surrogate of a session's leader the controlling terminal. Other members inherit it from their maker,
     /// so this comes before any of them is made.
     pub(super) fn set_terminal(&self, pid: Pid, host: i32, relatives: &KnownRelatives) -> io::Result<()> {
-        const SYS_IOCTL: i64 = 16;
         const TIOCSCTTY: u64 = 0x540e;
         /// A free descriptor number. A surrogate has few descriptors.
         const FREE: i32 = 50;
@@ -69,9 +67,9 @@ impl Surrogates {
             let installed = self.installer.install(thread, at, pid, vec![wanted], options);
             installed.map_err(other)?;
             let arguments = [FREE as u64, TIOCSCTTY, 0, 0, 0, 0];
-            let answer = thread.inject(at, SYS_IOCTL, arguments).map_err(other)?;
+            let answer = thread.inject(at, nr::IOCTL, arguments).map_err(other)?;
             thread
-                .inject(at, SYS_CLOSE, [FREE as u64, 0, 0, 0, 0, 0])
+                .inject(at, nr::CLOSE, [FREE as u64, 0, 0, 0, 0, 0])
                 .map_err(other)?;
             Ok(answer)
         })?;

@@ -9,7 +9,8 @@ use crate::segments::message::{SegmentMsg, invalid};
 use crate::segments::space::{Outcome, Space};
 use dunlin_cluster::segment::{Access, Body, Manager, ManagerAction, MemberAction, Now, PageMsg};
 use dunlin_proto::ids::Slot;
-use dunlin_sys::segment::{PAGE, Page};
+use dunlin_sys::segment::Page;
+use dunlin_sys::{PAGE, PAGE_BYTES};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
@@ -173,7 +174,7 @@ impl Local {
         let content = merged.as_deref().unwrap_or(content);
         // Memory that was never touched takes no room on the next node either.
         if access == Access::Write
-            && *content == [0; PAGE]
+            && *content == [0; PAGE_BYTES]
             && !self.spaces.iter().any(|space| space.waits_for(page))
             && self.sleepers.words(super::words::offsets(page)).is_empty()
         {
@@ -193,7 +194,7 @@ impl Local {
             return insist(|| self.memory.take(page, self.journal.pages()));
         };
         self.save_changes(page)?;
-        self.journal.pages().write_all_at(&*twin, page * PAGE as u64)?;
+        self.journal.pages().write_all_at(&*twin, page * PAGE)?;
         self.memory.punch(page)
     }
 

@@ -5,8 +5,9 @@
 
 use super::Local;
 use dunlin_cluster::segment::{Access, Now};
+use dunlin_sys::PAGE;
 use dunlin_sys::pthread::{self, HEAD_BYTES, MutexHead, OWNER_DIED};
-use dunlin_sys::segment::{PAGE, Page};
+use dunlin_sys::segment::Page;
 use std::io;
 use std::os::unix::fs::FileExt;
 
@@ -30,7 +31,7 @@ impl Local {
     pub(super) fn note_mutexes(&mut self, page: u64, content: &Page) {
         for (at, head) in pthread::candidates(content) {
             if head.robust_holder().is_some() && is_listed(&content[at..]) {
-                self.note_mutex(page * PAGE as u64 + at as u64);
+                self.note_mutex(page * PAGE + at as u64);
             }
         }
     }
@@ -56,7 +57,7 @@ impl Local {
 
     /// Releases a mutex if `holder` still holds it. If this node cannot write the page, this only fetches it.
     pub(in crate::segments) fn holder_died(&mut self, now: Now, mutex: u64, holder: u32) -> io::Result<()> {
-        let page = mutex / PAGE as u64;
+        let page = mutex / PAGE;
         if self.stall.is_none() && self.holder_of(now, mutex)? == Some(holder) {
             if self.member.access(page) == Some(Access::Write) {
                 // Other threads only add FUTEX_WAITERS to the word of a held mutex, so a plain write is enough.
@@ -69,7 +70,7 @@ impl Local {
     }
 
     fn holder_of(&mut self, now: Now, mutex: u64) -> io::Result<Option<u32>> {
-        let [first, last] = [mutex, mutex + HEAD_BYTES as u64 - 1].map(|at| at / PAGE as u64);
+        let [first, last] = [mutex, mutex + HEAD_BYTES as u64 - 1].map(|at| at / PAGE);
         if self.member.access(first).is_none() {
             return Ok(None);
         }

@@ -4,22 +4,22 @@ use super::Local;
 use crate::segments::message::{SegmentBody, SegmentMsg};
 use dunlin_cluster::segment::{Access, Body, Now, PageMsg, SleeperAction, WordState, WordWatch};
 use dunlin_proto::ids::Slot;
+use dunlin_sys::PAGE;
 use dunlin_sys::pthread::OWNER_AT;
-use dunlin_sys::segment::PAGE;
 use std::io;
 use std::ops::Range;
 
 impl Local {
     /// Whether there is a word at this offset. A mapping can be longer than the memory.
     pub(in crate::segments) fn has_word(&self, offset: u64) -> bool {
-        offset / (PAGE as u64) < self.memory.pages() && offset.is_multiple_of(4)
+        offset / (PAGE) < self.memory.pages() && offset.is_multiple_of(4)
     }
 
     /// Watches a word, or has the node do so that has the page.
     pub(in crate::segments) fn watch(&mut self, now: Now, watch: WordWatch) -> io::Result<()> {
         /// The sleepers of a watch that is dropped are woken later.
         const MAX_HOPS: u8 = 8;
-        let page = watch.word / PAGE as u64;
+        let page = watch.word / PAGE;
         if self.member.access(page).is_some() {
             self.watches.add(now, &watch);
             return self.look_at(now, &watch);
@@ -59,7 +59,7 @@ impl Local {
                 },
             ),
             SleeperAction::Fetch(word) => {
-                self.member.fault(now, word / PAGE as u64, Access::Write);
+                self.member.fault(now, word / PAGE, Access::Write);
                 Ok(())
             }
         }
@@ -91,7 +91,7 @@ impl Local {
     }
 
     fn word_state(&self, word: u64) -> io::Result<WordState> {
-        let page = word / PAGE as u64;
+        let page = word / PAGE;
         let value = self.member.access(page).map(|_| self.memory.word(word)).transpose()?;
         Ok(WordState {
             turn: self.member.turn(page),
@@ -103,14 +103,14 @@ impl Local {
     pub(super) fn look_at(&mut self, now: Now, watch: &WordWatch) -> io::Result<()> {
         if self.memory.word(watch.word)? != watch.value {
             self.watches.remove(watch);
-            self.member.hand_over(now, watch.word / PAGE as u64);
+            self.member.hand_over(now, watch.word / PAGE);
             match watch.sleeper == self.here {
                 true => self.sleepers.changed(watch.word),
                 false => self.post(watch.sleeper, SegmentBody::Changed(watch.word)),
             }
             // The sleepers' node would ask for the page next.
             if let Some(manager) = self.manager.as_mut().filter(|_| !self.dead.contains(&watch.sleeper)) {
-                let (page, body) = (watch.word / PAGE as u64, Body::Want(Access::Write));
+                let (page, body) = (watch.word / PAGE, Body::Want(Access::Write));
                 manager.receive(now, watch.sleeper, PageMsg { page, turn: 0, body });
             }
         }
@@ -128,7 +128,7 @@ impl Local {
                 self.sleepers.sleeps(now, word, self.memory.word(word)?, away);
             }
         }
-        for watch in self.watches.take(page * PAGE as u64, (page + 1) * PAGE as u64) {
+        for watch in self.watches.take(page * PAGE, (page + 1) * PAGE) {
             if watch.sleeper != to {
                 self.passed_watches.push(watch);
             }
@@ -145,5 +145,5 @@ impl Local {
 }
 
 pub(super) fn offsets(page: u64) -> Range<u64> {
-    page * PAGE as u64..(page + 1) * PAGE as u64
+    page * PAGE..(page + 1) * PAGE
 }

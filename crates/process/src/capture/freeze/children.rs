@@ -7,6 +7,7 @@ use crate::error::CaptureError;
 use crate::image::{Child, ChildStop};
 use crate::surroundings::Surroundings;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::{Call, Script};
 use std::collections::BTreeMap;
@@ -25,18 +26,16 @@ impl Frozen {
     /// Adds the question whether the process has any child. A program with seccomp filters of its own is not asked,
     /// because they may forbid the call.
     pub(crate) fn ask_for_children(&self, script: &mut Script<'_>) -> Option<Call> {
-        const SYS_WAITID: i64 = 247;
         const P_ALL: u64 = 0;
         /// WEXITED, WNOHANG, WNOWAIT, __WALL.
         const ANY: u64 = 4 | 1 | 0x0100_0000 | 0x4000_0000;
         let may = self.source.plan.image.seccomp.is_empty();
-        may.then(|| script.attempt("waitid", SYS_WAITID, &[P_ALL, 0, 0, ANY, 0]))
+        may.then(|| script.attempt("waitid", nr::WAITID, &[P_ALL, 0, 0, ANY, 0]))
     }
 
     /// Finds out which stops and continuations of its children the process has not waited for yet. `None` if there was
     /// nothing to ask. Otherwise, returns the signal that stops the process by now, if there is one.
     pub(crate) fn ask_of_children(&self, children: &mut [Child]) -> Result<Option<Option<i32>>, CaptureError> {
-        const SYS_WAITID: i64 = 247;
         const P_PID: u64 = 1;
         /// WSTOPPED, WCONTINUED, WNOHANG, WNOWAIT.
         const WHICH: u64 = 2 | 8 | 1 | 0x0100_0000;
@@ -51,7 +50,7 @@ impl Frozen {
             }
             let pid = child.pid.0 as u64;
             let info = script.bytes(&[0; 128]);
-            script.attempt("waitid", SYS_WAITID, &[P_PID, pid, info.address, WHICH, 0]);
+            script.attempt("waitid", nr::WAITID, &[P_PID, pid, info.address, WHICH, 0]);
             asked.push((child, info));
         }
         if asked.is_empty() {

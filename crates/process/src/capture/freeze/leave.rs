@@ -4,7 +4,6 @@
 //! What remains is the empty first thread, and the caller decides what becomes of it. No signal handler and no other
 //! instruction of the program runs here.
 
-use crate::capture::PAGE;
 use crate::capture::freeze::Frozen;
 use crate::error::CaptureError;
 use crate::image::space::MappingKind;
@@ -16,6 +15,7 @@ use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
+use dunlin_sys::{PAGE, nr};
 
 impl Frozen {
     /// The parked process as the holder of its file locks. `None` if it has none.
@@ -36,8 +36,6 @@ impl Frozen {
     /// Files that are mapped for writing over NFS are unmapped, too. While the keeper had one, this node would take other
     /// nodes' changes for its own, and keep its old pages.
     pub fn hush(&self) -> Result<(), CaptureError> {
-        const SYS_FCNTL: i64 = 72;
-        const SYS_MUNMAP: i64 = 11;
         const F_SETFL: u64 = 4;
         const O_ASYNC: u32 = 0o20_000;
         let files = &self.source.plan.image.files;
@@ -46,7 +44,7 @@ impl Frozen {
             let description = &files.descriptions[descriptor.description as usize];
             if description.owner.is_some() {
                 let flags = u64::from(description.flags & !O_ASYNC);
-                script.attempt("fcntl", SYS_FCNTL, &[descriptor.number as u64, F_SETFL, flags]);
+                script.attempt("fcntl", nr::FCNTL, &[descriptor.number as u64, F_SETFL, flags]);
             }
         }
         let space = &self.source.plan.image.space;
@@ -56,7 +54,7 @@ impl Frozen {
                 kind => matches!(kind, MappingKind::SystemV(_) | MappingKind::Segment { .. }),
             };
             if must_go && script.has_room() {
-                script.attempt("munmap", SYS_MUNMAP, &[mapping.start, mapping.end - mapping.start]);
+                script.attempt("munmap", nr::MUNMAP, &[mapping.start, mapping.end - mapping.start]);
             }
         }
         if script.is_empty() {
@@ -95,17 +93,9 @@ pub(in crate::capture) fn leave_image(
     pending: Vec<i32>,
     lends: bool,
 ) -> Result<LeftBehind, CaptureError> {
-    const SYS_SOCKETPAIR: i64 = 53;
     const AF_UNIX: u64 = 1;
     const SOCK_SEQPACKET: u64 = 5;
-    const SYS_PIPE2: i64 = 293;
-    const SYS_SET_TID_ADDRESS: i64 = 218;
-    const SYS_SET_ROBUST_LIST: i64 = 273;
-    const SYS_CLOSE_RANGE: i64 = 436;
-    const SYS_CLONE: i64 = 56;
     const CLONE_VM: u64 = 0x100;
-    const SYS_SETITIMER: i64 = 38;
-    const SYS_PRCTL: i64 = 157;
     const PR_SET_PDEATHSIG: u64 = 1;
     /// SIGALRM, SIGVTALRM and SIGPROF.
     const ITIMER_SIGNALS: [i32; 3] = [14, 26, 27];
@@ -115,8 +105,8 @@ pub(in crate::capture) fn leave_image(
         let mut batch = Batch::new(&foothold.arena);
         for thread in some {
             let script = batch.lane(thread.tid());
-            script.attempt("set_tid_address", SYS_SET_TID_ADDRESS, &[0]);
-            script.attempt("set_robust_list", SYS_SET_ROBUST_LIST, &[0, 24]);
+            script.attempt("set_tid_address", nr::SET_TID_ADDRESS, &[0]);
+            script.attempt("set_robust_list", nr::SET_ROBUST_LIST, &[0, 24]);
             thread.set_signal_mask(SCRIPT_MASK)?;
         }
         batch.run()?;
@@ -128,10 +118,10 @@ pub(in crate::capture) fn leave_image(
     // Stop the timers of setitimer(2). They would survive an exec, and a surrogate passes on every signal.
     let off = script.bytes(&[0; 32]);
     for which in 0..3 {
-        script.attempt("setitimer", SYS_SETITIMER, &[which, off.address, 0]);
+        script.attempt("setitimer", nr::SETITIMER, &[which, off.address, 0]);
     }
     // The process is told on its new node when its parent dies.
-    script.attempt("prctl", SYS_PRCTL, &[PR_SET_PDEATHSIG, 0, 0, 0, 0]);
+    script.attempt("prctl", nr::PRCTL, &[PR_SET_PDEATHSIG, 0, 0, 0, 0]);
     for signal in pending {
         add_take(&mut script, signal);
     }
@@ -143,29 +133,29 @@ pub(in crate::capture) fn leave_image(
             add_take(&mut script, signal);
         }
     }
-    script.attempt("close_range", SYS_CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);
+    script.attempt("close_range", nr::CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);
     // Without an exit signal, the process cannot see the keeper by wait(2) if it returns here.
     let clone = [CLONE_VM, 0, 0, 0, 0];
     if lends {
         // No descriptor is open, so these become 0 to 3. If the calls fail, the keeper cannot lend, but it still keeps
         // the memory.
         let ends = [script.space(8), script.space(8)].map(|space| space.address);
-        script.attempt("socketpair", SYS_SOCKETPAIR, &[AF_UNIX, SOCK_SEQPACKET, 0, ends[0]]);
-        script.attempt("pipe2", SYS_PIPE2, &[ends[1], 0]);
+        script.attempt("socketpair", nr::SOCKETPAIR, &[AF_UNIX, SOCK_SEQPACKET, 0, ends[0]]);
+        script.attempt("pipe2", nr::PIPE2, &[ends[1], 0]);
     }
     script.run(&leader)?;
     // Init must choose the keeper's PID, so the nest's filter must see this call.
     leader.apply_filters()?;
     let mut script = Script::new(&foothold.arena);
     let keeper = match lends {
-        true => script.child_lends("clone", SYS_CLONE, &clone),
-        false => script.child_parks("clone", SYS_CLONE, &clone),
+        true => script.child_lends("clone", nr::CLONE, &clone),
+        false => script.child_parks("clone", nr::CLONE, &clone),
     };
     let answers = script.run(&leader)?;
     let keeper = Pid(answers.of(keeper) as i32);
     leader.suspend_filters()?;
     let mut script = Script::new(&foothold.arena);
-    script.attempt("close_range", SYS_CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);
+    script.attempt("close_range", nr::CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);
     script.run(&leader)?;
     Ok(LeftBehind {
         keeper,
@@ -196,8 +186,7 @@ impl LeftBehind {
 
     /// Ends the empty process. Only the image remains.
     pub fn exit(self) -> Result<(), CaptureError> {
-        const SYS_EXIT_GROUP: i64 = 231;
-        match self.leader.inject(self.foothold.syscall_at, SYS_EXIT_GROUP, [0; 6]) {
+        match self.leader.inject(self.foothold.syscall_at, nr::EXIT_GROUP, [0; 6]) {
             Err(dunlin_sys::ptrace::TraceError::Gone { .. }) | Ok(_) => Ok(()),
             Err(error) => Err(error.into()),
         }

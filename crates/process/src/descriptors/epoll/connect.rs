@@ -1,10 +1,11 @@
 //! Gives the epoll sets of restored processes their watches.
 
-use super::{ADD, ALL_EVENTS, DELETE, KEPT_FLAGS, MAX_WATCHES, ONESHOT, SYS_CLOSE, SYS_EPOLL_CTL, Watch, Watches};
+use super::{ADD, ALL_EVENTS, DELETE, KEPT_FLAGS, MAX_WATCHES, ONESHOT, Watch, Watches};
 use crate::descriptors::kinds::{DescriptionKind, Making};
 use crate::descriptors::{Description, Files, Kit, Recipient};
 use crate::error::{During, RestoreError};
 use crate::tracee::install::Wanted;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::special;
 use dunlin_sys::script::Script;
 use rustix::event::epoll;
@@ -161,7 +162,7 @@ impl Set<'_> {
     fn add_control(&self, script: &mut Script<'_>, operation: u64, watch: &Watch) {
         let event = script.bytes(&[&watch.events.to_le_bytes()[..], &watch.data.to_le_bytes()].concat());
         let arguments = [self.number as u64, operation, watch.number as u64, event.address];
-        script.call("epoll_ctl", SYS_EPOLL_CTL, &arguments);
+        script.call("epoll_ctl", nr::EPOLL_CTL, &arguments);
     }
 
     /// Installs the target under the number that it had when it was added.
@@ -178,7 +179,7 @@ impl Set<'_> {
             }
             Err(_) => {
                 let mut script = Script::new(&self.blank.tracee.foothold.arena);
-                script.call("close", SYS_CLOSE, &[watch.number as u64]);
+                script.call("close", nr::CLOSE, &[watch.number as u64]);
                 self.blank
                     .tracee
                     .run(self.blank.tracee.host, script, "closing a descriptor")

@@ -9,6 +9,7 @@ use crate::descriptors::unix::{UnixSocket, UnixState};
 use crate::descriptors::{Files, Kit};
 use crate::error::{During, RestoreError};
 use crate::tracee::Tracee;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::Script;
 use dunlin_sys::socket::unix_name::{APART, bind_without_file};
@@ -16,9 +17,6 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, accept_with, socket_wi
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 
-const SYS_CLOSE: i64 = 3;
-const SYS_CONNECT: i64 = 42;
-const SYS_LISTEN: i64 = 50;
 const AF_UNIX: u16 = 1;
 
 /// Makes the connections to named sockets that do not exist yet. All processes must have their users.
@@ -85,14 +83,14 @@ fn connect(
     let (listener, calling) = in_network(server, || Ok((new()?, new()?))).during(server.pid, WHAT)?;
     let directory = bind_without_file(listener.as_fd(), name).during(server.pid, WHAT)?;
     let listens = with_descriptors(server, [&listener], kit, |script, [listener]| {
-        script.attempt("listen", SYS_LISTEN, &[listener, 1]);
+        script.attempt("listen", nr::LISTEN, &[listener, 1]);
     })?;
     let has_called = listens
         && with_descriptors(client, [&calling, &directory], kit, |script, [calling, directory]| {
             let path = format!("/proc/self/fd/{directory}/{APART}\0");
             let address = [&AF_UNIX.to_ne_bytes(), path.as_bytes()].concat();
             let place = script.bytes(&address);
-            script.attempt("connect", SYS_CONNECT, &[calling, place.address, address.len() as u64]);
+            script.attempt("connect", nr::CONNECT, &[calling, place.address, address.len() as u64]);
         })?;
     if !has_called || rustix::net::getpeername(&calling).is_err() {
         return Ok(None);
@@ -123,7 +121,7 @@ fn with_descriptors<const N: usize>(
         calls(&mut script, all);
     }
     for number in numbers {
-        script.call("close", SYS_CLOSE, &[number]);
+        script.call("close", nr::CLOSE, &[number]);
     }
     tracee.run(tracee.host, script, "connecting unix sockets")?;
     Ok(all.is_some())

@@ -16,6 +16,7 @@ use crate::obstacle::obstacle;
 use crate::tracee::Tracee;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::script::Script;
@@ -115,10 +116,6 @@ pub(crate) fn proxy(tracee: &Tracee, socket: &UnixSocket) -> Result<(OwnedFd, Ow
 
 /// Makes the process create the pair, so that SO_PEERCRED names this process on both ends.
 fn pair(tracee: &Tracee, kind: SocketType, (uid, gid): (u32, u32)) -> Result<(OwnedFd, OwnedFd), RestoreError> {
-    const SYS_CLOSE: i64 = 3;
-    const SYS_SOCKETPAIR: i64 = 53;
-    const SYS_SETRESUID: i64 = 117;
-    const SYS_SETRESGID: i64 = 119;
     const AF_UNIX: u64 = 1;
     const KEEP: u64 = u32::MAX as u64;
     let pid = tracee.pid;
@@ -128,12 +125,12 @@ fn pair(tracee: &Tracee, kind: SocketType, (uid, gid): (u32, u32)) -> Result<(Ow
     let (own_uid, own_gid) = (status.uids[1], status.gids[1]);
     let mut script = Script::new(&tracee.foothold.arena);
     let ends = script.bytes(&[0xff; 8]);
-    script.attempt("setresgid", SYS_SETRESGID, &[KEEP, u64::from(gid), KEEP]);
-    script.attempt("setresuid", SYS_SETRESUID, &[KEEP, u64::from(uid), KEEP]);
+    script.attempt("setresgid", nr::SETRESGID, &[KEEP, u64::from(gid), KEEP]);
+    script.attempt("setresuid", nr::SETRESUID, &[KEEP, u64::from(uid), KEEP]);
     let kind_flags = u64::from(kind.as_raw()) | OFlags::CLOEXEC.bits() as u64;
-    let made = script.attempt("socketpair", SYS_SOCKETPAIR, &[AF_UNIX, kind_flags, 0, ends.address]);
-    script.attempt("setresuid", SYS_SETRESUID, &[KEEP, u64::from(own_uid), KEEP]);
-    script.attempt("setresgid", SYS_SETRESGID, &[KEEP, u64::from(own_gid), KEEP]);
+    let made = script.attempt("socketpair", nr::SOCKETPAIR, &[AF_UNIX, kind_flags, 0, ends.address]);
+    script.attempt("setresuid", nr::SETRESUID, &[KEEP, u64::from(own_uid), KEEP]);
+    script.attempt("setresgid", nr::SETRESGID, &[KEEP, u64::from(own_gid), KEEP]);
     let answers = script
         .run(&tracee.leader)
         .during(pid, "making a pair of unix sockets")?;
@@ -149,8 +146,8 @@ fn pair(tracee: &Tracee, kind: SocketType, (uid, gid): (u32, u32)) -> Result<(Ow
     let take = |number| take_descriptor(tracee.host, number).during(pid, "taking a unix socket");
     let both = (take(number(0))?, take(number(4))?);
     let mut script = Script::new(&tracee.foothold.arena);
-    script.call("close", SYS_CLOSE, &[number(0) as u64]);
-    script.call("close", SYS_CLOSE, &[number(4) as u64]);
+    script.call("close", nr::CLOSE, &[number(0) as u64]);
+    script.call("close", nr::CLOSE, &[number(4) as u64]);
     tracee.run(tracee.host, script, "closing descriptors")?;
     Ok(both)
 }
@@ -207,7 +204,6 @@ pub(super) fn change(fd: &OwnedFd, before: &UnixSocket, now: &UnixSocket) -> io:
 /// Has the processes listen again. The kernel shows whoever connects the process that has called listen(2). All processes
 /// must have their users.
 pub(crate) fn listen(blanks: &[Recipient<'_>]) -> Result<(), RestoreError> {
-    const SYS_LISTEN: i64 = 50;
     let mut done = BTreeSet::new();
     for (blank, key, socket) in sockets(blanks) {
         let UnixState::Listening(backlog) = socket.state else {
@@ -222,7 +218,7 @@ pub(crate) fn listen(blanks: &[Recipient<'_>]) -> Result<(), RestoreError> {
         let number = position.and_then(|at| descriptions[at]);
         if let Some(number) = number.filter(|_| done.insert(socket.inode)) {
             let mut script = Script::new(&blank.tracee.foothold.arena);
-            script.call("listen", SYS_LISTEN, &[number as u64, backlog.into()]);
+            script.call("listen", nr::LISTEN, &[number as u64, backlog.into()]);
             blank.tracee.run(blank.tracee.host, script, "listening again")?;
         }
     }

@@ -7,16 +7,11 @@
 use super::Target;
 use super::ring::{EVENT_BYTES, Event, Ring};
 use crate::error::CaptureError;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::{Call, Script};
 use std::io;
 
-const SYS_CLOSE: i64 = 3;
-const SYS_SCHED_SETAFFINITY: i64 = 203;
-const SYS_SCHED_GETAFFINITY: i64 = 204;
-const SYS_IO_SUBMIT: i64 = 209;
-const SYS_EVENTFD2: i64 = 290;
-const SYS_PROCESS_VM_WRITEV: i64 = 311;
 const EINVAL: i64 = -22;
 /// The most dummies of one call.
 const BATCH: u32 = 4096;
@@ -124,20 +119,20 @@ impl<'a> Submitter<'a> {
         let request = script.bytes(&bytes_of(&[u64::from(goal), 0, command, POLLIN, 0, 0, 0, 0]));
         let list = script.bytes(&bytes_of(&vec![request.address; count.min(BATCH) as usize]));
         let own = script.bytes(&[0; MASK_BYTES]).address;
-        script.call("sched_getaffinity", SYS_SCHED_GETAFFINITY, &[0, MASK_BYTES as u64, own]);
-        script.call("eventfd2", SYS_EVENTFD2, &[1, 0]);
+        script.call("sched_getaffinity", nr::SCHED_GETAFFINITY, &[0, MASK_BYTES as u64, own]);
+        script.call("eventfd2", nr::EVENTFD2, &[1, 0]);
         for cpu in cpus {
             let mut mask = vec![0; cpu as usize / 64 + 1];
             mask[cpu as usize / 64] = 1 << (cpu % 64);
             let (length, mask) = (mask.len() as u64 * 8, script.bytes(&bytes_of(&mask)));
-            script.attempt("sched_setaffinity", SYS_SCHED_SETAFFINITY, &[0, length, mask.address]);
+            script.attempt("sched_setaffinity", nr::SCHED_SETAFFINITY, &[0, length, mask.address]);
             for done in (0..count).step_by(BATCH as usize) {
                 let batch = u64::from(BATCH.min(count - done));
-                calls.push(script.attempt("io_submit", SYS_IO_SUBMIT, &[self.ring.address, batch, list.address]));
+                calls.push(script.attempt("io_submit", nr::IO_SUBMIT, &[self.ring.address, batch, list.address]));
             }
         }
-        script.attempt("sched_setaffinity", SYS_SCHED_SETAFFINITY, &[0, MASK_BYTES as u64, own]);
-        script.attempt("close", SYS_CLOSE, &[u64::from(self.descriptor)]);
+        script.attempt("sched_setaffinity", nr::SCHED_SETAFFINITY, &[0, MASK_BYTES as u64, own]);
+        script.attempt("close", nr::CLOSE, &[u64::from(self.descriptor)]);
         calls
     }
 
@@ -150,7 +145,7 @@ impl<'a> Submitter<'a> {
         let to = [first, before as u64, second, after as u64, self.ring.head_address(), 4];
         let to = script.bytes(&bytes_of(&to));
         let arguments = [self.target.pid.0 as u64, from.address, 1, to.address, 3, 0];
-        script.call("process_vm_writev", SYS_PROCESS_VM_WRITEV, &arguments);
+        script.call("process_vm_writev", nr::PROCESS_VM_WRITEV, &arguments);
     }
 }
 

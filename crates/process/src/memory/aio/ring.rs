@@ -3,7 +3,7 @@
 //! The kernel adds results at the tail, and keeps its own copy of that index. It takes the head from the ring. The program
 //! can write all of the ring, so no index is trusted.
 
-use dunlin_sys::script::PAGE;
+use dunlin_sys::PAGE;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -1,17 +1,17 @@
 //! Empties the address space of a blank, and moves the kernel's own mappings to where the process had them.
 
-use super::{SYS_MUNMAP, origin};
+use super::origin;
 use crate::error::{During, RestoreError};
 use crate::image::Plan;
 use crate::image::space::{KernelMapping, Mapping, MappingKind};
 use crate::obstacle::mapping as obstacle_of;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 
-const SYS_MREMAP: i64 = 25;
 const MREMAP_TO: u64 = 3;
 
 /// Removes all mappings of a blank but the loop and those of the kernel. The kernel's are moved to where the process
@@ -31,7 +31,7 @@ pub fn clear(pid: Pid, host: i32, thread: &Stopped, foothold: Foothold, plan: &P
     for m in &old {
         let ours = m.start >= hole.0 && m.end <= hole.1;
         if !ours && kernel_kind(&m.name).is_none() && m.name != b"[vsyscall]" {
-            script.call("munmap", SYS_MUNMAP, &[m.start, m.length()]);
+            script.call("munmap", nr::MUNMAP, &[m.start, m.length()]);
         }
     }
     // Move them aside first, because old and new places may overlap. The gap around the loop is three times its size.
@@ -51,7 +51,7 @@ pub fn clear(pid: Pid, host: i32, thread: &Stopped, foothold: Foothold, plan: &P
             (None, Some(wanted)) => return Err(other_kernel(pid, wanted)),
             // The process had unmapped it.
             (None, None) if *kind != KernelMapping::Vdso => {
-                script.call("munmap", SYS_MUNMAP, &[m.start, m.length()]);
+                script.call("munmap", nr::MUNMAP, &[m.start, m.length()]);
                 continue;
             }
             (None, None) => continue,
@@ -59,7 +59,7 @@ pub fn clear(pid: Pid, host: i32, thread: &Stopped, foothold: Foothold, plan: &P
         let between = aside + (m.start - first);
         script.call(
             "mremap",
-            SYS_MREMAP,
+            nr::MREMAP,
             &[m.start, m.length(), m.length(), MREMAP_TO, between],
         );
         places.push((*m, between, place));
@@ -74,7 +74,7 @@ pub fn clear(pid: Pid, host: i32, thread: &Stopped, foothold: Foothold, plan: &P
     for (m, between, place) in places.iter().filter(|(_, between, place)| between != place) {
         script.call(
             "mremap",
-            SYS_MREMAP,
+            nr::MREMAP,
             &[*between, m.length(), m.length(), MREMAP_TO, *place],
         );
     }

@@ -7,7 +7,8 @@ use crate::error::{During, RestoreError};
 use crate::image::space::{Mapping, MappingKind, Space};
 use crate::restore::Blank;
 use crate::restore::mappings::origin::aside;
-use crate::restore::mappings::{MADV_DONTNEED, SYS_MADVISE, SYS_MUNMAP, demanded, describe, map, registered};
+use crate::restore::mappings::{MADV_DONTNEED, demanded, describe, map, registered};
+use dunlin_sys::nr;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Watch;
 use std::collections::BTreeSet;
@@ -61,7 +62,7 @@ pub fn correct(blank: &mut Blank, space: &Space, kit: &mut Kit<'_>) -> Result<Re
     }
     let mut script = Script::new(&blank.tracee.foothold.arena);
     for m in &gone {
-        script.call("munmap", SYS_MUNMAP, &[m.start, m.end - m.start]);
+        script.call("munmap", nr::MUNMAP, &[m.start, m.end - m.start]);
     }
     blank.tracee.run(blank.tracee.host, script, "unmapping")?;
     let rights = blank.image.traits.rights();
@@ -191,7 +192,7 @@ pub fn drop_stale(blank: &Blank, stale: &[(u64, u64)]) -> Result<(), RestoreErro
         }
         let inside = regions.iter().any(|(s, e)| s <= start && start + pages * 4096 <= *e);
         if inside {
-            script.call("madvise", SYS_MADVISE, &[*start, pages * 4096, MADV_DONTNEED]);
+            script.call("madvise", nr::MADVISE, &[*start, pages * 4096, MADV_DONTNEED]);
         }
     }
     blank.tracee.run(blank.tracee.host, script, "dropping stale pages")?;
@@ -218,7 +219,7 @@ pub fn drop_pages(blank: &mut Blank, pages: &[u64]) -> Result<(), RestoreError> 
     let mut script = Script::new(&blank.tracee.foothold.arena);
     for page in pages {
         if let Some(size) = size_at(*page).filter(|size| page.is_multiple_of(*size)) {
-            script.call("madvise", SYS_MADVISE, &[*page, size, MADV_DONTNEED]);
+            script.call("madvise", nr::MADVISE, &[*page, size, MADV_DONTNEED]);
         }
     }
     blank

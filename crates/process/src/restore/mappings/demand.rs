@@ -1,19 +1,18 @@
 //! Registers the memory of a blank with a userfaultfd, so that missing pages are fetched when the program touches them.
 
-use super::{FIRST_FD, SYS_CLOSE_RANGE};
+use super::FIRST_FD;
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
 use crate::image::space::{Mapping, MappingKind};
 use crate::tracee::install::Wanted;
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::foothold::{Foothold, take_descriptor};
+use dunlin_sys::nr;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::{Features, Uffd, Watch};
 use std::collections::{BTreeMap, BTreeSet};
 
-const SYS_IOCTL: i64 = 16;
-const SYS_USERFAULTFD: i64 = 323;
 const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 
 /// The address ranges of private memory whose pages are fetched on demand.
@@ -88,17 +87,17 @@ fn userfaultfd(pid: Pid, thread: &Stopped, foothold: &Foothold, kit: &Kit<'_>) -
             kit.install_by(pid, thread, foothold.syscall_at, vec![wanted])?;
             script.call(
                 "ioctl",
-                SYS_IOCTL,
+                nr::IOCTL,
                 &[FIRST_FD as u64, USERFAULTFD_IOC_NEW, O_CLOEXEC_NONBLOCK],
             )
         }
-        Err(_) => script.call("userfaultfd", SYS_USERFAULTFD, &[O_CLOEXEC_NONBLOCK]),
+        Err(_) => script.call("userfaultfd", nr::USERFAULTFD, &[O_CLOEXEC_NONBLOCK]),
     };
     let answers = script.run(thread).during(pid, "making a userfaultfd")?;
     let fd = take_descriptor(thread.tid(), answers.of(made) as i32).during(pid, "taking its userfaultfd")?;
     let mut script = Script::new(&foothold.arena);
     // The userfaultfd has the lowest free number. That is 0, because a blank has no other descriptors yet.
-    script.call("close_range", SYS_CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);
+    script.call("close_range", nr::CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);
     script.run(thread).during(pid, "closing descriptors")?;
     Uffd::from_fd(fd).during(pid, "using its userfaultfd")
 }

@@ -1,7 +1,7 @@
 //! Gives a blank what its program has from its first machine: a bridge at the place of the old vDSO, and the record of the
 //! CPU's features. See [`origin`].
 
-use super::{MAP_FIXED_NOREPLACE, MAP_PRIVATE, SYS_CLOSE_RANGE, SYS_MMAP, free_numbers};
+use super::{MAP_FIXED_NOREPLACE, MAP_PRIVATE, free_numbers};
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
 use crate::machine::origin::{self, FirstMachine};
@@ -11,7 +11,8 @@ use crate::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::ptrace::Stopped;
-use dunlin_sys::script::{PAGE, Script};
+use dunlin_sys::script::Script;
+use dunlin_sys::{PAGE, nr};
 
 const PROT_READ_EXEC: u64 = 5;
 
@@ -64,7 +65,7 @@ pub fn map_origin(
         let how = MAP_PRIVATE | MAP_FIXED_NOREPLACE;
         script.call(
             "mmap",
-            SYS_MMAP,
+            nr::MMAP,
             &[start, end - start, protection, how, number as u64, 0],
         );
         wanted.push(Wanted {
@@ -73,7 +74,7 @@ pub fn map_origin(
             close_on_exec: true,
         });
     }
-    script.attempt("close_range", SYS_CLOSE_RANGE, &[first as u64, u64::from(u32::MAX), 0]);
+    script.attempt("close_range", nr::CLOSE_RANGE, &[first as u64, u64::from(u32::MAX), 0]);
     kit.install_by(pid, thread, foothold.syscall_at, wanted)?;
     script
         .run(thread)

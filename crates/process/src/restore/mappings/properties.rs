@@ -1,12 +1,11 @@
 //! Sets the properties of an address space that are not those of one mapping, or that must come last.
 
-use super::{MLOCK_ONFAULT, SYS_MADVISE, SYS_MLOCK2, SYS_PRCTL};
+use super::MLOCK_ONFAULT;
 use crate::error::RestoreError;
 use crate::image::space::Space;
 use crate::restore::Blank;
-use dunlin_sys::script::{PAGE, Script};
-
-const SYS_MSEAL: i64 = 462;
+use dunlin_sys::script::Script;
+use dunlin_sys::{PAGE, nr};
 
 /// Tells the kernel where code, data, heap, stack, arguments and environment are. See PR_SET_MM_MAP in prctl(2).
 ///
@@ -15,7 +14,6 @@ const SYS_MSEAL: i64 = 462;
 pub fn describe(blank: &Blank, space: &Space, exe: Option<i32>) -> Result<(), RestoreError> {
     const PR_SET_MM: u64 = 35;
     const PR_SET_MM_MAP: u64 = 14;
-    const SYS_CLOSE: i64 = 3;
     // The kernel checks that the caller may execute the file.
     blank.run_with_access(&space.exe, "describing its address space", |script| {
         let auxv = script.bytes(&space.auxv);
@@ -27,18 +25,17 @@ pub fn describe(blank: &Blank, space: &Space, exe: Option<i32>) -> Result<(), Re
         let map = script.bytes(&map);
         script.call(
             "prctl",
-            SYS_PRCTL,
+            nr::PRCTL,
             &[PR_SET_MM, PR_SET_MM_MAP, map.address, map_length, 0],
         );
         if let Some(exe) = exe {
-            script.call("close", SYS_CLOSE, &[exe as u64]);
+            script.call("close", nr::CLOSE, &[exe as u64]);
         }
     })
 }
 
 /// Makes guard pages (first address, number of pages), whatever these pages hold.
 pub fn guard(blank: &Blank, guards: &[(u64, u64)]) -> Result<(), RestoreError> {
-    const SYS_MUNLOCK: i64 = 150;
     const MADV_GUARD_INSTALL: u64 = 102;
     let mappings = &blank.image.space.mappings;
     let mut script = Script::new(&blank.tracee.foothold.arena);
@@ -51,11 +48,11 @@ pub fn guard(blank: &Blank, guards: &[(u64, u64)]) -> Result<(), RestoreError> {
         // The kernel installs no guards in locked memory, but existing guards stay when it is locked.
         let is_locked = mappings.get(at).is_some_and(|m| m.flags.contains(b"lo"));
         if is_locked {
-            script.call("munlock", SYS_MUNLOCK, &[*start, length]);
+            script.call("munlock", nr::MUNLOCK, &[*start, length]);
         }
-        script.call("madvise", SYS_MADVISE, &[*start, length, MADV_GUARD_INSTALL]);
+        script.call("madvise", nr::MADVISE, &[*start, length, MADV_GUARD_INSTALL]);
         if is_locked {
-            script.attempt("mlock2", SYS_MLOCK2, &[*start, length, MLOCK_ONFAULT]);
+            script.attempt("mlock2", nr::MLOCK2, &[*start, length, MLOCK_ONFAULT]);
         }
     }
     blank.tracee.run(blank.tracee.host, script, "making guard pages")
@@ -63,10 +60,9 @@ pub fn guard(blank: &Blank, guards: &[(u64, u64)]) -> Result<(), RestoreError> {
 
 /// Locks future mappings, if the process had asked for that by mlockall(2).
 pub fn lock_later_ones(blank: &Blank) -> Result<(), RestoreError> {
-    const SYS_MLOCKALL: i64 = 151;
     let mut script = Script::new(&blank.tracee.foothold.arena);
     if blank.image.space.future_locks != 0 {
-        script.call("mlockall", SYS_MLOCKALL, &[u64::from(blank.image.space.future_locks)]);
+        script.call("mlockall", nr::MLOCKALL, &[u64::from(blank.image.space.future_locks)]);
     }
     blank.tracee.run(blank.tracee.host, script, "locking later mappings")
 }
@@ -75,7 +71,7 @@ pub fn lock_later_ones(blank: &Blank) -> Result<(), RestoreError> {
 pub fn seal(blank: &Blank) -> Result<(), RestoreError> {
     let mut script = Script::new(&blank.tracee.foothold.arena);
     for m in blank.image.space.mappings.iter().filter(|m| m.flags.contains(b"sl")) {
-        script.attempt("mseal", SYS_MSEAL, &[m.start, m.end - m.start, 0]);
+        script.attempt("mseal", nr::MSEAL, &[m.start, m.end - m.start, 0]);
     }
     blank.tracee.run(blank.tracee.host, script, "sealing mappings")
 }

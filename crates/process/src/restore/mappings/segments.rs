@@ -6,6 +6,7 @@ use crate::image::space::Mapping;
 use crate::memory::system_v::{attached, memory_of, namespace, open as open_memory};
 use crate::obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::Script;
 use dunlin_sys::sysv::{self, Segment};
@@ -13,8 +14,6 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::os::fd::AsFd;
 
-const SYS_MPROTECT: i64 = 10;
-const SYS_SHMAT: i64 = 30;
 const SHM_EXEC: u64 = 0o100_000;
 const PROT_WRITE: u32 = 2;
 const PROT_EXEC: u32 = 4;
@@ -52,10 +51,10 @@ pub(super) fn attach(script: &mut Script<'_>, mapping: &Mapping, segment: &Segme
         0 => 0,
         _ => SHM_EXEC,
     };
-    script.call("shmat", SYS_SHMAT, &[segment.id as u64, mapping.start, flags]);
+    script.call("shmat", nr::SHMAT, &[segment.id as u64, mapping.start, flags]);
     if mapping.protection & PROT_WRITE == 0 {
         let (length, protection) = (mapping.end - mapping.start, u64::from(mapping.protection));
-        script.call("mprotect", SYS_MPROTECT, &[mapping.start, length, protection]);
+        script.call("mprotect", nr::MPROTECT, &[mapping.start, length, protection]);
     }
 }
 

@@ -1,9 +1,6 @@
 //! The settings of single threads: names, affinity, signal stacks, robust lists and restartable sequences.
 
-use super::{
-    PR_SET_NAME, PR_SET_PDEATHSIG, SS_DISABLE, SYS_PRCTL, SYS_RSEQ, SYS_SET_ROBUST_LIST, SYS_SET_TID_ADDRESS,
-    SYS_SIGALTSTACK, host_of,
-};
+use super::{PR_SET_NAME, PR_SET_PDEATHSIG, SS_DISABLE, host_of};
 use crate::error::{During, RestoreError};
 use crate::image::{Essence, ThreadImage};
 use crate::obstacle::obstacle;
@@ -11,6 +8,7 @@ use crate::restore::Blank;
 use crate::tracee::pending::add_pending;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
+use dunlin_sys::nr;
 use dunlin_sys::script::Script;
 
 pub(super) fn not_given(pid: Pid, tid: Pid, name: &str) -> RestoreError {
@@ -26,17 +24,17 @@ pub(super) fn not_given(pid: Pid, tid: Pid, name: &str) -> RestoreError {
 /// Adds the calls for state that only the thread itself can set.
 pub(super) fn add_settings(script: &mut Script<'_>, pid: Pid, thread: &ThreadImage, essence: &Essence) {
     let name = script.text(&thread.comm);
-    script.call("prctl", SYS_PRCTL, &[PR_SET_NAME, name.address, 0, 0, 0]);
+    script.call("prctl", nr::PRCTL, &[PR_SET_NAME, name.address, 0, 0, 0]);
     let [pointer, flags, size] = thread.alt_stack;
     if flags & SS_DISABLE == 0 && size != 0 {
         // SS_ONSTACK is only reported and cannot be set.
         let stack = script.bytes(&[pointer, flags & !1, size].map(u64::to_le_bytes).concat());
-        script.attempt("sigaltstack", SYS_SIGALTSTACK, &[stack.address, 0]);
+        script.attempt("sigaltstack", nr::SIGALTSTACK, &[stack.address, 0]);
     }
-    script.call("set_tid_address", SYS_SET_TID_ADDRESS, &[thread.clear_tid]);
+    script.call("set_tid_address", nr::SET_TID_ADDRESS, &[thread.clear_tid]);
     let [head, length] = thread.robust_list;
     if length != 0 {
-        script.call("set_robust_list", SYS_SET_ROBUST_LIST, &[head, length]);
+        script.call("set_robust_list", nr::SET_ROBUST_LIST, &[head, length]);
     }
     if thread.rseq.is_some_and(|area| is_here(essence, area)) {
         add_rseq(script, thread);
@@ -44,7 +42,7 @@ pub(super) fn add_settings(script: &mut Script<'_>, pid: Pid, thread: &ThreadIma
     if thread.parent_death_signal != 0 {
         script.attempt(
             "prctl",
-            SYS_PRCTL,
+            nr::PRCTL,
             &[PR_SET_PDEATHSIG, thread.parent_death_signal as u64, 0, 0, 0],
         );
     }
@@ -84,7 +82,7 @@ pub(super) fn is_here(essence: &Essence, [area, length, _]: [u64; 3]) -> bool {
 
 fn add_rseq(script: &mut Script<'_>, thread: &ThreadImage) {
     if let Some([area, length, signature]) = thread.rseq {
-        script.call("rseq", SYS_RSEQ, &[area, length, 0, signature]);
+        script.call("rseq", nr::RSEQ, &[area, length, 0, signature]);
     }
 }
 

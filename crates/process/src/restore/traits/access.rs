@@ -3,12 +3,9 @@
 use crate::error::{During, RestoreError};
 use crate::files::FileRef;
 use crate::restore::blank::Blank;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::Script;
-
-const SYS_SETGROUPS: i64 = 116;
-const SYS_SETFSUID: i64 = 122;
-const SYS_SETFSGID: i64 = 123;
 
 impl Blank {
     /// Runs calls that need access to `file`. A blank is root until it gets its credentials, and an NFS server may take
@@ -30,9 +27,9 @@ impl Blank {
         let add_ids = |script: &mut Script<'_>, user: u32, group: u32, groups: &[u32]| {
             let list: Vec<u8> = groups.iter().flat_map(|group| group.to_le_bytes()).collect();
             let list = script.bytes(&list);
-            script.attempt("setgroups", SYS_SETGROUPS, &[groups.len() as u64, list.address]);
-            script.attempt("setfsgid", SYS_SETFSGID, &[group.into()]);
-            script.attempt("setfsuid", SYS_SETFSUID, &[user.into()]);
+            script.attempt("setgroups", nr::SETGROUPS, &[groups.len() as u64, list.address]);
+            script.attempt("setfsgid", nr::SETFSGID, &[group.into()]);
+            script.attempt("setfsuid", nr::SETFSUID, &[user.into()]);
         };
         let mut script = Script::new(&tracee.foothold.arena);
         add_ids(&mut script, traits.uids[3], traits.gids[3], &traits.groups);

@@ -1,14 +1,12 @@
 //! Restores the login user of audit, which getlogin(3) reads. Only the task itself can set it.
 
-use super::SYS_CLOSE;
 use crate::error::{During, RestoreError};
 use crate::obstacle::obstacle;
 use crate::restore::Blank;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::Script;
 
-const SYS_WRITE: i64 = 1;
-const SYS_OPEN: i64 = 2;
 const O_WRONLY_CLOEXEC: u64 = 0o2_000_001;
 
 /// Gives the blank this login user, if both kernels have audit. Threads that are made later inherit it.
@@ -19,15 +17,15 @@ pub(super) fn set(blank: &Blank, wanted: Option<u32>) -> Result<(), RestoreError
     };
     let mut script = Script::new(&tracee.foothold.arena);
     let path = script.text(b"/proc/self/loginuid");
-    let opened = script.attempt("open", SYS_OPEN, &[path.address, O_WRONLY_CLOEXEC]);
+    let opened = script.attempt("open", nr::OPEN, &[path.address, O_WRONLY_CLOEXEC]);
     let answers = script
         .run(&tracee.leader)
         .during(tracee.pid, "setting its login user")?;
     if let Ok(fd) = u64::try_from(answers.of(opened)) {
         let (mut script, digits) = (Script::new(&tracee.foothold.arena), wanted.to_string());
         let text = script.text(digits.as_bytes());
-        script.attempt("write", SYS_WRITE, &[fd, text.address, digits.len() as u64]);
-        script.call("close", SYS_CLOSE, &[fd]);
+        script.attempt("write", nr::WRITE, &[fd, text.address, digits.len() as u64]);
+        script.call("close", nr::CLOSE, &[fd]);
         tracee.run(tracee.host, script, "setting its login user")?;
     }
     if dir.login_uid() == Some(wanted) {

@@ -1,4 +1,5 @@
 use super::*;
+use dunlin_sys::nr;
 
 /// Code with a `syscall` instruction in its middle.
 static CODE: [u8; 6] = [0x90, 0x90, 0x0f, 0x05, 0x90, 0x90];
@@ -20,12 +21,12 @@ fn short(registers: Registers) -> bool {
 
 #[test]
 fn only_a_write_with_bytes_left_is_short() {
-    assert!(short(after(SYS_WRITE, 40)) && short(after(SYS_SENDTO, 40)));
+    assert!(short(after(nr::WRITE, 40)) && short(after(nr::SENDTO, 40)));
     assert!(!short(Registers {
         r10: MSG_DONTWAIT,
-        ..after(SYS_SENDTO, 40)
+        ..after(nr::SENDTO, 40)
     }));
-    for (number, result) in [(SYS_WRITE, 100), (SYS_WRITE, -512), (SYS_WRITE, 0), (-1, 40), (0, 40)] {
+    for (number, result) in [(nr::WRITE, 100), (nr::WRITE, -512), (nr::WRITE, 0), (-1, 40), (0, 40)] {
         assert!(!short(after(number, result)), "{number}, {result}");
     }
 }
@@ -36,14 +37,14 @@ fn the_buffers_of_a_vector_count_together() {
     let writev = |result| Registers {
         rsi: std::hint::black_box(&vector).as_ptr() as u64,
         rdx: 3,
-        ..after(SYS_WRITEV, result)
+        ..after(nr::WRITEV, result)
     };
     assert!(short(writev(10)) && short(writev(29)) && !short(writev(30)));
 }
 
 #[test]
 fn the_number_of_a_restarted_call_is_no_count_of_bytes() {
-    for number in [SYS_WRITE, SYS_SENDTO] {
+    for number in [nr::WRITE, nr::SENDTO] {
         let returned = after(number, number);
         assert!(short(returned));
         assert!(!short(Registers {

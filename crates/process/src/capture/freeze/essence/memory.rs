@@ -3,7 +3,7 @@
 use super::TIMESPEC_BYTES;
 use crate::capture::descriptors::add_mapped;
 use crate::capture::freeze::Frozen;
-use crate::capture::{MAX_LISTED_BYTES, PAGE, descriptors, reading};
+use crate::capture::{MAX_LISTED_BYTES, descriptors, reading};
 use crate::descriptors::Files;
 use crate::descriptors::glimpse::glimpse_after;
 use crate::descriptors::met::Met;
@@ -15,6 +15,7 @@ use crate::memory::space;
 use crate::surroundings::Surroundings;
 use crate::tracee::sleep;
 use dunlin_proto::control::Obstacle;
+use dunlin_sys::PAGE;
 use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::procfs::maps;
 use dunlin_sys::ptrace::registers::from_words;
