@@ -9,13 +9,13 @@ use dunlin_lab::control::Connection;
 use dunlin_proto::control::{INPUT_WINDOW_BYTES, RunInput};
 use dunlin_proto::frame;
 use dunlin_sys::foreground::{self, Caught};
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{Signal, getpid, kill_process};
 use std::io;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 
 /// The most standard input in one message. The protocol sets this limit.
 const INPUT_BYTES: usize = 64 << 10;
@@ -189,10 +189,7 @@ impl Window {
     /// Waits until input may be sent, and returns how much.
     fn room(&self) -> usize {
         let shut = |room: &mut u64| *room == 0;
-        let room = self
-            .opened
-            .wait_while(lock(&self.room), shut)
-            .unwrap_or_else(PoisonError::into_inner);
+        let room = self.opened.wait_while(lock(&self.room), shut).ignore_poison();
         usize::try_from(*room).unwrap_or(usize::MAX)
     }
 

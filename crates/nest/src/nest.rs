@@ -23,6 +23,7 @@ use crate::shelf::{Record, Shelf};
 use crate::wire::{self, Answer, Blueprint, Request};
 use connection::Connection;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::seccomp::Listener;
 use failure::{expect_done, unexpected};
@@ -418,9 +419,6 @@ impl Nest {
     }
 
     fn steering_turn(&self) -> std::sync::MutexGuard<'_, ()> {
-        self.0
-            .steering
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+        lock(&self.0.steering)
     }
 }

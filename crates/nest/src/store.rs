@@ -1,10 +1,11 @@
 //! Keeps descriptors and bytes by label beyond the life of a daemon. PID 1 of the nest holds them.
 
+use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 /// What a label has.
 #[derive(Debug, Default)]
@@ -43,12 +44,6 @@ pub trait Store: Send + Sync {
 #[derive(Debug, Default)]
 pub struct Memory(Mutex<BTreeMap<String, Kept>>);
 
-impl Memory {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Kept>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Store for Memory {
     fn put(&self, label: &str, fds: &[BorrowedFd<'_>], bytes: Vec<u8>) -> io::Result<()> {
         let fds = fds
@@ -60,7 +55,7 @@ impl Store for Memory {
             bytes,
             callers: Vec::new(),
         };
-        self.lock().insert(label.into(), kept);
+        lock(&self.0).insert(label.into(), kept);
         Ok(())
     }
 
@@ -69,7 +64,7 @@ impl Store for Memory {
     }
 
     fn get(&self, label: &str) -> io::Result<Option<Kept>> {
-        let all = self.lock();
+        let all = lock(&self.0);
         let Some(kept) = all.get(label) else { return Ok(None) };
         Ok(Some(Kept {
             fds: kept.fds.iter().map(OwnedFd::try_clone).collect::<io::Result<_>>()?,
@@ -79,7 +74,7 @@ impl Store for Memory {
     }
 
     fn remove(&self, label: &str) -> io::Result<()> {
-        self.lock().remove(label);
+        lock(&self.0).remove(label);
         Ok(())
     }
 
@@ -88,7 +83,7 @@ impl Store for Memory {
     }
 
     fn labels(&self) -> io::Result<Vec<String>> {
-        Ok(self.lock().keys().cloned().collect())
+        Ok(lock(&self.0).keys().cloned().collect())
     }
 
     /// Always `None`, because no PID 1 accepts connections.

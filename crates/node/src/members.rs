@@ -6,14 +6,14 @@
 use crate::config::NodeConfig;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members, NodeKey, Secret};
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_transport::Identity;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
 /// The version of the files `members`, `promises` and `refused`.
 const VERSION: u32 = 1;
@@ -123,7 +123,7 @@ impl Membership {
 
     /// The present table.
     pub fn table(&self) -> Arc<Members> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.table.read().ignore_poison().clone()
     }
 
     /// Replaces the table by a newer one. Returns `false` if this one is as new. If it cannot be stored, nothing is changed.
@@ -135,7 +135,7 @@ impl Membership {
         if let Some(file) = &self.file {
             write(file, members)?;
         }
-        *self.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(members.clone());
+        *self.table.write().ignore_poison() = Arc::new(members.clone());
         lock(&self.watchers).iter().for_each(|watcher| watcher(members));
         Ok(true)
     }

@@ -28,7 +28,7 @@ use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{JoinRequest, NodeKey};
 use dunlin_proto::peer::{Hello, Purpose, Welcome};
 use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL};
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_transport::{Channel, Endpoint, Identity};
 use entrance::Entrance;
 use requests::{Answer, Call};
@@ -36,7 +36,7 @@ use spares::{Spares, WAITS_FOR};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 use tokens::Tokens;
 
@@ -153,7 +153,7 @@ impl Peers {
     /// Proves this node by another key from now on. Open connections stay.
     pub fn use_identity(&self, identity: &Identity) {
         let new = endpoint(identity, &self.members, &self.tokens);
-        *self.endpoint.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *self.endpoint.write().ignore_poison() = new;
     }
 
     /// Closes what is open to and from nodes that are no members any more.
@@ -170,7 +170,7 @@ impl Peers {
     }
 
     fn endpoint(&self) -> Endpoint {
-        self.endpoint.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.endpoint.read().ignore_poison().clone()
     }
 
     /// Sets the requests that this node answers. Panics if called twice.

@@ -23,12 +23,13 @@ use dunlin_nest::Nest;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::pidfd;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -324,7 +325,7 @@ fn show_stop(signals: &Signals, child: Pid, stops: bool, last_applied: u64) -> i
     ) else {
         return Ok(Reached::Done);
     };
-    let mut job = job.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut job = lock(&job);
     tracing::debug!(%child, stops, last_applied, ?job, "told of a child");
     let Some(is_stopped) = job_control::is_stopped(host) else {
         return Ok(Reached::NotYet);

@@ -39,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// The most runs of pages that are listed at once.
@@ -161,7 +161,7 @@ impl Segments {
     /// Begins to serve a segment, or continues from the journal of an earlier daemon.
     pub fn add(&self, id: SegmentId, memory: SegmentMemory, journal: Journal) -> io::Result<()> {
         let local = Local::new(self.now(), id, memory, journal, self.common.clone())?;
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.segments.insert(id, local);
         self.finish(&mut state);
         Ok(())
@@ -169,7 +169,7 @@ impl Segments {
 
     /// What this node knows of its segments.
     pub fn states(&self) -> Vec<SegmentState> {
-        let (now, mut state) = (self.now(), self.lock());
+        let (now, mut state) = (self.now(), lock(&self.state));
         let state_of = |(id, segment): (&SegmentId, &mut Local)| {
             let (manager, is_managed_here) = segment.manager();
             SegmentState {
@@ -188,7 +188,7 @@ impl Segments {
 
     /// A node has died. `heir` manages from now on what it has managed.
     pub fn lose(&self, node: Slot, heir: Slot) {
-        let (now, mut state) = (self.now(), self.lock());
+        let (now, mut state) = (self.now(), lock(&self.state));
         for (id, segment) in &mut state.segments {
             report(*id, segment.lose(now, node, heir));
         }
@@ -197,7 +197,7 @@ impl Segments {
 
     /// These nodes live. Those that had died are back, and have lost everything.
     pub fn forgive(&self, living: impl Iterator<Item = Slot>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         for node in living {
             state.segments.values_mut().for_each(|segment| segment.forgive(node));
         }
@@ -211,7 +211,7 @@ impl Segments {
 
     /// Pauses or resumes the manager of a segment, or has it admit a node. `None` if another node manages it.
     pub fn with_manager<T>(&self, id: SegmentId, work: impl FnOnce(&mut Manager) -> T) -> Option<T> {
-        self.lock().segments.get_mut(&id)?.manager.as_mut().map(work)
+        lock(&self.state).segments.get_mut(&id)?.manager.as_mut().map(work)
     }
 
     /// Begins to fetch these pages for writing, in place of those of an earlier call.
@@ -236,7 +236,7 @@ impl Segments {
 
     /// Whether all pages of a segment are on this node, and on no other.
     pub fn is_whole(&self, id: SegmentId) -> bool {
-        self.lock().segments.get(&id).is_some_and(Local::is_whole)
+        lock(&self.state).segments.get(&id).is_some_and(Local::is_whole)
     }
 
     /// Waits until all nodes see what threads here have written to relaxed segments. Returns `false` after the deadline.
@@ -256,7 +256,7 @@ impl Segments {
 
     /// Stops to serve a segment. All its pages must be here: the programs have it as ordinary memory from now on.
     pub fn remove(&self, id: SegmentId) {
-        if let Some(segment) = self.lock().segments.remove(&id) {
+        if let Some(segment) = lock(&self.state).segments.remove(&id) {
             segment.spaces.iter().for_each(|space| self.common.forget(space));
         }
     }
@@ -264,7 +264,7 @@ impl Segments {
     /// Serves the page faults of a process that uses a segment. `windows` must be registered with `uffd` for missing pages
     /// and for write protection. `label` names the copy of `uffd` that another process has.
     pub fn attach(&self, id: SegmentId, uffd: Uffd, windows: Vec<Window>, label: String) -> io::Result<()> {
-        let (now, mut state) = (self.now(), self.lock());
+        let (now, mut state) = (self.now(), lock(&self.state));
         let segment = state.segments.get_mut(&id).ok_or(io::ErrorKind::NotFound)?;
         segment.attach(now, uffd, windows, label)?;
         self.finish(&mut state);
@@ -290,7 +290,7 @@ impl Segments {
 
     /// Works on a segment and sends what follows. `None` if this node does not have it, or after an error, which is logged.
     fn with_segment<T>(&self, id: SegmentId, work: impl FnOnce(&mut Local, Now) -> io::Result<T>) -> Option<T> {
-        let (mut state, now) = (self.lock(), self.now());
+        let (mut state, now) = (lock(&self.state), self.now());
         let done = report(id, work(state.segments.get_mut(&id)?, now));
         self.finish(&mut state);
         done
@@ -298,7 +298,7 @@ impl Segments {
 
     /// Calls `look` with the memory of a segment. `None` if this node does not have it.
     pub fn with_memory<T>(&self, id: SegmentId, look: impl FnOnce(&SegmentMemory) -> T) -> Option<T> {
-        self.lock().segments.get(&id).map(|segment| look(&segment.memory))
+        lock(&self.state).segments.get(&id).map(|segment| look(&segment.memory))
     }
 
     /// Sends what the segments have to say, and makes the other thread wake up in time.
@@ -325,10 +325,6 @@ impl Segments {
 
     fn now(&self) -> Now {
         self.started.elapsed()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
     }
 }
 

@@ -14,6 +14,7 @@ mod shared;
 
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use image::Image;
 pub use shared::SharedMemory;
@@ -21,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::Shutdown;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Called when the last client has released an image. The store no longer has the image then.
@@ -158,7 +159,7 @@ impl ImageStore {
         };
         let id = new.id;
         tracing::debug!(?id, keeper = ?new.keeper, "an image is served");
-        self.lock().insert(id, held);
+        lock(&self.images).insert(id, held);
         self.will_not_come(id);
     }
 
@@ -175,7 +176,7 @@ impl ImageStore {
 
     /// Names the process that keeps the image's memory from now on. See [`NewImage::keeper`].
     pub fn set_keeper(&self, id: ImageId, pid: i32) {
-        if let Some(held) = self.lock().get(&id) {
+        if let Some(held) = lock(&self.images).get(&id) {
             held.image.set_keeper(pid);
         }
     }
@@ -183,7 +184,7 @@ impl ImageStore {
     /// Replaces the regions that may be read. This is for an image that was served while its process still ran and
     /// changed its mappings. Returns whether the image exists.
     pub fn set_regions(&self, id: ImageId, regions: Vec<(u64, u64)>) -> bool {
-        let image = self.lock().get(&id).map(|held| held.image.clone());
+        let image = lock(&self.images).get(&id).map(|held| held.image.clone());
         let known = image.is_some();
         image.iter().for_each(|image| image.set_regions(regions.clone()));
         known
@@ -191,7 +192,7 @@ impl ImageStore {
 
     /// Serves shared memory of a family of processes with one of their images. Returns whether the image exists.
     pub fn set_shared(&self, id: ImageId, shared: Vec<SharedMemory>) -> bool {
-        let image = self.lock().get(&id).map(|held| held.image.clone());
+        let image = lock(&self.images).get(&id).map(|held| held.image.clone());
         match image {
             Some(image) => image.set_shared(shared),
             None => return false,
@@ -204,12 +205,12 @@ impl ImageStore {
     /// whether the image existed.
     pub fn remove(&self, id: ImageId) -> bool {
         self.will_not_come(id);
-        self.lock().remove(&id).is_some()
+        lock(&self.images).remove(&id).is_some()
     }
 
     /// The process of an image runs elsewhere. From now on, the image can be [in doubt](Self::doubtful).
     pub fn settle(&self, id: ImageId) {
-        if let Some(held) = self.lock().get_mut(&id) {
+        if let Some(held) = lock(&self.images).get_mut(&id) {
             held.is_settled = true;
             held.idle_since = Instant::now();
         }
@@ -218,7 +219,7 @@ impl ImageStore {
     /// The images that perhaps no node needs: nobody has been connected to them for `idle`, or all clients that this
     /// daemon knows have released them.
     pub fn doubtful(&self, idle: Duration) -> Vec<Doubtful> {
-        let images = self.lock();
+        let images = lock(&self.images);
         let in_doubt = images.iter().filter(|(_, held)| {
             let is_released = matches!(&held.claims, Claims::By(clients) if clients.is_empty());
             held.is_settled && held.connections == 0 && (is_released || held.idle_since.elapsed() >= idle)
@@ -233,7 +234,7 @@ impl ImageStore {
     /// Drops an image that no node needs, whatever claims it has. Does nothing if it has been claimed since it was found
     /// [in doubt](Self::doubtful).
     pub fn drop_unneeded(&self, doubtful: Doubtful) {
-        let mut images = self.lock();
+        let mut images = lock(&self.images);
         let is_same = |held: &mut Held| held.times_claimed == doubtful.times_claimed;
         if images.get_mut(&doubtful.id).is_some_and(is_same) {
             let held = images.remove(&doubtful.id).expect("it was there");
@@ -245,7 +246,7 @@ impl ImageStore {
     }
 
     fn release(&self, id: ImageId, client: ClientId) {
-        let mut images = self.lock();
+        let mut images = lock(&self.images);
         let Some(Held {
             claims: Claims::By(clients),
             span,
@@ -267,7 +268,7 @@ impl ImageStore {
 
     /// The state of every image.
     pub fn status(&self) -> Vec<ImageStatus> {
-        let images = self.lock();
+        let images = lock(&self.images);
         let status = images.iter().map(|(id, held)| ImageStatus {
             id: *id,
             clients: match &held.claims {
@@ -291,7 +292,7 @@ impl ImageStore {
     }
 
     fn claim(&self, id: ImageId, client: ClientId) -> Option<Visit> {
-        let mut images = self.lock();
+        let mut images = lock(&self.images);
         let held = images.get_mut(&id)?;
         held.span
             .in_scope(|| tracing::debug!(?id, ?client, "an image is claimed"));
@@ -310,12 +311,7 @@ impl ImageStore {
     }
 
     fn coming(&self) -> std::sync::MutexGuard<'_, BTreeSet<ImageId>> {
-        self.coming.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<ImageId, Held>> {
-        // Nothing panics while it holds the lock. If something did, the map would still be intact.
-        self.images.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.coming)
     }
 }
 
@@ -329,7 +325,7 @@ struct Visit {
 
 impl Drop for Visit {
     fn drop(&mut self) {
-        if let Some(held) = self.store.lock().get_mut(&self.id) {
+        if let Some(held) = lock(&self.store.images).get_mut(&self.id) {
             held.connections = held.connections.saturating_sub(1);
             held.idle_since = Instant::now();
         }

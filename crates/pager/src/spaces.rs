@@ -25,6 +25,7 @@ use dunlin_cluster::page_map::PageMap;
 use dunlin_proto::control::Quantiles;
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::uffd::Uffd;
 use dunlin_transport::Channel;
 pub use family::Standby;
@@ -36,7 +37,7 @@ use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The two connections to the holder of an image. Nothing has been sent on them yet.
@@ -203,7 +204,7 @@ impl Registry {
 
     fn spaces(&self) -> std::sync::MutexGuard<'_, BTreeMap<SpaceId, SpaceHandle>> {
         // Each handle is inserted as a whole, so the map is intact even if a thread panicked.
-        self.spaces.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.spaces)
     }
 }
 

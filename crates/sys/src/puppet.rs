@@ -3,12 +3,13 @@
 //! Tests outside this crate may not contain unsafe code, but need a program whose every memory access is known. When a
 //! [`Puppet`] is dropped, its process and all that this one forked are killed. Compiled only with the feature `puppet`.
 
+use crate::mutex::lock;
 use crate::{Errno, check};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// How many processes one puppet can have: the first one and those that it forks.
 pub const SLOTS: usize = 8;
@@ -123,7 +124,7 @@ impl Puppet {
     }
 
     fn pids(&self) -> std::sync::MutexGuard<'_, BTreeMap<usize, i32>> {
-        self.pids.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pids)
     }
 }
 

@@ -3,13 +3,14 @@
 //! rustls keeps the state of both directions together, so a lock protects it. It is held while data is encrypted or
 //! decrypted, and never while a thread waits for the socket.
 
+use dunlin_sys::mutex::lock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, send, sendmsg};
 use rustls::Connection;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::net::TcpStream;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
 /// The state of one connection.
@@ -165,8 +166,8 @@ impl Session {
     }
 
     fn tls(&self) -> MutexGuard<'_, Connection> {
-        let _first = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        self.tls.lock().unwrap_or_else(PoisonError::into_inner)
+        let _first = lock(&self.queue);
+        lock(&self.tls)
     }
 
     /// Reads what has arrived. Fails with [`io::ErrorKind::WouldBlock`] if that is nothing. Returns 0 at the end that the
@@ -195,7 +196,7 @@ impl Session {
     /// Encrypts and sends. `wait` is called when the socket is full. If it fails before any data was taken, nothing was sent.
     /// Otherwise the rest is sent by the next call.
     pub(crate) fn write(&self, tcp: &TcpStream, data: &[u8], wait: impl Fn() -> io::Result<()>) -> io::Result<usize> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = lock(&self.writing);
         // What an earlier call has left comes first.
         self.send(tcp, &wait)?;
         let taken = self.tls().writer().write(data)?;
@@ -207,7 +208,7 @@ impl Session {
 
     /// Sends what is encrypted but not sent.
     pub(crate) fn flush(&self, tcp: &TcpStream, wait: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = lock(&self.writing);
         self.send(tcp, &wait)
     }
 

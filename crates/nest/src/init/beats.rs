@@ -10,6 +10,7 @@ use dunlin_proto::form;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Secret;
 use dunlin_sys::inspect;
+use dunlin_sys::mutex::lock;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::mm::MlockAllFlags;
 use rustix::time::{ClockId, clock_gettime};
@@ -19,7 +20,7 @@ use std::net::UdpSocket;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The longest datagram: a plan with 1,000 nodes fits.
 const MAX_BYTES: usize = 16 << 10;
@@ -65,14 +66,14 @@ impl Beats {
     pub fn begin(&self, here: Slot, outside: Outside) {
         // Without random numbers, the voters would take the beats of a rebooted node for old ones.
         let nest = super::random().unwrap_or(now().as_nanos() as u64);
-        self.lock().get_or_insert_with(|| Leases::new(here, nest));
+        lock(&self.leases).get_or_insert_with(|| Leases::new(here, nest));
         // The thread never ends before init does.
         let _ = self.outside.send(outside);
     }
 
     /// Calls `change` with the leases and the time. `None` if no daemon has begun the beats.
     pub fn with<T>(&self, change: impl FnOnce(&mut Leases, Now) -> T) -> Option<T> {
-        self.lock().as_mut().map(|leases| change(leases, now()))
+        lock(&self.leases).as_mut().map(|leases| change(leases, now()))
     }
 
     /// Refuses leases to nodes until the next view. Returns those that are refused: this node has not answered them of late,
@@ -95,10 +96,6 @@ impl Beats {
     pub fn silence(&self, nodes: &[Slot]) -> Vec<Silence> {
         let ask = |leases: &mut Leases, now| nodes.iter().map(|node| leases.silence(now, *node)).collect();
         self.with(ask).unwrap_or_default()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Leases>> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -127,7 +124,7 @@ fn run(leases: &Mutex<Option<Leases>>, given: &Receiver<Outside>, report: impl F
         let send = |beat: &Beat, to| sign(&key, beat).map(|signed| outside.socket.send_to(&signed, to));
         let mut wait = Now::ZERO;
         {
-            let mut leases = leases.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut leases = lock(leases);
             let Some(leases) = leases.as_mut() else { continue };
             for _ in 0..MAX_READ {
                 let Ok((length, from)) = outside.socket.recv_from(&mut buffer) else {

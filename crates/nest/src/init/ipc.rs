@@ -6,9 +6,10 @@
 
 use super::build::LOCAL_LISTS;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// Above this number of records, those of ended processes are removed.
 const PRUNE_AT: usize = 4096;
@@ -35,7 +36,7 @@ pub struct Users(Mutex<BTreeMap<i32, Asked>>);
 
 impl Users {
     fn all(&self) -> MutexGuard<'_, BTreeMap<i32, Asked>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records that a thread is about to call semget(2) or msgget(2).

@@ -6,12 +6,13 @@
 
 use crate::wire::Event;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::seccomp::{self, Notification};
 use rustix::event::EventfdFlags;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The most events that wait.
 pub const CAPACITY: usize = 32 << 10;
@@ -116,11 +117,11 @@ impl Outbox {
     }
 
     fn started(&self) -> MutexGuard<'_, BTreeSet<Pid>> {
-        self.started.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.started)
     }
 
     fn events(&self) -> MutexGuard<'_, VecDeque<Event>> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.events)
     }
 }
 

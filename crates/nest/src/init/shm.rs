@@ -10,7 +10,7 @@ use crate::shm;
 use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::mqueue::DESCRIPTOR_CALLS;
 use dunlin_sys::ipc::operation::Operation;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::nr;
 use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock};
 
 /// How many threads read paths.
 pub const READERS: usize = 2;
@@ -88,7 +88,7 @@ impl Gate {
             let readers = self
                 .has_work
                 .wait_while(lock(&self.readers), |readers| readers.calls.is_empty());
-            let Some(call) = readers.unwrap_or_else(PoisonError::into_inner).calls.pop_front() else {
+            let Some(call) = readers.ignore_poison().calls.pop_front() else {
                 continue;
             };
             // The new path of link(2) is its second argument, like the path of openat(2).

@@ -6,12 +6,13 @@
 use super::NestEvent;
 use crate::wire::{self, Answer, Event, FromInit, Request};
 use dunlin_sys::fdpass;
+use dunlin_sys::mutex::lock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Init's reply to a request.
 #[derive(Debug)]
@@ -170,10 +171,6 @@ fn event_of(event: Event) -> Option<NestEvent> {
         Event::Exposed(tid) => NestEvent::Exposed(tid),
         Event::GiveWay(tid) => NestEvent::GiveWay(tid),
     })
-}
-
-fn lock(waiting: &Mutex<Waiting>) -> MutexGuard<'_, Waiting> {
-    waiting.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn gone() -> io::Error {

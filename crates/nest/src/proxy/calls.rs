@@ -10,14 +10,14 @@ use super::messages::{
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::{Operation, Returned};
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use rustix::io::Errno;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A call that takes longer counts as blocked. An interruption is repeated after the same time.
@@ -287,7 +287,7 @@ impl Table {
     fn wait<'a>(&self, state: Guard<'a>, at_most: Duration, goes_on: impl FnMut(&mut State) -> bool) -> Guard<'a> {
         self.returned
             .wait_timeout_while(state, at_most, goes_on)
-            .unwrap_or_else(PoisonError::into_inner)
+            .ignore_poison()
             .0
     }
 }

@@ -7,13 +7,13 @@ use crate::peers::{Peers, Request, Services};
 use dunlin_cluster::views::{Now, Promises, ViewAction, ViewMsg, Views, plan};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -114,7 +114,7 @@ impl Votes {
                 return false;
             }
             let waited = self.has_adopted.wait_timeout(adopted, left);
-            adopted = waited.unwrap_or_else(PoisonError::into_inner).0;
+            adopted = waited.ignore_poison().0;
         }
         true
     }

@@ -3,6 +3,7 @@
 //! An answer may have to wait for another node. Without a limit, a user with thousands of threads could make thousands
 //! of the daemon's threads wait, and leave none for others. Calls beyond the limit wait in a queue of their user.
 
+use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -72,7 +73,7 @@ impl Crew {
     }
 
     fn shares(&self) -> MutexGuard<'_, BTreeMap<u32, Share>> {
-        self.0.lock().unwrap_or_else(|e| e.into_inner())
+        lock(&self.0)
     }
 }
 

@@ -14,8 +14,9 @@ use dunlin_nest::NestEvent;
 use dunlin_process::tracee::freezer;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -124,7 +125,7 @@ fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
 
 fn work(node: &Weak<Node>, processes: &Mutex<Receiver<Pid>>, put_off: &Sender<NestEvent>) {
     loop {
-        let next = processes.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        let next = lock(processes).recv();
         let (Ok(pid), Some(node)) = (next, node.upgrade()) else {
             return;
         };

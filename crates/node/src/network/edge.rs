@@ -49,7 +49,7 @@ use dunlin_sys::steer::{self, Counters, Name, Tables};
 use park::Park;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long the entry of a closed connection is kept, for packets that arrive late.
@@ -314,7 +314,7 @@ impl Inner {
     }
 
     fn turn(&self) -> MutexGuard<'_, Park> {
-        self.park.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.park)
     }
 
     fn entry_of(&self, name: &Name) -> Result<Option<steer::Entry>, EdgeError> {

@@ -11,6 +11,7 @@
 use crate::config::NodeConfig;
 use dunlin_nest::Nest;
 use dunlin_proto::members::Members;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::{namespace, steer};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::CWD;
@@ -22,7 +23,7 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError, Weak};
+use std::sync::{Mutex, Weak};
 use std::time::SystemTime;
 
 const HOSTS: &str = "/etc/hosts";
@@ -76,7 +77,7 @@ fn versions() -> Vec<Option<(u64, u64, i64, i64)>> {
 /// Puts the files into the nest, or updates them.
 pub fn furnish(config: &NodeConfig, members: &Members, nest: &Nest) -> io::Result<()> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let _turn = lock(&ONE_AT_A_TIME);
     let directory = config.state_dir.join("names");
     fs::create_dir_all(&directory)?;
     let mut files = Vec::new();

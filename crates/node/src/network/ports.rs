@@ -25,7 +25,7 @@ use dunlin_cluster::ports::{Arbiter, CLAIM_STANDS, MAX_PORTS, Verdict};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use lost::{GetOwner, LostPort};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -277,7 +277,7 @@ impl Ports {
         }
         let unready = |arbiter: &mut Option<Arbiter>| arbiter.is_none();
         let waited = self.ready.wait_timeout_while(lock(&self.arbiter), ASK_WITHIN, unready);
-        let (mut guard, _) = waited.unwrap_or_else(|e| e.into_inner());
+        let (mut guard, _) = waited.ignore_poison();
         guard.as_mut().map(decision)
     }
 

@@ -6,6 +6,7 @@ use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, NodeKey};
 use dunlin_proto::peer::{Hello, Purpose, Welcome};
 use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL};
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::io;
 use std::time::Instant;
@@ -75,14 +76,14 @@ impl Peers {
     }
 
     pub(super) fn take_idle(&self, to: Slot) -> Option<Channel> {
-        let mut idle = self.idle.lock().unwrap_or_else(|e| e.into_inner());
+        let mut idle = lock(&self.idle);
         let streams = idle.get_mut(&to)?;
         // An idle connection has nothing to read. If it has, even the end of the stream, the peer has given it up.
         std::iter::from_fn(|| streams.pop()).find(|channel| !channel.is_readable())
     }
 
     pub(super) fn keep_idle(&self, to: Slot, stream: Channel) {
-        let mut idle = self.idle.lock().unwrap_or_else(|e| e.into_inner());
+        let mut idle = lock(&self.idle);
         let streams = idle.entry(to).or_default();
         if streams.len() < MAX_IDLE {
             streams.push(stream);

@@ -8,7 +8,7 @@
 use super::NestProc;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::pidfd;
 use rustix::event::epoll;
 use rustix::io::Errno;
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -64,7 +64,7 @@ impl Watch {
     pub fn wait(&self, within: Duration) -> Seen {
         let seen = lock(&self.seen);
         let wait = self.changed.wait_timeout_while(seen, within, |s| *s == Seen::Running);
-        *wait.unwrap_or_else(|e| e.into_inner()).0
+        *wait.ignore_poison().0
     }
 
     fn tell(&self, what: Seen) {
@@ -115,7 +115,7 @@ impl Exits {
 
     /// Watches a process for its end. If it is watched already, that [`Watch`] is returned.
     pub fn watch(&self, pid: Pid, pidfd: OwnedFd, uid: u32) -> io::Result<Arc<Watch>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let old = state.watches.values().find(|w| w.pid == pid);
         // If the old watch's process has ended, the PID belongs to another one now, which needs a watch of its own.
         if let Some(old) = old.filter(|w| pidfd::send(&w.pidfd, 0, None).is_ok()) {
@@ -141,7 +141,7 @@ impl Exits {
 
     /// Ends the watches of a process that leaves this node. What happens to its task here is not its end any more.
     pub fn left(&self, pid: Pid) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let tokens: Vec<u64> = state
             .watches
             .iter()
@@ -157,7 +157,7 @@ impl Exits {
 
     /// Remembers how a process has ended. The oldest ending is forgotten if there are too many.
     pub fn record(&self, pid: Pid, status: ExitStatus, uid: u32) -> Ended {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.numbers += 1;
         let ended = Ended {
             status,
@@ -180,7 +180,7 @@ impl Exits {
     /// Takes the exit status of a process that PID 1 has reaped. If the process is watched, or its end is known without
     /// a status, this becomes its status. The status of any other process is kept for [`Exits::reaped_after`].
     pub fn reaped(&self, pid: Pid, status: ExitStatus) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.numbers += 1;
         let number = state.numbers;
         state.reaped.push_back((pid, status, number));
@@ -202,19 +202,19 @@ impl Exits {
     /// The exit status that PID 1 has reported for a process, if the report came after the ending `number`
     /// ([`Exits::latest`]).
     pub fn reaped_after(&self, pid: Pid, number: u64) -> Option<ExitStatus> {
-        let state = self.lock();
+        let state = lock(&self.state);
         let found = state.reaped.iter().rev().find(|(p, _, n)| *p == pid && *n > number);
         found.map(|(_, status, _)| *status)
     }
 
     /// How a process has ended, if that is still remembered.
     pub fn ended(&self, pid: Pid) -> Option<Ended> {
-        self.lock().ended.get(&pid).copied()
+        lock(&self.state).ended.get(&pid).copied()
     }
 
     /// The number of the latest ending. See [`Ended::number`].
     pub fn latest(&self) -> u64 {
-        self.lock().numbers
+        lock(&self.state).numbers
     }
 
     fn turn(&self) {
@@ -231,10 +231,10 @@ impl Exits {
         };
         for event in ready {
             let token = event.data.u64();
-            let watch = self.lock().watches.get(&token).cloned();
+            let watch = lock(&self.state).watches.get(&token).cloned();
             if let Some(watch) = watch {
                 self.settle(&watch);
-                self.lock().watches.remove(&token);
+                lock(&self.state).watches.remove(&token);
             }
         }
     }
@@ -269,7 +269,7 @@ impl Exits {
 
     fn status_from_reaper(&self, watch: &Watch) -> ExitStatus {
         let deadline = Instant::now() + REAPER_WITHIN;
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         loop {
             if let Some(ended) = state.ended.get(&watch.pid).filter(|e| e.number > watch.since) {
                 return ended.status;
@@ -278,16 +278,8 @@ impl Exits {
             if left.is_zero() {
                 return ExitStatus::Unknown;
             }
-            state = self
-                .recorded
-                .wait_timeout(state, left)
-                .unwrap_or_else(|e| e.into_inner())
-                .0;
+            state = self.recorded.wait_timeout(state, left).ignore_poison().0;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
     }
 }
 

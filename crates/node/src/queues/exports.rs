@@ -8,14 +8,14 @@ use dunlin_process::relaying::QueueRef;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::MAX_TEXT_BYTES;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use rustix::event::{Timespec, epoll};
 use rustix::fs::{OFlags, fstat};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -163,7 +163,7 @@ impl Exports {
         let (mut all, _) = self
             .has_changed
             .wait_timeout_while(lock(&self.all), CHECK_EVERY, |all| !all.values().any(is_new))
-            .unwrap_or_else(PoisonError::into_inner);
+            .ignore_poison();
         ids.retain(|id| mark_used(&mut all, *id).is_none());
         let changed = all.values().filter(|export| is_new(export));
         QueueChanges {

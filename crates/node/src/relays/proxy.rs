@@ -10,7 +10,7 @@ use super::transfer::{Watcher, readiness};
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::{Holder, Inode, Original, Role};
 use dunlin_proto::ids::SegmentId;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
 use rustix::fs::{Mode, OFlags};
@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Instant;
 
 pub(super) const ENDED: &str = "its relay has just ended";
@@ -209,7 +209,7 @@ impl Proxy {
         let waited = self
             .flushed
             .wait_timeout_while(lock(&self.flushes), left, |flushes| flushes.done < ticket);
-        let (flushes, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let (flushes, _) = waited.ignore_poison();
         match flushes.done >= ticket {
             true => flushes.obstacle.map_or(Ok(()), Err),
             false => Err("it is relayed, and the other node does not answer or nobody reads there"),

@@ -16,8 +16,9 @@ use dunlin_nest::tasks::task;
 use dunlin_proto::control::{ExitStatus, FailureKind};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 /// The `si_code` of signals that the kernel itself sends.
 const SI_KERNEL: i32 = 0x80;
@@ -89,7 +90,7 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &[u8; 128]) {
     }
     let sequence = match signals.hidden.job(pid) {
         Some(job) => {
-            let mut job = job.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut job = lock(&job);
             job.stopped = false;
             job.last_sequence = job_control::next_sequence();
             job.last_sequence
@@ -115,7 +116,7 @@ fn stopped(signals: &Arc<Signals>, pid: Pid) {
         return;
     };
     let sequence = {
-        let mut job = job.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut job = lock(&job);
         if job.stopped || job_control::is_stopped(host) != Some(true) {
             return;
         }

@@ -22,7 +22,7 @@ use relays::RelayEnd;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use turns::Turns;
 
 /// The node that gets the input.
@@ -160,14 +160,14 @@ impl Streams {
 
     /// The other nodes on which processes have an output of the run.
     pub fn writing_nodes(&self) -> Vec<Slot> {
-        let switch = self.lock();
+        let switch = lock(&self.switch);
         let outputs = switch.relays.values().filter(|r| r.stream.gives_output());
         Vec::from_iter(outputs.map(|r| r.node).collect::<BTreeSet<_>>())
     }
 
     /// Sets the size of the run's terminal, on all nodes that have it.
     pub fn resize(&self, size: WindowSize) -> io::Result<()> {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         for relay in switch.relays.values_mut().filter(|r| r.stream == StreamKind::Tty) {
             relay.send(StreamFrame::Resize(size));
         }
@@ -180,22 +180,22 @@ impl Streams {
 
     /// Sets the PID of the run's first process.
     pub fn set_top(&self, pid: Pid) {
-        self.lock().top = Some(pid);
+        lock(&self.switch).top = Some(pid);
     }
 
     /// The terminal's settings on the node that used it last, if that was not this one.
     pub fn tty(&self) -> Option<TtyState> {
-        self.lock().tty
+        lock(&self.switch).tty
     }
 
     /// Stores the terminal's settings from another node.
     pub fn set_tty(&self, state: TtyState) {
-        self.lock().tty = Some(state);
+        lock(&self.switch).tty = Some(state);
     }
 
     /// Lets each stream end with its last user, on this node or another, because the run's first process has ended.
     pub fn release(&self) {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         switch.released = true;
         for relay in switch.relays.values_mut() {
             relay.send(StreamFrame::Release);
@@ -212,7 +212,7 @@ impl Streams {
 
     /// No process on this node uses an output. Returns `true` if the output stays open.
     fn unused_here(&self, port: &Port) -> bool {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         if switch.closed {
             return false;
         }
@@ -240,7 +240,7 @@ impl Streams {
     /// Closes every end without telling anyone, as if the daemon had died.
     #[cfg(test)]
     pub fn cut(&self) {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         switch.relays.values_mut().for_each(|relay| relay.link = None);
         switch.relays.clear();
         drop(switch);
@@ -250,7 +250,7 @@ impl Streams {
 
     /// Closes all streams, here and on other nodes.
     pub fn close(&self) {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         switch.closed = true;
         for relay in switch.relays.values_mut() {
             relay.send(StreamFrame::Close);
@@ -259,10 +259,6 @@ impl Streams {
         drop(switch);
         let ports = std::mem::take(&mut *lock(&self.ports));
         ports.values().for_each(|p| p.close());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Switch> {
-        lock(&self.switch)
     }
 }
 

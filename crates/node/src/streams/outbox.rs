@@ -7,6 +7,7 @@
 
 use dunlin_proto::control::Reply;
 use dunlin_proto::stream::{StreamKind, WINDOW_BYTES};
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -84,7 +85,7 @@ impl Outbox {
 
     /// Lets the output go out, after the reply `first`.
     pub fn release(&self, first: Option<Reply>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.held = false;
         if let Some(first) = first {
             state.queue.push_front(Item::Say(first));
@@ -94,12 +95,12 @@ impl Outbox {
 
     /// The total number of input bytes that the caller is told were taken, including what is still queued.
     pub fn total_input_taken(&self) -> u64 {
-        self.lock().input_taken
+        lock(&self.state).input_taken
     }
 
     /// Waits until less than a window of output is queued. Returns `false` if the queue is closed.
     pub fn wait_for_room(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         while state.bytes >= WINDOW_BYTES && matches!(state.phase, Phase::Open) {
             state = self.wait(state);
         }
@@ -109,7 +110,7 @@ impl Outbox {
     /// Queues output. `credit` is called when it has been passed on, or dropped because nobody reads it.
     pub fn put(&self, stream: StreamKind, bytes: &[u8], credit: Option<Credit>) {
         let stream = if stream == StreamKind::Stderr { 2 } else { 1 };
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if matches!(state.phase, Phase::Open) {
             state.bytes += bytes.len() as u64;
             state.queue.push_back(Item::Output {
@@ -129,7 +130,7 @@ impl Outbox {
 
     /// Tells the caller that the program has taken so many bytes of input, so that the caller may send more.
     pub fn input_taken(&self, bytes: usize) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         if bytes == 0 || !matches!(state.phase, Phase::Open) {
             return;
@@ -144,7 +145,7 @@ impl Outbox {
 
     /// Queues a reply behind the output.
     pub fn say(&self, reply: Reply) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if matches!(state.phase, Phase::Open) {
             state.queue.push_back(Item::Say(reply));
         }
@@ -153,7 +154,7 @@ impl Outbox {
 
     /// Ends the queue. What is in it still goes out, and then the reply `last`.
     pub fn finish(&self, last: Option<Reply>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if matches!(state.phase, Phase::Open) {
             state.phase = Phase::Finishing(last);
         }
@@ -162,7 +163,7 @@ impl Outbox {
 
     /// Drops everything that is queued, and all that comes.
     pub fn close(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.phase = Phase::Closed;
         state.bytes = 0;
         let forgotten = std::mem::take(&mut state.queue);
@@ -184,13 +185,13 @@ impl Outbox {
     /// `within`.
     pub fn wait_closed(&self, within: Duration) -> bool {
         let open = |s: &mut State| !matches!(s.phase, Phase::Closed);
-        let waited = self.changed.wait_timeout_while(self.lock(), within, open);
-        !waited.unwrap_or_else(|e| e.into_inner()).1.timed_out()
+        let waited = self.changed.wait_timeout_while(lock(&self.state), within, open);
+        !waited.ignore_poison().1.timed_out()
     }
 
     /// Waits until the output that is queued now has gone out, at most for `within`.
     pub fn flush(&self, within: Duration) {
-        let state = self.lock();
+        let state = lock(&self.state);
         let total = state.passed + state.bytes;
         let is_behind = |s: &mut State| s.passed < total && !matches!(s.phase, Phase::Closed);
         drop(self.changed.wait_timeout_while(state, within, is_behind));
@@ -198,7 +199,7 @@ impl Outbox {
 
     fn empty(&self, mut drain: Box<dyn Drain>) -> io::Result<()> {
         loop {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             let item = loop {
                 // A program may have ended before its start was reported. The start is still reported first.
                 if state.held && matches!(state.phase, Phase::Open | Phase::Finishing(Some(_))) {
@@ -230,7 +231,7 @@ impl Outbox {
                     if let Some(credit) = credit {
                         credit(length);
                     }
-                    let mut state = self.lock();
+                    let mut state = lock(&self.state);
                     state.bytes = state.bytes.saturating_sub(length as u64);
                     state.passed += length as u64;
                     drop(state);
@@ -241,11 +242,7 @@ impl Outbox {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(|e| e.into_inner())
-    }
-
     fn wait<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        self.changed.wait(state).unwrap_or_else(|e| e.into_inner())
+        self.changed.wait(state).ignore_poison()
     }
 }

@@ -13,6 +13,7 @@ use super::port::{Hold, Port};
 use crate::peers::PeerError;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::stream::{StreamFrame, StreamKind, StreamOpen, StreamRef, WINDOW_BYTES};
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_transport::Channel;
 use std::collections::VecDeque;
 use std::io::{self};
@@ -122,7 +123,7 @@ impl Relay {
 
     /// The PID of the run's first process, if the origin has sent it.
     pub fn top(&self) -> Option<Pid> {
-        self.lock().top
+        lock(&self.state).top
     }
 
     /// The relay's random number.
@@ -133,7 +134,7 @@ impl Relay {
     /// Opens another near end for a program that arrives. `None` if the relay is ending.
     pub fn near(&self) -> io::Result<Option<OwnedFd>> {
         // The lock keeps the relay from ending as unused at the same time.
-        let state = self.lock();
+        let state = lock(&self.state);
         if state.closed || state.unused {
             return Ok(None);
         }
@@ -146,7 +147,7 @@ impl Relay {
     /// Waits until the origin knows of this relay, or has said that the run is over. If the origin cannot be reached
     /// within 2 s, it learns of the relay later.
     pub fn await_origin(&self) {
-        if let Err(e) = self.wait_until(self.lock(), |s| s.link.is_some()) {
+        if let Err(e) = self.wait_until(lock(&self.state), |s| s.link.is_some()) {
             tracing::warn!("a stream of a run is not connected yet: {e}");
         }
     }
@@ -158,7 +159,7 @@ impl Relay {
 
     /// Whether the relay has ended or is ending.
     pub fn is_closed(&self) -> bool {
-        let state = self.lock();
+        let state = lock(&self.state);
         state.closed || state.unused
     }
 
@@ -166,7 +167,7 @@ impl Relay {
     /// with `TimedOut` if the origin does not answer.
     pub fn settle(&self) -> io::Result<()> {
         self.port().drain();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.unacked.is_empty() {
             return Ok(());
         }
@@ -180,8 +181,8 @@ impl Relay {
     /// origin, which sends it on. If the origin is slow, this fails with `TimedOut`, and goes on in the background.
     pub fn leave(&self, to: Slot) -> io::Result<()> {
         // The input may be going back already, because the origin has recalled it.
-        self.wait_until(self.lock(), |s| s.leaving.is_none())?;
-        let mut state = self.lock();
+        self.wait_until(lock(&self.state), |s| s.leaving.is_none())?;
+        let mut state = lock(&self.state);
         state.leaving = Some(Leaving { to, unread: None });
         state.send(StreamFrame::Leave);
         self.wait_until(state, |s| s.leaving.is_none())
@@ -190,13 +191,13 @@ impl Relay {
     /// Closes every end without telling the origin, as if the daemon had died.
     #[cfg(test)]
     pub fn cut(&self) {
-        self.lock().link = None;
+        lock(&self.state).link = None;
         self.close();
     }
 
     /// Ends the relay and closes its local end.
     pub fn close(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.send(StreamFrame::Unused);
         let first = !std::mem::replace(&mut state.closed, true);
         state.link = None;
@@ -224,16 +225,8 @@ impl Relay {
                     format!("the run's origin, {origin}, does not answer"),
                 ));
             }
-            state = self
-                .changed
-                .wait_timeout(state, left)
-                .unwrap_or_else(|e| e.into_inner())
-                .0;
+            state = self.changed.wait_timeout(state, left).ignore_poison().0;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(|e| e.into_inner())
     }
 }
 
@@ -264,16 +257,13 @@ impl Side for RelaySide {
     fn wait_for_room(&self) -> bool {
         let Some(relay) = self.0.upgrade() else { return false };
         let full = |s: &mut State| !s.closed && !s.is_orphan && s.unacked.len() as u64 >= WINDOW_BYTES;
-        let state = relay
-            .changed
-            .wait_while(relay.lock(), full)
-            .unwrap_or_else(|e| e.into_inner());
+        let state = relay.changed.wait_while(lock(&relay.state), full).ignore_poison();
         !state.closed
     }
 
     fn output(&self, _: StreamKind, bytes: &[u8]) {
         let Some(relay) = self.0.upgrade() else { return };
-        let mut state = relay.lock();
+        let mut state = lock(&relay.state);
         if state.is_orphan && state.unacked.len() as u64 >= WINDOW_BYTES {
             return;
         }
@@ -283,7 +273,7 @@ impl Side for RelaySide {
 
     fn taken(&self, bytes: usize) {
         let Some(relay) = self.0.upgrade() else { return };
-        let mut state = relay.lock();
+        let mut state = lock(&relay.state);
         state.taken += bytes as u64;
         let taken = state.taken;
         state.send(StreamFrame::Taken(taken));
@@ -297,7 +287,7 @@ impl Side for RelaySide {
 
     fn unused(&self, port: &Port) -> bool {
         let Some(relay) = self.0.upgrade() else { return false };
-        let mut state = relay.lock();
+        let mut state = lock(&relay.state);
         if port.is_used() {
             return true;
         }

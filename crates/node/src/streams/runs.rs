@@ -33,13 +33,14 @@ use dunlin_nest::store::Store;
 use dunlin_proto::control::{ExitStatus, Reply, WindowSize};
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamOpen, StreamRef};
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use record::{RelayRecord, RunRecord, Sort, run_key};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 pub use revival::NestMark;
@@ -155,13 +156,17 @@ impl Runs {
 
     /// The number of runs of a user.
     pub fn count_of(&self, uid: u32) -> usize {
-        self.lock().runs.values().filter(|run| run.owner.uid == uid).count()
+        lock(&self.state)
+            .runs
+            .values()
+            .filter(|run| run.owner.uid == uid)
+            .count()
     }
 
     /// Whether the run's first process runs and its caller is there.
     pub fn is_live(&self, run: &Run) -> bool {
         let is_over = run.abandoned.load(Ordering::Acquire) || run.ended.load(Ordering::Acquire);
-        !is_over && self.lock().runs.contains_key(&run.id.nonce)
+        !is_over && lock(&self.state).runs.contains_key(&run.id.nonce)
     }
 
     /// Makes the streams of a run, and calls `spawn` with descriptors 0, 1 and 2 to start the program.
@@ -208,7 +213,7 @@ impl Runs {
             ended: AtomicBool::new(false),
             recorded: Mutex::new(true),
         });
-        self.lock().runs.insert(id.nonce, run.clone());
+        lock(&self.state).runs.insert(id.nonce, run.clone());
         let started = self.wire(&run, wiring).map_err(E::from).and_then(spawn);
         match started {
             Ok(pid) => {
@@ -262,7 +267,7 @@ impl Runs {
     /// The run whose first process this is, if that has not ended.
     pub fn of(&self, pid: Pid) -> Option<Arc<Run>> {
         let is_it = |r: &&Arc<Run>| r.pid() == Some(pid) && !r.ended.load(Ordering::Acquire);
-        self.lock().runs.values().find(is_it).cloned()
+        lock(&self.state).runs.values().find(is_it).cloned()
     }
 
     /// Tells the caller that the run's first process has ended, after everything that it wrote. The run is over when no
@@ -294,27 +299,27 @@ impl Runs {
 
     fn end(&self, run: &Run, last: Option<Reply>) {
         run.streams.close();
-        self.lock().runs.remove(&run.id.nonce);
+        lock(&self.state).runs.remove(&run.id.nonce);
         self.unrecord(run);
         run.streams.outbox().finish(last);
     }
 
     fn unrecord(&self, run: &Run) {
-        let mut recorded = run.recorded.lock().unwrap_or_else(|e| e.into_inner());
+        let mut recorded = lock(&run.recorded);
         if std::mem::take(&mut *recorded) {
             forgotten(self.kept.forget(run_key(run.id)));
         }
     }
 
     fn run(&self, id: RunId) -> Option<Arc<Run>> {
-        self.lock().runs.get(&id.nonce).filter(|r| r.id == id).cloned()
+        lock(&self.state).runs.get(&id.nonce).filter(|r| r.id == id).cloned()
     }
 
     /// Stores the run and the daemon's ends of its streams in the nest. It is called again when the input has ended,
     /// because a stored writing end would hide that from the program.
     fn keep(&self, run: &Run) -> io::Result<()> {
         let Some(pid) = run.pid() else { return Ok(()) };
-        let recorded = run.recorded.lock().unwrap_or_else(|e| e.into_inner());
+        let recorded = lock(&run.recorded);
         if !*recorded {
             return Ok(());
         }
@@ -355,7 +360,7 @@ impl Runs {
     }
 
     fn relay(&self, which: impl Fn(&Relay) -> bool) -> Option<Arc<Relay>> {
-        self.lock()
+        lock(&self.state)
             .relays
             .values()
             .find(|r| !r.is_closed() && which(r))
@@ -364,17 +369,13 @@ impl Runs {
 
     /// Waits until the output of all ended runs has gone out, at most for `within`.
     pub fn finish(&self, within: Duration) {
-        let runs: Vec<_> = self.lock().runs.values().cloned().collect();
+        let runs: Vec<_> = lock(&self.state).runs.values().cloned().collect();
         let deadline = std::time::Instant::now() + within;
         for run in runs {
             run.streams
                 .outbox()
                 .wait_closed(deadline.saturating_duration_since(std::time::Instant::now()));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(|e| e.into_inner())
     }
 }
 
@@ -397,7 +398,7 @@ impl Dial for RelayDial {
 
     fn over(&self, _: StreamRef, relay: u64) {
         if let Some(runs) = self.0.upgrade() {
-            runs.lock().relays.remove(&relay);
+            lock(&runs.state).relays.remove(&relay);
             forgotten(runs.relay_records.forget(relay));
         }
     }

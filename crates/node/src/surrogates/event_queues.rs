@@ -9,9 +9,9 @@ use crate::surrogates::job_control::next_sequence;
 use dunlin_nest::NestEvent;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Instant;
 
 /// An event of a process or of its surrogate.
@@ -83,7 +83,7 @@ impl EventQueues {
             |state: &mut State| state.reached < mark || pids.iter().any(|pid| state.queues.contains_key(pid));
         let within = until.saturating_duration_since(Instant::now());
         let waited = self.changed.wait_timeout_while(self.state(), within, is_behind);
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        !waited.ignore_poison().1.timed_out()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -14,12 +14,12 @@
 //! process is being captured, until it is known where the process runs.
 
 use dunlin_proto::ids::{Pid, Slot};
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::procfs::ProcDir;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -108,7 +108,7 @@ impl JobControl {
         let (mut state, _) = gate
             .changed
             .wait_timeout_while(state, within, |s| s.held && !s.left)
-            .unwrap_or_else(PoisonError::into_inner);
+            .ignore_poison();
         (!state.held && !state.left).then(|| act(&mut state.last_applied))
     }
 

@@ -9,6 +9,7 @@ use super::{SegmentMsg, Segments};
 use dunlin_cluster::segment::Now;
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
+use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::io;
 use std::thread;
@@ -103,7 +104,7 @@ fn connect(segments: &Segments, to: Slot) -> io::Result<()> {
     let connect = move || {
         let Some(segments) = segments.upgrade() else { return };
         let channel = segments.common.outside.connect(to);
-        let mut state = segments.lock();
+        let mut state = lock(&segments.state);
         let opened = channel.and_then(|channel| Connection::new(&segments.common, channel, None));
         let is_open = is_usable(to, opened.map(|connection| state.links.add(to, connection)));
         let link = state.links.0.entry(to).or_default();

@@ -6,6 +6,7 @@ use super::{BELL, SegmentMsg, Segments, State, report};
 use dunlin_cluster::segment::Now;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::epoll;
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::io;
 use std::os::fd::AsFd;
@@ -19,7 +20,7 @@ impl Segments {
     /// Serves a connection that another node has opened. Returns when it has ended.
     pub fn serve(&self, from: Slot, channel: Channel) -> io::Result<()> {
         let (acceptor, ended) = mpsc::channel();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state
             .links
             .add(from, Connection::new(&self.common, channel, Some(acceptor))?);
@@ -67,7 +68,7 @@ pub(super) fn run(segments: &Weak<Segments>) {
     let mut priority = Priority::new(Now::ZERO);
     let (mut checked_at, mut ready) = (Now::ZERO, Vec::new());
     while let Some(segments) = segments.upgrade() {
-        let (mut state, now) = (segments.lock(), segments.now());
+        let (mut state, now) = (lock(&segments.state), segments.now());
         // This thread is awake, so nobody needs to ring for it.
         state.wakes_at = Now::ZERO;
         let (mut urgent, mut confirmations) = (Vec::new(), Vec::new());

@@ -7,13 +7,14 @@ use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::PAGE_BYTES;
 use dunlin_sys::PAGE;
 use dunlin_sys::lending::{Lender, Loan};
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::{pagemap, vmcopy};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags};
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, TryLockError};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, TryLockError};
 
 /// The memory that a process left on this node.
 pub(super) struct Image {
@@ -73,18 +74,18 @@ impl Image {
     /// Replaces the regions that may be read.
     pub(super) fn set_regions(&self, regions: Vec<(u64, u64)>) {
         // The list is replaced as a whole, so it is intact even if a thread panicked.
-        *self.regions.write().unwrap_or_else(PoisonError::into_inner) = joined(regions);
+        *self.regions.write().ignore_poison() = joined(regions);
     }
 
     /// Also serves this shared memory.
     pub(super) fn set_shared(&self, shared: Vec<SharedMemory>) {
         let shared = shared.into_iter().map(Arc::new).collect();
-        *self.shared.write().unwrap_or_else(PoisonError::into_inner) = shared;
+        *self.shared.write().ignore_poison() = shared;
     }
 
     /// The shared memory that has this range.
     fn shared(&self, start: u64, end: u64) -> Result<Arc<SharedMemory>, ServeError> {
-        let shared = self.shared.read().unwrap_or_else(PoisonError::into_inner);
+        let shared = self.shared.read().ignore_poison();
         let found = shared.iter().find(|memory| memory.covers(start, end)).cloned();
         found.ok_or(ServeError::Outside {
             image: self.id,
@@ -127,7 +128,7 @@ impl Image {
 
     /// Returns the lender after a loan.
     pub(super) fn put_back(&self, lender: Option<Lender>) {
-        *self.lender.lock().unwrap_or_else(PoisonError::into_inner) = lender;
+        *lock(&self.lender) = lender;
     }
 
     /// Which pages of `want` have content. Bit i stands for the page i pages after `start`.
@@ -212,7 +213,7 @@ impl Image {
     }
 
     fn check(&self, start: u64, end: u64) -> Result<(), ServeError> {
-        let regions = self.regions.read().unwrap_or_else(PoisonError::into_inner);
+        let regions = self.regions.read().ignore_poison();
         let at = regions.partition_point(|(_, e)| *e <= start);
         match regions.get(at) {
             Some((s, e)) if *s <= start && end <= *e => Ok(()),

@@ -2,22 +2,18 @@
 
 use super::Registry;
 use dunlin_proto::ids::ImageId;
+use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// For each image, how many families need it, and how many of them have claimed it.
 #[derive(Default)]
 pub(super) struct Needs(Mutex<BTreeMap<ImageId, (usize, usize)>>);
 
 impl Needs {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ImageId, (usize, usize)>> {
-        // Two numbers are changed at a time, so the map is intact even if a thread panicked.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether an image is needed here. `Some(false)`: not every family that needs it has claimed it yet.
     pub(super) fn get(&self, image: ImageId) -> Option<bool> {
-        self.lock().get(&image).map(|(needed, claimed)| needed == claimed)
+        lock(&self.0).get(&image).map(|(needed, claimed)| needed == claimed)
     }
 }
 
@@ -30,7 +26,7 @@ pub(super) struct Need {
 
 impl Need {
     pub(super) fn new(registry: &Arc<Registry>, image: ImageId) -> Need {
-        registry.needs.lock().entry(image).or_default().0 += 1;
+        lock(&registry.needs.0).entry(image).or_default().0 += 1;
         Need {
             registry: registry.clone(),
             image,
@@ -46,14 +42,14 @@ impl Need {
     /// The holder knows our claim from now on.
     pub(super) fn claimed(&mut self) {
         if !std::mem::replace(&mut self.is_claimed, true) {
-            self.registry.needs.lock().entry(self.image).or_default().1 += 1;
+            lock(&self.registry.needs.0).entry(self.image).or_default().1 += 1;
         }
     }
 }
 
 impl Drop for Need {
     fn drop(&mut self) {
-        let mut needs = self.registry.needs.lock();
+        let mut needs = lock(&self.registry.needs.0);
         if let Some((needed, claimed)) = needs.get_mut(&self.image) {
             *needed -= 1;
             *claimed -= usize::from(self.is_claimed);

@@ -3,9 +3,10 @@
 use super::{Finish, Progress, SpaceId};
 use crate::latency::Histogram;
 use dunlin_proto::ids::ImageId;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The figures of one address space, shared between the pager's thread and the handles.
@@ -52,7 +53,7 @@ impl Shared {
 
     pub(super) fn status(&self) -> MutexGuard<'_, Status> {
         // Each field is replaced as a whole, so the status is intact even if a thread panicked.
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.status)
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut Status)) {
@@ -83,11 +84,7 @@ impl Shared {
                 return None;
             }
             let step = left.min(Duration::from_secs(3600));
-            status = self
-                .changed
-                .wait_timeout(status, step)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+            status = self.changed.wait_timeout(status, step).ignore_poison().0;
         }
     }
 

@@ -11,9 +11,10 @@ use crate::descriptors::glimpse::Glimpse;
 use crate::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long a position must stay the same. This is longer than the time between two reads on a busy machine, and
@@ -56,7 +57,7 @@ fn is_in_kernel_tree(glimpse: &Glimpse) -> bool {
 }
 
 fn is_held(whose: (i32, i32), position: u64, now: Instant) -> bool {
-    let mut seen = SEEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut seen = lock(&SEEN);
     if seen.len() > MAX_SEEN {
         seen.retain(|_, (_, since)| now.duration_since(*since) < 40 * HELD);
     }

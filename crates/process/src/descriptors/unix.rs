@@ -11,6 +11,7 @@ use crate::error::RestoreError;
 use crate::obstacle;
 use crate::surroundings::nest_pid;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::socket;
 use dunlin_sys::socket::options;
 use dunlin_sys::socket::tcp::{self, Buffers};
@@ -22,7 +23,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// A message that waits in a unix socket, or a part of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -295,7 +296,7 @@ fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>
         return Ok(Ok(all));
     }
     let waits = socket::readiness(fd.as_fd())? & PollFlags::IN.bits() as i16 != 0;
-    let mut seen = SEEN_EMPTY.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut seen = lock(&SEEN_EMPTY);
     if seen.contains(&socket.inode) && waits {
         return look.refuse(
             "an empty message may wait in it that was seen by a move which was given up, and is not seen again",

@@ -9,12 +9,13 @@
 
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
 use dunlin_sys::addfd;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::ptrace::{Options, Stopped, TraceError};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// pidfd_open(2). For a PID that belongs to another node, the filter notifies it.
 const TRIGGER_CALL: i64 = dunlin_sys::nr::PIDFD_OPEN;
@@ -201,6 +202,6 @@ impl Installer {
     }
 
     fn pending(&self) -> MutexGuard<'_, HashMap<Pid, State>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pending)
     }
 }

@@ -3,11 +3,12 @@
 //! A call that continues by restart_syscall(2), or that is repeated, does not show how long it has lasted already. So
 //! whoever releases a stopped thread records here when its call ends.
 
+use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Registers;
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The scheduler's record of a thread.
 #[derive(Debug, Clone, Copy)]
@@ -71,13 +72,13 @@ pub(crate) fn arguments_of(registers: &Registers) -> [u64; 6] {
 }
 
 pub(crate) fn known(tid: i32, registers: &Registers) -> Option<KnownSleep> {
-    let known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner).get(&tid).copied();
+    let known = lock(&KNOWN).get(&tid).copied();
     known.filter(|k| k.place == (registers.rip, arguments_of(registers)))
 }
 
 /// Records that a stopped thread will continue a sleep when it is released with these registers.
 pub fn remember(tid: i32, registers: &Registers, number: i64, ends_ns: u64) {
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = lock(&KNOWN);
     if known.len() > MAX_KNOWN {
         known.retain(|tid, _| ProcDir::process(*tid).path("stat").exists());
     }
@@ -94,7 +95,7 @@ pub fn remember(tid: i32, registers: &Registers, number: i64, ends_ns: u64) {
 
 /// Where a running thread is with respect to the call that ends at `ends_ns`.
 pub fn is_still_in(process: i32, tid: i32, ends_ns: u64) -> Whereabouts {
-    let known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner).get(&tid).copied();
+    let known = lock(&KNOWN).get(&tid).copied();
     let known = known.filter(|known| known.ends_ns == ends_ns);
     let (Some(known), Some(sched)) = (known, read_sched(process, tid)) else {
         return Whereabouts::Elsewhere;

@@ -1,10 +1,11 @@
 //! Changes the capacity of pipes. See F_SETPIPE_SZ in fcntl(2).
 
+use dunlin_sys::mutex::lock;
 use rustix::fs::{FlockOperation, flock};
 use rustix::pipe::fcntl_setpipe_size;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 const LIMIT: &str = "/proc/sys/fs/pipe-max-size";
 
@@ -40,7 +41,7 @@ impl Turn {
     fn wait() -> io::Result<Turn> {
         const LOCK: &str = "/run/dunlin-pipe-max-size.lock";
         static ONE: Mutex<()> = Mutex::new(());
-        let thread = ONE.lock().unwrap_or_else(PoisonError::into_inner);
+        let thread = lock(&ONE);
         let mut how = std::fs::File::options();
         let lock = how.create(true).truncate(false).write(true).open(LOCK)?;
         flock(&lock, FlockOperation::LockExclusive)?;

@@ -15,13 +15,13 @@ use super::known_sleeps::{
 use super::restart::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND, FUTEX_WAIT_BITSET};
 use super::{ended, restart, waker};
 use dunlin_sys::inspect;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
 use dunlin_sys::ptrace::Registers;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::sync::PoisonError;
 
 /// A sleep with a relative timeout that a thread was in at the freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -245,7 +245,7 @@ fn measure_offset() -> Option<i64> {
 /// Prepares the release of a stopped thread. If the thread repeats a call that was [recorded](remember), the [`waker`]
 /// will end that call in time.
 pub fn let_go(process: i32, tid: i32) {
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = lock(&KNOWN);
     if let Some(known) = known.get_mut(&tid).filter(|known| known.is_repeated) {
         known.let_go = read_sched(process, tid).map(|sched| (sched.voluntary_switches, sched.run_ns));
         waker::schedule(process, tid, known.ends_ns);

@@ -9,11 +9,11 @@
 
 use super::borrowed::Borrowed;
 use super::{ended, known_sleeps, restart, woken};
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Running, Stop, TraceError};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Condvar, Mutex, Once, PoisonError};
+use std::sync::{Condvar, Mutex, Once};
 use std::time::{Duration, Instant};
 
 /// The pause before the next attempt to end a call that cannot be ended now.
@@ -122,7 +122,7 @@ fn next() -> Due {
     loop {
         let now = known_sleeps::monotonic_ns();
         let Some(first) = schedule.due.first().copied() else {
-            schedule = SCHEDULE_CHANGED.wait(schedule).unwrap_or_else(PoisonError::into_inner);
+            schedule = SCHEDULE_CHANGED.wait(schedule).ignore_poison();
             continue;
         };
         if first.at_ns <= now {
@@ -130,9 +130,7 @@ fn next() -> Due {
             return first;
         }
         let left = Duration::from_nanos(first.at_ns - now);
-        (schedule, _) = SCHEDULE_CHANGED
-            .wait_timeout(schedule, left)
-            .unwrap_or_else(PoisonError::into_inner);
+        (schedule, _) = SCHEDULE_CHANGED.wait_timeout(schedule, left).ignore_poison();
     }
 }
 

@@ -8,12 +8,12 @@
 
 use super::{Stopped, TraceError, nap, request};
 use crate::interruption;
-use crate::mutex::lock;
+use crate::mutex::{IgnorePoison, lock};
 use crate::procfs::ProcDir;
 use crate::procfs::status::Status;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering::SeqCst};
-use std::sync::{Arc, Condvar, Mutex, Once, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, Once};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
@@ -124,9 +124,9 @@ fn keep_orders() {
         orders = match times.filter(|time| *time > now).min() {
             Some(next) => {
                 let waited = ORDERS_CHANGED.wait_timeout(orders, next.saturating_duration_since(Instant::now()));
-                waited.unwrap_or_else(PoisonError::into_inner).0
+                waited.ignore_poison().0
             }
-            None => ORDERS_CHANGED.wait(orders).unwrap_or_else(PoisonError::into_inner),
+            None => ORDERS_CHANGED.wait(orders).ignore_poison(),
         };
     }
 }

@@ -14,12 +14,13 @@ use dunlin_proto::control::FailureKind;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::SocketNews;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::sockdiag::InetSocket;
 use news::{MAX_TOLD, Open};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -108,7 +109,7 @@ impl Edge {
     /// The TCP connections of the nest, with the number of segments that each has sent. None without a network.
     pub fn connections(&self) -> Result<Vec<InetSocket>, EdgeError> {
         let Some(inner) = &self.0 else { return Ok(Vec::new()) };
-        let listed = inner.diag.lock().unwrap_or_else(PoisonError::into_inner).connections();
+        let listed = lock(&inner.diag).connections();
         listed.map_err(kernel("looking for", &"connections"))
     }
 

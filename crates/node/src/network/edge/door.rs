@@ -4,13 +4,14 @@
 //! when they came in.
 
 use crate::network::edge::{Edge, Inner, devices};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace;
 use dunlin_sys::socket::callers::{Caller, OnDuty};
 use dunlin_sys::socket::wire::{self, Frames};
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, PoisonError};
 
 /// Delivers packets into one nest.
 #[derive(Debug)]
@@ -51,7 +52,7 @@ impl Edge {
         let (Some(porter), Some(door)) = (inner.porter(), self.door(nest)?) else {
             return Ok(None);
         };
-        let mut duty = inner.on_duty.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut duty = lock(&inner.on_duty);
         if duty.porter.is_none() {
             let watch = || porter.watch(&[devices::named(devices::INNER)?.index]);
             duty.porter = Some(namespace::in_network(nest, watch)?);
@@ -94,7 +95,7 @@ impl Entrance {
 
 impl Drop for Entrance {
     fn drop(&mut self) {
-        let mut duty = self.edge.on_duty.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut duty = lock(&self.edge.on_duty);
         duty.entrances -= 1;
         if duty.entrances == 0 {
             duty.porter = None;

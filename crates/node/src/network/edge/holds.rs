@@ -11,10 +11,11 @@ use crate::network::edge::{Edge, EdgeError, Hold, Inner, entry, epoch_now, kerne
 use dunlin_nest::{Record, Shelf};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::{MoveId, Slot};
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::steer::Name;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// How long after the end of a hold a packet may still be on its way into the park.
@@ -138,7 +139,7 @@ impl Inner {
         Shelf::<Held>::of(self.store.clone())
             .forget_soon(key(hold))
             .map_err(failed())?;
-        *self.strays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + STRAYS_FOR);
+        *lock(&self.strays) = Some(Instant::now() + STRAYS_FOR);
         self.strays_wanted.notify_all();
         Ok(())
     }
@@ -161,10 +162,10 @@ pub(crate) fn watch_strays(inner: Weak<Inner>) {
 
 /// Waits for the end of a hold, for at most a second, because the edge may be dropped.
 fn wanted(inner: &Arc<Inner>) -> Option<Instant> {
-    let mut strays = inner.strays.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut strays = lock(&inner.strays);
     if strays.is_none() {
         let waited = inner.strays_wanted.wait_timeout(strays, Duration::from_secs(1));
-        strays = waited.unwrap_or_else(PoisonError::into_inner).0;
+        strays = waited.ignore_poison().0;
     }
     let until = (*strays)?;
     if until <= Instant::now() {

@@ -12,14 +12,14 @@ use std::sync::{Arc, MutexGuard};
 impl Streams {
     /// Takes input from the run's caller.
     pub fn input(&self, bytes: &[u8]) {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         switch.pending.extend(bytes);
         self.route(&mut switch);
     }
 
     /// Ends the input of the run.
     pub fn end_input(&self) {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         switch.ended = true;
         self.route(&mut switch);
     }
@@ -27,7 +27,7 @@ impl Streams {
     /// Sends the input after the run's first process, which moves from this node to `to`. What it has not read goes
     /// first.
     pub fn leave_here(&self, to: Slot) -> io::Result<()> {
-        self.take_back_here(self.lock(), to)
+        self.take_back_here(lock(&self.switch), to)
     }
 
     /// If this fails, the input stays here.
@@ -46,7 +46,7 @@ impl Streams {
         let taken = self
             .input_port()
             .map_or(Ok(Unread::default()), |port| port.take_unread());
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         match taken {
             Ok(unread) => {
                 switch.reported += unread.taken;
@@ -64,7 +64,7 @@ impl Streams {
     /// Sends the input to `node`, which says that it has the run's first process. Returns `false` if unread input must
     /// first come back from another node.
     pub fn is_at(&self, node: Slot) -> bool {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         let at = match switch.place {
             Place::At(at) | Place::Leaving(at) => at,
         };

@@ -7,6 +7,7 @@ use crate::streams::PIECE_BYTES;
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::stream::{StreamFrame, StreamKind, StreamOpen, WINDOW_BYTES};
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::collections::VecDeque;
 use std::io::{self, BufReader};
@@ -71,7 +72,7 @@ impl Streams {
                 Err(e) => break e,
             }
         };
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         if let Some(relay) = switch.relays.get_mut(&open.relay).filter(|r| r.links == number) {
             relay.link = None;
         }
@@ -84,7 +85,7 @@ impl Streams {
     /// Registers a relay's connection, and sends what the relay has missed. Returns the number of the connection.
     /// `None` if the run is over.
     fn link_up(self: &Arc<Self>, from: Slot, open: StreamOpen, mut stream: Channel) -> io::Result<Option<u64>> {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         if switch.closed {
             frame::write(&mut stream, &StreamFrame::Close)?;
             return Ok(None);
@@ -190,7 +191,7 @@ impl Streams {
 
     fn frame(self: &Arc<Self>, id: u64, message: StreamFrame) -> io::Result<()> {
         let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         let relay = switch
             .relays
             .get_mut(&id)
@@ -291,7 +292,7 @@ impl Streams {
     }
 
     fn passed(&self, id: u64, bytes: usize) {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         if let Some(relay) = switch.relays.get_mut(&id) {
             relay.passed += bytes as u64;
             relay.send(StreamFrame::Taken(relay.passed));
@@ -300,7 +301,7 @@ impl Streams {
 
     /// Tells the caller that input was taken, without the bytes of which it was told before.
     pub(super) fn taken(&self, bytes: usize) {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         switch.turns.taken += bytes as u64;
         let known = bytes.min(switch.reported);
         switch.reported -= known;

@@ -7,6 +7,7 @@
 use super::{Place, Streams, Switch};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::stream::StreamKind;
+use dunlin_sys::mutex::lock;
 use std::io;
 use std::sync::{Arc, MutexGuard, Weak};
 use std::thread;
@@ -48,7 +49,7 @@ impl Streams {
     /// Recalls the input if nobody has read it on its node. Returns how long to wait for the next turn, or `None` if no
     /// other node has the input open any more.
     fn turn(&self) -> Option<Duration> {
-        let mut switch = self.lock();
+        let mut switch = lock(&self.switch);
         if switch.closed || !switch.is_elsewhere(StreamKind::Stdin) {
             switch.turns.is_running = false;
             return None;
@@ -60,7 +61,7 @@ impl Streams {
             && let Some(next) = self.next_node(&switch, node)
         {
             self.recall(switch, next);
-            switch = self.lock();
+            switch = lock(&self.switch);
         }
         Some(TURN * 2u32.pow(switch.turns.unread.min(MOST_DOUBLINGS)))
     }

@@ -3,7 +3,7 @@
 use super::{End, Input, Port};
 use crate::streams::PIECE_BYTES;
 use dunlin_proto::stream::StreamKind;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use std::io;
@@ -53,7 +53,7 @@ impl Port {
             let mut input = lock(&self.input);
             let idle = |i: &Input| i.held || (i.queue.is_empty() && i.end != End::Asked);
             while !self.closed.load(Ordering::Acquire) && idle(&input) {
-                input = self.input_changed.wait(input).unwrap_or_else(|e| e.into_inner());
+                input = self.input_changed.wait(input).ignore_poison();
             }
             if self.closed.load(Ordering::Acquire) {
                 return;

@@ -5,6 +5,7 @@ use crate::peers::PeerError;
 use crate::streams::{PIECE_BYTES, terminal};
 use dunlin_proto::frame;
 use dunlin_proto::stream::{StreamFrame, StreamKind, StreamOpen, WINDOW_BYTES};
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_transport::Channel;
 use std::io::{self, BufReader};
 use std::net::Shutdown;
@@ -28,7 +29,7 @@ impl Relay {
     pub(super) fn supervise(self: &Arc<Self>) {
         loop {
             let (received, acked) = {
-                let state = self.lock();
+                let state = lock(&self.state);
                 if state.closed {
                     return;
                 }
@@ -43,7 +44,7 @@ impl Relay {
             };
             let ended = match self.dial.dial(open) {
                 Ok(stream) => {
-                    self.lock().is_orphan = false;
+                    lock(&self.state).is_orphan = false;
                     self.run_link(stream).err()
                 }
                 Err(PeerError::Away(_)) => {
@@ -56,19 +57,19 @@ impl Relay {
                 }
                 Err(e) => Some(io::Error::other(e)),
             };
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             state.link = None;
             if !state.closed {
                 tracing::info!("a stream of a run is cut off from its origin, will try again: {ended:?}");
                 let wait = self.changed.wait_timeout_while(state, RETRY_AFTER, |s| !s.closed);
-                drop(wait.unwrap_or_else(|e| e.into_inner()));
+                drop(wait.ignore_poison());
             }
         }
     }
 
     /// The origin is dead. Nobody waits for it, but it may return.
     fn await_return(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if !std::mem::replace(&mut state.is_orphan, true) {
             tracing::warn!(
                 "the origin of {:?} is dead: output is dropped when {WINDOW_BYTES} bytes wait for it",
@@ -79,7 +80,7 @@ impl Relay {
         let wait = self
             .changed
             .wait_timeout_while(state, RETRY_DEAD_AFTER, |state| !state.closed);
-        drop(wait.unwrap_or_else(|e| e.into_inner()));
+        drop(wait.ignore_poison());
     }
 
     fn run_link(self: &Arc<Self>, stream: Channel) -> io::Result<()> {
@@ -89,7 +90,7 @@ impl Relay {
         stream.set_read_timeout(None)?;
         match resume {
             StreamFrame::Resume { received, top } => {
-                self.lock().top = top;
+                lock(&self.state).top = top;
                 self.link_up(received, stream)?;
             }
             StreamFrame::Continue {
@@ -97,7 +98,7 @@ impl Relay {
                 top,
                 returned,
             } => {
-                let mut state = self.lock();
+                let mut state = lock(&self.state);
                 (state.top, state.takes_returns) = (top, true);
                 drop(state);
                 self.returned(returned);
@@ -118,7 +119,7 @@ impl Relay {
 
     fn link_up(&self, received: u64, mut stream: Channel) -> io::Result<()> {
         let (link, frames) = channel::<StreamFrame>();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.acknowledge(received)?;
         for piece in Vec::from(state.unacked.clone()).chunks(PIECE_BYTES) {
             let _ = link.send(StreamFrame::Data(piece.to_vec()));
@@ -151,20 +152,20 @@ impl Relay {
     pub(super) fn frame(self: &Arc<Self>, message: StreamFrame) -> io::Result<bool> {
         match message {
             StreamFrame::Data(bytes) => {
-                self.lock().received += bytes.len() as u64;
+                lock(&self.state).received += bytes.len() as u64;
                 self.port().input(&bytes);
             }
             StreamFrame::End => self.port().end_input(),
-            StreamFrame::Taken(total) => self.lock().acknowledge(total)?,
+            StreamFrame::Taken(total) => lock(&self.state).acknowledge(total)?,
             StreamFrame::Flushed(number) => {
-                let mut state = self.lock();
+                let mut state = lock(&self.state);
                 state.flushed = state.flushed.max(number);
                 drop(state);
                 self.returned(number);
             }
             StreamFrame::Left => self.give_back()?,
             StreamFrame::Recall { to } => {
-                self.lock().leaving.get_or_insert(Leaving { to, unread: None });
+                lock(&self.state).leaving.get_or_insert(Leaving { to, unread: None });
                 self.give_back()?;
             }
             StreamFrame::Resize(size) => {
@@ -173,7 +174,7 @@ impl Relay {
                 }
             }
             StreamFrame::Release => {
-                self.lock().released = true;
+                lock(&self.state).released = true;
                 self.port().let_go();
             }
             StreamFrame::Close => {
@@ -189,12 +190,12 @@ impl Relay {
             | StreamFrame::Unused => return Err(unexpected(&message)),
         }
         self.changed.notify_all();
-        Ok(!self.lock().closed)
+        Ok(!lock(&self.state).closed)
     }
 
     /// The origin sends no more input. Sends back what was not read.
     fn give_back(&self) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let Some(leaving) = &state.leaving else {
             return Err(unexpected(&StreamFrame::Left));
         };
@@ -205,7 +206,7 @@ impl Relay {
             None => {
                 drop(state);
                 let unread = self.port().take_unread()?.bytes;
-                state = self.lock();
+                state = lock(&self.state);
                 // What goes back counts as taken. The origin counts in the same way.
                 state.taken = state.received;
                 unread
@@ -227,7 +228,7 @@ impl Relay {
 
     /// The origin has the unread input of this flush and of earlier ones.
     fn returned(self: &Arc<Self>, number: u64) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let unread = state.leaving.as_ref().and_then(|l| l.unread.as_ref());
         if unread.is_some_and(|(_, flush)| *flush <= number) {
             state.leaving = None;
@@ -242,7 +243,7 @@ impl Relay {
     fn input_has_left(self: &Arc<Self>) {
         self.port().release_input();
         self.port().let_go();
-        if self.stream.stream == StreamKind::Stdin && !std::mem::replace(&mut self.lock().is_watched, true) {
+        if self.stream.stream == StreamKind::Stdin && !std::mem::replace(&mut lock(&self.state).is_watched, true) {
             let relay = self.clone();
             let watch = move || relay.close_when_unused();
             if let Err(e) = thread::Builder::new().name("relay unused".into()).spawn(watch) {
@@ -256,7 +257,7 @@ impl Relay {
         loop {
             thread::sleep(LOOKS_FOR_READERS);
             // The lock keeps processes that arrive from opening the input at the same time.
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             match self.port().retire() {
                 _ if state.closed => return,
                 Ok(false) => {}

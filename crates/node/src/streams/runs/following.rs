@@ -10,6 +10,7 @@ use crate::streams::runs::{RelayDial, Runs, gone, random};
 use crate::streams::terminal;
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamOpen, StreamRef, TtyState};
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +23,7 @@ impl Runs {
         let Some(identity) = Identity::of(fd)? else {
             return Ok(None);
         };
-        let state = self.lock();
+        let state = lock(&self.state);
         let local = state.runs.values().find_map(|r| {
             let stream = r.streams.identify(identity)?;
             Some(StreamRef { run: r.id, stream })
@@ -84,7 +85,7 @@ impl Runs {
     pub(crate) fn start_relay(&self, stream: StreamRef, far: Option<OwnedFd>) -> io::Result<(Arc<Relay>, OwnedFd)> {
         let dial = Arc::new(RelayDial(self.myself.clone()));
         let (relay, near) = Relay::start(stream, random()?, far, dial)?;
-        self.lock().relays.insert(relay.id(), relay.clone());
+        lock(&self.state).relays.insert(relay.id(), relay.clone());
         Ok((relay, near))
     }
 
@@ -123,7 +124,12 @@ impl Runs {
     }
 
     pub(super) fn settle_those(&self, which: impl Fn(&Relay) -> bool) {
-        let relays: Vec<_> = self.lock().relays.values().filter(|r| which(r)).cloned().collect();
+        let relays: Vec<_> = lock(&self.state)
+            .relays
+            .values()
+            .filter(|r| which(r))
+            .cloned()
+            .collect();
         for relay in relays {
             if let Err(e) = relay.settle() {
                 tracing::warn!("the output of a run may be late: {e}");
@@ -133,7 +139,7 @@ impl Runs {
 
     /// The runs that have this first process, and whose input comes to this node.
     pub fn led_by(&self, pid: Pid) -> BTreeSet<RunId> {
-        let state = self.lock();
+        let state = lock(&self.state);
         let own = state
             .runs
             .values()
@@ -188,7 +194,7 @@ impl Runs {
             return Ok(None);
         };
         let is_it = |port: &Port| matches!(port.identity(), Identity::Terminal(_, it) if it == number);
-        let state = self.lock();
+        let state = lock(&self.state);
         let own = || {
             let mut runs = state.runs.values();
             runs.find_map(|run| Some((run.id, run.streams.port(StreamKind::Tty).filter(|port| is_it(port))?)))

@@ -9,6 +9,7 @@ use crate::streams::runs::{Owner, Run, Runs, gone};
 use dunlin_nest::Entry;
 use dunlin_proto::control::Reply;
 use dunlin_proto::ids::{Pid, RunId};
+use dunlin_sys::mutex::lock;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,7 +46,7 @@ impl Runs {
                 tracing::warn!("a stream of a run of another node has ended: {e}");
             }
         }
-        let state = self.lock();
+        let state = lock(&self.state);
         let live = state.runs.values().filter(|r| !r.ended.load(Ordering::Acquire));
         Ok(live.filter_map(|r| r.pid()).collect())
     }
@@ -104,7 +105,7 @@ impl Runs {
             recorded: Mutex::new(true),
         });
         run.streams.set_top(record.pid);
-        self.lock().runs.insert(run.id.nonce, run.clone());
+        lock(&self.state).runs.insert(run.id.nonce, run.clone());
         // End the input only now that the run is registered, so that the nest closes its copy of the writing end, too.
         run.streams.end_input();
         if record.ended {

@@ -4,6 +4,7 @@ use crate::peers::PeerError;
 use crate::streams::port::Identity;
 use crate::streams::runs::*;
 use dunlin_nest::store::Memory;
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -218,7 +219,7 @@ fn what_a_run_leaves_in_the_background_writes_on() {
         (out.as_slice(), err.as_slice()),
         (&b"early\nread late\n"[..], &b"oops\n"[..])
     );
-    assert!(runs.lock().runs.is_empty());
+    assert!(lock(&runs.state).runs.is_empty());
 }
 
 #[test]
@@ -236,7 +237,7 @@ fn a_caller_that_leaves_after_the_first_process_costs_the_others_nothing() {
     let status = dunlin_nest::status::decode(child.wait().unwrap().into_raw());
     drop(replies);
     runs.ended(pid, status);
-    while !runs.lock().runs.is_empty() {
+    while !lock(&runs.state).runs.is_empty() {
         thread::yield_now();
     }
     let mut reader = runs.logs.read(pid).unwrap().unwrap();
@@ -353,7 +354,7 @@ fn the_streams_of_a_run_follow_it_to_another_node_and_back() {
     // Another process of the tree gets the same pipe.
     let second = File::from(remote.open_remote(refs[1]).unwrap());
     assert_eq!(Identity::of(&second).unwrap(), Identity::of(&stdout2).unwrap());
-    assert_eq!(remote.lock().relays.len(), 2);
+    assert_eq!(lock(&remote.state).relays.len(), 2);
     drop(second);
 
     let [mut stdin3, mut stdout3] = refs.map(|r| File::from(runs.open_remote(r).unwrap()));
@@ -365,7 +366,7 @@ fn the_streams_of_a_run_follow_it_to_another_node_and_back() {
     assert_eq!(outputs(&replies).0, b"aaaabbbbcccc");
     // The descriptors from before the move are closed, too.
     drop((stdin, stdout, stdin3, stdout3));
-    while !remote.lock().relays.is_empty() || !two.store().labels().unwrap().is_empty() {
+    while !lock(&remote.state).relays.is_empty() || !two.store().labels().unwrap().is_empty() {
         thread::yield_now();
     }
 }

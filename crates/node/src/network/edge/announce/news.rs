@@ -4,8 +4,9 @@ use super::ARRIVED_WITHIN;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::SocketNews;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// How much news is queued for a peer. Beyond that the oldest is dropped: a peer that was away for so long gets the
@@ -95,7 +96,7 @@ impl News {
             board.queues.iter().any(waits)
         };
         let waited = self.changed.wait_timeout_while(self.board(), within, untold);
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+        !waited.ignore_poison().1.timed_out()
     }
 
     /// Notes whether the news that was being sent to a peer has arrived.
@@ -111,7 +112,7 @@ impl News {
     }
 
     pub(super) fn board(&self) -> MutexGuard<'_, Board> {
-        self.board.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.board)
     }
 
     /// Takes the next news for a peer. Waits for them at most for `within`; then the result is empty. `None` if the peer has
@@ -128,11 +129,7 @@ impl News {
                 board.sending.insert(peer);
                 return Some(news);
             }
-            board = self
-                .changed
-                .wait_timeout(board, left)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+            board = self.changed.wait_timeout(board, left).ignore_poison().0;
         }
     }
 
