@@ -173,7 +173,7 @@ impl Sharing {
         let status = ProcDir::process(host).status()?;
         match lock(&self.injected).entry(status.tgid) {
             Entry::Vacant(place) if dunlin_sys::ptrace::escort::other_tracer(&status).is_none() => {
-                drop(place.insert(None))
+                place.insert(None);
             }
             _ => return Err(CaptureError::Changed("a process that has the memory was traced")),
         }
