@@ -10,6 +10,17 @@ pub use links::{Side, attach, attach_to_connect, attach_to_input, device_of};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
+/// The bytes of an object file that the build script has made, with the alignment that ELF needs.
+macro_rules! object {
+    ($name:literal) => {{
+        #[repr(C, align(8))]
+        struct Aligned<T: ?Sized>(T);
+        const ALIGNED: &Aligned<[u8]> = &Aligned(*include_bytes!(concat!(env!("OUT_DIR"), $name)));
+        &ALIGNED.0
+    }};
+}
+pub(crate) use object;
+
 const MAP_CREATE: u32 = 0;
 const MAP_LOOKUP: u32 = 1;
 const MAP_UPDATE: u32 = 2;

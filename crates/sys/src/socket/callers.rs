@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/porter.bpf.o"));
+static OBJECT: &[u8] = crate::bpf::object!("/porter.bpf.o");
 
 /// The kernel function that does it, since Linux 6.9.
 const ASSIGN: &str = "bpf_sk_assign_tcp_reqsk";

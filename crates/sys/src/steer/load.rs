@@ -9,7 +9,7 @@ use std::io;
 use std::marker::PhantomData;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
-static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/steer.bpf.o"));
+static OBJECT: &[u8] = crate::bpf::object!("/steer.bpf.o");
 
 /// The number that stands for `has_portals` in bpf/passages.h, in both halves of a constant.
 const PORTALS_PLACE: i32 = 0x0b5e_55ed;
