@@ -1,6 +1,8 @@
 //! Identifies processes by PID and start time, because a PID alone may have been given to another process.
 
 use crate::error::LabError;
+use dunlin_sys::procfs::stat::Stat;
+use dunlin_sys::procfs::{self, ProcDir};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -18,38 +20,17 @@ pub struct Identity {
     pub start_ticks: u64,
 }
 
-/// What `/proc/PID/stat` tells of a process's first thread.
-struct Stat {
-    identity: Identity,
-    is_zombie: bool,
-    is_exiting: bool,
-}
-
-impl Stat {
-    fn of(pid: i32) -> Option<Stat> {
-        const PF_EXITING: u32 = 4;
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The second field is the name in parentheses, which may contain anything. The third is the state.
-        let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
-        let state = fields.next()?;
-        let flags: u32 = fields.nth(5)?.parse().ok()?;
-        let start_ticks = fields.nth(12)?.parse().ok()?;
-        Some(Stat {
-            identity: Identity { pid, start_ticks },
-            is_zombie: state == "Z" || state == "X",
-            is_exiting: flags & PF_EXITING != 0,
-        })
-    }
-}
-
 impl Identity {
     /// The process that has this PID now. `None` if there is none or it is a zombie.
     pub fn of(pid: i32) -> Option<Identity> {
-        Stat::of(pid).filter(|stat| !stat.is_zombie).map(|stat| stat.identity)
+        let stat = ProcDir::process(pid).stat().ok()?;
+        let start_ticks = stat.start_time;
+        (!matches!(stat.state, 'Z' | 'X')).then_some(Identity { pid, start_ticks })
     }
 
     fn stat(self) -> Option<Stat> {
-        Stat::of(self.pid).filter(|stat| stat.identity == self)
+        let stat = ProcDir::process(self.pid).stat().ok();
+        stat.filter(|stat| stat.start_time == self.start_ticks)
     }
 
     /// Whether the process is alive. A zombie is not.
@@ -59,7 +40,7 @@ impl Identity {
 
     /// Whether the process has begun to exit. It closes its connections after that, and before it is a zombie.
     pub fn is_ending(self) -> bool {
-        self.stat().is_none_or(|stat| stat.is_exiting)
+        self.stat().is_none_or(|stat| stat.is_exiting())
     }
 
     /// Waits until the process and all its threads have ended. Its first thread can be a zombie before that.
@@ -98,10 +79,7 @@ pub fn in_network_namespaces(namespaces: &[(u64, u64)]) -> Result<Vec<Identity>,
     if namespaces.is_empty() {
         return Ok(Vec::new());
     }
-    let entries = fs::read_dir("/proc").map_err(LabError::io("read", "/proc"))?;
-    let pids = entries
-        .flatten()
-        .filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
+    let pids = procfs::pids().map_err(LabError::io("read", "/proc"))?;
     Ok(pids
         .filter(|pid| *pid != std::process::id() as i32)
         .filter_map(|pid| {

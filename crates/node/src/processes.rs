@@ -7,7 +7,6 @@ pub mod capacity;
 pub mod exits;
 pub(crate) mod fence;
 pub mod load;
-mod parse;
 
 use crate::events::Program;
 use crate::peers::Peers;
@@ -20,8 +19,9 @@ use dunlin_proto::ids::{LAST_OWN_PID, Modulus, MoveId, Pid};
 use dunlin_proto::peer::Caller;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace;
+use dunlin_sys::procfs::stat::Stat;
+use dunlin_sys::procfs::status::Status;
 use load::Meter;
-use parse::{Stat, Status};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
@@ -170,14 +170,14 @@ impl NestProc {
 
     /// The real and the saved user ID of a process. `None` if there is no such process.
     pub fn users(&self, pid: Pid) -> io::Result<Option<(u32, u32)>> {
-        Ok(self.status(pid)?.map(|s| (s.uid, s.saved_uid)))
+        Ok(self.status(pid)?.map(|s| (s.uids[0], s.uids[2])))
     }
 
     /// The user and the name of a process. `None` if there is no such process.
     pub fn program(&self, pid: Pid) -> io::Result<Option<Program>> {
         Ok(self.status(pid)?.map(|status| Program {
             pid,
-            uid: status.uid,
+            uid: status.uids[0],
             name: status.name,
         }))
     }
@@ -185,10 +185,10 @@ impl NestProc {
     /// The credentials of a thread. `None` if there is no such thread.
     pub fn credentials(&self, tid: Pid) -> io::Result<Option<Credentials>> {
         Ok(self.status(tid)?.map(|s| Credentials {
-            process: s.tgid,
-            uid: s.uid,
-            euid: s.euid,
-            capabilities: s.effective_capabilities,
+            process: Pid(s.tgid),
+            uid: s.uids[0],
+            euid: s.uids[1],
+            capabilities: s.capabilities[2],
         }))
     }
 
@@ -220,31 +220,29 @@ impl NestProc {
     pub fn activity(&self, tid: Pid) -> io::Result<Option<(char, u64)>> {
         let stat = self
             .read(tid, &format!("task/{tid}/stat"))?
-            .and_then(|text| Stat::parse(&text));
+            .and_then(|text| Stat::parse(&text).ok());
         Ok(stat.map(|stat| (stat.state, stat.cpu_ticks)))
     }
 
-    /// The wait status of a zombie. `None` if the process is no zombie, or the kernel does not show the status.
+    /// The wait status of a zombie. `None` if the process is no zombie.
     pub fn zombie_status(&self, pid: Pid) -> io::Result<Option<i32>> {
-        let stat = self.read(pid, "stat")?.and_then(|text| Stat::parse(&text));
-        Ok(stat.filter(|s| s.state == 'Z').and_then(|s| s.exit_code))
+        let stat = self.stat(pid)?;
+        Ok(stat.filter(|s| s.state == 'Z').map(|s| s.exit_code))
     }
 
     /// The device number of a process's controlling terminal, and the terminal's foreground process group.
     pub fn terminal(&self, pid: Pid) -> io::Result<Option<(u64, i32)>> {
-        let stat = self.read(pid, "stat")?.and_then(|text| Stat::parse(&text));
-        Ok(stat
-            .filter(|s| s.terminal != 0)
-            .map(|s| (s.terminal, s.foreground_group)))
+        let stat = self.stat(pid)?;
+        Ok(stat.filter(|s| s.terminal() != 0).map(|s| (s.terminal(), s.tpgid)))
     }
 
     /// The session leader of the terminal with this device number, and the members of its foreground process group.
     pub fn in_front(&self, terminal: u64) -> io::Result<Vec<Pid>> {
         let mut found = Vec::new();
         for pid in self.pids()? {
-            let stat = self.read(pid, "stat")?.and_then(|text| Stat::parse(&text));
-            let is_in_front = |s: &Stat| s.session == pid.0 || s.group == s.foreground_group;
-            if stat.is_some_and(|s| s.terminal == terminal && s.state != 'Z' && is_in_front(&s)) {
+            let stat = self.stat(pid)?;
+            let is_in_front = |s: &Stat| s.session == pid.0 || s.pgrp == s.tpgid;
+            if stat.is_some_and(|s| s.terminal() == terminal && s.state != 'Z' && is_in_front(&s)) {
                 found.push(pid);
             }
         }
@@ -254,9 +252,9 @@ impl NestProc {
     /// The foreground process group of the terminal with this device number. `None` if no session has the terminal.
     pub fn foreground_group(&self, terminal: u64) -> io::Result<Option<i32>> {
         for pid in self.pids()? {
-            let stat = self.read(pid, "stat")?.and_then(|text| Stat::parse(&text));
-            if let Some(stat) = stat.filter(|s| s.terminal == terminal && s.foreground_group > 0) {
-                return Ok(Some(stat.foreground_group));
+            let stat = self.stat(pid)?;
+            if let Some(stat) = stat.filter(|s| s.terminal() == terminal && s.tpgid > 0) {
+                return Ok(Some(stat.tpgid));
             }
         }
         Ok(None)
@@ -266,22 +264,29 @@ impl NestProc {
     pub fn life(&self, pid: Pid) -> io::Result<Option<Life>> {
         /// The kernel's USER_HZ.
         const TICKS_PER_SECOND: u64 = 100;
-        let (Some(status), Some(text)) = (self.status(pid)?, self.read(pid, "stat")?) else {
+        let (Some(status), Some(stat)) = (self.status(pid)?, self.stat(pid)?) else {
             return Ok(None);
         };
         let time = |ticks: u64| Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND);
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
         let now = Duration::new(now.tv_sec as u64, now.tv_nsec as u32);
-        Ok(Stat::parse(&text).map(|stat| Life {
-            parent: status.ppid,
+        Ok(Some(Life {
+            parent: Pid(status.ppid),
             used: time(stat.cpu_ticks),
-            age: now.saturating_sub(time(stat.started_ticks)),
-            memory_bytes: status.rss_bytes,
+            age: now.saturating_sub(time(stat.start_time)),
+            memory_bytes: status.resident_kib * 1024,
         }))
     }
 
     fn status(&self, pid: Pid) -> io::Result<Option<Status>> {
-        Ok(self.read(pid, "status")?.and_then(|text| Status::parse(&text)))
+        let bytes = self.read(pid, "status")?.unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        // With very many groups, the text is cut off before the capabilities.
+        Ok(Status::parse(&text).ok().filter(|_| text.contains("\nCapEff:")))
+    }
+
+    fn stat(&self, pid: Pid) -> io::Result<Option<Stat>> {
+        Ok(self.read(pid, "stat")?.and_then(|text| Stat::parse(&text).ok()))
     }
 
     fn command(&self, pid: Pid) -> io::Result<Option<String>> {
@@ -340,19 +345,19 @@ pub fn rows(
         let Some(status) = proc.status(pid)? else { continue };
         let resident = residents.get(pid);
         let elsewhere = resident.as_ref().map(|r| (r.elsewhere)()).unwrap_or_default();
-        let from_parent = resident.is_none() && residents.has_pages_elsewhere(status.ppid);
+        let from_parent = resident.is_none() && residents.has_pages_elsewhere(Pid(status.ppid));
         let command = match &resident {
             Some(r) if !elsewhere.is_empty() => r.command.clone(),
             // It was just forked by a process with pages on other nodes, so its own memory may be incomplete too.
             _ if from_parent => format!("[{}]", status.name),
             Some(_) | None => proc.command(pid)?.unwrap_or_else(|| format!("[{}]", status.name)),
         };
-        if resident.is_none() && status.ppid == Pid(1) && init.as_ref() == Some(&command) {
+        if resident.is_none() && status.ppid == 1 && init.as_ref() == Some(&command) {
             continue;
         }
         rows.push(ProcessRow {
             pid,
-            ppid: status.ppid,
+            ppid: Pid(status.ppid),
             home: modulus.home(pid).map_or_else(|| name.clone(), |slot| peers.name(slot)),
             node: name.clone(),
             state: if resident.as_ref().is_some_and(|r| r.frozen) {
@@ -363,7 +368,7 @@ pub fn rows(
             threads: status.threads,
             name: None,
             cpu: loads.as_ref().and_then(|loads| loads.programs.get(&pid).copied()),
-            rss_bytes: status.rss_bytes,
+            rss_bytes: status.resident_kib * 1024,
             pages_elsewhere: elsewhere
                 .into_iter()
                 .map(|(slot, pages)| (peers.name(slot), pages))
@@ -372,10 +377,10 @@ pub fn rows(
             segments: Vec::new(),
             moves: resident.map_or(0, |r| r.moves),
             user: users
-                .get(&status.uid)
+                .get(&status.uids[0])
                 .cloned()
-                .unwrap_or_else(|| status.uid.to_string()),
-            uid: Some(status.uid),
+                .unwrap_or_else(|| status.uids[0].to_string()),
+            uid: Some(status.uids[0]),
             command,
         });
     }
@@ -396,7 +401,19 @@ pub fn seen_by(caller: Caller, mut rows: Vec<ProcessRow>) -> Vec<ProcessRow> {
 
 /// The user names from this node's `/etc/passwd`. Without that file, users are shown by number.
 fn user_names() -> BTreeMap<u32, String> {
-    parse::passwd(&std::fs::read_to_string("/etc/passwd").unwrap_or_default())
+    passwd(&std::fs::read_to_string("/etc/passwd").unwrap_or_default())
+}
+
+/// User names by user ID. If an ID has two names, the first one counts.
+fn passwd(text: &str) -> BTreeMap<u32, String> {
+    let mut names = BTreeMap::new();
+    for line in text.lines() {
+        let mut fields = line.split(':');
+        if let (Some(name), Some(uid)) = (fields.next(), fields.nth(1).and_then(|u| u.parse().ok())) {
+            names.entry(uid).or_insert_with(|| name.to_owned());
+        }
+    }
+    names
 }
 
 #[cfg(test)]
@@ -468,5 +485,11 @@ mod tests {
 
         hidden.insert(pid, HiddenKind::Relative);
         assert_eq!(row(), None);
+    }
+
+    #[test]
+    fn names_of_users() {
+        let names = passwd("root:x:0:0:root:/root:/bin/sh\ntoor:x:0:0::/:\nbad\nu:x:1000:1:::\n");
+        assert_eq!(names, [(0, "root".to_owned()), (1000, "u".to_owned())].into());
     }
 }

@@ -11,6 +11,7 @@ use crate::moves::machine;
 use crate::network::edge;
 use crate::streams::logs;
 use dunlin_nest::{cgroup, proxy, wire};
+use dunlin_sys::procfs::ProcDir;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
@@ -110,11 +111,8 @@ fn end_daemon(state: &Path) -> io::Result<()> {
         daemon => daemon?,
     };
     // The PID may have been reused. The start time tells the processes apart.
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
-    let started = stat
-        .rsplit_once(')')
-        .and_then(|(_, rest)| rest.split_ascii_whitespace().nth(19));
-    if started != start {
+    let stat = ProcDir::process(pid.as_raw_nonzero().get()).stat().ok();
+    if stat.map(|stat| stat.start_time.to_string()).as_deref() != start {
         return Ok(());
     }
     end(&daemon, Signal::TERM)

@@ -1,8 +1,8 @@
 //! Finds out from /proc whether a process waits for input from a descriptor, or for a file lock. The process is not stopped.
 
 use dunlin_sys::nr;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, Waiter};
+use dunlin_sys::procfs::{ProcDir, parse_call};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
@@ -39,7 +39,7 @@ pub fn for_locks(host: i32, file: (u64, u64), listed: LockedFile) -> Vec<Waiter>
     const F_UNLCK: u16 = 2;
     let of_thread = |tid| {
         let dir = ProcDir::thread(host, tid);
-        let (call, [fd, how, address, ..]) = parse_call(&dir.text("syscall").ok()?)?;
+        let (call, [fd, how, address, ..]) = dir.call()?;
         let whole = |kind, write| Lock {
             kind,
             write,
@@ -70,17 +70,9 @@ pub fn for_locks(host: i32, file: (u64, u64), listed: LockedFile) -> Vec<Waiter>
     threads.into_iter().filter_map(of_thread).collect()
 }
 
-/// The number and the first arguments of a system call, from `/proc/PID/syscall`.
-fn parse_call(text: &str) -> Option<(i64, [u64; 5])> {
-    let mut fields = text.split_ascii_whitespace();
-    let call = fields.next()?.parse().ok()?;
-    let mut argument = || u64::from_str_radix(fields.next()?.strip_prefix("0x")?, 16).ok();
-    Some((call, [argument()?, argument()?, argument()?, argument()?, argument()?]))
-}
-
 fn of_thread(dir: &ProcDir, fd: u32) -> Option<Wait> {
     let text = dir.text("syscall").ok()?;
-    let (call, [first, second, third, _, fifth]) = parse_call(&text)?;
+    let (call, [first, second, third, _, fifth, _]) = parse_call(&text)?;
     let is_on_it = first as u32 == fd;
     let wait = match call {
         nr::READ | nr::RECVFROM if is_on_it => Wait::Read(third),

@@ -65,7 +65,9 @@ impl Nudge {
 
     /// The thread runs or has ended. If it has ended, its tracer must wait for it before its parent can.
     fn reap(&mut self) -> Progress {
-        let ours = parent(self.tid) == Some(std::process::id() as i32);
+        let ours = ProcDir::process(self.tid)
+            .stat()
+            .is_ok_and(|stat| stat.ppid == std::process::id() as i32);
         let mut status = 0;
         // SAFETY: waits for one thread, writing to one local.
         let r = unsafe { libc::waitpid(self.tid, &mut status, libc::WNOHANG | libc::__WALL | libc::__WNOTHREAD) };
@@ -131,13 +133,6 @@ impl Probe {
             _ => Err(io::Error::last_os_error()),
         }
     }
-}
-
-fn parent(pid: i32) -> Option<i32> {
-    let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let end = stat.iter().rposition(|b| *b == b')')?;
-    let rest = std::str::from_utf8(&stat[end + 1..]).ok()?;
-    rest.split_whitespace().nth(1)?.parse().ok()
 }
 
 fn ptrace(request: u32, tid: i32, data: usize) -> io::Result<()> {

@@ -94,6 +94,12 @@ pub fn memory_available() -> Option<u64> {
         .map(|kib| kib * 1024)
 }
 
+/// The PIDs of all processes in /proc. One that starts or ends meanwhile may be missing.
+pub fn pids() -> io::Result<impl Iterator<Item = i32>> {
+    let entries = std::fs::read_dir("/proc")?.flatten();
+    Ok(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+}
+
 /// A thread whose directory shows the descriptors of a process, and their numbers. A first thread that has ended shows
 /// none, although the others use them. The list is empty if the process has ended.
 pub fn descriptor_numbers(pid: i32) -> (i32, Vec<i32>) {
@@ -191,13 +197,7 @@ impl ProcDir {
 
     /// The number and the arguments of the system call in which a task sleeps. `None` if it runs, or is in no call.
     pub fn call(&self) -> Option<(i64, [u64; 6])> {
-        let text = self.text("syscall").ok()?;
-        let mut words = text.split_ascii_whitespace();
-        let (number, mut arguments) = (words.next()?.parse().ok()?, [0; 6]);
-        for argument in &mut arguments {
-            *argument = u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok()?;
-        }
-        Some((number, arguments))
+        parse_call(&self.text("syscall").ok()?)
     }
 
     /// Reads and parses `status`.
@@ -208,6 +208,11 @@ impl ProcDir {
     /// Reads and parses `stat`.
     pub fn stat(&self) -> io::Result<stat::Stat> {
         Ok(stat::Stat::parse(&self.bytes("stat")?)?)
+    }
+
+    /// Reads `stat`, and parses only the state.
+    pub fn state(&self) -> io::Result<Option<char>> {
+        Ok(stat::state(&self.bytes("stat")?))
     }
 
     /// Whether a process has ended or is ending: all its threads are in exit(2), or there is no such process.
@@ -229,4 +234,14 @@ impl ProcDir {
             Err(error) => matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)),
         }
     }
+}
+
+/// Parses a `syscall` file, see [`ProcDir::call`].
+pub fn parse_call(text: &str) -> Option<(i64, [u64; 6])> {
+    let mut words = text.split_ascii_whitespace();
+    let (number, mut arguments) = (words.next()?.parse().ok()?, [0; 6]);
+    for argument in &mut arguments {
+        *argument = u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok()?;
+    }
+    Some((number, arguments))
 }

@@ -2,19 +2,13 @@
 //! included.
 
 use dunlin_proto::ids::Pid;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{self, ProcDir};
 use std::collections::BTreeSet;
 
 /// Every PID, TID, process group and session of the caller's PID namespace.
 pub fn ids_in_use() -> BTreeSet<Pid> {
     let mut ids = BTreeSet::new();
-    let Ok(entries) = std::fs::read_dir("/proc") else {
-        return ids;
-    };
-    let processes = entries
-        .flatten()
-        .filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
-    for pid in processes {
+    for pid in procfs::pids().into_iter().flatten() {
         ids.insert(Pid(pid));
         let process = ProcDir::process(pid);
         // Threads share their process's group and session.

@@ -333,15 +333,11 @@ fn is_outside(pending: &Pending) -> bool {
         return true;
     }
     let task = ProcDir::process(pending.tid);
-    match task.bytes("stat") {
-        Ok(stat) => {
-            let state = stat.iter().rposition(|b| *b == b')').and_then(|at| stat.get(at + 2));
-            // Zombie, dead, stopped or traced. A thread in one of these states is not inside the call. If the leader of
-            // a process is a zombie, `tid` is the leader, which can make no call.
-            if matches!(state, Some(b'Z' | b'X' | b'T' | b't')) {
-                return true;
-            }
-        }
+    match task.state() {
+        // Zombie, dead, stopped or traced. A thread in one of these states is not inside the call. If the leader of
+        // a process is a zombie, `tid` is the leader, which can make no call.
+        Ok(Some('Z' | 'X' | 'T' | 't')) => return true,
+        Ok(_) => {}
         Err(e) => return matches!(e.raw_os_error(), Some(2 | 3)), // ENOENT, ESRCH
     }
     // The file has "running", or the number of the call that the thread blocks in. If that is the same number, the

@@ -111,9 +111,9 @@ impl Surrogates {
 
 /// Compares a surrogate's state with the last event about it.
 fn state_change(pid: Pid, stopped: &mut bool) -> Option<Event> {
-    let now = match state(pid) {
-        Some(b'Z' | b'X') | None => return Some(Event::SurrogateGone(pid)),
-        Some(state) => state == b'T',
+    let now = match ProcDir::process(pid.0).state().ok().flatten() {
+        Some('Z' | 'X') | None => return Some(Event::SurrogateGone(pid)),
+        Some(state) => state == 'T',
     };
     let was = std::mem::replace(stopped, now);
     (now != was).then_some(match now {
@@ -126,11 +126,4 @@ impl AsFd for Surrogates {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.reports.as_fd()
     }
-}
-
-/// The state letter of /proc/PID/stat; `None` if there is no such process.
-fn state(pid: Pid) -> Option<u8> {
-    let stat = ProcDir::process(pid.0).bytes("stat").ok()?;
-    let name_end = stat.iter().rposition(|b| *b == b')')?;
-    stat.get(name_end + 2).copied()
 }

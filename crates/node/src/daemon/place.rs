@@ -6,6 +6,7 @@
 use super::{DaemonError, io_error};
 use crate::control::{Visit, Visitors};
 use crate::peers::{Peers, Place};
+use dunlin_sys::procfs::stat::Stat;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
@@ -100,9 +101,7 @@ impl StateDir {
     /// Writes the PID and the start time of this process (see proc_pid_stat(5)). Without the start time, a later
     /// process with the same PID could be taken for the daemon.
     fn write_pidfile(&self) -> io::Result<()> {
-        let stat = fs::read_to_string("/proc/self/stat")?;
-        let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-        let start = fields.split_whitespace().nth(19).ok_or(io::ErrorKind::InvalidData)?;
+        let start = Stat::parse(&fs::read("/proc/self/stat")?)?.start_time;
         let mut file = File::create(self.path.join("daemon.pid"))?;
         writeln!(file, "{} {start}", std::process::id())
     }

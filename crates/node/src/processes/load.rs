@@ -13,6 +13,7 @@ use super::NestProc;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::CpuLoad;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::status::Status;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -123,10 +124,8 @@ fn sample(proc: &NestProc, pids: &[Pid], before: Option<&Sample>) -> io::Result<
 /// How often a thread has gone to sleep, by the text of its `status` file. `None` if it is asleep now. See
 /// proc_pid_status(5).
 fn sleeps_if_awake(status: &[u8]) -> Option<u64> {
-    let text = String::from_utf8_lossy(status);
-    let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    field("State:")?.starts_with('R').then_some(())?;
-    field("voluntary_ctxt_switches:")?.parse().ok()
+    let status = Status::parse(&String::from_utf8_lossy(status)).ok()?;
+    (status.state == 'R').then_some(status.switches[0])
 }
 
 /// The time that all CPUs together were busy, in nanoseconds, by the text of `/proc/stat`. See proc_stat(5).

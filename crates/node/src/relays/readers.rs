@@ -115,11 +115,10 @@ impl Readers {
 }
 
 /// The context switches of each thread of a process. They stay the same while it sleeps. `None` if a thread runs.
-fn sleep_of(host: i32) -> Option<Vec<(i32, String)>> {
+fn sleep_of(host: i32) -> Option<Vec<(i32, [u64; 2])>> {
     let of_thread = |tid| {
-        let status = ProcDir::thread(host, tid).text("status").ok()?;
-        let switches = status.lines().filter(|line| line.contains("ctxt_switches:"));
-        (!status.contains("\nState:\tR")).then(|| (tid, switches.collect()))
+        let status = ProcDir::thread(host, tid).status().ok()?;
+        (status.state != 'R').then_some((tid, status.switches))
     };
     let threads = ProcDir::process(host).threads().unwrap_or_default();
     threads.into_iter().map(of_thread).collect()

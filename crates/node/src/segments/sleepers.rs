@@ -114,11 +114,7 @@ fn sleepers_of(sharer: &Sharer) -> Vec<(SegmentId, u64, u32)> {
 fn waits_of(process: i32, tid: i32) -> Option<Vec<(u64, u32)>> {
     /// FUTEX_WAIT and FUTEX_WAIT_BITSET, without FUTEX_PRIVATE_FLAG.
     const WAITS: [u8; 2] = [0, 9];
-    let text = ProcDir::thread(process, tid).text("syscall").ok()?;
-    let mut words = text.split_ascii_whitespace();
-    let number = words.next()?.parse().ok()?;
-    let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
-    let (address, second, third) = (argument()?, argument()?, argument()?);
+    let (number, [address, second, third, ..]) = ProcDir::thread(process, tid).call()?;
     match number {
         // A wait with a timeout goes on as restart_syscall(2) after a stop. Its arguments stay in the registers.
         nr::FUTEX | nr::RESTART_SYSCALL if WAITS.contains(&(second as u8)) => Some(vec![(address, third as u32)]),

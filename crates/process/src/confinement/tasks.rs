@@ -7,7 +7,7 @@ use crate::image::Traits;
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{self, ProcDir};
 
 const RLIMIT_NPROC: usize = 6;
 /// CAP_SYS_ADMIN and CAP_SYS_RESOURCE.
@@ -38,8 +38,7 @@ fn all_tasks() -> Option<u64> {
 
 /// The number of threads on this machine with this real user.
 fn tasks_of(user: u32) -> u64 {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let hosts = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let hosts = procfs::pids().into_iter().flatten();
     let all = hosts.filter_map(|host| ProcDir::process(host).status().ok());
     all.filter(|status| status.uids[0] == user)
         .map(|status| u64::from(status.threads))

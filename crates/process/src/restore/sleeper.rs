@@ -40,7 +40,7 @@ pub fn fall_asleep(blank: &Blank, host: i32, sleep: &Sleep) -> Result<Option<i64
             Err(still) => still,
         };
         let is_late = Instant::now() > deadline;
-        if !is_late && !dir.bytes("stat").is_ok_and(|stat| is_asleep(&stat)) {
+        if !is_late && !matches!(dir.state(), Ok(Some('S' | 'D'))) {
             continue;
         }
         stop(running, deadline + PATIENCE).during(pid, "falling asleep")?;
@@ -92,9 +92,4 @@ fn stop(running: Running, deadline: Instant) -> Result<(), TraceError> {
             Event::Stopped(thread, Stop::Syscall | Stop::Cloned(_) | Stop::Exec) => running = thread.resume(0)?,
         }
     }
-}
-
-fn is_asleep(stat: &[u8]) -> bool {
-    let after_name = stat.iter().rposition(|b| *b == b')').map(|at| &stat[at + 1..]);
-    after_name.is_some_and(|rest| rest.starts_with(b" S") || rest.starts_with(b" D"))
 }

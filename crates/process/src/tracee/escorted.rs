@@ -9,6 +9,7 @@ use super::{woken, writes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::ptrace::{Registers, Stopped, TraceError, escort};
 use dunlin_sys::seccomp;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
@@ -67,8 +68,7 @@ fn was_ended_unseen(tid: i32, registers: &Registers) -> io::Result<bool> {
     Ok(match number {
         nr::MQ_TIMEDSEND | nr::MQ_TIMEDRECEIVE => {
             let info = dir.text(&format!("fdinfo/{}", arguments[0] as i32))?;
-            let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
-            flags.is_some_and(|flags| u64::from_str_radix(flags.trim(), 8).is_ok_and(never_blocks))
+            FdInfo::parse(&info).is_ok_and(|info| never_blocks(info.flags.into()))
         }
         nr::OPENAT => never_blocks(arguments[2]) || !may_block_opening(&dir, &memory, arguments[1])?,
         _ => true,

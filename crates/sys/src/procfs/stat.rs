@@ -3,7 +3,7 @@
 use super::{ParseError, parse_error};
 
 /// The fields of `stat` that dunlin needs, with their names in proc(5).
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Stat {
     /// The command name, at most 15 bytes.
     pub comm: Vec<u8>,
@@ -17,8 +17,12 @@ pub struct Stat {
     pub session: i32,
     /// The device number of the controlling terminal; 0 if there is none.
     pub tty_nr: i32,
+    /// The foreground process group of that terminal; -1 if there is none.
+    pub tpgid: i32,
     /// The kernel's `PF_*` flags of the task.
     pub flags: u64,
+    /// `utime` plus `stime`, in clock ticks. For a process, this includes the threads that have ended.
+    pub cpu_ticks: u64,
     /// The nice value, from -20 to 19.
     pub nice: i32,
     /// The number of threads.
@@ -64,7 +68,18 @@ pub struct Layout {
     pub env_end: u64,
 }
 
+/// The state in a whole `stat` file. This is cheaper than [`Stat::parse`].
+pub fn state(text: &[u8]) -> Option<char> {
+    let close = text.iter().rposition(|b| *b == b')')?;
+    text.get(close + 2).map(|state| char::from(*state))
+}
+
 impl Stat {
+    /// The device number of the controlling terminal, which the kernel prints with a sign; 0 if there is none.
+    pub fn terminal(&self) -> u64 {
+        u64::from(self.tty_nr as u32)
+    }
+
     /// Whether the process has executed no program since it was forked (`PF_FORKNOEXEC`).
     pub fn is_only_forked(&self) -> bool {
         const PF_FORKNOEXEC: u64 = 0x40;
@@ -100,7 +115,9 @@ impl Stat {
             pgrp: signed(5)?,
             session: signed(6)?,
             tty_nr: signed(7)?,
+            tpgid: signed(8)?,
             flags: number(9)?,
+            cpu_ticks: number(14)? + number(15)?,
             nice: signed(19)?,
             threads: number(20)? as u32,
             start_time: number(22)?,
@@ -136,6 +153,8 @@ mod tests {
         }
         let stat = Stat::parse(&text).unwrap();
         assert_eq!(stat.comm, b"a) b (c");
+        assert_eq!((state(&text), stat.tpgid, stat.cpu_ticks), (Some('S'), -1, 14 + 15));
+        assert!(Stat::parse(b"7 (a").is_err() && Stat::parse(b"7 (a) R 1").is_err());
         assert_eq!((stat.state, stat.ppid, stat.nice, stat.start_time), ('S', 1, 19, 22));
         assert_eq!(
             (stat.layout.start_code, stat.layout.env_end, stat.exit_code),

@@ -4,8 +4,10 @@ use super::{ParseError, parse_error};
 use crate::rights::Rights;
 
 /// The fields of `status` that dunlin needs.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Status {
+    /// The command name.
+    pub name: String,
     /// The umask, see umask(2).
     pub umask: u32,
     /// The state: R, S, D, T, t, Z, X or I.
@@ -50,6 +52,10 @@ pub struct Status {
     pub thp_enabled: bool,
     /// The size of the locked memory in KiB.
     pub locked_kib: u64,
+    /// The size of the resident memory in KiB; 0 for a zombie.
+    pub resident_kib: u64,
+    /// How often the thread has gone to sleep, and how often it was preempted.
+    pub switches: [u64; 2],
     /// The CPU features that the thread has switched on, such as `shstk` (user shadow stack).
     pub thread_features: String,
 }
@@ -92,6 +98,7 @@ impl Status {
 
     fn field(&mut self, key: &str, value: &str) -> Option<()> {
         match key {
+            "Name" => self.name = value.to_owned(),
             "Umask" => self.umask = u32::from_str_radix(value, 8).ok()?,
             "State" => self.state = value.chars().next()?,
             "Tgid" => self.tgid = value.parse().ok()?,
@@ -117,7 +124,10 @@ impl Status {
             "ShdPnd" => self.process_pending = hex(value)?,
             "Seccomp_filters" => self.seccomp_filters = Some(value.parse().ok()?),
             "THP_enabled" => self.thp_enabled = value == "1",
-            "VmLck" => self.locked_kib = value.strip_suffix(" kB")?.trim().parse().ok()?,
+            "VmLck" => self.locked_kib = kib(value)?,
+            "VmRSS" => self.resident_kib = kib(value)?,
+            "voluntary_ctxt_switches" => self.switches[0] = value.parse().ok()?,
+            "nonvoluntary_ctxt_switches" => self.switches[1] = value.parse().ok()?,
             "x86_Thread_features" => self.thread_features = value.to_owned(),
             _ => {}
         }
@@ -127,6 +137,10 @@ impl Status {
 
 fn list<T: std::str::FromStr>(value: &str) -> Option<Vec<T>> {
     value.split_ascii_whitespace().map(|n| n.parse().ok()).collect()
+}
+
+fn kib(value: &str) -> Option<u64> {
+    value.strip_suffix(" kB")?.trim().parse().ok()
 }
 
 fn hex(value: &str) -> Option<u64> {
@@ -140,10 +154,11 @@ mod tests {
     #[test]
     fn fields_are_parsed() {
         let text = "Name:\ta\nUmask:\t0022\nState:\tS (sleeping)\nTgid:\t7\nPPid:\t1\nUid:\t1\t2\t3\t4\nGroups:\t5 6 \n\
-                    NSpid:\t900\t129\nCapPrm:\t000001ffffffffff\nNoNewPrivs:\t1\nSigIgn:\t0000000000001000\n";
+                    NSpid:\t900\t129\nCapPrm:\t000001ffffffffff\nNoNewPrivs:\t1\nSigIgn:\t0000000000001000\nVmRSS:\t  12 kB\n";
         let status = Status::parse(text).unwrap();
         assert_eq!((status.umask, status.state, status.uids), (0o22, 'S', [1, 2, 3, 4]));
         assert_eq!((status.groups, status.ns_pids), (vec![5, 6], vec![900, 129]));
+        assert_eq!((&*status.name, status.resident_kib), ("a", 12));
         assert!(status.no_new_privs && status.ignored == 0x1000);
         assert!(Status::parse("Uid:\tx\n").unwrap_err().to_string().contains("Uid"));
     }

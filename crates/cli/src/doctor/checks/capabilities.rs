@@ -1,6 +1,7 @@
 //! Checks the capabilities of the daemon. See capabilities(7).
 
 use super::{Need, Row, necessary, useful};
+use dunlin_sys::procfs::status::Status;
 use std::fs;
 
 const CAP_HINT: &str = "start the daemon with all of root's capabilities (is this a container?)";
@@ -128,10 +129,7 @@ const CAPABILITIES: [(u32, Need); 13] = [
 
 pub fn all() -> Vec<Row> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status.lines().find_map(|l| l.strip_prefix("CapEff:"));
-    let mask = effective
-        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
-        .unwrap_or(0);
+    let mask = Status::parse(&status).map_or(0, |status| status.capabilities[2]);
     let row = |(bit, need): &(u32, Need)| {
         need.row(if mask >> bit & 1 == 1 {
             Ok("effective".into())

@@ -156,12 +156,5 @@ impl Arrivals {
 
 /// The start time of a process, in clock ticks since the machine's boot. See proc_pid_stat(5).
 fn started(host: i32) -> u64 {
-    let text = ProcDir::process(host).text("stat").unwrap_or_default();
-    let after_name = text.rsplit_once(')').map_or("", |(_, rest)| rest);
-    // This is field 22. The first one after the name is field 3.
-    after_name
-        .split_ascii_whitespace()
-        .nth(19)
-        .and_then(|n| n.parse().ok())
-        .unwrap_or(0)
+    ProcDir::process(host).stat().map_or(0, |stat| stat.start_time)
 }
