@@ -25,6 +25,7 @@ use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::pidfd;
+use dunlin_sys::siginfo::SigInfo;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -99,7 +100,7 @@ pub struct Sent<'a> {
     /// The signal's number. 0 only checks whether the signal could be sent.
     pub signal: i32,
     /// The signal's `siginfo_t`, if it has a payload.
-    pub info: Option<&'a [u8; pidfd::SIGINFO_BYTES]>,
+    pub info: Option<&'a SigInfo>,
     /// The sender, whose permission is checked.
     pub by: Caller,
     /// The sequence number of a job signal that a surrogate passes on (see [`job_control`]).
@@ -207,7 +208,7 @@ pub fn deliver(
     info: Option<&[u8]>,
     sent: Sent<'_>,
 ) -> Result<Reached, Failure> {
-    let info = match info.map(<&[u8; pidfd::SIGINFO_BYTES]>::try_from).transpose() {
+    let info = match info.map(<&SigInfo>::try_from).transpose() {
         Ok(info) => info,
         Err(_) => return Err(failure(FailureKind::Invalid, "a siginfo is not 128 bytes long", None)),
     };

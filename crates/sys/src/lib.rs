@@ -47,6 +47,7 @@ pub mod script;
 pub mod seccomp;
 pub mod segment;
 pub mod shared;
+pub mod siginfo;
 pub mod sigwait;
 pub mod sockdiag;
 pub mod socket;

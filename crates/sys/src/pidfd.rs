@@ -3,11 +3,9 @@
 //! Where the kernel refuses a payload from another process, it is changed to one that the kernel accepts, with
 //! the same sender and value. If that is refused, too, the signal is sent without a payload.
 
+use crate::siginfo::{self, SIGINFO_BYTES};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
-
-/// The size of a `siginfo_t`.
-pub const SIGINFO_BYTES: usize = 128;
 
 const PIDFD_INFO_EXIT: u64 = 1 << 3;
 /// `struct pidfd_info` as of Linux 6.15 (PIDFD_INFO_SIZE_VER1).
@@ -38,7 +36,7 @@ pub fn send(pidfd: impl AsFd, signal: i32, info: Option<&[u8; SIGINFO_BYTES]>) -
     };
     let mut info = *info;
     info[0..4].copy_from_slice(&signal.to_ne_bytes());
-    let code = i32::from_ne_bytes([info[8], info[9], info[10], info[11]]);
+    let code = siginfo::code(&info);
     if code >= 0 || code == libc::SI_TKILL {
         info[8..12].copy_from_slice(&libc::SI_QUEUE.to_ne_bytes());
         // SI_USER and SI_TKILL have PID and UID in the same place as SI_QUEUE, and no value. Other codes have neither

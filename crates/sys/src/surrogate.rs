@@ -12,12 +12,10 @@ pub use secure::{secure, secure_child, secure_for_clone};
 
 use crate::fdpass;
 use crate::procfs::ProcDir;
+use crate::siginfo::SigInfo;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-
-/// The kernel's `siginfo_t`, see sigaction(2).
-pub type SigInfo = [u8; 128];
 
 /// The system calls that the program makes, with sample arguments.
 pub const CALLS: [crate::verdict::Call; 10] = [

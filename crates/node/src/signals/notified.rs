@@ -14,7 +14,7 @@ use dunlin_nest::Response;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
-use dunlin_sys::pidfd::SIGINFO_BYTES;
+use dunlin_sys::siginfo::{self, SIGINFO_BYTES};
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::thread;
@@ -179,7 +179,7 @@ fn of_caller(call: &Call, address: u64, signal: i32) -> Result<[u8; SIGINFO_BYTE
     let mut info = [0u8; SIGINFO_BYTES];
     call.memory(address, &mut info).map_err(|_| Errno::FAULT)?;
     info[0..4].copy_from_slice(&signal.to_ne_bytes());
-    let code = i32::from_ne_bytes([info[8], info[9], info[10], info[11]]);
+    let code = siginfo::code(&info);
     // As in rt_sigqueueinfo(2): a program must not send what looks like a signal from kill(2), tgkill(2) or the kernel.
     if code >= 0 || code == SI_TKILL {
         Err(Errno::PERM)

@@ -18,6 +18,7 @@ use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::siginfo::{self, SigInfo};
 use std::sync::Arc;
 
 /// The `si_code` of signals that the kernel itself sends.
@@ -57,12 +58,15 @@ pub fn ended_child(event: &NestEvent) -> Option<Pid> {
     let NestEvent::SurrogateChild { siginfo, .. } = event else {
         return None;
     };
-    let has_ended = matches!(change(word(siginfo, 8), word(siginfo, 24)), Some(Change::Ended(_)));
-    has_ended.then(|| Pid(word(siginfo, 16)))
+    let has_ended = matches!(
+        change(siginfo::code(siginfo), siginfo::status(siginfo)),
+        Some(Change::Ended(_))
+    );
+    has_ended.then(|| Pid(siginfo::pid(siginfo)))
 }
 
-fn signal(signals: &Arc<Signals>, pid: Pid, info: &[u8; 128]) {
-    let (signal, code, sender) = (word(info, 0), word(info, 8), word(info, 16));
+fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
+    let (signal, code, sender) = (siginfo::signal(info), siginfo::code(info), siginfo::pid(info));
     // What the kernel tells a parent about its children has a report of its own.
     if signal == number::CHLD && code > 0 {
         return;
@@ -127,7 +131,7 @@ fn stopped(signals: &Arc<Signals>, pid: Pid) {
     pass_on(signals, pid, number::STOP, None, Some(sequence));
 }
 
-fn pass_on(signals: &Arc<Signals>, pid: Pid, signal: i32, info: Option<&[u8; 128]>, sequence: Option<u64>) {
+fn pass_on(signals: &Arc<Signals>, pid: Pid, signal: i32, info: Option<&SigInfo>, sequence: Option<u64>) {
     let sent = Sent {
         signal,
         info,
@@ -157,8 +161,8 @@ fn gone(signals: &Arc<Signals>, pid: Pid) {
     }
 }
 
-fn child(signals: &Arc<Signals>, parent: Pid, info: &[u8; 128]) -> Acted {
-    let (code, child, status) = (word(info, 8), Pid(word(info, 16)), word(info, 24));
+fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
+    let (code, child, status) = (siginfo::code(info), Pid(siginfo::pid(info)), siginfo::status(info));
     let Some(change) = change(code, status) else {
         tracing::warn!("process {child}: its parent is told {code}, which is not known here");
         return Acted::Done;
@@ -299,10 +303,6 @@ fn change(code: i32, status: i32) -> Option<Change> {
         CONTINUED => Some(Change::Continued),
         _ => None,
     }
-}
-
-fn word(info: &[u8; 128], offset: usize) -> i32 {
-    i32::from_ne_bytes([info[offset], info[offset + 1], info[offset + 2], info[offset + 3]])
 }
 
 #[cfg(test)]

@@ -11,9 +11,7 @@ use dunlin_sys::foothold::Foothold;
 use dunlin_sys::nr;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::{Script, ScriptError};
-
-/// A `siginfo_t` of the kernel.
-type SigInfo = [u8; 128];
+use dunlin_sys::siginfo::{self, SigInfo};
 
 /// Makes signals pending again, for the whole process or for the thread that runs the script.
 pub fn add_pending(script: &mut Script<'_>, process: Pid, thread: Option<Pid>, pending: &[Vec<u8>]) {
@@ -43,10 +41,10 @@ pub(crate) fn set_aside(leader: &Stopped, foothold: &Foothold, captured: &mut Ve
         return Ok(());
     }
     // rt_sigtimedwait(2) would take the thread's own signal first.
-    let own: Vec<i32> = leader.pending_signals(false)?.iter().map(number).collect();
+    let own: Vec<i32> = leader.pending_signals(false)?.iter().map(siginfo::signal).collect();
     let mut aside = leader.pending_signals(true)?;
     aside.retain(|info| {
-        let signal = number(info);
+        let signal = siginfo::signal(info);
         merges(signal) && captured.contains(&signal) && !own.contains(&signal) && !is_of_timer(info)
     });
     if aside.is_empty() {
@@ -56,9 +54,11 @@ pub(crate) fn set_aside(leader: &Stopped, foothold: &Foothold, captured: &mut Ve
     // the kernel merges them with the pending ones.
     foothold.arena.set_aside(&aside);
     let mut script = Script::new(&foothold.arena);
-    aside.iter().for_each(|info| add_take(&mut script, number(info)));
+    aside
+        .iter()
+        .for_each(|info| add_take(&mut script, siginfo::signal(info)));
     script.run(leader)?;
-    captured.retain(|signal| !aside.iter().any(|info| number(info) == *signal));
+    captured.retain(|signal| !aside.iter().any(|info| siginfo::signal(info) == *signal));
     Ok(())
 }
 
@@ -92,17 +92,9 @@ fn is_of_timer(info: &SigInfo) -> bool {
     const SI_KERNEL: i32 = 0x80;
     /// SIGALRM, SIGVTALRM and SIGPROF, which setitimer(2) sends.
     const OF_INTERVALS: [i32; 3] = [14, 26, 27];
-    match word(info, 8) {
+    match siginfo::code(info) {
         SI_TIMER => true,
-        SI_KERNEL => OF_INTERVALS.contains(&number(info)),
+        SI_KERNEL => OF_INTERVALS.contains(&siginfo::signal(info)),
         _ => false,
     }
-}
-
-fn number(info: &SigInfo) -> i32 {
-    word(info, 0)
-}
-
-fn word(info: &SigInfo, at: usize) -> i32 {
-    i32::from_le_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]])
 }

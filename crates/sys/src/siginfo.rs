@@ -1,0 +1,31 @@
+//! Reads the kernel's `siginfo_t`, see sigaction(2).
+
+/// The size of a `siginfo_t`.
+pub const SIGINFO_BYTES: usize = 128;
+
+/// The bytes of a `siginfo_t`.
+pub type SigInfo = [u8; SIGINFO_BYTES];
+
+/// `si_signo`.
+pub fn signal(info: &SigInfo) -> i32 {
+    word(info, 0)
+}
+
+/// `si_code`.
+pub fn code(info: &SigInfo) -> i32 {
+    word(info, 8)
+}
+
+/// `si_pid`: the sender, or the child that the signal is about.
+pub fn pid(info: &SigInfo) -> i32 {
+    word(info, 16)
+}
+
+/// `si_status` of a child.
+pub fn status(info: &SigInfo) -> i32 {
+    word(info, 24)
+}
+
+fn word(info: &SigInfo, at: usize) -> i32 {
+    i32::from_ne_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]])
+}
