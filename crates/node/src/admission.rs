@@ -248,8 +248,7 @@ impl Admission {
 
     /// Has the other nodes count on this one. What they have called dead must have ended.
     pub fn enter(&self) -> Result<(), Failure> {
-        let is_bound = self.leases.is_bound();
-        self.ask_voter(&Enter { is_bound })
+        self.ask_voter(&Enter { is_bound: true })
     }
 
     /// Has this node leave the cluster. From then on, the others refuse its calls.

@@ -14,21 +14,9 @@ use std::net::UdpSocket;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 
-/// The first version of init that knows leases.
-const SINCE: u32 = 6;
-
 impl Nest {
-    /// Whether init is of a version that holds and gives leases.
-    pub fn knows_leases(&self) -> bool {
-        self.0.version >= SINCE
-    }
-
-    /// Has init send and answer beats on this socket. Returns `false` if init is of an older version: then this node gives no
-    /// leases, is never stopped, and is never called dead.
-    pub fn begin_beats(&self, slot: Slot, secret: Secret, socket: &UdpSocket) -> io::Result<bool> {
-        if !self.knows_leases() {
-            return Ok(false);
-        }
+    /// Has init send and answer beats on this socket.
+    pub fn begin_beats(&self, slot: Slot, secret: Secret, socket: &UdpSocket) -> io::Result<()> {
         let group = self.entangled()?;
         match std::fs::create_dir(&group) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -37,32 +25,22 @@ impl Nest {
         let fence = std::fs::File::options().write(true).open(group.join("cgroup.freeze"))?;
         let request = Request::BeginBeats { slot, secret };
         let reply = self.0.connection.ask(request, &[socket.as_fd(), fence.as_fd()])?;
-        expect_done(reply.answer).map(|()| true)
+        expect_done(reply.answer)
     }
 
     /// Tells init of a new view.
     pub fn adopt_plan(&self, plan: Plan) -> io::Result<()> {
-        self.lease_request(Request::AdoptPlan(plan))
+        self.done(Request::AdoptPlan(plan))
     }
 
     /// Tells init that this node has accepted a view in a vote, and does not know whether it was decided.
     pub fn accepted_view(&self) -> io::Result<()> {
-        self.lease_request(Request::AcceptedView)
-    }
-
-    fn lease_request(&self, request: Request) -> io::Result<()> {
-        match self.knows_leases() {
-            true => self.done(request),
-            false => Ok(()),
-        }
+        self.done(Request::AcceptedView)
     }
 
     /// Has init refuse leases to nodes until the next view. Returns those that it refuses: it has not answered them of late, or
     /// `is_known`, because an earlier init has refused them already.
     pub fn refuse_leases(&self, view: u64, nodes: Vec<Slot>, is_known: bool) -> io::Result<Vec<Slot>> {
-        if !self.knows_leases() {
-            return Ok(Vec::new());
-        }
         let request = Request::Refuse { view, nodes, is_known };
         match self.0.connection.ask(request, &[])?.answer {
             Answer::Refused(nodes) => Ok(nodes),
@@ -70,11 +48,8 @@ impl Nest {
         }
     }
 
-    /// What this node as a voter can say about these nodes, in this order. Nothing if init is of an older version.
+    /// What this node as a voter can say about these nodes, in this order.
     pub fn silence(&self, nodes: Vec<Slot>) -> io::Result<Vec<Silence>> {
-        if !self.knows_leases() {
-            return Ok(Vec::new());
-        }
         match self.0.connection.ask(Request::Silence(nodes), &[])?.answer {
             Answer::Silences(silences) => Ok(silences),
             other => Err(unexpected(other)),

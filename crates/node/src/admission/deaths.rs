@@ -67,10 +67,7 @@ impl Admission {
         let address = beat_address(self.config.listen);
         let socket = beat_socket(address);
         let socket = socket.map_err(|error| io::Error::new(error.kind(), format!("UDP port {address}: {error}")))?;
-        if !self.leases.begin(self.peers.own(), table.secret, socket)? {
-            tracing::warn!("the nest is of an older version: if this node dies, the others wait for it");
-            return Ok(());
-        }
+        self.leases.begin(self.peers.own(), table.secret, socket)?;
         let known = match read::<Refusals>(&self.config.disk_dir.join(REFUSED)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Refusals::default(),
             known => known?,

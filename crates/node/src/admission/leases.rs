@@ -26,23 +26,15 @@ impl LeaseKeeper {
         Ok(LeaseKeeper::Own(beats))
     }
 
-    /// Whether this node stops its processes without leases. An init of an older version does not.
-    pub(super) fn is_bound(&self) -> bool {
-        match self {
-            LeaseKeeper::Init(nest) => nest.knows_leases(),
-            LeaseKeeper::Own(_) => true,
-        }
-    }
-
-    /// Begins to send and answer beats. Returns `false` if init is of an older version.
-    pub(super) fn begin(&self, slot: Slot, secret: Secret, socket: UdpSocket) -> io::Result<bool> {
+    /// Begins to send and answer beats.
+    pub(super) fn begin(&self, slot: Slot, secret: Secret, socket: UdpSocket) -> io::Result<()> {
         match self {
             LeaseKeeper::Init(nest) => nest.begin_beats(slot, secret, &socket),
             LeaseKeeper::Own(beats) => {
                 socket.set_nonblocking(true)?;
                 let fence = File::options().write(true).open("/dev/null")?;
                 beats.begin(slot, Outside { socket, fence, secret });
-                Ok(true)
+                Ok(())
             }
         }
     }

@@ -94,10 +94,6 @@ impl Search {
         name: &ObjectName,
         find: impl FnOnce() -> io::Result<Option<T>>,
     ) -> io::Result<NameState<T>> {
-        // Other nodes cannot use the objects of an older nest.
-        if !self.directory.nest.shares_objects() {
-            return Ok(NameState::Free);
-        }
         // Read this first: a reservation ends only after its object exists.
         let is_reserved = lock(&self.reserved).contains(name);
         Ok(match find()? {
