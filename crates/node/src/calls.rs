@@ -4,26 +4,9 @@
 //! then, and its capabilities mean nothing outside its user namespace. So only this module reads the arguments of a
 //! call. It gives the handlers a [`Call`], which returns only values that mean something in the nest.
 //!
-//! A module that answers calls provides a [`Handler`] with their numbers; the daemon puts all handlers into one table.
+//! A module that answers calls provides a [`Handler`]. The [table](Notified) in `sys` says which calls it gets.
 //! Each call is answered once. If a [`Call`] is dropped without an answer, the kernel carries it out. What is read
 //! about a caller is read while the caller waits in this call, so it cannot be about a later task with the same number.
-//!
-//! Which calls are passed on (`sys/src/seccomp.rs`), and who answers them:
-//!
-//! | calls | argument | answered by |
-//! |---|---|---|
-//! | clone, clone3, fork, vfork | none: they make tasks of the nest | `nest/src/init/steer.rs` |
-//! | kill, tkill, tgkill, rt_sigqueueinfo, rt_tgsigqueueinfo, pidfd_open | a process, in the caller's PID namespace | `signals/notified.rs` |
-//! | madvise with MADV_REMOVE or MADV_RELEASE_CONSISTENCY | none | `moves/advice.rs` |
-//! | mmap with MAP_SHARED, shmat, shmdt, the openat of shm_open(3), the link of sem_open(3) | memory, by the caller's descriptors, IPC namespace or root | `segments/notified.rs` |
-//! | semget, msgget, shmget | a key, in the caller's IPC namespace | `ipc/keys.rs` |
-//! | semop, semtimedop, semctl, msgsnd, msgrcv, msgctl, shmctl | an id, in the caller's IPC namespace | `ipc/forward.rs` |
-//! | semctl, msgctl, shmctl that list objects | an index, in the caller's IPC namespace | `ipc/listing.rs` |
-//! | mq_open, mq_unlink | a name, in the caller's IPC namespace | `ipc/queue_names.rs` |
-//! | mq_timedsend, mq_timedreceive, mq_getsetattr, mq_notify | a descriptor of a stand-in | `ipc/forward.rs` |
-//! | bind, listen | a port, in the socket's network namespace | `network/ports/notified.rs` |
-//! | ptrace that attaches | a thread that may have an escort | `calls/escorts.rs` |
-//! | pidfd_open, made by a traced thread for us | descriptors to be installed | `process/src/tracee/install.rs` |
 
 mod crew;
 pub(crate) mod escorts;
@@ -39,6 +22,7 @@ use dunlin_sys::namespace;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::{Ids, Status};
 use dunlin_sys::rights::Rights;
+use dunlin_sys::seccomp::{Answerer, Notified};
 use dunlin_sys::vmcopy::{self, Span};
 use rustix::io::Errno;
 use std::io;
@@ -56,13 +40,13 @@ pub enum Capability {
 
 /// The calls that one module answers.
 pub struct Handler {
-    /// The x86-64 numbers of the calls.
-    pub numbers: &'static [i64],
+    /// Its name in the table of notified calls.
+    pub answerer: Answerer,
     /// Handles one call. It must not block; use [`Call::answer_by`] for work that may wait.
     pub take: Box<dyn Fn(Call) + Send + Sync>,
 }
 
-/// The table of all handlers.
+/// All handlers.
 pub struct Calls {
     directory: Arc<Directory>,
     crew: Arc<Crew>,
@@ -70,7 +54,7 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Makes the table. If two handlers have the same number, the first one gets the calls.
+    /// If two handlers name the same answerer, the first one gets the calls.
     pub fn new(directory: Arc<Directory>, handlers: Vec<Handler>) -> Arc<Calls> {
         Arc::new(Calls {
             directory,
@@ -90,7 +74,8 @@ impl Calls {
             arguments,
             unanswered: Some(Response::Continue),
         };
-        match self.handlers.iter().find(|handler| handler.numbers.contains(&nr)) {
+        let answerer = Notified::of(nr).map(|call| call.answerer);
+        match self.handlers.iter().find(|handler| Some(handler.answerer) == answerer) {
             Some(handler) => (handler.take)(call),
             None => drop(call),
         }

@@ -26,9 +26,7 @@ use crate::queues::Queues;
 use attachments::{Attachments, CountHere};
 use clients::Clients;
 use dunlin_nest::Nest;
-use dunlin_sys::ipc::KeyQuery;
-use dunlin_sys::ipc::mqueue;
-use dunlin_sys::ipc::operation::Operation;
+use dunlin_sys::seccomp::Answerer;
 use forward::Forwarder;
 use keys::Keys;
 use listing::Listing;
@@ -86,10 +84,10 @@ impl Ipc {
             }
         };
         [
-            handler(&KeyQuery::CALLS, &self.keys, Keys::take),
-            handler(&Operation::CALLS, &self.forwarder, list_or_forward),
-            handler(&mqueue::NAME_CALLS, &self.queue_names, QueueNames::take),
-            handler(&mqueue::DESCRIPTOR_CALLS, &self.forwarder, Forwarder::take_queue_call),
+            handler(Answerer::Keys, &self.keys, Keys::take),
+            handler(Answerer::Objects, &self.forwarder, list_or_forward),
+            handler(Answerer::QueueNames, &self.queue_names, QueueNames::take),
+            handler(Answerer::QueueCalls, &self.forwarder, Forwarder::take_queue_call),
         ]
     }
 
@@ -105,13 +103,13 @@ impl Ipc {
 }
 
 fn handler<T: Send + Sync + 'static>(
-    numbers: &'static [i64],
+    answerer: Answerer,
     part: &Arc<T>,
     take: impl Fn(&Arc<T>, Call) + Send + Sync + 'static,
 ) -> Handler {
     let part = part.clone();
     Handler {
-        numbers,
+        answerer,
         take: Box::new(move |call| take(&part, call)),
     }
 }

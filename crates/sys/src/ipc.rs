@@ -44,9 +44,6 @@ pub struct KeyQuery {
 }
 
 impl KeyQuery {
-    /// The x86-64 numbers of the calls.
-    pub const CALLS: [i64; 3] = [libc::SYS_semget, libc::SYS_msgget, libc::SYS_shmget];
-
     /// `None` for other calls.
     pub fn of(nr: i64, [key, second, third, ..]: [u64; 6]) -> Option<KeyQuery> {
         let (kind, size, flags) = match nr {

@@ -1,23 +1,25 @@
 //! The nest's seccomp filter, and the listener that gets its notifications. See seccomp(2) and seccomp_unotify(2).
 //!
-//! - A call that the filter does not name is allowed by its number alone. So the kernel can answer it from a bitmap,
-//!   without running the filter.
+//! - [`Notified`] lists the calls that are notified. A call that the filter does not name is allowed by its number
+//!   alone. So the kernel can answer it from a bitmap, without running the filter.
 //! - A call with the cookie in its sixth argument is never notified.
 //! - The other ways into the kernel (32 bit, x32) are no way around the filter.
 //! - Nothing makes a task without a notification (docs/design/nest.md).
 
 mod assembler;
 mod listener;
+mod table;
 
 pub use crate::verdict::ARCH_X86_64;
 pub use listener::{Answer, Listener, Notification};
+pub use table::{Answerer, Notified, Route};
 
 use crate::ipc;
-use crate::nr;
 use assembler::{AND, Assembler, DIV, JUMP_EQ, JUMP_GE, JUMP_GT, Label, MUL, SUB_X, TAX};
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::LazyLock;
+use table::{NOTIFIED, Test};
 
 /// `AUDIT_ARCH_I386`: a call by the 32-bit entry.
 pub const ARCH_I386: u32 = 0x4000_0003;
@@ -37,28 +39,6 @@ const ARG3_LOW: u32 = 40;
 const ARG5_LOW: u32 = 56;
 const ARG5_HIGH: u32 = 60;
 
-/// The calls that make a task: their 64-bit and 32-bit numbers.
-const CLONES: [(i64, u32); 4] = [
-    (libc::SYS_clone, 120),
-    (libc::SYS_clone3, 435),
-    (libc::SYS_fork, 2),
-    (libc::SYS_vfork, 190),
-];
-
-/// The calls whose first argument is the PID of the process that they act on: their 64-bit and 32-bit numbers.
-const PID_CALLS: [(i64, u32); 6] = [
-    (libc::SYS_kill, 37),
-    (libc::SYS_tkill, 238),
-    (libc::SYS_tgkill, 270),
-    (libc::SYS_rt_sigqueueinfo, 178),
-    (libc::SYS_rt_tgsigqueueinfo, 335),
-    (libc::SYS_pidfd_open, 434),
-];
-
-/// The calls that bind a port or begin to listen. Those of a 32-bit program are not notified. Where that may matter,
-/// the daemon also looks at the sockets themselves.
-const PORT_CALLS: [i64; 2] = [libc::SYS_bind, libc::SYS_listen];
-
 /// io_uring_setup(2) is refused with EPERM, as `kernel.io_uring_disabled` does it. The kernel makes the worker threads
 /// of a ring without a call that could be notified, so their TIDs could not be steered. Both entries have the same
 /// number.
@@ -70,11 +50,7 @@ const IO_URING_SETUP: u32 = libc::SYS_io_uring_setup as u32;
 const FCNTL: (u32, [u32; 2]) = (libc::SYS_fcntl as u32, [55, 221]);
 const F_NOTIFY: u32 = 1026;
 
-/// madvise(2) with MADV_REMOVE is notified. It removes pages of shared memory that may still be on their way.
-const MADVISE: u32 = libc::SYS_madvise as u32;
 const MADV_REMOVE: u32 = libc::MADV_REMOVE as u32;
-
-/// mmap(2) with MAP_SHARED of a file is notified, as are shmat(2) and shmdt(2). The pages may be on other nodes.
 const MAPPING_KIND: u32 = (libc::MAP_SHARED | libc::MAP_ANONYMOUS) as u32;
 
 /// openat(2) is notified if it has the flags of shm_open(3) and sem_open(3): O_NOFOLLOW, and none but these. The name may
@@ -87,7 +63,7 @@ const SHM_OPEN_FLAGS: u32 =
 /// and has both paths in its stack frame.
 const SEM_OPEN_DISTANCE: u32 = 1024;
 
-/// ptrace(2) is notified if it attaches, because the thread may have an escort that must give way first.
+/// The requests of ptrace(2) that attach.
 const ATTACHING: [u32; 3] = [libc::PTRACE_TRACEME, libc::PTRACE_ATTACH, libc::PTRACE_SEIZE];
 
 /// The thread to which a notified ptrace(2) with these arguments attaches. `None` if that is the caller.
@@ -127,24 +103,20 @@ pub struct Filter {
     pub ports: bool,
 }
 
-/// Whether this call makes a task. `nr` is its number at the entry `arch`.
-pub fn is_clone(arch: u32, nr: i32) -> bool {
-    CLONES.iter().any(|(wide, narrow)| match arch {
-        ARCH_I386 => *narrow == nr as u32,
-        _ => *wide == i64::from(nr),
-    })
-}
-
-/// The 64-bit number of a notified call, whatever entry it came through. -1 if the filter does not notify it.
-pub fn wide_number(arch: u32, nr: i32) -> i64 {
-    if arch != ARCH_I386 {
-        return i64::from(nr);
+/// The place in the program where a test begins.
+fn label_of(test: Test) -> Label {
+    match test {
+        Test::Always => Label::Notify,
+        Test::NoCookie | Test::Port => Label::NotifyUnlessCookie,
+        Test::ForeignPid => Label::PidCall,
+        Test::ForeignId => Label::ObjectId,
+        Test::Control(kind) => Label::Control(kind),
+        Test::SharedFile => Label::Mmap,
+        Test::ShmOpen => Label::Openat,
+        Test::SemOpen => Label::Link,
+        Test::Advice => Label::Madvise,
+        Test::Attaches => Label::Ptrace,
     }
-    CLONES
-        .iter()
-        .chain(&PID_CALLS)
-        .find(|(_, narrow)| *narrow == nr as u32)
-        .map_or(-1, |(wide, _)| *wide)
 }
 
 impl Filter {
@@ -157,40 +129,11 @@ impl Filter {
 
         p.place(Label::Wide);
         p.load(NR);
-        // These two are frequent, so they come first.
-        p.jump_if(JUMP_EQ, libc::SYS_mmap as u32, Label::Mmap);
-        p.jump_if(JUMP_EQ, libc::SYS_openat as u32, Label::Openat);
-        for (nr, _) in CLONES {
-            p.jump_if(JUMP_EQ, nr as u32, Label::NotifyUnlessCookie);
-        }
-        for (nr, _) in PID_CALLS {
-            p.jump_if(JUMP_EQ, nr as u32, Label::PidCall);
-        }
-        for nr in PORT_CALLS.iter().filter(|_| self.ports) {
-            p.jump_if(JUMP_EQ, *nr as u32, Label::NotifyUnlessCookie);
-        }
-        // The System V calls of a 32-bit program are not notified. It sees the objects of its own node only.
-        for nr in ipc::operation::ID_CALLS {
-            p.jump_if(JUMP_EQ, nr as u32, Label::ObjectId);
-        }
-        for kind in ipc::ObjectKind::ALL {
-            p.jump_if(JUMP_EQ, kind.control().nr as u32, Label::Control(kind));
-        }
-        for nr in ipc::KeyQuery::CALLS {
-            p.jump_if(JUMP_EQ, nr as u32, Label::NotifyUnlessCookie);
-        }
-        // The number of a descriptor does not tell where its queue is.
-        for nr in ipc::mqueue::NAME_CALLS.into_iter().chain(ipc::mqueue::DESCRIPTOR_CALLS) {
-            p.jump_if(JUMP_EQ, nr as u32, Label::Notify);
+        for call in NOTIFIED.iter().filter(|call| self.ports || call.test != Test::Port) {
+            p.jump_if(JUMP_EQ, call.number as u32, label_of(call.test));
         }
         p.jump_if(JUMP_EQ, IO_URING_SETUP, Label::Refused);
         p.jump_if(JUMP_EQ, FCNTL.0, Label::Fcntl);
-        p.jump_if(JUMP_EQ, MADVISE, Label::Madvise);
-        p.jump_if(JUMP_EQ, libc::SYS_link as u32, Label::Link);
-        p.jump_if(JUMP_EQ, nr::PTRACE as u32, Label::Ptrace);
-        for nr in [libc::SYS_shmat, libc::SYS_shmdt] {
-            p.jump_if(JUMP_EQ, nr as u32, Label::Notify);
-        }
         // A tracer makes the kernel skip a call by setting its number to -1. The result must stay the tracer's.
         p.jump_if(JUMP_EQ, u32::MAX, Label::Allow);
         // x32 calls have the same architecture but numbers of their own. An x32 clone would not be notified.
@@ -244,11 +187,13 @@ impl Filter {
         for nr in FCNTL.1 {
             p.jump_if(JUMP_EQ, nr, Label::Fcntl);
         }
-        for (_, nr) in CLONES {
-            p.jump_if(JUMP_EQ, nr, Label::Notify);
-        }
-        for (_, nr) in PID_CALLS {
-            p.jump_if(JUMP_EQ, nr, Label::Pid);
+        for call in NOTIFIED {
+            match (call.narrow, call.test) {
+                (Some(nr), Test::NoCookie) => p.jump_if(JUMP_EQ, nr, Label::Notify),
+                (Some(nr), Test::ForeignPid) => p.jump_if(JUMP_EQ, nr, Label::Pid),
+                (Some(_), test) => unreachable!("{test:?} has no 32-bit form"),
+                (None, _) => {}
+            }
         }
         p.ret(RET_ALLOW);
 

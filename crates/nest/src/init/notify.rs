@@ -1,9 +1,8 @@
 //! The thread that receives every system call that the nest's filter notifies.
 //!
 //! Calls that make a task are let through in the order of their arrival. Each waits until the one before has its PID
-//! ([`super::steer`]). Other calls go to the daemon, unless [`super::shm`] takes them.
-//! This thread has no filter, so no call of its own can
-//! wait for it.
+//! ([`super::steer`]). Other calls go to the daemon, if their [`Route`] says so. This thread has no filter, so no call
+//! of its own can wait for it.
 //!
 //! Until a call is received here, any signal interrupts its caller, and only an escort can hide that
 //! ([`super::exposure`]). So this thread has real-time priority and receives a call as soon as the caller waits.
@@ -17,10 +16,9 @@ use super::exposure::Exposure;
 use super::ipc::{Kind, Users};
 use super::outbox::Outbox;
 use super::shm::Gate;
-use super::steer::{Served, Steering, is_steered};
+use super::steer::{Served, Steering};
 use dunlin_sys::inspect;
-use dunlin_sys::nr;
-use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
+use dunlin_sys::seccomp::{Answer, Listener, Notification, Route};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use std::collections::VecDeque;
 
@@ -48,23 +46,25 @@ pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate,
         if waiting.is_empty() || has_call(listener, steering, if looks > yields { nap(looks - yields) } else { 0 }) {
             let received = listener.receive();
             if let Ok(Some(call)) = &received
-                && !is_ptrace(call)
+                && call.route() != Route::IfEscorted
             {
                 exposure.look(call);
             }
             match received {
-                Ok(Some(call)) if is_ptrace(&call) && !exposure.is_in_the_way_of(&call) => {
+                Ok(Some(call)) if call.route() == Route::IfEscorted && !exposure.is_in_the_way_of(&call) => {
                     // If the caller was killed meanwhile, the answer fails and is not needed.
                     let _ = listener.answer(call.id, Answer::Continue);
                 }
-                Ok(Some(call)) if requested_object(&call).is_some() => {
-                    requested_object(&call)
-                        .into_iter()
-                        .for_each(|kind| users.note(call.tid as i32, kind));
+                Ok(Some(call)) if call.route() == Route::NoteSemaphores => {
+                    users.note(call.tid as i32, Kind::Semaphores);
+                    outbox.push_call(&call);
+                }
+                Ok(Some(call)) if call.route() == Route::NoteQueues => {
+                    users.note(call.tid as i32, Kind::Queue);
                     outbox.push_call(&call);
                 }
                 Ok(Some(call)) if gate.take(&call, listener) => {}
-                Ok(Some(call)) if !is_steered(&call) => outbox.push_call(&call),
+                Ok(Some(call)) if call.route() != Route::Steer => outbox.push_call(&call),
                 Ok(Some(call)) => {
                     if waiting.is_empty() {
                         if steering.serve(&call, listener) == Served::Yes {
@@ -103,19 +103,6 @@ pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate,
                 rustix::thread::sched_yield();
             }
         }
-    }
-}
-
-fn is_ptrace(call: &Notification) -> bool {
-    seccomp::wide_number(call.arch, call.nr) == nr::PTRACE
-}
-
-/// The kind of System V object that the call returns, or `None` for other calls.
-fn requested_object(call: &Notification) -> Option<Kind> {
-    match seccomp::wide_number(call.arch, call.nr) {
-        nr::SEMGET => Some(Kind::Semaphores),
-        nr::MSGGET => Some(Kind::Queue),
-        _ => None,
     }
 }
 

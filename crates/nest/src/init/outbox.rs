@@ -7,7 +7,7 @@
 use crate::wire::Event;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::seccomp::{self, Notification};
+use dunlin_sys::seccomp::Notification;
 use rustix::event::EventfdFlags;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -70,7 +70,7 @@ impl Outbox {
         self.push(Event::Notification {
             id: call.id,
             tid: Pid(call.tid as i32),
-            nr: seccomp::wide_number(call.arch, call.nr),
+            nr: call.number(),
             args: call.args,
         });
     }

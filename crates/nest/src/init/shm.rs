@@ -8,11 +8,10 @@ use super::outbox::Outbox;
 use crate::mqueue::may_be_stand_in;
 use crate::shm;
 use dunlin_sys::ipc::listing::ListQuery;
-use dunlin_sys::ipc::mqueue::DESCRIPTOR_CALLS;
 use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::nr;
-use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
+use dunlin_sys::seccomp::{Answer, Listener, Notification, Route};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -48,21 +47,21 @@ impl Gate {
     /// Takes a call that the daemon may not need to see. Returns `false` for all others.
     pub fn take(&self, call: &Notification, listener: &Listener) -> bool {
         let is_open = self.is_open.load(Ordering::SeqCst);
-        let goes_on = match seccomp::wide_number(call.arch, call.nr) {
-            nr::MMAP | nr::SHMDT => !is_open,
-            nr::SHMAT => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
-            nr::SHMCTL if ListQuery::of(nr::SHMCTL, call.args).is_some() => false,
-            nr::SHMCTL
+        let goes_on = match call.route() {
+            Route::IfSharing => !is_open,
+            Route::IfSharingOrAbsent => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
+            Route::IfNotLocal if ListQuery::of(nr::SHMCTL, call.args).is_some() => false,
+            Route::IfNotLocal
                 if is_open && Operation::new(nr::SHMCTL, call.args).is_some_and(|it| it.counts_attachments()) =>
             {
                 false
             }
-            nr::SHMCTL => dunlin_sys::sysv::exists(call.args[0] as i32),
-            nr::OPENAT | nr::LINK => return self.queue(call),
-            nr if DESCRIPTOR_CALLS.contains(&nr) => {
+            Route::IfNotLocal => dunlin_sys::sysv::exists(call.args[0] as i32),
+            Route::ByPath => return self.queue(call),
+            Route::IfStandIn => {
                 !(self.has_stand_ins.load(Ordering::SeqCst) && may_be_stand_in(call.tid, call.args[0] as i32))
             }
-            _ => false,
+            Route::Steer | Route::Pass | Route::NoteSemaphores | Route::NoteQueues | Route::IfEscorted => false,
         };
         if goes_on {
             // If the caller was killed meanwhile, the answer fails and is not needed.

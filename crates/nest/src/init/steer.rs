@@ -27,7 +27,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::cookie;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
+use dunlin_sys::seccomp::{Answer, Listener, Notification};
 use rustix::event::EventfdFlags;
 use rustix::io::Errno;
 use std::fs::File;
@@ -349,9 +349,4 @@ fn is_outside(pending: &Pending) -> bool {
         Some(Ok(nr)) => nr != pending.nr,
         Some(Err(_)) | None => false,
     }
-}
-
-/// Whether the call makes a task, so that it needs a PID.
-pub fn is_steered(call: &Notification) -> bool {
-    seccomp::is_clone(call.arch, call.nr)
 }

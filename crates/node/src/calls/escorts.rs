@@ -6,9 +6,8 @@ use dunlin_nest::Nest;
 use dunlin_nest::wire::ESCORT_LASTS;
 use dunlin_process::tracee::escorted;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::nr;
 use dunlin_sys::ptrace::escort;
-use dunlin_sys::seccomp;
+use dunlin_sys::seccomp::{self, Answerer};
 
 /// Gives a thread of the nest an escort, or makes it stay longer.
 pub fn order(nest: &Nest, tid: Pid) {
@@ -35,7 +34,7 @@ pub fn handler(nest: Nest) -> Handler {
         });
     };
     Handler {
-        numbers: &[nr::PTRACE],
+        answerer: Answerer::Escorts,
         take: Box::new(take),
     }
 }

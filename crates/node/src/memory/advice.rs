@@ -9,7 +9,7 @@ use crate::calls::{Call, Handler};
 use crate::segments::Sharing;
 use dunlin_nest::{Nest, Response};
 use dunlin_pager::spaces::Pager;
-use dunlin_sys::nr;
+use dunlin_sys::seccomp::Answerer;
 use dunlin_sys::shared::MADV_RELEASE_CONSISTENCY;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub fn handler(basics: &Basics, segments: Arc<Sharing>) -> Handler {
         });
     };
     Handler {
-        numbers: &[nr::MADVISE],
+        answerer: Answerer::Advice,
         take: Box::new(take),
     }
 }

@@ -14,6 +14,7 @@ use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::tracee::injection::{ERESTARTNOINTR, Injection, refused};
 use dunlin_process::tracee::shim;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::seccomp::Answerer;
 use dunlin_sys::{PAGE, nr};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -44,7 +45,7 @@ pub fn handler(sharing: Arc<Sharing>) -> Handler {
         );
     };
     Handler {
-        numbers: &[nr::MMAP, nr::SHMAT, nr::SHMDT, nr::OPENAT, nr::LINK],
+        answerer: Answerer::Segments,
         take: Box::new(take),
     }
 }

@@ -14,6 +14,7 @@ use dunlin_nest::Response;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
+use dunlin_sys::seccomp::Answerer;
 use dunlin_sys::siginfo::{self, SIGINFO_BYTES};
 use rustix::io::Errno;
 use std::sync::Arc;
@@ -47,14 +48,7 @@ enum Payload {
 /// The handler of the calls that name a process.
 pub fn handler(signals: Arc<Signals>) -> Handler {
     Handler {
-        numbers: &[
-            nr::KILL,
-            nr::RT_SIGQUEUEINFO,
-            nr::TKILL,
-            nr::TGKILL,
-            nr::RT_TGSIGQUEUEINFO,
-            nr::PIDFD_OPEN,
-        ],
+        answerer: Answerer::Signals,
         take: Box::new(move |call| take(&signals, call)),
     }
 }

@@ -10,11 +10,6 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The calls whose first argument is the name of a queue.
-pub const NAME_CALLS: [i64; 2] = [SYS_mq_open, SYS_mq_unlink];
-/// The calls whose first argument is a descriptor of a queue.
-pub const DESCRIPTOR_CALLS: [i64; 4] = [SYS_mq_timedsend, SYS_mq_timedreceive, SYS_mq_notify, SYS_mq_getsetattr];
-
 /// The layout is that of `struct mq_attr`.
 #[derive(Debug, Default, Clone, Copy)]
 #[repr(C)]

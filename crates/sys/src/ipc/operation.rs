@@ -5,7 +5,7 @@
 
 use super::undo::{self, SEMBUF_BYTES};
 use crate::{Errno, check};
-use libc::{SYS_msgctl, SYS_msgrcv, SYS_msgsnd, SYS_semctl, SYS_semop, SYS_semtimedop, SYS_shmctl};
+use libc::{SYS_msgrcv, SYS_msgsnd, SYS_semop, SYS_semtimedop, SYS_shmctl};
 use serde::{Deserialize, Serialize};
 
 /// The longest message between nodes. The kernel's default limit is 8 KiB.
@@ -13,9 +13,6 @@ pub const MAX_TEXT_BYTES: usize = 1 << 20;
 /// A message begins with its type.
 const TYPE_BYTES: usize = 8;
 const MSG_COPY: u64 = 0o40_000;
-
-/// The calls whose first argument is always the id of a semaphore set or a queue.
-pub(crate) const ID_CALLS: [i64; 4] = [SYS_semop, SYS_semtimedop, SYS_msgsnd, SYS_msgrcv];
 
 /// A call, with the memory that it reads.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -60,17 +57,6 @@ enum Access {
 }
 
 impl Operation {
-    /// The x86-64 numbers of the calls.
-    pub const CALLS: [i64; 7] = [
-        SYS_semop,
-        SYS_semtimedop,
-        SYS_semctl,
-        SYS_msgsnd,
-        SYS_msgrcv,
-        SYS_msgctl,
-        SYS_shmctl,
-    ];
-
     /// A call without its [input](Operation::read). `None` if the kernel of any node can answer it: the command does
     /// not take an id, or a length is invalid.
     pub fn new(nr: i64, arguments: [u64; 6]) -> Option<Operation> {

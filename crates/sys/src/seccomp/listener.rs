@@ -1,5 +1,6 @@
 //! The listener of the filter: receives the notified calls, and answers them. See seccomp_unotify(2).
 
+use super::table::{Notified, Route};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
@@ -20,6 +21,18 @@ pub struct Notification {
     pub ip: u64,
     /// The call's six arguments.
     pub args: [u64; 6],
+}
+
+impl Notification {
+    /// The x86-64 number of the call, whatever entry it came through. -1 if the filter does not notify it.
+    pub fn number(&self) -> i64 {
+        Notified::at(self.arch, self.nr).map_or(-1, |call| call.number)
+    }
+
+    /// What init does with the call.
+    pub fn route(&self) -> Route {
+        Notified::at(self.arch, self.nr).map_or(Route::Pass, |call| call.route)
+    }
 }
 
 /// The answer to a notified call.

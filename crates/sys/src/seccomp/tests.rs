@@ -57,7 +57,7 @@ fn wide(nr: i64, arg0: u64, arg5: u64) -> u32 {
 
 #[test]
 fn clones_are_notified_unless_they_carry_the_cookie() {
-    for (nr, narrow) in CLONES {
+    for (nr, narrow) in [(56, 120), (435, 435), (57, 2), (58, 190)] {
         assert_eq!(wide(nr, 0, 0), RET_NOTIFY);
         assert_eq!(wide(nr, 0, FILTER.cookie), RET_ALLOW);
         assert_eq!(wide(nr, 0, FILTER.cookie ^ 1), RET_NOTIFY);
@@ -69,7 +69,7 @@ fn clones_are_notified_unless_they_carry_the_cookie() {
 #[test]
 fn port_calls_are_notified_if_ports_belong_to_the_cluster() {
     let own = Filter { ports: false, ..FILTER };
-    for nr in PORT_CALLS {
+    for nr in [libc::SYS_bind, libc::SYS_listen] {
         assert_eq!(wide(nr, 3, 0), RET_NOTIFY);
         assert_eq!(wide(nr, 3, FILTER.cookie), RET_ALLOW);
         assert_eq!(run_of(own, ARCH_X86_64, nr as u32, [0; 6]), (RET_ALLOW, false));
@@ -78,7 +78,7 @@ fn port_calls_are_notified_if_ports_belong_to_the_cluster() {
 
 #[test]
 fn only_calls_for_pids_of_other_nodes_are_notified() {
-    for (nr, narrow) in PID_CALLS {
+    for (nr, narrow) in [(62, 37), (200, 238), (234, 270), (129, 178), (297, 335), (434, 434)] {
         for (pid, action) in [
             (0i32, RET_ALLOW),
             (1, RET_ALLOW),
@@ -106,7 +106,12 @@ fn only_calls_for_pids_of_other_nodes_are_notified() {
 #[test]
 fn only_calls_for_objects_of_other_nodes_are_notified() {
     let id = |slot| ipc::cluster_id(ipc::ObjectKind::Queue, (64, slot), 777) as u64;
-    for nr in ipc::operation::ID_CALLS {
+    for nr in [
+        libc::SYS_semop,
+        libc::SYS_semtimedop,
+        libc::SYS_msgsnd,
+        libc::SYS_msgrcv,
+    ] {
         assert_eq!(wide(nr, id(2), 0), RET_NOTIFY);
         for own in [id(3), 0, 32769, u64::MAX] {
             assert_eq!(wide(nr, own, 0), RET_ALLOW);
@@ -117,25 +122,7 @@ fn only_calls_for_objects_of_other_nodes_are_notified() {
 
 #[test]
 fn other_calls_are_decided_by_their_number_alone() {
-    let listed = |n: u32| {
-        let tasks = CLONES.iter().chain(&PID_CALLS).map(|(nr, _)| *nr);
-        let system_v = ipc::KeyQuery::CALLS.into_iter().chain(ipc::operation::Operation::CALLS);
-        let memory = [
-            libc::SYS_mmap,
-            libc::SYS_shmat,
-            libc::SYS_shmdt,
-            libc::SYS_openat,
-            libc::SYS_link,
-        ];
-        tasks
-            .chain(PORT_CALLS)
-            .chain(system_v)
-            .chain(ipc::mqueue::NAME_CALLS)
-            .chain(ipc::mqueue::DESCRIPTOR_CALLS)
-            .chain(memory)
-            .any(|nr| nr as u32 == n)
-            || [IO_URING_SETUP, FCNTL.0, MADVISE].contains(&n)
-    };
+    let listed = |n: u32| Notified::of(n.into()).is_some() || [IO_URING_SETUP, FCNTL.0].contains(&n);
     for nr in (0..600).filter(|n| !listed(*n)) {
         assert_eq!(run(ARCH_X86_64, nr, [132; 6]), (RET_ALLOW, false), "call {nr}");
     }
@@ -162,7 +149,7 @@ fn watching_a_directory_by_signals_is_refused() {
 
 #[test]
 fn only_the_removal_of_shared_pages_is_notified() {
-    let advise = |advice: i32| run(ARCH_X86_64, MADVISE, [1 << 20, 4096, advice as u64, 0, 0, 0]).0;
+    let advise = |advice: i32| run(ARCH_X86_64, nr::MADVISE as u32, [1 << 20, 4096, advice as u64, 0, 0, 0]).0;
     assert_eq!(advise(libc::MADV_REMOVE), RET_NOTIFY);
     assert_eq!(advise(libc::MADV_DONTNEED), RET_ALLOW);
     assert_eq!(advise(libc::MADV_FREE), RET_ALLOW);
@@ -191,7 +178,16 @@ fn a_call_may_be_notified_whatever_residue_it_names() {
 
 #[test]
 fn call_numbers_of_both_entries_are_known() {
-    assert!(is_clone(ARCH_X86_64, 56) && is_clone(ARCH_I386, 120) && !is_clone(ARCH_I386, 56));
-    assert_eq!(wide_number(ARCH_I386, 37), libc::SYS_kill);
-    assert_eq!(wide_number(ARCH_X86_64, 434), libc::SYS_pidfd_open);
+    let route = |arch, nr| Notified::at(arch, nr).map(|call| call.route);
+    assert_eq!([route(ARCH_X86_64, 56), route(ARCH_I386, 120)], [Some(Route::Steer); 2]);
+    assert_eq!(route(ARCH_I386, 56), None);
+    assert_eq!(Notified::at(ARCH_I386, 37).unwrap().number, libc::SYS_kill);
+}
+
+#[test]
+fn each_call_has_one_row_and_only_clones_stay_with_init() {
+    for call in NOTIFIED {
+        assert_eq!(NOTIFIED.iter().filter(|other| other.number == call.number).count(), 1);
+        assert_eq!(call.route == Route::Steer, call.answerer == Answerer::Init);
+    }
 }

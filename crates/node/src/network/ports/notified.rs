@@ -10,6 +10,7 @@ use crate::network::edge::announce;
 use dunlin_nest::Response;
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_sys::nr;
+use dunlin_sys::seccomp::Answerer;
 use rustix::io::Errno;
 use rustix::net::sockopt;
 use rustix::net::{AddressFamily, SocketType};
@@ -37,7 +38,7 @@ pub fn handler(ports: Arc<Ports>) -> Handler {
         });
     };
     Handler {
-        numbers: &[nr::BIND, nr::LISTEN],
+        answerer: Answerer::Ports,
         take: Box::new(take),
     }
 }

@@ -1,0 +1,166 @@
+//! The table of notified calls. The filter, init and the daemon all read it.
+//!
+//! A filter cannot be changed, so a new row or [`Test`] takes effect only in a new nest. The daemon may meet the filter and
+//! the init of an earlier version.
+
+use super::ARCH_I386;
+use crate::ipc::ObjectKind::{self, Memory, Queue, Semaphores};
+
+/// A system call that the filter may notify.
+#[derive(Debug, Clone, Copy)]
+pub struct Notified {
+    /// Its x86-64 number.
+    pub number: i64,
+    /// Its number at the 32-bit entry. `None` if it is not notified there: a 32-bit program sees the objects and the
+    /// shared memory of its own node only, and the daemon finds its ports by looking at the sockets.
+    pub(super) narrow: Option<u32>,
+    pub(super) test: Test,
+    /// What init does with it.
+    pub route: Route,
+    /// Who answers it in the end.
+    pub answerer: Answerer,
+}
+
+/// When the filter notifies a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Test {
+    Always,
+    /// Unless it carries the cookie.
+    NoCookie,
+    /// The same, but only if ports belong to the cluster.
+    Port,
+    /// Its first argument is a PID of another residue.
+    ForeignPid,
+    /// Its first argument is the id of a System V object of another node.
+    ForeignId,
+    /// It controls a System V object that may be on another node, or lists objects.
+    Control(ObjectKind),
+    /// It maps a file with MAP_SHARED. The pages may be on other nodes.
+    SharedFile,
+    /// It has the flags of shm_open(3) and sem_open(3).
+    ShmOpen,
+    /// Its paths are as close together as those of sem_open(3).
+    SemOpen,
+    /// It removes pages of shared memory that may still be on their way, or asks for release consistency.
+    Advice,
+    /// It attaches to a thread, whose escort must give way first.
+    Attaches,
+}
+
+/// What init does with a call. If it neither steers the call nor passes it to the daemon, the kernel carries it out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    /// Lets it go on when it is certain which PID the new task gets.
+    Steer,
+    /// Passes it on.
+    Pass,
+    /// Passes it on, and notes that the caller uses semaphore sets.
+    NoteSemaphores,
+    /// Passes it on, and notes that the caller uses message queues.
+    NoteQueues,
+    /// Passes it on if this node shares memory with others.
+    IfSharing,
+    /// The same, or if this node does not have the System V memory.
+    IfSharingOrAbsent,
+    /// Passes it on unless this node alone knows the answer about the System V memory.
+    IfNotLocal,
+    /// Passes it on if its second argument is a path in /dev/shm that may concern another node.
+    ByPath,
+    /// Passes it on if its descriptor may be the stand-in of a POSIX queue.
+    IfStandIn,
+    /// Passes it on if the thread may have an escort.
+    IfEscorted,
+}
+
+/// Who answers a call. All but init are handlers in the daemon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Answerer {
+    /// Init, so that programs fork while the daemon is away.
+    Init,
+    /// For calls that name a process. A pidfd_open(2) that the daemon has injected installs descriptors instead.
+    Signals,
+    /// For calls that take a port.
+    Ports,
+    /// For calls that name a System V object by its key.
+    Keys,
+    /// For calls that name System V objects by id, or list them.
+    Objects,
+    /// For calls that name a POSIX queue.
+    QueueNames,
+    /// For calls on a descriptor of a POSIX queue.
+    QueueCalls,
+    /// For calls that open or map shared memory.
+    Segments,
+    /// For advice about memory.
+    Advice,
+    /// For debuggers.
+    Escorts,
+}
+
+/// The filter compares the numbers in this order, so the two frequent calls come first.
+#[rustfmt::skip]
+pub(super) const NOTIFIED: &[Notified] = {
+    use {Answerer as A, Route as R, Test as T};
+    &[
+        row(libc::SYS_mmap,              None,      T::SharedFile,          R::IfSharing,         A::Segments),
+        row(libc::SYS_openat,            None,      T::ShmOpen,             R::ByPath,            A::Segments),
+        row(libc::SYS_clone,             Some(120), T::NoCookie,            R::Steer,             A::Init),
+        row(libc::SYS_clone3,            Some(435), T::NoCookie,            R::Steer,             A::Init),
+        row(libc::SYS_fork,              Some(2),   T::NoCookie,            R::Steer,             A::Init),
+        row(libc::SYS_vfork,             Some(190), T::NoCookie,            R::Steer,             A::Init),
+        row(libc::SYS_kill,              Some(37),  T::ForeignPid,          R::Pass,              A::Signals),
+        row(libc::SYS_tkill,             Some(238), T::ForeignPid,          R::Pass,              A::Signals),
+        row(libc::SYS_tgkill,            Some(270), T::ForeignPid,          R::Pass,              A::Signals),
+        row(libc::SYS_rt_sigqueueinfo,   Some(178), T::ForeignPid,          R::Pass,              A::Signals),
+        row(libc::SYS_rt_tgsigqueueinfo, Some(335), T::ForeignPid,          R::Pass,              A::Signals),
+        row(libc::SYS_pidfd_open,        Some(434), T::ForeignPid,          R::Pass,              A::Signals),
+        row(libc::SYS_bind,              None,      T::Port,                R::Pass,              A::Ports),
+        row(libc::SYS_listen,            None,      T::Port,                R::Pass,              A::Ports),
+        row(libc::SYS_semop,             None,      T::ForeignId,           R::Pass,              A::Objects),
+        row(libc::SYS_semtimedop,        None,      T::ForeignId,           R::Pass,              A::Objects),
+        row(libc::SYS_msgsnd,            None,      T::ForeignId,           R::Pass,              A::Objects),
+        row(libc::SYS_msgrcv,            None,      T::ForeignId,           R::Pass,              A::Objects),
+        row(libc::SYS_semctl,            None,      T::Control(Semaphores), R::Pass,              A::Objects),
+        row(libc::SYS_msgctl,            None,      T::Control(Queue),      R::Pass,              A::Objects),
+        row(libc::SYS_shmctl,            None,      T::Control(Memory),     R::IfNotLocal,        A::Objects),
+        row(libc::SYS_semget,            None,      T::NoCookie,            R::NoteSemaphores,    A::Keys),
+        row(libc::SYS_msgget,            None,      T::NoCookie,            R::NoteQueues,        A::Keys),
+        row(libc::SYS_shmget,            None,      T::NoCookie,            R::Pass,              A::Keys),
+        row(libc::SYS_mq_open,           None,      T::Always,              R::Pass,              A::QueueNames),
+        row(libc::SYS_mq_unlink,         None,      T::Always,              R::Pass,              A::QueueNames),
+        row(libc::SYS_mq_timedsend,      None,      T::Always,              R::IfStandIn,         A::QueueCalls),
+        row(libc::SYS_mq_timedreceive,   None,      T::Always,              R::IfStandIn,         A::QueueCalls),
+        row(libc::SYS_mq_notify,         None,      T::Always,              R::IfStandIn,         A::QueueCalls),
+        row(libc::SYS_mq_getsetattr,     None,      T::Always,              R::IfStandIn,         A::QueueCalls),
+        row(libc::SYS_madvise,           None,      T::Advice,              R::Pass,              A::Advice),
+        row(libc::SYS_link,              None,      T::SemOpen,             R::ByPath,            A::Segments),
+        row(libc::SYS_ptrace,            None,      T::Attaches,            R::IfEscorted,        A::Escorts),
+        row(libc::SYS_shmat,             None,      T::Always,              R::IfSharingOrAbsent, A::Segments),
+        row(libc::SYS_shmdt,             None,      T::Always,              R::IfSharing,         A::Segments),
+    ]
+};
+
+const fn row(number: i64, narrow: Option<u32>, test: Test, route: Route, answerer: Answerer) -> Notified {
+    Notified {
+        number,
+        narrow,
+        test,
+        route,
+        answerer,
+    }
+}
+
+impl Notified {
+    /// The row of the call with this x86-64 number.
+    pub fn of(number: i64) -> Option<&'static Notified> {
+        NOTIFIED.iter().find(|call| call.number == number)
+    }
+
+    /// The row of the call that has the number `nr` at the entry `arch`.
+    pub fn at(arch: u32, nr: i32) -> Option<&'static Notified> {
+        match arch {
+            ARCH_I386 => NOTIFIED.iter().find(|call| call.narrow == Some(nr as u32)),
+            _ => Notified::of(nr.into()),
+        }
+    }
+}
