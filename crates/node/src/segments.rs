@@ -60,6 +60,10 @@ use std::thread;
 use std::time::Duration;
 use table::Table;
 
+/// How long a call waits for memory that cannot be shared yet, and for nodes that do not answer. The voters call a silent
+/// node dead before that.
+const PATIENCE: Duration = Duration::from_secs(10);
+
 /// How long another node may take to answer a question that needs no work.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 

@@ -18,6 +18,9 @@ pub mod terminal;
 mod tests;
 
 use dunlin_proto::stream::StreamKind;
+use rustix::io::Errno;
+use std::io;
+use std::os::fd::BorrowedFd;
 
 /// The size limit of one piece of a stream.
 pub const PIECE_BYTES: usize = 64 << 10;
@@ -36,4 +39,17 @@ pub trait Side: Send + Sync {
     /// No process has the near end open. Returns `true` if the stream goes on, because a process has it open by now, or
     /// may have later.
     fn unused(&self, port: &port::Port) -> bool;
+}
+
+/// Reads everything that is there now.
+fn read_all(fd: BorrowedFd<'_>, into: &mut Vec<u8>) -> io::Result<()> {
+    let mut buffer = vec![0u8; PIECE_BYTES];
+    loop {
+        match rustix::io::read(fd, &mut buffer) {
+            Ok(0) | Err(Errno::AGAIN) => return Ok(()),
+            Ok(read) => into.extend(&buffer[..read]),
+            Err(Errno::INTR) => {}
+            Err(e) => return Err(e.into()),
+        }
+    }
 }

@@ -1,7 +1,6 @@
 //! The errors of capturing and restoring a process.
 
 use crate::obstacle;
-use crate::tracee::install::InstallError;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::relocation::Reason;
@@ -201,15 +200,6 @@ impl From<FootholdError> for AnyError {
         match error {
             FootholdError::Trace(error) => error.into(),
             other => AnyError::Other(other.into()),
-        }
-    }
-}
-
-impl From<InstallError> for AnyError {
-    fn from(error: InstallError) -> Self {
-        match error {
-            InstallError::Trace(error) => error.into(),
-            InstallError::Refused(error) => error.into(),
         }
     }
 }

@@ -3,8 +3,8 @@
 //! A read waits until its pages are here. A write cannot be made to wait. So a thread that opens the file for writing waits
 //! until the segment has ended on this node, and the file is an ordinary one.
 
+use super::PATIENCE;
 use super::gate::Waiter;
-use super::lookup::PATIENCE;
 use super::names::{Name, describe};
 use super::records::{KeptSegment, Stage};
 use super::table::FOR_CALL;

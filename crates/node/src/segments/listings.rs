@@ -3,7 +3,7 @@
 //! The directory is read regularly and not watched, so no call of a program pays for it. A node sends its whole listing when
 //! that changes, and repeats it. A node without files sends nothing.
 
-use super::lookup::PATIENCE;
+use super::PATIENCE;
 use super::names::Name;
 use super::{ANSWER_WITHIN, Sharing};
 use crate::peers::{Request, Services};

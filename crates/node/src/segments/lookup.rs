@@ -6,6 +6,7 @@
 //! A node notes that it is about to create a name before it asks. So of two nodes that create the same name, at least one
 //! learns of the other, and tries again.
 
+use super::PATIENCE;
 use super::Sharing;
 use super::names::Name;
 use super::records::Stage;
@@ -24,9 +25,6 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a call waits for memory that cannot be shared yet, and for nodes that do not answer. The voters call a silent
-/// node dead before that.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// How long the kernel may take to create a name.
 const CREATED_WITHIN: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);

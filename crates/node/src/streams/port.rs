@@ -23,7 +23,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 
-pub(super) use transfer::read_all;
 use transfer::take_all;
 
 /// The limit for one `drain`. It is more than a pipe can hold, so what is beyond was written meanwhile.

@@ -1,6 +1,6 @@
 //! Makes pseudo-terminals in the nest (pty(7)), and reads and sets their settings, which travel as a [`TtyState`].
 
-use super::port::read_all;
+use super::read_all;
 use dunlin_proto::control::WindowSize;
 use dunlin_proto::stream::TtyState;
 use rustix::event::{PollFd, PollFlags};

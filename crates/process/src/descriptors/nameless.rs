@@ -8,7 +8,7 @@
 pub mod bulk;
 pub mod contents;
 pub(crate) mod make;
-pub(crate) mod shm;
+mod shm;
 
 use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
 use crate::descriptors::met::Met;
@@ -327,4 +327,10 @@ fn attributes(file: &OwnedFd) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         }
     }
     Ok(found)
+}
+
+/// The path of another name in the same directory.
+pub(crate) fn beside(path: &[u8], name: &str) -> Vec<u8> {
+    let directory = path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+    [&path[..directory], name.as_bytes()].concat()
 }

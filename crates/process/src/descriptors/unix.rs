@@ -10,8 +10,10 @@ use crate::descriptors::{Look, Recapture, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle;
 use crate::surroundings::nest_pid;
+use crate::tracee::Tracee;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket;
 use dunlin_sys::socket::options;
 use dunlin_sys::socket::tcp::{self, Buffers};
@@ -333,4 +335,10 @@ fn is_as_sent(look: &Look<'_>, socket: &UnixSocket, all: &[Waiting]) -> io::Resu
 /// The sender of a message, with its PID in the nest.
 fn sender(credentials: Credentials) -> (Pid, u32, u32) {
     (nest_pid(credentials.pid), credentials.uid, credentials.gid)
+}
+
+/// Creates sockets in the process's network namespace, because the next move looks for them there.
+fn in_network<T: Send>(tracee: &Tracee, make: impl FnOnce() -> rustix::io::Result<T> + Send) -> io::Result<T> {
+    let network = std::fs::File::open(ProcDir::process(tracee.host).path("ns/net"))?;
+    Ok(socket::in_network(network.as_fd(), make)??)
 }

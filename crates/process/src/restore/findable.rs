@@ -1,6 +1,6 @@
 //! What a restored process makes for other programs to find, before the move is decided.
 
-use crate::descriptors::nameless::shm::beside;
+use crate::descriptors::nameless::beside;
 use crate::files::{NestFiles, hidden_name};
 use crate::image::Plan;
 use crate::memory::system_v::attached;

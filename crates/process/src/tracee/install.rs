@@ -7,6 +7,7 @@
 //! Only the expected call of the expected thread gets descriptors. Any other is treated as an ordinary call of a
 //! program.
 
+use crate::error::AnyError;
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
 use dunlin_sys::addfd;
 use dunlin_sys::mutex::lock;
@@ -29,6 +30,15 @@ pub enum InstallError {
     /// The kernel refused a descriptor, for instance because of RLIMIT_NOFILE. Or the call was not notified.
     #[error(transparent)]
     Refused(#[from] io::Error),
+}
+
+impl From<InstallError> for AnyError {
+    fn from(error: InstallError) -> Self {
+        match error {
+            InstallError::Trace(error) => error.into(),
+            InstallError::Refused(error) => error.into(),
+        }
+    }
 }
 
 /// A descriptor to install.

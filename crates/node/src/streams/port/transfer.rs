@@ -128,16 +128,3 @@ pub(super) fn take_all(pipe: BorrowedFd<'_>, into: &mut Vec<u8>) -> io::Result<(
     }
     Ok(())
 }
-
-/// Reads everything that is there now.
-pub(in crate::streams) fn read_all(fd: BorrowedFd<'_>, into: &mut Vec<u8>) -> io::Result<()> {
-    let mut buffer = vec![0u8; PIECE_BYTES];
-    loop {
-        match rustix::io::read(fd, &mut buffer) {
-            Ok(0) | Err(Errno::AGAIN) => return Ok(()),
-            Ok(read) => into.extend(&buffer[..read]),
-            Err(Errno::INTR) => {}
-            Err(e) => return Err(e.into()),
-        }
-    }
-}

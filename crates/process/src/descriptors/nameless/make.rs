@@ -4,9 +4,9 @@
 //! source cannot be trusted in this, because a user may show false attributes on a file system of his own (FUSE). So
 //! such a file is made only where neither is honoured (a `nosuid` mount), and in a way that it can never get a name.
 
-use crate::descriptors::nameless::{Nameless, NamelessFile, Origin, contents, shm};
+use crate::descriptors::nameless::{Nameless, NamelessFile, Origin, beside, contents};
 use crate::descriptors::{Common, DescriptionKind, Files, Refusal};
-use crate::files::{FileId, NestFiles, relative, reopen};
+use crate::files::{FileId, NestFiles, hidden_name, relative, reopen};
 use crate::obstacle::obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::rights::Rights;
@@ -61,7 +61,7 @@ impl Made {
                 let made = match &file.origin {
                     Origin::Memory { name, .. } => Ok((memory(name)?, None)),
                     Origin::Shm(path) => {
-                        shm::make(path, file, rights, nest, tag).map(|(made, path)| (made, Some(path)))
+                        make_in_shm(path, file, rights, nest, tag).map(|(made, path)| (made, Some(path)))
                     }
                     Origin::Deleted(path) => deleted(path, file, files, rights, nest).map(|made| (made, None)),
                 };
@@ -182,8 +182,30 @@ fn deleted(path: &[u8], file: &NamelessFile, files: &Files, rights: &Rights, nes
     Err(refused)
 }
 
+/// Makes an empty file that will get the name `path`. Returns it with its present path.
+fn make_in_shm(
+    path: &[u8],
+    file: &NamelessFile,
+    rights: &Rights,
+    nest: &NestFiles<'_>,
+    tag: &str,
+) -> io::Result<(File, Vec<u8>)> {
+    if nest.is_taken(path, file.owner.0) {
+        return Err(io::ErrorKind::AlreadyExists.into());
+    }
+    if !could_have_made(rights, file) {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    let hidden = beside(path, &hidden_name(tag, file.id.1));
+    let how = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+    let open = || openat2(nest.root(), relative(&hidden), how, Mode::from_raw_mode(0o600), resolve);
+    let made = rights.lend(open).map_err(io::Error::from)??;
+    Ok((made.into(), hidden))
+}
+
 /// Whether a process with these rights could have made this file itself.
-pub(super) fn could_have_made(rights: &Rights, file: &NamelessFile) -> bool {
+fn could_have_made(rights: &Rights, file: &NamelessFile) -> bool {
     /// CAP_CHOWN, CAP_FOWNER, CAP_FSETID and CAP_SETFCAP.
     const ANY_FILE: u64 = 1 | 1 << 3 | 1 << 4 | 1 << 31;
     let has_capabilities = file.attributes.iter().any(|(name, _)| name.starts_with(b"security."));

@@ -3,38 +3,14 @@
 //! Such a file is made under a hidden name beside its own, and renamed after the commit. So other programs never see it half
 //! filled, and an aborted move leaves nothing.
 
-use super::make::{Made, could_have_made, refusal};
+use super::make::{Made, refusal};
 use super::{NamelessFile, Origin};
 use crate::descriptors::Files;
-use crate::files::{NestFiles, Renaming, hidden_name, relative};
+use crate::files::{NestFiles, Renaming};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::rights::Rights;
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use std::fs::File;
 use std::io;
-
-/// Makes an empty file that will get the name `path`. Returns it with its present path.
-pub(super) fn make(
-    path: &[u8],
-    file: &NamelessFile,
-    rights: &Rights,
-    nest: &NestFiles<'_>,
-    tag: &str,
-) -> io::Result<(File, Vec<u8>)> {
-    if nest.is_taken(path, file.owner.0) {
-        return Err(io::ErrorKind::AlreadyExists.into());
-    }
-    if !could_have_made(rights, file) {
-        return Err(io::ErrorKind::PermissionDenied.into());
-    }
-    let hidden = beside(path, &hidden_name(tag, file.id.1));
-    let how = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
-    let open = || openat2(nest.root(), relative(&hidden), how, Mode::from_raw_mode(0o600), resolve);
-    let made = rights.lend(open).map_err(io::Error::from)??;
-    Ok((made.into(), hidden))
-}
 
 impl NamelessFile {
     /// The obstacle that the node already has a file of this name.
@@ -42,12 +18,6 @@ impl NamelessFile {
         let is_taken = matches!(&self.origin, Origin::Shm(path) if nest.is_taken(path, self.owner.0));
         is_taken.then(|| *refusal(pid, self, &io::ErrorKind::AlreadyExists.into()))
     }
-}
-
-/// The path of another name in the same directory.
-pub(crate) fn beside(path: &[u8], name: &str) -> Vec<u8> {
-    let directory = path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-    [&path[..directory], name.as_bytes()].concat()
 }
 
 impl Made {

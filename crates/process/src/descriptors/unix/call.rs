@@ -4,7 +4,7 @@
 //! takes both from the calls, so the blanks of those processes make them. The listener is used only for that.
 
 use crate::descriptors::kinds::DescriptionKind;
-use crate::descriptors::unix::make::in_network;
+use crate::descriptors::unix::in_network;
 use crate::descriptors::unix::{UnixSocket, UnixState};
 use crate::descriptors::{Files, Kit};
 use crate::error::{During, RestoreError};

@@ -7,7 +7,7 @@
 use crate::descriptors::kinds::DescriptionKind;
 use crate::descriptors::unix::name;
 use crate::descriptors::unix::{
-    REFILL_BYTES, SO_PASSCRED, SO_PASSSEC, SO_SNDBUFFORCE, UnixMessage, UnixName, UnixSocket, UnixState,
+    REFILL_BYTES, SO_PASSCRED, SO_PASSSEC, SO_SNDBUFFORCE, UnixMessage, UnixName, UnixSocket, UnixState, in_network,
 };
 use crate::descriptors::{Kit, Recipient};
 use crate::error::{During, RestoreError};
@@ -150,15 +150,6 @@ fn pair(tracee: &Tracee, kind: SocketType, (uid, gid): (u32, u32)) -> Result<(Ow
     script.call("close", nr::CLOSE, &[number(4) as u64]);
     tracee.run(tracee.host, script, "closing descriptors")?;
     Ok(both)
-}
-
-/// Creates sockets in the process's network namespace, because the next move looks for them there.
-pub(super) fn in_network<T: Send>(
-    tracee: &Tracee,
-    make: impl FnOnce() -> rustix::io::Result<T> + Send,
-) -> io::Result<T> {
-    let network = std::fs::File::open(ProcDir::process(tracee.host).path("ns/net"))?;
-    Ok(socket::in_network(network.as_fd(), make)??)
 }
 
 /// Sets the options and the owner.

@@ -3,7 +3,7 @@
 //! A name in the file system is a socket file. The destination makes it under a hidden name, because on a shared file system
 //! the old socket still needs the path. It is renamed after the commit, see [`Renaming`].
 
-use crate::descriptors::nameless::shm::beside;
+use crate::descriptors::nameless::beside;
 use crate::descriptors::{Kit, Look, Refusal};
 use crate::error::{During, RestoreError};
 use crate::files::{FileId, Renaming, hidden_name, is_silly, proc_fd};
@@ -170,7 +170,7 @@ pub(super) fn give(
                 .map_err(refused);
         }
         let address = SocketAddrUnix::new_abstract_name(&name.address[1..]).map_err(|e| refused(e.into()))?;
-        return super::make::in_network(tracee, || bind(socket, &address)).map_err(refused);
+        return super::in_network(tracee, || bind(socket, &address)).map_err(refused);
     };
     let listed = ProcDir::process(tracee.host)
         .bytes("net/unix")
