@@ -58,6 +58,23 @@ const PARTS: [&str; 8] = [
 ];
 const MAX_FILES: usize = 5;
 
+/// The circles that are left: a crate, the parent of the siblings, and their names. This list may only shrink.
+const KNOWN_CIRCLES: [(&str, &str, &str); 3] = [
+    ("node", "control", "remote_run run"),
+    // The image contains the state of each part, and the parts read the image's address space.
+    (
+        "process",
+        "",
+        "confinement descriptors files image machine memory settings surroundings",
+    ),
+    // The enum in `kinds` contains each kind, and each kind returns that enum.
+    (
+        "process",
+        "descriptors",
+        "epoll event file kinds mqueue nameless pipe process relayed signals stream timer unix",
+    ),
+];
+
 /// The path of a module in its crate, without `crate`. The path of the crate's root is empty.
 type Module = Vec<String>;
 
@@ -69,6 +86,16 @@ fn no_module_depends_on_itself() {
     let mut circles = Vec::new();
     for source in sources() {
         for circle in circles_of(&graph_of(&source)) {
+            let is_known = |(name, parent, siblings): &(&str, &str, &str)| {
+                let is_listed = |module: &Module| {
+                    let (own, above) = module.split_last().expect("a sibling");
+                    above.join("::") == *parent && siblings.split(' ').any(|sibling| sibling == own)
+                };
+                source == crates().join(name).join("src") && circle.iter().all(is_listed)
+            };
+            if KNOWN_CIRCLES.iter().any(is_known) {
+                continue;
+            }
             let names: Vec<String> = circle.iter().map(|module| module.join("::")).collect();
             circles.push(format!("{}: {}", source.display(), names.join(", ")));
         }
@@ -140,6 +167,13 @@ fn circles_are_seen() {
     assert_eq!(circles_of(&graph(&[("a", "b"), ("b", "c"), ("c", "a")])).len(), 1);
     assert_eq!(circles_of(&graph(&[("a", "a::b"), ("a::b", "a")])).len(), 0);
     assert_eq!(circles_of(&graph(&[("a", "b"), ("b", "c"), ("a", "c")])).len(), 0);
+    let family = [("a", "a::b"), ("a::b", "a::c"), ("a::c", "a")];
+    assert_eq!(circles_of(&graph(&family)).len(), 0);
+    assert_eq!(
+        circles_of(&graph(&[&family[..], &[("a::c", "a::b")]].concat())).len(),
+        1
+    );
+    assert_eq!(circles_of(&graph(&[("a::b", "c"), ("c", "a::d")])).len(), 1);
 }
 
 fn crates() -> PathBuf {
@@ -278,8 +312,28 @@ fn flatten(tree: &UseTree, before: &mut Vec<String>, into: &mut Vec<Vec<String>>
     }
 }
 
-/// The groups of modules that depend on each other. A module and its own children do not count.
+/// The arrows between siblings. Each module stands for all that are inside it, except for tests.
+fn between_siblings(graph: &Graph) -> Graph {
+    let mut siblings = Graph::new();
+    for (from, all) in graph
+        .iter()
+        .filter(|(from, _)| !from.iter().any(|name| name == "tests"))
+    {
+        for to in all {
+            if let Some(fork) = from.iter().zip(to).position(|(one, other)| one != other) {
+                siblings
+                    .entry(from[..=fork].to_vec())
+                    .or_default()
+                    .insert(to[..=fork].to_vec());
+            }
+        }
+    }
+    siblings
+}
+
+/// The groups of siblings that depend on each other. A module and its own children may use each other.
 fn circles_of(graph: &Graph) -> Vec<BTreeSet<Module>> {
+    let graph = between_siblings(graph);
     let reached = |from: &Module| {
         let mut reached = BTreeSet::new();
         let mut queue = vec![from];
@@ -300,10 +354,7 @@ fn circles_of(graph: &Graph) -> Vec<BTreeSet<Module>> {
             .filter(|other| reach.get(other).is_some_and(|back| back.contains(*module)))
             .cloned()
             .collect();
-        let is_family = circle
-            .iter()
-            .any(|head| circle.iter().all(|member| member.starts_with(head)));
-        if circle.len() > 1 && !is_family {
+        if circle.len() > 1 {
             circles.insert(circle);
         }
     }
