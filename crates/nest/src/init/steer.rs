@@ -27,14 +27,14 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::cookie;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::seccomp::{self, Answer, Listener, Notification};
+use dunlin_sys::seccomp::{Answer, Listener, Notification};
 use rustix::event::EventfdFlags;
 use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 pub use turns::Turn;
@@ -319,7 +319,7 @@ impl Steering {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
@@ -333,15 +333,11 @@ fn is_outside(pending: &Pending) -> bool {
         return true;
     }
     let task = ProcDir::process(pending.tid);
-    match task.bytes("stat") {
-        Ok(stat) => {
-            let state = stat.iter().rposition(|b| *b == b')').and_then(|at| stat.get(at + 2));
-            // Zombie, dead, stopped or traced. A thread in one of these states is not inside the call. If the leader of
-            // a process is a zombie, `tid` is the leader, which can make no call.
-            if matches!(state, Some(b'Z' | b'X' | b'T' | b't')) {
-                return true;
-            }
-        }
+    match task.state() {
+        // Zombie, dead, stopped or traced. A thread in one of these states is not inside the call. If the leader of
+        // a process is a zombie, `tid` is the leader, which can make no call.
+        Ok(Some('Z' | 'X' | 'T' | 't')) => return true,
+        Ok(_) => {}
         Err(e) => return matches!(e.raw_os_error(), Some(2 | 3)), // ENOENT, ESRCH
     }
     // The file has "running", or the number of the call that the thread blocks in. If that is the same number, the
@@ -353,9 +349,4 @@ fn is_outside(pending: &Pending) -> bool {
         Some(Ok(nr)) => nr != pending.nr,
         Some(Err(_)) | None => false,
     }
-}
-
-/// Whether the call makes a task, so that it needs a PID.
-pub fn is_steered(call: &Notification) -> bool {
-    seccomp::is_clone(call.arch, call.nr)
 }

@@ -7,7 +7,7 @@ use dunlin_nest::wire::ESCORT_LASTS;
 use dunlin_process::tracee::escorted;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::ptrace::escort;
-use dunlin_sys::seccomp::{self, SYS_PTRACE};
+use dunlin_sys::seccomp::{self, Answerer};
 
 /// Gives a thread of the nest an escort, or makes it stay longer.
 pub fn order(nest: &Nest, tid: Pid) {
@@ -34,7 +34,7 @@ pub fn handler(nest: Nest) -> Handler {
         });
     };
     Handler {
-        numbers: &[SYS_PTRACE],
+        answerer: Answerer::Escorts,
         take: Box::new(take),
     }
 }

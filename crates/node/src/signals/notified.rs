@@ -13,22 +13,13 @@ use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::Response;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::pidfd::SIGINFO_BYTES;
+use dunlin_sys::nr;
+use dunlin_sys::seccomp::Answerer;
+use dunlin_sys::siginfo::{self, SIGINFO_BYTES};
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
-
-/// x86-64 numbers of the notified calls.
-mod nr {
-    pub const KILL: i64 = 62;
-    pub const RT_SIGQUEUEINFO: i64 = 129;
-    pub const TKILL: i64 = 200;
-    pub const TGKILL: i64 = 234;
-    pub const RT_TGSIGQUEUEINFO: i64 = 297;
-    pub const PIDFD_OPEN: i64 = 434;
-    pub const ALL: &[i64] = &[KILL, RT_SIGQUEUEINFO, TKILL, TGKILL, RT_TGSIGQUEUEINFO, PIDFD_OPEN];
-}
 
 /// How long to wait for the report that a surrogate was killed. The nest's init looks for killed surrogates every 20
 /// ms, less often if there are many.
@@ -57,7 +48,7 @@ enum Payload {
 /// The handler of the calls that name a process.
 pub fn handler(signals: Arc<Signals>) -> Handler {
     Handler {
-        numbers: nr::ALL,
+        answerer: Answerer::Signals,
         take: Box::new(move |call| take(&signals, call)),
     }
 }
@@ -182,7 +173,7 @@ fn of_caller(call: &Call, address: u64, signal: i32) -> Result<[u8; SIGINFO_BYTE
     let mut info = [0u8; SIGINFO_BYTES];
     call.memory(address, &mut info).map_err(|_| Errno::FAULT)?;
     info[0..4].copy_from_slice(&signal.to_ne_bytes());
-    let code = i32::from_ne_bytes([info[8], info[9], info[10], info[11]]);
+    let code = siginfo::code(&info);
     // As in rt_sigqueueinfo(2): a program must not send what looks like a signal from kill(2), tgkill(2) or the kernel.
     if code >= 0 || code == SI_TKILL {
         Err(Errno::PERM)

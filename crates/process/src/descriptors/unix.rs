@@ -10,7 +10,10 @@ use crate::descriptors::{Look, Recapture, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle;
 use crate::surroundings::nest_pid;
+use crate::tracee::Tracee;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket;
 use dunlin_sys::socket::options;
 use dunlin_sys::socket::tcp::{self, Buffers};
@@ -22,7 +25,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// A message that waits in a unix socket, or a part of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -295,7 +298,7 @@ fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>
         return Ok(Ok(all));
     }
     let waits = socket::readiness(fd.as_fd())? & PollFlags::IN.bits() as i16 != 0;
-    let mut seen = SEEN_EMPTY.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut seen = lock(&SEEN_EMPTY);
     if seen.contains(&socket.inode) && waits {
         return look.refuse(
             "an empty message may wait in it that was seen by a move which was given up, and is not seen again",
@@ -332,4 +335,10 @@ fn is_as_sent(look: &Look<'_>, socket: &UnixSocket, all: &[Waiting]) -> io::Resu
 /// The sender of a message, with its PID in the nest.
 fn sender(credentials: Credentials) -> (Pid, u32, u32) {
     (nest_pid(credentials.pid), credentials.uid, credentials.gid)
+}
+
+/// Creates sockets in the process's network namespace, because the next move looks for them there.
+fn in_network<T: Send>(tracee: &Tracee, make: impl FnOnce() -> rustix::io::Result<T> + Send) -> io::Result<T> {
+    let network = std::fs::File::open(ProcDir::process(tracee.host).path("ns/net"))?;
+    Ok(socket::in_network(network.as_fd(), make)??)
 }

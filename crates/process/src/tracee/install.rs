@@ -7,17 +7,19 @@
 //! Only the expected call of the expected thread gets descriptors. Any other is treated as an ordinary call of a
 //! program.
 
+use crate::error::AnyError;
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
 use dunlin_sys::addfd;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::ptrace::{Options, Stopped, TraceError};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// pidfd_open(2). For a PID that belongs to another node, the filter notifies it.
-const TRIGGER_CALL: i64 = 434;
+const TRIGGER_CALL: i64 = dunlin_sys::nr::PIDFD_OPEN;
 
 /// Why descriptors were not installed. Some of them may be installed nevertheless.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +30,15 @@ pub enum InstallError {
     /// The kernel refused a descriptor, for instance because of RLIMIT_NOFILE. Or the call was not notified.
     #[error(transparent)]
     Refused(#[from] io::Error),
+}
+
+impl From<InstallError> for AnyError {
+    fn from(error: InstallError) -> Self {
+        match error {
+            InstallError::Trace(error) => error.into(),
+            InstallError::Refused(error) => error.into(),
+        }
+    }
 }
 
 /// A descriptor to install.
@@ -201,6 +212,6 @@ impl Installer {
     }
 
     fn pending(&self) -> MutexGuard<'_, HashMap<Pid, State>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pending)
     }
 }
