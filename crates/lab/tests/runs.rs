@@ -212,3 +212,39 @@ fn a_user_sees_only_his_own_programs_on_every_node() {
     let told = as_user(&question);
     assert!(told.contains("of another user") && !told.contains("socket"), "{told}");
 }
+
+#[test]
+fn a_user_moves_no_tree_with_a_process_of_another_user() {
+    let (lab, workshop) = (
+        Lab::up("run-tree-users", &Options::default()),
+        Workshop::new("tree-users"),
+    );
+    // The user's process has a child of root, as under sudo(8).
+    let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
+    let mut child = parent.fork("child");
+    child.ask("0");
+    parent.send("os.setresuid(65534, 65534, 65534); time.sleep(1000)");
+    let is_users = |row: &ProcessRow| row.pid == parent.pid && row.uid == Some(65534);
+    lab.until("it is the user's", |rows| rows.iter().any(is_users));
+
+    let pid = parent.pid.to_string();
+    for words in [&["can-move", &pid, "--tree"][..], &["move", &pid, "n2", "--tree"]] {
+        let mut command = Command::new("setpriv");
+        command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]);
+        command.arg(dunlin_lab::harness::binary_under_test());
+        command.args(["--lab", lab.name(), "--node", "n1"]).args(words);
+        let output = command.current_dir("/").output().unwrap();
+        let told = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(4), "{told}");
+        assert!(
+            told.contains(&format!("process {} of another user", child.pid)),
+            "{told}"
+        );
+    }
+    lab.until("both have stayed", |rows| {
+        let has_stayed = |pid: Pid| rows.iter().any(|row| row.pid == pid && row.node == "n1");
+        has_stayed(parent.pid) && has_stayed(child.pid)
+    });
+    let by_root = lab.dunlin(&["can-move", &pid, "--tree"]);
+    assert!(!text(&by_root.stdout).contains("another user"), "{by_root:?}");
+}

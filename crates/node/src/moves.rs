@@ -9,6 +9,7 @@
 //! daemon. Only the state machines decide which copy of a process may run.
 
 mod ahead;
+mod asker;
 mod destination;
 mod files;
 mod kept_images;
@@ -29,6 +30,8 @@ mod source;
 mod transfer;
 mod upkeep;
 
+pub use asker::Asker;
+pub(crate) use asker::of_another_user;
 pub use outcome::{MoveOutcome, Report, Reporter};
 pub use run_streams::{RunStreams, Streams};
 pub(crate) use upkeep::TICK;

@@ -4,6 +4,7 @@
 //! the process is refused, and counts for a while: to examine all processes beforehand would stop each for a moment.
 
 use super::Balance;
+use crate::moves::Asker;
 use crate::processes::{Life, programs};
 use dunlin_cluster::balance::Program;
 use dunlin_proto::control::Obstacle;
@@ -69,12 +70,15 @@ impl Balance {
 
     /// Notes that a process was refused. Finds out whether the process cannot leave alone, and whether its tree can.
     pub(super) fn note_refusal(&self, pid: Pid) {
-        let examine = |pid: Pid, tree: bool| match self.mover.examine_here(pid, None, tree, false, &mut BTreeSet::new())
-        {
-            Ok(Ok(obstacles)) => obstacles,
-            // It has ended, or is being moved.
-            Ok(Err(_)) | Err(_) => Vec::new(),
-        };
+        let examine =
+            |pid: Pid, tree: bool| match self
+                .mover
+                .examine_here(pid, None, tree, Asker::Balancer, &mut BTreeSet::new())
+            {
+                Ok(Ok(obstacles)) => obstacles,
+                // It has ended, or is being moved.
+                Ok(Err(_)) | Err(_) => Vec::new(),
+            };
         let obstacles = examine(pid, false);
         if obstacles.is_empty() {
             // The destination has refused it. Another one may take it.

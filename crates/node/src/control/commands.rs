@@ -10,6 +10,7 @@ use crate::control::membership;
 use crate::control::moving::{self, Tell};
 use crate::directory::Place;
 use crate::failure::{failure, named_node, nest_failure, no_process, unreachable};
+use crate::moves::{Asker, of_another_user};
 use crate::network::edge::paths;
 use crate::node::Node;
 use crate::peers::{self, Services};
@@ -168,13 +169,13 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
     }
     node.directory.permit_details(caller, pid)?;
     let mut reply = match request {
-        Request::Move(request) => moving::move_out(node, request, tell),
-        Request::CanMove { tree, .. } => moving::can_move(node, pid, to, *tree),
+        Request::Move(request) => moving::move_out(node, Asker::User(caller), request, tell),
+        Request::CanMove { tree, .. } => moving::can_move(node, Asker::User(caller), pid, to, *tree),
         _ => Err(failure(FailureKind::Invalid, "not a move", None)),
     }?;
     if let Reply::Refused(obstacles) | Reply::Verdict { obstacles, .. } = &mut reply {
-        // A tree may have processes of other users, whose files the caller must not learn.
-        for obstacle in obstacles {
+        // An obstacle may be about a process of another user, whose files the caller must not learn.
+        for obstacle in obstacles.iter_mut().filter(|one| **one != of_another_user(one.pid)) {
             let permitted = node.directory.permit_details(caller, obstacle.pid);
             if permitted.is_err_and(|refusal| refusal.kind == FailureKind::Forbidden) {
                 obstacle.object = "of another user".into();

@@ -1,7 +1,7 @@
 //! Turns `dunlin move` and `dunlin can-move` into calls of the mover, and its reports into replies.
 
 use crate::failure::failure;
-use crate::moves::{MoveOutcome, Report};
+use crate::moves::{Asker, MoveOutcome, Report};
 use crate::node::Node;
 use dunlin_proto::control::{Failure, FailureKind, MoveRequest, Reply};
 use dunlin_proto::ids::{Pid, Slot};
@@ -12,10 +12,10 @@ use std::io;
 pub type Tell<'a> = &'a mut dyn FnMut(Reply) -> io::Result<()>;
 
 /// Moves a process from this node. Returns the last reply. The move goes on if the caller closes its connection.
-pub fn move_out(node: &Node, request: &MoveRequest, tell: Tell<'_>) -> Result<Reply, Failure> {
+pub fn move_out(node: &Node, asker: Asker, request: &MoveRequest, tell: Tell<'_>) -> Result<Reply, Failure> {
     let reports = node
         .mover
-        .move_out(request.clone(), true)
+        .move_out(request.clone(), asker)
         .map_err(|e| not_begun(request.pid, &e))?;
     for report in reports {
         match report {
@@ -34,9 +34,9 @@ pub fn move_out(node: &Node, request: &MoveRequest, tell: Tell<'_>) -> Result<Re
 }
 
 /// Checks whether a process on this node could move, with its descendants if `tree` is set.
-pub fn can_move(node: &Node, pid: Pid, to: Option<Slot>, tree: bool) -> Result<Reply, Failure> {
+pub fn can_move(node: &Node, asker: Asker, pid: Pid, to: Option<Slot>, tree: bool) -> Result<Reply, Failure> {
     let mut notes = BTreeSet::new();
-    let examined = node.mover.examine_here(pid, to, tree, true, &mut notes);
+    let examined = node.mover.examine_here(pid, to, tree, asker, &mut notes);
     let obstacles = examined.map_err(|e| not_begun(pid, &e))??;
     Ok(Reply::Verdict {
         obstacles,
@@ -46,7 +46,7 @@ pub fn can_move(node: &Node, pid: Pid, to: Option<Slot>, tree: bool) -> Result<R
             .note()
             .into_iter()
             .chain(to.into_iter().flat_map(|to| node.mover.unshared_notes(to)))
-            .chain(node.mover.sharing_notes(pid, to, tree))
+            .chain(node.mover.sharing_notes(pid, to, tree, asker))
             .chain(notes.into_iter().map(String::from))
             .collect(),
     })

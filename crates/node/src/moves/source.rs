@@ -23,6 +23,7 @@ mod sharing;
 mod working_set;
 
 use crate::failure::failure;
+use crate::moves::asker::Asker;
 use crate::moves::outcome::{MoveOutcome, Reporter};
 use crate::moves::payload::{self, Acceptance, Proposal};
 use crate::moves::records::Left;
@@ -99,7 +100,7 @@ impl<'a> Outgoing<'a> {
         request: MoveRequest,
         errand: &'a mut Errand,
         stop_first: bool,
-        may_split: bool,
+        asker: Asker,
         reporter: &'a Reporter,
     ) -> Result<(), MoveOutcome> {
         let times = Times {
@@ -121,7 +122,7 @@ impl<'a> Outgoing<'a> {
             let message = format!("process {pid} is on {} already", request.to);
             return Err(failed(FailureKind::Invalid, message));
         }
-        let members = mover.party(pid, request.tree).map_err(MoveOutcome::Failed)?;
+        let members = mover.party(pid, request.tree, asker)?;
         mover.has_room_for(&members).map_err(MoveOutcome::Failed)?;
         let id = MoveId {
             source: mover.here,
@@ -134,7 +135,7 @@ impl<'a> Outgoing<'a> {
             home,
             destination: to,
         };
-        let party = Party::new(mover.clone(), id, members, request.tree, may_split);
+        let party = Party::new(mover.clone(), id, members, request.tree, asker);
         let mut this = Outgoing {
             context: Context {
                 mover: mover.clone(),
@@ -178,7 +179,7 @@ impl<'a> Outgoing<'a> {
             await_own_drain(&mover, &prepared.party.members)?;
         }
         let party = &mut prepared.party;
-        let may_split = party.may_split;
+        let may_split = party.asker.may_split();
         self.segments = mover.share_memory(&party.members, self.context.request.tree, may_split)?;
         party.look(match is_ahead {
             true => Purpose::MoveAhead { may_split },

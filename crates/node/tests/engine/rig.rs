@@ -224,7 +224,7 @@ impl Node {
     }
 
     pub fn move_out(&self, pid: Pid, to: &str, wait: WaitFor, verify: bool) -> Result<Vec<MoveReport>, String> {
-        use dunlin_node::moves::{MoveOutcome, Report};
+        use dunlin_node::moves::{Asker, MoveOutcome, Report};
         let request = MoveRequest {
             pid,
             to: to.into(),
@@ -234,7 +234,8 @@ impl Node {
             wait,
             verify,
         };
-        for report in self.mover.move_out(request, true).unwrap() {
+        let asker = Asker::User(dunlin_proto::peer::Caller::SYSTEM);
+        for report in self.mover.move_out(request, asker).unwrap() {
             match report {
                 Report::Progress(_) => {}
                 Report::Outcome(MoveOutcome::Moved(reports)) => return Ok(reports),

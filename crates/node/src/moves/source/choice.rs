@@ -6,6 +6,7 @@
 
 use super::working_set::{self, WATCHED_FOR};
 use crate::moves::Mover;
+use crate::moves::asker::Asker;
 use crate::moves::links::speed::Speed;
 use crate::processes::capacity::Memory;
 use dunlin_cluster::balance::FULL;
@@ -40,9 +41,9 @@ fn demand(reason: impl Into<String>) -> Choice {
 impl Mover {
     /// Measures the link and the processes, as far as the choice depends on them. `None` if the processes or the destination
     /// cannot be found; the move itself then tells why.
-    pub(super) fn choose_mode(&self, request: &MoveRequest) -> Option<Choice> {
+    pub(super) fn choose_mode(&self, request: &MoveRequest, asker: Asker) -> Option<Choice> {
         let to = self.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
-        let members = self.party(request.pid, request.tree).ok()?;
+        let members = self.party(request.pid, request.tree, asker).ok()?;
         let is_coming = |(pid, _): &(Pid, i32)| {
             let space = self.arrivals.get(*pid).and_then(|arrival| arrival.space);
             space.is_some_and(|space| space.wait_finished(ARRIVED_WITHIN).is_none())

@@ -3,6 +3,7 @@
 //! Also reserves the processes for the move, so that no other move touches them.
 
 use crate::failure::failure;
+use crate::moves::asker::Asker;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::outsider::View;
 use crate::moves::{FILES_PER_PROCESS, Mover, NEST_FILTERS};
@@ -41,8 +42,15 @@ pub(crate) enum Purpose {
 pub(crate) const EXAMINATION: u64 = 0;
 
 impl Mover {
-    /// The processes that a move covers, with their PIDs on the machine, parents first.
-    pub(crate) fn party(&self, pid: Pid, tree: bool) -> Result<Vec<(Pid, i32)>, Failure> {
+    /// The [processes that a move covers](Mover::family), if the asker may move all of them.
+    pub(crate) fn party(&self, pid: Pid, tree: bool, asker: Asker) -> Result<Vec<(Pid, i32)>, MoveOutcome> {
+        let party = self.family(pid, tree).map_err(MoveOutcome::Failed)?;
+        asker.permit(&party).map_err(MoveOutcome::Refused)?;
+        Ok(party)
+    }
+
+    /// A process, and with `tree` its descendants, with their PIDs on the machine, parents first.
+    pub(crate) fn family(&self, pid: Pid, tree: bool) -> Result<Vec<(Pid, i32)>, Failure> {
         let nobody = || {
             failure(
                 FailureKind::NoProcess,

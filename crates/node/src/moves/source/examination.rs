@@ -2,6 +2,7 @@
 
 use crate::failure::{failure, unreachable};
 use crate::moves::Mover;
+use crate::moves::asker::Asker;
 use crate::moves::machine::{GetMachine, hidden_features};
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::Examine;
@@ -30,14 +31,13 @@ impl Mover {
     /// Waits until no one else examines or moves the process. If an obstacle may pass, it examines the process again,
     /// as a move does.
     ///
-    /// With `may_split`, processes may leave others behind that share their memory, pipes or sockets. That can be slow.
     /// `notes` gets what a user should know about the pipes, the sockets and the machines.
     pub fn examine_here(
         &self,
         pid: Pid,
         to: Option<Slot>,
         tree: bool,
-        may_split: bool,
+        asker: Asker,
         notes: &mut Notes,
     ) -> std::io::Result<Result<Vec<Obstacle>, Failure>> {
         let mut attempts = Attempts::to_examine(tree);
@@ -48,7 +48,7 @@ impl Mover {
                 .name(format!("examine-{pid}"))
                 .spawn(move || {
                     let mut notes = Notes::new();
-                    (mover.examine_once(pid, to, tree, may_split, &mut notes), notes)
+                    (mover.examine_once(pid, to, tree, asker, &mut notes), notes)
                 })?;
             let examined = thread.join();
             let (outcome, found) = examined.map_err(|_| std::io::Error::other("the examination did not end well"))?;
@@ -67,12 +67,15 @@ impl Mover {
     }
 
     /// Examines the processes once. The outcome `Moved` means that they could move.
-    fn examine_once(&self, pid: Pid, to: Option<Slot>, tree: bool, may_split: bool, notes: &mut Notes) -> MoveOutcome {
-        let party = self.party(pid, tree);
-        let mut party = match party.and_then(|party| self.has_room_for(&party).map(|()| party)) {
+    fn examine_once(&self, pid: Pid, to: Option<Slot>, tree: bool, asker: Asker, notes: &mut Notes) -> MoveOutcome {
+        let mut party = match self.party(pid, tree, asker) {
             Ok(party) => party,
-            Err(failure) => return MoveOutcome::Failed(failure),
+            Err(outcome) => return outcome,
         };
+        if let Err(failure) = self.has_room_for(&party) {
+            return MoveOutcome::Failed(failure);
+        }
+        let may_split = asker.may_split();
         if may_split && let Err(outcome) = self.memory_to_share(&party, tree) {
             return outcome;
         }

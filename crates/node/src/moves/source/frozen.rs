@@ -90,7 +90,7 @@ impl FrozenMove {
             source.open_infos(&mut budget);
         }
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
-        let may_split = self.prepared.party.may_split;
+        let may_split = self.prepared.party.asker.may_split();
         let around = mover.surroundings(&identify, &self.prepared.party.members, Purpose::Move { may_split });
         around.look();
         let mut obstacles = Vec::new();
@@ -146,6 +146,11 @@ impl FrozenMove {
         // The seals would slow down the calls that follow.
         drop(sealed);
         let (members, mut processes) = captured?;
+        // A member may have executed a set-user-ID program since it was examined.
+        let essences = processes.iter().map(|process| &process.essence);
+        let users = essences.map(|essence| (essence.lineage.pid, essence.traits.uids));
+        let permitted = self.prepared.party.asker.permit_users(users);
+        permitted.map_err(CaptureError::Obstacles)?;
         steps::mark("image and member");
         let written = write_back.finish(mover.nest.root(), &holdings(&self.prepared.party));
         written.map_err(refused)?;

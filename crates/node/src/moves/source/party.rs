@@ -9,6 +9,7 @@
 
 use crate::failure::{failure, nest_failure};
 use crate::moves::Mover;
+use crate::moves::asker::Asker;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::source::discovery::Purpose;
 use crate::processes::fence;
@@ -34,8 +35,7 @@ pub(crate) struct Party {
     by: MoveId,
     root: Pid,
     is_tree: bool,
-    /// Whether the processes may leave others that share their pipes or sockets.
-    pub(crate) may_split: bool,
+    pub(crate) asker: Asker,
     is_stopped_first: bool,
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
@@ -48,19 +48,13 @@ pub(crate) struct Party {
 
 impl Party {
     /// Makes a party of processes that have not been examined yet.
-    pub(crate) fn new(
-        mover: Arc<Mover>,
-        by: MoveId,
-        members: Vec<(Pid, i32)>,
-        is_tree: bool,
-        may_split: bool,
-    ) -> Party {
+    pub(crate) fn new(mover: Arc<Mover>, by: MoveId, members: Vec<(Pid, i32)>, is_tree: bool, asker: Asker) -> Party {
         Party {
             mover,
             by,
             root: members.first().map_or(Pid(0), |(pid, _)| *pid),
             is_tree,
-            may_split,
+            asker,
             is_stopped_first: false,
             members,
             met: Met::default(),
@@ -95,8 +89,9 @@ impl Party {
             if more.is_empty() {
                 return Ok(());
             }
+            self.asker.permit(&more).map_err(MoveOutcome::Refused)?;
             self.mover.reserve_more(&more, self.by);
-            let (known, may_split) = (self.members.len(), self.may_split);
+            let (known, may_split) = (self.members.len(), self.asker.may_split());
             self.members.extend(more);
             self.running =
                 self.mover
@@ -205,7 +200,7 @@ impl Party {
 
     /// The processes of the tree that are not in the party yet.
     fn newcomers(&self) -> Result<Vec<(Pid, i32)>, Failure> {
-        let mut now = self.mover.party(self.root, true)?;
+        let mut now = self.mover.family(self.root, true)?;
         now.retain(|member| !self.members.contains(member));
         Ok(now)
     }

@@ -11,6 +11,7 @@
 
 use crate::failure::failure;
 use crate::moves::Mover;
+use crate::moves::asker::Asker;
 use crate::moves::outcome::{MoveOutcome, Report};
 use crate::moves::source::lasting::{Found, Moment};
 use crate::moves::source::{Errand, Outgoing, hints};
@@ -34,14 +35,14 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 impl Mover {
     /// Starts to move a process that is here. The receiver gets reports of the progress, and the outcome as the last
-    /// one. With `may_split`, processes may leave others that share their memory, pipes or sockets.
-    pub fn move_out(&self, mut request: MoveRequest, may_split: bool) -> std::io::Result<Receiver<Report>> {
+    /// one.
+    pub fn move_out(&self, mut request: MoveRequest, asker: Asker) -> std::io::Result<Receiver<Report>> {
         let (sender, receiver) = channel();
         let mover = self.arc();
         let name = format!("moves-{}", request.pid);
         std::thread::Builder::new().name(name).spawn(move || {
             let mut errand = Errand::new();
-            if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request)).flatten() {
+            if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request, asker)).flatten() {
                 (request.mode, errand.mode_reason) = (choice.mode, Some(choice.reason));
             }
             let mut attempts = Attempts::new(request.tree);
@@ -54,7 +55,7 @@ impl Mover {
                     let thread = std::thread::Builder::new().name(name);
                     let (still, sender) = (attempts.hold_still(&request), &sender);
                     let errand = &mut errand;
-                    let run = move || Outgoing::run(mover, request, errand, still, may_split, sender);
+                    let run = move || Outgoing::run(mover, request, errand, still, asker, sender);
                     let attempt = thread.spawn_scoped(scope, run);
                     attempt.map(|attempt| attempt.join())
                 });

@@ -2,6 +2,7 @@
 
 use crate::failure::failure;
 use crate::moves::Mover;
+use crate::moves::asker::Asker;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::GetClocks;
 use crate::segments::{Candidate, WriteRate};
@@ -48,10 +49,10 @@ impl Mover {
     }
 
     /// What a user should know before a process, or its tree, leaves others that share its memory.
-    pub fn sharing_notes(&self, pid: Pid, to: Option<Slot>, tree: bool) -> Vec<String> {
+    pub fn sharing_notes(&self, pid: Pid, to: Option<Slot>, tree: bool, asker: Asker) -> Vec<String> {
         let mut shared = self
             .segments
-            .candidates(&self.party(pid, tree).unwrap_or_default(), tree);
+            .candidates(&self.party(pid, tree, asker).unwrap_or_default(), tree);
         shared.retain(|candidate| !candidate.staying.is_empty());
         let others: BTreeSet<&Pid> = shared.iter().flat_map(|candidate| &candidate.staying).collect();
         let others = match (others.first(), others.len()) {
