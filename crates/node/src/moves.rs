@@ -57,6 +57,7 @@ use dunlin_cluster::relocation::Now;
 use dunlin_nest::{Nest, Response};
 use dunlin_pager::server::ImageStore;
 use dunlin_pager::spaces::Pager;
+use dunlin_process::files::NestFiles;
 use dunlin_process::tracee::install::{Installer, Verdict};
 use dunlin_proto::ids::{Modulus, MoveId, Pid, Slot};
 use dunlin_sys::random;
@@ -209,6 +210,15 @@ impl Mover {
     /// The cluster's modulus.
     fn modulus(&self) -> Modulus {
         Modulus(self.config.modulus)
+    }
+
+    fn nest_files(&self) -> NestFiles<'_> {
+        NestFiles::new(self.nest.root(), &self.config.shared)
+    }
+
+    /// Opens a namespace of the nest, by its name in /proc.
+    fn namespace(&self, name: &str) -> std::io::Result<std::fs::File> {
+        std::fs::File::open(format!("/proc/{}/ns/{name}", self.nest.init_pid()))
     }
 
     fn arc(&self) -> Arc<Mover> {

@@ -7,7 +7,7 @@ use crate::peers::{PeerError, Request, Services};
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::files::caches::Holding;
 use dunlin_process::files::content::{self, Hash};
-use dunlin_process::files::{FileRef, NestFiles, SharedDirectory, Use, nfs_mounts};
+use dunlin_process::files::{FileRef, SharedDirectory, Use, nfs_mounts};
 use dunlin_process::image::Plan;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, Obstacle};
@@ -191,10 +191,6 @@ impl Mover {
         };
         let verdict = content::compare(&own, &asked.file, hash, HASH_SLICE).ok()?;
         Some(verdict.map_or(Comparison::NotYet, |_| Comparison::Done))
-    }
-
-    fn nest_files(&self) -> NestFiles<'_> {
-        NestFiles::new(self.nest.root(), &self.config.shared)
     }
 }
 

@@ -11,6 +11,7 @@ use dunlin_proto::ids::{ImageId, MoveId, Pid};
 use dunlin_proto::pages::MapImage;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeSet;
+use std::io;
 
 /// Announces the plans of a move's processes, parents first. They follow on the move's own connection: first the
 /// [`Lineage`](dunlin_process::image::Lineage) of each, then a [`Prepared`] for each.
@@ -116,6 +117,6 @@ pub fn encode<T: Serialize>(payload: &T) -> Vec<u8> {
 }
 
 /// Decodes a payload from a peer.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    form::decode(bytes).map_err(|e| format!("a payload does not parse: {e}"))
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    form::decode(bytes).map_err(|e| io::Error::new(e.kind(), format!("a payload does not parse: {e}")))
 }

@@ -8,12 +8,11 @@ use crate::network::sockets::recovery::KeptSocket;
 use dunlin_cluster::relocation::destination::DestinationRecord;
 use dunlin_cluster::relocation::source::{Plan, SourceEvent, SourceRecord};
 use dunlin_nest::{Nest, Record};
-use dunlin_process::files::{FileId, NestFiles, Renaming};
+use dunlin_process::files::{FileId, Renaming};
 use dunlin_process::restore::Findable;
 use dunlin_proto::ids::{ImageId, MoveId, Pid, RunId};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
@@ -111,8 +110,9 @@ impl Mover {
         let shelf = self.nest.shelf::<Unfinished>();
         let Ok(Some(entry)) = shelf.get(id) else { return };
         if was_aborted {
-            let files = NestFiles::new(self.nest.root(), &self.config.shared);
-            let removed = File::open(format!("/proc/{}/ns/ipc", self.nest.init_pid()))
+            let files = self.nest_files();
+            let removed = self
+                .namespace("ipc")
                 .and_then(|namespace| entry.record.made.remove(&files, namespace.as_fd()));
             log("removing what an aborted move has made", removed);
         }

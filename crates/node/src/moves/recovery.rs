@@ -143,7 +143,7 @@ impl Mover {
         std::thread::Builder::new().name("arrival".into()).spawn(move || {
             let _in_span = span_of(id).entered();
             let machine = DestinationMove::recover(mover.now(), mover.here, Limits::default(), record, found);
-            mover.go_on_arriving(id, machine, waiting, renamings, &events);
+            mover.go_on_arriving(machine, waiting, renamings, &events);
             lock(&mover.destinations).remove(&id);
             lock(&mover.busy).retain(|_, by| *by != id);
         })?;

@@ -109,14 +109,14 @@ impl StateReader {
     }
 
     /// Reads one frame.
-    pub(crate) fn read<T: DeserializeOwned>(&mut self) -> Result<T, String> {
+    pub(crate) fn read<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         frame::read_within(&mut self.0, MAX_PROCESS_BYTES).map_err(|error| {
             let why = match error.kind() {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it did not come in time".to_owned(),
                 io::ErrorKind::UnexpectedEof => "the source has closed the connection".to_owned(),
                 _ => error.to_string(),
             };
-            format!("reading the state of its processes: {why}")
+            io::Error::new(error.kind(), format!("reading the state of its processes: {why}"))
         })
     }
 }
@@ -136,7 +136,7 @@ impl Transfers {
     }
 
     /// Takes the connection of a move, and waits for it if necessary. At most `most` bytes are read from it.
-    pub(crate) fn take(&self, id: MoveId, most: u64) -> Result<StateReader, String> {
+    pub(crate) fn take(&self, id: MoveId, most: u64) -> io::Result<StateReader> {
         let waiting = lock(&self.waiting);
         let (mut waiting, _) = self
             .came
@@ -144,7 +144,7 @@ impl Transfers {
             .unwrap_or_else(PoisonError::into_inner);
         let stream = waiting
             .remove(&id)
-            .ok_or("the source has opened no connection for its processes")?;
+            .ok_or_else(|| io::Error::other("the source has opened no connection for its processes"))?;
         Ok(StateReader::new(stream, most))
     }
 
@@ -192,7 +192,7 @@ mod tests {
         let (mut writer, mut reader) = pair(10_000);
         writer.write(&vec![1u8; 20_000]).unwrap();
         writer.flush().unwrap();
-        let refused = reader.read::<Vec<u8>>().unwrap_err();
+        let refused = reader.read::<Vec<u8>>().unwrap_err().to_string();
         assert!(refused.contains("memory"), "{refused}");
     }
 
@@ -202,7 +202,7 @@ mod tests {
         writer.0.write_all(&[200, 0, 0, 0, 1]).unwrap();
         writer.flush().unwrap();
         reader.set_patience(Duration::from_millis(20));
-        let refused = reader.read::<Vec<u8>>().unwrap_err();
+        let refused = reader.read::<Vec<u8>>().unwrap_err().to_string();
         assert!(refused.contains("in time"), "{refused}");
     }
 }

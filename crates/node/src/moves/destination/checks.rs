@@ -1,17 +1,15 @@
 //! Checks whether processes could be restored on this node.
 
-use crate::moves::destination::Incoming;
 use crate::moves::payload::{self, Acceptance, Proposal};
 use crate::moves::{FILES_PER_PROCESS, Mover};
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_nest::proxy::messages::{FromProxy, ToProxy};
-use dunlin_process::files::NestFiles;
 use dunlin_process::image::Plan;
 use dunlin_process::machine;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::semaphores;
 use dunlin_proto::control::Obstacle;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_sys::cpu::Feature;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::memory_available;
@@ -20,7 +18,7 @@ use std::io;
 impl Mover {
     /// Checks whether these processes could be restored here, and returns what prevents it.
     pub fn examine_plans(&self, plans: &[Plan]) -> io::Result<Vec<Obstacle>> {
-        let files = NestFiles::new(self.nest.root(), &self.config.shared);
+        let files = self.nest_files();
         let mut obstacles = Vec::new();
         if let Some(plan) = plans.first().filter(|_| self.is_closed()) {
             obstacles.push(obstacle(
@@ -60,44 +58,39 @@ impl Mover {
             None => Ok(None),
         }
     }
-}
 
-impl Incoming {
     /// Checks a proposal before anything is sent of its processes.
-    pub(super) fn check(&self, proposal: &[u8]) -> DestinationEvent {
+    pub(super) fn check_proposal(&self, id: MoveId, proposal: &[u8]) -> DestinationEvent {
         let proposal: Proposal = match payload::decode(proposal) {
             Ok(proposal) => proposal,
-            Err(why) => return DestinationEvent::Failed(why.into()),
+            Err(why) => return DestinationEvent::Failed(why.to_string().into()),
         };
         let root = proposal.pids.first().copied().unwrap_or(Pid(0));
         let mut obstacles = Vec::new();
-        let deciders = [Some(self.id.source), self.mover.home.table(|table| table.keeper(root))];
+        let deciders = [Some(id.source), self.home.table(|table| table.keeper(root))];
         for node in deciders
             .into_iter()
             .flatten()
-            .filter(|node| *node != self.mover.here && !self.mover.introductions.is_known_by(*node))
+            .filter(|node| *node != self.here && !self.introductions.is_known_by(*node))
         {
             let unknown = obstacle(
                 root,
                 "node",
-                &self.mover.config.name,
+                &self.config.name,
                 format!(
                     "it has just started, and {} does not know it yet",
-                    self.mover.peers.name(node)
+                    self.peers.name(node)
                 ),
                 "try again in a moment",
             );
             obstacles.push(passing(unknown));
         }
-        if self.mover.peers.is_dead(self.id.source) {
+        if self.peers.is_dead(id.source) {
             let returned = obstacle(
                 root,
                 "node",
-                &self.mover.config.name,
-                format!(
-                    "it does not know yet that {} has returned",
-                    self.mover.peers.name(self.id.source)
-                ),
+                &self.config.name,
+                format!("it does not know yet that {} has returned", self.peers.name(id.source)),
                 "try again in a moment",
             );
             obstacles.push(passing(returned));
@@ -105,7 +98,7 @@ impl Incoming {
         for pid in &proposal.pids {
             // This PID may belong to a copy whose move away is not decided, to a blank of another move, or to a process
             // whose arrival its home does not know yet.
-            if let Some(other) = lock(&self.mover.busy).get(pid).filter(|by| **by != self.id) {
+            if let Some(other) = lock(&self.busy).get(pid).filter(|by| **by != id) {
                 obstacles.push(obstacle(
                     *pid,
                     "kernel",

@@ -1,124 +1,105 @@
 //! The memory of arriving processes, which the pager fetches from the nodes that have it.
 
-use crate::moves::destination::Incoming;
+use crate::moves::Mover;
+use crate::moves::destination::error::{ArrivalError, during, other};
 use crate::moves::payload::FrozenProcess;
 use dunlin_cluster::page_map::{MapError, PAGE, PageMap};
 use dunlin_pager::segments::Window;
-use dunlin_pager::spaces::{Finish, NewSpace, Withdrawn};
+use dunlin_pager::spaces::{Claims, Finish, NewSpace, SpaceHandle, Withdrawn};
+use dunlin_process::image::Plan;
 use dunlin_process::image::space::{Mapping, MappingKind, Space};
-use dunlin_process::restore::Remade;
-use dunlin_process::steps;
-use dunlin_proto::ids::{ImageId, SegmentId};
-use dunlin_proto::relocation::Reason;
+use dunlin_process::restore::{Blank, Remade};
+use dunlin_proto::ids::{ImageId, MoveId, Pid, SegmentId};
 use std::sync::Arc;
 use std::time::Duration;
 
-impl Incoming {
-    /// Starts to fetch the pages of a process while it still runs at the source.
-    pub(super) fn fill_ahead(&mut self, index: usize) -> Result<(), Reason> {
-        let image = self.prepared[index].image;
-        let blank = &self.blanks[index];
-        let (uffd, regions) = (blank.userfaultfd().map_err(|e| e.to_string())?, blank.regions());
-        let mut map = PageMap::new();
-        back_all(&mut map, &regions, image).map_err(|e| e.to_string())?;
-        let space = NewSpace {
-            id: None,
-            pid: Some(blank.tracee.host),
-            uffd,
-            map,
-            connect: self.mover.arrivals.connect(),
-            observer: Arc::new(()),
-            claims: None,
-            journal: None,
-            ahead: Some(blank.memory().map_err(|e| e.to_string())?),
-        };
-        let space = self.mover.pager.adopt(space).map_err(|(error, _)| error.to_string())?;
-        self.mover.ahead.insert(self.id, blank.tracee.pid, space, image);
-        Ok(())
-    }
+/// Starts to fetch the pages of a process while it still runs at the source.
+pub(super) fn fill_ahead(mover: &Mover, by: MoveId, blank: &Blank, image: ImageId) -> Result<(), ArrivalError> {
+    let (uffd, regions) = (blank.userfaultfd().map_err(other)?, blank.regions());
+    let mut map = PageMap::new();
+    back_all(&mut map, &regions, image).map_err(other)?;
+    let space = NewSpace {
+        id: None,
+        pid: Some(blank.tracee.host),
+        uffd,
+        map,
+        connect: mover.arrivals.connect(),
+        observer: Arc::new(()),
+        claims: None,
+        journal: None,
+        ahead: Some(blank.memory().map_err(other)?),
+    };
+    let space = mover.pager.adopt(space).map_err(|(error, _)| other(error))?;
+    mover.ahead.insert(by, blank.tracee.pid, space, image);
+    Ok(())
+}
 
-    /// Stops fetching pages ahead, and returns what has come so far.
-    pub(super) fn stop_filling(&self, index: usize, process: &FrozenProcess) -> Result<Option<Withdrawn>, Reason> {
-        let pid = self.blanks[index].tracee.pid;
-        match (self.mover.ahead.remove(self.id, pid), &process.ahead) {
-            (Some(space), Some(_)) => match space.withdraw() {
-                Ok(withdrawn) => Ok(Some(withdrawn)),
-                Err(how) => Err(format!("the memory that came ahead is lost ({how:?})").into()),
-            },
-            (None, None) => Ok(None),
-            (Some(_), None) | (None, Some(_)) => Err("source and destination disagree on what was sent ahead".into()),
-        }
+/// Stops fetching pages ahead, and returns what has come so far.
+pub(super) fn stop_filling(
+    mover: &Mover,
+    by: MoveId,
+    pid: Pid,
+    process: &FrozenProcess,
+) -> Result<Option<Withdrawn>, ArrivalError> {
+    match (mover.ahead.remove(by, pid), &process.ahead) {
+        (Some(space), Some(_)) => space.withdraw().map(Some).map_err(ArrivalError::AheadLost),
+        (None, None) => Ok(None),
+        _ => Err(ArrivalError::Protocol(
+            "source and destination disagree on what was sent ahead",
+        )),
     }
+}
 
-    /// Makes the page map of a process. `came` is the memory that was sent ahead,
-    /// and how the address space has changed since.
-    pub(super) fn make_page_map(
-        &mut self,
-        index: usize,
-        process: &FrozenProcess,
-        came: Option<(Withdrawn, Remade)>,
-    ) -> Result<(), Reason> {
-        let image = self.prepared[index].image;
-        let blank = &self.blanks[index];
-        let regions = blank.regions();
-        let (mut map, claims) = match came {
-            None => (page_map(process, &regions, image).map_err(|e| e.to_string())?, None),
-            Some((came, remade)) => {
-                let map = page_map_after(process, came.map, &remade, image).map_err(|e| e.to_string())?;
-                (map, Some(came.claims))
-            }
-        };
-        add_shared(&mut map, blank.space(), process, image).map_err(|e| e.to_string())?;
-        let space = self.unserved(index).ok_or("its memory was not prepared")?;
-        (space.map, space.claims) = (map, claims);
-        steps::mark("making the page map");
-        Ok(())
+/// Makes the page map of a process. `came` is the memory that was sent ahead, and how the address space has changed since.
+pub(super) fn page_map(
+    blank: &Blank,
+    process: &FrozenProcess,
+    image: ImageId,
+    came: Option<(Withdrawn, Remade)>,
+) -> Result<(PageMap, Option<Claims>), MapError> {
+    let (mut map, claims) = match came {
+        None => (page_map_on_demand(process, &blank.regions(), image)?, None),
+        Some((came, remade)) => (page_map_after(process, came.map, &remade, image)?, Some(came.claims)),
+    };
+    for run in &process.essence.hot_pages {
+        map.settle(run.address, run.bytes.len() as u64 / PAGE);
     }
+    add_shared(&mut map, blank.space(), process, image)?;
+    Ok((map, claims))
+}
 
-    /// Serves the segments that a process uses. It does not run yet, but may need their pages while it is restored.
-    pub(super) fn attach_segments(&mut self, index: usize) -> Result<(), Reason> {
-        let blank = &mut self.blanks[index];
-        for (segment, uffd) in blank.take_segments() {
-            let attached = self
-                .mover
-                .segments
-                .attach(segment, uffd, windows(blank.space(), segment));
-            attached.map_err(|e| format!("its shared memory: {e}"))?;
-        }
-        Ok(())
+/// Serves the segments that a process uses. It does not run yet, but may need their pages while it is restored.
+pub(super) fn attach_segments(mover: &Mover, blank: &mut Blank) -> Result<(), ArrivalError> {
+    for (segment, uffd) in blank.take_segments() {
+        let attached = mover.segments.attach(segment, uffd, windows(blank.space(), segment));
+        attached.map_err(during("its shared memory"))?;
     }
+    Ok(())
+}
 
-    /// Fails if the process has changed a mapping of a segment since the plan was made.
-    pub(super) fn check_segments(&self, index: usize, process: &FrozenProcess) -> Result<(), Reason> {
-        fn segments(space: &Space) -> impl Iterator<Item = &Mapping> {
-            space.mappings.iter().filter(|mapping| mapping.kind.segment().is_some())
-        }
-        let planned = segments(&self.prepared[index].plan.image.space);
-        match process
-            .essence
-            .space
-            .as_ref()
-            .is_none_or(|now| segments(now).eq(planned))
-        {
-            true => Ok(()),
-            false => Err(Reason {
-                is_passing: true,
-                ..Reason::from("it has mapped or unmapped shared memory meanwhile")
-            }),
-        }
+/// Fails if the process has changed a mapping of a segment since the plan was made.
+pub(super) fn check_segments(plan: &Plan, process: &FrozenProcess) -> Result<(), ArrivalError> {
+    fn segments(space: &Space) -> impl Iterator<Item = &Mapping> {
+        space.mappings.iter().filter(|mapping| mapping.kind.segment().is_some())
     }
+    match &process.essence.space {
+        Some(now) if !segments(now).eq(segments(&plan.image.space)) => Err(ArrivalError::SegmentsChanged),
+        _ => Ok(()),
+    }
+}
 
-    /// Waits for all pages, if the process must not run before they have come.
-    pub(super) fn await_all(&self, index: usize, process: &FrozenProcess) -> Result<(), Reason> {
-        const PATIENCE: Duration = Duration::from_secs(240);
-        if process.ahead.as_ref().is_none_or(|ahead| !ahead.all_first) {
-            return Ok(());
+/// Waits for all pages, if the process must not run before they have come.
+pub(super) fn await_all(space: &SpaceHandle, process: &FrozenProcess) -> Result<(), ArrivalError> {
+    const PATIENCE: Duration = Duration::from_secs(240);
+    if process.ahead.as_ref().is_none_or(|ahead| !ahead.all_first) {
+        return Ok(());
+    }
+    match space.wait_finished(PATIENCE) {
+        Some(Finish::Drained) => Ok(()),
+        Some(Finish::Gone | Finish::Withdrawn) => {
+            Err(ArrivalError::Pages("its blank was lost while the last pages came"))
         }
-        match self.spaces[&index].wait_finished(PATIENCE) {
-            Some(Finish::Drained) => Ok(()),
-            Some(Finish::Gone | Finish::Withdrawn) => Err("its blank was lost while the last pages came".into()),
-            None => Err("its last pages did not come in time".into()),
-        }
+        None => Err(ArrivalError::Pages("its last pages did not come in time")),
     }
 }
 
@@ -139,7 +120,7 @@ fn windows(space: &Space, wanted: SegmentId) -> Vec<Window> {
 fn back_all(map: &mut PageMap, regions: &[(u64, u64)], image: ImageId) -> Result<(), MapError> {
     for (start, end) in regions {
         map.cover(*start, *end)?;
-        map.back_with(*start, (end - start) / 4096, image, *start)?;
+        map.back_with(*start, (end - start) / PAGE, image, *start)?;
     }
     Ok(())
 }
@@ -169,15 +150,12 @@ fn add_shared(map: &mut PageMap, space: &Space, process: &FrozenProcess, image: 
 
 /// The page map of an arriving process. If the source does not have a page, the process's own map says where it is. All
 /// others are at the source.
-fn page_map(process: &FrozenProcess, regions: &[(u64, u64)], image: ImageId) -> Result<PageMap, MapError> {
+fn page_map_on_demand(process: &FrozenProcess, regions: &[(u64, u64)], image: ImageId) -> Result<PageMap, MapError> {
     let mut map = match &process.map {
         Some(earlier) => PageMap::from_image(earlier)?,
         None => PageMap::new(),
     };
     back_all(&mut map, regions, image)?;
-    for run in &process.essence.hot_pages {
-        map.settle(run.address, run.bytes.len() as u64 / 4096);
-    }
     Ok(map)
 }
 
@@ -193,13 +171,10 @@ fn page_map_after(
     }
     for (start, end) in &remade.come {
         map.cover(*start, *end)?;
-        map.recall(*start, (end - start) / 4096, image);
+        map.recall(*start, (end - start) / PAGE, image);
     }
     for (start, pages) in process.ahead.iter().flat_map(|ahead| &ahead.stale) {
         map.recall(*start, *pages, image);
-    }
-    for run in &process.essence.hot_pages {
-        map.settle(run.address, run.bytes.len() as u64 / 4096);
     }
     Ok(map)
 }

@@ -2,13 +2,16 @@
 //! userfaultfds. The freeze only adds the page maps.
 
 use crate::memory::userfaultfds::SecondHand;
-use crate::moves::destination::Incoming;
-use crate::moves::random;
+use crate::moves::Mover;
 use dunlin_cluster::page_map::PageMap;
 use dunlin_pager::journal::Journal;
-use dunlin_pager::spaces::{NewSpace, Standby};
+use dunlin_pager::spaces::{NewSpace, SpaceHandle, Standby};
 use dunlin_process::image::space::{Mapping, MappingKind};
+use dunlin_process::restore::Blank;
+use dunlin_proto::ids::{ImageId, Pid};
 use dunlin_proto::pages::ClientId;
+use dunlin_sys::random;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -17,10 +20,16 @@ use std::time::{Duration, Instant};
 /// When the drain begins if the processes do not run by then.
 const DRAIN_WITHIN: Duration = Duration::from_secs(1);
 
+/// The memory of a move's processes that the pager does not serve yet.
+#[derive(Default)]
+pub(super) struct Paging {
+    families: Vec<Family>,
+}
+
 /// Processes that one thread of the pager will serve.
-pub(crate) struct Family {
-    /// The indexes of the processes in their move.
-    members: Vec<usize>,
+struct Family {
+    /// The processes, and their images.
+    members: Vec<(Pid, ImageId)>,
     /// Their address spaces, with empty maps and journals until the freeze.
     spaces: Unserved,
     standby: Standby,
@@ -37,20 +46,24 @@ impl Drop for Unserved {
     }
 }
 
-impl Incoming {
+impl Paging {
     /// Prepares the pager for all blanks. Those with large shared memory are one family.
-    pub(super) fn prepare_paging(&mut self) -> io::Result<()> {
+    pub(super) fn prepare<'a>(
+        &mut self,
+        mover: &Mover,
+        all: impl Iterator<Item = (&'a Blank, ImageId)>,
+    ) -> io::Result<()> {
         /// How many families connect at once.
         const AT_ONCE: usize = 4;
         let is_shared = |mapping: &Mapping| matches!(mapping.kind, MappingKind::LargeSharedMemory { .. });
-        let (sharing, alone): (Vec<usize>, Vec<usize>) =
-            (0..self.blanks.len()).partition(|index| self.blanks[*index].space().mappings.iter().any(is_shared));
+        let (sharing, alone): (Vec<_>, Vec<_>) =
+            all.partition(|(blank, _)| blank.space().mappings.iter().any(is_shared));
         for members in alone
             .chunks(1)
             .chain([&sharing[..]])
             .filter(|members| !members.is_empty())
         {
-            self.families.push(self.prepare_family(members)?);
+            self.families.push(Family::prepare(mover, members)?);
             if let Some(earlier) = self.families.iter().nth_back(AT_ONCE) {
                 earlier.standby.await_connections();
             }
@@ -63,58 +76,32 @@ impl Incoming {
 
     /// Joins the families of these processes, which have shared memory in the freeze. One may have mapped it since the plan.
     /// The source later drops the claims of the former families, see [`Keepers`](crate::memory::Keepers).
-    pub(super) fn join_families(&mut self, sharing: &[usize]) -> io::Result<()> {
-        let shares = |family: &Family| family.members.iter().any(|index| sharing.contains(index));
+    pub(super) fn join(&mut self, mover: &Mover, blanks: &[Blank], sharing: &[Pid]) -> io::Result<()> {
+        let shares = |family: &Family| family.members.iter().any(|(pid, _)| sharing.contains(pid));
         if self.families.iter().filter(|family| shares(family)).count() > 1 {
             let former = self.families.extract_if(.., |family| shares(family));
-            let members: Vec<usize> = former.flat_map(|family| family.members).collect();
-            self.families.push(self.prepare_family(&members)?);
+            let with_blank = |(pid, image)| Some((blanks.iter().find(|blank| blank.tracee.pid == pid)?, image));
+            let members: Vec<_> = former
+                .flat_map(|family| family.members)
+                .filter_map(with_blank)
+                .collect();
+            self.families.push(Family::prepare(mover, &members)?);
         }
         Ok(())
     }
 
-    fn prepare_family(&self, members: &[usize]) -> io::Result<Family> {
-        let (mover, client) = (&self.mover, ClientId(random()));
-        let images = members.iter().map(|index| self.prepared[*index].image).collect();
-        let standby = mover.pager.stand_by(client, images, mover.arrivals.connect())?;
-        let (second, mut spaces) = (Arc::new(SecondHand::new(mover.nest.clone())), Unserved(Vec::new()));
-        for blank in members.iter().map(|index| &self.blanks[*index]) {
-            let (id, uffd, journal) = (
-                mover.pager.next_id(),
-                blank.userfaultfd().map_err(io::Error::other)?,
-                Journal::empty(client)?,
-            );
-            second.keep(id, (blank.tracee.pid, blank.tracee.host), uffd.as_fd(), &journal)?;
-            spaces.0.push(NewSpace {
-                id: Some(id),
-                pid: Some(blank.tracee.host),
-                uffd,
-                map: PageMap::new(),
-                connect: mover.arrivals.connect(),
-                observer: second.clone(),
-                claims: None,
-                journal: Some(journal),
-                ahead: None,
-            });
-        }
-        Ok(Family {
-            members: members.into(),
-            spaces,
-            standby,
-        })
-    }
-
     /// The address space of a process, until it is served.
-    pub(super) fn unserved(&mut self, index: usize) -> Option<&mut NewSpace> {
+    pub(super) fn unserved(&mut self, pid: Pid) -> Option<&mut NewSpace> {
         let mut all = self
             .families
             .iter_mut()
             .flat_map(|family| family.members.iter().zip(&mut family.spaces.0));
-        all.find_map(|(member, space)| (*member == index).then_some(space))
+        all.find_map(|((member, _), space)| (*member == pid).then_some(space))
     }
 
     /// Records the page maps, and gives all address spaces to the pager. Unless `drains_now`, it serves only faults at first.
-    pub(super) fn serve(&mut self, drains_now: bool) -> io::Result<()> {
+    pub(super) fn serve(&mut self, drains_now: bool) -> io::Result<BTreeMap<Pid, SpaceHandle>> {
+        let mut served = BTreeMap::new();
         let drain_at = Instant::now() + if drains_now { Duration::ZERO } else { DRAIN_WITHIN };
         for Family {
             members,
@@ -134,8 +121,49 @@ impl Incoming {
                     spaces.0 = back;
                     error
                 })?;
-            self.spaces.extend(members.into_iter().zip(handles));
+            served.extend(members.into_iter().map(|(pid, _)| pid).zip(handles));
         }
-        Ok(())
+        Ok(served)
+    }
+
+    /// Ends the threads and connections that wait for address spaces.
+    pub(super) fn cancel(&mut self) {
+        self.families.clear();
+    }
+}
+
+impl Family {
+    fn prepare(mover: &Mover, members: &[(&Blank, ImageId)]) -> io::Result<Family> {
+        let client = ClientId(random());
+        let images = members.iter().map(|(_, image)| *image).collect();
+        let standby = mover.pager.stand_by(client, images, mover.arrivals.connect())?;
+        let (second, mut spaces) = (Arc::new(SecondHand::new(mover.nest.clone())), Unserved(Vec::new()));
+        for (blank, _) in members {
+            let (id, uffd, journal) = (
+                mover.pager.next_id(),
+                blank.userfaultfd().map_err(io::Error::other)?,
+                Journal::empty(client)?,
+            );
+            second.keep(id, (blank.tracee.pid, blank.tracee.host), uffd.as_fd(), &journal)?;
+            spaces.0.push(NewSpace {
+                id: Some(id),
+                pid: Some(blank.tracee.host),
+                uffd,
+                map: PageMap::new(),
+                connect: mover.arrivals.connect(),
+                observer: second.clone(),
+                claims: None,
+                journal: Some(journal),
+                ahead: None,
+            });
+        }
+        Ok(Family {
+            members: members
+                .iter()
+                .map(|(blank, image)| (blank.tracee.pid, *image))
+                .collect(),
+            spaces,
+            standby,
+        })
     }
 }

@@ -4,121 +4,195 @@
 //! names.
 
 use crate::moves::Mover;
-use crate::moves::destination::{Incoming, Target};
-use crate::moves::payload::{self, Prepare, Prepared};
+use crate::moves::destination::error::{ArrivalError, during, family_not_made, other};
+use crate::moves::destination::memory::{attach_segments, fill_ahead};
+use crate::moves::destination::site::{Site, Target, with_kit};
+use crate::moves::payload::{self, FrozenProcess, Prepare, Prepared};
 use crate::moves::requests::GetClocks;
+use crate::moves::transfer::StateReader;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::KnownRelatives;
 use dunlin_cluster::relocation::Limits;
-use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::nameless::bulk::FilePart;
-use dunlin_process::error::RestoreError;
+use dunlin_process::descriptors::{DescriptionKind, Files, Kit};
 use dunlin_process::files::caches::Refresh;
-use dunlin_process::image::Lineage;
 use dunlin_process::image::space::MappingKind;
-use dunlin_process::obstacle::obstacle;
-use dunlin_process::restore::Blank;
+use dunlin_process::image::{Lineage, Plan};
+use dunlin_process::restore::{Blank, Findable};
 use dunlin_process::tracee::clocks;
-use dunlin_proto::ids::{Pid, Slot};
-use dunlin_proto::relocation::{MAX_MEMBERS, Reason};
+use dunlin_proto::ids::{ImageId, Pid, Slot};
+use dunlin_proto::relocation::MAX_MEMBERS;
 use dunlin_proto::stream::StreamKind;
 use dunlin_sys::procfs::{ProcDir, memory_available};
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 /// How long signals to the surrogate of an arriving process may take to reach the process.
 const PASSED_ON_WITHIN: Duration = Duration::from_secs(1);
 
-impl Incoming {
+/// A move to this node before its freeze.
+pub(super) struct PreparedArrival {
+    /// The connection on which the essences will come.
+    pub(super) state: StateReader,
+    /// In the order of the site's blanks.
+    pub(super) processes: Vec<PreparedProcess>,
+    /// What this node must forget of files on NFS.
+    pub(super) refresh: Refresh,
+}
+
+/// A process that has a blank.
+pub(super) struct PreparedProcess {
+    pub(super) target: Target,
+    /// The pidfd of its task, unless that could not be opened.
+    pub(super) pidfd: Option<OwnedFd>,
+    /// The surrogates that are here only as its relatives.
+    pub(super) relatives: Vec<Pid>,
+    pub(super) plan: Plan,
+    /// The image from which its pages come.
+    pub(super) image: ImageId,
+}
+
+impl PreparedProcess {
+    /// Its descriptors in the freeze.
+    pub(super) fn files<'a>(&'a self, frozen: &'a FrozenProcess) -> &'a Files {
+        frozen.essence.files.as_ref().unwrap_or(&self.plan.image.files)
+    }
+}
+
+impl PreparedArrival {
     /// Reads the plans of the processes, and prepares a blank for each.
-    pub(super) fn prepare(&mut self, payload: &[u8]) -> Result<(), Reason> {
+    pub(super) fn prepare(site: &mut Site, payload: &[u8]) -> Result<PreparedArrival, ArrivalError> {
         let Prepare { processes } = payload::decode(payload)?;
-        let processes = processes as usize;
-        if processes == 0 || processes > MAX_MEMBERS {
-            return Err(format!("a move of {processes} processes; from 1 to {MAX_MEMBERS} can be taken").into());
+        let count = processes as usize;
+        if count == 0 || count > MAX_MEMBERS {
+            return Err(ArrivalError::Count(count));
         }
         // Limit what is read to half of the available memory.
         let most = memory_available().unwrap_or(u64::MAX) / 2;
-        let mut state = self.mover.transfers.take(self.id, most)?;
-        state.set_patience(Limits::of(processes).prepare);
-        let ahead = self.mover.clocks_ahead(self.id.source).map_err(|e| e.to_string())?;
+        let mut state = site.mover.transfers.take(site.id, most)?;
+        state.set_patience(Limits::of(count).prepare);
+        // It keeps the terminals open until everything is prepared.
+        let mut relatives = KnownRelatives::default();
+        let processes = site.prepare_all(&mut state, count, &mut relatives)?;
+        match site.connect(&processes) {
+            Ok(refresh) => Ok(PreparedArrival {
+                state,
+                processes,
+                refresh,
+            }),
+            Err(error) => {
+                site.spent = Some(state);
+                Err(error)
+            }
+        }
+    }
+}
+
+impl Site {
+    fn prepare_all(
+        &mut self,
+        state: &mut StateReader,
+        count: usize,
+        relatives: &mut KnownRelatives,
+    ) -> Result<Vec<PreparedProcess>, ArrivalError> {
+        let ahead = self.mover.clocks_ahead(self.id.source)?;
         // First find or make all tasks, parents before children, while each is still a plain surrogate. Then prepare
         // what is in them.
-        let mut lineages: Vec<Lineage> = Vec::new();
-        for _ in 0..processes {
-            lineages.push(state.read()?);
-        }
+        let mut lineages: Vec<Lineage> = (0..count).map(|_| state.read()).collect::<Result<_, _>>()?;
         let moving: BTreeSet<Pid> = lineages.iter().map(|lineage| lineage.pid).collect();
-        let mut relatives = KnownRelatives::default();
+        let mut places = Vec::new();
         for lineage in &mut lineages {
             lineage.children.retain(|child| !moving.contains(&child.pid));
             if let Some((run, _)) = lineage.terminal
                 && !relatives.has_terminal(lineage.sid)
             {
                 let terminal = self.mover.streams.open(run, StreamKind::Tty.number());
-                relatives.add_terminal(lineage.sid, terminal.map_err(|e| format!("its terminal: {e}"))?);
+                relatives.add_terminal(lineage.sid, terminal.map_err(during("its terminal"))?);
             }
-            self.make_place(lineage, &mut relatives)?;
+            places.push(self.make_place(lineage, relatives)?);
         }
-        for (index, lineage) in lineages.iter().enumerate() {
-            let process: Prepared = state.read()?;
-            if process.plan.image.lineage.pid != lineage.pid {
-                return Err("the plans are not of the processes that were announced".into());
+        let (mut findable, mut processes) = (Findable::default(), Vec::new());
+        for (target, pidfd, relatives) in places {
+            let mut process: Prepared = state.read()?;
+            if process.plan.image.lineage.pid != target.pid {
+                return Err(ArrivalError::Protocol(
+                    "the plans are not of the processes that were announced",
+                ));
             }
-            self.prepare_one(index, process, &ahead)?;
-            let process = &self.prepared[index];
-            for _ in 0..process.parts {
-                let written = state.read::<FilePart>()?.write(&process.plan.image.files, &self.common);
-                written.map_err(|error| format!("filling a file that travels: {error}"))?;
+            self.prepare_one(&target, &mut process, &mut findable, &ahead)?;
+            let Prepared { plan, image, parts, .. } = process;
+            for _ in 0..parts {
+                let written = state.read::<FilePart>()?.write(&plan.image.files, &self.common);
+                written.map_err(during("filling a file that travels"))?;
             }
+            processes.push(PreparedProcess {
+                target,
+                pidfd,
+                relatives,
+                plan,
+                image,
+            });
         }
-        self.state = Some(state);
-        self.with_kit(|this, kit| Blank::connect(&mut this.blanks, kit))?;
-        let holdings: Vec<_> = self.blanks.iter().map(Blank::holding).collect();
-        let refresh = Refresh::begin(self.mover.nest.root(), &holdings);
-        self.refresh = refresh.map_err(|obstacle| RestoreError::Obstacles(vec![*obstacle]))?;
-        self.prepare_paging()
-            .map_err(|error| format!("preparing the pager: {error}"))?;
-        Ok(())
+        Ok(processes)
     }
 
-    /// Finds or makes the task that will become a process.
-    fn make_place(&mut self, lineage: &Lineage, relatives: &mut KnownRelatives) -> Result<(), Reason> {
-        let task = self.mover.surrogates.task_for_arrival(lineage, relatives);
-        let task = task.map_err(|e| family_not_made(lineage.pid, "making its entry", &e))?;
-        let fenced = self.mover.nest.entangle(task.host);
-        fenced.map_err(|e| format!("putting it behind the fence: {e}"))?;
-        self.targets.push(Target {
-            pid: lineage.pid,
-            task,
-            pidfd: self.mover.nest.pidfd(lineage.pid).ok().flatten(),
-            comm: ProcDir::process(task.host)
-                .bytes("comm")
-                .unwrap_or_default()
-                .trim_ascii_end()
-                .to_vec(),
-        });
+    /// Connects the blanks with each other, and with the images of their memory.
+    fn connect(&mut self, processes: &[PreparedProcess]) -> Result<Refresh, ArrivalError> {
+        with_kit(&self.mover, &mut self.common, |kit| {
+            Blank::connect(&mut self.blanks, kit)
+        })?;
+        let holdings: Vec<_> = self.blanks.iter().map(Blank::holding).collect();
+        let refresh = Refresh::begin(self.mover.nest.root(), &holdings)?;
+        let all = self.blanks.iter().zip(processes.iter().map(|process| process.image));
+        self.paging
+            .prepare(&self.mover, all)
+            .map_err(during("preparing the pager"))?;
+        Ok(refresh)
+    }
+
+    /// Finds or makes the task that will become a process. Returns it with its pidfd and its relatives.
+    fn make_place(
+        &mut self,
+        lineage: &Lineage,
+        relatives: &mut KnownRelatives,
+    ) -> Result<(Target, Option<OwnedFd>, Vec<Pid>), ArrivalError> {
+        let (mover, pid) = (&self.mover, lineage.pid);
+        let task = mover.surrogates.task_for_arrival(lineage, relatives);
+        let task = task.map_err(|error| family_not_made(pid, "making its entry", error))?;
+        mover
+            .nest
+            .entangle(task.host)
+            .map_err(during("putting it behind the fence"))?;
+        let pidfd = mover.nest.pidfd(pid).ok().flatten();
+        let comm = ProcDir::process(task.host).bytes("comm").unwrap_or_default();
+        let comm = comm.trim_ascii_end().to_vec();
+        let target = Target { pid, task, comm };
+        self.targets.push(target.clone());
         let mut relatives: Vec<Pid> = [lineage.ppid, lineage.pgid, lineage.sid].into();
-        relatives.retain(|pid| self.mover.hidden.kind(*pid) == Some(HiddenKind::Relative));
+        relatives.retain(|pid| mover.hidden.kind(*pid) == Some(HiddenKind::Relative));
         relatives.dedup();
-        self.relatives.push(relatives);
-        Ok(())
+        Ok((target, pidfd, relatives))
     }
 
     /// Prepares one process as far as possible before the freeze. `ahead` has the bounds, in nanoseconds, by which the
     /// source's clocks are ahead of ours.
-    fn prepare_one(&mut self, index: usize, mut process: Prepared, ahead: &[(i64, i64); 2]) -> Result<(), Reason> {
-        self.prepare_sockets(&process)?;
-        let tag = self.id.to_string();
-        if self.unfinished.add(&process.plan, &tag) {
-            let kept = self.mover.remember_unfinished(self.id, &self.unfinished);
-            kept.map_err(|error| format!("its record could not be kept: {error}"))?;
+    fn prepare_one(
+        &mut self,
+        &Target { pid, task, .. }: &Target,
+        process: &mut Prepared,
+        findable: &mut Findable,
+        ahead: &[(i64, i64); 2],
+    ) -> Result<(), ArrivalError> {
+        self.prepare_sockets(&process.plan)?;
+        let (mover, tag) = (&*self.mover, self.id.to_string());
+        if findable.add(&process.plan, &tag) {
+            let kept = mover.remember_unfinished(self.id, findable);
+            kept.map_err(during("its record could not be kept"))?;
         }
         self.common.tag = tag;
-        let task = self.targets[index].task;
         let offsets = [0, 1].map(|i| {
             let (least, most) = ahead[i];
             let own = process.clock_offsets_ns[i];
@@ -128,38 +202,37 @@ impl Incoming {
             if let MappingKind::Segment { segment, manager, .. } = mapping.kind
                 && let Entry::Vacant(place) = self.common.memories.entry(segment)
             {
-                let memory = self.mover.segments.open(segment, manager);
-                place.insert(memory.map_err(|error| Reason {
-                    is_passing: error.kind() == io::ErrorKind::NotFound,
-                    ..Reason::from(format!("its shared memory: {error}"))
-                })?);
+                place.insert(
+                    mover
+                        .segments
+                        .open(segment, manager)
+                        .map_err(ArrivalError::OpenSegment)?,
+                );
             }
         }
-        let blank =
-            self.with_kit(|_, kit| Blank::prepare(task.host, !task.was_surrogate, &process.plan, offsets, kit))?;
-        self.blanks.push(blank);
-        self.attach_segments(index)?;
+        let prepare = |kit: &mut Kit<'_>| Blank::prepare(task.host, !task.was_surrogate, &process.plan, offsets, kit);
+        let made = self.blanks.len();
+        self.blanks.push(with_kit(mover, &mut self.common, prepare)?);
+        let blank = &mut self.blanks[made];
+        attach_segments(mover, blank)?;
         // The surrogate does not report any more. What it has reported must reach the process first, because signals
         // that are sent to the process here would overtake it.
         if task.was_surrogate {
-            let pid = process.plan.image.lineage.pid;
-            let passed_on = self.mover.relatives.pass_on(&[pid], Instant::now() + PASSED_ON_WITHIN);
-            passed_on.map_err(|e| e.to_string())?;
+            let passed_on = mover.relatives.pass_on(&[pid], Instant::now() + PASSED_ON_WITHIN);
+            passed_on.map_err(other)?;
         }
         // The blank has these pages now.
         process.plan.file_pages = Vec::new();
-        let is_sent_ahead = process.ahead;
-        self.prepared.push(process);
-        match is_sent_ahead {
-            true => self.fill_ahead(index),
+        match process.ahead {
+            true => fill_ahead(mover, self.id, blank, process.image),
             false => Ok(()),
         }
     }
 
     /// Makes the sockets of a process in the nest's network. Those that it shares with an earlier process exist
     /// already.
-    fn prepare_sockets(&mut self, process: &Prepared) -> Result<(), Reason> {
-        let sockets = process.plan.image.files.descriptions.iter();
+    fn prepare_sockets(&mut self, plan: &Plan) -> Result<(), ArrivalError> {
+        let sockets = plan.image.files.descriptions.iter();
         let sockets = sockets.filter_map(|description| match &description.kind {
             DescriptionKind::Socket(socket) => Some((description.key, &**socket)),
             _ => None,
@@ -168,21 +241,11 @@ impl Incoming {
         if sockets.is_empty() {
             return Ok(());
         }
-        let network = self.mover.network().map_err(|e| e.to_string())?;
-        self.arriving
+        let network = self.mover.namespace("net")?;
+        self.sockets
             .prepare(&self.mover.edge, network.as_fd(), sockets.into_iter(), &mut self.common)
-            .map_err(|e| e.to_string().into())
+            .map_err(other)
     }
-}
-
-/// Why surrogates were not made. A family that cannot be built here is an obstacle.
-pub(super) fn family_not_made(pid: Pid, what: &str, error: &io::Error) -> Reason {
-    if error.kind() != io::ErrorKind::Unsupported {
-        return format!("{what}: {error}").into();
-    }
-    let why = format!("its family cannot be made at the destination: {error}");
-    let hint = "try again when that relative has ended, or choose another node";
-    RestoreError::Obstacles(vec![obstacle(pid, "family", format_args!("process {pid}"), why, hint)]).into()
 }
 
 impl Mover {

@@ -3,130 +3,210 @@
 //! No program runs here before the decision. A blank that has its state waits in the script loop, even if this daemon
 //! dies.
 
-use crate::moves::destination::preparation::family_not_made;
-use crate::moves::destination::{Incoming, Target};
+use crate::memory::arrivals::ArrivalRecord;
+use crate::moves::Mover;
+use crate::moves::destination::error::{ArrivalError, during, family_not_made, other};
+use crate::moves::destination::memory::{await_all, check_segments, page_map, stop_filling};
+use crate::moves::destination::preparation::{PreparedArrival, PreparedProcess};
+use crate::moves::destination::site::{Site, with_kit};
 use crate::moves::payload::{self, Frozen, FrozenProcess};
+use crate::moves::records::WaitingProcess;
 use crate::network::sockets;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
+use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::error::RestoreError;
 use dunlin_process::restore::Blank;
-use dunlin_process::{steps, verify};
-use dunlin_proto::relocation::Reason;
+use dunlin_process::{locks, steps, verify};
+use dunlin_proto::ids::{ImageId, MoveId};
+use dunlin_proto::relocation::Member;
 use dunlin_sys::mutex::lock;
+use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-impl Incoming {
-    /// Reads what was captured in the freeze.
-    fn read_essences(&mut self, sockets: u32) -> Result<(Vec<FrozenProcess>, Vec<FrozenSocket>), Reason> {
-        let state = self.state.as_mut().ok_or("an essence came before its plan")?;
-        state.set_patience(Limits::of(self.blanks.len()).parked);
-        let mut processes: Vec<FrozenProcess> = Vec::with_capacity(self.blanks.len());
-        for blank in &self.blanks {
-            let process: FrozenProcess = state.read()?;
-            if process.essence.lineage.pid != blank.tracee.pid {
-                return Err("the essence is not of the processes that were prepared".into());
-            }
-            processes.push(process);
-        }
-        let sockets: Result<_, String> = (0..sockets).map(|_| state.read()).collect();
-        Ok((processes, sockets?))
-    }
+/// A move to this node whose processes are complete, and wait for the decision.
+pub(super) struct RebuiltArrival {
+    /// In the order of the site's blanks.
+    pub(super) processes: Vec<RebuiltProcess>,
+    pub(super) sockets: Vec<FrozenSocket>,
+}
 
-    /// Rebuilds all processes of the move. After an error, [`destroy`](Incoming::destroy) removes what was made.
-    pub(super) fn rebuild(&mut self, payload: &[u8]) -> Result<(), Reason> {
+/// A process that is complete.
+pub(super) struct RebuiltProcess {
+    pub(super) prepared: PreparedProcess,
+    pub(super) frozen: FrozenProcess,
+    /// Its memory in the pager.
+    pub(super) space: SpaceHandle,
+    /// How many pages were compared with the original, if that was asked for.
+    pub(super) verified_pages: Option<u64>,
+    /// What a later daemon must know of it.
+    pub(super) record: WaitingProcess,
+}
+
+/// A process while it is rebuilt.
+type Loading = (PreparedProcess, FrozenProcess);
+
+impl RebuiltArrival {
+    /// Rebuilds all processes of the move. After an error, the caller must [clear](Site::clear) the site.
+    pub(super) fn rebuild(
+        site: &mut Site,
+        prepared: PreparedArrival,
+        members: &[Member],
+        payload: &[u8],
+    ) -> Result<RebuiltArrival, ArrivalError> {
         steps::begin(Instant::now());
+        let state = site.spent.insert(prepared.state);
         let Frozen { sockets } = payload::decode(payload)?;
-        let (processes, sockets) = self.read_essences(sockets)?;
+        state.set_patience(Limits::of(site.blanks.len()).parked);
+        let mut all: Vec<Loading> = Vec::with_capacity(site.blanks.len());
+        for process in prepared.processes {
+            let frozen: FrozenProcess = state.read()?;
+            if frozen.essence.lineage.pid != process.target.pid {
+                return Err(ArrivalError::Protocol(
+                    "the essence is not of the processes that were prepared",
+                ));
+            }
+            all.push((process, frozen));
+        }
+        let sockets: Vec<FrozenSocket> = (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?;
         steps::mark("reading the essence");
+        site.load(&mut all, &sockets)?;
+        let holdings: Vec<_> = site.blanks.iter().map(Blank::holding).collect();
+        prepared.refresh.finish(site.mover.nest.root(), &holdings)?;
+        steps::mark("caches of files");
+        let drains_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());
+        let mut spaces = site.paging.serve(drains_now).map_err(during(UNSERVED))?;
+        steps::mark("giving the memory to the pager");
+        let serves = |(_, frozen): &&Loading| frozen.shared.iter().any(|place| place.is_served);
+        let servers: Vec<ImageId> = all.iter().filter(serves).map(|(process, _)| process.image).collect();
+        let mut processes = Vec::with_capacity(all.len());
+        for (blank, (prepared, frozen)) in site.blanks.iter_mut().zip(all) {
+            let space = spaces.remove(&blank.tracee.pid).ok_or(UNPREPARED)?;
+            await_all(&space, &frozen)?;
+            blank.complete(&frozen.essence)?;
+            steps::mark("rseq areas and clocks");
+            let verified_pages = verify(blank, &frozen, &space, || site.sockets.verify(&sockets))?;
+            let record = WaitingProcess {
+                pid: prepared.target.pid,
+                host: prepared.target.task.host,
+                comm: prepared.target.comm.clone(),
+                arrival: arrival_of(site.id, &prepared, &frozen, members, &servers),
+                sockets: sockets::recovery::kept(&site.sockets, &sockets, blank.files()),
+                locks: locks::of(prepared.files(&frozen)),
+            };
+            processes.push(RebuiltProcess {
+                prepared,
+                frozen,
+                space,
+                verified_pages,
+                record,
+            });
+        }
+        site.complete(&processes)?;
+        Ok(RebuiltArrival { processes, sockets })
+    }
+}
+
+const UNSERVED: &str = "the pager could not take its memory";
+const UNPREPARED: ArrivalError = ArrivalError::Pages("its memory was not prepared");
+
+impl Site {
+    /// Gives the blanks their descriptors, memory, threads and children.
+    fn load(&mut self, all: &mut [Loading], sockets: &[FrozenSocket]) -> Result<(), ArrivalError> {
         for blank in &self.blanks {
-            if let Some(held) = self.mover.adjusted_here(blank.tracee.pid).map_err(|e| e.to_string())? {
+            if let Some(held) = self.mover.adjusted_here(blank.tracee.pid)? {
                 return Err(RestoreError::Obstacles(vec![held]).into());
             }
         }
         self.rebuild_sockets(sockets)?;
         steps::mark("sockets");
-        self.with_kit(|this, kit| {
-            let essences = processes.iter().map(|process| &process.essence);
-            Blank::load_descriptors(&mut this.blanks, essences, kit)
+        let (mover, essences) = (&*self.mover, all.iter().map(|(_, frozen)| &frozen.essence));
+        with_kit(mover, &mut self.common, |kit| {
+            Blank::load_descriptors(&mut self.blanks, essences, kit)
         })?;
         steps::mark("descriptors");
         // Hold back news of its children until it has arrived.
         for blank in &self.blanks {
-            self.mover.job_control.hold(blank.tracee.pid);
+            mover.job_control.hold(blank.tracee.pid);
         }
-        let unserved = |error| format!("the pager could not take its memory: {error}");
-        let sharing: Vec<usize> = (0..processes.len())
-            .filter(|index| !processes[*index].shared.is_empty())
-            .collect();
-        self.join_families(&sharing).map_err(unserved)?;
-        for (index, process) in processes.iter().enumerate() {
-            let came = self.stop_filling(index, process)?;
-            let mut stale = process.ahead.as_ref().map_or(Vec::new(), |ahead| ahead.stale.clone());
+        let sharing = all.iter().filter(|(_, frozen)| !frozen.shared.is_empty());
+        let sharing: Vec<_> = sharing.map(|(process, _)| process.target.pid).collect();
+        self.paging
+            .join(mover, &self.blanks, &sharing)
+            .map_err(during(UNSERVED))?;
+        for (blank, (process, frozen)) in self.blanks.iter_mut().zip(all) {
+            let pid = blank.tracee.pid;
+            let came = stop_filling(mover, self.id, pid, frozen)?;
+            let mut stale = frozen.ahead.as_ref().map_or(Vec::new(), |ahead| ahead.stale.clone());
             // Pages that have to be fetched again, and have not come yet, are here in an older version.
             let awaited = came.iter().flat_map(|came| came.map.runs_away());
             stale.extend(awaited.map(|(_, start, pages)| (start, pages)));
-            let known = self.mover.hidden.job(self.blanks[index].tracee.pid);
-            let known = known.is_some_and(|job| lock(&job).stopped);
-            self.blanks[index].settle_stop(&process.essence, known)?;
-            self.check_segments(index, process)?;
-            let remade = self.with_kit(|this, kit| this.blanks[index].load(&process.essence, &stale, kit))?;
-            let blank = &self.blanks[index];
-            let ordered = self.mover.relays.order_by_segments(blank.files(), blank.space());
-            ordered.map_err(|e| format!("its relayed descriptors: {e}"))?;
-            self.make_children(index, process)?;
+            let known = mover.hidden.job(pid).is_some_and(|job| lock(&job).stopped);
+            blank.settle_stop(&frozen.essence, known)?;
+            check_segments(&process.plan, frozen)?;
+            let remade = with_kit(mover, &mut self.common, |kit| blank.load(&frozen.essence, &stale, kit))?;
+            let ordered = mover.relays.order_by_segments(blank.files(), blank.space());
+            ordered.map_err(during("its relayed descriptors"))?;
+            make_children(mover, blank, process, frozen)?;
             steps::mark("children");
-            self.make_page_map(index, process, came.map(|came| (came, remade)))?;
+            let paged = page_map(blank, frozen, process.image, came.map(|came| (came, remade))).map_err(other)?;
+            let space = self.paging.unserved(pid).ok_or(UNPREPARED)?;
+            (space.map, space.claims) = paged;
+            steps::mark("making the page map");
         }
-        let holdings: Vec<_> = self.blanks.iter().map(Blank::holding).collect();
-        let refreshed = self.refresh.finish(self.mover.nest.root(), &holdings);
-        refreshed.map_err(|obstacle| RestoreError::Obstacles(vec![*obstacle]))?;
-        steps::mark("caches of files");
-        self.serve(processes.iter().any(FrozenProcess::needs_all_pages))
-            .map_err(unserved)?;
-        steps::mark("giving the memory to the pager");
-        for (index, process) in processes.into_iter().enumerate() {
-            self.await_all(index, &process)?;
-            self.blanks[index].complete(&process.essence)?;
-            steps::mark("rseq areas and clocks");
-            self.verify(index, &process)?;
-            self.frozen.push(process);
+        Ok(())
+    }
+
+    /// Does what needs all processes to be there, and lets them outlive this daemon.
+    fn complete(&mut self, processes: &[RebuiltProcess]) -> Result<(), ArrivalError> {
+        let all = || self.blanks.iter().zip(processes);
+        for (parent, process) in all() {
+            // Let the parent wait for the stops and continuations of its children in this move that it has not waited for.
+            let essence = &process.frozen.essence;
+            for child in essence.lineage.children.iter().filter(|child| child.along) {
+                let is_stop = child.stop.as_ref().is_some_and(|stop| stop.waitable);
+                if !is_stop && !child.continued {
+                    continue;
+                }
+                match all().find(|(blank, _)| blank.tracee.pid == child.pid) {
+                    Some((blank, child)) if is_stop => blank.show_stopped(&child.frozen.essence)?,
+                    Some((blank, child)) => blank.show_continued(&child.frozen.essence)?,
+                    None => {}
+                }
+            }
+            if essence.lineage.children.iter().any(|child| child.along) {
+                parent.unhear_children(essence, process.prepared.target.task.was_surrogate, false)?;
+            }
         }
-        self.kept_sockets = self
-            .blanks
-            .iter()
-            .map(|blank| sockets::recovery::kept(&self.arriving, &self.sockets, blank.files()))
-            .collect();
-        self.show_children()?;
-        for (blank, process) in self.blanks.iter().zip(&self.frozen) {
-            let lineage = &process.essence.lineage;
+        for (blank, process) in all() {
+            let lineage = &process.frozen.essence.lineage;
             // The settings of the terminal are known where the leader of its session is.
             if let Some((run, state)) = lineage.terminal.filter(|_| lineage.sid == lineage.pid) {
                 let set = self.mover.streams.set_terminal(run, &state);
-                set.map_err(|e| format!("the terminal of process {}: {e}", lineage.pid))?;
-                blank.set_foreground(state.foreground).map_err(|e| e.to_string())?;
+                set.map_err(|error| ArrivalError::Terminal(lineage.pid, error))?;
+                blank.set_foreground(state.foreground).map_err(other)?;
             }
         }
-        self.with_kit(|this, kit| Blank::publish(&this.blanks, kit))?;
-        for (blank, process) in self.blanks.iter().zip(&self.frozen) {
-            blank.outlive(&process.essence).map_err(|e| e.to_string())?;
+        with_kit(&self.mover, &mut self.common, |kit| Blank::publish(&self.blanks, kit))?;
+        for (blank, process) in all() {
+            blank.outlive(&process.frozen.essence).map_err(other)?;
         }
         steps::mark("outliving the daemon");
         Ok(())
     }
 
     /// Gives the sockets the state that the old ones have at the source.
-    fn rebuild_sockets(&mut self, frozen: Vec<FrozenSocket>) -> Result<(), Reason> {
-        if frozen.is_empty() && self.arriving.is_empty() {
+    fn rebuild_sockets(&mut self, frozen: &[FrozenSocket]) -> Result<(), ArrivalError> {
+        if frozen.is_empty() && self.sockets.is_empty() {
             return Ok(());
         }
         let started = Instant::now();
-        let network = self.mover.network().map_err(|e| e.to_string())?;
-        self.arriving
-            .rebuild(&self.mover.edge, network.as_fd(), &frozen, &mut self.common)
-            .map_err(|e| e.to_string())?;
+        let network = self.mover.namespace("net")?;
+        self.sockets
+            .rebuild(&self.mover.edge, network.as_fd(), frozen, &mut self.common)
+            .map_err(other)?;
         if !frozen.is_empty() {
             tracing::debug!(
                 sockets = frozen.len(),
@@ -134,80 +214,83 @@ impl Incoming {
                 "sockets"
             );
         }
-        self.sockets = frozen;
         Ok(())
     }
+}
 
-    /// Lets each parent wait for the stops and continuations of its children in this move that it has not waited for
-    /// yet.
-    fn show_children(&self) -> Result<(), Reason> {
-        let show = |parent: &Blank, process: &FrozenProcess, target: &Target| -> Result<(), RestoreError> {
-            let children = &process.essence.lineage.children;
-            for child in children.iter().filter(|child| child.along) {
-                let is_stop = child.stop.as_ref().is_some_and(|stop| stop.waitable);
-                if !is_stop && !child.continued {
-                    continue;
-                }
-                let mut both = self.blanks.iter().zip(&self.frozen);
-                match both.find(|(blank, _)| blank.tracee.pid == child.pid) {
-                    Some((blank, process)) if is_stop => blank.show_stopped(&process.essence)?,
-                    Some((blank, process)) => blank.show_continued(&process.essence)?,
-                    None => {}
-                }
-            }
-            match children.iter().any(|child| child.along) {
-                true => parent.unhear_children(&process.essence, target.task.was_surrogate, false),
-                false => Ok(()),
-            }
-        };
-        let mut all = self.blanks.iter().zip(&self.frozen).zip(&self.targets);
-        all.try_for_each(|((blank, process), target)| show(blank, process, target).map_err(Reason::from))
+/// Makes surrogates of the children that do not move with the process, so that it can wait for them.
+fn make_children(
+    mover: &Mover,
+    blank: &Blank,
+    process: &mut PreparedProcess,
+    frozen: &FrozenProcess,
+) -> Result<(), ArrivalError> {
+    let (pid, host) = (blank.tracee.pid, blank.tracee.host);
+    let mut children = frozen.essence.lineage.children.clone();
+    children.retain(|child| !child.along);
+    if !children.is_empty() {
+        let made = mover.surrogates.make_children(host, blank.scratch(), &children);
+        made.map_err(|error| family_not_made(pid, "making surrogates of its children", error))?;
     }
-
-    /// Makes surrogates of the children that do not move with the process, so that it can wait for them.
-    fn make_children(&mut self, index: usize, process: &FrozenProcess) -> Result<(), Reason> {
-        let mut children = process.essence.lineage.children.clone();
-        children.retain(|child| !child.along);
-        let blank = &self.blanks[index];
-        if !children.is_empty() {
-            self.mover
-                .surrogates
-                .make_children(blank.tracee.host, blank.scratch(), &children)
-                .map_err(|e| family_not_made(blank.tracee.pid, "making surrogates of its children", &e))?;
-        }
-        let compared = self
-            .mover
-            .surrogates
-            .compare_family(blank.tracee.host, &process.essence.lineage);
-        let reaped = compared.map_err(|e| e.to_string())?;
-        if children.is_empty() && !reaped {
-            return Ok(());
-        }
-        // The children that move with it are dealt with when they are here.
-        blank
-            .unhear_children(&process.essence, self.targets[index].task.was_surrogate, reaped)
-            .map_err(|e| format!("waiting for its children: {e}"))?;
-        let made = children.iter().map(|c| c.pid);
-        self.relatives[index].extend(made.filter(|pid| self.mover.hidden.kind(*pid) == Some(HiddenKind::Relative)));
-        Ok(())
+    let reaped = mover.surrogates.compare_family(host, &frozen.essence.lineage)?;
+    if children.is_empty() && !reaped {
+        return Ok(());
     }
+    // The children that move with it are dealt with when they are here.
+    let unheard = blank.unhear_children(&frozen.essence, process.target.task.was_surrogate, reaped);
+    unheard.map_err(during("waiting for its children"))?;
+    let made = children.iter().map(|child| child.pid);
+    let made = made.filter(|pid| mover.hidden.kind(*pid) == Some(HiddenKind::Relative));
+    process.relatives.extend(made);
+    Ok(())
+}
 
-    /// Compares the copy with the original, which is stopped at the source, if that was asked for.
-    fn verify(&mut self, index: usize, process: &FrozenProcess) -> Result<(), Reason> {
-        const PATIENCE: Duration = Duration::from_secs(240);
-        let Some(source) = &process.digest else { return Ok(()) };
-        let blank = &self.blanks[index];
-        verify::compare_space(blank.tracee.host, blank.space(), blank.hole())?;
-        verify::compare_threads(blank, &process.essence)?;
-        verify::compare_files(blank.tracee.host, blank.files())?;
-        self.arriving.verify(&self.sockets)?;
-        if self.spaces[&index].wait_finished(PATIENCE).is_none() {
-            return Err("the pages did not come in time to be compared".into());
-        }
-        let copy = blank.digest(&process.essence).map_err(|e| e.to_string())?;
-        let pages = verify::compare_pages(source, &copy)?;
-        tracing::debug!(pages, "verified");
-        self.verified.insert(blank.tracee.pid, pages);
-        Ok(())
+/// Compares the copy with the original, which is stopped at the source, if that was asked for. Returns the number of pages.
+fn verify(
+    blank: &Blank,
+    frozen: &FrozenProcess,
+    space: &SpaceHandle,
+    compare_sockets: impl FnOnce() -> Result<(), String>,
+) -> Result<Option<u64>, ArrivalError> {
+    const PATIENCE: Duration = Duration::from_secs(240);
+    let Some(source) = &frozen.digest else { return Ok(None) };
+    verify::compare_space(blank.tracee.host, blank.space(), blank.hole())
+        .and_then(|()| verify::compare_threads(blank, &frozen.essence))
+        .and_then(|()| verify::compare_files(blank.tracee.host, blank.files()))
+        .and_then(|()| compare_sockets())
+        .map_err(ArrivalError::Differs)?;
+    if space.wait_finished(PATIENCE).is_none() {
+        return Err(ArrivalError::Pages("the pages did not come in time to be compared"));
+    }
+    let copy = blank.digest(&frozen.essence).map_err(other)?;
+    let pages = verify::compare_pages(source, &copy).map_err(ArrivalError::Differs)?;
+    tracing::debug!(pages, "verified");
+    Ok(Some(pages))
+}
+
+/// The record of an arriving process for later daemons. `servers` are the images of the move that serve shared memory.
+fn arrival_of(
+    by: MoveId,
+    process: &PreparedProcess,
+    frozen: &FrozenProcess,
+    members: &[Member],
+    servers: &[ImageId],
+) -> ArrivalRecord {
+    let lineage = &frozen.essence.lineage;
+    let member = members.iter().find(|m| m.pid == lineage.pid);
+    let mut images: BTreeMap<ImageId, MoveId> = frozen.images.iter().copied().collect();
+    images.insert(process.image, by);
+    if !frozen.shared.is_empty() {
+        images.extend(servers.iter().map(|image| (*image, by)));
+    }
+    ArrivalRecord {
+        pid: lineage.pid,
+        moves: lineage.moves + 1,
+        command: lineage.command.clone(),
+        incarnation: member.map(|m| m.incarnation.after_commit()).unwrap_or_default(),
+        ids: member.map(|m| m.ids.clone()).unwrap_or_default(),
+        images: images.into_iter().collect(),
+        relatives: process.relatives.clone(),
+        uid: frozen.essence.traits.uids[0],
     }
 }

@@ -16,12 +16,11 @@ use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::Watch;
 use dunlin_process::capture::freeze::{Frozen, LeftBehind};
 use dunlin_process::error::CaptureError;
-use dunlin_process::files::{FileId, NestFiles};
+use dunlin_process::files::FileId;
 use dunlin_proto::ids::{ImageId, Pid};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sysv;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
@@ -207,14 +206,15 @@ impl Mover {
     /// Removes what has travelled to another node with a process, and what others could still find here: files in /dev/shm
     /// and System V segments.
     pub(super) fn remove_carried(&self, left: &Left) {
-        let files = NestFiles::new(self.nest.root(), &self.config.shared);
+        let files = self.nest_files();
         for (path, FileId(device, inode)) in &left.names {
             if let Some(rights) = &left.rights {
                 log("removing a file", files.remove(path, (*device, *inode), rights));
             }
         }
         for id in &left.segments {
-            let removed = File::open(format!("/proc/{}/ns/ipc", self.nest.init_pid()))
+            let removed = self
+                .namespace("ipc")
                 .and_then(|namespace| sysv::remove(namespace.as_fd(), *id));
             // Another process of the move had it, too.
             let removed = removed.or_else(|error| match error.kind() {

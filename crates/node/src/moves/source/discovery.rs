@@ -14,7 +14,6 @@ use dunlin_process::capture::Source;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::descriptors::socket::Socket;
 use dunlin_process::error::CaptureError;
-use dunlin_process::files::NestFiles;
 use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::surroundings::Surroundings;
@@ -189,7 +188,7 @@ impl Mover {
             );
         }
         let moving = party.iter().map(|(_, host)| *host).collect();
-        let files = NestFiles::new(self.nest.root(), &self.config.shared);
+        let files = self.nest_files();
         let (Purpose::Examine { may_split } | Purpose::Move { may_split } | Purpose::MoveAhead { may_split }) = purpose;
         Surroundings::new(
             identify,
