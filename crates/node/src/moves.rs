@@ -60,7 +60,6 @@ use dunlin_pager::spaces::Pager;
 use dunlin_process::files::NestFiles;
 use dunlin_process::tracee::install::{Installer, Verdict};
 use dunlin_proto::ids::{Modulus, MoveId, Pid, Slot};
-use dunlin_sys::random;
 use links::Links;
 use messages::{MoveEvent, MoveThread};
 use orphans::Commits;

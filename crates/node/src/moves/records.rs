@@ -2,17 +2,20 @@
 
 use crate::failure::log;
 use crate::memory::arrivals::ArrivalRecord;
-use crate::memory::shared::SharedPlace;
+use crate::memory::shared::{SharedPlace, open_served};
 use crate::moves::Mover;
 use crate::network::sockets::recovery::KeptSocket;
 use dunlin_cluster::relocation::destination::DestinationRecord;
 use dunlin_cluster::relocation::source::{Plan, SourceEvent, SourceRecord};
 use dunlin_nest::{Nest, Record};
+use dunlin_pager::server::NewImage;
 use dunlin_process::files::{FileId, Renaming};
 use dunlin_process::restore::Findable;
 use dunlin_proto::ids::{ImageId, MoveId, Pid, RunId};
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
@@ -117,6 +120,29 @@ impl Mover {
             log("removing what an aborted move has made", removed);
         }
         log("dropping the record of what a move has made", shelf.forget(id));
+    }
+
+    /// Serves the image of a process whose move an earlier daemon has begun. `keeper` is a PID on the machine.
+    pub(crate) fn serve_kept(
+        &self,
+        plan: &Plan,
+        (pid, id): (Pid, ImageId),
+        keeper: i32,
+        regions: &[(u64, u64)],
+        shared: &[SharedPlace],
+    ) -> io::Result<()> {
+        let open = |name: &str| File::open(ProcDir::process(keeper).path(name));
+        self.images.register(NewImage {
+            id,
+            mem: open("mem")?,
+            pagemap: open("pagemap")?,
+            keeper: Some(keeper),
+            regions: regions.into(),
+            shared: open_served(keeper, shared)?,
+            had_clients: true,
+            on_unused: self.on_unused(plan, pid),
+        });
+        Ok(())
     }
 
     /// What is done when all nodes have released the image that a move has left of a process.

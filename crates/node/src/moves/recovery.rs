@@ -8,7 +8,6 @@
 mod tasks;
 
 use crate::memory::keepers::{Kept, image_key};
-use crate::memory::shared::open_served;
 use crate::moves::kept_images::{KeptImages, members, parked};
 use crate::moves::records::{KeptDestination, KeptSource, Unfinished, has_unread_moves, records};
 use crate::moves::recovery::tasks::ToldOf;
@@ -18,16 +17,13 @@ use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::destination::{DestinationMove, Found};
 use dunlin_cluster::relocation::source::{SourceEvent, SourceRecord, SourceStage};
-use dunlin_pager::server::NewImage;
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::abandoned::Abandoned;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_proto::relocation::Ending;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io;
 
 impl Mover {
@@ -197,17 +193,13 @@ impl Mover {
             self.to_source(id, SourceEvent::Drained(destination, *pid));
         }
         for (image, keeper) in images.served() {
-            let open = |name: &str| File::open(ProcDir::process(*keeper).path(name));
-            self.images.register(NewImage {
-                id: image.id,
-                mem: open("mem")?,
-                pagemap: open("pagemap")?,
-                keeper: Some(*keeper),
-                regions: image.regions.clone(),
-                shared: open_served(*keeper, &image.shared)?,
-                had_clients: true,
-                on_unused: self.on_unused(&record.plan, image.pid),
-            });
+            self.serve_kept(
+                &record.plan,
+                (image.pid, image.id),
+                *keeper,
+                &image.regions,
+                &image.shared,
+            )?;
         }
         let mover = self.arc();
         std::thread::Builder::new().name("move again".into()).spawn(move || {

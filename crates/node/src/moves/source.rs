@@ -10,6 +10,7 @@ mod discovery;
 mod driver;
 mod examination;
 mod frozen;
+mod held;
 mod hints;
 mod lasting;
 mod party;
@@ -27,7 +28,7 @@ use crate::moves::asker::Asker;
 use crate::moves::outcome::{MoveOutcome, Reporter};
 use crate::moves::payload::{self, Acceptance, Proposal};
 use crate::moves::records::Left;
-use crate::moves::{MoveThread, Mover, random, span_of};
+use crate::moves::{MoveThread, Mover, span_of};
 use departed::DepartedMove;
 use discovery::Purpose;
 use driver::{Driver, State, Work};
@@ -39,31 +40,13 @@ use dunlin_proto::control::{FailureKind, MoveMode, MovePhase, MoveRequest, Side,
 use dunlin_proto::ids::{MoveId, Pid, SegmentId};
 use dunlin_proto::relocation::Claim;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::random;
 use frozen::FrozenMove;
 use party::Party;
-use prepared::{Context, PreparedMove, await_own_drain};
-use progress::Times;
+use prepared::{Context, PreparedMove};
+use progress::{Errand, Progress, failed};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-/// What the attempts at one move have in common.
-pub(crate) struct Errand {
-    asked: Instant,
-    /// Why the mode was chosen, unless the user asked for it.
-    mode_reason: Option<String>,
-    /// How many attempts have begun to send memory ahead.
-    sent_ahead: u32,
-}
-
-impl Errand {
-    fn new() -> Errand {
-        Errand {
-            asked: Instant::now(),
-            mode_reason: None,
-            sent_ahead: 0,
-        }
-    }
-}
 
 /// A move away from this node.
 pub(crate) struct Outgoing<'a> {
@@ -72,16 +55,9 @@ pub(crate) struct Outgoing<'a> {
     members: Vec<Pid>,
     /// The segments that they use.
     segments: Vec<SegmentId>,
-    errand: &'a mut Errand,
-    times: Times,
-    reporter: &'a Reporter,
-    /// The outcome has been reported.
-    is_reported: bool,
+    progress: Progress<'a>,
     /// Why nothing was moved.
     failed: Option<MoveOutcome>,
-    progress_at: Instant,
-    /// When the destination last answered, after the commit.
-    answered_at: Instant,
 }
 
 enum Stage {
@@ -103,10 +79,6 @@ impl<'a> Outgoing<'a> {
         asker: Asker,
         reporter: &'a Reporter,
     ) -> Result<(), MoveOutcome> {
-        let times = Times {
-            asked: errand.asked,
-            ..Times::start()
-        };
         let pid = request.pid;
         dunlin_sys::inspect::be_prompt();
         let failed = |kind, message: String| MoveOutcome::Failed(failure(kind, message, None));
@@ -145,19 +117,14 @@ impl<'a> Outgoing<'a> {
             stage: Stage::Prepared(Box::new(PreparedMove::new(party))),
             members: Vec::new(),
             segments: Vec::new(),
-            errand,
-            times,
-            reporter,
-            is_reported: false,
+            progress: Progress::new(errand, reporter),
             failed: None,
-            progress_at: Instant::now(),
-            answered_at: Instant::now(),
         };
         let outcome = this.go(stop_first);
         if let (Ok(()), Stage::Departed(departed)) = (&outcome, &mut this.stage) {
             mover
                 .arrivals
-                .hand_over(std::mem::take(&mut departed.withdrawn), Some(to));
+                .hand_over(std::mem::take(&mut departed.held.withdrawn), Some(to));
         }
         lock(&mover.sources).remove(&id);
         mover.commits.remove(id);
@@ -166,7 +133,7 @@ impl<'a> Outgoing<'a> {
     }
 
     fn go(&mut self, stop_first: bool) -> Result<(), MoveOutcome> {
-        self.tell_phase(MovePhase::Propose);
+        self.progress.tell_phase(&self.context, MovePhase::Propose);
         let Stage::Prepared(prepared) = &mut self.stage else {
             return Ok(());
         };
@@ -176,7 +143,15 @@ impl<'a> Outgoing<'a> {
         mover.links.warm(plan.destination);
         let is_ahead = self.context.request.mode != MoveMode::Demand;
         if is_ahead {
-            await_own_drain(&mover, &prepared.party.members)?;
+            // Writes cannot be tracked while pages are missing.
+            for (pid, _) in &prepared.party.members {
+                let awaited = mover.await_pages(
+                    *pid,
+                    "its pages are still coming from elsewhere",
+                    ", or use --mode demand",
+                );
+                awaited.map_err(MoveOutcome::Failed)?;
+            }
         }
         let party = &mut prepared.party;
         let may_split = party.asker.may_split();
@@ -187,7 +162,7 @@ impl<'a> Outgoing<'a> {
         })?;
         if is_ahead && self.context.request.is_auto && party.examined().any(|source| source.reads_directly()) {
             self.context.request.mode = MoveMode::Demand;
-            self.errand.mode_reason = Some("it reads files with O_DIRECT".into());
+            self.progress.errand.mode_reason = Some("it reads files with O_DIRECT".into());
         }
         if stop_first && let Err(outcome) = party.stop_first() {
             prepared.abandon(&self.context);
@@ -234,16 +209,16 @@ impl<'a> Outgoing<'a> {
         let Stage::Prepared(prepared) = std::mem::replace(&mut self.stage, Stage::Over) else {
             return SourceEvent::Failed("it is not prepared".into());
         };
-        let mut frozen = FrozenMove::new(*prepared);
+        let mut frozen = FrozenMove::new(*prepared, &self.context);
         let captured = frozen.freeze(&self.context);
-        self.times.frozen = frozen.prepared.party.stopped_at();
+        self.progress.frozen = frozen.prepared.party.stopped_at();
         match captured {
             Ok((members, payload)) => {
                 self.stage = Stage::Frozen(Box::new(frozen));
                 SourceEvent::Frozen(members, payload)
             }
             Err(error) => {
-                frozen.thaw(&self.context);
+                frozen.thaw();
                 SourceEvent::Failed(error.into())
             }
         }
@@ -253,7 +228,7 @@ impl<'a> Outgoing<'a> {
     fn release(&mut self) {
         match std::mem::replace(&mut self.stage, Stage::Over) {
             Stage::Prepared(mut prepared) => prepared.abandon(&self.context),
-            Stage::Frozen(frozen) => frozen.thaw(&self.context),
+            Stage::Frozen(frozen) => frozen.thaw(),
             departed @ Stage::Departed(_) => self.stage = departed,
             Stage::Over => {}
         }
@@ -277,29 +252,29 @@ impl Work for Outgoing<'_> {
     fn act(&mut self, action: SourceAction, driver: &mut Driver<'_>) -> Result<(), MoveOutcome> {
         match (action, &mut self.stage) {
             (SourceAction::Prepare(accepted), Stage::Prepared(prepared)) => {
-                self.errand.sent_ahead += u32::from(self.context.request.mode != MoveMode::Demand);
+                self.progress.errand.sent_ahead += u32::from(self.context.request.mode != MoveMode::Demand);
                 prepared.acceptance = payload::decode::<Acceptance>(&accepted).unwrap_or_default();
                 let event = match prepared.open(&self.context) {
                     Ok(payload) => SourceEvent::Prepared(payload),
                     Err(error) => SourceEvent::Failed(error.into()),
                 };
                 driver.push(event);
-                self.tell_phase(MovePhase::Prepare);
+                self.progress.tell_phase(&self.context, MovePhase::Prepare);
             }
             (SourceAction::ReadyToFreeze(_), Stage::Prepared(prepared)) => {
-                driver.push(match prepared.send_ahead(&self.context, self.reporter) {
+                driver.push(match prepared.send_ahead(&self.context, self.progress.reporter) {
                     Ok(()) => SourceEvent::Freeze,
                     Err(error) => SourceEvent::Failed(error.into()),
                 });
             }
             (SourceAction::Freeze, _) => {
-                self.tell_phase(MovePhase::Freeze);
+                self.progress.tell_phase(&self.context, MovePhase::Freeze);
                 let event = self.freeze();
                 driver.push(event);
             }
             (SourceAction::Thaw, _) => self.release(),
             (SourceAction::MakeImage, _) => self.leave(driver),
-            (SourceAction::ForgetImage(pid), Stage::Departed(departed)) => departed.forget_image(&self.context, pid),
+            (SourceAction::ForgetImage(pid), Stage::Departed(departed)) => departed.forget_image(pid),
             (SourceAction::ForgetImage(_), _) => {}
             (other, _) => driver.push(SourceEvent::Failed(format!("{other:?} out of its order").into())),
         }
@@ -310,29 +285,28 @@ impl Work for Outgoing<'_> {
         match report {
             SourceReport::Failed(why) => {
                 self.release();
-                self.failed = Some(self.failed(why));
+                self.failed = Some(failed(&self.context, why));
             }
             SourceReport::Committed => {
-                self.answered_at = Instant::now();
-                self.tell_phase(MovePhase::Commit);
+                self.progress.answered_at = Instant::now();
+                self.progress.tell_phase(&self.context, MovePhase::Commit);
             }
             SourceReport::Resumed => {
                 if let Stage::Departed(departed) = &mut self.stage {
-                    let to = self.context.plan.destination;
-                    departed.sockets.hand_over(&self.context.mover.edge, to);
-                    departed.settle_images(&self.context.mover);
+                    departed.held.resumed();
                 }
-                self.times.steps = steps::take(Side::Source);
-                self.times.resumed = Some(driver.resumed_at.unwrap_or_else(Instant::now));
-                self.tell_phase(MovePhase::Resume);
+                self.progress.steps = steps::take(Side::Source);
+                self.progress.resumed = Some(driver.resumed_at.unwrap_or_else(Instant::now));
+                self.progress.tell_phase(&self.context, MovePhase::Resume);
                 if self.context.request.wait == WaitFor::Resumed {
-                    self.report_moved();
+                    self.progress.report_moved(&self.context, &self.members);
                 }
             }
             SourceReport::Drained => {
                 let has_left = |segment: &SegmentId| self.context.mover.segments.await_evacuation(*segment);
-                self.times.drained = (self.is_reported || self.segments.iter().all(has_left)).then(Instant::now);
-                self.report_moved();
+                self.progress.drained =
+                    (self.progress.is_reported || self.segments.iter().all(has_left)).then(Instant::now);
+                self.progress.report_moved(&self.context, &self.members);
             }
         }
     }
@@ -341,7 +315,7 @@ impl Work for Outgoing<'_> {
         match (state, &mut self.stage) {
             (State::Plans, Stage::Prepared(prepared)) => prepared.send_plans(self.context.request.mode),
             (State::Essences, Stage::Frozen(frozen)) => {
-                self.times.essence_bytes += frozen.send_captured()?;
+                self.progress.essence_bytes += frozen.send_captured()?;
                 Ok(())
             }
             _ => Ok(()),
@@ -369,12 +343,12 @@ impl Work for Outgoing<'_> {
     }
 
     fn is_followed(&self) -> bool {
-        self.times.resumed.is_some() && !self.is_reported
+        self.progress.resumed.is_some() && !self.progress.is_reported
     }
 
     fn tell_progress(&mut self) {
-        if matches!(self.stage, Stage::Departed(_)) && !self.is_reported {
-            self.follow();
+        if matches!(self.stage, Stage::Departed(_)) && !self.progress.is_reported {
+            self.progress.follow(&self.context);
         }
     }
 }

@@ -11,7 +11,6 @@ use crate::moves::links::speed::Speed;
 use crate::processes::capacity::Memory;
 use dunlin_cluster::balance::FULL;
 use dunlin_proto::control::{MoveMode, MoveRequest};
-use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use std::time::Duration;
 
@@ -44,11 +43,10 @@ impl Mover {
     pub(super) fn choose_mode(&self, request: &MoveRequest, asker: Asker) -> Option<Choice> {
         let to = self.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
         let members = self.party(request.pid, request.tree, asker).ok()?;
-        let is_coming = |(pid, _): &(Pid, i32)| {
-            let space = self.arrivals.get(*pid).and_then(|arrival| arrival.space);
-            space.is_some_and(|space| space.wait_finished(ARRIVED_WITHIN).is_none())
-        };
-        if members.iter().any(is_coming) {
+        if !members
+            .iter()
+            .all(|(pid, _)| self.has_pages_within(*pid, ARRIVED_WITHIN))
+        {
             return Some(demand("pages of its last move are still coming"));
         }
         let processes: Vec<ProcDir> = members.iter().map(|(_, host)| ProcDir::process(*host)).collect();

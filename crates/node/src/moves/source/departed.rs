@@ -3,21 +3,19 @@
 //! Each image has a keeper. It is served until the state machine says that no node needs it any more.
 
 use crate::failure::log;
-use crate::memory::keepers::{ImageRecord, Spent};
-use crate::memory::shared::SharedPlace;
+use crate::memory::keepers::Spent;
 use crate::moves::Mover;
 use crate::moves::records::Left;
 use crate::moves::source::frozen::FrozenMove;
+use crate::moves::source::held::Held;
 use crate::moves::source::prepared::Context;
-use crate::network::sockets::leaving::Leaving;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::tasks::{children_of, has_ended};
-use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::Watch;
 use dunlin_process::capture::freeze::{Frozen, LeftBehind};
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::FileId;
-use dunlin_proto::ids::{ImageId, Pid};
+use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sysv;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,29 +23,30 @@ use std::io;
 use std::os::fd::AsFd;
 
 /// What a committed move has left on its source.
-#[derive(Default)]
 pub(crate) struct DepartedMove {
-    pub(crate) images: BTreeMap<Pid, ImageId>,
+    pub(crate) held: Held,
     /// The PIDs of the keepers on the machine.
     pub(crate) keepers: BTreeMap<Pid, i32>,
-    /// The ranges of each address space that are served.
-    pub(crate) regions: BTreeMap<Pid, Vec<(u64, u64)>>,
-    /// The large shared memory of each process.
-    pub(crate) shared: BTreeMap<Pid, Vec<SharedPlace>>,
     /// The processes that could not be cleared away. The next daemon tries again.
     pub(crate) remains: Vec<Left>,
-    /// Address spaces that were served here before the freeze.
-    pub(crate) withdrawn: BTreeMap<Pid, Withdrawn>,
-    pub(crate) sockets: Leaving,
     /// Closing these takes long, so it is done at the end of the move.
-    pub(crate) watches: Vec<Watch>,
+    watches: Vec<Watch>,
 }
 
 impl DepartedMove {
+    pub(crate) fn new(held: Held, remains: Vec<Left>) -> DepartedMove {
+        DepartedMove {
+            held,
+            keepers: BTreeMap::new(),
+            remains,
+            watches: Vec::new(),
+        }
+    }
+
     /// Turns each frozen process into an image with a keeper, and into a surrogate if one is needed here.
     pub(crate) fn leave(mut frozen: FrozenMove, context: &Context) -> DepartedMove {
         let (mover, to) = (&context.mover, context.plan.destination);
-        frozen.sockets.leave(&mover.edge);
+        frozen.held.sockets.leave(&mover.edge);
         let originals: Vec<_> = frozen
             .prepared
             .party
@@ -67,14 +66,7 @@ impl DepartedMove {
         }
         let parked: Vec<Left> = stopped.iter().map(|process| frozen.parked_as(process)).collect();
         parked.iter().for_each(|left| mover.remove_carried(left));
-        let mut this = DepartedMove {
-            images: std::mem::take(&mut frozen.prepared.images),
-            regions: frozen.regions,
-            shared: frozen.shared,
-            withdrawn: frozen.withdrawn,
-            sockets: frozen.sockets,
-            ..DepartedMove::default()
-        };
+        let mut this = DepartedMove::new(frozen.held, Vec::new());
         for (mut process, parked) in stopped.into_iter().zip(parked) {
             let pid = process.source.pid;
             this.watches.push(process.source.take_watch());
@@ -82,11 +74,11 @@ impl DepartedMove {
             mover.exits.left(pid);
             tracing::debug!(%pid, stopped = process.is_stopped(), pending = ?process.pending(), "leaving");
             let task = (pid, process.source.host, process.is_stopped());
-            let remember = |number| this.keep_record(context, pid, number);
+            let remember = |number| this.held.keep_record(pid, number);
             match mover.leave_behind(task, || process.into_image(), &needed, remember) {
                 Ok((_, keeper)) => {
                     this.keepers.insert(pid, keeper);
-                    if let Some(image) = this.images.get(&pid) {
+                    if let Some(image) = this.held.images.get(&pid) {
                         mover.images.set_keeper(*image, keeper);
                     }
                 }
@@ -104,33 +96,14 @@ impl DepartedMove {
         this
     }
 
-    /// Stores the record of an image with init.
-    pub(crate) fn keep_record(&mut self, context: &Context, pid: Pid, keeper: Pid) {
-        if let Some(id) = self.images.get(&pid) {
-            context.mover.keepers.remember_image(&ImageRecord {
-                id: *id,
-                by: context.plan.move_id,
-                pid,
-                keeper,
-                regions: self.regions.remove(&pid).unwrap_or_default(),
-                shared: self.shared.remove(&pid).unwrap_or_default(),
-            });
-        }
-    }
-
-    /// The processes run at their destination, which knows the images that it needs.
-    pub(crate) fn settle_images(&self, mover: &Mover) {
-        self.images.values().for_each(|image| mover.images.settle(*image));
-    }
-
     /// Drops the image of a process, and ends its keeper.
-    pub(crate) fn forget_image(&mut self, context: &Context, pid: Pid) {
-        if let Some(image) = self.images.get(&pid) {
-            context.mover.images.remove(*image);
+    pub(crate) fn forget_image(&mut self, pid: Pid) {
+        if let Some(image) = self.held.images.get(&pid) {
+            self.held.mover.images.remove(*image);
         }
         if let Some(keeper) = self.keepers.remove(&pid) {
-            context.mover.keepers.end_keeper(Spent {
-                by: context.plan.move_id,
+            self.held.mover.keepers.end_keeper(Spent {
+                by: self.held.plan.move_id,
                 pid,
                 host: keeper,
             });

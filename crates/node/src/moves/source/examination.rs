@@ -132,23 +132,30 @@ impl Mover {
             .iter()
             .filter(|source| obstacles.is_empty() && source.is_aimed_at_unlike())
         {
-            self.await_pages(source.pid)?;
+            self.await_pages(
+                source.pid,
+                "before it goes to an unlike machine, it needs all its pages",
+                "",
+            )?;
             source.adapt().map_err(|error| not_examined(source.pid, error))?;
         }
         Ok(obstacles)
     }
 
-    /// Waits until a process has all pages of its last move.
-    fn await_pages(&self, pid: Pid) -> Result<(), Failure> {
-        const PATIENCE: Duration = Duration::from_secs(60);
+    /// Waits until a process has all pages of its last move. Returns `false` if some are still missing.
+    pub(super) fn has_pages_within(&self, pid: Pid, patience: Duration) -> bool {
         let space = self.arrivals.get(pid).and_then(|arrival| arrival.space);
-        if space.is_some_and(|space| space.wait_finished(PATIENCE).is_none()) {
-            let message =
-                format!("process {pid} was not moved: before it goes to an unlike machine, it needs all its pages");
-            let hint = "wait until they have come (`pages_elsewhere` in `dunlin ps`)";
-            return Err(failure(FailureKind::Other, message, Some(hint)));
+        space.is_none_or(|space| space.wait_finished(patience).is_some())
+    }
+
+    /// Waits up to a minute for those pages. A failure tells `why` they are needed, and the user's `alternative`.
+    pub(super) fn await_pages(&self, pid: Pid, why: &str, alternative: &str) -> Result<(), Failure> {
+        if self.has_pages_within(pid, Duration::from_secs(60)) {
+            return Ok(());
         }
-        Ok(())
+        let message = format!("process {pid} was not moved: {why}");
+        let hint = format!("wait until they have come (`pages_elsewhere` in `dunlin ps`){alternative}");
+        Err(failure(FailureKind::Other, message, Some(&hint)))
     }
 
     /// Compares the processes with the destination's machine, and asks the destination for its obstacles.

@@ -3,17 +3,15 @@
 //! Meanwhile the packets of their sockets are held, and address spaces with pages on other nodes are withdrawn from the
 //! pager. If the move is aborted, [`FrozenMove::thaw`] undoes all of this and lets the processes continue.
 
-use crate::memory::shared::SharedPlace;
 use crate::moves::payload::{self, Ahead, Frozen as FrozenPayload, FrozenProcess};
 use crate::moves::records::Left;
-use crate::moves::source::discovery::Purpose;
-use crate::moves::source::discovery::{owner, sockets_of};
+use crate::moves::source::discovery::{Purpose, owner, sockets_of};
+use crate::moves::source::held::Held;
 use crate::moves::source::party::Party;
 use crate::moves::source::prepared::{Context, PreparedMove, too_large, unsent};
 use crate::network::sockets::error::LeaveError;
 use crate::network::sockets::leaving::{EarlyLook, Leaving, Owner, Sealed};
 use crate::surrogates::registry::HiddenKind;
-use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::demanded;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::descriptors::socket::FrozenSocket;
@@ -31,13 +29,7 @@ use std::time::Duration;
 /// A move in its freeze.
 pub(crate) struct FrozenMove {
     pub(crate) prepared: PreparedMove,
-    /// Address spaces with pages on other nodes, which the pager does not serve during the freeze.
-    pub(crate) withdrawn: BTreeMap<Pid, Withdrawn>,
-    /// The ranges of each address space that are served.
-    pub(crate) regions: BTreeMap<Pid, Vec<(u64, u64)>>,
-    /// The large shared memory of each process.
-    pub(crate) shared: BTreeMap<Pid, Vec<SharedPlace>>,
-    pub(crate) sockets: Leaving,
+    pub(crate) held: Held,
     /// Has the outsiders of the capture. Ending them takes long, so that is done after the freeze.
     spent: Option<Box<dyn Namespace>>,
     /// The captured state, until it is sent.
@@ -52,13 +44,12 @@ fn holdings(party: &Party) -> Vec<Holding<'_>> {
 
 impl FrozenMove {
     /// Takes over a prepared move. This stops nothing.
-    pub(crate) fn new(prepared: PreparedMove) -> FrozenMove {
+    pub(crate) fn new(mut prepared: PreparedMove, context: &Context) -> FrozenMove {
+        let mut held = Held::new(context.mover.clone(), context.plan, Leaving::default());
+        held.images = std::mem::take(&mut prepared.images);
         FrozenMove {
             prepared,
-            withdrawn: BTreeMap::new(),
-            regions: BTreeMap::new(),
-            shared: BTreeMap::new(),
-            sockets: Leaving::default(),
+            held,
             spent: None,
             captured: Default::default(),
         }
@@ -104,12 +95,13 @@ impl FrozenMove {
         party.met.begin();
         if !party.is_stopped_first() {
             party.hold_input()?;
-        }
-        if !party.is_stopped_first() {
-            self.sockets.hold_ports(&mover.edge, by, &planned)?;
+            self.held.sockets.hold_ports(&mover.edge, by, &planned)?;
         }
         let held = planned.iter().map(|(key, .., socket)| (*key, socket.clone()));
-        self.sockets.hold(&mover.edge, by, held).map_err(LeaveError::from)?;
+        self.held
+            .sockets
+            .hold(&mover.edge, by, held)
+            .map_err(LeaveError::from)?;
         party.stop()?;
         let mut mappings = party
             .stopped
@@ -164,7 +156,7 @@ impl FrozenMove {
         let owners: Vec<Owner<'_>> = stopped.iter().map(|frozen| owner(&frozen.source)).collect();
         let sockets = match owners.iter().all(|owner| owner.sockets().next().is_none()) {
             true => Vec::new(),
-            false => self.sockets.capture(&mover.edge, by, &owners, early)?,
+            false => self.held.sockets.capture(&mover.edge, by, &owners, early)?,
         };
         steps::mark("sockets");
         let payload = payload::encode(&FrozenPayload {
@@ -234,12 +226,12 @@ impl FrozenMove {
         {
             map = Some(withdrawn.map.to_image());
             images = arrival.images.iter().map(|(image, by)| (*image, *by)).collect();
-            self.withdrawn.insert(pid, withdrawn);
+            self.held.withdrawn.insert(pid, withdrawn);
         }
         let mut ahead = None;
-        if let Some(image) = self.prepared.images.get(&pid).copied() {
+        if let Some(image) = self.held.images.get(&pid).copied() {
             let regions = demanded(&frozen.source.plan);
-            self.regions.insert(pid, regions.clone());
+            self.held.regions.insert(pid, regions.clone());
             if frozen.source.is_sent_ahead() {
                 ahead = Some(Ahead {
                     stale: frozen.source.stale(&regions)?,
@@ -283,7 +275,7 @@ impl FrozenMove {
         /// The destination reads everything before it does anything else.
         const PATIENCE: Duration = Duration::from_secs(10);
         let (processes, sockets) = std::mem::take(&mut self.captured);
-        let Some(mut state) = self.prepared.take_state() else {
+        let Some(mut state) = self.prepared.state.take() else {
             return Ok(0);
         };
         let mut bytes = 0;
@@ -296,7 +288,8 @@ impl FrozenMove {
             bytes += state.write(&socket).map_err(unsent)?;
         }
         state.flush().map_err(unsent)?;
-        self.prepared.keep_state(state);
+        // Keep the connection, to know later whether everything was received.
+        self.prepared.state = Some(state);
         steps::mark("sending the essence");
         Ok(bytes as u64)
     }
@@ -320,9 +313,9 @@ impl FrozenMove {
             pid,
             host: frozen.source.host,
             arena: frozen.source.arena().ok(),
-            image: self.prepared.images.get(&pid).copied(),
-            regions: self.regions.get(&pid).cloned().unwrap_or_default(),
-            shared: self.shared.get(&pid).cloned().unwrap_or_default(),
+            image: self.held.images.get(&pid).copied(),
+            regions: self.held.regions.get(&pid).cloned().unwrap_or_default(),
+            shared: self.held.shared.get(&pid).cloned().unwrap_or_default(),
             names: frozen.source.plan.image.files.names(),
             rights: Some(frozen.source.plan.image.traits.rights()),
             segments: attached(&frozen.source.plan.image.space.mappings)
@@ -334,16 +327,8 @@ impl FrozenMove {
     }
 
     /// Undoes the freeze, and lets the processes continue here.
-    pub(crate) fn thaw(mut self, context: &Context) {
-        let mover = &context.mover;
-        self.sockets.put_back(&mover.edge);
-        mover
-            .keepers
-            .withdraw_images(context.plan.move_id, &self.prepared.images);
-        // The pager must serve again before a program can fault again.
-        mover.arrivals.serve_spaces_again(std::mem::take(&mut self.withdrawn));
-        self.prepared.party.release(|_| ());
-        self.sockets.release(&mover.edge);
+    pub(crate) fn thaw(mut self) {
+        self.held.abort(|_| self.prepared.party.release());
         self.prepared.party.release_input();
     }
 }

@@ -175,14 +175,13 @@ impl Party {
         self.examined().map(|source| &source.plan)
     }
 
-    /// Lets all members continue. `before` is called for each stopped process before it runs.
-    pub(crate) fn release(&mut self, mut before: impl FnMut(Pid)) {
+    /// Lets all members continue.
+    pub(crate) fn release(&mut self) {
         for (pid, _) in &self.members {
             self.mover.ends.forget(*pid);
         }
         for frozen in self.stopped.drain(..) {
             let pid = frozen.source.pid;
-            before(pid);
             if let Err(error) = frozen.thaw() {
                 tracing::error!(%pid, %error, "a process could not be let run on");
             }

@@ -5,18 +5,18 @@
 
 use crate::moves::Mover;
 use crate::moves::ahead::Rounds;
-use crate::moves::outcome::{MoveOutcome, Report, Reporter};
+use crate::moves::outcome::{Report, Reporter};
 use crate::moves::payload::{self, Prepare, Prepared};
 use crate::moves::source::party::Party;
 use crate::moves::transfer::StateWriter;
-use crate::{failure::failure, moves::random};
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_pager::server::NewImage;
 use dunlin_process::capture::{Source, demanded};
 use dunlin_process::descriptors::nameless::bulk::Bulk;
 use dunlin_process::error::CaptureError;
-use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
+use dunlin_proto::control::{MoveMode, MoveRequest};
 use dunlin_proto::ids::{ImageId, Pid};
+use dunlin_sys::random;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +54,7 @@ pub(crate) struct PreparedMove {
     /// What the destination can take.
     pub(crate) acceptance: payload::Acceptance,
     /// The connection for plans and essences.
-    state: Option<StateWriter>,
+    pub(crate) state: Option<StateWriter>,
 }
 
 impl PreparedMove {
@@ -133,16 +133,6 @@ impl PreparedMove {
         Ok(())
     }
 
-    /// The connection, for what is captured in the freeze.
-    pub(crate) fn take_state(&mut self) -> Option<StateWriter> {
-        self.state.take()
-    }
-
-    /// Keeps the connection after everything was sent, to know later whether it was received.
-    pub(crate) fn keep_state(&mut self, state: StateWriter) {
-        self.state = Some(state);
-    }
-
     /// Whether the destination may have received the state of the frozen processes.
     pub(crate) fn is_received(&self) -> bool {
         self.state.as_ref().is_some_and(StateWriter::is_received)
@@ -172,26 +162,11 @@ impl PreparedMove {
             .keepers
             .withdraw_images(context.plan.move_id, &self.images);
         let was_stopped = !self.party.stopped.is_empty();
-        self.party.release(|_| ());
+        self.party.release();
         if was_stopped || self.party.is_stopped_first() {
             self.party.release_input();
         }
     }
-}
-
-/// Waits up to a minute for each process until it has all pages of its last move. Before that, writes cannot be
-/// tracked.
-pub(crate) fn await_own_drain(mover: &Mover, members: &[(Pid, i32)]) -> Result<(), MoveOutcome> {
-    const PATIENCE: Duration = Duration::from_secs(60);
-    for (pid, _) in members {
-        let space = mover.arrivals.get(*pid).and_then(|arrival| arrival.space);
-        if space.is_some_and(|space| space.wait_finished(PATIENCE).is_none()) {
-            let message = format!("process {pid} was not moved: its pages are still coming from elsewhere");
-            let hint = Some("wait until they have come (`pages_elsewhere` in `dunlin ps`), or use --mode demand");
-            return Err(MoveOutcome::Failed(failure(FailureKind::Other, message, hint)));
-        }
-    }
-    Ok(())
 }
 
 /// The error for a state that could not be sent.

@@ -2,145 +2,88 @@
 
 use crate::failure::failure;
 use crate::memory::arrivals::GetDrain;
-use crate::moves::Mover;
-use crate::moves::outcome::{MoveOutcome, Report};
+use crate::moves::outcome::{MoveOutcome, Report, Reporter};
 use crate::moves::requests::GetClocks;
-use crate::moves::source::Outgoing;
+use crate::moves::source::prepared::Context;
 use crate::peers::LOOK_WITHIN;
 use dunlin_cluster::relocation::source::WhyNot;
-use dunlin_proto::control::{Failure, FailureKind, MoveMode, MovePhase, MoveProgress, MoveReport, Quantiles, Step};
-use dunlin_proto::ids::{Pid, Slot};
-use dunlin_proto::peer::Drain;
+use dunlin_proto::control::{Failure, FailureKind, MovePhase, MoveProgress, MoveReport, Quantiles, Step};
+use dunlin_proto::ids::Pid;
 use std::time::{Duration, Instant};
 
 /// How long a destination may be silent after the commit until the one who asked for the move gets an answer.
 const LONGEST_SILENCE: Duration = Duration::from_secs(10);
 
-/// The times of one move.
-#[derive(Debug, Clone)]
-pub struct Times {
-    /// When the move was requested.
-    pub asked: Instant,
-    /// When the freeze began.
-    pub frozen: Option<Instant>,
-    /// When the processes ran on the destination.
-    pub resumed: Option<Instant>,
-    /// When the last page had been fetched.
-    pub drained: Option<Instant>,
-    /// How many bytes were sent during the freeze.
-    pub essence_bytes: u64,
-    /// The steps of the freeze on this node.
-    pub steps: Vec<Step>,
+/// What the attempts at one move have in common.
+pub(crate) struct Errand {
+    asked: Instant,
+    /// Why the mode was chosen, unless the user asked for it.
+    pub(super) mode_reason: Option<String>,
+    /// How many attempts have begun to send memory ahead.
+    pub(super) sent_ahead: u32,
 }
 
-impl Times {
-    /// Starts the measurement at the request.
-    pub fn start() -> Times {
-        Times {
+impl Errand {
+    pub(super) fn new() -> Errand {
+        Errand {
             asked: Instant::now(),
+            mode_reason: None,
+            sent_ahead: 0,
+        }
+    }
+}
+
+/// The times of one attempt, and what has been reported of it.
+pub(super) struct Progress<'a> {
+    pub(super) errand: &'a mut Errand,
+    pub(super) reporter: &'a Reporter,
+    /// When the freeze began.
+    pub(super) frozen: Option<Instant>,
+    /// When the processes ran on the destination.
+    pub(super) resumed: Option<Instant>,
+    /// When the last page had been fetched.
+    pub(super) drained: Option<Instant>,
+    /// How many bytes were sent during the freeze.
+    pub(super) essence_bytes: u64,
+    /// The steps of the freeze on this node.
+    pub(super) steps: Vec<Step>,
+    /// The outcome has been reported.
+    pub(super) is_reported: bool,
+    progress_at: Instant,
+    /// When the destination last answered, after the commit.
+    pub(super) answered_at: Instant,
+}
+
+impl<'a> Progress<'a> {
+    pub(super) fn new(errand: &'a mut Errand, reporter: &'a Reporter) -> Progress<'a> {
+        Progress {
+            errand,
+            reporter,
             frozen: None,
             resumed: None,
             drained: None,
             essence_bytes: 0,
             steps: Vec::new(),
+            is_reported: false,
+            progress_at: Instant::now(),
+            answered_at: Instant::now(),
         }
-    }
-}
-
-impl Mover {
-    /// Asks the destination how many pages of a process have come. `None` if it does not answer.
-    pub(crate) fn drain_of(&self, pid: Pid, at: Slot) -> Option<Drain> {
-        self.peers.ask(at, &GetDrain { pid }).ok().flatten()
-    }
-
-    /// Makes the report of one process that has moved.
-    pub(crate) fn report(
-        &self,
-        pid: Pid,
-        to: Slot,
-        mode: MoveMode,
-        times: &Times,
-        drain: Option<&Drain>,
-        verified_pages: Option<u64>,
-    ) -> MoveReport {
-        let millis = |from: Option<Instant>, to: Option<Instant>| match (from, to) {
-            (Some(from), Some(to)) => to.saturating_duration_since(from).as_nanos() as f64 / 1e6,
-            _ => 0.0,
-        };
-        let (faulted, pushed) = drain.map_or((0, 0), |d| (d.pages_faulted, d.pages_pushed));
-        let all = faulted + pushed;
-        let told_after_ms = drain.map_or(0.0, |d| d.told_after_us / 1e3);
-        let mut steps = times.steps.clone();
-        steps.extend(drain.into_iter().flat_map(|d| d.steps.iter().cloned()));
-        MoveReport {
-            pid,
-            from: self.config.name.clone(),
-            to: self.peers.name(to),
-            mode,
-            mode_reason: None,
-            freeze_ms: (millis(times.frozen, times.resumed) - told_after_ms).max(0.0),
-            essence_bytes: times.essence_bytes,
-            prepare_ms: millis(Some(times.asked), times.frozen),
-            resumed_ms: (millis(Some(times.asked), times.resumed) - told_after_ms).max(0.0),
-            drained_ms: times.drained.map(|at| millis(Some(times.asked), Some(at))),
-            pages_faulted: faulted,
-            pages_pushed: pushed,
-            faults_avoided_ratio: if all == 0 {
-                1.0
-            } else {
-                1.0 - faulted as f64 / all as f64
-            },
-            fault_us: drain.map_or(Quantiles::default(), |d| d.fault_us),
-            verified_pages,
-            steps,
-        }
-    }
-}
-
-impl Outgoing<'_> {
-    /// The outcome of a move that has failed.
-    pub(super) fn failed(&self, why: WhyNot) -> MoveOutcome {
-        let message = format!(
-            "process {} was not moved: {why}; it runs on {}",
-            self.context.request.pid, self.context.mover.config.name
-        );
-        let is_passing = match &why {
-            // Only a connection may have broken, or one of the nodes was cut off and is back.
-            WhyNot::HomeSilent(node) | WhyNot::DestinationLost(node) => {
-                let peers = &self.context.mover.peers;
-                peers.ask_within(*node, &GetClocks, LOOK_WITHIN).is_ok()
-            }
-            _ => false,
-        };
-        let kind = match why {
-            WhyNot::Refused(obstacles) => return MoveOutcome::Refused(obstacles),
-            WhyNot::DestinationFailed(reason) | WhyNot::SourceFailed(reason) => {
-                return MoveOutcome::because(reason, failure(FailureKind::MoveFailed, message, None));
-            }
-            WhyNot::HomeSilent(_) | WhyNot::DestinationLost(_) => FailureKind::Unreachable,
-            WhyNot::SourceRestarted | WhyNot::Cancelled => FailureKind::Other,
-            WhyNot::NotLeased(_) | WhyNot::EndedByHome => FailureKind::MoveFailed,
-        };
-        MoveOutcome::Failed(Failure {
-            is_passing,
-            ..failure(kind, message, None)
-        })
     }
 
     /// Asks the destination how many pages have come, and reports that. If the destination has been silent for
     /// [`LONGEST_SILENCE`], this reports a failure instead, and the move goes on unobserved.
-    pub(super) fn follow(&mut self) {
+    pub(super) fn follow(&mut self, context: &Context) {
         const EVERY: Duration = Duration::from_millis(100);
         /// Usually the processes run before that. A question would only delay them.
         const UNTIL_RESUMED: Duration = Duration::from_secs(1);
-        let has_resumed = self.times.resumed.is_some();
+        let has_resumed = self.resumed.is_some();
         let is_early = !has_resumed && self.answered_at.elapsed() < UNTIL_RESUMED;
         if is_early || self.progress_at.elapsed() < EVERY {
             return;
         }
         self.progress_at = Instant::now();
-        let (pid, to) = (self.context.request.pid, self.context.plan.destination);
-        match self.context.mover.peers.ask(to, &GetDrain { pid }) {
+        let (pid, to) = (context.request.pid, context.plan.destination);
+        match context.mover.peers.ask(to, &GetDrain { pid }) {
             Ok(drain) => {
                 self.answered_at = Instant::now();
                 let Some(drain) = drain.filter(|_| has_resumed) else {
@@ -156,7 +99,7 @@ impl Outgoing<'_> {
             }
             Err(error) if self.answered_at.elapsed() >= LONGEST_SILENCE => {
                 self.is_reported = true;
-                let to = self.context.mover.peers.name(to);
+                let to = context.mover.peers.name(to);
                 let message = format!("process {pid} belongs to {to} now, but {to} does not answer: {error}");
                 let hint =
                     format!("the process continues when the daemon of {to} runs again; `dunlin ps` shows it then");
@@ -168,38 +111,88 @@ impl Outgoing<'_> {
     }
 
     /// Reports that the processes have moved, once.
-    pub(super) fn report_moved(&mut self) {
-        if std::mem::replace(&mut self.is_reported, true) {
-            return;
+    pub(super) fn report_moved(&mut self, context: &Context, members: &[Pid]) {
+        if !std::mem::replace(&mut self.is_reported, true) {
+            let reports = members.iter().map(|pid| self.report(context, *pid)).collect();
+            let _ = self.reporter.send(Report::Outcome(MoveOutcome::Moved(reports)));
         }
-        let (mover, to) = (&self.context.mover, self.context.plan.destination);
-        let report = |pid: &Pid| {
-            let drain = mover.drain_of(*pid, to);
-            let verified_pages = drain.as_ref().and_then(|drain| drain.verified_pages);
-            let mode = self.context.request.mode;
-            MoveReport {
-                mode_reason: self.errand.mode_reason.clone(),
-                ..mover.report(*pid, to, mode, &self.times, drain.as_ref(), verified_pages)
-            }
-        };
-        let reports = self.members.iter().map(report).collect();
-        let _ = self.reporter.send(Report::Outcome(MoveOutcome::Moved(reports)));
     }
 
-    /// Reports that a phase has begun.
-    pub(super) fn tell_phase(&self, at: MovePhase) {
-        let progress = phase(self.context.request.pid, at);
-        let _ = self.reporter.send(Report::Progress(progress));
+    /// Makes the report of one process that has moved, with the destination's figures if it answers.
+    fn report(&self, context: &Context, pid: Pid) -> MoveReport {
+        let (mover, to) = (&context.mover, context.plan.destination);
+        let drain = mover.peers.ask(to, &GetDrain { pid }).ok().flatten();
+        let drain = drain.as_ref();
+        let millis = |from: Option<Instant>, to: Option<Instant>| match (from, to) {
+            (Some(from), Some(to)) => to.saturating_duration_since(from).as_nanos() as f64 / 1e6,
+            _ => 0.0,
+        };
+        let (faulted, pushed) = drain.map_or((0, 0), |d| (d.pages_faulted, d.pages_pushed));
+        let all = faulted + pushed;
+        let told_after_ms = drain.map_or(0.0, |d| d.told_after_us / 1e3);
+        let mut steps = self.steps.clone();
+        steps.extend(drain.into_iter().flat_map(|d| d.steps.iter().cloned()));
+        MoveReport {
+            pid,
+            from: mover.config.name.clone(),
+            to: mover.peers.name(to),
+            mode: context.request.mode,
+            mode_reason: self.errand.mode_reason.clone(),
+            freeze_ms: (millis(self.frozen, self.resumed) - told_after_ms).max(0.0),
+            essence_bytes: self.essence_bytes,
+            prepare_ms: millis(Some(self.errand.asked), self.frozen),
+            resumed_ms: (millis(Some(self.errand.asked), self.resumed) - told_after_ms).max(0.0),
+            drained_ms: self.drained.map(|at| millis(Some(self.errand.asked), Some(at))),
+            pages_faulted: faulted,
+            pages_pushed: pushed,
+            faults_avoided_ratio: if all == 0 {
+                1.0
+            } else {
+                1.0 - faulted as f64 / all as f64
+            },
+            fault_us: drain.map_or(Quantiles::default(), |d| d.fault_us),
+            verified_pages: drain.and_then(|d| d.verified_pages),
+            steps,
+        }
+    }
+
+    /// Reports that a phase has begun in which no pages are sent.
+    pub(super) fn tell_phase(&self, context: &Context, phase: MovePhase) {
+        let _ = self.reporter.send(Report::Progress(MoveProgress {
+            pid: context.request.pid,
+            phase,
+            pages_left: 0,
+            pages_total: 0,
+            bytes_per_second: 0,
+        }));
     }
 }
 
-/// The progress of a phase in which no pages are sent.
-pub fn phase(pid: Pid, phase: MovePhase) -> MoveProgress {
-    MoveProgress {
-        pid,
-        phase,
-        pages_left: 0,
-        pages_total: 0,
-        bytes_per_second: 0,
-    }
+/// The outcome of a move that has failed.
+pub(super) fn failed(context: &Context, why: WhyNot) -> MoveOutcome {
+    let message = format!(
+        "process {} was not moved: {why}; it runs on {}",
+        context.request.pid, context.mover.config.name
+    );
+    let is_passing = match &why {
+        // Only a connection may have broken, or one of the nodes was cut off and is back.
+        WhyNot::HomeSilent(node) | WhyNot::DestinationLost(node) => {
+            let peers = &context.mover.peers;
+            peers.ask_within(*node, &GetClocks, LOOK_WITHIN).is_ok()
+        }
+        _ => false,
+    };
+    let kind = match why {
+        WhyNot::Refused(obstacles) => return MoveOutcome::Refused(obstacles),
+        WhyNot::DestinationFailed(reason) | WhyNot::SourceFailed(reason) => {
+            return MoveOutcome::because(reason, failure(FailureKind::MoveFailed, message, None));
+        }
+        WhyNot::HomeSilent(_) | WhyNot::DestinationLost(_) => FailureKind::Unreachable,
+        WhyNot::SourceRestarted | WhyNot::Cancelled => FailureKind::Other,
+        WhyNot::NotLeased(_) | WhyNot::EndedByHome => FailureKind::MoveFailed,
+    };
+    MoveOutcome::Failed(Failure {
+        is_passing,
+        ..failure(kind, message, None)
+    })
 }

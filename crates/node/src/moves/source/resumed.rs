@@ -3,34 +3,28 @@
 //! The processes that the earlier daemon had parked continue here after an abort, and are cleared away after a commit.
 //! A parked process is recognised by the arena in its memory (see `capture::abandoned`).
 
-use crate::memory::shared::open_served;
 use crate::moves::kept_images::KeptImages;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::records::{KeptSource, Left};
 use crate::moves::source::departed::DepartedMove;
 use crate::moves::source::driver::{Driver, Work};
-use crate::moves::source::prepared::Context;
+use crate::moves::source::held::Held;
 use crate::moves::{MoveEvent, Mover};
 use crate::network::sockets::leaving::Leaving;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::source::{SourceAction, SourceEvent, SourceMove, SourceReport, SourceStage};
 use dunlin_nest::tasks::children_of;
-use dunlin_pager::server::NewImage;
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::abandoned::{Abandoned, PATIENCE};
 use dunlin_process::error::CaptureError;
-use dunlin_proto::control::{MoveMode, MoveRequest, WaitFor};
-use dunlin_proto::ids::Pid;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_proto::ids::{ImageId, Pid};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 /// A move that an earlier daemon has begun. Its user gets no more reports.
 pub(crate) struct ResumedMove {
-    context: Context,
     /// The parked processes and the images of the earlier daemon.
     departed: DepartedMove,
     /// The processes whose images all nodes had released before there was a keeper. These images are not served.
@@ -48,39 +42,20 @@ impl ResumedMove {
     ) {
         let KeptSource { record, left } = kept;
         let plan = record.plan;
-        let pid = left.first().map_or(Pid(0), |left| left.pid);
-        let mut departed = DepartedMove {
-            withdrawn,
-            sockets: Leaving::take_up(&mover.edge, plan.move_id),
-            ..DepartedMove::default()
-        };
+        let mut held = Held::new(mover.clone(), plan, Leaving::take_up(&mover.edge, plan.move_id));
+        held.withdrawn = withdrawn;
         for left in &left {
-            departed.images.extend(left.image.map(|image| (left.pid, image)));
-            departed.regions.insert(left.pid, left.regions.clone());
-            departed.shared.insert(left.pid, left.shared.clone());
+            held.images.extend(left.image.map(|image| (left.pid, image)));
+            held.regions.insert(left.pid, left.regions.clone());
+            held.shared.insert(left.pid, left.shared.clone());
         }
-        departed.remains = left;
+        let mut departed = DepartedMove::new(held, left);
         for (image, keeper) in images.kept {
-            departed.images.insert(image.pid, image.id);
+            departed.held.images.insert(image.pid, image.id);
             departed.keepers.insert(image.pid, keeper);
         }
-        let mut this = ResumedMove {
-            context: Context {
-                mover: mover.clone(),
-                plan,
-                request: MoveRequest {
-                    pid,
-                    to: mover.peers.name(plan.destination),
-                    tree: false,
-                    mode: MoveMode::Demand,
-                    is_auto: false,
-                    wait: WaitFor::Resumed,
-                    verify: false,
-                },
-            },
-            departed,
-            released: images.released,
-        };
+        let released = images.released;
+        let mut this = ResumedMove { departed, released };
         let mut machine = SourceMove::recover(mover.now(), record.clone(), Limits::of(0));
         let mut driver = Driver::new(mover.clone(), plan, messages);
         driver.resume(record);
@@ -91,24 +66,17 @@ impl ResumedMove {
 
     /// Lets the processes continue here after an abort.
     fn thaw(&mut self) {
-        let mover = &self.context.mover;
-        self.departed.sockets.put_back(&mover.edge);
-        mover
-            .keepers
-            .withdraw_images(self.context.plan.move_id, &self.departed.images);
-        mover
-            .arrivals
-            .serve_spaces_again(std::mem::take(&mut self.departed.withdrawn));
-        for left in std::mem::take(&mut self.departed.remains) {
-            mover.let_run_on(left.pid, left.host);
-        }
-        self.departed.sockets.release(&mover.edge);
+        self.departed.held.abort(|mover| {
+            for left in std::mem::take(&mut self.departed.remains) {
+                mover.let_run_on(left.pid, left.host);
+            }
+        });
     }
 
     /// Clears away the parked processes after a commit. Returns those of which nothing is left here.
     fn leave(&mut self, stage: Option<&SourceStage>) -> Vec<Pid> {
-        let mover = self.context.mover.clone();
-        self.departed.sockets.leave(&mover.edge);
+        let mover = self.departed.held.mover.clone();
+        self.departed.held.sockets.leave(&mover.edge);
         let mut left = std::mem::take(&mut self.departed.remains);
         self.give_locks(&left);
         let needed = match left.is_empty() {
@@ -132,7 +100,7 @@ impl ResumedMove {
 
     /// Hands over the file locks that the parked processes still hold.
     fn give_locks(&self, left: &[Left]) {
-        let (mover, plan) = (&self.context.mover, self.context.plan);
+        let (mover, plan) = (&self.departed.held.mover, self.departed.held.plan);
         let stop = |left: &Left| {
             mover.locker(left.pid, left.host, |found| match Some(found.arena()?) == left.arena {
                 true => found.locks(),
@@ -146,7 +114,7 @@ impl ResumedMove {
 
     /// Clears away a process that runs on another node now. Returns `false` if the next daemon has to try again.
     fn clear_away(&mut self, left: &Left, needed: &BTreeSet<Pid>) -> bool {
-        let (mover, pid) = (self.context.mover.clone(), left.pid);
+        let (mover, pid) = (self.departed.held.mover.clone(), left.pid);
         mover.exits.left(pid);
         mover.remove_carried(left);
         let is_its_own = |found: &Abandoned| {
@@ -161,7 +129,7 @@ impl ResumedMove {
                 Abandoned::find(*child, *host).is_ok_and(|found| found.is_some_and(|found| found.arena().ok() == arena))
             });
             let into_image = || abandoned.into_image(left.pending.clone(), keeper.map(|(child, _)| child));
-            let remember = |number| self.departed.keep_record(&self.context, pid, number);
+            let remember = |number| self.departed.held.keep_record(pid, number);
             match mover.leave_behind((pid, left.host, false), into_image, needed, remember) {
                 Ok((_, keeper)) => self.serve(left, keeper),
                 Err(error) => {
@@ -172,7 +140,7 @@ impl ResumedMove {
         }
         mover
             .streams
-            .departed(pid, &left.streams, self.context.plan.destination);
+            .departed(pid, &left.streams, self.departed.held.plan.destination);
         mover.arrivals.remove(pid);
         true
     }
@@ -188,22 +156,13 @@ impl ResumedMove {
             // All its pages were fetched while it was parked, so no node will ask for this image or release it.
             return;
         }
-        let open = |name: &str| File::open(ProcDir::process(keeper).path(name));
-        let id = self.departed.images.get(&pid).copied();
-        let files = (open("mem"), open("pagemap"), open_served(keeper, &left.shared));
-        let (Some(id), (Ok(mem), Ok(pagemap), Ok(shared))) = (id, files) else {
-            return tracing::error!(%pid, "the pages that a process left here cannot be served");
-        };
-        self.context.mover.images.register(NewImage {
-            id,
-            mem,
-            pagemap,
-            keeper: Some(keeper),
-            regions: left.regions.clone(),
-            shared,
-            had_clients: true,
-            on_unused: self.context.mover.on_unused(&self.context.plan, pid),
-        });
+        let Held {
+            mover, plan, images, ..
+        } = &self.departed.held;
+        let serve = |id: &ImageId| mover.serve_kept(plan, (pid, *id), keeper, &left.regions, &left.shared);
+        if !matches!(images.get(&pid).map(serve), Some(Ok(()))) {
+            tracing::error!(%pid, "the pages that a process left here cannot be served");
+        }
     }
 }
 
@@ -214,10 +173,10 @@ impl Work for ResumedMove {
             SourceAction::MakeImage => {
                 // Nothing is left of these processes, so no node will report that their images are not needed.
                 for pid in self.leave(driver.record().map(|record| &record.stage)) {
-                    driver.enqueue(SourceEvent::Drained(self.context.plan.destination, pid));
+                    driver.enqueue(SourceEvent::Drained(driver.plan.destination, pid));
                 }
             }
-            SourceAction::ForgetImage(pid) => self.departed.forget_image(&self.context, pid),
+            SourceAction::ForgetImage(pid) => self.departed.forget_image(pid),
             // These actions come only before the freeze, and a recovered machine is past it.
             other => driver.push(SourceEvent::Failed(format!("{other:?} after a restart").into())),
         }
@@ -226,9 +185,7 @@ impl Work for ResumedMove {
 
     fn report(&mut self, report: SourceReport, _: &Driver<'_>) {
         if matches!(report, SourceReport::Resumed) {
-            let destination = self.context.plan.destination;
-            self.departed.sockets.hand_over(&self.context.mover.edge, destination);
-            self.departed.settle_images(&self.context.mover);
+            self.departed.held.resumed();
         }
     }
 

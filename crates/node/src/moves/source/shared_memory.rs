@@ -43,7 +43,7 @@ impl FrozenMove {
         // What the page maps of all processes say of shared memory.
         let mut kept = PageMap::new();
         for frozen in stopped {
-            let withdrawn = self.withdrawn.get(&frozen.source.pid);
+            let withdrawn = self.held.withdrawn.get(&frozen.source.pid);
             let mut map = withdrawn.map(|withdrawn| withdrawn.map.clone());
             if let Some(map) = &mut map {
                 for (start, memory, offset) in mapped(frozen) {
@@ -93,11 +93,11 @@ impl FrozenMove {
             if let Some(map) = &maps[index] {
                 process.map = Some(map.to_image());
             }
-            if let Some(image) = self.prepared.images.get(&pid) {
+            if let Some(image) = self.held.images.get(&pid) {
                 let served = open_served(frozen.source.host, &process.shared)?;
                 context.mover.images.set_shared(*image, served);
             }
-            self.shared.insert(pid, process.shared.clone());
+            self.held.shared.insert(pid, process.shared.clone());
         }
         Ok(())
     }
