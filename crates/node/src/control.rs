@@ -19,37 +19,40 @@ pub use commands::{forwarded, serve_peers};
 pub use visitors::{Visit, Visitors};
 
 use crate::node::Node;
-use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::control::{Failure, Reply, Request, RunSpec};
 use dunlin_proto::frame;
-use dunlin_proto::peer::Caller;
+use dunlin_proto::peer::{Caller, Starter};
 use rustix::net::sockopt::socket_peercred;
 use std::io;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-
-/// The user at the other end of a connection, with the groups of the calling process.
-#[derive(Debug, Clone)]
-pub(crate) struct Identity {
-    uid: u32,
-    gid: u32,
-    groups: Vec<u32>,
-}
 
 /// Serves one connection until its command is done.
 pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
     let stream = &visit.stream;
     let credentials = socket_peercred(stream)?;
-    let identity = Identity {
+    let identity = Starter {
         uid: credentials.uid.as_raw(),
         gid: credentials.gid.as_raw(),
         groups: dunlin_sys::peergroups::peer_groups(stream)?,
     };
     let last = match visit.request()? {
         Err(refused) => Reply::Error(refused),
-        Ok(Request::Run(spec)) => match run::begin(node, identity, spec, stream) {
+        Ok(Request::Run(spec)) => match begin(node, identity, spec, stream) {
             Ok(()) => return Ok(()),
             Err(failure) => Reply::Error(failure),
         },
         Ok(other) => commands::local(node, Caller::user(identity.uid), &other, stream),
     };
     frame::write(&mut &*stream, &last)
+}
+
+/// Starts the program of a caller here, on the node where he wants it. Like [`run::serve`].
+fn begin(node: &Arc<Node>, identity: Starter, spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
+    let place = node.balance.place(&spec)?;
+    if place != node.directory.slot {
+        return remote_run::start(node, identity, &spec, stream, place);
+    }
+    let bounds = bounds::of_caller(stream, identity.uid).map_err(|e| bounds::unreadable(&e))?;
+    run::serve(node, identity, bounds, spec, stream)
 }

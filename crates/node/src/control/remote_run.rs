@@ -3,7 +3,7 @@
 //! The two daemons pass the bytes of the caller's connection on, in both directions. So the program's own node serves the
 //! run, as if the caller were there. Who the caller is, and his limits, are told by the daemon that he talks to.
 
-use super::{Identity, bounds, run};
+use super::{bounds, run};
 use crate::failure::{failure, unreachable};
 use crate::node::Node;
 use dunlin_nest::Bounds;
@@ -19,13 +19,8 @@ use std::sync::Arc;
 
 /// Has the program start on the node `to`, and passes on what its caller and it say to each other. Returns when one of
 /// them has gone.
-pub fn start(node: &Node, identity: Identity, spec: &RunSpec, stream: &UnixStream, to: Slot) -> Result<(), Failure> {
-    let bounds = bounds::of_caller(stream, identity.uid).map_err(|e| bounds::unreadable(&e))?;
-    let starter = Starter {
-        uid: identity.uid,
-        gid: identity.gid,
-        groups: identity.groups,
-    };
+pub fn start(node: &Node, starter: Starter, spec: &RunSpec, stream: &UnixStream, to: Slot) -> Result<(), Failure> {
+    let bounds = bounds::of_caller(stream, starter.uid).map_err(|e| bounds::unreadable(&e))?;
     let peers = &node.peers;
     let mut there = peers.open(to, Purpose::Run(starter)).map_err(|e| unreachable(&e))?;
     let asked = frame::write(&mut there, &bounds).and_then(|()| frame::write(&mut there, spec));
@@ -47,17 +42,12 @@ pub fn start(node: &Node, identity: Identity, spec: &RunSpec, stream: &UnixStrea
 pub fn serve(node: &Arc<Node>, starter: Starter, mut stream: Channel) -> io::Result<()> {
     let bounds: Bounds = frame::read(&mut stream)?;
     let spec: RunSpec = frame::read(&mut stream)?;
-    let identity = Identity {
-        uid: starter.uid,
-        gid: starter.gid,
-        groups: starter.groups,
-    };
     let (ours, theirs) = UnixStream::pair()?;
     let passing = std::thread::Builder::new().name("remote-run".into()).spawn(move || {
         // The run ends when its stream does, whatever the reason.
         let _ = pass_on(&stream, &theirs);
     })?;
-    if let Err(refused) = run::serve(node, identity, bounds, spec, &ours) {
+    if let Err(refused) = run::serve(node, starter, bounds, spec, &ours) {
         frame::write(&mut &ours, &Reply::Error(refused))?;
     }
     drop(ours);

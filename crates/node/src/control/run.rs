@@ -5,7 +5,6 @@
 //! in the same way. After the program has ended, the caller may stay for the output of processes left in the
 //! background, or go.
 
-use super::{Identity, bounds, remote_run};
 use crate::failure::failure;
 use crate::moves::machine::hidden_features;
 use crate::node::Node;
@@ -15,7 +14,7 @@ use crate::streams::runs::{Owner, Run, Wiring};
 use dunlin_nest::{Bounds, SpawnError, SpawnSpec};
 use dunlin_proto::control::{Failure, FailureKind, INPUT_WINDOW_BYTES, Reply, RunInput, RunSpec};
 use dunlin_proto::frame;
-use dunlin_proto::peer::Caller;
+use dunlin_proto::peer::{Caller, Starter};
 use rustix::process::Signal;
 use std::io;
 use std::net::Shutdown;
@@ -36,21 +35,11 @@ impl Drain for CallerDrain {
     }
 }
 
-/// Starts the program of a caller here, on the node where he wants it. Like [`serve`].
-pub fn begin(node: &Arc<Node>, identity: Identity, spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
-    let place = node.balance.place(&spec)?;
-    if place != node.directory.slot {
-        return remote_run::start(node, identity, &spec, stream, place);
-    }
-    let bounds = bounds::of_caller(stream, identity.uid).map_err(|e| bounds::unreadable(&e))?;
-    serve(node, identity, bounds, spec, stream)
-}
-
 /// Starts the program and serves its caller until one of them has gone. An error means that the program was not
 /// started; it still has to be sent to the caller.
 pub fn serve(
     node: &Arc<Node>,
-    identity: Identity,
+    identity: Starter,
     bounds: Bounds,
     spec: RunSpec,
     stream: &UnixStream,
@@ -98,7 +87,7 @@ fn read_input(mut stream: &UnixStream) -> io::Result<RunInput> {
 
 fn start(
     node: &Arc<Node>,
-    identity: Identity,
+    identity: Starter,
     bounds: Bounds,
     spec: RunSpec,
     wiring: Wiring,
