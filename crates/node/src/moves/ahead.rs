@@ -7,15 +7,14 @@
 //! a later round, or named as stale in the freeze. So the move is correct after any number of rounds. Their number is
 //! limited, however fast the program writes.
 
-use crate::moves::Mover;
-use crate::moves::requests::{GetAhead, Recall};
-use crate::peers::Reached;
+use crate::peers::{Peers, Reached, Request};
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::capture::Source;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::control::{MoveMode, MovePhase, MoveProgress};
 use dunlin_proto::ids::{ImageId, MoveId, Pid, Slot};
 use dunlin_sys::mutex::lock;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -31,6 +30,38 @@ const MAX_ROUNDS: u32 = 12;
 const LONGEST: Duration = Duration::from_secs(600);
 /// How often to ask the destination how many pages are left.
 const POLL: Duration = Duration::from_millis(2);
+
+/// Asks the destination how many pages still have to come of a process whose memory is sent ahead of the freeze. The
+/// reply is `None` if none is sent.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetAhead {
+    /// The move that it belongs to.
+    pub by: MoveId,
+    /// The PID of the process.
+    pub pid: Pid,
+}
+
+impl Request for GetAhead {
+    const NAME: &'static str = "ahead";
+    type Reply = Option<u64>;
+}
+
+/// Tells the destination that pages of such a process were written after they were sent, and have to be fetched again.
+/// The reply is `NotYet` if earlier ones are still to come.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Recall {
+    /// The move that it belongs to.
+    pub by: MoveId,
+    /// The PID of the process.
+    pub pid: Pid,
+    /// The first address and the number of pages of each range.
+    pub ranges: Vec<(u64, u64)>,
+}
+
+impl Request for Recall {
+    const NAME: &'static str = "recall";
+    type Reply = Reached;
+}
 
 /// The address spaces that are being filled here before their programs arrive.
 #[derive(Default)]
@@ -50,23 +81,21 @@ impl Ahead {
     fn get(&self, by: MoveId, pid: Pid) -> Option<(SpaceHandle, ImageId)> {
         lock(&self.0).get(&(by, pid)).cloned()
     }
-}
 
-impl Mover {
     /// The number of pages that still have to come of an address space that is being filled here. `None` if there is
     /// none.
-    pub fn ahead_here(&self, by: MoveId, pid: Pid) -> Option<u64> {
-        let (space, _) = self.ahead.get(by, pid)?;
+    pub(crate) fn pages_left(&self, by: MoveId, pid: Pid) -> Option<u64> {
+        let (space, _) = self.get(by, pid)?;
         let progress = space.progress();
         progress.finished.is_none().then_some(progress.pages_left)
     }
 
     /// Fetches pages again that were written since they came.
-    pub fn recall_here(&self, by: MoveId, pid: Pid, ranges: Vec<(u64, u64)>) -> Reached {
+    pub(crate) fn recall(&self, by: MoveId, pid: Pid, ranges: Vec<(u64, u64)>) -> Reached {
         let sound = |(start, pages): &(u64, u64)| {
             start % 4096 == 0 && pages.checked_mul(4096).is_some_and(|n| start.checked_add(n).is_some())
         };
-        match self.ahead.get(by, pid) {
+        match self.get(by, pid) {
             Some((space, image)) if space.progress().finished.is_none() && ranges.iter().all(sound) => {
                 if space.recall(image, ranges) {
                     Reached::Done
@@ -81,7 +110,7 @@ impl Mover {
 
 /// The rounds of one move.
 pub(crate) struct Rounds<'a> {
-    pub(crate) mover: &'a Mover,
+    pub(crate) peers: &'a Peers,
     pub(crate) by: MoveId,
     pub(crate) to: Slot,
     pub(crate) mode: MoveMode,
@@ -131,7 +160,7 @@ impl Rounds<'_> {
                     by: self.by,
                     pid: source.pid,
                 };
-                match self.mover.peers.ask(self.to, &question) {
+                match self.peers.ask(self.to, &question) {
                     Ok(Some(pages_left)) => left += pages_left,
                     Ok(None) | Err(_) => return false,
                 }
@@ -166,7 +195,7 @@ impl Rounds<'_> {
         };
         let until = Instant::now() + Duration::from_secs(5);
         loop {
-            match self.mover.peers.ask(self.to, &request) {
+            match self.peers.ask(self.to, &request) {
                 Ok(Reached::Done) => return Ok(()),
                 Ok(Reached::NotYet) if Instant::now() < until => std::thread::sleep(POLL),
                 _ => {

@@ -2,7 +2,7 @@
 //! different times have the same content.
 
 use crate::failure::unreachable;
-use crate::moves::Mover;
+use crate::moves::mover::Mover;
 use crate::peers::{PeerError, Request, Services};
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::files::caches::Holding;

@@ -3,8 +3,7 @@
 //! The source leads through the steps of [`dunlin_process::locks`]. The destination also tries by itself to take the
 //! locks, because a source of protocol 7 says nothing, and a daemon may die between two steps.
 
-use crate::moves::Mover;
-use crate::peers::{PeerError, Reached, Request};
+use crate::peers::{PeerError, Peers, Reached, Request};
 use dunlin_process::capture::abandoned::{Abandoned, Locker};
 use dunlin_process::error::CaptureError;
 use dunlin_process::locks::{Holder, Locks};
@@ -57,39 +56,48 @@ type Told = (LockStep, Sender<()>);
 #[derive(Default)]
 pub(super) struct Takers(Mutex<BTreeMap<MoveId, Sender<Told>>>);
 
-impl Mover {
-    /// The source's part. Afterwards the originals hold no locks.
-    pub(super) fn give_locks(&self, by: MoveId, to: Slot, originals: &[Holder<'_>]) {
-        if originals.is_empty() {
-            return;
-        }
-        let tell = |step| self.peers.ask_within(to, &HandOverLocks { by, step }, ANSWER_PATIENCE);
-        originals.iter().for_each(|holder| log(holder, holder.share()));
-        let began = Instant::now();
-        while !matches!(
-            tell(LockStep::Shared),
-            Ok(Reached::Done) | Err(PeerError::NotUnderstood { .. })
-        ) {
-            if self.peers.is_dead(to) || began.elapsed() > PEER_PATIENCE {
-                tracing::warn!(
-                    "locks of files are released, although the destination has not confirmed that it has them"
-                );
-                break;
-            }
-            std::thread::sleep(pause(began));
-        }
-        originals.iter().for_each(|holder| log(holder, holder.release()));
-        // Without this word, the destination tries a little later.
-        let _ = tell(LockStep::Released);
+/// The source's part. Afterwards the originals hold no locks.
+pub(super) fn give_locks(peers: &Peers, by: MoveId, to: Slot, originals: &[Holder<'_>]) {
+    if originals.is_empty() {
+        return;
     }
+    let tell = |step| peers.ask_within(to, &HandOverLocks { by, step }, ANSWER_PATIENCE);
+    originals.iter().for_each(|holder| log(holder, holder.share()));
+    let began = Instant::now();
+    while !matches!(
+        tell(LockStep::Shared),
+        Ok(Reached::Done) | Err(PeerError::NotUnderstood { .. })
+    ) {
+        if peers.is_dead(to) || began.elapsed() > PEER_PATIENCE {
+            tracing::warn!("locks of files are released, although the destination has not confirmed that it has them");
+            break;
+        }
+        std::thread::sleep(pause(began));
+    }
+    originals.iter().for_each(|holder| log(holder, holder.release()));
+    // Without this word, the destination tries a little later.
+    let _ = tell(LockStep::Released);
+}
 
+/// Stops a process that an earlier daemon has parked, if `choose` returns locks for it.
+pub(super) fn locker(pid: Pid, host: i32, choose: impl FnOnce(&Abandoned) -> std::io::Result<Locks>) -> Option<Locker> {
+    let found = Abandoned::find(pid, host).ok()??;
+    let stopped = choose(&found)
+        .map_err(CaptureError::from)
+        .and_then(|locks| found.into_locker(locks));
+    stopped
+        .inspect_err(|error| tracing::warn!(%pid, %error, "locks of files cannot be handed over"))
+        .ok()?
+}
+
+impl Takers {
     /// The destination's part. Returns when the copies have their locks, or at the deadline.
-    pub(super) fn take_locks(&self, by: MoveId, mut copies: Vec<Holder<'_>>) {
+    pub(super) fn take(&self, by: MoveId, mut copies: Vec<Holder<'_>>) {
         if copies.is_empty() {
             return;
         }
         let (sender, steps) = channel();
-        lock(&self.takers.0).insert(by, sender);
+        lock(&self.0).insert(by, sender);
         let began = Instant::now();
         let (mut deadline, mut wait) = (began + PEER_PATIENCE, SHORTEST_PAUSE);
         while !copies.is_empty() && Instant::now() < deadline {
@@ -115,39 +123,28 @@ impl Mover {
             });
             wait = pause(began);
         }
-        lock(&self.takers.0).remove(&by);
+        lock(&self.0).remove(&by);
         for holder in copies {
             tracing::error!(pid = %holder.pid(), descriptors = ?holder.missing(),
                 "another process keeps a lock that a moved process had; it runs on with a shared lock at most");
         }
     }
 
-    /// Stops a process that an earlier daemon has parked, if `choose` returns locks for it.
-    pub(super) fn locker(
-        &self,
-        pid: Pid,
-        host: i32,
-        choose: impl FnOnce(&Abandoned) -> std::io::Result<Locks>,
-    ) -> Option<Locker> {
-        let found = Abandoned::find(pid, host).ok()??;
-        let stopped = choose(&found)
-            .map_err(CaptureError::from)
-            .and_then(|locks| found.into_locker(locks));
-        stopped
-            .inspect_err(|error| tracing::warn!(%pid, %error, "locks of files cannot be handed over"))
-            .ok()?
-    }
-
     /// Passes a step of the source to the thread of the move, and waits until the copies have followed.
-    pub(super) fn follow_locks(&self, from: Slot, HandOverLocks { by, step }: HandOverLocks) -> Reached {
+    pub(super) fn follow(
+        &self,
+        from: Slot,
+        HandOverLocks { by, step }: HandOverLocks,
+        is_arriving: impl FnOnce(MoveId) -> bool,
+    ) -> Reached {
         if from != by.source {
             return Reached::NotHere;
         }
         let (done, followed) = channel();
-        let taker = lock(&self.takers.0).get(&by).cloned();
+        let taker = lock(&self.0).get(&by).cloned();
         let is_told = taker.is_some_and(|taker| taker.send((step, done)).is_ok());
         let has_followed = is_told && followed.recv_timeout(ANSWER_PATIENCE).is_ok();
-        match has_followed || !lock(&self.destinations).contains_key(&by) {
+        match has_followed || !is_arriving(by) {
             true => Reached::Done,
             false => Reached::NotYet,
         }

@@ -1,7 +1,7 @@
 //! This node's machine: what the nest's programs see of its CPU, and what other nodes learn of it before a move.
 
 use crate::config::NodeConfig;
-use crate::moves::Mover;
+use crate::moves::mover::Mover;
 use crate::peers::Request;
 use dunlin_nest::Nest;
 use dunlin_process::machine::hiding::{Hidden, cpuinfo_without};

@@ -2,7 +2,8 @@
 
 use crate::ends::Moves;
 use crate::home::Effects;
-use crate::moves::{Mover, span_of};
+use crate::moves::mover::{Mover, span_of};
+use crate::moves::threads::MoveEvent;
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::home::HomeEvent;
 use dunlin_cluster::relocation::source::SourceEvent;
@@ -12,37 +13,7 @@ use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::{Ending, MoveMsg, Notice, SourceToDestination};
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Instant;
-
-/// An event for the thread of a move.
-pub(crate) enum MoveEvent {
-    /// An event for the source, and when it arrived.
-    Source(SourceEvent, Instant),
-    Destination(DestinationEvent),
-    /// All events before this one are handled. The thread says so.
-    Reached(Sender<()>),
-}
-
-/// The thread of a move, as others see it.
-pub(crate) struct MoveThread {
-    events: Sender<MoveEvent>,
-    /// The node that decides the move.
-    pub(crate) home: Slot,
-}
-
-impl MoveThread {
-    /// The thread of a move that `home` decides, and its events.
-    pub(crate) fn new(home: Slot) -> (MoveThread, Receiver<MoveEvent>) {
-        let (events, receiver) = channel();
-        (MoveThread { events, home }, receiver)
-    }
-
-    /// Passes on an event. Returns it if the thread has ended.
-    pub(crate) fn send(&self, event: MoveEvent) -> Result<(), MoveEvent> {
-        self.events.send(event).map_err(|unsent| unsent.0)
-    }
-}
 
 impl Effects for Mover {
     fn send(&self, to: Slot, msg: MoveMsg) {

@@ -8,9 +8,9 @@
 //! that it knows.
 
 use crate::failure::{log, not_yet};
-use crate::moves::messages::MoveEvent;
+use crate::moves::mover::Mover;
 use crate::moves::records::{KeptDestination, KeptSource, records};
-use crate::moves::{MoveThread, Mover};
+use crate::moves::threads::{MoveEvent, MoveThread};
 use crate::peers::{LOOK_WITHIN, PeerError, Request, Services};
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::source::{SourceEvent, SourceStage};
@@ -22,8 +22,8 @@ use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How long the thread of a move may take to handle its events before a question is answered.
@@ -63,28 +63,6 @@ struct Proof(MoveId);
 impl Record for Proof {
     const KIND: &'static str = "proof";
     const VERSION: u16 = 1;
-}
-
-/// The moves from and to this node that are known to be committed.
-#[derive(Debug, Default)]
-pub(super) struct Commits(Mutex<BTreeSet<MoveId>>);
-
-impl Commits {
-    pub(super) fn insert(&self, id: MoveId) {
-        lock(&self.0).insert(id);
-    }
-
-    pub(super) fn all(&self) -> Vec<MoveId> {
-        lock(&self.0).iter().copied().collect()
-    }
-
-    fn contains(&self, id: MoveId) -> bool {
-        lock(&self.0).contains(&id)
-    }
-
-    pub(super) fn remove(&self, id: MoveId) {
-        lock(&self.0).remove(&id);
-    }
 }
 
 impl Mover {

@@ -3,7 +3,7 @@
 use crate::failure::log;
 use crate::memory::arrivals::ArrivalRecord;
 use crate::memory::shared::{SharedPlace, open_served};
-use crate::moves::Mover;
+use crate::moves::mover::Mover;
 use crate::network::sockets::recovery::KeptSocket;
 use dunlin_cluster::relocation::destination::DestinationRecord;
 use dunlin_cluster::relocation::source::{Plan, SourceEvent, SourceRecord};

@@ -9,10 +9,11 @@ mod tasks;
 
 use crate::memory::keepers::{Kept, image_key};
 use crate::moves::kept_images::{KeptImages, members, parked};
+use crate::moves::mover::{Mover, span_of};
 use crate::moves::records::{KeptDestination, KeptSource, Unfinished, has_unread_moves, records};
 use crate::moves::recovery::tasks::ToldOf;
 use crate::moves::source::resumed::ResumedMove;
-use crate::moves::{MoveThread, Mover, span_of};
+use crate::moves::threads::MoveThread;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::destination::{DestinationMove, Found};

@@ -1,7 +1,7 @@
 //! Tells which paths mean the same file on every node, by the configuration and the mounts of this one. No file server
 //! is asked.
 
-use crate::moves::Mover;
+use crate::moves::mover::Mover;
 use std::path::{Path, PathBuf};
 
 /// The directories that the nodes share.

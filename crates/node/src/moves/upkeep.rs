@@ -1,6 +1,6 @@
 //! The background work of a mover: repeats unanswered messages, and ends surrogates that are not needed any more.
 
-use crate::moves::Mover;
+use crate::moves::mover::Mover;
 use dunlin_sys::mutex::lock;
 use std::io;
 use std::time::{Duration, Instant};

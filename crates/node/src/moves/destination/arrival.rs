@@ -2,9 +2,9 @@
 
 use crate::failure::log;
 use crate::memory::arrivals::{Arrival, elsewhere};
-use crate::moves::Mover;
 use crate::moves::destination::rebuild::{RebuiltArrival, RebuiltProcess};
 use crate::moves::destination::site::Site;
+use crate::moves::mover::Mover;
 use crate::surrogates::registry::Resident;
 use dunlin_process::descriptors::Common;
 use dunlin_process::error::RestoreError;
@@ -37,7 +37,7 @@ impl RebuiltArrival {
         let blanks = std::mem::take(&mut site.blanks);
         // Take all file locks before any process runs, because it could take a lock that another one has.
         let copies = blanks.iter().filter_map(Blank::holder);
-        mover.take_locks(id, copies.collect());
+        mover.takers.take(id, copies.collect());
         steps::mark("locks of files");
         for (blank, process) in blanks.iter().zip(&self.processes) {
             let pid = blank.tracee.pid;

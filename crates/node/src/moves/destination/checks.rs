@@ -1,7 +1,7 @@
 //! Checks whether processes could be restored on this node.
 
+use crate::moves::mover::{FILES_PER_PROCESS, Mover};
 use crate::moves::payload::{self, Acceptance, Proposal};
-use crate::moves::{FILES_PER_PROCESS, Mover};
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_nest::proxy::messages::{FromProxy, ToProxy};
 use dunlin_process::image::Plan;

@@ -2,15 +2,14 @@
 
 use crate::failure::log;
 use crate::home::Effects;
-use crate::moves::Mover;
 use crate::moves::destination::error::ArrivalError;
 use crate::moves::destination::preparation::PreparedArrival;
 use crate::moves::destination::rebuild::RebuiltArrival;
 use crate::moves::destination::site::Site;
 use crate::moves::destination::waiting::WaitingArrival;
-use crate::moves::messages::{MoveEvent, MoveThread};
+use crate::moves::mover::{Mover, span_of};
 use crate::moves::records::{KeptDestination, WaitingProcess};
-use crate::moves::span_of;
+use crate::moves::threads::{MoveEvent, MoveThread};
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::destination::{DestinationAction, DestinationEvent, DestinationMove};
 use dunlin_pager::spaces::Withdrawn;

@@ -1,7 +1,7 @@
 //! The memory of arriving processes, which the pager fetches from the nodes that have it.
 
-use crate::moves::Mover;
 use crate::moves::destination::error::{ArrivalError, during, other};
+use crate::moves::mover::Mover;
 use crate::moves::payload::FrozenProcess;
 use dunlin_cluster::page_map::{MapError, PAGE, PageMap};
 use dunlin_pager::segments::Window;

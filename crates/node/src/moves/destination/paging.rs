@@ -2,7 +2,7 @@
 //! userfaultfds. The freeze only adds the page maps.
 
 use crate::memory::userfaultfds::SecondHand;
-use crate::moves::Mover;
+use crate::moves::mover::Mover;
 use dunlin_cluster::page_map::PageMap;
 use dunlin_pager::journal::Journal;
 use dunlin_pager::spaces::{NewSpace, SpaceHandle, Standby};

@@ -3,10 +3,10 @@
 //! For each process, the destination makes a blank with the right PID and parent, and gives it everything that the plan
 //! names.
 
-use crate::moves::Mover;
 use crate::moves::destination::error::{ArrivalError, during, family_not_made, other};
 use crate::moves::destination::memory::{attach_segments, fill_ahead};
 use crate::moves::destination::site::{Site, Target, with_kit};
+use crate::moves::mover::Mover;
 use crate::moves::payload::{self, FrozenProcess, Prepare, Prepared};
 use crate::moves::requests::GetClocks;
 use crate::moves::transfer::StateReader;

@@ -4,11 +4,11 @@
 //! dies.
 
 use crate::memory::arrivals::ArrivalRecord;
-use crate::moves::Mover;
 use crate::moves::destination::error::{ArrivalError, during, family_not_made, other};
 use crate::moves::destination::memory::{await_all, check_segments, page_map, stop_filling};
 use crate::moves::destination::preparation::{PreparedArrival, PreparedProcess};
 use crate::moves::destination::site::{Site, with_kit};
+use crate::moves::mover::Mover;
 use crate::moves::payload::{self, Frozen, FrozenProcess};
 use crate::moves::records::WaitingProcess;
 use crate::network::sockets;

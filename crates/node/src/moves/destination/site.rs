@@ -2,8 +2,8 @@
 
 use crate::failure::log;
 use crate::moves::destination::paging::Paging;
+use crate::moves::mover::{Mover, NEST_FILTERS};
 use crate::moves::transfer::StateReader;
-use crate::moves::{Mover, NEST_FILTERS};
 use crate::network::sockets::arriving::Arriving;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::ArrivalTask;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub(super) struct Site {
     pub(super) mover: Arc<Mover>,
     pub(super) id: MoveId,
-    /// The connection of the source, once a stage has read from it all that it will. It is closed after the last message.
+    /// The connection of the source, when no later stage needs it. It is closed after the last message.
     pub(super) spent: Option<StateReader>,
     pub(super) common: Common,
     /// The tasks of all processes, parents first.

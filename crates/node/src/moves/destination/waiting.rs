@@ -1,8 +1,9 @@
 //! A move whose processes an earlier daemon has rebuilt. They wait for the decision.
 
 use crate::failure::log;
-use crate::moves::Mover;
 use crate::moves::destination::arrival::QUIET;
+use crate::moves::locks::locker;
+use crate::moves::mover::Mover;
 use crate::moves::records::WaitingProcess;
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::abandoned::{Abandoned, Locker};
@@ -35,9 +36,11 @@ impl WaitingArrival {
             waiting.push((pid, process.host, process.sockets, arrived));
         }
         mover.arrivals.serve_spaces_again(spaces);
-        let stop = |(pid, host, locks)| mover.locker(pid, host, |_: &Abandoned| Ok(locks));
+        let stop = |(pid, host, locks)| locker(pid, host, |_: &Abandoned| Ok(locks));
         let lockers: Vec<Locker> = wanted.into_iter().filter_map(stop).collect();
-        mover.take_locks(id, lockers.iter().filter_map(Locker::holder).collect());
+        mover
+            .takers
+            .take(id, lockers.iter().filter_map(Locker::holder).collect());
         drop(lockers);
         for (pid, host, sockets, arrived) in waiting {
             log("unregistering a surrogate", mover.nest.unregister_surrogate(pid));

@@ -4,8 +4,8 @@
 //! that a record names are left to the recovery of their move.
 
 use crate::failure::log;
-use crate::moves::Mover;
 use crate::moves::kept_images::parked;
+use crate::moves::mover::Mover;
 use crate::moves::records::{KeptDestination, KeptSource, Left};
 use crate::processes::neighbours;
 use crate::surrogates::job_control::is_stopped;

@@ -5,9 +5,9 @@
 //! is sent ahead.
 
 use super::working_set::{self, WATCHED_FOR};
-use crate::moves::Mover;
 use crate::moves::asker::Asker;
 use crate::moves::links::speed::Speed;
+use crate::moves::mover::Mover;
 use crate::processes::capacity::Memory;
 use dunlin_cluster::balance::FULL;
 use dunlin_proto::control::{MoveMode, MoveRequest};

@@ -4,7 +4,8 @@
 
 use crate::failure::log;
 use crate::memory::keepers::Spent;
-use crate::moves::Mover;
+use crate::moves::locks::give_locks;
+use crate::moves::mover::Mover;
 use crate::moves::records::Left;
 use crate::moves::source::frozen::FrozenMove;
 use crate::moves::source::held::Held;
@@ -54,7 +55,7 @@ impl DepartedMove {
             .iter()
             .filter_map(Frozen::holder)
             .collect();
-        mover.give_locks(context.plan.move_id, to, &originals);
+        give_locks(&mover.peers, context.plan.move_id, to, &originals);
         let members = &frozen.prepared.party.members;
         let needed = mover.relatives.needed(&members.iter().map(|(_, host)| *host).collect());
         let stopped = std::mem::take(&mut frozen.prepared.party.stopped);

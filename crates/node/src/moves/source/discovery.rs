@@ -4,9 +4,9 @@
 
 use crate::failure::failure;
 use crate::moves::asker::Asker;
+use crate::moves::mover::{FILES_PER_PROCESS, Mover, NEST_FILTERS};
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::outsider::View;
-use crate::moves::{FILES_PER_PROCESS, Mover, NEST_FILTERS};
 use crate::network::sockets::leaving::Owner;
 use crate::processes::neighbours;
 use dunlin_nest::tasks::{children_of, has_ended, task};

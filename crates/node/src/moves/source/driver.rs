@@ -6,9 +6,10 @@
 
 use crate::failure::{failure, log};
 use crate::home::Effects;
+use crate::moves::mover::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::records::{KeptSource, Left};
-use crate::moves::{MoveEvent, Mover};
+use crate::moves::threads::MoveEvent;
 use dunlin_cluster::relocation::home::HomeEvent;
 use dunlin_cluster::relocation::source::{
     Plan, SourceAction, SourceEvent, SourceMove, SourceRecord, SourceReport, SourceStage, WhyNot,

@@ -1,9 +1,9 @@
 //! Finds the obstacles of a move without moving anything: for `dunlin can-move`, and before each move.
 
 use crate::failure::{failure, unreachable};
-use crate::moves::Mover;
 use crate::moves::asker::Asker;
 use crate::moves::machine::{GetMachine, hidden_features};
+use crate::moves::mover::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::Examine;
 use crate::moves::source::discovery::{EXAMINATION, Purpose};

@@ -4,7 +4,7 @@
 
 use crate::memory::keepers::ImageRecord;
 use crate::memory::shared::SharedPlace;
-use crate::moves::Mover;
+use crate::moves::mover::Mover;
 use crate::network::sockets::leaving::Leaving;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_pager::spaces::Withdrawn;

@@ -8,8 +8,8 @@
 //! destination, so [`retry`](crate::moves::source::retry) does this only if the running tree could not be moved.
 
 use crate::failure::{failure, nest_failure};
-use crate::moves::Mover;
 use crate::moves::asker::Asker;
+use crate::moves::mover::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::source::discovery::Purpose;
 use crate::processes::fence;

@@ -3,8 +3,8 @@
 //! The processes run, or were stopped before they were examined. The source sends their plans, and the memory that goes
 //! ahead of the freeze. If the move is given up, nothing of it remains in the processes.
 
-use crate::moves::Mover;
 use crate::moves::ahead::Rounds;
+use crate::moves::mover::Mover;
 use crate::moves::outcome::{Report, Reporter};
 use crate::moves::payload::{self, Prepare, Prepared};
 use crate::moves::source::party::Party;
@@ -141,7 +141,7 @@ impl PreparedMove {
     /// Sends memory ahead of the freeze.
     pub(crate) fn send_ahead(&mut self, context: &Context, reporter: &Reporter) -> Result<(), CaptureError> {
         let rounds = Rounds {
-            mover: &context.mover,
+            peers: &context.mover.peers,
             by: context.plan.move_id,
             to: context.plan.destination,
             mode: context.request.mode,

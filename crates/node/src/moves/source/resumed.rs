@@ -4,12 +4,14 @@
 //! A parked process is recognised by the arena in its memory (see `capture::abandoned`).
 
 use crate::moves::kept_images::KeptImages;
+use crate::moves::locks::{give_locks, locker};
+use crate::moves::mover::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::records::{KeptSource, Left};
 use crate::moves::source::departed::DepartedMove;
 use crate::moves::source::driver::{Driver, Work};
 use crate::moves::source::held::Held;
-use crate::moves::{MoveEvent, Mover};
+use crate::moves::threads::MoveEvent;
 use crate::network::sockets::leaving::Leaving;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::source::{SourceAction, SourceEvent, SourceMove, SourceReport, SourceStage};
@@ -102,14 +104,14 @@ impl ResumedMove {
     fn give_locks(&self, left: &[Left]) {
         let (mover, plan) = (&self.departed.held.mover, self.departed.held.plan);
         let stop = |left: &Left| {
-            mover.locker(left.pid, left.host, |found| match Some(found.arena()?) == left.arena {
+            locker(left.pid, left.host, |found| match Some(found.arena()?) == left.arena {
                 true => found.locks(),
                 false => Ok(Vec::new()),
             })
         };
         let lockers: Vec<_> = left.iter().filter_map(stop).collect();
         let originals: Vec<_> = lockers.iter().filter_map(|locker| locker.holder()).collect();
-        mover.give_locks(plan.move_id, plan.destination, &originals);
+        give_locks(&mover.peers, plan.move_id, plan.destination, &originals);
     }
 
     /// Clears away a process that runs on another node now. Returns `false` if the next daemon has to try again.

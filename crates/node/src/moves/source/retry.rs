@@ -10,12 +10,13 @@
 //! - If `--mode auto` cannot send memory ahead, the move is made on demand.
 
 use crate::failure::failure;
-use crate::moves::Mover;
 use crate::moves::asker::Asker;
+use crate::moves::mover::Mover;
 use crate::moves::outcome::{MoveOutcome, Report};
+use crate::moves::source::hints;
 use crate::moves::source::lasting::{Found, Moment};
+use crate::moves::source::outgoing::Outgoing;
 use crate::moves::source::progress::Errand;
-use crate::moves::source::{Outgoing, hints};
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};

@@ -2,7 +2,7 @@
 //!
 //! A task gets its session from the task that makes it, and a PID is not free while a session has that number.
 
-use crate::moves::Mover;
+use crate::moves::mover::Mover;
 use crate::processes::neighbours;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::tasks::{Task, children_of, task};

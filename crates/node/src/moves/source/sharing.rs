@@ -1,8 +1,8 @@
 //! Makes segments of the memory that moving processes will reach by paging.
 
 use crate::failure::failure;
-use crate::moves::Mover;
 use crate::moves::asker::Asker;
+use crate::moves::mover::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::GetClocks;
 use crate::segments::{Candidate, WriteRate};

@@ -1,0 +1,332 @@
+//! One attempt at a move away from this node. It does what the state machine asks for, in the stage that the move is in.
+
+use crate::failure::failure;
+use crate::moves::asker::Asker;
+use crate::moves::mover::{Mover, span_of};
+use crate::moves::outcome::{MoveOutcome, Reporter};
+use crate::moves::payload::{self, Acceptance, Proposal};
+use crate::moves::records::Left;
+use crate::moves::source::departed::DepartedMove;
+use crate::moves::source::discovery::Purpose;
+use crate::moves::source::driver::{Driver, State, Work};
+use crate::moves::source::frozen::FrozenMove;
+use crate::moves::source::party::Party;
+use crate::moves::source::prepared::{Context, PreparedMove};
+use crate::moves::source::progress::{Errand, Progress, failed};
+use crate::moves::threads::MoveThread;
+use dunlin_cluster::relocation::Limits;
+use dunlin_cluster::relocation::source::{Plan, SourceAction, SourceEvent, SourceMove, SourceReport};
+use dunlin_process::error::CaptureError;
+use dunlin_process::steps;
+use dunlin_proto::control::{FailureKind, MoveMode, MovePhase, MoveRequest, Side, WaitFor};
+use dunlin_proto::ids::{MoveId, Pid, SegmentId};
+use dunlin_proto::relocation::Claim;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::random;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A move away from this node.
+pub(crate) struct Outgoing<'a> {
+    context: Context,
+    stage: Stage,
+    members: Vec<Pid>,
+    /// The segments that they use.
+    segments: Vec<SegmentId>,
+    progress: Progress<'a>,
+    /// Why nothing was moved.
+    failed: Option<MoveOutcome>,
+}
+
+enum Stage {
+    Prepared(Box<PreparedMove>),
+    Frozen(Box<FrozenMove>),
+    Departed(Box<DepartedMove>),
+    /// The move has failed, and the processes run here.
+    Over,
+}
+
+impl<'a> Outgoing<'a> {
+    /// Makes one attempt to move processes. After an error, they run here. With `stop_first`, a tree is stopped before
+    /// it is examined.
+    pub(crate) fn run(
+        mover: Arc<Mover>,
+        request: MoveRequest,
+        errand: &'a mut Errand,
+        stop_first: bool,
+        asker: Asker,
+        reporter: &'a Reporter,
+    ) -> Result<(), MoveOutcome> {
+        let pid = request.pid;
+        dunlin_sys::inspect::be_prompt();
+        let failed = |kind, message: String| MoveOutcome::Failed(failure(kind, message, None));
+        let to = mover
+            .peers
+            .slot_of(&request.to)
+            .ok_or_else(|| failed(FailureKind::NoNode, format!("there is no node {}", request.to)))?;
+        let home = mover
+            .home
+            .table(|table| table.keeper(pid))
+            .ok_or_else(|| failed(FailureKind::Invalid, format!("process {pid} belongs to its node")))?;
+        if to == mover.here {
+            let message = format!("process {pid} is on {} already", request.to);
+            return Err(failed(FailureKind::Invalid, message));
+        }
+        let members = mover.party(pid, request.tree, asker)?;
+        mover.has_room_for(&members).map_err(MoveOutcome::Failed)?;
+        let id = MoveId {
+            source: mover.here,
+            nonce: random(),
+        };
+        let _in_span = span_of(id).entered();
+        mover.reserve_party(&members, id)?;
+        let plan = Plan {
+            move_id: id,
+            home,
+            destination: to,
+        };
+        let party = Party::new(mover.clone(), id, members, request.tree, asker);
+        let mut this = Outgoing {
+            context: Context {
+                mover: mover.clone(),
+                plan,
+                request,
+            },
+            stage: Stage::Prepared(Box::new(PreparedMove::new(party))),
+            members: Vec::new(),
+            segments: Vec::new(),
+            progress: Progress::new(errand, reporter),
+            failed: None,
+        };
+        let outcome = this.go(stop_first);
+        if let (Ok(()), Stage::Departed(departed)) = (&outcome, &mut this.stage) {
+            mover
+                .arrivals
+                .hand_over(std::mem::take(&mut departed.held.withdrawn), Some(to));
+        }
+        lock(&mover.sources).remove(&id);
+        mover.commits.remove(id);
+        lock(&mover.busy).retain(|_, by| *by != id);
+        outcome
+    }
+
+    fn go(&mut self, stop_first: bool) -> Result<(), MoveOutcome> {
+        self.progress.tell_phase(&self.context, MovePhase::Propose);
+        let Stage::Prepared(prepared) = &mut self.stage else {
+            return Ok(());
+        };
+        let (mover, plan) = (self.context.mover.clone(), self.context.plan);
+        let (thread, messages) = MoveThread::new(plan.home);
+        lock(&mover.sources).insert(plan.move_id, thread);
+        mover.links.warm(plan.destination);
+        let is_ahead = self.context.request.mode != MoveMode::Demand;
+        if is_ahead {
+            // Writes cannot be tracked while pages are missing.
+            for (pid, _) in &prepared.party.members {
+                let awaited = mover.await_pages(
+                    *pid,
+                    "its pages are still coming from elsewhere",
+                    ", or use --mode demand",
+                );
+                awaited.map_err(MoveOutcome::Failed)?;
+            }
+        }
+        let party = &mut prepared.party;
+        let may_split = party.asker.may_split();
+        self.segments = mover.share_memory(&party.members, self.context.request.tree, may_split)?;
+        party.look(match is_ahead {
+            true => Purpose::MoveAhead { may_split },
+            false => Purpose::Move { may_split },
+        })?;
+        if is_ahead && self.context.request.is_auto && party.examined().any(|source| source.reads_directly()) {
+            self.context.request.mode = MoveMode::Demand;
+            self.progress.errand.mode_reason = Some("it reads files with O_DIRECT".into());
+        }
+        if stop_first && let Err(outcome) = party.stop_first() {
+            prepared.abandon(&self.context);
+            return Err(outcome);
+        }
+        let refused = match mover.examine_move(party, plan.destination) {
+            Ok(obstacles) if obstacles.is_empty() => None,
+            Ok(obstacles) => Some(MoveOutcome::Refused(obstacles)),
+            Err(failure) => Some(MoveOutcome::Failed(failure)),
+        };
+        if let Some(refused) = refused {
+            prepared.abandon(&self.context);
+            return Err(refused);
+        }
+        self.members = party.members.iter().map(|(pid, _)| *pid).collect();
+        let claims: Vec<Claim> = mover.home.table(|table| {
+            let claim = |pid: &Pid| Claim {
+                pid: *pid,
+                incarnation: table.incarnation(*pid),
+            };
+            self.members.iter().map(claim).collect()
+        });
+        let proposal = payload::encode(&Proposal {
+            pids: self.members.clone(),
+            resident_bytes: party.plans().map(|plan| plan.resident_bytes).sum(),
+            cpu_features: payload::cpu_flags(party.plans()),
+        });
+        let mut machine = SourceMove::start(mover.now(), plan, self.limits(), claims, proposal);
+        Driver::new(mover, plan, &messages).drive(&mut machine, self)?;
+        self.failed.take().map_or(Ok(()), Err)
+    }
+
+    /// The time limits of the protocol. They are longer if all pages must come before the processes run.
+    fn limits(&self) -> Limits {
+        let mut limits = Limits::of(self.members.len());
+        if self.context.request.verify || self.context.request.mode == MoveMode::Precopy {
+            limits.parked += Duration::from_secs(290);
+        }
+        limits
+    }
+
+    /// Stops the processes and captures their state. After an error, they continue here.
+    fn freeze(&mut self) -> SourceEvent {
+        let Stage::Prepared(prepared) = std::mem::replace(&mut self.stage, Stage::Over) else {
+            return SourceEvent::Failed("it is not prepared".into());
+        };
+        let mut frozen = FrozenMove::new(*prepared, &self.context);
+        let captured = frozen.freeze(&self.context);
+        self.progress.frozen = frozen.prepared.party.stopped_at();
+        match captured {
+            Ok((members, payload)) => {
+                self.stage = Stage::Frozen(Box::new(frozen));
+                SourceEvent::Frozen(members, payload)
+            }
+            Err(error) => {
+                frozen.thaw();
+                SourceEvent::Failed(error.into())
+            }
+        }
+    }
+
+    /// Lets the processes continue here, unless they have left.
+    fn release(&mut self) {
+        match std::mem::replace(&mut self.stage, Stage::Over) {
+            Stage::Prepared(mut prepared) => prepared.abandon(&self.context),
+            Stage::Frozen(frozen) => frozen.thaw(),
+            departed @ Stage::Departed(_) => self.stage = departed,
+            Stage::Over => {}
+        }
+    }
+
+    /// Clears away the frozen processes, which belong to the destination now.
+    fn leave(&mut self, driver: &mut Driver<'_>) {
+        let frozen = match std::mem::replace(&mut self.stage, Stage::Over) {
+            Stage::Frozen(frozen) => *frozen,
+            other => return self.stage = other,
+        };
+        if !frozen.must_close() {
+            driver.await_resume();
+        }
+        self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context)));
+        steps::mark("making the image (not waited for)");
+    }
+}
+
+impl Work for Outgoing<'_> {
+    fn act(&mut self, action: SourceAction, driver: &mut Driver<'_>) -> Result<(), MoveOutcome> {
+        match (action, &mut self.stage) {
+            (SourceAction::Prepare(accepted), Stage::Prepared(prepared)) => {
+                self.progress.errand.sent_ahead += u32::from(self.context.request.mode != MoveMode::Demand);
+                prepared.acceptance = payload::decode::<Acceptance>(&accepted).unwrap_or_default();
+                let event = match prepared.open(&self.context) {
+                    Ok(payload) => SourceEvent::Prepared(payload),
+                    Err(error) => SourceEvent::Failed(error.into()),
+                };
+                driver.push(event);
+                self.progress.tell_phase(&self.context, MovePhase::Prepare);
+            }
+            (SourceAction::ReadyToFreeze(_), Stage::Prepared(prepared)) => {
+                driver.push(match prepared.send_ahead(&self.context, self.progress.reporter) {
+                    Ok(()) => SourceEvent::Freeze,
+                    Err(error) => SourceEvent::Failed(error.into()),
+                });
+            }
+            (SourceAction::Freeze, _) => {
+                self.progress.tell_phase(&self.context, MovePhase::Freeze);
+                let event = self.freeze();
+                driver.push(event);
+            }
+            (SourceAction::Thaw, _) => self.release(),
+            (SourceAction::MakeImage, _) => self.leave(driver),
+            (SourceAction::ForgetImage(pid), Stage::Departed(departed)) => departed.forget_image(pid),
+            (SourceAction::ForgetImage(_), _) => {}
+            (other, _) => driver.push(SourceEvent::Failed(format!("{other:?} out of its order").into())),
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, report: SourceReport, driver: &Driver<'_>) {
+        match report {
+            SourceReport::Failed(why) => {
+                self.release();
+                self.failed = Some(failed(&self.context, why));
+            }
+            SourceReport::Committed => {
+                self.progress.answered_at = Instant::now();
+                self.progress.tell_phase(&self.context, MovePhase::Commit);
+            }
+            SourceReport::Resumed => {
+                if let Stage::Departed(departed) = &mut self.stage {
+                    departed.held.resumed();
+                }
+                self.progress.steps = steps::take(Side::Source);
+                self.progress.resumed = Some(driver.resumed_at.unwrap_or_else(Instant::now));
+                self.progress.tell_phase(&self.context, MovePhase::Resume);
+                if self.context.request.wait == WaitFor::Resumed {
+                    self.progress.report_moved(&self.context, &self.members);
+                }
+            }
+            SourceReport::Drained => {
+                let has_left = |segment: &SegmentId| self.context.mover.segments.await_evacuation(*segment);
+                self.progress.drained =
+                    (self.progress.is_reported || self.segments.iter().all(has_left)).then(Instant::now);
+                self.progress.report_moved(&self.context, &self.members);
+            }
+        }
+    }
+
+    fn send_state(&mut self, state: State) -> Result<(), CaptureError> {
+        match (state, &mut self.stage) {
+            (State::Plans, Stage::Prepared(prepared)) => prepared.send_plans(self.context.request.mode),
+            (State::Essences, Stage::Frozen(frozen)) => {
+                self.progress.essence_bytes += frozen.send_captured()?;
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn parked(&self) -> Vec<Left> {
+        match &self.stage {
+            // A process that is stopped but not parked continues by itself if this daemon dies.
+            Stage::Prepared(_) | Stage::Over => Vec::new(),
+            Stage::Frozen(frozen) => frozen.parked(),
+            Stage::Departed(departed) => departed.remains.clone(),
+        }
+    }
+
+    fn is_cleared(&self) -> bool {
+        match &self.stage {
+            Stage::Departed(departed) => departed.remains.is_empty(),
+            Stage::Prepared(_) | Stage::Frozen(_) | Stage::Over => true,
+        }
+    }
+
+    fn is_received(&self) -> bool {
+        matches!(&self.stage, Stage::Frozen(frozen) if frozen.prepared.is_received())
+    }
+
+    fn is_followed(&self) -> bool {
+        self.progress.resumed.is_some() && !self.progress.is_reported
+    }
+
+    fn tell_progress(&mut self) {
+        if matches!(self.stage, Stage::Departed(_)) && !self.progress.is_reported {
+            self.progress.follow(&self.context);
+        }
+    }
+}
