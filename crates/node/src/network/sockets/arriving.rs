@@ -8,10 +8,10 @@ mod made;
 mod port_sharing;
 
 use crate::network::edge::Edge;
+use crate::network::sockets::error::{ArriveError, about};
 use crate::network::sockets::{endpoints, what};
 use dunlin_process::descriptors::Common;
 use dunlin_process::descriptors::glimpse::in_two;
-use dunlin_process::descriptors::internet::is_tcp;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
 use dunlin_sys::sockdiag::SockDiag;
 use dunlin_sys::socket::wire::Loop;
@@ -21,26 +21,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Mutex;
-
-/// A socket could not be made. The move has to be aborted.
-#[derive(Debug, thiserror::Error)]
-#[error("{what}: {source}; hint: `ss -anp` in the nest (`dunlin run -- ss -anp`) shows who has its port")]
-pub struct ArriveError {
-    what: String,
-    source: io::Error,
-}
-
-fn about(socket: &Socket) -> impl FnOnce(io::Error) -> ArriveError {
-    move |source| {
-        let proto = if is_tcp(socket) { "tcp" } else { "udp" };
-        let what = match (socket.local, socket.remote) {
-            (Some(local), Some(remote)) => format!("making the {proto} socket {local} with {remote}"),
-            (Some(local), None) => format!("making the {proto} socket {local}"),
-            (None, _) => format!("making an unbound {proto} socket"),
-        };
-        ArriveError { what, source }
-    }
-}
 
 /// The new sockets of one move.
 #[derive(Default)]

@@ -1,6 +1,8 @@
-//! The error of capturing sockets.
+//! The errors of capturing and of making sockets.
 
 use crate::network::edge::EdgeError;
+use dunlin_process::descriptors::internet::is_tcp;
+use dunlin_process::descriptors::socket::Socket;
 use dunlin_process::error::CaptureError;
 use dunlin_process::obstacle;
 use dunlin_proto::control::Obstacle;
@@ -43,5 +45,25 @@ impl From<LeaveError> for CaptureError {
                 source: source.into(),
             },
         }
+    }
+}
+
+/// A socket could not be made. The move has to be aborted.
+#[derive(Debug, thiserror::Error)]
+#[error("{what}: {source}; hint: `ss -anp` in the nest (`dunlin run -- ss -anp`) shows who has its port")]
+pub struct ArriveError {
+    pub(super) what: String,
+    pub(super) source: io::Error,
+}
+
+pub(super) fn about(socket: &Socket) -> impl FnOnce(io::Error) -> ArriveError {
+    move |source| {
+        let proto = if is_tcp(socket) { "tcp" } else { "udp" };
+        let what = match (socket.local, socket.remote) {
+            (Some(local), Some(remote)) => format!("making the {proto} socket {local} with {remote}"),
+            (Some(local), None) => format!("making the {proto} socket {local}"),
+            (None, _) => format!("making an unbound {proto} socket"),
+        };
+        ArriveError { what, source }
     }
 }

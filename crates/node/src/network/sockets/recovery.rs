@@ -5,6 +5,7 @@
 
 use crate::network::edge::Edge;
 use crate::network::sockets::arriving::Arriving;
+use crate::network::sockets::{callers, endpoints, finish, late};
 use dunlin_process::descriptors::Files;
 use dunlin_process::descriptors::socket::{Caller, FrozenSocket, SocketOption, SocketState};
 use dunlin_proto::endpoint::Endpoint;
@@ -39,14 +40,12 @@ pub fn kept(arriving: &Arriving, frozen: &[FrozenSocket], files: &Files) -> Vec<
                 SocketState::Listening { callers, .. } => callers.clone(),
                 _ => Vec::new(),
             };
-            let mut endpoints = crate::network::sockets::endpoints::of(socket);
-            endpoints.extend(crate::network::sockets::endpoints::of_callers(
-                callers.iter().map(|c| (c.from, c.to)),
-            ));
+            let mut endpoints = endpoints::of(socket);
+            endpoints.extend(endpoints::of_callers(callers.iter().map(|c| (c.from, c.to))));
             all.push(KeptSocket {
                 number,
                 buffers: new.buffers,
-                options: crate::network::sockets::late(&socket.options).cloned().collect(),
+                options: late(&socket.options).cloned().collect(),
                 endpoints,
                 callers,
             });
@@ -68,15 +67,12 @@ pub fn speak(edge: &Edge, host: i32, kept: &[KeptSocket]) -> io::Result<()> {
     for socket in kept {
         let fd = take_descriptor(host, socket.number)?;
         if is_in_repair(&fd) {
-            tcp::finish(
-                fd.as_fd(),
-                &crate::network::sockets::finish(socket.buffers, &socket.options),
-            )?;
+            tcp::finish(fd.as_fd(), &finish(socket.buffers, &socket.options))?;
         }
         if !socket.callers.is_empty() {
             let network = File::open(format!("/proc/{host}/ns/net"))?;
             let entrance = edge.entrance(network.as_fd())?.ok_or(io::ErrorKind::Unsupported)?;
-            let callers = socket.callers.iter().map(crate::network::sockets::callers::portable);
+            let callers = socket.callers.iter().map(callers::portable);
             entrance.go_on(fd.as_fd(), &callers.collect::<io::Result<Vec<_>>>()?)?;
         }
     }

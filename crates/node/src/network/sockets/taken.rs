@@ -67,8 +67,7 @@ pub(crate) struct Look {
 
 impl Taken {
     pub(crate) fn kernel(&self) -> impl Fn(io::Error) -> LeaveError + use<> {
-        let (pid, number) = self.owner;
-        move |source| LeaveError::Kernel { pid, number, source }
+        kernel(self.owner.0, self.owner.1)
     }
 
     pub(crate) fn enter_repair(&mut self) -> Result<(), LeaveError> {

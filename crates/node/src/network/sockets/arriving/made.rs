@@ -1,8 +1,8 @@
 //! One socket that is made anew at the destination.
 
-use super::{ArriveError, about};
 use crate::network::edge::{Door, Entrance};
 use crate::network::sockets::callers::portable;
+use crate::network::sockets::error::{ArriveError, about};
 use crate::network::sockets::{connection, finish, settable, what};
 use dunlin_process::descriptors::internet::{is_loopback, is_tcp};
 use dunlin_process::descriptors::socket as image;

@@ -1,6 +1,6 @@
 //! Checks the planned sockets as soon as their processes have stopped.
 
-use super::Sealed;
+use super::sealed::Sealed;
 use crate::network::edge::Edge;
 use crate::network::sockets::taken::{Looked, look_at};
 use dunlin_process::descriptors::socket::Socket;
