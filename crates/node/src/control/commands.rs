@@ -147,8 +147,7 @@ fn gateway(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Re
 }
 
 fn move_anywhere(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
-    let pid = moved(request)?;
-    destination(node, request)?;
+    let (pid, _) = moved(node, request)?;
     match node.directory.locate(pid)? {
         Place::Here(_) => move_here(node, caller, request, tell),
         Place::At(slot) => pass_on(node, slot, caller, request, tell),
@@ -157,8 +156,7 @@ fn move_anywhere(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
 }
 
 fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
-    let pid = moved(request)?;
-    let to = destination(node, request)?;
+    let (pid, to) = moved(node, request)?;
     if node.directory.here(pid).map_err(nest_failure)?.is_none() {
         let message = format!("process {pid} is not on node {}", node.config.name);
         return Err(failure(
@@ -187,22 +185,14 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
     Ok(reply)
 }
 
-fn moved(request: &Request) -> Result<Pid, Failure> {
-    match request {
-        Request::Move(request) => Ok(request.pid),
-        Request::CanMove { pid, .. } => Ok(*pid),
-        _ => Err(failure(FailureKind::Invalid, "not a move", None)),
-    }
-}
-
-fn destination(node: &Node, request: &Request) -> Result<Option<Slot>, Failure> {
-    let name = match request {
-        Request::Move(request) => Some(&request.to),
-        Request::CanMove { to, .. } => to.as_ref(),
-        _ => None,
+/// The process of a move or of a question about one, and the destination if there is one.
+fn moved(node: &Node, request: &Request) -> Result<(Pid, Option<Slot>), Failure> {
+    let (pid, name) = match request {
+        Request::Move(request) => (request.pid, Some(&request.to)),
+        Request::CanMove { pid, to, .. } => (*pid, to.as_ref()),
+        _ => return Err(failure(FailureKind::Invalid, "not a move", None)),
     };
-    let Some(name) = name else { return Ok(None) };
-    named_node(&node.peers, name).map(Some)
+    Ok((pid, name.map(|name| named_node(&node.peers, name)).transpose()?))
 }
 
 fn logs(node: &Node, pid: Pid, follow: bool, caller: Caller, tell: Tell<'_>) -> Result<Reply, Failure> {

@@ -101,17 +101,8 @@ mod tests {
 
     fn left(pid: Pid) -> Left {
         Left {
-            pid,
-            host: 4000 + pid.0,
-            arena: None,
             image: Some(image_of(pid)),
-            regions: Vec::new(),
-            shared: Vec::new(),
-            names: Vec::new(),
-            rights: None,
-            segments: Vec::new(),
-            pending: Vec::new(),
-            streams: Vec::new(),
+            ..Left::of(pid, 4000 + pid.0)
         }
     }
 

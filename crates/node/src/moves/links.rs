@@ -37,15 +37,11 @@ impl Links {
         }
     }
 
-    /// Sends a message to another node. Returns `false` if it was lost for certain. `true` means only that the kernel
-    /// has taken it.
-    pub fn send(&self, to: Slot, msg: &MoveMsg) -> bool {
+    /// Sends a message to another node.
+    pub fn send(&self, to: Slot, msg: &MoveMsg) {
         let bytes = match frame::encode(msg) {
             Ok(bytes) => bytes,
-            Err(error) => {
-                tracing::error!(%to, %error, "a message of a move cannot be sent");
-                return false;
-            }
+            Err(error) => return tracing::error!(%to, %error, "a message of a move cannot be sent"),
         };
         dunlin_sys::fuse::step();
         let link = self.link(to);
@@ -56,18 +52,14 @@ impl Links {
             if stream.is_none() {
                 match self.peers.open(to, Purpose::Relocation) {
                     Ok(opened) => *stream = Some(opened),
-                    Err(error) => {
-                        tracing::debug!(%to, %error, "a message of a move was lost");
-                        return false;
-                    }
+                    Err(error) => return tracing::debug!(%to, %error, "a message of a move was lost"),
                 }
             }
             if stream.as_mut().is_some_and(|s| s.write_all(&bytes).is_ok()) {
-                return true;
+                return;
             }
             *stream = None;
         }
-        false
     }
 
     /// Whether the peer has closed the connection, or died, since the last message.

@@ -1,7 +1,6 @@
 //! This node's machine: what the nest's programs see of its CPU, and what other nodes learn of it before a move.
 
 use crate::config::NodeConfig;
-use crate::moves::mover::Mover;
 use crate::peers::Request;
 use dunlin_nest::Nest;
 use dunlin_process::machine::hiding::{Hidden, cpuinfo_without};
@@ -33,12 +32,6 @@ pub struct GetMachine;
 impl Request for GetMachine {
     const NAME: &'static str = "machine";
     type Reply = Machine;
-}
-
-impl Mover {
-    pub(super) fn machine(&self) -> io::Result<Machine> {
-        Machine::here(self.nest.init_pid(), !self.config.cpu.hide.is_empty())
-    }
 }
 
 /// The features that this node hides from new programs.

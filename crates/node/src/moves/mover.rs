@@ -29,7 +29,6 @@ use dunlin_pager::spaces::Pager;
 use dunlin_process::files::NestFiles;
 use dunlin_process::tracee::install::{Installer, Verdict};
 use dunlin_proto::ids::{Modulus, MoveId, Pid, Slot};
-use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -92,7 +91,8 @@ pub struct Mover {
     pub(super) destinations: Mutex<BTreeMap<MoveId, MoveThread>>,
     /// Whether this node takes no processes in.
     is_closed: AtomicBool,
-    pub(super) commits: Commits,
+    /// The moves from and to this node that are known to be committed.
+    pub(super) commits: Mutex<BTreeSet<MoveId>>,
     started: Instant,
     pub(super) me: Weak<Mover>,
 }
@@ -136,7 +136,7 @@ impl Mover {
             sources: Mutex::default(),
             destinations: Mutex::default(),
             is_closed: AtomicBool::default(),
-            commits: Commits::default(),
+            commits: Mutex::default(),
             started: Instant::now(),
             me: me.clone(),
         })
@@ -189,28 +189,6 @@ impl Mover {
     pub(super) fn arc(&self) -> Arc<Mover> {
         // A mover exists only inside an Arc.
         self.me.upgrade().expect("a mover that is used is alive")
-    }
-}
-
-/// The moves from and to this node that are known to be committed.
-#[derive(Debug, Default)]
-pub(super) struct Commits(Mutex<BTreeSet<MoveId>>);
-
-impl Commits {
-    pub(super) fn insert(&self, id: MoveId) {
-        lock(&self.0).insert(id);
-    }
-
-    pub(super) fn all(&self) -> Vec<MoveId> {
-        lock(&self.0).iter().copied().collect()
-    }
-
-    pub(super) fn contains(&self, id: MoveId) -> bool {
-        lock(&self.0).contains(&id)
-    }
-
-    pub(super) fn remove(&self, id: MoveId) {
-        lock(&self.0).remove(&id);
     }
 }
 

@@ -75,7 +75,7 @@ impl Mover {
         });
         services.add(self, |mover, _, ListUndecided { moves }| {
             let sources = lock(&mover.sources);
-            let is_open = |id: &MoveId| sources.contains_key(id) && !mover.commits.contains(*id);
+            let is_open = |id: &MoveId| sources.contains_key(id) && !mover.is_committed(*id);
             Ok::<_, Failure>(moves.into_iter().filter(is_open).collect::<Vec<_>>())
         });
     }
@@ -83,18 +83,22 @@ impl Mover {
     /// Restores the proofs that an earlier daemon has kept.
     pub(crate) fn recover_commits(&self) -> io::Result<()> {
         let proofs = records::<Proof>(&self.nest)?;
-        proofs.into_iter().for_each(|Proof(id)| self.commits.insert(id));
+        lock(&self.commits).extend(proofs.into_iter().map(|Proof(id)| id));
         Ok(())
     }
 
     /// The moves from and to this node that are known to be committed.
     pub(crate) fn committed(&self) -> Vec<MoveId> {
-        self.commits.all()
+        lock(&self.commits).iter().copied().collect()
+    }
+
+    fn is_committed(&self, id: MoveId) -> bool {
+        lock(&self.commits).contains(&id)
     }
 
     /// Keeps the proof of a move to this node that was committed, when everything else about the move is forgotten.
     pub(super) fn keep_commit(&self, id: MoveId) {
-        if self.commits.contains(id) {
+        if self.is_committed(id) {
             let kept = self.nest.shelf().keep_soon(id, &Proof(id), &[]);
             log("keeping the proof of a move", kept);
         }
@@ -105,7 +109,7 @@ impl Mover {
         let arrivals = lock(&self.destinations);
         let is_done = |id: &MoveId| id.source != self.here && !arrivals.contains_key(id);
         let mut by_source = BTreeMap::<Slot, Vec<MoveId>>::new();
-        for id in self.commits.all().into_iter().filter(is_done) {
+        for id in self.committed().into_iter().filter(is_done) {
             by_source.entry(id.source).or_default().push(id);
         }
         drop(arrivals);
@@ -122,7 +126,7 @@ impl Mover {
                 },
             };
             for id in moves.into_iter().filter(|id| !undecided.contains(id)) {
-                self.commits.remove(id);
+                lock(&self.commits).remove(&id);
                 log(
                     "dropping the proof of a move",
                     self.nest.shelf::<Proof>().forget_soon(id),
@@ -152,7 +156,7 @@ impl Mover {
             self.home
                 .table(|table| claims.iter().any(|claim| table.has_moved(claim, *destination)))
         };
-        Ok(self.commits.contains(*id) || is_in_table())
+        Ok(self.is_committed(*id) || is_in_table())
     }
 
     /// Decides the moves from and to this node that wait for a dead home.
@@ -162,7 +166,7 @@ impl Mover {
         let leaving: Vec<_> = lock(&self.sources).iter().filter_map(waits).collect();
         let arriving: Vec<_> = lock(&self.destinations).iter().filter_map(waits).collect();
         // A source that knows of the commit needs its home no more.
-        let undecided = leaving.into_iter().filter(|(id, _)| !self.commits.contains(*id));
+        let undecided = leaving.into_iter().filter(|(id, _)| !self.is_committed(*id));
         for (id, home) in undecided {
             if let Some(was_committed) = self.was_committed(id, home) {
                 self.to_source(id, SourceEvent::HomeDied { was_committed });

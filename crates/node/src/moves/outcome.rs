@@ -15,7 +15,21 @@ pub enum MoveOutcome {
     Failed(Failure),
 }
 
+impl From<Failure> for MoveOutcome {
+    fn from(failure: Failure) -> MoveOutcome {
+        MoveOutcome::Failed(failure)
+    }
+}
+
 impl MoveOutcome {
+    /// Fails with a refusal if there are obstacles.
+    pub(crate) fn refuse(obstacles: Vec<Obstacle>) -> Result<(), MoveOutcome> {
+        obstacles
+            .is_empty()
+            .then_some(())
+            .ok_or(MoveOutcome::Refused(obstacles))
+    }
+
     /// The outcome of a move that did not take place: a refusal if obstacles are the reason, and otherwise `failure`.
     pub(crate) fn because(reason: impl Into<Reason>, failure: Failure) -> MoveOutcome {
         let reason = reason.into();

@@ -28,34 +28,15 @@ const SYS_PRCTL: i64 = 157;
 
 /// The view of the nest that the engine uses while it looks at processes.
 pub struct View {
-    nest: Nest,
-    segments: Arc<Sharing>,
-    planned: BTreeSet<Memory>,
-    relays: Arc<Relays>,
-    may_split: bool,
-    outsiders: RefCell<BTreeMap<(u32, u32), Outsider>>,
-}
-
-impl View {
-    /// Makes a view. Outsiders are made when they are needed. If the processes are only examined, `planned` has the memory
-    /// that would become segments before they move. Without `may_split`, the use of System V semaphores and queues is
-    /// an obstacle.
-    pub fn new(
-        nest: Nest,
-        segments: Arc<Sharing>,
-        planned: BTreeSet<Memory>,
-        relays: Arc<Relays>,
-        may_split: bool,
-    ) -> View {
-        View {
-            nest,
-            segments,
-            planned,
-            relays,
-            may_split,
-            outsiders: RefCell::default(),
-        }
-    }
+    pub(super) nest: Nest,
+    pub(super) segments: Arc<Sharing>,
+    /// If the processes are only examined: the memory that would become segments before they move.
+    pub(super) planned: BTreeSet<Memory>,
+    pub(super) relays: Arc<Relays>,
+    /// Without this, the use of System V semaphores and queues is an obstacle.
+    pub(super) may_split: bool,
+    /// They are made when they are needed.
+    pub(super) outsiders: RefCell<BTreeMap<(u32, u32), Outsider>>,
 }
 
 impl Namespace for View {

@@ -89,6 +89,25 @@ pub(crate) struct Left {
     pub(crate) streams: Vec<(RunId, u8)>,
 }
 
+impl Left {
+    /// A process of which only the task is known.
+    pub(crate) fn of(pid: Pid, host: i32) -> Left {
+        Left {
+            pid,
+            host,
+            arena: None,
+            image: None,
+            regions: Vec::new(),
+            shared: Vec::new(),
+            names: Vec::new(),
+            rights: None,
+            segments: Vec::new(),
+            pending: Vec::new(),
+            streams: Vec::new(),
+        }
+    }
+}
+
 /// What a move to this node makes for other programs to find, until the move is decided.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Unfinished {

@@ -132,7 +132,7 @@ impl Mover {
         lock(&self.busy).extend(record.members.iter().map(|member| (member.pid, id)));
         let has_run = matches!(found, Found::Running | Found::Ended(Ending::Exited(_)));
         if has_run || record.ended.is_some() {
-            self.commits.insert(id);
+            lock(&self.commits).insert(id);
         }
         let (thread, events) = MoveThread::new(record.home);
         lock(&self.destinations).insert(id, thread);
@@ -186,7 +186,7 @@ impl Mover {
         let (thread, messages) = MoveThread::new(record.plan.home);
         lock(&self.sources).insert(id, thread);
         if let SourceStage::Image { .. } = record.stage {
-            self.commits.insert(id);
+            lock(&self.commits).insert(id);
         }
         // Other nodes may ask for these images before they are made.
         images.coming.iter().for_each(|image| self.images.will_come(*image));
@@ -207,7 +207,7 @@ impl Mover {
             let _in_span = span_of(id).entered();
             ResumedMove::run(&mover, source, images, withdrawn, &messages);
             lock(&mover.sources).remove(&id);
-            mover.commits.remove(id);
+            lock(&mover.commits).remove(&id);
             lock(&mover.busy).retain(|_, by| *by != id);
         })?;
         Ok(())

@@ -7,6 +7,7 @@ use crate::moves::machine::GetMachine;
 use crate::moves::mover::Mover;
 use crate::peers::{Request, Services};
 use dunlin_process::image::Plan;
+use dunlin_process::machine::Machine;
 use dunlin_process::tracee::clocks;
 use dunlin_proto::control::{FailureKind, Obstacle};
 use dunlin_sys::mutex::lock;
@@ -54,7 +55,7 @@ impl Mover {
         services.add(self, |_, _, GetClocks| Ok(clocks::now()));
         services.add(self, |_, _, _: LinkProbe| Ok(()));
         services.add(self, |mover, _, GetMachine| {
-            let machine = mover.machine();
+            let machine = Machine::here(mover.nest.init_pid(), !mover.config.cpu.hide.is_empty());
             machine.map_err(|why| failure(FailureKind::Other, format!("its machine: {why}"), None))
         });
         self.serve_files(services);

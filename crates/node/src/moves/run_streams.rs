@@ -58,6 +58,27 @@ impl RunStreams {
             Err(error) => Err(io::Error::other(error)),
         }
     }
+
+    /// Tells the origin in the background that the process is here. Input comes here when the last node has returned
+    /// what was not read there.
+    fn tell_origin(&self, run: RunId, pid: Pid) {
+        let peers = self.peers.clone();
+        let tell = move || {
+            for _ in 0..TELLINGS {
+                match peers.ask(run.origin, &InputHere { run, pid }) {
+                    Ok(true) | Err(PeerError::Away(_)) => return,
+                    Ok(false) | Err(_) => thread::sleep(TELL_AGAIN_AFTER),
+                }
+            }
+            tracing::warn!(
+                "the origin of the run of process {pid}, {}, does not send its input here",
+                run.origin
+            );
+        };
+        if let Err(e) = thread::Builder::new().name("run arrived".into()).spawn(tell) {
+            tracing::error!("no thread to tell the origin of a run that process {pid} is here: {e}");
+        }
+    }
 }
 
 impl Streams for RunStreams {
@@ -132,29 +153,6 @@ impl Streams for RunStreams {
     fn arrived(&self, pid: Pid, streams: &[(RunId, u8)]) {
         for run in runs_of(streams) {
             self.tell_origin(run, pid);
-        }
-    }
-}
-
-impl RunStreams {
-    /// Tells the origin in the background that the process is here. Input comes here when the last node has returned
-    /// what was not read there.
-    fn tell_origin(&self, run: RunId, pid: Pid) {
-        let peers = self.peers.clone();
-        let tell = move || {
-            for _ in 0..TELLINGS {
-                match peers.ask(run.origin, &InputHere { run, pid }) {
-                    Ok(true) | Err(PeerError::Away(_)) => return,
-                    Ok(false) | Err(_) => thread::sleep(TELL_AGAIN_AFTER),
-                }
-            }
-            tracing::warn!(
-                "the origin of the run of process {pid}, {}, does not send its input here",
-                run.origin
-            );
-        };
-        if let Err(e) = thread::Builder::new().name("run arrived".into()).spawn(tell) {
-            tracing::error!("no thread to tell the origin of a run that process {pid} is here: {e}");
         }
     }
 }

@@ -121,7 +121,7 @@ impl Incoming {
             }
             DestinationAction::Persist(record) => {
                 if record.ended.is_some() {
-                    mover.commits.insert(id);
+                    lock(&mover.commits).insert(id);
                 }
                 let waiting = match &self.stage {
                     Stage::Proposed | Stage::Prepared(_) => Vec::new(),
@@ -150,7 +150,7 @@ impl Incoming {
                 );
             }
             DestinationAction::Resume => {
-                mover.commits.insert(id);
+                lock(&mover.commits).insert(id);
                 self.site.name_files();
                 match &mut self.stage {
                     // The machine asks for the commit only after the rebuild.

@@ -22,9 +22,7 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(1);
 
 /// The memory of a move's processes that the pager does not serve yet.
 #[derive(Default)]
-pub(super) struct Paging {
-    families: Vec<Family>,
-}
+pub(super) struct Paging(Vec<Family>);
 
 /// Processes that one thread of the pager will serve.
 struct Family {
@@ -63,14 +61,12 @@ impl Paging {
             .chain([&sharing[..]])
             .filter(|members| !members.is_empty())
         {
-            self.families.push(Family::prepare(mover, members)?);
-            if let Some(earlier) = self.families.iter().nth_back(AT_ONCE) {
+            self.0.push(Family::prepare(mover, members)?);
+            if let Some(earlier) = self.0.iter().nth_back(AT_ONCE) {
                 earlier.standby.await_connections();
             }
         }
-        self.families
-            .iter()
-            .for_each(|family| family.standby.await_connections());
+        self.0.iter().for_each(|family| family.standby.await_connections());
         Ok(())
     }
 
@@ -78,14 +74,14 @@ impl Paging {
     /// The source later drops the claims of the former families, see [`Keepers`](crate::memory::Keepers).
     pub(super) fn join(&mut self, mover: &Mover, blanks: &[Blank], sharing: &[Pid]) -> io::Result<()> {
         let shares = |family: &Family| family.members.iter().any(|(pid, _)| sharing.contains(pid));
-        if self.families.iter().filter(|family| shares(family)).count() > 1 {
-            let former = self.families.extract_if(.., |family| shares(family));
+        if self.0.iter().filter(|family| shares(family)).count() > 1 {
+            let former = self.0.extract_if(.., |family| shares(family));
             let with_blank = |(pid, image)| Some((blanks.iter().find(|blank| blank.tracee.pid == pid)?, image));
             let members: Vec<_> = former
                 .flat_map(|family| family.members)
                 .filter_map(with_blank)
                 .collect();
-            self.families.push(Family::prepare(mover, &members)?);
+            self.0.push(Family::prepare(mover, &members)?);
         }
         Ok(())
     }
@@ -93,7 +89,7 @@ impl Paging {
     /// The address space of a process, until it is served.
     pub(super) fn unserved(&mut self, pid: Pid) -> Option<&mut NewSpace> {
         let mut all = self
-            .families
+            .0
             .iter_mut()
             .flat_map(|family| family.members.iter().zip(&mut family.spaces.0));
         all.find_map(|((member, _), space)| (*member == pid).then_some(space))
@@ -107,7 +103,7 @@ impl Paging {
             members,
             mut spaces,
             standby,
-        } in std::mem::take(&mut self.families)
+        } in std::mem::take(&mut self.0)
         {
             for space in &mut spaces.0 {
                 space
@@ -124,11 +120,6 @@ impl Paging {
             served.extend(members.into_iter().map(|(pid, _)| pid).zip(handles));
         }
         Ok(served)
-    }
-
-    /// Ends the threads and connections that wait for address spaces.
-    pub(super) fn cancel(&mut self) {
-        self.families.clear();
     }
 }
 

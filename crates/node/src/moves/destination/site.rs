@@ -66,7 +66,7 @@ impl Site {
 
     /// Removes everything. A task that was made for the move is ended, and one that was a surrogate becomes one again.
     pub(super) fn clear(&mut self) {
-        self.paging.cancel();
+        self.paging = Paging::default();
         let nest = self.mover.nest_files();
         log("removing files and shared memory", self.common.remove(&nest));
         // After a failure, one task is half restored. Those after it are still as they were found or made.

@@ -54,19 +54,7 @@ impl Mover {
                 continue;
             }
             if let Some(host) = self.nest.host_pid(pid)? {
-                source.left.push(Left {
-                    pid,
-                    host,
-                    arena: None,
-                    image: None,
-                    regions: Vec::new(),
-                    shared: Vec::new(),
-                    names: Vec::new(),
-                    rights: None,
-                    segments: Vec::new(),
-                    pending: Vec::new(),
-                    streams: Vec::new(),
-                });
+                source.left.push(Left::of(pid, host));
             }
         }
         Ok(())
@@ -140,12 +128,6 @@ impl Mover {
 
     /// Turns a blank that will not become a process into a surrogate. If no process here needs it, it is ended later.
     pub(crate) fn stand_for(&self, pid: Pid, host: i32, comm: &[u8]) {
-        let home = self.modulus().home(pid) == Some(self.here);
-        let kind = if home {
-            HiddenKind::Departed
-        } else {
-            HiddenKind::Relative
-        };
         self.hidden.insert(pid, HiddenKind::Blank);
         let stop = || -> Result<(), CaptureError> {
             for thread in stop_all(host)? {
@@ -159,8 +141,15 @@ impl Mover {
         let done = stop()
             .map_err(io::Error::other)
             .and_then(|()| self.surrogates.become_surrogate_again(pid, host, comm));
-        self.hidden.insert(pid, kind);
+        self.hidden.insert(pid, self.surrogate_kind(pid));
         log("making a surrogate stand again", done);
+    }
+
+    fn surrogate_kind(&self, pid: Pid) -> HiddenKind {
+        match self.modulus().home(pid) == Some(self.here) {
+            true => HiddenKind::Departed,
+            false => HiddenKind::Relative,
+        }
     }
 
     /// Hides all surrogates of the nest, which are recognised by the program that they run.
@@ -170,20 +159,12 @@ impl Mover {
             // in the script loop.
             let in_loop = || Abandoned::find(pid, host).is_ok_and(|found| found.is_some_and(|found| found.waits()));
             if surrogate::is_one(host) && !in_loop() {
-                let home = self.modulus().home(pid) == Some(self.here);
                 // Surrogates with the low PIDs of the nest were needed only to make others, and must end.
-                let kind = if is_unborn(host) || pid.0 <= LAST_OWN_PID {
-                    HiddenKind::Leaving
-                } else if home {
-                    HiddenKind::Departed
-                } else {
-                    HiddenKind::Relative
-                };
-                if kind == HiddenKind::Leaving {
+                if is_unborn(host) || pid.0 <= LAST_OWN_PID {
                     self.end_unborn(pid, host);
                     continue;
                 }
-                self.hidden.insert(pid, kind);
+                self.hidden.insert(pid, self.surrogate_kind(pid));
                 self.hidden.set_stopped(pid, is_stopped(host) == Some(true));
             }
         }

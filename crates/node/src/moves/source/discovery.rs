@@ -43,7 +43,7 @@ pub(crate) const EXAMINATION: u64 = 0;
 impl Mover {
     /// The [processes that a move covers](Mover::family), if the asker may move all of them.
     pub(crate) fn party(&self, pid: Pid, tree: bool, asker: Asker) -> Result<Vec<(Pid, i32)>, MoveOutcome> {
-        let party = self.family(pid, tree).map_err(MoveOutcome::Failed)?;
+        let party = self.family(pid, tree)?;
         asker.permit(&party).map_err(MoveOutcome::Refused)?;
         Ok(party)
     }
@@ -190,21 +190,16 @@ impl Mover {
         let moving = party.iter().map(|(_, host)| *host).collect();
         let files = self.nest_files();
         let (Purpose::Examine { may_split } | Purpose::Move { may_split } | Purpose::MoveAhead { may_split }) = purpose;
-        Surroundings::new(
-            identify,
-            moving,
-            staying,
-            others,
-            self.edge.inside(),
-            Box::new(View::new(
-                self.nest.clone(),
-                self.segments.clone(),
-                planned,
-                self.relays.clone(),
-                may_split,
-            )),
-            files,
-        )
+        let view = View {
+            nest: self.nest.clone(),
+            segments: self.segments.clone(),
+            planned,
+            relays: self.relays.clone(),
+            may_split,
+            outsiders: Default::default(),
+        };
+        let inside = self.edge.inside();
+        Surroundings::new(identify, moving, staying, others, inside, Box::new(view), files)
     }
 
     /// The relatives of a process. `named` has those that the destination knows already, and gets the others.
@@ -293,11 +288,6 @@ impl Mover {
             relatives.push(relative);
         }
         Ok(relatives)
-    }
-
-    /// Reserves more processes for a move that has begun.
-    pub(crate) fn reserve_more(&self, more: &[(Pid, i32)], id: MoveId) {
-        lock(&self.busy).extend(more.iter().map(|(pid, _)| (*pid, id)));
     }
 
     /// Reserves processes for a move. Waits up to 5 s for an examination or an arrival to end. Fails if another move

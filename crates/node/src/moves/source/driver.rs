@@ -83,7 +83,7 @@ pub(crate) struct Driver<'a> {
     /// Whether the destination has closed the connection for our messages.
     is_cut: bool,
     /// The record that init has of this move.
-    record: Option<SourceRecord>,
+    pub(crate) record: Option<SourceRecord>,
     /// When the message came that the processes run at the destination.
     pub(crate) resumed_at: Option<Instant>,
     has_resumed: bool,
@@ -103,11 +103,6 @@ impl<'a> Driver<'a> {
             resumed_at: None,
             has_resumed: false,
         }
-    }
-
-    /// Continues from the record of an earlier daemon.
-    pub(crate) fn resume(&mut self, record: SourceRecord) {
-        self.record = Some(record);
     }
 
     /// Runs the machine until the move has ended.
@@ -152,11 +147,6 @@ impl<'a> Driver<'a> {
     /// Adds an event that is handled after those that wait.
     pub(crate) fn enqueue(&mut self, event: SourceEvent) {
         self.events.push_back(event);
-    }
-
-    /// The record that init has of this move.
-    pub(crate) fn record(&self) -> Option<&SourceRecord> {
-        self.record.as_ref()
     }
 
     /// The event for a failure to send the state of the processes. If the destination has closed the connection because
@@ -319,7 +309,7 @@ impl<'a> Driver<'a> {
                 self.mover.decide(HomeEvent::Raise(vec![claim]));
             }
             SourceReport::Committed => {
-                self.mover.commits.insert(self.plan.move_id);
+                lock(&self.mover.commits).insert(self.plan.move_id);
                 // From now on only the images are needed here. The processes themselves may come back.
                 let by = self.plan.move_id;
                 lock(&self.mover.busy).retain(|_, other| *other != by);

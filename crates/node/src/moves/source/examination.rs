@@ -51,41 +51,38 @@ impl Mover {
                     (mover.examine_once(pid, to, tree, asker, &mut notes), notes)
                 })?;
             let examined = thread.join();
-            let (outcome, found) = examined.map_err(|_| std::io::Error::other("the examination did not end well"))?;
+            let (examined, found) = examined.map_err(|_| std::io::Error::other("the examination did not end well"))?;
             *notes = found;
-            match attempts.next(&outcome) {
-                Some(pause) => std::thread::sleep(pause),
-                None => {
-                    return Ok(match outcome {
-                        MoveOutcome::Refused(obstacles) => Ok(hints::fit(obstacles, tree)),
-                        MoveOutcome::Failed(failure) => Err(failure),
-                        MoveOutcome::Moved(_) => Ok(Vec::new()),
-                    });
-                }
+            let outcome = examined.err().unwrap_or(MoveOutcome::Moved(Vec::new()));
+            match (attempts.next(&outcome), outcome) {
+                (Some(pause), _) => std::thread::sleep(pause),
+                (None, MoveOutcome::Refused(obstacles)) => return Ok(Ok(hints::fit(obstacles, tree))),
+                (None, MoveOutcome::Failed(failure)) => return Ok(Err(failure)),
+                (None, MoveOutcome::Moved(_)) => return Ok(Ok(Vec::new())),
             }
         }
     }
 
-    /// Examines the processes once. The outcome `Moved` means that they could move.
-    fn examine_once(&self, pid: Pid, to: Option<Slot>, tree: bool, asker: Asker, notes: &mut Notes) -> MoveOutcome {
-        let mut party = match self.party(pid, tree, asker) {
-            Ok(party) => party,
-            Err(outcome) => return outcome,
-        };
-        if let Err(failure) = self.has_room_for(&party) {
-            return MoveOutcome::Failed(failure);
-        }
+    /// Examines the processes once. Fails unless they could move.
+    fn examine_once(
+        &self,
+        pid: Pid,
+        to: Option<Slot>,
+        tree: bool,
+        asker: Asker,
+        notes: &mut Notes,
+    ) -> Result<(), MoveOutcome> {
+        let mut party = self.party(pid, tree, asker)?;
+        self.has_room_for(&party)?;
         let may_split = asker.may_split();
-        if may_split && let Err(outcome) = self.memory_to_share(&party, tree) {
-            return outcome;
+        if may_split {
+            self.memory_to_share(&party, tree)?;
         }
         let id = MoveId {
             source: self.here,
             nonce: EXAMINATION,
         };
-        if let Err(outcome) = self.reserve_party(&party, id) {
-            return outcome;
-        }
+        self.reserve_party(&party, id)?;
         let reserved = party.clone();
         let examined = self.examine_party(&mut party, to, may_split, notes);
         lock(&self.busy).retain(|pid, by| *by != id || !reserved.iter().any(|(member, _)| member == pid));
@@ -98,11 +95,8 @@ impl Mover {
         to: Option<Slot>,
         may_split: bool,
         notes: &mut Notes,
-    ) -> MoveOutcome {
-        let mut sources = match self.prepare_sources(party, 0, &mut Met::default(), Purpose::Examine { may_split }) {
-            Ok(sources) => sources,
-            Err(outcome) => return outcome,
-        };
+    ) -> Result<(), MoveOutcome> {
+        let mut sources = self.prepare_sources(party, 0, &mut Met::default(), Purpose::Examine { may_split })?;
         let plans = sources.iter().map(|source| &source.plan);
         for description in plans.flat_map(|plan| &plan.image.files.descriptions) {
             if let DescriptionKind::Relayed(relayed) = &description.kind {
@@ -115,23 +109,15 @@ impl Mover {
             self.examine_there(&mut sources.iter_mut().collect::<Vec<_>>(), to, notes)
         });
         sources.into_iter().for_each(Source::abandon);
-        match obstacles {
-            Ok(obstacles) if obstacles.is_empty() => MoveOutcome::Moved(Vec::new()),
-            Ok(obstacles) => MoveOutcome::Refused(obstacles),
-            Err(failure) => MoveOutcome::Failed(failure),
-        }
+        MoveOutcome::refuse(obstacles?)
     }
 
-    /// Finds the obstacles that the destination of a move shows. If there are none, the processes are ready for its
-    /// machine.
-    pub(crate) fn examine_move(&self, party: &mut Party, to: Slot) -> Result<Vec<Obstacle>, Failure> {
+    /// Fails with the obstacles that the destination of a move shows. Otherwise the processes are ready for its machine.
+    pub(crate) fn examine_move(&self, party: &mut Party, to: Slot) -> Result<(), MoveOutcome> {
         let stopped = party.stopped.iter_mut().map(|frozen| &mut frozen.source);
         let mut sources: Vec<&mut Source> = stopped.chain(&mut party.running).collect();
-        let obstacles = self.examine_there(&mut sources, to, &mut Notes::new())?;
-        for source in sources
-            .iter()
-            .filter(|source| obstacles.is_empty() && source.is_aimed_at_unlike())
-        {
+        MoveOutcome::refuse(self.examine_there(&mut sources, to, &mut Notes::new())?)?;
+        for source in sources.iter().filter(|source| source.is_aimed_at_unlike()) {
             self.await_pages(
                 source.pid,
                 "before it goes to an unlike machine, it needs all its pages",
@@ -139,7 +125,7 @@ impl Mover {
             )?;
             source.adapt().map_err(|error| not_examined(source.pid, error))?;
         }
-        Ok(obstacles)
+        Ok(())
     }
 
     /// Waits until a process has all pages of its last move. Returns `false` if some are still missing.

@@ -70,7 +70,7 @@ impl FrozenMove {
         if planned.iter().any(|(.., socket)| socket.listening) {
             mover.edge.load_porter();
         }
-        let sealed = match mover.nest.cgroup().filter(|_| !party.is_stopped_first()) {
+        let sealed = match mover.nest.cgroup().filter(|_| !party.is_stopped_first) {
             // A new child may have the sockets, too.
             Some(cgroup) => Sealed::new(cgroup, &planned, || party.refuse_newcomers().is_ok()),
             None => Sealed::default(),
@@ -93,7 +93,7 @@ impl FrozenMove {
         }
         let party = &mut self.prepared.party;
         party.met.begin();
-        if !party.is_stopped_first() {
+        if !party.is_stopped_first {
             party.hold_input()?;
             self.held.sockets.hold_ports(&mover.edge, by, &planned)?;
         }
@@ -120,7 +120,7 @@ impl FrozenMove {
             })?;
         // Do this for all processes before any is captured: a child that was forked since the plan shares descriptions
         // with the others.
-        match party.is_tree() {
+        match party.is_tree {
             true => party.refuse_newcomers()?,
             false => party.stopped.iter().try_for_each(|frozen| frozen.introduce(&around))?,
         }

@@ -73,7 +73,7 @@ impl<'a> Outgoing<'a> {
             return Err(failed(FailureKind::Invalid, message));
         }
         let members = mover.party(pid, request.tree, asker)?;
-        mover.has_room_for(&members).map_err(MoveOutcome::Failed)?;
+        mover.has_room_for(&members)?;
         let id = MoveId {
             source: mover.here,
             nonce: random(),
@@ -105,7 +105,7 @@ impl<'a> Outgoing<'a> {
                 .hand_over(std::mem::take(&mut departed.held.withdrawn), Some(to));
         }
         lock(&mover.sources).remove(&id);
-        mover.commits.remove(id);
+        lock(&mover.commits).remove(&id);
         lock(&mover.busy).retain(|_, by| *by != id);
         outcome
     }
@@ -123,12 +123,8 @@ impl<'a> Outgoing<'a> {
         if is_ahead {
             // Writes cannot be tracked while pages are missing.
             for (pid, _) in &prepared.party.members {
-                let awaited = mover.await_pages(
-                    *pid,
-                    "its pages are still coming from elsewhere",
-                    ", or use --mode demand",
-                );
-                awaited.map_err(MoveOutcome::Failed)?;
+                let why = "its pages are still coming from elsewhere";
+                mover.await_pages(*pid, why, ", or use --mode demand")?;
             }
         }
         let party = &mut prepared.party;
@@ -142,18 +138,10 @@ impl<'a> Outgoing<'a> {
             self.context.request.mode = MoveMode::Demand;
             self.progress.errand.mode_reason = Some("it reads files with O_DIRECT".into());
         }
-        if stop_first && let Err(outcome) = party.stop_first() {
+        let stopped = if stop_first { party.stop_first() } else { Ok(()) };
+        if let Err(outcome) = stopped.and_then(|()| mover.examine_move(party, plan.destination)) {
             prepared.abandon(&self.context);
             return Err(outcome);
-        }
-        let refused = match mover.examine_move(party, plan.destination) {
-            Ok(obstacles) if obstacles.is_empty() => None,
-            Ok(obstacles) => Some(MoveOutcome::Refused(obstacles)),
-            Err(failure) => Some(MoveOutcome::Failed(failure)),
-        };
-        if let Some(refused) = refused {
-            prepared.abandon(&self.context);
-            return Err(refused);
         }
         self.members = party.members.iter().map(|(pid, _)| *pid).collect();
         let claims: Vec<Claim> = mover.home.table(|table| {

@@ -22,6 +22,7 @@ use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
+use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -34,9 +35,10 @@ pub(crate) struct Party {
     mover: Arc<Mover>,
     by: MoveId,
     root: Pid,
-    is_tree: bool,
+    pub(crate) is_tree: bool,
     pub(crate) asker: Asker,
-    is_stopped_first: bool,
+    /// Whether the processes were stopped before they were examined.
+    pub(crate) is_stopped_first: bool,
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
     pub(crate) met: Met,
@@ -85,12 +87,12 @@ impl Party {
         for _ in 0..MAX_ROUNDS {
             let stopped = self.hold_input().and_then(|()| self.stop());
             stopped.map_err(|error| self.not_stopped(error))?;
-            let more = self.newcomers().map_err(MoveOutcome::Failed)?;
+            let more = self.newcomers()?;
             if more.is_empty() {
                 return Ok(());
             }
             self.asker.permit(&more).map_err(MoveOutcome::Refused)?;
-            self.mover.reserve_more(&more, self.by);
+            lock(&self.mover.busy).extend(more.iter().map(|(pid, _)| (*pid, self.by)));
             let (known, may_split) = (self.members.len(), self.asker.may_split());
             self.members.extend(more);
             self.running =
@@ -98,11 +100,6 @@ impl Party {
                     .prepare_sources(&mut self.members, known, &mut self.met, Purpose::Move { may_split })?;
         }
         Err(self.not_stopped(CaptureError::Forked))
-    }
-
-    /// Whether the processes were stopped before they were examined.
-    pub(crate) fn is_stopped_first(&self) -> bool {
-        self.is_stopped_first
     }
 
     /// When the first process was stopped.
@@ -202,11 +199,6 @@ impl Party {
         let mut now = self.mover.family(self.root, true)?;
         now.retain(|member| !self.members.contains(member));
         Ok(now)
-    }
-
-    /// Whether this is a tree and not a single process.
-    pub(crate) fn is_tree(&self) -> bool {
-        self.is_tree
     }
 
     fn not_stopped(&self, error: CaptureError) -> MoveOutcome {

@@ -163,7 +163,7 @@ impl PreparedMove {
             .withdraw_images(context.plan.move_id, &self.images);
         let was_stopped = !self.party.stopped.is_empty();
         self.party.release();
-        if was_stopped || self.party.is_stopped_first() {
+        if was_stopped || self.party.is_stopped_first {
             self.party.release_input();
         }
     }

@@ -60,7 +60,7 @@ impl ResumedMove {
         let mut this = ResumedMove { departed, released };
         let mut machine = SourceMove::recover(mover.now(), record.clone(), Limits::of(0));
         let mut driver = Driver::new(mover.clone(), plan, messages);
-        driver.resume(record);
+        driver.record = Some(record);
         if let Err(outcome) = driver.drive(&mut machine, &mut this) {
             tracing::error!(id = %plan.move_id, ?outcome, "a move of an earlier daemon waits for the next one");
         }
@@ -174,7 +174,7 @@ impl Work for ResumedMove {
             SourceAction::Thaw => self.thaw(),
             SourceAction::MakeImage => {
                 // Nothing is left of these processes, so no node will report that their images are not needed.
-                for pid in self.leave(driver.record().map(|record| &record.stage)) {
+                for pid in self.leave(driver.record.as_ref().map(|record| &record.stage)) {
                     driver.enqueue(SourceEvent::Drained(driver.plan.destination, pid));
                 }
             }

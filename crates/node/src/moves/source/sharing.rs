@@ -15,14 +15,8 @@ impl Mover {
     /// The memory of these processes that must be a segment when they move. Fails with what is in the way.
     pub(crate) fn memory_to_share(&self, party: &[(Pid, i32)], tree: bool) -> Result<Vec<Candidate>, MoveOutcome> {
         let candidates = self.segments.candidates(party, tree);
-        let obstacles: Vec<_> = candidates
-            .iter()
-            .flat_map(|candidate| candidate.obstacles.clone())
-            .collect();
-        match obstacles.is_empty() {
-            true => Ok(candidates),
-            false => Err(MoveOutcome::Refused(obstacles)),
-        }
+        MoveOutcome::refuse(candidates.iter().flat_map(|one| one.obstacles.clone()).collect())?;
+        Ok(candidates)
     }
 
     /// Makes segments of [that memory](Mover::memory_to_share), and returns them. Without `may_split`, memory that
