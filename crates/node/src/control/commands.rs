@@ -10,6 +10,7 @@ use crate::control::membership;
 use crate::control::moving::{self, Tell};
 use crate::directory::Place;
 use crate::failure::{failure, named_node, nest_failure, no_process, unreachable};
+use crate::moves::{Asker, of_another_user};
 use crate::network::edge::paths;
 use crate::node::Node;
 use crate::peers::{self, Services};
@@ -146,8 +147,7 @@ fn gateway(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Re
 }
 
 fn move_anywhere(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
-    let pid = moved(request)?;
-    destination(node, request)?;
+    let (pid, _) = moved(node, request)?;
     match node.directory.locate(pid)? {
         Place::Here(_) => move_here(node, caller, request, tell),
         Place::At(slot) => pass_on(node, slot, caller, request, tell),
@@ -156,8 +156,7 @@ fn move_anywhere(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
 }
 
 fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
-    let pid = moved(request)?;
-    let to = destination(node, request)?;
+    let (pid, to) = moved(node, request)?;
     if node.directory.here(pid).map_err(nest_failure)?.is_none() {
         let message = format!("process {pid} is not on node {}", node.config.name);
         return Err(failure(
@@ -168,13 +167,13 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
     }
     node.directory.permit_details(caller, pid)?;
     let mut reply = match request {
-        Request::Move(request) => moving::move_out(node, request, tell),
-        Request::CanMove { tree, .. } => moving::can_move(node, pid, to, *tree),
+        Request::Move(request) => moving::move_out(node, Asker::User(caller), request, tell),
+        Request::CanMove { tree, .. } => moving::can_move(node, Asker::User(caller), pid, to, *tree),
         _ => Err(failure(FailureKind::Invalid, "not a move", None)),
     }?;
     if let Reply::Refused(obstacles) | Reply::Verdict { obstacles, .. } = &mut reply {
-        // A tree may have processes of other users, whose files the caller must not learn.
-        for obstacle in obstacles {
+        // An obstacle may be about a process of another user, whose files the caller must not learn.
+        for obstacle in obstacles.iter_mut().filter(|one| **one != of_another_user(one.pid)) {
             let permitted = node.directory.permit_details(caller, obstacle.pid);
             if permitted.is_err_and(|refusal| refusal.kind == FailureKind::Forbidden) {
                 obstacle.object = "of another user".into();
@@ -186,22 +185,14 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
     Ok(reply)
 }
 
-fn moved(request: &Request) -> Result<Pid, Failure> {
-    match request {
-        Request::Move(request) => Ok(request.pid),
-        Request::CanMove { pid, .. } => Ok(*pid),
-        _ => Err(failure(FailureKind::Invalid, "not a move", None)),
-    }
-}
-
-fn destination(node: &Node, request: &Request) -> Result<Option<Slot>, Failure> {
-    let name = match request {
-        Request::Move(request) => Some(&request.to),
-        Request::CanMove { to, .. } => to.as_ref(),
-        _ => None,
+/// The process of a move or of a question about one, and the destination if there is one.
+fn moved(node: &Node, request: &Request) -> Result<(Pid, Option<Slot>), Failure> {
+    let (pid, name) = match request {
+        Request::Move(request) => (request.pid, Some(&request.to)),
+        Request::CanMove { pid, to, .. } => (*pid, to.as_ref()),
+        _ => return Err(failure(FailureKind::Invalid, "not a move", None)),
     };
-    let Some(name) = name else { return Ok(None) };
-    named_node(&node.peers, name).map(Some)
+    Ok((pid, name.map(|name| named_node(&node.peers, name)).transpose()?))
 }
 
 fn logs(node: &Node, pid: Pid, follow: bool, caller: Caller, tell: Tell<'_>) -> Result<Reply, Failure> {

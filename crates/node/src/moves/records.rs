@@ -2,15 +2,17 @@
 
 use crate::failure::log;
 use crate::memory::arrivals::ArrivalRecord;
-use crate::memory::shared::SharedPlace;
-use crate::moves::Mover;
+use crate::memory::shared::{SharedPlace, open_served};
+use crate::moves::mover::Mover;
 use crate::network::sockets::recovery::KeptSocket;
 use dunlin_cluster::relocation::destination::DestinationRecord;
 use dunlin_cluster::relocation::source::{Plan, SourceEvent, SourceRecord};
 use dunlin_nest::{Nest, Record};
-use dunlin_process::files::{FileId, NestFiles, Renaming};
+use dunlin_pager::server::NewImage;
+use dunlin_process::files::{FileId, Renaming};
 use dunlin_process::restore::Findable;
 use dunlin_proto::ids::{ImageId, MoveId, Pid, RunId};
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -87,6 +89,25 @@ pub(crate) struct Left {
     pub(crate) streams: Vec<(RunId, u8)>,
 }
 
+impl Left {
+    /// A process of which only the task is known.
+    pub(crate) fn of(pid: Pid, host: i32) -> Left {
+        Left {
+            pid,
+            host,
+            arena: None,
+            image: None,
+            regions: Vec::new(),
+            shared: Vec::new(),
+            names: Vec::new(),
+            rights: None,
+            segments: Vec::new(),
+            pending: Vec::new(),
+            streams: Vec::new(),
+        }
+    }
+}
+
 /// What a move to this node makes for other programs to find, until the move is decided.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Unfinished {
@@ -111,12 +132,36 @@ impl Mover {
         let shelf = self.nest.shelf::<Unfinished>();
         let Ok(Some(entry)) = shelf.get(id) else { return };
         if was_aborted {
-            let files = NestFiles::new(self.nest.root(), &self.config.shared);
-            let removed = File::open(format!("/proc/{}/ns/ipc", self.nest.init_pid()))
+            let files = self.nest_files();
+            let removed = self
+                .namespace("ipc")
                 .and_then(|namespace| entry.record.made.remove(&files, namespace.as_fd()));
             log("removing what an aborted move has made", removed);
         }
         log("dropping the record of what a move has made", shelf.forget(id));
+    }
+
+    /// Serves the image of a process whose move an earlier daemon has begun. `keeper` is a PID on the machine.
+    pub(crate) fn serve_kept(
+        &self,
+        plan: &Plan,
+        (pid, id): (Pid, ImageId),
+        keeper: i32,
+        regions: &[(u64, u64)],
+        shared: &[SharedPlace],
+    ) -> io::Result<()> {
+        let open = |name: &str| File::open(ProcDir::process(keeper).path(name));
+        self.images.register(NewImage {
+            id,
+            mem: open("mem")?,
+            pagemap: open("pagemap")?,
+            keeper: Some(keeper),
+            regions: regions.into(),
+            shared: open_served(keeper, shared)?,
+            had_clients: true,
+            on_unused: self.on_unused(plan, pid),
+        });
+        Ok(())
     }
 
     /// What is done when all nodes have released the image that a move has left of a process.

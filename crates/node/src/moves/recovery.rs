@@ -8,26 +8,23 @@
 mod tasks;
 
 use crate::memory::keepers::{Kept, image_key};
-use crate::memory::shared::open_served;
 use crate::moves::kept_images::{KeptImages, members, parked};
+use crate::moves::mover::{Mover, span_of};
 use crate::moves::records::{KeptDestination, KeptSource, Unfinished, has_unread_moves, records};
 use crate::moves::recovery::tasks::ToldOf;
 use crate::moves::source::resumed::ResumedMove;
-use crate::moves::{MoveThread, Mover, span_of};
+use crate::moves::threads::MoveThread;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::destination::{DestinationMove, Found};
 use dunlin_cluster::relocation::source::{SourceEvent, SourceRecord, SourceStage};
-use dunlin_pager::server::NewImage;
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::abandoned::Abandoned;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_proto::relocation::Ending;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io;
 
 impl Mover {
@@ -135,7 +132,7 @@ impl Mover {
         lock(&self.busy).extend(record.members.iter().map(|member| (member.pid, id)));
         let has_run = matches!(found, Found::Running | Found::Ended(Ending::Exited(_)));
         if has_run || record.ended.is_some() {
-            self.commits.insert(id);
+            lock(&self.commits).insert(id);
         }
         let (thread, events) = MoveThread::new(record.home);
         lock(&self.destinations).insert(id, thread);
@@ -143,7 +140,7 @@ impl Mover {
         std::thread::Builder::new().name("arrival".into()).spawn(move || {
             let _in_span = span_of(id).entered();
             let machine = DestinationMove::recover(mover.now(), mover.here, Limits::default(), record, found);
-            mover.go_on_arriving(id, machine, waiting, renamings, &events);
+            mover.go_on_arriving(machine, waiting, renamings, &events);
             lock(&mover.destinations).remove(&id);
             lock(&mover.busy).retain(|_, by| *by != id);
         })?;
@@ -189,7 +186,7 @@ impl Mover {
         let (thread, messages) = MoveThread::new(record.plan.home);
         lock(&self.sources).insert(id, thread);
         if let SourceStage::Image { .. } = record.stage {
-            self.commits.insert(id);
+            lock(&self.commits).insert(id);
         }
         // Other nodes may ask for these images before they are made.
         images.coming.iter().for_each(|image| self.images.will_come(*image));
@@ -197,24 +194,20 @@ impl Mover {
             self.to_source(id, SourceEvent::Drained(destination, *pid));
         }
         for (image, keeper) in images.served() {
-            let open = |name: &str| File::open(ProcDir::process(*keeper).path(name));
-            self.images.register(NewImage {
-                id: image.id,
-                mem: open("mem")?,
-                pagemap: open("pagemap")?,
-                keeper: Some(*keeper),
-                regions: image.regions.clone(),
-                shared: open_served(*keeper, &image.shared)?,
-                had_clients: true,
-                on_unused: self.on_unused(&record.plan, image.pid),
-            });
+            self.serve_kept(
+                &record.plan,
+                (image.pid, image.id),
+                *keeper,
+                &image.regions,
+                &image.shared,
+            )?;
         }
         let mover = self.arc();
         std::thread::Builder::new().name("move again".into()).spawn(move || {
             let _in_span = span_of(id).entered();
             ResumedMove::run(&mover, source, images, withdrawn, &messages);
             lock(&mover.sources).remove(&id);
-            mover.commits.remove(id);
+            lock(&mover.commits).remove(&id);
             lock(&mover.busy).retain(|_, by| *by != id);
         })?;
         Ok(())

@@ -5,12 +5,12 @@
 //! is sent ahead.
 
 use super::working_set::{self, WATCHED_FOR};
-use crate::moves::Mover;
+use crate::moves::asker::Asker;
 use crate::moves::links::speed::Speed;
+use crate::moves::mover::Mover;
 use crate::processes::capacity::Memory;
 use dunlin_cluster::balance::FULL;
 use dunlin_proto::control::{MoveMode, MoveRequest};
-use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use std::time::Duration;
 
@@ -40,14 +40,13 @@ fn demand(reason: impl Into<String>) -> Choice {
 impl Mover {
     /// Measures the link and the processes, as far as the choice depends on them. `None` if the processes or the destination
     /// cannot be found; the move itself then tells why.
-    pub(super) fn choose_mode(&self, request: &MoveRequest) -> Option<Choice> {
+    pub(super) fn choose_mode(&self, request: &MoveRequest, asker: Asker) -> Option<Choice> {
         let to = self.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
-        let members = self.party(request.pid, request.tree).ok()?;
-        let is_coming = |(pid, _): &(Pid, i32)| {
-            let space = self.arrivals.get(*pid).and_then(|arrival| arrival.space);
-            space.is_some_and(|space| space.wait_finished(ARRIVED_WITHIN).is_none())
-        };
-        if members.iter().any(is_coming) {
+        let members = self.party(request.pid, request.tree, asker).ok()?;
+        if !members
+            .iter()
+            .all(|(pid, _)| self.has_pages_within(*pid, ARRIVED_WITHIN))
+        {
             return Some(demand("pages of its last move are still coming"));
         }
         let processes: Vec<ProcDir> = members.iter().map(|(_, host)| ProcDir::process(*host)).collect();

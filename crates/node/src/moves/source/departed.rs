@@ -3,52 +3,51 @@
 //! Each image has a keeper. It is served until the state machine says that no node needs it any more.
 
 use crate::failure::log;
-use crate::memory::keepers::{ImageRecord, Spent};
-use crate::memory::shared::SharedPlace;
-use crate::moves::Mover;
+use crate::memory::keepers::Spent;
+use crate::moves::locks::give_locks;
+use crate::moves::mover::Mover;
 use crate::moves::records::Left;
 use crate::moves::source::frozen::FrozenMove;
+use crate::moves::source::held::Held;
 use crate::moves::source::prepared::Context;
-use crate::network::sockets::leaving::Leaving;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::tasks::{children_of, has_ended};
-use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::Watch;
 use dunlin_process::capture::freeze::{Frozen, LeftBehind};
 use dunlin_process::error::CaptureError;
-use dunlin_process::files::{FileId, NestFiles};
-use dunlin_proto::ids::{ImageId, Pid};
+use dunlin_process::files::FileId;
+use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sysv;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
 /// What a committed move has left on its source.
-#[derive(Default)]
 pub(crate) struct DepartedMove {
-    pub(crate) images: BTreeMap<Pid, ImageId>,
+    pub(crate) held: Held,
     /// The PIDs of the keepers on the machine.
     pub(crate) keepers: BTreeMap<Pid, i32>,
-    /// The ranges of each address space that are served.
-    pub(crate) regions: BTreeMap<Pid, Vec<(u64, u64)>>,
-    /// The large shared memory of each process.
-    pub(crate) shared: BTreeMap<Pid, Vec<SharedPlace>>,
     /// The processes that could not be cleared away. The next daemon tries again.
     pub(crate) remains: Vec<Left>,
-    /// Address spaces that were served here before the freeze.
-    pub(crate) withdrawn: BTreeMap<Pid, Withdrawn>,
-    pub(crate) sockets: Leaving,
     /// Closing these takes long, so it is done at the end of the move.
-    pub(crate) watches: Vec<Watch>,
+    watches: Vec<Watch>,
 }
 
 impl DepartedMove {
+    pub(crate) fn new(held: Held, remains: Vec<Left>) -> DepartedMove {
+        DepartedMove {
+            held,
+            keepers: BTreeMap::new(),
+            remains,
+            watches: Vec::new(),
+        }
+    }
+
     /// Turns each frozen process into an image with a keeper, and into a surrogate if one is needed here.
     pub(crate) fn leave(mut frozen: FrozenMove, context: &Context) -> DepartedMove {
         let (mover, to) = (&context.mover, context.plan.destination);
-        frozen.sockets.leave(&mover.edge);
+        frozen.held.sockets.leave(&mover.edge);
         let originals: Vec<_> = frozen
             .prepared
             .party
@@ -56,7 +55,7 @@ impl DepartedMove {
             .iter()
             .filter_map(Frozen::holder)
             .collect();
-        mover.give_locks(context.plan.move_id, to, &originals);
+        give_locks(&mover.peers, context.plan.move_id, to, &originals);
         let members = &frozen.prepared.party.members;
         let needed = mover.relatives.needed(&members.iter().map(|(_, host)| *host).collect());
         let stopped = std::mem::take(&mut frozen.prepared.party.stopped);
@@ -68,14 +67,7 @@ impl DepartedMove {
         }
         let parked: Vec<Left> = stopped.iter().map(|process| frozen.parked_as(process)).collect();
         parked.iter().for_each(|left| mover.remove_carried(left));
-        let mut this = DepartedMove {
-            images: std::mem::take(&mut frozen.prepared.images),
-            regions: frozen.regions,
-            shared: frozen.shared,
-            withdrawn: frozen.withdrawn,
-            sockets: frozen.sockets,
-            ..DepartedMove::default()
-        };
+        let mut this = DepartedMove::new(frozen.held, Vec::new());
         for (mut process, parked) in stopped.into_iter().zip(parked) {
             let pid = process.source.pid;
             this.watches.push(process.source.take_watch());
@@ -83,11 +75,11 @@ impl DepartedMove {
             mover.exits.left(pid);
             tracing::debug!(%pid, stopped = process.is_stopped(), pending = ?process.pending(), "leaving");
             let task = (pid, process.source.host, process.is_stopped());
-            let remember = |number| this.keep_record(context, pid, number);
+            let remember = |number| this.held.keep_record(pid, number);
             match mover.leave_behind(task, || process.into_image(), &needed, remember) {
                 Ok((_, keeper)) => {
                     this.keepers.insert(pid, keeper);
-                    if let Some(image) = this.images.get(&pid) {
+                    if let Some(image) = this.held.images.get(&pid) {
                         mover.images.set_keeper(*image, keeper);
                     }
                 }
@@ -105,33 +97,14 @@ impl DepartedMove {
         this
     }
 
-    /// Stores the record of an image with init.
-    pub(crate) fn keep_record(&mut self, context: &Context, pid: Pid, keeper: Pid) {
-        if let Some(id) = self.images.get(&pid) {
-            context.mover.keepers.remember_image(&ImageRecord {
-                id: *id,
-                by: context.plan.move_id,
-                pid,
-                keeper,
-                regions: self.regions.remove(&pid).unwrap_or_default(),
-                shared: self.shared.remove(&pid).unwrap_or_default(),
-            });
-        }
-    }
-
-    /// The processes run at their destination, which knows the images that it needs.
-    pub(crate) fn settle_images(&self, mover: &Mover) {
-        self.images.values().for_each(|image| mover.images.settle(*image));
-    }
-
     /// Drops the image of a process, and ends its keeper.
-    pub(crate) fn forget_image(&mut self, context: &Context, pid: Pid) {
-        if let Some(image) = self.images.get(&pid) {
-            context.mover.images.remove(*image);
+    pub(crate) fn forget_image(&mut self, pid: Pid) {
+        if let Some(image) = self.held.images.get(&pid) {
+            self.held.mover.images.remove(*image);
         }
         if let Some(keeper) = self.keepers.remove(&pid) {
-            context.mover.keepers.end_keeper(Spent {
-                by: context.plan.move_id,
+            self.held.mover.keepers.end_keeper(Spent {
+                by: self.held.plan.move_id,
                 pid,
                 host: keeper,
             });
@@ -207,14 +180,15 @@ impl Mover {
     /// Removes what has travelled to another node with a process, and what others could still find here: files in /dev/shm
     /// and System V segments.
     pub(super) fn remove_carried(&self, left: &Left) {
-        let files = NestFiles::new(self.nest.root(), &self.config.shared);
+        let files = self.nest_files();
         for (path, FileId(device, inode)) in &left.names {
             if let Some(rights) = &left.rights {
                 log("removing a file", files.remove(path, (*device, *inode), rights));
             }
         }
         for id in &left.segments {
-            let removed = File::open(format!("/proc/{}/ns/ipc", self.nest.init_pid()))
+            let removed = self
+                .namespace("ipc")
                 .and_then(|namespace| sysv::remove(namespace.as_fd(), *id));
             // Another process of the move had it, too.
             let removed = removed.or_else(|error| match error.kind() {

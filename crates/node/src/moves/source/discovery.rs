@@ -3,9 +3,10 @@
 //! Also reserves the processes for the move, so that no other move touches them.
 
 use crate::failure::failure;
+use crate::moves::asker::Asker;
+use crate::moves::mover::{FILES_PER_PROCESS, Mover, NEST_FILTERS};
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::outsider::View;
-use crate::moves::{FILES_PER_PROCESS, Mover, NEST_FILTERS};
 use crate::network::sockets::leaving::Owner;
 use crate::processes::neighbours;
 use dunlin_nest::tasks::{children_of, has_ended, task};
@@ -13,7 +14,6 @@ use dunlin_process::capture::Source;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::descriptors::socket::Socket;
 use dunlin_process::error::CaptureError;
-use dunlin_process::files::NestFiles;
 use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::surroundings::Surroundings;
@@ -41,8 +41,15 @@ pub(crate) enum Purpose {
 pub(crate) const EXAMINATION: u64 = 0;
 
 impl Mover {
-    /// The processes that a move covers, with their PIDs on the machine, parents first.
-    pub(crate) fn party(&self, pid: Pid, tree: bool) -> Result<Vec<(Pid, i32)>, Failure> {
+    /// The [processes that a move covers](Mover::family), if the asker may move all of them.
+    pub(crate) fn party(&self, pid: Pid, tree: bool, asker: Asker) -> Result<Vec<(Pid, i32)>, MoveOutcome> {
+        let party = self.family(pid, tree)?;
+        asker.permit(&party).map_err(MoveOutcome::Refused)?;
+        Ok(party)
+    }
+
+    /// A process, and with `tree` its descendants, with their PIDs on the machine, parents first.
+    pub(crate) fn family(&self, pid: Pid, tree: bool) -> Result<Vec<(Pid, i32)>, Failure> {
         let nobody = || {
             failure(
                 FailureKind::NoProcess,
@@ -181,23 +188,18 @@ impl Mover {
             );
         }
         let moving = party.iter().map(|(_, host)| *host).collect();
-        let files = NestFiles::new(self.nest.root(), &self.config.shared);
+        let files = self.nest_files();
         let (Purpose::Examine { may_split } | Purpose::Move { may_split } | Purpose::MoveAhead { may_split }) = purpose;
-        Surroundings::new(
-            identify,
-            moving,
-            staying,
-            others,
-            self.edge.inside(),
-            Box::new(View::new(
-                self.nest.clone(),
-                self.segments.clone(),
-                planned,
-                self.relays.clone(),
-                may_split,
-            )),
-            files,
-        )
+        let view = View {
+            nest: self.nest.clone(),
+            segments: self.segments.clone(),
+            planned,
+            relays: self.relays.clone(),
+            may_split,
+            outsiders: Default::default(),
+        };
+        let inside = self.edge.inside();
+        Surroundings::new(identify, moving, staying, others, inside, Box::new(view), files)
     }
 
     /// The relatives of a process. `named` has those that the destination knows already, and gets the others.
@@ -286,11 +288,6 @@ impl Mover {
             relatives.push(relative);
         }
         Ok(relatives)
-    }
-
-    /// Reserves more processes for a move that has begun.
-    pub(crate) fn reserve_more(&self, more: &[(Pid, i32)], id: MoveId) {
-        lock(&self.busy).extend(more.iter().map(|(pid, _)| (*pid, id)));
     }
 
     /// Reserves processes for a move. Waits up to 5 s for an examination or an arrival to end. Fails if another move

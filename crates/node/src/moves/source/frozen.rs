@@ -3,17 +3,15 @@
 //! Meanwhile the packets of their sockets are held, and address spaces with pages on other nodes are withdrawn from the
 //! pager. If the move is aborted, [`FrozenMove::thaw`] undoes all of this and lets the processes continue.
 
-use crate::memory::shared::SharedPlace;
 use crate::moves::payload::{self, Ahead, Frozen as FrozenPayload, FrozenProcess};
 use crate::moves::records::Left;
-use crate::moves::source::discovery::Purpose;
-use crate::moves::source::discovery::{owner, sockets_of};
+use crate::moves::source::discovery::{Purpose, owner, sockets_of};
+use crate::moves::source::held::Held;
 use crate::moves::source::party::Party;
 use crate::moves::source::prepared::{Context, PreparedMove, too_large, unsent};
 use crate::network::sockets::error::LeaveError;
 use crate::network::sockets::leaving::{EarlyLook, Leaving, Owner, Sealed};
 use crate::surrogates::registry::HiddenKind;
-use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::demanded;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::descriptors::socket::FrozenSocket;
@@ -31,13 +29,7 @@ use std::time::Duration;
 /// A move in its freeze.
 pub(crate) struct FrozenMove {
     pub(crate) prepared: PreparedMove,
-    /// Address spaces with pages on other nodes, which the pager does not serve during the freeze.
-    pub(crate) withdrawn: BTreeMap<Pid, Withdrawn>,
-    /// The ranges of each address space that are served.
-    pub(crate) regions: BTreeMap<Pid, Vec<(u64, u64)>>,
-    /// The large shared memory of each process.
-    pub(crate) shared: BTreeMap<Pid, Vec<SharedPlace>>,
-    pub(crate) sockets: Leaving,
+    pub(crate) held: Held,
     /// Has the outsiders of the capture. Ending them takes long, so that is done after the freeze.
     spent: Option<Box<dyn Namespace>>,
     /// The captured state, until it is sent.
@@ -52,13 +44,12 @@ fn holdings(party: &Party) -> Vec<Holding<'_>> {
 
 impl FrozenMove {
     /// Takes over a prepared move. This stops nothing.
-    pub(crate) fn new(prepared: PreparedMove) -> FrozenMove {
+    pub(crate) fn new(mut prepared: PreparedMove, context: &Context) -> FrozenMove {
+        let mut held = Held::new(context.mover.clone(), context.plan, Leaving::default());
+        held.images = std::mem::take(&mut prepared.images);
         FrozenMove {
             prepared,
-            withdrawn: BTreeMap::new(),
-            regions: BTreeMap::new(),
-            shared: BTreeMap::new(),
-            sockets: Leaving::default(),
+            held,
             spent: None,
             captured: Default::default(),
         }
@@ -79,7 +70,7 @@ impl FrozenMove {
         if planned.iter().any(|(.., socket)| socket.listening) {
             mover.edge.load_porter();
         }
-        let sealed = match mover.nest.cgroup().filter(|_| !party.is_stopped_first()) {
+        let sealed = match mover.nest.cgroup().filter(|_| !party.is_stopped_first) {
             // A new child may have the sockets, too.
             Some(cgroup) => Sealed::new(cgroup, &planned, || party.refuse_newcomers().is_ok()),
             None => Sealed::default(),
@@ -90,7 +81,7 @@ impl FrozenMove {
             source.open_infos(&mut budget);
         }
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
-        let may_split = self.prepared.party.may_split;
+        let may_split = self.prepared.party.asker.may_split();
         let around = mover.surroundings(&identify, &self.prepared.party.members, Purpose::Move { may_split });
         around.look();
         let mut obstacles = Vec::new();
@@ -102,14 +93,15 @@ impl FrozenMove {
         }
         let party = &mut self.prepared.party;
         party.met.begin();
-        if !party.is_stopped_first() {
+        if !party.is_stopped_first {
             party.hold_input()?;
-        }
-        if !party.is_stopped_first() {
-            self.sockets.hold_ports(&mover.edge, by, &planned)?;
+            self.held.sockets.hold_ports(&mover.edge, by, &planned)?;
         }
         let held = planned.iter().map(|(key, .., socket)| (*key, socket.clone()));
-        self.sockets.hold(&mover.edge, by, held).map_err(LeaveError::from)?;
+        self.held
+            .sockets
+            .hold(&mover.edge, by, held)
+            .map_err(LeaveError::from)?;
         party.stop()?;
         let mut mappings = party
             .stopped
@@ -128,7 +120,7 @@ impl FrozenMove {
             })?;
         // Do this for all processes before any is captured: a child that was forked since the plan shares descriptions
         // with the others.
-        match party.is_tree() {
+        match party.is_tree {
             true => party.refuse_newcomers()?,
             false => party.stopped.iter().try_for_each(|frozen| frozen.introduce(&around))?,
         }
@@ -146,6 +138,11 @@ impl FrozenMove {
         // The seals would slow down the calls that follow.
         drop(sealed);
         let (members, mut processes) = captured?;
+        // A member may have executed a set-user-ID program since it was examined.
+        let essences = processes.iter().map(|process| &process.essence);
+        let users = essences.map(|essence| (essence.lineage.pid, essence.traits.uids));
+        let permitted = self.prepared.party.asker.permit_users(users);
+        permitted.map_err(CaptureError::Obstacles)?;
         steps::mark("image and member");
         let written = write_back.finish(mover.nest.root(), &holdings(&self.prepared.party));
         written.map_err(refused)?;
@@ -159,7 +156,7 @@ impl FrozenMove {
         let owners: Vec<Owner<'_>> = stopped.iter().map(|frozen| owner(&frozen.source)).collect();
         let sockets = match owners.iter().all(|owner| owner.sockets().next().is_none()) {
             true => Vec::new(),
-            false => self.sockets.capture(&mover.edge, by, &owners, early)?,
+            false => self.held.sockets.capture(&mover.edge, by, &owners, early)?,
         };
         steps::mark("sockets");
         let payload = payload::encode(&FrozenPayload {
@@ -229,12 +226,12 @@ impl FrozenMove {
         {
             map = Some(withdrawn.map.to_image());
             images = arrival.images.iter().map(|(image, by)| (*image, *by)).collect();
-            self.withdrawn.insert(pid, withdrawn);
+            self.held.withdrawn.insert(pid, withdrawn);
         }
         let mut ahead = None;
-        if let Some(image) = self.prepared.images.get(&pid).copied() {
+        if let Some(image) = self.held.images.get(&pid).copied() {
             let regions = demanded(&frozen.source.plan);
-            self.regions.insert(pid, regions.clone());
+            self.held.regions.insert(pid, regions.clone());
             if frozen.source.is_sent_ahead() {
                 ahead = Some(Ahead {
                     stale: frozen.source.stale(&regions)?,
@@ -278,7 +275,7 @@ impl FrozenMove {
         /// The destination reads everything before it does anything else.
         const PATIENCE: Duration = Duration::from_secs(10);
         let (processes, sockets) = std::mem::take(&mut self.captured);
-        let Some(mut state) = self.prepared.take_state() else {
+        let Some(mut state) = self.prepared.state.take() else {
             return Ok(0);
         };
         let mut bytes = 0;
@@ -291,7 +288,8 @@ impl FrozenMove {
             bytes += state.write(&socket).map_err(unsent)?;
         }
         state.flush().map_err(unsent)?;
-        self.prepared.keep_state(state);
+        // Keep the connection, to know later whether everything was received.
+        self.prepared.state = Some(state);
         steps::mark("sending the essence");
         Ok(bytes as u64)
     }
@@ -315,9 +313,9 @@ impl FrozenMove {
             pid,
             host: frozen.source.host,
             arena: frozen.source.arena().ok(),
-            image: self.prepared.images.get(&pid).copied(),
-            regions: self.regions.get(&pid).cloned().unwrap_or_default(),
-            shared: self.shared.get(&pid).cloned().unwrap_or_default(),
+            image: self.held.images.get(&pid).copied(),
+            regions: self.held.regions.get(&pid).cloned().unwrap_or_default(),
+            shared: self.held.shared.get(&pid).cloned().unwrap_or_default(),
             names: frozen.source.plan.image.files.names(),
             rights: Some(frozen.source.plan.image.traits.rights()),
             segments: attached(&frozen.source.plan.image.space.mappings)
@@ -329,16 +327,8 @@ impl FrozenMove {
     }
 
     /// Undoes the freeze, and lets the processes continue here.
-    pub(crate) fn thaw(mut self, context: &Context) {
-        let mover = &context.mover;
-        self.sockets.put_back(&mover.edge);
-        mover
-            .keepers
-            .withdraw_images(context.plan.move_id, &self.prepared.images);
-        // The pager must serve again before a program can fault again.
-        mover.arrivals.serve_spaces_again(std::mem::take(&mut self.withdrawn));
-        self.prepared.party.release(|_| ());
-        self.sockets.release(&mover.edge);
+    pub(crate) fn thaw(mut self) {
+        self.held.abort(|_| self.prepared.party.release());
         self.prepared.party.release_input();
     }
 }

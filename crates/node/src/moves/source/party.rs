@@ -8,7 +8,8 @@
 //! destination, so [`retry`](crate::moves::source::retry) does this only if the running tree could not be moved.
 
 use crate::failure::{failure, nest_failure};
-use crate::moves::Mover;
+use crate::moves::asker::Asker;
+use crate::moves::mover::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::source::discovery::Purpose;
 use crate::processes::fence;
@@ -21,6 +22,7 @@ use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
+use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -33,10 +35,10 @@ pub(crate) struct Party {
     mover: Arc<Mover>,
     by: MoveId,
     root: Pid,
-    is_tree: bool,
-    /// Whether the processes may leave others that share their pipes or sockets.
-    pub(crate) may_split: bool,
-    is_stopped_first: bool,
+    pub(crate) is_tree: bool,
+    pub(crate) asker: Asker,
+    /// Whether the processes were stopped before they were examined.
+    pub(crate) is_stopped_first: bool,
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
     pub(crate) met: Met,
@@ -48,19 +50,13 @@ pub(crate) struct Party {
 
 impl Party {
     /// Makes a party of processes that have not been examined yet.
-    pub(crate) fn new(
-        mover: Arc<Mover>,
-        by: MoveId,
-        members: Vec<(Pid, i32)>,
-        is_tree: bool,
-        may_split: bool,
-    ) -> Party {
+    pub(crate) fn new(mover: Arc<Mover>, by: MoveId, members: Vec<(Pid, i32)>, is_tree: bool, asker: Asker) -> Party {
         Party {
             mover,
             by,
             root: members.first().map_or(Pid(0), |(pid, _)| *pid),
             is_tree,
-            may_split,
+            asker,
             is_stopped_first: false,
             members,
             met: Met::default(),
@@ -91,23 +87,19 @@ impl Party {
         for _ in 0..MAX_ROUNDS {
             let stopped = self.hold_input().and_then(|()| self.stop());
             stopped.map_err(|error| self.not_stopped(error))?;
-            let more = self.newcomers().map_err(MoveOutcome::Failed)?;
+            let more = self.newcomers()?;
             if more.is_empty() {
                 return Ok(());
             }
-            self.mover.reserve_more(&more, self.by);
-            let (known, may_split) = (self.members.len(), self.may_split);
+            self.asker.permit(&more).map_err(MoveOutcome::Refused)?;
+            lock(&self.mover.busy).extend(more.iter().map(|(pid, _)| (*pid, self.by)));
+            let (known, may_split) = (self.members.len(), self.asker.may_split());
             self.members.extend(more);
             self.running =
                 self.mover
                     .prepare_sources(&mut self.members, known, &mut self.met, Purpose::Move { may_split })?;
         }
         Err(self.not_stopped(CaptureError::Forked))
-    }
-
-    /// Whether the processes were stopped before they were examined.
-    pub(crate) fn is_stopped_first(&self) -> bool {
-        self.is_stopped_first
     }
 
     /// When the first process was stopped.
@@ -180,14 +172,13 @@ impl Party {
         self.examined().map(|source| &source.plan)
     }
 
-    /// Lets all members continue. `before` is called for each stopped process before it runs.
-    pub(crate) fn release(&mut self, mut before: impl FnMut(Pid)) {
+    /// Lets all members continue.
+    pub(crate) fn release(&mut self) {
         for (pid, _) in &self.members {
             self.mover.ends.forget(*pid);
         }
         for frozen in self.stopped.drain(..) {
             let pid = frozen.source.pid;
-            before(pid);
             if let Err(error) = frozen.thaw() {
                 tracing::error!(%pid, %error, "a process could not be let run on");
             }
@@ -205,14 +196,9 @@ impl Party {
 
     /// The processes of the tree that are not in the party yet.
     fn newcomers(&self) -> Result<Vec<(Pid, i32)>, Failure> {
-        let mut now = self.mover.party(self.root, true)?;
+        let mut now = self.mover.family(self.root, true)?;
         now.retain(|member| !self.members.contains(member));
         Ok(now)
-    }
-
-    /// Whether this is a tree and not a single process.
-    pub(crate) fn is_tree(&self) -> bool {
-        self.is_tree
     }
 
     fn not_stopped(&self, error: CaptureError) -> MoveOutcome {

@@ -1,7 +1,8 @@
 //! Makes segments of the memory that moving processes will reach by paging.
 
 use crate::failure::failure;
-use crate::moves::Mover;
+use crate::moves::asker::Asker;
+use crate::moves::mover::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::GetClocks;
 use crate::segments::{Candidate, WriteRate};
@@ -14,14 +15,8 @@ impl Mover {
     /// The memory of these processes that must be a segment when they move. Fails with what is in the way.
     pub(crate) fn memory_to_share(&self, party: &[(Pid, i32)], tree: bool) -> Result<Vec<Candidate>, MoveOutcome> {
         let candidates = self.segments.candidates(party, tree);
-        let obstacles: Vec<_> = candidates
-            .iter()
-            .flat_map(|candidate| candidate.obstacles.clone())
-            .collect();
-        match obstacles.is_empty() {
-            true => Ok(candidates),
-            false => Err(MoveOutcome::Refused(obstacles)),
-        }
+        MoveOutcome::refuse(candidates.iter().flat_map(|one| one.obstacles.clone()).collect())?;
+        Ok(candidates)
     }
 
     /// Makes segments of [that memory](Mover::memory_to_share), and returns them. Without `may_split`, memory that
@@ -48,10 +43,10 @@ impl Mover {
     }
 
     /// What a user should know before a process, or its tree, leaves others that share its memory.
-    pub fn sharing_notes(&self, pid: Pid, to: Option<Slot>, tree: bool) -> Vec<String> {
+    pub fn sharing_notes(&self, pid: Pid, to: Option<Slot>, tree: bool, asker: Asker) -> Vec<String> {
         let mut shared = self
             .segments
-            .candidates(&self.party(pid, tree).unwrap_or_default(), tree);
+            .candidates(&self.party(pid, tree, asker).unwrap_or_default(), tree);
         shared.retain(|candidate| !candidate.staying.is_empty());
         let others: BTreeSet<&Pid> = shared.iter().flat_map(|candidate| &candidate.staying).collect();
         let others = match (others.first(), others.len()) {
