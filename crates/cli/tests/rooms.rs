@@ -59,8 +59,7 @@ const PARTS: [&str; 8] = [
 const MAX_FILES: usize = 5;
 
 /// The circles that are left: a crate, the parent of the siblings, and their names. This list may only shrink.
-const KNOWN_CIRCLES: [(&str, &str, &str); 3] = [
-    ("node", "control", "remote_run run"),
+const KNOWN_CIRCLES: [(&str, &str, &str); 2] = [
     // The image contains the state of each part, and the parts read the image's address space.
     (
         "process",

@@ -18,15 +18,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Mutex;
 
-/// The first version of init that passes System V calls to the daemon.
-const SINCE: u32 = 7;
-
 impl Nest {
-    /// Whether init is of a version whose System V objects can be used from other nodes.
-    pub fn shares_objects(&self) -> bool {
-        self.0.version >= SINCE
-    }
-
     /// Asks the proxy. `None` if the nest has none.
     pub fn ask_proxy(&self, request: &ToProxy) -> io::Result<Option<FromProxy>> {
         self.ask_proxy_with(request, None)

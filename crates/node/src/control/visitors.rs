@@ -8,6 +8,7 @@ use crate::failure::failure;
 use crate::untrusted::DeadlineStream;
 use dunlin_proto::control::{Failure, FailureKind, Reply, Request};
 use dunlin_proto::frame;
+use dunlin_sys::mutex::lock;
 use rustix::net::sockopt::socket_peercred;
 use std::collections::BTreeMap;
 use std::io;
@@ -92,7 +93,7 @@ impl Visitors {
     }
 
     fn shares(&self) -> MutexGuard<'_, BTreeMap<u32, Share>> {
-        self.0.lock().unwrap_or_else(|e| e.into_inner())
+        lock(&self.0)
     }
 }
 

@@ -14,6 +14,7 @@ use dunlin_process::relaying::Relaying;
 use dunlin_process::surroundings::Namespace;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId, Slot};
 use dunlin_sys::foothold::syscall_instruction;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running};
 use std::cell::RefCell;
@@ -22,9 +23,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-const SYS_CAPSET: i64 = 126;
-const SYS_PRCTL: i64 = 157;
 
 /// The view of the nest that the engine uses while it looks at processes.
 pub struct View {
@@ -62,9 +60,9 @@ impl Namespace for View {
     }
 
     fn shared_objects(&self, pid: Pid) -> io::Result<Option<String>> {
-        match !self.may_split || !self.nest.shares_objects() {
-            true => self.nest.shared_objects(pid),
-            false => Ok(None),
+        match self.may_split {
+            true => Ok(None),
+            false => self.nest.shared_objects(pid),
         }
     }
 
@@ -128,8 +126,8 @@ impl Outsider {
         let memory = std::fs::File::options().write(true).open(dir.path("mem"))?;
         std::os::unix::fs::FileExt::write_all_at(&memory, &words, place)?;
         let calls = [
-            (SYS_CAPSET, [place, place + 8, 0, 0, 0, 0]),
-            (SYS_PRCTL, [PR_SET_DUMPABLE, 1, 0, 0, 0, 0]),
+            (nr::CAPSET, [place, place + 8, 0, 0, 0, 0]),
+            (nr::PRCTL, [PR_SET_DUMPABLE, 1, 0, 0, 0, 0]),
         ];
         for (number, arguments) in calls {
             let answer = thread.inject(at, number, arguments).map_err(io::Error::other)?;

@@ -7,7 +7,7 @@
 use dunlin_proto::frame;
 use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_proto::peer::Purpose;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::socket::tcp;
 use dunlin_transport::Channel;
 use rustix::net::sockopt;
@@ -15,7 +15,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::AsFd;
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 /// The size limit for the plan or essence of one process.
@@ -141,7 +141,7 @@ impl Transfers {
         let (mut waiting, _) = self
             .came
             .wait_timeout_while(waiting, ENTER_WITHIN, |waiting| !waiting.contains_key(&id))
-            .unwrap_or_else(PoisonError::into_inner);
+            .ignore_poison();
         let stream = waiting
             .remove(&id)
             .ok_or_else(|| io::Error::other("the source has opened no connection for its processes"))?;

@@ -14,6 +14,7 @@ use dunlin_process::capture::abandoned::{Abandoned, fetch_from_refuge, is_abando
 use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::inspect::{self, Sharing};
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::surrogate;
 use std::collections::BTreeSet;
@@ -184,9 +185,7 @@ impl Mover {
 /// Whether this is a child of a surrogate that the last daemon had not finished. It shares the memory of its maker and
 /// waits in pause(2), which no surrogate calls. Its end is not reported.
 fn is_unborn(host: i32) -> bool {
-    const SYS_PAUSE: &str = "34 ";
-    let call = ProcDir::process(host).text("syscall").unwrap_or_default();
-    if call.starts_with(SYS_PAUSE) {
+    if matches!(ProcDir::process(host).call(), Some((nr::PAUSE, _))) {
         return true;
     }
     let status = ProcDir::process(host).status();

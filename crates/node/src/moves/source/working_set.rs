@@ -11,7 +11,7 @@ pub(super) const WATCHED_FOR: Duration = Duration::from_millis(50);
 /// What a process that has run is taken to have used, at least. Clearing the marks does not flush the TLB, so the hottest
 /// pages may get no new ones.
 const LEAST_PAGES: u64 = 16;
-const PAGE_KIB: u64 = 4;
+const PAGE_KIB: u64 = dunlin_sys::PAGE / 1024;
 
 /// The anonymous memory of processes, in bytes. Only such memory can be sent ahead.
 pub(super) fn private_bytes(processes: &[ProcDir]) -> u64 {

@@ -7,6 +7,7 @@ use crate::network::sockets::{connection, finish, settable, what};
 use dunlin_process::descriptors::internet::{is_loopback, is_tcp};
 use dunlin_process::descriptors::socket as image;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::sockdiag::{self, SockDiag};
 use dunlin_sys::socket::tcp::{self, Finish, State};
 use dunlin_sys::socket::wire::{self, Loop, Segment};
@@ -15,7 +16,7 @@ use rustix::fs::OFlags;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 pub(super) struct Made {
     pub(super) fd: OwnedFd,
@@ -56,7 +57,7 @@ impl Ways {
 
     /// Removes the connections in TIME_WAIT that keep a new socket from its addresses.
     fn clear_time_wait(&self, is_in_the_way: impl Fn(&sockdiag::InetSocket) -> bool) -> io::Result<()> {
-        let mut diag = self.diag.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut diag = lock(&self.diag);
         for six in [false, true] {
             let all = diag.list(socket::TCP as u8, six, &[sockdiag::TIME_WAIT])?;
             for old in all.iter().filter(|old| is_in_the_way(old)) {

@@ -6,10 +6,11 @@ use crate::network::sockets::taken::{Looked, look_at};
 use dunlin_process::descriptors::socket::Socket;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Table;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// Sockets that were checked as soon as their processes had stopped, by key: the process's PID on the machine, the
 /// descriptor's number, a copy of it, and the result.
@@ -63,12 +64,12 @@ impl<'a> EarlyLook<'a> {
                 }
             }
         }
-        let mut all = self.found.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.found);
         all.0.extend(found);
     }
 
     /// The results.
     pub fn end(self) -> EarlyLooks {
-        self.found.into_inner().unwrap_or_else(PoisonError::into_inner)
+        self.found.into_inner().ignore_poison()
     }
 }

@@ -8,6 +8,7 @@ use dunlin_process::descriptors::socket::Socket;
 use dunlin_process::tracee::pause::Pause;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::seals::Seals;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,6 @@ use std::path::Path;
 
 /// Fewer connections than this are not worth a BPF program.
 const FEW: usize = 32;
-const SYS_SETSOCKOPT: i64 = 54;
 
 /// The connections that had their planned options after they were sealed.
 #[derive(Default)]
@@ -80,7 +80,7 @@ fn await_calls(host: i32) -> io::Result<()> {
     for tid in ProcDir::process(host).threads()? {
         if ProcDir::thread(host, tid)
             .call()
-            .is_none_or(|(call, _)| call == SYS_SETSOCKOPT)
+            .is_none_or(|(call, _)| call == nr::SETSOCKOPT)
         {
             Pause::begin(tid)
                 .map_err(io::Error::other)?
