@@ -75,7 +75,15 @@ fn the_nest_follows_its_machine_and_ends_before_the_network() {
     site.n1.until(&format!("dunlin ps | grep '^ *{emigrant} .* n1 '"));
     assert_eq!(site.n2.must("dunlin run -- cat /srv/late"), "late\n");
 
-    site.n2.must("dpkg -r dunlin");
+    // The package stays while its node is the home of a program.
+    let refused = site.n2.does("dpkg -r dunlin");
+    assert!(
+        refused.code != 0 && refused.said.contains(&emigrant),
+        "{}",
+        refused.said
+    );
+    site.n1.must(&format!("dunlin kill {emigrant}"));
+    site.n2.until("dpkg -r dunlin");
     site.n2
         .until("test ! -e /sys/fs/cgroup/system.slice/dunlin-nest.service");
     assert_eq!(site.n2.must("systemctl --failed --no-legend"), "");
@@ -97,7 +105,7 @@ fn a_nest_outside_the_unit_survives_an_upgrade_and_ends_in_order() {
     let n2 = &site.n2;
     n2.must("dunlin cluster init others");
     n2.until("dunlin nodes");
-    n2.must("dunlin node --end && printf '[limits]\\nmemory_bytes = 536870912\\n' >>/etc/dunlin/node.toml");
+    n2.must("dunlin node --end && sed -i '/^.limits]/a memory_bytes = 536870912' /etc/dunlin/node.toml");
     n2.must("systemctl restart dunlin");
     n2.until("dunlin nodes");
     let limit = n2.must("cat /sys/fs/cgroup/system.slice/dunlin-nest.service/dunlin/others/n2/memory.max");
