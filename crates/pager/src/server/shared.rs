@@ -27,12 +27,18 @@ impl SharedMemory {
 
     /// Which of the `count` pages from `start` on have content. Bit i stands for the page i pages after `start`.
     pub(super) fn present(&self, start: u64, count: u32) -> io::Result<u64> {
-        let mut present = 0;
-        for range in self.content(start, start + u64::from(count) * PAGE) {
-            let (from, to) = range?;
-            for page in (from - start) / PAGE..(to - start) / PAGE {
+        let (first, mut page, mut present) = (start - self.at, 0, 0);
+        // SEEK_HOLE would walk to the end of the content, however far that is from these pages.
+        while page < u64::from(count) {
+            page = match seek(&self.file, SeekFrom::Data(first + page * PAGE)) {
+                Ok(found) => (found - first) / PAGE,
+                Err(Errno::NXIO) => break,
+                Err(error) => return Err(error.into()),
+            };
+            if page < u64::from(count) {
                 present |= 1 << page;
             }
+            page += 1;
         }
         Ok(present)
     }
