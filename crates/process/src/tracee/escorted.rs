@@ -1,4 +1,4 @@
-//! What an [escort](dunlin_sys::ptrace::escort) does at each signal of its thread.
+//! What an [escort] does at each signal of its thread.
 //!
 //! A notified call that the signal has ended before init received it starts again after the handler. And a traced thread
 //! is woken by signals that it ignores, so the call that such a signal has ended [goes on](super::woken).

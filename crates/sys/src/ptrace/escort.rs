@@ -101,10 +101,12 @@ pub(super) fn without<T>(tid: i32, attach: impl FnOnce() -> T) -> T {
 /// The tracer of a thread, unless that is an escort of this process or has ended.
 pub fn other_tracer(status: &Status) -> Option<i32> {
     let tracer = Some(status.tracer).filter(|tracer| *tracer != 0)?;
-    let is_escort = ProcDir::thread(std::process::id() as i32, tracer)
-        .text("comm")
-        .is_ok_and(|name| name.trim_end() == NAME);
-    (!is_escort && ProcDir::process(tracer).path("").exists()).then_some(tracer)
+    (!is_escort(tracer) && ProcDir::process(tracer).path("").exists()).then_some(tracer)
+}
+
+fn is_escort(tid: i32) -> bool {
+    let name = ProcDir::thread(std::process::id() as i32, tid).text("comm");
+    name.is_ok_and(|name| name.trim_end() == NAME)
 }
 
 /// Starts and ends escorts when their orders say so.
@@ -165,7 +167,7 @@ impl Escort {
     /// A thread can be joined before the kernel has let go of its tracees, but it leaves /proc only after that.
     fn has_ended(&self) -> bool {
         let tid = self.flags.tid.load(SeqCst);
-        tid != 0 && !ProcDir::thread(std::process::id() as i32, tid).path("").exists()
+        tid != 0 && !is_escort(tid)
     }
 }
 
