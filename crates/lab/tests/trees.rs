@@ -186,13 +186,26 @@ fn names(said: &str, pid: Pid) -> bool {
 
 /// No message of a move grows with all processes, and the time for each process does not grow with their number.
 #[test]
-fn a_thousand_processes_move_and_return() {
+fn three_hundred_processes_move_and_return() {
+    a_crowd_moves_and_returns(300);
+}
+
+mod soak {
+    #[test]
+    fn a_thousand_processes_move_and_return() {
+        super::a_crowd_moves_and_returns(1000);
+    }
+}
+
+fn a_crowd_moves_and_returns(children: usize) {
     let (lab, workshop) = (Lab::up("crowd", &Options::default()), Workshop::new("crowd"));
     let crowd = workshop.compile("crowd.c");
-    let parent = lab.node("n1").run_detached(&[crowd.to_str().unwrap(), "1000"]);
+    let parent = lab
+        .node("n1")
+        .run_detached(&[crowd.to_str().unwrap(), &children.to_string()]);
     until_it_says(&lab, parent, "up");
     for node in ["n2", "n1"] {
-        assert_eq!(lab.move_tree(parent, node).len(), 1001, "to {node}");
+        assert_eq!(lab.move_tree(parent, node).len(), children + 1, "to {node}");
     }
     lab.kill(parent, 10);
     assert_eq!(lab.wait(parent), ExitStatus::Code(0), "{}", lab.node("n1").logs(parent));
