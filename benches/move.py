@@ -9,6 +9,7 @@
     fill    a drain without dunlin and TLS: larger copies, huge pages and two streams, against copies of 256 KiB
     sweep   a sequential reader right after a move: faults avoided, and its pace against its own before the move
     nest    fork and wait, arithmetic, system calls, file calls: in a nest and (but forks) after a drained move, against native
+    fork    fork and wait in a nest, without a handler for SIGCHLD and with one, against native and an earlier build (--baseline)
     lost    operations missing from the first second after the freeze began, against an unmoved second
     crowd   freeze time of a program of 300 mappings, and of one of 200 threads
 
@@ -269,6 +270,24 @@ def nest(lab, quick):
             yield row("nest", f"{name}, after a drained move", unit, moved, against="native", reference=base, at_most=goal, goal=text)
 
 
+def fork(lab, quick):
+    with lab.with_baseline() as labs:
+        starts = [lab.native] + [one.run for one in labs]
+        for kind, name in [("forks", "fork+wait"), ("escorted", "fork+wait with an escort")]:
+            found = [[] for _ in starts]
+            for _ in range(2 if quick else 6):
+                for start, into in zip(starts, found):
+                    workload = start("load", kind, "LOG", 120)
+                    try:
+                        into += [sample / 100 for sample in samples(workload, 20)]
+                    finally:
+                        workload.stop()
+            native, inside, *earlier = found
+            yield row("fork", name, "us", inside, against="native", reference=median(native))
+            for baseline in earlier:
+                yield row("fork", name, "us", inside, against="baseline", reference=median(baseline), at_most=1.1, goal="≤ 1.1")
+
+
 # --- lost ---------------------------------------------------------------------------------------------------------
 
 
@@ -324,4 +343,4 @@ def crowd(lab, quick):
 
 
 if __name__ == "__main__":
-    main("move", __doc__, (gap, client, freeze, fault, drain, fill, sweep, nest, lost, crowd))
+    main("move", __doc__, (gap, client, freeze, fault, drain, fill, sweep, nest, fork, lost, crowd))

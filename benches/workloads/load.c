@@ -1,11 +1,12 @@
 /* load KIND LOG [SECONDS [filtered]]: repeats one piece of work and writes "sample US UNIX_MS" for each repetition (of about 20 ms).
  * KIND is `cpu` (arithmetic and memory in the caches, no system call), `syscalls` (getppid, read, clock_gettime by
- * system call, sched_yield: none is notified), `files` (open, fstat, close) or `forks` (fork, exit, wait). With `filtered`
- * it runs under a seccomp filter that allows everything: the least that any filter costs. */
+ * system call, sched_yield: none is notified), `files` (open, fstat, close), `forks` (fork, exit, wait) or `escorted` (the same
+ * with a handler for SIGCHLD, which gets it an escort in a nest). With `filtered` it runs under a seccomp filter that allows everything: the least that any filter costs. */
 #include "meter.h"
 #include <fcntl.h>
 #include <linux/filter.h>
 #include <linux/seccomp.h>
+#include <signal.h>
 #include <sys/prctl.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -55,16 +56,22 @@ static void forks(void)
 			exit(1);
 	}
 }
+static void nothing(int signal) { (void)signal; }
+static void escorted(void)
+{
+	signal(SIGCHLD, nothing);
+	forks();
+}
 
 int main(int argc, char **argv)
 {
-	static const struct { const char *name; void (*work)(void); } kinds[] = {{"cpu", cpu}, {"syscalls", syscalls}, {"files", files}, {"forks", forks}};
+	static const struct { const char *name; void (*work)(void); } kinds[] = {{"cpu", cpu}, {"syscalls", syscalls}, {"files", files}, {"forks", forks}, {"escorted", escorted}};
 	void (*work)(void) = 0;
-	for (int i = 0; argc > 2 && i < 4; i++)
+	for (int i = 0; argc > 2 && i < 5; i++)
 		if (!strcmp(argv[1], kinds[i].name))
 			work = kinds[i].work;
 	if (!work)
-		return fprintf(stderr, "usage: load cpu|syscalls|files|forks LOG [SECONDS [filtered]]\n"), 2;
+		return fprintf(stderr, "usage: load cpu|syscalls|files|forks|escorted LOG [SECONDS [filtered]]\n"), 2;
 	FILE *log = open_log(argv[2]);
 	struct sock_filter allow[] = {BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW)};
 	struct sock_fprog filter = {1, allow};
