@@ -14,7 +14,7 @@ const MOST_COMMANDS: usize = 6;
 /// How long the client waits for an answer. Only a server that hangs takes longer.
 const PATIENCE: Duration = Duration::from_secs(300);
 /// A client without pauses would take the one emulated CPU from the moves.
-const BETWEEN_WRITES: Duration = Duration::from_millis(50);
+const BETWEEN_WRITES: Duration = Duration::from_millis(200);
 
 #[test]
 fn redis_on_nfs_serves_a_client_while_it_moves_there_and_back() {

@@ -61,8 +61,8 @@ impl Machine {
 
     fn start(host: &Host, files: &Path, number: usize, hardware: Hardware, memory: Option<&Path>) -> Machine {
         note(&format!("n{number}"), memory.map_or("boots", |_| "resumes"));
-        let socket = std::env::temp_dir().join(format!("dunlin-agent-{}-{number}", std::process::id()));
-        let _ = std::fs::remove_file(&socket);
+        // `cargo test` runs several tests in one process.
+        let socket = std::env::temp_dir().join(format!("dunlin-agent-{:x}", dunlin_sys::random()));
         let listener = UnixListener::bind(&socket).expect("a socket for the agent");
         let kernel = hardware.kernel.directory();
         let mut qemu = host.command("setsid");
