@@ -28,6 +28,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// How long the process table may take to follow the table of members.
+const FOLLOWS_WITHIN: Duration = Duration::from_secs(1);
 /// How long to wait for a process that is arriving or for the news of its end, and how often to check.
 const WORD_WITHIN: Duration = Duration::from_secs(4);
 const WORD_AFTER: Duration = Duration::from_millis(5);
@@ -161,8 +163,17 @@ impl Directory {
     /// If no living node has it and its home counts as dead, that is an error: the home may be back soon, with the process.
     pub fn locate(&self, pid: Pid) -> Result<Place, Failure> {
         let home = self.modulus.home(pid);
-        let is_kept_by_heir = self.home.table(|table| table.keeper(pid)) != home;
-        let place = self.find(pid)?;
+        let has_heir = || self.home.table(|table| table.keeper(pid)) != home;
+        let mut is_kept_by_heir = has_heir();
+        let mut place = self.find(pid)?;
+        // The process table learns a moment after the table of members that a node was let in.
+        if is_kept_by_heir && matches!(place, Place::Nowhere) && home.is_some_and(|home| !self.peers.is_dead(home)) {
+            let deadline = Instant::now() + FOLLOWS_WITHIN;
+            while has_heir() && Instant::now() < deadline {
+                thread::sleep(FOLLOWS_WITHIN / 100);
+            }
+            (is_kept_by_heir, place) = (has_heir(), self.find(pid)?);
+        }
         match home.and_then(|home| self.peers.members.node(home)) {
             Some(home) if is_kept_by_heir && matches!(place, Place::Nowhere) => Err(failure(
                 FailureKind::Unreachable,
