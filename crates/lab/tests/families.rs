@@ -134,6 +134,30 @@ fn a_stop_waits_for_the_parent() {
     }
 }
 
+/// The parent has not waited for a continuation, so the kernel must report it again where the parent arrives.
+#[test]
+fn a_child_does_not_notice_that_its_parent_arrives() {
+    let (lab, workshop) = lab("families-arrives");
+    let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
+    let mut child = parent.fork("child");
+    let wait = |how: &str| format!("os.waitid(os.P_PID, {}, {how} | os.WNOWAIT).si_code", child.pid);
+    let (stopped, continued) = (wait("os.WSTOPPED"), wait("os.WCONTINUED | os.WNOHANG"));
+    parent.ask(&format!("os.kill({}, signal.SIGSTOP); {stopped}", child.pid));
+    parent.ask(&format!("os.kill({}, signal.SIGCONT)", child.pid));
+    child
+        .ask("import threading; r, w = os.pipe(); told = []; signal.signal(signal.SIGCONT, lambda *a: told.append(a))");
+    child.ask("writer = threading.Thread(target=lambda: told.append(os.write(w, bytes(100_000))))");
+    child.ask("import select; writer.start(); select.select([r], [], [])");
+    lab.move_process(child.pid, "n2");
+    for to in ["n2", "n3", "n2"] {
+        lab.move_process(parent.pid, to);
+        assert_eq!(parent.ask(&continued), "6", "on {to}");
+        assert_eq!(child.ask("told"), "[]", "on {to}");
+    }
+    child.ask("os.read(r, 100_000); writer.join()");
+    assert_eq!(child.ask("told"), "[100000]");
+}
+
 #[test]
 fn a_process_whose_parent_ends_elsewhere_is_left_to_init() {
     let (lab, workshop) = lab("families-orphan");

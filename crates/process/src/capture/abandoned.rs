@@ -17,6 +17,7 @@ use crate::tracee::borrowed::Borrowed;
 use crate::tracee::note::Note;
 use crate::tracee::pending::bring_back;
 use crate::tracee::registers::abort_sequence;
+use crate::tracee::stop::stop_all_within;
 use crate::tracee::{SCRIPT_MASK, STEP_MASK, ended, writes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{Foothold, inject, syscall_instruction};
@@ -341,43 +342,6 @@ fn stop_running(host: i32) -> Result<Option<Borrowed>, CaptureError> {
 pub fn stop_all(host: i32) -> Result<Vec<Stopped>, CaptureError> {
     let threads = stop_all_within(host, PATIENCE)?;
     Ok(threads.into_iter().map(Borrowed::into_thread).collect())
-}
-
-fn stop_all_within(host: i32, patience: Duration) -> Result<Vec<Borrowed>, CaptureError> {
-    const EPERM: i32 = 1;
-    let deadline = Instant::now() + patience;
-    let mut stopped: Vec<Borrowed> = Vec::new();
-    loop {
-        let mut new = false;
-        for tid in ProcDir::process(host).threads()? {
-            if stopped.iter().any(|thread| thread.tid() == tid) {
-                continue;
-            }
-            match Running::seize(tid, Options::default()) {
-                Ok(running) => {
-                    new = true;
-                    match running.stop(deadline) {
-                        Ok((thread, _)) => {
-                            let thread = Borrowed::new(thread)?;
-                            thread.suspend_filters()?;
-                            stopped.push(thread);
-                        }
-                        Err(TraceError::Gone { .. }) => {}
-                        Err(error) => return Err(error.into()),
-                    }
-                }
-                Err(TraceError::Gone { .. }) => {}
-                Err(TraceError::Refused { errno, .. }) if errno.0 == EPERM && Instant::now() < deadline => {
-                    new = true;
-                    std::thread::sleep(Duration::from_millis(1));
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-        if !new {
-            return Ok(stopped);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -242,6 +242,13 @@ impl Stopped {
         self.set_options(Options::default())
     }
 
+    /// Sends a signal to this thread of `process` alone. The thread takes it before those of the process.
+    pub fn send_signal(&self, process: i32, signal: i32) -> Result<(), TraceError> {
+        // SAFETY: a system call without pointers.
+        let sent = crate::check(unsafe { libc::syscall(libc::SYS_tgkill, process, self.tid, signal) });
+        sent.map(drop).map_err(|_| TraceError::Gone { tid: self.tid })
+    }
+
     /// Lets the thread run. `signal` is delivered if the thread was stopped by [`Stop::Signal`]; 0 delivers none.
     pub fn resume(self, signal: i32) -> Result<Running, TraceError> {
         request(self.tid, "PTRACE_CONT", libc::PTRACE_CONT, 0, signal as usize)?;

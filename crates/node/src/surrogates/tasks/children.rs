@@ -10,7 +10,9 @@ use crate::surrogates::tasks::make::{ChildOptions, Group};
 use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, other};
 use dunlin_nest::tasks::{children_of, task};
 use dunlin_process::capture::abandoned::stop_all;
+use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Child, Lineage, Relative};
+use dunlin_process::tracee::continued;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::mutex::lock;
@@ -254,10 +256,10 @@ fn continue_again(host: i32) -> io::Result<()> {
     if job_control::is_stopped(host) != Some(false) {
         return Ok(());
     }
-    let process = rustix::process::Pid::from_raw(host).ok_or(io::ErrorKind::InvalidInput)?;
-    rustix::process::kill_process(process, rustix::process::Signal::STOP)?;
-    wait_until_stopped(host);
-    Ok(rustix::process::kill_process(process, rustix::process::Signal::CONT)?)
+    match continued::show(host) {
+        Err(CaptureError::Gone) => Ok(()),
+        shown => shown.map_err(other),
+    }
 }
 
 /// Makes the kernel report again to the parent of a stopped task that it is stopped. The program does not run
