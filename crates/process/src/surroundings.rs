@@ -32,6 +32,8 @@ use std::time::Duration;
 
 /// For how long after a fork a child is new.
 const NEW_FOR: Duration = Duration::from_secs(1);
+/// For how long after a fork a move waits for the child to close a pipe or socket, before it relays that.
+pub const CLOSES_WITHIN: Duration = Duration::from_millis(500);
 /// The unit of start times: the kernel's USER_HZ.
 const TICK_MS: u64 = 10;
 

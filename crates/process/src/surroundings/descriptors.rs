@@ -1,6 +1,6 @@
 //! What the processes that stay do with a file that a moving process has open.
 
-use super::{NEW_FOR, Surroundings, TICK_MS, nest_pid};
+use super::{CLOSES_WITHIN, Surroundings, TICK_MS, nest_pid};
 use crate::relaying::Relaying;
 use crate::waiting;
 use dunlin_proto::ids::Pid;
@@ -58,7 +58,7 @@ impl Surroundings<'_> {
             let Ok(stat) = ProcDir::process(host).stat() else {
                 return true;
             };
-            if Duration::from_millis(TICK_MS * stat.start_time) + NEW_FOR < self.made_at {
+            if Duration::from_millis(TICK_MS * stat.start_time) + CLOSES_WITHIN < self.made_at {
                 return false;
             }
             if self.moving.contains(&stat.ppid) {

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 const LASTING: Duration = Duration::from_millis(700);
+// Otherwise a move would be refused while it still waits for a new child.
+const _: () = assert!(dunlin_process::surroundings::CLOSES_WITHIN.as_millis() < LASTING.as_millis());
 
 /// A moment, and the machine's load until then.
 #[derive(Debug, Clone, Copy)]
