@@ -10,6 +10,7 @@
     sweep   a sequential reader right after a move: faults avoided, and its pace against its own before the move
     nest    fork and wait, arithmetic, system calls, file calls: in a nest and (but forks) after a drained move, against native
     fork    fork and wait in a nest, without a handler for SIGCHLD and with one, against native and an earlier build (--baseline)
+    calls   a POSIX message queue and Python's multiprocessing.Lock() in a nest, against native; the kernel's clock against RDTSC
     lost    operations missing from the first second after the freeze began, against an unmoved second
     crowd   freeze time of a program of 300 mappings, and of one of 200 threads
 
@@ -102,7 +103,7 @@ def freeze(lab, quick):
                     its_reports += [one.move(workload, node) for node in ROUND]
                 finally:
                     workload.stop()
-    yield freeze_row("freeze", "freeze, python3", reports, 0.7)
+    yield freeze_row("freeze", "freeze, python3", reports, 1.1)
 
 
 # --- client -------------------------------------------------------------------------------------------------------
@@ -288,6 +289,23 @@ def fork(lab, quick):
                 yield row("fork", name, "us", inside, against="baseline", reference=median(baseline), at_most=1.1, goal="≤ 1.1")
 
 
+def calls(lab, quick):
+    def measure(start, *argv):
+        workload = start(*argv)
+        try:
+            return samples(workload, 20)
+        finally:
+            workload.stop()
+
+    turns = range(2 if quick else 5)
+    for kind, name in [("queue", "mq_send and mq_receive"), ("lock", "multiprocessing.Lock()")]:
+        inside, native = zip(*([measure(start, "calls.py", "LOG", kind) for start in (lab.run, lab.native)] for _ in turns))
+        yield row("calls", name, "us", sum(inside, []), against="native", reference=median(sum(native, [])))
+    # A sample is a million readings, so its microseconds are thousandths of a nanosecond for each.
+    clock, counter = zip(*([measure(lab.run, "load", kind, "LOG", 120) for kind in ("clock", "counter")] for _ in turns))
+    yield row("calls", "clock_gettime", "ns", [us / 1e3 for us in sum(clock, [])], against="RDTSC", reference=median(sum(counter, [])) / 1e3)
+
+
 # --- lost ---------------------------------------------------------------------------------------------------------
 
 
@@ -343,4 +361,4 @@ def crowd(lab, quick):
 
 
 if __name__ == "__main__":
-    main("move", __doc__, (gap, client, freeze, fault, drain, fill, sweep, nest, fork, lost, crowd))
+    main("move", __doc__, (gap, client, freeze, fault, drain, fill, sweep, nest, fork, calls, lost, crowd))

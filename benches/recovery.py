@@ -125,7 +125,7 @@ def gateway(first, quick):
 
 def pages(lab, quick):
     """The pager, encrypted and plain by turns."""
-    cargo = ["cargo", "run", "--quiet", "--profile", "tested", "-p", "dunlin-pager", "--example", "rates"]
+    cargo = ["cargo", "run", "--quiet", "--release", "-p", "dunlin-pager", "--example", "rates"]
     # The first run compiles, and what it measures does not count.
     rates = [json.loads(subprocess.run([*cargo, "64" if turn == 0 or quick else "512"], cwd=ROOT, check=True, capture_output=True, text=True).stdout)
              for turn in range(2 if quick else 6)][1:]

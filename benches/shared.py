@@ -8,6 +8,7 @@
     semaphore two semaphores that two processes post in turn
     solver    a Jacobi relaxation by two processes on two nodes, against one process
     relaxed   two processes that write different bytes of the same pages, with release consistency and without
+    large     the freeze of a process with 1 GiB of shared memory, against the same with 16 MiB
 
 Each of the two nodes has one CPU for its daemon and its process, also for the bare round trip. Otherwise the kernel often
 runs both nodes on the CPU of the waker, which cannot happen between machines.
@@ -25,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive import argo
 from drive.bench import main
 from drive.floor import floor
-from drive.lab import PYTHON, Workload
+from drive.lab import PYTHON, Lab, Workload
 from drive.report import row
 
 CPUS = dict(zip(("n1", "n2"), sorted(os.sched_getaffinity(0)) * 2))
@@ -120,5 +121,16 @@ def relaxed(lab, quick):
     yield row("relaxed", "a sweep", "µs", values(shared(lab, "relaxed"), "sweep"), against="µs with one writer at a time", reference=strict)
 
 
+def large(first, quick):
+    """Moves of much shared memory. Each has its own lab, which takes the memory away."""
+    def freeze(kind, mib):
+        with Lab(first.dunlin, 2) as lab:
+            return lab.move(lab.run("large.py", "LOG", kind, mib), "n2", wait="resumed")["freeze_ms"]
+
+    for kind, name in [("anonymous", "anonymous, with a child"), ("mapped", "/dev/shm, mapped"), ("open", "/dev/shm, open")]:
+        much, little = zip(*([freeze(kind, mib) for mib in (1024, 16)] for _ in range(1 if quick else 3)))
+        yield row("large", f"freeze, {name}", "ms", much, against="ms with 16 MiB", reference=median(little))
+
+
 if __name__ == "__main__":
-    main("shared", __doc__, [faults, stream, count, semaphore, solver, relaxed])
+    main("shared", __doc__, [faults, stream, count, semaphore, solver, relaxed, large])

@@ -1,7 +1,8 @@
 /* load KIND LOG [SECONDS [filtered]]: repeats one piece of work and writes "sample US UNIX_MS" for each repetition (of about 20 ms).
  * KIND is `cpu` (arithmetic and memory in the caches, no system call), `syscalls` (getppid, read, clock_gettime by
- * system call, sched_yield: none is notified), `files` (open, fstat, close), `forks` (fork, exit, wait) or `escorted` (the same
- * with a handler for SIGCHLD, which gets it an escort in a nest). With `filtered` it runs under a seccomp filter that allows everything: the least that any filter costs. */
+ * system call, sched_yield: none is notified), `files` (open, fstat, close), `forks` (fork, exit, wait), `escorted` (the same
+ * with a handler for SIGCHLD, which gets it an escort in a nest), `clock` (a million of clock_gettime) or `counter` (of RDTSC).
+ * With `filtered` it runs under a seccomp filter that allows everything: the least that any filter costs. */
 #include "meter.h"
 #include <fcntl.h>
 #include <linux/filter.h>
@@ -56,6 +57,16 @@ static void forks(void)
 			exit(1);
 	}
 }
+static void clock_readings(void)
+{
+	for (int i = 0; i < 1000000; i++)
+		now_ns();
+}
+static void counter_readings(void)
+{
+	for (int i = 0; i < 1000000; i++)
+		__asm__ volatile("rdtsc" ::: "eax", "edx");
+}
 static void nothing(int signal) { (void)signal; }
 static void escorted(void)
 {
@@ -65,13 +76,14 @@ static void escorted(void)
 
 int main(int argc, char **argv)
 {
-	static const struct { const char *name; void (*work)(void); } kinds[] = {{"cpu", cpu}, {"syscalls", syscalls}, {"files", files}, {"forks", forks}, {"escorted", escorted}};
+	static const struct { const char *name; void (*work)(void); } kinds[] = {{"cpu", cpu}, {"syscalls", syscalls}, {"files", files}, {"forks", forks}, {"escorted", escorted},
+		{"clock", clock_readings}, {"counter", counter_readings}};
 	void (*work)(void) = 0;
-	for (int i = 0; argc > 2 && i < 5; i++)
+	for (size_t i = 0; argc > 2 && i < sizeof kinds / sizeof *kinds; i++)
 		if (!strcmp(argv[1], kinds[i].name))
 			work = kinds[i].work;
 	if (!work)
-		return fprintf(stderr, "usage: load cpu|syscalls|files|forks|escorted LOG [SECONDS [filtered]]\n"), 2;
+		return fprintf(stderr, "usage: load cpu|syscalls|files|forks|escorted|clock|counter LOG [SECONDS [filtered]]\n"), 2;
 	FILE *log = open_log(argv[2]);
 	struct sock_filter allow[] = {BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW)};
 	struct sock_fprog filter = {1, allow};

@@ -1,0 +1,37 @@
+"""calls.py LOG queue|lock: times a call that dunlin answers. Writes "ready", and "sample MICROSECONDS UNIX_MS" for each batch."""
+import ctypes
+import multiprocessing
+import os
+import sys
+import time
+from collections.abc import Callable
+
+BATCH = 200
+
+
+def queue() -> Callable[[], object]:
+    """One send and one receive on a POSIX message queue of this node."""
+    libc, name, into = ctypes.CDLL(None), f"/bench-{os.getpid()}".encode(), ctypes.create_string_buffer(8192)
+    number = libc.mq_open(name, os.O_RDWR | os.O_CREAT, 0o600, None)
+    libc.mq_unlink(name)
+
+    def both() -> None:
+        if libc.mq_send(number, b"x", 1, 0) != 0 or libc.mq_receive(number, into, len(into), None) != 1:
+            sys.exit("calls.py: the queue does not work")
+
+    return both
+
+
+def main(path: str, kind: str) -> None:
+    call = queue() if kind == "queue" else multiprocessing.Lock
+    with open(path, "w", buffering=1) as log:
+        print("ready", file=log)
+        while True:
+            began = time.perf_counter()
+            for _ in range(BATCH):
+                call()
+            print(f"sample {(time.perf_counter() - began) * 1e6 / BATCH:.2f} {time.time() * 1e3:.3f}", file=log)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
