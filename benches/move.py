@@ -96,7 +96,7 @@ def gap(lab, quick):
 def freeze(lab, quick):
     with lab.with_baseline() as labs:
         reports = [[] for _ in labs]
-        for _ in range(2 if quick else 8):
+        for _ in range(2 if quick else 30):  # with 8, two runs differ by 20 %
             for one, its_reports in zip(labs, reports):
                 workload = one.run("ops.py", "LOG", 120)
                 try:
@@ -276,7 +276,7 @@ def fork(lab, quick):
         starts = [lab.native] + [one.run for one in labs]
         for kind, name in [("forks", "fork+wait"), ("escorted", "fork+wait with an escort")]:
             found = [[] for _ in starts]
-            for _ in range(2 if quick else 6):
+            for _ in range(2 if quick else 20):
                 for start, into in zip(starts, found):
                     workload = start("load", kind, "LOG", 120)
                     try:
