@@ -9,8 +9,8 @@
 //! write(2) does.
 
 use crate::ptrace::Registers;
+use crate::restart::ERESTARTNOHAND;
 
-const ERESTARTNOHAND: i64 = -514;
 /// The length of a `syscall` instruction, and of the jump that stands in for it.
 const CALL_BYTES: u64 = 2;
 /// The offsets of the two entries.

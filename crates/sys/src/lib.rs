@@ -42,6 +42,7 @@ pub mod ptrace;
 #[cfg(feature = "puppet")]
 pub mod puppet;
 pub mod refuge;
+pub mod restart;
 pub mod rights;
 pub mod script;
 pub mod seccomp;

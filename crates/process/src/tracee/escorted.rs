@@ -11,6 +11,7 @@ use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::ptrace::{Registers, Stopped, TraceError, escort};
+use dunlin_sys::restart::{ERESTARTNOINTR, ERESTARTSYS};
 use dunlin_sys::seccomp;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
 use std::fs::File;
@@ -18,8 +19,6 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-const ERESTARTSYS: i64 = -512;
-const ERESTARTNOINTR: i64 = -513;
 /// SIGCHLD, SIGCONT, SIGURG and SIGWINCH.
 const IGNORED_BY_DEFAULT: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 27;
 const PATH_MAX: usize = 4096;

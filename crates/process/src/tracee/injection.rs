@@ -11,16 +11,16 @@ use dunlin_sys::foothold::{Foothold, take_descriptor};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Options;
+use dunlin_sys::restart;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Uffd;
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::OwnedFd;
 
-/// The kernel's own errno by which a call is made again after a stop, whatever signal comes.
-pub const ERESTARTNOINTR: i32 = 513;
+/// [`restart::ERESTARTNOINTR`] as the errno with which a notified call is answered.
+pub const ERESTARTNOINTR: i32 = -restart::ERESTARTNOINTR as i32;
 
-const ERESTARTSYS: i32 = 512;
 const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 const O_CLOEXEC_NONBLOCK: u64 = 0o2_004_000;
 const O_RDWR: u64 = 2;
@@ -82,9 +82,7 @@ impl<'a> Injection<'a> {
         let registers = &self.pause.own().registers;
         // Older kernels drop an answer that comes just after the interrupt, and return ERESTARTSYS.
         registers.orig_rax as i64 == number
-            && [ERESTARTSYS, ERESTARTNOINTR]
-                .iter()
-                .any(|errno| registers.rax as i64 == -i64::from(*errno))
+            && matches!(registers.rax as i64, restart::ERESTARTSYS | restart::ERESTARTNOINTR)
     }
 
     /// Ends the call that the thread [would repeat](Injection::repeats) with this result, or negative errno.

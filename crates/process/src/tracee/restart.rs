@@ -8,10 +8,9 @@
 use super::known_sleeps::arguments_of;
 use dunlin_sys::nr;
 use dunlin_sys::ptrace::{Registers, Stopped};
+use dunlin_sys::restart::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND};
 use dunlin_sys::verdict;
 
-pub(super) const ERESTART_RESTARTBLOCK: i64 = -516;
-pub(super) const ERESTARTNOHAND: i64 = -514;
 pub(super) const FUTEX_WAIT_BITSET: u64 = 9;
 const ETIMEDOUT: i64 = -110;
 const TIMER_ABSTIME: u64 = 1;

@@ -12,12 +12,13 @@
 use super::known_sleeps::{
     KNOWN, KnownSleep, SchedRecord, arguments_of, known, monotonic_ns, parse_sched, read_sched, remember,
 };
-use super::restart::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND, FUTEX_WAIT_BITSET};
+use super::restart::FUTEX_WAIT_BITSET;
 use super::{ended, restart, waker};
 use dunlin_sys::inspect;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
 use dunlin_sys::ptrace::Registers;
+use dunlin_sys::restart::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

@@ -4,10 +4,10 @@
 //! began, so it has its whole timeout again.
 
 use super::borrowed::Borrowed;
-use super::restart::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND};
 use super::{ended, writes};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Registers;
+use dunlin_sys::restart::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND};
 use std::fs::File;
 
 /// Whether a stopped thread may need [`Borrowed::new`], [`repeat_call`] or [`continue_write`] for its call to go on.

@@ -5,6 +5,7 @@
 
 use super::{Event, Registers, Running, Stop, Stopped, TraceError, request};
 use crate::Errno;
+use crate::restart::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS};
 
 impl Stopped {
     /// Makes the thread do one system call through the `syscall` instruction at `instruction`. Returns the raw answer: a
@@ -164,8 +165,5 @@ impl Stopped {
 /// Whether the call did nothing, because a signal interrupted it. The kernel repeats such a call by itself if the program
 /// made it. Only SIGSTOP and SIGCONT interrupt a call here, because they cannot be blocked.
 fn is_to_be_made_again(answer: i64) -> bool {
-    const ERESTARTSYS: i64 = -512;
-    const ERESTARTNOINTR: i64 = -513;
-    const ERESTARTNOHAND: i64 = -514;
     matches!(answer, ERESTARTSYS | ERESTARTNOINTR | ERESTARTNOHAND)
 }
