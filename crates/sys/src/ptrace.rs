@@ -14,6 +14,7 @@ mod stopped;
 pub use stopped::Rseq;
 
 use crate::{Errno, check};
+use std::io;
 use std::marker::PhantomData;
 
 /// General registers, in the form of `PTRACE_GETREGS`.
@@ -146,6 +147,20 @@ impl Options {
         }
         bits as libc::c_ulong
     }
+}
+
+/// Runs `work` on a thread of its own with this name. When that ends, the kernel lets go of all that it still traces, also
+/// of a tracee that has never stopped and so cannot be detached.
+///
+/// # Errors
+///
+/// If no thread can be started, or if `work` panics.
+pub fn as_tracer<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let tracer = std::thread::Builder::new().name(name.into());
+        let done = tracer.spawn_scoped(scope, work)?.join();
+        done.map_err(|_| io::Error::other(format!("the thread {name} has panicked; see the log")))
+    })
 }
 
 fn request(tid: i32, what: &'static str, op: libc::c_uint, addr: usize, data: usize) -> Result<(), TraceError> {

@@ -7,10 +7,12 @@ use super::borrowed::Borrowed;
 use super::{ended, woken, writes};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::ptrace::{Options, Running, Stop, TraceError};
+use dunlin_sys::ptrace::{Options, Running, Stop, TraceError, as_tracer};
 use std::fs::File;
 use std::time::{Duration, Instant};
 
+/// The name of the tracing thread.
+const TRACER: &str = "dunlin-freezer";
 /// How long a thread may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often the end of the freeze is looked for.
@@ -21,19 +23,11 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 pub fn hide(hosts: &[i32], is_frozen: impl Fn() -> bool + Sync) {
     let threads = |host: &i32| ProcDir::process(*host).threads().unwrap_or_default();
     let affected = || hosts.iter().flat_map(threads).filter(|tid| may_be_affected(*tid));
-    let writers = as_tracer(|| affected().filter(|tid| repeat_call(*tid).unwrap_or(false)).collect());
-    let writers: Vec<i32> = writers.unwrap_or_default();
+    let find_writers = || affected().filter(|tid| repeat_call(*tid).unwrap_or(false)).collect();
+    let writers: Vec<i32> = as_tracer(TRACER, find_writers).unwrap_or_default();
     if !writers.is_empty() {
-        as_tracer(|| continue_writes(&writers, &is_frozen));
+        let _ = as_tracer(TRACER, || continue_writes(&writers, &is_frozen));
     }
-}
-
-/// Runs `work` on a thread of its own. When that ends, the kernel also lets go of a tracee that has never stopped.
-fn as_tracer<T: Send>(work: impl FnOnce() -> T + Send) -> Option<T> {
-    std::thread::scope(|scope| {
-        let tracer = std::thread::Builder::new().name("dunlin-freezer".into());
-        tracer.spawn_scoped(scope, work).ok()?.join().ok()
-    })
 }
 
 /// A thread that is just being woken shows no call. Sleeps go on by themselves, unless the program has a
