@@ -2,7 +2,7 @@
 
 use crate::support::Workshop;
 use crate::support::agent::{Agent, agent_spec};
-use crate::support::fuse::while_fused;
+use crate::support::fuse::kill_in_moves;
 use crate::support::outside::{Outside, PYTHON, addresses, nothing_was_broken};
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options};
@@ -197,9 +197,8 @@ fn unaccepted_connections_may_come_from_the_cluster() {
 }
 
 /// Kills a daemon at one step of each move, while three connections wait to be accepted. Wherever the server runs then,
-/// it can accept them. Each run tries every `stride`-th step; `DUNLIN_KILL_STRIDE=1` tries all.
+/// it can accept them.
 fn killed(name: &str, of_source: bool, stride: u64) {
-    let (mut steps, stride) = crate::support::chance::kill_steps(stride);
     let lab = Lab::up(name, &Options::default());
     let workshop = Workshop::new(name);
     let (mut server, _run) = Agent::start(&lab, &workshop, "server");
@@ -207,24 +206,11 @@ fn killed(name: &str, of_source: bool, stride: u64) {
     let mut client = callers(&lab);
     let [v4, v6] = addresses(&lab);
     let said = ["b'one'", "b'x' * 50000", "b'three'"];
-    loop {
-        let mut at = String::new();
-        lab.until("the server is in one place with all it has", |rows| {
-            let here: Vec<_> = rows.iter().filter(|row| row.pid == server.pid).collect();
-            at = here.first().map(|row| row.node.clone()).unwrap_or_default();
-            here.len() == 1 && here[0].pages_elsewhere.is_empty()
-        });
-        let to = if at == "n1" { "n2" } else { "n1" };
-        let dies = if of_source { at.as_str() } else { to };
-        lab.signal_daemon(dies, 9);
-        lab.start_daemon_with_fuse(dies, steps);
-        let when = format!("{dies} was killed at step {steps} of a move from {at} to {to}");
+    kill_in_moves(&lab, server.pid, of_source, stride, |when, make_move| {
         for (address, said) in [&v4, &v6, &v4].into_iter().zip(said) {
             ask(&mut client, &format!("call('{address}', 8000, {said}, end)"));
         }
-        let pid = server.pid.to_string();
-        let words = ["--node", "n3", "move", &pid, to, "--wait", "resumed"];
-        let (moved, survived) = while_fused(&lab, dies, None, || lab.dunlin(&words).status.success());
+        make_move();
         for (index, said) in said.iter().enumerate() {
             assert_eq!(
                 server.ask("(s, peer, got) = greet(0)"),
@@ -241,12 +227,7 @@ fn killed(name: &str, of_source: bool, stride: u64) {
             "{when}"
         );
         ask(&mut client, "all.clear()");
-        println!("{when}: moved {moved}");
-        if survived && moved {
-            break;
-        }
-        steps += stride;
-    }
+    });
     nothing_was_broken(&lab);
 }
 

@@ -1,8 +1,8 @@
 //! A move keeps the file locks of a program from the processes that want them.
 
+use crate::support::Workshop;
 use crate::support::agent::Agent;
-use crate::support::fuse::while_fused;
-use crate::support::{Workshop, chance};
+use crate::support::fuse::kill_in_moves;
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
@@ -163,34 +163,15 @@ fn a_reader_that_gets_in_between_does_not_stop_the_program_for_good() {
 
 /// Kills a daemon at every `stride`-th step of a move, while writers wait.
 fn killed(name: &str, of_source: bool, stride: u64) {
-    let (mut steps, stride) = chance::kill_steps(stride);
     let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
     let (mut holder, mut other) = holder_and_other(&lab, &workshop, "n3");
     for kind in KINDS {
         wait_for(&lab, &workshop, &mut other, kind, "EX");
     }
-    loop {
-        let mut at = String::new();
-        lab.until("the holder is in one place with all it has", |rows| {
-            let here: Vec<_> = rows.iter().filter(|row| row.pid == holder.pid).collect();
-            at = here.first().map(|row| row.node.clone()).unwrap_or_default();
-            here.len() == 1 && here[0].pages_elsewhere.is_empty()
-        });
-        let to = if at == "n1" { "n2" } else { "n1" };
-        let dies = if of_source { at.as_str() } else { to };
-        lab.signal_daemon(dies, 9);
-        lab.start_daemon_with_fuse(dies, steps);
-        let pid = holder.pid.to_string();
-        let words = ["--node", "n3", "move", &pid, to, "--wait", "resumed"];
-        let (moved, survived) = while_fused(&lab, dies, None, || lab.dunlin(&words).status.success());
-        let when = format!("{dies} was killed at step {steps} of a move from {at} to {to}");
-        println!("{when}: moved {moved}");
-        still_holds(&mut holder, &mut other, &when);
-        if survived && moved {
-            break;
-        }
-        steps += stride;
-    }
+    kill_in_moves(&lab, holder.pid, of_source, stride, |when, make_move| {
+        make_move();
+        still_holds(&mut holder, &mut other, when);
+    });
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Kills a daemon at a chosen step of a move.
 
+use super::chance::kill_steps;
 use dunlin_lab::Lab;
+use dunlin_proto::ids::Pid;
 use std::sync::mpsc::channel;
 
 /// Runs `work` while a node's daemon has a fuse. Returns its result and whether the daemon survived it. `with_it` names
@@ -43,4 +45,33 @@ pub fn while_fused<T: Send>(
         lab.start_daemons(&with_it.into_iter().chain([node]).collect::<Vec<_>>());
         (working.join().unwrap(), survived)
     })
+}
+
+/// Moves a process between n1 and n2, and kills the daemon of the source or of the destination in each move, `stride` steps
+/// later each time. It ends when a daemon has outlived a whole move. `DUNLIN_KILL_STRIDE=1` tries all steps.
+///
+/// `round` gets the words that describe a round, and the function that makes its move, which it must call once.
+pub fn kill_in_moves(lab: &Lab, pid: Pid, of_source: bool, stride: u64, mut round: impl FnMut(&str, &mut dyn FnMut())) {
+    let (mut steps, stride) = kill_steps(stride);
+    let mut is_over = false;
+    while !is_over {
+        let mut at = String::new();
+        lab.until("the process is in one place with all it has", |rows| {
+            let here: Vec<_> = rows.iter().filter(|row| row.pid == pid).collect();
+            at = here.first().map(|row| row.node.clone()).unwrap_or_default();
+            here.len() == 1 && here[0].pages_elsewhere.is_empty()
+        });
+        let to = if at == "n1" { "n2" } else { "n1" };
+        let dies = if of_source { at.as_str() } else { to };
+        lab.signal_daemon(dies, 9);
+        lab.start_daemon_with_fuse(dies, steps);
+        let when = format!("{dies} was killed at step {steps} of a move from {at} to {to}");
+        let words = ["--node", "n3", "move", &pid.to_string(), to, "--wait", "resumed"];
+        round(&when, &mut || {
+            let (moved, survived) = while_fused(lab, dies, None, || lab.dunlin(&words).status.success());
+            println!("{when}: moved {moved}");
+            is_over = survived && moved;
+        });
+        steps += stride;
+    }
 }
