@@ -17,6 +17,9 @@ use crate::{Errno, check};
 use std::io;
 use std::marker::PhantomData;
 
+/// How long a [`nap`] takes.
+const NAP: std::time::Duration = std::time::Duration::from_micros(15);
+
 /// General registers, in the form of `PTRACE_GETREGS`.
 pub type Registers = libc::user_regs_struct;
 
@@ -188,5 +191,5 @@ fn request_count(
 /// Waits a moment for a traced thread. The kernel often wakes it on the tracer's CPU, so spinning would delay it. On a busy
 /// machine, sched_yield(2) would give that CPU to another task for a whole slice.
 pub(crate) fn nap() {
-    std::thread::sleep(std::time::Duration::from_micros(15));
+    std::thread::sleep(NAP);
 }

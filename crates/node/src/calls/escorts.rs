@@ -16,10 +16,10 @@ pub fn order(nest: &Nest, tid: Pid) {
     }
 }
 
-/// Ends the escort of a thread of the nest, if it has one.
+/// Tells the escort of a thread of the nest to end, for init, which tries to attach until it has. This does not wait.
 pub fn give_way(nest: &Nest, tid: Pid) {
     if let Ok(Some(host)) = nest.host_pid(tid) {
-        escort::give_way(host);
+        escort::ask_for_way(host);
     }
 }
 
@@ -29,7 +29,9 @@ pub fn handler(nest: Nest) -> Handler {
         let tracee = seccomp::tracee_of(call.arguments).map_or(call.tid(), Pid);
         let nest = nest.clone();
         call.answer_by(dunlin_nest::Response::Continue, move |_| {
-            give_way(&nest, tracee);
+            if let Ok(Some(host)) = nest.host_pid(tracee) {
+                escort::give_way(host);
+            }
             dunlin_nest::Response::Continue
         });
     };

@@ -48,7 +48,8 @@ fn may_be_affected(tid: i32) -> bool {
 
 /// `None` if a signal has stopped the process, which ends calls outside a nest, too.
 fn stop(tid: i32) -> Result<Option<Borrowed>, TraceError> {
-    let (thread, stop) = Running::seize(tid, Options::default())?.stop(Instant::now() + STOP_TIMEOUT)?;
+    let running = Running::seize_within(tid, Options::default(), STOP_TIMEOUT)?;
+    let (thread, stop) = running.stop(Instant::now() + STOP_TIMEOUT)?;
     let thread = Borrowed::new(thread)?;
     Ok((stop == Stop::Interrupt).then_some(thread))
 }

@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 const RETRY_PAUSE: Duration = Duration::from_millis(2);
 /// The most attempts for one call.
 const MAX_TRIES: u32 = 500;
+/// How long an attempt waits for an escort to give way. The calls and claims of all other processes wait meanwhile.
+const ESCORT_PATIENCE: Duration = Duration::from_millis(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A call to end.
@@ -142,9 +144,9 @@ fn end(due: &Due) -> Result<bool, TraceError> {
         known_sleeps::Whereabouts::OnItsWay => return Ok(false),
         known_sleeps::Whereabouts::InIt => {}
     }
-    let running = match Running::seize(tid, Default::default()) {
+    let running = match Running::seize_within(tid, Default::default(), ESCORT_PATIENCE) {
         Ok(running) => running,
-        // Another tracer has the thread for a moment: the one that has just released it, or a debugger.
+        // Another tracer has the thread for a moment: the one that has just released it, an escort, or a debugger.
         Err(TraceError::Refused { .. }) => return Ok(false),
         Err(error) => return Err(error),
     };

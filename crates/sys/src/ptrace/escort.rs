@@ -5,8 +5,14 @@
 //!
 //! An escort gives way to every other tracer of this process (see [`Running::seize`](super::Running::seize)), and
 //! attaches again afterwards. If this process dies, no signal is lost, because a stop's report is read with WNOWAIT.
+//!
+//! An escort reads the memory of its thread, which the thread's user can stall for any time, as by FUSE. So nobody waits
+//! for an escort but a tracer that needs this very thread, and that one holds no lock of this module meanwhile.
 
-use super::{Stopped, TraceError, nap, request};
+#[cfg(test)]
+mod tests;
+
+use super::{NAP, Stopped, TraceError, request};
 use crate::interruption;
 use crate::mutex::{IgnorePoison, lock};
 use crate::procfs::ProcDir;
@@ -23,8 +29,10 @@ const NAME: &str = "dunlin-escort";
 const MAX_ESCORTS: usize = 256;
 /// How often an escort tries to attach while another tracer has its thread.
 const RETRY_EVERY: Duration = Duration::from_millis(2);
-/// How long an escort may take to end. It can be held up by the memory of its tracee.
-const END_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long after its dismissal an escort is waited for. It can be held up by the memory of its tracee.
+pub(super) const END_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest pause between two looks at a dismissed escort.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// How long a debugger has the thread to itself after it has asked for it.
 const KEEP_OFF_FOR: Duration = Duration::from_secs(1);
 
@@ -32,6 +40,14 @@ const KEEP_OFF_FOR: Duration = Duration::from_secs(1);
 /// only woken, as by SIGCONT.
 pub type OnStop = fn(Stopped, Option<i32>) -> Result<(), TraceError>;
 
+struct Table {
+    /// The orders, by the TID of the thread that is to have an escort.
+    orders: BTreeMap<i32, Order>,
+    /// The threads to which other tracers of this process are attaching, once for each tracer. They get no escort.
+    attaching: Vec<i32>,
+}
+
+/// An order stays in the table until its escort has ended, so a thread never has two.
 struct Order {
     /// The thread's TID in its own PID namespace, which tells it from a later thread with the same TID here.
     inner_tid: i32,
@@ -44,6 +60,16 @@ struct Order {
 struct Escort {
     thread: Thread,
     flags: Arc<Flags>,
+    leaving: Option<Leaving>,
+}
+
+/// An escort that was dismissed, and may still trace its thread.
+#[derive(Clone)]
+struct Leaving {
+    flags: Arc<Flags>,
+    since: Instant,
+    /// When [`keep_orders`] looks at it again.
+    look_at: Instant,
 }
 
 #[derive(Default)]
@@ -53,20 +79,23 @@ struct Flags {
     tid: AtomicI32,
 }
 
-/// The orders, by the TID of the thread that is to have an escort.
-static ORDERS: Mutex<BTreeMap<i32, Order>> = Mutex::new(BTreeMap::new());
-static ORDERS_CHANGED: Condvar = Condvar::new();
+static TABLE: Mutex<Table> = Mutex::new(Table {
+    orders: BTreeMap::new(),
+    attaching: Vec::new(),
+});
+static TABLE_CHANGED: Condvar = Condvar::new();
 static START: Once = Once::new();
 
 /// Gives a thread an escort for so long from now. Its TIDs are `tid` here, and `inner_tid` in its own PID namespace.
 pub fn order(tid: i32, inner_tid: i32, lasts: Duration, on_stop: OnStop) {
     // Without this thread, there are no escorts.
     START.call_once(|| drop(thread::Builder::new().name("dunlin-escorts".into()).spawn(keep_orders)));
-    let (now, mut orders) = (Instant::now(), lock(&ORDERS));
-    if orders.len() >= MAX_ESCORTS && !orders.contains_key(&tid) {
+    let mut table = lock(&TABLE);
+    let now = Instant::now();
+    if table.orders.len() >= MAX_ESCORTS && !table.orders.contains_key(&tid) {
         return;
     }
-    let order = orders.entry(tid).or_insert(Order {
+    let order = table.orders.entry(tid).or_insert(Order {
         inner_tid,
         on_stop,
         until: now,
@@ -75,27 +104,29 @@ pub fn order(tid: i32, inner_tid: i32, lasts: Duration, on_stop: OnStop) {
     });
     order.until = now + lasts;
     order.escort.take_if(|escort| escort.has_ended());
-    ORDERS_CHANGED.notify_one();
+    TABLE_CHANGED.notify_one();
 }
 
-/// Ends the escort of a thread, so that another process can attach to it.
+/// Tells the escort of a thread to end, so that another process can attach to it soon. This does not wait.
+pub fn ask_for_way(tid: i32) {
+    lock(&TABLE).keep_off(tid, KEEP_OFF_FOR);
+}
+
+/// Like [`ask_for_way`], but waits until the escort has ended or has had its time for that.
 pub fn give_way(tid: i32) {
-    if let Some(order) = lock(&ORDERS).get_mut(&tid) {
-        order.dismiss();
-        order.not_before = Instant::now() + KEEP_OFF_FOR;
-        ORDERS_CHANGED.notify_one();
-    }
+    without(tid, END_TIMEOUT, || ask_for_way(tid));
 }
 
-/// Calls `attach` while the thread has no escort.
-pub(super) fn without<T>(tid: i32, attach: impl FnOnce() -> T) -> T {
-    let mut orders = lock(&ORDERS);
-    if let Some(order) = orders.get_mut(&tid) {
-        order.dismiss();
-        order.not_before = order.not_before.max(Instant::now() + RETRY_EVERY);
-        ORDERS_CHANGED.notify_one();
+/// Calls `attach` while the thread has no escort, or when its escort has not ended within `patience` of its dismissal.
+pub(super) fn without<T>(tid: i32, patience: Duration, attach: impl FnOnce() -> T) -> T {
+    let leaving = lock(&TABLE).begin_attaching(tid);
+    if let Some(leaving) = leaving {
+        leaving.wait(patience);
     }
-    attach()
+    // This can wait, too: PTRACE_SEIZE needs a lock that the tracee holds while execve(2) reads files.
+    let attached = attach();
+    lock(&TABLE).end_attaching(tid);
+    attached
 }
 
 /// The tracer of a thread, unless that is an escort of this process or has ended.
@@ -111,39 +142,101 @@ fn is_escort(tid: i32) -> bool {
 
 /// Starts and ends escorts when their orders say so.
 fn keep_orders() {
-    let mut orders = lock(&ORDERS);
+    let mut table = lock(&TABLE);
     loop {
         let now = Instant::now();
+        let Table { orders, attaching } = &mut *table;
         orders.retain(|tid, order| {
             if order.until <= now {
-                order.dismiss();
-            } else if order.escort.is_none() && order.not_before <= now {
+                order.dismiss(now);
+            }
+            order.escort.take_if(|escort| escort.has_left(now));
+            if order.escort.is_none() && (order.not_before..order.until).contains(&now) && !attaching.contains(tid) {
                 order.escort = Escort::start(*tid, order.inner_tid, order.on_stop);
             }
-            order.until.max(order.not_before) > now
+            order.escort.is_some() || order.until.max(order.not_before) > now
         });
-        let times = orders.values().flat_map(|order| [order.until, order.not_before]);
-        orders = match times.filter(|time| *time > now).min() {
+        let times = orders.values().flat_map(Order::times);
+        table = match times.filter(|time| *time > now).min() {
             Some(next) => {
-                let waited = ORDERS_CHANGED.wait_timeout(orders, next.saturating_duration_since(Instant::now()));
+                let waited = TABLE_CHANGED.wait_timeout(table, next.saturating_duration_since(Instant::now()));
                 waited.ignore_poison().0
             }
-            None => ORDERS_CHANGED.wait(orders).ignore_poison(),
+            None => TABLE_CHANGED.wait(table).ignore_poison(),
         };
     }
 }
 
+impl Table {
+    /// Dismisses the escort of a thread, and starts none for so long.
+    fn keep_off(&mut self, tid: i32, time: Duration) {
+        if let Some(order) = self.orders.get_mut(&tid) {
+            let now = Instant::now();
+            order.dismiss(now);
+            order.not_before = order.not_before.max(now + time);
+            TABLE_CHANGED.notify_one();
+        }
+    }
+
+    fn begin_attaching(&mut self, tid: i32) -> Option<Leaving> {
+        self.attaching.push(tid);
+        self.orders.get_mut(&tid)?.dismiss(Instant::now()).cloned()
+    }
+
+    fn end_attaching(&mut self, tid: i32) {
+        if let Some(index) = self.attaching.iter().position(|other| *other == tid) {
+            self.attaching.swap_remove(index);
+        }
+        self.keep_off(tid, RETRY_EVERY);
+    }
+}
+
 impl Order {
-    /// Ends the escort, and waits until the kernel has let go of its tracee.
-    fn dismiss(&mut self) {
-        let Some(escort) = self.escort.take() else { return };
-        escort.flags.is_dismissed.store(true, SeqCst);
-        escort.thread.unpark();
-        let deadline = Instant::now() + END_TIMEOUT;
+    /// Tells the escort to end, unless it was told before.
+    fn dismiss(&mut self, now: Instant) -> Option<&Leaving> {
+        let Escort { thread, flags, leaving } = self.escort.as_mut()?;
+        Some(leaving.get_or_insert_with(|| {
+            flags.is_dismissed.store(true, SeqCst);
+            thread.unpark();
+            Leaving {
+                flags: flags.clone(),
+                since: now,
+                look_at: now,
+            }
+        }))
+    }
+
+    /// The times at which something may have to be done.
+    fn times(&self) -> impl Iterator<Item = Instant> {
+        let look_at = self
+            .escort
+            .as_ref()
+            .and_then(|escort| Some(escort.leaving.as_ref()?.look_at));
+        [self.until, self.not_before].into_iter().chain(look_at)
+    }
+}
+
+impl Leaving {
+    /// Interrupts the escort. Returns `false` if the kernel has let go of its tracee. A signal that comes just before the
+    /// escort sleeps has no effect, so this must be repeated.
+    fn urge(&self) -> bool {
         // An escort that has no TID yet looks at the flag before it attaches.
-        while escort.flags.tid.load(SeqCst) != 0 && !escort.has_ended() && Instant::now() < deadline {
-            interruption::send(escort.flags.tid.load(SeqCst));
-            nap();
+        let tid = self.flags.tid.load(SeqCst);
+        let is_there = tid != 0 && is_escort(tid);
+        if is_there {
+            interruption::send(tid);
+        }
+        is_there
+    }
+
+    /// The pauses grow, so that a stalled escort costs little.
+    fn pause(&self) -> Duration {
+        (self.since.elapsed() / 8).clamp(NAP, MAX_PAUSE)
+    }
+
+    fn wait(&self, patience: Duration) {
+        while self.urge() && self.since.elapsed() < patience {
+            thread::sleep(self.pause());
         }
     }
 }
@@ -161,7 +254,20 @@ impl Escort {
         };
         let thread = thread::Builder::new().name(NAME.into()).spawn(run).ok()?;
         let thread = thread.thread().clone();
-        Some(Escort { thread, flags })
+        Some(Escort {
+            thread,
+            flags,
+            leaving: None,
+        })
+    }
+
+    /// Whether it was dismissed and has ended. Otherwise a dismissed escort is urged, if that is due.
+    fn has_left(&mut self, now: Instant) -> bool {
+        let Some(leaving) = self.leaving.as_mut().filter(|leaving| leaving.look_at <= now) else {
+            return false;
+        };
+        leaving.look_at = now + leaving.pause().max(RETRY_EVERY);
+        !leaving.urge()
     }
 
     /// A thread can be joined before the kernel has let go of its tracees, but it leaves /proc only after that.

@@ -3,14 +3,20 @@
 use super::{Event, Options, Running, Stop, Stopped, TraceError, escort, request};
 use crate::{Errno, check};
 use std::marker::PhantomData;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 impl Running {
     /// Attaches to a thread without stopping it. An [escort] of the thread gives way.
     pub fn seize(tid: i32, options: Options) -> Result<Running, TraceError> {
+        Running::seize_within(tid, options, escort::END_TIMEOUT)
+    }
+
+    /// Like [`Running::seize`], for a tracer that other processes wait for. It is refused if an escort takes longer than
+    /// `patience` to give way.
+    pub fn seize_within(tid: i32, options: Options, patience: Duration) -> Result<Running, TraceError> {
         let attach = || request(tid, "PTRACE_SEIZE", libc::PTRACE_SEIZE, 0, options.bits() as usize);
         match attach() {
-            Err(TraceError::Refused { .. }) => escort::without(tid, attach)?,
+            Err(TraceError::Refused { .. }) => escort::without(tid, patience, attach)?,
             attached => attached?,
         }
         Ok(Running {
