@@ -23,9 +23,12 @@ use std::time::Duration;
 const IGNORED_BY_DEFAULT: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 27;
 const PATH_MAX: usize = 4096;
 
-/// Gives a thread an escort for so long from now. `tid` and `host` are its TIDs in the nest and on this machine.
+/// Gives a thread an escort for so long from now. `tid` and `host` are its TIDs in the nest and on this machine. The escort
+/// counts for the share of its real user.
 pub fn order(tid: Pid, host: i32, lasts: Duration) {
-    escort::order(host, tid.0, lasts, on_stop);
+    if let Ok(status) = ProcDir::process(host).status() {
+        escort::order(host, tid.0, status.uids[0], lasts, on_stop);
+    }
 }
 
 fn on_stop(thread: Stopped, signal: Option<i32>) -> Result<(), TraceError> {

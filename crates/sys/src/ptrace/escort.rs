@@ -9,6 +9,7 @@
 //! An escort reads the memory of its thread, which the thread's user can stall for any time, as by FUSE. So nobody waits
 //! for an escort but a tracer that needs this very thread, and that one holds no lock of this module meanwhile.
 
+mod shares;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use crate::interruption;
 use crate::mutex::{IgnorePoison, lock};
 use crate::procfs::ProcDir;
 use crate::procfs::status::Status;
+use shares::{Holder, Place};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, Once};
@@ -25,8 +27,6 @@ use std::time::{Duration, Instant};
 
 /// The name of an escort's thread.
 const NAME: &str = "dunlin-escort";
-/// The most threads that have an escort at one time.
-const MAX_ESCORTS: usize = 256;
 /// How often an escort tries to attach while another tracer has its thread.
 const RETRY_EVERY: Duration = Duration::from_millis(2);
 /// How long after its dismissal an escort is waited for. It can be held up by the memory of its tracee.
@@ -51,6 +51,8 @@ struct Table {
 struct Order {
     /// The thread's TID in its own PID namespace, which tells it from a later thread with the same TID here.
     inner_tid: i32,
+    /// The user for whose share it counts.
+    user: u32,
     on_stop: OnStop,
     until: Instant,
     not_before: Instant,
@@ -86,23 +88,25 @@ static TABLE: Mutex<Table> = Mutex::new(Table {
 static TABLE_CHANGED: Condvar = Condvar::new();
 static START: Once = Once::new();
 
-/// Gives a thread an escort for so long from now. Its TIDs are `tid` here, and `inner_tid` in its own PID namespace.
-pub fn order(tid: i32, inner_tid: i32, lasts: Duration, on_stop: OnStop) {
+/// Gives a thread an escort for so long from now, if the share of `user` allows that. Its TIDs are `tid` here, and
+/// `inner_tid` in its own PID namespace.
+pub fn order(tid: i32, inner_tid: i32, user: u32, lasts: Duration, on_stop: OnStop) {
     // Without this thread, there are no escorts.
     START.call_once(|| drop(thread::Builder::new().name("dunlin-escorts".into()).spawn(keep_orders)));
     let mut table = lock(&TABLE);
     let now = Instant::now();
-    if table.orders.len() >= MAX_ESCORTS && !table.orders.contains_key(&tid) {
+    if !table.make_room(tid, user, now) {
         return;
     }
     let order = table.orders.entry(tid).or_insert(Order {
         inner_tid,
+        user,
         on_stop,
         until: now,
         not_before: now,
         escort: None,
     });
-    order.until = now + lasts;
+    (order.user, order.until) = (user, now + lasts);
     order.escort.take_if(|escort| escort.has_ended());
     TABLE_CHANGED.notify_one();
 }
@@ -168,6 +172,28 @@ fn keep_orders() {
 }
 
 impl Table {
+    /// Finds a place for the order of a thread, for which another order may have to end. Returns whether there is one.
+    fn make_room(&mut self, tid: i32, user: u32, now: Instant) -> bool {
+        let has_place = |order: &Order, user: u32| order.user == user && order.until > now;
+        if self.orders.get(&tid).is_some_and(|order| has_place(order, user)) {
+            return true;
+        }
+        let others = self.orders.iter().filter(|(other, _)| **other != tid);
+        let holders = others.map(|(_, order)| Holder {
+            user: order.user,
+            is_over: order.until <= now,
+        });
+        let place = shares::place_for(user, holders);
+        if let Some(Place::TakenFrom(richest)) = place {
+            let theirs = self.orders.values_mut().filter(|order| has_place(order, richest));
+            // The thread that has made no call for the longest time misses its escort least.
+            if let Some(order) = theirs.min_by_key(|order| order.until) {
+                order.until = now;
+            }
+        }
+        place.is_some()
+    }
+
     /// Dismisses the escort of a thread, and starts none for so long.
     fn keep_off(&mut self, tid: i32, time: Duration) {
         if let Some(order) = self.orders.get_mut(&tid) {

@@ -34,7 +34,7 @@ impl Escorted {
         command.args(["-c", "trap : USR2; echo; read line; read line"]);
         let mut shell = Escorted(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
         shell.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        order(shell.tid(), shell.tid(), LONG, stall);
+        order(shell.tid(), shell.tid(), 0, LONG, stall);
         until("it has an escort", || shell.has_escort());
         shell
     }
