@@ -31,8 +31,34 @@ pub struct Exposure {
     outbox: Arc<Outbox>,
     /// When a thread was last looked at, by its TID and the address of its call. Its signal mask depends on that place.
     looked: Mutex<HashMap<(u32, u64), Instant>>,
+    requested: Mutex<Requested>,
+}
+
+/// The threads that may have an escort. A full table refuses nobody, or one user's threads would keep escorts from all others.
+#[derive(Debug, Default)]
+struct Requested {
     /// When an escort was last requested for a thread.
-    requested: Mutex<HashMap<i32, Instant>>,
+    at: HashMap<i32, Instant>,
+    /// When the table last forgot requests that were still in force. Any thread may have an escort for a while after that.
+    overflowed_at: Option<Instant>,
+}
+
+impl Requested {
+    fn note(&mut self, tid: i32, now: Instant) {
+        if self.at.len() >= MAX_ENTRIES {
+            self.at.retain(|_, at| now - *at < ESCORTED_AT_MOST);
+        }
+        if self.at.len() >= MAX_ENTRIES {
+            self.at.clear();
+            self.overflowed_at = Some(now);
+        }
+        self.at.insert(tid, now);
+    }
+
+    fn may_have_escort(&self, tid: i32, now: Instant) -> bool {
+        let at = self.at.get(&tid).copied().or(self.overflowed_at);
+        at.is_some_and(|at| now - at < ESCORTED_AT_MOST)
+    }
 }
 
 impl Exposure {
@@ -63,11 +89,8 @@ impl Exposure {
             return;
         }
         let mut requested = lock(&self.requested);
-        if requested.len() >= MAX_ENTRIES {
-            requested.retain(|_, at| now - *at < ESCORTED_AT_MOST);
-        }
-        if requested.len() < MAX_ENTRIES && self.outbox.offer(Event::Exposed(Pid(tid))) {
-            requested.insert(tid, now);
+        if self.outbox.offer(Event::Exposed(Pid(tid))) {
+            requested.note(tid, now);
         }
     }
 
@@ -82,8 +105,7 @@ impl Exposure {
     }
 
     fn may_have_escort(&self, tid: i32) -> bool {
-        let requested = lock(&self.requested);
-        requested.get(&tid).is_some_and(|at| at.elapsed() < ESCORTED_AT_MOST)
+        lock(&self.requested).may_have_escort(tid, Instant::now())
     }
 }
 
@@ -95,6 +117,18 @@ fn is_exposed(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_table_overlooks_no_escort() {
+        let (mut requested, now) = (Requested::default(), Instant::now());
+        let last = MAX_ENTRIES as i32;
+        (0..last).for_each(|tid| requested.note(tid, now));
+        assert!(!requested.may_have_escort(last, now));
+        requested.note(last, now);
+        assert!(requested.at.len() <= MAX_ENTRIES);
+        assert!((0..=last).all(|tid| requested.may_have_escort(tid, now)));
+        assert!((0..=last).all(|tid| !requested.may_have_escort(tid, now + ESCORTED_AT_MOST)));
+    }
 
     #[test]
     fn only_a_thread_that_would_handle_a_frequent_signal_is_exposed() {
