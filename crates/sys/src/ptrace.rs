@@ -14,7 +14,11 @@ mod stopped;
 pub use stopped::Rseq;
 
 use crate::{Errno, check};
+use std::io;
 use std::marker::PhantomData;
+
+/// How long a [`nap`] takes.
+const NAP: std::time::Duration = std::time::Duration::from_micros(15);
 
 /// General registers, in the form of `PTRACE_GETREGS`.
 pub type Registers = libc::user_regs_struct;
@@ -148,6 +152,20 @@ impl Options {
     }
 }
 
+/// Runs `work` on a thread of its own with this name. When that ends, the kernel lets go of all that it still traces, also
+/// of a tracee that has never stopped and so cannot be detached.
+///
+/// # Errors
+///
+/// If no thread can be started, or if `work` panics.
+pub fn as_tracer<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let tracer = std::thread::Builder::new().name(name.into());
+        let done = tracer.spawn_scoped(scope, work)?.join();
+        done.map_err(|_| io::Error::other(format!("the thread {name} has panicked; see the log")))
+    })
+}
+
 fn request(tid: i32, what: &'static str, op: libc::c_uint, addr: usize, data: usize) -> Result<(), TraceError> {
     request_count(tid, what, op, addr, data).map(|_| ())
 }
@@ -173,5 +191,5 @@ fn request_count(
 /// Waits a moment for a traced thread. The kernel often wakes it on the tracer's CPU, so spinning would delay it. On a busy
 /// machine, sched_yield(2) would give that CPU to another task for a whole slice.
 pub(crate) fn nap() {
-    std::thread::sleep(std::time::Duration::from_micros(15));
+    std::thread::sleep(NAP);
 }

@@ -11,6 +11,7 @@ use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::ptrace::{Registers, Stopped, TraceError, escort};
+use dunlin_sys::restart::{ERESTARTNOINTR, ERESTARTSYS};
 use dunlin_sys::seccomp;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
 use std::fs::File;
@@ -18,15 +19,16 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-const ERESTARTSYS: i64 = -512;
-const ERESTARTNOINTR: i64 = -513;
 /// SIGCHLD, SIGCONT, SIGURG and SIGWINCH.
 const IGNORED_BY_DEFAULT: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 27;
 const PATH_MAX: usize = 4096;
 
-/// Gives a thread an escort for so long from now. `tid` and `host` are its TIDs in the nest and on this machine.
+/// Gives a thread an escort for so long from now. `tid` and `host` are its TIDs in the nest and on this machine. The escort
+/// counts for the share of its real user.
 pub fn order(tid: Pid, host: i32, lasts: Duration) {
-    escort::order(host, tid.0, lasts, on_stop);
+    if let Ok(status) = ProcDir::process(host).status() {
+        escort::order(host, tid.0, status.uids[0], lasts, on_stop);
+    }
 }
 
 fn on_stop(thread: Stopped, signal: Option<i32>) -> Result<(), TraceError> {
