@@ -200,19 +200,20 @@ impl Source {
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
             add_mapped(&owner, &space.mappings, &[], &mut files.nameless, met, &mut obstacles)?;
+            let stat = dir.stat()?;
             let observed = Observed {
                 files,
                 origin: origin.unwrap_or_default(),
                 tids: read_tids(pid, host, &dir, &status, around, &mut obstacles)?,
                 traits: read_traits(pid, &dir, &status, &answers, &around.files, &mut obstacles)?,
-                resident_bytes: dir.stat()?.rss_pages * PAGE,
+                resident_bytes: stat.rss_pages * PAGE,
                 pagemap: File::open(dir.path("pagemap"))?,
                 space,
                 listing,
                 glimpses,
             };
             obstacles.extend(rights::of_root_directory(pid, &dir, &status, &observed.traits.root));
-            obstacles.extend(tasks::no_room(pid, &observed.traits, 1, "the keeper of its memory"));
+            obstacles.extend(tasks::cannot_execute(pid, &observed.traits, stat.flags));
             if obstacles.is_empty() {
                 Ok(observed)
             } else {

@@ -10,8 +10,9 @@ pub mod labels;
 pub mod landlock;
 pub(crate) mod rights;
 pub(crate) mod sharing;
-pub(crate) mod tasks;
+pub mod tasks;
 
+use crate::image::Traits;
 use crate::image::space::{Mapping, Space};
 use crate::obstacle::obstacle;
 use crate::settings;
@@ -64,6 +65,15 @@ pub(crate) fn own_namespaces(
         let why = format!("it is in namespaces of its own: {}", own.join(", "));
         obstacle(pid, "permission", what, why, SANDBOX_HINT)
     }))
+}
+
+/// Why a process cannot make the keeper of its memory, if so. `keepers` is the number that its move would make, and
+/// `seccomp` are its own filters.
+pub fn no_keeper(traits: &Traits, seccomp: &[Vec<u8>], keepers: usize) -> Option<&'static str> {
+    if !filters::allow_keeper(seccomp) {
+        return Some("its seccomp filter forbids clone(2)");
+    }
+    (!tasks::has_room(traits, keepers)).then_some("it is at its limit of processes (RLIMIT_NPROC)")
 }
 
 /// Reports a setting of the process that cannot be restored on another node.

@@ -61,6 +61,9 @@ pub struct Lineage {
     pub moves: u32,
     /// The command line, for users.
     pub command: String,
+    /// How many threads beside the first RLIMIT_NPROC must allow. 0 if the process is exempt, and from protocol 7.
+    #[serde(default)]
+    pub limited_threads: u32,
 }
 
 /// A related process that stays on its node.

@@ -25,7 +25,7 @@ pub use examine::{examine, examine_surrogate};
 pub use findable::Findable;
 pub use mappings::Remade;
 
-use crate::confinement::labels;
+use crate::confinement::{labels, tasks};
 use crate::descriptors::Kit;
 use crate::descriptors::file::missing;
 use crate::descriptors::nameless::contents;
@@ -150,6 +150,7 @@ impl Blank {
             loaded: BTreeMap::new(),
             refuge: None,
             installed: BTreeMap::new(),
+            is_limited_last: tasks::is_tight(&plan.image.traits, plan.image.threads.len()),
         };
         blank.refuge = Refuge::find(host, blank.tracee.foothold.syscall_at).during(pid, "looking for a refuge")?;
         for run in &plan.file_pages {
@@ -270,8 +271,10 @@ impl Blank {
         Ok(remade)
     }
 
-    /// Does what may need pages from other nodes. The pager must already serve [`Blank::userfaultfd`].
+    /// Does what may need pages from other nodes. The pager must already serve [`Blank::userfaultfd`]. The blank may be
+    /// unable to make tasks afterwards.
     pub fn complete(&self, essence: &Essence) -> Result<(), RestoreError> {
+        traits::limit_tasks(self, &essence.traits)?;
         threads::register_rest(self, essence)?;
         threads::wait_for_clocks(self, essence)
     }

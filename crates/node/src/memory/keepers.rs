@@ -155,7 +155,7 @@ impl Keepers {
     }
 
     /// Removes the note about an image that does not exist any more.
-    fn forget_unused(&self, by: MoveId, pid: Pid) {
+    pub(crate) fn forget_unused(&self, by: MoveId, pid: Pid) {
         let dropped = self.nest.shelf::<Unused>().forget_soon(image_key(by, pid));
         log("dropping what was noted of an image", dropped);
     }

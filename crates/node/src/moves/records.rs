@@ -87,6 +87,9 @@ pub(crate) struct Left {
     /// The signals that are sent with it.
     pub(crate) pending: Vec<i32>,
     pub(crate) streams: Vec<(RunId, u8)>,
+    /// Whether it leaves no keeper. The destination then has all its pages before the commit.
+    #[serde(default)]
+    pub(crate) is_keeperless: bool,
 }
 
 impl Left {
@@ -104,6 +107,7 @@ impl Left {
             segments: Vec::new(),
             pending: Vec::new(),
             streams: Vec::new(),
+            is_keeperless: false,
         }
     }
 }

@@ -10,7 +10,7 @@ mod locker;
 
 pub use locker::Locker;
 
-use crate::capture::freeze::{LeftBehind, leave_image};
+use crate::capture::freeze::{Keeper, LeftBehind, leave_image};
 use crate::error::CaptureError;
 use crate::memory::aio;
 use crate::tracee::borrowed::Borrowed;
@@ -169,10 +169,15 @@ impl Abandoned {
     /// Leaves the memory to a keeper after the commit, as
     /// [`Frozen::into_image`](crate::capture::freeze::Frozen::into_image) does. `keeper` is the one that the dead
     /// daemon has already made, if there is one.
-    pub fn into_image(self, pending: Vec<i32>, keeper: Option<Pid>) -> Result<LeftBehind, CaptureError> {
+    pub fn into_image(
+        self,
+        pending: Vec<i32>,
+        keeper: Option<Pid>,
+        is_keeperless: bool,
+    ) -> Result<LeftBehind, CaptureError> {
         let mut threads = stop_all(self.host)?;
         threads.sort_by_key(|thread| thread.tid() != self.host);
-        if let Some(keeper) = keeper {
+        if keeper.is_some() {
             let mut threads = threads.into_iter();
             let leader = threads.next().ok_or(CaptureError::Gone)?;
             threads.try_for_each(|thread| thread.detach(0))?;
@@ -183,7 +188,8 @@ impl Abandoned {
                 foothold: self.foothold,
             });
         }
-        leave_image(self.foothold, threads, pending, false)
+        let keeper = (!is_keeperless).then_some(Keeper::Parks);
+        leave_image(self.foothold, threads, pending, keeper)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Compares a process with the machine that it is to move to, and adds to its plan what that machine needs.
 
 use super::Source;
-use crate::confinement::labels;
+use crate::confinement::{labels, no_keeper};
 use crate::error::CaptureError;
 use crate::machine::hiding::Hidden;
 use crate::machine::origin::{Seen, code_of};
@@ -169,7 +169,18 @@ impl Source {
                 UPGRADE,
             ))
         };
-        all.into_iter().filter_map(refuse).collect()
+        // That node would apply a limit too early, and would try to make a keeper when the process moves on.
+        let keeperless = no_keeper(&plan.image.traits, &plan.image.seccomp, 1).map(|why| {
+            let why = format!("{why}, and the destination's older dunlin needs to make tasks in its name");
+            obstacle(
+                self.pid,
+                "permission",
+                format_args!("process {}", self.pid),
+                why,
+                UPGRADE,
+            )
+        });
+        all.into_iter().filter_map(refuse).chain(keeperless).collect()
     }
 }
 

@@ -10,7 +10,7 @@ mod essence;
 mod leave;
 
 pub use leave::LeftBehind;
-pub(in crate::capture) use leave::leave_image;
+pub(in crate::capture) use leave::{Keeper, leave_image};
 
 use crate::capture::threads::FrozenThread;
 use crate::capture::{Memory, Source};

@@ -2,14 +2,15 @@
 //!
 //! While a thread is traced, its filters are suspended ([`Stopped::suspend_filters`]). But some calls are made without
 //! a tracer: those of the surrogate that remains of the process, and those of the keeper of its memory. If a filter
-//! forbids one of them, the process does not move, and nothing is done to it.
+//! forbids a call of the surrogate, the process does not move, and nothing is done to it. If it forbids making the keeper,
+//! the process moves without one.
 
 use crate::error::CaptureError;
 use crate::obstacle::obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Stopped, TraceError};
-use dunlin_sys::{surrogate, verdict};
+use dunlin_sys::{nr, surrogate, verdict};
 
 /// EACCES. The tracer lacks CAP_SYS_ADMIN or has a seccomp filter itself.
 const NOT_ALLOWED: i32 = 13;
@@ -17,6 +18,14 @@ const CLONE_VM: u64 = 0x100;
 /// The call that makes the keeper. Filters apply to it, because the nest's own filter must see it to give the keeper
 /// its PID.
 const KEEPER: verdict::Call = ("clone", 56, [CLONE_VM, 0, 0, 0, 0, 0]);
+/// The call by which the surrogate [gets its program](crate::tracee::install). The nest's filter must see it, too.
+const INSTALL: verdict::Call = ("pidfd_open", nr::PIDFD_OPEN, [0; 6]);
+
+/// Whether these filters let a process make a keeper.
+pub(crate) fn allow_keeper(filters: &[Vec<u8>]) -> bool {
+    let (_, number, arguments) = KEEPER;
+    filters.iter().all(|filter| verdict::passes(filter, number, arguments))
+}
 
 /// The filters of a stopped thread, the oldest first. The first `nest` filters are left out, because all processes of
 /// the nest have them.
@@ -53,7 +62,7 @@ pub(crate) fn read(pid: Pid, leader: &Stopped, nest: usize) -> Result<Vec<Vec<u8
         };
         !filters.iter().all(passes)
     };
-    match surrogate::CALLS.iter().chain([&KEEPER]).find(forbids) {
+    match surrogate::CALLS.iter().chain([&INSTALL]).find(forbids) {
         None => Ok(filters),
         Some((name, ..)) => Err(refused(
             pid,

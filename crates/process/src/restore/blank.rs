@@ -42,6 +42,8 @@ pub struct Blank {
     pub(crate) refuge: Option<Refuge>,
     /// The content of the descriptor table.
     pub(crate) installed: Installed,
+    /// Whether it gets its RLIMIT_NPROC only when all its tasks are made.
+    pub(crate) is_limited_last: bool,
 }
 
 /// The registers (27 words) and the extended state of a thread.

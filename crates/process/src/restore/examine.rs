@@ -32,8 +32,15 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
         ));
     }
     let (traits, threads) = (&plan.image.traits, plan.image.threads.len());
-    if threads > 1 {
-        obstacles.extend(tasks::no_room(pid, traits, threads, "its threads on the destination"));
+    // A source of protocol 7 sends no labels. It cannot move a process without a keeper.
+    if plan.labels.is_none() && threads > 1 && !tasks::has_room(traits, threads) {
+        obstacles.push(crate::obstacle::obstacle(
+            pid,
+            "permission",
+            format_args!("process {pid}"),
+            "it is at its limit of processes (RLIMIT_NPROC), and the source's older dunlin needs to make tasks in its name",
+            "install this version of dunlin on the source",
+        ));
     }
     let rights = traits.rights();
     let mut say = |file: &FileRef, looked: Result<OwnedFd, FileError>| {

@@ -6,6 +6,7 @@
 mod access;
 mod login;
 
+use crate::confinement::tasks::RLIMIT_NPROC;
 use crate::descriptors::Kit;
 use crate::descriptors::file::missing;
 use crate::error::{During, RestoreError};
@@ -45,14 +46,15 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
     let mut script = Script::new(&blank.tracee.foothold.arena);
     add_free_traits(&mut script, traits);
     // Limits come before the credentials, because they can only be lowered afterwards.
-    add_limits(blank, &mut script, traits)?;
+    let limits = limits_meanwhile(blank, traits)?;
+    add_limits(blank, &mut script, &limits)?;
     let permitted = ProcDir::process(blank.tracee.host)
         .status()
         .during(blank.tracee.pid, "reading its status")?
         .capabilities[1];
     add_credentials(&mut script, traits, permitted);
     blank.tracee.run(blank.tracee.host, script, "setting credentials")?;
-    verify_limits(blank, traits)?;
+    verify_limits(blank, &limits)?;
     let mut script = Script::new(&blank.tracee.foothold.arena);
     // A change of credentials resets this. The value 2 cannot be set, but a set-user-ID program has it anyway.
     if traits.dumpable <= 1 {
@@ -120,9 +122,10 @@ pub fn correct(blank: &mut Blank, essence: &Essence, kit: &mut Kit<'_>) -> Resul
     if new.dumpable <= 1 {
         script.call("prctl", nr::PRCTL, &[PR_SET_DUMPABLE, u64::from(new.dumpable), 0, 0, 0]);
     }
-    add_limits(blank, &mut script, new)?;
+    let limits = limits_meanwhile(blank, new)?;
+    add_limits(blank, &mut script, &limits)?;
     blank.tracee.run(blank.tracee.host, script, "correcting traits")?;
-    verify_limits(blank, new)?;
+    verify_limits(blank, &limits)?;
     set_from_outside(blank, new)?;
     if old.cwd != new.cwd {
         set_directories(blank, new, kit)?;
@@ -182,23 +185,45 @@ fn set_directories(blank: &Blank, traits: &Traits, kit: &Kit<'_>) -> Result<(), 
     Ok(())
 }
 
-/// The process sets its limits itself. To set those of another process, prlimit(2) needs CAP_SYS_RESOURCE.
-fn add_limits(blank: &Blank, script: &mut Script<'_>, traits: &Traits) -> Result<(), RestoreError> {
-    let now = limits_of(blank)?;
-    for (resource, (limit, _)) in (0u64..)
-        .zip(traits.limits.iter().zip(&now))
-        .filter(|(_, (a, b))| a != b)
+/// The limits of a blank until it has all its tasks. A tight RLIMIT_NPROC would forbid them, and a change of user under it
+/// would make the kernel fail the next execve(2).
+fn limits_meanwhile(blank: &Blank, traits: &Traits) -> Result<Vec<(u64, u64)>, RestoreError> {
+    let mut limits = traits.limits.clone();
+    if blank.is_limited_last
+        && let Some(limit) = limits.get_mut(RLIMIT_NPROC)
+        && let Some((_, hard)) = limits_of(blank)?.get(RLIMIT_NPROC)
     {
+        let most = limit.1.max(*hard);
+        *limit = (most, most);
+    }
+    Ok(limits)
+}
+
+/// Sets the RLIMIT_NPROC that [`limits_meanwhile`] has left out.
+pub fn limit_tasks(blank: &Blank, traits: &Traits) -> Result<(), RestoreError> {
+    if !blank.is_limited_last {
+        return Ok(());
+    }
+    let mut script = Script::new(&blank.tracee.foothold.arena);
+    add_limits(blank, &mut script, &traits.limits)?;
+    blank.tracee.run(blank.tracee.host, script, "limiting its tasks")?;
+    verify_limits(blank, &traits.limits)
+}
+
+/// The process sets its limits itself. To set those of another process, prlimit(2) needs CAP_SYS_RESOURCE.
+fn add_limits(blank: &Blank, script: &mut Script<'_>, limits: &[(u64, u64)]) -> Result<(), RestoreError> {
+    let now = limits_of(blank)?;
+    for (resource, (limit, _)) in (0u64..).zip(limits.iter().zip(&now)).filter(|(_, (a, b))| a != b) {
         let words = script.bytes(&[limit.0, limit.1].map(u64::to_le_bytes).concat());
         script.attempt("prlimit", nr::PRLIMIT64, &[0, resource, words.address, 0]);
     }
     Ok(())
 }
 
-fn verify_limits(blank: &Blank, traits: &Traits) -> Result<(), RestoreError> {
+fn verify_limits(blank: &Blank, limits: &[(u64, u64)]) -> Result<(), RestoreError> {
     let now = limits_of(blank)?;
     let wrong = (0u64..)
-        .zip(traits.limits.iter().zip(&now))
+        .zip(limits.iter().zip(&now))
         .filter(|(_, (wanted, has))| wanted != has)
         .map(|(resource, (wanted, has))| {
             obstacle(

@@ -1,6 +1,7 @@
 //! A move after its commit: the processes belong to the destination, and their images stay here.
 //!
-//! Each image has a keeper. It is served until the state machine says that no node needs it any more.
+//! An image is served until the state machine says that no node needs it any more. It has a keeper, unless the move was
+//! made without keepers: then all its pages were fetched before the commit.
 
 use crate::failure::log;
 use crate::memory::keepers::Spent;
@@ -76,8 +77,9 @@ impl DepartedMove {
             tracing::debug!(%pid, stopped = process.is_stopped(), pending = ?process.pending(), "leaving");
             let task = (pid, process.source.host, process.is_stopped());
             let remember = |number| this.held.keep_record(pid, number);
-            match mover.leave_behind(task, || process.into_image(), &needed, remember) {
-                Ok((_, keeper)) => {
+            match mover.leave_behind(task, || process.into_image(parked.is_keeperless), &needed, remember) {
+                Ok(None) => {}
+                Ok(Some(keeper)) => {
                     this.keepers.insert(pid, keeper);
                     if let Some(image) = this.held.images.get(&pid) {
                         mover.images.set_keeper(*image, keeper);
@@ -108,6 +110,8 @@ impl DepartedMove {
                 pid,
                 host: keeper,
             });
+        } else if !self.remains.iter().any(|left| left.pid == pid) {
+            self.held.mover.keepers.forget_unused(self.held.plan.move_id, pid);
         }
     }
 
@@ -119,8 +123,8 @@ impl DepartedMove {
 }
 
 impl Mover {
-    /// Clears away a process that runs on another node now. Its memory stays with a keeper, whose PID in the nest and
-    /// on the machine is returned.
+    /// Clears away a process that runs on another node now. If its memory stays with a keeper, the keeper's PID on
+    /// the machine is returned.
     ///
     /// The process becomes a surrogate if this is its home, if its PID is among those that are `needed`
     /// here, or if signals for it still have to be passed on. Otherwise it ends.
@@ -130,15 +134,17 @@ impl Mover {
         into_image: impl FnOnce() -> Result<LeftBehind, CaptureError>,
         needed: &BTreeSet<Pid>,
         remember: impl FnOnce(Pid),
-    ) -> io::Result<(Pid, i32)> {
+    ) -> io::Result<Option<i32>> {
         let comm = ProcDir::process(host).bytes("comm")?;
         self.segments.departs(host);
         let left = into_image().map_err(io::Error::other)?;
-        let number = left.keeper;
-        self.hidden.insert(number, HiddenKind::Keeper);
-        let keeper = self.nest.host_pid(number)?.ok_or(io::ErrorKind::NotFound)?;
-        // A later daemon finds the keeper through the first thread while that exists. From here on it needs the record.
-        remember(number);
+        let mut keeper = None;
+        if let Some(number) = left.keeper {
+            self.hidden.insert(number, HiddenKind::Keeper);
+            keeper = Some(self.nest.host_pid(number)?.ok_or(io::ErrorKind::NotFound)?);
+            // A later daemon finds the keeper through the first thread while that exists. From here on it needs the record.
+            remember(number);
+        }
         let kind = if self.modulus().home(pid) == Some(self.here) {
             HiddenKind::Departed
         } else if needed.contains(&pid) || left.is_sent_more().map_err(io::Error::other)? {
@@ -159,7 +165,7 @@ impl Mover {
             }
         }
         self.ends.end_if_ended(pid);
-        Ok((number, keeper))
+        Ok(keeper)
     }
 
     /// Makes a surrogate look for children that have ended. If a child ended while its parent was turned into the

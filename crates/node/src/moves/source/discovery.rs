@@ -11,6 +11,7 @@ use crate::network::sockets::leaving::Owner;
 use crate::processes::neighbours;
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::capture::Source;
+use dunlin_process::confinement::tasks::limited_threads;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::descriptors::socket::Socket;
 use dunlin_process::error::CaptureError;
@@ -232,6 +233,7 @@ impl Mover {
             relatives: self.relatives([parent, pgid, sid], sid, named)?,
             moves: resident.map_or(0, |r| r.moves),
             command,
+            limited_threads: limited_threads(&status),
         })
     }
 

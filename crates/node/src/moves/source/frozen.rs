@@ -14,6 +14,7 @@ use crate::network::sockets::leaving::{EarlyLook, Leaving, Owner, Sealed};
 use crate::surrogates::registry::HiddenKind;
 use dunlin_process::capture::demanded;
 use dunlin_process::capture::freeze::Frozen;
+use dunlin_process::confinement::no_keeper;
 use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::caches::{Holding, WriteBack};
@@ -211,6 +212,13 @@ impl FrozenMove {
         // Processes that stay may share its proxies, and its memory may just have become a segment.
         let image = &frozen.source.plan.image;
         mover.relays.order_by_segments(&image.files, &image.space)?;
+        // A change of its user or its filters is found by the destination.
+        if !party.is_keeperless
+            && essence.traits.limits != image.traits.limits
+            && no_keeper(&essence.traits, &essence.seccomp, party.members.len()).is_some()
+        {
+            return Err(CaptureError::Changed("it has lowered its limit of processes"));
+        }
         let lineage = &mut essence.lineage;
         if lineage.terminal.is_some() {
             lineage.terminal = mover.streams.terminal(pid)?;
@@ -323,6 +331,7 @@ impl FrozenMove {
                 .collect(),
             pending: frozen.pending().to_vec(),
             streams: frozen.source.streams(),
+            is_keeperless: self.prepared.party.is_keeperless,
         }
     }
 

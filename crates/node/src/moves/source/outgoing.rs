@@ -85,7 +85,8 @@ impl<'a> Outgoing<'a> {
             home,
             destination: to,
         };
-        let party = Party::new(mover.clone(), id, members, request.tree, asker);
+        let mut party = Party::new(mover.clone(), id, members, request.tree, asker);
+        party.is_keeperless = errand.is_keeperless && request.mode == MoveMode::Precopy;
         let mut this = Outgoing {
             context: Context {
                 mover: mover.clone(),
@@ -121,10 +122,15 @@ impl<'a> Outgoing<'a> {
         mover.links.warm(plan.destination);
         let is_ahead = self.context.request.mode != MoveMode::Demand;
         if is_ahead {
+            let alternative = if prepared.party.is_keeperless {
+                ""
+            } else {
+                ", or use --mode demand"
+            };
             // Writes cannot be tracked while pages are missing.
             for (pid, _) in &prepared.party.members {
                 let why = "its pages are still coming from elsewhere";
-                mover.await_pages(*pid, why, ", or use --mode demand")?;
+                mover.await_pages(*pid, why, alternative)?;
             }
         }
         let party = &mut prepared.party;
@@ -139,7 +145,8 @@ impl<'a> Outgoing<'a> {
             self.progress.errand.mode_reason = Some("it reads files with O_DIRECT".into());
         }
         let stopped = if stop_first { party.stop_first() } else { Ok(()) };
-        if let Err(outcome) = stopped.and_then(|()| mover.examine_move(party, plan.destination)) {
+        let kept = stopped.and_then(|()| expect_keepers(party, self.progress.errand));
+        if let Err(outcome) = kept.and_then(|()| mover.examine_move(party, plan.destination)) {
             prepared.abandon(&self.context);
             return Err(outcome);
         }
@@ -212,6 +219,15 @@ impl<'a> Outgoing<'a> {
         self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context)));
         steps::mark("making the image (not waited for)");
     }
+}
+
+/// Fails an attempt that counts on keepers which cannot be made. The next attempt does without them.
+fn expect_keepers(party: &Party, errand: &mut Errand) -> Result<(), MoveOutcome> {
+    let Some(why) = (!party.is_keeperless).then(|| party.no_keeper()).flatten() else {
+        return Ok(());
+    };
+    (errand.is_keeperless, errand.mode_reason) = (true, Some(why.clone()));
+    Err(failure(FailureKind::MoveFailed, why, None).into())
 }
 
 impl Work for Outgoing<'_> {

@@ -17,6 +17,7 @@ use crate::surrogates::job_control::LastApplied;
 use dunlin_nest::tasks::has_ended;
 use dunlin_process::capture::Source;
 use dunlin_process::capture::freeze::Frozen;
+use dunlin_process::confinement::no_keeper;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
@@ -39,6 +40,8 @@ pub(crate) struct Party {
     pub(crate) asker: Asker,
     /// Whether the processes were stopped before they were examined.
     pub(crate) is_stopped_first: bool,
+    /// Whether they leave no keepers. Only a move in `precopy` mode may set this.
+    pub(crate) is_keeperless: bool,
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
     pub(crate) met: Met,
@@ -58,6 +61,7 @@ impl Party {
             is_tree,
             asker,
             is_stopped_first: false,
+            is_keeperless: false,
             members,
             met: Met::default(),
             running: Vec::new(),
@@ -170,6 +174,15 @@ impl Party {
     /// The plans from which the destination prepares the processes.
     pub(crate) fn plans(&self) -> impl Iterator<Item = &ProcessPlan> {
         self.examined().map(|source| &source.plan)
+    }
+
+    /// Why a member cannot make a keeper, if one cannot.
+    pub(crate) fn no_keeper(&self) -> Option<String> {
+        self.examined().find_map(|source| {
+            let image = &source.plan.image;
+            let why = no_keeper(&image.traits, &image.seccomp, self.members.len())?;
+            Some(format!("process {} cannot leave memory behind: {why}", source.pid))
+        })
     }
 
     /// Lets all members continue.

@@ -21,6 +21,8 @@ pub(crate) struct Errand {
     pub(super) mode_reason: Option<String>,
     /// How many attempts have begun to send memory ahead.
     pub(super) sent_ahead: u32,
+    /// Whether an attempt has found that no keeper can be made. `mode_reason` then says why.
+    pub(super) is_keeperless: bool,
 }
 
 impl Errand {
@@ -29,6 +31,7 @@ impl Errand {
             asked: Instant::now(),
             mode_reason: None,
             sent_ahead: 0,
+            is_keeperless: false,
         }
     }
 }

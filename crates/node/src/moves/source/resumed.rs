@@ -130,10 +130,12 @@ impl ResumedMove {
             let keeper = children_of(left.host).into_iter().find(|(child, host)| {
                 Abandoned::find(*child, *host).is_ok_and(|found| found.is_some_and(|found| found.arena().ok() == arena))
             });
-            let into_image = || abandoned.into_image(left.pending.clone(), keeper.map(|(child, _)| child));
+            let into_image =
+                || abandoned.into_image(left.pending.clone(), keeper.map(|(child, _)| child), left.is_keeperless);
             let remember = |number| self.departed.held.keep_record(pid, number);
             match mover.leave_behind((pid, left.host, false), into_image, needed, remember) {
-                Ok((_, keeper)) => self.serve(left, keeper),
+                Ok(Some(keeper)) => self.serve(left, keeper),
+                Ok(None) => {}
                 Err(error) => {
                     tracing::error!(%pid, %error, "a departed process was not cleared away: the next daemon tries again");
                     return false;

@@ -8,6 +8,7 @@
 //! - If a node does not answer a question either, there is no further attempt.
 //! - A tree that changes faster than it can be examined is stopped first, after [`RUNNING`] attempts.
 //! - If `--mode auto` cannot send memory ahead, the move is made on demand.
+//! - If a process cannot make a keeper, the move is made in `precopy` mode, whatever was asked for.
 
 use crate::failure::failure;
 use crate::moves::asker::Asker;
@@ -17,6 +18,7 @@ use crate::moves::source::hints;
 use crate::moves::source::lasting::{Found, Moment};
 use crate::moves::source::outgoing::Outgoing;
 use crate::moves::source::progress::Errand;
+use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
@@ -49,7 +51,7 @@ impl Mover {
             }
             let mut attempts = Attempts::new(request.tree);
             loop {
-                let sent_before = errand.sent_ahead;
+                let (sent_before, was_keeperless) = (errand.sent_ahead, errand.is_keeperless);
                 // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
                 let attempt = std::thread::scope(|scope| {
                     let (mover, request) = (mover.clone(), request.clone());
@@ -72,6 +74,12 @@ impl Mover {
                         MoveOutcome::Failed(failure(FailureKind::Other, message, None))
                     }
                 };
+                if errand.is_keeperless && !was_keeperless {
+                    tracing::info!(pid = %request.pid, why = ?errand.mode_reason, "all memory goes before the commit");
+                    (request.mode, request.is_auto) = (MoveMode::Precopy, false);
+                    attempts = Attempts::new(request.tree);
+                    continue;
+                }
                 let next = attempts.next(&outcome);
                 let has_sent = errand.sent_ahead > sent_before;
                 if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
@@ -84,7 +92,8 @@ impl Mover {
                     attempts = Attempts::new(request.tree);
                     continue;
                 }
-                if next.is_none() && is_restless(&request, &outcome, has_sent) {
+                let is_restless = next.is_none() && is_restless(&request, &outcome, has_sent);
+                if is_restless && !errand.is_keeperless {
                     tracing::info!(pid = %request.pid, "a tree that changes all the time is held still: its pages follow it");
                     request.mode = MoveMode::Demand;
                     errand.mode_reason = Some("its tree changes all the time".into());
@@ -94,6 +103,9 @@ impl Mover {
                 let Some(pause) = next else {
                     let outcome = match outcome {
                         MoveOutcome::Refused(obstacles) => MoveOutcome::Refused(hints::fit(obstacles, request.tree)),
+                        MoveOutcome::Failed(failure) if is_restless && failure.is_passing => {
+                            refuse_restless(&request, &errand)
+                        }
                         MoveOutcome::Moved(_) | MoveOutcome::Failed(_) => outcome,
                     };
                     let _ = sender.send(Report::Outcome(outcome));
@@ -128,6 +140,20 @@ fn is_restless(request: &MoveRequest, outcome: &MoveOutcome, has_sent: bool) -> 
         MoveOutcome::Failed(failure) => failure.kind == FailureKind::MoveFailed,
     };
     request.tree && request.mode != MoveMode::Demand && has_changed
+}
+
+/// The refusal of a tree that would have to move on demand, and cannot make keepers for that.
+fn refuse_restless(request: &MoveRequest, errand: &Errand) -> MoveOutcome {
+    let (pid, no_keeper) = (request.pid, errand.mode_reason.as_deref().unwrap_or_default());
+    let why = format!("it changes too often for its memory to be sent ahead, and {no_keeper}");
+    let hint = "try again when the tree is quiet, or move that process alone first";
+    MoveOutcome::Refused(vec![obstacle(
+        pid,
+        "family",
+        format_args!("tree of process {pid}"),
+        why,
+        hint,
+    )])
 }
 
 /// The attempts at one move so far.

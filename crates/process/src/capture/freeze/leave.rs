@@ -1,8 +1,8 @@
 //! Clears the old copy of a process after the commit.
 //!
-//! Its descriptors and threads go. Its address space stays with a *keeper*, a clone that runs nothing of the program.
-//! What remains is the empty first thread, and the caller decides what becomes of it. No signal handler and no other
-//! instruction of the program runs here.
+//! Its descriptors and threads go. Its address space stays with a *keeper*, a clone that runs nothing of the program,
+//! unless the destination has all pages already. What remains is the empty first thread, and the caller decides what
+//! becomes of it. No signal handler and no other instruction of the program runs here.
 
 use crate::capture::freeze::Frozen;
 use crate::error::CaptureError;
@@ -64,11 +64,12 @@ impl Frozen {
         Ok(())
     }
 
-    /// Leaves the address space to a keeper, after the commit. Returns the empty first thread, which is still parked.
+    /// Leaves the address space to a keeper, after the commit. Returns the empty first thread, which is still parked. With
+    /// `is_keeperless`, the address space ends with that thread's program.
     ///
     /// When a thread ends, the kernel writes to its TID address and its robust list. Both are cleared first, because
     /// the image must not change.
-    pub fn into_image(self) -> Result<LeftBehind, CaptureError> {
+    pub fn into_image(self, is_keeperless: bool) -> Result<LeftBehind, CaptureError> {
         let Frozen {
             source,
             threads,
@@ -81,17 +82,27 @@ impl Frozen {
         let lends = status
             .seccomp_filters
             .is_none_or(|count| count as usize <= source.nest_filters);
-        leave_image(source.foothold, threads, pending, lends)
+        let keeper = (!is_keeperless).then_some(if lends { Keeper::Lends } else { Keeper::Parks });
+        leave_image(source.foothold, threads, pending, keeper)
     }
 }
 
-/// Leaves the address space of a parked process to a keeper. The first thread must be the first in `threads`. If the
-/// keeper `lends`, it gets descriptors for that, in the order that `sys::lending` expects.
+/// What a keeper does with the memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::capture) enum Keeper {
+    /// It lends pages. It gets descriptors for that, in the order that `sys::lending` expects.
+    Lends,
+    /// It only keeps them.
+    Parks,
+}
+
+/// Leaves the address space of a parked process to a keeper, if there is to be one. The first thread must be the first
+/// in `threads`.
 pub(in crate::capture) fn leave_image(
     foothold: Foothold,
     threads: Vec<Stopped>,
     pending: Vec<i32>,
-    lends: bool,
+    keeper: Option<Keeper>,
 ) -> Result<LeftBehind, CaptureError> {
     const AF_UNIX: u64 = 1;
     const SOCK_SEQPACKET: u64 = 5;
@@ -136,7 +147,7 @@ pub(in crate::capture) fn leave_image(
     script.attempt("close_range", nr::CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);
     // Without an exit signal, the process cannot see the keeper by wait(2) if it returns here.
     let clone = [CLONE_VM, 0, 0, 0, 0];
-    if lends {
+    if keeper == Some(Keeper::Lends) {
         // No descriptor is open, so these become 0 to 3. If the calls fail, the keeper cannot lend, but it still keeps
         // the memory.
         let ends = [script.space(8), script.space(8)].map(|space| space.address);
@@ -144,15 +155,22 @@ pub(in crate::capture) fn leave_image(
         script.attempt("pipe2", nr::PIPE2, &[ends[1], 0]);
     }
     script.run(&leader)?;
+    let Some(keeper) = keeper else {
+        return Ok(LeftBehind {
+            keeper: None,
+            leader,
+            foothold,
+        });
+    };
     // Init must choose the keeper's PID, so the nest's filter must see this call.
     leader.apply_filters()?;
     let mut script = Script::new(&foothold.arena);
-    let keeper = match lends {
-        true => script.child_lends("clone", nr::CLONE, &clone),
-        false => script.child_parks("clone", nr::CLONE, &clone),
+    let keeper = match keeper {
+        Keeper::Lends => script.child_lends("clone", nr::CLONE, &clone),
+        Keeper::Parks => script.child_parks("clone", nr::CLONE, &clone),
     };
     let answers = script.run(&leader)?;
-    let keeper = Pid(answers.of(keeper) as i32);
+    let keeper = Some(Pid(answers.of(keeper) as i32));
     leader.suspend_filters()?;
     let mut script = Script::new(&foothold.arena);
     script.attempt("close_range", nr::CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);
@@ -166,8 +184,8 @@ pub(in crate::capture) fn leave_image(
 
 /// What remains of a process that runs on another node.
 pub struct LeftBehind {
-    /// The task that keeps the address space.
-    pub keeper: Pid,
+    /// The task that keeps the address space, if there is one.
+    pub keeper: Option<Pid>,
     /// The empty first thread, stopped.
     pub leader: Stopped,
     pub(in crate::capture) foothold: Foothold,
