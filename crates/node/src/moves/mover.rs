@@ -157,6 +157,11 @@ impl Mover {
         true
     }
 
+    /// Whether a task that init has reaped was only a surrogate that a move has replaced. Its process lives on.
+    pub fn has_replaced(&self, pid: Pid) -> bool {
+        self.surrogates.was_replaced(pid)
+    }
+
     /// Has this node refuse all processes that want to come, or take them again.
     pub fn close(&self, is_closed: bool) {
         self.is_closed.store(is_closed, Ordering::Relaxed);

@@ -34,6 +34,7 @@ impl Mover {
         // Keep the lock, so that no surrogate is ended before it is known which are needed.
         let quiet = lock(&self.destinations);
         self.hide_surrogates();
+        self.surrogates.finish_replacements()?;
         let mut images = self.keepers.restore()?;
         let destinations = records::<KeptDestination>(&self.nest)?;
         let mut sources = records::<KeptSource>(&self.nest)?;

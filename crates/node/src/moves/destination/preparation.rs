@@ -15,6 +15,7 @@ use crate::surrogates::tasks::KnownRelatives;
 use dunlin_cluster::relocation::Limits;
 use dunlin_process::descriptors::nameless::bulk::FilePart;
 use dunlin_process::descriptors::{DescriptionKind, Files, Kit};
+use dunlin_process::error::RestoreError;
 use dunlin_process::files::caches::Refresh;
 use dunlin_process::image::space::MappingKind;
 use dunlin_process::image::{Lineage, Plan};
@@ -160,7 +161,17 @@ impl Site {
         relatives: &mut KnownRelatives,
     ) -> Result<(Target, Option<OwnedFd>, Vec<Pid>), ArrivalError> {
         let (mover, pid) = (&self.mover, lineage.pid);
+        let (is_replaced, last_end) = (mover.surrogates.is_too_limited(lineage)?, mover.exits.latest());
+        // What a surrogate has not reported is lost when it is replaced.
+        if is_replaced {
+            mover.relatives.pass_on_pending(vec![pid], PASSED_ON_WITHIN)?;
+        }
         let task = mover.surrogates.task_for_arrival(lineage, relatives);
+        // An end that came between the old surrogate and the new one has found neither.
+        if is_replaced && let Some(ended) = mover.exits.ended(pid).filter(|ended| ended.number > last_end) {
+            mover.surrogates.end(pid, ended.status)?;
+            return Err(RestoreError::Died(pid).into());
+        }
         let task = task.map_err(|error| family_not_made(pid, "making its entry", error))?;
         mover
             .nest

@@ -4,7 +4,8 @@
 //! and then an injected execveat(2). A task that was to become a process, or that a process has left, only executes the
 //! program.
 
-use crate::surrogates::tasks::{Surrogates, other};
+use crate::surrogates::tasks::{Surrogates, impossible, other};
+use dunlin_process::confinement::tasks::may_fork;
 use dunlin_process::tracee::install::Wanted;
 use dunlin_process::tracee::pause::Pause;
 use dunlin_process::tracee::{SCRIPT_MASK, privileges};
@@ -148,6 +149,11 @@ impl Surrogates {
         }
         let (answer, child) = made.map_err(other)?;
         let _ = guard.finish()?;
+        if answer < 0 && !may_fork(maker) {
+            return Err(impossible(format!(
+                "the relative that must make the entry of {pid} is at its limit of processes (RLIMIT_NPROC)"
+            )));
+        }
         let Some(child) = child.filter(|_| answer == i64::from(pid.0)) else {
             return Err(io::Error::other(format!(
                 "the surrogate for {pid} came out as {answer}"

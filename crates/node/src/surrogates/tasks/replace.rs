@@ -1,18 +1,117 @@
 //! Changes the parent, group and session of a surrogate that already exists, because its process has changed them on
-//! another node.
+//! another node. Replaces a surrogate that cannot be changed, or whose limit forbids the threads of its process.
 
+use crate::failure::log;
 use crate::surrogates::registry::HiddenKind;
-use crate::surrogates::tasks::{INIT, KnownRelatives, PATIENCE, POLL, Surrogates, impossible, other};
-use dunlin_nest::tasks::task;
-use dunlin_process::image::Relative;
+use crate::surrogates::tasks::make::can_clone;
+use crate::surrogates::tasks::{INIT, KnownRelatives, PATIENCE, POLL, Surrogates, impossible, once_free, other};
+use dunlin_nest::Record;
+use dunlin_nest::tasks::{children_of, has_ended, task};
+use dunlin_process::confinement::tasks::{may_fork, may_get_threads};
+use dunlin_process::image::{Lineage, Relative};
+use dunlin_process::obstacle::obstacle;
+use dunlin_proto::control::Obstacle;
+use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::surrogate;
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::time::Instant;
 
+/// A surrogate at the home of its process that is being replaced. For a moment, neither the old nor the new one exists.
+#[derive(Debug, Serialize, Deserialize)]
+struct Replacement {
+    relative: Relative,
+}
+
+impl Record for Replacement {
+    const KIND: &'static str = "replacement";
+    const VERSION: u16 = 1;
+}
+
 impl Surrogates {
+    /// Whether a process that arrives could not get its threads in its surrogate here. A surrogate that the process has
+    /// left behind has its RLIMIT_NPROC, and only a new task has a higher one.
+    pub(crate) fn is_too_limited(&self, lineage: &Lineage) -> io::Result<bool> {
+        let kind = self.hidden.kind(lineage.pid);
+        if lineage.limited_threads == 0 || !matches!(kind, Some(HiddenKind::Departed | HiddenKind::Relative)) {
+            return Ok(false);
+        }
+        let host = self.nest.host_pid(lineage.pid)?;
+        Ok(host.is_some_and(|host| !may_get_threads(host, lineage.limited_threads)))
+    }
+
+    /// Reports a surrogate that [is too limited](Self::is_too_limited), and cannot be replaced unnoticed.
+    pub(crate) fn examine_limit(&self, lineage: &Lineage, host: i32) -> io::Result<Option<Obstacle>> {
+        if !self.is_too_limited(lineage)? {
+            return Ok(None);
+        }
+        let pid = lineage.pid;
+        let is_made_again = match lineage.ppid {
+            INIT => true,
+            parent => (self.nest.host_pid(parent)?).is_none_or(|maker| may_fork(maker) && can_clone(maker)),
+        };
+        let is_free = is_made_again && children_of(host).is_empty() && !self.is_needed_in_place(pid, host);
+        Ok((!is_free).then(|| {
+            obstacle(
+                pid,
+                "family",
+                format_args!("process {pid}"),
+                "its entry on the destination may make no threads (RLIMIT_NPROC), and relatives there keep the entry from \
+                 being made anew",
+                "move it to a node that has none of its relatives",
+            )
+        }))
+    }
+
+    /// Replaces a surrogate that [is too limited](Self::is_too_limited). Returns the PID on the machine of the one that
+    /// stands then.
+    pub(super) fn lift_limit(
+        &self,
+        host: i32,
+        (lineage, relative): (&Lineage, &Relative),
+        relatives: &mut KnownRelatives,
+    ) -> io::Result<i32> {
+        if !self.is_too_limited(lineage)? {
+            return Ok(host);
+        }
+        if let Some(obstacle) = self.examine_limit(lineage, host)? {
+            return Err(impossible(obstacle.why));
+        }
+        let comm = ProcDir::process(host).bytes("comm")?;
+        let make = || once_free(|| self.make(relative, relatives, comm.trim_ascii_end()));
+        self.replace(host, relative, make)
+    }
+
+    /// Whether a task that init has reaped was a surrogate that another one replaces. Its process has not ended then.
+    pub(crate) fn was_replaced(&self, pid: Pid) -> bool {
+        match self.hidden.kind(pid) {
+            Some(HiddenKind::Blank) => true,
+            Some(HiddenKind::Departed) => matches!(self.nest.host_pid(pid), Ok(Some(host)) if !has_ended(host)),
+            Some(HiddenKind::Relative | HiddenKind::Keeper | HiddenKind::Leaving) | None => false,
+        }
+    }
+
+    /// Gives processes their surrogates back if the last daemon has died while it replaced them. The other surrogates must
+    /// be hidden already.
+    pub(crate) fn finish_replacements(&self) -> io::Result<()> {
+        let shelf = self.nest.shelf::<Replacement>();
+        for entry in shelf.all()? {
+            let relative = entry.record.relative;
+            match self.find(relative.pid)? {
+                Some(_) => self.nest.register_surrogate(relative.pid)?,
+                None => {
+                    self.hidden.insert(relative.pid, HiddenKind::Departed);
+                    self.make_anywhere(&relative);
+                }
+            }
+            shelf.forget(entry.key)?;
+        }
+        Ok(())
+    }
+
     /// Puts a surrogate into the group and session that its process has, which may have changed on another node.
     /// Returns its PID on the machine, which is a new one if the surrogate had to be made again.
     pub(crate) fn correct_family(
@@ -57,16 +156,28 @@ impl Surrogates {
                 "process {pid} is here, and is not the child of the process that it was forked by"
             )));
         };
-        let tasks = self.tasks();
-        let parent = tasks.get(&host).map_or(INIT, |task| task.parent);
-        let leads = tasks
-            .iter()
-            .any(|(other, task)| *other != host && (task.group == pid || task.session == pid));
-        if leads || (parent != INIT && self.hidden.kind(parent).is_none()) {
+        if self.is_needed_in_place(pid, host) {
             return Err(impossible(format!(
                 "what stands here for process {pid} is not where the process is in its family, and others need it there"
             )));
         }
+        let shelf = self.nest.shelf::<Replacement>();
+        if kind == HiddenKind::Relative {
+            return self.swap(host, (relative, kind), make);
+        }
+        shelf.keep(pid, &Replacement { relative: *relative }, &[])?;
+        let made = self.swap(host, (relative, kind), make);
+        log("dropping the record of a replacement", shelf.forget(pid));
+        made
+    }
+
+    fn swap(
+        &self,
+        host: i32,
+        (relative, kind): (&Relative, HiddenKind),
+        make: impl FnOnce() -> io::Result<i32>,
+    ) -> io::Result<i32> {
+        let pid = relative.pid;
         // Do not mark it as `Leaving`: a late report of its end must not be taken for the end of the new one.
         self.hidden.insert(pid, HiddenKind::Blank);
         self.nest.unregister_surrogate(pid)?;
@@ -79,15 +190,31 @@ impl Surrogates {
         }
         let made = make();
         if made.is_err() {
-            // The process still runs elsewhere and needs a surrogate here, even if its place is not the right one.
-            let (leads, own_group) = (relative.sid == pid, relative.pgid == pid);
-            let replacement = self.make_under_init(pid, leads, (own_group && !leads).then_some(pid), b"dunlin-entry");
-            if let Err(error) = replacement {
-                tracing::error!(%pid, %error, "a process elsewhere has lost its entry here");
-            }
+            self.make_anywhere(relative);
         }
         self.hidden.insert(pid, kind);
         self.hidden.set_stopped(pid, false);
         made
+    }
+
+    /// Whether a surrogate leads a group or session with other members, or a program here would see it end.
+    fn is_needed_in_place(&self, pid: Pid, host: i32) -> bool {
+        let tasks = self.tasks();
+        let parent = tasks.get(&host).map_or(INIT, |task| task.parent);
+        let leads = tasks
+            .iter()
+            .any(|(other, task)| *other != host && (task.group == pid || task.session == pid));
+        leads || (parent != INIT && self.hidden.kind(parent).is_none())
+    }
+
+    /// Makes a surrogate under init. The process still runs elsewhere and needs one here, even if its place is not the
+    /// right one.
+    fn make_anywhere(&self, relative: &Relative) {
+        let pid = relative.pid;
+        let (leads, own_group) = (relative.sid == pid, relative.pgid == pid);
+        let replacement = self.make_under_init(pid, leads, (own_group && !leads).then_some(pid), b"dunlin-entry");
+        if let Err(error) = replacement {
+            tracing::error!(%pid, %error, "a process elsewhere has lost its entry here");
+        }
     }
 }
