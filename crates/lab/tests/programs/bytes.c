@@ -83,8 +83,9 @@ static void *writes(void *arg)
 		CHECK(done > 0 && (size_t)done <= n, "channel %d, call %d: %zd of %zu", c->number, call, done, n);
 		short_writes += (size_t)done < n && call != SPLICE && !(call == SENDFILE && is_pipe);
 		c->at += done;
-		/* On average the reader is faster. So the queues are sometimes full and sometimes empty. */
-		usleep(done);
+		/* On average the reader is faster. So the queues are sometimes full and sometimes empty. A relay slows a
+		 * reader down, and a pipe that stays full grows with each move of its writer: see docs/known-faults.md. */
+		usleep(is_pipe ? 4 * done : done);
 	}
 	SYS(close(c->out));
 	return 0;
