@@ -20,6 +20,7 @@ mod faults;
 mod files;
 mod huge_pages;
 mod inputs;
+mod keeperless;
 mod kills;
 mod leaks;
 mod life;

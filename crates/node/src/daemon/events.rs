@@ -115,6 +115,9 @@ fn hide_freeze(node: &Node) {
 }
 
 fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
+    if node.mover.has_replaced(pid) {
+        return;
+    }
     let status = dunlin_nest::status::decode(status);
     // The order matters. A run that is just being started is registered first, and then looks for its end here.
     node.exits.reaped(pid, status);

@@ -58,7 +58,7 @@ pub(crate) struct KeptSource {
 
 impl Record for KeptSource {
     const KIND: &'static str = "source";
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 }
 
 /// A frozen process.

@@ -31,6 +31,7 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::ptrace::{Options, Registers, Running, Stop, Stopped};
 use dunlin_sys::refuge::Others;
+use dunlin_sys::restart::{ERESTART_RESTARTBLOCK, ERESTARTSYS};
 use dunlin_sys::script::Held;
 use std::collections::BTreeSet;
 use std::io;
@@ -261,7 +262,7 @@ impl Source {
     fn leave_vdso(&self, thread: &mut Borrowed) -> Result<(), CaptureError> {
         const MAX_STEPS: u32 = 4000;
         /// The results by which the kernel restarts a system call.
-        const RESTARTS: std::ops::RangeInclusive<i64> = -516..=-512;
+        const RESTARTS: std::ops::RangeInclusive<i64> = ERESTART_RESTARTBLOCK..=ERESTARTSYS;
         // A thread that waits in a system call is not reading a clock.
         let waits = |r: &Registers| (r.orig_rax as i64) >= 0 && RESTARTS.contains(&(r.rax as i64));
         let reads = |r: &Registers| self.is_in_vdso(r.rip) && !waits(r);

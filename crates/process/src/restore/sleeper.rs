@@ -11,11 +11,11 @@ use crate::tracee::sleep::Sleep;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Event, Running, Stop, Stopped, TraceError};
+use dunlin_sys::restart::ERESTART_RESTARTBLOCK;
 use dunlin_sys::script::Script;
 use std::time::{Duration, Instant};
 
 const FUTEX_WAIT_BITSET: u64 = 9;
-const ERESTART_RESTARTBLOCK: i64 = -516;
 /// How long the thread may take to fall asleep, even on a busy machine. If it were stopped before it makes the call, it
 /// would look as if the call had ended.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -102,7 +102,7 @@ pub struct MoveReport {
     pub to: String,
     /// When the pages travelled.
     pub mode: MoveMode,
-    /// Why the source chose that mode. `None` if it was asked for.
+    /// Why the source chose that mode. `None` if it was asked for, and could be used.
     #[serde(default)]
     pub mode_reason: Option<String>,
     /// The time from the stop of the first thread until all threads run again, by the source's clock.

@@ -1,0 +1,57 @@
+//! A process that may make no task moves without a keeper, and gets a new surrogate when it returns.
+
+use crate::support::Workshop;
+use crate::support::agent::Agent;
+use crate::support::fuse::kill_in_moves;
+use dunlin_lab::harness::request;
+use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::{ExitStatus, MoveMode};
+
+const STATE: &str =
+    "(threading.active_count(), resource.getrlimit(resource.RLIMIT_NPROC), hashlib.sha256(data).hexdigest())";
+
+/// A program with two threads and RLIMIT_NPROC 0, and its [`STATE`].
+fn limited(name: &str) -> (Lab, Workshop, Agent, String) {
+    let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
+    let mut program = Agent::start_detached(&lab, &workshop, "program");
+    program.ask("import resource, threading; data = random.randbytes(1 << 20)");
+    program.ask("threading.Thread(target=time.sleep, args=[999], daemon=True).start()");
+    program.ask("os.chmod('program.answers', 0o666); os.setuid(1235)");
+    program.ask("resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))");
+    let state = program.ask(STATE);
+    assert!(state.starts_with("(2, (0, 0), "), "{state}");
+    (lab, workshop, program, state)
+}
+
+#[test]
+fn the_report_says_why_and_the_run_ends_with_the_programs_code() {
+    let (lab, _workshop, mut program, state) = limited("keeperless");
+    for to in ["n2", "n1", "n3", "n2", "n1", "n2"] {
+        let report = lab.move_as(request(program.pid, to)).unwrap().remove(0);
+        assert_eq!(report.mode, MoveMode::Precopy);
+        assert!(report.mode_reason.unwrap().contains("RLIMIT_NPROC"));
+        assert_eq!(program.ask(STATE), state, "on {to}");
+    }
+    program.send("os._exit(7)");
+    assert_eq!(lab.wait(program.pid), ExitStatus::Exited(7));
+}
+
+fn killed(name: &str, of_source: bool, stride: u64) {
+    let (lab, _workshop, mut program, state) = limited(name);
+    kill_in_moves(&lab, program.pid, of_source, stride, |when, make_move| {
+        make_move();
+        assert_eq!(program.ask(STATE), state, "{when}");
+    });
+    program.send("os._exit(7)");
+    assert_eq!(lab.wait(program.pid), ExitStatus::Exited(7));
+}
+
+#[test]
+fn program_and_surrogate_survive_the_death_of_the_sources_daemon() {
+    killed("keeperless-source", true, 83);
+}
+
+#[test]
+fn program_and_surrogate_survive_the_death_of_the_destinations_daemon() {
+    killed("keeperless-dest", false, 89);
+}
