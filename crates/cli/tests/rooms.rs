@@ -11,7 +11,8 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 29] = [
+const ROOMS: [&str; 30] = [
+    "ticker",
     "config",
     "untrusted",
     "members",

@@ -45,6 +45,7 @@ use crate::signals::{self, Signals};
 use crate::streams::logs::{Logs, make_private};
 use crate::streams::runs::Runs;
 use crate::streams::terminal;
+use crate::ticker;
 use dunlin_nest::{Nest, NestError, NestEvent};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Pid, Slot};
@@ -174,15 +175,7 @@ impl Daemon {
         let node = node.map_err(io_error("the nest"))?;
         let peers = serve_peers(listener, &node).map_err(io_error("serving peers"))?;
         enter(&node);
-        let weak = Arc::downgrade(&node);
-        let entering = thread::Builder::new().name("enter".into()).spawn(move || {
-            while let Some(node) = weak.upgrade() {
-                enter(&node);
-                drop(node);
-                thread::sleep(ENTER_EVERY);
-            }
-        });
-        entering.map_err(io_error("entering the cluster"))?;
+        ticker::every("enter", &node, ENTER_EVERY, |node| enter(node)).map_err(io_error("entering the cluster"))?;
         let served = node.clone();
         let control = Acceptor::control(place.control_socket()?, move |visit| {
             crate::control::serve(&served, visit)
@@ -454,12 +447,11 @@ fn enter(node: &Node) {
 
 /// Closes the connections of nodes that have left. They still get the answer to that.
 fn close_others(peers: &Arc<Peers>) {
-    let peers = Arc::downgrade(peers);
-    let close = move || {
-        thread::sleep(CLOSE_AFTER);
-        peers.upgrade().inspect(|peers| peers.close_others());
+    let close = |peers: &Arc<Peers>| {
+        peers.close_others();
+        None
     };
-    if let Err(error) = thread::Builder::new().name("close".into()).spawn(close) {
+    if let Err(error) = ticker::repeat("close", peers, CLOSE_AFTER, close) {
         tracing::warn!(%error, "connections of nodes that have left stay open");
     }
 }
@@ -469,17 +461,14 @@ fn close_others(peers: &Arc<Peers>) {
 fn bury_later(node: &Arc<Node>, runs: Vec<Pid>) -> io::Result<()> {
     let gone = |node: &Node, pid: &Pid| node.nest.host_pid(*pid).is_ok_and(|found| found.is_none());
     let silent: Vec<Pid> = runs.into_iter().filter(|pid| gone(node, pid)).collect();
-    let node = Arc::downgrade(node);
-    let bury = move || {
-        thread::sleep(WORD_WITHIN);
-        let Some(node) = node.upgrade() else { return };
-        for pid in silent {
-            if let Some(run) = node.runs.of(pid).filter(|_| gone(&node, &pid)) {
-                node.run_ended(&run, pid, ExitStatus::Unknown);
+    ticker::repeat("bury", node, WORD_WITHIN, move |node| {
+        for pid in &silent {
+            if let Some(run) = node.runs.of(*pid).filter(|_| gone(node, pid)) {
+                node.run_ended(&run, *pid, ExitStatus::Unknown);
             }
         }
-    };
-    thread::Builder::new().name("bury".into()).spawn(bury).map(drop)
+        None
+    })
 }
 
 fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> DaemonError {

@@ -14,6 +14,7 @@ use crate::processes::load::Meter;
 use crate::processes::{self, FROZEN, LostPorts, NestProc, SegmentsOf};
 use crate::streams::runs::Runs;
 use crate::surrogates::registry::{Hidden, Residents};
+use crate::ticker;
 use dunlin_cluster::table::Whereabouts;
 use dunlin_nest::Nest;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, ProcessRow};
@@ -25,8 +26,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long the process table may take to follow the table of members.
 const FOLLOWS_WITHIN: Duration = Duration::from_secs(1);
@@ -168,10 +168,7 @@ impl Directory {
         let mut place = self.find(pid)?;
         // The process table learns a moment after the table of members that a node was let in.
         if is_kept_by_heir && matches!(place, Place::Nowhere) && home.is_some_and(|home| !self.peers.is_dead(home)) {
-            let deadline = Instant::now() + FOLLOWS_WITHIN;
-            while has_heir() && Instant::now() < deadline {
-                thread::sleep(FOLLOWS_WITHIN / 100);
-            }
+            ticker::wait_until(FOLLOWS_WITHIN, FOLLOWS_WITHIN / 100, || !has_heir());
             (is_kept_by_heir, place) = (has_heir(), self.find(pid)?);
         }
         match home.and_then(|home| self.peers.members.node(home)) {
@@ -209,10 +206,7 @@ impl Directory {
             let is_run = self.runs.of(pid).is_some();
             is_run || self.hidden.kind(pid).is_some() && self.exits.ended(pid).is_none()
         };
-        let deadline = Instant::now() + WORD_WITHIN;
-        while is_coming() && Instant::now() < deadline {
-            thread::sleep(WORD_AFTER);
-        }
+        ticker::wait_until(WORD_WITHIN, WORD_AFTER, || !is_coming());
         if let Some(pidfd) = self.here(pid).map_err(nest_failure)? {
             return Ok(Place::Here(pidfd));
         }

@@ -17,6 +17,7 @@ use crate::moves::{Mover, TICK};
 use crate::peers::{PeerError, Peers, Request, Services};
 use crate::relatives::Relatives;
 use crate::surrogates::registry::{Hidden, Residents};
+use crate::ticker;
 use dunlin_cluster::relocation::home::{AUDIT_AFTER, HomeEvent, Recollection};
 use dunlin_cluster::succession::Succession;
 use dunlin_nest::Nest;
@@ -121,16 +122,10 @@ impl Heirs {
 
     /// Starts the thread that does what follows from deaths.
     pub fn start(self: &Arc<Self>) -> std::io::Result<()> {
-        let weak = Arc::downgrade(self);
-        let watch = move || {
-            while let Some(heirs) = weak.upgrade() {
-                heirs.follow_deaths();
-                heirs.mover.decide_orphans();
-                drop(heirs);
-                std::thread::sleep(TICK);
-            }
-        };
-        std::thread::Builder::new().name("deaths".into()).spawn(watch).map(drop)
+        ticker::every("deaths", self, TICK, |heirs| {
+            heirs.follow_deaths();
+            heirs.mover.decide_orphans();
+        })
     }
 
     fn follow_deaths(&self) {

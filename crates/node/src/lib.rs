@@ -32,4 +32,5 @@ pub mod segments;
 pub mod signals;
 pub mod streams;
 pub mod surrogates;
+mod ticker;
 pub(crate) mod untrusted;

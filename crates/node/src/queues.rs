@@ -11,6 +11,7 @@ pub mod messages;
 pub(crate) mod stand_in;
 
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services};
+use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_process::files::proc_fd;
 use dunlin_process::relaying::{QueueRef, SharedQueues};
@@ -24,7 +25,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, Weak};
-use std::thread;
 use std::time::Duration;
 
 /// The most exports, and the most stand-ins, for the queues of one user on a node.
@@ -94,14 +94,10 @@ impl Queues {
         change: impl FnOnce(&mut BTreeMap<u64, Arc<StandIn>>) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut all = lock(&self.stand_ins);
-        if !all.contains_key(&origin) {
-            let (weak, mut since_ns) = (self.me.clone(), 0);
-            let watch = move || {
-                while let Some(pause) = weak.upgrade().and_then(|this| this.watch(origin, &mut since_ns)) {
-                    thread::sleep(pause);
-                }
-            };
-            thread::Builder::new().name("queue watch".into()).spawn(watch)?;
+        if let Some(this) = self.me.upgrade().filter(|_| !all.contains_key(&origin)) {
+            let mut since_ns = 0;
+            let watch = move |this: &Arc<Queues>| this.watch(origin, &mut since_ns);
+            ticker::repeat("queue watch", &this, Duration::ZERO, watch)?;
         }
         change(all.entry(origin).or_default())
     }

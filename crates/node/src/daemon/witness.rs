@@ -12,6 +12,7 @@ use crate::failure::failure;
 use crate::members::Membership;
 use crate::peers::{Peers, Place, Services, Visitor};
 use crate::streams::logs::make_private;
+use crate::ticker;
 use dunlin_proto::control::{FailureKind, Reply, Request};
 use dunlin_proto::frame;
 use dunlin_proto::peer::Purpose;
@@ -21,7 +22,6 @@ use rustix::net::sockopt::socket_peercred;
 use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
-use std::thread;
 
 /// Runs until SIGTERM or SIGINT. Meanwhile the witness counts as silent, and as dead after some seconds.
 pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
@@ -46,17 +46,12 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
     let serving = peers.clone();
     let acceptor = Acceptor::peers(listener, peers, move |stream, place| serve(&serving, stream, &place));
     let acceptor = acceptor.map_err(io_error("serving peers"))?;
-    let weak = Arc::downgrade(&admission);
-    let entering = thread::Builder::new().name("enter".into()).spawn(move || {
-        while let Some(admission) = weak.upgrade() {
-            if admission.is_away() {
-                match admission.enter() {
-                    Ok(()) => tracing::info!("the nodes count on this witness"),
-                    Err(error) => tracing::warn!(error = error.message, "the nodes do not count on this witness yet"),
-                }
+    let entering = ticker::every("enter", &admission, ENTER_EVERY, |admission| {
+        if admission.is_away() {
+            match admission.enter() {
+                Ok(()) => tracing::info!("the nodes count on this witness"),
+                Err(error) => tracing::warn!(error = error.message, "the nodes do not count on this witness yet"),
             }
-            drop(admission);
-            thread::sleep(ENTER_EVERY);
         }
     });
     entering.map_err(io_error("entering the cluster"))?;

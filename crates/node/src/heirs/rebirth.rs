@@ -13,6 +13,7 @@ use crate::failure::{log, nest_failure};
 use crate::heirs::Heirs;
 use crate::peers::{Request, Services};
 use crate::surrogates::registry::HiddenKind;
+use crate::ticker;
 use dunlin_cluster::relocation::home::{HomeEvent, Recollection};
 use dunlin_cluster::table::Entry;
 use dunlin_nest::Record;
@@ -23,7 +24,6 @@ use dunlin_sys::random;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 
 const KEY: &str = "node";
@@ -133,22 +133,16 @@ impl Heirs {
 
     /// Introduces the nest to all others, on a thread that ends when they have answered.
     fn go_on_introducing(self: &Arc<Self>, own: OwnNest) -> io::Result<()> {
-        let weak = Arc::downgrade(self);
-        let go_on = move || {
-            let mut pause = FIRST_PAUSE;
-            while let Some(heirs) = weak.upgrade() {
-                let strangers = heirs.introductions.strangers(&heirs.peers);
-                if strangers.is_empty() {
-                    log("recording that all nodes know this one", heirs.know_all(&own));
-                    return;
-                }
-                heirs.introduce_to(&strangers, own.number);
-                drop(heirs);
-                thread::sleep(pause);
-                pause = (pause * 2).min(LONGEST_PAUSE);
+        let mut pauses = ticker::backoff(FIRST_PAUSE, LONGEST_PAUSE);
+        ticker::repeat("introduce", self, Duration::ZERO, move |heirs| {
+            let strangers = heirs.introductions.strangers(&heirs.peers);
+            if strangers.is_empty() {
+                log("recording that all nodes know this one", heirs.know_all(&own));
+                return None;
             }
-        };
-        thread::Builder::new().name("introduce".into()).spawn(go_on).map(drop)
+            heirs.introduce_to(&strangers, own.number);
+            pauses.next()
+        })
     }
 
     /// Whether this node had another nest before, by a file on its disk. Otherwise nobody can have its processes, and nobody

@@ -16,6 +16,7 @@ use crate::directory::Directory;
 use crate::failure::nest_failure;
 use crate::peers::Services;
 use crate::queues::Queues;
+use crate::ticker;
 use dunlin_nest::Response;
 use dunlin_nest::proxy::messages::{RemoteOperation, Ticket};
 use dunlin_nest::tasks::has_ended;
@@ -81,19 +82,16 @@ impl Forwarder {
 
     /// Starts the thread that watches parked calls.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
-        let weak = Arc::downgrade(self);
-        let watch = move || {
-            while let Some(this) = weak.upgrade() {
-                drop(
-                    this.has_parked
-                        .wait_timeout_while(lock(&this.parked), ASK_AGAIN_AFTER, |all| all.is_empty()),
-                );
-                let began = Instant::now();
-                this.look();
-                thread::sleep((began.elapsed() * 9).clamp(LOOK_EVERY, ASK_AGAIN_AFTER));
-            }
-        };
-        thread::Builder::new().name("ipc parked".into()).spawn(watch).map(drop)
+        ticker::repeat("ipc parked", self, Duration::ZERO, |this| {
+            let parked = lock(&this.parked);
+            drop(
+                this.has_parked
+                    .wait_timeout_while(parked, ASK_AGAIN_AFTER, |all| all.is_empty()),
+            );
+            let began = Instant::now();
+            this.look();
+            Some((began.elapsed() * 9).clamp(LOOK_EVERY, ASK_AGAIN_AFTER))
+        })
     }
 
     pub fn serve(self: &Arc<Self>, services: &mut Services) {

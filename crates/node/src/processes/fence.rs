@@ -6,12 +6,13 @@
 use crate::events::{Events, What};
 use crate::processes::program;
 use crate::surrogates::registry::Hidden;
+use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_proto::ids::Pid;
 use std::collections::BTreeSet;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long killed processes may take to end.
 const END_WITHIN: Duration = Duration::from_secs(5);
@@ -46,15 +47,8 @@ pub(crate) fn end_fenced(nest: &Nest, hidden: &Hidden, events: &Events) -> io::R
             let _ = rustix::process::kill_process(host, rustix::process::Signal::KILL);
         }
     }
-    let deadline = Instant::now() + END_WITHIN;
-    while !programs.iter().all(|(host, _)| has_ended(*host)) {
-        if Instant::now() > deadline {
-            return Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "killed processes have not ended",
-            ));
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    Ok(())
+    let have_ended = || programs.iter().all(|(host, _)| has_ended(*host));
+    let late = || io::Error::new(io::ErrorKind::TimedOut, "killed processes have not ended");
+    let is_done = ticker::wait_until(END_WITHIN, Duration::from_millis(5), have_ended);
+    is_done.then_some(()).ok_or_else(late)
 }

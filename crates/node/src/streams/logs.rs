@@ -8,6 +8,7 @@ mod file;
 
 pub use file::{Log, Reader};
 
+use crate::ticker;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use file::Growth;
@@ -17,7 +18,6 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
-use std::thread;
 use std::time::{Duration, SystemTime};
 
 /// The size limit for the log of one run.
@@ -75,16 +75,12 @@ impl Logs {
             growing: Mutex::default(),
             myself: myself.clone(),
         });
-        let weak = logs.myself.clone();
-        thread::Builder::new().name("logs".into()).spawn(move || {
-            // Wait before the first sweep: runs of an earlier daemon must have been restored by then.
-            loop {
-                thread::sleep(SWEEP_AFTER);
-                let Some(logs) = weak.upgrade() else { return };
-                if let Err(e) = logs.sweep() {
-                    tracing::warn!("old logs in {} stay: {e}", logs.directory.display());
-                }
+        // Wait before the first sweep: runs of an earlier daemon must have been restored by then.
+        ticker::repeat("logs", &logs, SWEEP_AFTER, |logs| {
+            if let Err(e) = logs.sweep() {
+                tracing::warn!("old logs in {} stay: {e}", logs.directory.display());
             }
+            Some(SWEEP_AFTER)
         })?;
         Ok(logs)
     }

@@ -37,7 +37,7 @@ fn a_log_is_followed_to_its_end() {
     logs.name(1, Pid(129)).unwrap();
     log.put(output(b"one ")).unwrap();
     let mut reader = logs.read(Pid(129)).unwrap().unwrap();
-    let writer = thread::spawn(move || {
+    let writer = std::thread::spawn(move || {
         for _ in 0..100 {
             log.put(output(b"more ")).unwrap();
         }

@@ -3,6 +3,7 @@
 use super::{Leaving, Relay, SETTLE_WITHIN};
 use crate::peers::PeerError;
 use crate::streams::{PIECE_BYTES, terminal};
+use crate::ticker;
 use dunlin_proto::frame;
 use dunlin_proto::stream::{StreamFrame, StreamKind, StreamOpen, WINDOW_BYTES};
 use dunlin_sys::mutex::{IgnorePoison, lock};
@@ -244,33 +245,28 @@ impl Relay {
         self.port().release_input();
         self.port().let_go();
         if self.stream.stream == StreamKind::Stdin && !std::mem::replace(&mut lock(&self.state).is_watched, true) {
-            let relay = self.clone();
-            let watch = move || relay.close_when_unused();
-            if let Err(e) = thread::Builder::new().name("relay unused".into()).spawn(watch) {
+            let watch = |relay: &Arc<Relay>| relay.close_if_unused();
+            if let Err(e) = ticker::repeat("relay unused", self, LOOKS_FOR_READERS, watch) {
                 tracing::warn!("a stream of a run stays open: {e}");
             }
         }
     }
 
-    /// Waits until no process here has the input open, and it holds nothing that others may want. Then closes it.
-    fn close_when_unused(&self) {
-        loop {
-            thread::sleep(LOOKS_FOR_READERS);
-            // The lock keeps processes that arrive from opening the input at the same time.
-            let mut state = lock(&self.state);
-            match self.port().retire() {
-                _ if state.closed => return,
-                Ok(false) => {}
-                Ok(true) => {
-                    state.unused = true;
-                    drop(state);
-                    return self.close();
-                }
-                Err(e) => {
-                    tracing::warn!("cannot tell whether a stream of a run is used, so it stays open: {e}");
-                    return;
-                }
+    /// Closes the input if no process here has it open, and it holds nothing that others may want. Returns the pause
+    /// before the next look, if one is needed.
+    fn close_if_unused(&self) -> Option<Duration> {
+        // The lock keeps processes that arrive from opening the input at the same time.
+        let mut state = lock(&self.state);
+        match self.port().retire() {
+            _ if state.closed => {}
+            Ok(false) => return Some(LOOKS_FOR_READERS),
+            Ok(true) => {
+                state.unused = true;
+                drop(state);
+                self.close();
             }
+            Err(e) => tracing::warn!("cannot tell whether a stream of a run is used, so it stays open: {e}"),
         }
+        None
     }
 }

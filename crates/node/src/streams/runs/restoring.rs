@@ -6,6 +6,7 @@ use crate::streams::origin::Streams;
 use crate::streams::outbox::{Drain, Outbox};
 use crate::streams::runs::record::{RelayRecord, RunRecord, UNKNOWN_PID};
 use crate::streams::runs::{Owner, Run, Runs, gone};
+use crate::ticker;
 use dunlin_nest::Entry;
 use dunlin_proto::control::Reply;
 use dunlin_proto::ids::{Pid, RunId};
@@ -14,7 +15,6 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread;
 use std::time::Duration;
 
 /// How long the relays on other nodes may take to connect to this daemon.
@@ -54,14 +54,10 @@ impl Runs {
     /// Lets the streams of a run end with their last users, but not before the relays on other nodes have had time to
     /// connect.
     fn release_later(&self, run: &Arc<Run>) -> io::Result<()> {
-        let run = Arc::downgrade(run);
-        let release = move || {
-            thread::sleep(RELAYS_WITHIN);
-            if let Some(run) = run.upgrade() {
-                run.streams.release();
-            }
-        };
-        thread::Builder::new().name("run left".into()).spawn(release).map(drop)
+        ticker::repeat("run left", run, RELAYS_WITHIN, |run| {
+            run.streams.release();
+            None
+        })
     }
 
     fn restore_run(&self, Entry { key, record, fds, .. }: Entry<RunRecord>) -> io::Result<()> {
