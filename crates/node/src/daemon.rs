@@ -205,13 +205,6 @@ impl Daemon {
     }
 }
 
-/// A random number.
-fn random() -> io::Result<u64> {
-    let mut bytes = [0u8; 8];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
-    Ok(u64::from_ne_bytes(bytes))
-}
-
 fn serve_peers(listener: TcpListener, node: &Arc<Node>) -> io::Result<Acceptor> {
     let (peers, node) = (node.peers.clone(), node.clone());
     Acceptor::peers(listener, peers, move |stream, place| {
@@ -228,13 +221,12 @@ fn assemble(
     nest_events: Receiver<NestEvent>,
     nest_gone: Arc<OwnedFd>,
 ) -> io::Result<Arc<Node>> {
-    let boot = random()?;
     let config = Arc::new(config);
     let slot = Slot(config.slot);
     let logs = Logs::open(&config.log_dir)?;
     let proc = || NestProc::open(nest.root());
     let events = Events::open(&config, &members);
-    let peers = Arc::new(Peers::new(&config, members, &identity, boot));
+    let peers = Arc::new(Peers::new(&config, members, &identity, dunlin_sys::random()));
     let workers: Arc<OnceLock<Workers>> = Arc::default();
     let given = workers.clone();
     let exits = Exits::start(proc()?, move |pid, ended| {

@@ -32,8 +32,7 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
     let (members, identity) = Membership::load(&config)?;
     let members = Arc::new(members);
     let events = Events::open(&config, &members);
-    let boot = super::random().map_err(io_error("random numbers"))?;
-    let peers = Arc::new(Peers::new(&config, members, &identity, boot));
+    let peers = Arc::new(Peers::new(&config, members, &identity, dunlin_sys::random()));
     let started = LeaseKeeper::start()
         .and_then(|leases| Admission::new(Arc::new(config.clone()), peers.clone(), leases, events.clone()));
     let admission = started.map_err(io_error("voting"))?;

@@ -183,7 +183,7 @@ impl Runs {
     ) -> Result<Arc<Run>, E> {
         let id = RunId {
             origin: self.own,
-            nonce: self.mark.put_on(random()?),
+            nonce: self.mark.put_on(dunlin_sys::random()),
         };
         let log = if wiring == Wiring::Detached {
             Some(self.logs.create(id.nonce, owner.uid, owner.gid)?)
@@ -409,12 +409,6 @@ fn gone(stream: StreamRef) -> io::Error {
         io::ErrorKind::NotFound,
         format!("{:?} of a run that is over", stream.stream),
     )
-}
-
-fn random() -> io::Result<u64> {
-    let mut bytes = [0u8; 8];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
-    Ok(u64::from_ne_bytes(bytes))
 }
 
 fn forgotten(done: io::Result<()>) {

@@ -6,7 +6,7 @@
 use crate::streams::port::{Identity, Port};
 use crate::streams::relay::Relay;
 use crate::streams::runs::record::RelayRecord;
-use crate::streams::runs::{RelayDial, Runs, gone, random};
+use crate::streams::runs::{RelayDial, Runs, gone};
 use crate::streams::terminal;
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamOpen, StreamRef, TtyState};
@@ -84,7 +84,7 @@ impl Runs {
 
     pub(crate) fn start_relay(&self, stream: StreamRef, far: Option<OwnedFd>) -> io::Result<(Arc<Relay>, OwnedFd)> {
         let dial = Arc::new(RelayDial(self.myself.clone()));
-        let (relay, near) = Relay::start(stream, random()?, far, dial)?;
+        let (relay, near) = Relay::start(stream, dunlin_sys::random(), far, dial)?;
         lock(&self.state).relays.insert(relay.id(), relay.clone());
         Ok((relay, near))
     }
