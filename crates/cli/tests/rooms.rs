@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 30] = [
+const ROOMS: [&str; 31] = [
     "ticker",
     "config",
     "untrusted",
@@ -19,6 +19,7 @@ const ROOMS: [&str; 30] = [
     "peers",
     "events",
     "failure",
+    "exports",
     "surrogates",
     "home",
     "processes",
@@ -47,7 +48,8 @@ const ROOMS: [&str; 30] = [
 const APART: &str = "removal";
 
 /// The parts of the daemon whose `impl` blocks are in at most [`MAX_FILES`] files.
-const PARTS: [&str; 8] = [
+const PARTS: [&str; 9] = [
+    "Exports",
     "Home",
     "Basics",
     "Directory",

@@ -25,6 +25,7 @@ use crate::config::NodeConfig;
 use crate::directory::Directory;
 use crate::ends::Ends;
 use crate::events::Events;
+use crate::exports::Exports;
 use crate::heirs::Heirs;
 use crate::home::Home;
 use crate::ipc::Ipc;
@@ -260,9 +261,9 @@ fn assemble(
         tracing::warn!("/proc/cpuinfo in the nest shows all features of the CPU: {why}");
     }
     let basics = Basics::new(config.clone(), nest.clone(), peers.clone(), events.clone(), exits)?;
-    let restored = Relays::restore(&nest)?;
-    let queues = Queues::start(nest.clone(), peers.clone())?;
-    let relays = Relays::new(&basics, restored, queues.clone());
+    let exports = Exports::new(nest.clone(), peers.clone());
+    let queues = Queues::start(nest.clone(), exports.clone())?;
+    let relays = Relays::restore(&basics, exports.clone(), queues.clone())?;
     let segments = Sharing::start(&basics, relays.clone())?;
     let arrivals = Arrivals::new(&basics);
     let relatives = Relatives::new(&basics, arrivals.clone());
@@ -299,7 +300,12 @@ fn assemble(
         ports.clone().map(ports::notified::handler),
     ];
     let counted = segments.clone();
-    let ipc = Ipc::new(&directory, &queues, Box::new(move |ids| counted.attachments(ids)))?;
+    let ipc = Ipc::new(
+        &directory,
+        exports,
+        &queues,
+        Box::new(move |ids| counted.attachments(ids)),
+    )?;
     let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();
     let balance = Balance::new(
         &basics,

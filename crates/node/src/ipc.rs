@@ -21,6 +21,7 @@ mod search;
 
 use crate::calls::{Call, Handler};
 use crate::directory::Directory;
+use crate::exports::Exports;
 use crate::peers::Services;
 use crate::queues::Queues;
 use attachments::{Attachments, CountHere};
@@ -48,7 +49,12 @@ pub(crate) struct Ipc {
 
 impl Ipc {
     /// Starts nothing yet.
-    pub fn new(directory: &Arc<Directory>, queues: &Arc<Queues>, count_here: CountHere) -> io::Result<Ipc> {
+    pub fn new(
+        directory: &Arc<Directory>,
+        exports: Arc<Exports>,
+        queues: &Arc<Queues>,
+        count_here: CountHere,
+    ) -> io::Result<Ipc> {
         let search = Search::new(directory.clone())?;
         let attachments = Arc::new(Attachments {
             peers: directory.peers.clone(),
@@ -64,7 +70,11 @@ impl Ipc {
                 queues: queues.clone(),
             }),
             forwarder: Forwarder::new(directory.clone(), queues.clone(), search.clone(), attachments),
-            clients: Clients::new(directory.clone(), queues.clone()),
+            clients: Arc::new(Clients {
+                directory: directory.clone(),
+                exports,
+                queues: queues.clone(),
+            }),
         })
     }
 
@@ -72,7 +82,7 @@ impl Ipc {
     pub fn start(&self) -> io::Result<()> {
         proc_lists::start(&self.nest, &self.listing)?;
         self.forwarder.start()?;
-        self.clients.start()
+        self.clients.export()
     }
 
     /// The handlers of the notified calls.

@@ -13,6 +13,7 @@ pub mod daemon;
 pub mod directory;
 pub mod ends;
 pub mod events;
+pub mod exports;
 pub(crate) mod failure;
 pub(crate) mod heirs;
 pub mod home;

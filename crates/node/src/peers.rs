@@ -305,6 +305,9 @@ impl Peers {
     where
         R::Reply: Send,
     {
+        if let [slot] = *slots {
+            return vec![(slot, self.ask_within(slot, request, within))];
+        }
         std::thread::scope(|scope| {
             let calls: Vec<_> = slots
                 .iter()

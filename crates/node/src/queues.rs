@@ -3,13 +3,12 @@
 //! A queue stays at its *origin*, where [`exports`] keeps it open for other nodes. Processes there have descriptors of
 //! a [`stand_in`]. This module keeps both alive as long as they are needed, and lets poll(2) work. The room `ipc`
 //! answers the calls.
-//!
-//! Nobody reports a close, because a report could be lost. The origin asks which stand-ins are left.
 
 mod exports;
 pub mod messages;
 pub(crate) mod stand_in;
 
+use crate::exports::{Exports, check_limit};
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services};
 use crate::ticker;
 use dunlin_nest::Nest;
@@ -17,7 +16,7 @@ use dunlin_process::files::proc_fd;
 use dunlin_process::relaying::{QueueRef, SharedQueues};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
-use exports::Exports;
+use exports::ExportedQueues;
 use messages::{ListStandIns, ReadQueue, WatchQueues};
 use rustix::fs::{Mode, OFlags};
 use stand_in::StandIn;
@@ -27,8 +26,8 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-/// The most exports, and the most stand-ins, for the queues of one user on a node.
-const MAX_PER_USER: usize = 256;
+/// What the limit for each user counts.
+const LIMITED: &str = "shared queues";
 /// The pause between two watches. It limits the work for a busy queue.
 const WATCH_AFTER: Duration = Duration::from_millis(1);
 /// The pause after a watch has failed.
@@ -38,7 +37,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 pub struct Queues {
     nest: Nest,
     peers: Arc<Peers>,
-    pub(crate) exports: Arc<Exports>,
+    pub(crate) exports: Arc<ExportedQueues>,
     /// The stand-ins by origin and id. Each origin has a thread, which removes the origin's entry when it ends.
     stand_ins: Mutex<BTreeMap<Slot, BTreeMap<u64, Arc<StandIn>>>>,
     me: Weak<Queues>,
@@ -46,8 +45,8 @@ pub struct Queues {
 
 impl Queues {
     /// Takes over from an earlier daemon, and starts the threads.
-    pub fn start(nest: Nest, peers: Arc<Peers>) -> io::Result<Arc<Queues>> {
-        let exports = Exports::start(&nest, peers.clone())?;
+    pub fn start(nest: Nest, exports: Arc<Exports>) -> io::Result<Arc<Queues>> {
+        let (peers, exports) = (exports.peers.clone(), ExportedQueues::start(&nest, exports)?);
         let queues = Arc::new_cyclic(|me| Queues {
             nest,
             peers,
@@ -164,7 +163,7 @@ impl SharedQueues for Queues {
     fn open(&self, queue: &QueueRef, flags: OFlags) -> io::Result<OwnedFd> {
         self.check_nest()?;
         if queue.origin == self.peers.own() {
-            return reopen(&*self.exports.descriptor(queue.id).ok_or_else(lost)?, flags);
+            return reopen(&self.exports.get(queue.id).ok_or_else(lost)?.fd, flags);
         }
         let owners: Vec<u32> = {
             let all = lock(&self.stand_ins);
@@ -177,7 +176,7 @@ impl SharedQueues for Queues {
             if let Some(stand_in) = all.get(&queue.id) {
                 return stand_in.open(flags);
             }
-            check_limit(owners, queue.owner)?;
+            check_limit(owners, queue.owner, LIMITED)?;
             let stand_in = Arc::new(StandIn::new(&self.nest, *queue)?);
             all.entry(queue.id).or_insert(stand_in).open(flags)
         })?;
@@ -212,13 +211,4 @@ fn lost() -> io::Error {
         io::ErrorKind::NotConnected,
         "the node that made the queue no longer has it",
     )
-}
-
-fn check_limit(owners: impl IntoIterator<Item = u32>, owner: u32) -> io::Result<()> {
-    if owners.into_iter().filter(|other| *other == owner).count() < MAX_PER_USER {
-        return Ok(());
-    }
-    Err(io::Error::other(format!(
-        "a node shares at most {MAX_PER_USER} queues of one user"
-    )))
 }

@@ -16,6 +16,7 @@ mod readers;
 mod transfer;
 
 use crate::basics::Basics;
+use crate::exports::{Exports, check_limit};
 use crate::failure::failure;
 use crate::peers::{Peers, Services};
 use crate::queues::Queues;
@@ -27,7 +28,7 @@ use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
-use export::Export;
+use export::RelayExport;
 use messages::{CloseRelay, Exchange, OpenRelay, WakeRelay};
 use proxy::Proxy;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,8 +37,8 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-/// The most exports, and the most proxies, that one user has on a node. Each has a thread and about ten descriptors.
-const MAX_PER_USER: usize = 256;
+/// What the limit for each user counts. Each export and each proxy has a thread and about ten descriptors.
+const LIMITED: &str = "relayed descriptors";
 /// How long a freeze, or the news of an exit, waits for a relay.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 /// How often each side of an idle relay checks that the other one still exists.
@@ -51,44 +52,37 @@ pub struct Relays {
     peers: Arc<Peers>,
     /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
     is_unsettled: Box<dyn Fn(Pid) -> bool + Send + Sync>,
-    exports: Mutex<BTreeMap<u64, Arc<Export>>>,
+    exports: Arc<Exports>,
     proxies: Mutex<BTreeMap<u64, Arc<Proxy>>>,
     /// Held while a proxy is connected. Its origin knows it before `proxies` does.
     connecting: Mutex<()>,
     me: Weak<Relays>,
 }
 
-/// The exports and proxies of an earlier daemon.
-pub struct Restored(BTreeMap<u64, Arc<Export>>, BTreeMap<u64, Arc<Proxy>>);
-
 impl Relays {
-    /// Reads the records of an earlier daemon's relays.
-    pub fn restore(nest: &Nest) -> io::Result<Restored> {
-        Ok(Restored(Export::restore_all(nest)?, Proxy::restore_all(nest)?))
-    }
-
-    /// Takes over the relays of an earlier daemon. They stand still until [`Relays::resume`].
-    pub fn new(basics: &Basics, Restored(exports, proxies): Restored, queues: Arc<Queues>) -> Arc<Relays> {
+    /// Takes over the relays of an earlier daemon. Their proxies stand still until [`Relays::resume`].
+    pub fn restore(basics: &Basics, exports: Arc<Exports>, queues: Arc<Queues>) -> io::Result<Arc<Relays>> {
+        RelayExport::restore_all(&basics.nest, &exports)?;
+        let proxies = Proxy::restore_all(&basics.nest)?;
         let (hidden, busy) = (basics.hidden.clone(), basics.busy.clone());
         let is_unsettled = move |pid| {
             let is_moving = lock(&busy).contains_key(&pid);
             is_moving || hidden.kind(pid).is_some()
         };
-        Arc::new_cyclic(|me| Relays {
+        Ok(Arc::new_cyclic(|me| Relays {
             queues,
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
             is_unsettled: Box::new(is_unsettled),
-            exports: Mutex::new(exports),
+            exports,
             proxies: Mutex::new(proxies),
             connecting: Mutex::default(),
             me: me.clone(),
-        })
+        }))
     }
 
-    /// Starts the threads of the restored relays. It must be known by now which tasks are unsettled.
+    /// Starts the threads of the restored proxies. It must be known by now which tasks are unsettled.
     pub fn resume(&self) -> io::Result<()> {
-        lock(&self.exports).values().try_for_each(|export| export.start(self))?;
         let mut proxies = self.proxies(|_| true).into_iter();
         proxies.try_for_each(|proxy| pump::start(self, proxy))
     }
@@ -97,7 +91,7 @@ impl Relays {
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         services.add(self, move |relays, from, OpenRelay { id, original }| {
-            Export::open(relays, id, from, &original).map_err(failed)
+            RelayExport::open(relays, id, from, &original).map_err(failed)
         });
         services.add(self, move |relays, from, request: Exchange| {
             let export = relays.export(request.id, from);
@@ -105,7 +99,9 @@ impl Relays {
             answer.transpose().map_err(failed)
         });
         services.add(self, |relays, from, CloseRelay { id }| {
-            relays.export(id, from).inspect(|export| export.close(relays));
+            if relays.export(id, from).is_some() {
+                relays.exports.lock().release::<RelayExport>(id);
+            }
             Ok(())
         });
         services.add(self, |relays, _, WakeRelay { id }| {
@@ -162,14 +158,9 @@ impl Relays {
         all.values().filter(|proxy| which(proxy)).cloned().collect()
     }
 
-    fn export(&self, id: u64, node: Slot) -> Option<Arc<Export>> {
-        let all = lock(&self.exports);
-        all.get(&id).filter(|export| export.node() == node).cloned()
-    }
-
-    /// Whether a node was voted dead or has left the cluster. A broken connection does not show that.
-    fn is_dead(&self, node: Slot) -> bool {
-        self.peers.members.node(node).is_none_or(|node| node.is_away)
+    fn export(&self, id: u64, node: Slot) -> Option<Arc<RelayExport>> {
+        let export = self.exports.lock().get::<RelayExport>(id);
+        export.filter(|export| export.node() == node)
     }
 }
 
@@ -183,8 +174,8 @@ impl Relaying for Relays {
     }
 
     fn is_exported(&self, inode: u64) -> bool {
-        let all = lock(&self.exports);
-        all.values().any(|export| export.inode().number == inode)
+        let table = self.exports.lock();
+        table.all::<RelayExport>().any(|export| export.inode().number == inode)
     }
 
     fn original_of(&self, inode: u64) -> Option<Original> {
@@ -203,7 +194,10 @@ impl Relaying for Relays {
         let closed = || io::Error::other("the descriptor was closed meanwhile");
         let fd = match original.holder {
             Holder::Process(pid, number) => take_descriptor(self.nest.host_pid(pid)?.ok_or_else(closed)?, number)?,
-            Holder::Relay(id) => lock(&self.exports).get(&id).ok_or_else(closed)?.fd.try_clone()?,
+            Holder::Relay(id) => {
+                let export = self.exports.lock().get::<RelayExport>(id);
+                export.ok_or_else(closed)?.fd.try_clone()?
+            }
         };
         let only_writes = rustix::fs::fcntl_getfl(&fd)?.contains(rustix::fs::OFlags::WRONLY);
         let is_same = Inode::of(&fd)? == original.inode && only_writes == (original.role == Role::Writer);
@@ -223,7 +217,8 @@ impl Relaying for Relays {
                 }
             }
         }
-        check_limit(self.proxies(|proxy| proxy.near.owner == original.inode.owner).len())?;
+        let owners = self.proxies(|_| true).into_iter().map(|proxy| proxy.near.owner);
+        check_limit(owners, original.inode.owner, LIMITED)?;
         let (id, original) = (dunlin_sys::random(), *original);
         let opened = self.peers.ask(original.origin, &OpenRelay { id, original });
         opened.map_err(io::Error::other)?;
@@ -232,13 +227,4 @@ impl Relaying for Relays {
         pump::start(self, proxy.clone()).inspect_err(|_| proxy.close(self))?;
         Ok(near)
     }
-}
-
-fn check_limit(relays: usize) -> io::Result<()> {
-    if relays < MAX_PER_USER {
-        return Ok(());
-    }
-    Err(io::Error::other(format!(
-        "a user has at most {MAX_PER_USER} relayed descriptors on a node"
-    )))
 }

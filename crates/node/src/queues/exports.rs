@@ -1,29 +1,29 @@
 //! Keeps queues of this node open while other nodes use them, and tells those nodes of changes.
 
 use super::messages::{FillLevel, LevelReading, ListStandIns, QueueChanges, WatchQueues};
-use super::{check_limit, reopen};
-use crate::peers::{LOOK_WITHIN, PeerError, Peers};
+use super::{LIMITED, reopen};
+use crate::exports::{Export, Exports, Table, check_limit};
+use crate::ticker;
 use dunlin_nest::{Nest, Record, Shelf};
 use dunlin_process::relaying::QueueRef;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::MAX_TEXT_BYTES;
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::IgnorePoison;
 use rustix::event::{Timespec, epoll};
 use rustix::fs::{OFlags, fstat};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Condvar, Mutex};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Condvar};
+use std::time::Duration;
 
 /// How long an export waits for its first stand-in. A move may take so long to make it, or may never happen.
 const CLAIM_WITHIN: Duration = Duration::from_secs(30);
-/// How long a watch waits, and how often unused exports are looked for.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// An export counts as used for so long after a request has named it.
+/// How long a watch waits.
+const WATCH_FOR: Duration = Duration::from_millis(250);
+/// An export counts as used for so long after a request has named it. It is checked as often.
 const USED_FOR: Duration = Duration::from_millis(500);
 /// The pause after changes were collected. Otherwise each message of a busy queue would wake a thread.
 const COLLECT_AFTER: Duration = Duration::from_millis(1);
@@ -39,25 +39,42 @@ impl Record for KeptQueue {
     const VERSION: u16 = 1;
 }
 
-/// The exports of this node.
-pub(crate) struct Exports {
-    peers: Arc<Peers>,
+/// The queues that this node exports.
+pub(crate) struct ExportedQueues {
+    exports: Arc<Exports>,
     shelf: Shelf<KeptQueue>,
-    all: Mutex<BTreeMap<u64, Export>>,
     /// An epoll set with an edge-triggered watch of each queue.
     changes: OwnedFd,
+    /// Its mutex is that of the table of exports.
     has_changed: Condvar,
 }
 
-struct Export {
+pub(crate) struct QueueExport {
     queue: QueueRef,
-    /// It is open for reading and writing, and blocks.
-    fd: Arc<OwnedFd>,
-    changed_ns: u64,
-    used_until: Instant,
+    /// The calls of other nodes are made through it. It is open for reading and writing, and blocks.
+    pub fd: OwnedFd,
+    changed_ns: AtomicU64,
 }
 
-impl Export {
+impl Export for QueueExport {
+    const NAME: &'static str = "queue export";
+
+    fn wait(&self) {
+        std::thread::sleep(USED_FOR);
+    }
+
+    /// Any node may have a stand-in, because processes take the reference along.
+    fn is_needed(&self, exports: &Exports) -> bool {
+        let stand_ins = exports.ask(exports.peers.others(), &ListStandIns);
+        stand_ins.need(None, |ids| ids.contains(&self.queue.id))
+    }
+
+    fn release(&self, nest: &Nest, _: &Table) -> io::Result<()> {
+        nest.shelf::<KeptQueue>().forget(self.queue.id)
+    }
+}
+
+impl QueueExport {
     /// The table must be locked, so that a later time means a later level.
     fn read(&self) -> Option<LevelReading> {
         let now = mqueue::attributes(self.fd.as_fd()).ok()?;
@@ -73,34 +90,22 @@ impl Export {
     }
 }
 
-impl Exports {
-    pub(super) fn start(nest: &Nest, peers: Arc<Peers>) -> io::Result<Arc<Exports>> {
-        let exports = Arc::new(Exports {
-            peers,
+impl ExportedQueues {
+    pub(super) fn start(nest: &Nest, exports: Arc<Exports>) -> io::Result<Arc<ExportedQueues>> {
+        let this = Arc::new(ExportedQueues {
+            exports,
             shelf: nest.shelf(),
-            all: Mutex::default(),
             changes: epoll::create(epoll::CreateFlags::CLOEXEC)?,
             has_changed: Condvar::new(),
         });
-        for mut entry in exports.shelf.all()? {
+        for mut entry in this.shelf.all()? {
             if let Some(fd) = entry.fds.pop() {
-                let queue = entry.record.queue;
-                lock(&exports.all).insert(queue.id, exports.export(queue, fd)?);
+                let export = this.export(entry.record.queue, fd)?;
+                this.exports.lock().add(export.queue.id, &export, CLAIM_WITHIN)?;
             }
         }
-        exports.repeat("queue changes", Exports::collect_changes, COLLECT_AFTER)?;
-        exports.repeat("queue exports", Exports::remove_unused, CHECK_EVERY)?;
-        Ok(exports)
-    }
-
-    fn repeat(self: &Arc<Self>, name: &str, step: fn(&Exports), pause: Duration) -> io::Result<()> {
-        let weak = Arc::downgrade(self);
-        let work = move || {
-            while weak.upgrade().inspect(|this| step(this)).is_some() {
-                thread::sleep(pause);
-            }
-        };
-        thread::Builder::new().name(name.into()).spawn(work).map(drop)
+        ticker::every("queue changes", &this, COLLECT_AFTER, |this| this.collect_changes())?;
+        Ok(this)
     }
 
     /// Exports a queue of this node, unless that was done before.
@@ -108,17 +113,20 @@ impl Exports {
         // Inode numbers wrap around, so a user could make a queue with the number of another user's.
         let identify = |fd: BorrowedFd<'_>| fstat(fd).map(|stat| (stat.st_dev, stat.st_ino, stat.st_uid));
         let identity @ (_, _, owner) = identify(fd)?;
-        let mut all = lock(&self.all);
-        if let Some(export) = all
-            .values_mut()
-            .find(|export| identify(export.fd.as_fd()) == Ok(identity))
-        {
-            export.used_until = Instant::now() + CLAIM_WITHIN;
-            return Ok(export.queue);
+        let mut table = self.exports.lock();
+        let is_same = |export: &&QueueExport| identify(export.fd.as_fd()) == Ok(identity);
+        let known = table.all().find(is_same).map(|export| export.queue);
+        if let Some(queue) = known {
+            table.renew::<QueueExport>(queue.id, CLAIM_WITHIN);
+            return Ok(queue);
         }
-        check_limit(all.values().map(|export| export.queue.owner), owner)?;
+        check_limit(
+            table.all::<QueueExport>().map(|export| export.queue.owner),
+            owner,
+            LIMITED,
+        )?;
         let queue = QueueRef {
-            origin: self.peers.own(),
+            origin: self.exports.peers.own(),
             id: dunlin_sys::random(),
             owner,
             message_bytes: mqueue::attributes(fd)?.message_bytes,
@@ -128,44 +136,35 @@ impl Exports {
         }
         let export = self.export(queue, reopen(&fd, OFlags::RDWR)?)?;
         self.shelf.keep(queue.id, &KeptQueue { queue }, &[export.fd.as_fd()])?;
-        all.insert(queue.id, export);
-        Ok(queue)
+        table.add(queue.id, &export, CLAIM_WITHIN).map(|()| queue)
     }
 
-    fn export(&self, queue: QueueRef, fd: OwnedFd) -> io::Result<Export> {
+    fn export(&self, queue: QueueRef, fd: OwnedFd) -> io::Result<Arc<QueueExport>> {
         use epoll::{EventData, EventFlags as Flags};
-        epoll::add(
-            &self.changes,
-            &fd,
-            EventData::new_u64(queue.id),
-            Flags::IN | Flags::OUT | Flags::ET,
-        )?;
-        Ok(Export {
-            queue,
-            fd: Arc::new(fd),
-            changed_ns: monotonic_ns(),
-            used_until: Instant::now() + CLAIM_WITHIN,
-        })
+        let edges = Flags::IN | Flags::OUT | Flags::ET;
+        epoll::add(&self.changes, &fd, EventData::new_u64(queue.id), edges)?;
+        let changed_ns = monotonic_ns().into();
+        Ok(Arc::new(QueueExport { queue, fd, changed_ns }))
     }
 
-    /// The descriptor through which the calls of other nodes are made.
-    pub(crate) fn descriptor(&self, id: u64) -> Option<Arc<OwnedFd>> {
-        Some(lock(&self.all).get(&id)?.fd.clone())
+    pub(crate) fn get(&self, id: u64) -> Option<Arc<QueueExport>> {
+        self.exports.lock().get(id)
     }
 
     /// Reads the level for a node that has a stand-in.
     pub(crate) fn read(&self, id: u64) -> Option<LevelReading> {
-        mark_used(&mut lock(&self.all), id)?.read()
+        let mut table = self.exports.lock();
+        table.renew::<QueueExport>(id, USED_FOR)?.read()
     }
 
     pub(super) fn watch(&self, WatchQueues { mut ids, since_ns }: WatchQueues) -> QueueChanges {
-        let is_new = |export: &Export| export.changed_ns >= since_ns;
-        let (mut all, _) = self
+        let is_new = |export: &QueueExport| export.changed_ns.load(SeqCst) >= since_ns;
+        let (mut table, _) = self
             .has_changed
-            .wait_timeout_while(lock(&self.all), CHECK_EVERY, |all| !all.values().any(is_new))
+            .wait_timeout_while(self.exports.lock(), WATCH_FOR, |table| !table.all().any(is_new))
             .ignore_poison();
-        ids.retain(|id| mark_used(&mut all, *id).is_none());
-        let changed = all.values().filter(|export| is_new(export));
+        ids.retain(|id| table.renew::<QueueExport>(*id, USED_FOR).is_none());
+        let changed = table.all::<QueueExport>().filter(|export| is_new(export));
         QueueChanges {
             readings: changed
                 .filter_map(|export| Some((export.queue.id, export.read()?)))
@@ -184,35 +183,13 @@ impl Exports {
             rustix::buffer::spare_capacity(&mut events),
             Some(&LONGEST_WAIT),
         );
-        let mut all = lock(&self.all);
-        for event in events {
-            all.entry(event.data.u64())
-                .and_modify(|export| export.changed_ns = monotonic_ns());
+        let table = self.exports.lock();
+        for export in events
+            .iter()
+            .filter_map(|event| table.get::<QueueExport>(event.data.u64()))
+        {
+            export.changed_ns.store(monotonic_ns(), SeqCst);
         }
         self.has_changed.notify_all();
     }
-
-    /// Closes the exports for which no living node has a stand-in.
-    fn remove_unused(&self) {
-        let began = Instant::now();
-        let is_used = |export: &Export| export.used_until >= began;
-        if lock(&self.all).values().all(is_used) {
-            return;
-        }
-        let mut open = BTreeSet::new();
-        for (_, answer) in self.peers.ask_others(&ListStandIns, LOOK_WITHIN) {
-            match answer {
-                Ok(ids) => open.extend(ids),
-                Err(PeerError::NotUnderstood { .. }) => {}
-                Err(_) => return,
-            }
-        }
-        lock(&self.all).retain(|id, export| is_used(export) || open.contains(id) || self.shelf.forget(id).is_err());
-    }
-}
-
-fn mark_used(all: &mut BTreeMap<u64, Export>, id: u64) -> Option<&Export> {
-    let export = all.get_mut(&id)?;
-    export.used_until = Instant::now() + USED_FOR;
-    Some(export)
 }

@@ -8,7 +8,8 @@ use super::buffers::Buffers;
 use super::messages::{Exchange, Exchanged, Span, Supply, WakeRelay};
 use super::readers::Readers;
 use super::transfer::{self, Watcher, readiness};
-use super::{CHECK_EVERY, Relays, check_limit};
+use super::{CHECK_EVERY, LIMITED, Relays};
+use crate::exports::{Export, Exports, Table, check_limit};
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::{Inode, Original, Relaying, Role};
 use dunlin_proto::ids::Slot;
@@ -17,12 +18,11 @@ use rustix::event::PollFlags;
 use rustix::io::ioctl_fionread;
 use rustix::net::{Shutdown, shutdown};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, Weak};
-use std::time::Instant;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 /// What init keeps of an export. The descriptors are those of [`Buffers::parts`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ impl Record for KeptExport {
     const VERSION: u16 = 1;
 }
 
-pub(super) struct Export {
+pub(super) struct RelayExport {
     pub fd: OwnedFd,
     record: Mutex<KeptExport>,
     buffers: Buffers,
@@ -50,8 +50,6 @@ pub(super) struct Export {
     watcher: Watcher,
     /// Whether the proxy is told of the next change.
     is_armed: AtomicBool,
-    /// Locked while the shelf is changed.
-    is_closed: Mutex<bool>,
 }
 
 struct State {
@@ -60,15 +58,10 @@ struct State {
     has_reported_descriptors: bool,
 }
 
-impl Export {
+impl RelayExport {
     /// Keeps a description for a proxy on another node.
     pub fn open(relays: &Relays, id: u64, node: Slot, original: &Original) -> io::Result<()> {
         let Original { inode, role, .. } = *original;
-        let is_of_user = |other: &&Arc<Export>| other.inode().owner == inode.owner;
-        check_limit(lock(&relays.exports).values().filter(is_of_user).count())?;
-        if lock(&relays.exports).contains_key(&id) {
-            return Err(io::ErrorKind::AlreadyExists.into());
-        }
         let record = KeptExport {
             id,
             node,
@@ -76,20 +69,27 @@ impl Export {
             role,
             is_exclusive: false,
         };
-        let export = Export::new(record, (Buffers::new()?, relays.reclaim(original)?))?;
+        let export = RelayExport::new(record, (Buffers::new()?, relays.reclaim(original)?))?;
+        let mut table = relays.exports.lock();
+        let owners = table.all::<RelayExport>().map(|other| other.inode().owner);
+        check_limit(owners, inode.owner, LIMITED)?;
+        if table.get::<RelayExport>(id).is_some() {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
         export.keep(&relays.nest)?;
-        lock(&relays.exports).insert(id, export.clone());
-        export.start(relays).inspect_err(|_| export.close(relays))
+        table.add(id, &export, Duration::ZERO)
     }
 
-    pub fn restore_all(nest: &Nest) -> io::Result<BTreeMap<u64, Arc<Export>>> {
-        let all = nest.shelf::<KeptExport>().all()?.into_iter();
-        all.map(|Entry { record, fds, .. }| Ok((record.id, Export::new(record, Buffers::from_parts(fds)?)?)))
-            .collect()
+    pub fn restore_all(nest: &Nest, exports: &Exports) -> io::Result<()> {
+        for Entry { record, fds, .. } in nest.shelf::<KeptExport>().all()? {
+            let export = RelayExport::new(record, Buffers::from_parts(fds)?)?;
+            exports.lock().add(record.id, &export, Duration::ZERO)?;
+        }
+        Ok(())
     }
 
-    fn new(record: KeptExport, (buffers, fd): (Buffers, OwnedFd)) -> io::Result<Arc<Export>> {
-        Ok(Arc::new(Export {
+    fn new(record: KeptExport, (buffers, fd): (Buffers, OwnedFd)) -> io::Result<Arc<RelayExport>> {
+        Ok(Arc::new(RelayExport {
             watcher: Watcher::new((record.role != Role::Listener).then_some(&fd))?,
             fd,
             record: Mutex::new(record),
@@ -100,7 +100,6 @@ impl Export {
                 has_reported_descriptors: false,
             }),
             is_armed: AtomicBool::new(true),
-            is_closed: Mutex::new(false),
         }))
     }
 
@@ -116,51 +115,10 @@ impl Export {
         self.record().inode
     }
 
+    /// The table must be locked, so that no record is stored after the release.
     fn keep(&self, nest: &Nest) -> io::Result<()> {
-        let (record, is_closed) = (self.record(), lock(&self.is_closed));
-        match *is_closed {
-            true => Ok(()),
-            false => nest.shelf().keep(record.id, &record, &self.buffers.parts(&self.fd)),
-        }
-    }
-
-    /// Closes the description. Other users of the object see the same as if the process had closed it here.
-    pub fn close(&self, relays: &Relays) {
-        let id = self.record().id;
-        *lock(&self.is_closed) = true;
-        if let Err(error) = relays.nest.shelf::<KeptExport>().forget(id) {
-            tracing::error!(%error, "init keeps a relayed descriptor open");
-        }
-        lock(&relays.exports).remove(&id);
-        self.watcher.wake();
-        for rival in self.rivals(&lock(&relays.exports)) {
-            rival.is_armed.store(true, SeqCst);
-            rival.watcher.wake();
-        }
-    }
-
-    /// Starts the thread that tells the proxy of changes.
-    pub fn start(self: &Arc<Self>, relays: &Relays) -> io::Result<()> {
-        let (export, relays) = (self.clone(), relays.me.clone());
-        let thread = std::thread::Builder::new().name("export".into());
-        thread.spawn(move || export.watch(&relays)).map(drop)
-    }
-
-    fn watch(&self, relays: &Weak<Relays>) {
-        let KeptExport { id, node, .. } = self.record();
-        let mut told = Instant::now();
-        loop {
-            self.watcher.wait(CHECK_EVERY);
-            let Some(relays) = relays.upgrade().filter(|_| !*lock(&self.is_closed)) else {
-                return;
-            };
-            if self.is_armed.swap(false, SeqCst) || told.elapsed() >= CHECK_EVERY {
-                told = Instant::now();
-                if relays.is_dead(node) || matches!(relays.peers.ask(node, &WakeRelay { id }), Ok(false)) {
-                    return self.close(&relays);
-                }
-            }
-        }
+        let record = self.record();
+        nest.shelf().keep(record.id, &record, &self.buffers.parts(&self.fd))
     }
 
     pub fn exchange(&self, relays: &Relays, request: &Exchange) -> io::Result<Exchanged> {
@@ -203,7 +161,7 @@ impl Export {
         }
         let is_exclusive = self.record().is_exclusive;
         let is_barred = self
-            .rivals(&lock(&relays.exports))
+            .rivals(&relays.exports.lock())
             .any(|rival| rival.record().is_exclusive);
         if inode.is_socket && (is_exclusive || request.wanted > 0) && !state.has_reported_descriptors {
             state.has_reported_descriptors = transfer::report_descriptors(fd, inode.number);
@@ -239,23 +197,51 @@ impl Export {
     /// Begins to send copies if nobody else can read. A process that moves has a relay before it closes its descriptor
     /// here, and the other way round. So the relays are checked before and after the processes.
     fn try_exclusive(&self, relays: &Relays, readers: &mut Readers) -> io::Result<()> {
-        let has_rivals = self.rivals(&lock(&relays.exports)).next().is_some();
+        let has_rivals = self.rivals(&relays.exports.lock()).next().is_some();
         if self.record().is_exclusive || has_rivals || !readers.are_gone(relays) {
             return Ok(());
         }
-        let all = lock(&relays.exports);
-        let is_alone = self.rivals(&all).next().is_none();
-        lock(&self.record).is_exclusive = is_alone;
-        drop(all);
+        let table = relays.exports.lock();
+        if self.rivals(&table).next().is_some() || table.get::<RelayExport>(self.record().id).is_none() {
+            return Ok(());
+        }
+        lock(&self.record).is_exclusive = true;
         self.keep(&relays.nest)
     }
 
     /// The other exports that read the same object.
-    fn rivals<'a>(&self, all: &'a BTreeMap<u64, Arc<Export>>) -> impl Iterator<Item = &'a Arc<Export>> + use<'a> {
+    fn rivals<'a>(&self, table: &'a Table) -> impl Iterator<Item = &'a RelayExport> + use<'a> {
         let own = self.record();
-        all.values().filter(move |other| {
+        table.all::<RelayExport>().filter(move |other| {
             let other = other.record();
             other.id != own.id && other.inode == own.inode && other.role.reads()
         })
+    }
+}
+
+impl Export for RelayExport {
+    const NAME: &'static str = "export";
+
+    /// The check also tells the proxy of a change, so it is due at once after one.
+    fn wait(&self) {
+        let began = Instant::now();
+        self.watcher.wait(CHECK_EVERY);
+        while !self.is_armed.swap(false, SeqCst) && began.elapsed() < CHECK_EVERY {
+            self.watcher.wait(CHECK_EVERY);
+        }
+    }
+
+    fn is_needed(&self, exports: &Exports) -> bool {
+        let KeptExport { id, node, .. } = self.record();
+        exports.ask(vec![node], &WakeRelay { id }).need(None, |exists| *exists)
+    }
+
+    /// Other users of the object see the same as if the process had closed it here.
+    fn release(&self, nest: &Nest, table: &Table) -> io::Result<()> {
+        for export in self.rivals(table).chain([self]) {
+            export.is_armed.store(true, SeqCst);
+            export.watcher.wake();
+        }
+        nest.shelf::<KeptExport>().forget(self.record().id)
     }
 }

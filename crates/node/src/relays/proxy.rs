@@ -123,7 +123,7 @@ impl Proxy {
             tracing::error!(%error, "init keeps a relayed descriptor open");
         }
         // If this is lost, the origin finds out by its next check.
-        if !relays.is_dead(self.original.origin) {
+        if !relays.peers.is_dead(self.original.origin) {
             let _ = relays.peers.ask(self.original.origin, &CloseRelay { id: self.id });
         }
         lock(&relays.proxies).remove(&self.id);

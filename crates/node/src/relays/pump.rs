@@ -176,7 +176,7 @@ impl Pump {
     /// `None` if the original is gone.
     fn ask(&self, relays: &Relays, request: &Exchange) -> io::Result<Option<Exchanged>> {
         match self.proxy.original.origin {
-            origin if relays.is_dead(origin) => Ok(None),
+            origin if relays.peers.is_dead(origin) => Ok(None),
             origin => relays.peers.ask(origin, request).map_err(io::Error::other),
         }
     }
