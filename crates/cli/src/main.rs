@@ -8,6 +8,7 @@ mod background;
 mod balance;
 mod cluster;
 mod connect;
+mod dependencies;
 mod doctor;
 mod events;
 mod exit;
@@ -78,11 +79,11 @@ enum Command {
     Run(run::RunArgs),
     /// List the processes of the whole cluster
     ///
-    /// Root sees all, and other users their own.
+    /// Root sees all, and other users their own. The other nodes that a process depends on are named on standard error.
     Ps {
         /// As JSON: an array of {pid, ppid, home, node, state, threads, cpu {used, wanted, waiting}, rss_bytes,
-        /// pages_elsewhere {node: count}, lost_ports {port: node}, segments [{id, name, bytes, traffic}], moves, user, name,
-        /// command}
+        /// pages_elsewhere {node: count}, lost_ports {port: node}, segments [{id, name, bytes, traffic}],
+        /// depends_on {node: [what]}, moves, user, name, command}
         #[arg(long)]
         json: bool,
     },
@@ -245,7 +246,7 @@ pub struct CanMoveArgs {
     /// Check all its descendants too
     #[arg(long)]
     tree: bool,
-    /// As JSON: {pid, to, movable, obstacles [{pid, kind, object, why, hint}], notes}
+    /// As JSON: {pid, to, movable, obstacles [{pid, kind, object, why, hint}], notes, depends_on {node: [what]}}
     #[arg(long)]
     json: bool,
 }

@@ -1,5 +1,6 @@
 //! `dunlin move` and `dunlin can-move`, with their texts and their JSON.
 
+use crate::dependencies::{self, Dependencies};
 use crate::exit::{self, Failed, Outcome, REFUSED};
 use crate::processes::bytes;
 use crate::progress::ProgressLine;
@@ -58,6 +59,9 @@ pub struct JsonVerdict<'a> {
     /// Present in the output of `can-move` only.
     #[serde(skip_serializing_if = "Option::is_none")]
     notes: Option<&'a [String]>,
+    /// Present in the output of `can-move` only, if the process was listed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    depends_on: Option<Dependencies<'a>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -127,10 +131,20 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
         Reply::Verdict { obstacles, notes } => (obstacles, notes),
         other => return Err(exit::about(pid, other)),
     };
+    // The verdict holds even if the list fails.
+    let rows = match target.ask(&Request::Ps {
+        local: false,
+        load: true,
+    }) {
+        Ok(Reply::Processes { rows, .. }) => rows,
+        Ok(_) | Err(_) => Vec::new(),
+    };
+    let depends_on = dependencies::of_move(&rows, pid, tree);
     let code = if obstacles.is_empty() { 0 } else { REFUSED };
     if args.json {
         let verdict = JsonVerdict {
             notes: Some(&notes),
+            depends_on,
             ..json_verdict(pid, to.as_deref(), &obstacles)
         };
         exit::print_json(&verdict)?;
@@ -143,10 +157,13 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
         for note in notes {
             exit::print(&format!("  note: {}\n", plain(&note)))?;
         }
-        return Ok(code);
+    } else {
+        exit::print(&format!("no: process {pid} cannot move{what}{place}\n"))?;
+        exit::print(&obstacle_lines(&obstacles))?;
     }
-    exit::print(&format!("no: process {pid} cannot move{what}{place}\n"))?;
-    exit::print(&obstacle_lines(&obstacles))?;
+    if let Some(all) = depends_on.filter(|all| !all.is_empty()) {
+        exit::print(&format!("at present it depends on {}\n", dependencies::in_words(&all)))?;
+    }
     Ok(code)
 }
 
@@ -258,5 +275,6 @@ pub fn json_verdict<'a>(pid: Pid, to: Option<&'a str>, obstacles: &'a [Obstacle]
         movable: obstacles.is_empty(),
         obstacles: obstacles.iter().map(json).collect(),
         notes: None,
+        depends_on: None,
     }
 }

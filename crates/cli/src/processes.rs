@@ -1,5 +1,6 @@
 //! `dunlin ps` and `dunlin kill`.
 
+use crate::dependencies::{self, Dependencies};
 use crate::exit::{self, Outcome};
 use crate::table::{self, Column};
 use crate::text::plain;
@@ -25,6 +26,7 @@ pub struct JsonRow<'a> {
     pages_elsewhere: &'a BTreeMap<String, u64>,
     lost_ports: &'a BTreeMap<String, String>,
     segments: &'a [SegmentRow],
+    depends_on: Dependencies<'a>,
     moves: u32,
     user: &'a str,
     name: Option<&'a str>,
@@ -66,7 +68,7 @@ pub fn ps(json: bool, target: &Target) -> Outcome {
     };
     warn_of_silent(&silent, "what runs there is missing from this list");
     if json {
-        return exit::print_json(&rows.iter().map(json_row).collect::<Vec<_>>());
+        return exit::print_json(&json_rows(&rows));
     }
     for row in &rows {
         for (port, node) in &row.lost_ports {
@@ -76,8 +78,8 @@ pub fn ps(json: bool, target: &Target) -> Outcome {
             ));
         }
     }
-    for sharing in shared_over_nodes(&rows) {
-        exit::say(&sharing);
+    for line in [shared_over_nodes(&rows), dependencies::lines(&rows)].concat() {
+        exit::say(&line);
     }
     let width = terminal::size(io::stdout()).map(|size| usize::from(size.cols));
     exit::print(&table(&rows, width))
@@ -125,8 +127,12 @@ pub fn kill(named: &[String], signal: i32, target: &Target) -> Outcome {
     outcome
 }
 
-/// The row in the form of `--json`.
-pub fn json_row(row: &ProcessRow) -> JsonRow<'_> {
+/// The rows in the form of `--json`.
+pub fn json_rows(rows: &[ProcessRow]) -> Vec<JsonRow<'_>> {
+    rows.iter().zip(dependencies::of_each(rows)).map(json_row).collect()
+}
+
+fn json_row<'a>((row, depends_on): (&'a ProcessRow, Dependencies<'a>)) -> JsonRow<'a> {
     JsonRow {
         pid: row.pid.0,
         ppid: row.ppid.0,
@@ -139,6 +145,7 @@ pub fn json_row(row: &ProcessRow) -> JsonRow<'_> {
         pages_elsewhere: &row.pages_elsewhere,
         lost_ports: &row.lost_ports,
         segments: &row.segments,
+        depends_on,
         moves: row.moves,
         user: &row.user,
         name: row.name.as_deref(),
@@ -235,6 +242,8 @@ mod tests {
             moves: 3,
             user: "root".into(),
             uid: Some(0),
+            saved_uid: Some(0),
+            depends_on: BTreeMap::new(),
             name: None,
             command: command.into(),
         }
@@ -276,6 +285,13 @@ mod tests {
             }],
             ..row(pid, "x")
         };
+        assert_eq!(
+            dependencies::lines(&[on(129, "n1"), on(130, "n2"), on(131, "n2"), row(132, "x")]),
+            [
+                "processes 130 131 depend on n1 (home, memory, shared-memory), n3 (memory)",
+                "process 129 depends on n2 (shared-memory), n3 (memory)"
+            ]
+        );
         assert!(shared_over_nodes(&[on(1, "n1"), on(2, "n1")]).is_empty());
         assert_eq!(
             shared_over_nodes(&[on(1, "n1"), on(2, "n2"), on(4, "n2"), row(3, "x")]),

@@ -38,6 +38,8 @@ fn row(pid: i32) -> ProcessRow {
         moves: 1,
         user: "root".into(),
         uid: Some(0),
+        saved_uid: Some(0),
+        depends_on: [].into(),
         name: None,
         command: "sleep 9".into(),
     }
@@ -92,6 +94,7 @@ fn parsed(bytes: &[u8]) -> Value {
 fn ps_shows_exactly_the_promised_fields() {
     let deaf = ProcessRow {
         lost_ports: [("tcp port 80".to_owned(), "n1".to_owned())].into(),
+        depends_on: [("n3".into(), ["pipes".into()].into())].into(),
         ..row(129)
     };
     let fake = Fake::saying(Reply::Processes {
@@ -104,6 +107,7 @@ fn ps_shows_exactly_the_promised_fields() {
         "cpu": {"used": 0.25, "wanted": 1.0, "waiting": 0.75}, "rss_bytes": 4096,
         "pages_elsewhere": {"n1": 12}, "lost_ports": {"tcp port 80": "n1"},
         "segments": [{"id": "01-7", "name": "/dev/shm/x", "bytes": 32, "traffic": {"pages_per_second": 0, "contended": []}}],
+        "depends_on": {"n1": ["home", "memory"], "n3": ["pipes"]},
         "moves": 1, "user": "root", "name": null, "command": "sleep 9",
     }]);
     assert_eq!(parsed(&output.stdout), expected);
@@ -119,6 +123,8 @@ fn ps_shows_exactly_the_promised_fields() {
         warning.contains("nobody reaches process 129 at tcp port 80"),
         "{warning}"
     );
+    let line = "process 129 depends on n1 (home, memory), n3 (pipes)";
+    assert!(warning.contains(line), "{warning}");
 }
 
 fn event(node: &str, kind: &str, at_ms: u64) -> ClusterEvent {
@@ -342,6 +348,26 @@ fn can_move_answers_yes_or_why_not() {
 }
 
 #[test]
+fn can_move_names_what_a_process_or_its_tree_depends_on() {
+    let fake = Fake::new(|request, client| {
+        let child = ProcessRow {
+            ppid: Pid(129),
+            depends_on: [("n3".into(), ["queues".into()].into())].into(),
+            ..row(193)
+        };
+        let (rows, silent) = (vec![row(129), child], vec![]);
+        client.say(match request {
+            Request::Ps { .. } => Reply::Processes { rows, silent },
+            _ => verdict(vec![]),
+        });
+    });
+    let alone = text(&fake.dunlin(&["can-move", "129"]).stdout);
+    assert!(alone.ends_with("it depends on n1 (home, memory)\n"), "{alone}");
+    let tree = parsed(&fake.dunlin(&["can-move", "129", "--tree", "--json"]).stdout);
+    assert_eq!(tree["depends_on"], json!({"n1": ["home", "memory"], "n3": ["queues"]}));
+}
+
+#[test]
 fn every_kind_of_failure_has_its_exit_code() {
     use FailureKind::*;
     for (kind, code, of_run) in [
@@ -458,6 +484,7 @@ fn names_that_users_have_chosen_stay_text_in_every_verb() {
             Request::Ps { .. } => Reply::Processes {
                 rows: vec![ProcessRow {
                     command: NAME.into(),
+                    depends_on: [(NAME.into(), [NAME.into()].into())].into(),
                     ..row(129)
                 }],
                 silent: vec![],

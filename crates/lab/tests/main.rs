@@ -11,6 +11,7 @@ mod conformance;
 mod connections;
 mod databases;
 mod deaths;
+mod dependencies;
 mod draining;
 mod entry_at_home;
 mod escorts;

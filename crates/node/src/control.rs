@@ -7,6 +7,7 @@
 mod balancing;
 mod bounds;
 mod commands;
+pub(crate) mod dependencies;
 mod forwarding;
 pub mod gateway;
 mod membership;

@@ -349,6 +349,12 @@ fn assemble(
         balance,
         events,
     });
+    let weak = Arc::downgrade(&node);
+    node.directory.find_dependencies_by(Box::new(move |rows| {
+        if let Some(node) = weak.upgrade() {
+            crate::control::dependencies::fill_in(&node, rows);
+        }
+    }));
     node.peers.serve(inbound::services(&node));
     node.admission.catch_up();
     recover(&node, &basics.home)?;

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// How long the process table may take to follow the table of members.
@@ -37,7 +37,7 @@ const WORD_AFTER: Duration = Duration::from_millis(5);
 /// Asks a node for the processes that run on it.
 #[derive(Debug, Serialize, Deserialize)]
 struct ListProcesses {
-    /// Whether to measure their load, too.
+    /// Whether to measure their load and find their dependencies, too.
     #[serde(default)]
     load: bool,
 }
@@ -70,6 +70,9 @@ impl Request for HasProcess {
     type Reply = bool;
 }
 
+/// Fills in [`ProcessRow::depends_on`].
+type FindDependencies = Box<dyn Fn(&mut [ProcessRow]) + Send + Sync>;
+
 /// What this node knows of the processes of the cluster.
 pub struct Directory {
     /// The slot of this node.
@@ -98,6 +101,8 @@ pub struct Directory {
     runs: Arc<Runs>,
     /// Where the processes are that were made on this node.
     home: Arc<Home>,
+    /// It asks parts that are above this one, and are built later.
+    find_dependencies: OnceLock<FindDependencies>,
 }
 
 /// Where a process is.
@@ -135,7 +140,12 @@ impl Directory {
             home: basics.home.clone(),
             lost_ports,
             runs,
+            find_dependencies: OnceLock::new(),
         }))
+    }
+
+    pub(crate) fn find_dependencies_by(&self, find: FindDependencies) {
+        assert!(self.find_dependencies.set(find).is_ok(), "it is set once");
     }
 
     /// Registers the requests of other nodes that this module answers.
@@ -293,7 +303,7 @@ impl Directory {
         self.permit(caller, saved_uid, pid)
     }
 
-    /// The processes on this node, for `dunlin ps`; with `load`, including the load of each.
+    /// The processes on this node, for `dunlin ps`; with `load`, including the load and the dependencies of each.
     pub fn local_rows(&self, load: bool) -> io::Result<Vec<ProcessRow>> {
         let mut stopped = self.nest.stopped_by_fence()?;
         let mut rows = processes::rows(
@@ -305,6 +315,9 @@ impl Directory {
             &self.lost_ports,
             load.then_some(&self.meter),
         )?;
+        if let Some(find) = self.find_dependencies.get().filter(|_| load) {
+            find(&mut rows);
+        }
         // The fence may have closed or opened meanwhile. It opens only after the end of all that was called dead.
         stopped.extend(self.nest.stopped_by_fence()?);
         for row in rows.iter_mut().filter(|row| stopped.contains(&row.pid)) {

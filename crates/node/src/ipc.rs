@@ -27,6 +27,7 @@ use crate::queues::Queues;
 use attachments::{Attachments, CountHere};
 use clients::Clients;
 use dunlin_nest::Nest;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::seccomp::Answerer;
 use forward::Forwarder;
 use keys::Keys;
@@ -83,6 +84,11 @@ impl Ipc {
         proc_lists::start(&self.nest, &self.listing)?;
         self.forwarder.start()?;
         self.clients.export()
+    }
+
+    /// The nodes whose semaphore sets and message queues a process here has used lately.
+    pub fn origins_of(&self, pid: Pid) -> Vec<Slot> {
+        self.forwarder.origins_of(pid)
     }
 
     /// The handlers of the notified calls.

@@ -22,7 +22,7 @@ use dunlin_sys::namespace;
 use dunlin_sys::procfs::stat::Stat;
 use dunlin_sys::procfs::status::Status;
 use load::Meter;
-use rustix::fs::{AtFlags, Dir, Mode, OFlags};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, Statx, StatxFlags, statx};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -39,6 +39,8 @@ use std::time::Duration;
 const MAX_FILE_BYTES: u64 = 64 << 10;
 /// The limit for the command line that is shown.
 const MAX_COMMAND_BYTES: usize = 4096;
+/// How many descriptors of a process `dunlin ps` looks at.
+const MAX_DESCRIPTORS: usize = 4096;
 
 /// The state letter of a frozen process, see [`ProcessRow::state`].
 pub const FROZEN: char = 'F';
@@ -128,38 +130,46 @@ impl NestProc {
         Ok(pids)
     }
 
-    /// The threads of a process. None if it has ended.
-    fn threads(&self, pid: Pid) -> io::Result<Vec<Pid>> {
+    /// The first numbers in a directory of a process. None if it has ended.
+    fn numbers(&self, pid: Pid, directory: &str, most: usize) -> io::Result<Vec<i32>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let dir = match rustix::fs::openat(&self.0, format!("{pid}/task"), flags, Mode::empty()) {
-            Ok(dir) => dir,
+        let dir = match rustix::fs::openat(&self.0, format!("{pid}/{directory}"), flags, Mode::empty()) {
+            Ok(dir) => Dir::new(dir)?,
             Err(Errno::NOENT | Errno::SRCH) => return Ok(Vec::new()),
             Err(e) => return Err(e.into()),
         };
-        let entries = Dir::read_from(&dir)?;
-        let names = entries.filter_map(|entry| entry.ok()?.file_name().to_str().ok()?.parse().ok());
-        Ok(names.map(Pid).collect())
+        let names = dir.filter_map(|entry| entry.ok()?.file_name().to_str().ok()?.parse().ok());
+        Ok(names.take(most).collect())
+    }
+
+    /// The threads of a process. None if it has ended.
+    fn threads(&self, pid: Pid) -> io::Result<Vec<Pid>> {
+        Ok(self.numbers(pid, "task", usize::MAX)?.into_iter().map(Pid).collect())
     }
 
     /// The inodes of a process's sockets. None if it has ended.
     pub fn sockets(&self, pid: Pid) -> io::Result<BTreeSet<u32>> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let dir = match rustix::fs::openat(&self.0, format!("{pid}/fd"), flags, Mode::empty()) {
-            Ok(dir) => dir,
-            Err(Errno::NOENT | Errno::SRCH) => return Ok(BTreeSet::new()),
-            Err(e) => return Err(e.into()),
+        let inode = |fd: i32| {
+            let link = rustix::fs::readlinkat(&self.0, format!("{pid}/fd/{fd}"), Vec::new()).ok()?;
+            let number = link.to_str().ok()?.strip_prefix("socket:[")?.strip_suffix(']')?;
+            number.parse().ok()
         };
-        let inode = |entry: io::Result<rustix::fs::DirEntry>| {
-            let link = rustix::fs::readlinkat(&dir, entry.ok()?.file_name(), Vec::new()).ok()?;
-            link.to_str()
-                .ok()?
-                .strip_prefix("socket:[")?
-                .strip_suffix(']')?
-                .parse()
-                .ok()
-        };
-        let entries = Dir::read_from(&dir)?;
-        Ok(entries.filter_map(|entry| inode(entry.map_err(Into::into))).collect())
+        Ok(self
+            .numbers(pid, "fd", usize::MAX)?
+            .into_iter()
+            .filter_map(inode)
+            .collect())
+    }
+
+    /// What the first descriptors of a process refer to. No server of NFS or FUSE is asked, because it may hang.
+    pub fn open_files(&self, pid: Pid) -> io::Result<Vec<Statx>> {
+        let wanted = StatxFlags::TYPE | StatxFlags::INO;
+        let stat = |fd: i32| statx(&self.0, format!("{pid}/fd/{fd}"), AtFlags::STATX_DONT_SYNC, wanted).ok();
+        Ok(self
+            .numbers(pid, "fd", MAX_DESCRIPTORS)?
+            .into_iter()
+            .filter_map(stat)
+            .collect())
     }
 
     /// The working directory of a process. `None` if it has ended.
@@ -375,12 +385,14 @@ pub fn rows(
                 .collect(),
             lost_ports: lock(lost_ports).get(&pid).cloned().unwrap_or_default(),
             segments: Vec::new(),
+            depends_on: BTreeMap::new(),
             moves: resident.map_or(0, |r| r.moves),
             user: users
                 .get(&status.uids[0])
                 .cloned()
                 .unwrap_or_else(|| status.uids[0].to_string()),
             uid: Some(status.uids[0]),
+            saved_uid: Some(status.uids[2]),
             command,
         });
     }
@@ -395,6 +407,10 @@ pub fn seen_by(caller: Caller, mut rows: Vec<ProcessRow>) -> Vec<ProcessRow> {
             .remove(&caller.uid)
             .unwrap_or_else(|| caller.uid.to_string());
         rows.retain(|row| row.uid.map_or(row.user == name, |uid| uid == caller.uid));
+        // A user who has started a set-user-ID program must not learn what it has open.
+        for row in rows.iter_mut().filter(|row| row.saved_uid != Some(caller.uid)) {
+            row.depends_on.clear();
+        }
     }
     rows
 }
@@ -482,6 +498,17 @@ mod tests {
         let seen = row().unwrap();
         assert_eq!((seen.command.as_str(), seen.state, seen.moves), ("moved", 'F', 3));
         assert_eq!(seen.pages_elsewhere, [("n1".to_owned(), 5)].into());
+
+        let shown_to_user = |saved_uid| {
+            let row = ProcessRow {
+                uid: Some(7),
+                saved_uid: Some(saved_uid),
+                depends_on: [("n2".into(), ["pipes".into()].into())].into(),
+                ..seen.clone()
+            };
+            seen_by(Caller::user(7), vec![row])[0].depends_on.len()
+        };
+        assert_eq!([7, 0].map(shown_to_user), [1, 0]);
 
         hidden.insert(pid, HiddenKind::Relative);
         assert_eq!(row(), None);

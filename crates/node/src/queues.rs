@@ -82,6 +82,11 @@ impl Queues {
             .cloned())
     }
 
+    pub(crate) fn stand_ins(&self) -> Vec<Arc<StandIn>> {
+        let all = lock(&self.stand_ins);
+        all.values().flat_map(BTreeMap::values).cloned().collect()
+    }
+
     fn stand_in(&self, origin: Slot, id: u64) -> Option<Arc<StandIn>> {
         lock(&self.stand_ins).get(&origin)?.get(&id).cloned()
     }
@@ -165,13 +170,7 @@ impl SharedQueues for Queues {
         if queue.origin == self.peers.own() {
             return reopen(&self.exports.get(queue.id).ok_or_else(lost)?.fd, flags);
         }
-        let owners: Vec<u32> = {
-            let all = lock(&self.stand_ins);
-            all.values()
-                .flat_map(BTreeMap::values)
-                .map(|other| other.queue.owner)
-                .collect()
-        };
+        let owners = Vec::from_iter(self.stand_ins().into_iter().map(|other| other.queue.owner));
         let fd = self.with_origin(queue.origin, |all| {
             if let Some(stand_in) = all.get(&queue.id) {
                 return stand_in.open(flags);

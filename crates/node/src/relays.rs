@@ -148,6 +148,12 @@ impl Relays {
         }
     }
 
+    /// The inode number of each proxy, and what it stands for.
+    pub(crate) fn originals(&self) -> Vec<(u64, Original)> {
+        let all = lock(&self.proxies);
+        all.values().map(|proxy| (proxy.near.number, proxy.original)).collect()
+    }
+
     fn flush(&self, which: impl Fn(&Proxy) -> bool) -> Vec<(Arc<Proxy>, u64)> {
         let proxies = self.proxies(which).into_iter();
         proxies.map(|proxy| (proxy.clone(), proxy.begin_flush())).collect()

@@ -12,7 +12,7 @@ use crate::events::{ClusterEvent, Seen};
 use crate::ids::{Pid, Slot};
 use crate::load::{Balancing, CpuLoad, NodeRow, Verdict};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 pub use moves::{MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, Quantiles, Side, Step, WaitFor};
@@ -30,7 +30,7 @@ pub enum Request {
     Ps {
         /// List only the processes of this node.
         local: bool,
-        /// Measure their load, which may take a tenth of a second.
+        /// Measure their load, which may take a tenth of a second, and fill in [`ProcessRow::depends_on`].
         #[serde(default)]
         load: bool,
     },
@@ -494,6 +494,10 @@ pub struct ProcessRow {
     /// The shared memory that it has in common with processes of other nodes.
     #[serde(default)]
     pub segments: Vec<SegmentRow>,
+    /// The other nodes whose objects it uses, by name. Each has words that scripts can rely on: `pipes`, `sockets`,
+    /// `streams`, `queues`, `system-v`, `connections`. Empty from a node of protocol 7.
+    #[serde(default)]
+    pub depends_on: BTreeMap<String, BTreeSet<String>>,
     /// The number of committed moves.
     pub moves: u32,
     /// The name of the real user, or the number if the node knows no name.
@@ -501,6 +505,9 @@ pub struct ProcessRow {
     /// The real user ID. `None` from a node of protocol 7.
     #[serde(default)]
     pub uid: Option<u32>,
+    /// The saved user ID. `None` from a node of protocol 7.
+    #[serde(default)]
+    pub saved_uid: Option<u32>,
     /// The command line, with spaces between the arguments.
     pub command: String,
     /// The name that its user has given it.

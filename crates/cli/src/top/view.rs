@@ -379,6 +379,8 @@ mod tests {
             }),
             rss_bytes: 5 << 20,
             pages_elsewhere: Default::default(),
+            depends_on: Default::default(),
+            saved_uid: None,
             lost_ports: Default::default(),
             segments: Default::default(),
             moves: 0,

@@ -162,7 +162,7 @@ async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refus
     let cluster = shared.look().await?;
     Ok(shown(json!({
         "nodes": cluster.nodes.iter().map(nodes::json_row).collect::<Vec<_>>(),
-        "processes": cluster.processes.iter().map(processes::json_row).collect::<Vec<_>>(),
+        "processes": processes::json_rows(&cluster.processes),
         "silent": cluster.silent,
         "balancing": match cluster.balancing {
             Balancing::Off => "off",

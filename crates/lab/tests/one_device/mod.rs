@@ -2,6 +2,7 @@
 
 mod world;
 
+use crate::dependencies::until_depends;
 use crate::support::until;
 use dunlin_lab::{Lab, Options};
 use world::{BARE_LINK, Host, PYTHON, SOCKETS, Talk, dial, dial_from_nest, lab, paths, serve, sh};
@@ -89,6 +90,9 @@ fn connections_at_the_addresses_of_nodes_survive_moves_and_daemons() {
             lab.move_process(talk.program.pid, to);
             talk.goes_on();
         }
+    }
+    for called in &talks[1..] {
+        until_depends(&lab, called.program.pid, &serde_json::json!({"n1": ["connections"]}));
     }
     let _server = serve(&lab, "n2", "8003");
     lab.signal_daemon("n1", 9);

@@ -20,7 +20,7 @@ use crate::ticker;
 use dunlin_nest::Response;
 use dunlin_nest::proxy::messages::{RemoteOperation, Ticket};
 use dunlin_nest::tasks::has_ended;
-use dunlin_proto::ids::Slot;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::ipc::residue;
 use dunlin_sys::mutex::lock;
@@ -38,6 +38,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// When a call is sent again that got no answer.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// How long a process counts as a user of a node after a call. Nothing like close(2) tells that it has finished.
+const USED_FOR: Duration = Duration::from_secs(60);
 /// The answer if this daemon cannot serve a call.
 const OTHERWISE: Response = Response::Errno(Errno::NOMEM.raw_os_error());
 
@@ -53,6 +55,8 @@ pub struct Forwarder {
     has_parked: Condvar,
     /// The nodes for whose reports a thread waits.
     awaited: Mutex<BTreeSet<Slot>>,
+    /// When each process last used a System V object of a node.
+    used: Mutex<BTreeMap<(Pid, Slot), Instant>>,
 }
 
 struct Parked {
@@ -77,6 +81,7 @@ impl Forwarder {
             parked: Mutex::default(),
             has_parked: Condvar::new(),
             awaited: Mutex::default(),
+            used: Mutex::default(),
         })
     }
 
@@ -90,14 +95,25 @@ impl Forwarder {
             );
             let began = Instant::now();
             this.look();
+            lock(&this.used).retain(|_, at| began.saturating_duration_since(*at) < USED_FOR);
             Some((began.elapsed() * 9).clamp(LOOK_EVERY, ASK_AGAIN_AFTER))
         })
     }
 
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |this, _, asked: CheckClients| {
-            this.states(asked).map_err(nest_failure)
+        services.add(self, |this, from, asked: CheckClients| {
+            this.states(from, asked).map_err(nest_failure)
         });
+    }
+
+    pub fn origins_of(&self, pid: Pid) -> Vec<Slot> {
+        let used = lock(&self.used);
+        let of_process = used.range((pid, Slot(0))..=(pid, Slot(u16::MAX)));
+        of_process.map(|((_, node), _)| *node).collect()
+    }
+
+    fn note_use(&self, pid: Pid, node: Slot) {
+        lock(&self.used).insert((pid, node), Instant::now());
     }
 
     /// Answers a System V call from another thread.
@@ -205,7 +221,7 @@ impl Forwarder {
         }
     }
 
-    fn states(&self, CheckClients { mut tickets, processes }: CheckClients) -> io::Result<ClientStates> {
+    fn states(&self, from: Slot, CheckClients { mut tickets, processes }: CheckClients) -> io::Result<ClientStates> {
         let Directory { nest, hidden, .. } = &*self.directory;
         tickets.retain(|ticket| nest.listener().is_waiting(ticket.id) || lock(&self.open).contains_key(ticket));
         let mut states = ClientStates {
@@ -222,6 +238,8 @@ impl Forwarder {
                 None => states.living.push(pid),
             }
         }
+        // That node asks for as long as they have undo lists there.
+        states.living.iter().for_each(|pid| self.note_use(*pid, from));
         Ok(states)
     }
 }

@@ -38,7 +38,7 @@ impl Record for KeptStandIn {
 pub(crate) struct StandIn {
     pub queue: QueueRef,
     /// Each stand-in has a file system of its own.
-    pub(super) device: u64,
+    pub device: u64,
     fd: OwnedFd,
     /// An epoll set with the descriptions of processes. The kernel removes each when its last descriptor is closed.
     descriptions: OwnedFd,

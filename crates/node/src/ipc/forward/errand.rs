@@ -101,6 +101,11 @@ impl Errand {
                 // If the node has not heard it, it finds out when it checks its clients.
                 return;
             }
+            let RemoteCall { pid, operation, .. } = &self.request.call;
+            // Calls on shared memory try all nodes.
+            if progress.is_ok() && operation.system_v().is_some_and(|operation| !operation.is_on_memory()) {
+                self.forwarder.note_use(*pid, node);
+            }
             if let (Some(queue), Ok((CallProgress::Done(result), Some(reading)))) = (&self.queue, &progress) {
                 queue.show(&call, result, *reading);
             }

@@ -182,6 +182,13 @@ impl Runs {
         }
     }
 
+    /// The pipes and terminals here that carry streams of other nodes' runs, each with the run's origin.
+    pub fn relayed(&self) -> Vec<(Identity, Slot)> {
+        let state = lock(&self.state);
+        let relays = state.relays.values();
+        relays.map(|r| (r.port().identity(), r.stream().run.origin)).collect()
+    }
+
     /// Whether this stream is open on this node.
     pub fn has(&self, stream: StreamRef) -> bool {
         stream.run.origin == self.own || self.relay(|r| r.stream() == stream).is_some()
