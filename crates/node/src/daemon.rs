@@ -25,6 +25,7 @@ use crate::config::NodeConfig;
 use crate::directory::Directory;
 use crate::ends::Ends;
 use crate::events::Events;
+use crate::exports::Exports;
 use crate::heirs::Heirs;
 use crate::home::Home;
 use crate::ipc::Ipc;
@@ -45,6 +46,7 @@ use crate::signals::{self, Signals};
 use crate::streams::logs::{Logs, make_private};
 use crate::streams::runs::Runs;
 use crate::streams::terminal;
+use crate::ticker;
 use dunlin_nest::{Nest, NestError, NestEvent};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Pid, Slot};
@@ -174,15 +176,7 @@ impl Daemon {
         let node = node.map_err(io_error("the nest"))?;
         let peers = serve_peers(listener, &node).map_err(io_error("serving peers"))?;
         enter(&node);
-        let weak = Arc::downgrade(&node);
-        let entering = thread::Builder::new().name("enter".into()).spawn(move || {
-            while let Some(node) = weak.upgrade() {
-                enter(&node);
-                drop(node);
-                thread::sleep(ENTER_EVERY);
-            }
-        });
-        entering.map_err(io_error("entering the cluster"))?;
+        ticker::every("enter", &node, ENTER_EVERY, |node| enter(node)).map_err(io_error("entering the cluster"))?;
         let served = node.clone();
         let control = Acceptor::control(place.control_socket()?, move |visit| {
             crate::control::serve(&served, visit)
@@ -212,13 +206,6 @@ impl Daemon {
     }
 }
 
-/// A random number.
-fn random() -> io::Result<u64> {
-    let mut bytes = [0u8; 8];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
-    Ok(u64::from_ne_bytes(bytes))
-}
-
 fn serve_peers(listener: TcpListener, node: &Arc<Node>) -> io::Result<Acceptor> {
     let (peers, node) = (node.peers.clone(), node.clone());
     Acceptor::peers(listener, peers, move |stream, place| {
@@ -235,13 +222,12 @@ fn assemble(
     nest_events: Receiver<NestEvent>,
     nest_gone: Arc<OwnedFd>,
 ) -> io::Result<Arc<Node>> {
-    let boot = random()?;
     let config = Arc::new(config);
     let slot = Slot(config.slot);
     let logs = Logs::open(&config.log_dir)?;
     let proc = || NestProc::open(nest.root());
     let events = Events::open(&config, &members);
-    let peers = Arc::new(Peers::new(&config, members, &identity, boot));
+    let peers = Arc::new(Peers::new(&config, members, &identity, dunlin_sys::random()));
     let workers: Arc<OnceLock<Workers>> = Arc::default();
     let given = workers.clone();
     let exits = Exits::start(proc()?, move |pid, ended| {
@@ -275,9 +261,9 @@ fn assemble(
         tracing::warn!("/proc/cpuinfo in the nest shows all features of the CPU: {why}");
     }
     let basics = Basics::new(config.clone(), nest.clone(), peers.clone(), events.clone(), exits)?;
-    let restored = Relays::restore(&nest)?;
-    let queues = Queues::start(nest.clone(), peers.clone())?;
-    let relays = Relays::new(&basics, restored, queues.clone());
+    let exports = Exports::new(nest.clone(), peers.clone());
+    let queues = Queues::start(nest.clone(), exports.clone())?;
+    let relays = Relays::restore(&basics, exports.clone(), queues.clone())?;
     let segments = Sharing::start(&basics, relays.clone())?;
     let arrivals = Arrivals::new(&basics);
     let relatives = Relatives::new(&basics, arrivals.clone());
@@ -314,7 +300,12 @@ fn assemble(
         ports.clone().map(ports::notified::handler),
     ];
     let counted = segments.clone();
-    let ipc = Ipc::new(&directory, &queues, Box::new(move |ids| counted.attachments(ids)))?;
+    let ipc = Ipc::new(
+        &directory,
+        exports,
+        &queues,
+        Box::new(move |ids| counted.attachments(ids)),
+    )?;
     let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();
     let balance = Balance::new(
         &basics,
@@ -358,6 +349,12 @@ fn assemble(
         balance,
         events,
     });
+    let weak = Arc::downgrade(&node);
+    node.directory.find_dependencies_by(Box::new(move |rows| {
+        if let Some(node) = weak.upgrade() {
+            crate::control::dependencies::fill_in(&node, rows);
+        }
+    }));
     node.peers.serve(inbound::services(&node));
     node.admission.catch_up();
     recover(&node, &basics.home)?;
@@ -454,12 +451,11 @@ fn enter(node: &Node) {
 
 /// Closes the connections of nodes that have left. They still get the answer to that.
 fn close_others(peers: &Arc<Peers>) {
-    let peers = Arc::downgrade(peers);
-    let close = move || {
-        thread::sleep(CLOSE_AFTER);
-        peers.upgrade().inspect(|peers| peers.close_others());
+    let close = |peers: &Arc<Peers>| {
+        peers.close_others();
+        None
     };
-    if let Err(error) = thread::Builder::new().name("close".into()).spawn(close) {
+    if let Err(error) = ticker::repeat("close", peers, CLOSE_AFTER, close) {
         tracing::warn!(%error, "connections of nodes that have left stay open");
     }
 }
@@ -469,17 +465,14 @@ fn close_others(peers: &Arc<Peers>) {
 fn bury_later(node: &Arc<Node>, runs: Vec<Pid>) -> io::Result<()> {
     let gone = |node: &Node, pid: &Pid| node.nest.host_pid(*pid).is_ok_and(|found| found.is_none());
     let silent: Vec<Pid> = runs.into_iter().filter(|pid| gone(node, pid)).collect();
-    let node = Arc::downgrade(node);
-    let bury = move || {
-        thread::sleep(WORD_WITHIN);
-        let Some(node) = node.upgrade() else { return };
-        for pid in silent {
-            if let Some(run) = node.runs.of(pid).filter(|_| gone(&node, &pid)) {
-                node.run_ended(&run, pid, ExitStatus::Unknown);
+    ticker::repeat("bury", node, WORD_WITHIN, move |node| {
+        for pid in &silent {
+            if let Some(run) = node.runs.of(*pid).filter(|_| gone(node, pid)) {
+                node.run_ended(&run, *pid, ExitStatus::Unknown);
             }
         }
-    };
-    thread::Builder::new().name("bury".into()).spawn(bury).map(drop)
+        None
+    })
 }
 
 fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> DaemonError {

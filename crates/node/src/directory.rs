@@ -14,6 +14,7 @@ use crate::processes::load::Meter;
 use crate::processes::{self, FROZEN, LostPorts, NestProc, SegmentsOf};
 use crate::streams::runs::Runs;
 use crate::surrogates::registry::{Hidden, Residents};
+use crate::ticker;
 use dunlin_cluster::table::Whereabouts;
 use dunlin_nest::Nest;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, ProcessRow};
@@ -24,9 +25,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 /// How long the process table may take to follow the table of members.
 const FOLLOWS_WITHIN: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ const WORD_AFTER: Duration = Duration::from_millis(5);
 /// Asks a node for the processes that run on it.
 #[derive(Debug, Serialize, Deserialize)]
 struct ListProcesses {
-    /// Whether to measure their load, too.
+    /// Whether to measure their load and find their dependencies, too.
     #[serde(default)]
     load: bool,
 }
@@ -70,6 +70,9 @@ impl Request for HasProcess {
     type Reply = bool;
 }
 
+/// Fills in [`ProcessRow::depends_on`].
+type FindDependencies = Box<dyn Fn(&mut [ProcessRow]) + Send + Sync>;
+
 /// What this node knows of the processes of the cluster.
 pub struct Directory {
     /// The slot of this node.
@@ -98,6 +101,8 @@ pub struct Directory {
     runs: Arc<Runs>,
     /// Where the processes are that were made on this node.
     home: Arc<Home>,
+    /// It asks parts that are above this one, and are built later.
+    find_dependencies: OnceLock<FindDependencies>,
 }
 
 /// Where a process is.
@@ -135,7 +140,12 @@ impl Directory {
             home: basics.home.clone(),
             lost_ports,
             runs,
+            find_dependencies: OnceLock::new(),
         }))
+    }
+
+    pub(crate) fn find_dependencies_by(&self, find: FindDependencies) {
+        assert!(self.find_dependencies.set(find).is_ok(), "it is set once");
     }
 
     /// Registers the requests of other nodes that this module answers.
@@ -168,10 +178,7 @@ impl Directory {
         let mut place = self.find(pid)?;
         // The process table learns a moment after the table of members that a node was let in.
         if is_kept_by_heir && matches!(place, Place::Nowhere) && home.is_some_and(|home| !self.peers.is_dead(home)) {
-            let deadline = Instant::now() + FOLLOWS_WITHIN;
-            while has_heir() && Instant::now() < deadline {
-                thread::sleep(FOLLOWS_WITHIN / 100);
-            }
+            ticker::wait_until(FOLLOWS_WITHIN, FOLLOWS_WITHIN / 100, || !has_heir());
             (is_kept_by_heir, place) = (has_heir(), self.find(pid)?);
         }
         match home.and_then(|home| self.peers.members.node(home)) {
@@ -209,10 +216,7 @@ impl Directory {
             let is_run = self.runs.of(pid).is_some();
             is_run || self.hidden.kind(pid).is_some() && self.exits.ended(pid).is_none()
         };
-        let deadline = Instant::now() + WORD_WITHIN;
-        while is_coming() && Instant::now() < deadline {
-            thread::sleep(WORD_AFTER);
-        }
+        ticker::wait_until(WORD_WITHIN, WORD_AFTER, || !is_coming());
         if let Some(pidfd) = self.here(pid).map_err(nest_failure)? {
             return Ok(Place::Here(pidfd));
         }
@@ -299,7 +303,7 @@ impl Directory {
         self.permit(caller, saved_uid, pid)
     }
 
-    /// The processes on this node, for `dunlin ps`; with `load`, including the load of each.
+    /// The processes on this node, for `dunlin ps`; with `load`, including the load and the dependencies of each.
     pub fn local_rows(&self, load: bool) -> io::Result<Vec<ProcessRow>> {
         let mut stopped = self.nest.stopped_by_fence()?;
         let mut rows = processes::rows(
@@ -311,6 +315,9 @@ impl Directory {
             &self.lost_ports,
             load.then_some(&self.meter),
         )?;
+        if let Some(find) = self.find_dependencies.get().filter(|_| load) {
+            find(&mut rows);
+        }
         // The fence may have closed or opened meanwhile. It opens only after the end of all that was called dead.
         stopped.extend(self.nest.stopped_by_fence()?);
         for row in rows.iter_mut().filter(|row| stopped.contains(&row.pid)) {

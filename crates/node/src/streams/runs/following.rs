@@ -6,7 +6,7 @@
 use crate::streams::port::{Identity, Port};
 use crate::streams::relay::Relay;
 use crate::streams::runs::record::RelayRecord;
-use crate::streams::runs::{RelayDial, Runs, gone, random};
+use crate::streams::runs::{RelayDial, Runs, gone};
 use crate::streams::terminal;
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamOpen, StreamRef, TtyState};
@@ -84,7 +84,7 @@ impl Runs {
 
     pub(crate) fn start_relay(&self, stream: StreamRef, far: Option<OwnedFd>) -> io::Result<(Arc<Relay>, OwnedFd)> {
         let dial = Arc::new(RelayDial(self.myself.clone()));
-        let (relay, near) = Relay::start(stream, random()?, far, dial)?;
+        let (relay, near) = Relay::start(stream, dunlin_sys::random(), far, dial)?;
         lock(&self.state).relays.insert(relay.id(), relay.clone());
         Ok((relay, near))
     }
@@ -180,6 +180,13 @@ impl Runs {
             Some(relay) => relay.leave(to),
             None => Ok(()),
         }
+    }
+
+    /// The pipes and terminals here that carry streams of other nodes' runs, each with the run's origin.
+    pub fn relayed(&self) -> Vec<(Identity, Slot)> {
+        let state = lock(&self.state);
+        let relays = state.relays.values();
+        relays.map(|r| (r.port().identity(), r.stream().run.origin)).collect()
     }
 
     /// Whether this stream is open on this node.
