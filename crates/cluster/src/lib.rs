@@ -10,6 +10,7 @@ pub mod lease;
 pub mod page_map;
 pub mod ports;
 pub mod relocation;
+pub mod search;
 pub mod segment;
 pub mod slices;
 pub mod succession;
