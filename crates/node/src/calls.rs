@@ -10,6 +10,7 @@
 
 mod crew;
 pub(crate) mod escorts;
+pub(crate) mod search;
 
 use crate::directory::Directory;
 use crate::processes::NamespaceKind;

@@ -35,8 +35,9 @@ pub use forecast::WriteRate;
 pub use obstacles::Candidate;
 
 use crate::basics::Basics;
+use crate::calls::search::Searches;
 use crate::events::Events;
-use crate::peers::{Peers, Services};
+use crate::peers::{PeerError, Peers, Request, Services};
 use crate::processes::SegmentsOf;
 use crate::relays::Relays;
 use crate::surrogates::registry::Hidden;
@@ -91,7 +92,7 @@ pub struct Sharing {
     /// The processes that this module is stopping, by their PID on this machine, each with the thread that makes calls.
     injected: Mutex<BTreeMap<i32, Option<Pid>>>,
     /// The names in /dev/shm that programs here are about to create.
-    creating: Mutex<BTreeMap<Vec<u8>, lookup::Creation>>,
+    searches: Searches<Vec<u8>>,
     upkeep: OnceLock<SyncSender<()>>,
 }
 
@@ -164,7 +165,7 @@ impl Sharing {
             adopting: Mutex::default(),
             changing: Mutex::default(),
             injected: Mutex::default(),
-            creating: Mutex::default(),
+            searches: Searches::new(here),
             upkeep: OnceLock::new(),
         }))
     }
@@ -242,4 +243,19 @@ impl Sharing {
     fn state_of(&self, segment: SegmentId) -> Option<SegmentState> {
         self.engine.states().into_iter().find(|state| state.id == segment)
     }
+}
+
+/// The replies of all other nodes. `absent` stands for that of a node which is away or too old, and `silent` for a lost one.
+fn ask_all<R, T>(peers: &Peers, request: &R, absent: T, silent: T) -> Vec<(Slot, T)>
+where
+    R: Request<Reply = T> + Sync,
+    T: Copy + Send,
+{
+    let or_else = |(node, reply)| match reply {
+        Ok(reply) => (node, reply),
+        Err(PeerError::Away(_) | PeerError::NotUnderstood { .. }) => (node, absent),
+        Err(_) => (node, silent),
+    };
+    let replies = peers.ask_others(request, ANSWER_WITHIN);
+    replies.into_iter().map(or_else).collect()
 }

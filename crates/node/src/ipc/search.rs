@@ -1,16 +1,14 @@
-//! Finds the object with a key or a name, so that the whole cluster has one at most.
-//!
-//! Only the kernels know which names exist. A name is looked up here first, and then on all living nodes. A node that
-//! wants to make a name *reserves* it before it asks the others. So of two such nodes at least one sees the other's
-//! reservation or object. The node with the higher slot gives way.
+//! Finds the object with a key or a name, so that the whole cluster has one at most ([`dunlin_cluster::search`]).
 //!
 //! The program's own call makes the object. So the kernel records the right creator, and a daemon's death cannot make
 //! the object twice.
 
 use super::requests::NameState;
 use crate::calls::Call;
+use crate::calls::search::{Rounds, Searches};
 use crate::directory::Directory;
 use crate::peers::{LOOK_WITHIN, PeerError, Request};
+use dunlin_cluster::search::{Answer, Rules, Verdict};
 use dunlin_nest::Response;
 use dunlin_process::tracee::injection::ERESTARTNOINTR;
 use dunlin_proto::ids::Pid;
@@ -19,7 +17,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::in_ipc;
 use dunlin_sys::procfs::ProcDir;
 use rustix::io::Errno;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -28,14 +26,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// How long a call waits for another node that makes the same name.
-pub const DECIDE_WITHIN: Duration = Duration::from_secs(30);
-/// After this time, a silent node counts as not having the name. Otherwise no database could start while a daemon is down.
-const SILENCE: Duration = Duration::from_secs(10);
+pub const DECIDE_WITHIN: Duration = Rules::IPC.timeout;
 /// How long a program may take to make its object after we have let it.
 const CREATE_WITHIN: Duration = Duration::from_secs(5);
-/// The pauses between two looks begin with the first, and double up to the longest.
-const FIRST_PAUSE: Duration = Duration::from_micros(50);
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// That by which programs find an object.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,32 +41,25 @@ pub enum ObjectName {
 pub struct Search {
     pub directory: Arc<Directory>,
     namespace: File,
-    reserved: Mutex<BTreeSet<ObjectName>>,
+    searches: Searches<ObjectName>,
     /// The threads that are making objects, each with the id of its call, until it calls again.
     creators: Mutex<BTreeMap<Pid, u64>>,
-}
-
-pub struct Reservation<'a>(&'a Search, ObjectName);
-
-impl Drop for Reservation<'_> {
-    fn drop(&mut self) {
-        lock(&self.0.reserved).remove(&self.1);
-    }
 }
 
 /// The result of a search.
 pub enum Decision<'a, T> {
     Found(T),
     Fail(i32),
-    Create(Reservation<'a>),
+    /// The name is reserved until this is dropped.
+    Create(Rounds<'a, ObjectName>),
 }
 
 impl Search {
     pub fn new(directory: Arc<Directory>) -> io::Result<Arc<Search>> {
         Ok(Arc::new(Search {
             namespace: File::open(ProcDir::process(directory.nest.init_pid()).path("ns/ipc"))?,
+            searches: Searches::new(directory.slot),
             directory,
-            reserved: Mutex::default(),
             creators: Mutex::default(),
         }))
     }
@@ -94,8 +80,7 @@ impl Search {
         name: &ObjectName,
         find: impl FnOnce() -> io::Result<Option<T>>,
     ) -> io::Result<NameState<T>> {
-        // Read this first: a reservation ends only after its object exists.
-        let is_reserved = lock(&self.reserved).contains(name);
+        let is_reserved = self.searches.is_reserved(name);
         Ok(match find()? {
             Some(found) => NameState::Found(found),
             None if is_reserved => NameState::Reserved,
@@ -111,44 +96,33 @@ impl Search {
         new: Option<ObjectName>,
     ) -> io::Result<Decision<'_, T>> {
         let Directory { peers, slot, .. } = &*self.directory;
-        let (mut reservation, mut silent) = (None, None);
-        let asked_at = Instant::now();
-        for pause in pauses(DECIDE_WITHIN) {
-            if let Some(name) = &new
-                && reservation.is_none()
-                && lock(&self.reserved).insert(name.clone())
-            {
-                reservation = Some(Reservation(self, name.clone()));
-            }
+        let mut rounds = self.searches.begin(Rules::IPC, new);
+        loop {
             if let NameState::Found(found) = peers.ask(*slot, find).map_err(io::Error::other)? {
                 return Ok(Decision::Found(found));
             }
-            let mut is_contested = false;
-            silent = None;
+            let mut answers = Vec::new();
             for (node, state) in peers.ask_others(find, LOOK_WITHIN) {
-                match state {
+                let answer = match state {
                     Ok(NameState::Found(found)) => return Ok(Decision::Found(found)),
-                    Ok(NameState::Reserved) if node < *slot => reservation = None,
-                    Ok(NameState::Reserved) => is_contested = true,
-                    Ok(NameState::Free) | Err(PeerError::NotUnderstood { .. }) => {}
-                    Err(error) if asked_at.elapsed() > SILENCE => {
-                        tracing::warn!(%error, "a key or a name may exist twice")
-                    }
-                    Err(error) => silent = Some(error),
-                }
+                    Ok(NameState::Reserved) => Answer::Reserved,
+                    Ok(NameState::Free) | Err(PeerError::NotUnderstood { .. }) => Answer::Free,
+                    Err(_) => Answer::Silent,
+                };
+                answers.push((node, answer));
             }
-            if silent.is_none() && new.is_none() {
-                return Ok(Decision::Fail(Errno::NOENT.raw_os_error()));
+            let verdict = rounds.decide(&answers);
+            if let (Some(_), Some((node, _))) = (verdict, answers.iter().find(|(_, said)| *said == Answer::Silent)) {
+                tracing::warn!(silent = peers.name(*node), "a key or a name may exist twice");
             }
-            if let Some(reservation) = reservation.take_if(|_| silent.is_none() && !is_contested) {
-                return Ok(Decision::Create(reservation));
+            match verdict {
+                Some(Verdict::Absent) => return Ok(Decision::Fail(Errno::NOENT.raw_os_error())),
+                Some(Verdict::Create) => return Ok(Decision::Create(rounds)),
+                Some(Verdict::TimedOut) => return Err(io::ErrorKind::TimedOut.into()),
+                None if call.is_interrupted()? => return Ok(Decision::Fail(ERESTARTNOINTR)),
+                None => {}
             }
-            if call.is_interrupted()? {
-                return Ok(Decision::Fail(ERESTARTNOINTR));
-            }
-            thread::sleep(pause);
         }
-        Err(silent.map_or(io::ErrorKind::TimedOut.into(), io::Error::other))
     }
 
     /// Lets the call make its object, and waits until it has done so or has failed.
@@ -184,7 +158,7 @@ impl Search {
 /// Growing pauses, until the time is over.
 pub fn pauses(within: Duration) -> impl Iterator<Item = Duration> {
     let deadline = Instant::now() + within;
-    std::iter::successors(Some(FIRST_PAUSE), move |pause| {
-        (Instant::now() < deadline).then(|| LONGEST_PAUSE.min(*pause * 2))
+    std::iter::successors(Some(Rules::IPC.first_pause), move |pause| {
+        (Instant::now() < deadline).then(|| Rules::IPC.longest_pause.min(*pause * 2))
     })
 }

@@ -1,7 +1,7 @@
 //! Finds out whether the holder of a robust mutex in a segment has died, on whatever node it was.
 
-use super::{ANSWER_WITHIN, Sharing};
-use crate::peers::{PeerError, Request, Services};
+use super::{Sharing, ask_all};
+use crate::peers::{Request, Services};
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::procfs::ProcDir;
 use serde::{Deserialize, Serialize};
@@ -82,13 +82,8 @@ impl Sharing {
         let asked_at = Instant::now();
         let mut state = self.holder_here(segment, tid);
         if state == HolderState::Absent {
-            for (_, reply) in self.peers.ask_others(&FindHolder { segment, tid }, ANSWER_WITHIN) {
-                state = state.max(match reply {
-                    Ok(state) => state,
-                    Err(PeerError::Away(_) | PeerError::NotUnderstood { .. }) => HolderState::Absent,
-                    Err(_) => HolderState::Unknown,
-                });
-            }
+            let replies = ask_all(&self.peers, &FindHolder { segment, tid }, state, HolderState::Unknown);
+            state = replies.into_iter().map(|(_, state)| state).fold(state, Ord::max);
         }
         match asked_at.elapsed() < DOUBT_FOR {
             true => state,

@@ -2,16 +2,14 @@
 //!
 //! If this node does not have the name, it asks all others. The one that has it makes a segment of the memory, and this node
 //! joins. Then the kernel carries the call out on the replica.
-//!
-//! A node notes that it is about to create a name before it asks. So of two nodes that create the same name, at least one
-//! learns of the other, and tries again.
+//! [`dunlin_cluster::search`] keeps two nodes from creating the same name.
 
-use super::PATIENCE;
-use super::Sharing;
 use super::names::Name;
 use super::records::Stage;
 use super::table::FOR_CALL;
-use crate::peers::{PeerError, Request, Services};
+use super::{Sharing, ask_all};
+use crate::peers::{Request, Services};
+use dunlin_cluster::search::{Answer, Rules, Verdict};
 use dunlin_nest::shm;
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
@@ -23,11 +21,6 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-/// How long the kernel may take to create a name.
-const CREATED_WITHIN: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// Asks whether a node has memory with a name.
 #[derive(Debug, Serialize, Deserialize)]
@@ -120,62 +113,40 @@ impl Sharing {
     /// Brings memory to this node if another one has it. Returns its segment, if it is one. The caller creates the name
     /// `creates` if nobody has it.
     fn look_up(&self, wanted: &FindMemory, creates: Option<&[u8]>) -> Result<Option<SegmentId>, Errno> {
-        let (deadline, mut pause) = (Instant::now() + PATIENCE, Duration::from_millis(1));
+        let rules = wanted.rights.as_ref().map_or(Rules::NEW_MEMORY, |_| Rules::MEMORY);
+        let mut rounds = self.searches.begin(rules, creates.map(<[u8]>::to_vec));
         loop {
-            let found = match self.find_here(&wanted.key) {
+            let replies = match self.find_here(&wanted.key) {
                 Ok(Some((memory, _))) => return Ok(self.table.of_memory(memory).map(|record| record.segment)),
-                Ok(None) => self.find_elsewhere(wanted, creates),
-                Err(busy) => busy,
+                Ok(None) => ask_all(&self.peers, wanted, FoundMemory::Nothing, FoundMemory::Unknown),
+                Err(busy) => vec![(self.here, busy)],
             };
-            match found {
-                FoundMemory::Nothing => return Ok(None),
-                FoundMemory::Denied => return Err(Errno::ACCESS),
-                FoundMemory::Segment(segment, manager) => match self.join(segment, manager, FOR_CALL) {
+            let best = replies.iter().map(|(_, found)| *found).max();
+            if let Some(FoundMemory::Segment(segment, manager)) = best {
+                match self.join(segment, manager, FOR_CALL) {
                     Ok(()) => return Ok(Some(segment)),
                     Err(error) => tracing::info!(%segment, %error, "memory of another node cannot be opened yet"),
-                },
-                // Programs must be able to make new memory while another node's daemon is down.
-                FoundMemory::Unknown if wanted.rights.is_none() || Instant::now() > deadline => {
-                    return match &wanted.key {
-                        MemoryKey::File(name) if self.names.is_placeholder(name) => Err(Errno::ACCESS),
-                        MemoryKey::File(_) | MemoryKey::SystemV(_) => Ok(None),
-                    };
                 }
-                FoundMemory::Unknown | FoundMemory::Busy => {}
+            } else if best == Some(FoundMemory::Denied) {
+                return Err(Errno::ACCESS);
             }
-            if Instant::now() > deadline {
-                return Err(Errno::BUSY);
-            }
-            std::thread::sleep(pause + pause * (dunlin_sys::random() % 16) as u32 / 16);
-            pause = LONGEST_PAUSE.min(pause * 2);
-        }
-    }
-
-    fn find_elsewhere(&self, wanted: &FindMemory, creates: Option<&[u8]>) -> FoundMemory {
-        if let Some(name) = creates {
-            let (mut creating, now) = (lock(&self.creating), Instant::now());
-            creating.retain(|_, creation| creation.lookups > 0 || now < creation.until);
-            creating
-                .entry(name.to_vec())
-                .or_insert(Creation { lookups: 0, until: now })
-                .lookups += 1;
-        }
-        let replies = self.peers.ask_others(wanted, super::ANSWER_WITHIN).into_iter();
-        let replies = replies.map(|(_, reply)| match reply {
-            Ok(found) => found,
-            Err(PeerError::Away(_) | PeerError::NotUnderstood { .. }) => FoundMemory::Nothing,
-            Err(_) => FoundMemory::Unknown,
-        });
-        let found = replies.max().unwrap_or(FoundMemory::Nothing);
-        if let Some(name) = creates
-            && let Some(creation) = lock(&self.creating).get_mut(name)
-        {
-            creation.lookups -= 1;
-            if found == FoundMemory::Nothing {
-                creation.until = Instant::now() + CREATED_WITHIN;
+            let answer = |(node, found)| match found {
+                FoundMemory::Nothing => (node, Answer::Free),
+                FoundMemory::Unknown => (node, Answer::Silent),
+                FoundMemory::Busy | FoundMemory::Denied | FoundMemory::Segment(..) => (node, Answer::Busy),
+            };
+            // The silent node may be the one that has the original.
+            let is_in_doubt = || {
+                best == Some(FoundMemory::Unknown)
+                    && matches!(&wanted.key, MemoryKey::File(name) if self.names.is_placeholder(name))
+            };
+            match rounds.decide(&replies.into_iter().map(answer).collect::<Vec<_>>()) {
+                Some(Verdict::Absent | Verdict::Create) if is_in_doubt() => return Err(Errno::ACCESS),
+                Some(Verdict::Absent | Verdict::Create) => return Ok(None),
+                Some(Verdict::TimedOut) => return Err(Errno::BUSY),
+                None => {}
             }
         }
-        found
     }
 
     /// The memory with this name on this node, unless a program has removed the name on another one.
@@ -213,9 +184,7 @@ impl Sharing {
 
     /// Answers the lookup of another node.
     fn offer(&self, wanted: &FindMemory) -> FoundMemory {
-        let is_created = |creation: &Creation| creation.lookups > 0 || Instant::now() < creation.until;
-        let is_coming =
-            matches!(&wanted.key, MemoryKey::File(name) if lock(&self.creating).get(name).is_some_and(is_created));
+        let is_coming = matches!(&wanted.key, MemoryKey::File(name) if self.searches.is_reserved(name));
         let (memory, name) = match self.find_here(&wanted.key) {
             Ok(Some(found)) => found,
             Ok(None) if is_coming => return FoundMemory::Busy,
@@ -249,12 +218,4 @@ impl Sharing {
         let status = ProcDir::process(host).status().map_err(|_| Errno::SRCH)?;
         Ok(status.rights(Ids::FileSystem, self.names.has_namespace(host, "user")))
     }
-}
-
-/// A name that programs of this node are about to create.
-pub(super) struct Creation {
-    /// How many of their calls are asking the other nodes.
-    lookups: usize,
-    /// Until when the kernel may be carrying a call out.
-    until: Instant,
 }
