@@ -2,7 +2,7 @@
 //!
 //! Shared memory begins as the kernel has made it: anonymous memory, a memfd, a file in /dev/shm, or System V shared memory.
 //! When another node needs it, [`adoption`] makes a segment of it, which this node manages. The other node [joins](joining)
-//! with a *replica*: memory of the same size and [name](names), without pages. [`upkeep`] makes ordinary memory of a segment
+//! with a *replica*: memory of the same size and [name](nest_shm), without pages. [`upkeep`] makes ordinary memory of a segment
 //! again when one node is left.
 //!
 //! Files in /dev/shm of other nodes show as [`placeholders`]. Calls on those and on segments wait at the [`gate`].
@@ -20,7 +20,7 @@ mod joining;
 mod lifetime;
 mod listings;
 mod lookup;
-mod names;
+mod nest_shm;
 pub mod notified;
 mod obstacles;
 mod placeholders;
@@ -49,7 +49,7 @@ use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_proto::peer::Purpose;
 use dunlin_sys::uffd::Uffd;
 use dunlin_transport::Channel;
-use names::Names;
+use nest_shm::NestShm;
 use records::{KeptSpace, Stage};
 use sleepers::Alarm;
 use std::collections::BTreeMap;
@@ -78,7 +78,7 @@ pub struct Sharing {
     events: Arc<Events>,
     engine: Arc<Segments>,
     table: Table,
-    names: Names,
+    shm: NestShm,
     gate: gate::Gate,
     listings: Mutex<listings::Listings>,
     placeholders: placeholders::Placeholders,
@@ -149,7 +149,7 @@ impl Sharing {
         };
         Ok(Arc::new(Sharing {
             engine: Segments::start(here, Arc::new(daemon))?,
-            names: Names::of(&nest)?,
+            shm: NestShm::of(&nest)?,
             gate: gate::Gate::of(&nest)?,
             listings: Mutex::new(listings::Listings::new()),
             placeholders: placeholders::Placeholders::of(&nest)?,

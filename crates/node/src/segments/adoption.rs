@@ -7,7 +7,7 @@
 //! - An attachment of System V memory becomes a mapping of the file behind it.
 //! - A mapping that may never be written becomes one that may, with the same protection. The process needs that right.
 
-use super::names::{Name, Opened, path_of};
+use super::nest_shm::{Name, Opened, path_of};
 use super::programs::{file_at, window};
 use super::records::{KeptSegment, KeptSpace, Stage};
 use super::table::{FOR_CALL, FOR_MOVE};
@@ -41,7 +41,7 @@ impl Sharing {
     pub fn share(&self, candidate: &Candidate) -> Result<SegmentId, CaptureError> {
         let (memory, (host, place)) = (candidate.memory, candidate.mapped);
         let open = || match &candidate.name {
-            Some(name) => self.gate.watch(self.names.open(memory, name)?),
+            Some(name) => self.gate.watch(self.shm.open(memory, name)?),
             None => Ok(Opened {
                 memory,
                 file: place.open(host)?,
@@ -76,7 +76,7 @@ impl Sharing {
             self.attach_places(thread, &record, &self.places_of(thread.host, memory))
         })?;
         if let Memory::SystemV(id) = memory
-            && self.names.attachments(id)? > 1
+            && self.shm.attachments(id)? > 1
         {
             return Err(CaptureError::Changed("its System V memory was attached"));
         }
@@ -94,7 +94,7 @@ impl Sharing {
             manager: self.here,
             nonce: dunlin_sys::random(),
         };
-        let name = self.names.name_of(opened.memory);
+        let name = self.shm.name_of(opened.memory);
         let begun = self.begin(segment, self.here, opened, name, Stage::Adopting);
         self.end_forwarding().and(begun).map(|()| segment)
     }

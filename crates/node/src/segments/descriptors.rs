@@ -5,7 +5,7 @@
 
 use super::PATIENCE;
 use super::gate::Waiter;
-use super::names::{Name, describe};
+use super::nest_shm::{Name, describe};
 use super::records::{KeptSegment, Stage};
 use super::table::FOR_CALL;
 use super::upkeep::{SegmentUsers, TidySegments};
@@ -47,7 +47,7 @@ impl Sharing {
         let served = self.await_file(waiter);
         self.gate.want(waiter, false);
         if let Err(why) = served {
-            let file = describe(self.names.name_of(waiter.memory).as_ref());
+            let file = describe(self.shm.name_of(waiter.memory).as_ref());
             tracing::warn!(file, why, "a program cannot open or read a file of another node");
         }
     }
@@ -99,7 +99,7 @@ impl Sharing {
     /// Makes a replica of a placeholder. If the original is gone, it becomes the file that the thread creates.
     fn find_original(&self, waiter: &Waiter, new_mode: Option<u32>) -> Result<(), &'static str> {
         const GONE: &str = "it has just been removed or replaced; hint: try again";
-        let Some(Name::File { name, .. }) = self.names.name_of(waiter.memory) else {
+        let Some(Name::File { name, .. }) = self.shm.name_of(waiter.memory) else {
             return Err(GONE);
         };
         match (

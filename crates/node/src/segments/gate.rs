@@ -4,7 +4,7 @@
 //! Only those files are watched. Init keeps the fanotify group, so threads wait while there is no daemon.
 
 use super::Sharing;
-use super::names::Opened;
+use super::nest_shm::Opened;
 use super::records::KeptGate;
 use crate::calls::Crew;
 use dunlin_nest::Nest;

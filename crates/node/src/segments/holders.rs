@@ -103,7 +103,7 @@ impl Sharing {
                     .status()
                     .is_ok_and(|status| status.ns_pids.last() == Some(&tid.0))
             };
-            !self.names.has_namespace(process, "pid")
+            !self.shm.has_namespace(process, "pid")
                 && uses_it(process)
                 && ProcDir::process(process)
                     .threads()

@@ -3,7 +3,7 @@
 //! A node tells the manager each time that it is about to use a segment. So the manager never ends a segment because of
 //! answers that a move has overtaken.
 
-use super::names::{Name, Opened, describe};
+use super::nest_shm::{Name, Opened, describe};
 use super::records::Stage;
 use super::table::FOR_MOVE;
 use super::upkeep::TidySegments;
@@ -58,7 +58,7 @@ impl Sharing {
         Some(Shape {
             bytes: record.bytes,
             is_relaxed: self.engine.with_memory(segment, |memory| memory.is_relaxed())?,
-            name: self.names.name_of(record.memory).or_else(removed),
+            name: self.shm.name_of(record.memory).or_else(removed),
         })
     }
 
@@ -68,7 +68,7 @@ impl Sharing {
         // /proc shows the name by which a mapped file was opened.
         let record = self.table.get(segment).ok_or(io::ErrorKind::NotFound)?;
         let name = record.name.filter(|name| matches!(name, Name::File { .. }));
-        match name.and_then(|name| self.names.open(record.memory, &name).ok()) {
+        match name.and_then(|name| self.shm.open(record.memory, &name).ok()) {
             Some(opened) => Ok(opened.file),
             None => self.file_of(segment),
         }
@@ -129,7 +129,7 @@ impl Sharing {
             self.begin(segment, manager, opened, name, Stage::Joining)
                 .or_else(|error| {
                     self.discard_placeholder(memory)?;
-                    self.names.remove(memory).and(Err(error))
+                    self.shm.remove(memory).and(Err(error))
                 })
         });
         self.end_forwarding().and(begun)
@@ -137,11 +137,11 @@ impl Sharing {
 
     fn memory_for(&self, name: Option<&Name>, bytes: u64) -> io::Result<Opened> {
         let Some(file @ Name::File { .. }) = name else {
-            return self.names.make(name, bytes);
+            return self.shm.make(name, bytes);
         };
         match self.claim_placeholder(file, bytes)? {
             Some(opened) => Ok(opened),
-            None => self.gate.watch(self.names.make(name, bytes)?),
+            None => self.gate.watch(self.shm.make(name, bytes)?),
         }
     }
 
@@ -152,7 +152,7 @@ impl Sharing {
             if let Name::File { name, .. } = &name {
                 self.free_name(name)?;
             }
-            self.names
+            self.shm
                 .publish(&name, &self.file_of(segment)?)
                 .map_err(|error| not_made(Some(&name), &error))?;
         }

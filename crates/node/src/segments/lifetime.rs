@@ -2,7 +2,7 @@
 
 use super::Sharing;
 use super::adoption::is_attached;
-use super::names::{Name, Opened};
+use super::nest_shm::{Name, Opened};
 use super::records::{Forwarding, KeptSegment, KeptSpace, Stage};
 use dunlin_nest::Entry;
 use dunlin_pager::segments::Journal;
@@ -77,7 +77,7 @@ impl Sharing {
             .name
             .as_ref()
             .filter(|name| matches!(name, Name::SystemV(_)))
-            .and_then(|name| self.names.open(record.memory, name).ok()?.attachment);
+            .and_then(|name| self.shm.open(record.memory, name).ok()?.attachment);
         self.add(record, memory, Journal::take_up(tape, pages)?, attachment)
     }
 

@@ -4,7 +4,7 @@
 //! that changes, and repeats it. A node without files sends nothing.
 
 use super::PATIENCE;
-use super::names::Name;
+use super::nest_shm::Name;
 use super::{ANSWER_WITHIN, Sharing};
 use crate::peers::{Request, Services};
 use dunlin_nest::shm;
@@ -194,7 +194,7 @@ impl Sharing {
     /// The listing of this node, and the number of entries that were read for it.
     fn list(&self) -> (ShmListing, u32) {
         let (mut files, mut entries, mut of_users) = (BTreeMap::new(), 0, BTreeMap::new());
-        let directory = std::fs::read_dir(self.names.path(b".")).into_iter().flatten();
+        let directory = std::fs::read_dir(self.shm.path(b".")).into_iter().flatten();
         for entry in directory.map_while(Result::ok).take(MAX_ENTRIES) {
             entries += 1;
             let (name, Ok(meta)) = (entry.file_name().into_vec(), entry.metadata()) else {
@@ -204,10 +204,10 @@ impl Sharing {
                 .created()
                 .is_ok_and(|at| at.elapsed().is_ok_and(|age| age < MOMENT));
             // An empty file cannot become a segment.
-            let is_fit = meta.is_file() && meta.len() > 0 && meta.dev() == self.names.device && is_listed(&name);
+            let is_fit = meta.is_file() && meta.len() > 0 && meta.dev() == self.shm.device && is_listed(&name);
             let of_user = of_users.entry(meta.uid()).or_insert(0);
             let has_room = *of_user < MAX_FILES_OF_USER && files.len() < MAX_FILES;
-            if is_fit && !is_new && has_room && !self.names.is_placeholder(&name) {
+            if is_fit && !is_new && has_room && !self.shm.is_placeholder(&name) {
                 *of_user += 1;
                 let file = ListedFile {
                     stamp: FileStamp::of(&meta),

@@ -4,7 +4,7 @@
 //! joins. Then the kernel carries the call out on the replica.
 //! [`dunlin_cluster::search`] keeps two nodes from creating the same name.
 
-use super::names::Name;
+use super::nest_shm::Name;
 use super::records::Stage;
 use super::table::FOR_CALL;
 use super::{Sharing, ask_all};
@@ -70,7 +70,7 @@ impl Sharing {
                 .path(&format!("root{}", shm::DIRECTORY))
                 .metadata()
         };
-        let name = shm::name_in(&path).filter(|_| directory().is_ok_and(|found| found.dev() == self.names.device));
+        let name = shm::name_in(&path).filter(|_| directory().is_ok_and(|found| found.dev() == self.shm.device));
         let Some(name) = name else { return Ok(()) };
         let is_exclusive = flags.contains(OFlags::CREATE | OFlags::EXCL);
         let rights = (!is_exclusive).then(|| self.file_rights(host)).transpose()?;
@@ -138,7 +138,7 @@ impl Sharing {
             // The silent node may be the one that has the original.
             let is_in_doubt = || {
                 best == Some(FoundMemory::Unknown)
-                    && matches!(&wanted.key, MemoryKey::File(name) if self.names.is_placeholder(name))
+                    && matches!(&wanted.key, MemoryKey::File(name) if self.shm.is_placeholder(name))
             };
             match rounds.decide(&replies.into_iter().map(answer).collect::<Vec<_>>()) {
                 Some(Verdict::Absent | Verdict::Create) if is_in_doubt() => return Err(Errno::ACCESS),
@@ -152,9 +152,9 @@ impl Sharing {
     /// The memory with this name on this node, unless a program has removed the name on another one.
     fn find_here(&self, key: &MemoryKey) -> Result<Option<(Memory, Name)>, FoundMemory> {
         let find = || match key {
-            MemoryKey::File(name) => self.names.file(name).filter(|_| !self.names.is_placeholder(name)),
+            MemoryKey::File(name) => self.shm.file(name).filter(|_| !self.shm.is_placeholder(name)),
             MemoryKey::SystemV(id) => self
-                .names
+                .shm
                 .name_of(Memory::SystemV(*id))
                 .map(|name| (Memory::SystemV(*id), name)),
         };
@@ -196,7 +196,7 @@ impl Sharing {
         }
         // The file is watched first, so that nobody opens it unseen after the check.
         let open = || {
-            let opened = self.gate.watch(self.names.open(memory, &name)?)?;
+            let opened = self.gate.watch(self.shm.open(memory, &name)?)?;
             self.may_offer(&opened, &name).map_err(|why| {
                 self.gate.unwatch(&opened.file);
                 std::io::Error::other(why)
@@ -216,6 +216,6 @@ impl Sharing {
 
     pub(super) fn file_rights(&self, host: i32) -> Result<Rights, Errno> {
         let status = ProcDir::process(host).status().map_err(|_| Errno::SRCH)?;
-        Ok(status.rights(Ids::FileSystem, self.names.has_namespace(host, "user")))
+        Ok(status.rights(Ids::FileSystem, self.shm.has_namespace(host, "user")))
     }
 }

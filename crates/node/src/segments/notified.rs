@@ -58,7 +58,7 @@ impl Sharing {
             nr::OPENAT => return self.look_up_file(host, call.number(1), call.number(2) as u32),
             nr::LINK => return self.look_up_file(host, call.number(1), (OFlags::CREATE | OFlags::EXCL).bits()),
             nr::MMAP => file_at(host, call.number(4) as i32),
-            nr::SHMAT if self.names.has_namespace(host, "ipc") => {
+            nr::SHMAT if self.shm.has_namespace(host, "ipc") => {
                 self.look_up_system_v(call.rights().map_err(|_| Errno::SRCH)?, call.number(0) as i32)?;
                 Some(Memory::SystemV(call.number(0) as i32))
             }

@@ -1,7 +1,7 @@
 //! Decides which memory of moving processes becomes a segment, and names what is in the way.
 
 use super::Sharing;
-use super::names::{Name, Opened, describe};
+use super::nest_shm::{Name, Opened, describe};
 use super::programs::open_files;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::obstacle::{descriptor, obstacle, summary};
@@ -122,7 +122,7 @@ impl Sharing {
                 .iter()
                 .filter(|other| !moving.contains(&other.host) && other.maps(memory));
             let staying: BTreeSet<Pid> = staying.map(|other| other.pid).collect();
-            let (name, mut obstacles) = (self.names.name_of(memory), Vec::new());
+            let (name, mut obstacles) = (self.shm.name_of(memory), Vec::new());
             if self.segment_of(memory).is_none() {
                 let file = place.open(host).ok()?;
                 let is_large =

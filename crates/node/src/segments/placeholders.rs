@@ -11,7 +11,7 @@ mod changes;
 use super::Sharing;
 use super::gate::Waiter;
 use super::listings::ListedFile;
-use super::names::{Name, Opened};
+use super::nest_shm::{Name, Opened};
 use super::records::KeptPlaceholder;
 use dunlin_nest::{Entry, Nest};
 use dunlin_process::files::proc_fd;
@@ -114,7 +114,7 @@ impl Placeholders {
 impl Sharing {
     /// The name of a placeholder, if it still has the recorded one.
     fn intact(&self, memory: Memory, one: &Placeholder) -> Option<Name> {
-        let (found, name) = self.names.file(&one.record.name)?;
+        let (found, name) = self.shm.file(&one.record.name)?;
         (found == memory).then_some(name)
     }
 
@@ -169,15 +169,15 @@ impl Sharing {
             return Ok(());
         };
         let is_here = listed.segment.is_some_and(|segment| self.table.get(segment).is_some());
-        if is_here || listings.is_in_doubt(name, &[]) || self.names.path(name).symlink_metadata().is_ok() {
+        if is_here || listings.is_in_doubt(name, &[]) || self.shm.path(name).symlink_metadata().is_ok() {
             return Ok(());
         }
         let (shown, name) = (listed.named(name), name.to_vec());
-        let file = Arc::new(self.gate.watch(self.names.make(Some(&shown), listed.bytes)?)?.file);
+        let file = Arc::new(self.gate.watch(self.shm.make(Some(&shown), listed.bytes)?)?.file);
         imitate(&file, &listed)?;
         placeholder::set(&file, State::Void)?;
         self.placeholders.keep(&file, KeptPlaceholder { name, originals })?;
-        self.names.publish(&shown, &file)?;
+        self.shm.publish(&shown, &file)?;
         placeholder::set(&file, State::Valid)
     }
 
@@ -185,18 +185,18 @@ impl Sharing {
     pub(super) fn discard_placeholder(&self, memory: Memory) -> io::Result<()> {
         if let Some(one) = self.placeholders.get(memory).filter(|one| placeholder::is(&one.file)) {
             placeholder::set(&one.file, State::Void)?;
-            self.names.remove(memory)?;
+            self.shm.remove(memory)?;
         }
         self.placeholders.forget(memory)
     }
 
     /// Keeps placeholders away from a name for a moment. The caller holds `changing`.
     pub(super) fn free_name(&self, name: &[u8]) -> io::Result<()> {
-        match self.names.file(name) {
-            Some(_) if !self.names.is_placeholder(name) => return Ok(()),
+        match self.shm.file(name) {
+            Some(_) if !self.shm.is_placeholder(name) => return Ok(()),
             Some((memory, _)) => self
                 .discard_placeholder(memory)
-                .and_then(|()| self.names.remove(memory))?,
+                .and_then(|()| self.shm.remove(memory))?,
             None => {}
         }
         lock(&self.listings).overrule(name);
@@ -207,7 +207,7 @@ impl Sharing {
     /// against its owner and mode, so those must be right. The caller holds `changing`.
     pub(super) fn claim_placeholder(&self, wanted: &Name, bytes: u64) -> io::Result<Option<Opened>> {
         if let Name::File { name, .. } = wanted
-            && let Some((memory, _)) = self.names.file(name).filter(|(_, shown)| shown == wanted)
+            && let Some((memory, _)) = self.shm.file(name).filter(|(_, shown)| shown == wanted)
             && let Some(one) = self.placeholders.get(memory)
             && placeholder::state(&one.file) == Some(State::Valid)
         {
@@ -224,13 +224,13 @@ impl Sharing {
     /// Makes a placeholder of a replica that ends, or removes its name if no other node lists that. The caller holds
     /// `changing`.
     pub(super) fn leave_placeholder(&self, memory: Memory, file: File) -> io::Result<()> {
-        let Some(Name::File { name, .. }) = self.names.name_of(memory).filter(|_| self.gate.blocks) else {
-            return self.names.remove(memory);
+        let Some(Name::File { name, .. }) = self.shm.name_of(memory).filter(|_| self.gate.blocks) else {
+            return self.shm.remove(memory);
         };
         // Threads may be waiting at the gate. They must not take the file for an ordinary one.
         placeholder::set(&file, State::Void)?;
         let Some((_, originals)) = lock(&self.listings).find(&name) else {
-            return self.names.remove(memory);
+            return self.shm.remove(memory);
         };
         let (bytes, file) = (file.metadata()?.len(), Arc::new(file));
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;

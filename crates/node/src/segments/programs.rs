@@ -1,7 +1,7 @@
 //! Finds the processes of this node that use shared memory.
 
 use super::Sharing;
-use super::names::describe;
+use super::nest_shm::describe;
 use crate::events::{Program, What};
 use crate::ipc::requests::Attached;
 use dunlin_nest::tasks::descendants_of;
@@ -70,9 +70,9 @@ impl Sharing {
         let mut places = shared::places(host);
         places.retain(|place| match place.memory {
             Memory::Anonymous(_) => true,
-            Memory::SystemV(_) => self.names.has_namespace(host, "ipc"),
+            Memory::SystemV(_) => self.shm.has_namespace(host, "ipc"),
             Memory::File(FileId(device, _)) => {
-                device == self.names.device || dunlin_sys::shared::device().is_ok_and(|kernels| kernels == device)
+                device == self.shm.device || dunlin_sys::shared::device().is_ok_and(|kernels| kernels == device)
             }
         });
         places

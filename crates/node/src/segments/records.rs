@@ -1,7 +1,7 @@
 //! What init keeps of segments.
 
 use super::listings::Original;
-use super::names::Name;
+use super::nest_shm::Name;
 use dunlin_nest::Record;
 use dunlin_pager::segments::Window;
 use dunlin_process::memory::shared::Memory;

@@ -161,7 +161,7 @@ impl Sharing {
                 .and_then(|file| file.metadata())
                 .map_or(true, |meta| meta.nlink() > 0),
             Memory::SystemV(_) | Memory::Anonymous(_) => {
-                self.names.name_of(record.memory).is_some_and(|name| name.lasts())
+                self.shm.name_of(record.memory).is_some_and(|name| name.lasts())
             }
         };
         let (is_pinned, users) = (self.is_pinned(segment), self.users(&state));
@@ -215,7 +215,7 @@ impl Sharing {
             return false;
         };
         match order {
-            SegmentOrder::RemoveName => self.names.remove(record.memory).is_ok(),
+            SegmentOrder::RemoveName => self.shm.remove(record.memory).is_ok(),
             SegmentOrder::Fetch(runs) => {
                 self.engine.fetch(segment, runs);
                 true

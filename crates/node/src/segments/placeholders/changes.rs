@@ -3,7 +3,7 @@
 use super::{Placeholder, report};
 use crate::peers::{PeerError, Request, Services};
 use crate::segments::listings::{FileStamp, is_listed};
-use crate::segments::names::Name;
+use crate::segments::nest_shm::Name;
 use crate::segments::records::KeptPlaceholder;
 use crate::segments::{ANSWER_WITHIN, Sharing};
 use dunlin_process::memory::shared::Memory;
@@ -34,11 +34,11 @@ impl Sharing {
             let _changing = lock(&sharing.changing);
             if is_listed(&name)
                 && to.as_deref().is_none_or(is_listed)
-                && let Ok(meta) = sharing.names.path(&name).symlink_metadata()
+                && let Ok(meta) = sharing.shm.path(&name).symlink_metadata()
                 && FileStamp::of(&meta) == stamp
                 && let Err(error) = match to {
-                    Some(to) => sharing.names.rename(&name, &to, (meta.uid(), meta.gid())),
-                    None => sharing.names.remove(Memory::of_file(&meta)),
+                    Some(to) => sharing.shm.rename(&name, &to, (meta.uid(), meta.gid())),
+                    None => sharing.shm.remove(Memory::of_file(&meta)),
                 }
             {
                 tracing::warn!(name = %name.escape_ascii(), %error, "a file keeps a name that another node has changed");
@@ -49,7 +49,7 @@ impl Sharing {
 
     /// Does to the originals what programs have done to the names of placeholders. With `only`, other names are left.
     pub(in crate::segments) fn pass_on_changes(&self, only: Option<&[u8]>) {
-        let named = only.and_then(|name| self.names.file(name)).map(|(memory, _)| memory);
+        let named = only.and_then(|name| self.shm.file(name)).map(|(memory, _)| memory);
         let is_meant = |(memory, one): &(&Memory, &Placeholder)| {
             only.is_none_or(|name| name == one.record.name) || named == Some(**memory)
         };
@@ -98,7 +98,7 @@ impl Sharing {
             .placeholders
             .get(memory)
             .filter(|one| self.intact(memory, one).is_none())?;
-        let to = match self.names.name_of(memory) {
+        let to = match self.shm.name_of(memory) {
             Some(Name::File { name, .. }) => Some(name),
             Some(Name::SystemV(_)) | None => None,
         };

@@ -90,7 +90,7 @@ pub(super) struct Opened {
 }
 
 /// The nest's /dev/shm and its IPC namespace.
-pub(super) struct Names {
+pub(super) struct NestShm {
     nest: Nest,
     directory: OwnedFd,
     /// The device of /dev/shm.
@@ -98,11 +98,11 @@ pub(super) struct Names {
     ipc: File,
 }
 
-impl Names {
-    pub(super) fn of(nest: &Nest) -> io::Result<Names> {
+impl NestShm {
+    pub(super) fn of(nest: &Nest) -> io::Result<NestShm> {
         let how = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = openat2(nest.root(), shm::DIRECTORY, how, Mode::empty(), ResolveFlags::IN_ROOT)?;
-        Ok(Names {
+        Ok(NestShm {
             nest: nest.clone(),
             device: rustix::fs::fstat(&directory)?.st_dev,
             directory,
@@ -178,7 +178,7 @@ impl Names {
         })
     }
 
-    /// Makes the memory of a replica. A file gets its name later, by [`Names::publish`].
+    /// Makes the memory of a replica. A file gets its name later, by [`NestShm::publish`].
     pub(super) fn make(&self, name: Option<&Name>, bytes: u64) -> io::Result<Opened> {
         let (memory, file) = match name {
             None => {
