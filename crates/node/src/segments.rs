@@ -1,64 +1,57 @@
 //! Shared memory that processes on several nodes use: *segments*.
 //!
 //! Shared memory begins as the kernel has made it: anonymous memory, a memfd, a file in /dev/shm, or System V shared memory.
-//! When another node needs it, [`adoption`] makes a segment of it, which this node manages. The other node [joins](joining)
+//! When another node needs it, this node [adopts](lifetime) it as a segment, and manages that. The other node [joins](joining)
 //! with a *replica*: memory of the same size and [name](nest_shm), without pages. [`upkeep`] makes ordinary memory of a segment
 //! again when one node is left.
 //!
-//! Files in /dev/shm of other nodes show as [`placeholders`]. Calls on those and on segments wait at the [`gate`].
+//! [`Sharing`] owns the segments. It uses [`Names`], which finds the memory of other nodes and shows it as placeholders, and
+//! [`Programs`], which attaches processes. Neither uses `Sharing`. Calls on placeholders and segments wait at the [`gate`].
 //!
 //! Init has copies of all descriptors. If this daemon dies, programs wait at the next page that is elsewhere, and the
 //! next daemon goes on.
 
-mod adoption;
-mod descriptors;
 mod forecast;
 mod gate;
-mod heirs;
-mod holders;
 mod joining;
 mod lifetime;
-mod listings;
-mod lookup;
+mod names;
 mod nest_shm;
 pub mod notified;
-mod obstacles;
-mod placeholders;
 mod programs;
 mod records;
-mod relaxed;
-mod sleepers;
 mod table;
 mod upkeep;
 
 pub use forecast::WriteRate;
-pub use obstacles::Candidate;
+pub use programs::obstacles::Candidate;
 
 use crate::basics::Basics;
-use crate::calls::search::Searches;
-use crate::events::Events;
+use crate::ipc::requests::Attached;
 use crate::peers::{PeerError, Peers, Request, Services};
-use crate::processes::SegmentsOf;
 use crate::relays::Relays;
-use crate::surrogates::registry::Hidden;
 use dunlin_nest::Nest;
 use dunlin_pager::segments::{Barrier, Outside, SegmentState, Segments, Window};
-use dunlin_process::memory::shared::Memory;
-use dunlin_process::tracee::install::Installer;
+use dunlin_process::error::CaptureError;
+use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_proto::peer::Purpose;
 use dunlin_sys::uffd::Uffd;
+use dunlin_sys::{PAGE, shared};
 use dunlin_transport::Channel;
+use gate::Gate;
+use names::Names;
 use nest_shm::NestShm;
-use records::{KeptSpace, Stage};
-use sleepers::Alarm;
-use std::collections::BTreeMap;
+use programs::Programs;
+use programs::futexes::Alarm;
+use records::KeptSpace;
+use rustix::io::Errno;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use table::Table;
 
 /// How long a call waits for memory that cannot be shared yet, and for nodes that do not answer. The voters call a silent
@@ -73,26 +66,14 @@ pub struct Sharing {
     here: Slot,
     nest: Nest,
     peers: Arc<Peers>,
-    installer: Arc<Installer>,
-    hidden: Arc<Hidden>,
-    events: Arc<Events>,
     engine: Arc<Segments>,
-    table: Table,
-    shm: NestShm,
-    gate: gate::Gate,
-    listings: Mutex<listings::Listings>,
-    placeholders: placeholders::Placeholders,
-    alarm: Arc<Alarm>,
-    /// What `dunlin ps` shows.
-    segments_of: Arc<SegmentsOf>,
+    shm: Arc<NestShm>,
+    table: Arc<Table>,
+    programs: Arc<Programs>,
+    gate: Arc<Gate>,
+    names: Arc<Names>,
     /// Held while the processes of a segment are attached or detached.
     adopting: Mutex<()>,
-    /// Held while a segment or a placeholder is added or removed.
-    changing: Mutex<()>,
-    /// The processes that this module is stopping, by their PID on this machine, each with the thread that makes calls.
-    injected: Mutex<BTreeMap<i32, Option<Pid>>>,
-    /// The names in /dev/shm that programs here are about to create.
-    searches: Searches<Vec<u8>>,
     upkeep: OnceLock<SyncSender<()>>,
 }
 
@@ -147,25 +128,21 @@ impl Sharing {
             peers: peers.clone(),
             alarm: alarm.clone(),
         };
+        let engine = Segments::start(here, Arc::new(daemon))?;
+        let (shm, table) = (Arc::new(NestShm::of(&nest)?), Arc::<Table>::default());
+        let programs = Arc::new(Programs::new(basics, engine.clone(), shm.clone(), table.clone(), alarm));
+        let gate = Arc::new(Gate::restore(&nest, programs.clone())?);
         Ok(Arc::new(Sharing {
-            engine: Segments::start(here, Arc::new(daemon))?,
-            shm: NestShm::of(&nest)?,
-            gate: gate::Gate::of(&nest)?,
-            listings: Mutex::new(listings::Listings::new()),
-            placeholders: placeholders::Placeholders::of(&nest)?,
+            names: Arc::new(Names::restore(basics, shm.clone(), table.clone(), gate.clone())?),
             here,
             nest,
             peers,
-            installer: basics.installer.clone(),
-            hidden: basics.hidden.clone(),
-            events: basics.events.clone(),
-            table: Table::default(),
-            alarm,
-            segments_of: basics.segments_of.clone(),
+            engine,
+            shm,
+            table,
+            programs,
+            gate,
             adopting: Mutex::default(),
-            changing: Mutex::default(),
-            injected: Mutex::default(),
-            searches: Searches::new(here),
             upkeep: OnceLock::new(),
         }))
     }
@@ -173,66 +150,78 @@ impl Sharing {
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
         self.serve_joins(services);
-        self.serve_lookups(services);
-        self.serve_listings(services);
-        self.serve_changes(services);
         self.serve_upkeep(services);
-        self.serve_heirs(services);
-        self.serve_holders(services);
+        services.add(self, |sharing, _, wanted| Ok(sharing.offer(&wanted)));
+        self.names.serve_listings(services);
+        self.names.serve_changes(services);
+        self.programs.serve_holders(services);
     }
 
     /// Starts the threads that look after the segments.
     pub(crate) fn follow(self: &Arc<Self>) -> io::Result<()> {
-        if !self.table.is_empty() {
-            self.end_lost_children();
-        }
-        let (mut sleepers, mut holders) = (sleepers::Scanner::new(), holders::Suspects::default());
-        self.alarm
-            .wakes(self.repeat("sleepers", move |sharing| sleepers.scan(sharing))?);
-        self.repeat("segment heirs", Sharing::follow_deaths)?;
-        self.repeat("mutex holders", move |sharing| holders.check(sharing))?;
-        let _ = self.upkeep.set(self.repeat("segment upkeep", Sharing::tidy)?);
-        self.follow_names()
-    }
-
-    /// Starts a thread that calls `work` until the daemon ends. `work` returns the longest pause before the next call.
-    /// A message ends the pause.
-    fn repeat(
-        self: &Arc<Self>,
-        name: &str,
-        mut work: impl FnMut(&Sharing) -> Duration + Send + 'static,
-    ) -> io::Result<SyncSender<()>> {
-        /// The pause on a node without segments.
-        const IDLE: Duration = Duration::from_secs(1);
-        let weak = Arc::downgrade(self);
-        let (bell, rings) = sync_channel(1);
-        let kept_open = bell.clone();
-        let run = move || {
-            let _kept_open = kept_open;
-            while let Some(sharing) = weak.upgrade() {
-                let pause = if sharing.table.is_empty() { IDLE } else { work(&sharing) };
-                drop(sharing);
-                let _ = rings.recv_timeout(pause);
-            }
-        };
-        thread::Builder::new().name(name.into()).spawn(run).map(|_| bell)
+        self.programs.follow()?;
+        self.table.repeat("segment heirs", self, Sharing::follow_deaths)?;
+        let bell = self.table.repeat("segment upkeep", self, Sharing::tidy)?;
+        let _ = self.upkeep.set(bell);
+        self.names.follow()
     }
 
     /// The segment that memory of this node is: its id, the node that manages it, and its length in bytes.
     pub fn segment_of(&self, memory: Memory) -> Option<(SegmentId, Slot, u64)> {
-        let record = self
-            .table
-            .of_memory(memory)
-            .filter(|record| record.stage == Stage::Shared)?;
+        let record = self.table.shared(memory)?;
         Some((record.segment, self.state_of(record.segment)?.manager, record.bytes))
     }
 
     /// Whether a process has a segment mapped in this range of addresses.
     pub fn has_at(&self, host: i32, address: u64, length: u64) -> bool {
         let end = address.saturating_add(length);
-        self.segments_in(host)
-            .iter()
-            .any(|(_, w)| w.start < end && address < w.start + w.bytes)
+        let used = self.programs.segments_in(host);
+        used.iter().any(|(_, w)| w.start < end && address < w.start + w.bytes)
+    }
+
+    /// The memory of these processes that other nodes will reach by paging: what is a segment already, what processes that
+    /// stay have mapped, too, large files and System V memory, and relaxed memory, whose mark a copy would lose.
+    /// With `tree`, children that were forked since the party was listed move, too.
+    pub fn candidates(&self, party: &[(Pid, i32)], tree: bool) -> Vec<Candidate> {
+        self.programs.candidates(party, tree)
+    }
+
+    /// Serves the page faults of a process that arrives and does not run yet.
+    pub fn attach(&self, segment: SegmentId, uffd: Uffd, windows: Vec<Window>) -> io::Result<()> {
+        self.programs.attach(segment, uffd, windows)
+    }
+
+    pub(crate) fn attachments(&self, ids: &BTreeSet<i32>) -> BTreeMap<i32, Attached> {
+        self.programs.attachments(ids)
+    }
+
+    /// Relaxes the memory that a task has mapped in this range, for madvise(2) with
+    /// [`MADV_RELEASE_CONSISTENCY`](shared::MADV_RELEASE_CONSISTENCY). `docs/shared-memory.md` says what the program promises.
+    ///
+    /// # Errors
+    ///
+    /// EINVAL unless the range is all of one anonymous shared memory. EBUSY if other nodes use the memory already.
+    pub fn relax(&self, host: i32, address: u64, length: u64) -> Result<(), Errno> {
+        let is_it = |place: &Place| place.start == address && matches!(place.memory, Memory::Anonymous(_));
+        let place = self.programs.places(host).into_iter().find(is_it).ok_or(Errno::INVAL)?;
+        let file = place.open(host).map_err(|_| Errno::INVAL)?;
+        let bytes = place.end - place.start;
+        if length.checked_next_multiple_of(PAGE) != Some(bytes) || rustix::fs::fstat(&file)?.st_size as u64 != bytes {
+            return Err(Errno::INVAL);
+        }
+        let _changing = self.names.changing();
+        match self.table.of_memory(place.memory) {
+            Some(_) if !shared::is_relaxed(&file) => Err(Errno::BUSY),
+            Some(_) | None => shared::relax(&file).map_err(|_| Errno::INVAL),
+        }
+    }
+
+    /// Lets all nodes see what was written here, so that a stopped process finds its own writes on its next node.
+    pub fn release_writes(&self) -> Result<(), CaptureError> {
+        match self.engine.release(Instant::now() + Duration::from_secs(1)) {
+            true => Ok(()),
+            false => Err(CaptureError::Changed("a node that shares its memory has not answered")),
+        }
     }
 
     /// Handles the messages of another node until the connection ends.
@@ -245,17 +234,9 @@ impl Sharing {
     }
 }
 
-/// The replies of all other nodes. `absent` stands for that of a node which is away or too old, and `silent` for a lost one.
-fn ask_all<R, T>(peers: &Peers, request: &R, absent: T, silent: T) -> Vec<(Slot, T)>
-where
-    R: Request<Reply = T> + Sync,
-    T: Copy + Send,
-{
-    let or_else = |(node, reply)| match reply {
-        Ok(reply) => (node, reply),
-        Err(PeerError::Away(_) | PeerError::NotUnderstood { .. }) => (node, absent),
-        Err(_) => (node, silent),
-    };
-    let replies = peers.ask_others(request, ANSWER_WITHIN);
-    replies.into_iter().map(or_else).collect()
+/// The replies of the other nodes, except those that are away or too old. `None` stands for a silent node.
+fn ask_all<R: Request<Reply: Send> + Sync>(peers: &Peers, request: &R) -> Vec<(Slot, Option<R::Reply>)> {
+    let mut replies = peers.ask_others(request, ANSWER_WITHIN);
+    replies.retain(|(_, reply)| !matches!(reply, Err(PeerError::Away(_) | PeerError::NotUnderstood { .. })));
+    replies.into_iter().map(|(node, reply)| (node, reply.ok())).collect()
 }

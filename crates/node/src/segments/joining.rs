@@ -1,20 +1,27 @@
-//! Makes this node a member of a segment, and lets it go when its processes have left.
+//! Makes this node a member of a segment, and lets it go when its processes have left. The heir of a dead manager joins
+//! its segments, and manages them.
 //!
 //! A node tells the manager each time that it is about to use a segment. So the manager never ends a segment because of
 //! answers that a move has overtaken.
 
-use super::nest_shm::{Name, Opened, describe};
+use super::nest_shm::{Name, describe};
 use super::records::Stage;
-use super::table::FOR_MOVE;
+use super::table::{FOR_MOVE, Row};
 use super::upkeep::TidySegments;
 use super::{ANSWER_WITHIN, Sharing};
 use crate::peers::{Request, Services};
+use dunlin_cluster::succession::Succession;
 use dunlin_proto::ids::{SegmentId, Slot};
-use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::time::{Duration, Instant};
+
+/// How often to look for nodes that have died.
+const DEATHS_EVERY: Duration = Duration::from_millis(100);
+/// Each manager has 2 to the power of this many turns for a page.
+const TURNS: u32 = 40;
 
 /// Tells the manager that the sender is about to use a segment.
 #[derive(Debug, Serialize, Deserialize)]
@@ -28,9 +35,21 @@ impl Request for JoinSegment {
     type Reply = Option<Shape>;
 }
 
+/// Tells the heir of a dead manager about a segment, which it may not have.
+#[derive(Debug, Serialize, Deserialize)]
+struct ManageSegment {
+    segment: SegmentId,
+    shape: Shape,
+}
+
+impl Request for ManageSegment {
+    const NAME: &'static str = "manage segment";
+    type Reply = ();
+}
+
 /// What a node must know to make a replica.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Shape {
+struct Shape {
     bytes: u64,
     name: Option<Name>,
     is_relaxed: bool,
@@ -46,9 +65,19 @@ impl Sharing {
             }
             Ok(sharing.shape_of(segment).filter(|_| is_shared))
         });
+        services.add(self, |sharing, _, ManageSegment { segment, shape }| {
+            if sharing.table.get(segment).is_none()
+                && let Err(error) = sharing
+                    .make_replica(segment, sharing.here, shape)
+                    .and_then(|()| sharing.publish(segment))
+            {
+                tracing::error!(%segment, %error, "shared memory cannot be managed here");
+            }
+            Ok(())
+        });
     }
 
-    pub(super) fn shape_of(&self, segment: SegmentId) -> Option<Shape> {
+    fn shape_of(&self, segment: SegmentId) -> Option<Shape> {
         let record = self.table.get(segment)?;
         // System V memory that was removed has lost its id with the last daemon. Its processes still call shmdt(2).
         let removed = || match record.name {
@@ -101,56 +130,37 @@ impl Sharing {
         }
     }
 
-    pub(super) fn make_replica(
-        &self,
-        segment: SegmentId,
-        manager: Slot,
-        Shape {
-            bytes,
-            name,
-            is_relaxed,
-        }: Shape,
-    ) -> io::Result<()> {
-        let _changing = lock(&self.changing);
+    fn make_replica(&self, segment: SegmentId, manager: Slot, shape: Shape) -> io::Result<()> {
+        let _changing = self.names.changing();
         if self.table.get(segment).is_some() {
             return Ok(());
         }
+        let name = shape.name;
         if name.is_some() {
             self.begin_forwarding()?;
         }
-        let made = self
-            .memory_for(name.as_ref(), bytes)
-            .map_err(|error| not_made(name.as_ref(), &error));
+        let made = self.names.memory_for(name.as_ref(), shape.bytes);
+        let made = made.map_err(|error| not_made(name.as_ref(), &error));
         let begun = made.and_then(|opened| {
-            if is_relaxed && name.is_none() {
+            if shape.is_relaxed && name.is_none() {
                 dunlin_sys::shared::relax(&opened.file)?;
             }
             let memory = opened.memory;
             self.begin(segment, manager, opened, name, Stage::Joining)
                 .or_else(|error| {
-                    self.discard_placeholder(memory)?;
+                    self.names.discard_placeholder(memory)?;
                     self.shm.remove(memory).and(Err(error))
                 })
         });
         self.end_forwarding().and(begun)
     }
 
-    fn memory_for(&self, name: Option<&Name>, bytes: u64) -> io::Result<Opened> {
-        let Some(file @ Name::File { .. }) = name else {
-            return self.shm.make(name, bytes);
-        };
-        match self.claim_placeholder(file, bytes)? {
-            Some(opened) => Ok(opened),
-            None => self.gate.watch(self.shm.make(name, bytes)?),
-        }
-    }
-
     /// Lets the programs of this node find a replica.
-    pub(super) fn publish(&self, segment: SegmentId) -> io::Result<()> {
-        let _changing = lock(&self.changing);
+    fn publish(&self, segment: SegmentId) -> io::Result<()> {
+        let _changing = self.names.changing();
         if let Some(name) = self.table.get(segment).and_then(|record| record.name) {
             if let Name::File { name, .. } = &name {
-                self.free_name(name)?;
+                self.names.free_name(name)?;
             }
             self.shm
                 .publish(&name, &self.file_of(segment)?)
@@ -161,7 +171,7 @@ impl Sharing {
 
     /// Notes that a process has moved to another node. Must be called while it still has its mappings here.
     pub fn departs(&self, host: i32) {
-        for (segment, _) in self.segments_in(host) {
+        for (segment, _) in self.programs.segments_in(host) {
             self.table.with(segment, |row| row.departed_at = Instant::now());
             self.table.unpin(segment);
         }
@@ -188,12 +198,65 @@ impl Sharing {
         }
         true
     }
+
+    /// Tells the segments which nodes are dead. Returns the pause before the next call.
+    pub(super) fn follow_deaths(&self) -> Duration {
+        let table = self.peers.members.table();
+        let living = Succession::of(&table);
+        let nodes = || table.nodes.iter().map(|node| node.slot);
+        let first_turn = table.number << TURNS;
+        if !living.is_living(self.here) {
+            self.isolate(nodes(), first_turn);
+            return DEATHS_EVERY;
+        }
+        self.engine.forgive(nodes().filter(|node| living.is_living(*node)));
+        for node in nodes().filter(|node| !living.is_living(*node)) {
+            self.engine.lose(node, living.keeper(node));
+        }
+        for state in self.engine.states() {
+            let segment = state.id;
+            if state.is_managed_here || self.table.with(segment, |row| row.is_member()) != Some(true) {
+                continue;
+            }
+            if state.manager == self.here {
+                self.take_over(segment, first_turn);
+            } else if state.manager != segment.manager
+                && let Some(shape) = self.shape_of(segment)
+            {
+                let _ = self
+                    .peers
+                    .ask_within(state.manager, &ManageSegment { segment, shape }, ANSWER_WITHIN);
+            }
+        }
+        DEATHS_EVERY
+    }
+
+    /// The others have called this node dead, and go on without its pages. Its processes keep what is here.
+    fn isolate(&self, nodes: impl Iterator<Item = Slot>, first_turn: u64) {
+        let others: Vec<Slot> = nodes.filter(|node| *node != self.here).collect();
+        for state in self.engine.states() {
+            let isolate = |row: &mut Row| std::mem::replace(&mut row.is_isolated, true);
+            if self.table.with(state.id, isolate) == Some(false) {
+                others.iter().for_each(|node| self.engine.lose(*node, self.here));
+                if state.manager != self.here {
+                    self.engine.take_over(state.id, first_turn, BTreeSet::from([self.here]));
+                }
+            }
+        }
+    }
+
+    /// Manages a segment whose manager has died, as soon as all living nodes have told whether they have it.
+    fn take_over(&self, segment: SegmentId, first_turn: u64) {
+        if let Some(members) = self.poll(segment) {
+            let members = members.into_keys().collect();
+            tracing::info!(%segment, ?members, "this node manages shared memory whose manager has died");
+            self.engine.take_over(segment, first_turn, members);
+        }
+    }
 }
 
 fn not_made(name: Option<&Name>, error: &io::Error) -> io::Error {
     let hint = "if the node has other memory of this name, remove that";
-    io::Error::new(
-        error.kind(),
-        format!("{} cannot be made: {error}; hint: {hint}", describe(name)),
-    )
+    let message = format!("{} cannot be made: {error}; hint: {hint}", describe(name));
+    io::Error::new(error.kind(), message)
 }

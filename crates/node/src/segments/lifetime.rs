@@ -1,23 +1,23 @@
 //! Begins and ends a segment on this node, and continues those of an earlier daemon.
 
-use super::Sharing;
-use super::adoption::is_attached;
 use super::nest_shm::{Name, Opened};
-use super::records::{Forwarding, KeptSegment, KeptSpace, Stage};
+use super::records::{Forwarding, KeptSegment, Stage};
+use super::table::FOR_MOVE;
+use super::{Candidate, Sharing};
 use dunlin_nest::Entry;
 use dunlin_pager::segments::Journal;
-use dunlin_process::memory::shared::{Memory, Place};
+use dunlin_process::error::CaptureError;
+use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::PAGE;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::{ProcDir, stat::Stat};
 use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::sysv::Attachment;
-use dunlin_sys::uffd::Uffd;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The most segments of a node. Each takes six descriptors of the daemon.
 const MAX_SEGMENTS: usize = 1024;
@@ -31,42 +31,14 @@ impl Sharing {
                 tracing::error!(%segment, %error, "shared memory cannot be served again: its programs wait");
             }
         }
-        for Entry { key, record, fds, .. } in self.nest.shelf::<KeptSpace>().all()? {
-            let fd = fds
-                .into_iter()
-                .next()
-                .ok_or(io::Error::from(io::ErrorKind::InvalidData));
-            let uffd = fd.and_then(|fd| Uffd::from_fd(fd).map_err(io::Error::other));
-            if let Err(error) = uffd.and_then(|uffd| self.engine.attach(record.segment, uffd, record.windows, key)) {
-                tracing::error!(segment = %record.segment, %error, "a program cannot be served again, and waits for shared memory");
+        self.programs.restore()?;
+        let weak = Arc::downgrade(self);
+        self.gate.start(move |waiter| {
+            if let Some(sharing) = weak.upgrade() {
+                sharing.serve_waiter(waiter);
             }
-        }
-        self.alarm.processes_changed();
-        self.serve_gate()?;
+        })?;
         self.end_forwarding()
-    }
-
-    /// Kills children that were forked just when the last daemon died. It had taken their userfaultfd from the kernel and not
-    /// yet given it to init. Such a child reads zeros in place of pages that are elsewhere.
-    pub(super) fn end_lost_children(&self) {
-        for (pid, host) in self.programs() {
-            let Some(stat) = ProcDir::process(host).stat().ok().filter(Stat::is_only_forked) else {
-                continue;
-            };
-            let is_lost = |place: &Place| {
-                self.segment_of(place.memory).is_some()
-                    && self.places_of(stat.ppid, place.memory).contains(place)
-                    && is_attached(stat.ppid, place).unwrap_or(false)
-                    && !is_attached(host, place).unwrap_or(true)
-                    && self.places(host).contains(place)
-            };
-            if self.places(host).iter().any(is_lost)
-                && let Ok(Some(process)) = self.nest.pidfd(pid)
-            {
-                tracing::error!(%pid, "forked when the daemon was killed, it has lost its shared memory: it is killed");
-                let _ = rustix::process::pidfd_send_signal(process, rustix::process::Signal::KILL);
-            }
-        }
     }
 
     fn take_up(&self, record: KeptSegment, fds: Vec<OwnedFd>) -> io::Result<()> {
@@ -79,6 +51,63 @@ impl Sharing {
             .filter(|name| matches!(name, Name::SystemV(_)))
             .and_then(|name| self.shm.open(record.memory, name).ok()?.attachment);
         self.add(record, memory, Journal::take_up(tape, pages)?, attachment)
+    }
+
+    /// Makes a segment of memory, unless it is one, for a process that is about to move. After an error, no page has left.
+    pub fn share(&self, candidate: &Candidate) -> Result<SegmentId, CaptureError> {
+        let (memory, (host, place)) = (candidate.memory, candidate.mapped);
+        let open = || match &candidate.name {
+            Some(name) => self.gate.watch(self.shm.open(memory, name)?),
+            None => Ok(Opened {
+                memory,
+                file: place.open(host)?,
+                attachment: None,
+            }),
+        };
+        self.adopt(memory, open, FOR_MOVE)
+    }
+
+    /// Like [`Sharing::share`]. The segment stays at least for `time`.
+    pub(super) fn adopt(
+        &self,
+        memory: Memory,
+        open: impl FnOnce() -> io::Result<Opened>,
+        time: Duration,
+    ) -> Result<SegmentId, CaptureError> {
+        let known = || self.table.of_memory(memory).map(|record| record.segment);
+        if let Some(segment) = known().filter(|segment| self.table.pin(*segment, time) == Some(Stage::Shared)) {
+            return Ok(segment);
+        }
+        let _adopting = lock(&self.adopting);
+        let segment = match known() {
+            Some(segment) => segment,
+            None => self.begin_adoption(open()?)?,
+        };
+        let record = self.table.get(segment).filter(|record| record.stage == Stage::Adopting);
+        let record = record.ok_or(CaptureError::Changed("its shared memory has changed"))?;
+        self.programs.attach_all(&record)?;
+        if let Memory::SystemV(id) = memory
+            && self.shm.attachments(id)? > 1
+        {
+            return Err(CaptureError::Changed("its System V memory was attached"));
+        }
+        self.table.pin(segment, time);
+        self.enter(segment, Stage::Shared)?;
+        Ok(segment)
+    }
+
+    fn begin_adoption(&self, opened: Opened) -> io::Result<SegmentId> {
+        let _changing = self.names.changing();
+        if !matches!(opened.memory, Memory::Anonymous(_)) {
+            self.begin_forwarding()?;
+        }
+        let segment = SegmentId {
+            manager: self.here,
+            nonce: dunlin_sys::random(),
+        };
+        let name = self.shm.name_of(opened.memory);
+        let begun = self.begin(segment, self.here, opened, name, Stage::Adopting);
+        self.end_forwarding().and(begun).map(|()| segment)
     }
 
     /// Begins to serve memory as a segment, in the stage `Adopting` or `Joining`. The caller holds `changing`.
@@ -130,7 +159,7 @@ impl Sharing {
         journal: Journal,
         attachment: Option<Attachment>,
     ) -> io::Result<()> {
-        self.placeholders.release(record.memory, memory.file())?;
+        self.names.release_placeholder(record.memory, memory.file())?;
         self.engine.add(record.segment, memory, journal)?;
         self.table.insert(record, attachment);
         Ok(())
@@ -168,22 +197,17 @@ impl Sharing {
         self.enter(segment, Stage::Ending)?;
         let is_whole = self.engine.held(segment).first() == Some(&(0..state.pages));
         if is_whole {
-            self.wake_all(segment);
-            self.switch_off_shims(segment);
-            self.detach_all(&record).map_err(io::Error::other)?;
+            self.programs.detach_all(&record).map_err(io::Error::other)?;
         }
-        let _changing = lock(&self.changing);
+        let _changing = self.names.changing();
         match is_whole {
             true => self.gate.unwatch(&self.file_of(segment)?),
-            false => self.leave_placeholder(record.memory, self.file_of(segment)?)?,
+            false => self.names.leave_placeholder(record.memory, self.file_of(segment)?)?,
         }
         tracing::debug!(%segment, "a segment has ended");
         self.engine.remove(segment);
         self.table.remove(segment);
-        let id = segment.to_string();
-        lock(&self.segments_of)
-            .values_mut()
-            .for_each(|rows| rows.retain(|row| row.id != id));
+        self.programs.hide(segment);
         self.nest.shelf::<KeptSegment>().forget(segment)?;
         self.end_forwarding()
     }

@@ -6,7 +6,7 @@
 use dunlin_nest::{Nest, shm};
 use dunlin_process::files::{FileId, NestFiles, proc_fd};
 use dunlin_process::memory::shared::Memory;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, status::Ids};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::sysv::{self, Attachment};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, linkat, openat, openat2, statat};
@@ -238,6 +238,12 @@ impl NestShm {
     /// How many mappings the kernel counts for System V memory.
     pub(super) fn attachments(&self, id: i32) -> io::Result<u64> {
         Ok(sysv::stat(self.ipc.as_fd(), id)?.1)
+    }
+
+    /// The rights with which a task opens files.
+    pub(super) fn file_rights(&self, host: i32) -> Result<Rights, Errno> {
+        let status = ProcDir::process(host).status().map_err(|_| Errno::SRCH)?;
+        Ok(status.rights(Ids::FileSystem, self.has_namespace(host, "user")))
     }
 
     /// Whether a task is in the nest's namespace of a kind, such as "ipc".

@@ -1,38 +1,100 @@
-//! Finds the processes of this node that use shared memory.
+//! [`Programs`]: the processes of this node that use shared memory.
 
-use super::Sharing;
-use super::nest_shm::describe;
-use crate::events::{Program, What};
+mod attaching;
+pub mod futexes;
+mod mappings;
+pub mod obstacles;
+
+use super::nest_shm::{NestShm, describe};
+use super::table::Table;
+use crate::basics::Basics;
+use crate::events::{Events, Program, What};
 use crate::ipc::requests::Attached;
+use crate::peers::Peers;
+use crate::processes::SegmentsOf;
+use crate::surrogates::registry::Hidden;
+use dunlin_nest::Nest;
 use dunlin_nest::tasks::descendants_of;
-use dunlin_pager::segments::Window;
+use dunlin_pager::segments::{Segments, Window};
 use dunlin_process::files::FileId;
 use dunlin_process::memory::shared::{self, Memory, Place};
+use dunlin_process::tracee::install::Installer;
 use dunlin_proto::control::SegmentRow;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
+use futexes::Alarm;
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 
 /// A process that has segments mapped.
-pub(super) struct Sharer {
-    pub(super) pid: Pid,
+struct Sharer {
+    pid: Pid,
     /// Its PID on this machine.
-    pub(super) host: i32,
-    pub(super) windows: Vec<(SegmentId, Window)>,
+    host: i32,
+    windows: Vec<(SegmentId, Window)>,
 }
 
-impl Sharing {
+/// Examines and attaches the processes that have shared memory mapped.
+pub(super) struct Programs {
+    nest: Nest,
+    peers: Arc<Peers>,
+    installer: Arc<Installer>,
+    hidden: Arc<Hidden>,
+    events: Arc<Events>,
+    /// What `dunlin ps` shows.
+    segments_of: Arc<SegmentsOf>,
+    engine: Arc<Segments>,
+    shm: Arc<NestShm>,
+    table: Arc<Table>,
+    alarm: Arc<Alarm>,
+    /// The processes that this module is stopping, by their PID on this machine, each with the thread that makes calls.
+    injected: Mutex<BTreeMap<i32, Option<Pid>>>,
+}
+
+impl Programs {
+    pub fn new(
+        basics: &Basics,
+        engine: Arc<Segments>,
+        shm: Arc<NestShm>,
+        table: Arc<Table>,
+        alarm: Arc<Alarm>,
+    ) -> Self {
+        Programs {
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            installer: basics.installer.clone(),
+            hidden: basics.hidden.clone(),
+            events: basics.events.clone(),
+            segments_of: basics.segments_of.clone(),
+            engine,
+            shm,
+            table,
+            alarm,
+            injected: Mutex::default(),
+        }
+    }
+
+    /// Whether this daemon makes the calls of a thread.
+    pub fn is_injected(&self, tid: Pid) -> bool {
+        self.hidden.kind(tid).is_some() || lock(&self.injected).values().any(|other| *other == Some(tid))
+    }
+
+    /// The thread in which this module makes calls, of the process with this PID on this machine.
+    pub fn injected_in(&self, host: i32) -> Option<Pid> {
+        lock(&self.injected).get(&host).copied().flatten()
+    }
+
     /// The processes of the nest that run programs: their PIDs in the nest and on this machine.
-    pub(super) fn programs(&self) -> Vec<(Pid, i32)> {
+    fn all(&self) -> Vec<(Pid, i32)> {
         let mut all = descendants_of(self.nest.init_pid());
         all.retain(|(pid, _)| pid.0 > LAST_OWN_PID && self.hidden.kind(*pid).is_none());
         all
     }
 
     /// The processes that have segments mapped, with those that are just arriving.
-    pub(super) fn sharers(&self) -> Vec<Sharer> {
+    fn sharers(&self) -> Vec<Sharer> {
         let all = descendants_of(self.nest.init_pid()).into_iter();
         let all = all.map(|(pid, host)| Sharer {
             pid,
@@ -43,7 +105,7 @@ impl Sharing {
     }
 
     /// How often System V memory is attached on this node, for those of the ids that are segments.
-    pub(crate) fn attachments(&self, ids: &BTreeSet<i32>) -> BTreeMap<i32, Attached> {
+    pub fn attachments(&self, ids: &BTreeSet<i32>) -> BTreeMap<i32, Attached> {
         let segments = ids
             .iter()
             .filter(|id| self.table.of_memory(Memory::SystemV(**id)).is_some());
@@ -66,7 +128,7 @@ impl Sharing {
     }
 
     /// Where a task has memory mapped that is a segment or can become one. Empty if it has ended.
-    pub(super) fn places(&self, host: i32) -> Vec<Place> {
+    pub fn places(&self, host: i32) -> Vec<Place> {
         let mut places = shared::places(host);
         places.retain(|place| match place.memory {
             Memory::Anonymous(_) => true,
@@ -79,14 +141,14 @@ impl Sharing {
     }
 
     /// The shared mappings of one memory in a task.
-    pub(super) fn places_of(&self, host: i32, memory: Memory) -> Vec<Place> {
+    fn places_of(&self, host: i32, memory: Memory) -> Vec<Place> {
         let mut places = self.places(host);
         places.retain(|place| place.is_shared && place.memory == memory);
         places
     }
 
     /// The segments that a task has mapped, and where.
-    pub(super) fn segments_in(&self, host: i32) -> Vec<(SegmentId, Window)> {
+    pub fn segments_in(&self, host: i32) -> Vec<(SegmentId, Window)> {
         if self.table.is_empty() {
             return Vec::new();
         }
@@ -97,7 +159,7 @@ impl Sharing {
     }
 
     /// Updates what `dunlin ps` shows of these processes.
-    pub(super) fn show(&self, sharers: &[Sharer]) {
+    fn show(&self, sharers: &[Sharer]) {
         let mut shown = lock(&self.segments_of);
         shown.clear();
         for state in self.engine.states() {
@@ -119,8 +181,28 @@ impl Sharing {
         }
     }
 
+    /// Removes a segment from what `dunlin ps` shows.
+    pub fn hide(&self, segment: SegmentId) {
+        let id = segment.to_string();
+        lock(&self.segments_of)
+            .values_mut()
+            .for_each(|rows| rows.retain(|row| row.id != id));
+    }
+
+    /// Whether a program has a file open, or has a private mapping of it.
+    pub fn have_file(&self, memory: Memory) -> bool {
+        let has_it = |(_, host)| {
+            open_files(host).any(|(_, file)| file == memory)
+                || self
+                    .places(host)
+                    .iter()
+                    .any(|place| place.memory == memory && !place.is_shared)
+        };
+        self.all().into_iter().any(has_it)
+    }
+
     /// Records that a task has read or written a segment past the gate, once for each segment.
-    pub(super) fn report_access(&self, host: i32, memory: Memory) {
+    pub fn report_access(&self, host: i32, memory: Memory) {
         let Some(record) = self.table.of_memory(memory) else {
             return;
         };
@@ -146,7 +228,7 @@ impl Sharing {
 }
 
 /// The file behind a descriptor of a task. This does not wait for the file system, which may be a user's.
-pub(super) fn file_at(host: i32, number: i32) -> Option<Memory> {
+fn file_at(host: i32, number: i32) -> Option<Memory> {
     let link = ProcDir::process(host).path(&format!("fd/{number}"));
     let stat = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
     Some(Memory::File(FileId(
@@ -156,14 +238,14 @@ pub(super) fn file_at(host: i32, number: i32) -> Option<Memory> {
 }
 
 /// The descriptors of a process, each with its file.
-pub(super) fn open_files(host: i32) -> impl Iterator<Item = (i32, Memory)> {
+fn open_files(host: i32) -> impl Iterator<Item = (i32, Memory)> {
     let numbers = ProcDir::process(host).numbers("fd").unwrap_or_default();
     numbers
         .into_iter()
         .filter_map(move |number| Some((number, file_at(host, number)?)))
 }
 
-pub(super) fn window(place: &Place) -> Window {
+fn window(place: &Place) -> Window {
     Window {
         start: place.start,
         bytes: place.end - place.start,

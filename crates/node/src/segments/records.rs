@@ -1,6 +1,5 @@
 //! What init keeps of segments.
 
-use super::listings::Original;
 use super::nest_shm::Name;
 use dunlin_nest::Record;
 use dunlin_pager::segments::Window;
@@ -64,18 +63,5 @@ pub(super) struct KeptGate {}
 
 impl Record for KeptGate {
     const KIND: &'static str = "shm-gate";
-    const VERSION: u16 = 1;
-}
-
-/// A placeholder. Its descriptor is the file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct KeptPlaceholder {
-    pub(super) name: Vec<u8>,
-    /// The files that it stands for. A segment has one on each of its nodes.
-    pub(super) originals: Vec<Original>,
-}
-
-impl Record for KeptPlaceholder {
-    const KIND: &'static str = "shm-placeholder";
     const VERSION: u16 = 1;
 }

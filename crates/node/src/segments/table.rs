@@ -6,7 +6,9 @@ use dunlin_proto::ids::SegmentId;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::sysv::Attachment;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::io;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How long a segment stays for a process that is about to move.
@@ -73,6 +75,27 @@ impl Table {
         lock(&self.0).is_empty()
     }
 
+    /// Starts a thread that calls `work` while there are segments, until `part` is dropped. `work` returns the longest pause
+    /// before the next call. A message ends the pause.
+    pub(super) fn repeat<T: Send + Sync + 'static>(
+        self: &Arc<Self>,
+        name: &str,
+        part: &Arc<T>,
+        mut work: impl FnMut(&T) -> Duration + Send + 'static,
+    ) -> io::Result<SyncSender<()>> {
+        /// The pause on a node without segments.
+        const IDLE: Duration = Duration::from_secs(1);
+        let (table, weak, (bell, rings)) = (self.clone(), Arc::downgrade(part), sync_channel(1));
+        let kept_open = bell.clone();
+        let run = move || {
+            let _kept_open = kept_open;
+            while let Some(pause) = weak.upgrade().map(|it| if table.is_empty() { IDLE } else { work(&it) }) {
+                let _ = rings.recv_timeout(pause);
+            }
+        };
+        std::thread::Builder::new().name(name.into()).spawn(run).map(|_| bell)
+    }
+
     /// Reads or changes a row. `None` if there is no such segment.
     pub(super) fn with<T>(&self, segment: SegmentId, work: impl FnOnce(&mut Row) -> T) -> Option<T> {
         lock(&self.0).get_mut(&segment).map(work)
@@ -84,6 +107,11 @@ impl Table {
 
     pub(super) fn of_memory(&self, memory: Memory) -> Option<KeptSegment> {
         self.find(|record| record.memory == memory)
+    }
+
+    /// The segment of this memory, if its pages come and go.
+    pub(super) fn shared(&self, memory: Memory) -> Option<KeptSegment> {
+        self.of_memory(memory).filter(|record| record.stage == Stage::Shared)
     }
 
     pub(super) fn find(&self, test: impl Fn(&KeptSegment) -> bool) -> Option<KeptSegment> {

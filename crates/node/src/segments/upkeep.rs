@@ -5,10 +5,9 @@
 //! 2. The manager pauses, so that no page leaves the owner. The other nodes drop their replicas.
 //! 3. The memory becomes ordinary memory of the owner.
 
-use super::programs::open_files;
 use super::records::Stage;
-use super::{ANSWER_WITHIN, Sharing};
-use crate::peers::{PeerError, Request, Services};
+use super::{ANSWER_WITHIN, Sharing, ask_all};
+use crate::peers::{Request, Services};
 use dunlin_cluster::segment::Manager;
 use dunlin_pager::segments::SegmentState;
 use dunlin_process::memory::shared::Memory;
@@ -127,14 +126,7 @@ impl Sharing {
         let Some(memory @ Memory::File(_)) = self.table.with(state.id, |row| row.record.memory) else {
             return SegmentUsers::Nobody;
         };
-        let has_it = |(_, host)| {
-            open_files(host).any(|(_, file)| file == memory)
-                || self
-                    .places(host)
-                    .iter()
-                    .any(|place| place.memory == memory && !place.is_shared)
-        };
-        match self.gate.is_wanted(memory) || self.programs().into_iter().any(has_it) {
+        match self.gate.is_wanted(memory) || self.programs.have_file(memory) {
             true => SegmentUsers::Descriptors,
             false => SegmentUsers::Nobody,
         }
@@ -187,12 +179,8 @@ impl Sharing {
     /// How the living members use a segment. `None` if a node does not answer.
     pub(super) fn poll(&self, segment: SegmentId) -> Option<BTreeMap<Slot, SegmentUse>> {
         let mut members = BTreeMap::from([(self.here, self.use_of(segment)?)]);
-        for (node, reply) in self.peers.ask_others(&GetSegmentUse { segment }, ANSWER_WITHIN) {
-            match reply {
-                Ok(found) => members.extend(found.map(|found| (node, found))),
-                Err(PeerError::Away(_) | PeerError::NotUnderstood { .. }) => {}
-                Err(_) => return None,
-            }
+        for (node, reply) in ask_all(&self.peers, &GetSegmentUse { segment }) {
+            members.extend(reply?.map(|found| (node, found)));
         }
         Some(members)
     }
@@ -232,7 +220,9 @@ impl Sharing {
                 // System V memory that has lost its id cannot be attached again. It stays a segment while it is used.
                 let has_id = self.table.with(segment, |row| row.attachment.is_some()) == Some(true);
                 let may_end = has_id || !matches!(record.memory, Memory::SystemV(_));
-                may_end && self.release_dead_holders(segment) && self.retire(segment, || self.engine.is_whole(segment))
+                may_end
+                    && self.programs.release_dead_holders(segment)
+                    && self.retire(segment, || self.engine.is_whole(segment))
             }
         }
     }

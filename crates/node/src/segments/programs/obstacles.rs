@@ -1,8 +1,7 @@
 //! Decides which memory of moving processes becomes a segment, and names what is in the way.
 
-use super::Sharing;
-use super::nest_shm::{Name, Opened, describe};
-use super::programs::open_files;
+use super::{Programs, open_files};
+use crate::segments::nest_shm::{Name, Opened, describe};
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::obstacle::{descriptor, obstacle, summary};
 use dunlin_process::tracee::shim;
@@ -28,9 +27,9 @@ pub struct Candidate {
     pub staying: BTreeSet<Pid>,
     /// Why it cannot become a segment.
     pub obstacles: Vec<Obstacle>,
-    pub(super) name: Option<Name>,
+    pub(in crate::segments) name: Option<Name>,
     /// A moving process's PID on this machine, and its mapping of the memory.
-    pub(super) mapped: (i32, Place),
+    pub(in crate::segments) mapped: (i32, Place),
 }
 
 /// What a process of the nest has mapped and open.
@@ -94,10 +93,8 @@ impl Holdings {
     }
 }
 
-impl Sharing {
-    /// The memory of these processes that other nodes will reach by paging: what is a segment already, what processes that
-    /// stay have mapped, too, large files and System V memory, and relaxed memory, whose mark a copy would lose.
-    /// With `tree`, children that were forked since the party was listed move, too.
+impl Programs {
+    /// See [`Sharing::candidates`](crate::segments::Sharing::candidates).
     pub fn candidates(&self, party: &[(Pid, i32)], tree: bool) -> Vec<Candidate> {
         let mut mapped = BTreeMap::new();
         for (pid, host) in party {
@@ -123,7 +120,7 @@ impl Sharing {
                 .filter(|other| !moving.contains(&other.host) && other.maps(memory));
             let staying: BTreeSet<Pid> = staying.map(|other| other.pid).collect();
             let (name, mut obstacles) = (self.shm.name_of(memory), Vec::new());
-            if self.segment_of(memory).is_none() {
+            if self.table.shared(memory).is_none() {
                 let file = place.open(host).ok()?;
                 let is_large =
                     !matches!(memory, Memory::Anonymous(_)) && file.metadata().ok()?.blocks() * 512 > LARGE_BYTES;
@@ -157,7 +154,7 @@ impl Sharing {
 
     /// Checks that memory can become a segment for a program of another node that opens it. Most programs never close the
     /// descriptor of shm_open(3). So a descriptor is in the way only if its process has not mapped the memory.
-    pub(super) fn may_offer(&self, opened: &Opened, name: &Name) -> Result<(), String> {
+    pub fn may_offer(&self, opened: &Opened, name: &Name) -> Result<(), String> {
         let (memory, file) = (opened.memory, &opened.file);
         let all = self.holdings();
         let find = |one: &Holdings| match one.maps(memory) {
@@ -178,7 +175,7 @@ impl Sharing {
             files: OnceCell::new(),
             direct: OnceCell::new(),
         };
-        self.programs().into_iter().map(of).collect()
+        self.all().into_iter().map(of).collect()
     }
 }
 

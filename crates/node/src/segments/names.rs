@@ -1,4 +1,4 @@
-//! Shows the files of other nodes in /dev/shm.
+//! [`Names`]: finds the shared memory of other nodes by name, and shows their files in /dev/shm.
 //!
 //! A *placeholder* has the name, size, owner and mode of its original, and no pages. Whoever opens it waits at the
 //! [gate](super::gate) until it is a replica. If a program removes or renames it, the same is done to the original.
@@ -7,13 +7,17 @@
 //! [void](State::Void) whenever dunlin itself changes its name. So no daemon takes that for a removal.
 
 mod changes;
+mod listings;
+pub mod lookup;
 
-use super::Sharing;
-use super::gate::Waiter;
-use super::listings::ListedFile;
-use super::nest_shm::{Name, Opened};
-use super::records::KeptPlaceholder;
-use dunlin_nest::{Entry, Nest};
+use self::listings::{ListedFile, Listings, Original};
+use super::gate::{Gate, Waiter};
+use super::nest_shm::{Name, NestShm, Opened};
+use super::table::Table;
+use crate::basics::Basics;
+use crate::calls::search::Searches;
+use crate::peers::Peers;
+use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::files::proc_fd;
 use dunlin_process::memory::shared::Memory;
 use dunlin_sys::mutex::lock;
@@ -21,16 +25,30 @@ use dunlin_sys::placeholder::{self, State};
 use dunlin_sys::procfs::{ProcDir, status::Ids};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FallocateFlags, Mode, inotify};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The most placeholders of a node. Each takes a descriptor of the daemon and one of init.
 const MAX_PLACEHOLDERS: usize = 2048;
+
+/// A placeholder. Its descriptor is the file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct KeptPlaceholder {
+    name: Vec<u8>,
+    /// The files that it stands for. A segment has one on each of its nodes.
+    originals: Vec<Original>,
+}
+
+impl Record for KeptPlaceholder {
+    const KIND: &'static str = "shm-placeholder";
+    const VERSION: u16 = 1;
+}
 
 #[derive(Clone)]
 struct Placeholder {
@@ -38,25 +56,45 @@ struct Placeholder {
     record: KeptPlaceholder,
 }
 
-/// The placeholders of this node. Whoever changes one holds `changing`.
-pub(super) struct Placeholders {
+/// The names that this node shows for other nodes, and those that it has reserved.
+pub(super) struct Names {
     nest: Nest,
-    all: Mutex<BTreeMap<Memory, Placeholder>>,
-    /// An inotify instance that tells early when one may have lost its name.
+    peers: Arc<Peers>,
+    shm: Arc<NestShm>,
+    table: Arc<Table>,
+    gate: Arc<Gate>,
+    searches: Searches<Vec<u8>>,
+    listings: Mutex<Listings>,
+    placeholders: Mutex<BTreeMap<Memory, Placeholder>>,
+    /// An inotify instance that tells early when a placeholder may have lost its name.
     changes: OnceLock<Option<OwnedFd>>,
+    changing: Mutex<()>,
 }
 
-impl Placeholders {
-    pub(super) fn of(nest: &Nest) -> io::Result<Placeholders> {
-        let this = Placeholders {
-            nest: nest.clone(),
-            all: Mutex::default(),
+impl Names {
+    /// Takes over the placeholders of an earlier daemon.
+    pub(super) fn restore(basics: &Basics, shm: Arc<NestShm>, table: Arc<Table>, gate: Arc<Gate>) -> io::Result<Names> {
+        let this = Names {
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            shm,
+            table,
+            gate,
+            searches: Searches::new(basics.peers.own()),
+            listings: Mutex::new(Listings::new()),
+            placeholders: Mutex::default(),
             changes: OnceLock::new(),
+            changing: Mutex::default(),
         };
-        for Entry { record, mut fds, .. } in nest.shelf::<KeptPlaceholder>().all()? {
+        for Entry { record, mut fds, .. } in this.nest.shelf::<KeptPlaceholder>().all()? {
             this.insert(Arc::new(fds.pop().ok_or(io::ErrorKind::InvalidData)?.into()), record)?;
         }
         Ok(this)
+    }
+
+    /// The lock that is held while a segment or a placeholder is added, changed or removed.
+    pub(super) fn changing(&self) -> MutexGuard<'_, ()> {
+        lock(&self.changing)
     }
 
     fn insert(&self, file: Arc<File>, record: KeptPlaceholder) -> io::Result<()> {
@@ -68,7 +106,7 @@ impl Placeholders {
                 inotify::WatchFlags::ATTRIB | inotify::WatchFlags::MOVE_SELF,
             );
         }
-        lock(&self.all).insert(Memory::of_file(&file.metadata()?), Placeholder { file, record });
+        lock(&self.placeholders).insert(Memory::of_file(&file.metadata()?), Placeholder { file, record });
         Ok(())
     }
 
@@ -80,18 +118,18 @@ impl Placeholders {
     }
 
     fn get(&self, memory: Memory) -> Option<Placeholder> {
-        lock(&self.all).get(&memory).cloned()
+        lock(&self.placeholders).get(&memory).cloned()
     }
 
     fn forget(&self, memory: Memory) -> io::Result<()> {
-        let Some(one) = lock(&self.all).remove(&memory) else {
+        let Some(one) = lock(&self.placeholders).remove(&memory) else {
             return Ok(());
         };
         self.nest.shelf::<KeptPlaceholder>().forget(one.file.metadata()?.ino())
     }
 
     /// Makes a file no placeholder any more, if it is one.
-    pub(super) fn release(&self, memory: Memory, file: &File) -> io::Result<()> {
+    pub(super) fn release_placeholder(&self, memory: Memory, file: &File) -> io::Result<()> {
         if placeholder::is(file) {
             placeholder::clear(file)?;
         }
@@ -99,7 +137,7 @@ impl Placeholders {
     }
 
     /// Sleeps until a placeholder may have changed, or for `time`.
-    pub(super) fn await_change(&self, time: Duration) {
+    fn await_change(&self, time: Duration) {
         let Some(Some(changes)) = self.changes.get() else {
             return std::thread::sleep(time);
         };
@@ -109,9 +147,7 @@ impl Placeholders {
         );
         let _ = rustix::io::read(changes, &mut [0u8; 64 << 10]);
     }
-}
 
-impl Sharing {
     /// The name of a placeholder, if it still has the recorded one.
     fn intact(&self, memory: Memory, one: &Placeholder) -> Option<Name> {
         let (found, name) = self.shm.file(&one.record.name)?;
@@ -119,19 +155,19 @@ impl Sharing {
     }
 
     /// Makes the placeholders agree with the listings.
-    pub(super) fn update_placeholders(&self) {
+    fn update_placeholders(&self) {
         if !self.gate.blocks || !self.nest.knows_stand_ins() {
             return;
         }
-        let present: Vec<Memory> = lock(&self.placeholders.all).keys().copied().collect();
+        let present: Vec<Memory> = lock(&self.placeholders).keys().copied().collect();
         present
             .into_iter()
             .for_each(|memory| report(self.update_placeholder(memory)));
         let mut missing: BTreeSet<Vec<u8>> = lock(&self.listings).names().cloned().collect();
-        for one in lock(&self.placeholders.all).values() {
+        for one in lock(&self.placeholders).values() {
             missing.remove(&one.record.name);
         }
-        let room = MAX_PLACEHOLDERS.saturating_sub(lock(&self.placeholders.all).len());
+        let room = MAX_PLACEHOLDERS.saturating_sub(lock(&self.placeholders).len());
         missing
             .iter()
             .take(room)
@@ -140,7 +176,7 @@ impl Sharing {
 
     fn update_placeholder(&self, memory: Memory) -> io::Result<()> {
         let _changing = lock(&self.changing);
-        let Some(one) = self.placeholders.get(memory) else {
+        let Some(one) = self.get(memory) else {
             return Ok(());
         };
         let (listings, name) = (lock(&self.listings), one.record.name.clone());
@@ -154,7 +190,7 @@ impl Sharing {
         {
             Some((listed, originals)) if shown == Some(listed.named(&name)) => {
                 if originals != one.record.originals {
-                    self.placeholders.keep(&one.file, KeptPlaceholder { name, originals })?;
+                    self.keep(&one.file, KeptPlaceholder { name, originals })?;
                 }
                 imitate(&one.file, &listed)
             }
@@ -176,18 +212,18 @@ impl Sharing {
         let file = Arc::new(self.gate.watch(self.shm.make(Some(&shown), listed.bytes)?)?.file);
         imitate(&file, &listed)?;
         placeholder::set(&file, State::Void)?;
-        self.placeholders.keep(&file, KeptPlaceholder { name, originals })?;
+        self.keep(&file, KeptPlaceholder { name, originals })?;
         self.shm.publish(&shown, &file)?;
         placeholder::set(&file, State::Valid)
     }
 
     /// Removes a placeholder, and leaves its original alone. The caller holds `changing`.
     pub(super) fn discard_placeholder(&self, memory: Memory) -> io::Result<()> {
-        if let Some(one) = self.placeholders.get(memory).filter(|one| placeholder::is(&one.file)) {
+        if let Some(one) = self.get(memory).filter(|one| placeholder::is(&one.file)) {
             placeholder::set(&one.file, State::Void)?;
             self.shm.remove(memory)?;
         }
-        self.placeholders.forget(memory)
+        self.forget(memory)
     }
 
     /// Keeps placeholders away from a name for a moment. The caller holds `changing`.
@@ -203,22 +239,24 @@ impl Sharing {
         Ok(())
     }
 
-    /// The placeholder that can become the replica with this name. The kernel has checked the rights of waiting threads
-    /// against its owner and mode, so those must be right. The caller holds `changing`.
-    pub(super) fn claim_placeholder(&self, wanted: &Name, bytes: u64) -> io::Result<Option<Opened>> {
-        if let Name::File { name, .. } = wanted
-            && let Some((memory, _)) = self.shm.file(name).filter(|(_, shown)| shown == wanted)
-            && let Some(one) = self.placeholders.get(memory)
+    /// The memory for a new replica: its placeholder, or new memory. The kernel has checked the rights of waiting threads
+    /// against the placeholder's owner and mode, so those must be right. The caller holds `changing`.
+    pub(super) fn memory_for(&self, wanted: Option<&Name>, bytes: u64) -> io::Result<Opened> {
+        let Some(Name::File { name, .. }) = wanted else {
+            return self.shm.make(wanted, bytes);
+        };
+        if let Some((memory, _)) = self.shm.file(name).filter(|(_, shown)| Some(shown) == wanted)
+            && let Some(one) = self.get(memory)
             && placeholder::state(&one.file) == Some(State::Valid)
         {
             one.file.set_len(bytes)?;
-            return Ok(Some(Opened {
+            return Ok(Opened {
                 memory,
                 file: one.file.try_clone()?,
                 attachment: None,
-            }));
+            });
         }
-        Ok(None)
+        self.gate.watch(self.shm.make(wanted, bytes)?)
     }
 
     /// Makes a placeholder of a replica that ends, or removes its name if no other node lists that. The caller holds
@@ -235,14 +273,14 @@ impl Sharing {
         let (bytes, file) = (file.metadata()?.len(), Arc::new(file));
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         rustix::fs::fallocate(&file, how, 0, bytes + dunlin_sys::PAGE)?;
-        self.placeholders.keep(&file, KeptPlaceholder { name, originals })?;
+        self.keep(&file, KeptPlaceholder { name, originals })?;
         placeholder::set(&file, State::Valid)
     }
 
     /// Makes a new, empty file of a placeholder whose original is gone, for its owner's open(2) with O_CREAT.
     pub(super) fn create_over_placeholder(&self, waiter: &Waiter, mode: u32) -> io::Result<()> {
         let _changing = lock(&self.changing);
-        let one = self.placeholders.get(waiter.memory).ok_or(io::ErrorKind::NotFound)?;
+        let one = self.get(waiter.memory).ok_or(io::ErrorKind::NotFound)?;
         let status = ProcDir::process(waiter.access.tid).status()?;
         let rights = status.rights(Ids::FileSystem, false);
         if one.file.metadata()?.uid() != rights.user {
@@ -251,7 +289,7 @@ impl Sharing {
         one.file.set_len(0)?;
         std::os::unix::fs::fchown(&one.file, None, Some(rights.group))?;
         rustix::fs::fchmod(&one.file, Mode::from_raw_mode(mode & !status.umask & 0o777))?;
-        self.placeholders.release(waiter.memory, &one.file)
+        self.release_placeholder(waiter.memory, &one.file)
     }
 }
 

@@ -3,10 +3,10 @@
 //! The directory is read regularly and not watched, so no call of a program pays for it. A node sends its whole listing when
 //! that changes, and repeats it. A node without files sends nothing.
 
-use super::PATIENCE;
-use super::nest_shm::Name;
-use super::{ANSWER_WITHIN, Sharing};
+use super::Names;
 use crate::peers::{Request, Services};
+use crate::segments::nest_shm::Name;
+use crate::segments::{ANSWER_WITHIN, PATIENCE};
 use dunlin_nest::shm;
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
@@ -150,15 +150,15 @@ impl Listings {
     }
 }
 
-impl Sharing {
-    pub(super) fn serve_listings(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |sharing, from, ShmListing { files }| {
+impl Names {
+    pub fn serve_listings(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |names, from, ShmListing { files }| {
             let files = files
                 .into_iter()
                 .filter(|(name, _)| is_listed(name))
                 .take(MAX_FILES)
                 .collect();
-            lock(&sharing.listings)
+            lock(&names.listings)
                 .received
                 .insert(from, (ShmListing { files }, Instant::now()));
             Ok(())
@@ -166,23 +166,23 @@ impl Sharing {
     }
 
     /// Starts the thread that sends listings and keeps the placeholders up to date.
-    pub(super) fn follow_names(self: &Arc<Self>) -> io::Result<()> {
+    pub fn follow(self: &Arc<Self>) -> io::Result<()> {
         let weak = Arc::downgrade(self);
         let run = move || {
             let (mut sent, mut sent_at) = (ShmListing::default(), Instant::now());
-            while let Some(sharing) = weak.upgrade() {
-                sharing.pass_on_changes(None);
-                lock(&sharing.listings).expire();
-                sharing.update_placeholders();
-                let (listing, entries) = sharing.list();
+            while let Some(names) = weak.upgrade() {
+                names.pass_on_changes(None);
+                lock(&names.listings).expire();
+                names.update_placeholders();
+                let (listing, entries) = names.list();
                 if listing != sent || !listing.files.is_empty() && sent_at.elapsed() > REPEAT_EVERY {
-                    sharing.peers.ask_others(&listing, ANSWER_WITHIN);
+                    names.peers.ask_others(&listing, ANSWER_WITHIN);
                     (sent, sent_at) = (listing, Instant::now());
                 }
                 let pause = MOMENT + PAUSE_PER_ENTRY * entries;
                 // A user who changes a placeholder all the time must not keep this thread busy.
                 std::thread::sleep(pause / 16);
-                sharing.placeholders.await_change(pause);
+                names.await_change(pause);
             }
         };
         std::thread::Builder::new()

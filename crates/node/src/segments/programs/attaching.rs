@@ -1,4 +1,4 @@
-//! Makes a segment of memory that running processes have mapped.
+//! Serves the page faults of the processes that have a segment mapped.
 //!
 //! Each process is stopped for a moment and *attached*: a userfaultfd(2) reports its accesses from then on. All pages are here
 //! meanwhile, so an attached process behaves like the others.
@@ -7,11 +7,10 @@
 //! - An attachment of System V memory becomes a mapping of the file behind it.
 //! - A mapping that may never be written becomes one that may, with the same protection. The process needs that right.
 
-use super::nest_shm::{Name, Opened, path_of};
-use super::programs::{file_at, window};
-use super::records::{KeptSegment, KeptSpace, Stage};
-use super::table::{FOR_CALL, FOR_MOVE};
-use super::{Candidate, Sharing};
+use super::{Programs, file_at, window};
+use crate::segments::nest_shm::{Name, path_of};
+use crate::segments::records::{KeptSegment, KeptSpace, Stage};
+use crate::segments::table::FOR_CALL;
 use dunlin_pager::segments::{Faults, Window, new_label};
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::{Memory, Place};
@@ -21,7 +20,7 @@ use dunlin_process::tracee::pause::Pause;
 use dunlin_process::tracee::shim;
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, stat::Stat};
 use dunlin_sys::uffd::Uffd;
 use dunlin_sys::{PAGE, nr};
 use rustix::io::Errno;
@@ -29,78 +28,63 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::os::fd::AsFd;
-use std::time::Duration;
 
 const MAP_SHARED_FIXED: u64 = 0x11;
 const SHM_REMAP: u64 = 0o40_000;
 /// How often to look for processes that were forked meanwhile.
 const MAX_ROUNDS: usize = 100;
 
-impl Sharing {
-    /// Makes a segment of memory, unless it is one, for a process that is about to move. After an error, no page has left.
-    pub fn share(&self, candidate: &Candidate) -> Result<SegmentId, CaptureError> {
-        let (memory, (host, place)) = (candidate.memory, candidate.mapped);
-        let open = || match &candidate.name {
-            Some(name) => self.gate.watch(self.shm.open(memory, name)?),
-            None => Ok(Opened {
-                memory,
-                file: place.open(host)?,
-                attachment: None,
-            }),
-        };
-        self.adopt(memory, open, FOR_MOVE)
+impl Programs {
+    /// Serves the address spaces that an earlier daemon has served. The engine must have their segments.
+    pub fn restore(&self) -> io::Result<()> {
+        for dunlin_nest::Entry { key, record, fds, .. } in self.nest.shelf::<KeptSpace>().all()? {
+            let fd = fds.into_iter().next().ok_or(io::ErrorKind::InvalidData.into());
+            let uffd = fd.and_then(|fd| Uffd::from_fd(fd).map_err(io::Error::other));
+            if let Err(error) = uffd.and_then(|uffd| self.engine.attach(record.segment, uffd, record.windows, key)) {
+                tracing::error!(segment = %record.segment, %error, "a program cannot be served again, and waits for shared memory");
+            }
+        }
+        self.alarm.processes_changed();
+        Ok(())
     }
 
-    /// Like [`Sharing::share`]. The segment stays at least for `time`.
-    pub(super) fn adopt(
-        &self,
-        memory: Memory,
-        open: impl FnOnce() -> io::Result<Opened>,
-        time: Duration,
-    ) -> Result<SegmentId, CaptureError> {
-        let known = || self.table.of_memory(memory).map(|record| record.segment);
-        if let Some(segment) = known().filter(|segment| self.table.pin(*segment, time) == Some(Stage::Shared)) {
-            return Ok(segment);
+    /// Kills children that were forked just when the last daemon died. It had taken their userfaultfd from the kernel and not
+    /// yet given it to init. Such a child reads zeros in place of pages that are elsewhere.
+    pub(super) fn end_lost_children(&self) {
+        for (pid, host) in self.all() {
+            let Some(stat) = ProcDir::process(host).stat().ok().filter(Stat::is_only_forked) else {
+                continue;
+            };
+            let is_lost = |place: &Place| {
+                self.table.shared(place.memory).is_some()
+                    && self.places_of(stat.ppid, place.memory).contains(place)
+                    && is_attached(stat.ppid, place).unwrap_or(false)
+                    && !is_attached(host, place).unwrap_or(true)
+                    && self.places(host).contains(place)
+            };
+            if self.places(host).iter().any(is_lost)
+                && let Ok(Some(process)) = self.nest.pidfd(pid)
+            {
+                tracing::error!(%pid, "forked when the daemon was killed, it has lost its shared memory: it is killed");
+                let _ = rustix::process::pidfd_send_signal(process, rustix::process::Signal::KILL);
+            }
         }
-        let _adopting = lock(&self.adopting);
-        let segment = match known() {
-            Some(segment) => segment,
-            None => self.begin_adoption(open()?)?,
-        };
-        let record = self.table.get(segment).filter(|record| record.stage == Stage::Adopting);
-        let record = record.ok_or(CaptureError::Changed("its shared memory has changed"))?;
-        self.in_each(&record, |thread| {
+    }
+
+    /// Attaches all processes that have the memory mapped.
+    pub fn attach_all(&self, record: &KeptSegment) -> Result<(), CaptureError> {
+        self.in_each(record, |thread| {
             if shim::switch_on(thread)? {
                 shim::restart_calls(thread)?;
             }
-            self.attach_places(thread, &record, &self.places_of(thread.host, memory))
-        })?;
-        if let Memory::SystemV(id) = memory
-            && self.shm.attachments(id)? > 1
-        {
-            return Err(CaptureError::Changed("its System V memory was attached"));
-        }
-        self.table.pin(segment, time);
-        self.enter(segment, Stage::Shared)?;
-        Ok(segment)
+            self.attach_places(thread, record, &self.places_of(thread.host, record.memory))
+        })
     }
 
-    fn begin_adoption(&self, opened: Opened) -> io::Result<SegmentId> {
-        let _changing = lock(&self.changing);
-        if faults_of(opened.memory) == Faults::All {
-            self.begin_forwarding()?;
-        }
-        let segment = SegmentId {
-            manager: self.here,
-            nonce: dunlin_sys::random(),
-        };
-        let name = self.shm.name_of(opened.memory);
-        let begun = self.begin(segment, self.here, opened, name, Stage::Adopting);
-        self.end_forwarding().and(begun).map(|()| segment)
-    }
-
-    /// Gives the processes of System V memory their attachments back. All pages are here.
-    pub(super) fn detach_all(&self, record: &KeptSegment) -> Result<(), CaptureError> {
+    /// Prepares the processes for the end of a segment. Those of System V memory get their attachments back. All pages are here.
+    pub fn detach_all(&self, record: &KeptSegment) -> Result<(), CaptureError> {
+        self.wake_all(record.segment);
+        self.switch_off_shims(record.segment);
         let Memory::SystemV(_) = record.memory else {
             return Ok(());
         };
@@ -116,12 +100,12 @@ impl Sharing {
     }
 
     /// Switches off the shims of the processes whose last segment ends. A shim that stays on only costs priority inheritance.
-    pub(super) fn switch_off_shims(&self, segment: SegmentId) {
+    fn switch_off_shims(&self, segment: SegmentId) {
         let has_only_it = |host| {
             let used = self.segments_in(host);
             !used.is_empty() && used.iter().all(|(id, _)| *id == segment)
         };
-        for (pid, host) in self.programs().into_iter().filter(|(_, host)| has_only_it(*host)) {
+        for (pid, host) in self.all().into_iter().filter(|(_, host)| has_only_it(*host)) {
             // This keeps the process from mapping another segment meanwhile.
             match lock(&self.injected).entry(host) {
                 Entry::Vacant(place) => drop(place.insert(None)),
@@ -145,7 +129,7 @@ impl Sharing {
         let mut done = BTreeSet::new();
         let has_it = |host| !self.places_of(host, record.memory).is_empty();
         for _ in 0..MAX_ROUNDS {
-            let mut more = self.programs();
+            let mut more = self.all();
             more.retain(|(_, host)| !done.contains(host) && has_it(*host));
             if more.is_empty() {
                 return Ok(());
@@ -268,7 +252,7 @@ fn faults_of(memory: Memory) -> Faults {
 }
 
 /// Whether a mapping is served as a segment. The pager of a move does not ask for write protection.
-pub(super) fn is_attached(host: i32, place: &Place) -> io::Result<bool> {
+fn is_attached(host: i32, place: &Place) -> io::Result<bool> {
     let listing = space::listing(&ProcDir::process(host))?;
     let found = listing.iter().find(|(mapping, _)| mapping.start == place.start);
     Ok(found.is_some_and(|(_, flags)| flags.contains(b"um") && flags.contains(b"uw")))

@@ -1,11 +1,10 @@
 //! Removes or renames the original when a program has done that to its placeholder.
 
-use super::{Placeholder, report};
+use super::listings::{FileStamp, is_listed};
+use super::{KeptPlaceholder, Names, Placeholder, report};
 use crate::peers::{PeerError, Request, Services};
-use crate::segments::listings::{FileStamp, is_listed};
+use crate::segments::ANSWER_WITHIN;
 use crate::segments::nest_shm::Name;
-use crate::segments::records::KeptPlaceholder;
-use crate::segments::{ANSWER_WITHIN, Sharing};
 use dunlin_process::memory::shared::Memory;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::placeholder::{self, State};
@@ -28,17 +27,17 @@ impl Request for ChangeShmName {
     type Reply = ();
 }
 
-impl Sharing {
-    pub(in crate::segments) fn serve_changes(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |sharing, _, ChangeShmName { name, stamp, to }| {
-            let _changing = lock(&sharing.changing);
+impl Names {
+    pub fn serve_changes(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |names, _, ChangeShmName { name, stamp, to }| {
+            let _changing = lock(&names.changing);
             if is_listed(&name)
                 && to.as_deref().is_none_or(is_listed)
-                && let Ok(meta) = sharing.shm.path(&name).symlink_metadata()
+                && let Ok(meta) = names.shm.path(&name).symlink_metadata()
                 && FileStamp::of(&meta) == stamp
                 && let Err(error) = match to {
-                    Some(to) => sharing.shm.rename(&name, &to, (meta.uid(), meta.gid())),
-                    None => sharing.shm.remove(Memory::of_file(&meta)),
+                    Some(to) => names.shm.rename(&name, &to, (meta.uid(), meta.gid())),
+                    None => names.shm.remove(Memory::of_file(&meta)),
                 }
             {
                 tracing::warn!(name = %name.escape_ascii(), %error, "a file keeps a name that another node has changed");
@@ -48,12 +47,12 @@ impl Sharing {
     }
 
     /// Does to the originals what programs have done to the names of placeholders. With `only`, other names are left.
-    pub(in crate::segments) fn pass_on_changes(&self, only: Option<&[u8]>) {
+    pub(super) fn pass_on_changes(&self, only: Option<&[u8]>) {
         let named = only.and_then(|name| self.shm.file(name)).map(|(memory, _)| memory);
         let is_meant = |(memory, one): &(&Memory, &Placeholder)| {
             only.is_none_or(|name| name == one.record.name) || named == Some(**memory)
         };
-        let meant: Vec<Memory> = lock(&self.placeholders.all)
+        let meant: Vec<Memory> = lock(&self.placeholders)
             .iter()
             .filter(is_meant)
             .map(|(memory, _)| *memory)
@@ -78,14 +77,14 @@ impl Sharing {
             }
             let _changing = lock(&self.changing);
             if !originals.iter().any(|original| silent.contains(&original.node))
-                && let Some(one) = self.placeholders.get(memory)
+                && let Some(one) = self.get(memory)
             {
                 to.iter()
                     .chain([&name])
                     .for_each(|name| lock(&self.listings).overrule(name));
                 report(match to {
-                    Some(name) => self.placeholders.keep(&one.file, KeptPlaceholder { name, originals }),
-                    None => self.placeholders.forget(memory),
+                    Some(name) => self.keep(&one.file, KeptPlaceholder { name, originals }),
+                    None => self.forget(memory),
                 });
             }
         }
@@ -94,10 +93,7 @@ impl Sharing {
     /// The record of a placeholder that a program has removed or renamed, and its new name.
     fn change_of(&self, memory: Memory) -> Option<(KeptPlaceholder, Option<Vec<u8>>)> {
         let _changing = lock(&self.changing);
-        let one = self
-            .placeholders
-            .get(memory)
-            .filter(|one| self.intact(memory, one).is_none())?;
+        let one = self.get(memory).filter(|one| self.intact(memory, one).is_none())?;
         let to = match self.shm.name_of(memory) {
             Some(Name::File { name, .. }) => Some(name),
             Some(Name::SystemV(_)) | None => None,

@@ -1,0 +1,237 @@
+//! Finds the threads that sleep in futex(2) on a word of a segment, by `/proc/PID/task/TID/syscall`. Also finds out whether
+//! the holder of a robust mutex has died, on whatever node it was.
+//!
+//! [`dunlin_cluster::segment::Sleepers`] decides when to wake sleepers. The engine remembers the words, and asks the kernel about
+//! their sleepers whenever a page leaves. So only the first sleep on a word has to wait for a scan.
+
+use super::{Programs, Sharer};
+use crate::peers::{Request, Services};
+use crate::segments::ask_all;
+use dunlin_proto::ids::{Pid, SegmentId};
+use dunlin_sys::inspect::thread_time;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::vmcopy;
+use dunlin_sys::{PAGE, nr};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+/// The pause between two scans while pages are leaving, and otherwise.
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
+/// The pause is this many times as long as the scan before it, within these limits.
+const PAUSE_FACTOR: u32 = 100;
+/// How often the processes are listed although no change was reported.
+const LIST_EVERY: Duration = Duration::from_secs(1);
+/// How often the mutexes are looked at. The nodes are asked about a holder that is seen twice in a row.
+const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// For how long after a departure a node does not call a thread absent. The destination may have answered before the
+/// thread arrived there. Answers that are further apart than this are void.
+const DOUBT_FOR: Duration = Duration::from_secs(1);
+
+/// Wakes the thread that scans.
+#[derive(Default)]
+pub struct Alarm {
+    bell: OnceLock<SyncSender<()>>,
+    /// The processes have changed since they were listed.
+    have_changed: AtomicBool,
+}
+
+impl Alarm {
+    /// Asks for a scan soon.
+    pub fn ring(&self) {
+        let _ = self.bell.get().map(|bell| bell.try_send(()));
+    }
+
+    /// Other processes use segments now.
+    pub fn processes_changed(&self) {
+        self.have_changed.store(true, Ordering::Release);
+        self.ring();
+    }
+}
+
+/// Asks whether a node has a thread that uses a segment.
+#[derive(Debug, Serialize, Deserialize)]
+struct FindHolder {
+    segment: SegmentId,
+    tid: Pid,
+}
+
+impl Request for FindHolder {
+    const NAME: &'static str = "find holder";
+    type Reply = HolderState;
+}
+
+/// The greatest answer of all nodes counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum HolderState {
+    Absent,
+    Unknown,
+    Alive,
+}
+
+impl Programs {
+    /// Starts the threads that look for sleepers and for dead holders.
+    pub fn follow(self: &Arc<Self>) -> io::Result<()> {
+        if !self.table.is_empty() {
+            self.end_lost_children();
+        }
+        let (mut sharers, mut listed_at, mut suspects) = (Vec::new(), Instant::now(), BTreeSet::new());
+        let scan = move |programs: &Programs| programs.scan(&mut sharers, &mut listed_at);
+        let _ = self.alarm.bell.set(self.table.repeat("sleepers", self, scan)?);
+        let check = move |programs: &Programs| programs.check(&mut suspects);
+        self.table.repeat("mutex holders", self, check).map(drop)
+    }
+
+    /// Reports all sleepers to the engine. Returns the longest pause before the next scan.
+    fn scan(&self, sharers: &mut Vec<Sharer>, listed_at: &mut Instant) -> Duration {
+        if self.alarm.have_changed.swap(false, Ordering::AcqRel) || listed_at.elapsed() > LIST_EVERY {
+            (*sharers, *listed_at) = (self.sharers(), Instant::now());
+            self.show(sharers);
+        }
+        let before = thread_time();
+        for (segment, word, value) in sharers.iter().flat_map(sleepers_of) {
+            self.engine.sleeps(segment, word, value);
+        }
+        thread::sleep(((thread_time() - before) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE));
+        MAX_PAUSE
+    }
+
+    /// Releases the mutexes of dead holders. `suspects` were seen at the last look. Returns the pause before the next one.
+    fn check(&self, suspects: &mut BTreeSet<(SegmentId, u32)>) -> Duration {
+        let before = std::mem::take(suspects);
+        for state in self.engine.states() {
+            let mut held = self.engine.robust_holders(state.id);
+            suspects.extend(held.iter().map(|(_, holder)| (state.id, *holder)));
+            held.retain(|(_, holder)| before.contains(&(state.id, *holder)));
+            self.release(state.id, &held);
+        }
+        CHECK_EVERY
+    }
+
+    pub fn serve_holders(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |programs, _, FindHolder { segment, tid }| {
+            Ok(programs.holder_here(segment, tid))
+        });
+    }
+
+    /// Releases the mutexes of dead holders now. Returns whether all holders were alive, so that the kernel can take over.
+    pub fn release_dead_holders(&self, segment: SegmentId) -> bool {
+        self.release(segment, &self.engine.robust_holders(segment))
+    }
+
+    fn release(&self, segment: SegmentId, held: &[(u64, u32)]) -> bool {
+        let mut states = BTreeMap::new();
+        for (mutex, holder) in held {
+            let state = states
+                .entry(holder)
+                .or_insert_with(|| self.holder_anywhere(segment, Pid(*holder as i32)));
+            if *state == HolderState::Absent {
+                self.engine.holder_died(segment, *mutex, *holder);
+            }
+        }
+        states.values().all(|state| *state == HolderState::Alive)
+    }
+
+    fn holder_anywhere(&self, segment: SegmentId, tid: Pid) -> HolderState {
+        let asked_at = Instant::now();
+        let mut state = self.holder_here(segment, tid);
+        if state == HolderState::Absent {
+            for (_, reply) in ask_all(&self.peers, &FindHolder { segment, tid }) {
+                state = state.max(reply.unwrap_or(HolderState::Unknown));
+            }
+        }
+        match asked_at.elapsed() < DOUBT_FOR {
+            true => state,
+            false => state.max(HolderState::Unknown),
+        }
+    }
+
+    fn holder_here(&self, segment: SegmentId, tid: Pid) -> HolderState {
+        let Ok(host) = self.nest.host_pid(tid) else {
+            return HolderState::Unknown;
+        };
+        let uses_it = |host: i32| self.segments_in(host).iter().any(|(used, _)| *used == segment);
+        // A thread in a PID namespace of its own writes the TID that it has there.
+        let has_it_inside = |process: i32| {
+            let is_it = |host| {
+                ProcDir::thread(process, host)
+                    .status()
+                    .is_ok_and(|status| status.ns_pids.last() == Some(&tid.0))
+            };
+            !self.shm.has_namespace(process, "pid")
+                && uses_it(process)
+                && ProcDir::process(process)
+                    .threads()
+                    .unwrap_or_default()
+                    .into_iter()
+                    .any(is_it)
+        };
+        if host.is_some_and(uses_it) || self.all().into_iter().any(|(_, host)| has_it_inside(host)) {
+            return HolderState::Alive;
+        }
+        match self.table.with(segment, |row| row.departed_at.elapsed() < DOUBT_FOR) {
+            Some(true) => HolderState::Unknown,
+            Some(false) | None => HolderState::Absent,
+        }
+    }
+
+    /// Wakes all sleepers of a segment that ends, because wakes from other nodes may still be owed. All pages are here.
+    pub(super) fn wake_all(&self, segment: SegmentId) {
+        for (_, word, _) in self
+            .sharers()
+            .iter()
+            .flat_map(sleepers_of)
+            .filter(|(of, ..)| *of == segment)
+        {
+            self.engine.with_memory(segment, |memory| {
+                word + 4 <= memory.pages() * PAGE && memory.wake(word).is_ok()
+            });
+        }
+    }
+}
+
+/// The words on which threads of a process sleep: the segment, the offset, and the value that the thread expects.
+fn sleepers_of(sharer: &Sharer) -> Vec<(SegmentId, u64, u32)> {
+    let threads = ProcDir::process(sharer.host).threads().unwrap_or_default();
+    let waits = threads
+        .into_iter()
+        .filter_map(|tid| waits_of(sharer.host, tid))
+        .flatten();
+    let word = |(address, value)| {
+        sharer
+            .windows
+            .iter()
+            .find_map(|(segment, window)| Some((*segment, window.offset_of(address)?, value)))
+    };
+    waits.filter_map(word).collect()
+}
+
+/// The addresses of the shared words on which a thread sleeps, and the values that it expects.
+fn waits_of(process: i32, tid: i32) -> Option<Vec<(u64, u32)>> {
+    /// FUTEX_WAIT and FUTEX_WAIT_BITSET, without FUTEX_PRIVATE_FLAG.
+    const WAITS: [u8; 2] = [0, 9];
+    let (number, [address, second, third, ..]) = ProcDir::thread(process, tid).call()?;
+    match number {
+        // A wait with a timeout goes on as restart_syscall(2) after a stop. Its arguments stay in the registers.
+        nr::FUTEX | nr::RESTART_SYSCALL if WAITS.contains(&(second as u8)) => Some(vec![(address, third as u32)]),
+        nr::FUTEX_WAIT => Some(vec![(address, second as u32)]),
+        nr::FUTEX_WAITV => {
+            // Up to 128 of `struct futex_waitv`: the value, the address, and flags.
+            let mut list = vec![0; 24 * (second as u32).min(128) as usize];
+            vmcopy::read(&vmcopy::open_mem(process).ok()?, address, &mut list).ok()?;
+            let wait = |entry: &[u8]| {
+                Some((
+                    u64::from_ne_bytes(*entry[8..].first_chunk()?),
+                    u32::from_ne_bytes(*entry.first_chunk()?),
+                ))
+            };
+            list.chunks_exact(24).map(wait).collect()
+        }
+        _ => None,
+    }
+}
