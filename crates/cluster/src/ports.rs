@@ -39,11 +39,11 @@ struct Held {
     missing: bool,
 }
 
-/// The holder of each port. A port is an endpoint without a peer.
+/// The owner of each port. A port is an endpoint without a peer.
 #[derive(Debug, Default)]
 pub struct Arbiter {
     held: BTreeMap<Endpoint, Held>,
-    /// Ports that were reported by nodes other than their holder.
+    /// Ports that were reported by nodes other than their owner.
     contested: BTreeMap<Endpoint, BTreeSet<Slot>>,
     /// The time of the latest report of each node.
     latest: BTreeMap<Slot, Instant>,
@@ -51,14 +51,14 @@ pub struct Arbiter {
 
 impl Arbiter {
     /// The node that holds a port.
-    pub fn holder(&self, port: &Endpoint) -> Option<Slot> {
+    pub fn owner(&self, port: &Endpoint) -> Option<Slot> {
         self.held.get(port).map(|held| held.node)
     }
 
     /// Claims ports for a program that is about to bind or listen. A socket of both address families claims two. Either
     /// all ports are granted or none.
     pub fn claim(&mut self, by: Slot, ports: &[Endpoint], now: Instant) -> Verdict {
-        if let Some(other) = ports.iter().filter_map(|p| self.holder(p)).find(|node| *node != by) {
+        if let Some(other) = ports.iter().filter_map(|p| self.owner(p)).find(|node| *node != by) {
             return Verdict::Taken(other);
         }
         for port in ports {
@@ -125,11 +125,11 @@ impl Arbiter {
         self.contested.retain(|_, reports| !reports.is_empty());
     }
 
-    /// Ports that several nodes have bound: the holder, then the others, which receive no connections.
+    /// Ports that several nodes have bound: the owner, then the others, which receive no connections.
     pub fn contested(&self) -> impl Iterator<Item = (Endpoint, Slot, &BTreeSet<Slot>)> {
         self.contested
             .iter()
-            .filter_map(|(port, reports)| Some((*port, self.holder(port)?, reports)))
+            .filter_map(|(port, reports)| Some((*port, self.owner(port)?, reports)))
     }
 
     fn put(&mut self, port: Endpoint, node: Slot, since: Instant, seen: bool) {

@@ -70,7 +70,7 @@ pub struct Table {
     foreign: usize,
     /// For each reserved id of this slot, the number of entries that reserve it. Several processes can share a process
     /// group.
-    holders: BTreeMap<Pid, u32>,
+    references: BTreeMap<Pid, u32>,
     graves: BTreeMap<Pid, Incarnation>,
     /// The PIDs of other slots in `graves`, the oldest first.
     foreign_graves: VecDeque<Pid>,
@@ -87,7 +87,7 @@ impl Table {
             succession: Succession::default(),
             entries: BTreeMap::new(),
             foreign: 0,
-            holders: BTreeMap::new(),
+            references: BTreeMap::new(),
             graves: BTreeMap::new(),
             foreign_graves: VecDeque::new(),
             changed: BTreeSet::new(),
@@ -105,7 +105,7 @@ impl Table {
             }
         }
         table.changed.clear();
-        let all = table.holders.keys().copied().collect();
+        let all = table.references.keys().copied().collect();
         (table, all)
     }
 

@@ -154,7 +154,7 @@ impl Sharing {
         services.add(self, |sharing, _, wanted| Ok(sharing.offer(&wanted)));
         self.names.serve_listings(services);
         self.names.serve_changes(services);
-        self.programs.serve_holders(services);
+        self.programs.serve_mutexes(services);
     }
 
     /// Starts the threads that look after the segments.

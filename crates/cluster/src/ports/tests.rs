@@ -32,7 +32,7 @@ fn the_first_to_claim_a_port_has_it_until_it_lets_go() {
     assert_eq!(arbiter.claim(TWO, &[http()], now), Verdict::Taken(ONE));
     arbiter.truth(ONE, &nothing(), now);
     assert_eq!(arbiter.claim(TWO, &[http()], now), Verdict::Granted);
-    assert_eq!(arbiter.holder(&http()), Some(TWO));
+    assert_eq!(arbiter.owner(&http()), Some(TWO));
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn a_socket_of_both_families_claims_both_ports_or_none() {
     let six = Endpoint::port(Proto::Tcp, Family::V6, 80);
     arbiter.claim(ONE, &[six], now);
     assert_eq!(arbiter.claim(TWO, &[http(), six], now), Verdict::Taken(ONE));
-    assert_eq!(arbiter.holder(&http()), None);
+    assert_eq!(arbiter.owner(&http()), None);
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn a_claim_stands_while_the_call_may_be_under_way() {
     arbiter.truth(ONE, &nothing(), now + CLAIM_STANDS / 2);
     assert_eq!(arbiter.claim(TWO, &[http()], now), Verdict::Taken(ONE));
     arbiter.truth(ONE, &nothing(), now + CLAIM_STANDS);
-    assert_eq!(arbiter.holder(&http()), None, "the bind it was made for has failed");
+    assert_eq!(arbiter.owner(&http()), None, "the bind it was made for has failed");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn a_report_from_before_a_claim_takes_nothing_away() {
     let again = now + 2 * CLAIM_STANDS;
     arbiter.claim(ONE, &[http()], again);
     arbiter.truth(ONE, &nothing(), now + CLAIM_STANDS);
-    assert_eq!(arbiter.holder(&http()), Some(ONE), "it was closed, and is bound again");
+    assert_eq!(arbiter.owner(&http()), Some(ONE), "it was closed, and is bound again");
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn a_port_that_moves_is_on_both_nodes_for_a_moment_and_never_free() {
     arbiter.truth(TWO, &bound(), now);
     assert_eq!(arbiter.contested().next(), Some((http(), ONE, &[TWO].into())));
     arbiter.truth(ONE, &nothing(), now);
-    assert_eq!(arbiter.holder(&http()), Some(TWO));
+    assert_eq!(arbiter.owner(&http()), Some(TWO));
     assert_eq!(arbiter.contested().count(), 0);
     arbiter.truth(ONE, &bound(), now);
     arbiter.truth(ONE, &nothing(), now);
@@ -88,7 +88,7 @@ fn a_port_that_moves_is_on_both_nodes_for_a_moment_and_never_free() {
         0,
         "who lets go of what it does not hold changes nothing"
     );
-    assert_eq!(arbiter.holder(&http()), Some(TWO));
+    assert_eq!(arbiter.owner(&http()), Some(TWO));
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn a_report_that_a_later_one_has_overtaken_takes_nothing_away() {
     arbiter.truth(ONE, &bound(), later);
     arbiter.truth(TWO, &nothing(), later);
     arbiter.truth(ONE, &nothing(), now);
-    assert_eq!(arbiter.holder(&http()), Some(ONE));
+    assert_eq!(arbiter.owner(&http()), Some(ONE));
 }
 
 #[test]
@@ -129,11 +129,7 @@ fn a_claim_ends_when_its_call_is_over_and_the_port_is_closed() {
     arbiter.claim(ONE, &[http()], later);
     arbiter.closed(ONE, &[http()], now);
     arbiter.closed(TWO, &[http()], later);
-    assert_eq!(
-        arbiter.holder(&http()),
-        Some(ONE),
-        "neither says anything of this claim"
-    );
+    assert_eq!(arbiter.owner(&http()), Some(ONE), "neither says anything of this claim");
     arbiter.closed(ONE, &[http()], later);
     assert_eq!(arbiter.claim(TWO, &[http()], later), Verdict::Granted);
 }

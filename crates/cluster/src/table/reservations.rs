@@ -44,22 +44,22 @@ impl Table {
         }
     }
 
-    /// Updates `holders` after the entry of `pid` changed. `before` are the ids that it reserved until then.
+    /// Updates `references` after the entry of `pid` changed. `before` are the ids that it reserved until then.
     pub(super) fn account(&mut self, before: BTreeSet<Pid>, pid: Pid) -> Reservations {
         let after = self.reserved_by(pid);
         let mut changes = Reservations::default();
         for id in after.difference(&before) {
-            let holders = self.holders.entry(*id).or_insert(0);
-            *holders += 1;
-            if *holders == 1 {
+            let references = self.references.entry(*id).or_insert(0);
+            *references += 1;
+            if *references == 1 {
                 changes.reserve.push(*id);
             }
         }
         for id in before.difference(&after) {
-            let holders = self.holders.entry(*id).or_insert(1);
-            *holders -= 1;
-            if *holders == 0 {
-                self.holders.remove(id);
+            let references = self.references.entry(*id).or_insert(1);
+            *references -= 1;
+            if *references == 0 {
+                self.references.remove(id);
                 changes.release.push(*id);
             }
         }

@@ -62,19 +62,19 @@ impl World {
 
     /// Checks that an id that was just given out belongs to one process only.
     pub fn check_unique(&self, id: Pid) -> Result<(), Violation> {
-        let mut holders = BTreeSet::new();
+        let mut owners = BTreeSet::new();
         for node in self.nodes.values() {
             let blanks = node.blanks.values().flatten();
             for (pid, task) in node.tasks.iter().chain(blanks) {
                 // A blank that will be destroyed may still list a thread that has ended since.
                 if (*pid == id || task.threads.contains(&id)) && self.shared.oracle.may_run(task.state) {
-                    holders.insert(task.life);
+                    owners.insert(task.life);
                 }
             }
         }
-        match holders.len() {
+        match owners.len() {
             1 => Ok(()),
-            _ => Err(Violation(format!("{id} was given out and is held by {holders:?}"))),
+            _ => Err(Violation(format!("{id} was given out and is held by {owners:?}"))),
         }
     }
 

@@ -159,9 +159,9 @@ impl World {
         let is_needed = |id: MoveId, pid: Pid| {
             self.nodes.values().any(|node| {
                 let tasks = node.tasks.iter().chain(node.blanks.values().flatten());
-                let mut holders = tasks.filter(|(_, task)| task.images.contains(&id));
+                let mut users = tasks.filter(|(_, task)| task.images.contains(&id));
                 let mut notices = node.notices.iter();
-                holders.any(|(of, _)| *of == pid) || notices.any(|(to, _)| *to == slot) || node.has_open(id)
+                users.any(|(of, _)| *of == pid) || notices.any(|(to, _)| *to == slot) || node.has_open(id)
             })
         };
         let mut unneeded = Vec::new();

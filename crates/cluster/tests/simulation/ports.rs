@@ -265,14 +265,14 @@ impl World {
         let ports: BTreeSet<&Endpoint> = self.ports.bound.values().collect();
         for port in ports {
             let has_it = |node: &&Node| node.bound(&self.ports).contains(port);
-            let holders: BTreeSet<Slot> = self.nodes.values().filter(has_it).map(|node| node.slot).collect();
-            if holders.len() > 1 && !named.contains(port) {
-                return Err(Violation(format!("nobody names {port}, which is bound on {holders:?}")));
+            let owners: BTreeSet<Slot> = self.nodes.values().filter(has_it).map(|node| node.slot).collect();
+            if owners.len() > 1 && !named.contains(port) {
+                return Err(Violation(format!("nobody names {port}, which is bound on {owners:?}")));
             }
-            if !holders.is_empty() && !arbiter.holder(port).is_some_and(|node| holders.contains(&node)) {
+            if !owners.is_empty() && !arbiter.owner(port).is_some_and(|node| owners.contains(&node)) {
                 return Err(Violation(format!(
-                    "{port} is bound on {holders:?}, and {:?} has it",
-                    arbiter.holder(port)
+                    "{port} is bound on {owners:?}, and {:?} has it",
+                    arbiter.owner(port)
                 )));
             }
         }

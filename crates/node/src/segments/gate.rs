@@ -174,7 +174,7 @@ impl Gate {
         std::thread::Builder::new().name("shm gate".into()).spawn(run).map(drop)
     }
 
-    /// This must not wait for `adopting` or `changing`: their holders open watched files.
+    /// This must not wait for `adopting` or `changing`: threads open watched files while they hold those.
     fn take_access(&self, access: FileAccess, group: &Arc<AccessWatch>, servers: &mut Servers) {
         let was_reading = lock(&self.readers).remove(&access.tid).is_some();
         let Ok(memory) = access.file.metadata().map(|meta| Memory::of_file(&meta)) else {

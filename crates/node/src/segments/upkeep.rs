@@ -221,7 +221,7 @@ impl Sharing {
                 let has_id = self.table.with(segment, |row| row.attachment.is_some()) == Some(true);
                 let may_end = has_id || !matches!(record.memory, Memory::SystemV(_));
                 may_end
-                    && self.programs.release_dead_holders(segment)
+                    && self.programs.release_mutexes(segment)
                     && self.retire(segment, || self.engine.is_whole(segment))
             }
         }

@@ -1,5 +1,5 @@
 //! Finds the threads that sleep in futex(2) on a word of a segment, by `/proc/PID/task/TID/syscall`. Also finds out whether
-//! the holder of a robust mutex has died, on whatever node it was.
+//! the owner of a robust mutex has died, on whatever node it was.
 //!
 //! [`dunlin_cluster::segment::Sleepers`] decides when to wake sleepers. The engine remembers the words, and asks the kernel about
 //! their sleepers whenever a page leaves. So only the first sleep on a word has to wait for a scan.
@@ -27,7 +27,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_FACTOR: u32 = 100;
 /// How often the processes are listed although no change was reported.
 const LIST_EVERY: Duration = Duration::from_secs(1);
-/// How often the mutexes are looked at. The nodes are asked about a holder that is seen twice in a row.
+/// How often the mutexes are looked at. The nodes are asked about an owner that is seen twice in a row.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// For how long after a departure a node does not call a thread absent. The destination may have answered before the
 /// thread arrived there. Answers that are further apart than this are void.
@@ -54,7 +54,7 @@ impl Alarm {
     }
 }
 
-/// Asks whether a node has a thread that uses a segment.
+/// Asks whether a node has a thread that uses a segment, such as the owner of a mutex.
 #[derive(Debug, Serialize, Deserialize)]
 struct FindHolder {
     segment: SegmentId,
@@ -75,7 +75,7 @@ enum HolderState {
 }
 
 impl Programs {
-    /// Starts the threads that look for sleepers and for dead holders.
+    /// Starts the threads that look for sleepers and for dead owners.
     pub fn follow(self: &Arc<Self>) -> io::Result<()> {
         if !self.table.is_empty() {
             self.end_lost_children();
@@ -84,7 +84,7 @@ impl Programs {
         let scan = move |programs: &Programs| programs.scan(&mut sharers, &mut listed_at);
         let _ = self.alarm.bell.set(self.table.repeat("sleepers", self, scan)?);
         let check = move |programs: &Programs| programs.check(&mut suspects);
-        self.table.repeat("mutex holders", self, check).map(drop)
+        self.table.repeat("mutex owners", self, check).map(drop)
     }
 
     /// Reports all sleepers to the engine. Returns the longest pause before the next scan.
@@ -101,45 +101,45 @@ impl Programs {
         MAX_PAUSE
     }
 
-    /// Releases the mutexes of dead holders. `suspects` were seen at the last look. Returns the pause before the next one.
+    /// Releases the mutexes of dead owners. `suspects` were seen at the last look. Returns the pause before the next one.
     fn check(&self, suspects: &mut BTreeSet<(SegmentId, u32)>) -> Duration {
         let before = std::mem::take(suspects);
         for state in self.engine.states() {
             let mut held = self.engine.robust_holders(state.id);
-            suspects.extend(held.iter().map(|(_, holder)| (state.id, *holder)));
-            held.retain(|(_, holder)| before.contains(&(state.id, *holder)));
+            suspects.extend(held.iter().map(|(_, owner)| (state.id, *owner)));
+            held.retain(|(_, owner)| before.contains(&(state.id, *owner)));
             self.release(state.id, &held);
         }
         CHECK_EVERY
     }
 
-    pub fn serve_holders(self: &Arc<Self>, services: &mut Services) {
+    pub fn serve_mutexes(self: &Arc<Self>, services: &mut Services) {
         services.add(self, |programs, _, FindHolder { segment, tid }| {
-            Ok(programs.holder_here(segment, tid))
+            Ok(programs.owner_here(segment, tid))
         });
     }
 
-    /// Releases the mutexes of dead holders now. Returns whether all holders were alive, so that the kernel can take over.
-    pub fn release_dead_holders(&self, segment: SegmentId) -> bool {
+    /// Releases the mutexes of dead owners now. Returns whether all owners were alive, so that the kernel can take over.
+    pub fn release_mutexes(&self, segment: SegmentId) -> bool {
         self.release(segment, &self.engine.robust_holders(segment))
     }
 
     fn release(&self, segment: SegmentId, held: &[(u64, u32)]) -> bool {
         let mut states = BTreeMap::new();
-        for (mutex, holder) in held {
+        for (mutex, owner) in held {
             let state = states
-                .entry(holder)
-                .or_insert_with(|| self.holder_anywhere(segment, Pid(*holder as i32)));
+                .entry(owner)
+                .or_insert_with(|| self.owner_anywhere(segment, Pid(*owner as i32)));
             if *state == HolderState::Absent {
-                self.engine.holder_died(segment, *mutex, *holder);
+                self.engine.holder_died(segment, *mutex, *owner);
             }
         }
         states.values().all(|state| *state == HolderState::Alive)
     }
 
-    fn holder_anywhere(&self, segment: SegmentId, tid: Pid) -> HolderState {
+    fn owner_anywhere(&self, segment: SegmentId, tid: Pid) -> HolderState {
         let asked_at = Instant::now();
-        let mut state = self.holder_here(segment, tid);
+        let mut state = self.owner_here(segment, tid);
         if state == HolderState::Absent {
             for (_, reply) in ask_all(&self.peers, &FindHolder { segment, tid }) {
                 state = state.max(reply.unwrap_or(HolderState::Unknown));
@@ -151,7 +151,7 @@ impl Programs {
         }
     }
 
-    fn holder_here(&self, segment: SegmentId, tid: Pid) -> HolderState {
+    fn owner_here(&self, segment: SegmentId, tid: Pid) -> HolderState {
         let Ok(host) = self.nest.host_pid(tid) else {
             return HolderState::Unknown;
         };
