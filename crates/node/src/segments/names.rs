@@ -1,248 +1,310 @@
-//! The names by which programs find shared memory: files in /dev/shm, and System V ids and keys.
+//! [`Names`]: finds the shared memory of other nodes by name, and shows their files in /dev/shm.
 //!
-//! Each node that uses a segment has it under the same name, with the same owner and permissions. So each kernel checks
-//! the rights of its own programs.
+//! A *placeholder* has the name, size, owner and mode of its original, and no pages. Whoever opens it waits at the
+//! [gate](super::gate) until it is a replica. If a program removes or renames it, the same is done to the original.
+//!
+//! Init keeps each placeholder open, so a later daemon sees what programs have done meanwhile. A placeholder is
+//! [void](State::Void) whenever dunlin itself changes its name. So no daemon takes that for a removal.
 
-use dunlin_nest::{Nest, shm};
-use dunlin_process::files::{FileId, NestFiles, proc_fd};
+mod changes;
+mod listings;
+pub mod lookup;
+
+use self::listings::{ListedFile, Listings, Original};
+use super::gate::{Gate, Waiter};
+use super::nest_shm::{Name, NestShm, Opened};
+use super::table::Table;
+use crate::basics::Basics;
+use crate::calls::search::Searches;
+use crate::peers::Peers;
+use dunlin_nest::{Entry, Nest, Record};
+use dunlin_process::files::proc_fd;
 use dunlin_process::memory::shared::Memory;
-use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::rights::Rights;
-use dunlin_sys::sysv::{self, Attachment};
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, linkat, openat, openat2, statat};
-use rustix::io::Errno;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::placeholder::{self, State};
+use dunlin_sys::procfs::{ProcDir, status::Ids};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FallocateFlags, Mode, inotify};
 use serde::{Deserialize, Serialize};
-use std::ffi::OsStr;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
-use std::{fmt, io};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, UNIX_EPOCH};
 
-/// A name, with the rights that belong to it.
+/// The most placeholders of a node. Each takes a descriptor of the daemon and one of init.
+const MAX_PLACEHOLDERS: usize = 2048;
+
+/// A placeholder. Its descriptor is the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Name {
-    /// A file directly in /dev/shm. `owner` is its user and group.
-    File {
-        name: Vec<u8>,
-        owner: (u32, u32),
-        mode: u32,
-    },
-    SystemV(sysv::Segment),
+struct KeptPlaceholder {
+    name: Vec<u8>,
+    /// The files that it stands for. A segment has one on each of its nodes.
+    originals: Vec<Original>,
 }
 
-impl Name {
-    /// Whether the permissions let a process with these rights read and write the memory.
-    pub(super) fn admits(&self, rights: &Rights) -> bool {
-        const CAP_DAC_OVERRIDE: u32 = 1;
-        const CAP_IPC_OWNER: u32 = 15;
-        let ((user, group), mode, capability) = match self {
-            Name::File { owner, mode, .. } => (*owner, *mode, CAP_DAC_OVERRIDE),
-            Name::SystemV(segment) => (segment.owner, segment.mode, CAP_IPC_OWNER),
-        };
-        let shift = match () {
-            () if rights.user == user => 6,
-            () if rights.has_group(group) => 3,
-            () => 0,
-        };
-        mode >> shift & 6 == 6 || rights.capabilities >> capability & 1 == 1
-    }
-
-    /// Whether the memory stays when no process has it mapped.
-    pub(super) fn lasts(&self) -> bool {
-        !matches!(self, Name::SystemV(segment) if segment.is_removed())
-    }
+impl Record for KeptPlaceholder {
+    const KIND: &'static str = "shm-placeholder";
+    const VERSION: u16 = 1;
 }
 
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Name::File { name, .. } => write!(f, "{}", path_of(name).escape_ascii()),
-            Name::SystemV(segment) => write!(f, "System V segment {}", segment.id),
-        }
-    }
+#[derive(Clone)]
+struct Placeholder {
+    file: Arc<File>,
+    record: KeptPlaceholder,
 }
 
-/// What users are told that memory is.
-pub(super) fn describe(name: Option<&Name>) -> String {
-    name.map_or("memory without a name".into(), Name::to_string)
-}
-
-pub(super) fn path_of(name: &[u8]) -> Vec<u8> {
-    [shm::DIRECTORY.as_bytes(), name].concat()
-}
-
-fn rights_of((user, group): (u32, u32)) -> Rights {
-    Rights {
-        user,
-        group,
-        groups: Vec::new(),
-        capabilities: 0,
-    }
-}
-
-/// Memory that this daemon has open for reading and writing.
-pub(super) struct Opened {
-    pub(super) memory: Memory,
-    pub(super) file: File,
-    pub(super) attachment: Option<Attachment>,
-}
-
-/// The nest's /dev/shm and its IPC namespace.
+/// The names that this node shows for other nodes, and those that it has reserved.
 pub(super) struct Names {
     nest: Nest,
-    directory: OwnedFd,
-    /// The device of /dev/shm.
-    pub(super) device: u64,
-    ipc: File,
+    peers: Arc<Peers>,
+    shm: Arc<NestShm>,
+    table: Arc<Table>,
+    gate: Arc<Gate>,
+    searches: Searches<Vec<u8>>,
+    listings: Mutex<Listings>,
+    placeholders: Mutex<BTreeMap<Memory, Placeholder>>,
+    /// An inotify instance that tells early when a placeholder may have lost its name.
+    changes: OnceLock<Option<OwnedFd>>,
+    changing: Mutex<()>,
 }
 
 impl Names {
-    pub(super) fn of(nest: &Nest) -> io::Result<Names> {
-        let how = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let directory = openat2(nest.root(), shm::DIRECTORY, how, Mode::empty(), ResolveFlags::IN_ROOT)?;
-        Ok(Names {
-            nest: nest.clone(),
-            device: rustix::fs::fstat(&directory)?.st_dev,
-            directory,
-            ipc: File::open(ProcDir::process(nest.init_pid()).path("ns/ipc"))?,
-        })
-    }
-
-    /// The path by which this daemon reaches a name in /dev/shm.
-    pub(super) fn path(&self, name: &[u8]) -> PathBuf {
-        proc_fd(&self.directory).join(OsStr::from_bytes(name))
-    }
-
-    /// Whether the file with this name is a placeholder.
-    pub(super) fn is_placeholder(&self, name: &[u8]) -> bool {
-        shm::is_name(name) && dunlin_sys::placeholder::is_at(&self.path(name))
-    }
-
-    /// Renames a file with the rights of its owner.
-    pub(super) fn rename(&self, from: &[u8], to: &[u8], owner: (u32, u32)) -> io::Result<()> {
-        let rename = || rustix::fs::renameat(&self.directory, from, &self.directory, to);
-        Ok(rights_of(owner).lend(rename)??)
-    }
-
-    /// The regular file with this name in /dev/shm.
-    pub(super) fn file(&self, name: &[u8]) -> Option<(Memory, Name)> {
-        let name = Some(name).filter(|name| shm::is_name(name))?;
-        let stat = statat(&self.directory, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
-        let name = Name::File {
-            name: name.to_vec(),
-            owner: (stat.st_uid, stat.st_gid),
-            mode: stat.st_mode & 0o777,
+    /// Takes over the placeholders of an earlier daemon.
+    pub(super) fn restore(basics: &Basics, shm: Arc<NestShm>, table: Arc<Table>, gate: Arc<Gate>) -> io::Result<Names> {
+        let this = Names {
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            shm,
+            table,
+            gate,
+            searches: Searches::new(basics.peers.own()),
+            listings: Mutex::new(Listings::new()),
+            placeholders: Mutex::default(),
+            changes: OnceLock::new(),
+            changing: Mutex::default(),
         };
-        let is_regular = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_dev == self.device;
-        is_regular.then_some((Memory::File(FileId(stat.st_dev, stat.st_ino)), name))
+        for Entry { record, mut fds, .. } in this.nest.shelf::<KeptPlaceholder>().all()? {
+            this.insert(Arc::new(fds.pop().ok_or(io::ErrorKind::InvalidData)?.into()), record)?;
+        }
+        Ok(this)
     }
 
-    /// The name that memory has now.
-    pub(super) fn name_of(&self, memory: Memory) -> Option<Name> {
-        match memory {
-            Memory::SystemV(id) => Some(Name::SystemV(sysv::stat(self.ipc.as_fd(), id).ok()?.0)),
-            // /proc does not tell the name: sem_open(3) maps a file before it links it to its name.
-            Memory::File(FileId(device, inode)) if device == self.device => {
-                let mut entries = Dir::read_from(&self.directory).ok()?.map_while(Result::ok);
-                let entry = entries.find(|entry| entry.ino() == inode)?;
-                self.file(entry.file_name().to_bytes())
-                    .filter(|(found, _)| *found == memory)
-                    .map(|(_, name)| name)
+    /// The lock that is held while a segment or a placeholder is added, changed or removed.
+    pub(super) fn changing(&self) -> MutexGuard<'_, ()> {
+        lock(&self.changing)
+    }
+
+    fn insert(&self, file: Arc<File>, record: KeptPlaceholder) -> io::Result<()> {
+        let start = || inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK).ok();
+        if let Some(changes) = self.changes.get_or_init(start) {
+            let _ = inotify::add_watch(
+                changes,
+                proc_fd(&file),
+                inotify::WatchFlags::ATTRIB | inotify::WatchFlags::MOVE_SELF,
+            );
+        }
+        lock(&self.placeholders).insert(Memory::of_file(&file.metadata()?), Placeholder { file, record });
+        Ok(())
+    }
+
+    fn keep(&self, file: &Arc<File>, record: KeptPlaceholder) -> io::Result<()> {
+        self.nest
+            .shelf()
+            .keep(file.metadata()?.ino(), &record, &[file.as_fd()])?;
+        self.insert(file.clone(), record)
+    }
+
+    fn get(&self, memory: Memory) -> Option<Placeholder> {
+        lock(&self.placeholders).get(&memory).cloned()
+    }
+
+    fn forget(&self, memory: Memory) -> io::Result<()> {
+        let Some(one) = lock(&self.placeholders).remove(&memory) else {
+            return Ok(());
+        };
+        self.nest.shelf::<KeptPlaceholder>().forget(one.file.metadata()?.ino())
+    }
+
+    /// Makes a file no placeholder any more, if it is one.
+    pub(super) fn release_placeholder(&self, memory: Memory, file: &File) -> io::Result<()> {
+        if placeholder::is(file) {
+            placeholder::clear(file)?;
+        }
+        self.forget(memory)
+    }
+
+    /// Sleeps until a placeholder may have changed, or for `time`.
+    fn await_change(&self, time: Duration) {
+        let Some(Some(changes)) = self.changes.get() else {
+            return std::thread::sleep(time);
+        };
+        let _ = poll(
+            &mut [PollFd::new(changes, PollFlags::IN)],
+            time.try_into().ok().as_ref(),
+        );
+        let _ = rustix::io::read(changes, &mut [0u8; 64 << 10]);
+    }
+
+    /// The name of a placeholder, if it still has the recorded one.
+    fn intact(&self, memory: Memory, one: &Placeholder) -> Option<Name> {
+        let (found, name) = self.shm.file(&one.record.name)?;
+        (found == memory).then_some(name)
+    }
+
+    /// Makes the placeholders agree with the listings.
+    fn update_placeholders(&self) {
+        if !self.gate.blocks || !self.nest.knows_stand_ins() {
+            return;
+        }
+        let present: Vec<Memory> = lock(&self.placeholders).keys().copied().collect();
+        present
+            .into_iter()
+            .for_each(|memory| report(self.update_placeholder(memory)));
+        let mut missing: BTreeSet<Vec<u8>> = lock(&self.listings).names().cloned().collect();
+        for one in lock(&self.placeholders).values() {
+            missing.remove(&one.record.name);
+        }
+        let room = MAX_PLACEHOLDERS.saturating_sub(lock(&self.placeholders).len());
+        missing
+            .iter()
+            .take(room)
+            .for_each(|name| report(self.make_placeholder(name)));
+    }
+
+    fn update_placeholder(&self, memory: Memory) -> io::Result<()> {
+        let _changing = lock(&self.changing);
+        let Some(one) = self.get(memory) else {
+            return Ok(());
+        };
+        let (listings, name) = (lock(&self.listings), one.record.name.clone());
+        let shown = self.intact(memory, &one);
+        if shown.is_none() || listings.is_in_doubt(&name, &one.record.originals) {
+            return Ok(());
+        }
+        match listings
+            .find(&name)
+            .filter(|_| placeholder::state(&one.file) == Some(State::Valid))
+        {
+            Some((listed, originals)) if shown == Some(listed.named(&name)) => {
+                if originals != one.record.originals {
+                    self.keep(&one.file, KeptPlaceholder { name, originals })?;
+                }
+                imitate(&one.file, &listed)
             }
-            Memory::File(_) | Memory::Anonymous(_) => None,
+            Some(_) | None => self.discard_placeholder(memory),
         }
     }
 
-    /// Opens memory by its name. Fails if the name means other memory by now.
-    pub(super) fn open(&self, memory: Memory, name: &Name) -> io::Result<Opened> {
-        let (attachment, file) = match name {
-            Name::SystemV(segment) => {
-                let (attachment, file) = Attachment::new(self.ipc.as_fd(), segment.id)?;
-                (Some(attachment), file)
-            }
-            Name::File { name, .. } => {
-                let how = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-                let file = File::from(openat(&self.directory, name.as_slice(), how, Mode::empty())?);
-                if Memory::of_file(&file.metadata()?) != memory {
-                    return Err(io::ErrorKind::NotFound.into());
-                }
-                (None, file)
-            }
+    fn make_placeholder(&self, name: &[u8]) -> io::Result<()> {
+        let _changing = lock(&self.changing);
+        let listings = lock(&self.listings);
+        let Some((listed, originals)) = listings.find(name) else {
+            return Ok(());
         };
-        Ok(Opened {
-            memory,
-            file,
-            attachment,
-        })
+        let is_here = listed.segment.is_some_and(|segment| self.table.get(segment).is_some());
+        if is_here || listings.is_in_doubt(name, &[]) || self.shm.path(name).symlink_metadata().is_ok() {
+            return Ok(());
+        }
+        let (shown, name) = (listed.named(name), name.to_vec());
+        let file = Arc::new(self.gate.watch(self.shm.make(Some(&shown), listed.bytes)?)?.file);
+        imitate(&file, &listed)?;
+        placeholder::set(&file, State::Void)?;
+        self.keep(&file, KeptPlaceholder { name, originals })?;
+        self.shm.publish(&shown, &file)?;
+        placeholder::set(&file, State::Valid)
     }
 
-    /// Makes the memory of a replica. A file gets its name later, by [`Names::publish`].
-    pub(super) fn make(&self, name: Option<&Name>, bytes: u64) -> io::Result<Opened> {
-        let (memory, file) = match name {
-            None => {
-                let file = dunlin_sys::shared::make(bytes)?;
-                (Memory::Anonymous(file.metadata()?.ino()), file)
-            }
-            Some(Name::File { owner, mode, .. }) => {
-                let how = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-                let file = File::from(openat(&self.directory, ".", how, Mode::empty())?);
-                file.set_len(bytes)?;
-                std::os::unix::fs::fchown(&file, Some(owner.0), Some(owner.1))?;
-                rustix::fs::fchmod(&file, Mode::from_raw_mode(mode & 0o777))?;
-                (Memory::of_file(&file.metadata()?), file)
-            }
-            Some(name @ Name::SystemV(segment)) => {
-                sysv::make(self.ipc.as_fd(), segment)?;
-                let opened = self.open(Memory::SystemV(segment.id), name);
-                if opened.is_err() || segment.is_removed() {
-                    sysv::remove(self.ipc.as_fd(), segment.id)?;
-                }
-                return opened;
-            }
+    /// Removes a placeholder, and leaves its original alone. The caller holds `changing`.
+    pub(super) fn discard_placeholder(&self, memory: Memory) -> io::Result<()> {
+        if let Some(one) = self.get(memory).filter(|one| placeholder::is(&one.file)) {
+            placeholder::set(&one.file, State::Void)?;
+            self.shm.remove(memory)?;
+        }
+        self.forget(memory)
+    }
+
+    /// Keeps placeholders away from a name for a moment. The caller holds `changing`.
+    pub(super) fn free_name(&self, name: &[u8]) -> io::Result<()> {
+        match self.shm.file(name) {
+            Some(_) if !self.shm.is_placeholder(name) => return Ok(()),
+            Some((memory, _)) => self
+                .discard_placeholder(memory)
+                .and_then(|()| self.shm.remove(memory))?,
+            None => {}
+        }
+        lock(&self.listings).overrule(name);
+        Ok(())
+    }
+
+    /// The memory for a new replica: its placeholder, or new memory. The kernel has checked the rights of waiting threads
+    /// against the placeholder's owner and mode, so those must be right. The caller holds `changing`.
+    pub(super) fn memory_for(&self, wanted: Option<&Name>, bytes: u64) -> io::Result<Opened> {
+        let Some(Name::File { name, .. }) = wanted else {
+            return self.shm.make(wanted, bytes);
         };
-        Ok(Opened {
-            memory,
-            file,
-            attachment: None,
-        })
-    }
-
-    /// Gives a replica its name, unless it has it. Fails with `AlreadyExists` if another file has the name.
-    pub(super) fn publish(&self, name: &Name, file: &File) -> io::Result<()> {
-        match name {
-            Name::File { name, .. } if !shm::is_name(name) => Err(io::ErrorKind::InvalidData.into()),
-            Name::File { name, .. } if file.metadata()?.nlink() == 0 => {
-                match linkat(file, "", &self.directory, name.as_slice(), AtFlags::EMPTY_PATH) {
-                    // It has had its name, and a program has removed that.
-                    Ok(()) | Err(Errno::NOENT) => Ok(()),
-                    Err(error) => Err(error.into()),
-                }
-            }
-            Name::File { .. } | Name::SystemV(_) => Ok(()),
+        if let Some((memory, _)) = self.shm.file(name).filter(|(_, shown)| Some(shown) == wanted)
+            && let Some(one) = self.get(memory)
+            && placeholder::state(&one.file) == Some(State::Valid)
+        {
+            one.file.set_len(bytes)?;
+            return Ok(Opened {
+                memory,
+                file: one.file.try_clone()?,
+                attachment: None,
+            });
         }
+        self.gate.watch(self.shm.make(wanted, bytes)?)
     }
 
-    /// Removes the name of memory on this node, if it has one. Its processes keep the memory.
-    pub(super) fn remove(&self, memory: Memory) -> io::Result<()> {
-        match (self.name_of(memory), memory) {
-            (Some(Name::SystemV(segment)), _) => sysv::remove(self.ipc.as_fd(), segment.id),
-            (Some(Name::File { name, owner, .. }), Memory::File(FileId(device, inode))) => {
-                NestFiles::new(self.nest.root(), &[]).remove(&path_of(&name), (device, inode), &rights_of(owner))
-            }
-            _ => Ok(()),
+    /// Makes a placeholder of a replica that ends, or removes its name if no other node lists that. The caller holds
+    /// `changing`.
+    pub(super) fn leave_placeholder(&self, memory: Memory, file: File) -> io::Result<()> {
+        let Some(Name::File { name, .. }) = self.shm.name_of(memory).filter(|_| self.gate.blocks) else {
+            return self.shm.remove(memory);
+        };
+        // Threads may be waiting at the gate. They must not take the file for an ordinary one.
+        placeholder::set(&file, State::Void)?;
+        let Some((_, originals)) = lock(&self.listings).find(&name) else {
+            return self.shm.remove(memory);
+        };
+        let (bytes, file) = (file.metadata()?.len(), Arc::new(file));
+        let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        rustix::fs::fallocate(&file, how, 0, bytes + dunlin_sys::PAGE)?;
+        self.keep(&file, KeptPlaceholder { name, originals })?;
+        placeholder::set(&file, State::Valid)
+    }
+
+    /// Makes a new, empty file of a placeholder whose original is gone, for its owner's open(2) with O_CREAT.
+    pub(super) fn create_over_placeholder(&self, waiter: &Waiter, mode: u32) -> io::Result<()> {
+        let _changing = lock(&self.changing);
+        let one = self.get(waiter.memory).ok_or(io::ErrorKind::NotFound)?;
+        let status = ProcDir::process(waiter.access.tid).status()?;
+        let rights = status.rights(Ids::FileSystem, false);
+        if one.file.metadata()?.uid() != rights.user {
+            return Err(io::ErrorKind::PermissionDenied.into());
         }
+        one.file.set_len(0)?;
+        std::os::unix::fs::fchown(&one.file, None, Some(rights.group))?;
+        rustix::fs::fchmod(&one.file, Mode::from_raw_mode(mode & !status.umask & 0o777))?;
+        self.release_placeholder(waiter.memory, &one.file)
     }
+}
 
-    /// How many mappings the kernel counts for System V memory.
-    pub(super) fn attachments(&self, id: i32) -> io::Result<u64> {
-        Ok(sysv::stat(self.ipc.as_fd(), id)?.1)
+/// Gives a placeholder the size and the time of its original.
+fn imitate(file: &File, listed: &ListedFile) -> io::Result<()> {
+    let (meta, seconds) = (file.metadata()?, listed.modified_s.clamp(0, u32::MAX.into()));
+    if (meta.len(), meta.mtime()) != (listed.bytes, seconds) {
+        file.set_len(listed.bytes)?;
+        file.set_modified(UNIX_EPOCH + Duration::from_secs(seconds as u64))?;
     }
+    Ok(())
+}
 
-    /// Whether a task is in the nest's namespace of a kind, such as "ipc".
-    pub(super) fn has_namespace(&self, host: i32, kind: &str) -> bool {
-        let of = |host| ProcDir::process(host).link(&format!("ns/{kind}")).ok();
-        of(host).is_some_and(|own| Some(own) == of(self.nest.init_pid()))
+fn report(done: io::Result<()>) {
+    if let Err(error) = done {
+        tracing::debug!(%error, "a placeholder in /dev/shm is out of date until the next try");
     }
 }
