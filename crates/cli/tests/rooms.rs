@@ -48,7 +48,10 @@ const ROOMS: [&str; 31] = [
 const APART: &str = "removal";
 
 /// The parts of the daemon whose `impl` blocks are in at most [`MAX_FILES`] files.
-const PARTS: [&str; 9] = [
+const PARTS: [&str; 12] = [
+    "Sharing",
+    "Names",
+    "Programs",
     "Exports",
     "Home",
     "Basics",

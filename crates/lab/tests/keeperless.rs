@@ -33,7 +33,7 @@ fn the_report_says_why_and_the_run_ends_with_the_programs_code() {
         assert_eq!(program.ask(STATE), state, "on {to}");
     }
     program.send("os._exit(7)");
-    assert_eq!(lab.wait(program.pid), ExitStatus::Exited(7));
+    assert_eq!(lab.wait(program.pid), ExitStatus::Code(7));
 }
 
 fn killed(name: &str, of_source: bool, stride: u64) {
@@ -43,7 +43,7 @@ fn killed(name: &str, of_source: bool, stride: u64) {
         assert_eq!(program.ask(STATE), state, "{when}");
     });
     program.send("os._exit(7)");
-    assert_eq!(lab.wait(program.pid), ExitStatus::Exited(7));
+    assert_eq!(lab.wait(program.pid), ExitStatus::Code(7));
 }
 
 #[test]

@@ -11,15 +11,11 @@ use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::listing::set_attachments;
 use dunlin_sys::ipc::operation::Returned;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::restart::{ERESTARTNOHAND, ERESTARTSYS};
 use rustix::io::Errno;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-/// The kernel turns this into EINTR if a signal handler runs, and repeats the call otherwise.
-const ERESTARTNOHAND: i64 = 514;
-/// The same, but the call is also repeated after a handler with SA_RESTART.
-const ERESTARTSYS: i64 = 512;
 
 /// A call on its way.
 pub struct Errand {
@@ -176,14 +172,14 @@ impl Errand {
                 let delivered = operation.deliver(result, |address, bytes| call.write(address, bytes));
                 (
                     delivered.map_err(|_| Errno::FAULT),
-                    operation.restarts().then_some(-ERESTARTNOHAND),
+                    operation.restarts().then_some(ERESTARTNOHAND),
                 )
             }
             (None, Some(queue)) if !self.nodes.is_empty() && !is_error(result.value, Errno::IDRM) => {
                 let delivered = queue.deliver(&call, result);
                 (
                     delivered.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::FAULT)),
-                    Some(-ERESTARTSYS),
+                    Some(ERESTARTSYS),
                 )
             }
             // POSIX has no error for a queue that is lost.

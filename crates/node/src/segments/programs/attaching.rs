@@ -167,14 +167,8 @@ impl Programs {
             lock(&self.injected).insert(status.tgid, None);
             done
         };
-        // When this thread ends, the kernel also releases a tracee that has never stopped.
-        let done = std::thread::scope(|scope| {
-            let run = || Injection::run(Pause::begin_with(host, release)?, tid, &self.installer, work);
-            let thread = std::thread::Builder::new()
-                .name("attach".into())
-                .spawn_scoped(scope, run)?;
-            thread.join().unwrap_or_else(|_| Err(refused("see the daemon's log")))
-        });
+        let run = || Injection::run(Pause::begin_with(host, release)?, tid, &self.installer, work);
+        let done = dunlin_sys::ptrace::as_tracer("attach", run).unwrap_or_else(|error| Err(refused(error)));
         lock(&self.injected).remove(&status.tgid);
         done
     }
