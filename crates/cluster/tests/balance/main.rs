@@ -46,12 +46,23 @@ fn a_good_start_needs_few_moves() {
     assert!(started.worse * 100 <= started.moves, "{started}");
 }
 
-#[test]
-fn a_thousand_nodes_do_not_run_to_the_same_idle_one() {
-    let moving = World::new(1000, 3, Start::WhereTheUserIs).run(360);
+fn do_not_run_to_the_same_idle_one(nodes: usize) {
+    let moving = World::new(nodes, 3, Start::WhereTheUserIs).run(360);
     println!("{moving}");
     assert!(moving.moves > 1000, "too little happened");
     assert!(moving.worse * 100 < moving.moves, "{moving}");
+}
+
+#[test]
+fn three_hundred_nodes_do_not_run_to_the_same_idle_one() {
+    do_not_run_to_the_same_idle_one(300);
+}
+
+mod soak {
+    #[test]
+    fn a_thousand_nodes_do_not_run_to_the_same_idle_one() {
+        super::do_not_run_to_the_same_idle_one(1000);
+    }
 }
 
 #[test]
