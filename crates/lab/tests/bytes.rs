@@ -37,8 +37,8 @@ struct Traffic {
 }
 
 impl Traffic {
-    fn start(name: &str) -> Traffic {
-        let (lab, workshop, seed) = (Lab::up(name, &Options::default()), Workshop::new(name), seed());
+    fn start(name: &str, seed: u64) -> Traffic {
+        let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
         let (program, log) = (workshop.compile("bytes.c"), workshop.file("log", ""));
         let inside = lab.layout().inside().0.to_string();
         let argv = [program.to_str().unwrap(), "stop", &seed.to_string(), &inside];
@@ -111,8 +111,10 @@ impl Traffic {
             let Err(why) = run(&self.lab, &words) else { return };
             // The interrupted move may also have taken the process to the same node just now.
             let is_open = why.contains("is already being moved") || why.trim_end().ends_with("already");
-            // A stopped process does not read what a relay has fetched for it, and is refused until it has.
-            let must_read = why.contains("has not read the bytes that it has waited for");
+            // A stopped process does not read what a relay has fetched for it, and is refused until it has. Its writer is
+            // refused while their pipe is full and cannot grow.
+            let must_read =
+                why.contains("has not read the bytes that it has waited for") || why.contains("nobody reads there");
             assert!((is_open || must_read) && Instant::now() < deadline, "{words:?}: {why}");
             if must_read {
                 self.pids.iter().for_each(|pid| self.lab.kill(*pid, SIGCONT));
@@ -124,7 +126,7 @@ impl Traffic {
     fn move_and_kill(&mut self) {
         let (node, steps) = (self.rng.pick(&NODES).unwrap(), self.rng.below(FUSE_STEPS));
         let (words, lab) = (self.choose_move(), &self.lab);
-        println!("{node} dies at step {steps}");
+        println!("{}: {node} dies at step {steps}", lab.layout().name);
         lab.signal_daemon(node, SIGKILL);
         lab.start_daemon_with_fuse(node, steps);
         // The move may fail, or be completed by the next daemon.
@@ -135,7 +137,7 @@ impl Traffic {
     fn travel(&mut self, moves: u64) {
         for done in 0..moves {
             let pid = self.rng.pick(&self.pids).unwrap();
-            println!("move {done}");
+            println!("{}: move {done}", self.lab.layout().name);
             // SIGSTOP cuts a write short on one machine, too. So does a daemon that dies just after it has stopped a thread.
             let disturbance = self.rng.below(8);
             let may_cut = disturbance < 3;
@@ -174,19 +176,19 @@ impl Traffic {
 fn run(lab: &Lab, words: &[String]) -> Result<(), String> {
     let output = lab.dunlin(&words.iter().map(String::as_str).collect::<Vec<_>>());
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    println!("{words:?}: {}", output.status);
+    println!("{}: {words:?}: {}", lab.layout().name, output.status);
     output.status.success().then_some(()).ok_or(said)
 }
 
-fn survives(name: &str, moves: u64) {
-    let mut traffic = Traffic::start(name);
+fn survives(name: &str, seed: u64, moves: u64) {
+    let mut traffic = Traffic::start(name, seed);
     traffic.travel(moves);
     traffic.finish();
 }
 
 #[test]
 fn no_byte_is_lost_or_doubled_by_moves_stops_and_kills() {
-    survives("bytes", 16);
+    survives("bytes", seed(), 16);
 }
 
 #[test]
@@ -228,9 +230,17 @@ fn spliced_bytes_move_and_a_shared_offset_is_refused() {
 }
 
 mod soak {
+    /// A lab mostly waits, so several share the moves.
+    const LABS: u64 = 5;
+
     /// `DUNLIN_MOVES` sets the number of moves.
     #[test]
     fn no_byte_is_lost_or_doubled_in_a_long_run() {
-        super::survives("bytes-soak", super::number("DUNLIN_MOVES").unwrap_or(10_000));
+        let (seed, moves) = (super::seed(), super::number("DUNLIN_MOVES").unwrap_or(10_000));
+        std::thread::scope(|scope| {
+            for lab in 0..LABS {
+                scope.spawn(move || super::survives(&format!("bytes-soak{lab}"), seed + lab, moves.div_ceil(LABS)));
+            }
+        });
     }
 }
