@@ -83,7 +83,7 @@ enum Command {
     Ps {
         /// As JSON: an array of {pid, ppid, home, node, state, threads, cpu {used, wanted, waiting}, rss_bytes,
         /// pages_elsewhere {node: count}, lost_ports {port: node}, segments [{id, name, bytes, traffic}],
-        /// depends_on {node: [what]}, moves, user, name, command}
+        /// depends_on {node: [what, ...]}, moves, user, name, command}
         #[arg(long)]
         json: bool,
     },
@@ -246,7 +246,7 @@ pub struct CanMoveArgs {
     /// Check all its descendants too
     #[arg(long)]
     tree: bool,
-    /// As JSON: {pid, to, movable, obstacles [{pid, kind, object, why, hint}], notes, depends_on {node: [what]}}
+    /// As JSON: {pid, to, movable, obstacles [{pid, kind, object, why, hint}], notes, depends_on {node: [what, ...]}}
     #[arg(long)]
     json: bool,
 }

@@ -374,7 +374,7 @@ fn assemble(
     }
     node.balance.begin()?;
     node.ipc.start()?;
-    bury_later(&node, runs)?;
+    settle_ended_runs(&node, runs)?;
     let weak = Arc::downgrade(&node);
     thread::Builder::new().name("nest".into()).spawn(move || {
         if events::take(&weak, &started, &nest_events) {
@@ -462,10 +462,10 @@ fn close_others(peers: &Arc<Peers>) {
 
 /// Settles the runs that have ended while there was no daemon. PID 1 reports their exit status as soon as a daemon
 /// listens. If there is no report within [`WORD_WITHIN`], the status is unknown.
-fn bury_later(node: &Arc<Node>, runs: Vec<Pid>) -> io::Result<()> {
+fn settle_ended_runs(node: &Arc<Node>, runs: Vec<Pid>) -> io::Result<()> {
     let gone = |node: &Node, pid: &Pid| node.nest.host_pid(*pid).is_ok_and(|found| found.is_none());
     let silent: Vec<Pid> = runs.into_iter().filter(|pid| gone(node, pid)).collect();
-    ticker::repeat("bury", node, WORD_WITHIN, move |node| {
+    ticker::repeat("settle", node, WORD_WITHIN, move |node| {
         for pid in &silent {
             if let Some(run) = node.runs.of(*pid).filter(|_| gone(node, pid)) {
                 node.run_ended(&run, *pid, ExitStatus::Unknown);
