@@ -51,8 +51,10 @@ impl Readers {
         self.search(relays, 1);
         let programs = self.known.iter().filter(|(pid, ..)| !(relays.is_unsettled)(*pid));
         let demands = programs.filter_map(|(_, host, fd)| {
+            let wait = waiting::for_input(*host, *fd, self.inode.number)?;
+            // The flags come second, because the program may change them just before it waits.
             let flags = self.flags(*host, *fd)?;
-            Some(match waiting::for_input(*host, *fd, self.inode.number)? {
+            Some(match wait {
                 Wait::Read(bytes) => bytes,
                 // An event loop reads until nothing is left.
                 Wait::Ready if flags.contains(OFlags::NONBLOCK) => WINDOW_BYTES as u64,
