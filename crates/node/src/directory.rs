@@ -168,6 +168,11 @@ impl Directory {
         self.nest.pidfd(pid)
     }
 
+    /// Whether a process has come to this node by a move, and has not left or ended.
+    pub fn has_arrived(&self, pid: Pid) -> bool {
+        self.residents.get(pid).is_some()
+    }
+
     /// Finds a process. This may wait for its home, or for a process that is just arriving.
     ///
     /// If no living node has it and its home counts as dead, that is an error: the home may be back soon, with the process.

@@ -114,7 +114,7 @@ impl Relatives {
     pub(crate) fn forget_ended(&self) {
         for pid in self.hidden.all(HiddenKind::Leaving, FORGET_AFTER) {
             if self.nest.host_pid(pid).is_ok_and(|found| found.is_none()) {
-                self.hidden.remove(pid);
+                self.hidden.remove_ended(pid);
             }
         }
     }

@@ -172,14 +172,22 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
         // over from a move, or prepared for one. If a task with this PID lives, the entry may describe that later task.
         match (change, kind) {
             (Change::Ended(_), HiddenKind::Leaving | HiddenKind::Keeper) => {
-                signals.hidden.remove(child);
+                signals.hidden.remove_ended(child);
                 return Acted::Done;
             }
-            // The child itself has ended here. Its parent arrived before this report, so it got a surrogate of a child
-            // that seems to live.
-            (Change::Ended(_), HiddenKind::Relative) if lives(signals, child) => {}
+            // The parent has arrived before this report, and got a new surrogate of the child.
+            (Change::Ended(_), HiddenKind::Relative) if lives(signals, child) => match signals.directory.find(child) {
+                // What has ended was only left over from the child's move.
+                Ok(Place::At(slot)) if slot != signals.directory.slot => return Acted::Done,
+                // The child itself has ended here.
+                Ok(_) => {}
+                Err(_) => return Acted::NotYet,
+            },
             (Change::Ended(_) | Change::Stopped | Change::Continued, _) => return Acted::Done,
         }
+    } else if matches!(change, Change::Ended(_)) && signals.directory.has_arrived(child) && lives(signals, child) {
+        // The child has returned before this report of what was left over from its move.
+        return Acted::Done;
     }
     // The home of the child learns of its end from whoever watches the child.
     let slot = match signals.directory.locate(parent) {

@@ -43,6 +43,8 @@ struct HiddenTask {
     kind: HiddenKind,
     /// When it got this kind.
     since: Instant,
+    /// Whether it is leaving because its process has ended, or was killed.
+    shows_end: bool,
     job: Arc<Mutex<SurrogateState>>,
 }
 
@@ -58,12 +60,29 @@ impl Hidden {
         // The same task gets another kind. After a kill it is a new task.
         let same = tasks.get(&pid).filter(|task| !lock(&task.job).killed);
         let job = same.map(|task| task.job.clone()).unwrap_or_default();
-        tasks.insert(pid, HiddenTask { kind, since, job });
+        tasks.insert(
+            pid,
+            HiddenTask {
+                kind,
+                since,
+                shows_end: false,
+                job,
+            },
+        );
     }
 
     /// Removes the entry of a task that is gone or has become a process. Returns its last kind.
     pub fn remove(&self, pid: Pid) -> Option<HiddenKind> {
         self.lock().remove(&pid).map(|t| t.kind)
+    }
+
+    /// Removes the entry of a keeper or of a leaving task that is gone. The entry of a later task with this PID stays.
+    pub fn remove_ended(&self, pid: Pid) {
+        let mut tasks = self.lock();
+        let kind = tasks.get(&pid).map(|task| task.kind);
+        if matches!(kind, Some(HiddenKind::Leaving | HiddenKind::Keeper)) {
+            tasks.remove(&pid);
+        }
     }
 
     /// The kind of `pid`. `None` if it is an ordinary program, or nothing.
@@ -100,9 +119,25 @@ impl Hidden {
         }
     }
 
+    /// Records that the surrogate leaves to show its parent that the process has ended.
+    pub fn set_ended(&self, pid: Pid) {
+        self.insert(pid, HiddenKind::Leaving);
+        if let Some(task) = self.lock().get_mut(&pid) {
+            task.shows_end = true;
+        }
+    }
+
+    /// Whether the task leaves although its process may live. No program may see its end.
+    pub fn is_left_over(&self, pid: Pid) -> bool {
+        let tasks = self.lock();
+        tasks
+            .get(&pid)
+            .is_some_and(|task| task.kind == HiddenKind::Leaving && !task.shows_end)
+    }
+
     /// Records that somebody on this node has killed the surrogate.
     pub fn set_killed(&self, pid: Pid) {
-        self.insert(pid, HiddenKind::Leaving);
+        self.set_ended(pid);
         if let Some(job) = self.job(pid) {
             lock(&job).killed = true;
         }
@@ -190,6 +225,29 @@ impl Residents {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_end_of_a_task_leaves_the_entry_of_a_later_one() {
+        let hidden = Hidden::default();
+        hidden.insert(Pid(129), HiddenKind::Leaving);
+        hidden.insert(Pid(130), HiddenKind::Relative);
+        [Pid(129), Pid(130)]
+            .into_iter()
+            .for_each(|pid| hidden.remove_ended(pid));
+        assert_eq!(hidden.kind(Pid(129)), None);
+        assert_eq!(hidden.kind(Pid(130)), Some(HiddenKind::Relative));
+    }
+
+    #[test]
+    fn a_surrogate_that_shows_an_end_is_not_left_over() {
+        let (hidden, pid) = (Hidden::default(), Pid(129));
+        for show_end in [Hidden::set_ended, Hidden::set_killed] {
+            hidden.insert(pid, HiddenKind::Leaving);
+            assert!(hidden.is_left_over(pid));
+            show_end(&hidden, pid);
+            assert!(!hidden.is_left_over(pid));
+        }
+    }
 
     #[test]
     fn a_change_of_kind_keeps_the_job_state() {

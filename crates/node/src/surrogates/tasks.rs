@@ -89,7 +89,8 @@ impl Surrogates {
                         None => Ok(host),
                     })
                     .map(|host| (host, true)),
-                Some(HiddenKind::Blank | HiddenKind::Keeper | HiddenKind::Leaving) | None => {
+                kind @ (Some(HiddenKind::Blank | HiddenKind::Keeper | HiddenKind::Leaving) | None) => {
+                    tracing::info!(pid = %relative.pid, ?kind, has_ended = has_ended(host), "a PID is in use");
                     Err(io::Error::other(format!("PID {} is in use here", relative.pid)))
                 }
             },

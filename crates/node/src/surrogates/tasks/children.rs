@@ -8,7 +8,7 @@ use crate::surrogates::job_control::{self, own_sigcont, wait_until_stopped};
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group};
 use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, other};
-use dunlin_nest::tasks::{children_of, task};
+use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::capture::abandoned::stop_all;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Child, Lineage, Relative};
@@ -87,6 +87,7 @@ impl Surrogates {
                 }
                 make(child.pid, group)
             };
+            self.reap_left_over((maker, maker_pid), child.pid)?;
             if let Some(host) = self.find(child.pid)? {
                 if task(host).is_some_and(|task| task.parent != maker_pid) {
                     self.replace(host, &relative, || make(&mut led))?;
@@ -151,6 +152,22 @@ impl Surrogates {
             }
         }
         Ok(reaped)
+    }
+
+    /// Reaps a task that was ending when the surrogate of its parent became a blank. The program would take it for its
+    /// child, and find that dead.
+    fn reap_left_over(&self, (blank, pid): (i32, Pid), child: Pid) -> io::Result<()> {
+        if self.hidden.is_left_over(child)
+            && let Some(host) = self.nest.host_pid(child)?
+            && task(host).is_some_and(|task| task.parent == pid)
+        {
+            settle_end(host);
+            if has_ended(host) {
+                // This fails if the kernel has reaped it, because the program ignores SIGCHLD.
+                let _ = self.reap(blank, child);
+            }
+        }
+        Ok(())
     }
 
     /// Kills a child that the program of a stopped process does not know, and reaps it.

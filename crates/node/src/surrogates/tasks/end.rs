@@ -44,7 +44,7 @@ impl Surrogates {
             return Ok(());
         }
         // Do this before it ends: no other node is to be told of its end.
-        self.hidden.insert(pid, HiddenKind::Leaving);
+        self.hidden.set_ended(pid);
         let ended = self.end_as(pid, host, status);
         if ended.is_err() {
             self.hidden.insert(pid, kind);
