@@ -185,8 +185,7 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
             },
             (Change::Ended(_) | Change::Stopped | Change::Continued, _) => return Acted::Done,
         }
-    } else if matches!(change, Change::Ended(_)) && signals.directory.has_arrived(child) && lives(signals, child) {
-        // The child has returned before this report of what was left over from its move.
+    } else if matches!(change, Change::Ended(_)) && has_outlived(signals, child) {
         return Acted::Done;
     }
     // The home of the child learns of its end from whoever watches the child.
@@ -216,6 +215,16 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
     match tell(signals, slot, parent, child, change, last_applied) {
         Some(Reached::NotYet | Reached::NotHere) => Acted::NotYet,
         Some(_) | None => Acted::Done,
+    }
+}
+
+/// Whether a process lives, although a task with its PID has ended here. That task was left over from its move, or was a
+/// blank that has died with an earlier daemon.
+fn has_outlived(signals: &Signals, pid: Pid) -> bool {
+    match signals.directory.find(pid) {
+        Ok(Place::At(slot)) => slot != signals.directory.slot,
+        Ok(Place::Here(_)) => signals.directory.has_arrived(pid) && lives(signals, pid),
+        Ok(Place::Ended { .. } | Place::Nowhere) | Err(_) => false,
     }
 }
 
