@@ -33,11 +33,11 @@ use crate::descriptors::Files;
 use crate::descriptors::glimpse::{Glimpse, glimpse};
 use crate::descriptors::met::Met;
 use crate::error::CaptureError;
-use crate::image::space::Space;
 use crate::image::{Lineage, Plan, ProcessImage, Traits};
 use crate::machine::origin::FirstMachine;
 use crate::machine::{Machine, xsave};
 use crate::memory::space;
+use crate::space::Space;
 use crate::surroundings::Surroundings;
 use crate::tracee::clocks::{clock_offsets, clocks};
 use crate::tracee::pause::Pause;
@@ -183,7 +183,17 @@ impl Source {
             let mut obstacles = Vec::new();
             let listing = space::listing(&dir)?;
             let layout = dir.stat()?.layout;
-            let space = space::read(pid, &dir, around, hole, layout, answers.brk, &listing, &mut obstacles)?;
+            let space = space::read(
+                pid,
+                &dir,
+                &around.files,
+                &|memory| around.segment(memory),
+                hole,
+                layout,
+                answers.brk,
+                &listing,
+                &mut obstacles,
+            )?;
             let origin = FirstMachine::read(&dir, listing.iter().map(|(mapping, _)| mapping));
             obstacles.extend(origin.is_none().then(|| aim::origin_changed(pid)));
             shared::look(pid, &space, around, &mut obstacles);

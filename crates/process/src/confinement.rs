@@ -1,21 +1,20 @@
 //! Finds restrictions of a process that a move cannot carry. Such a process does not move, because it must never have
 //! more rights after a move than before.
 //!
-//! This module handles namespaces and the refusal of writable code. Its parts handle seccomp filters, Landlock, the
-//! labels of other security modules, keys, credentials, the limit of tasks, and what processes share.
+//! This module handles namespaces and the refusal of writable code. Its parts handle seccomp filters, Landlock, keys,
+//! credentials, the limit of tasks, and what processes share. [`labels`](crate::labels) has the other security modules.
 
 pub(crate) mod filters;
 pub(crate) mod keys;
-pub mod labels;
 pub mod landlock;
 pub(crate) mod rights;
 pub(crate) mod sharing;
 pub mod tasks;
 
-use crate::image::Traits;
-use crate::image::space::{Mapping, Space};
 use crate::obstacle::obstacle;
 use crate::settings;
+use crate::space::{Mapping, Space};
+use crate::traits::Traits;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;

@@ -1,7 +1,7 @@
 //! Hashes the private memory of a process, to compare a copy with its original.
 
 use crate::image::ThreadImage;
-use crate::image::space::{Mapping, MappingKind};
+use crate::space::{Mapping, MappingKind};
 use crate::tracee::sleep;
 use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::{PAGE, PAGE_BYTES};

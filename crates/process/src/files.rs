@@ -4,7 +4,6 @@
 //! opened with the process's own rights, and refused if a difference can be seen. See
 //! `docs/design/files.md`.
 
-pub mod caches;
 pub mod content;
 mod directories;
 mod identity;
@@ -14,9 +13,10 @@ mod open;
 
 pub use directories::SharedDirectory;
 pub use identity::{Apart, FileHandle, Provider, is_local};
+pub(crate) use mounts::on_each;
 pub use mounts::{NfsMount, nfs_mounts};
+pub(crate) use names::{DELETED, MEMORY, TMPFS_MAGIC, hidden_name, is_in_shm, is_memory, is_silly};
 pub use names::{Name, name_of};
-pub(crate) use names::{hidden_name, is_silly};
 pub(crate) use open::reopen;
 pub use open::{FileError, Use};
 
@@ -84,7 +84,7 @@ impl FileRef {
     }
 
     /// The directories of its path, the root last. A directory is one of them itself.
-    fn directories(&self) -> impl Iterator<Item = &Path> {
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &Path> {
         self.as_path().ancestors().skip(usize::from(self.kind() != S_IFDIR))
     }
 }
@@ -186,7 +186,7 @@ impl<'a> NestFiles<'a> {
 
     /// Asks the file server whether these directories have changed. If one has, the kernel looks up its names again.
     /// Parents must come first. An automounter mounts what is missing.
-    fn revalidate<'p>(&self, directories: impl IntoIterator<Item = &'p Path>, rights: &Rights) {
+    pub(crate) fn revalidate<'p>(&self, directories: impl IntoIterator<Item = &'p Path>, rights: &Rights) {
         for path in directories {
             let open = || open_directory(self.root, path).ok();
             if let Some(directory) = rights.lend(open).ok().flatten().or_else(open) {

@@ -2,9 +2,11 @@
 //!
 //! - [`capture`] stops a running process and reads everything that the kernel keeps for it.
 //! - [`restore`] turns a stopped process into a copy of what was captured.
+//! - [`image`] is the form in which a process travels. It contains the state of each part, and no part uses it.
 //! - [`tracee`] makes a traced process run system calls, which both of them need.
 //! - [`descriptors`] has a file for each kind of descriptor, with both directions.
 //! - [`files`] finds files on the other node, with the rights of the process's user.
+//! - [`caches`] hands files on NFS from the cache of one node to that of the other.
 //! - [`confinement`] finds restrictions that a move cannot carry.
 //! - [`memory`] reads the mappings of a process.
 //! - [`machine`] bridges the differences between CPUs and between kernels.
@@ -14,6 +16,7 @@
 //! This crate knows no nodes and no connections, and does not decide when a process moves. The caller passes in what it
 //! needs from its surroundings: [`surroundings::Namespace`] and [`descriptors::Kit`].
 
+pub mod caches;
 pub mod capture;
 pub mod confinement;
 pub mod descriptors;
@@ -21,6 +24,7 @@ pub mod digest;
 pub mod error;
 pub mod files;
 pub mod image;
+pub mod labels;
 pub mod locks;
 pub mod loss;
 pub mod machine;
@@ -30,8 +34,10 @@ pub mod relaying;
 pub mod restore;
 pub mod semaphores;
 pub mod settings;
+pub mod space;
 pub mod steps;
 pub mod surroundings;
 pub mod tracee;
+mod traits;
 pub mod verify;
 pub mod waiting;

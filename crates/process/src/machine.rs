@@ -15,7 +15,7 @@ pub mod resolver;
 pub mod vdso;
 pub mod xsave;
 
-use crate::confinement::labels;
+use crate::labels;
 use dunlin_sys::cpu::{self, Component};
 use dunlin_sys::procfs::ProcDir;
 use serde::{Deserialize, Serialize};

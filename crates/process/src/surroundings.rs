@@ -3,12 +3,12 @@
 mod descriptors;
 
 use crate::confinement;
-use crate::confinement::labels;
 use crate::confinement::landlock::Comparison;
 use crate::confinement::sharing;
 use crate::confinement::sharing::Pairs;
 use crate::error::CaptureError;
 use crate::files::NestFiles;
+use crate::labels;
 use crate::memory::shared::{self, Memory};
 use crate::obstacle::obstacle;
 use crate::relaying::Relaying;

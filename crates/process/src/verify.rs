@@ -5,9 +5,9 @@
 use crate::descriptors::Files;
 use crate::digest::Digest;
 use crate::image::Essence;
-use crate::image::space::{MappingKind, Space};
 use crate::machine::{origin, vdso, xsave};
 use crate::restore::Blank;
+use crate::space::{MappingKind, Space};
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, maps};
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! The pure parts of a move between unlike machines: layouts of registers, bridges, signal frames and hidden features.
 
-use dunlin_process::confinement::labels::is_unconfined;
+use dunlin_process::labels::is_unconfined;
 use dunlin_process::machine::hiding::{Hidden, cpuinfo_without};
 use dunlin_process::machine::vdso::{self, NoBridge, Vdso};
 use dunlin_process::machine::xsave::{self, Misfit, convert};

@@ -4,8 +4,8 @@
 use crate::failure::unreachable;
 use crate::moves::mover::Mover;
 use crate::peers::{PeerError, Request, Services};
+use dunlin_process::caches::Holding;
 use dunlin_process::descriptors::DescriptionKind;
-use dunlin_process::files::caches::Holding;
 use dunlin_process::files::content::{self, Hash};
 use dunlin_process::files::{FileRef, SharedDirectory, Use, nfs_mounts};
 use dunlin_process::image::Plan;

@@ -6,9 +6,9 @@
 use crate::capture::Source;
 use crate::error::CaptureError;
 use crate::image::Plan;
-use crate::image::space::MappingKind;
 use crate::memory::dirty::{Content, DirtyError, DirtyTracker};
 use crate::memory::space;
+use crate::space::MappingKind;
 use dunlin_sys::foothold::{Foothold, take_descriptor};
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;

@@ -1,8 +1,9 @@
 //! Compares a process with the machine that it is to move to, and adds to its plan what that machine needs.
 
 use super::Source;
-use crate::confinement::{labels, no_keeper};
+use crate::confinement::no_keeper;
 use crate::error::CaptureError;
+use crate::labels;
 use crate::machine::hiding::Hidden;
 use crate::machine::origin::{Seen, code_of};
 use crate::machine::vdso::{NoBridge, Vdso};

@@ -3,7 +3,7 @@
 
 use super::{MAX_LISTED_BYTES, Source};
 use crate::image::Pages;
-use crate::image::space::Mapping;
+use crate::space::Mapping;
 use dunlin_sys::PAGE;
 use dunlin_sys::pagemap::{self, Query, Range};
 use dunlin_sys::vmcopy::{self, Span};

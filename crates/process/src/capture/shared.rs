@@ -1,12 +1,12 @@
 //! Captures small anonymous shared memory, and System V shared memory. One process of a move brings the content for all.
 
 use crate::descriptors::met::Met;
-use crate::descriptors::nameless::contents::{self, Contents, Extent};
-use crate::image::space::{MappingKind, Space};
 use crate::image::{SegmentContents, SharedBytes};
+use crate::memory::contents::{self, Contents, Extent};
 use crate::memory::shared::Memory;
 use crate::memory::{shared, system_v};
 use crate::obstacle;
+use crate::space::{MappingKind, Space};
 use crate::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;

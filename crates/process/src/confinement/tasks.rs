@@ -3,8 +3,8 @@
 //! These are the keeper of its memory on the source, and its threads and the surrogates of its children on the destination.
 //! A hard limit cannot be raised for them without CAP_SYS_RESOURCE, which the daemon need not have.
 
-use crate::image::Traits;
 use crate::obstacle::obstacle;
+use crate::traits::Traits;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::status::Status;

@@ -6,7 +6,7 @@
 use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal, nameless};
 use crate::error::RestoreError;
-use crate::files::{FileError, FileHandle, FileRef, Name, NestFiles, Use, name_of};
+use crate::files::{FileError, FileHandle, FileRef, Name, NestFiles, Use, is_in_shm, name_of};
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
@@ -166,7 +166,7 @@ fn capture(look: &Look<'_>) -> Found {
     }
     let is_hidden = |name: &io::Result<Name>| file.is_cached() && matches!(name, Ok(Name::Unknown));
     let file = match nameless::with_access(look.around, || name_of(&look.around.files, &link, target), is_hidden)? {
-        Name::Is(_) if file.kind() == S_IFREG && flags & O_PATH == 0 && nameless::is_in_shm(&link, target)? => {
+        Name::Is(_) if file.kind() == S_IFREG && flags & O_PATH == 0 && is_in_shm(&link, target)? => {
             return nameless::identify(look);
         }
         Name::Is(path) => FileRef { path, ..file },

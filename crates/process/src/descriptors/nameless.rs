@@ -6,16 +6,15 @@
 //! [`make`] does that.
 
 pub mod bulk;
-pub mod contents;
 pub(crate) mod make;
 mod shm;
 
 use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
 use crate::descriptors::met::Met;
-use crate::descriptors::nameless::contents::{Changes, Extent, MAX_BYTES};
 use crate::descriptors::{Look, Recapture, Refusal};
 use crate::error::RestoreError;
-use crate::files::{FileId, Name, name_of};
+use crate::files::{DELETED, FileId, MEMORY, Name, TMPFS_MAGIC, is_in_shm, is_memory, name_of};
+use crate::memory::contents::{self, Changes, Extent, MAX_BYTES};
 use crate::memory::shared::Memory;
 use crate::surroundings::Surroundings;
 use dunlin_sys::procfs::ProcDir;
@@ -25,7 +24,6 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 
 /// What kind of file it is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,27 +92,11 @@ impl NamelessFile {
     }
 }
 
-const MEMORY: &[u8] = b"/memfd:";
-const DELETED_SUFFIX: &[u8] = b" (deleted)";
 const TOO_LARGE: &str = "it travels as a copy, and this node has too little free memory for one";
 const TOO_BUSY: &str = "it travels as a copy, and more than 256 MiB of it have changed during the move";
 const UNREADABLE: &str = "it travels as a copy, and the file server lets neither root nor its user read it";
 /// The maximum size of an attribute's value, and of the list of names. See xattr(7).
 const MAX_ATTRIBUTES: usize = 64 << 10;
-
-/// Where each nest has a file system of its own.
-const SHM: &[u8] = b"/dev/shm/";
-const TMPFS_MAGIC: i64 = 0x0102_1994;
-
-/// Whether a file is in the nest's /dev/shm. `link` is a magic link of /proc.
-pub(crate) fn is_in_shm(link: &Path, path: &[u8]) -> io::Result<bool> {
-    Ok(path.starts_with(SHM) && rustix::fs::statfs(link)?.f_type == TMPFS_MAGIC)
-}
-
-/// Whether a link in /proc leads to a memfd.
-pub(crate) fn is_memory(target: &[u8]) -> bool {
-    target.starts_with(MEMORY) && target.ends_with(DELETED_SUFFIX)
-}
 
 /// A description of a nameless file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,7 +219,7 @@ fn read(
     let file = rustix::fs::open(look.link()?, how, Mode::empty())?;
     let stat = fstat(&file)?;
     let target = look.target();
-    let named = target.strip_suffix(DELETED_SUFFIX).unwrap_or(target);
+    let named = target.strip_suffix(DELETED).unwrap_or(target);
     let in_shm = match stat.st_nlink > 0 && is_in_shm(&look.link()?, named)? {
         true => match name_of(&look.around.files, &look.link()?, target)? {
             Name::Is(path) => Some(path),

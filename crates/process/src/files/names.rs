@@ -22,9 +22,24 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-pub(super) const DELETED: &[u8] = b" (deleted)";
+/// What a link in /proc shows before the name of a memfd.
+pub(crate) const MEMORY: &[u8] = b"/memfd:";
+pub(crate) const DELETED: &[u8] = b" (deleted)";
 /// The most directory entries that are searched. In larger directories, the file may not be found.
 const MAX_ENTRIES: usize = 50_000;
+/// Where each nest has a file system of its own.
+const SHM: &[u8] = b"/dev/shm/";
+pub(crate) const TMPFS_MAGIC: i64 = 0x0102_1994;
+
+/// Whether a file is in the nest's /dev/shm. `link` is a magic link of /proc.
+pub(crate) fn is_in_shm(link: &Path, path: &[u8]) -> io::Result<bool> {
+    Ok(path.starts_with(SHM) && rustix::fs::statfs(link)?.f_type == TMPFS_MAGIC)
+}
+
+/// Whether a link in /proc leads to a memfd.
+pub(crate) fn is_memory(target: &[u8]) -> bool {
+    target.starts_with(MEMORY) && target.ends_with(DELETED)
+}
 
 /// The name of a file that is being made for a move until it gets its own, or that is being removed. `inode` is that of
 /// the original.

@@ -6,7 +6,7 @@
 //! A user can make such mappings, too. They are parsed as input, and say nothing about any other process.
 
 use super::vdso::{self, Vdso};
-use crate::image::space::{MappingKind, Space};
+use crate::space::{MappingKind, Space};
 use dunlin_proto::form;
 use dunlin_sys::PAGE;
 use dunlin_sys::procfs::{ProcDir, maps};

@@ -7,7 +7,7 @@
 //! So the mask in the linker's code is cut down to the components of the CPU that the program leaves. That changes
 //! nothing on this CPU, and the changed page moves with the process.
 
-use crate::image::space::Space;
+use crate::space::Space;
 use dunlin_sys::vmcopy;
 use std::io;
 

@@ -10,8 +10,8 @@ mod dummies;
 mod ring;
 
 use crate::error::{CaptureError, During, RestoreError};
-use crate::image::space::{Mapping, MappingKind};
 use crate::obstacle;
+use crate::space::{Mapping, MappingKind};
 use dummies::Submitter;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;

@@ -3,7 +3,7 @@
 //! The content is copied, not fetched on demand, because a huge page would have to arrive as a whole. So its size is
 //! limited by [`MAX_BYTES`]. Shared huge pages cannot move.
 
-use crate::image::space::{Mapping, MappingKind};
+use crate::space::{Mapping, MappingKind};
 use dunlin_sys::procfs::maps;
 use std::collections::BTreeMap;
 use std::io;

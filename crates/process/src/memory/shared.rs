@@ -4,8 +4,8 @@
 //! demand. Memory that a process that stays has mapped, too, becomes a segment before the move.
 
 use crate::files::{FileId, reopen};
-use crate::image::space::MappingKind;
 use crate::memory::system_v;
+use crate::space::MappingKind;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::shared::NAME;

@@ -1,15 +1,13 @@
 //! Reads the address space of a process, and decides for each mapping whether it can be restored. A mapping of an
 //! unknown kind is an obstacle. No content is read here.
 
-use crate::descriptors::nameless;
-use crate::files::{FileId, FileRef, NestFiles, is_silly};
-use crate::image::space::{KernelMapping, Mapping, MappingKind, Space};
+use crate::files::{FileId, FileRef, NestFiles, is_in_shm, is_memory, is_silly};
 use crate::machine::origin;
 use crate::memory::{aio, hugepages, shared, system_v};
 use crate::obstacle;
-use crate::surroundings::Surroundings;
+use crate::space::{KernelMapping, Mapping, MappingKind, Space};
 use dunlin_proto::control::Obstacle;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{self, VmFlags};
@@ -76,14 +74,14 @@ pub fn relisting(now: Vec<maps::Mapping>, earlier: &[(maps::Mapping, VmFlags)]) 
 pub fn read(
     pid: Pid,
     dir: &ProcDir,
-    around: &Surroundings<'_>,
+    nest: &NestFiles<'_>,
+    segment_of: SegmentOf<'_>,
     hole: (u64, u64),
     layout: Layout,
     brk: u64,
     all: &[(maps::Mapping, VmFlags)],
     obstacles: &mut Vec<Obstacle>,
 ) -> io::Result<Space> {
-    let nest = &around.files;
     let mut files = FileTable::new(nest);
     let mut mappings = Vec::with_capacity(all.len());
     let mut future_locks = 0;
@@ -97,7 +95,7 @@ pub fn read(
         if inside || Foothold::is_arena(mapping) || origin::is_part(mapping) || mapping.name == b"[vsyscall]" {
             continue;
         }
-        match classify(dir, mapping, flags, around, &mut files)? {
+        match classify(dir, mapping, flags, segment_of, &mut files)? {
             Ok(kind) => mappings.push(portable(mapping, flags, kind)),
             Err((why, hint)) => {
                 obstacles.push(obstacle::mapping(
@@ -159,16 +157,19 @@ fn exe(pid: Pid, dir: &ProcDir, nest: &NestFiles<'_>, obstacles: &mut Vec<Obstac
 
 type Refusal = (&'static str, &'static str);
 
+/// Finds the segment that memory is: its id, the node that manages it, and its length in bytes.
+type SegmentOf<'a> = &'a dyn Fn(shared::Memory) -> Option<(SegmentId, Slot, u64)>;
+
 fn classify(
     dir: &ProcDir,
     mapping: &maps::Mapping,
     flags: &VmFlags,
-    around: &Surroundings<'_>,
+    segment_of: SegmentOf<'_>,
     files: &mut FileTable<'_>,
 ) -> io::Result<Result<MappingKind, Refusal>> {
     let has = |flag: &[u8; 2]| flags.contains(flag);
     let memory = shared::Memory::of(mapping).filter(|_| mapping.shared && !has(b"pk"));
-    if let Some((segment, manager, length)) = memory.and_then(|memory| around.segment(memory)) {
+    if let Some((segment, manager, length)) = memory.and_then(segment_of) {
         return Ok(Ok(MappingKind::Segment {
             segment,
             manager,
@@ -263,7 +264,7 @@ fn file_id(mapping: &maps::Mapping) -> FileId {
 fn is_carried_file(dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<bool> {
     let link = dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
     let name = &mapping.name;
-    if nameless::is_memory(name) || nameless::is_in_shm(&link, name)? {
+    if is_memory(name) || is_in_shm(&link, name)? {
         return Ok(true);
     }
     let meta = std::fs::metadata(&link)?;

@@ -3,8 +3,8 @@
 //! The kernel counts who is attached, and lets processes find a segment by its id and key. So the destination makes a segment
 //! with the same id and key, and the processes attach it there.
 
-use crate::descriptors::nameless::contents::MAX_BYTES;
-use crate::image::space::{Mapping, MappingKind};
+use crate::memory::contents::MAX_BYTES;
+use crate::space::{Mapping, MappingKind};
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::sysv::{self, Segment};
 use std::fs::{File, OpenOptions};

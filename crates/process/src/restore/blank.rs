@@ -100,7 +100,7 @@ impl Blank {
     }
 
     /// The address space that the process should have.
-    pub fn space(&self) -> &crate::image::space::Space {
+    pub fn space(&self) -> &crate::space::Space {
         &self.image.space
     }
 

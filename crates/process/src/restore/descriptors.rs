@@ -4,13 +4,13 @@
 //! freeze, whichever process has it. [`crate::descriptors`] knows how each kind is made. What has not changed since the
 //! plan is not touched. A file that is not the same here is an obstacle.
 
+use crate::caches::Holding;
 use crate::descriptors::file::{Named, NamedKind};
 use crate::descriptors::kinds::Making;
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::stream::Stream;
 use crate::descriptors::{Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, epoll, owner, unix};
 use crate::error::{During, RestoreError};
-use crate::files::caches::Holding;
 use crate::restore::Blank;
 use crate::restore::paths::install_path;
 use crate::tracee::install::Wanted;

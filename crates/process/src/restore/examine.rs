@@ -1,14 +1,15 @@
 //! Finds out what would keep a plan from being restored on this node.
 
 use super::anew;
-use crate::confinement::{labels, tasks};
+use crate::confinement::tasks;
 use crate::descriptors::DescriptionKind;
 use crate::descriptors::file::{self, NamedKind};
 use crate::files::{FileError, FileRef, NestFiles, Use};
 use crate::image::Plan;
-use crate::image::space::MappingKind;
+use crate::labels;
 use crate::machine::vdso;
 use crate::memory::hugepages;
+use crate::space::MappingKind;
 use crate::tracee::clocks;
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;

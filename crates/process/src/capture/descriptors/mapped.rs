@@ -6,7 +6,7 @@ use crate::descriptors::met::Met;
 use crate::descriptors::nameless::{Nameless, NamelessFile, add_file, identify, is_denied, with_access};
 use crate::descriptors::{DescriptionKind, Look};
 use crate::files::proc_fd;
-use crate::image::space::{Mapping, MappingKind};
+use crate::space::{Mapping, MappingKind};
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{Mode, OFlags};

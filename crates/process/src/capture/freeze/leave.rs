@@ -6,8 +6,8 @@
 
 use crate::capture::freeze::Frozen;
 use crate::error::CaptureError;
-use crate::image::space::MappingKind;
 use crate::locks::{self, Holder};
+use crate::space::MappingKind;
 use crate::tracee::{SCRIPT_MASK, add_take};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::batch::Batch;

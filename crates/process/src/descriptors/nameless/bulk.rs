@@ -1,10 +1,10 @@
 //! Sends the content of large files behind their plan, in parts. So no frame limits their size, and the destination has
 //! each byte only once.
 
-use super::contents::{self, Extent};
 use super::make::restore_attributes;
 use crate::descriptors::{Common, Files};
 use crate::files::FileId;
+use crate::memory::contents::{self, Extent};
 use serde::{Deserialize, Serialize};
 use std::io;
 

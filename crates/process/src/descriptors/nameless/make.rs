@@ -4,9 +4,10 @@
 //! source cannot be trusted in this, because a user may show false attributes on a file system of his own (FUSE). So
 //! such a file is made only where neither is honoured (a `nosuid` mount), and in a way that it can never get a name.
 
-use crate::descriptors::nameless::{Nameless, NamelessFile, Origin, beside, contents};
+use crate::descriptors::nameless::{Nameless, NamelessFile, Origin, beside};
 use crate::descriptors::{Common, DescriptionKind, Files, Refusal};
 use crate::files::{FileId, NestFiles, hidden_name, relative, reopen};
+use crate::memory::contents;
 use crate::obstacle::obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::rights::Rights;

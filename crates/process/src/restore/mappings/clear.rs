@@ -3,8 +3,8 @@
 use super::origin;
 use crate::error::{During, RestoreError};
 use crate::image::Plan;
-use crate::image::space::{KernelMapping, Mapping, MappingKind};
 use crate::obstacle::mapping as obstacle_of;
+use crate::space::{KernelMapping, Mapping, MappingKind};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::nr;

@@ -4,10 +4,10 @@
 
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
-use crate::image::space::{Mapping, MappingKind, Space};
 use crate::restore::Blank;
 use crate::restore::mappings::origin::aside;
 use crate::restore::mappings::{MADV_DONTNEED, demanded, describe, map, registered};
+use crate::space::{Mapping, MappingKind, Space};
 use dunlin_sys::nr;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Watch;

@@ -3,7 +3,7 @@
 use super::FIRST_FD;
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
-use crate::image::space::{Mapping, MappingKind};
+use crate::space::{Mapping, MappingKind};
 use crate::tracee::install::Wanted;
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::foothold::{Foothold, take_descriptor};

@@ -2,8 +2,8 @@
 
 use super::MLOCK_ONFAULT;
 use crate::error::RestoreError;
-use crate::image::space::Space;
 use crate::restore::Blank;
+use crate::space::Space;
 use dunlin_sys::script::Script;
 use dunlin_sys::{PAGE, nr};
 

@@ -2,9 +2,9 @@
 
 use crate::descriptors::Kit;
 use crate::error::RestoreError;
-use crate::image::space::Mapping;
 use crate::memory::system_v::{attached, memory_of, namespace, open as open_memory};
 use crate::obstacle;
+use crate::space::Mapping;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;

@@ -9,9 +9,9 @@ use crate::descriptors::glimpse::glimpse_after;
 use crate::descriptors::met::Met;
 use crate::descriptors::nameless::NamelessFile;
 use crate::error::CaptureError;
-use crate::image::space::{MappingKind, Space};
 use crate::image::{Pages, ThreadImage};
 use crate::memory::space;
+use crate::space::{MappingKind, Space};
 use crate::surroundings::Surroundings;
 use crate::tracee::sleep;
 use dunlin_proto::control::Obstacle;
@@ -48,7 +48,8 @@ impl Frozen {
         let space = space::read(
             source.pid,
             &source.dir,
-            around,
+            &around.files,
+            &|memory| around.segment(memory),
             source.foothold.range(),
             layout,
             brk,

@@ -123,17 +123,17 @@ pub(crate) fn compare(file: impl AsFd, length: u64, before: &[Extent]) -> io::Re
     }))
 }
 
-pub(super) fn bytes_of(extents: &[Extent]) -> u64 {
+pub(crate) fn bytes_of(extents: &[Extent]) -> u64 {
     extents.iter().map(|extent| extent.bytes.len() as u64).sum()
 }
 
 /// Adds content to a file.
-pub(super) fn add(file: &File, extent: &Extent) -> io::Result<()> {
+pub(crate) fn add(file: &File, extent: &Extent) -> io::Result<()> {
     without_flags(file, || file.write_all_at(&extent.bytes, extent.offset))
 }
 
 /// Replaces the content of a file, which gets `length` bytes.
-pub(super) fn write(file: &File, length: u64, extents: &[Extent]) -> io::Result<()> {
+pub(crate) fn write(file: &File, length: u64, extents: &[Extent]) -> io::Result<()> {
     without_flags(file, || {
         file.set_len(0)?;
         file.set_len(length)?;
@@ -142,7 +142,7 @@ pub(super) fn write(file: &File, length: u64, extents: &[Extent]) -> io::Result<
 }
 
 /// Changes the content of a file, which gets `length` bytes.
-pub(super) fn change(file: &File, length: u64, changes: &Changes) -> io::Result<()> {
+pub(crate) fn change(file: &File, length: u64, changes: &Changes) -> io::Result<()> {
     without_flags(file, || {
         punch(file, &changes.holes)?;
         file.set_len(length)?;

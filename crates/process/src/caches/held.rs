@@ -3,9 +3,9 @@
 use crate::descriptors::file::{Named, NamedKind};
 use crate::descriptors::{DescriptionKind, Files};
 use crate::files::{FileHandle, FileRef, reopen};
-use crate::image::space::{MappingKind, Space};
 use crate::image::{ProcessImage, Traits};
 use crate::obstacle::{obstacle, passing};
+use crate::space::{MappingKind, Space};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::{ProcDir, maps};

@@ -1,8 +1,7 @@
 //! Writes back, or forgets the names of, whole NFS mounts.
 
-use crate::files::caches::held::Holding;
-use crate::files::mounts::{NfsMount, nfs_mounts, on_each};
-use crate::files::{FileRef, reopen};
+use crate::caches::held::Holding;
+use crate::files::{FileRef, NfsMount, nfs_mounts, on_each, reopen};
 use crate::obstacle::{obstacle, passing};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;

@@ -1,0 +1,62 @@
+//! The form in which the credentials, limits and directories of a process travel.
+
+use crate::files::FileRef;
+use dunlin_sys::rights::Rights;
+use serde::{Deserialize, Serialize};
+
+/// The credentials, limits and other attributes of a process.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traits {
+    /// The working directory.
+    pub cwd: FileRef,
+    /// The root directory, see chroot(2).
+    pub root: FileRef,
+    /// The file mode creation mask, see umask(2).
+    pub umask: u32,
+    /// The execution domain, see personality(2).
+    pub personality: u32,
+    /// The real, effective, saved and file-system user ids.
+    pub uids: [u32; 4],
+    /// The real, effective, saved and file-system group ids.
+    pub gids: [u32; 4],
+    /// The supplementary group ids.
+    pub groups: Vec<u32>,
+    /// The inheritable, permitted, effective, bounding and ambient sets. See capabilities(7).
+    pub capabilities: [u64; 5],
+    /// The result of PR_GET_SECUREBITS.
+    pub securebits: u32,
+    /// The result of PR_GET_NO_NEW_PRIVS.
+    pub no_new_privs: bool,
+    /// The result of PR_GET_DUMPABLE.
+    pub dumpable: u32,
+    /// The result of PR_GET_CHILD_SUBREAPER.
+    pub subreaper: bool,
+    /// The result of PR_GET_THP_DISABLE.
+    pub thp_disable: bool,
+    /// The soft and hard resource limits, in the order of their numbers. See getrlimit(2).
+    pub limits: Vec<(u64, u64)>,
+    /// The value of `/proc/PID/oom_score_adj`.
+    pub oom_score_adj: i32,
+    /// The memory that a core dump contains, as `/proc/PID/coredump_filter`.
+    pub core_filter: u32,
+    /// The nice value of the session's autogroup, as in `/proc/PID/autogroup`. `None` if the kernel has no autogroups.
+    /// See sched(7).
+    pub autogroup_nice: Option<i32>,
+    /// The user who has logged in, as in `/proc/PID/loginuid`. `None` if the kernel has no audit, or from protocol 7.
+    #[serde(default)]
+    pub login_uid: Option<u32>,
+    /// The kernel's answers for [`settings::PROCESS`](crate::settings::PROCESS), in the same order.
+    pub settings: Vec<i64>,
+}
+
+impl Traits {
+    /// The user's rights, with which the process opens files.
+    pub fn rights(&self) -> Rights {
+        Rights {
+            user: self.uids[3],
+            group: self.gids[3],
+            groups: self.groups.clone(),
+            capabilities: self.capabilities[2],
+        }
+    }
+}
