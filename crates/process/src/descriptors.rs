@@ -9,6 +9,7 @@ pub mod event;
 pub mod file;
 pub mod glimpse;
 pub mod internet;
+pub(crate) mod kind;
 pub mod kinds;
 mod listener;
 pub mod met;
@@ -25,10 +26,12 @@ pub mod stream;
 mod table;
 pub mod timer;
 pub mod unix;
+pub(crate) mod watches;
 
 pub use kinds::DescriptionKind;
 pub(crate) use recapture::Recapture;
 pub use table::{Description, Descriptor, FileLock, Files, LockKind};
+pub(crate) use table::{Recipient, unix_sockets};
 
 use crate::error::{During, RestoreError};
 use crate::files::{NestFiles, proc_fd};
@@ -42,7 +45,6 @@ use dunlin_proto::ids::{Pid, RunId, SegmentId};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Stopped};
-use dunlin_sys::rights::Rights;
 use glimpse::Glimpse;
 use rustix::fs::FileType;
 use rustix::io::Errno;
@@ -281,13 +283,4 @@ impl Common {
         self.made.remove(&key);
         self.descriptions.remove(&key);
     }
-}
-
-/// A process that gets descriptors.
-#[derive(Clone, Copy)]
-pub(crate) struct Recipient<'a> {
-    pub tracee: &'a Tracee,
-    /// The user's rights, with which files are opened for the process.
-    pub rights: &'a Rights,
-    pub files: &'a Files,
 }

@@ -185,7 +185,7 @@ impl Blank {
         let essences: Vec<&Essence> = essences.collect();
         let each = blanks.iter().zip(&essences);
         let tables = each.map(|(blank, essence)| (&blank.tracee, essence.files.as_ref().unwrap_or(blank.files())));
-        crate::descriptors::unix::call::connect_all(&tables.collect::<Vec<_>>(), kit)?;
+        crate::descriptors::unix::call::connect_all(&crate::descriptors::unix_sockets(tables), kit)?;
         for (blank, essence) in blanks.iter_mut().zip(essences) {
             // The files have their content already, and the plan lacks that of large ones.
             let same = || kit.common.sockets_remade.then(|| blank.image.files.outline());
@@ -205,7 +205,7 @@ impl Blank {
     pub fn publish(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
         for blank in blanks {
             let (files, rights) = (&blank.image.files, blank.image.traits.rights());
-            let renamings = kit.common.nameless.renamings(files, &rights, &kit.files);
+            let renamings = kit.common.nameless.renamings(&files.nameless, &rights, &kit.files);
             kit.common
                 .renamings
                 .extend(renamings.during(blank.tracee.pid, "naming files")?);

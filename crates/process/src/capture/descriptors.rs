@@ -11,7 +11,7 @@ pub use refresh::{is_volatile, refresh};
 
 use crate::descriptors::epoll::{self, Watch, Watches};
 use crate::descriptors::glimpse::{Glimpse, glimpse};
-use crate::descriptors::kinds::Found;
+use crate::descriptors::kind::Found;
 use crate::descriptors::met::Met;
 use crate::descriptors::nameless::add_file;
 use crate::descriptors::{self, Description, DescriptionKind, Descriptor, FileLock, Files, Look, owner};
@@ -63,8 +63,8 @@ pub fn read(
                 };
                 // In the freeze, `refresh` reads the nameless files.
                 let kind = match kind {
-                    Ok(kind) if before.is_none() => {
-                        add_file(&look, &kind, &[], &mut files.nameless, met)?.map(|()| kind)
+                    Ok(kind @ DescriptionKind::Nameless(file)) if before.is_none() => {
+                        add_file(&look, file, &[], &mut files.nameless, met)?.map(|()| kind)
                     }
                     kind => kind,
                 };
@@ -178,7 +178,7 @@ pub(super) fn locks(info: &FdInfo) -> Vec<FileLock> {
 }
 
 /// Captures the description behind a descriptor.
-fn capture(look: &Look<'_>) -> Found {
+fn capture(look: &Look<'_>) -> Found<DescriptionKind> {
     if look.glimpse.info.locks.iter().any(|lock| lock.kind == LockKind::Lease) {
         return look.refuse(
             "it holds a lease (F_SETLEASE), of which the other node's kernel would not know",

@@ -9,10 +9,8 @@
 //! twice, which epoll(7) allows. If a watch with EPOLLONESHOT has already fired, we make it fire here and drop the
 //! event.
 
-mod connect;
-
 use crate::descriptors::glimpse::Glimpse;
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use dunlin_sys::inspect;
@@ -22,8 +20,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-
-pub(crate) use connect::{Given, connect};
 
 /// One watched description.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -48,11 +44,11 @@ impl Kind for Watches {
     }
 
     /// The targets are looked up when all descriptors are known.
-    fn capture(_: &Look<'_>) -> Found {
-        Ok(Ok(DescriptionKind::Epoll(Watches::default())))
+    fn capture(_: &Look<'_>) -> Found<Captured<Self>> {
+        Ok(Ok(Captured::State(Watches::default())))
     }
 
-    /// [`connect()`] fills the set when all descriptions exist.
+    /// [`watches`](super::watches) fills the set when all descriptions exist.
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
         let made = epoll::create(epoll::CreateFlags::CLOEXEC);
         making.during("making an epoll set", made.map_err(Into::into)).map(Ok)
@@ -72,15 +68,13 @@ impl Kind for Watches {
     }
 }
 
-const ADD: u64 = 1;
-const DELETE: u64 = 2;
-const ONESHOT: u32 = 1 << 30;
-/// EPOLLEXCLUSIVE, EPOLLWAKEUP, EPOLLONESHOT and EPOLLET: the flags that a watch keeps after it has fired.
-const KEPT_FLAGS: u32 = 0xf << 28;
-/// All event bits: IN, PRI, OUT, ERR, HUP, RDNORM, RDBAND, WRNORM, WRBAND, MSG and RDHUP.
-const ALL_EVENTS: u32 = 0x27df;
-/// The most watches in one set that we accept from a peer.
-const MAX_WATCHES: usize = 1 << 22;
+/// What was added to an epoll set here. Each watch has the counter of its target, see
+/// [`Common::made`](crate::descriptors::Common::made).
+#[derive(Debug, Default)]
+pub(crate) struct Given {
+    pub(super) made: u64,
+    pub(super) watches: BTreeMap<Watch, u64>,
+}
 
 /// A watch as /proc shows it, without the key of its target.
 pub(crate) struct SeenWatch {

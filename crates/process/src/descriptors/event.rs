@@ -1,6 +1,6 @@
 //! Event counters, see eventfd(2).
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use dunlin_sys::procfs::{ParseError, special};
@@ -24,8 +24,8 @@ impl Kind for Counter {
         Ok(look.target() == b"anon_inode:[eventfd]")
     }
 
-    fn capture(look: &Look<'_>) -> Found {
-        Ok(Ok(DescriptionKind::Event(read(&look.glimpse.steady)?)))
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        Ok(Ok(Captured::State(read(&look.glimpse.steady)?)))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {

@@ -3,7 +3,7 @@
 //!
 //! This module decides which files can move. [`crate::files`] finds them on the other node.
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal, nameless};
 use crate::error::RestoreError;
 use crate::files::{FileError, FileHandle, FileRef, Name, NestFiles, Use, is_in_shm, name_of};
@@ -55,7 +55,7 @@ impl Kind for Named {
         Ok(!look.target().starts_with(b"anon_inode:"))
     }
 
-    fn capture(look: &Look<'_>) -> Found {
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         capture(look)
     }
 
@@ -117,7 +117,7 @@ impl Named {
     }
 }
 
-fn capture(look: &Look<'_>) -> Found {
+fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
     let (link, target, flags) = (look.link()?, look.target(), look.glimpse.info.flags);
     let file = match look.around.files.describe(&link) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -167,7 +167,7 @@ fn capture(look: &Look<'_>) -> Found {
     let is_hidden = |name: &io::Result<Name>| file.is_cached() && matches!(name, Ok(Name::Unknown));
     let file = match nameless::with_access(look.around, || name_of(&look.around.files, &link, target), is_hidden)? {
         Name::Is(_) if file.kind() == S_IFREG && flags & O_PATH == 0 && is_in_shm(&link, target)? => {
-            return nameless::identify(look);
+            return Ok(Ok(Captured::Nameless));
         }
         Name::Is(path) => FileRef { path, ..file },
         Name::Was(_) | Name::Unknown if file.kind() == S_IFDIR => {
@@ -179,7 +179,7 @@ fn capture(look: &Look<'_>) -> Found {
                 "close it before the move",
             );
         }
-        Name::Was(_) => return nameless::identify(look),
+        Name::Was(_) => return Ok(Ok(Captured::Nameless)),
         Name::Unknown => {
             return look.refuse(
                 "it was given another name since it was opened, which was not found",
@@ -228,8 +228,8 @@ fn refuse_shared_offset(look: &Look<'_>) -> io::Result<Option<Refusal>> {
     Ok(look.refuse_shared::<()>(why, hint)?.err())
 }
 
-fn named(file: FileRef, kind: NamedKind) -> DescriptionKind {
-    DescriptionKind::Named(Named { file, kind })
+fn named(file: FileRef, kind: NamedKind) -> Captured<Named> {
+    Captured::State(Named { file, kind })
 }
 
 /// Whether this device is null, zero, full, random or urandom.

@@ -1,7 +1,6 @@
 //! Captures TCP and UDP sockets, or tells why one cannot move. The socket does not change.
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
-use crate::descriptors::relayed::Relayed;
+use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::socket::{OptionValue, Socket, SocketOption};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
@@ -60,12 +59,12 @@ impl Kind for Box<Socket> {
         Ok(look.target().starts_with(b"socket:"))
     }
 
-    fn capture(found: &Look<'_>) -> Found {
+    fn capture(found: &Look<'_>) -> Found<Captured<Self>> {
         match look(found.host, found.handle()?, found.around.inside)? {
             Some(Ok(socket)) => match Self::refuse_sharing(found)? {
-                Some(refusal) if socket.listening => Relayed::instead_of(found, refusal),
+                Some(refusal) if socket.listening => Ok(Ok(Captured::Shared(refusal))),
                 Some(refusal) => Ok(Err(refusal)),
-                None => Ok(Ok(DescriptionKind::Socket(Box::new(socket)))),
+                None => Ok(Ok(Captured::State(Box::new(socket)))),
             },
             Some(Err(reason)) => found.refuse(&reason.why, reason.hint),
             None => found.refuse(

@@ -1,112 +1,18 @@
-//! The list of all kinds of open file descriptions, and the trait that each kind implements.
+//! The list of all kinds of open file descriptions.
 //!
-//! To add a kind, write a file beside this one and add a line to [`DescriptionKind`].
+//! To add a kind, write a file beside this one that implements [`Kind`], and add a line to [`DescriptionKind`].
 
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::{
-    Common, Kit, Look, Recapture, Refusal, epoll, event, file, mqueue, pipe, process, relayed, signals, socket::Socket,
-    stream, timer, unix::UnixSocket,
+    Look, Refusal, epoll, event, file, mqueue, nameless, pipe, process, relayed, signals, socket::Socket, stream,
+    timer, unix::UnixSocket,
 };
-use crate::error::{During, RestoreError};
-use crate::tracee::Tracee;
+use crate::error::RestoreError;
 use dunlin_sys::procfs::ParseError;
-use dunlin_sys::rights::Rights;
-use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
-
-/// The captured state of a descriptor, or the reason why it cannot move.
-pub(crate) type Found = io::Result<Result<DescriptionKind, Refusal>>;
-
-/// A kind of open file description. A value of the type is the state of one, as it travels.
-pub(crate) trait Kind: PartialEq + Sized {
-    /// Whether the state can change while everything that /proc shows stays the same. If so, [`Kind::recapture`] reads
-    /// it again in each freeze.
-    const CHANGES_UNSEEN: bool = false;
-
-    /// Whether a descriptor is of this kind.
-    fn recognizes(look: &Look<'_>) -> io::Result<bool>;
-
-    /// Reads the state of a descriptor of this kind. The program must not notice anything.
-    fn capture(look: &Look<'_>) -> Found;
-
-    /// Reads the state again during the freeze, if [`Kind::CHANGES_UNSEEN`] is set.
-    fn recapture(&self, look: &Look<'_>, _frozen: &mut Recapture<'_>) -> Found {
-        DescriptionKind::capture(look)
-    }
-
-    /// The reason if a descriptor cannot move because a process that stays shares it. The freeze checks this again,
-    /// because a new child may share it since [`Kind::capture`].
-    fn refuse_sharing(_look: &Look<'_>) -> io::Result<Option<Refusal>> {
-        Ok(None)
-    }
-
-    /// Makes a description with this state. The offset is set later.
-    fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError>;
-
-    /// Changes a description that was made with the state `before`. Returns `false` if it must be made anew.
-    fn change(&self, before: &Self, _making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
-        Ok(self == before)
-    }
-
-    /// Sets the file offset, if there is one.
-    fn set_offset(&self, _fd: &OwnedFd, _offset: u64) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// Whether it can only be made when all processes of the move exist, like a file in /proc.
-    fn needs_all_processes(&self) -> bool {
-        false
-    }
-
-    /// Whether a copy's fdinfo shows this state. Used by the `verify` mode of a move.
-    fn is_shown_by(&self, _info: &str) -> Result<bool, ParseError> {
-        Ok(true)
-    }
-
-    /// Makes the description readable, so that epoll reports it. Returns `false` if it was ready already, or if that is
-    /// impossible.
-    fn make_readable(&self, _making: &mut Making<'_, '_>) -> io::Result<bool> {
-        Ok(false)
-    }
-
-    /// Undoes [`Kind::make_readable`].
-    fn undo_readable(&self, _making: &mut Making<'_, '_>) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// A description that is being made or changed.
-pub(crate) struct Making<'a, 'kit> {
-    /// A process that has the description.
-    pub tracee: &'a Tracee,
-    /// The user's rights, with which files are opened for that process.
-    pub rights: &'a Rights,
-    /// The [key](crate::descriptors::Description::key) of the description.
-    pub key: u64,
-    /// The open flags without O_CLOEXEC.
-    pub flags: OFlags,
-    pub kit: &'a mut Kit<'kit>,
-}
-
-impl Making<'_, '_> {
-    /// The existing description.
-    pub fn made(&self) -> io::Result<&OwnedFd> {
-        let made = self.kit.common.descriptions.get(&self.key);
-        made.ok_or_else(|| io::Error::other("a description that was not made"))
-    }
-
-    /// What the processes of the move share.
-    pub fn common(&mut self) -> &mut Common {
-        &mut self.kit.common
-    }
-
-    /// Adds to an error what was being done.
-    pub fn during<T>(&self, what: &'static str, done: io::Result<T>) -> Result<T, RestoreError> {
-        done.during(self.tracee.pid, what)
-    }
-}
 
 /// Declares the enum, and forwards each method to the kind's implementation.
 macro_rules! kinds {
@@ -123,10 +29,10 @@ macro_rules! kinds {
 
         impl DescriptionKind {
             /// Finds the kind of a descriptor and captures it.
-            pub(crate) fn capture(look: &Look<'_>) -> Found {
+            pub(crate) fn capture(look: &Look<'_>) -> Found<Self> {
                 $(
                     if <$state as Kind>::recognizes(look)? {
-                        return <$state as Kind>::capture(look);
+                        return Self::wrap(look, <$state as Kind>::capture(look)?, Self::$kind);
                     }
                 )*
                 look.refuse(
@@ -141,9 +47,9 @@ macro_rules! kinds {
                 }
             }
 
-            pub(crate) fn recapture(&self, look: &Look<'_>, frozen: &mut Recapture<'_>) -> Found {
+            pub(crate) fn recapture(&self, look: &Look<'_>, frozen: &mut dyn Frozen) -> Found<Self> {
                 match self {
-                    $(Self::$kind(state) => Kind::recapture(state, look, frozen),)*
+                    $(Self::$kind(state) => Self::wrap(look, Kind::recapture(state, look, frozen)?, Self::$kind),)*
                 }
             }
 
@@ -233,5 +139,18 @@ kinds! {
         Nameless(Nameless),
         /// A file that the other node finds by its name.
         Named(file::Named),
+    }
+}
+
+impl DescriptionKind {
+    /// Wraps the state of a kind, or hands the description to the kind that takes it over.
+    fn wrap<K>(look: &Look<'_>, found: Result<Captured<K>, Refusal>, variant: fn(K) -> Self) -> Found<Self> {
+        Ok(match found {
+            Ok(Captured::State(state)) => Ok(variant(state)),
+            Ok(Captured::Shared(refusal)) => relayed::Relayed::instead_of(look, refusal)?.map(Self::Relayed),
+            Ok(Captured::Nameless) => nameless::identify(look)?.map(Self::Nameless),
+            Ok(Captured::Unknown) => Self::capture(look)?,
+            Err(refusal) => Err(refusal),
+        })
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! A description has the same key in all processes of the move, and keeps it from the plan to the freeze.
 
-use crate::descriptors::Files;
 use crate::descriptors::glimpse::Glimpse;
 use crate::files::FileId;
 use dunlin_sys::inspect;
@@ -103,11 +102,15 @@ impl Met {
         Ok(at as u64 + 1)
     }
 
-    /// Whether the descriptors share descriptions as they did when `files` was read. Two descriptors of one file can
+    /// Whether the descriptors share descriptions as they did when they had these keys. Two descriptors of one file can
     /// begin or cease to share a description without a visible change in their glimpses.
-    pub(crate) fn share_as(&mut self, host: i32, glimpses: &[Glimpse], files: &Files) -> io::Result<bool> {
-        for (glimpse, descriptor) in glimpses.iter().zip(&files.table) {
-            let key = files.descriptions[descriptor.description as usize].key;
+    pub(crate) fn share_as(
+        &mut self,
+        host: i32,
+        glimpses: &[Glimpse],
+        keys: impl Iterator<Item = u64>,
+    ) -> io::Result<bool> {
+        for (glimpse, key) in glimpses.iter().zip(keys) {
             if !glimpse.names_one() && self.key(host, glimpse)? != key {
                 return Ok(false);
             }

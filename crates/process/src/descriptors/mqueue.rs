@@ -2,8 +2,8 @@
 //!
 //! A queue stays at its origin. On other nodes the process has a stand-in (docs/design/ipc.md).
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
-use crate::descriptors::{Look, Recapture, Refusal};
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
+use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle::{obstacle, passing};
 use crate::relaying::QueueRef;
@@ -32,7 +32,7 @@ impl Kind for OpenQueue {
         Ok(look.target().starts_with(b"/") && mqueue::attributes(look.handle()?).is_ok())
     }
 
-    fn capture(look: &Look<'_>) -> Found {
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         if !look.around.may_split() {
             return look.refuse(
                 "it is a POSIX message queue, which stays on the node that made it",
@@ -58,7 +58,7 @@ impl Kind for OpenQueue {
             );
         }
         match look.around.relays().queues().refer_to(look.handle()?) {
-            Ok(queue) => Ok(Ok(DescriptionKind::Queue(OpenQueue {
+            Ok(queue) => Ok(Ok(Captured::State(OpenQueue {
                 queue,
                 is_frozen: false,
             }))),
@@ -69,9 +69,9 @@ impl Kind for OpenQueue {
         }
     }
 
-    fn recapture(&self, look: &Look<'_>, _: &mut Recapture<'_>) -> Found {
+    fn recapture(&self, look: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
         let mut found = Self::capture(look)?;
-        if let Ok(DescriptionKind::Queue(open)) = &mut found {
+        if let Ok(Captured::State(open)) = &mut found {
             open.is_frozen = true;
         }
         Ok(found)

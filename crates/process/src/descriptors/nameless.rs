@@ -9,9 +9,9 @@ pub mod bulk;
 pub(crate) mod make;
 mod shm;
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::met::Met;
-use crate::descriptors::{Look, Recapture, Refusal};
+use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{DELETED, FileId, MEMORY, Name, TMPFS_MAGIC, is_in_shm, is_memory, name_of};
 use crate::memory::contents::{self, Changes, Extent, MAX_BYTES};
@@ -110,17 +110,13 @@ impl Kind for Nameless {
         Ok(is_memory(look.target()))
     }
 
-    fn capture(look: &Look<'_>) -> Found {
-        identify(look)
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        Ok(identify(look)?.map(Captured::State))
     }
 
-    fn recapture(&self, look: &Look<'_>, frozen: &mut Recapture<'_>) -> Found {
-        // The file may have got a name since.
-        let now = DescriptionKind::capture(look)?;
-        match now {
-            Ok(now) => Ok(frozen.read_nameless(look, &now)?.map(|()| now)),
-            Err(refusal) => Ok(Err(refusal)),
-        }
+    /// The file may have got a name since.
+    fn recapture(&self, _: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
+        Ok(Ok(Captured::Unknown))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
@@ -136,7 +132,7 @@ impl Kind for Nameless {
 }
 
 /// Identifies the file, or tells why it cannot move.
-pub(crate) fn identify(look: &Look<'_>) -> Found {
+pub(crate) fn identify(look: &Look<'_>) -> Found<Nameless> {
     let file = look.handle()?;
     let stat = fstat(file)?;
     if look
@@ -176,31 +172,25 @@ pub(crate) fn identify(look: &Look<'_>) -> Found {
             );
         }
     }
-    Ok(Ok(DescriptionKind::Nameless(Nameless(FileId(
-        stat.st_dev,
-        stat.st_ino,
-    )))))
+    Ok(Ok(Nameless(FileId(stat.st_dev, stat.st_ino))))
 }
 
-/// If a description belongs to a nameless file, adds that file to the list. The first process that has it also reads
-/// the content. `planned` has what the destination already got from this process.
+/// Adds the file of a description to the list. The first process that has it also reads the content.
+/// `planned` has what the destination already got from this process.
 pub(crate) fn add_file(
     look: &Look<'_>,
-    kind: &DescriptionKind,
+    Nameless(id): Nameless,
     planned: &[NamelessFile],
     files: &mut Vec<NamelessFile>,
     met: &mut Met,
 ) -> io::Result<Result<(), Refusal>> {
-    let DescriptionKind::Nameless(Nameless(id)) = kind else {
-        return Ok(Ok(()));
-    };
-    if files.iter().any(|file| file.id == *id) {
+    if files.iter().any(|file| file.id == id) {
         return Ok(Ok(()));
     }
-    let planned = planned.iter().find(|file| file.id == *id);
-    let is_first = met.is_first_of(*id);
+    let planned = planned.iter().find(|file| file.id == id);
+    let is_first = met.is_first_of(id);
     // The server checks the caller at each step, not only at the open.
-    let file = match with_access(look.around, || read(look, *id, planned, is_first), is_denied) {
+    let file = match with_access(look.around, || read(look, id, planned, is_first), is_denied) {
         denied if is_denied(&denied) => return look.refuse(UNREADABLE, "close it before the move"),
         file => file?,
     };

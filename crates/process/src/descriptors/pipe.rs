@@ -4,9 +4,8 @@
 //! it.
 
 use crate::descriptors::file::FileType;
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
-use crate::descriptors::relayed::Relayed;
-use crate::descriptors::{Common, Look, Recapture, Refusal};
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
+use crate::descriptors::{Common, Look, Refusal};
 use crate::error::RestoreError;
 use crate::tracee::pipe_size::resize;
 use dunlin_sys::foothold::take_descriptor;
@@ -59,7 +58,7 @@ impl Kind for Pipe {
 
     /// The capacity and the content are read during the freeze. Both need the pipe's lock, which a running thread holds
     /// for as long as its splice(2) waits for a socket.
-    fn capture(look: &Look<'_>) -> Found {
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         let pipe = std::fs::metadata(look.link()?)?;
         if !look.target().starts_with(b"pipe:") {
             return look.refuse(
@@ -68,9 +67,9 @@ impl Kind for Pipe {
             );
         }
         if let Some(refusal) = Pipe::refuse_sharing(look)? {
-            return Relayed::instead_of(look, refusal);
+            return Ok(Ok(Captured::Shared(refusal)));
         }
-        Ok(Ok(DescriptionKind::Pipe(Pipe {
+        Ok(Ok(Captured::State(Pipe {
             pipe: pipe.ino(),
             write: look.glimpse.info.flags & O_ACCMODE == 1,
             capacity: USUAL_CAPACITY,
@@ -79,7 +78,7 @@ impl Kind for Pipe {
         })))
     }
 
-    fn recapture(&self, look: &Look<'_>, frozen: &mut Recapture<'_>) -> Found {
+    fn recapture(&self, look: &Look<'_>, frozen: &mut dyn Frozen) -> Found<Captured<Self>> {
         // Another description of the same pipe may have been relayed.
         if look.around.relays().is_exported(self.pipe)
             && let Some(refusal) = Pipe::refuse_sharing(look)?
@@ -87,12 +86,12 @@ impl Kind for Pipe {
             return Ok(Err(refusal));
         }
         let mut now = self.clone();
-        if !self.write && frozen.pipes.insert(self.pipe) {
+        if !self.write && frozen.is_first_reader(self.pipe) {
             (now.capacity, now.contents) = peek(look.host, look.glimpse.number)?;
         } else {
             now.capacity = fcntl_getpipe_size(look.handle()?)? as u32;
         }
-        Ok(Ok(DescriptionKind::Pipe(now)))
+        Ok(Ok(Captured::State(now)))
     }
 
     fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {

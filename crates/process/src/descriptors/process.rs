@@ -3,7 +3,7 @@
 //! The restored descriptor refers to the task with the same PID on the new node. That is a process of the same move, or
 //! the surrogate of a process elsewhere, which ends when the process does.
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle::obstacle;
@@ -25,7 +25,7 @@ impl Kind for Process {
         Ok(look.target() == b"anon_inode:[pidfd]")
     }
 
-    fn capture(look: &Look<'_>) -> Found {
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         /// The flag of a descriptor that refers to a thread (PIDFD_THREAD).
         const O_EXCL: u32 = 0o200;
         let Some(pid) = pid_in(&look.glimpse.steady).filter(|pid| pid.0 > 0) else {
@@ -40,7 +40,7 @@ impl Kind for Process {
                 "close it before the move",
             );
         }
-        Ok(Ok(DescriptionKind::Process(Process(pid))))
+        Ok(Ok(Captured::State(Process(pid))))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {

@@ -1,9 +1,10 @@
 //! Reads descriptions again during the freeze, if they can change without a visible change in a [`Glimpse`].
 
 use crate::descriptors::glimpse::Glimpse;
+use crate::descriptors::kind::{Found, Frozen};
 use crate::descriptors::met::Met;
 use crate::descriptors::nameless::{self, NamelessFile};
-use crate::descriptors::{Description, DescriptionKind, Look, Refusal};
+use crate::descriptors::{Description, DescriptionKind, Look};
 use crate::surroundings::Surroundings;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
@@ -32,14 +33,23 @@ pub(crate) struct Recapture<'a> {
 }
 
 impl Recapture<'_> {
-    /// If a description belongs to a nameless file, adds that file to the list.
-    pub fn read_nameless(&mut self, look: &Look<'_>, kind: &DescriptionKind) -> io::Result<Result<(), Refusal>> {
-        nameless::add_file(look, kind, self.planned, &mut self.nameless, self.met)
+    /// Reads a description again. If it belongs to a nameless file, adds that file to the list.
+    pub fn read(&mut self, look: &Look<'_>, before: &DescriptionKind) -> Found<DescriptionKind> {
+        let now = before.recapture(look, self)?;
+        let Ok(DescriptionKind::Nameless(file)) = now else {
+            return Ok(now);
+        };
+        Ok(nameless::add_file(look, file, self.planned, &mut self.nameless, self.met)?.and(now))
+    }
+}
+
+impl Frozen for Recapture<'_> {
+    fn is_first_reader(&mut self, pipe: u64) -> bool {
+        self.pipes.insert(pipe)
     }
 
-    /// Returns the key of a description in flight (SCM_RIGHTS), of which `fd` is our own descriptor. If the description
-    /// is new, it is added to `found`.
-    pub fn in_flight(&mut self, fd: OwnedFd) -> io::Result<Result<u64, Refusal>> {
+    /// A new description is added to `found`.
+    fn in_flight(&mut self, fd: OwnedFd) -> Found<u64> {
         let own = std::process::id() as i32;
         let dir = ProcDir::own();
         let glimpse = Glimpse::of(&dir, fd.as_raw_fd())?.ok_or(io::ErrorKind::NotFound)?;

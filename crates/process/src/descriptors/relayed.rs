@@ -3,9 +3,9 @@
 //! The kernel object stays on its node, the *origin*. The process gets a *proxy*: a new object of the same kind. The
 //! daemons relay between the two. A process that returns to the origin gets its old description back.
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::unix::{self, UnixSocket};
-use crate::descriptors::{Look, Recapture, Refusal, listener, pipe};
+use crate::descriptors::{Look, Refusal, listener, pipe};
 use crate::error::RestoreError;
 use crate::obstacle;
 use crate::relaying::{Holder, Inode, Original, Role};
@@ -38,7 +38,7 @@ pub struct Relayed {
 impl Relayed {
     /// Captures a description of this node that others use, too. `refusal` says who they are. It is the result if the
     /// description cannot be relayed.
-    pub(super) fn instead_of(look: &Look<'_>, refusal: Refusal) -> Found {
+    pub(super) fn instead_of(look: &Look<'_>, refusal: Refusal) -> Found<Relayed> {
         // A new child soon closes the descriptor or moves along, and then no relay is needed.
         if !may_relay(look) || refusal.is_passing {
             return Ok(Err(refusal));
@@ -54,7 +54,7 @@ impl Relayed {
             holder: Holder::Process(look.pid, look.glimpse.number),
             was_nonblocking: look.glimpse.info.flags & OFlags::NONBLOCK.bits() != 0,
         };
-        Ok(Ok(DescriptionKind::Relayed(Relayed { original, template })))
+        Ok(Ok(Relayed { original, template }))
     }
 
     /// What a user should know before a process moves with this description.
@@ -100,12 +100,12 @@ impl Relayed {
 impl Kind for Relayed {
     const CHANGES_UNSEEN: bool = true;
 
-    /// Recognizes proxies. The other kinds hand their descriptions over by [`Relayed::instead_of`].
+    /// Recognizes proxies. The other kinds hand their descriptions over by [`Captured::Shared`].
     fn recognizes(look: &Look<'_>) -> io::Result<bool> {
         Ok(!look.is_path() && look.around.relays().original_of(look.inode()).is_some())
     }
 
-    fn capture(look: &Look<'_>) -> Found {
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         const HINT: &str = "close it, or keep the process on this node";
         let inode = Inode::of(look.handle()?)?;
         let Some(original) = look.around.relays().original_of(inode.number) else {
@@ -128,18 +128,18 @@ impl Kind for Relayed {
         }
         match describe(look)? {
             Ok((role, template)) if (role, inode.owner) == (original.role, original.inode.owner) => {
-                Ok(Ok(DescriptionKind::Relayed(Relayed { original, template })))
+                Ok(Ok(Captured::State(Relayed { original, template })))
             }
             Ok(_) => look.refuse("it is relayed, and its owner or direction has changed", HINT),
             Err(why) => look.refuse(why, HINT),
         }
     }
 
-    fn recapture(&self, look: &Look<'_>, _: &mut Recapture<'_>) -> Found {
+    fn recapture(&self, look: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
         let (relays, original) = (look.around.relays(), self.original);
         if original.origin == relays.here() {
             return match describe(look)? {
-                Ok((_, template)) => Ok(Ok(DescriptionKind::Relayed(Relayed { original, template }))),
+                Ok((_, template)) => Ok(Ok(Captured::State(Relayed { original, template }))),
                 Err(why) => not_now(look, why),
             };
         }
@@ -206,7 +206,7 @@ fn not_made(making: &Making<'_, '_>, error: &io::Error) -> Refusal {
     Box::new(obstacle::passing(found))
 }
 
-fn not_now(look: &Look<'_>, why: &str) -> Found {
+fn not_now<T>(look: &Look<'_>, why: &str) -> Found<T> {
     let refused = look.refuse(why, "try again")?;
     Ok(refused.map_err(|refusal| Box::new(obstacle::passing(*refusal))))
 }

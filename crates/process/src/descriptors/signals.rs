@@ -1,7 +1,7 @@
 //! Signal descriptors, see signalfd(2). A read returns the signals of the process that reads, so the mask is the whole
 //! state.
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use dunlin_sys::fdcalls;
@@ -20,9 +20,9 @@ impl Kind for Mask {
         Ok(look.target() == b"anon_inode:[signalfd]")
     }
 
-    fn capture(look: &Look<'_>) -> Found {
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         let mask = special::signal_mask(&look.glimpse.steady)?;
-        Ok(Ok(DescriptionKind::Signals(Mask(mask))))
+        Ok(Ok(Captured::State(Mask(mask))))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {

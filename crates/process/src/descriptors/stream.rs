@@ -1,7 +1,7 @@
 //! Standard streams of runs. The other end stays at the run's origin, whichever node the process is on.
 
 use crate::descriptors::file::FileType;
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle::obstacle;
@@ -30,9 +30,9 @@ impl Kind for Stream {
         Ok(may_be && (look.around.identify)(look.handle()?).is_some())
     }
 
-    fn capture(look: &Look<'_>) -> Found {
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         let (run, stream) = (look.around.identify)(look.handle()?).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Ok(DescriptionKind::Stream(Stream { run, stream })))
+        Ok(Ok(Captured::State(Stream { run, stream })))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {

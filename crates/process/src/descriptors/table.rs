@@ -4,10 +4,14 @@
 //! Descriptions refer to each other by their keys.
 
 use crate::descriptors::DescriptionKind;
-use crate::descriptors::nameless::{NamelessFile, Origin};
+use crate::descriptors::nameless::{Nameless, NamelessFile, Origin};
 use crate::descriptors::unix::SocketFile;
+use crate::descriptors::unix::make::{Open, Sockets};
 use crate::files::FileId;
+use crate::tracee::Tracee;
 use dunlin_proto::ids::{Pid, RunId};
+use dunlin_sys::rights::Rights;
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 /// The descriptor table of a process, and all that it refers to.
@@ -40,6 +44,18 @@ impl Files {
             }
         }
         numbers
+    }
+
+    /// The key of each descriptor's description.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = u64> {
+        self.table.iter().map(|d| self.descriptions[d.description as usize].key)
+    }
+
+    /// Whether a description of this nameless file was opened with O_TMPFILE.
+    pub(crate) fn is_temporary(&self, file: FileId) -> bool {
+        let of_it = |d: &&Description| d.kind == DescriptionKind::Nameless(Nameless(file));
+        let mut descriptions = self.descriptions.iter().filter(of_it);
+        descriptions.any(|d| OFlags::from_bits_retain(d.flags).contains(OFlags::TMPFILE))
     }
 
     /// The standard streams of runs, each as run and number.
@@ -82,6 +98,35 @@ impl Files {
         let at = self.table.binary_search_by_key(&number, |d| d.number).ok()?;
         self.descriptions.get(self.table[at].description as usize)
     }
+}
+
+/// A process that gets descriptors.
+#[derive(Clone, Copy)]
+pub(crate) struct Recipient<'a> {
+    pub tracee: &'a Tracee,
+    /// The user's rights, with which files are opened for the process.
+    pub rights: &'a Rights,
+    pub files: &'a Files,
+}
+
+/// The unix sockets in the tables of these blanks.
+pub(crate) fn unix_sockets<'a>(blanks: impl Iterator<Item = (&'a Tracee, &'a Files)>) -> Sockets<'a> {
+    let mut sockets = Sockets::default();
+    for (tracee, files) in blanks {
+        sockets.blanks.push(tracee);
+        let mut numbers = None;
+        for (index, description) in files.descriptions.iter().enumerate() {
+            if let DescriptionKind::Unix(socket) = &description.kind {
+                sockets.open.push(Open {
+                    tracee,
+                    key: description.key,
+                    number: numbers.get_or_insert_with(|| files.numbers())[index],
+                    socket,
+                });
+            }
+        }
+    }
+    sockets
 }
 
 /// An entry of the table.

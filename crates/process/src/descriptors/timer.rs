@@ -6,8 +6,8 @@
 //! The kernel does not tell whether a clock change has already cancelled a timer with TFD_TIMER_CANCEL_ON_SET. If it
 //! looks as if one has, the timer cannot move now.
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
-use crate::descriptors::{Look, Recapture, Refusal};
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
+use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::tracee::clocks::clock_offsets;
 use dunlin_sys::fdcalls;
@@ -53,12 +53,12 @@ impl Kind for TimerFd {
         Ok(look.target() == b"anon_inode:[timerfd]")
     }
 
-    fn capture(look: &Look<'_>) -> Found {
-        read(look, None)
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        Ok(read(look, None)?.map(Captured::State))
     }
 
-    fn recapture(&self, look: &Look<'_>, _: &mut Recapture<'_>) -> Found {
-        read(look, Some(self))
+    fn recapture(&self, look: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
+        Ok(read(look, Some(self))?.map(Captured::State))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
@@ -95,7 +95,7 @@ impl Kind for TimerFd {
 }
 
 /// Reads the state of a timer. `before` is its state in the plan.
-fn read(look: &Look<'_>, before: Option<&TimerFd>) -> Found {
+fn read(look: &Look<'_>, before: Option<&TimerFd>) -> Found<TimerFd> {
     let fd = look.handle()?;
     let mut over_since: Option<Instant> = None;
     loop {
@@ -127,14 +127,14 @@ fn read(look: &Look<'_>, before: Option<&TimerFd>) -> Found {
         let settled = !is_over || same || (info.interval_ns == 0 && info.ticks > 0);
         let idle = is_over && before.is_none();
         if settled || idle {
-            return Ok(Ok(DescriptionKind::Timer(timer)));
+            return Ok(Ok(timer));
         }
         // A timer that has an interval and has expired is armed, even if it expires again before each look.
         let is_ticking = info.interval_ns > 0 && info.ticks > 0;
         let is_in_doubt = info.interval_ns > 0 && !is_ticking;
         if waited > if is_in_doubt { TICKS_WITHIN } else { EXPIRES_WITHIN } {
             let expires_ns = is_ticking.then_some(now + offset);
-            return Ok(Ok(DescriptionKind::Timer(TimerFd { expires_ns, ..timer })));
+            return Ok(Ok(TimerFd { expires_ns, ..timer }));
         }
         over_since.get_or_insert_with(Instant::now);
         std::hint::spin_loop();

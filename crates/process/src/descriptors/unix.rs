@@ -4,9 +4,8 @@
 //! one, with the descriptors in flight and the sender's credentials. Processes of the move make the pair or
 //! [the connection](call), so SO_PEERCRED names them.
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
-use crate::descriptors::relayed::Relayed;
-use crate::descriptors::{Look, Recapture, Refusal};
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
+use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle;
 use crate::surroundings::nest_pid;
@@ -108,14 +107,14 @@ impl Kind for Box<UnixSocket> {
         Ok(look.target().starts_with(b"socket:") && socket::what(look.handle()?)?.family == unix::FAMILY)
     }
 
-    fn capture(look: &Look<'_>) -> Found {
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         if let Some(refusal) = shared::refuse_pair(look)? {
-            return Relayed::instead_of(look, refusal);
+            return Ok(Ok(Captured::Shared(refusal)));
         }
-        Ok(read(look)?.map(|socket| DescriptionKind::Unix(Box::new(socket))))
+        Ok(read(look)?.map(|socket| Captured::State(Box::new(socket))))
     }
 
-    fn recapture(&self, look: &Look<'_>, frozen: &mut Recapture<'_>) -> Found {
+    fn recapture(&self, look: &Look<'_>, frozen: &mut dyn Frozen) -> Found<Captured<Self>> {
         let mut socket = match read(look)? {
             Ok(socket) => socket,
             Err(refusal) => return Ok(Err(refusal)),
@@ -139,7 +138,7 @@ impl Kind for Box<UnixSocket> {
                 from: (socket.state == UnixState::Idle).then_some(message.from),
             });
         }
-        Ok(Ok(DescriptionKind::Unix(Box::new(socket))))
+        Ok(Ok(Captured::State(Box::new(socket))))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {

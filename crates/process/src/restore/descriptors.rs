@@ -6,10 +6,12 @@
 
 use crate::caches::Holding;
 use crate::descriptors::file::{Named, NamedKind};
-use crate::descriptors::kinds::Making;
+use crate::descriptors::kind::Making;
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::stream::Stream;
-use crate::descriptors::{Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, epoll, owner, unix};
+use crate::descriptors::{
+    Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, owner, unix, unix_sockets, watches,
+};
 use crate::error::{During, RestoreError};
 use crate::restore::Blank;
 use crate::restore::paths::install_path;
@@ -78,7 +80,14 @@ pub fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<()
 /// Makes the files that travel, or updates their content.
 pub fn make_files(pid: Pid, rights: &Rights, files: &Files, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let Common { nameless, tag, .. } = &mut kit.common;
-    let updated = nameless.update(pid, files, rights, &kit.files, tag);
+    let updated = nameless.update(
+        pid,
+        &files.nameless,
+        |file| files.is_temporary(file),
+        rights,
+        &kit.files,
+        tag,
+    );
     let renewed = updated
         .during(pid, "making files that travel")?
         .map_err(|obstacle| RestoreError::Obstacles(vec![*obstacle]))?;
@@ -94,8 +103,7 @@ pub fn make_files(pid: Pid, rights: &Rights, files: &Files, kit: &mut Kit<'_>) -
 
 /// Makes the connections that need the descriptors of all processes of a move.
 pub fn connect(blanks: &mut [Blank], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    let tables: Vec<_> = blanks.iter().map(|blank| (&blank.tracee, blank.files())).collect();
-    unix::call::connect_all(&tables, kit)?;
+    unix::call::connect_all(&sockets(blanks), kit)?;
     for blank in blanks.iter_mut() {
         if blank
             .image
@@ -114,7 +122,7 @@ pub fn connect(blanks: &mut [Blank], kit: &mut Kit<'_>) -> Result<(), RestoreErr
         installed?;
     }
     let rights = rights(blanks);
-    epoll::connect(&recipients(blanks, &rights), false, kit)
+    watches::connect(&recipients(blanks, &rights), false, kit)
 }
 
 /// Like [`connect`], but during the freeze, with the complete state. Descriptions that are no longer needed are closed.
@@ -126,11 +134,11 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
     kit.common.made.retain(|key, _| listed.contains(key));
     let rights = rights(blanks);
     let all = recipients(blanks, &rights);
-    unix::make::fill(&all, kit)?;
-    epoll::connect(&all, true, kit)?;
+    unix::make::fill(&sockets(blanks), kit)?;
+    watches::connect(&all, true, kit)?;
     owner::set(&all)?;
     for blank in blanks {
-        let sealed = kit.common.nameless.seal(blank.files());
+        let sealed = kit.common.nameless.seal(&blank.files().nameless);
         sealed.during(blank.tracee.pid, "sealing memory")?;
     }
     // The mappings are corrected later and need this memory.
@@ -147,8 +155,11 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
 
 /// Has the processes listen at their unix sockets.
 pub fn listen(blanks: &[Blank]) -> Result<(), RestoreError> {
-    let rights = rights(blanks);
-    unix::make::listen(&recipients(blanks, &rights))
+    unix::make::listen(&sockets(blanks))
+}
+
+fn sockets(blanks: &[Blank]) -> unix::make::Sockets<'_> {
+    unix_sockets(blanks.iter().map(|blank| (&blank.tracee, blank.files())))
 }
 
 fn rights(blanks: &[Blank]) -> Vec<Rights> {

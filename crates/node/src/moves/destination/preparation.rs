@@ -126,7 +126,9 @@ impl Site {
             self.prepare_one(&target, &mut process, &mut findable, &ahead)?;
             let Prepared { plan, image, parts, .. } = process;
             for _ in 0..parts {
-                let written = state.read::<FilePart>()?.write(&plan.image.files, &self.common);
+                let written = state
+                    .read::<FilePart>()?
+                    .write(&plan.image.files.nameless, &self.common);
                 written.map_err(during("filling a file that travels"))?;
             }
             processes.push(PreparedProcess {

@@ -107,7 +107,7 @@ impl PreparedMove {
         let stopped = self.party.stopped.iter_mut().map(|frozen| &mut frozen.source);
         for source in stopped.chain(&mut self.party.running) {
             let bulk = match self.acceptance.takes_parts {
-                true => Bulk::take(&mut source.plan.image.files),
+                true => Bulk::take(&mut source.plan.image.files.nameless),
                 false => Bulk::default(),
             };
             let prepared = Prepared {
@@ -121,7 +121,7 @@ impl PreparedMove {
             for part in bulk.parts() {
                 state.write(&part).map_err(unsent)?;
             }
-            bulk.put_back(&mut source.plan.image.files);
+            bulk.put_back(&mut source.plan.image.files.nameless);
             // The capture has its own copy.
             source.plan.file_pages = Vec::new();
             if !self.acceptance.takes_changes {

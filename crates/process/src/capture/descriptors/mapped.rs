@@ -1,10 +1,10 @@
 //! Finds the files that a process has mapped and that travel with it, such as memfds. Most have no descriptor any more.
 
 use crate::capture::descriptors::Owner;
+use crate::descriptors::Look;
 use crate::descriptors::glimpse::Glimpse;
 use crate::descriptors::met::Met;
 use crate::descriptors::nameless::{Nameless, NamelessFile, add_file, identify, is_denied, with_access};
-use crate::descriptors::{DescriptionKind, Look};
 use crate::files::proc_fd;
 use crate::space::{Mapping, MappingKind};
 use dunlin_proto::control::Obstacle;
@@ -43,8 +43,8 @@ pub(crate) fn add_mapped(
         };
         let added = match identify(&look)? {
             // The running program has mapped another file there. The freeze will see the final state.
-            Ok(DescriptionKind::Nameless(Nameless(now))) if now != id => Ok(()),
-            Ok(kind) => add_file(&look, &kind, planned, files, met)?,
+            Ok(Nameless(now)) if now != id => Ok(()),
+            Ok(file) => add_file(&look, file, planned, files, met)?,
             Err(refusal) => Err(refusal),
         };
         obstacles.extend(added.err().map(|refusal| *refusal));

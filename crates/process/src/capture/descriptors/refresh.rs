@@ -73,7 +73,7 @@ pub fn refresh(
         };
         let description = &mut files.descriptions[index];
         if let Some(look) = look.filter(|_| description.kind.changes_unseen()) {
-            match description.kind.recapture(&look, &mut recapture)? {
+            match recapture.read(&look, &description.kind)? {
                 Ok(now) => description.kind = now,
                 Err(obstacle) => obstacles.push(*obstacle),
             }

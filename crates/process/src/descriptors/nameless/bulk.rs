@@ -1,8 +1,9 @@
 //! Sends the content of large files behind their plan, in parts. So no frame limits their size, and the destination has
 //! each byte only once.
 
+use super::NamelessFile;
 use super::make::restore_attributes;
-use crate::descriptors::{Common, Files};
+use crate::descriptors::Common;
 use crate::files::FileId;
 use crate::memory::contents::{self, Extent};
 use serde::{Deserialize, Serialize};
@@ -24,9 +25,8 @@ pub struct Bulk(Vec<(FileId, Vec<Extent>)>);
 
 impl Bulk {
     /// Takes the content of the large files. The plan then describes them as holes.
-    pub fn take(files: &mut Files) -> Bulk {
+    pub fn take(files: &mut [NamelessFile]) -> Bulk {
         let all = files
-            .nameless
             .iter_mut()
             .filter_map(|file| Some((file.id, file.contents.as_mut()?)));
         let large = all.filter(|(_, extents)| contents::bytes_of(extents) > PART_BYTES as u64);
@@ -34,9 +34,9 @@ impl Bulk {
     }
 
     /// Undoes [`Bulk::take`], for the comparison in the freeze.
-    pub fn put_back(self, files: &mut Files) {
+    pub fn put_back(self, files: &mut [NamelessFile]) {
         for (id, extents) in self.0 {
-            if let Some(file) = files.nameless.iter_mut().find(|file| file.id == id) {
+            if let Some(file) = files.iter_mut().find(|file| file.id == id) {
                 file.contents = Some(extents);
             }
         }
@@ -74,12 +74,9 @@ impl Bulk {
 
 impl FilePart {
     /// Writes this to its file, which was made for the process with these `files`.
-    pub fn write(&self, files: &Files, common: &Common) -> io::Result<()> {
+    pub fn write(&self, files: &[NamelessFile], common: &Common) -> io::Result<()> {
         let end = self.extent.offset.saturating_add(self.extent.bytes.len() as u64);
-        let planned = files
-            .nameless
-            .iter()
-            .find(|file| file.id == self.file && end <= file.length);
+        let planned = files.iter().find(|file| file.id == self.file && end <= file.length);
         let (planned, made) = planned
             .zip(common.nameless.0.get(&self.file))
             .ok_or(io::ErrorKind::InvalidData)?;

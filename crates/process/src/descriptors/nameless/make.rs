@@ -4,8 +4,8 @@
 //! source cannot be trusted in this, because a user may show false attributes on a file system of his own (FUSE). So
 //! such a file is made only where neither is honoured (a `nosuid` mount), and in a way that it can never get a name.
 
-use crate::descriptors::nameless::{Nameless, NamelessFile, Origin, beside};
-use crate::descriptors::{Common, DescriptionKind, Files, Refusal};
+use crate::descriptors::nameless::{NamelessFile, Origin, beside};
+use crate::descriptors::{Common, Refusal};
 use crate::files::{FileId, NestFiles, hidden_name, relative, reopen};
 use crate::memory::contents;
 use crate::obstacle::obstacle;
@@ -43,17 +43,18 @@ pub(super) struct MadeFile {
 
 impl Made {
     /// Makes the missing files of a process and updates the others. Returns the files that had to be made anew. All
-    /// their descriptions must be opened again.
+    /// their descriptions must be opened again. `is_temporary` tells whether a file was made with O_TMPFILE.
     pub fn update(
         &mut self,
         pid: Pid,
-        files: &Files,
+        files: &[NamelessFile],
+        is_temporary: impl Fn(FileId) -> bool,
         rights: &Rights,
         nest: &NestFiles<'_>,
         tag: &str,
     ) -> io::Result<Result<Vec<FileId>, Refusal>> {
         let mut renewed = Vec::new();
-        for file in &files.nameless {
+        for file in files {
             let known = self
                 .0
                 .get(&file.id)
@@ -64,7 +65,9 @@ impl Made {
                     Origin::Shm(path) => {
                         make_in_shm(path, file, rights, nest, tag).map(|(made, path)| (made, Some(path)))
                     }
-                    Origin::Deleted(path) => deleted(path, file, files, rights, nest).map(|made| (made, None)),
+                    Origin::Deleted(path) => {
+                        deleted(path, file, is_temporary(file.id), rights, nest).map(|made| (made, None))
+                    }
                 };
                 let (made, hidden) = match made {
                     Ok(made) => made,
@@ -106,8 +109,8 @@ impl Made {
     }
 
     /// Restores the seals of memfds. Their content cannot be corrected afterwards. Fails if a file lacks its content.
-    pub fn seal(&self, files: &Files) -> io::Result<()> {
-        for file in &files.nameless {
+    pub fn seal(&self, files: &[NamelessFile]) -> io::Result<()> {
+        for file in files {
             let Some(one) = self.0.get(&file.id) else { continue };
             one.check()?;
             if let Origin::Memory { seals, .. } = &file.origin {
@@ -156,11 +159,14 @@ fn memory(name: &[u8]) -> io::Result<File> {
 }
 
 /// Makes a file in the directory of the old one, or else in a directory for temporary files.
-fn deleted(path: &[u8], file: &NamelessFile, files: &Files, rights: &Rights, nest: &NestFiles<'_>) -> io::Result<File> {
+fn deleted(
+    path: &[u8],
+    file: &NamelessFile,
+    is_temporary: bool,
+    rights: &Rights,
+    nest: &NestFiles<'_>,
+) -> io::Result<File> {
     let is_own = could_have_made(rights, file);
-    let is_of = |kind: &DescriptionKind| *kind == DescriptionKind::Nameless(Nameless(file.id));
-    let mut descriptions = files.descriptions.iter().filter(|d| is_of(&d.kind));
-    let is_temporary = descriptions.any(|d| OFlags::from_bits_retain(d.flags).contains(OFlags::TMPFILE));
     let mut how = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     // A deleted file can never get a name again. One that was made without a name can still get its first.
     if !is_own || !is_temporary {

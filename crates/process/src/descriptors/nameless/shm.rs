@@ -5,7 +5,6 @@
 
 use super::make::{Made, refusal};
 use super::{NamelessFile, Origin};
-use crate::descriptors::Files;
 use crate::files::{NestFiles, Renaming};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
@@ -24,12 +23,12 @@ impl Made {
     /// Returns how the files of a process get their own names. Removes those that the program has deleted since the plan.
     pub fn renamings(
         &mut self,
-        files: &Files,
+        files: &[NamelessFile],
         rights: &Rights,
         nest: &NestFiles<'_>,
     ) -> io::Result<Vec<(u64, Renaming)>> {
         let mut renamings = Vec::new();
-        for file in &files.nameless {
+        for file in files {
             let Some(one) = self.0.get_mut(&file.id) else { continue };
             let Some(hidden) = one.hidden.take() else { continue };
             match &file.origin {

@@ -3,10 +3,10 @@
 //! SO_PEERCRED names the process that has listened on one end, and the one that has connected on the other. The kernel
 //! takes both from the calls, so the blanks of those processes make them. The listener is used only for that.
 
-use crate::descriptors::kinds::DescriptionKind;
+use crate::descriptors::Kit;
 use crate::descriptors::unix::in_network;
+use crate::descriptors::unix::make::Sockets;
 use crate::descriptors::unix::{UnixSocket, UnixState};
-use crate::descriptors::{Files, Kit};
 use crate::error::{During, RestoreError};
 use crate::tracee::Tracee;
 use dunlin_sys::nr;
@@ -22,16 +22,11 @@ const AF_UNIX: u16 = 1;
 /// Makes the connections to named sockets that do not exist yet. All processes must have their users.
 ///
 /// A connection that cannot be made in this way, as in a process without /proc, becomes a socket pair later.
-pub(crate) fn connect_all(blanks: &[(&Tracee, &Files)], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+pub(crate) fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let mut missing: BTreeMap<u64, (&Tracee, &UnixSocket)> = BTreeMap::new();
-    for (holder, files) in blanks {
-        for description in &files.descriptions {
-            if let DescriptionKind::Unix(socket) = &description.kind
-                && socket.peer_process.is_some()
-                && !kit.common.descriptions.contains_key(&description.key)
-            {
-                missing.entry(socket.inode).or_insert((holder, socket));
-            }
+    for open in &sockets.open {
+        if open.socket.peer_process.is_some() && !kit.common.descriptions.contains_key(&open.key) {
+            missing.entry(open.socket.inode).or_insert((open.tracee, open.socket));
         }
     }
     for (server, accepted) in missing.values() {
@@ -41,9 +36,9 @@ pub(crate) fn connect_all(blanks: &[(&Tracee, &Files)], kit: &mut Kit<'_>) -> Re
         let Some((client, calling)) = missing.get(&peer).filter(|_| !kit.common.unix.has(accepted.inode)) else {
             continue;
         };
-        // The process that an end names. If that does not move along, the holder of the other end stands for it.
+        // The process that an end names. If that does not move along, the one with the other end stands for it.
         let named_by = |end: &UnixSocket| {
-            let mut all = blanks.iter().map(|(tracee, _)| *tracee);
+            let mut all = sockets.blanks.iter().copied();
             all.find(|tracee| Some(tracee.pid) == end.peer_process && ids_of(tracee) == Some(end.peer_credentials))
         };
         let server = named_by(calling).unwrap_or(server);

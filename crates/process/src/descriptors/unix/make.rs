@@ -4,12 +4,11 @@
 //! peer had closed its end, we close ours after that. A datagram in a socket that is not connected is sent again by a
 //! socket with the address of its sender.
 
-use crate::descriptors::kinds::DescriptionKind;
+use crate::descriptors::Kit;
 use crate::descriptors::unix::name;
 use crate::descriptors::unix::{
     REFILL_BYTES, SO_PASSCRED, SO_PASSSEC, SO_SNDBUFFORCE, UnixMessage, UnixName, UnixSocket, UnixState, in_network,
 };
-use crate::descriptors::{Kit, Recipient};
 use crate::error::{During, RestoreError};
 use crate::files::proc_fd;
 use crate::obstacle::obstacle;
@@ -33,6 +32,23 @@ use std::os::fd::{AsFd, OwnedFd};
 
 const RECEIVING_IS_SHUT: u8 = 1;
 const SENDING_IS_SHUT: u8 = 2;
+
+/// The blanks of a move, and the unix sockets in their tables.
+#[derive(Default)]
+pub(crate) struct Sockets<'a> {
+    pub blanks: Vec<&'a Tracee>,
+    pub open: Vec<Open<'a>>,
+}
+
+/// A unix socket of one blank.
+pub(crate) struct Open<'a> {
+    pub tracee: &'a Tracee,
+    /// The key of its description.
+    pub key: u64,
+    /// Its lowest descriptor number. `None` if it is in flight.
+    pub number: Option<i32>,
+    pub socket: &'a UnixSocket,
+}
 
 /// The unix sockets of a move while they are being restored.
 #[derive(Debug, Default)]
@@ -194,43 +210,39 @@ pub(super) fn change(fd: &OwnedFd, before: &UnixSocket, now: &UnixSocket) -> io:
 
 /// Has the processes listen again. The kernel shows whoever connects the process that has called listen(2). All processes
 /// must have their users.
-pub(crate) fn listen(blanks: &[Recipient<'_>]) -> Result<(), RestoreError> {
+pub(crate) fn listen(sockets: &Sockets<'_>) -> Result<(), RestoreError> {
     let mut done = BTreeSet::new();
-    for (blank, key, socket) in sockets(blanks) {
+    for &Open {
+        tracee, number, socket, ..
+    } in &sockets.open
+    {
         let UnixState::Listening(backlog) = socket.state else {
             continue;
         };
-        let descriptions = blank.files.numbers();
-        let position = blank
-            .files
-            .descriptions
-            .iter()
-            .position(|description| description.key == key);
-        let number = position.and_then(|at| descriptions[at]);
         if let Some(number) = number.filter(|_| done.insert(socket.inode)) {
-            let mut script = Script::new(&blank.tracee.foothold.arena);
+            let mut script = Script::new(&tracee.foothold.arena);
             script.call("listen", nr::LISTEN, &[number as u64, backlog.into()]);
-            blank.tracee.run(blank.tracee.host, script, "listening again")?;
+            tracee.run(tracee.host, script, "listening again")?;
         }
     }
     Ok(())
 }
 
 /// Sends the waiting messages again, and then shuts down what was shut down. All descriptions of the move must exist.
-pub(crate) fn fill(blanks: &[Recipient<'_>], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    let hosts: BTreeMap<Pid, i32> = blanks
-        .iter()
-        .map(|blank| (blank.tracee.pid, blank.tracee.host))
-        .collect();
+pub(crate) fn fill(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let hosts: BTreeMap<Pid, i32> = sockets.blanks.iter().map(|blank| (blank.pid, blank.host)).collect();
     let mut making = std::mem::take(&mut kit.common.unix);
-    for (blank, key, socket) in sockets(blanks) {
-        let pid = blank.tracee.pid;
+    for &Open {
+        tracee, key, socket, ..
+    } in &sockets.open
+    {
+        let pid = tracee.pid;
         if socket.queue.is_empty() || making.filled.contains(&socket.inode) {
             continue;
         }
         making.filled.push(socket.inode);
         if let (UnixState::Idle, Some(near)) = (socket.state, kit.common.descriptions.get(&key)) {
-            send_datagrams(blank.tracee, socket, near, blanks, &hosts, kit).map_err(|error| {
+            send_datagrams(tracee, socket, near, sockets, &hosts, kit).map_err(|error| {
                 let why = format!("a datagram waits in it that the destination cannot send again: {error}");
                 let name = socket.name.as_ref().map(UnixName::to_string).unwrap_or_default();
                 let hint = "try again when the program has read it";
@@ -256,7 +268,10 @@ pub(crate) fn fill(blanks: &[Recipient<'_>], kit: &mut Kit<'_>) -> Result<(), Re
         };
         send().during(pid, "filling a unix socket")?;
     }
-    for (blank, key, socket) in sockets(blanks) {
+    for &Open {
+        tracee, key, socket, ..
+    } in &sockets.open
+    {
         let Some(fd) = kit
             .common
             .descriptions
@@ -270,21 +285,11 @@ pub(crate) fn fill(blanks: &[Recipient<'_>], kit: &mut Kit<'_>) -> Result<(), Re
             (RECEIVING_IS_SHUT, rustix::net::Shutdown::Read),
         ] {
             if socket.shutdown & bit != 0 {
-                rustix::net::shutdown(fd, how).during(blank.tracee.pid, "shutting down a unix socket")?;
+                rustix::net::shutdown(fd, how).during(tracee.pid, "shutting down a unix socket")?;
             }
         }
     }
     Ok(())
-}
-
-fn sockets<'a>(blanks: &[Recipient<'a>]) -> impl Iterator<Item = (Recipient<'a>, u64, &'a UnixSocket)> {
-    blanks.iter().flat_map(|blank| {
-        let descriptions = blank.files.descriptions.iter();
-        descriptions.filter_map(|description| match &description.kind {
-            DescriptionKind::Unix(socket) => Some((*blank, description.key, &**socket)),
-            _ => None,
-        })
-    })
 }
 
 /// Fills a socket that is not connected. `near` is the new one.
@@ -292,7 +297,7 @@ fn send_datagrams(
     tracee: &Tracee,
     socket: &UnixSocket,
     near: &OwnedFd,
-    blanks: &[Recipient<'_>],
+    sockets: &Sockets<'_>,
     hosts: &BTreeMap<Pid, i32>,
     kit: &Kit<'_>,
 ) -> io::Result<()> {
@@ -306,14 +311,14 @@ fn send_datagrams(
     for some in socket.queue.chunk_by(|one, next| one.from == next.from) {
         let from = some[0].from.as_deref();
         let from = from.ok_or_else(|| io::Error::other("the source's older dunlin does not tell its sender"))?;
-        let far = sender(tracee, from, blanks, kit)?;
+        let far = sender(tracee, from, sockets, kit)?;
         send_all(some, near, (&far, Some(to)), false, hosts, kit)?;
     }
     Ok(())
 }
 
 /// A datagram socket with this address. Its datagrams keep the address when it is closed.
-fn sender(tracee: &Tracee, address: &[u8], blanks: &[Recipient<'_>], kit: &Kit<'_>) -> io::Result<OwnedFd> {
+fn sender(tracee: &Tracee, address: &[u8], sockets: &Sockets<'_>, kit: &Kit<'_>) -> io::Result<OwnedFd> {
     let new = || socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None);
     let [0, name @ ..] = address else {
         let fd = in_network(tracee, new)?;
@@ -326,8 +331,8 @@ fn sender(tracee: &Tracee, address: &[u8], blanks: &[Recipient<'_>], kit: &Kit<'
     let has_it = |socket: &UnixSocket| {
         socket.kind == socket::DATAGRAM && socket.name.as_ref().is_some_and(|name| name.address == address)
     };
-    let moved = sockets(blanks).find(|(.., socket)| has_it(socket));
-    match moved.and_then(|(_, key, _)| kit.common.descriptions.get(&key)) {
+    let moved = sockets.open.iter().find(|open| has_it(open.socket));
+    match moved.and_then(|open| kit.common.descriptions.get(&open.key)) {
         Some(fd) => fd.try_clone(),
         None => in_network(tracee, || {
             let fd = new()?;

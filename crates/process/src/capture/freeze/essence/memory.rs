@@ -95,7 +95,7 @@ impl Frozen {
                 .descriptions
                 .iter()
                 .all(|description| description.owner.is_none())
-            && met.share_as(source.host, &glimpses, planned)?;
+            && met.share_as(source.host, &glimpses, planned.keys())?;
         let mappings = &space.unwrap_or(&source.plan.image.space).mappings;
         let maps_files = mappings
             .iter()

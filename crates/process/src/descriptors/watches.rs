@@ -1,8 +1,8 @@
 //! Gives the epoll sets of restored processes their watches.
 
-use super::{ADD, ALL_EVENTS, DELETE, KEPT_FLAGS, MAX_WATCHES, ONESHOT, Watch, Watches};
-use crate::descriptors::kinds::{DescriptionKind, Making};
-use crate::descriptors::{Description, Files, Kit, Recipient};
+use crate::descriptors::epoll::{Given, Watch, Watches};
+use crate::descriptors::kind::Making;
+use crate::descriptors::{Description, DescriptionKind, Files, Kit, Recipient};
 use crate::error::{During, RestoreError};
 use crate::tracee::install::Wanted;
 use dunlin_sys::nr;
@@ -13,13 +13,15 @@ use rustix::fs::OFlags;
 use std::collections::BTreeMap;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// What was added to an epoll set here. Each watch has the counter of its target, see
-/// [`Common::made`](crate::descriptors::Common::made).
-#[derive(Debug, Default)]
-pub(crate) struct Given {
-    pub(super) made: u64,
-    pub(super) watches: BTreeMap<Watch, u64>,
-}
+const ADD: u64 = 1;
+const DELETE: u64 = 2;
+const ONESHOT: u32 = 1 << 30;
+/// EPOLLEXCLUSIVE, EPOLLWAKEUP, EPOLLONESHOT and EPOLLET: the flags that a watch keeps after it has fired.
+const KEPT_FLAGS: u32 = 0xf << 28;
+/// All event bits: IN, PRI, OUT, ERR, HUP, RDNORM, RDBAND, WRNORM, WRBAND, MSG and RDHUP.
+const ALL_EVENTS: u32 = 0x27df;
+/// The most watches in one set that we accept from a peer.
+const MAX_WATCHES: usize = 1 << 22;
 
 /// Fills all epoll sets of the moved processes, and can be called again after changes. Watches that have fired are
 /// restored only in the `last` call, when their targets have their content.
@@ -51,11 +53,11 @@ pub(crate) fn connect(blanks: &[Recipient<'_>], last: bool, kit: &mut Kit<'_>) -
 
 /// An epoll set, and a process that has it.
 struct Set<'a> {
-    pub(super) blank: &'a Recipient<'a>,
-    pub(super) number: i32,
-    pub(super) key: u64,
+    blank: &'a Recipient<'a>,
+    number: i32,
+    key: u64,
     /// All descriptions of the move by key.
-    pub(super) all: &'a BTreeMap<u64, &'a Description>,
+    all: &'a BTreeMap<u64, &'a Description>,
 }
 
 impl Set<'_> {
