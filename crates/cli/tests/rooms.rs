@@ -64,22 +64,6 @@ const PARTS: [&str; 12] = [
 ];
 const MAX_FILES: usize = 5;
 
-/// The circles that are left: a crate, the parent of the siblings, and their names. This list may only shrink.
-const KNOWN_CIRCLES: [(&str, &str, &str); 2] = [
-    // The image contains the state of each part, and the parts read the image's address space.
-    (
-        "process",
-        "",
-        "confinement descriptors files image machine memory settings surroundings",
-    ),
-    // The enum in `kinds` contains each kind, and each kind returns that enum.
-    (
-        "process",
-        "descriptors",
-        "epoll event file kinds mqueue nameless pipe process relayed signals stream timer unix",
-    ),
-];
-
 /// The path of a module in its crate, without `crate`. The path of the crate's root is empty.
 type Module = Vec<String>;
 
@@ -91,16 +75,6 @@ fn no_module_depends_on_itself() {
     let mut circles = Vec::new();
     for source in sources() {
         for circle in circles_of(&graph_of(&source)) {
-            let is_known = |(name, parent, siblings): &(&str, &str, &str)| {
-                let is_listed = |module: &Module| {
-                    let (own, above) = module.split_last().expect("a sibling");
-                    above.join("::") == *parent && siblings.split(' ').any(|sibling| sibling == own)
-                };
-                source == crates().join(name).join("src") && circle.iter().all(is_listed)
-            };
-            if KNOWN_CIRCLES.iter().any(is_known) {
-                continue;
-            }
             let names: Vec<String> = circle.iter().map(|module| module.join("::")).collect();
             circles.push(format!("{}: {}", source.display(), names.join(", ")));
         }

@@ -1,6 +1,5 @@
 //! A blank: a stopped process that is being turned into another one. The steps are in the files beside this one.
 
-use super::descriptors::Installed;
 use crate::error::{During, RestoreError};
 use crate::image::{Pages, ProcessImage, ThreadImage};
 use crate::machine::xsave::{self, Misfit};
@@ -15,6 +14,10 @@ use dunlin_sys::uffd::Uffd;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+
+/// The installed descriptors by number. Each has the key of its description, the counter of that description's making,
+/// and whether it is close-on-exec.
+pub type Installed = BTreeMap<i32, (u64, u64, bool)>;
 
 /// A process that is being restored.
 pub struct Blank {

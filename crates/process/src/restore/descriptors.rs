@@ -13,7 +13,7 @@ use crate::descriptors::{
     Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, owner, unix, unix_sockets, watches,
 };
 use crate::error::{During, RestoreError};
-use crate::restore::Blank;
+use crate::restore::blank::{Blank, Installed};
 use crate::restore::paths::install_path;
 use crate::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
@@ -21,14 +21,10 @@ use dunlin_sys::nr;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::script::Script;
 use rustix::fs::OFlags;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 
 const O_LARGEFILE: u32 = 0o100_000;
-
-/// The installed descriptors by number. Each has the key of its description, the counter of that description's making,
-/// and whether it is close-on-exec.
-pub type Installed = BTreeMap<i32, (u64, u64, bool)>;
 
 /// How far a move is restored, which decides what descriptions can be made.
 #[derive(Clone, Copy, PartialEq, Eq)]
