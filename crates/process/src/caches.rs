@@ -19,7 +19,7 @@ use crate::obstacle::{obstacle, passing};
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::fdcalls::{cached_pages, flush};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, special};
 use held::{Access, Held, held};
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, fdatasync, statx};
 use rustix::io::pread;
@@ -79,8 +79,7 @@ impl WriteBack {
 fn written_bytes(all: &[Holding<'_>]) -> Option<Vec<u64>> {
     let of = |process: &Holding<'_>| {
         let text = ProcDir::process(process.host).text("io").ok()?;
-        let line = text.lines().find_map(|line| line.strip_prefix("write_bytes: "))?;
-        line.parse().ok()
+        special::value(&text, "write_bytes:")?.parse().ok()
     };
     all.iter().map(of).collect()
 }

@@ -2,7 +2,7 @@
 
 use dunlin_sys::nr;
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, Waiter};
-use dunlin_sys::procfs::{ProcDir, parse_call};
+use dunlin_sys::procfs::{ProcDir, parse_call, special};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
@@ -101,19 +101,15 @@ fn of_thread(dir: &ProcDir, fd: u32) -> Option<Wait> {
 
 /// Whether an epoll set of a running process watches a file for input. A busy event loop is seldom seen asleep.
 fn is_watched(dir: &ProcDir, inode: u64) -> bool {
-    let wanted = format!("ino:{inode:x}");
-    let watches = |line: &str| {
-        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let events = fields.get(3).and_then(|events| u64::from_str_radix(events, 16).ok());
-        fields.contains(&&*wanted) && events.is_some_and(|events| events & READABLE != 0)
-    };
+    let wants_it = |watch: &special::Watch| watch.inode == inode && u64::from(watch.events) & READABLE != 0;
     let is_set = |number: &i32| {
         let link = dir.link(&format!("fd/{number}"));
         link.is_ok_and(|link| link.as_os_str() == "anon_inode:[eventpoll]")
     };
     let sets = dir.numbers("fd").unwrap_or_default().into_iter().filter(is_set);
     let mut infos = sets.filter_map(|number| dir.text(&format!("fdinfo/{number}")).ok());
-    infos.any(|info| info.lines().any(watches)) && dir.stat().is_ok_and(|stat| !matches!(stat.state, 't' | 'T'))
+    infos.any(|info| special::watches(&info).is_ok_and(|watches| watches.iter().any(wants_it)))
+        && dir.stat().is_ok_and(|stat| !matches!(stat.state, 't' | 'T'))
 }
 
 /// The total length of an array of `struct iovec`.

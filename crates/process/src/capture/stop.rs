@@ -6,10 +6,10 @@ use crate::obstacle::obstacle;
 use crate::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::inspect;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
+use dunlin_sys::procfs::{ProcDir, parse_call, special};
 use dunlin_sys::ptrace::escort;
+use dunlin_sys::{inspect, nr};
 use std::time::Duration;
 
 /// Reports the obstacles that can be seen without touching the process.
@@ -44,7 +44,7 @@ pub(crate) fn refuse_at_once(
             "end the debugger or strace session first",
         ));
     }
-    if dir.text("status")?.lines().any(|l| l == "Seccomp:\t1") {
+    if special::value(&dir.text("status")?, "Seccomp:") == Some("1") {
         obstacles.push(obstacle(
             pid,
             "thread",
@@ -89,16 +89,13 @@ pub(crate) fn disturbed(pid: Pid, number: i32, thread: &ProcDir, host: i32) -> O
 /// far.
 fn receives_all(thread: &ProcDir) -> bool {
     const MSG_WAITALL: u64 = 0x100;
-    let text = settled_call(thread);
-    let mut words = text.split_ascii_whitespace();
-    let flags = match words.next() {
-        Some("45" | "299") => 3, // recvfrom, recvmmsg
-        Some("47") => 2,         // recvmsg
-        _ => return false,
-    };
-    let flags = words.nth(flags).map(|word| word.trim_start_matches("0x"));
-    let flags = flags.and_then(|word| u64::from_str_radix(word, 16).ok());
-    flags.is_some_and(|flags| flags & MSG_WAITALL != 0)
+    const RECVMMSG: i64 = 299;
+    match parse_call(&settled_call(thread)) {
+        Some((nr::RECVFROM | RECVMMSG, [_, _, _, flags, ..]) | (nr::RECVMSG, [_, _, flags, ..])) => {
+            flags & MSG_WAITALL != 0
+        }
+        Some(_) | None => false,
+    }
 }
 
 /// The system call that a thread sleeps in, as /proc shows it. When bytes arrive, the thread wakes up, and /proc shows

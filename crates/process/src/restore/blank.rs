@@ -11,6 +11,7 @@ use dunlin_sys::ptrace::registers::to_words;
 use dunlin_sys::ptrace::{Registers, Stopped};
 use dunlin_sys::refuge::Refuge;
 use dunlin_sys::uffd::Uffd;
+use dunlin_sys::{PAGE, PAGE_BYTES};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -119,7 +120,7 @@ impl Blank {
 
     /// The address of memory that may be overwritten.
     pub fn scratch(&self) -> u64 {
-        self.tracee.foothold.range().1 - 4096
+        self.tracee.foothold.range().1 - PAGE
     }
 
     /// Writes pages of private file mappings, even if they are write-protected.
@@ -128,14 +129,15 @@ impl Blank {
         self.memory
             .write_all_at(&run.bytes, run.address)
             .during(self.tracee.pid, "writing pages of file mappings")?;
-        for (i, bytes) in run.bytes.chunks(4096).enumerate() {
-            self.file_pages.insert(run.address + i as u64 * 4096, bytes.to_vec());
+        for (i, bytes) in run.bytes.chunks(PAGE_BYTES).enumerate() {
+            self.file_pages.insert(run.address + i as u64 * PAGE, bytes.to_vec());
         }
         Ok(())
     }
 
     pub(super) fn check_pages(&self, run: &Pages) -> Result<(), RestoreError> {
-        let sound = run.address.is_multiple_of(4096) && run.bytes.len().is_multiple_of(4096) && !run.bytes.is_empty();
+        let sound =
+            run.address.is_multiple_of(PAGE) && run.bytes.len().is_multiple_of(PAGE_BYTES) && !run.bytes.is_empty();
         let end = run.address.checked_add(run.bytes.len() as u64);
         let inside = end.is_some_and(|end| end <= 0x7fff_ffff_f000);
         if sound && inside {

@@ -7,8 +7,8 @@ use super::injection::{Injection, refused};
 use super::pause::Pause;
 use super::stop::STOP_PATIENCE;
 use crate::error::CaptureError;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{self, Mapping};
+use dunlin_sys::procfs::{ProcDir, parse_call};
 use dunlin_sys::pthread::shim::{self, OFF, ON, SIGNATURE};
 use dunlin_sys::pthread::sites::{self, Site};
 use dunlin_sys::vmcopy;
@@ -164,11 +164,9 @@ fn stop_caller(process: i32, tid: i32) -> Result<Option<Pause>, CaptureError> {
 
 fn may_be_in_call(thread: &ProcDir) -> bool {
     let text = thread.text("syscall").unwrap_or_default();
-    match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-        ["running"] => true,
-        ["202", _, operation, ..] => u64::from_str_radix(operation.trim_start_matches("0x"), 16)
-            .is_ok_and(|operation| sites::is_pi_operation(operation as i32)),
-        _ => false,
+    match parse_call(&text) {
+        Some((number, [_, operation, ..])) => number == nr::FUTEX && sites::is_pi_operation(operation as i32),
+        None => text.starts_with("running"),
     }
 }
 

@@ -8,9 +8,9 @@ use crate::restore::Blank;
 use crate::restore::mappings::origin::aside;
 use crate::restore::mappings::{MADV_DONTNEED, demanded, describe, map, registered};
 use crate::space::{Mapping, MappingKind, Space};
-use dunlin_sys::nr;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Watch;
+use dunlin_sys::{PAGE, nr};
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 
@@ -190,9 +190,9 @@ pub fn drop_stale(blank: &Blank, stale: &[(u64, u64)]) -> Result<(), RestoreErro
             blank.tracee.run(blank.tracee.host, script, "dropping stale pages")?;
             script = Script::new(&blank.tracee.foothold.arena);
         }
-        let inside = regions.iter().any(|(s, e)| s <= start && start + pages * 4096 <= *e);
+        let inside = regions.iter().any(|(s, e)| s <= start && start + pages * PAGE <= *e);
         if inside {
-            script.call("madvise", nr::MADVISE, &[*start, pages * 4096, MADV_DONTNEED]);
+            script.call("madvise", nr::MADVISE, &[*start, pages * PAGE, MADV_DONTNEED]);
         }
     }
     blank.tracee.run(blank.tracee.host, script, "dropping stale pages")?;
@@ -211,7 +211,7 @@ pub fn drop_pages(blank: &mut Blank, pages: &[u64]) -> Result<(), RestoreError> 
     let size_at = |address: u64| {
         let mut all = blank.image.space.mappings.iter();
         match all.find(|m| m.start <= address && address < m.end)?.kind {
-            MappingKind::PrivateFile { .. } => Some(4096),
+            MappingKind::PrivateFile { .. } => Some(PAGE),
             MappingKind::HugePages { log2 } => Some(1u64.checked_shl(log2)?),
             _ => None,
         }
