@@ -46,8 +46,7 @@ pub struct Nest(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     connection: Connection,
-    /// `None` in a nest of an older version.
-    backlog: Option<Mutex<backlog::Backlog>>,
+    backlog: Mutex<backlog::Backlog>,
     /// The version of init.
     version: u32,
     init_pid: i32,

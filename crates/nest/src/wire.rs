@@ -19,7 +19,7 @@ use std::time::Duration;
 pub const VERSION: u32 = 9 + form::AHEAD;
 
 /// The oldest version of init that this build works with. It is the previous version, once there is one.
-pub const OLDEST_VERSION: u32 = 7;
+pub const OLDEST_VERSION: u32 = 8;
 
 /// The number of a request that needs no answer.
 pub const UNANSWERED: u64 = 0;

@@ -13,8 +13,6 @@ use std::os::fd::AsFd;
 /// The label of the tape in init's store. It names the version of the log: the label and the bytes of each record, each
 /// behind its length.
 pub(super) const LABEL: &str = "backlog-1";
-/// The first version of init whose daemons all read the tape.
-pub(super) const SINCE: u32 = 8;
 /// The longest log, and how much of it is resident from the start.
 const MAX_BYTES: usize = 4 << 20;
 const RESIDENT_BYTES: usize = 16 << 10;

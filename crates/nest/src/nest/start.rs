@@ -3,7 +3,7 @@
 //! A running nest is never replaced. If it has another slot or modulus than the configuration, or an unknown version,
 //! the daemon reports an error.
 
-use super::backlog::{self, Backlog};
+use super::backlog::Backlog;
 use super::connection::Connection;
 use super::{Inner, Nest, NestError, NestEvent};
 use crate::cgroup;
@@ -72,9 +72,8 @@ pub fn open(blueprint: &Blueprint, exe: &Path) -> Result<(Nest, Receiver<NestEve
     );
     let pid = rustix::process::Pid::from_raw(init_pid).expect("a peer has a PID");
     let init = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty());
-    let backlog = (version >= backlog::SINCE).then(|| Backlog::start(&connection).map(Mutex::new));
     let inner = Inner {
-        backlog: backlog.transpose().map_err(talk)?,
+        backlog: Mutex::new(Backlog::start(&connection).map_err(talk)?),
         connection,
         version,
         init_pid,

@@ -13,9 +13,7 @@ use std::os::fd::BorrowedFd;
 impl Nest {
     /// The connection for a request to the store, which must come after the records of the backlog.
     fn store(&self) -> io::Result<&Connection> {
-        if let Some(backlog) = &self.0.backlog {
-            lock(backlog).flush(&self.0.connection)?;
-        }
+        lock(&self.0.backlog).flush(&self.0.connection)?;
         Ok(&self.0.connection)
     }
 }
@@ -27,9 +25,7 @@ impl Store for Nest {
     }
 
     fn put_soon(&self, label: &str, fds: &[BorrowedFd<'_>], bytes: Vec<u8>) -> io::Result<()> {
-        if let (Some(backlog), []) = (&self.0.backlog, fds)
-            && lock(backlog).add(&self.0.connection, label, &bytes)?
-        {
+        if fds.is_empty() && lock(&self.0.backlog).add(&self.0.connection, label, &bytes)? {
             return Ok(());
         }
         let (label, blob) = (label.to_owned(), bytes);

@@ -156,7 +156,7 @@ impl Names {
 
     /// Makes the placeholders agree with the listings.
     fn update_placeholders(&self) {
-        if !self.gate.blocks || !self.nest.knows_stand_ins() {
+        if !self.gate.blocks {
             return;
         }
         let present: Vec<Memory> = lock(&self.placeholders).keys().copied().collect();
