@@ -277,15 +277,15 @@ impl Segments {
         self.with_segment(id, |segment, now| segment.sleeps(now, word, value));
     }
 
-    /// The held robust mutexes that the kernel might not release: each one's offset, and the TID of its holder.
-    pub fn robust_holders(&self, id: SegmentId) -> Vec<(u64, u32)> {
-        self.with_segment(id, Local::robust_holders).unwrap_or_default()
+    /// The held robust mutexes that the kernel might not release: each one's offset, and the TID of its owner.
+    pub fn robust_owners(&self, id: SegmentId) -> Vec<(u64, u32)> {
+        self.with_segment(id, Local::robust_owners).unwrap_or_default()
     }
 
-    /// Gives EOWNERDEAD to the next thread that takes a robust mutex, if the dead thread `holder` still holds it. Must be
-    /// repeated for as long as [`Segments::robust_holders`] names that holder.
-    pub fn holder_died(&self, id: SegmentId, word: u64, holder: u32) {
-        self.with_segment(id, |segment, now| segment.holder_died(now, word, holder));
+    /// Gives EOWNERDEAD to the next thread that takes a robust mutex, if the dead thread `owner` still holds it. Must be
+    /// repeated for as long as [`Segments::robust_owners`] names that owner.
+    pub fn owner_died(&self, id: SegmentId, word: u64, owner: u32) {
+        self.with_segment(id, |segment, now| segment.owner_died(now, word, owner));
     }
 
     /// Works on a segment and sends what follows. `None` if this node does not have it, or after an error, which is logged.

@@ -1,6 +1,6 @@
 //! Holds pages back until what their processes did before has reached the other nodes.
 //!
-//! A process writes to a pipe and then releases a lock in shared memory. The next holder of the lock writes, too. Its
+//! A process writes to a pipe and then releases a lock in shared memory. The next owner of the lock writes, too. Its
 //! bytes must come second, even if it runs on the node of the pipe. So the page must not overtake the first bytes.
 
 use super::message::{SegmentBody, SegmentMsg};

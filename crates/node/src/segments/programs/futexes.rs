@@ -56,19 +56,19 @@ impl Alarm {
 
 /// Asks whether a node has a thread that uses a segment, such as the owner of a mutex.
 #[derive(Debug, Serialize, Deserialize)]
-struct FindHolder {
+struct FindOwner {
     segment: SegmentId,
     tid: Pid,
 }
 
-impl Request for FindHolder {
+impl Request for FindOwner {
     const NAME: &'static str = "find holder";
-    type Reply = HolderState;
+    type Reply = OwnerState;
 }
 
 /// The greatest answer of all nodes counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum HolderState {
+enum OwnerState {
     Absent,
     Unknown,
     Alive,
@@ -105,7 +105,7 @@ impl Programs {
     fn check(&self, suspects: &mut BTreeSet<(SegmentId, u32)>) -> Duration {
         let before = std::mem::take(suspects);
         for state in self.engine.states() {
-            let mut held = self.engine.robust_holders(state.id);
+            let mut held = self.engine.robust_owners(state.id);
             suspects.extend(held.iter().map(|(_, owner)| (state.id, *owner)));
             held.retain(|(_, owner)| before.contains(&(state.id, *owner)));
             self.release(state.id, &held);
@@ -114,14 +114,14 @@ impl Programs {
     }
 
     pub fn serve_mutexes(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |programs, _, FindHolder { segment, tid }| {
+        services.add(self, |programs, _, FindOwner { segment, tid }| {
             Ok(programs.owner_here(segment, tid))
         });
     }
 
     /// Releases the mutexes of dead owners now. Returns whether all owners were alive, so that the kernel can take over.
     pub fn release_mutexes(&self, segment: SegmentId) -> bool {
-        self.release(segment, &self.engine.robust_holders(segment))
+        self.release(segment, &self.engine.robust_owners(segment))
     }
 
     fn release(&self, segment: SegmentId, held: &[(u64, u32)]) -> bool {
@@ -130,30 +130,30 @@ impl Programs {
             let state = states
                 .entry(owner)
                 .or_insert_with(|| self.owner_anywhere(segment, Pid(*owner as i32)));
-            if *state == HolderState::Absent {
-                self.engine.holder_died(segment, *mutex, *owner);
+            if *state == OwnerState::Absent {
+                self.engine.owner_died(segment, *mutex, *owner);
             }
         }
-        states.values().all(|state| *state == HolderState::Alive)
+        states.values().all(|state| *state == OwnerState::Alive)
     }
 
-    fn owner_anywhere(&self, segment: SegmentId, tid: Pid) -> HolderState {
+    fn owner_anywhere(&self, segment: SegmentId, tid: Pid) -> OwnerState {
         let asked_at = Instant::now();
         let mut state = self.owner_here(segment, tid);
-        if state == HolderState::Absent {
-            for (_, reply) in ask_all(&self.peers, &FindHolder { segment, tid }) {
-                state = state.max(reply.unwrap_or(HolderState::Unknown));
+        if state == OwnerState::Absent {
+            for (_, reply) in ask_all(&self.peers, &FindOwner { segment, tid }) {
+                state = state.max(reply.unwrap_or(OwnerState::Unknown));
             }
         }
         match asked_at.elapsed() < DOUBT_FOR {
             true => state,
-            false => state.max(HolderState::Unknown),
+            false => state.max(OwnerState::Unknown),
         }
     }
 
-    fn owner_here(&self, segment: SegmentId, tid: Pid) -> HolderState {
+    fn owner_here(&self, segment: SegmentId, tid: Pid) -> OwnerState {
         let Ok(host) = self.nest.host_pid(tid) else {
-            return HolderState::Unknown;
+            return OwnerState::Unknown;
         };
         let uses_it = |host: i32| self.segments_in(host).iter().any(|(used, _)| *used == segment);
         // A thread in a PID namespace of its own writes the TID that it has there.
@@ -172,11 +172,11 @@ impl Programs {
                     .any(is_it)
         };
         if host.is_some_and(uses_it) || self.all().into_iter().any(|(_, host)| has_it_inside(host)) {
-            return HolderState::Alive;
+            return OwnerState::Alive;
         }
         match self.table.with(segment, |row| row.departed_at.elapsed() < DOUBT_FOR) {
-            Some(true) => HolderState::Unknown,
-            Some(false) | None => HolderState::Absent,
+            Some(true) => OwnerState::Unknown,
+            Some(false) | None => OwnerState::Absent,
         }
     }
 

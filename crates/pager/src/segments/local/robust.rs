@@ -1,4 +1,4 @@
-//! Releases robust mutexes whose holders have died.
+//! Releases robust mutexes whose owners have died.
 //!
 //! The kernel does that when a thread ends, but it does not wait for a page that is on another node. So this node remembers
 //! the mutexes that were held when their page came, and those that threads wait for.
@@ -43,22 +43,22 @@ impl Local {
         }
     }
 
-    /// The remembered mutexes that are still held, each with the TID of its holder.
-    pub(in crate::segments) fn robust_holders(&mut self, now: Now) -> io::Result<Vec<(u64, u32)>> {
-        let mut holders = Vec::new();
+    /// The remembered mutexes that are still held, each with the TID of its owner.
+    pub(in crate::segments) fn robust_owners(&mut self, now: Now) -> io::Result<Vec<(u64, u32)>> {
+        let mut owners = Vec::new();
         if self.stall.is_none() {
             for mutex in self.mutexes.clone() {
-                holders.extend(self.holder_of(now, mutex)?.map(|holder| (mutex, holder)));
+                owners.extend(self.owner_of(now, mutex)?.map(|owner| (mutex, owner)));
             }
-            self.mutexes = holders.iter().map(|(mutex, _)| *mutex).collect();
+            self.mutexes = owners.iter().map(|(mutex, _)| *mutex).collect();
         }
-        self.act(now, None).map(|()| holders)
+        self.act(now, None).map(|()| owners)
     }
 
-    /// Releases a mutex if `holder` still holds it. If this node cannot write the page, this only fetches it.
-    pub(in crate::segments) fn holder_died(&mut self, now: Now, mutex: u64, holder: u32) -> io::Result<()> {
+    /// Releases a mutex if `owner` still holds it. If this node cannot write the page, this only fetches it.
+    pub(in crate::segments) fn owner_died(&mut self, now: Now, mutex: u64, owner: u32) -> io::Result<()> {
         let page = mutex / PAGE;
-        if self.stall.is_none() && self.holder_of(now, mutex)? == Some(holder) {
+        if self.stall.is_none() && self.owner_of(now, mutex)? == Some(owner) {
             if self.member.access(page) == Some(Access::Write) {
                 // Other threads only add FUTEX_WAITERS to the word of a held mutex, so a plain write is enough.
                 self.memory.file().write_all_at(&OWNER_DIED.to_ne_bytes(), mutex)?;
@@ -69,7 +69,7 @@ impl Local {
         self.act(now, None)
     }
 
-    fn holder_of(&mut self, now: Now, mutex: u64) -> io::Result<Option<u32>> {
+    fn owner_of(&mut self, now: Now, mutex: u64) -> io::Result<Option<u32>> {
         let [first, last] = [mutex, mutex + HEAD_BYTES as u64 - 1].map(|at| at / PAGE);
         if self.member.access(first).is_none() {
             return Ok(None);
