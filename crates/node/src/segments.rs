@@ -49,7 +49,7 @@ use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::mpsc::SyncSender;
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use table::Table;
@@ -160,9 +160,10 @@ impl Sharing {
     /// Starts the threads that look after the segments.
     pub(crate) fn follow(self: &Arc<Self>) -> io::Result<()> {
         self.programs.follow()?;
-        self.table.repeat("segment heirs", self, Sharing::follow_deaths)?;
-        let bell = self.table.repeat("segment upkeep", self, Sharing::tidy)?;
+        self.table.repeat("segment heirs", self, None, Sharing::follow_deaths)?;
+        let (bell, rings) = sync_channel(1);
         let _ = self.upkeep.set(bell);
+        self.table.repeat("segment upkeep", self, Some(rings), Sharing::tidy)?;
         self.names.follow()
     }
 

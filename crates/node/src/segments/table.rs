@@ -1,13 +1,14 @@
 //! What this node knows of its segments, apart from their pages.
 
 use super::records::{KeptSegment, Stage};
+use crate::ticker;
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::SegmentId;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::sysv::Attachment;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -75,25 +76,24 @@ impl Table {
         lock(&self.0).is_empty()
     }
 
-    /// Starts a thread that calls `work` while there are segments, until `part` is dropped. `work` returns the longest pause
-    /// before the next call. A message ends the pause.
+    /// Starts a ticker that calls `work` while there are segments. `work` returns the pause before the next call. A message
+    /// in `rings` ends the pause, and `part` must own its sender.
     pub(super) fn repeat<T: Send + Sync + 'static>(
         self: &Arc<Self>,
         name: &str,
         part: &Arc<T>,
+        rings: Option<Receiver<()>>,
         mut work: impl FnMut(&T) -> Duration + Send + 'static,
-    ) -> io::Result<SyncSender<()>> {
+    ) -> io::Result<()> {
         /// The pause on a node without segments.
         const IDLE: Duration = Duration::from_secs(1);
-        let (table, weak, (bell, rings)) = (self.clone(), Arc::downgrade(part), sync_channel(1));
-        let kept_open = bell.clone();
-        let run = move || {
-            let _kept_open = kept_open;
-            while let Some(pause) = weak.upgrade().map(|it| if table.is_empty() { IDLE } else { work(&it) }) {
-                let _ = rings.recv_timeout(pause);
-            }
-        };
-        std::thread::Builder::new().name(name.into()).spawn(run).map(|_| bell)
+        let table = self.clone();
+        ticker::repeat(name, part, Duration::ZERO, move |part| {
+            let pause = if table.is_empty() { IDLE } else { work(part) };
+            let Some(rings) = &rings else { return Some(pause) };
+            let _ = rings.recv_timeout(pause);
+            Some(Duration::ZERO)
+        })
     }
 
     /// Reads or changes a row. `None` if there is no such segment.

@@ -7,6 +7,7 @@ use super::Names;
 use crate::peers::{Request, Services};
 use crate::segments::nest_shm::Name;
 use crate::segments::{ANSWER_WITHIN, PATIENCE};
+use crate::ticker;
 use dunlin_nest::shm;
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
@@ -167,28 +168,22 @@ impl Names {
 
     /// Starts the thread that sends listings and keeps the placeholders up to date.
     pub fn follow(self: &Arc<Self>) -> io::Result<()> {
-        let weak = Arc::downgrade(self);
-        let run = move || {
-            let (mut sent, mut sent_at) = (ShmListing::default(), Instant::now());
-            while let Some(names) = weak.upgrade() {
-                names.pass_on_changes(None);
-                lock(&names.listings).expire();
-                names.update_placeholders();
-                let (listing, entries) = names.list();
-                if listing != sent || !listing.files.is_empty() && sent_at.elapsed() > REPEAT_EVERY {
-                    names.peers.ask_others(&listing, ANSWER_WITHIN);
-                    (sent, sent_at) = (listing, Instant::now());
-                }
-                let pause = MOMENT + PAUSE_PER_ENTRY * entries;
-                // A user who changes a placeholder all the time must not keep this thread busy.
-                std::thread::sleep(pause / 16);
-                names.await_change(pause);
+        let (mut sent, mut sent_at) = (ShmListing::default(), Instant::now());
+        ticker::repeat("shm names", self, Duration::ZERO, move |names| {
+            names.pass_on_changes(None);
+            lock(&names.listings).expire();
+            names.update_placeholders();
+            let (listing, entries) = names.list();
+            if listing != sent || !listing.files.is_empty() && sent_at.elapsed() > REPEAT_EVERY {
+                names.peers.ask_others(&listing, ANSWER_WITHIN);
+                (sent, sent_at) = (listing, Instant::now());
             }
-        };
-        std::thread::Builder::new()
-            .name("shm names".into())
-            .spawn(run)
-            .map(drop)
+            let pause = MOMENT + PAUSE_PER_ENTRY * entries;
+            // A user who changes a placeholder all the time must not keep this thread busy.
+            std::thread::sleep(pause / 16);
+            names.await_change(pause);
+            Some(Duration::ZERO)
+        })
     }
 
     /// The listing of this node, and the number of entries that were read for it.

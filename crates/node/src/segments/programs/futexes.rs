@@ -15,7 +15,7 @@ use dunlin_sys::{PAGE, nr};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::SyncSender;
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -82,9 +82,11 @@ impl Programs {
         }
         let (mut sharers, mut listed_at, mut suspects) = (Vec::new(), Instant::now(), BTreeSet::new());
         let scan = move |programs: &Programs| programs.scan(&mut sharers, &mut listed_at);
-        let _ = self.alarm.bell.set(self.table.repeat("sleepers", self, scan)?);
+        let (bell, rings) = sync_channel(1);
+        let _ = self.alarm.bell.set(bell);
+        self.table.repeat("sleepers", self, Some(rings), scan)?;
         let check = move |programs: &Programs| programs.check(&mut suspects);
-        self.table.repeat("mutex owners", self, check).map(drop)
+        self.table.repeat("mutex owners", self, None, check)
     }
 
     /// Reports all sleepers to the engine. Returns the longest pause before the next scan.
