@@ -70,6 +70,9 @@ type Module = Vec<String>;
 /// For each module, the modules that it names.
 type Graph = BTreeMap<Module, BTreeSet<Module>>;
 
+/// For each item that a module imports, its path in that module, and the path from which it is imported.
+type Imports = BTreeMap<Vec<String>, Vec<String>>;
+
 #[test]
 fn no_module_depends_on_itself() {
     let mut circles = Vec::new();
@@ -155,6 +158,19 @@ fn circles_are_seen() {
     assert_eq!(circles_of(&graph(&[("a::b", "c"), ("c", "a::d")])).len(), 1);
 }
 
+/// A parent that passes an item on does not hide where it comes from.
+#[test]
+fn imports_of_a_parent_are_followed() {
+    let path = |path: &str| -> Module { path.split("::").map(str::to_owned).collect() };
+    let modules = ["a", "a::b"].map(path).into();
+    let imports = [(path("a::Item"), path("a::b::Item"))].into();
+    assert_eq!(
+        modules_on(&path("a::Item::new"), &modules, &imports),
+        ["a", "a::b"].map(path)
+    );
+    assert_eq!(modules_on(&path("a::Own"), &modules, &imports), [path("a")]);
+}
+
 fn crates() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
@@ -174,14 +190,49 @@ fn graph_of(source: &Path) -> Graph {
     let mut files = BTreeMap::new();
     collect(source, &mut Vec::new(), &mut files);
     let modules: BTreeSet<Module> = files.keys().cloned().collect();
-    let mut graph = Graph::new();
+    let mut imports = Imports::new();
+    let mut named = Vec::new();
     for (module, file) in &files {
-        let mut reader = Reader::default();
-        reader.visit_file(&parse(file));
-        let named = reader.resolve(module, &modules);
-        graph.insert(module.clone(), named);
+        let file = parse(file);
+        let (mut all, mut uses) = (Reader::default(), Reader::default());
+        all.visit_file(&file);
+        for item in &file.items {
+            if let Item::Use(item) = item {
+                uses.visit_item_use(item);
+            }
+        }
+        for path in uses.resolve(module, &modules) {
+            imports.extend(
+                path.last()
+                    .map(|name| ([&module[..], std::slice::from_ref(name)].concat(), path.clone())),
+            );
+        }
+        named.push((module, all.resolve(module, &modules)));
     }
-    graph
+    let targets = |module: &Module, paths: Vec<Vec<String>>| {
+        let all = paths.iter().flat_map(|path| modules_on(path, &modules, &imports));
+        all.filter(|found| found != module).collect()
+    };
+    named
+        .into_iter()
+        .map(|(module, paths)| (module.clone(), targets(module, paths)))
+        .collect()
+}
+
+/// The module that a path names. If that has only imported the item, also the module that it comes from, and so on.
+fn modules_on(path: &[String], modules: &BTreeSet<Module>, imports: &Imports) -> Vec<Module> {
+    let length = (1..=path.len())
+        .rev()
+        .find(|length| modules.contains(&path[..*length]))
+        .unwrap_or(0);
+    let mut found = Vec::from_iter((length > 0).then(|| path[..length].to_vec()));
+    if let Some(source) = path
+        .get(..=length)
+        .and_then(|item| imports.get(item).filter(|source| !source.starts_with(item)))
+    {
+        found.extend(modules_on(&[source, &path[length + 1..]].concat(), modules, imports));
+    }
+    found
 }
 
 fn parse(file: &Path) -> syn::File {
@@ -213,8 +264,8 @@ fn collect(directory: &Path, path: &mut Module, files: &mut BTreeMap<Module, Pat
 struct Reader(Vec<Vec<String>>);
 
 impl Reader {
-    /// The modules that contain these paths, as seen from `module`.
-    fn resolve(self, module: &Module, modules: &BTreeSet<Module>) -> BTreeSet<Module> {
+    /// Those of these paths that stay in the crate, from its root. `module` is where they are written.
+    fn resolve(self, module: &Module, modules: &BTreeSet<Module>) -> Vec<Vec<String>> {
         let imported: BTreeMap<String, Vec<String>> = self
             .0
             .iter()
@@ -232,20 +283,11 @@ impl Reader {
             };
             Some([base, rest].concat())
         };
-        let mut named = BTreeSet::new();
-        for path in &self.0 {
-            let full = match imported.get(&path[0]) {
-                Some(import) => absolute(&[import, &path[1..]].concat()),
-                None => absolute(path),
-            };
-            let full = full.unwrap_or_default();
-            let found = (1..=full.len())
-                .rev()
-                .map(|length| &full[..length])
-                .find(|part| modules.contains(*part));
-            named.extend(found.filter(|found| *found != &module[..]).map(<[String]>::to_vec));
-        }
-        named
+        let full = |path: &Vec<String>| match imported.get(&path[0]) {
+            Some(import) => absolute(&[import, &path[1..]].concat()),
+            None => absolute(path),
+        };
+        self.0.iter().filter_map(full).collect()
     }
 }
 

@@ -21,7 +21,7 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
-pub use requests::{Target, Want};
+pub use requests::Target;
 pub use windows::SHARED;
 
 use bits::Bits;
@@ -32,6 +32,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The page size in bytes, as a `u64` for address arithmetic.
 pub const PAGE: u64 = PAGE_BYTES as u64;
+
+/// A request to an image for up to 64 pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Want {
+    /// The image to ask.
+    pub image: ImageId,
+    /// The address of the first page in the image.
+    pub source: u64,
+    /// A bitmap: bit i stands for the page i pages after `source`. Bit 0 is set.
+    pub pages: u64,
+}
 
 /// Why a change was refused. The map is unchanged, except that regions may have been split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

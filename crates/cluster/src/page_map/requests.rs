@@ -2,19 +2,8 @@
 
 use super::bits::{Bits, low_mask};
 use super::order::Order;
-use super::{PAGE, PageMap, add, subtract};
+use super::{PAGE, PageMap, Want, add, subtract};
 use dunlin_proto::ids::ImageId;
-
-/// A request to an image for up to 64 pages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Want {
-    /// The image to ask.
-    pub image: ImageId,
-    /// The address of the first page in the image.
-    pub source: u64,
-    /// A bitmap: bit i stands for the page i pages after `source`. Bit 0 is set.
-    pub pages: u64,
-}
 
 /// Where pages of an image belong: a run of pages that are adjacent in the image and here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
