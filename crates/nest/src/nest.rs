@@ -47,8 +47,6 @@ pub struct Nest(Arc<Inner>);
 struct Inner {
     connection: Connection,
     backlog: Mutex<backlog::Backlog>,
-    /// The version of init.
-    version: u32,
     init_pid: i32,
     init: OwnedFd,
     root: OwnedFd,
@@ -381,11 +379,6 @@ impl Nest {
     /// Like [`Nest::release`], but does not wait for the answer.
     pub fn release_soon(&self, pids: &[Pid]) -> io::Result<()> {
         self.0.connection.tell(Request::Release(pids.to_vec()), &[])
-    }
-
-    /// Whether the nest knows stand-ins of POSIX message queues and placeholders in /dev/shm.
-    pub fn knows_stand_ins(&self) -> bool {
-        self.0.version >= 8
     }
 
     /// The directory of the control group with all processes of the nest, if dunlin has made one.

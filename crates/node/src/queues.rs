@@ -144,21 +144,10 @@ impl Queues {
         }
         Some(of_origin.keys().copied().collect())
     }
-
-    fn check_nest(&self) -> io::Result<()> {
-        let old = || {
-            io::Error::new(
-                io::ErrorKind::Unsupported,
-                "the node was not rebooted since its upgrade",
-            )
-        };
-        self.nest.knows_stand_ins().then_some(()).ok_or_else(old)
-    }
 }
 
 impl SharedQueues for Queues {
     fn refer_to(&self, fd: BorrowedFd<'_>) -> io::Result<QueueRef> {
-        self.check_nest()?;
         match self.stand_in_of(fd)? {
             Some(stand_in) => Ok(stand_in.queue),
             None => self.exports.add(fd),
@@ -166,7 +155,6 @@ impl SharedQueues for Queues {
     }
 
     fn open(&self, queue: &QueueRef, flags: OFlags) -> io::Result<OwnedFd> {
-        self.check_nest()?;
         if queue.origin == self.peers.own() {
             return reopen(&self.exports.get(queue.id).ok_or_else(lost)?.fd, flags);
         }
