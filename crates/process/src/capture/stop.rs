@@ -89,9 +89,8 @@ pub(crate) fn disturbed(pid: Pid, number: i32, thread: &ProcDir, host: i32) -> O
 /// far.
 fn receives_all(thread: &ProcDir) -> bool {
     const MSG_WAITALL: u64 = 0x100;
-    const RECVMMSG: i64 = 299;
     match parse_call(&settled_call(thread)) {
-        Some((nr::RECVFROM | RECVMMSG, [_, _, _, flags, ..]) | (nr::RECVMSG, [_, _, flags, ..])) => {
+        Some((nr::RECVFROM | nr::RECVMMSG, [_, _, _, flags, ..]) | (nr::RECVMSG, [_, _, flags, ..])) => {
             flags & MSG_WAITALL != 0
         }
         Some(_) | None => false,
