@@ -9,6 +9,7 @@ pub mod balance;
 pub mod lease;
 pub mod page_map;
 pub mod ports;
+pub mod relay;
 pub mod relocation;
 pub mod search;
 pub mod segment;

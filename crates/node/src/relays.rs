@@ -2,6 +2,7 @@
 //!
 //! The kernel object stays at its *origin*. There, an [`export`] keeps the description that a moved process had. The
 //! process has a [`proxy`] instead, whose [`pump`] exchanges bytes with the export. The two sides are one *relay*.
+//! [`dunlin_cluster::relay`] decides what each side does, and these modules carry it out.
 //!
 //! A relay ends when the last process closes its proxy, or when one of the two nodes dies. It need not know how a move
 //! ends, because the copy of a process that does not run closes its descriptors. Init has copies of everything that
@@ -20,6 +21,7 @@ use crate::exports::{Exports, check_limit};
 use crate::failure::failure;
 use crate::peers::{Peers, Services};
 use crate::queues::Queues;
+use dunlin_cluster::relay::{Directions, Exchange};
 use dunlin_nest::Nest;
 use dunlin_process::descriptors::{DescriptionKind, Files};
 use dunlin_process::image::space::{MappingKind, Space};
@@ -29,7 +31,7 @@ use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
 use export::RelayExport;
-use messages::{CloseRelay, Exchange, OpenRelay, WakeRelay};
+use messages::{CloseRelay, OpenRelay, WakeRelay};
 use proxy::Proxy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,7 +39,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-/// What the limit for each user counts. Each export and each proxy has a thread and about ten descriptors.
+/// What the limit for each user counts. Each export and each proxy has a thread and up to 15 descriptors.
 const LIMITED: &str = "relayed descriptors";
 /// How long a freeze, or the news of an exit, waits for a relay.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
@@ -168,6 +170,11 @@ impl Relays {
         let export = self.exports.lock().get::<RelayExport>(id);
         export.filter(|export| export.node() == node)
     }
+}
+
+fn directions(role: Role) -> Directions {
+    let (reads, writes) = (role.reads(), role.writes());
+    Directions { reads, writes }
 }
 
 impl Relaying for Relays {

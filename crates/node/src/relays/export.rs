@@ -1,25 +1,20 @@
 //! The origin's side of a relay. It keeps the description of a moved process, and reads and writes for that process.
-//!
-//! Bytes cannot be put back in front of a pipe. So they stay in the original as long as another process may need them:
-//! - The only reader gets copies. The originals are taken out when it has read the copies.
-//! - One of several readers gets as many bytes as it waits for.
 
-use super::buffers::Buffers;
-use super::messages::{Exchange, Exchanged, Span, Supply, WakeRelay};
+use super::buffers::{Buffers, Turn};
+use super::messages::WakeRelay;
 use super::readers::Readers;
-use super::transfer::{self, Watcher, readiness};
-use super::{CHECK_EVERY, LIMITED, Relays};
+use super::transfer::{Inspector, Watcher, readiness};
+use super::{CHECK_EVERY, LIMITED, Relays, directions};
 use crate::exports::{Export, Exports, Table, check_limit};
+use dunlin_cluster::relay::{Access, Exchange, Exchanged, Origin, OriginHost, Side};
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::{Inode, Original, Relaying, Role};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use rustix::event::PollFlags;
-use rustix::io::ioctl_fionread;
-use rustix::net::{Shutdown, shutdown};
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -53,9 +48,9 @@ pub(super) struct RelayExport {
 }
 
 struct State {
-    last_sent_ns: u64,
+    origin: Origin,
     readers: Readers,
-    has_reported_descriptors: bool,
+    inspector: Inspector,
 }
 
 impl RelayExport {
@@ -95,9 +90,9 @@ impl RelayExport {
             record: Mutex::new(record),
             buffers,
             state: Mutex::new(State {
-                last_sent_ns: 0,
+                origin: Origin::new(directions(record.role)),
                 readers: Readers::of(record.inode),
-                has_reported_descriptors: false,
+                inspector: Inspector::default(),
             }),
             is_armed: AtomicBool::new(true),
         }))
@@ -123,75 +118,16 @@ impl RelayExport {
 
     pub fn exchange(&self, relays: &Relays, request: &Exchange) -> io::Result<Exchanged> {
         // A program can hold the lock of its pipe for any time. That may stop one thread, but no more.
-        let state = self.state.try_lock().ok();
-        let state = state.filter(|state| request.sent_ns >= state.last_sent_ns);
-        let mut state = state.ok_or_else(|| io::Error::other("two requests of a relay have crossed"))?;
-        state.last_sent_ns = request.sent_ns;
-        let _turn = self.buffers.turn()?;
-        self.is_armed.store(true, SeqCst);
-        let (role, mut reply) = (self.record().role, Exchanged::default());
-        if role.writes() {
-            self.write(request, &mut reply)?;
-        }
-        if role.reads() {
-            self.read(relays, &mut state, request, &mut reply)?;
-        }
-        Ok(reply)
-    }
-
-    fn write(&self, request: &Exchange, reply: &mut Exchanged) -> io::Result<()> {
-        let (buffer, is_socket) = (&self.buffers.receive, self.inode().is_socket);
-        buffer.accept(&request.output)?;
-        let is_read = buffer.deliver(self.fd.as_fd(), is_socket, request.is_urgent)?;
-        let (receiving, sending) = request.shutdown;
-        for (is_shut, how) in [(receiving, Shutdown::Read), (sending, Shutdown::Write)] {
-            if is_shut {
-                shutdown(&self.fd, how)?;
-            }
-        }
-        reply.is_broken = !is_read || readiness(&self.fd)?.intersects(PollFlags::ERR | PollFlags::HUP);
-        reply.output = buffer.receipt()?;
-        Ok(())
-    }
-
-    fn read(&self, relays: &Relays, state: &mut State, request: &Exchange, reply: &mut Exchanged) -> io::Result<()> {
-        let (buffer, fd, inode) = (&self.buffers.send, self.fd.as_fd(), self.inode());
-        if ioctl_fionread(fd)? > 0 {
-            self.try_exclusive(relays, &mut state.readers)?;
-        }
-        let is_exclusive = self.record().is_exclusive;
-        let is_barred = self
-            .rivals(&relays.exports.lock())
-            .any(|rival| rival.record().is_exclusive);
-        if inode.is_socket && (is_exclusive || request.wanted > 0) && !state.has_reported_descriptors {
-            state.has_reported_descriptors = transfer::report_descriptors(fd, inode.number);
-        }
-        buffer.acknowledge(request.input.accepted)?;
-        if is_exclusive {
-            while request.read > buffer.taken()? && buffer.take(fd, request.read - buffer.taken()?)? > 0 {
-                buffer.acknowledge(request.input.accepted)?;
-            }
-        } else if !is_barred && request.read == buffer.taken()? {
-            buffer.take(fd, request.wanted)?;
-        }
-        reply.taken = buffer.taken()?;
-        if request.input.has_room() {
-            let start = reply.taken;
-            let input = match (is_exclusive && buffer.is_empty()?, inode.is_socket) {
-                (true, true) => transfer::peek_socket(fd).map(|chunks| Span { start, chunks }),
-                (true, false) => transfer::peek_pipe(fd).map(|chunks| Span { start, chunks }),
-                (false, _) => buffer.content(),
-            };
-            reply.input = input?.from(request.input.accepted);
-        }
-        // In this order, because a writer may write and close in between.
-        let has_no_writer = readiness(fd)?.intersects(PollFlags::HUP | PollFlags::RDHUP);
-        reply.supply = match ioctl_fionread(fd)? {
-            0 if has_no_writer => Supply::End,
-            1.. if !is_exclusive && !is_barred => Supply::OnDemand,
-            _ => Supply::Nothing,
+        let crossed = |_| io::Error::other("two requests of a relay have crossed");
+        let state = &mut *self.state.try_lock().map_err(crossed)?;
+        let mut host = Host {
+            turn: self.buffers.turn(&self.fd, self.inode(), &mut state.inspector)?,
+            export: self,
+            relays,
+            readers: &mut state.readers,
         };
-        Ok(())
+        self.is_armed.store(true, SeqCst);
+        state.origin.exchange(&mut host, request)
     }
 
     /// Begins to send copies if nobody else can read. A process that moves has a relay before it closes its descriptor
@@ -216,6 +152,41 @@ impl RelayExport {
             let other = other.record();
             other.id != own.id && other.inode == own.inode && other.role.reads()
         })
+    }
+}
+
+/// An export during an exchange.
+struct Host<'a> {
+    turn: Turn<'a>,
+    export: &'a RelayExport,
+    relays: &'a Relays,
+    readers: &'a mut Readers,
+}
+
+impl OriginHost for Host<'_> {
+    fn side(&mut self) -> &mut impl Side {
+        &mut self.turn
+    }
+
+    fn try_exclusive(&mut self) -> io::Result<()> {
+        self.export.try_exclusive(self.relays, self.readers)
+    }
+
+    fn access(&mut self) -> Access {
+        if self.export.record().is_exclusive {
+            return Access::Exclusive;
+        }
+        let table = self.relays.exports.lock();
+        let is_barred = self.export.rivals(&table).any(|rival| rival.record().is_exclusive);
+        if is_barred { Access::Barred } else { Access::Shared }
+    }
+
+    fn has_no_reader(&mut self) -> io::Result<bool> {
+        Ok(readiness(&self.export.fd)?.intersects(PollFlags::ERR | PollFlags::HUP))
+    }
+
+    fn has_no_writer(&mut self) -> io::Result<bool> {
+        Ok(readiness(&self.export.fd)?.intersects(PollFlags::HUP | PollFlags::RDHUP))
     }
 }
 

@@ -93,7 +93,7 @@ impl Proxy {
             watcher: Watcher::new(Some(&far))?,
             far,
             buffers,
-            has_news: AtomicBool::new(true),
+            has_news: AtomicBool::new(false),
             is_sending: AtomicBool::new(true),
             segments: Mutex::new(record.segments),
             flushes: Mutex::default(),

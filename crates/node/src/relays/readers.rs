@@ -47,8 +47,18 @@ impl Readers {
 
     /// For how many bytes a program waits. The object must be empty.
     pub fn demand(&mut self, relays: &Relays) -> u64 {
+        if let bytes @ 1.. = self.known_demand(relays) {
+            return bytes;
+        }
+        if Instant::now() < self.next_search {
+            return 0;
+        }
         // A reader that is missed only waits for the next search.
         self.search(relays, 1);
+        self.known_demand(relays)
+    }
+
+    fn known_demand(&self, relays: &Relays) -> u64 {
         let programs = self.known.iter().filter(|(pid, ..)| !(relays.is_unsettled)(*pid));
         let demands = programs.filter_map(|(_, host, fd)| {
             let wait = waiting::for_input(*host, *fd, self.inode.number)?;

@@ -1,17 +1,20 @@
 //! Reads, writes and watches the pipes and sockets of programs. Programs share the descriptions, so their flags stay.
 
-use super::messages::Chunk;
+use dunlin_cluster::relay::Chunk;
 use dunlin_process::tracee::pipe_size::{MAX_PIPE_BYTES, resize};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::{self, tcp};
+use rustix::buffer::spare_capacity;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::{RecvFlags, recv};
 use rustix::pipe::{PIPE_BUF, PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, splice, tee};
 use rustix::process::{Gid, Uid, getegid, geteuid, getgid, getuid};
 use rustix::thread::{set_thread_res_gid, set_thread_res_uid};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -35,30 +38,67 @@ pub(super) fn readiness(fd: impl AsFd) -> io::Result<PollFlags> {
     Ok(PollFlags::from_bits_truncate(socket::readiness(fd.as_fd())? as u16))
 }
 
-/// Copies the first bytes of a pipe, a chunk for each slot. The kernel never spreads a small write over two slots.
-pub(super) fn peek_pipe(from: BorrowedFd<'_>) -> io::Result<Vec<Chunk>> {
-    let mut chunks = Vec::new();
-    if ioctl_fionread(from)? == 0 {
-        return Ok(chunks);
+/// Looks into the pipes or the socket of one relay. It keeps what it has opened, because that costs more than a look.
+#[derive(Default)]
+pub(super) struct Inspector {
+    /// Two empty pipes. The second has one slot.
+    pipes: Option<[(OwnedFd, OwnedFd); 2]>,
+    /// The socket's file in /proc/self/fdinfo.
+    info: Option<File>,
+    has_reported_descriptors: bool,
+}
+
+impl Inspector {
+    /// Copies the first bytes of a pipe, a chunk for each slot. The kernel never spreads a small write over two slots.
+    pub fn peek_pipe(&mut self, from: BorrowedFd<'_>) -> io::Result<Vec<Chunk>> {
+        // After an error, the pipes may hold bytes. So they are put back only at the end.
+        let [copy, slot] = match self.pipes.take() {
+            Some(pipes) => pipes,
+            None => {
+                let slot = pipe()?;
+                fcntl_setpipe_size(&slot.1, PIPE_BUF)?;
+                [pipe()?, slot]
+            }
+        };
+        // A slot that was spliced in may be larger than a page.
+        let most = MAX_PIPE_BYTES as usize;
+        let (mut left, mut chunks) = (or_nothing(tee(from, &copy.1, most, SpliceFlags::NONBLOCK))?, Vec::new());
+        while left > 0 {
+            let length = or_nothing(splice(&copy.0, None, &slot.1, None, most, SpliceFlags::NONBLOCK))?;
+            // A write that has failed may leave an empty slot, which only a read of at least one byte removes.
+            let mut bytes = Vec::with_capacity(length.max(1));
+            left -= or_nothing(rustix::io::read(&slot.0, spare_capacity(&mut bytes)))?;
+            chunks.push(Chunk(bytes));
+        }
+        self.pipes = Some([copy, slot]);
+        Ok(chunks)
     }
-    let (copy, slot) = (pipe()?, pipe()?);
-    fcntl_setpipe_size(&slot.1, PIPE_BUF)?;
-    // A slot that was spliced in may be larger than a page.
-    let most = MAX_PIPE_BYTES as usize;
-    or_nothing(tee(from, &copy.1, most, SpliceFlags::NONBLOCK))?;
-    while let length @ 1.. = or_nothing(splice(&copy.0, None, &slot.1, None, most, SpliceFlags::NONBLOCK))? {
-        let mut bytes = vec![0; length];
-        rustix::io::read(&slot.0, &mut bytes[..])?;
-        chunks.push(Chunk(bytes));
+
+    /// Logs it once if descriptors wait in a socket that is about to be read.
+    pub fn report_descriptors(&mut self, socket: BorrowedFd<'_>, inode: u64) {
+        if self.has_reported_descriptors {
+            return;
+        }
+        let open = || File::open(ProcDir::own().path(&format!("fdinfo/{}", socket.as_raw_fd()))).ok();
+        self.info = self.info.take().or_else(open);
+        let mut text = [0; 256];
+        let length = self.info.as_ref().and_then(|info| info.read_at(&mut text, 0).ok());
+        if socket::unix::has_descriptors(&String::from_utf8_lossy(&text[..length.unwrap_or(0)])) {
+            self.has_reported_descriptors = true;
+            tracing::error!(
+                inode,
+                "descriptors that are sent through a relayed socket (SCM_RIGHTS) do not arrive; hint: move its \
+                 processes back to the node where it was made"
+            );
+        }
     }
-    Ok(chunks)
 }
 
 /// Copies the first bytes that wait in a stream socket.
 pub(super) fn peek_socket(from: BorrowedFd<'_>) -> io::Result<Vec<Chunk>> {
-    let mut bytes = vec![0; WINDOW_BYTES];
-    let peeked = recv(from, &mut bytes[..], RecvFlags::PEEK | RecvFlags::DONTWAIT);
-    bytes.truncate(or_nothing(peeked.map(|(length, _)| length))?);
+    let mut bytes = Vec::with_capacity(WINDOW_BYTES);
+    let peeked = recv(from, spare_capacity(&mut bytes), RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    or_nothing(peeked.map(|(length, _)| length))?;
     Ok(vec![Chunk(bytes)])
 }
 
@@ -75,20 +115,6 @@ pub(super) fn check_socket_counts() -> io::Result<()> {
             "the kernel of the destination miscounts the unread bytes of unix sockets (SIOCINQ), and needs an update",
         )),
     }
-}
-
-/// Logs it if descriptors wait in a socket that is about to be read, and returns whether they do.
-pub(super) fn report_descriptors(socket: BorrowedFd<'_>, inode: u64) -> bool {
-    let info = ProcDir::own().text(&format!("fdinfo/{}", socket.as_raw_fd()));
-    let has_some = info.is_ok_and(|info| socket::unix::has_descriptors(&info));
-    if has_some {
-        tracing::error!(
-            inode,
-            "descriptors that are sent through a relayed socket (SCM_RIGHTS) do not arrive; hint: move its processes \
-             back to the node where it was made"
-        );
-    }
-    has_some
 }
 
 /// Moves the content of a pipe to another one. If that `is_urgent`, a full pipe gets a larger capacity and keeps it.
@@ -169,7 +195,29 @@ impl Watcher {
         let longest = Timespec::try_from(longest).unwrap_or_default();
         let _ = poll(&mut [PollFd::new(&self.set, PollFlags::IN)], Some(&longest));
         let mut events = Vec::with_capacity(2);
-        let events = rustix::buffer::spare_capacity(&mut events);
+        let events = spare_capacity(&mut events);
         let _ = epoll::wait(&self.set, events, Some(&Timespec::default()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_look_into_a_pipe_keeps_small_writes_whole_and_leaves_them_there() {
+        let ((reading, writing), mut inspector) = (pipe().unwrap(), Inspector::default());
+        let mut look = || -> Vec<Vec<u8>> {
+            let chunks = inspector.peek_pipe(reading.as_fd()).unwrap();
+            chunks.into_iter().map(|chunk| chunk.0).collect()
+        };
+        assert!(look().is_empty());
+        let writes = [vec![1; 3000], vec![2; 3000], vec![3; PIPE_BUF]];
+        for bytes in &writes {
+            rustix::io::write(&writing, bytes).unwrap();
+        }
+        assert_eq!(look(), writes);
+        rustix::io::read(&reading, &mut [0; 3000]).unwrap();
+        assert_eq!(look(), writes[1..]);
     }
 }

@@ -1,0 +1,166 @@
+//! The buffers of a relay, which lose and double no byte when the daemon is killed.
+//!
+//! A daemon cannot read or write bytes and count them in one step. But splice(2) moves bytes to or from a pipe in one
+//! step, and the pipe's content then tells how many they were. So each buffer is a pipe, and one stored position: that
+//! of the end at which nothing is spliced.
+
+use super::messages::{Chunk, Receipt, Span};
+use std::io;
+use std::net::Shutdown;
+
+/// Set in a stored position if the content of the buffer does not count.
+const VOID: u64 = 1 << 63;
+
+/// One of the two buffers of a [`Side`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Buffer {
+    /// Bytes that were taken from a program, until the other node has them.
+    Send,
+    /// Bytes from the other node, until a program has room for them.
+    Receive,
+}
+
+/// What outlives the daemon on one side of a relay: two buffers, and an *end* of the programs' pipe or socket. Nobody
+/// else uses the buffers during a step. No call blocks.
+pub trait Side {
+    /// The word that was stored last. It is 0 at first.
+    fn load(&mut self, buffer: Buffer) -> io::Result<u64>;
+    /// Replaces the word in one step.
+    fn store(&mut self, buffer: Buffer, word: u64) -> io::Result<()>;
+    /// How many bytes a buffer holds.
+    fn length(&mut self, buffer: Buffer) -> io::Result<u64>;
+    /// Empties a buffer, in any number of steps.
+    fn discard(&mut self, buffer: Buffer) -> io::Result<()>;
+    /// Moves up to `most` bytes from the end to the send buffer.
+    fn take(&mut self, most: u64) -> io::Result<()>;
+    /// Copies the content of the send buffer.
+    fn content(&mut self) -> io::Result<Vec<Chunk>>;
+    /// Adds as many bytes to the receive buffer as fit, and returns their number.
+    fn append(&mut self, bytes: &[u8]) -> io::Result<usize>;
+    /// Moves as much as fits from the receive buffer to the end, which may grow if that `is_urgent`. Returns `false` if
+    /// nobody reads there any more.
+    fn deliver(&mut self, is_urgent: bool) -> io::Result<bool>;
+    /// How many bytes wait at the end.
+    fn waiting(&mut self) -> io::Result<u64>;
+    /// Copies the first bytes that wait at the end.
+    fn peek(&mut self) -> io::Result<Vec<Chunk>>;
+    /// Shuts down the end, which is a socket.
+    fn shut_down(&mut self, how: Shutdown) -> io::Result<()>;
+}
+
+/// The stored position and the number of bytes. Content that does not count is discarded first.
+fn open(side: &mut impl Side, buffer: Buffer) -> io::Result<(u64, u64)> {
+    let word = side.load(buffer)?;
+    if word & VOID == 0 {
+        return Ok((word, side.length(buffer)?));
+    }
+    clear(side, buffer, word & !VOID)?;
+    Ok((word & !VOID, 0))
+}
+
+/// Empties a buffer whose content is marked as void.
+fn clear(side: &mut impl Side, buffer: Buffer, position: u64) -> io::Result<()> {
+    side.discard(buffer)?;
+    side.store(buffer, position)
+}
+
+/// The send buffer during one step. An error ends the step.
+pub(super) struct SendBuffer {
+    /// The position of the first byte. It is the stored one.
+    start: u64,
+    length: u64,
+}
+
+impl SendBuffer {
+    pub fn open(side: &mut impl Side) -> io::Result<SendBuffer> {
+        open(side, Buffer::Send).map(|(start, length)| SendBuffer { start, length })
+    }
+
+    /// The position after the last byte that was taken.
+    pub fn taken(&self) -> u64 {
+        self.start + self.length
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.length == 0
+    }
+
+    /// Takes up to `most` bytes from the end. Returns whether there were any.
+    pub fn take(&mut self, side: &mut impl Side, most: u64) -> io::Result<bool> {
+        let before = self.length;
+        if most > 0 {
+            side.take(most)?;
+            self.length = side.length(Buffer::Send)?;
+        }
+        Ok(self.length > before)
+    }
+
+    /// A copy of the bytes that the other node has not accepted.
+    pub fn after(&self, side: &mut impl Side, accepted: u64) -> io::Result<Span> {
+        if self.is_empty() || accepted >= self.taken() {
+            return Ok(Span::default());
+        }
+        let (start, chunks) = (self.start, side.content()?);
+        Ok(Span { start, chunks }.from(accepted))
+    }
+
+    /// Empties the buffer if the other node has accepted all of it.
+    pub fn acknowledge(&mut self, side: &mut impl Side, accepted: u64) -> io::Result<()> {
+        if self.is_empty() || accepted < self.taken() {
+            return Ok(());
+        }
+        (self.start, self.length) = (self.taken(), 0);
+        side.store(Buffer::Send, self.start | VOID)?;
+        clear(side, Buffer::Send, self.start)
+    }
+}
+
+/// The receive buffer during one step. An error ends the step.
+pub(super) struct ReceiveBuffer {
+    /// The position after the last byte. It is the stored one.
+    end: u64,
+    length: u64,
+}
+
+impl ReceiveBuffer {
+    pub fn open(side: &mut impl Side) -> io::Result<ReceiveBuffer> {
+        open(side, Buffer::Receive).map(|(end, length)| ReceiveBuffer { end, length })
+    }
+
+    pub fn receipt(&self) -> Receipt {
+        Receipt {
+            accepted: self.end,
+            delivered: self.end.saturating_sub(self.length),
+        }
+    }
+
+    /// Accepts as much of a span as fits, if the buffer is empty. Bytes that came before are skipped.
+    pub fn accept(&mut self, side: &mut impl Side, span: &Span) -> io::Result<()> {
+        if self.length > 0 || span.chunks.is_empty() || span.start > self.end {
+            return Ok(());
+        }
+        let mut known = (self.end - span.start) as usize;
+        side.store(Buffer::Receive, self.end | VOID)?;
+        for chunk in &span.chunks {
+            let new = chunk.0.get(known..).unwrap_or_default();
+            known = known.saturating_sub(chunk.0.len());
+            let written = side.append(new)?;
+            self.length += written as u64;
+            if written < new.len() {
+                break;
+            }
+        }
+        self.end += self.length;
+        side.store(Buffer::Receive, self.end)
+    }
+
+    /// See [`Side::deliver`].
+    pub fn deliver(&mut self, side: &mut impl Side, is_urgent: bool) -> io::Result<bool> {
+        if self.length == 0 {
+            return Ok(true);
+        }
+        let is_read = side.deliver(is_urgent)?;
+        self.length = side.length(Buffer::Receive)?;
+        Ok(is_read)
+    }
+}

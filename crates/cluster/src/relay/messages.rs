@@ -1,0 +1,95 @@
+//! What the two sides of a relay tell each other.
+//!
+//! A position counts the bytes of one direction since the relay began. So bytes that are sent again do no harm.
+
+use serde::{Deserialize, Serialize};
+
+/// Bytes that are written at once. No write of up to PIPE_BUF bytes lies in two chunks.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Chunk(#[serde(with = "dunlin_proto::bytes")] pub Vec<u8>);
+
+/// Consecutive bytes of a stream.
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+pub struct Span {
+    /// The position of the first byte.
+    pub start: u64,
+    /// The bytes, in order.
+    pub chunks: Vec<Chunk>,
+}
+
+impl Span {
+    /// Removes the bytes before a position.
+    pub(super) fn from(mut self, position: u64) -> Span {
+        for Chunk(bytes) in &mut self.chunks {
+            let known = position.saturating_sub(self.start).min(bytes.len() as u64);
+            bytes.drain(..known as usize);
+            self.start += known;
+        }
+        self.chunks.retain(|chunk| !chunk.0.is_empty());
+        self
+    }
+}
+
+/// How far the receiver of a stream is.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Receipt {
+    /// The bytes before this position outlive the receiving daemon.
+    pub accepted: u64,
+    /// The bytes before this position have reached the program's pipe or socket.
+    pub delivered: u64,
+}
+
+impl Receipt {
+    /// Whether the receiver accepts more.
+    pub(super) fn has_room(self) -> bool {
+        self.accepted == self.delivered
+    }
+}
+
+/// Brings the output of a proxy to the origin, and asks for input.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Exchange {
+    /// The relay.
+    pub id: u64,
+    /// The sender's monotonic time. The origin refuses a request that is not later than its last one.
+    pub sent_ns: u64,
+    /// What the program has written.
+    pub output: Span,
+    /// Whether a full pipe or socket is enlarged for the output.
+    pub is_urgent: bool,
+    /// Whether the program has shut down receiving, and whether sending.
+    pub shutdown: (bool, bool),
+    /// How far the proxy is with the input.
+    pub input: Receipt,
+    /// The position up to which programs have read the input.
+    pub read: u64,
+    /// For how many bytes a program waits.
+    pub wanted: u64,
+}
+
+/// The reply to an [`Exchange`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Exchanged {
+    /// How far the origin is with the output.
+    pub output: Receipt,
+    /// Whether the output has no reader any more.
+    pub is_broken: bool,
+    /// What the program reads next.
+    pub input: Span,
+    /// The position up to which the input was taken out of the original. Later bytes are copies.
+    pub taken: u64,
+    /// What follows the input.
+    pub supply: Supply,
+}
+
+/// What else there is to read at the origin.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Supply {
+    /// Nothing that must be asked for.
+    #[default]
+    Nothing,
+    /// Bytes that others may read, too. They go to whoever waits for them.
+    OnDemand,
+    /// The end of the stream.
+    End,
+}

@@ -1,0 +1,279 @@
+//! The proxy's side of a relay. It moves bytes between the proxy and the origin, one step at a time.
+//!
+//! A *flush* ends when the origin has all that was written before it began, and knows what was read.
+
+use super::Directions;
+use super::buffers::{ReceiveBuffer, SendBuffer, Side};
+use super::messages::{Exchange, Exchanged, Receipt, Span, Supply};
+use std::io;
+use std::net::Shutdown;
+use std::time::Duration;
+
+/// How long a flush waits for a reader to make room, before the original is enlarged.
+const URGENT_AFTER: Duration = Duration::from_millis(20);
+/// An idle pump asks after this time whether the original still exists.
+const ASK_AFTER: Duration = Duration::from_secs(2);
+/// The receipt for fewer bytes than this waits for the next exchange. A program often answers a short message at once,
+/// and its answer would have to wait for the receipt's round trip.
+const SHORT_BYTES: u64 = 1024;
+/// How long after an exchange such a receipt waits.
+const RECEIPT_DELAY: Duration = Duration::from_millis(1);
+
+/// The node of a [`Pump`]. The end of its [`Side`] is the daemon's end of the proxy.
+pub trait PumpHost {
+    /// The buffers and the proxy.
+    fn side(&mut self) -> &mut impl Side;
+    /// `None` if no process has the programs' end open.
+    fn near(&mut self) -> io::Result<Option<Near>>;
+    /// For how many bytes a program waits that is not being moved. The proxy is empty.
+    fn demand(&mut self) -> u64;
+    /// Whether the origin has announced a change since the last call.
+    fn take_news(&mut self) -> bool;
+    /// Sends a request. `None` if the original is gone. After an error, the origin may still carry it out.
+    fn ask(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>>;
+    /// Notes whether output may have left the proxy that has not reached the original.
+    fn set_sending(&mut self, is_sending: bool);
+    /// The ticket of the last flush that was asked for, unless it is done.
+    fn open_ticket(&mut self) -> Option<u64>;
+    /// Ends a flush. If the proxy `owns_input`, it has unread bytes that the original has no more.
+    fn end_flush(&mut self, ticket: u64, owns_input: bool);
+    /// Whether the closed proxy is still closed and has no output. If so, it gets no new user.
+    fn retire(&mut self) -> io::Result<bool>;
+}
+
+/// The state of the programs' end while it is open.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Near {
+    /// How many delivered bytes no program has read.
+    pub unread: u64,
+    /// Whether receiving is shut down, and whether sending.
+    pub shutdown: (bool, bool),
+}
+
+/// When the next step is due.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Next {
+    /// At once.
+    Now,
+    /// After a short pause, because nothing announces what the pump waits for.
+    Soon,
+    /// When the proxy changes, the origin has news, or a flush is asked for.
+    OnChange,
+    /// The relay has ended.
+    Never(End),
+}
+
+/// Why a relay has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    /// The proxy is closed, or nothing can pass any more.
+    Done,
+    /// The proxy of a pipe was closed with bytes that were taken out of the original for it.
+    Unread,
+    /// The original is gone, with all that it held.
+    Lost,
+}
+
+/// The decisions of one proxy. Each daemon begins with a new one: the buffers have the positions, and the origin tells
+/// the rest again.
+#[derive(Debug)]
+pub struct Pump {
+    id: u64,
+    directions: Directions,
+    /// The last reply of the origin.
+    origin: Exchanged,
+    /// What the origin was last told.
+    told: Progress,
+    /// Up to where programs had read when their end was last seen open.
+    read: u64,
+    /// Whether the origin may have carried out a request since its last reply.
+    is_in_doubt: bool,
+    asked_at: Duration,
+    flush: Option<Flush>,
+}
+
+/// The fields of an [`Exchange`] whose change the origin must hear of.
+#[derive(Debug, Default, Clone, Copy, PartialEq)]
+struct Progress {
+    input: Receipt,
+    read: u64,
+    shutdown: (bool, bool),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Flush {
+    ticket: u64,
+    /// The position up to which the output must be delivered.
+    until: u64,
+    since: Duration,
+}
+
+impl Pump {
+    /// A pump that knows nothing of its origin.
+    pub fn new(id: u64, directions: Directions) -> Pump {
+        Pump {
+            id,
+            directions,
+            origin: Exchanged::default(),
+            told: Progress::default(),
+            read: 0,
+            is_in_doubt: true,
+            asked_at: Duration::ZERO,
+            flush: None,
+        }
+    }
+
+    /// Makes at most one exchange. `now` is a monotonic time that all daemons of the node share. After an error, the
+    /// step is repeated.
+    pub fn step(&mut self, host: &mut impl PumpHost, now: Duration) -> io::Result<Next> {
+        let (mut send, mut receive) = (SendBuffer::open(host.side())?, ReceiveBuffer::open(host.side())?);
+        if self.flush.is_none()
+            && let Some(ticket) = host.open_ticket()
+        {
+            let (until, since) = (self.written(host, &send)?, now);
+            self.flush = Some(Flush { ticket, until, since });
+        }
+        receive.deliver(host.side(), false)?;
+        let near = host.near()?;
+        let progress = self.progress(host, &send, receive.receipt(), near)?;
+        let is_starved = near.is_some() && progress.read == progress.input.accepted;
+        let sent = now.max(self.asked_at + Duration::from_nanos(1));
+        let request = Exchange {
+            id: self.id,
+            sent_ns: sent.as_nanos() as u64,
+            output: self.output(host, &mut send)?,
+            is_urgent: self.flush.is_some_and(|flush| now > flush.since + URGENT_AFTER),
+            // Each shutdown(2) wakes the export, so it is told only once.
+            shutdown: match progress.shutdown == self.told.shutdown {
+                true => (false, false),
+                false => progress.shutdown,
+            },
+            input: progress.input,
+            read: progress.read,
+            wanted: match is_starved && self.origin.supply == Supply::OnDemand {
+                true => host.demand(),
+                false => 0,
+            },
+        };
+        let has_news = host.take_news() || self.is_in_doubt || now > self.asked_at + ASK_AFTER;
+        let has_work = !request.output.chunks.is_empty() || request.wanted > 0 || request.is_urgent;
+        if !has_news && !has_work {
+            if progress == self.told {
+                return self.conclude(host, &send, near, false);
+            }
+            if near.is_some() && self.may_delay(progress, now) {
+                return Ok(Next::Soon);
+            }
+        }
+        (self.is_in_doubt, self.asked_at) = (true, sent);
+        let Some(mut reply) = host.ask(&request)? else {
+            return Ok(Next::Never(End::Lost));
+        };
+        let input = std::mem::take(&mut reply.input);
+        send.acknowledge(host.side(), reply.output.accepted)?;
+        receive.accept(host.side(), &input)?;
+        let has_moved = reply.output != self.origin.output || !input.chunks.is_empty();
+        (self.origin, self.told, self.is_in_doubt) = (reply, progress, false);
+        self.conclude(host, &send, near, has_moved)
+    }
+
+    /// Whether the news is only a receipt that can wait. See [`SHORT_BYTES`].
+    fn may_delay(&self, progress: Progress, now: Duration) -> bool {
+        let told = self.told;
+        let is_short =
+            progress.input.accepted < told.input.accepted + SHORT_BYTES && progress.read < told.read + SHORT_BYTES;
+        let is_awaited = self.flush.is_some() || progress.shutdown != told.shutdown || !told.input.has_room();
+        is_short && !is_awaited && now < self.asked_at + RECEIPT_DELAY
+    }
+
+    /// Ends what is done, now that both sides know the same.
+    fn conclude(
+        &mut self,
+        host: &mut impl PumpHost,
+        send: &SendBuffer,
+        near: Option<Near>,
+        has_moved: bool,
+    ) -> io::Result<Next> {
+        let Directions { reads, writes } = self.directions;
+        host.set_sending(!self.is_delivered(send.taken()));
+        let owns_input = self.origin.taken > self.told.read;
+        // The end waits until all input is read. What a process then has is an ordinary pipe or socket.
+        let has_ended = self.origin.supply == Supply::End && !owns_input;
+        if near.is_none() && self.is_delivered(self.written(host, send)?) && host.retire()? {
+            let is_unread = reads && !writes && self.origin.taken + host.side().waiting()? > self.told.input.delivered;
+            return Ok(Next::Never(if is_unread { End::Unread } else { End::Done }));
+        }
+        if (reads || writes) && (!reads || has_ended) && (!writes || self.origin.is_broken) {
+            return Ok(Next::Never(End::Done));
+        }
+        if let Some(near) = near.filter(|_| reads && writes) {
+            if has_ended && !near.shutdown.0 {
+                host.side().shut_down(Shutdown::Write)?;
+            }
+            if self.origin.is_broken && !near.shutdown.1 {
+                host.side().shut_down(Shutdown::Read)?;
+            }
+        }
+        let is_shutdown_told = near.is_none_or(|near| near.shutdown == self.told.shutdown);
+        if let Some(flush) = self.flush
+            && self.is_delivered(flush.until)
+            && is_shutdown_told
+        {
+            host.end_flush(flush.ticket, owns_input);
+            self.flush = None;
+            return Ok(Next::Now);
+        }
+        let awaits_reader = self.told.read < self.told.input.accepted || self.origin.supply == Supply::OnDemand;
+        Ok(match (has_moved, awaits_reader || self.flush.is_some()) {
+            (true, _) => Next::Now,
+            (false, true) => Next::Soon,
+            (false, false) => Next::OnChange,
+        })
+    }
+
+    fn progress(
+        &mut self,
+        host: &mut impl PumpHost,
+        send: &SendBuffer,
+        input: Receipt,
+        near: Option<Near>,
+    ) -> io::Result<Progress> {
+        let Some(near) = near else {
+            // A socket that is closed with bytes that seem unread resets its peer. So a delayed receipt is still sent.
+            let (read, shutdown) = (self.read, self.told.shutdown);
+            return Ok(Progress { input, read, shutdown });
+        };
+        self.read = input.delivered.saturating_sub(near.unread);
+        let has_sent_all = near.shutdown.1 && self.is_delivered(self.written(host, send)?);
+        Ok(Progress {
+            input,
+            read: self.read,
+            shutdown: (near.shutdown.0, has_sent_all),
+        })
+    }
+
+    /// The position after the last byte that programs have written.
+    fn written(&self, host: &mut impl PumpHost, send: &SendBuffer) -> io::Result<u64> {
+        match self.directions.writes {
+            true => Ok(send.taken() + host.side().waiting()?),
+            false => Ok(0),
+        }
+    }
+
+    fn is_delivered(&self, position: u64) -> bool {
+        self.origin.is_broken || self.origin.output.delivered >= position
+    }
+
+    /// The next bytes for the origin, if it has room.
+    fn output(&self, host: &mut impl PumpHost, send: &mut SendBuffer) -> io::Result<Span> {
+        if !self.origin.output.has_room() || self.is_delivered(self.written(host, send)?) {
+            return Ok(Span::default());
+        }
+        if send.is_empty() {
+            host.set_sending(true);
+            // The buffer's slots are the limit. A limit in bytes could cut a write in two.
+            send.take(host.side(), u64::MAX)?;
+        }
+        send.after(host.side(), self.origin.output.accepted)
+    }
+}
