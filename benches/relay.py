@@ -1,0 +1,108 @@
+#!/usr/bin/env python3
+"""What a relay costs, against one plain TCP connection on the same link, measured in turns with it.
+
+    unlimited  the link of a lab as it is, which is as fast as the CPUs
+    gigabit    a link of 1 Gbit/s
+
+A parent on n1 shares two pipes or a socket pair with its child, which has moved to n2. Each is the only reader of its
+end. They measure the round trip of one byte, and a stream to and from the child in writes of 64 KiB. The relay is
+encrypted, and the TCP connection is not. Each node has one CPU for its daemon and its process.
+
+Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 otherwise.
+"""
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import median
+
+sys.path.insert(0, str(Path(__file__).resolve().parent))
+from drive.bench import main
+from drive.lab import Broken, Lab, Workload
+from drive.report import Row, row
+
+CPUS = dict(zip(("n1", "n2"), sorted(os.sched_getaffinity(0)) * 2, strict=False))
+KINDS = {"pipe": "pipe", "socket": "socket pair"}
+LEAST_SHARE = 0.5
+MOST_EXTRA_US = 50
+
+
+def over_tcp(lab: Lab, sizes: tuple[int, int]) -> Workload:
+    """Measures one connection between the nodes themselves."""
+    address = lab.address("n2")
+    _, listen = lab.argv("relayed", "LOG", *sizes, CPUS["n2"], "listen", address)
+    log, connect = lab.argv("relayed", "LOG", *sizes, CPUS["n1"], "connect", address)
+    server = lab.inside("n2", *listen)
+    if not server.stdout.readline():
+        raise Broken(f"nothing listens at {address}")
+    client = lab.inside("n1", *connect)
+    workload = Workload(log, client.pid)
+    workload.until("done")
+    for process in (client, server):
+        process.communicate(timeout=10)
+    return workload
+
+
+def over_relay(lab: Lab, sizes: tuple[int, int], kind: str) -> Workload:
+    """Measures a parent and its child, once the child has moved."""
+    go = lab.work / f"go-{lab.runs}"
+    workload: Workload = lab.run("relayed", "LOG", *sizes, CPUS["n1"], kind, go, CPUS["n2"])
+    lab.move(Workload(workload.log, int(workload.lines("child")[0][0]), lab=lab), "n2")
+    for node, cpu in CPUS.items():
+        lab.confine(node, cpu)
+    go.touch()
+    workload.until("done")
+    return workload
+
+
+def compare(point: str, lab: Lab, megabytes: int, quick: bool) -> Iterator[Row]:
+    """The rows of one link."""
+    sizes = (megabytes // 4, 1000) if quick else (megabytes, 5000)
+    runs: dict[str, list[Workload]] = {kind: [] for kind in ("tcp", *KINDS)}
+    for _ in range(1 if quick else 5):
+        runs["tcp"].append(over_tcp(lab, sizes))
+        for kind in KINDS:
+            runs[kind].append(over_relay(lab, sizes, kind))
+
+    def values(kind: str, word: str) -> list[float]:
+        return [float(run.lines(word)[0][0]) for run in runs[kind]]
+
+    for kind, name in KINDS.items():
+        for way in ("to", "from"):
+            yield row(
+                point,
+                f"{name}, {way} the moved process",
+                "MiB/s",
+                values(kind, way),
+                against="TCP, MiB/s",
+                reference=median(values("tcp", way)),
+                at_least=LEAST_SHARE,
+                goal=f"≥ {LEAST_SHARE}",
+            )
+        bare = median(values("tcp", "trip"))
+        yield row(
+            point,
+            f"{name}, round trip",
+            "µs",
+            values(kind, "trip"),
+            against="TCP, µs",
+            reference=bare,
+            at_most=(bare + MOST_EXTRA_US) / bare,
+            goal=f"≤ +{MOST_EXTRA_US} µs",
+        )
+
+
+def unlimited(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The link as it is."""
+    yield from compare("unlimited", lab, 512, quick)
+
+
+def gigabit(lab: Lab, quick: bool) -> Iterator[Row]:
+    """A shaped link."""
+    with Lab(lab.dunlin, 2, ["--rate", "1gbit"]) as shaped:
+        yield from compare("gigabit", shaped, 128, quick)
+
+
+if __name__ == "__main__":
+    main("relay", __doc__, [unlimited, gigabit])

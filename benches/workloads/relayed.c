@@ -1,0 +1,149 @@
+/* Two processes measure what connects them: COUNT round trips of one byte, then MB megabytes in each direction.
+ *
+ *   relayed LOG MB COUNT CPU pipe|socket GO CPU   a parent and its child, on the second CPU; both wait for the file GO
+ *   relayed LOG MB COUNT CPU connect ADDRESS      the parent's part, over TCP
+ *   relayed LOG MB COUNT CPU listen ADDRESS       the child's part; prints "listening"
+ *
+ * The parent logs "child PID", "ready", "trip MICROSECONDS" (the median), "to MIB_PER_SECOND", "from MIB_PER_SECOND"
+ * and "done". */
+#include "meter.h"
+#include <arpa/inet.h>
+#include <netinet/tcp.h>
+#include <sched.h>
+#include <sys/socket.h>
+#include <sys/wait.h>
+
+#define BLOCK (64 << 10)
+/* A byte of a stream is its position modulo this prime. */
+#define PERIOD 251
+#define PORT 7998
+
+static unsigned char pattern[BLOCK + PERIOD];
+static int in, out;
+static FILE *log_file;
+
+static void need(int holds, const char *what)
+{
+	if (holds)
+		return;
+	fprintf(log_file ? log_file : stderr, "corrupt: %s\n", what);
+	exit(1);
+}
+
+static void put(size_t bytes)
+{
+	for (size_t done = 0; done < bytes;) {
+		ssize_t n = write(out, pattern + done % PERIOD, bytes - done < BLOCK ? bytes - done : BLOCK);
+		need(n > 0, "a write has failed");
+		done += n;
+	}
+}
+
+static void get(size_t bytes)
+{
+	static unsigned char block[BLOCK];
+	for (size_t done = 0; done < bytes;) {
+		ssize_t n = read(in, block, bytes - done < BLOCK ? bytes - done : BLOCK);
+		need(n > 0, "the stream has ended early");
+		need(block[0] == done % PERIOD && block[n - 1] == (done + n - 1) % PERIOD, "wrong bytes");
+		done += n;
+	}
+}
+
+static int compare(const void *a, const void *b)
+{
+	int64_t x = *(const int64_t *)a, y = *(const int64_t *)b;
+	return (x > y) - (x < y);
+}
+
+static void measure(size_t megabytes, long count)
+{
+	int64_t *took = malloc(count * sizeof *took);
+	for (long i = 0; i < count; i++) {
+		int64_t began = now_ns();
+		put(1), get(1);
+		took[i] = now_ns() - began;
+	}
+	qsort(took, count, sizeof *took, compare);
+	int64_t began = now_ns();
+	put(megabytes << 20), get(1);
+	int64_t turned = now_ns();
+	put(1), get(megabytes << 20);
+	double to = megabytes / ((turned - began) / 1e9), from = megabytes / ((now_ns() - turned) / 1e9);
+	fprintf(log_file, "trip %.2f\nto %.2f\nfrom %.2f\ndone\n", took[count / 2] / 1e3, to, from);
+}
+
+static void answer(size_t megabytes, long count)
+{
+	for (long i = 0; i < count; i++)
+		get(1), put(1);
+	get(megabytes << 20), put(1);
+	get(1), put(megabytes << 20);
+}
+
+static void run_on(const char *cpu)
+{
+	cpu_set_t set;
+	CPU_ZERO(&set);
+	CPU_SET(atoi(cpu), &set);
+	need(!sched_setaffinity(0, sizeof set, &set), "no such CPU");
+}
+
+static int over_tcp(const char *address, int listens)
+{
+	struct sockaddr_in at = {.sin_family = AF_INET, .sin_port = htons(PORT)};
+	int fd = socket(AF_INET, SOCK_STREAM, 0), on = 1;
+	inet_pton(AF_INET, address, &at.sin_addr);
+	if (listens) {
+		setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+		need(!bind(fd, (void *)&at, sizeof at) && !listen(fd, 1), "cannot listen");
+		/* Nothing stays behind if the other part never comes. */
+		alarm(300);
+		puts("listening"), fflush(stdout);
+		fd = accept(fd, 0, 0);
+	} else {
+		need(!connect(fd, (void *)&at, sizeof at), "cannot connect");
+	}
+	setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
+	return fd;
+}
+
+/* Forks. Each process keeps only its own ends, so that it is the only reader. */
+static pid_t split(int is_socket)
+{
+	int down[2], up[2];
+	if (is_socket) {
+		need(!socketpair(AF_UNIX, SOCK_STREAM, 0, down), "no socket pair");
+		up[0] = down[1], up[1] = down[0];
+	} else {
+		need(!pipe(down) && !pipe(up), "no pipes");
+	}
+	pid_t child = fork();
+	need(child >= 0, "no child");
+	in = child ? up[0] : down[0], out = child ? down[1] : up[1];
+	close(child ? down[0] : up[0]);
+	if (!is_socket)
+		close(child ? up[1] : down[1]);
+	return child;
+}
+
+int main(int argc, char **argv)
+{
+	need(argc == 7 || argc == 8, "usage: relayed LOG MB COUNT CPU (pipe|socket GO CPU | connect|listen ADDRESS)");
+	for (size_t i = 0; i < sizeof pattern; i++)
+		pattern[i] = i % PERIOD;
+	int is_tcp = argc == 7;
+	pid_t child = is_tcp ? 0 : split(!strcmp(argv[5], "socket"));
+	int measures = child || !strcmp(argv[5], "connect");
+	if (measures) {
+		log_file = open_log(argv[1]);
+		fprintf(log_file, "child %d\nready\n", child);
+	}
+	if (is_tcp)
+		in = out = over_tcp(argv[6], !measures);
+	while (!is_tcp && access(argv[6], F_OK))
+		usleep(10000);
+	run_on(argv[is_tcp || measures ? 4 : 7]);
+	(measures ? measure : answer)(atol(argv[2]), atol(argv[3]));
+	wait(0);
+}
