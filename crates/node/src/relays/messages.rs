@@ -1,9 +1,10 @@
 //! The requests between the two sides of a relay.
 
 use crate::peers::Request;
-use dunlin_cluster::relay::{Exchange, Exchanged};
 use dunlin_process::relaying::Original;
 use serde::{Deserialize, Serialize};
+
+pub use dunlin_cluster::relay::{Exchange, Exchanged};
 
 /// Asks the origin to keep a description for a new relay.
 #[derive(Debug, Serialize, Deserialize)]
