@@ -48,7 +48,7 @@ const ROOMS: [&str; 31] = [
 const APART: &str = "removal";
 
 /// The parts of the daemon whose `impl` blocks are in at most [`MAX_FILES`] files.
-const PARTS: [&str; 12] = [
+const PARTS: [&str; 21] = [
     "Sharing",
     "Names",
     "Programs",
@@ -61,6 +61,15 @@ const PARTS: [&str; 12] = [
     "Relatives",
     "Ends",
     "Heirs",
+    "Router",
+    "Commits",
+    "SharedFiles",
+    "Examiner",
+    "Leftovers",
+    "Upkeep",
+    "Destination",
+    "Mover",
+    "Recovery",
 ];
 const MAX_FILES: usize = 5;
 

@@ -19,9 +19,11 @@ mod verdicts;
 use crate::basics::Basics;
 use crate::config::NodeConfig;
 use crate::directory::Directory;
-use crate::moves::Mover;
+use crate::moves::{Destination, Examiner, Mover, SharedFiles};
 use crate::network::edge::Edge;
 use crate::peers::{Peers, Services};
+use crate::processes::NestProc;
+use crate::processes::load::Meter;
 use crate::segments::Sharing;
 use crate::surrogates::registry::{Hidden, Residents};
 use dunlin_cluster::balance::Balancer;
@@ -72,7 +74,12 @@ pub struct Balance {
     images: ImageStore,
     segments: Arc<Sharing>,
     edge: Edge,
+    proc: NestProc,
+    meter: Arc<Meter>,
     mover: Arc<Mover>,
+    examiner: Arc<Examiner>,
+    destination: Arc<Destination>,
+    files: Arc<SharedFiles>,
     machine: Mutex<Balancer>,
     setting: Mutex<Setting>,
     sampler: Mutex<Sampler>,
@@ -92,12 +99,15 @@ impl Balance {
         directory: Arc<Directory>,
         segments: Arc<Sharing>,
         edge: Edge,
-        mover: Arc<Mover>,
+        (mover, examiner): (Arc<Mover>, Arc<Examiner>),
+        destination: Arc<Destination>,
+        files: Arc<SharedFiles>,
     ) -> io::Result<Arc<Balance>> {
         let config = basics.config.clone();
         let setting = basics.nest.shelf::<Setting>().get(KEY)?;
         let drained = basics.nest.shelf::<Drained>().get(KEY)?;
-        mover.close(drained.is_some_and(|entry| entry.record.is_drained));
+        destination.close(drained.is_some_and(|entry| entry.record.is_drained));
+        let proc = NestProc::open(basics.nest.root())?;
         let mut seed = [0; 8];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
         Ok(Arc::new_cyclic(|me| Balance {
@@ -118,7 +128,12 @@ impl Balance {
             images: basics.images.clone(),
             segments,
             edge,
+            proc,
+            meter: basics.meter.clone(),
             mover,
+            examiner,
+            destination,
+            files,
             me: me.clone(),
         }))
     }

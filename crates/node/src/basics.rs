@@ -6,6 +6,7 @@ use crate::home::Home;
 use crate::home::introductions::Introductions;
 use crate::peers::Peers;
 use crate::processes::exits::Exits;
+use crate::processes::load::Meter;
 use crate::processes::{Busy, SegmentsOf};
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::job_control::JobControl;
@@ -36,6 +37,7 @@ pub struct Basics {
     pub(crate) introductions: Arc<Introductions>,
     pub(crate) busy: Arc<Busy>,
     pub(crate) segments_of: Arc<SegmentsOf>,
+    pub(crate) meter: Arc<Meter>,
     pub(crate) pager: Pager,
     /// The events of processes and surrogates that have not been passed on yet.
     pub event_queues: Arc<EventQueues>,
@@ -75,6 +77,7 @@ impl Basics {
             introductions: Arc::default(),
             busy: Arc::default(),
             segments_of: Arc::default(),
+            meter: Arc::default(),
             pager: Pager::new(),
             event_queues: Arc::default(),
             images: ImageStore::new(),

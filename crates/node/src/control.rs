@@ -51,7 +51,7 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
 /// Starts the program of a caller here, on the node where he wants it. Like [`run::serve`].
 fn begin(node: &Arc<Node>, identity: Starter, spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
     let place = node.balance.place(&spec)?;
-    if place != node.directory.slot {
+    if place != node.slot() {
         return remote_run::start(node, identity, &spec, stream, place);
     }
     let bounds = bounds::of_caller(stream, identity.uid).map_err(|e| bounds::unreadable(&e))?;

@@ -31,11 +31,11 @@ use crate::home::Home;
 use crate::ipc::Ipc;
 use crate::members::{MembersError, Membership};
 use crate::memory::{Arrivals, Keepers, advice};
-use crate::moves::{Mover, Parts, RunStreams, machine};
+use crate::moves::{self, Built, Needs, Recovery, RunStreams, machine};
 use crate::network::edge::{Edge, EdgeError, announce, gateway};
 use crate::network::names;
 use crate::network::ports::{self, Ports};
-use crate::peers::Peers;
+use crate::peers::{Peers, Services};
 use crate::processes::exits::Exits;
 use crate::processes::{LostPorts, NestProc, fence};
 use crate::queues::Queues;
@@ -268,18 +268,33 @@ fn assemble(
     let arrivals = Arrivals::new(&basics);
     let relatives = Relatives::new(&basics, arrivals.clone());
     let ends = Ends::new(&basics, arrivals.clone(), relatives.clone());
-    let parts = Parts {
+    let needs = Needs {
         streams: run_streams,
         edge: edge.clone(),
         segments: segments.clone(),
         relays: relays.clone(),
         arrivals: arrivals.clone(),
-        keepers: Keepers::new(&basics, arrivals.clone()),
+        keepers: Arc::new(Keepers::new(&basics, arrivals.clone())),
         relatives: relatives.clone(),
         ends: ends.clone(),
     };
-    let mover = Mover::new(&basics, parts);
-    let heirs = Heirs::new(&basics, arrivals.clone(), relatives.clone(), mover.clone());
+    let mut services = Services::default();
+    let Built {
+        mover,
+        destination,
+        examiner,
+        router,
+        commits,
+        files,
+        recovery,
+    } = moves::build(&basics, &needs, &mut services);
+    let heirs = Heirs::new(
+        &basics,
+        arrivals.clone(),
+        relatives.clone(),
+        router.clone(),
+        commits.clone(),
+    );
     let lost_ports = Arc::<LostPorts>::default();
     let gateways = config.network.as_ref().map(|network| network.gateway.clone());
     let ports = Ports::start(
@@ -312,7 +327,9 @@ fn assemble(
         directory.clone(),
         segments.clone(),
         edge.clone(),
-        mover.clone(),
+        (mover.clone(), examiner.clone()),
+        destination.clone(),
+        files.clone(),
     )?;
     let admission = Admission::new(
         config.clone(),
@@ -320,6 +337,7 @@ fn assemble(
         LeaseKeeper::Init(nest.clone()),
         events.clone(),
     )?;
+    let proc = proc()?;
     let node = Arc::new(Node {
         admission,
         config,
@@ -333,6 +351,8 @@ fn assemble(
         nest,
         peers,
         runs,
+        proc,
+        surrogates: basics.surrogates,
         exits: basics.exits,
         hidden: basics.hidden,
         residents: basics.residents,
@@ -346,6 +366,10 @@ fn assemble(
         ends,
         heirs,
         mover,
+        destination,
+        examiner,
+        router,
+        files,
         balance,
         events,
     });
@@ -355,9 +379,10 @@ fn assemble(
             crate::control::dependencies::fill_in(&node, rows);
         }
     }));
-    node.peers.serve(inbound::services(&node));
+    node.peers.serve(inbound::services(&node, services));
     node.admission.catch_up();
-    recover(&node, &basics.home)?;
+    commits.restore()?;
+    recover(&node, &basics.home, &recovery)?;
     node.heirs.introduce()?;
     announce::start(&node.edge, &node.peers)?;
     let (edge, nest, peers) = (&node.edge, &node.nest, &node.peers);
@@ -387,17 +412,16 @@ fn assemble(
 
 /// Has the parts restore their records. Only then do their threads start and the home's messages go out, so that
 /// answers find their moves.
-fn recover(node: &Node, home: &Home) -> io::Result<()> {
-    node.mover.recover_commits()?;
+fn recover(node: &Node, home: &Home, moves: &Recovery) -> io::Result<()> {
     node.segments.restore()?;
-    node.mover.recover()?;
+    moves.recover()?;
     node.segments.follow()?;
     node.relays.resume()?;
-    node.mover.begin()?;
+    moves.finish()?;
     node.relatives.start()?;
     node.heirs.start()?;
-    home.carry_out(&*node.mover);
-    home.send_notices(&*node.mover);
+    home.carry_out(&*node.router);
+    home.send_notices(&*node.router);
     Ok(())
 }
 

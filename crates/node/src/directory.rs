@@ -84,7 +84,7 @@ pub struct Directory {
     /// The nest's `/proc`.
     pub proc: NestProc,
     /// Measures the load of the processes here.
-    pub meter: Meter,
+    meter: Arc<Meter>,
     /// The connections to the other nodes.
     pub peers: Arc<Peers>,
     /// The tasks of the nest that are no ordinary programs.
@@ -130,7 +130,7 @@ impl Directory {
             slot: Slot(basics.config.slot),
             modulus: Modulus(basics.config.modulus),
             proc: NestProc::open(basics.nest.root())?,
-            meter: Meter::default(),
+            meter: basics.meter.clone(),
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
             hidden: basics.hidden.clone(),
@@ -318,7 +318,7 @@ impl Directory {
             &self.hidden,
             &self.residents,
             &self.lost_ports,
-            load.then_some(&self.meter),
+            load.then_some(&*self.meter),
         )?;
         if let Some(find) = self.find_dependencies.get().filter(|_| load) {
             find(&mut rows);

@@ -13,7 +13,7 @@ use crate::failure::not_yet;
 use crate::home::Home;
 use crate::home::introductions::Introductions;
 use crate::memory::Arrivals;
-use crate::moves::{Mover, TICK};
+use crate::moves::{Commits, Router, TICK};
 use crate::peers::{PeerError, Peers, Request, Services};
 use crate::relatives::Relatives;
 use crate::surrogates::registry::{Hidden, Residents};
@@ -71,8 +71,10 @@ pub struct Heirs {
     introductions: Arc<Introductions>,
     arrivals: Arc<Arrivals>,
     relatives: Arc<Relatives>,
-    /// Carries the messages of the home, and has the moves that wait for a dead one.
-    mover: Arc<Mover>,
+    /// Carries the messages of the home.
+    router: Arc<Router>,
+    /// Decides the moves that wait for a dead home.
+    commits: Arc<Commits>,
     /// How far this node has followed the changes of the living nodes.
     state: Mutex<State>,
     /// The number of the last table of members that the home follows.
@@ -83,7 +85,13 @@ pub struct Heirs {
 
 impl Heirs {
     /// Starts nothing yet.
-    pub fn new(basics: &Basics, arrivals: Arc<Arrivals>, relatives: Arc<Relatives>, mover: Arc<Mover>) -> Arc<Heirs> {
+    pub fn new(
+        basics: &Basics,
+        arrivals: Arc<Arrivals>,
+        relatives: Arc<Relatives>,
+        router: Arc<Router>,
+        commits: Arc<Commits>,
+    ) -> Arc<Heirs> {
         Arc::new(Heirs {
             here: Slot(basics.config.slot),
             config: basics.config.clone(),
@@ -96,7 +104,8 @@ impl Heirs {
             introductions: basics.introductions.clone(),
             arrivals,
             relatives,
-            mover,
+            router,
+            commits,
             state: Mutex::default(),
             number: AtomicU64::default(),
             turn: Mutex::default(),
@@ -124,7 +133,7 @@ impl Heirs {
     pub fn start(self: &Arc<Self>) -> std::io::Result<()> {
         ticker::every("deaths", self, TICK, |heirs| {
             heirs.follow_deaths();
-            heirs.mover.decide_orphans();
+            heirs.commits.decide_orphans();
         })
     }
 
@@ -146,13 +155,13 @@ impl Heirs {
             if known != Succession::default() {
                 state.inherits.extend(all.iter().filter(|slot| inherits(slot)));
             }
-            self.mover.decide(HomeEvent::Succeed {
+            self.router.decide(HomeEvent::Succeed {
                 living: living.clone(),
                 has_died: must_ask,
             });
             // What waits for dead nodes goes to their heirs, too.
             for (to, notice) in self.home.unconfirmed_notices() {
-                self.home.post(to, notice, &*self.mover);
+                self.home.post(to, notice, &*self.router);
             }
             state.audit_at = None;
             state.to_ask = all
@@ -180,7 +189,7 @@ impl Heirs {
             return;
         }
         let is_audit = std::mem::take(&mut state.is_audit);
-        self.mover.decide(HomeEvent::Asked { is_audit });
+        self.router.decide(HomeEvent::Asked { is_audit });
         let is_new = !self.home.has_inherited();
         if is_new || is_audit && self.home.has_unconfirmed() {
             self.home.inherit();
@@ -200,7 +209,7 @@ impl Heirs {
     /// Asks nodes for the processes whose entries are kept here. Removes those that have answered.
     fn ask_for_kept(&self, to_ask: &mut BTreeSet<Slot>, number: u64) {
         if to_ask.remove(&self.here) {
-            self.mover
+            self.router
                 .decide(HomeEvent::Recalled(self.here, self.remembered(self.here)));
         }
         let slots: Vec<Slot> = to_ask.iter().copied().collect();
@@ -219,7 +228,7 @@ impl Heirs {
             match answer {
                 Ok(known) => {
                     answered.push((node, known.entries.len()));
-                    self.mover.decide(HomeEvent::Recalled(node, known));
+                    self.router.decide(HomeEvent::Recalled(node, known));
                 }
                 // The version before notices neither deaths nor reboots.
                 Err(PeerError::NotUnderstood { .. }) => answered.push((node, 0)),

@@ -1,30 +1,34 @@
 //! Moves processes between nodes: drives the state machines of the move protocol (`dunlin_cluster::relocation`) with
 //! real processes.
 //!
-//! A [`Mover`] is the source of some moves and the destination of others. What outlasts a move belongs to other parts:
-//! [`crate::home`], [`crate::memory`], [`crate::relatives`] and [`crate::ends`].
+//! The [`Mover`] is the source of moves, and the [`Destination`] takes processes in. What outlasts a move belongs to
+//! other parts: [`crate::home`], [`crate::memory`], [`crate::relatives`] and [`crate::ends`].
 //!
 //! Each move has one thread at its [`source`] and one at its [`destination`], because ptrace(2) binds a process to a
-//! thread. The home decides where its messages arrive ([`messages`]). [`recovery`] continues the moves of an earlier
-//! daemon. Only the state machines decide which copy of a process may run.
+//! thread. The home decides where its messages arrive ([`router`]). [`recovery`] continues the moves of an earlier
+//! daemon. [`parts`] lists what follows the processes. Only the state machines decide which copy of a process may run.
 
 mod ahead;
 mod asker;
+mod attempts;
+mod commits;
 mod destination;
+mod error;
+mod examiner;
 mod files;
+mod hints;
 mod kept_images;
+mod lasting;
+mod leftovers;
 mod links;
-mod locks;
 pub mod machine;
-mod messages;
-mod mover;
-mod orphans;
 mod outcome;
-mod outsider;
+mod parts;
 mod payload;
 mod records;
 mod recovery;
 mod requests;
+mod router;
 mod run_streams;
 mod shared_paths;
 mod source;
@@ -34,7 +38,126 @@ mod upkeep;
 
 pub use asker::Asker;
 pub(crate) use asker::of_another_user;
-pub use mover::{Mover, Parts};
+pub use commits::Commits;
+pub use destination::Destination;
+pub use examiner::Examiner;
+pub use files::SharedFiles;
 pub use outcome::{MoveOutcome, Report, Reporter};
+pub use recovery::Recovery;
+pub use router::Router;
 pub use run_streams::{RunStreams, Streams};
+pub use source::Mover;
 pub(crate) use upkeep::TICK;
+
+use crate::basics::Basics;
+use crate::ends::Ends;
+use crate::memory::Arrivals;
+use crate::memory::Keepers;
+use crate::network::edge::Edge;
+use crate::peers::Services;
+use crate::relatives::Relatives;
+use crate::relays::Relays;
+use crate::segments::Sharing;
+use dunlin_nest::Nest;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+/// The number of seccomp filters that every process of the nest inherits from init.
+const NEST_FILTERS: usize = 1;
+/// The largest number of descriptors that the daemon has open for each process of a move.
+const FILES_PER_PROCESS: usize = 8;
+
+/// What moves need of the daemon, beside the [`Basics`]. Only constructors see this struct.
+pub struct Needs {
+    /// The streams and terminals of runs.
+    pub streams: Arc<dyn Streams>,
+    /// Steers the packets of sockets that move.
+    pub edge: Edge,
+    /// The shared memory that processes on several nodes use.
+    pub segments: Arc<Sharing>,
+    /// The pipes and sockets that processes on several nodes use.
+    pub relays: Arc<Relays>,
+    /// Takes the processes that have arrived.
+    pub arrivals: Arc<Arrivals>,
+    /// Takes the images of processes that have left.
+    pub keepers: Arc<Keepers>,
+    /// Knows which surrogates are needed.
+    pub relatives: Arc<Relatives>,
+    /// Passes on the ends of processes that have moved.
+    pub ends: Arc<Ends>,
+}
+
+/// What this module adds to a daemon. Each user takes what it needs, and none keeps this struct.
+pub struct Built {
+    /// Moves processes away.
+    pub mover: Arc<Mover>,
+    /// Takes processes in.
+    pub destination: Arc<Destination>,
+    /// Finds obstacles.
+    pub examiner: Arc<Examiner>,
+    /// Carries the messages of moves and of the home.
+    pub router: Arc<Router>,
+    /// Knows which moves are committed.
+    pub commits: Arc<Commits>,
+    /// Knows which files the nodes share.
+    pub files: Arc<SharedFiles>,
+    /// Continues the moves of an earlier daemon.
+    pub recovery: Arc<Recovery>,
+}
+
+/// Builds the parts that move processes, and registers their requests. They send nothing before [`Recovery::recover`].
+pub fn build(basics: &Basics, needs: &Needs, services: &mut Services) -> Built {
+    let router = Router::new(basics, needs);
+    let commits = Commits::new(basics, router.clone());
+    let files = SharedFiles::new(basics);
+    let parts = Arc::new(parts::Parts::new(basics, needs, &router));
+    let examiner = Examiner::new(basics, needs, files.clone());
+    let leftovers = leftovers::Leftovers::new(basics, needs);
+    let upkeep = upkeep::Upkeep::new(basics, needs, router.clone(), commits.clone());
+    let destination = Destination::new(
+        basics,
+        needs,
+        router.clone(),
+        commits.clone(),
+        files.clone(),
+        leftovers.clone(),
+        parts.clone(),
+    );
+    commits.serve_peers(services);
+    files.serve_peers(services);
+    parts.serve_peers(services);
+    destination.serve_peers(services);
+    let mover = Mover::new(
+        basics,
+        needs,
+        (router.clone(), commits.clone()),
+        files.clone(),
+        examiner.clone(),
+        upkeep.clone(),
+        parts,
+    );
+    let recovery = Recovery::new(
+        basics,
+        needs,
+        router.clone(),
+        leftovers,
+        mover.clone(),
+        destination.clone(),
+        upkeep,
+    );
+    Built {
+        mover,
+        destination,
+        examiner,
+        router,
+        commits,
+        files,
+        recovery,
+    }
+}
+
+/// Opens a namespace of the nest, by its name in /proc.
+fn namespace(nest: &Nest, name: &str) -> io::Result<File> {
+    File::open(format!("/proc/{}/ns/{name}", nest.init_pid()))
+}

@@ -11,12 +11,12 @@ use crate::failure::nest_failure;
 use crate::heirs::Heirs;
 use crate::ipc::Ipc;
 use crate::memory::Arrivals;
-use crate::moves::Mover;
+use crate::moves::{Destination, Examiner, Mover, Router, SharedFiles};
 use crate::network::edge::Edge;
 use crate::network::ports::Ports;
 use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
 use crate::processes::exits::Exits;
-use crate::processes::programs;
+use crate::processes::{NestProc, programs};
 use crate::queues::Queues;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
@@ -26,10 +26,11 @@ use crate::streams::logs::Logs;
 use crate::streams::runs::{Run, Runs};
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::registry::{Hidden, Residents};
+use crate::surrogates::tasks::Surrogates;
 use dunlin_nest::Nest;
 use dunlin_pager::server::ImageStore;
 use dunlin_proto::control::{ExitStatus, NodeStatus};
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Modulus, Pid, Slot};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
@@ -76,7 +77,13 @@ pub struct Node {
     pub(crate) relatives: Arc<Relatives>,
     pub(crate) ends: Arc<Ends>,
     pub(crate) heirs: Arc<Heirs>,
-    /// Moves processes to this node and away from it.
+    pub(crate) proc: NestProc,
+    pub(crate) surrogates: Arc<Surrogates>,
+    pub(crate) destination: Arc<Destination>,
+    pub(crate) examiner: Arc<Examiner>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) files: Arc<SharedFiles>,
+    /// Moves processes away from this node.
     pub mover: Arc<Mover>,
     /// Lets nodes join and leave.
     pub admission: Arc<Admission>,
@@ -87,6 +94,14 @@ pub struct Node {
 }
 
 impl Node {
+    pub(crate) fn slot(&self) -> Slot {
+        Slot(self.config.slot)
+    }
+
+    pub(crate) fn modulus(&self) -> Modulus {
+        Modulus(self.config.modulus)
+    }
+
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
         services.add(self, |node, _, GetStatus| node.status(false).map_err(nest_failure));
@@ -99,11 +114,11 @@ impl Node {
         } else {
             Vec::new()
         };
-        let programs = programs(&self.directory.proc, &self.hidden)?;
+        let programs = programs(&self.proc, &self.hidden)?;
         Ok(NodeStatus {
             name: self.config.name.clone(),
-            slot: self.directory.slot,
-            modulus: self.directory.modulus.0,
+            slot: self.slot(),
+            modulus: self.config.modulus,
             version: env!("CARGO_PKG_VERSION").into(),
             daemon_pid: std::process::id() as i32,
             init_pid: self.nest.init_pid(),

@@ -70,7 +70,7 @@ impl Balance {
 
     pub(super) fn serve_offers(self: &Arc<Self>, services: &mut Services) {
         services.add(self, |balance, _, MayCome { offer, past, apart }| {
-            if balance.mode() == Balancing::Off || balance.mover.is_closed() {
+            if balance.mode() == Balancing::Off || balance.destination.is_closed() {
                 return Ok(None);
             }
             if let Some(group) = apart
@@ -141,7 +141,7 @@ impl Balance {
     }
 
     fn ask(&self, to: Slot, offer: Offer) {
-        let past = |program| past_of(program, self.directory.slot);
+        let past = |program| past_of(program, Slot(self.config.slot));
         let past = lock(&self.machine).leaving(offer.pid).map_or_else(Past::default, past);
         let apart = self.group_of(offer.pid);
         let question = MayCome { offer, past, apart };

@@ -34,7 +34,7 @@ impl Balance {
         let record = Drained { is_drained: is_closed };
         let shelf = self.nest.shelf::<Drained>();
         shelf.keep(KEY, &record, &[]).map_err(nest_failure)?;
-        self.mover.close(is_closed);
+        self.destination.close(is_closed);
         Ok(())
     }
 
@@ -43,7 +43,7 @@ impl Balance {
     /// of all programs has left, too.
     pub fn empty(&self, mode: Option<MoveMode>, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
         self.close(true)?;
-        let here = || programs(&self.directory.proc, &self.hidden).map_err(nest_failure);
+        let here = || programs(&self.proc, &self.hidden).map_err(nest_failure);
         let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
         let mut left = Vec::new();
         for _ in 0..ROUNDS {

@@ -35,15 +35,14 @@ impl Balance {
             memory_bytes: memory.total,
             available_bytes: memory.available,
             processes,
-            is_drained: self.mover.is_closed(),
+            is_drained: self.destination.is_closed(),
         })
     }
 
     /// The load of the CPUs for the programs of this node, and the number of these programs.
     pub(super) fn cpu(&self) -> io::Result<(CpuLoad, u32)> {
-        let directory = &self.directory;
-        let programs = programs(&directory.proc, &self.hidden)?;
-        let loads = directory.meter.measure(&directory.proc, &programs)?;
+        let programs = programs(&self.proc, &self.hidden)?;
+        let loads = self.meter.measure(&self.proc, &programs)?;
         let load = match self.config.limits.cpu_percent {
             Some(_) => loads.nest(),
             None => loads.machine,

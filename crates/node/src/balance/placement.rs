@@ -20,13 +20,13 @@ impl Balance {
     ///
     /// If none of the nodes that the user has named can take it.
     pub fn place(&self, spec: &RunSpec) -> Result<Slot, Failure> {
-        let here = self.directory.slot;
+        let here = Slot(self.config.slot);
         let cwd = Path::new(OsStr::from_bytes(&spec.cwd));
         let named: &[String] = match &spec.placement {
             Placement::Here => return Ok(here),
             Placement::Automatic if self.mode() != Balancing::On => return Ok(here),
             // Its results would be on a node that its user has not chosen.
-            Placement::Automatic if !self.mover.shared_paths().contains(cwd) => return Ok(here),
+            Placement::Automatic if !self.files.shared_paths().contains(cwd) => return Ok(here),
             Placement::Automatic => &[],
             Placement::Best(nodes) => nodes,
         };

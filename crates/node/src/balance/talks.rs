@@ -62,7 +62,7 @@ impl Balance {
             return Ok(talkers);
         }
         for pid in pids {
-            if !self.directory.proc.sockets(*pid)?.is_disjoint(&talks.busy) {
+            if !self.proc.sockets(*pid)?.is_disjoint(&talks.busy) {
                 talkers.insert(*pid);
             }
         }

@@ -70,15 +70,17 @@ impl Balance {
 
     /// Notes that a process was refused. Finds out whether the process cannot leave alone, and whether its tree can.
     pub(super) fn note_refusal(&self, pid: Pid) {
-        let examine =
-            |pid: Pid, tree: bool| match self
-                .mover
-                .examine_here(pid, None, tree, Asker::Balancer, &mut BTreeSet::new())
-            {
-                Ok(Ok(obstacles)) => obstacles,
-                // It has ended, or is being moved.
-                Ok(Err(_)) | Err(_) => Vec::new(),
-            };
+        let examine = |pid: Pid, tree: bool| match self.examiner.examine_here(
+            pid,
+            None,
+            tree,
+            Asker::Balancer,
+            &mut BTreeSet::new(),
+        ) {
+            Ok(Ok(obstacles)) => obstacles,
+            // It has ended, or is being moved.
+            Ok(Err(_)) | Err(_) => Vec::new(),
+        };
         let obstacles = examine(pid, false);
         if obstacles.is_empty() {
             // The destination has refused it. Another one may take it.
@@ -140,7 +142,7 @@ impl Balance {
     fn lineage(&self, pid: Pid) -> impl Iterator<Item = Pid> + '_ {
         let is_here = |pid: &Pid| *pid != Pid(1) && self.directory.here(*pid).is_ok_and(|here| here.is_some());
         let parent = move |pid: &Pid| {
-            let life = self.directory.proc.life(*pid).ok().flatten()?;
+            let life = self.proc.life(*pid).ok().flatten()?;
             Some(life.parent).filter(is_here)
         };
         std::iter::successors(Some(pid), parent).take(MAX_DEPTH)
@@ -152,13 +154,12 @@ impl Balance {
         lock(&self.units)
             .refused
             .retain(|_, (since, _)| since.elapsed() < KNOWN_FOR);
-        let directory = &self.directory;
-        let pids = programs(&directory.proc, &self.hidden)?;
+        let pids = programs(&self.proc, &self.hidden)?;
         self.note_wishes(&pids)?;
-        let loads = directory.meter.measure(&directory.proc, &pids)?;
+        let loads = self.meter.measure(&self.proc, &pids)?;
         let mut lives = BTreeMap::new();
         for pid in pids {
-            lives.extend(directory.proc.life(pid)?.map(|life| (pid, life)));
+            lives.extend(self.proc.life(pid)?.map(|life| (pid, life)));
         }
         let load = |pid: &Pid| loads.programs.get(pid).copied().unwrap_or_default();
         let mut busy: Vec<Pid> = lives
@@ -196,13 +197,13 @@ impl Balance {
                 .any(|above| roots.get(&above) == Some(&true))
         };
         let separate = roots.iter().filter(|(root, _)| !in_tree(**root));
-        let shared = self.mover.shared_paths();
+        let shared = self.files.shared_paths();
         let described = separate.filter_map(|(root, is_tree)| {
             let is_member = |pid: &Pid| pid == root || *is_tree && ancestors(&lives, *pid).any(|above| above == *root);
             let mut workplaces = lives
                 .keys()
                 .filter(|pid| is_member(pid))
-                .filter_map(|pid| directory.proc.directory(*pid));
+                .filter_map(|pid| self.proc.directory(*pid));
             if let Some(own) = workplaces.find(|path| !shared.contains(path)) {
                 let why = format!("it works in {}, which the nodes do not share", own.display());
                 self.verdicts.add(Some(*root), "stays", &why);

@@ -31,7 +31,7 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
         },
         Request::WhyNode { node: name } | Request::Drain { node: name, .. } => {
             let slot = named_node(&node.peers, name)?;
-            match slot == node.directory.slot {
+            match slot == node.slot() {
                 true => here(node, caller, request, tell),
                 false => pass_on(node, slot, caller, request, tell),
             }

@@ -70,7 +70,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         Request::Unwatched => Ok(Reply::Unwatched(node.admission.unwatched())),
         Request::Shared => Ok(Reply::Shared {
             node: node.config.name.clone(),
-            directories: node.mover.shared_paths().all(),
+            directories: node.files.shared_paths().all(),
         }),
         Request::Paths => Ok(Reply::Paths(paths::all(&node.edge, &node.peers))),
         Request::SetOutside(wanted) => gateway::set(node, caller, wanted),
@@ -79,8 +79,8 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             signals::send(&node.signals, *pid, Sent::bare(*signal, caller)).map(|()| Reply::Done)
         }
         Request::Wait { pid } => wait(node, *pid, caller, stream).map(Reply::Exited),
-        Request::Logs { pid, follow } => match node.directory.modulus.home(*pid) {
-            Some(home) if home != node.directory.slot => pass_on(node, home, caller, request, tell),
+        Request::Logs { pid, follow } => match node.modulus().home(*pid) {
+            Some(home) if home != node.slot() => pass_on(node, home, caller, request, tell),
             Some(_) | None => logs(node, *pid, *follow, caller, tell),
         },
         Request::Move(_) | Request::CanMove { .. } => move_anywhere(node, caller, request, tell),
@@ -141,7 +141,7 @@ fn voting(node: &Node) -> Reply {
 
 fn gateway(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
     match gateway::holder(node)? {
-        here if here == node.directory.slot => gateway::table(node),
+        here if here == node.slot() => gateway::table(node),
         other => pass_on(node, other, caller, request, tell),
     }
 }
@@ -294,7 +294,7 @@ fn wait_here(node: &Arc<Node>, pid: Pid, by: Caller) -> Result<Waited, Failure> 
         node.directory.permit(by, ended.uid, pid)?;
         return Ok(Waited::Ended(ended.status));
     };
-    if let Some((uid, _)) = node.directory.proc.users(pid).map_err(nest_failure)? {
+    if let Some((uid, _)) = node.proc.users(pid).map_err(nest_failure)? {
         node.directory.permit(by, uid, pid)?;
     }
     let watch = node.directory.watch(pid, pidfd).map_err(nest_failure)?;

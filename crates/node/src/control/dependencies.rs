@@ -47,10 +47,10 @@ pub fn fill_in(node: &Node, rows: &mut [ProcessRow]) {
         let mut used = Vec::from_iter(node.ipc.origins_of(row.pid).into_iter().map(|at| (at, "system-v")));
         if !objects.is_empty() && Instant::now() < deadline {
             // A process whose descriptors cannot be read is still listed.
-            let open = node.directory.proc.open_files(row.pid).unwrap_or_default();
+            let open = node.proc.open_files(row.pid).unwrap_or_default();
             used.extend(open.iter().filter_map(|stat| objects.get(&Object::of(stat))));
         }
-        for (origin, what) in used.into_iter().filter(|(origin, _)| *origin != node.directory.slot) {
+        for (origin, what) in used.into_iter().filter(|(origin, _)| *origin != node.slot()) {
             row.depends_on
                 .entry(node.peers.name(origin))
                 .or_default()
@@ -101,7 +101,7 @@ fn connections(node: &Node) -> io::Result<Vec<(u32, Slot)>> {
     }
     let portals = node.edge.portals(&inodes.keys().copied().collect());
     let portals = portals.map_err(io::Error::other)?.into_values().flatten();
-    let remote = portals.filter(|(_, portal)| *portal != node.directory.slot);
+    let remote = portals.filter(|(_, portal)| *portal != node.slot());
     Ok(remote
         .filter_map(|(flow, portal)| Some((*inodes.get(&flow)?, portal)))
         .collect())

@@ -16,7 +16,7 @@ const MAX_ROWS: usize = 20_000;
 
 /// The node whose table is shown: the gateway. Without one, that is this node if clients come in at every node.
 pub fn holder(node: &Node) -> Result<Slot, Failure> {
-    let here = node.edge.has_portals().then_some(node.directory.slot);
+    let here = node.edge.has_portals().then_some(node.slot());
     node.edge.gateway().or(here).ok_or_else(|| {
         failure(
             FailureKind::Invalid,

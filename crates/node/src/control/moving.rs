@@ -36,17 +36,17 @@ pub fn move_out(node: &Node, asker: Asker, request: &MoveRequest, tell: Tell<'_>
 /// Checks whether a process on this node could move, with its descendants if `tree` is set.
 pub fn can_move(node: &Node, asker: Asker, pid: Pid, to: Option<Slot>, tree: bool) -> Result<Reply, Failure> {
     let mut notes = BTreeSet::new();
-    let examined = node.mover.examine_here(pid, to, tree, asker, &mut notes);
+    let examined = node.examiner.examine_here(pid, to, tree, asker, &mut notes);
     let obstacles = examined.map_err(|e| not_begun(pid, &e))??;
     Ok(Reply::Verdict {
         obstacles,
         notes: node
-            .mover
+            .files
             .shared_paths()
             .note()
             .into_iter()
-            .chain(to.into_iter().flat_map(|to| node.mover.unshared_notes(to)))
-            .chain(node.mover.sharing_notes(pid, to, tree, asker))
+            .chain(to.into_iter().flat_map(|to| node.files.unshared_notes(to)))
+            .chain(node.examiner.sharing_notes(pid, to, tree, asker))
             .chain(notes.into_iter().map(String::from))
             .collect(),
     })

@@ -101,7 +101,7 @@ fn start(
         let hint = "a run may start as many programs as it likes: run a script that starts them";
         return Err(failure(FailureKind::Other, message, Some(hint)));
     }
-    if node.mover.is_closed() {
+    if node.destination.is_closed() {
         let message = format!("node {} is drained, and starts no programs", node.config.name);
         let hint = format!("name another --node, or: dunlin drain {} --undo", node.config.name);
         return Err(failure(FailureKind::Other, message, Some(&hint)));

@@ -78,7 +78,7 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: &Receiver<NestEvent>) 
             NestEvent::InitGone => return true,
             NestEvent::Reaped { pid, status } => reaped(&node, pid, status),
             NestEvent::Notification { id, pid, nr, args } => {
-                if !node.mover.notified(id, pid, nr, &args) {
+                if !node.destination.notified(id, pid, nr, &args) {
                     node.calls.take(id, pid, nr, args);
                 }
             }
@@ -115,7 +115,8 @@ fn hide_freeze(node: &Node) {
 }
 
 fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
-    if node.mover.has_replaced(pid) {
+    // If it was only a surrogate that a move has replaced, its process lives on.
+    if node.surrogates.was_replaced(pid) {
         return;
     }
     let status = dunlin_nest::status::decode(status);
@@ -210,6 +211,6 @@ fn watched_end(node: &Arc<Node>, pid: Pid, status: ExitStatus) {
         // Its output has to arrive before the news of its end.
         node.runs.settle_relays();
         node.relays.flush_output();
-        node.ends.ended(pid, status, &*node.mover);
+        node.ends.ended(pid, status, &*node.router);
     }
 }

@@ -28,11 +28,11 @@ pub fn serve(node: &Arc<Node>, stream: TcpStream, place: Place) -> io::Result<()
         Purpose::Run(starter) => control::remote_run::serve(node, starter, stream),
         Purpose::Stream(open) => node.runs.serve(hello.from, open, stream),
         Purpose::Relocation => {
-            node.mover.serve(hello.from, stream);
+            node.router.serve(hello.from, stream);
             Ok(())
         }
         Purpose::State(id) => {
-            node.mover.take_state(hello.from, id, stream);
+            node.destination.take_state(hello.from, id, stream);
             Ok(())
         }
         Purpose::Segments => node.segments.serve(hello.from, stream),
@@ -40,16 +40,14 @@ pub fn serve(node: &Arc<Node>, stream: TcpStream, place: Place) -> io::Result<()
     }
 }
 
-/// All requests that this node answers.
-pub fn services(node: &Arc<Node>) -> Services {
-    let mut services = Services::default();
+/// Adds all other requests that this node answers.
+pub fn services(node: &Arc<Node>, mut services: Services) -> Services {
     node.directory.serve(&mut services);
     node.admission.serve(&mut services);
     node.events.serve(&mut services);
     node.runs.serve_peers(&mut services);
     node.signals.serve(&mut services);
     node.ipc.serve(&mut services);
-    node.mover.serve_peers(&mut services);
     node.arrivals.serve_peers(&mut services);
     node.heirs.serve_peers(&mut services);
     node.queues.serve(&mut services);

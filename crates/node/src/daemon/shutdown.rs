@@ -29,7 +29,7 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
     };
     let exe = std::env::current_exe().map_err(io_error("this program's own file"))?;
     let daemon = Daemon::start(config, &exe)?;
-    daemon.node().mover.close(true);
+    daemon.node().destination.close(true);
     end_programs(daemon.node(), grace).map_err(io_error("ending the programs"))?;
     daemon.stop();
     Err(io_error("killing the nest")(kill_without_threads(&group)))
@@ -44,10 +44,9 @@ fn living_nest(config: &NodeConfig) -> Option<PathBuf> {
 }
 
 fn end_programs(node: &Node, grace: Duration) -> io::Result<()> {
-    let directory = &node.directory;
     let deadline = Instant::now() + grace;
     // What a program starts in order to end gets no signal. A blank gets one when it has become a program.
-    let mut untold: BTreeSet<Pid> = directory.proc.pids()?.into_iter().collect();
+    let mut untold: BTreeSet<Pid> = node.proc.pids()?.into_iter().collect();
     loop {
         let running = running(node)?;
         for pid in running.iter().filter(|pid| untold.remove(pid)) {
@@ -72,7 +71,7 @@ fn end_programs(node: &Node, grace: Duration) -> io::Result<()> {
         std::thread::sleep(LOOK_EVERY);
     }
     let deadline = Instant::now() + REAPED_WITHIN;
-    while !programs(&directory.proc, &node.hidden)?.is_empty() && Instant::now() < deadline {
+    while !programs(&node.proc, &node.hidden)?.is_empty() && Instant::now() < deadline {
         std::thread::sleep(LOOK_EVERY);
     }
     tracing::info!("the programs of this node have ended");
@@ -81,9 +80,8 @@ fn end_programs(node: &Node, grace: Duration) -> io::Result<()> {
 
 /// The programs that have not ended, also those that wait for a lease: it may come back.
 fn running(node: &Node) -> io::Result<Vec<Pid>> {
-    let directory = &node.directory;
     let mut running = Vec::new();
-    for pid in programs(&directory.proc, &node.hidden)? {
+    for pid in programs(&node.proc, &node.hidden)? {
         if node.nest.host_pid(pid)?.is_some_and(|host| !has_exited(host)) {
             running.push(pid);
         }

@@ -200,9 +200,9 @@ impl Heirs {
 
     /// Ends what depended on the old nest of a node.
     fn lose(&self, node: Slot) {
-        self.mover.forget_link(node);
+        self.router.forget_link(node);
         self.peers.forget_connections(node);
-        self.mover.decide(HomeEvent::NodeLost(node));
+        self.router.decide(HomeEvent::NodeLost(node));
         for (pid, resident) in self.residents.all() {
             self.arrivals.end_if_incomplete(pid, &resident, |other| other == node);
         }
@@ -214,9 +214,9 @@ impl Heirs {
         self.home.begin_anew();
         for node in self.peers.others() {
             // They have ignored what came from here.
-            self.mover.lost_touch(node);
+            self.router.lost_touch(node);
         }
-        self.mover.decide(HomeEvent::Outvoted);
+        self.router.decide(HomeEvent::Outvoted);
         let shelf = self.nest.shelf::<OwnNest>();
         match shelf.get(KEY)?.map(|entry| entry.record) {
             Some(own) if own.is_complete => {
@@ -230,19 +230,19 @@ impl Heirs {
         }
     }
 
-    /// What this node knows of the processes whose entries `keeper` keeps.
-    pub(super) fn remembered(&self, keeper: Slot) -> Recollection {
+    /// What this node knows of the processes whose entries `node` keeps.
+    pub(super) fn remembered(&self, node: Slot) -> Recollection {
         let mut remembered = Recollection {
-            entries: self.home.entries_for(keeper),
+            entries: self.home.entries_for(node),
             waiting: self.hidden.all(HiddenKind::Blank, Duration::ZERO),
-            committed: self.mover.committed(),
+            committed: self.commits.committed(),
         };
         for (pid, arrival) in self.arrivals.all() {
             let entry = self.home.table(|table| {
                 let mut ids = arrival.ids.iter().chain([&pid]);
-                let is_kept = ids.any(|id| table.keeper(*id) == Some(keeper));
+                let is_kept = ids.any(|id| table.keeper(*id) == Some(node));
                 let entry = table.entry(pid).cloned();
-                let has_home = |entry: &Entry| entry.homes.iter().any(|home| table.keeper_of(*home) == keeper);
+                let has_home = |entry: &Entry| entry.homes.iter().any(|home| table.keeper_of(*home) == node);
                 entry.filter(|entry| is_kept || has_home(entry))
             });
             let Some(entry) = entry else {

@@ -3,11 +3,10 @@
 //! A state machine of `dunlin_cluster::relocation` asks for every step, and [`incoming`] runs it. After the [`checks`],
 //! each stage has a module and a type: [`preparation`], [`rebuild`] in the freeze, and [`waiting`] if an earlier daemon
 //! has done both. All stages work on one [`site`], which an abort clears. [`arrival`] follows the commit. [`paging`] and
-//! [`memory`] make the pager fetch the pages.
+//! [`memory`] make the pager fetch the pages. Each stage calls the [parts](super::parts) of the move.
 
 mod arrival;
 mod checks;
-mod error;
 mod incoming;
 mod memory;
 mod paging;
@@ -15,3 +14,178 @@ mod preparation;
 mod rebuild;
 mod site;
 mod waiting;
+
+use crate::basics::Basics;
+use crate::config::NodeConfig;
+use crate::ends::Ends;
+use crate::failure::failure;
+use crate::home::Home;
+use crate::home::introductions::Introductions;
+use crate::memory::Arrivals;
+use crate::moves::Needs;
+use crate::moves::ahead::{Ahead, GetAhead, Recall};
+use crate::moves::commits::Commits;
+use crate::moves::files::SharedFiles;
+use crate::moves::leftovers::Leftovers;
+use crate::moves::links::speed::LinkProbe;
+use crate::moves::machine::GetMachine;
+use crate::moves::parts::Parts;
+use crate::moves::parts::streams::StreamsPart;
+use crate::moves::requests::{Examine, GetClocks};
+use crate::moves::router::Router;
+use crate::moves::transfer::Transfers;
+use crate::peers::{Peers, Services};
+use crate::processes::Busy;
+use crate::processes::exits::Exits;
+use crate::relatives::Relatives;
+use crate::relays::Relays;
+use crate::surrogates::job_control::JobControl;
+use crate::surrogates::registry::{Hidden, Residents};
+use crate::surrogates::tasks::Surrogates;
+use dunlin_nest::{Nest, Response};
+use dunlin_pager::spaces::Pager;
+use dunlin_process::machine::Machine;
+use dunlin_process::tracee::clocks;
+use dunlin_process::tracee::install::{Installer, Verdict};
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::{MoveId, Pid, Slot};
+use dunlin_transport::Channel;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Takes in the processes that other nodes move here.
+pub struct Destination {
+    here: Slot,
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    exits: Arc<Exits>,
+    hidden: Arc<Hidden>,
+    residents: Arc<Residents>,
+    surrogates: Arc<Surrogates>,
+    job_control: Arc<JobControl>,
+    home: Arc<Home>,
+    introductions: Arc<Introductions>,
+    busy: Arc<Busy>,
+    pager: Pager,
+    installer: Arc<Installer>,
+    streams: StreamsPart,
+    relays: Arc<Relays>,
+    arrivals: Arc<Arrivals>,
+    relatives: Arc<Relatives>,
+    ends: Arc<Ends>,
+    router: Arc<Router>,
+    commits: Arc<Commits>,
+    files: Arc<SharedFiles>,
+    leftovers: Arc<Leftovers>,
+    parts: Arc<Parts>,
+    ahead: Ahead,
+    transfers: Transfers,
+    /// Whether this node takes no processes in.
+    is_closed: AtomicBool,
+}
+
+impl Destination {
+    pub(super) fn new(
+        basics: &Basics,
+        needs: &Needs,
+        router: Arc<Router>,
+        commits: Arc<Commits>,
+        files: Arc<SharedFiles>,
+        leftovers: Arc<Leftovers>,
+        parts: Arc<Parts>,
+    ) -> Arc<Destination> {
+        let this = Arc::new(Destination {
+            here: Slot(basics.config.slot),
+            config: basics.config.clone(),
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            exits: basics.exits.clone(),
+            hidden: basics.hidden.clone(),
+            residents: basics.residents.clone(),
+            surrogates: basics.surrogates.clone(),
+            job_control: basics.job_control.clone(),
+            home: basics.home.clone(),
+            introductions: basics.introductions.clone(),
+            busy: basics.busy.clone(),
+            pager: basics.pager.clone(),
+            installer: basics.installer.clone(),
+            streams: StreamsPart::new(needs),
+            relays: needs.relays.clone(),
+            arrivals: needs.arrivals.clone(),
+            relatives: needs.relatives.clone(),
+            ends: needs.ends.clone(),
+            router,
+            commits,
+            files,
+            leftovers,
+            parts,
+            ahead: Ahead::default(),
+            transfers: Transfers::default(),
+            is_closed: AtomicBool::default(),
+        });
+        let weak = Arc::downgrade(&this);
+        this.router.accept_by(Box::new(move |id, home, proposal| {
+            if let Some(this) = weak.upgrade() {
+                this.accept_proposal(id, home, proposal);
+            }
+        }));
+        this
+    }
+
+    /// Registers these requests.
+    pub(super) fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |destination, _, Examine { plans }| {
+            let examined = destination.examine_plans(&plans);
+            examined.map_err(|why| failure(FailureKind::Other, format!("the nest: {why}"), None))
+        });
+        services.add(self, |destination, _, GetAhead { by, pid }| {
+            Ok(destination.ahead.pages_left(by, pid))
+        });
+        services.add(self, |destination, _, Recall { by, pid, ranges }| {
+            Ok(destination.ahead.recall(by, pid, ranges))
+        });
+        services.add(self, |_, _, GetClocks| Ok(clocks::now()));
+        services.add(self, |_, _, _: LinkProbe| Ok(()));
+        services.add(self, |destination, _, GetMachine| {
+            let machine = Machine::here(destination.nest.init_pid(), !destination.config.cpu.hide.is_empty());
+            machine.map_err(|why| failure(FailureKind::Other, format!("its machine: {why}"), None))
+        });
+    }
+
+    /// Takes the connection on which the state of a move's processes comes. It is closed if this node is not the
+    /// destination of the move.
+    pub fn take_state(&self, from: Slot, id: MoveId, stream: Channel) {
+        // Keep the lock until the connection is entered. A move that ends removes its connection after that.
+        let destinations = self.router.destinations();
+        if id.source == from && destinations.contains_key(&id) {
+            self.transfers.enter(id, stream);
+        }
+    }
+
+    /// Answers a system call that the nest's filter has reported, if a traced thread has made it for a restore.
+    /// Otherwise returns `false`.
+    pub fn notified(&self, id: u64, tid: Pid, number: i64, arguments: &[u64; 6]) -> bool {
+        let listener = self.nest.listener().as_fd();
+        let response = match self.installer.notified(listener, id, tid, number, arguments) {
+            None => return false,
+            Some(Verdict::Return(value)) => Response::Value(value),
+            Some(Verdict::Fail(errno)) => Response::Errno(errno),
+        };
+        if let Err(error) = self.nest.respond(id, response) {
+            tracing::warn!(%error, "a call of a traced process could not be answered");
+        }
+        true
+    }
+
+    /// Has this node refuse all processes that want to come, or take them again.
+    pub fn close(&self, is_closed: bool) {
+        self.is_closed.store(is_closed, Ordering::Relaxed);
+    }
+
+    /// Whether this node refuses all processes that want to come.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+}

@@ -1,13 +1,16 @@
 //! What two nodes settle about files before a move: whether their shared directories are one, and whether files with
 //! different times have the same content.
 
+use crate::basics::Basics;
+use crate::config::NodeConfig;
 use crate::failure::unreachable;
-use crate::moves::mover::Mover;
-use crate::peers::{PeerError, Request, Services};
+use crate::moves::shared_paths::SharedPaths;
+use crate::peers::{PeerError, Peers, Request, Services};
+use dunlin_nest::Nest;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::files::caches::Holding;
 use dunlin_process::files::content::{self, Hash};
-use dunlin_process::files::{FileRef, SharedDirectory, Use, nfs_mounts};
+use dunlin_process::files::{FileRef, NestFiles, SharedDirectory, Use, nfs_mounts};
 use dunlin_process::image::Plan;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, Obstacle};
@@ -16,7 +19,6 @@ use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -66,19 +68,40 @@ pub enum Comparison {
     Done,
 }
 
-impl Mover {
+/// Knows which files this node shares with the others.
+pub struct SharedFiles {
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+}
+
+impl SharedFiles {
+    pub(super) fn new(basics: &Basics) -> Arc<SharedFiles> {
+        Arc::new(SharedFiles {
+            config: basics.config.clone(),
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+        })
+    }
+
+    /// The files as the nest's programs see them.
+    pub(super) fn in_nest(&self) -> NestFiles<'_> {
+        NestFiles::new(self.nest.root(), &self.config.shared)
+    }
+
     /// Registers these requests.
-    pub(super) fn serve_files(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |mover, _, asked: CompareShared| Ok(mover.compare_shared(&asked)));
-        services.add(self, |mover, _, asked: CompareContent| {
-            Ok(mover.compare_content(&asked).unwrap_or(Comparison::Pointless))
+    pub(super) fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |files, _, asked: CompareShared| Ok(files.compare_shared(&asked)));
+        services.add(self, |files, _, asked: CompareContent| {
+            Ok(files.compare_content(&asked).unwrap_or(Comparison::Pointless))
         });
     }
 
-    /// Where the nest has NFS mounted.
-    pub fn nfs_mount_points(&self) -> Vec<PathBuf> {
+    /// The directories that the nodes share, as this node sees them.
+    pub fn shared_paths(&self) -> SharedPaths {
         let mounts = nfs_mounts(self.nest.root()).unwrap_or_default();
-        mounts.into_iter().flat_map(|mount| mount.points).collect()
+        let points = mounts.into_iter().flat_map(|mount| mount.points);
+        SharedPaths::new(self.config.shared.clone(), points.collect())
     }
 
     /// The obstacles that a destination has for these plans. `examine` asks it for those that the plans alone show.
@@ -120,7 +143,7 @@ impl Mover {
     /// A note for each directory of `shared` that this node does not share with another. It is an obstacle only for a
     /// process that works or writes there.
     pub fn unshared_notes(&self, to: Slot) -> Vec<String> {
-        let directories = self.nest_files().shared_directories();
+        let directories = self.in_nest().shared_directories();
         if directories.is_empty() {
             return Vec::new();
         }
@@ -130,7 +153,7 @@ impl Mover {
     }
 
     fn compare_shared(&self, asked: &CompareShared) -> Vec<String> {
-        let (files, here) = (self.nest_files(), &self.config.name);
+        let (files, here) = (self.in_nest(), &self.config.name);
         let apart = asked.directories.iter().filter_map(|theirs| {
             let (apart, path) = (files.is_apart(theirs)?, String::from_utf8_lossy(&theirs.path));
             let hint = apart.hint();
@@ -169,9 +192,7 @@ impl Mover {
                 Ok(Comparison::NotYet) => {}
                 Ok(Comparison::NeedsHash) if request.hash.is_none() => {
                     // This also checks that the path still leads to a file of that size and time.
-                    let own = self
-                        .nest_files()
-                        .open(file, OFlags::RDONLY, Use::Content, &request.rights);
+                    let own = self.in_nest().open(file, OFlags::RDONLY, Use::Content, &request.rights);
                     request.hash = own.ok().and_then(|own| content::hash(&own, left).ok()?);
                     if request.hash.is_none() {
                         break;
@@ -185,7 +206,7 @@ impl Mover {
     }
 
     fn compare_content(&self, asked: &CompareContent) -> Option<Comparison> {
-        let own = self.nest_files().open_to_compare(&asked.file, &asked.rights)?;
+        let own = self.in_nest().open_to_compare(&asked.file, &asked.rights)?;
         let Some(hash) = &asked.hash else {
             return Some(Comparison::NeedsHash);
         };

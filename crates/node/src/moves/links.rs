@@ -12,7 +12,6 @@ use dunlin_proto::peer::Purpose;
 use dunlin_proto::relocation::MoveMsg;
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
-use speed::Speeds;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -23,8 +22,6 @@ type Link = Arc<Mutex<Option<Channel>>>;
 pub struct Links {
     peers: Arc<Peers>,
     links: Mutex<BTreeMap<Slot, Link>>,
-    /// How fast the links are.
-    pub(crate) speeds: Speeds,
 }
 
 impl Links {
@@ -33,7 +30,6 @@ impl Links {
         Links {
             peers,
             links: Mutex::default(),
-            speeds: Speeds::default(),
         }
     }
 

@@ -1,23 +1,17 @@
 //! The records that init keeps of moves, for a later daemon. [`recovery`](super::recovery) reads them.
 
-use crate::failure::log;
 use crate::memory::arrivals::ArrivalRecord;
-use crate::memory::shared::{SharedPlace, open_served};
-use crate::moves::mover::Mover;
+use crate::memory::shared::SharedPlace;
 use crate::network::sockets::recovery::KeptSocket;
 use dunlin_cluster::relocation::destination::DestinationRecord;
-use dunlin_cluster::relocation::source::{Plan, SourceEvent, SourceRecord};
+use dunlin_cluster::relocation::source::SourceRecord;
 use dunlin_nest::{Nest, Record};
-use dunlin_pager::server::NewImage;
 use dunlin_process::files::{FileId, Renaming};
 use dunlin_process::restore::Findable;
 use dunlin_proto::ids::{ImageId, MoveId, Pid, RunId};
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
 
 /// What a destination must know after a restart: the record of the state machine, and the processes that it has
 /// rebuilt.
@@ -122,60 +116,6 @@ pub(crate) struct Unfinished {
 impl Record for Unfinished {
     const KIND: &'static str = "unfinished";
     const VERSION: u16 = 1;
-}
-
-impl Mover {
-    /// Stores what a move is about to make for other programs to find.
-    pub(crate) fn remember_unfinished(&self, id: MoveId, made: &Findable) -> io::Result<()> {
-        let made = made.clone();
-        self.nest.shelf().keep(id, &Unfinished { id, made }, &[])
-    }
-
-    /// Removes what a move has made, if it was aborted, and the record of it.
-    pub(crate) fn finish(&self, id: MoveId, was_aborted: bool) {
-        let shelf = self.nest.shelf::<Unfinished>();
-        let Ok(Some(entry)) = shelf.get(id) else { return };
-        if was_aborted {
-            let files = self.nest_files();
-            let removed = self
-                .namespace("ipc")
-                .and_then(|namespace| entry.record.made.remove(&files, namespace.as_fd()));
-            log("removing what an aborted move has made", removed);
-        }
-        log("dropping the record of what a move has made", shelf.forget(id));
-    }
-
-    /// Serves the image of a process whose move an earlier daemon has begun. `keeper` is a PID on the machine.
-    pub(crate) fn serve_kept(
-        &self,
-        plan: &Plan,
-        (pid, id): (Pid, ImageId),
-        keeper: i32,
-        regions: &[(u64, u64)],
-        shared: &[SharedPlace],
-    ) -> io::Result<()> {
-        let open = |name: &str| File::open(ProcDir::process(keeper).path(name));
-        self.images.register(NewImage {
-            id,
-            mem: open("mem")?,
-            pagemap: open("pagemap")?,
-            keeper: Some(keeper),
-            regions: regions.into(),
-            shared: open_served(keeper, shared)?,
-            had_clients: true,
-            on_unused: self.on_unused(plan, pid),
-        });
-        Ok(())
-    }
-
-    /// What is done when all nodes have released the image that a move has left of a process.
-    pub(crate) fn on_unused(&self, plan: &Plan, pid: Pid) -> Box<dyn FnOnce(ImageId) + Send> {
-        let (mover, id, destination) = (self.arc(), plan.move_id, plan.destination);
-        Box::new(move |_| {
-            mover.keepers.image_is_unused(id, pid);
-            mover.to_source(id, SourceEvent::Drained(destination, pid));
-        })
-    }
 }
 
 /// All records of one type.

@@ -1,7 +1,6 @@
 //! Tells which paths mean the same file on every node, by the configuration and the mounts of this one. No file server
 //! is asked.
 
-use crate::moves::mover::Mover;
 use std::path::{Path, PathBuf};
 
 /// The directories that the nodes share.
@@ -13,16 +12,12 @@ pub struct SharedPaths {
     nfs: Vec<PathBuf>,
 }
 
-impl Mover {
-    /// The directories that the nodes share, as this node sees them.
-    pub fn shared_paths(&self) -> SharedPaths {
-        let (listed, mut nfs) = (self.config.shared.clone(), self.nfs_mount_points());
+impl SharedPaths {
+    pub(super) fn new(listed: Vec<PathBuf>, mut nfs: Vec<PathBuf>) -> SharedPaths {
         nfs.retain(|point| !listed.contains(point));
         SharedPaths { listed, nfs }
     }
-}
 
-impl SharedPaths {
     /// Whether an absolute path without links is below a shared directory.
     pub fn contains(&self, path: &Path) -> bool {
         self.listed.iter().chain(&self.nfs).any(|top| path.starts_with(top))

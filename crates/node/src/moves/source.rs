@@ -5,21 +5,155 @@
 //! `dunlin_cluster::relocation` asks for every step, and [`driver`] runs it.
 
 mod choice;
-pub(crate) mod departed;
-mod discovery;
+mod departed;
 mod driver;
-mod examination;
 mod frozen;
 mod held;
-mod hints;
-mod lasting;
 mod outgoing;
 mod party;
 mod prepared;
 mod progress;
-pub(crate) mod resumed;
+mod resumed;
 mod retry;
-mod sessions;
 mod shared_memory;
-mod sharing;
 mod working_set;
+
+use crate::basics::Basics;
+use crate::config::NodeConfig;
+use crate::ends::Ends;
+use crate::home::Home;
+use crate::memory::shared::{SharedPlace, open_served};
+use crate::memory::{Arrivals, Keepers};
+use crate::moves::Needs;
+use crate::moves::commits::Commits;
+use crate::moves::examiner::Examiner;
+use crate::moves::files::SharedFiles;
+use crate::moves::links::speed::Speeds;
+use crate::moves::parts::Parts;
+use crate::moves::parts::streams::StreamsPart;
+use crate::moves::router::Router;
+use crate::moves::upkeep::Upkeep;
+use crate::peers::Peers;
+use crate::processes::Busy;
+use crate::processes::exits::Exits;
+use crate::relatives::Relatives;
+use crate::segments::Sharing;
+use crate::surrogates::job_control::JobControl;
+use crate::surrogates::registry::Hidden;
+use crate::surrogates::tasks::Surrogates;
+use dunlin_cluster::relocation::source::{Plan, SourceEvent};
+use dunlin_nest::Nest;
+use dunlin_pager::server::{ImageStore, NewImage};
+use dunlin_proto::ids::{ImageId, MoveId, Pid, Slot};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+/// Moves processes away from this node.
+pub struct Mover {
+    here: Slot,
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    exits: Arc<Exits>,
+    hidden: Arc<Hidden>,
+    surrogates: Arc<Surrogates>,
+    job_control: Arc<JobControl>,
+    home: Arc<Home>,
+    busy: Arc<Busy>,
+    images: ImageStore,
+    streams: StreamsPart,
+    segments: Arc<Sharing>,
+    arrivals: Arc<Arrivals>,
+    keepers: Arc<Keepers>,
+    relatives: Arc<Relatives>,
+    ends: Arc<Ends>,
+    router: Arc<Router>,
+    commits: Arc<Commits>,
+    files: Arc<SharedFiles>,
+    examiner: Arc<Examiner>,
+    upkeep: Arc<Upkeep>,
+    parts: Arc<Parts>,
+    /// How fast the links to other nodes are.
+    speeds: Speeds,
+}
+
+impl Mover {
+    pub(super) fn new(
+        basics: &Basics,
+        needs: &Needs,
+        (router, commits): (Arc<Router>, Arc<Commits>),
+        files: Arc<SharedFiles>,
+        examiner: Arc<Examiner>,
+        upkeep: Arc<Upkeep>,
+        parts: Arc<Parts>,
+    ) -> Arc<Mover> {
+        Arc::new(Mover {
+            here: Slot(basics.config.slot),
+            config: basics.config.clone(),
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            exits: basics.exits.clone(),
+            hidden: basics.hidden.clone(),
+            surrogates: basics.surrogates.clone(),
+            job_control: basics.job_control.clone(),
+            home: basics.home.clone(),
+            busy: basics.busy.clone(),
+            images: basics.images.clone(),
+            streams: StreamsPart::new(needs),
+            segments: needs.segments.clone(),
+            arrivals: needs.arrivals.clone(),
+            keepers: needs.keepers.clone(),
+            relatives: needs.relatives.clone(),
+            ends: needs.ends.clone(),
+            router,
+            commits,
+            files,
+            examiner,
+            upkeep,
+            parts,
+            speeds: Speeds::default(),
+        })
+    }
+
+    /// Forgets a move that has ended, and frees its processes for others.
+    fn end(&self, id: MoveId) {
+        self.router.remove_source(id);
+        self.commits.remove(id);
+        lock(&self.busy).retain(|_, by| *by != id);
+    }
+
+    /// Serves the image of a process whose move an earlier daemon has begun. `keeper` is a PID on the machine.
+    fn serve_kept(
+        self: &Arc<Self>,
+        plan: &Plan,
+        (pid, id): (Pid, ImageId),
+        keeper: i32,
+        regions: &[(u64, u64)],
+        shared: &[SharedPlace],
+    ) -> io::Result<()> {
+        let open = |name: &str| File::open(ProcDir::process(keeper).path(name));
+        self.images.register(NewImage {
+            id,
+            mem: open("mem")?,
+            pagemap: open("pagemap")?,
+            keeper: Some(keeper),
+            regions: regions.into(),
+            shared: open_served(keeper, shared)?,
+            had_clients: true,
+            on_unused: self.on_unused(plan, pid),
+        });
+        Ok(())
+    }
+
+    /// What is done when all nodes have released the image that a move has left of a process.
+    fn on_unused(self: &Arc<Self>, plan: &Plan, pid: Pid) -> Box<dyn FnOnce(ImageId) + Send> {
+        let (mover, id, destination) = (self.clone(), plan.move_id, plan.destination);
+        Box::new(move |_| {
+            mover.keepers.image_is_unused(id, pid);
+            mover.router.to_source(id, SourceEvent::Drained(destination, pid));
+        })
+    }
+}

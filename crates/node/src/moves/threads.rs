@@ -2,7 +2,7 @@
 
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::source::SourceEvent;
-use dunlin_proto::ids::Slot;
+use dunlin_proto::ids::{MoveId, Slot};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Instant;
 
@@ -33,4 +33,11 @@ impl MoveThread {
     pub(crate) fn send(&self, event: MoveEvent) -> Result<(), MoveEvent> {
         self.events.send(event).map_err(|unsent| unsent.0)
     }
+}
+
+/// The tracing span of a move. Every log line in it has the move's ID, on all nodes. A thread that works for a move
+/// enters it.
+pub(crate) fn span_of(id: MoveId) -> tracing::Span {
+    // The span has the highest level, so that no filter removes the ID from lines that it lets through.
+    tracing::error_span!("move", %id)
 }

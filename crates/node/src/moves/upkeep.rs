@@ -1,8 +1,16 @@
-//! The background work of a mover: repeats unanswered messages, and ends surrogates that are not needed any more.
+//! The background work of moves: repeats unanswered messages, and ends surrogates that are not needed any more.
 
-use crate::moves::mover::Mover;
-use dunlin_sys::mutex::lock;
+use crate::basics::Basics;
+use crate::home::Home;
+use crate::memory::Keepers;
+use crate::moves::Needs;
+use crate::moves::commits::Commits;
+use crate::moves::router::Router;
+use crate::relatives::Relatives;
+use crate::ticker;
+use dunlin_pager::spaces::Pager;
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(crate) const TICK: Duration = Duration::from_millis(100);
@@ -15,39 +23,49 @@ const SWEEP_SHARE: u32 = 50;
 /// How often to look for images and proofs that no node needs.
 const DROP_EVERY: Duration = Duration::from_secs(1);
 
-impl Mover {
+/// Does the periodic work that moves need.
+pub(super) struct Upkeep {
+    home: Arc<Home>,
+    pager: Pager,
+    relatives: Arc<Relatives>,
+    keepers: Arc<Keepers>,
+    router: Arc<Router>,
+    commits: Arc<Commits>,
+}
+
+impl Upkeep {
+    pub(super) fn new(basics: &Basics, needs: &Needs, router: Arc<Router>, commits: Arc<Commits>) -> Arc<Upkeep> {
+        Arc::new(Upkeep {
+            home: basics.home.clone(),
+            pager: basics.pager.clone(),
+            relatives: needs.relatives.clone(),
+            keepers: needs.keepers.clone(),
+            router,
+            commits,
+        })
+    }
+
     /// Starts the threads. All records of the last daemon must have been restored, so that answers find their moves.
-    pub(crate) fn begin(&self) -> io::Result<()> {
-        let weak = self.me.clone();
-        std::thread::Builder::new().name("mover-tick".into()).spawn(move || {
-            let mut next_sweep = Instant::now() + SWEEP_AFTER;
-            let mut last_busy = None;
-            while let Some(mover) = weak.upgrade() {
-                mover.home.tick(&*mover);
-                if mover.is_busy() {
-                    last_busy = Some(Instant::now());
-                } else if last_busy.take_if(|last| last.elapsed() > IDLE_AFTER).is_some() {
-                    dunlin_sys::allocator::trim();
-                }
-                let began = Instant::now();
-                if mover.relatives.take_sweep_request() || began >= next_sweep {
-                    mover.sweep();
-                    next_sweep = Instant::now() + SWEEP_AFTER.max(began.elapsed() * SWEEP_SHARE);
-                }
-                drop(mover);
-                std::thread::sleep(TICK);
+    pub(super) fn begin(self: &Arc<Self>) -> io::Result<()> {
+        let (mut next_sweep, mut last_busy) = (Instant::now() + SWEEP_AFTER, None);
+        ticker::repeat("mover-tick", self, Duration::ZERO, move |upkeep| {
+            upkeep.home.tick(&*upkeep.router);
+            if upkeep.is_busy() {
+                last_busy = Some(Instant::now());
+            } else if last_busy.take_if(|last| last.elapsed() > IDLE_AFTER).is_some() {
+                dunlin_sys::allocator::trim();
             }
+            let began = Instant::now();
+            if upkeep.relatives.take_sweep_request() || began >= next_sweep {
+                upkeep.sweep();
+                next_sweep = Instant::now() + SWEEP_AFTER.max(began.elapsed() * SWEEP_SHARE);
+            }
+            Some(TICK)
         })?;
-        let weak = self.me.clone();
-        let watch = move || {
-            while let Some(mover) = weak.upgrade() {
-                mover.keepers.drop_unneeded_images();
-                mover.drop_proofs();
-                drop(mover);
-                std::thread::sleep(DROP_EVERY);
-            }
-        };
-        std::thread::Builder::new().name("images".into()).spawn(watch).map(drop)
+        ticker::every("images", self, DROP_EVERY, |upkeep| {
+            upkeep.keepers.drop_unneeded_images();
+            upkeep.commits.drop_proofs();
+        })
     }
 
     /// Ends the keepers and surrogates that are not needed any more.
@@ -55,7 +73,7 @@ impl Mover {
         self.relatives.forget_ended();
         self.keepers.end_spent_keepers();
         // Keep the lock, so that no process can begin to arrive.
-        let arriving = lock(&self.destinations);
+        let arriving = self.router.destinations();
         match arriving.is_empty() {
             true => self.relatives.sweep(),
             false => self.relatives.sweep_soon(),
@@ -64,6 +82,6 @@ impl Mover {
 
     /// Whether a move is under way, or a process still has pages on another node.
     fn is_busy(&self) -> bool {
-        !lock(&self.sources).is_empty() || !lock(&self.destinations).is_empty() || !self.pager.spaces().is_empty()
+        !self.router.sources().is_empty() || !self.router.destinations().is_empty() || !self.pager.spaces().is_empty()
     }
 }

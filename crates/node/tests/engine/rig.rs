@@ -8,7 +8,7 @@ use dunlin_node::events::Events;
 use dunlin_node::exports::Exports;
 use dunlin_node::members::Membership;
 use dunlin_node::memory::{Arrivals, Keepers};
-use dunlin_node::moves::{Mover, Parts, Streams, machine};
+use dunlin_node::moves::{self, Built, Destination, Mover, Needs, Router, Streams, machine};
 use dunlin_node::peers::{Peers, Services, Visitor};
 use dunlin_node::processes::NestProc;
 use dunlin_node::processes::exits::Exits;
@@ -127,12 +127,12 @@ impl Node {
         let members = Arc::new(members);
         let story = Events::open(&config, &members);
         let peers = Arc::new(Peers::new(&config, members, &identity, 7));
-        let late: Arc<OnceLock<(Arc<Ends>, Arc<Mover>)>> = Arc::default();
+        let late: Arc<OnceLock<(Arc<Ends>, Arc<Router>)>> = Arc::default();
         let ended = late.clone();
         let proc = NestProc::open(nest.root()).unwrap();
         let exits = Exits::start(proc, move |pid, how| {
-            if let Some((ends, mover)) = ended.get() {
-                ends.ended(pid, how.status, &**mover);
+            if let Some((ends, router)) = ended.get() {
+                ends.ended(pid, how.status, &**router);
             }
         });
         machine::furnish(&config, &nest).ok();
@@ -143,23 +143,27 @@ impl Node {
         let arrivals = Arrivals::new(&basics);
         let relatives = Relatives::new(&basics, arrivals.clone());
         let ends = Ends::new(&basics, arrivals.clone(), relatives.clone());
-        let parts = Parts {
+        let needs = Needs {
             streams: Arc::new(NoStreams),
             edge: dunlin_node::network::edge::Edge::none(),
             segments: Sharing::start(&basics, relays.clone()).unwrap(),
             relays,
             arrivals: arrivals.clone(),
-            keepers: Keepers::new(&basics, arrivals.clone()),
+            keepers: Arc::new(Keepers::new(&basics, arrivals.clone())),
             relatives,
             ends: ends.clone(),
         };
-        let mover = Mover::new(&basics, parts);
-        let _ = late.set((ends, mover.clone()));
         let mut services = Services::default();
-        mover.serve_peers(&mut services);
+        let Built {
+            mover,
+            destination,
+            router,
+            ..
+        } = moves::build(&basics, &needs, &mut services);
+        let _ = late.set((ends, router.clone()));
         arrivals.serve_peers(&mut services);
         peers.serve(services);
-        let (watcher, watched, node) = (mover.clone(), nest.clone(), name.clone());
+        let (watcher, watched, node) = (destination.clone(), nest.clone(), name.clone());
         let (event_queues, images) = (basics.event_queues, basics.images);
         std::thread::spawn(move || {
             for event in events {
@@ -174,16 +178,16 @@ impl Node {
                 }
             }
         });
-        let server = mover.clone();
+        let server = (router, destination);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (mover, peers, images) = (server.clone(), peers.clone(), images.clone());
+                let (server, peers, images) = (server.clone(), peers.clone(), images.clone());
                 std::thread::spawn(move || {
                     if let Ok(stream) = stream
                         && let Ok(place) = peers.expect(&stream)
                         && let Ok(Visitor::Member(hello, stream)) = peers.greet(stream, &place)
                     {
-                        serve(&mover, &peers, &images, hello.from, hello.purpose, stream);
+                        serve(&server, &peers, &images, hello.from, hello.purpose, stream);
                     }
                 });
             }
@@ -249,10 +253,17 @@ impl Node {
     }
 }
 
-fn serve(mover: &Mover, peers: &Peers, images: &ImageStore, from: Slot, purpose: Purpose, mut stream: Channel) {
+fn serve(
+    (router, destination): &(Arc<Router>, Arc<Destination>),
+    peers: &Peers,
+    images: &ImageStore,
+    from: Slot,
+    purpose: Purpose,
+    mut stream: Channel,
+) {
     match purpose {
-        Purpose::Relocation => mover.serve(from, stream),
-        Purpose::State(id) => mover.take_state(from, id, stream),
+        Purpose::Relocation => router.serve(from, stream),
+        Purpose::State(id) => destination.take_state(from, id, stream),
         Purpose::Pages(_) => drop(images.serve(stream)),
         // It ends with an error when the other node is taken down.
         Purpose::Rpc => drop(peers.answer_all(from, &mut stream)),

@@ -2,13 +2,12 @@
 
 use crate::failure::log;
 use crate::memory::arrivals::{Arrival, elsewhere};
+use crate::moves::destination::Destination;
 use crate::moves::destination::rebuild::{RebuiltArrival, RebuiltProcess};
 use crate::moves::destination::site::Site;
-use crate::moves::mover::Mover;
 use crate::surrogates::registry::Resident;
 use dunlin_process::descriptors::Common;
 use dunlin_process::error::RestoreError;
-use dunlin_process::restore::Blank;
 use dunlin_process::steps;
 use dunlin_proto::control::Side;
 use dunlin_proto::ids::MoveId;
@@ -21,24 +20,19 @@ pub(super) const QUIET: Duration = Duration::from_millis(3);
 impl RebuiltArrival {
     /// Lets the processes run. From now on they belong to this node.
     pub(super) fn resume(&mut self, site: &mut Site) {
-        let (mover, id) = (&*site.mover, site.id);
+        let (destination, id) = (&*site.destination, site.id);
         steps::mark("asking the home");
         for process in &self.processes {
-            mover.arrivals.remember(&process.record.arrival);
+            destination.arrivals.remember(&process.record.arrival);
         }
         steps::mark("keeping the record of the arrival");
-        site.sockets.speak(&mover.edge);
         // Enter all of them before any runs, so that a signal from one to another reaches the process and not a
         // surrogate.
         for process in &mut self.processes {
-            process.enter(mover, id);
+            process.enter(destination, id);
         }
-        steps::mark("sockets and signals");
         let blanks = std::mem::take(&mut site.blanks);
-        // Take all file locks before any process runs, because it could take a lock that another one has.
-        let copies = blanks.iter().filter_map(Blank::holder);
-        mover.takers.take(id, copies.collect());
-        steps::mark("locks of files");
+        site.parts.iter_mut().for_each(|part| part.commit(&blanks));
         for (blank, process) in blanks.iter().zip(&self.processes) {
             let pid = blank.tracee.pid;
             match blank.resume(&process.frozen.essence) {
@@ -51,42 +45,44 @@ impl RebuiltArrival {
         let resumed = Instant::now();
         let steps = steps::take(Side::Destination);
         site.common = Common::default();
-        site.sockets.let_go();
+        site.parts.iter_mut().for_each(|part| part.running());
         for target in site.targets.iter().filter(|target| target.task.was_surrogate) {
-            log("unregistering a surrogate", mover.nest.unregister_surrogate(target.pid));
+            log(
+                "unregistering a surrogate",
+                destination.nest.unregister_surrogate(target.pid),
+            );
         }
-        // The source holds the packets of sockets until it is told of the resume.
-        if self.sockets.is_empty() {
+        if !site.parts.iter().any(|part| part.is_awaited()) {
             std::thread::sleep(QUIET.saturating_sub(resumed.elapsed()));
         }
         drop(blanks);
         for process in &self.processes {
             process.space.drain_from(resumed + QUIET);
         }
+        site.parts.iter_mut().for_each(|part| part.settled());
         for process in &self.processes {
             let (pid, moves) = (process.record.pid, process.record.arrival.moves);
-            mover
-                .streams
-                .arrived(pid, &process.prepared.files(&process.frozen).streams());
             tracing::info!(%pid, from = %id.source, moves, "a process has arrived");
         }
-        mover.finish(id, false);
+        destination.finish(id, false);
         // The source is told next.
         let told_after_us = resumed.elapsed().as_secs_f64() * 1e6;
         for process in &self.processes {
-            mover.arrivals.ran(process.record.pid, steps.clone(), told_after_us);
+            destination
+                .arrivals
+                .ran(process.record.pid, steps.clone(), told_after_us);
         }
     }
 }
 
 impl RebuiltProcess {
     /// Registers the process as being here. From now on its PID means the process, not the surrogate.
-    fn enter(&mut self, mover: &Mover, by: MoveId) {
+    fn enter(&mut self, destination: &Destination, by: MoveId) {
         let record = self.record.arrival.clone();
         let (pid, incarnation) = (record.pid, record.incarnation);
         let space = self.space.clone();
         let elsewhere = elsewhere(space.clone());
-        mover.residents.insert(
+        destination.residents.insert(
             pid,
             Resident {
                 moves: record.moves,
@@ -96,7 +92,7 @@ impl RebuiltProcess {
                 elsewhere,
             },
         );
-        mover.arrivals.insert(
+        destination.arrivals.insert(
             pid,
             Arrival {
                 ids: record.ids,
@@ -109,22 +105,22 @@ impl RebuiltProcess {
                 told_after_us: 0.0,
             },
         );
-        lock(&mover.busy).insert(pid, by);
-        mover.job_control.insert(pid, self.frozen.last_applied.clone());
-        mover.hidden.remove(pid);
+        lock(&destination.busy).insert(pid, by);
+        destination.job_control.insert(pid, self.frozen.last_applied.clone());
+        destination.hidden.remove(pid);
         // Watch it before its first instruction, so that its exit status is known.
         let pidfd = self
             .prepared
             .pidfd
             .take()
             .filter(|fd| dunlin_sys::pidfd::send(fd, 0, None).is_ok());
-        match pidfd.map_or_else(|| mover.nest.pidfd(pid), |pidfd| Ok(Some(pidfd))) {
+        match pidfd.map_or_else(|| destination.nest.pidfd(pid), |pidfd| Ok(Some(pidfd))) {
             Ok(Some(pidfd)) => {
-                let watched = mover.exits.watch(pid, pidfd, record.uid);
+                let watched = destination.exits.watch(pid, pidfd, record.uid);
                 log("watching an arrived process", watched.map(|_| ()));
             }
             // It was killed. The kernel has told its parent here.
-            Ok(None) => mover.ends.vanished(pid, mover),
+            Ok(None) => destination.ends.vanished(pid, &*destination.router),
             Err(error) => tracing::error!(%pid, %error, "an arrived process cannot be watched"),
         }
     }

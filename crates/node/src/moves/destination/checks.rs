@@ -1,13 +1,13 @@
 //! Checks whether processes could be restored on this node.
 
-use crate::moves::mover::{FILES_PER_PROCESS, Mover};
+use crate::moves::FILES_PER_PROCESS;
+use crate::moves::destination::Destination;
 use crate::moves::payload::{self, Acceptance, Proposal};
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_nest::proxy::messages::{FromProxy, ToProxy};
 use dunlin_process::image::Plan;
-use dunlin_process::machine;
 use dunlin_process::obstacle::{obstacle, passing};
-use dunlin_process::semaphores;
+use dunlin_process::{machine, semaphores};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_sys::cpu::Feature;
@@ -15,10 +15,10 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::memory_available;
 use std::io;
 
-impl Mover {
+impl Destination {
     /// Checks whether these processes could be restored here, and returns what prevents it.
     pub fn examine_plans(&self, plans: &[Plan]) -> io::Result<Vec<Obstacle>> {
-        let files = self.nest_files();
+        let files = self.files.in_nest();
         let mut obstacles = Vec::new();
         if let Some(plan) = plans.first().filter(|_| self.is_closed()) {
             obstacles.push(obstacle(

@@ -2,60 +2,115 @@
 
 use crate::failure::log;
 use crate::home::Effects;
-use crate::moves::destination::error::ArrivalError;
+use crate::moves::destination::Destination;
 use crate::moves::destination::preparation::PreparedArrival;
 use crate::moves::destination::rebuild::RebuiltArrival;
 use crate::moves::destination::site::Site;
 use crate::moves::destination::waiting::WaitingArrival;
-use crate::moves::mover::{Mover, span_of};
-use crate::moves::records::{KeptDestination, WaitingProcess};
-use crate::moves::threads::{MoveEvent, MoveThread};
+use crate::moves::error::ArrivalError;
+use crate::moves::records::KeptDestination;
+use crate::moves::threads::{MoveEvent, span_of};
+use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
-use dunlin_cluster::relocation::destination::{DestinationAction, DestinationEvent, DestinationMove};
+use dunlin_cluster::relocation::destination::{DestinationAction, DestinationEvent, DestinationMove, Found};
 use dunlin_pager::spaces::Withdrawn;
-use dunlin_process::files::Renaming;
+use dunlin_process::capture::abandoned::Abandoned;
 use dunlin_process::steps;
-use dunlin_proto::ids::{MoveId, Slot};
-use dunlin_proto::relocation::Member;
+use dunlin_proto::control::ExitStatus;
+use dunlin_proto::ids::{MoveId, Pid, Slot};
+use dunlin_proto::relocation::{Ending, Member};
 use dunlin_sys::mutex::lock;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-impl Mover {
+impl Destination {
     /// Starts the thread of a move to this node.
-    pub(crate) fn accept_proposal(&self, id: MoveId, home: Slot, proposal: Vec<u8>) {
+    pub(super) fn accept_proposal(self: &Arc<Self>, id: MoveId, home: Slot, proposal: Vec<u8>) {
         // Two for the pages of the first process.
         self.peers.make_ready(id.source, 2);
-        let (thread, events) = MoveThread::new(home);
-        lock(&self.destinations).insert(id, thread);
-        let mover = self.arc();
-        let thread = std::thread::Builder::new().name("arrival".into()).spawn(move || {
-            let _in_span = span_of(id).entered();
+        let spawned = self.spawn(id, home, move |site| {
             dunlin_sys::inspect::be_prompt();
-            let machine = DestinationMove::start(mover.here, Limits::default(), id, home, proposal);
-            Incoming::run(Site::new(mover.clone(), id), Stage::Proposed, machine, &events);
-            lock(&mover.busy).retain(|_, by| *by != id);
-            lock(&mover.destinations).remove(&id);
-            mover.transfers.forget(id);
+            let machine = DestinationMove::start(site.destination.here, Limits::default(), id, home, proposal);
+            (site, Stage::Proposed, machine)
         });
-        if let Err(error) = thread {
+        if let Err(error) = spawned {
             // The source gets no answer and gives up.
             tracing::error!(%id, %error, "no thread for an arriving process");
-            lock(&self.destinations).remove(&id);
         }
     }
 
-    /// Continues a move to this node that an earlier daemon has begun. `waiting` are the processes that it has rebuilt.
-    pub(crate) fn go_on_arriving(
-        &self,
-        machine: DestinationMove,
-        waiting: Vec<(WaitingProcess, Option<Withdrawn>)>,
-        renamings: Vec<Renaming>,
-        events: &Receiver<MoveEvent>,
-    ) {
-        let mut site = Site::new(self.arc(), machine.move_id());
-        site.common.renamings = (0..).zip(renamings).collect();
-        Incoming::run(site, Stage::Waiting(WaitingArrival(waiting)), machine, events);
+    /// Continues a move to this node, and tells the home what has become of the processes.
+    pub(crate) fn recover(
+        self: &Arc<Self>,
+        KeptDestination {
+            record,
+            waiting: kept,
+            renamings,
+        }: KeptDestination,
+        withdrawn: &mut BTreeMap<Pid, Withdrawn>,
+    ) -> io::Result<()> {
+        let id = record.move_id;
+        let _in_span = span_of(id).entered();
+        // If a process has ended, a later one may have its PID by now.
+        let hosts: BTreeMap<Pid, i32> = kept.iter().map(|process| (process.pid, process.host)).collect();
+        let here = |pid: Pid| {
+            let host = self.nest.host_pid(pid).ok().flatten();
+            self.hidden.kind(pid).is_none() && host.is_some_and(|host| hosts.get(&pid).is_none_or(|then| *then == host))
+        };
+        let mut waiting = Vec::new();
+        for process in kept {
+            let found = Abandoned::find(process.pid, process.host).ok().flatten();
+            if found.is_some_and(|found| found.is_blank() && found.waits()) {
+                self.hidden.insert(process.pid, HiddenKind::Blank);
+                let space = withdrawn.remove(&process.pid);
+                waiting.push((process, space));
+            }
+        }
+        let found = if !waiting.is_empty() {
+            Found::Waiting
+        } else if record.members.iter().any(|m| here(m.pid)) {
+            Found::Running
+        } else {
+            let root = record.members.first().and_then(|m| self.exits.ended(m.pid));
+            Found::Ended(root.map_or(Ending::Lost, |ended| match ended.status {
+                ExitStatus::Unknown => Ending::Lost,
+                status => Ending::Exited(status),
+            }))
+        };
+        // Their home may not know yet that they are here.
+        lock(&self.busy).extend(record.members.iter().map(|member| (member.pid, id)));
+        let has_run = matches!(found, Found::Running | Found::Ended(Ending::Exited(_)));
+        if has_run || record.ended.is_some() {
+            self.commits.add(id);
+        }
+        self.spawn(id, record.home, move |mut site| {
+            let Destination { router, here, .. } = &*site.destination;
+            let machine = DestinationMove::recover(router.now(), *here, Limits::default(), record, found);
+            site.common.renamings = (0..).zip(renamings).collect();
+            (site, Stage::Waiting(WaitingArrival(waiting)), machine)
+        })
+    }
+
+    /// Runs a move in a thread of its own, from the state that `begin` returns there.
+    fn spawn(
+        self: &Arc<Self>,
+        id: MoveId,
+        home: Slot,
+        begin: impl FnOnce(Site) -> (Site, Stage, DestinationMove) + Send + 'static,
+    ) -> io::Result<()> {
+        let (this, events) = (self.clone(), self.router.add_destination(id, home));
+        let thread = std::thread::Builder::new().name("arrival".into()).spawn(move || {
+            let _in_span = span_of(id).entered();
+            let (site, stage, machine) = begin(Site::new(this.clone(), id));
+            Incoming::run(site, stage, machine, &events);
+            lock(&this.busy).retain(|_, by| *by != id);
+            this.router.remove_destination(id);
+            this.transfers.forget(id);
+        });
+        thread.map(drop).inspect_err(|_| self.router.remove_destination(id))
     }
 }
 
@@ -90,14 +145,16 @@ impl Incoming {
             }
             let event = this.event.take();
             let event = event.unwrap_or_else(|| this.wait(events, machine.next_timeout()));
-            machine.handle(this.site.mover.now(), event);
+            machine.handle(this.site.destination.router.now(), event);
         }
     }
 
     /// Waits for the next event.
     fn wait(&self, events: &Receiver<MoveEvent>, until: Option<Duration>) -> DestinationEvent {
         let longest = Duration::from_secs(1);
-        let left = until.map_or(longest, |at| at.saturating_sub(self.site.mover.now()).min(longest));
+        let left = until.map_or(longest, |at| {
+            at.saturating_sub(self.site.destination.router.now()).min(longest)
+        });
         loop {
             match events.recv_timeout(left) {
                 Ok(MoveEvent::Destination(event)) => return event,
@@ -110,18 +167,18 @@ impl Incoming {
 
     /// Carries out one action. Returns `false` if it failed and no other action may follow.
     fn act(&mut self, action: DestinationAction) -> bool {
-        let (mover, id) = (&*self.site.mover, self.site.id);
+        let (destination, id) = (&*self.site.destination, self.site.id);
         let failed = |error: ArrivalError| DestinationEvent::Failed(error.into());
         match action {
-            DestinationAction::Send { to, msg } => mover.send(to, msg),
-            DestinationAction::Check(proposal) => self.event = Some(mover.check_proposal(id, &proposal)),
+            DestinationAction::Send { to, msg } => destination.router.send(to, msg),
+            DestinationAction::Check(proposal) => self.event = Some(destination.check_proposal(id, &proposal)),
             DestinationAction::Prepare(payload) => self.event = Some(self.prepare(&payload).unwrap_or_else(failed)),
             DestinationAction::Rebuild(members, payload) => {
                 self.event = Some(self.rebuild(&members, &payload).unwrap_or_else(failed));
             }
             DestinationAction::Persist(record) => {
                 if record.ended.is_some() {
-                    lock(&mover.commits).insert(id);
+                    destination.commits.add(id);
                 }
                 let waiting = match &self.stage {
                     Stage::Proposed | Stage::Prepared(_) => Vec::new(),
@@ -134,7 +191,7 @@ impl Incoming {
                     renamings: self.site.common.renamings.values().cloned().collect(),
                 };
                 steps::mark("putting together the record");
-                let stored = mover.nest.shelf().keep_soon(id, &kept, &[]);
+                let stored = destination.nest.shelf().keep_soon(id, &kept, &[]);
                 steps::mark("keeping the record");
                 if let Err(error) = stored {
                     // Stop as if the daemon had crashed: the other nodes give the move up, or wait for the next daemon.
@@ -143,30 +200,30 @@ impl Incoming {
                 }
             }
             DestinationAction::Forget => {
-                mover.keep_commit(id);
+                destination.commits.keep_commit(id);
                 log(
                     "dropping a record",
-                    mover.nest.shelf::<KeptDestination>().forget_soon(id),
+                    destination.nest.shelf::<KeptDestination>().forget_soon(id),
                 );
             }
             DestinationAction::Resume => {
-                lock(&mover.commits).insert(id);
+                destination.commits.add(id);
                 self.site.name_files();
                 match &mut self.stage {
                     // The machine asks for the commit only after the rebuild.
                     Stage::Proposed | Stage::Prepared(_) => {}
                     Stage::Rebuilt(rebuilt) => rebuilt.resume(&mut self.site),
-                    Stage::Waiting(waiting) => waiting.resume(&self.site.mover, id),
+                    Stage::Waiting(waiting) => waiting.resume(&mut self.site),
                 }
             }
             DestinationAction::Destroy => {
                 if let Stage::Waiting(waiting) = &mut self.stage {
-                    waiting.destroy(mover);
+                    waiting.destroy(destination);
                 }
                 self.site.clear();
             }
-            DestinationAction::Learn(changes) => mover.ends.learned(changes, mover),
-            DestinationAction::Post { to, notice } => mover.home.post(to, notice, mover),
+            DestinationAction::Learn(changes) => destination.ends.learned(changes, &*destination.router),
+            DestinationAction::Post { to, notice } => destination.home.post(to, notice, &*destination.router),
         }
         true
     }

@@ -1,20 +1,23 @@
 //! The memory of arriving processes, which the pager fetches from the nodes that have it.
 
-use crate::moves::destination::error::{ArrivalError, during, other};
-use crate::moves::mover::Mover;
+use crate::moves::destination::Destination;
+use crate::moves::error::{ArrivalError, other};
 use crate::moves::payload::FrozenProcess;
 use dunlin_cluster::page_map::{MapError, PAGE, PageMap};
-use dunlin_pager::segments::Window;
 use dunlin_pager::spaces::{Claims, Finish, NewSpace, SpaceHandle, Withdrawn};
-use dunlin_process::image::Plan;
-use dunlin_process::image::space::{Mapping, MappingKind, Space};
+use dunlin_process::image::space::{MappingKind, Space};
 use dunlin_process::restore::{Blank, Remade};
-use dunlin_proto::ids::{ImageId, MoveId, Pid, SegmentId};
+use dunlin_proto::ids::{ImageId, MoveId, Pid};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Starts to fetch the pages of a process while it still runs at the source.
-pub(super) fn fill_ahead(mover: &Mover, by: MoveId, blank: &Blank, image: ImageId) -> Result<(), ArrivalError> {
+pub(super) fn fill_ahead(
+    destination: &Destination,
+    by: MoveId,
+    blank: &Blank,
+    image: ImageId,
+) -> Result<(), ArrivalError> {
     let (uffd, regions) = (blank.userfaultfd().map_err(other)?, blank.regions());
     let mut map = PageMap::new();
     back_all(&mut map, &regions, image).map_err(other)?;
@@ -23,25 +26,25 @@ pub(super) fn fill_ahead(mover: &Mover, by: MoveId, blank: &Blank, image: ImageI
         pid: Some(blank.tracee.host),
         uffd,
         map,
-        connect: mover.arrivals.connect(),
+        connect: destination.arrivals.connect(),
         observer: Arc::new(()),
         claims: None,
         journal: None,
         ahead: Some(blank.memory().map_err(other)?),
     };
-    let space = mover.pager.adopt(space).map_err(|(error, _)| other(error))?;
-    mover.ahead.insert(by, blank.tracee.pid, space, image);
+    let space = destination.pager.adopt(space).map_err(|(error, _)| other(error))?;
+    destination.ahead.insert(by, blank.tracee.pid, space, image);
     Ok(())
 }
 
 /// Stops fetching pages ahead, and returns what has come so far.
 pub(super) fn stop_filling(
-    mover: &Mover,
+    destination: &Destination,
     by: MoveId,
     pid: Pid,
     process: &FrozenProcess,
 ) -> Result<Option<Withdrawn>, ArrivalError> {
-    match (mover.ahead.remove(by, pid), &process.ahead) {
+    match (destination.ahead.remove(by, pid), &process.ahead) {
         (Some(space), Some(_)) => space.withdraw().map(Some).map_err(ArrivalError::AheadLost),
         (None, None) => Ok(None),
         _ => Err(ArrivalError::Protocol(
@@ -68,26 +71,6 @@ pub(super) fn page_map(
     Ok((map, claims))
 }
 
-/// Serves the segments that a process uses. It does not run yet, but may need their pages while it is restored.
-pub(super) fn attach_segments(mover: &Mover, blank: &mut Blank) -> Result<(), ArrivalError> {
-    for (segment, uffd) in blank.take_segments() {
-        let attached = mover.segments.attach(segment, uffd, windows(blank.space(), segment));
-        attached.map_err(during("its shared memory"))?;
-    }
-    Ok(())
-}
-
-/// Fails if the process has changed a mapping of a segment since the plan was made.
-pub(super) fn check_segments(plan: &Plan, process: &FrozenProcess) -> Result<(), ArrivalError> {
-    fn segments(space: &Space) -> impl Iterator<Item = &Mapping> {
-        space.mappings.iter().filter(|mapping| mapping.kind.segment().is_some())
-    }
-    match &process.essence.space {
-        Some(now) if !segments(now).eq(segments(&plan.image.space)) => Err(ArrivalError::SegmentsChanged),
-        _ => Ok(()),
-    }
-}
-
 /// Waits for all pages, if the process must not run before they have come.
 pub(super) fn await_all(space: &SpaceHandle, process: &FrozenProcess) -> Result<(), ArrivalError> {
     const PATIENCE: Duration = Duration::from_secs(240);
@@ -101,19 +84,6 @@ pub(super) fn await_all(space: &SpaceHandle, process: &FrozenProcess) -> Result<
         }
         None => Err(ArrivalError::Pages("its last pages did not come in time")),
     }
-}
-
-/// Where a process has a segment mapped.
-fn windows(space: &Space, wanted: SegmentId) -> Vec<Window> {
-    let window = |mapping: &Mapping| match mapping.kind {
-        MappingKind::Segment { segment, offset, .. } if segment == wanted => Some(Window {
-            start: mapping.start,
-            bytes: mapping.end - mapping.start,
-            offset,
-        }),
-        _ => None,
-    };
-    space.mappings.iter().filter_map(window).collect()
 }
 
 /// Enters the image as the place of all pages in these regions that have no other place yet.

@@ -2,7 +2,7 @@
 //! userfaultfds. The freeze only adds the page maps.
 
 use crate::memory::userfaultfds::SecondHand;
-use crate::moves::mover::Mover;
+use crate::moves::destination::Destination;
 use dunlin_cluster::page_map::PageMap;
 use dunlin_pager::journal::Journal;
 use dunlin_pager::spaces::{NewSpace, SpaceHandle, Standby};
@@ -48,7 +48,7 @@ impl Paging {
     /// Prepares the pager for all blanks. Those with large shared memory are one family.
     pub(super) fn prepare<'a>(
         &mut self,
-        mover: &Mover,
+        destination: &Destination,
         all: impl Iterator<Item = (&'a Blank, ImageId)>,
     ) -> io::Result<()> {
         /// How many families connect at once.
@@ -61,7 +61,7 @@ impl Paging {
             .chain([&sharing[..]])
             .filter(|members| !members.is_empty())
         {
-            self.0.push(Family::prepare(mover, members)?);
+            self.0.push(Family::prepare(destination, members)?);
             if let Some(earlier) = self.0.iter().nth_back(AT_ONCE) {
                 earlier.standby.await_connections();
             }
@@ -72,7 +72,7 @@ impl Paging {
 
     /// Joins the families of these processes, which have shared memory in the freeze. One may have mapped it since the plan.
     /// The source later drops the claims of the former families, see [`Keepers`](crate::memory::Keepers).
-    pub(super) fn join(&mut self, mover: &Mover, blanks: &[Blank], sharing: &[Pid]) -> io::Result<()> {
+    pub(super) fn join(&mut self, destination: &Destination, blanks: &[Blank], sharing: &[Pid]) -> io::Result<()> {
         let shares = |family: &Family| family.members.iter().any(|(pid, _)| sharing.contains(pid));
         if self.0.iter().filter(|family| shares(family)).count() > 1 {
             let former = self.0.extract_if(.., |family| shares(family));
@@ -81,7 +81,7 @@ impl Paging {
                 .flat_map(|family| family.members)
                 .filter_map(with_blank)
                 .collect();
-            self.0.push(Family::prepare(mover, &members)?);
+            self.0.push(Family::prepare(destination, &members)?);
         }
         Ok(())
     }
@@ -124,14 +124,19 @@ impl Paging {
 }
 
 impl Family {
-    fn prepare(mover: &Mover, members: &[(&Blank, ImageId)]) -> io::Result<Family> {
+    fn prepare(destination: &Destination, members: &[(&Blank, ImageId)]) -> io::Result<Family> {
         let client = ClientId(random());
         let images = members.iter().map(|(_, image)| *image).collect();
-        let standby = mover.pager.stand_by(client, images, mover.arrivals.connect())?;
-        let (second, mut spaces) = (Arc::new(SecondHand::new(mover.nest.clone())), Unserved(Vec::new()));
+        let standby = destination
+            .pager
+            .stand_by(client, images, destination.arrivals.connect())?;
+        let (second, mut spaces) = (
+            Arc::new(SecondHand::new(destination.nest.clone())),
+            Unserved(Vec::new()),
+        );
         for (blank, _) in members {
             let (id, uffd, journal) = (
-                mover.pager.next_id(),
+                destination.pager.next_id(),
                 blank.userfaultfd().map_err(io::Error::other)?,
                 Journal::empty(client)?,
             );
@@ -141,7 +146,7 @@ impl Family {
                 pid: Some(blank.tracee.host),
                 uffd,
                 map: PageMap::new(),
-                connect: mover.arrivals.connect(),
+                connect: destination.arrivals.connect(),
                 observer: second.clone(),
                 claims: None,
                 journal: Some(journal),

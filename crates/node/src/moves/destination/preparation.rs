@@ -3,32 +3,29 @@
 //! For each process, the destination makes a blank with the right PID and parent, and gives it everything that the plan
 //! names.
 
-use crate::moves::destination::error::{ArrivalError, during, family_not_made, other};
-use crate::moves::destination::memory::{attach_segments, fill_ahead};
+use crate::moves::destination::memory::fill_ahead;
 use crate::moves::destination::site::{Site, Target, with_kit};
-use crate::moves::mover::Mover;
+use crate::moves::error::{ArrivalError, during, family_not_made, other};
 use crate::moves::payload::{self, FrozenProcess, Prepare, Prepared};
 use crate::moves::requests::GetClocks;
 use crate::moves::transfer::StateReader;
+use crate::peers::Peers;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::KnownRelatives;
 use dunlin_cluster::relocation::Limits;
 use dunlin_process::descriptors::nameless::bulk::FilePart;
-use dunlin_process::descriptors::{DescriptionKind, Files, Kit};
+use dunlin_process::descriptors::{Files, Kit};
 use dunlin_process::error::RestoreError;
 use dunlin_process::files::caches::Refresh;
-use dunlin_process::image::space::MappingKind;
 use dunlin_process::image::{Lineage, Plan};
 use dunlin_process::restore::{Blank, Findable};
 use dunlin_process::tracee::clocks;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
 use dunlin_proto::relocation::MAX_MEMBERS;
-use dunlin_proto::stream::StreamKind;
 use dunlin_sys::procfs::{ProcDir, memory_available};
 use std::collections::BTreeSet;
-use std::collections::btree_map::Entry;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// How long signals to the surrogate of an arriving process may take to reach the process.
@@ -73,7 +70,7 @@ impl PreparedArrival {
         }
         // Limit what is read to half of the available memory.
         let most = memory_available().unwrap_or(u64::MAX) / 2;
-        let mut state = site.mover.transfers.take(site.id, most)?;
+        let mut state = site.destination.transfers.take(site.id, most)?;
         state.set_patience(Limits::of(count).prepare);
         // It keeps the terminals open until everything is prepared.
         let mut relatives = KnownRelatives::default();
@@ -99,7 +96,7 @@ impl Site {
         count: usize,
         relatives: &mut KnownRelatives,
     ) -> Result<Vec<PreparedProcess>, ArrivalError> {
-        let ahead = self.mover.clocks_ahead(self.id.source)?;
+        let ahead = clocks_ahead(&self.destination.peers, self.id.source)?;
         // First find or make all tasks, parents before children, while each is still a plain surrogate. Then prepare
         // what is in them.
         let mut lineages: Vec<Lineage> = (0..count).map(|_| state.read()).collect::<Result<_, _>>()?;
@@ -107,12 +104,9 @@ impl Site {
         let mut places = Vec::new();
         for lineage in &mut lineages {
             lineage.children.retain(|child| !moving.contains(&child.pid));
-            if let Some((run, _)) = lineage.terminal
-                && !relatives.has_terminal(lineage.sid)
-            {
-                let terminal = self.mover.streams.open(run, StreamKind::Tty.number());
-                relatives.add_terminal(lineage.sid, terminal.map_err(during("its terminal"))?);
-            }
+            self.parts
+                .iter_mut()
+                .try_for_each(|part| part.place(lineage, relatives))?;
             places.push(self.make_place(lineage, relatives)?);
         }
         let (mut findable, mut processes) = (Findable::default(), Vec::new());
@@ -142,14 +136,14 @@ impl Site {
 
     /// Connects the blanks with each other, and with the images of their memory.
     fn connect(&mut self, processes: &[PreparedProcess]) -> Result<Refresh, ArrivalError> {
-        with_kit(&self.mover, &mut self.common, |kit| {
+        with_kit(&self.destination, &mut self.common, |kit| {
             Blank::connect(&mut self.blanks, kit)
         })?;
         let holdings: Vec<_> = self.blanks.iter().map(Blank::holding).collect();
-        let refresh = Refresh::begin(self.mover.nest.root(), &holdings)?;
+        let refresh = Refresh::begin(self.destination.nest.root(), &holdings)?;
         let all = self.blanks.iter().zip(processes.iter().map(|process| process.image));
         self.paging
-            .prepare(&self.mover, all)
+            .prepare(&self.destination, all)
             .map_err(during("preparing the pager"))?;
         Ok(refresh)
     }
@@ -160,30 +154,33 @@ impl Site {
         lineage: &Lineage,
         relatives: &mut KnownRelatives,
     ) -> Result<(Target, Option<OwnedFd>, Vec<Pid>), ArrivalError> {
-        let (mover, pid) = (&self.mover, lineage.pid);
-        let (is_replaced, last_end) = (mover.surrogates.is_too_limited(lineage)?, mover.exits.latest());
+        let (destination, pid) = (&self.destination, lineage.pid);
+        let (is_replaced, last_end) = (
+            destination.surrogates.is_too_limited(lineage)?,
+            destination.exits.latest(),
+        );
         // What a surrogate has not reported is lost when it is replaced.
         if is_replaced {
-            mover.relatives.pass_on_pending(vec![pid], PASSED_ON_WITHIN)?;
+            destination.relatives.pass_on_pending(vec![pid], PASSED_ON_WITHIN)?;
         }
-        let task = mover.surrogates.task_for_arrival(lineage, relatives);
+        let task = destination.surrogates.task_for_arrival(lineage, relatives);
         // An end that came between the old surrogate and the new one has found neither.
-        if is_replaced && let Some(ended) = mover.exits.ended(pid).filter(|ended| ended.number > last_end) {
-            mover.surrogates.end(pid, ended.status)?;
+        if is_replaced && let Some(ended) = destination.exits.ended(pid).filter(|ended| ended.number > last_end) {
+            destination.surrogates.end(pid, ended.status)?;
             return Err(RestoreError::Died(pid).into());
         }
         let task = task.map_err(|error| family_not_made(pid, "making its entry", error))?;
-        mover
+        destination
             .nest
             .entangle(task.host)
             .map_err(during("putting it behind the fence"))?;
-        let pidfd = mover.nest.pidfd(pid).ok().flatten();
+        let pidfd = destination.nest.pidfd(pid).ok().flatten();
         let comm = ProcDir::process(task.host).bytes("comm").unwrap_or_default();
         let comm = comm.trim_ascii_end().to_vec();
         let target = Target { pid, task, comm };
         self.targets.push(target.clone());
         let mut relatives: Vec<Pid> = [lineage.ppid, lineage.pgid, lineage.sid].into();
-        relatives.retain(|pid| mover.hidden.kind(*pid) == Some(HiddenKind::Relative));
+        relatives.retain(|pid| destination.hidden.kind(*pid) == Some(HiddenKind::Relative));
         relatives.dedup();
         Ok((target, pidfd, relatives))
     }
@@ -197,10 +194,9 @@ impl Site {
         findable: &mut Findable,
         ahead: &[(i64, i64); 2],
     ) -> Result<(), ArrivalError> {
-        self.prepare_sockets(&process.plan)?;
-        let (mover, tag) = (&*self.mover, self.id.to_string());
+        let (destination, tag) = (&*self.destination, self.id.to_string());
         if findable.add(&process.plan, &tag) {
-            let kept = mover.remember_unfinished(self.id, findable);
+            let kept = destination.remember_unfinished(self.id, findable);
             kept.map_err(during("its record could not be kept"))?;
         }
         self.common.tag = tag;
@@ -209,72 +205,43 @@ impl Site {
             let own = process.clock_offsets_ns[i];
             (own + least, own + most)
         });
-        for mapping in &process.plan.image.space.mappings {
-            if let MappingKind::Segment { segment, manager, .. } = mapping.kind
-                && let Entry::Vacant(place) = self.common.memories.entry(segment)
-            {
-                place.insert(
-                    mover
-                        .segments
-                        .open(segment, manager)
-                        .map_err(ArrivalError::OpenSegment)?,
-                );
-            }
+        for part in &mut self.parts {
+            part.prepare(&process.plan, &mut self.common)?;
         }
         let prepare = |kit: &mut Kit<'_>| Blank::prepare(task.host, !task.was_surrogate, &process.plan, offsets, kit);
         let made = self.blanks.len();
-        self.blanks.push(with_kit(mover, &mut self.common, prepare)?);
+        self.blanks.push(with_kit(destination, &mut self.common, prepare)?);
         let blank = &mut self.blanks[made];
-        attach_segments(mover, blank)?;
+        self.parts.iter_mut().try_for_each(|part| part.prepared(blank))?;
         // The surrogate does not report any more. What it has reported must reach the process first, because signals
         // that are sent to the process here would overtake it.
         if task.was_surrogate {
-            let passed_on = mover.relatives.pass_on(&[pid], Instant::now() + PASSED_ON_WITHIN);
+            let passed_on = destination.relatives.pass_on(&[pid], Instant::now() + PASSED_ON_WITHIN);
             passed_on.map_err(other)?;
         }
         // The blank has these pages now.
         process.plan.file_pages = Vec::new();
         match process.ahead {
-            true => fill_ahead(mover, self.id, blank, process.image),
+            true => fill_ahead(destination, self.id, blank, process.image),
             false => Ok(()),
         }
     }
-
-    /// Makes the sockets of a process in the nest's network. Those that it shares with an earlier process exist
-    /// already.
-    fn prepare_sockets(&mut self, plan: &Plan) -> Result<(), ArrivalError> {
-        let sockets = plan.image.files.descriptions.iter();
-        let sockets = sockets.filter_map(|description| match &description.kind {
-            DescriptionKind::Socket(socket) => Some((description.key, &**socket)),
-            _ => None,
-        });
-        let sockets: Vec<_> = sockets.collect();
-        if sockets.is_empty() {
-            return Ok(());
-        }
-        let network = self.mover.namespace("net")?;
-        self.sockets
-            .prepare(&self.mover.edge, network.as_fd(), sockets.into_iter(), &mut self.common)
-            .map_err(other)
-    }
 }
 
-impl Mover {
-    /// Measures how far the monotonic clocks of a node are ahead of ours, as lower and upper bounds in nanoseconds. The
-    /// other clock was read between our question and the arrival of the answer. Several questions make the bounds
-    /// closer.
-    fn clocks_ahead(&self, of: Slot) -> io::Result<[(i64, i64); 2]> {
-        const QUESTIONS: usize = 8;
-        let mut bounds = [(i64::MIN, i64::MAX); 2];
-        for _ in 0..QUESTIONS {
-            let before = clocks::now();
-            let theirs = self.peers.ask(of, &GetClocks).map_err(io::Error::other)?;
-            let after = clocks::now();
-            bounds = [0, 1].map(|i| {
-                let (least, most): (i64, i64) = bounds[i];
-                (least.max(theirs[i] - after[i]), most.min(theirs[i] - before[i]))
-            });
-        }
-        Ok(bounds)
+/// Measures how far the monotonic clocks of a node are ahead of ours, as lower and upper bounds in nanoseconds. The
+/// other clock was read between our question and the arrival of the answer. Several questions make the bounds
+/// closer.
+fn clocks_ahead(peers: &Peers, of: Slot) -> io::Result<[(i64, i64); 2]> {
+    const QUESTIONS: usize = 8;
+    let mut bounds = [(i64::MIN, i64::MAX); 2];
+    for _ in 0..QUESTIONS {
+        let before = clocks::now();
+        let theirs = peers.ask(of, &GetClocks).map_err(io::Error::other)?;
+        let after = clocks::now();
+        bounds = [0, 1].map(|i| {
+            let (least, most): (i64, i64) = bounds[i];
+            (least.max(theirs[i] - after[i]), most.min(theirs[i] - before[i]))
+        });
     }
+    Ok(bounds)
 }

@@ -4,33 +4,31 @@
 //! dies.
 
 use crate::memory::arrivals::ArrivalRecord;
-use crate::moves::destination::error::{ArrivalError, during, family_not_made, other};
-use crate::moves::destination::memory::{await_all, check_segments, page_map, stop_filling};
+use crate::moves::destination::Destination;
+use crate::moves::destination::memory::{await_all, page_map, stop_filling};
 use crate::moves::destination::preparation::{PreparedArrival, PreparedProcess};
 use crate::moves::destination::site::{Site, with_kit};
-use crate::moves::mover::Mover;
+use crate::moves::error::{ArrivalError, during, family_not_made, other};
+use crate::moves::parts::{Rebuilt, Sent};
 use crate::moves::payload::{self, Frozen, FrozenProcess};
 use crate::moves::records::WaitingProcess;
-use crate::network::sockets;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::error::RestoreError;
 use dunlin_process::restore::Blank;
-use dunlin_process::{locks, steps, verify};
+use dunlin_process::{steps, verify};
 use dunlin_proto::ids::{ImageId, MoveId};
 use dunlin_proto::relocation::Member;
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
-use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 /// A move to this node whose processes are complete, and wait for the decision.
 pub(super) struct RebuiltArrival {
     /// In the order of the site's blanks.
     pub(super) processes: Vec<RebuiltProcess>,
-    pub(super) sockets: Vec<FrozenSocket>,
 }
 
 /// A process that is complete.
@@ -72,9 +70,9 @@ impl RebuiltArrival {
         }
         let sockets: Vec<FrozenSocket> = (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?;
         steps::mark("reading the essence");
-        site.load(&mut all, &sockets)?;
+        site.load(&mut all, sockets)?;
         let holdings: Vec<_> = site.blanks.iter().map(Blank::holding).collect();
-        prepared.refresh.finish(site.mover.nest.root(), &holdings)?;
+        prepared.refresh.finish(site.destination.nest.root(), &holdings)?;
         steps::mark("caches of files");
         let drains_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());
         let mut spaces = site.paging.serve(drains_now).map_err(during(UNSERVED))?;
@@ -87,14 +85,16 @@ impl RebuiltArrival {
             await_all(&space, &frozen)?;
             blank.complete(&frozen.essence)?;
             steps::mark("rseq areas and clocks");
-            let verified_pages = verify(blank, &frozen, &space, || site.sockets.verify(&sockets))?;
+            let verified_pages = verify(blank, &frozen, &space, || {
+                site.parts.iter().try_for_each(|part| part.verify())
+            })?;
             let record = WaitingProcess {
                 pid: prepared.target.pid,
                 host: prepared.target.task.host,
                 comm: prepared.target.comm.clone(),
                 arrival: arrival_of(site.id, &prepared, &frozen, members, &servers),
-                sockets: sockets::recovery::kept(&site.sockets, &sockets, blank.files()),
-                locks: locks::of(prepared.files(&frozen)),
+                sockets: Vec::new(),
+                locks: Vec::new(),
             };
             processes.push(RebuiltProcess {
                 prepared,
@@ -104,8 +104,8 @@ impl RebuiltArrival {
                 record,
             });
         }
-        site.complete(&processes)?;
-        Ok(RebuiltArrival { processes, sockets })
+        site.complete(&mut processes)?;
+        Ok(RebuiltArrival { processes })
     }
 }
 
@@ -114,42 +114,47 @@ const UNPREPARED: ArrivalError = ArrivalError::Pages("its memory was not prepare
 
 impl Site {
     /// Gives the blanks their descriptors, memory, threads and children.
-    fn load(&mut self, all: &mut [Loading], sockets: &[FrozenSocket]) -> Result<(), ArrivalError> {
+    fn load(&mut self, all: &mut [Loading], sockets: Vec<FrozenSocket>) -> Result<(), ArrivalError> {
         for blank in &self.blanks {
-            if let Some(held) = self.mover.adjusted_here(blank.tracee.pid)? {
+            if let Some(held) = self.destination.adjusted_here(blank.tracee.pid)? {
                 return Err(RestoreError::Obstacles(vec![held]).into());
             }
         }
-        self.rebuild_sockets(sockets)?;
-        steps::mark("sockets");
-        let (mover, essences) = (&*self.mover, all.iter().map(|(_, frozen)| &frozen.essence));
-        with_kit(mover, &mut self.common, |kit| {
+        let processes = all.iter().map(|(process, frozen)| (&process.plan, &frozen.essence));
+        let mut sent = Sent {
+            processes: processes.collect(),
+            sockets,
+        };
+        for part in &mut self.parts {
+            part.freeze(&mut sent, &mut self.common)?;
+        }
+        let (destination, essences) = (&*self.destination, all.iter().map(|(_, frozen)| &frozen.essence));
+        with_kit(destination, &mut self.common, |kit| {
             Blank::load_descriptors(&mut self.blanks, essences, kit)
         })?;
         steps::mark("descriptors");
         // Hold back news of its children until it has arrived.
         for blank in &self.blanks {
-            mover.job_control.hold(blank.tracee.pid);
+            destination.job_control.hold(blank.tracee.pid);
         }
         let sharing = all.iter().filter(|(_, frozen)| !frozen.shared.is_empty());
         let sharing: Vec<_> = sharing.map(|(process, _)| process.target.pid).collect();
         self.paging
-            .join(mover, &self.blanks, &sharing)
+            .join(destination, &self.blanks, &sharing)
             .map_err(during(UNSERVED))?;
         for (blank, (process, frozen)) in self.blanks.iter_mut().zip(all) {
             let pid = blank.tracee.pid;
-            let came = stop_filling(mover, self.id, pid, frozen)?;
+            let came = stop_filling(destination, self.id, pid, frozen)?;
             let mut stale = frozen.ahead.as_ref().map_or(Vec::new(), |ahead| ahead.stale.clone());
             // Pages that have to be fetched again, and have not come yet, are here in an older version.
             let awaited = came.iter().flat_map(|came| came.map.runs_away());
             stale.extend(awaited.map(|(_, start, pages)| (start, pages)));
-            let known = mover.hidden.job(pid).is_some_and(|job| lock(&job).stopped);
+            let known = destination.hidden.job(pid).is_some_and(|job| lock(&job).stopped);
             blank.settle_stop(&frozen.essence, known)?;
-            check_segments(&process.plan, frozen)?;
-            let remade = with_kit(mover, &mut self.common, |kit| blank.load(&frozen.essence, &stale, kit))?;
-            let ordered = mover.relays.order_by_segments(blank.files(), blank.space());
-            ordered.map_err(during("its relayed descriptors"))?;
-            make_children(mover, blank, process, frozen)?;
+            let remade = with_kit(destination, &mut self.common, |kit| {
+                blank.load(&frozen.essence, &stale, kit)
+            })?;
+            make_children(destination, blank, process, frozen)?;
             steps::mark("children");
             let paged = page_map(blank, frozen, process.image, came.map(|came| (came, remade))).map_err(other)?;
             let space = self.paging.unserved(pid).ok_or(UNPREPARED)?;
@@ -160,8 +165,8 @@ impl Site {
     }
 
     /// Does what needs all processes to be there, and lets them outlive this daemon.
-    fn complete(&mut self, processes: &[RebuiltProcess]) -> Result<(), ArrivalError> {
-        let all = || self.blanks.iter().zip(processes);
+    fn complete(&mut self, processes: &mut [RebuiltProcess]) -> Result<(), ArrivalError> {
+        let all = || self.blanks.iter().zip(&*processes);
         for (parent, process) in all() {
             // Let the parent wait for the stops and continuations of its children in this move that it has not waited for.
             let essence = &process.frozen.essence;
@@ -180,47 +185,39 @@ impl Site {
                 parent.unhear_children(essence, process.prepared.target.task.was_surrogate, false)?;
             }
         }
-        for (blank, process) in all() {
-            let lineage = &process.frozen.essence.lineage;
-            // The settings of the terminal are known where the leader of its session is.
-            if let Some((run, state)) = lineage.terminal.filter(|_| lineage.sid == lineage.pid) {
-                let set = self.mover.streams.set_terminal(run, &state);
-                set.map_err(|error| ArrivalError::Terminal(lineage.pid, error))?;
-                blank.set_foreground(state.foreground).map_err(other)?;
-            }
+        for (
+            blank,
+            RebuiltProcess {
+                prepared,
+                frozen,
+                record,
+                ..
+            },
+        ) in self.blanks.iter().zip(&mut *processes)
+        {
+            let rebuilt = Rebuilt {
+                blank,
+                essence: &frozen.essence,
+                files: prepared.files(frozen),
+            };
+            self.parts
+                .iter_mut()
+                .try_for_each(|part| part.complete(&rebuilt, record))?;
         }
-        with_kit(&self.mover, &mut self.common, |kit| Blank::publish(&self.blanks, kit))?;
-        for (blank, process) in all() {
+        with_kit(&self.destination, &mut self.common, |kit| {
+            Blank::publish(&self.blanks, kit)
+        })?;
+        for (blank, process) in self.blanks.iter().zip(processes) {
             blank.outlive(&process.frozen.essence).map_err(other)?;
         }
         steps::mark("outliving the daemon");
-        Ok(())
-    }
-
-    /// Gives the sockets the state that the old ones have at the source.
-    fn rebuild_sockets(&mut self, frozen: &[FrozenSocket]) -> Result<(), ArrivalError> {
-        if frozen.is_empty() && self.sockets.is_empty() {
-            return Ok(());
-        }
-        let started = Instant::now();
-        let network = self.mover.namespace("net")?;
-        self.sockets
-            .rebuild(&self.mover.edge, network.as_fd(), frozen, &mut self.common)
-            .map_err(other)?;
-        if !frozen.is_empty() {
-            tracing::debug!(
-                sockets = frozen.len(),
-                sockets_us = started.elapsed().as_micros(),
-                "sockets"
-            );
-        }
         Ok(())
     }
 }
 
 /// Makes surrogates of the children that do not move with the process, so that it can wait for them.
 fn make_children(
-    mover: &Mover,
+    destination: &Destination,
     blank: &Blank,
     process: &mut PreparedProcess,
     frozen: &FrozenProcess,
@@ -229,10 +226,10 @@ fn make_children(
     let mut children = frozen.essence.lineage.children.clone();
     children.retain(|child| !child.along);
     if !children.is_empty() {
-        let made = mover.surrogates.make_children(host, blank.scratch(), &children);
+        let made = destination.surrogates.make_children(host, blank.scratch(), &children);
         made.map_err(|error| family_not_made(pid, "making surrogates of its children", error))?;
     }
-    let reaped = mover.surrogates.compare_family(host, &frozen.essence.lineage)?;
+    let reaped = destination.surrogates.compare_family(host, &frozen.essence.lineage)?;
     if children.is_empty() && !reaped {
         return Ok(());
     }
@@ -240,7 +237,7 @@ fn make_children(
     let unheard = blank.unhear_children(&frozen.essence, process.target.task.was_surrogate, reaped);
     unheard.map_err(during("waiting for its children"))?;
     let made = children.iter().map(|child| child.pid);
-    let made = made.filter(|pid| mover.hidden.kind(*pid) == Some(HiddenKind::Relative));
+    let made = made.filter(|pid| destination.hidden.kind(*pid) == Some(HiddenKind::Relative));
     process.relatives.extend(made);
     Ok(())
 }
@@ -250,14 +247,14 @@ fn verify(
     blank: &Blank,
     frozen: &FrozenProcess,
     space: &SpaceHandle,
-    compare_sockets: impl FnOnce() -> Result<(), String>,
+    compare_parts: impl FnOnce() -> Result<(), String>,
 ) -> Result<Option<u64>, ArrivalError> {
     const PATIENCE: Duration = Duration::from_secs(240);
     let Some(source) = &frozen.digest else { return Ok(None) };
     verify::compare_space(blank.tracee.host, blank.space(), blank.hole())
         .and_then(|()| verify::compare_threads(blank, &frozen.essence))
         .and_then(|()| verify::compare_files(blank.tracee.host, blank.files()))
-        .and_then(|()| compare_sockets())
+        .and_then(|()| compare_parts())
         .map_err(ArrivalError::Differs)?;
     if space.wait_finished(PATIENCE).is_none() {
         return Err(ArrivalError::Pages("the pages did not come in time to be compared"));

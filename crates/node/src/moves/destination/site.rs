@@ -1,24 +1,26 @@
 //! What a move has made on its destination, in any stage, and how an abort removes it.
 
 use crate::failure::log;
+use crate::moves::destination::Destination;
 use crate::moves::destination::paging::Paging;
-use crate::moves::mover::{Mover, NEST_FILTERS};
+use crate::moves::parts::DestinationPart;
+use crate::moves::records::Unfinished;
 use crate::moves::transfer::StateReader;
-use crate::network::sockets::arriving::Arriving;
+use crate::moves::{NEST_FILTERS, namespace};
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::ArrivalTask;
 use dunlin_nest::tasks::children_of;
 use dunlin_process::descriptors::{Common, Kit};
-use dunlin_process::restore::Blank;
+use dunlin_process::restore::{Blank, Findable};
 use dunlin_proto::ids::{MoveId, Pid, RunId};
 use dunlin_sys::ptrace::Options;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 /// What a move has made on this node. A stage that fails leaves here whatever it has made so far.
 pub(super) struct Site {
-    pub(super) mover: Arc<Mover>,
+    pub(super) destination: Arc<Destination>,
     pub(super) id: MoveId,
     /// The connection of the source, when no later stage needs it. It is closed after the last message.
     pub(super) spent: Option<StateReader>,
@@ -28,7 +30,7 @@ pub(super) struct Site {
     /// The blanks that the first of them have become. They are together because the restore connects their descriptors.
     pub(super) blanks: Vec<Blank>,
     pub(super) paging: Paging,
-    pub(super) sockets: Arriving,
+    pub(super) parts: Vec<Box<dyn DestinationPart>>,
 }
 
 /// The task for an arriving process, and its name before the move.
@@ -40,22 +42,22 @@ pub(super) struct Target {
 }
 
 impl Site {
-    pub(super) fn new(mover: Arc<Mover>, id: MoveId) -> Site {
+    pub(super) fn new(destination: Arc<Destination>, id: MoveId) -> Site {
         Site {
-            mover,
+            parts: destination.parts.at_destination(id),
+            destination,
             id,
             spent: None,
             common: Common::default(),
             targets: Vec::new(),
             blanks: Vec::new(),
             paging: Paging::default(),
-            sockets: Arriving::default(),
         }
     }
 
     /// Gives the hidden files their names, after the commit.
     pub(super) fn name_files(&mut self) {
-        let nest = self.mover.nest_files();
+        let nest = self.destination.files.in_nest();
         for renaming in std::mem::take(&mut self.common.renamings).values() {
             if let Err(error) = nest.carry_out(renaming) {
                 let path = String::from_utf8_lossy(&renaming.to);
@@ -67,40 +69,64 @@ impl Site {
     /// Removes everything. A task that was made for the move is ended, and one that was a surrogate becomes one again.
     pub(super) fn clear(&mut self) {
         self.paging = Paging::default();
-        let nest = self.mover.nest_files();
+        let nest = self.destination.files.in_nest();
         log("removing files and shared memory", self.common.remove(&nest));
         // After a failure, one task is half restored. Those after it are still as they were found or made.
         let touched = std::mem::take(&mut self.blanks).len() + 1;
         for (index, Target { pid, task, comm }) in std::mem::take(&mut self.targets).into_iter().enumerate() {
-            self.mover.job_control.remove(pid);
-            if let Some(space) = self.mover.ahead.remove(self.id, pid) {
+            self.destination.job_control.remove(pid);
+            if let Some(space) = self.destination.ahead.remove(self.id, pid) {
                 // The result does not matter: no page is installed after this.
                 drop(space.withdraw());
             }
             if !task.was_surrogate {
                 // The surrogate of its parent will report its end, which must not be passed on.
-                self.mover.hidden.insert(pid, HiddenKind::Leaving);
+                self.destination.hidden.insert(pid, HiddenKind::Leaving);
                 // Its children are surrogates that were made for this move. They would keep its PID in use.
                 for (child, _) in children_of(task.host) {
-                    self.mover.surrogates.discard(child);
+                    self.destination.surrogates.discard(child);
                 }
                 if let Some(host) = rustix::process::Pid::from_raw(task.host) {
                     let _ = rustix::process::kill_process(host, rustix::process::Signal::KILL);
                 }
             } else if index < touched {
-                let restored = self.mover.surrogates.become_surrogate_again(pid, task.host, &comm);
+                let restored = self
+                    .destination
+                    .surrogates
+                    .become_surrogate_again(pid, task.host, &comm);
                 log("making a surrogate stand again", restored);
             }
         }
         self.common = Common::default();
-        self.mover.finish(self.id, true);
+        self.destination.finish(self.id, true);
+    }
+}
+
+impl Destination {
+    /// Stores what a move is about to make for other programs to find.
+    pub(crate) fn remember_unfinished(&self, id: MoveId, made: &Findable) -> io::Result<()> {
+        let made = made.clone();
+        self.nest.shelf().keep(id, &Unfinished { id, made }, &[])
+    }
+
+    /// Removes what a move has made, if it was aborted, and the record of it.
+    pub(crate) fn finish(&self, id: MoveId, was_aborted: bool) {
+        let shelf = self.nest.shelf::<Unfinished>();
+        let Ok(Some(entry)) = shelf.get(id) else { return };
+        if was_aborted {
+            let files = self.files.in_nest();
+            let removed =
+                namespace(&self.nest, "ipc").and_then(|namespace| entry.record.made.remove(&files, namespace.as_fd()));
+            log("removing what an aborted move has made", removed);
+        }
+        log("dropping the record of what a move has made", shelf.forget(id));
     }
 }
 
 /// Calls `work` with what a restore needs of this node.
-pub(super) fn with_kit<T>(mover: &Mover, common: &mut Common, work: impl FnOnce(&mut Kit<'_>) -> T) -> T {
+pub(super) fn with_kit<T>(destination: &Destination, common: &mut Common, work: impl FnOnce(&mut Kit<'_>) -> T) -> T {
     let steer = |pid: Pid| -> io::Result<Box<dyn FnOnce() -> io::Result<()> + '_>> {
-        let guard = mover.nest.steer(pid)?;
+        let guard = destination.nest.steer(pid)?;
         Ok(Box::new(move || {
             if guard.finish()? {
                 Ok(())
@@ -109,16 +135,16 @@ pub(super) fn with_kit<T>(mover: &Mover, common: &mut Common, work: impl FnOnce(
             }
         }))
     };
-    let open_stream = |run: RunId, stream: u8| -> io::Result<OwnedFd> { mover.streams.open(run, stream) };
+    let open_stream = |run: RunId, stream: u8| -> io::Result<OwnedFd> { destination.streams.open(run, stream) };
     let mut kit = Kit {
-        installer: &mover.installer,
-        files: mover.nest_files(),
-        surrogate: mover.nest.surrogate_program(),
+        installer: &destination.installer,
+        files: destination.files.in_nest(),
+        surrogate: destination.nest.surrogate_program(),
         nest_filters: NEST_FILTERS,
         steer: &steer,
         open_stream: &open_stream,
-        relays: &*mover.relays,
-        host_of: &|pid| mover.nest.host_pid(pid).ok().flatten(),
+        relays: &*destination.relays,
+        host_of: &|pid| destination.nest.host_pid(pid).ok().flatten(),
         options: Options {
             follow: true,
             suspend_seccomp: true,

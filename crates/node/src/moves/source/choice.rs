@@ -7,7 +7,7 @@
 use super::working_set::{self, WATCHED_FOR};
 use crate::moves::asker::Asker;
 use crate::moves::links::speed::Speed;
-use crate::moves::mover::Mover;
+use crate::moves::source::Mover;
 use crate::processes::capacity::Memory;
 use dunlin_cluster::balance::FULL;
 use dunlin_proto::control::{MoveMode, MoveRequest};
@@ -42,10 +42,10 @@ impl Mover {
     /// cannot be found; the move itself then tells why.
     pub(super) fn choose_mode(&self, request: &MoveRequest, asker: Asker) -> Option<Choice> {
         let to = self.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
-        let members = self.party(request.pid, request.tree, asker).ok()?;
+        let members = self.examiner.party(request.pid, request.tree, asker).ok()?;
         if !members
             .iter()
-            .all(|(pid, _)| self.has_pages_within(*pid, ARRIVED_WITHIN))
+            .all(|(pid, _)| self.examiner.has_pages_within(*pid, ARRIVED_WITHIN))
         {
             return Some(demand("pages of its last move are still coming"));
         }
@@ -59,7 +59,7 @@ impl Mover {
         if Memory::of(&self.config).is_ok_and(is_short) {
             return Some(demand(format!("{} is short of memory", self.config.name)));
         }
-        let speed = self.links.speeds.to(&self.peers, to)?;
+        let speed = self.speeds.to(&self.peers, to)?;
         Some(choose(bytes, speed, || working_set::pages_used(&processes)))
     }
 }

@@ -5,19 +5,19 @@
 
 use crate::failure::log;
 use crate::memory::keepers::Spent;
-use crate::moves::locks::give_locks;
-use crate::moves::mover::Mover;
+use crate::moves::namespace;
 use crate::moves::records::Left;
+use crate::moves::source::Mover;
 use crate::moves::source::frozen::FrozenMove;
 use crate::moves::source::held::Held;
 use crate::moves::source::prepared::Context;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::tasks::{children_of, has_ended};
 use dunlin_process::capture::Watch;
-use dunlin_process::capture::freeze::{Frozen, LeftBehind};
+use dunlin_process::capture::freeze::LeftBehind;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::FileId;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Modulus, Pid};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sysv;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,20 +48,16 @@ impl DepartedMove {
     /// Turns each frozen process into an image with a keeper, and into a surrogate if one is needed here.
     pub(crate) fn leave(mut frozen: FrozenMove, context: &Context) -> DepartedMove {
         let (mover, to) = (&context.mover, context.plan.destination);
-        frozen.held.sockets.leave(&mover.edge);
-        let originals: Vec<_> = frozen
-            .prepared
-            .party
-            .stopped
-            .iter()
-            .filter_map(Frozen::holder)
-            .collect();
-        give_locks(&mover.peers, context.plan.move_id, to, &originals);
+        let stopped = std::mem::take(&mut frozen.prepared.party.stopped);
+        frozen.held.parts.iter_mut().for_each(|part| part.commit(&stopped));
         let members = &frozen.prepared.party.members;
         let needed = mover.relatives.needed(&members.iter().map(|(_, host)| *host).collect());
-        let stopped = std::mem::take(&mut frozen.prepared.party.stopped);
         for process in &stopped {
-            mover.segments.departs(process.source.host);
+            frozen
+                .held
+                .parts
+                .iter_mut()
+                .for_each(|part| part.leaves(process.source.host));
             if let Err(error) = process.hush() {
                 tracing::error!(pid = %process.source.pid, %error, "its descriptors may signal it once more");
             }
@@ -72,7 +68,6 @@ impl DepartedMove {
         for (mut process, parked) in stopped.into_iter().zip(parked) {
             let pid = process.source.pid;
             this.watches.push(process.source.take_watch());
-            let streams = process.source.streams();
             mover.exits.left(pid);
             tracing::debug!(%pid, stopped = process.is_stopped(), pending = ?process.pending(), "leaving");
             let task = (pid, process.source.host, process.is_stopped());
@@ -87,15 +82,15 @@ impl DepartedMove {
                 }
                 Err(error) => {
                     tracing::error!(%pid, %error, "a departed process was not cleared away: the next daemon tries again");
-                    this.remains.push(parked);
+                    this.remains.push(parked.clone());
                 }
             }
-            mover.streams.departed(pid, &streams, to);
+            this.held.parts.iter_mut().for_each(|part| part.left(&parked));
             tracing::info!(%pid, %to, "a process has left");
             mover.arrivals.remove(pid);
             mover.job_control.remove(pid);
         }
-        mover.sweep();
+        mover.upkeep.sweep();
         this
     }
 
@@ -136,7 +131,6 @@ impl Mover {
         remember: impl FnOnce(Pid),
     ) -> io::Result<Option<i32>> {
         let comm = ProcDir::process(host).bytes("comm")?;
-        self.segments.departs(host);
         let left = into_image().map_err(io::Error::other)?;
         let mut keeper = None;
         if let Some(number) = left.keeper {
@@ -145,7 +139,7 @@ impl Mover {
             // A later daemon finds the keeper through the first thread while that exists. From here on it needs the record.
             remember(number);
         }
-        let kind = if self.modulus().home(pid) == Some(self.here) {
+        let kind = if Modulus(self.config.modulus).home(pid) == Some(self.here) {
             HiddenKind::Departed
         } else if needed.contains(&pid) || left.is_sent_more().map_err(io::Error::other)? {
             HiddenKind::Relative
@@ -186,16 +180,14 @@ impl Mover {
     /// Removes what has travelled to another node with a process, and what others could still find here: files in /dev/shm
     /// and System V segments.
     pub(super) fn remove_carried(&self, left: &Left) {
-        let files = self.nest_files();
+        let files = self.files.in_nest();
         for (path, FileId(device, inode)) in &left.names {
             if let Some(rights) = &left.rights {
                 log("removing a file", files.remove(path, (*device, *inode), rights));
             }
         }
         for id in &left.segments {
-            let removed = self
-                .namespace("ipc")
-                .and_then(|namespace| sysv::remove(namespace.as_fd(), *id));
+            let removed = namespace(&self.nest, "ipc").and_then(|namespace| sysv::remove(namespace.as_fd(), *id));
             // Another process of the move had it, too.
             let removed = removed.or_else(|error| match error.kind() {
                 io::ErrorKind::InvalidInput => Ok(()),

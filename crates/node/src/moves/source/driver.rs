@@ -6,9 +6,9 @@
 
 use crate::failure::{failure, log};
 use crate::home::Effects;
-use crate::moves::mover::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::records::{KeptSource, Left};
+use crate::moves::source::Mover;
 use crate::moves::threads::MoveEvent;
 use dunlin_cluster::relocation::home::HomeEvent;
 use dunlin_cluster::relocation::source::{
@@ -129,12 +129,12 @@ impl<'a> Driver<'a> {
             }
             if matches!(event, SourceEvent::Tick) {
                 // If the destination dies before its first message, no connection from it breaks.
-                let was_cut = std::mem::replace(&mut self.is_cut, self.mover.links.is_cut(self.plan.destination));
+                let was_cut = std::mem::replace(&mut self.is_cut, self.mover.router.is_cut(self.plan.destination));
                 if self.is_cut && !was_cut {
-                    machine.handle(self.mover.now(), SourceEvent::PeerLost(self.plan.destination));
+                    machine.handle(self.mover.router.now(), SourceEvent::PeerLost(self.plan.destination));
                 }
             }
-            machine.handle(self.mover.now(), self.judged(event, work));
+            machine.handle(self.mover.router.now(), self.judged(event, work));
             work.tell_progress();
         }
     }
@@ -175,7 +175,7 @@ impl<'a> Driver<'a> {
         /// How often the one who asked for the move gets a report about the pages.
         const WHILE_DRAINING: Duration = Duration::from_millis(100);
         let longest = if work.is_followed() { WHILE_DRAINING } else { LONGEST };
-        let left = until.map_or(longest, |at| at.saturating_sub(self.mover.now()).min(longest));
+        let left = until.map_or(longest, |at| at.saturating_sub(self.mover.router.now()).min(longest));
         loop {
             match self.messages.recv_timeout(left) {
                 Ok(MoveEvent::Source(event, at)) => return self.received(event, at),
@@ -212,7 +212,7 @@ impl<'a> Driver<'a> {
                 member
                     .homes
                     .iter()
-                    .for_each(|home| self.mover.home.post(*home, notice, &*self.mover));
+                    .for_each(|home| self.mover.home.post(*home, notice, &*self.mover.router));
             }
         }
         SourceEvent::HomeDied {
@@ -258,7 +258,7 @@ impl<'a> Driver<'a> {
                     MoveMsg::SourceToDestination(_, SourceToDestination::Essence { .. }) => Some(State::Essences),
                     _ => None,
                 };
-                self.mover.send(to, msg);
+                self.mover.router.send(to, msg);
                 steps::mark("sending messages");
                 if let Some(Err(error)) = state.map(|state| work.send_state(state)) {
                     self.unsent = Some(error.into());
@@ -278,8 +278,8 @@ impl<'a> Driver<'a> {
             }
             // Some processes could not be cleared away. They must not continue, so the next daemon needs the record.
             SourceAction::Forget => {}
-            SourceAction::Learn(changes) => self.mover.decide(HomeEvent::Learn(changes)),
-            SourceAction::Raise(claims) => self.mover.decide(HomeEvent::Raise(claims)),
+            SourceAction::Learn(changes) => self.mover.router.decide(HomeEvent::Learn(changes)),
+            SourceAction::Raise(claims) => self.mover.router.decide(HomeEvent::Raise(claims)),
             SourceAction::Report(report) => self.report(report, work),
             SourceAction::MakeImage => {
                 work.act(action, self)?;
@@ -306,10 +306,10 @@ impl<'a> Driver<'a> {
                     pid: *pid,
                     incarnation: *actual,
                 };
-                self.mover.decide(HomeEvent::Raise(vec![claim]));
+                self.mover.router.decide(HomeEvent::Raise(vec![claim]));
             }
             SourceReport::Committed => {
-                lock(&self.mover.commits).insert(self.plan.move_id);
+                self.mover.commits.add(self.plan.move_id);
                 // From now on only the images are needed here. The processes themselves may come back.
                 let by = self.plan.move_id;
                 lock(&self.mover.busy).retain(|_, other| *other != by);

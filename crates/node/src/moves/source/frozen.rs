@@ -3,19 +3,17 @@
 //! Meanwhile the packets of their sockets are held, and address spaces with pages on other nodes are withdrawn from the
 //! pager. If the move is aborted, [`FrozenMove::thaw`] undoes all of this and lets the processes continue.
 
+use crate::moves::examiner::Purpose;
+use crate::moves::parts::{self, Captured, Outlook};
 use crate::moves::payload::{self, Ahead, Frozen as FrozenPayload, FrozenProcess};
 use crate::moves::records::Left;
-use crate::moves::source::discovery::{Purpose, owner, sockets_of};
 use crate::moves::source::held::Held;
 use crate::moves::source::party::Party;
 use crate::moves::source::prepared::{Context, PreparedMove, too_large, unsent};
-use crate::network::sockets::error::LeaveError;
-use crate::network::sockets::leaving::{EarlyLook, Leaving, Owner, Sealed};
 use crate::surrogates::registry::HiddenKind;
 use dunlin_process::capture::demanded;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::confinement::no_keeper;
-use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::caches::{Holding, WriteBack};
 use dunlin_process::memory::system_v::attached;
@@ -34,7 +32,7 @@ pub(crate) struct FrozenMove {
     /// Has the outsiders of the capture. Ending them takes long, so that is done after the freeze.
     spent: Option<Box<dyn Namespace>>,
     /// The captured state, until it is sent.
-    captured: (Vec<FrozenProcess>, Vec<FrozenSocket>),
+    captured: Captured,
 }
 
 fn holdings(party: &Party) -> Vec<Holding<'_>> {
@@ -46,7 +44,7 @@ fn holdings(party: &Party) -> Vec<Holding<'_>> {
 impl FrozenMove {
     /// Takes over a prepared move. This stops nothing.
     pub(crate) fn new(mut prepared: PreparedMove, context: &Context) -> FrozenMove {
-        let mut held = Held::new(context.mover.clone(), context.plan, Leaving::default());
+        let mut held = Held::new(context.mover.clone(), context.plan, std::mem::take(&mut prepared.parts));
         held.images = std::mem::take(&mut prepared.images);
         FrozenMove {
             prepared,
@@ -60,30 +58,24 @@ impl FrozenMove {
     /// them.
     pub(crate) fn freeze(&mut self, context: &Context) -> Result<(Vec<Member>, Vec<u8>), CaptureError> {
         // Look up as much as possible before the processes are stopped.
-        let (mover, by, party) = (&context.mover, context.plan.move_id, &self.prepared.party);
+        let (mover, party) = (&context.mover, &self.prepared.party);
         let refused = |obstacle: Box<Obstacle>| CaptureError::Obstacles(vec![*obstacle]);
         let write_back = WriteBack::begin(mover.nest.root(), &holdings(party)).map_err(refused)?;
-        let planned = party.examined().flat_map(|source| {
-            let each = sockets_of(source);
-            each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
-        });
-        let planned: Vec<_> = planned.collect();
-        if planned.iter().any(|(.., socket)| socket.listening) {
-            mover.edge.load_porter();
-        }
-        let sealed = match mover.nest.cgroup().filter(|_| !party.is_stopped_first) {
-            // A new child may have the sockets, too.
-            Some(cgroup) => Sealed::new(cgroup, &planned, || party.refuse_newcomers().is_ok()),
-            None => Sealed::default(),
+        let outlook = Outlook {
+            examined: party.examined().collect(),
+            are_running: !party.is_stopped_first,
+            is_complete: &|| party.refuse_newcomers().is_ok(),
         };
-        // The freeze needs a copy of each socket.
-        let mut budget = dunlin_sys::open_files::left().saturating_sub(planned.len()) / 2;
+        let wanted: usize = self.held.parts.iter_mut().map(|part| part.prepare(&outlook)).sum();
+        let mut budget = dunlin_sys::open_files::left().saturating_sub(wanted) / 2;
         for source in &mut self.prepared.party.running {
             source.open_infos(&mut budget);
         }
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
         let may_split = self.prepared.party.asker.may_split();
-        let around = mover.surroundings(&identify, &self.prepared.party.members, Purpose::Move { may_split });
+        let around = mover
+            .examiner
+            .surroundings(&identify, &self.prepared.party.members, Purpose::Move { may_split });
         around.look();
         let mut obstacles = Vec::new();
         for (pid, _) in &self.prepared.party.members {
@@ -94,23 +86,12 @@ impl FrozenMove {
         }
         let party = &mut self.prepared.party;
         party.met.begin();
-        if !party.is_stopped_first {
-            party.hold_input()?;
-            self.held.sockets.hold_ports(&mover.edge, by, &planned)?;
-        }
-        let held = planned.iter().map(|(key, .., socket)| (*key, socket.clone()));
-        self.held
-            .sockets
-            .hold(&mover.edge, by, held)
-            .map_err(LeaveError::from)?;
+        party.hold(&mut self.held.parts)?;
         party.stop()?;
-        let mut mappings = party
-            .stopped
-            .iter()
-            .flat_map(|frozen| &frozen.source.plan.image.space.mappings);
-        if mappings.any(|mapping| mapping.kind.segment().is_some()) {
-            mover.segments.release_writes()?;
-        }
+        self.held
+            .parts
+            .iter_mut()
+            .try_for_each(|part| part.freeze(&party.stopped))?;
         let parents = party.stopped.iter().map(|frozen| frozen.source.host);
         mover
             .relatives
@@ -125,20 +106,7 @@ impl FrozenMove {
             true => party.refuse_newcomers()?,
             false => party.stopped.iter().try_for_each(|frozen| frozen.introduce(&around))?,
         }
-        let early = EarlyLook::at(&mover.edge, &planned, &sealed);
-        let captured = std::thread::scope(|scope| {
-            let other = (!planned.is_empty()).then(|| scope.spawn(|| early.help()));
-            let captured = self.capture_all(context, &around);
-            early.help();
-            if let Some(Err(panic)) = other.map(std::thread::ScopedJoinHandle::join) {
-                std::panic::resume_unwind(panic);
-            }
-            captured
-        });
-        let early = early.end();
-        // The seals would slow down the calls that follow.
-        drop(sealed);
-        let (members, mut processes) = captured?;
+        let (members, mut processes) = self.capture_all(context, &around)?;
         // A member may have executed a set-user-ID program since it was examined.
         let essences = processes.iter().map(|process| &process.essence);
         let users = essences.map(|essence| (essence.lineage.pid, essence.traits.uids));
@@ -153,17 +121,13 @@ impl FrozenMove {
         let stopped = &mut self.prepared.party.stopped;
         stopped.iter_mut().try_for_each(Frozen::park)?;
         steps::mark("parking");
-        // The processes are parked, so they wait even if this daemon dies.
-        let owners: Vec<Owner<'_>> = stopped.iter().map(|frozen| owner(&frozen.source)).collect();
-        let sockets = match owners.iter().all(|owner| owner.sockets().next().is_none()) {
-            true => Vec::new(),
-            false => self.held.sockets.capture(&mover.edge, by, &owners, early)?,
-        };
-        steps::mark("sockets");
+        self.captured.processes = processes;
+        for part in &mut self.held.parts {
+            part.parked(stopped, &mut self.captured)?;
+        }
         let payload = payload::encode(&FrozenPayload {
-            sockets: sockets.len() as u32,
+            sockets: self.captured.sockets.len() as u32,
         });
-        self.captured = (processes, sockets);
         self.spent = Some(around.into_namespace());
         Ok((members, payload))
     }
@@ -175,24 +139,22 @@ impl FrozenMove {
     ) -> Result<(Vec<Member>, Vec<FrozenProcess>), CaptureError> {
         let mut stopped = std::mem::take(&mut self.prepared.party.stopped);
         let mut along: BTreeMap<Pid, bool> = stopped.iter().map(|f| (f.source.pid, f.is_stopped())).collect();
-        let (mut members, mut processes) = (Vec::new(), Vec::new());
-        let mut capture_each = || -> Result<(), CaptureError> {
+        let (mut parts, mut members) = (std::mem::take(&mut self.held.parts), Vec::new());
+        let processes = parts::capture(&mut parts, &mut stopped, &mut |stopped| {
+            let mut processes = Vec::new();
             // Capture children first. The state of a parent says what it knows of their stops.
             for frozen in stopped.iter_mut().rev() {
-                let captured = self.capture(context, frozen, around, &along);
+                let (member, process) = self.capture(context, frozen, around, &along)?;
                 along.insert(frozen.source.pid, frozen.is_stopped());
-                let (member, process) = captured?;
                 members.push(member);
                 processes.push(process);
             }
-            Ok(())
-        };
-        let captured = capture_each();
-        self.prepared.party.stopped = stopped;
-        captured?;
-        members.reverse();
-        processes.reverse();
-        Ok((members, processes))
+            members.reverse();
+            processes.reverse();
+            Ok(processes)
+        });
+        (self.held.parts, self.prepared.party.stopped) = (parts, stopped);
+        Ok((members, processes?))
     }
 
     fn capture(
@@ -203,15 +165,9 @@ impl FrozenMove {
         along: &BTreeMap<Pid, bool>,
     ) -> Result<(Member, FrozenProcess), CaptureError> {
         let (pid, mover) = (frozen.source.pid, &context.mover);
-        for (run, stream) in frozen.source.streams() {
-            mover.streams.settle(run, stream)?;
-        }
-        steps::mark("streams");
         let party = &mut self.prepared.party;
         let mut essence = frozen.essence(around, &mut party.met, along)?;
-        // Processes that stay may share its proxies, and its memory may just have become a segment.
         let image = &frozen.source.plan.image;
-        mover.relays.order_by_segments(&image.files, &image.space)?;
         // A change of its user or its filters is found by the destination.
         if !party.is_keeperless
             && essence.traits.limits != image.traits.limits
@@ -219,11 +175,8 @@ impl FrozenMove {
         {
             return Err(CaptureError::Changed("it has lowered its limit of processes"));
         }
-        let lineage = &mut essence.lineage;
-        if lineage.terminal.is_some() {
-            lineage.terminal = mover.streams.terminal(pid)?;
-        }
-        lineage
+        essence
+            .lineage
             .children
             .retain(|child| mover.hidden.kind(child.pid) != Some(HiddenKind::Keeper));
         let arrival = mover.arrivals.get(pid);
@@ -282,7 +235,7 @@ impl FrozenMove {
     pub(crate) fn send_captured(&mut self) -> Result<u64, CaptureError> {
         /// The destination reads everything before it does anything else.
         const PATIENCE: Duration = Duration::from_secs(10);
-        let (processes, sockets) = std::mem::take(&mut self.captured);
+        let Captured { processes, sockets } = std::mem::take(&mut self.captured);
         let Some(mut state) = self.prepared.state.take() else {
             return Ok(0);
         };
@@ -302,11 +255,10 @@ impl FrozenMove {
         Ok(bytes as u64)
     }
 
-    /// Whether something must be closed here before the processes can run at the destination. Their file locks become
-    /// free only then, and the packets of their sockets are handed over only then.
-    pub(crate) fn must_close(&self) -> bool {
-        let mut stopped = self.prepared.party.stopped.iter();
-        stopped.any(|frozen| frozen.source.has_locks() || owner(&frozen.source).sockets().next().is_some())
+    /// Whether the processes wait at the destination for something that a part does here after the commit.
+    pub(crate) fn is_awaited(&self) -> bool {
+        let stopped = &self.prepared.party.stopped;
+        self.held.parts.iter().any(|part| part.is_awaited(stopped))
     }
 
     /// The records of the processes for a later daemon.
@@ -337,7 +289,7 @@ impl FrozenMove {
 
     /// Undoes the freeze, and lets the processes continue here.
     pub(crate) fn thaw(mut self) {
-        self.held.abort(|_| self.prepared.party.release());
-        self.prepared.party.release_input();
+        self.held.abort(|| self.prepared.party.release());
+        self.prepared.party.release_signals();
     }
 }

@@ -4,15 +4,15 @@
 
 use crate::memory::keepers::ImageRecord;
 use crate::memory::shared::SharedPlace;
-use crate::moves::mover::Mover;
-use crate::network::sockets::leaving::Leaving;
+use crate::moves::parts::SourceParts;
+use crate::moves::source::Mover;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_proto::ids::{ImageId, Pid};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The memory and the sockets of a move's processes.
+/// The memory of a move's processes, and its parts.
 pub(crate) struct Held {
     pub(crate) mover: Arc<Mover>,
     pub(crate) plan: Plan,
@@ -24,11 +24,11 @@ pub(crate) struct Held {
     pub(crate) regions: BTreeMap<Pid, Vec<(u64, u64)>>,
     /// The large shared memory of each process.
     pub(crate) shared: BTreeMap<Pid, Vec<SharedPlace>>,
-    pub(crate) sockets: Leaving,
+    pub(crate) parts: SourceParts,
 }
 
 impl Held {
-    pub(crate) fn new(mover: Arc<Mover>, plan: Plan, sockets: Leaving) -> Held {
+    pub(crate) fn new(mover: Arc<Mover>, plan: Plan, parts: SourceParts) -> Held {
         Held {
             mover,
             plan,
@@ -36,19 +36,19 @@ impl Held {
             withdrawn: BTreeMap::new(),
             regions: BTreeMap::new(),
             shared: BTreeMap::new(),
-            sockets,
+            parts,
         }
     }
 
     /// Gives everything back to the processes. `let_run` lets them continue.
-    pub(crate) fn abort(&mut self, let_run: impl FnOnce(&Mover)) {
+    pub(crate) fn abort(&mut self, let_run: impl FnOnce()) {
         let mover = &*self.mover;
-        self.sockets.put_back(&mover.edge);
+        self.parts.iter_mut().for_each(|part| part.abort());
         mover.keepers.withdraw_images(self.plan.move_id, &self.images);
         // The pager must serve again before a program can fault again.
         mover.arrivals.serve_spaces_again(std::mem::take(&mut self.withdrawn));
-        let_run(mover);
-        self.sockets.release(&mover.edge);
+        let_run();
+        self.parts.iter_mut().rev().for_each(|part| part.thawed());
     }
 
     /// Stores the record of an image with init, after the commit.
@@ -67,7 +67,7 @@ impl Held {
 
     /// The processes run at their destination, which gets the held packets and knows the images that it needs.
     pub(crate) fn resumed(&mut self) {
-        self.sockets.hand_over(&self.mover.edge, self.plan.destination);
+        self.parts.iter_mut().for_each(|part| part.resumed());
         self.images.values().for_each(|image| self.mover.images.settle(*image));
     }
 }

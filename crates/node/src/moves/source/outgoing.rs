@@ -2,18 +2,18 @@
 
 use crate::failure::failure;
 use crate::moves::asker::Asker;
-use crate::moves::mover::{Mover, span_of};
+use crate::moves::examiner::Purpose;
 use crate::moves::outcome::{MoveOutcome, Reporter};
 use crate::moves::payload::{self, Acceptance, Proposal};
 use crate::moves::records::Left;
+use crate::moves::source::Mover;
 use crate::moves::source::departed::DepartedMove;
-use crate::moves::source::discovery::Purpose;
 use crate::moves::source::driver::{Driver, State, Work};
 use crate::moves::source::frozen::FrozenMove;
 use crate::moves::source::party::Party;
 use crate::moves::source::prepared::{Context, PreparedMove};
 use crate::moves::source::progress::{Errand, Progress, failed};
-use crate::moves::threads::MoveThread;
+use crate::moves::threads::span_of;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::source::{Plan, SourceAction, SourceEvent, SourceMove, SourceReport};
 use dunlin_process::error::CaptureError;
@@ -21,7 +21,6 @@ use dunlin_process::steps;
 use dunlin_proto::control::{FailureKind, MoveMode, MovePhase, MoveRequest, Side, WaitFor};
 use dunlin_proto::ids::{MoveId, Pid, SegmentId};
 use dunlin_proto::relocation::Claim;
-use dunlin_sys::mutex::lock;
 use dunlin_sys::random;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -72,14 +71,14 @@ impl<'a> Outgoing<'a> {
             let message = format!("process {pid} is on {} already", request.to);
             return Err(failed(FailureKind::Invalid, message));
         }
-        let members = mover.party(pid, request.tree, asker)?;
-        mover.has_room_for(&members)?;
+        let members = mover.examiner.party(pid, request.tree, asker)?;
+        mover.examiner.has_room_for(&members)?;
         let id = MoveId {
             source: mover.here,
             nonce: random(),
         };
         let _in_span = span_of(id).entered();
-        mover.reserve_party(&members, id)?;
+        mover.examiner.reserve_party(&members, id)?;
         let plan = Plan {
             move_id: id,
             home,
@@ -93,7 +92,7 @@ impl<'a> Outgoing<'a> {
                 plan,
                 request,
             },
-            stage: Stage::Prepared(Box::new(PreparedMove::new(party))),
+            stage: Stage::Prepared(Box::new(PreparedMove::new(party, mover.parts.at_source(&plan)))),
             members: Vec::new(),
             segments: Vec::new(),
             progress: Progress::new(errand, reporter),
@@ -105,9 +104,7 @@ impl<'a> Outgoing<'a> {
                 .arrivals
                 .hand_over(std::mem::take(&mut departed.held.withdrawn), Some(to));
         }
-        lock(&mover.sources).remove(&id);
-        lock(&mover.commits).remove(&id);
-        lock(&mover.busy).retain(|_, by| *by != id);
+        mover.end(id);
         outcome
     }
 
@@ -117,9 +114,8 @@ impl<'a> Outgoing<'a> {
             return Ok(());
         };
         let (mover, plan) = (self.context.mover.clone(), self.context.plan);
-        let (thread, messages) = MoveThread::new(plan.home);
-        lock(&mover.sources).insert(plan.move_id, thread);
-        mover.links.warm(plan.destination);
+        let messages = mover.router.add_source(plan.move_id, plan.home);
+        mover.router.warm(plan.destination);
         let is_ahead = self.context.request.mode != MoveMode::Demand;
         if is_ahead {
             let alternative = if prepared.party.is_keeperless {
@@ -130,12 +126,14 @@ impl<'a> Outgoing<'a> {
             // Writes cannot be tracked while pages are missing.
             for (pid, _) in &prepared.party.members {
                 let why = "its pages are still coming from elsewhere";
-                mover.await_pages(*pid, why, alternative)?;
+                mover.examiner.await_pages(*pid, why, alternative)?;
             }
         }
         let party = &mut prepared.party;
         let may_split = party.asker.may_split();
-        self.segments = mover.share_memory(&party.members, self.context.request.tree, may_split)?;
+        self.segments = mover
+            .examiner
+            .share_memory(&party.members, self.context.request.tree, may_split)?;
         party.look(match is_ahead {
             true => Purpose::MoveAhead { may_split },
             false => Purpose::Move { may_split },
@@ -144,9 +142,17 @@ impl<'a> Outgoing<'a> {
             self.context.request.mode = MoveMode::Demand;
             self.progress.errand.mode_reason = Some("it reads files with O_DIRECT".into());
         }
-        let stopped = if stop_first { party.stop_first() } else { Ok(()) };
+        let stopped = if stop_first {
+            party.stop_first(&mut prepared.parts)
+        } else {
+            Ok(())
+        };
         let kept = stopped.and_then(|()| expect_keepers(party, self.progress.errand));
-        if let Err(outcome) = kept.and_then(|()| mover.examine_move(party, plan.destination)) {
+        if let Err(outcome) = kept.and_then(|()| {
+            mover
+                .examiner
+                .examine_move(party.examined_mut().collect(), plan.destination)
+        }) {
             prepared.abandon(&self.context);
             return Err(outcome);
         }
@@ -163,7 +169,7 @@ impl<'a> Outgoing<'a> {
             resident_bytes: party.plans().map(|plan| plan.resident_bytes).sum(),
             cpu_features: payload::cpu_flags(party.plans()),
         });
-        let mut machine = SourceMove::start(mover.now(), plan, self.limits(), claims, proposal);
+        let mut machine = SourceMove::start(mover.router.now(), plan, self.limits(), claims, proposal);
         Driver::new(mover, plan, &messages).drive(&mut machine, self)?;
         self.failed.take().map_or(Ok(()), Err)
     }
@@ -213,7 +219,7 @@ impl<'a> Outgoing<'a> {
             Stage::Frozen(frozen) => *frozen,
             other => return self.stage = other,
         };
-        if !frozen.must_close() {
+        if !frozen.is_awaited() {
             driver.await_resume();
         }
         self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context)));

@@ -9,9 +9,10 @@
 
 use crate::failure::{failure, nest_failure};
 use crate::moves::asker::Asker;
-use crate::moves::mover::Mover;
+use crate::moves::examiner::Purpose;
 use crate::moves::outcome::MoveOutcome;
-use crate::moves::source::discovery::Purpose;
+use crate::moves::parts::SourceParts;
+use crate::moves::source::Mover;
 use crate::processes::fence;
 use crate::surrogates::job_control::LastApplied;
 use dunlin_nest::tasks::has_ended;
@@ -75,6 +76,7 @@ impl Party {
         self.fence_relatives()?;
         self.running = self
             .mover
+            .examiner
             .prepare_sources(&mut self.members, 0, &mut self.met, purpose)?;
         Ok(())
     }
@@ -85,11 +87,11 @@ impl Party {
     }
 
     /// Stops the whole tree, with all children that are forked meanwhile, and examines it.
-    pub(crate) fn stop_first(&mut self) -> Result<(), MoveOutcome> {
+    pub(crate) fn stop_first(&mut self, parts: &mut SourceParts) -> Result<(), MoveOutcome> {
         self.fence_relatives()?;
         self.is_stopped_first = true;
         for _ in 0..MAX_ROUNDS {
-            let stopped = self.hold_input().and_then(|()| self.stop());
+            let stopped = self.hold(parts).and_then(|()| self.stop());
             stopped.map_err(|error| self.not_stopped(error))?;
             let more = self.newcomers()?;
             if more.is_empty() {
@@ -99,9 +101,12 @@ impl Party {
             lock(&self.mover.busy).extend(more.iter().map(|(pid, _)| (*pid, self.by)));
             let (known, may_split) = (self.members.len(), self.asker.may_split());
             self.members.extend(more);
-            self.running =
-                self.mover
-                    .prepare_sources(&mut self.members, known, &mut self.met, Purpose::Move { may_split })?;
+            self.running = self.mover.examiner.prepare_sources(
+                &mut self.members,
+                known,
+                &mut self.met,
+                Purpose::Move { may_split },
+            )?;
         }
         Err(self.not_stopped(CaptureError::Forked))
     }
@@ -122,7 +127,6 @@ impl Party {
                     if self.is_stopped_first && source.pid != self.root && has_ended(source.host) =>
                 {
                     self.mover.job_control.release(source.pid);
-                    self.mover.streams.release_input(source.pid);
                     self.last_applied.remove(&source.pid);
                     self.members.retain(|(pid, _)| *pid != source.pid);
                 }
@@ -135,18 +139,14 @@ impl Party {
         Ok(())
     }
 
-    /// Holds back the job signals and the terminal input that other nodes send to the processes. Otherwise some of it
-    /// would stay behind on this node.
-    pub(crate) fn hold_input(&mut self) -> Result<(), CaptureError> {
+    /// Holds back the job signals that other nodes send to the running members, and what the parts would bring them.
+    /// Otherwise some of it would stay behind on this node.
+    pub(crate) fn hold(&mut self, parts: &mut SourceParts) -> Result<(), CaptureError> {
         for source in &self.running {
             self.last_applied
                 .insert(source.pid, self.mover.job_control.hold(source.pid));
-            self.mover.streams.hold_input(source.pid);
         }
-        for (run, stream) in self.running.iter().flat_map(Source::streams) {
-            self.mover.streams.settle(run, stream)?;
-        }
-        Ok(())
+        parts.iter_mut().try_for_each(|part| part.hold(&self.running))
     }
 
     /// The last job signal from each node that a process has applied.
@@ -169,6 +169,11 @@ impl Party {
     pub(crate) fn examined(&self) -> impl Iterator<Item = &Source> {
         let stopped = self.stopped.iter().map(|frozen| &frozen.source);
         stopped.chain(&self.running)
+    }
+
+    pub(crate) fn examined_mut(&mut self) -> impl Iterator<Item = &mut Source> {
+        let stopped = self.stopped.iter_mut().map(|frozen| &mut frozen.source);
+        stopped.chain(&mut self.running)
     }
 
     /// The plans from which the destination prepares the processes.
@@ -199,17 +204,16 @@ impl Party {
         self.running.drain(..).for_each(Source::abandon);
     }
 
-    /// Lets the job signals and the input go to the processes that [`hold_input`](Party::hold_input) has held back.
-    pub(crate) fn release_input(&self) {
+    /// Lets the job signals go to the processes that [`hold`](Party::hold) has held back.
+    pub(crate) fn release_signals(&self) {
         for (pid, _) in &self.members {
             self.mover.job_control.release(*pid);
-            self.mover.streams.release_input(*pid);
         }
     }
 
     /// The processes of the tree that are not in the party yet.
     fn newcomers(&self) -> Result<Vec<(Pid, i32)>, Failure> {
-        let mut now = self.mover.family(self.root, true)?;
+        let mut now = self.mover.examiner.family(self.root, true)?;
         now.retain(|member| !self.members.contains(member));
         Ok(now)
     }

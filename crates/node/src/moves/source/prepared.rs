@@ -4,9 +4,10 @@
 //! ahead of the freeze. If the move is given up, nothing of it remains in the processes.
 
 use crate::moves::ahead::Rounds;
-use crate::moves::mover::Mover;
 use crate::moves::outcome::{Report, Reporter};
+use crate::moves::parts::SourceParts;
 use crate::moves::payload::{self, Prepare, Prepared};
+use crate::moves::source::Mover;
 use crate::moves::source::party::Party;
 use crate::moves::transfer::StateWriter;
 use dunlin_cluster::relocation::source::Plan;
@@ -49,6 +50,7 @@ impl Context {
 /// A move before its freeze.
 pub(crate) struct PreparedMove {
     pub(crate) party: Party,
+    pub(crate) parts: SourceParts,
     /// The images as which the memory of the processes is served.
     pub(crate) images: BTreeMap<Pid, ImageId>,
     /// What the destination can take.
@@ -58,9 +60,10 @@ pub(crate) struct PreparedMove {
 }
 
 impl PreparedMove {
-    pub(crate) fn new(party: Party) -> PreparedMove {
+    pub(crate) fn new(party: Party, parts: SourceParts) -> PreparedMove {
         PreparedMove {
             party,
+            parts,
             images: BTreeMap::new(),
             acceptance: payload::Acceptance::default(),
             state: None,
@@ -104,8 +107,7 @@ impl PreparedMove {
             state.write(&source.plan.image.lineage).map_err(unsent)?;
         }
         let ahead = self.party.stopped.is_empty() && mode != MoveMode::Demand;
-        let stopped = self.party.stopped.iter_mut().map(|frozen| &mut frozen.source);
-        for source in stopped.chain(&mut self.party.running) {
+        for source in self.party.examined_mut() {
             let bulk = match self.acceptance.takes_parts {
                 true => Bulk::take(&mut source.plan.image.files),
                 false => Bulk::default(),
@@ -161,10 +163,12 @@ impl PreparedMove {
             .mover
             .keepers
             .withdraw_images(context.plan.move_id, &self.images);
+        self.parts.iter_mut().for_each(|part| part.abort());
         let was_stopped = !self.party.stopped.is_empty();
         self.party.release();
+        self.parts.iter_mut().rev().for_each(|part| part.thawed());
         if was_stopped || self.party.is_stopped_first {
-            self.party.release_input();
+            self.party.release_signals();
         }
     }
 }

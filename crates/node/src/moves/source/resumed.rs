@@ -3,27 +3,27 @@
 //! The processes that the earlier daemon had parked continue here after an abort, and are cleared away after a commit.
 //! A parked process is recognised by the arena in its memory (see `capture::abandoned`).
 
-use crate::moves::kept_images::KeptImages;
-use crate::moves::locks::{give_locks, locker};
-use crate::moves::mover::Mover;
+use crate::moves::kept_images::{KeptImages, parked};
+use crate::moves::leftovers::let_run_on;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::records::{KeptSource, Left};
+use crate::moves::source::Mover;
 use crate::moves::source::departed::DepartedMove;
 use crate::moves::source::driver::{Driver, Work};
 use crate::moves::source::held::Held;
-use crate::moves::threads::MoveEvent;
-use crate::network::sockets::leaving::Leaving;
+use crate::moves::threads::{MoveEvent, span_of};
+use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::source::{SourceAction, SourceEvent, SourceMove, SourceReport, SourceStage};
 use dunlin_nest::tasks::children_of;
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_process::capture::abandoned::{Abandoned, PATIENCE};
-use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::{ImageId, Pid};
+use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
-use std::time::Duration;
 
 /// A move that an earlier daemon has begun. Its user gets no more reports.
 pub(crate) struct ResumedMove {
@@ -44,7 +44,8 @@ impl ResumedMove {
     ) {
         let KeptSource { record, left } = kept;
         let plan = record.plan;
-        let mut held = Held::new(mover.clone(), plan, Leaving::take_up(&mover.edge, plan.move_id));
+        let mut held = Held::new(mover.clone(), plan, mover.parts.at_source(&plan));
+        held.parts.iter_mut().for_each(|part| part.recover(&left));
         held.withdrawn = withdrawn;
         for left in &left {
             held.images.extend(left.image.map(|image| (left.pid, image)));
@@ -58,7 +59,7 @@ impl ResumedMove {
         }
         let released = images.released;
         let mut this = ResumedMove { departed, released };
-        let mut machine = SourceMove::recover(mover.now(), record.clone(), Limits::of(0));
+        let mut machine = SourceMove::recover(mover.router.now(), record.clone(), Limits::of(0));
         let mut driver = Driver::new(mover.clone(), plan, messages);
         driver.record = Some(record);
         if let Err(outcome) = driver.drive(&mut machine, &mut this) {
@@ -68,9 +69,9 @@ impl ResumedMove {
 
     /// Lets the processes continue here after an abort.
     fn thaw(&mut self) {
-        self.departed.held.abort(|mover| {
+        self.departed.held.abort(|| {
             for left in std::mem::take(&mut self.departed.remains) {
-                mover.let_run_on(left.pid, left.host);
+                let_run_on(left.pid, left.host, PATIENCE);
             }
         });
     }
@@ -78,9 +79,8 @@ impl ResumedMove {
     /// Clears away the parked processes after a commit. Returns those of which nothing is left here.
     fn leave(&mut self, stage: Option<&SourceStage>) -> Vec<Pid> {
         let mover = self.departed.held.mover.clone();
-        self.departed.held.sockets.leave(&mover.edge);
+        self.departed.held.parts.iter_mut().for_each(|part| part.commit(&[]));
         let mut left = std::mem::take(&mut self.departed.remains);
-        self.give_locks(&left);
         let needed = match left.is_empty() {
             true => BTreeSet::new(),
             false => mover.relatives.needed(&left.iter().map(|left| left.host).collect()),
@@ -93,25 +93,11 @@ impl ResumedMove {
             !is_cleared
         });
         self.departed.remains = left;
-        mover.sweep();
+        mover.upkeep.sweep();
         match stage {
             Some(SourceStage::Image { undrained, .. }) => self.departed.missing(undrained),
             Some(SourceStage::Freezing(_) | SourceStage::Parked(_)) | None => Vec::new(),
         }
-    }
-
-    /// Hands over the file locks that the parked processes still hold.
-    fn give_locks(&self, left: &[Left]) {
-        let (mover, plan) = (&self.departed.held.mover, self.departed.held.plan);
-        let stop = |left: &Left| {
-            locker(left.pid, left.host, |found| match Some(found.arena()?) == left.arena {
-                true => found.locks(),
-                false => Ok(Vec::new()),
-            })
-        };
-        let lockers: Vec<_> = left.iter().filter_map(stop).collect();
-        let originals: Vec<_> = lockers.iter().filter_map(|locker| locker.holder()).collect();
-        give_locks(&mover.peers, plan.move_id, plan.destination, &originals);
     }
 
     /// Clears away a process that runs on another node now. Returns `false` if the next daemon has to try again.
@@ -130,6 +116,11 @@ impl ResumedMove {
             let keeper = children_of(left.host).into_iter().find(|(child, host)| {
                 Abandoned::find(*child, *host).is_ok_and(|found| found.is_some_and(|found| found.arena().ok() == arena))
             });
+            self.departed
+                .held
+                .parts
+                .iter_mut()
+                .for_each(|part| part.leaves(left.host));
             let into_image =
                 || abandoned.into_image(left.pending.clone(), keeper.map(|(child, _)| child), left.is_keeperless);
             let remember = |number| self.departed.held.keep_record(pid, number);
@@ -142,9 +133,7 @@ impl ResumedMove {
                 }
             }
         }
-        mover
-            .streams
-            .departed(pid, &left.streams, self.departed.held.plan.destination);
+        self.departed.held.parts.iter_mut().for_each(|part| part.left(left));
         mover.arrivals.remove(pid);
         true
     }
@@ -208,25 +197,50 @@ impl Work for ResumedMove {
 }
 
 impl Mover {
-    /// Continues a process that an earlier daemon has stopped. Does nothing if it runs already.
-    pub(crate) fn let_run_on(&self, pid: Pid, host: i32) {
-        self.let_run_on_within(pid, host, PATIENCE);
-    }
-
-    /// Like [`Mover::let_run_on`], with a time limit for pages that the process may have to wait for.
-    pub(crate) fn let_run_on_within(&self, pid: Pid, host: i32, patience: Duration) {
-        match crate::network::sockets::recovery::put_back(host) {
-            Ok(0) => {}
-            Ok(sockets) => tracing::info!(%pid, sockets, "sockets of a process that was held go on"),
-            Err(error) => tracing::error!(%pid, %error, "sockets of a process that was held"),
+    /// Serves the images of a move from this node again, and continues the move.
+    pub(crate) fn recover(
+        self: &Arc<Self>,
+        source: KeptSource,
+        images: KeptImages,
+        withdrawn: BTreeMap<Pid, Withdrawn>,
+    ) -> io::Result<()> {
+        let record = &source.record;
+        let (id, destination) = (record.plan.move_id, record.plan.destination);
+        let _in_span = span_of(id).entered();
+        lock(&self.busy).extend(parked(record).into_iter().map(|pid| (pid, id)));
+        if let SourceStage::Image { members, .. } = &record.stage {
+            for pid in members.iter().map(|member| member.pid) {
+                // Its keeper still keeps the PID in use, as the number of a group.
+                if self.hidden.kind(pid).is_none() && self.nest.pidfd(pid)?.is_none() {
+                    self.hidden.insert(pid, HiddenKind::Leaving);
+                }
+            }
         }
-        let done = Abandoned::find(pid, host).and_then(|found| match found {
-            Some(abandoned) => abandoned.run_on(patience),
-            None => Ok(()),
-        });
-        match done {
-            Ok(()) | Err(CaptureError::Gone) => {}
-            Err(error) => tracing::error!(%pid, %error, "a process that was held could not be let run on"),
+        tracing::debug!(%id, stage = ?record.stage, ?images, left = source.left.len(), "a move goes on");
+        let messages = self.router.add_source(id, record.plan.home);
+        if let SourceStage::Image { .. } = record.stage {
+            self.commits.add(id);
         }
+        // Other nodes may ask for these images before they are made.
+        images.coming.iter().for_each(|image| self.images.will_come(*image));
+        for pid in &images.released {
+            self.router.to_source(id, SourceEvent::Drained(destination, *pid));
+        }
+        for (image, keeper) in images.served() {
+            self.serve_kept(
+                &record.plan,
+                (image.pid, image.id),
+                *keeper,
+                &image.regions,
+                &image.shared,
+            )?;
+        }
+        let mover = self.clone();
+        std::thread::Builder::new().name("move again".into()).spawn(move || {
+            let _in_span = span_of(id).entered();
+            ResumedMove::run(&mover, source, images, withdrawn, &messages);
+            mover.end(id);
+        })?;
+        Ok(())
     }
 }

@@ -1,48 +1,33 @@
 //! Repeats a move that has failed for a reason that may pass.
 //!
 //! A program continues while it is examined: it closes the file that was just being looked for on the other node, or a
-//! process of a tree ends or forks. So a failed move is attempted again.
+//! process of a tree ends or forks. So a failed move is attempted again, as often as [`Attempts`] allows.
 //!
-//! - The same outcome is final after [`SAME`] attempts. If it passes by its nature, the attempts go on for
-//!   [`LONGEST_PASSING`], or until an obstacle [lasts](super::lasting).
-//! - If a node does not answer a question either, there is no further attempt.
-//! - A tree that changes faster than it can be examined is stopped first, after [`RUNNING`] attempts.
 //! - If `--mode auto` cannot send memory ahead, the move is made on demand.
 //! - If a process cannot make a keeper, the move is made in `precopy` mode, whatever was asked for.
 
 use crate::failure::failure;
 use crate::moves::asker::Asker;
-use crate::moves::mover::Mover;
+use crate::moves::attempts::Attempts;
+use crate::moves::hints;
 use crate::moves::outcome::{MoveOutcome, Report};
-use crate::moves::source::hints;
-use crate::moves::source::lasting::{Found, Moment};
+use crate::moves::source::Mover;
 use crate::moves::source::outgoing::Outgoing;
 use crate::moves::source::progress::Errand;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
 
-/// After this many attempts with the same outcome, the outcome is final.
-const SAME: u32 = 6;
-/// After this time, there are no more attempts.
-const LONGEST: Duration = Duration::from_secs(2);
-/// The same for a move, if the reason passes by its nature. A program that reads large files in /proc most of the time is
-/// seldom seen between two reads, above all on a busy machine.
-const LONGEST_PASSING: Duration = Duration::from_secs(15);
-/// The number of attempts that examine a tree while it runs.
-const RUNNING: u32 = 2;
 /// The number of attempts in which `--mode auto` sends memory ahead. Each may send all of it.
 const AHEAD: u32 = 2;
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 impl Mover {
     /// Starts to move a process that is here. The receiver gets reports of the progress, and the outcome as the last
     /// one.
-    pub fn move_out(&self, mut request: MoveRequest, asker: Asker) -> std::io::Result<Receiver<Report>> {
+    pub fn move_out(self: &Arc<Self>, mut request: MoveRequest, asker: Asker) -> std::io::Result<Receiver<Report>> {
         let (sender, receiver) = channel();
-        let mover = self.arc();
+        let mover = self.clone();
         let name = format!("moves-{}", request.pid);
         std::thread::Builder::new().name(name).spawn(move || {
             let mut errand = Errand::new();
@@ -154,179 +139,4 @@ fn refuse_restless(request: &MoveRequest, errand: &Errand) -> MoveOutcome {
         why,
         hint,
     )])
-}
-
-/// The attempts at one move so far.
-pub(crate) struct Attempts {
-    started: Instant,
-    pause: Duration,
-    last: Option<MoveOutcome>,
-    same: u32,
-    found: Found,
-    made: u32,
-    /// The least number of attempts, however long they take.
-    least: u32,
-    /// After this time, there are no more attempts for a reason that passes by its nature.
-    longest_passing: Duration,
-}
-
-impl Attempts {
-    pub(crate) fn new(tree: bool) -> Attempts {
-        Attempts {
-            started: Instant::now(),
-            pause: FIRST_PAUSE,
-            last: None,
-            same: 0,
-            found: Found::default(),
-            longest_passing: LONGEST_PASSING,
-            made: 0,
-            least: if tree { RUNNING + 2 } else { 1 },
-        }
-    }
-
-    /// Attempts to examine a process without moving it. Another node may wait for the answer, but only for seconds.
-    pub(crate) fn to_examine(tree: bool) -> Attempts {
-        Attempts {
-            longest_passing: LONGEST,
-            ..Attempts::new(tree)
-        }
-    }
-
-    /// Attempts that all stop the processes before they examine them.
-    fn held(request: &MoveRequest) -> Attempts {
-        Attempts {
-            made: RUNNING,
-            ..Attempts::new(request.tree)
-        }
-    }
-
-    /// Whether the next attempt must stop the processes before it examines them.
-    pub(crate) fn hold_still(&self, request: &MoveRequest) -> bool {
-        request.tree && request.mode == MoveMode::Demand && self.made >= RUNNING
-    }
-
-    /// How long to wait before the next attempt. `None` if this outcome is final.
-    pub(crate) fn next(&mut self, outcome: &MoveOutcome) -> Option<Duration> {
-        self.made += 1;
-        let is_passing = match outcome {
-            MoveOutcome::Moved(_) => return None,
-            MoveOutcome::Failed(failure) if failure.is_passing => true,
-            MoveOutcome::Failed(failure) if failure.kind != FailureKind::MoveFailed => return None,
-            MoveOutcome::Failed(_) => false,
-            MoveOutcome::Refused(obstacles) => obstacles.iter().any(|obstacle| obstacle.is_passing),
-        };
-        let stays = self.last.as_ref() == Some(outcome) && !is_passing;
-        self.same = if stays { self.same + 1 } else { 1 };
-        self.last = Some(outcome.clone());
-        // With a large tree, a single attempt may take longer than that. A tree that changes is still stopped first
-        // before the move is given up. An obstacle that is found twice is final.
-        let is_obstacle = matches!(outcome, MoveOutcome::Refused(_)) && self.same > 1;
-        let longest = if is_passing { self.longest_passing } else { LONGEST };
-        let is_late = self.started.elapsed() > longest && (self.made >= self.least || is_obstacle);
-        let obstacles = match outcome {
-            MoveOutcome::Refused(obstacles) => &obstacles[..],
-            MoveOutcome::Moved(_) | MoveOutcome::Failed(_) => &[],
-        };
-        if self.found.lasts(obstacles, Moment::now(), SAME) || self.same >= SAME || is_late {
-            return None;
-        }
-        let pause = self.pause;
-        self.pause = (pause * 2).min(LONGEST_PAUSE);
-        Some(pause)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use dunlin_proto::control::Failure;
-
-    fn failed(kind: FailureKind, message: &str) -> MoveOutcome {
-        MoveOutcome::Failed(Failure {
-            kind,
-            message: message.into(),
-            hint: None,
-            is_passing: false,
-        })
-    }
-
-    #[test]
-    fn what_stays_in_the_way_is_believed_and_what_changes_is_not() {
-        let mut attempts = Attempts::new(false);
-        let (one, other) = (
-            failed(FailureKind::MoveFailed, "a"),
-            failed(FailureKind::MoveFailed, "b"),
-        );
-        for _ in 1..SAME {
-            assert!(attempts.next(&one).is_some());
-        }
-        assert!(attempts.next(&other).is_some());
-        for _ in 1..SAME {
-            assert!(attempts.next(&one).is_some());
-        }
-        assert_eq!(attempts.next(&one), None);
-    }
-
-    #[test]
-    fn a_tree_that_has_changed_twice_is_held_still() {
-        let request = |tree, mode| MoveRequest {
-            pid: dunlin_proto::ids::Pid(129),
-            to: "n2".into(),
-            tree,
-            mode,
-            is_auto: false,
-            wait: dunlin_proto::control::WaitFor::Resumed,
-            verify: false,
-        };
-        let mut attempts = Attempts::new(true);
-        for n in 0..RUNNING {
-            assert!(!attempts.hold_still(&request(true, MoveMode::Demand)));
-            attempts.next(&failed(FailureKind::MoveFailed, &n.to_string()));
-        }
-        assert!(attempts.hold_still(&request(true, MoveMode::Demand)));
-        assert!(!attempts.hold_still(&request(false, MoveMode::Demand)));
-        // What goes ahead can only be sent of a program that runs.
-        assert!(!attempts.hold_still(&request(true, MoveMode::Precopy)));
-    }
-
-    #[test]
-    fn a_large_tree_is_held_still_however_long_the_looks_at_it_take() {
-        let mut attempts = Attempts::new(true);
-        attempts.started -= LONGEST * 2;
-        for n in 0..=RUNNING {
-            assert!(
-                attempts
-                    .next(&failed(FailureKind::MoveFailed, &n.to_string()))
-                    .is_some()
-            );
-        }
-        assert_eq!(attempts.next(&failed(FailureKind::MoveFailed, "again")), None);
-    }
-
-    #[test]
-    fn what_passes_by_its_nature_is_waited_for() {
-        let MoveOutcome::Failed(failure) = failed(FailureKind::MoveFailed, "a") else {
-            unreachable!()
-        };
-        let passing = MoveOutcome::Failed(Failure {
-            is_passing: true,
-            ..failure
-        });
-        let mut attempts = Attempts::new(false);
-        attempts.started -= LONGEST * 2;
-        for _ in 0..2 * SAME {
-            assert!(attempts.next(&passing).is_some());
-        }
-        attempts.started -= LONGEST_PASSING;
-        assert_eq!(attempts.next(&passing), None);
-    }
-
-    #[test]
-    fn an_answer_and_a_silence_are_final() {
-        let mut attempts = Attempts::new(false);
-        assert_eq!(attempts.next(&MoveOutcome::Moved(Vec::new())), None);
-        for kind in [FailureKind::Unreachable, FailureKind::NoProcess, FailureKind::Invalid] {
-            assert_eq!(attempts.next(&failed(kind, "a")), None);
-        }
-    }
 }

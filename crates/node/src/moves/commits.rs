@@ -1,4 +1,4 @@
-//! Decides the open moves whose home has died.
+//! Keeps the proofs of commits, and decides the open moves whose home has died.
 //!
 //! Without its home, a move is committed if any living node has a proof of that: the process has arrived by it, its source has
 //! left an image, or a process table has it at the destination. Each node that answers ignores what the dead home has sent
@@ -7,14 +7,17 @@
 //! A proof must not be forgotten while the source waits for the outcome. So the destination keeps it until the source says
 //! that it knows.
 
+use crate::basics::Basics;
 use crate::failure::{log, not_yet};
-use crate::moves::mover::Mover;
+use crate::home::Home;
 use crate::moves::records::{KeptDestination, KeptSource, records};
+use crate::moves::router::Router;
 use crate::moves::threads::{MoveEvent, MoveThread};
-use crate::peers::{LOOK_WITHIN, PeerError, Request, Services};
+use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request, Services};
+use crate::surrogates::registry::Residents;
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::source::{SourceEvent, SourceStage};
-use dunlin_nest::Record;
+use dunlin_nest::{Nest, Record};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::{Claim, Member};
@@ -22,8 +25,8 @@ use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
 use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How long the thread of a move may take to handle its events before a question is answered.
@@ -65,23 +68,57 @@ impl Record for Proof {
     const VERSION: u16 = 1;
 }
 
-impl Mover {
-    pub(super) fn serve_orphans(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |mover, _, request: WasCommitted| {
-            match mover.peers.is_dead(request.home) {
-                true => mover.has_proof(&request),
+/// Knows which moves are committed, and decides those that have lost their home.
+pub struct Commits {
+    here: Slot,
+    nest: Nest,
+    peers: Arc<Peers>,
+    home: Arc<Home>,
+    residents: Arc<Residents>,
+    router: Arc<Router>,
+    /// The moves from and to this node that are known to be committed.
+    commits: Mutex<BTreeSet<MoveId>>,
+}
+
+impl Commits {
+    pub(super) fn new(basics: &Basics, router: Arc<Router>) -> Arc<Commits> {
+        Arc::new(Commits {
+            here: Slot(basics.config.slot),
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            home: basics.home.clone(),
+            residents: basics.residents.clone(),
+            router,
+            commits: Mutex::default(),
+        })
+    }
+
+    /// Notes that a move is committed.
+    pub(super) fn add(&self, id: MoveId) {
+        lock(&self.commits).insert(id);
+    }
+
+    /// Forgets a move away from this node that has ended.
+    pub(super) fn remove(&self, id: MoveId) {
+        lock(&self.commits).remove(&id);
+    }
+
+    pub(super) fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |commits, _, request: WasCommitted| {
+            match commits.peers.is_dead(request.home) {
+                true => commits.has_proof(&request),
                 false => Err(not_yet("it does not know yet that the home of the move is dead")),
             }
         });
-        services.add(self, |mover, _, ListUndecided { moves }| {
-            let sources = lock(&mover.sources);
-            let is_open = |id: &MoveId| sources.contains_key(id) && !mover.is_committed(*id);
+        services.add(self, |commits, _, ListUndecided { moves }| {
+            let sources = commits.router.sources();
+            let is_open = |id: &MoveId| sources.contains_key(id) && !commits.is_committed(*id);
             Ok::<_, Failure>(moves.into_iter().filter(is_open).collect::<Vec<_>>())
         });
     }
 
     /// Restores the proofs that an earlier daemon has kept.
-    pub(crate) fn recover_commits(&self) -> io::Result<()> {
+    pub(crate) fn restore(&self) -> io::Result<()> {
         let proofs = records::<Proof>(&self.nest)?;
         lock(&self.commits).extend(proofs.into_iter().map(|Proof(id)| id));
         Ok(())
@@ -106,7 +143,7 @@ impl Mover {
 
     /// Drops the proofs that their sources do not need any more.
     pub(super) fn drop_proofs(&self) {
-        let arrivals = lock(&self.destinations);
+        let arrivals = self.router.destinations();
         let is_done = |id: &MoveId| id.source != self.here && !arrivals.contains_key(id);
         let mut by_source = BTreeMap::<Slot, Vec<MoveId>>::new();
         for id in self.committed().into_iter().filter(is_done) {
@@ -143,11 +180,13 @@ impl Mover {
             destination,
             ..
         } = request;
-        for threads in [&self.sources, &self.destinations] {
+        for is_source in [true, false] {
             let (sender, reached) = channel();
-            let asked = lock(threads)
-                .get(id)
-                .map(|thread| thread.send(MoveEvent::Reached(sender)));
+            let ask = |thread: &MoveThread| thread.send(MoveEvent::Reached(sender));
+            let asked = match is_source {
+                true => self.router.sources().get(id).map(ask),
+                false => self.router.destinations().get(id).map(ask),
+            };
             if matches!(asked, Some(Ok(()))) && reached.recv_timeout(REACHED_WITHIN).is_err() {
                 return Err(not_yet("the move is busy"));
             }
@@ -163,19 +202,21 @@ impl Mover {
     pub(crate) fn decide_orphans(&self) {
         let waits =
             |(id, thread): (&MoveId, &MoveThread)| self.peers.is_dead(thread.home).then_some((*id, thread.home));
-        let leaving: Vec<_> = lock(&self.sources).iter().filter_map(waits).collect();
-        let arriving: Vec<_> = lock(&self.destinations).iter().filter_map(waits).collect();
+        let leaving: Vec<_> = self.router.sources().iter().filter_map(waits).collect();
+        let arriving: Vec<_> = self.router.destinations().iter().filter_map(waits).collect();
         // A source that knows of the commit needs its home no more.
         let undecided = leaving.into_iter().filter(|(id, _)| !self.is_committed(*id));
         for (id, home) in undecided {
             if let Some(was_committed) = self.was_committed(id, home) {
-                self.to_source(id, SourceEvent::HomeDied { was_committed });
+                self.router.to_source(id, SourceEvent::HomeDied { was_committed });
             }
         }
         for (id, home) in arriving {
             if let Some(was_committed) = self.was_committed(id, home) {
                 // It fails only if the move has just ended.
-                let _ = self.to_destination(id, DestinationEvent::HomeDied { was_committed });
+                let _ = self
+                    .router
+                    .to_destination(id, DestinationEvent::HomeDied { was_committed });
             }
         }
     }

@@ -4,22 +4,22 @@
 
 use crate::failure::failure;
 use crate::moves::asker::Asker;
-use crate::moves::mover::{FILES_PER_PROCESS, Mover, NEST_FILTERS};
+use crate::moves::examiner::Examiner;
+use crate::moves::examiner::outsider::View;
 use crate::moves::outcome::MoveOutcome;
-use crate::moves::outsider::View;
-use crate::network::sockets::leaving::Owner;
+use crate::moves::parts::sockets::owner;
+use crate::moves::{FILES_PER_PROCESS, NEST_FILTERS};
 use crate::processes::neighbours;
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::capture::Source;
 use dunlin_process::confinement::tasks::limited_threads;
 use dunlin_process::descriptors::met::Met;
-use dunlin_process::descriptors::socket::Socket;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::surroundings::Surroundings;
-use dunlin_proto::control::{Failure, FailureKind, Obstacle};
-use dunlin_proto::ids::{LAST_OWN_PID, MoveId, Pid, RunId};
+use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::ids::{LAST_OWN_PID, MoveId, Pid};
 use dunlin_proto::relocation::MAX_MEMBERS;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::open_files;
@@ -41,8 +41,8 @@ pub(crate) enum Purpose {
 /// The nonce that stands for an examination, in place of a real move.
 pub(crate) const EXAMINATION: u64 = 0;
 
-impl Mover {
-    /// The [processes that a move covers](Mover::family), if the asker may move all of them.
+impl Examiner {
+    /// The [processes that a move covers](Examiner::family), if the asker may move all of them.
     pub(crate) fn party(&self, pid: Pid, tree: bool, asker: Asker) -> Result<Vec<(Pid, i32)>, MoveOutcome> {
         let party = self.family(pid, tree)?;
         asker.permit(&party).map_err(MoveOutcome::Refused)?;
@@ -140,7 +140,7 @@ impl Mover {
         }
         party.retain(|member| !ended.contains(member));
         obstacles.extend(self.torn_sessions(party));
-        obstacles.extend(self.torn_terminals(&sources, party));
+        obstacles.extend(self.streams.torn_terminals(&sources, party, &self.hidden));
         for source in &sources {
             let watched = source.is_watched() && self.arrivals.get(source.pid).is_none_or(|a| a.space.is_none());
             if watched {
@@ -153,7 +153,7 @@ impl Mover {
                 ));
             }
         }
-        let each = sources.iter().map(|source| (source.pid, sockets_of(source)));
+        let each = sources.iter().map(|source| (source.pid, owner(source).sockets()));
         let each = each.flat_map(|(pid, sockets)| sockets.map(move |(_, number, _, socket)| (pid, number, socket)));
         obstacles.extend(dunlin_process::descriptors::internet::parted(each));
         if obstacles.is_empty() {
@@ -189,7 +189,7 @@ impl Mover {
             );
         }
         let moving = party.iter().map(|(_, host)| *host).collect();
-        let files = self.nest_files();
+        let files = self.files.in_nest();
         let (Purpose::Examine { may_split } | Purpose::Move { may_split } | Purpose::MoveAhead { may_split }) = purpose;
         let view = View {
             nest: self.nest.clone(),
@@ -235,30 +235,6 @@ impl Mover {
             command,
             limited_threads: limited_threads(&status),
         })
-    }
-
-    /// The obstacles of terminals. Keys reach only one node, so the leader of a session and the foreground processes of
-    /// its terminal have to move together.
-    fn torn_terminals(&self, sources: &[Source], party: &[(Pid, i32)]) -> Vec<Obstacle> {
-        let terminals = sources.iter().filter_map(|source| source.plan.image.lineage.terminal);
-        let runs: BTreeSet<RunId> = terminals.map(|(run, _)| run).collect();
-        let mut obstacles = Vec::new();
-        for run in runs {
-            let mut front = self.streams.in_front(run).unwrap_or_default();
-            front.retain(|pid| self.hidden.kind(*pid).is_none());
-            let moves = |pid: &&Pid| party.iter().any(|(member, _)| member == *pid);
-            let stays = front.iter().find(|pid| !moves(pid));
-            if let (Some(moving), Some(stays)) = (front.iter().find(moves), stays) {
-                obstacles.push(obstacle(
-                    *moving,
-                    "terminal",
-                    format_args!("terminal of process {moving}"),
-                    format!("process {stays} is in front of it, too, and would stay: keys can come to one node only"),
-                    "move the shell with all that it runs (--tree), or put the program in the background (Ctrl-Z, bg)",
-                ));
-            }
-        }
-        obstacles
     }
 
     /// Describes these relatives of a process in this session, and their relatives in turn.
@@ -314,18 +290,5 @@ impl Mover {
         }
         busy.extend(party.iter().map(|(pid, _)| (*pid, id)));
         Ok(())
-    }
-}
-
-/// The sockets of a process.
-pub(crate) fn sockets_of(source: &Source) -> impl Iterator<Item = (u64, i32, u32, &Socket)> {
-    owner(source).sockets()
-}
-
-pub(crate) fn owner(source: &Source) -> Owner<'_> {
-    Owner {
-        pid: source.pid,
-        host: source.host,
-        files: &source.plan.image.files,
     }
 }

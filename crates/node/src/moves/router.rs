@@ -1,42 +1,112 @@
 //! Passes the messages of the move protocol to the home, or to the thread of their move.
 
-use crate::ends::Moves;
-use crate::home::Effects;
-use crate::moves::mover::{Mover, span_of};
-use crate::moves::threads::MoveEvent;
+use crate::basics::Basics;
+use crate::ends::{Ends, Moves};
+use crate::home::{Effects, Home};
+use crate::moves::Needs;
+use crate::moves::links::Links;
+use crate::moves::threads::{MoveEvent, MoveThread, span_of};
+use crate::peers::Peers;
+use crate::processes::Busy;
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::home::HomeEvent;
 use dunlin_cluster::relocation::source::SourceEvent;
-use dunlin_cluster::relocation::stray;
+use dunlin_cluster::relocation::{Now, stray};
 use dunlin_proto::frame;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::{Ending, MoveMsg, Notice, SourceToDestination};
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
-impl Effects for Mover {
-    fn send(&self, to: Slot, msg: MoveMsg) {
-        if to == self.here {
-            self.receive(to, msg);
-        } else {
-            self.links.send(to, &msg);
-        }
-    }
+type Threads = BTreeMap<MoveId, MoveThread>;
+/// Begins a move to this node, from its ID, its home and the proposal.
+type Accept = Box<dyn Fn(MoveId, Slot, Vec<u8>) + Send + Sync>;
 
-    fn entry_ended(&self, pid: Pid, at: Slot, ending: Ending) {
-        self.ends.entry_ended(pid, at, ending);
-    }
+/// Carries the messages of the move protocol, also for the home, and knows the threads of the moves.
+pub struct Router {
+    here: Slot,
+    peers: Arc<Peers>,
+    home: Arc<Home>,
+    busy: Arc<Busy>,
+    ends: Arc<Ends>,
+    links: Links,
+    /// The threads of the moves away from this node.
+    sources: Mutex<Threads>,
+    /// The threads of the moves to this node.
+    destinations: Mutex<Threads>,
+    /// It calls the destination, which is above the router and is built later.
+    accept: OnceLock<Accept>,
+    started: Instant,
 }
 
-impl Moves for Mover {
-    fn is_arriving(&self, pid: Pid) -> bool {
-        let by = lock(&self.busy).get(&pid).copied();
-        by.is_some_and(|id| lock(&self.destinations).contains_key(&id))
+impl Router {
+    pub(super) fn new(basics: &Basics, needs: &Needs) -> Arc<Router> {
+        Arc::new(Router {
+            here: Slot(basics.config.slot),
+            peers: basics.peers.clone(),
+            home: basics.home.clone(),
+            busy: basics.busy.clone(),
+            ends: needs.ends.clone(),
+            links: Links::new(basics.peers.clone()),
+            sources: Mutex::default(),
+            destinations: Mutex::default(),
+            accept: OnceLock::new(),
+            started: Instant::now(),
+        })
     }
-}
 
-impl Mover {
+    pub(super) fn accept_by(&self, accept: Accept) {
+        assert!(self.accept.set(accept).is_ok(), "it is set once");
+    }
+
+    /// The monotonic time since the start, which the state machines count in.
+    pub(super) fn now(&self) -> Now {
+        self.started.elapsed()
+    }
+
+    /// The threads of the moves away from this node. None begins or ends while the result lives.
+    pub(super) fn sources(&self) -> impl Deref<Target = Threads> {
+        lock(&self.sources)
+    }
+
+    /// The same for the moves to this node.
+    pub(super) fn destinations(&self) -> impl Deref<Target = Threads> {
+        lock(&self.destinations)
+    }
+
+    /// Enters a move away from this node, and returns its events.
+    pub(super) fn add_source(&self, id: MoveId, home: Slot) -> Receiver<MoveEvent> {
+        add(&self.sources, id, home)
+    }
+
+    /// Enters a move to this node, and returns its events.
+    pub(super) fn add_destination(&self, id: MoveId, home: Slot) -> Receiver<MoveEvent> {
+        add(&self.destinations, id, home)
+    }
+
+    pub(super) fn remove_source(&self, id: MoveId) {
+        lock(&self.sources).remove(&id);
+    }
+
+    pub(super) fn remove_destination(&self, id: MoveId) {
+        lock(&self.destinations).remove(&id);
+    }
+
+    /// See [`Links::warm`].
+    pub(super) fn warm(&self, to: Slot) {
+        self.links.warm(to);
+    }
+
+    /// See [`Links::is_cut`].
+    pub(super) fn is_cut(&self, to: Slot) -> bool {
+        self.links.is_cut(to)
+    }
+
     /// Passes an event to the home, and carries out the actions that follow.
     pub(crate) fn decide(&self, event: HomeEvent) {
         self.home.decide(event, self);
@@ -68,18 +138,8 @@ impl Mover {
         }
     }
 
-    /// Takes the connection on which the state of a move's processes comes. It is closed if this node is not the
-    /// destination of the move.
-    pub fn take_state(&self, from: Slot, id: MoveId, stream: Channel) {
-        // Keep the lock until the connection is entered. A move that ends removes its connection after that.
-        let destinations = lock(&self.destinations);
-        if id.source == from && destinations.contains_key(&id) {
-            self.transfers.enter(id, stream);
-        }
-    }
-
     /// Passes a message to the home, or to the thread of its move.
-    pub(super) fn receive(&self, from: Slot, msg: MoveMsg) {
+    fn receive(&self, from: Slot, msg: MoveMsg) {
         let _in_span = msg.move_id().map(|id| span_of(id).entered());
         // Pass on long messages without copying them.
         let msg = match msg {
@@ -115,8 +175,9 @@ impl Mover {
                 if let SourceToDestination::Propose { home, payload } = body
                     && !known
                     && id.source == from
+                    && let Some(accept) = self.accept.get()
                 {
-                    return self.accept_proposal(*id, *home, payload.clone());
+                    return accept(*id, *home, payload.clone());
                 }
                 known
             }
@@ -178,4 +239,31 @@ impl Mover {
                 MoveEvent::Source(..) | MoveEvent::Reached(_) => DestinationEvent::Tick,
             })
     }
+}
+
+impl Effects for Router {
+    fn send(&self, to: Slot, msg: MoveMsg) {
+        if to == self.here {
+            self.receive(to, msg);
+        } else {
+            self.links.send(to, &msg);
+        }
+    }
+
+    fn entry_ended(&self, pid: Pid, at: Slot, ending: Ending) {
+        self.ends.entry_ended(pid, at, ending);
+    }
+}
+
+impl Moves for Router {
+    fn is_arriving(&self, pid: Pid) -> bool {
+        let by = lock(&self.busy).get(&pid).copied();
+        by.is_some_and(|id| lock(&self.destinations).contains_key(&id))
+    }
+}
+
+fn add(threads: &Mutex<Threads>, id: MoveId, home: Slot) -> Receiver<MoveEvent> {
+    let (thread, events) = MoveThread::new(home);
+    lock(threads).insert(id, thread);
+    events
 }

@@ -3,22 +3,28 @@
 //! A surrogate is recognised by the program that it runs. Processes that were stopped only for a moment continue. Tasks
 //! that a record names are left to the recovery of their move.
 
+use crate::basics::Basics;
+use crate::config::NodeConfig;
 use crate::failure::log;
+use crate::moves::Needs;
 use crate::moves::kept_images::parked;
-use crate::moves::mover::Mover;
 use crate::moves::records::{KeptDestination, KeptSource, Left};
 use crate::processes::neighbours;
+use crate::segments::Sharing;
 use crate::surrogates::job_control::is_stopped;
-use crate::surrogates::registry::HiddenKind;
-use dunlin_process::capture::abandoned::{Abandoned, fetch_from_refuge, is_abandoned_clone, stop_all};
+use crate::surrogates::registry::{Hidden, HiddenKind};
+use crate::surrogates::tasks::Surrogates;
+use dunlin_nest::Nest;
+use dunlin_process::capture::abandoned::{Abandoned, PATIENCE, fetch_from_refuge, is_abandoned_clone, stop_all};
 use dunlin_process::error::CaptureError;
-use dunlin_proto::ids::{LAST_OWN_PID, Pid};
-use dunlin_sys::inspect::{self, Sharing};
-use dunlin_sys::nr;
+use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
+use dunlin_sys::inspect::{self, Sharing as Shared};
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::surrogate;
+use dunlin_sys::{nr, surrogate};
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// The tasks that records name. The recovery of their moves deals with them.
 pub(crate) struct ToldOf {
@@ -47,7 +53,26 @@ impl ToldOf {
     }
 }
 
-impl Mover {
+/// Deals with the tasks of an earlier daemon that no move takes over.
+pub(super) struct Leftovers {
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    hidden: Arc<Hidden>,
+    surrogates: Arc<Surrogates>,
+    segments: Arc<Sharing>,
+}
+
+impl Leftovers {
+    pub(super) fn new(basics: &Basics, needs: &Needs) -> Arc<Leftovers> {
+        Arc::new(Leftovers {
+            config: basics.config.clone(),
+            nest: basics.nest.clone(),
+            hidden: basics.hidden.clone(),
+            surrogates: basics.surrogates.clone(),
+            segments: needs.segments.clone(),
+        })
+    }
+
     /// Adds the tasks of processes to a record from before the freeze, which does not have them.
     pub(crate) fn find_frozen(&self, source: &mut KeptSource) -> io::Result<()> {
         for pid in parked(&source.record) {
@@ -64,7 +89,7 @@ impl Mover {
     /// Continues all processes that the last daemon had stopped, for example to prepare a move. Processes that a record
     /// names stay as they are. A keeper that was just made is recognised because its parent has the same arena. Threads
     /// that were in the refuge are brought back.
-    pub(crate) fn free_the_abandoned(&self, told_of: &ToldOf) {
+    pub(crate) fn free_the_abandoned(self: &Arc<Self>, told_of: &ToldOf) {
         let found = |pid: Pid, host: i32| match Abandoned::find(pid, host) {
             Ok(found) => found,
             Err(CaptureError::Gone) => None,
@@ -108,7 +133,7 @@ impl Mover {
             } else if abandoned.is_blank() {
                 // This needs the events of the nest, which are not handled yet, so do it in a thread.
                 self.hidden.insert(pid, HiddenKind::Blank);
-                let mover = self.arc();
+                let leftovers = self.clone();
                 let comm = ProcDir::process(host).bytes("comm").unwrap_or_default();
                 let comm = comm.trim_ascii_end().to_vec();
                 // This is the name that exec gives a surrogate at first.
@@ -117,12 +142,12 @@ impl Mover {
                 } else {
                     comm
                 };
-                let work = move || mover.stand_for(pid, host, &comm);
+                let work = move || leftovers.stand_for(pid, host, &comm);
                 if let Err(error) = std::thread::Builder::new().name("stand again".into()).spawn(work) {
                     tracing::error!(%pid, %error, "what was to become a process waits where it is");
                 }
             } else {
-                self.let_run_on(pid, host);
+                let_run_on(pid, host, PATIENCE);
             }
         }
     }
@@ -147,7 +172,7 @@ impl Mover {
     }
 
     fn surrogate_kind(&self, pid: Pid) -> HiddenKind {
-        match self.modulus().home(pid) == Some(self.here) {
+        match Modulus(self.config.modulus).home(pid) == Some(Slot(self.config.slot)) {
             true => HiddenKind::Departed,
             false => HiddenKind::Relative,
         }
@@ -189,5 +214,23 @@ fn is_unborn(host: i32) -> bool {
         return true;
     }
     let status = ProcDir::process(host).status();
-    status.is_ok_and(|status| inspect::shares((host, status.ppid), Sharing::Memory).unwrap_or(false))
+    status.is_ok_and(|status| inspect::shares((host, status.ppid), Shared::Memory).unwrap_or(false))
+}
+
+/// Continues a process that an earlier daemon has stopped. Does nothing if it runs already. `patience` limits the wait for
+/// its pages.
+pub(super) fn let_run_on(pid: Pid, host: i32, patience: Duration) {
+    match crate::network::sockets::recovery::put_back(host) {
+        Ok(0) => {}
+        Ok(sockets) => tracing::info!(%pid, sockets, "sockets of a process that was held go on"),
+        Err(error) => tracing::error!(%pid, %error, "sockets of a process that was held"),
+    }
+    let done = Abandoned::find(pid, host).and_then(|found| match found {
+        Some(abandoned) => abandoned.run_on(patience),
+        None => Ok(()),
+    });
+    match done {
+        Ok(()) | Err(CaptureError::Gone) => {}
+        Err(error) => tracing::error!(%pid, %error, "a process that was held could not be let run on"),
+    }
 }

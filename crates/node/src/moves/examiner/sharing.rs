@@ -2,7 +2,7 @@
 
 use crate::failure::failure;
 use crate::moves::asker::Asker;
-use crate::moves::mover::Mover;
+use crate::moves::examiner::Examiner;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::GetClocks;
 use crate::segments::{Candidate, WriteRate};
@@ -11,7 +11,7 @@ use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-impl Mover {
+impl Examiner {
     /// The memory of these processes that must be a segment when they move. Fails with what is in the way.
     pub(crate) fn memory_to_share(&self, party: &[(Pid, i32)], tree: bool) -> Result<Vec<Candidate>, MoveOutcome> {
         let candidates = self.segments.candidates(party, tree);
@@ -19,7 +19,7 @@ impl Mover {
         Ok(candidates)
     }
 
-    /// Makes segments of [that memory](Mover::memory_to_share), and returns them. Without `may_split`, memory that
+    /// Makes segments of [that memory](Examiner::memory_to_share), and returns them. Without `may_split`, memory that
     /// others here use stays as it is, and is an obstacle.
     pub(crate) fn share_memory(
         &self,

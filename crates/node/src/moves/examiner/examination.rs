@@ -2,14 +2,13 @@
 
 use crate::failure::{failure, unreachable};
 use crate::moves::asker::Asker;
+use crate::moves::attempts::Attempts;
+use crate::moves::examiner::Examiner;
+use crate::moves::examiner::discovery::{EXAMINATION, Purpose};
+use crate::moves::hints;
 use crate::moves::machine::{GetMachine, hidden_features};
-use crate::moves::mover::Mover;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::requests::Examine;
-use crate::moves::source::discovery::{EXAMINATION, Purpose};
-use crate::moves::source::hints;
-use crate::moves::source::party::Party;
-use crate::moves::source::retry::Attempts;
 use crate::peers::PeerError;
 use dunlin_process::capture::Source;
 use dunlin_process::descriptors::DescriptionKind;
@@ -21,19 +20,20 @@ use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::Reason;
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// What a user should know of a move that is possible.
 type Notes = BTreeSet<&'static str>;
 
-impl Mover {
+impl Examiner {
     /// The obstacles for a move of a process here, or of its tree. With `to`, those of that destination are included.
     /// Waits until no one else examines or moves the process. If an obstacle may pass, it examines the process again,
     /// as a move does.
     ///
     /// `notes` gets what a user should know about the pipes, the sockets and the machines.
     pub fn examine_here(
-        &self,
+        self: &Arc<Self>,
         pid: Pid,
         to: Option<Slot>,
         tree: bool,
@@ -42,13 +42,13 @@ impl Mover {
     ) -> std::io::Result<Result<Vec<Obstacle>, Failure>> {
         let mut attempts = Attempts::to_examine(tree);
         loop {
-            let mover = self.arc();
+            let examiner = self.clone();
             // Use a new thread, because ptrace(2) binds a process to a thread.
             let thread = std::thread::Builder::new()
                 .name(format!("examine-{pid}"))
                 .spawn(move || {
                     let mut notes = Notes::new();
-                    (mover.examine_once(pid, to, tree, asker, &mut notes), notes)
+                    (examiner.examine_once(pid, to, tree, asker, &mut notes), notes)
                 })?;
             let examined = thread.join();
             let (examined, found) = examined.map_err(|_| std::io::Error::other("the examination did not end well"))?;
@@ -113,9 +113,7 @@ impl Mover {
     }
 
     /// Fails with the obstacles that the destination of a move shows. Otherwise the processes are ready for its machine.
-    pub(crate) fn examine_move(&self, party: &mut Party, to: Slot) -> Result<(), MoveOutcome> {
-        let stopped = party.stopped.iter_mut().map(|frozen| &mut frozen.source);
-        let mut sources: Vec<&mut Source> = stopped.chain(&mut party.running).collect();
+    pub(crate) fn examine_move(&self, mut sources: Vec<&mut Source>, to: Slot) -> Result<(), MoveOutcome> {
         MoveOutcome::refuse(self.examine_there(&mut sources, to, &mut Notes::new())?)?;
         for source in sources.iter().filter(|source| source.is_aimed_at_unlike()) {
             self.await_pages(
@@ -129,13 +127,13 @@ impl Mover {
     }
 
     /// Waits until a process has all pages of its last move. Returns `false` if some are still missing.
-    pub(super) fn has_pages_within(&self, pid: Pid, patience: Duration) -> bool {
+    pub(crate) fn has_pages_within(&self, pid: Pid, patience: Duration) -> bool {
         let space = self.arrivals.get(pid).and_then(|arrival| arrival.space);
         space.is_none_or(|space| space.wait_finished(patience).is_some())
     }
 
     /// Waits up to a minute for those pages. A failure tells `why` they are needed, and the user's `alternative`.
-    pub(super) fn await_pages(&self, pid: Pid, why: &str, alternative: &str) -> Result<(), Failure> {
+    pub(crate) fn await_pages(&self, pid: Pid, why: &str, alternative: &str) -> Result<(), Failure> {
         if self.has_pages_within(pid, Duration::from_secs(60)) {
             return Ok(());
         }
@@ -164,7 +162,10 @@ impl Mover {
             all.extend(source.sleeps_in_handler());
         }
         let plans: Vec<&ProcessPlan> = sources.iter().map(|source| &source.plan).collect();
-        all.extend(self.examine_with_files(&plans, to, || self.send_to_examine(&plans, to))?);
+        all.extend(
+            self.files
+                .examine_with_files(&plans, to, || self.send_to_examine(&plans, to))?,
+        );
         Ok(all)
     }
 

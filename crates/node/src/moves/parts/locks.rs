@@ -3,17 +3,26 @@
 //! The source leads through the steps of [`dunlin_process::locks`]. The destination also tries by itself to take the
 //! locks, because a source of protocol 7 says nothing, and a daemon may die between two steps.
 
-use crate::peers::{PeerError, Peers, Reached, Request};
+use crate::basics::Basics;
+use crate::moves::error::ArrivalError;
+use crate::moves::parts::{DestinationPart, Part, Rebuilt, SourcePart};
+use crate::moves::records::{Left, WaitingProcess};
+use crate::moves::router::Router;
+use crate::peers::{PeerError, Peers, Reached, Request, Services};
+use dunlin_cluster::relocation::source::Plan;
 use dunlin_process::capture::abandoned::{Abandoned, Locker};
+use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::error::CaptureError;
 use dunlin_process::locks::{Holder, Locks};
+use dunlin_process::restore::Blank;
+use dunlin_process::steps;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::script::ScriptError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How long one side holds on for the other, whose daemon may have to be restarted.
@@ -53,11 +62,110 @@ impl Request for HandOverLocks {
 type Told = (LockStep, Sender<()>);
 
 /// The moves to this node whose copies wait for locks.
-#[derive(Default)]
-pub(super) struct Takers(Mutex<BTreeMap<MoveId, Sender<Told>>>);
+struct Takers {
+    router: Arc<Router>,
+    waiting: Mutex<BTreeMap<MoveId, Sender<Told>>>,
+}
+
+pub(super) struct LocksPart {
+    peers: Arc<Peers>,
+    takers: Arc<Takers>,
+}
+
+impl LocksPart {
+    pub(super) fn new(basics: &Basics, router: &Arc<Router>) -> LocksPart {
+        let (router, waiting) = (router.clone(), Mutex::default());
+        LocksPart {
+            peers: basics.peers.clone(),
+            takers: Arc::new(Takers { router, waiting }),
+        }
+    }
+}
+
+impl Part for LocksPart {
+    fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
+        Box::new(AtSource {
+            peers: self.peers.clone(),
+            plan: *plan,
+            parked: Vec::new(),
+        })
+    }
+
+    fn at_destination(&self, id: MoveId) -> Box<dyn DestinationPart> {
+        Box::new(AtDestination {
+            takers: self.takers.clone(),
+            id,
+            wanted: Vec::new(),
+        })
+    }
+
+    fn serve_peers(&self, services: &mut Services) {
+        services.add(&self.takers, |takers, from, step| Ok(takers.follow(from, step)));
+    }
+}
+
+struct AtSource {
+    peers: Arc<Peers>,
+    plan: Plan,
+    /// The processes that an earlier daemon has parked.
+    parked: Vec<Left>,
+}
+
+impl SourcePart for AtSource {
+    fn recover(&mut self, left: &[Left]) {
+        self.parked = left.to_vec();
+    }
+
+    fn is_awaited(&self, stopped: &[Frozen]) -> bool {
+        stopped.iter().any(|frozen| frozen.source.has_locks())
+    }
+
+    fn commit(&mut self, stopped: &[Frozen]) {
+        let stop = |left: &Left| {
+            locker(left.pid, left.host, |found| match Some(found.arena()?) == left.arena {
+                true => found.locks(),
+                false => Ok(Vec::new()),
+            })
+        };
+        let lockers: Vec<Locker> = self.parked.iter().filter_map(stop).collect();
+        let originals = stopped.iter().filter_map(Frozen::holder);
+        let originals: Vec<_> = originals.chain(lockers.iter().filter_map(Locker::holder)).collect();
+        give_locks(&self.peers, self.plan.move_id, self.plan.destination, &originals);
+    }
+}
+
+struct AtDestination {
+    takers: Arc<Takers>,
+    id: MoveId,
+    /// The locks of the processes that an earlier daemon has rebuilt, with their PIDs in the nest and on the machine.
+    wanted: Vec<(Pid, i32, Locks)>,
+}
+
+impl DestinationPart for AtDestination {
+    fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
+        record.locks = dunlin_process::locks::of(process.files);
+        Ok(())
+    }
+
+    fn recover(&mut self, process: &WaitingProcess) {
+        if !process.locks.is_empty() {
+            self.wanted.push((process.pid, process.host, process.locks.clone()));
+        }
+    }
+
+    /// All locks are taken before any process runs, because it could take a lock that another one has.
+    fn commit(&mut self, blanks: &[Blank]) {
+        let stop = |(pid, host, locks)| locker(pid, host, |_: &Abandoned| Ok(locks));
+        let lockers: Vec<Locker> = self.wanted.drain(..).filter_map(stop).collect();
+        let copies = blanks.iter().filter_map(Blank::holder);
+        let copies = copies.chain(lockers.iter().filter_map(Locker::holder));
+        self.takers.take(self.id, copies.collect());
+        steps::mark("locks of files");
+    }
+}
 
 /// The source's part. Afterwards the originals hold no locks.
-pub(super) fn give_locks(peers: &Peers, by: MoveId, to: Slot, originals: &[Holder<'_>]) {
+fn give_locks(peers: &Peers, by: MoveId, to: Slot, originals: &[Holder<'_>]) {
     if originals.is_empty() {
         return;
     }
@@ -80,7 +188,7 @@ pub(super) fn give_locks(peers: &Peers, by: MoveId, to: Slot, originals: &[Holde
 }
 
 /// Stops a process that an earlier daemon has parked, if `choose` returns locks for it.
-pub(super) fn locker(pid: Pid, host: i32, choose: impl FnOnce(&Abandoned) -> std::io::Result<Locks>) -> Option<Locker> {
+fn locker(pid: Pid, host: i32, choose: impl FnOnce(&Abandoned) -> std::io::Result<Locks>) -> Option<Locker> {
     let found = Abandoned::find(pid, host).ok()??;
     let stopped = choose(&found)
         .map_err(CaptureError::from)
@@ -92,12 +200,12 @@ pub(super) fn locker(pid: Pid, host: i32, choose: impl FnOnce(&Abandoned) -> std
 
 impl Takers {
     /// The destination's part. Returns when the copies have their locks, or at the deadline.
-    pub(super) fn take(&self, by: MoveId, mut copies: Vec<Holder<'_>>) {
+    fn take(&self, by: MoveId, mut copies: Vec<Holder<'_>>) {
         if copies.is_empty() {
             return;
         }
         let (sender, steps) = channel();
-        lock(&self.0).insert(by, sender);
+        lock(&self.waiting).insert(by, sender);
         let began = Instant::now();
         let (mut deadline, mut wait) = (began + PEER_PATIENCE, SHORTEST_PAUSE);
         while !copies.is_empty() && Instant::now() < deadline {
@@ -123,7 +231,7 @@ impl Takers {
             });
             wait = pause(began);
         }
-        lock(&self.0).remove(&by);
+        lock(&self.waiting).remove(&by);
         for holder in copies {
             tracing::error!(pid = %holder.pid(), descriptors = ?holder.missing(),
                 "another process keeps a lock that a moved process had; it runs on with a shared lock at most");
@@ -131,20 +239,15 @@ impl Takers {
     }
 
     /// Passes a step of the source to the thread of the move, and waits until the copies have followed.
-    pub(super) fn follow(
-        &self,
-        from: Slot,
-        HandOverLocks { by, step }: HandOverLocks,
-        is_arriving: impl FnOnce(MoveId) -> bool,
-    ) -> Reached {
+    fn follow(&self, from: Slot, HandOverLocks { by, step }: HandOverLocks) -> Reached {
         if from != by.source {
             return Reached::NotHere;
         }
         let (done, followed) = channel();
-        let taker = lock(&self.0).get(&by).cloned();
+        let taker = lock(&self.waiting).get(&by).cloned();
         let is_told = taker.is_some_and(|taker| taker.send((step, done)).is_ok());
         let has_followed = is_told && followed.recv_timeout(ANSWER_PATIENCE).is_ok();
-        match has_followed || !is_arriving(by) {
+        match has_followed || !self.router.destinations().contains_key(&by) {
             true => Reached::Done,
             false => Reached::NotYet,
         }

@@ -2,7 +2,7 @@
 //!
 //! A task gets its session from the task that makes it, and a PID is not free while a session has that number.
 
-use crate::moves::mover::Mover;
+use crate::moves::examiner::Examiner;
 use crate::processes::neighbours;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::tasks::{Task, children_of, task};
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 /// How many ancestors are looked at. PIDs may be used again during the walk, so it could go round in a circle.
 const MAX_ANCESTORS: usize = 64;
 
-impl Mover {
+impl Examiner {
     /// The obstacles in the sessions of these processes and of their children.
     pub(super) fn torn_sessions(&self, members: &[(Pid, i32)]) -> Vec<Obstacle> {
         let children = members.iter().flat_map(|(_, host)| children_of(*host));

@@ -1,0 +1,245 @@
+//! Internet sockets in a move. Their packets are held at the source from just before the freeze until the processes run again.
+
+use crate::basics::Basics;
+use crate::failure::log;
+use crate::moves::error::{ArrivalError, other};
+use crate::moves::parts::{Capture, Captured, DestinationPart, Outlook, Part, Rebuilt, Sent, SourcePart};
+use crate::moves::payload::FrozenProcess;
+use crate::moves::records::{Left, WaitingProcess};
+use crate::moves::{Needs, namespace};
+use crate::network::edge::Edge;
+use crate::network::sockets::arriving::Arriving;
+use crate::network::sockets::error::LeaveError;
+use crate::network::sockets::leaving::{EarlyLook, EarlyLooks, Leaving, Owner, Sealed};
+use crate::network::sockets::recovery::{self, KeptSocket};
+use dunlin_cluster::relocation::source::Plan;
+use dunlin_nest::Nest;
+use dunlin_process::capture::Source;
+use dunlin_process::capture::freeze::Frozen;
+use dunlin_process::descriptors::socket::{FrozenSocket, Socket};
+use dunlin_process::descriptors::{Common, DescriptionKind};
+use dunlin_process::error::CaptureError;
+use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_process::restore::Blank;
+use dunlin_process::steps;
+use dunlin_proto::ids::{MoveId, Pid};
+use std::mem::take;
+use std::os::fd::AsFd;
+use std::time::Instant;
+
+pub(super) struct SocketsPart {
+    nest: Nest,
+    edge: Edge,
+}
+
+impl SocketsPart {
+    pub(super) fn new(basics: &Basics, needs: &Needs) -> SocketsPart {
+        SocketsPart {
+            nest: basics.nest.clone(),
+            edge: needs.edge.clone(),
+        }
+    }
+}
+
+impl Part for SocketsPart {
+    fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
+        Box::new(AtSource {
+            nest: self.nest.clone(),
+            edge: self.edge.clone(),
+            plan: *plan,
+            planned: Vec::new(),
+            sealed: Sealed::default(),
+            early: EarlyLooks::default(),
+            leaving: Leaving::default(),
+        })
+    }
+
+    fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
+        Box::new(AtDestination {
+            nest: self.nest.clone(),
+            edge: self.edge.clone(),
+            arriving: Arriving::default(),
+            frozen: Vec::new(),
+            kept: Vec::new(),
+        })
+    }
+}
+
+struct AtSource {
+    nest: Nest,
+    edge: Edge,
+    plan: Plan,
+    /// The sockets in the plans: key, PID, PID on the machine, descriptor number and description.
+    planned: Vec<(u64, Pid, i32, i32, Socket)>,
+    sealed: Sealed,
+    early: EarlyLooks,
+    leaving: Leaving,
+}
+
+impl SourcePart for AtSource {
+    fn prepare(&mut self, outlook: &Outlook<'_>) -> usize {
+        let planned = outlook.examined.iter().flat_map(|source| {
+            let each = owner(source).sockets();
+            each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
+        });
+        self.planned = planned.collect();
+        if self.planned.iter().any(|(.., socket)| socket.listening) {
+            self.edge.load_porter();
+        }
+        if let Some(cgroup) = self.nest.cgroup().filter(|_| outlook.are_running) {
+            // A new child may have the sockets, too.
+            self.sealed = Sealed::new(cgroup, &self.planned, outlook.is_complete);
+        }
+        // The freeze needs a copy of each socket.
+        self.planned.len()
+    }
+
+    fn hold(&mut self, running: &[Source]) -> Result<(), CaptureError> {
+        let (edge, by) = (&self.edge, self.plan.move_id);
+        if !running.is_empty() {
+            self.leaving.hold_ports(edge, by, &self.planned)?;
+        }
+        let held = self.planned.iter().map(|(key, .., socket)| (*key, socket.clone()));
+        Ok(self.leaving.hold(edge, by, held).map_err(LeaveError::from)?)
+    }
+
+    fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
+        // The seals end here, because they would slow down the calls that follow.
+        let sealed = take(&mut self.sealed);
+        let early = EarlyLook::at(&self.edge, &self.planned, &sealed);
+        let captured = std::thread::scope(|scope| {
+            let other = (!self.planned.is_empty()).then(|| scope.spawn(|| early.help()));
+            let captured = rest(stopped);
+            early.help();
+            if let Some(Err(panic)) = other.map(std::thread::ScopedJoinHandle::join) {
+                std::panic::resume_unwind(panic);
+            }
+            captured
+        });
+        self.early = early.end();
+        captured
+    }
+
+    fn parked(&mut self, stopped: &[Frozen], captured: &mut Captured) -> Result<(), CaptureError> {
+        let early = take(&mut self.early);
+        if have_sockets(stopped) {
+            let owners: Vec<Owner<'_>> = stopped.iter().map(|frozen| owner(&frozen.source)).collect();
+            captured.sockets = self.leaving.capture(&self.edge, self.plan.move_id, &owners, early)?;
+        }
+        steps::mark("sockets");
+        Ok(())
+    }
+
+    fn recover(&mut self, _: &[Left]) {
+        self.leaving = Leaving::take_up(&self.edge, self.plan.move_id);
+    }
+
+    fn abort(&mut self) {
+        // A copy of a socket would keep its connection open after the program's close(2).
+        (self.sealed, self.early) = Default::default();
+        self.leaving.put_back(&self.edge);
+    }
+
+    fn thawed(&mut self) {
+        self.leaving.release(&self.edge);
+    }
+
+    fn is_awaited(&self, stopped: &[Frozen]) -> bool {
+        have_sockets(stopped)
+    }
+
+    fn commit(&mut self, _: &[Frozen]) {
+        self.leaving.leave(&self.edge);
+    }
+
+    fn resumed(&mut self) {
+        self.leaving.hand_over(&self.edge, self.plan.destination);
+    }
+}
+
+struct AtDestination {
+    nest: Nest,
+    edge: Edge,
+    arriving: Arriving,
+    frozen: Vec<FrozenSocket>,
+    /// The sockets that an earlier daemon has rebuilt, with the PID on the machine of their process.
+    kept: Vec<(i32, Vec<KeptSocket>)>,
+}
+
+impl DestinationPart for AtDestination {
+    /// Those that the process shares with an earlier one exist already.
+    fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
+        let sockets = plan.image.files.descriptions.iter();
+        let sockets = sockets.filter_map(|description| match &description.kind {
+            DescriptionKind::Socket(socket) => Some((description.key, &**socket)),
+            _ => None,
+        });
+        let sockets: Vec<_> = sockets.collect();
+        if sockets.is_empty() {
+            return Ok(());
+        }
+        let network = namespace(&self.nest, "net")?;
+        let made = self
+            .arriving
+            .prepare(&self.edge, network.as_fd(), sockets.into_iter(), common);
+        made.map_err(other)
+    }
+
+    fn freeze(&mut self, sent: &mut Sent<'_>, common: &mut Common) -> Result<(), ArrivalError> {
+        self.frozen = take(&mut sent.sockets);
+        if !self.frozen.is_empty() || !self.arriving.is_empty() {
+            let (started, network) = (Instant::now(), namespace(&self.nest, "net")?);
+            let rebuilt = self.arriving.rebuild(&self.edge, network.as_fd(), &self.frozen, common);
+            rebuilt.map_err(other)?;
+            let (sockets, sockets_us) = (self.frozen.len(), started.elapsed().as_micros());
+            tracing::debug!(sockets, sockets_us, "sockets");
+        }
+        steps::mark("sockets");
+        Ok(())
+    }
+
+    fn verify(&self) -> Result<(), String> {
+        self.arriving.verify(&self.frozen)
+    }
+
+    fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
+        record.sockets = recovery::kept(&self.arriving, &self.frozen, process.blank.files());
+        Ok(())
+    }
+
+    fn recover(&mut self, process: &WaitingProcess) {
+        self.kept.push((process.host, process.sockets.clone()));
+    }
+
+    fn commit(&mut self, _: &[Blank]) {
+        self.arriving.speak(&self.edge);
+        for (host, sockets) in &self.kept {
+            let spoken = recovery::speak(&self.edge, *host, sockets);
+            log("letting sockets of an earlier daemon go on", spoken);
+        }
+        steps::mark("sockets and signals");
+    }
+
+    fn running(&mut self) {
+        self.arriving.let_go();
+    }
+
+    fn is_awaited(&self) -> bool {
+        !self.frozen.is_empty()
+    }
+}
+
+fn have_sockets(stopped: &[Frozen]) -> bool {
+    stopped
+        .iter()
+        .any(|frozen| owner(&frozen.source).sockets().next().is_some())
+}
+
+/// A process as the owner of sockets.
+pub(crate) fn owner(source: &Source) -> Owner<'_> {
+    Owner {
+        pid: source.pid,
+        host: source.host,
+        files: &source.plan.image.files,
+    }
+}
