@@ -46,10 +46,7 @@ pub struct Nest(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     connection: Connection,
-    /// `None` in a nest of an older version.
-    backlog: Option<Mutex<backlog::Backlog>>,
-    /// The version of init.
-    version: u32,
+    backlog: Mutex<backlog::Backlog>,
     init_pid: i32,
     init: OwnedFd,
     root: OwnedFd,
@@ -382,11 +379,6 @@ impl Nest {
     /// Like [`Nest::release`], but does not wait for the answer.
     pub fn release_soon(&self, pids: &[Pid]) -> io::Result<()> {
         self.0.connection.tell(Request::Release(pids.to_vec()), &[])
-    }
-
-    /// Whether the nest knows stand-ins of POSIX message queues and placeholders in /dev/shm.
-    pub fn knows_stand_ins(&self) -> bool {
-        self.0.version >= 8
     }
 
     /// The directory of the control group with all processes of the nest, if dunlin has made one.

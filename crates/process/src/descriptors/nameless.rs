@@ -6,16 +6,15 @@
 //! [`make`] does that.
 
 pub mod bulk;
-pub mod contents;
 pub(crate) mod make;
 mod shm;
 
-use crate::descriptors::kinds::{DescriptionKind, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::met::Met;
-use crate::descriptors::nameless::contents::{Changes, Extent, MAX_BYTES};
-use crate::descriptors::{Look, Recapture, Refusal};
+use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
-use crate::files::{FileId, Name, name_of};
+use crate::files::{DELETED, FileId, MEMORY, Name, TMPFS_MAGIC, is_in_shm, is_memory, name_of};
+use crate::memory::contents::{self, Changes, Extent, MAX_BYTES};
 use crate::memory::shared::Memory;
 use crate::surroundings::Surroundings;
 use dunlin_sys::procfs::ProcDir;
@@ -25,7 +24,6 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 
 /// What kind of file it is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,27 +92,11 @@ impl NamelessFile {
     }
 }
 
-const MEMORY: &[u8] = b"/memfd:";
-const DELETED_SUFFIX: &[u8] = b" (deleted)";
 const TOO_LARGE: &str = "it travels as a copy, and this node has too little free memory for one";
 const TOO_BUSY: &str = "it travels as a copy, and more than 256 MiB of it have changed during the move";
 const UNREADABLE: &str = "it travels as a copy, and the file server lets neither root nor its user read it";
 /// The maximum size of an attribute's value, and of the list of names. See xattr(7).
 const MAX_ATTRIBUTES: usize = 64 << 10;
-
-/// Where each nest has a file system of its own.
-const SHM: &[u8] = b"/dev/shm/";
-const TMPFS_MAGIC: i64 = 0x0102_1994;
-
-/// Whether a file is in the nest's /dev/shm. `link` is a magic link of /proc.
-pub(crate) fn is_in_shm(link: &Path, path: &[u8]) -> io::Result<bool> {
-    Ok(path.starts_with(SHM) && rustix::fs::statfs(link)?.f_type == TMPFS_MAGIC)
-}
-
-/// Whether a link in /proc leads to a memfd.
-pub(crate) fn is_memory(target: &[u8]) -> bool {
-    target.starts_with(MEMORY) && target.ends_with(DELETED_SUFFIX)
-}
 
 /// A description of a nameless file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,17 +110,13 @@ impl Kind for Nameless {
         Ok(is_memory(look.target()))
     }
 
-    fn capture(look: &Look<'_>) -> Found {
-        identify(look)
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        Ok(identify(look)?.map(Captured::State))
     }
 
-    fn recapture(&self, look: &Look<'_>, frozen: &mut Recapture<'_>) -> Found {
-        // The file may have got a name since.
-        let now = DescriptionKind::capture(look)?;
-        match now {
-            Ok(now) => Ok(frozen.read_nameless(look, &now)?.map(|()| now)),
-            Err(refusal) => Ok(Err(refusal)),
-        }
+    /// The file may have got a name since.
+    fn recapture(&self, _: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
+        Ok(Ok(Captured::Unknown))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
@@ -154,7 +132,7 @@ impl Kind for Nameless {
 }
 
 /// Identifies the file, or tells why it cannot move.
-pub(crate) fn identify(look: &Look<'_>) -> Found {
+pub(crate) fn identify(look: &Look<'_>) -> Found<Nameless> {
     let file = look.handle()?;
     let stat = fstat(file)?;
     if look
@@ -194,31 +172,25 @@ pub(crate) fn identify(look: &Look<'_>) -> Found {
             );
         }
     }
-    Ok(Ok(DescriptionKind::Nameless(Nameless(FileId(
-        stat.st_dev,
-        stat.st_ino,
-    )))))
+    Ok(Ok(Nameless(FileId(stat.st_dev, stat.st_ino))))
 }
 
-/// If a description belongs to a nameless file, adds that file to the list. The first process that has it also reads
-/// the content. `planned` has what the destination already got from this process.
+/// Adds the file of a description to the list. The first process that has it also reads the content.
+/// `planned` has what the destination already got from this process.
 pub(crate) fn add_file(
     look: &Look<'_>,
-    kind: &DescriptionKind,
+    Nameless(id): Nameless,
     planned: &[NamelessFile],
     files: &mut Vec<NamelessFile>,
     met: &mut Met,
 ) -> io::Result<Result<(), Refusal>> {
-    let DescriptionKind::Nameless(Nameless(id)) = kind else {
-        return Ok(Ok(()));
-    };
-    if files.iter().any(|file| file.id == *id) {
+    if files.iter().any(|file| file.id == id) {
         return Ok(Ok(()));
     }
-    let planned = planned.iter().find(|file| file.id == *id);
-    let is_first = met.is_first_of(*id);
+    let planned = planned.iter().find(|file| file.id == id);
+    let is_first = met.is_first_of(id);
     // The server checks the caller at each step, not only at the open.
-    let file = match with_access(look.around, || read(look, *id, planned, is_first), is_denied) {
+    let file = match with_access(look.around, || read(look, id, planned, is_first), is_denied) {
         denied if is_denied(&denied) => return look.refuse(UNREADABLE, "close it before the move"),
         file => file?,
     };
@@ -237,7 +209,7 @@ fn read(
     let file = rustix::fs::open(look.link()?, how, Mode::empty())?;
     let stat = fstat(&file)?;
     let target = look.target();
-    let named = target.strip_suffix(DELETED_SUFFIX).unwrap_or(target);
+    let named = target.strip_suffix(DELETED).unwrap_or(target);
     let in_shm = match stat.st_nlink > 0 && is_in_shm(&look.link()?, named)? {
         true => match name_of(&look.around.files, &look.link()?, target)? {
             Name::Is(path) => Some(path),

@@ -13,10 +13,10 @@ use crate::peers::Peers;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::KnownRelatives;
 use dunlin_cluster::relocation::Limits;
+use dunlin_process::caches::Refresh;
 use dunlin_process::descriptors::nameless::bulk::FilePart;
 use dunlin_process::descriptors::{Files, Kit};
 use dunlin_process::error::RestoreError;
-use dunlin_process::files::caches::Refresh;
 use dunlin_process::image::{Lineage, Plan};
 use dunlin_process::restore::{Blank, Findable};
 use dunlin_process::tracee::clocks;
@@ -120,7 +120,9 @@ impl Site {
             self.prepare_one(&target, &mut process, &mut findable, &ahead)?;
             let Prepared { plan, image, parts, .. } = process;
             for _ in 0..parts {
-                let written = state.read::<FilePart>()?.write(&plan.image.files, &self.common);
+                let written = state
+                    .read::<FilePart>()?
+                    .write(&plan.image.files.nameless, &self.common);
                 written.map_err(during("filling a file that travels"))?;
             }
             processes.push(PreparedProcess {

@@ -109,7 +109,7 @@ impl PreparedMove {
         let ahead = self.party.stopped.is_empty() && mode != MoveMode::Demand;
         for source in self.party.examined_mut() {
             let bulk = match self.acceptance.takes_parts {
-                true => Bulk::take(&mut source.plan.image.files),
+                true => Bulk::take(&mut source.plan.image.files.nameless),
                 false => Bulk::default(),
             };
             let prepared = Prepared {
@@ -123,7 +123,7 @@ impl PreparedMove {
             for part in bulk.parts() {
                 state.write(&part).map_err(unsent)?;
             }
-            bulk.put_back(&mut source.plan.image.files);
+            bulk.put_back(&mut source.plan.image.files.nameless);
             // The capture has its own copy.
             source.plan.file_pages = Vec::new();
             if !self.acceptance.takes_changes {
