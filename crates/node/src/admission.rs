@@ -16,6 +16,7 @@ mod votes;
 use crate::config::{NetworkConfig, NodeConfig, Tunnel};
 use crate::events::Events;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request, Services, check_protocol};
+use crate::ticker;
 use crate::untrusted::DeadlineStream;
 use changes::{Admit, Enter, Leave};
 use dunlin_proto::control::Failure;
@@ -24,7 +25,7 @@ use dunlin_proto::members::{ClusterNode, JoinReply, JoinRequest, Members, NodeKe
 use dunlin_transport::Channel;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use votes::Votes;
 
@@ -95,24 +96,30 @@ impl Admission {
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
         self.begin_beats()?;
         self.votes.start()?;
-        let weak = Arc::downgrade(self);
-        std::thread::Builder::new()
-            .name("deaths".into())
-            .spawn(move || deaths::watch(&weak))?;
-        let weak = Arc::downgrade(self);
-        std::thread::Builder::new()
-            .name("members".into())
-            .spawn(move || keep_up(&weak))
-            .map(drop)
+        self.watch_deaths()?;
+        let mut turn = 0;
+        ticker::repeat("members", self, ASK_EVERY, move |this| {
+            this.keep_up(turn);
+            turn += 1;
+            Some(ASK_EVERY)
+        })
+    }
+
+    /// Looks for a newer table on one other node after the other.
+    fn keep_up(&self, turn: usize) {
+        let others = self.peers.members.others();
+        let asked = others.get(turn % others.len().max(1));
+        self.ask_for_newer(asked.map_or(&[], std::slice::from_ref));
+        if let Err(error) = self.renew_if_due() {
+            tracing::info!(error = error.message, "the node keeps its key for now");
+        }
     }
 
     /// Learns who has joined or left while this daemon did not run, and whether this node was called dead. After a reboot, the
     /// network may need a moment.
     pub fn catch_up(&self) {
-        let deadline = Instant::now() + NETWORK_WITHIN;
-        while !self.ask_for_newer(&self.peers.members.others()) && Instant::now() < deadline {
-            std::thread::sleep(NETWORK_LOOK);
-        }
+        let is_reached = || self.ask_for_newer(&self.peers.members.others());
+        ticker::wait_until(NETWORK_WITHIN, NETWORK_LOOK, is_reached);
     }
 
     /// Returns `false` if none of these nodes can be reached.
@@ -254,19 +261,5 @@ impl Admission {
     /// Has this node leave the cluster. From then on, the others refuse its calls.
     pub fn leave(&self) -> Result<(), Failure> {
         self.ask_voter(&Leave)
-    }
-}
-
-/// Looks for a newer table on one other node after the other.
-fn keep_up(admission: &Weak<Admission>) {
-    for turn in 0.. {
-        std::thread::sleep(ASK_EVERY);
-        let Some(admission) = admission.upgrade() else { return };
-        let others = admission.peers.members.others();
-        let asked = others.get(turn % others.len().max(1));
-        admission.ask_for_newer(asked.map_or(&[], std::slice::from_ref));
-        if let Err(error) = admission.renew_if_due() {
-            tracing::info!(error = error.message, "the node keeps its key for now");
-        }
     }
 }

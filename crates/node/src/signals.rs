@@ -24,8 +24,8 @@ use dunlin_proto::control::{ExitStatus, Failure, FailureKind};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::pidfd;
 use dunlin_sys::siginfo::SigInfo;
+use dunlin_sys::{pidfd, ptrace};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -350,13 +350,7 @@ fn show_stop(signals: &Signals, child: Pid, stops: bool, last_applied: u64) -> i
 /// Ends a surrogate, in a thread of its own: only the thread that attached to a process may make ptrace(2) calls for
 /// it.
 fn end(signals: &Signals, child: Pid, status: ExitStatus) -> io::Result<()> {
-    let surrogates = signals.surrogates.clone();
-    let ended = std::thread::Builder::new()
-        .name("end-surrogate".into())
-        .spawn(move || surrogates.end(child, status))?;
-    ended
-        .join()
-        .unwrap_or_else(|_| Err(io::Error::other("the end of a surrogate panicked")))
+    ptrace::as_tracer("end-surrogate", || signals.surrogates.end(child, status))?
 }
 
 /// The signals that are treated specially.

@@ -1,4 +1,4 @@
-//! Periodic work, and waits that poll.
+//! Threads, periodic work, and waits that poll.
 //!
 //! A ticker is a thread that works for a part of the daemon. It does not keep the part alive, and ends with it.
 
@@ -6,6 +6,11 @@ use std::io;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
+
+/// Runs `work` on a thread that nobody joins.
+pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    thread::Builder::new().name(name.into()).spawn(work).map(drop)
+}
 
 /// Calls `step` after `delay`, and again after each pause that it returns.
 pub fn repeat<T: Send + Sync + 'static>(
@@ -15,13 +20,12 @@ pub fn repeat<T: Send + Sync + 'static>(
     mut step: impl FnMut(&Arc<T>) -> Option<Duration> + Send + 'static,
 ) -> io::Result<()> {
     let part = Arc::downgrade(part);
-    let tick = move || {
+    spawn(name, move || {
         thread::sleep(delay);
         while let Some(pause) = part.upgrade().and_then(|part| step(&part)) {
             thread::sleep(pause);
         }
-    };
-    thread::Builder::new().name(name.into()).spawn(tick).map(drop)
+    })
 }
 
 /// Calls `step` now, and again after each `pause`.
@@ -43,13 +47,18 @@ pub fn backoff(first: Duration, longest: Duration) -> impl Iterator<Item = Durat
 }
 
 /// Blocks until `holds` is true, at most for `within`. Returns whether it is.
-pub fn wait_until(within: Duration, pause: Duration, mut holds: impl FnMut() -> bool) -> bool {
+pub fn wait_until(within: Duration, pause: Duration, holds: impl FnMut() -> bool) -> bool {
+    retry(within, pause, holds, |holds| !holds)
+}
+
+/// Repeats `attempt` while its result `is_early`, at most for `within`. Returns the last result.
+pub fn retry<T>(within: Duration, pause: Duration, mut attempt: impl FnMut() -> T, is_early: impl Fn(&T) -> bool) -> T {
     let deadline = Instant::now() + within;
-    while !holds() {
-        if Instant::now() >= deadline {
-            return false;
+    loop {
+        let result = attempt();
+        if !is_early(&result) || Instant::now() >= deadline {
+            return result;
         }
         thread::sleep(pause);
     }
-    true
 }

@@ -9,6 +9,7 @@ use crate::events::What;
 use crate::failure::nest_failure;
 use crate::members::{REFUSED, read, write};
 use crate::peers::{LOOK_WITHIN, Request, Services};
+use crate::ticker;
 use dunlin_cluster::lease::DEAD;
 use dunlin_cluster::views::{beat_address, is_bound, plan, voters};
 use dunlin_proto::control::Failure;
@@ -18,8 +19,8 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 /// How often a voter looks for nodes that are silent.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -131,21 +132,25 @@ impl Admission {
     /// Waits until the voters know of each living node that it obeys leases. With the third node of a cluster, leases become
     /// necessary, and a node that died before it has shown that would not be called dead.
     pub(super) fn await_bound(&self) {
-        let deadline = Instant::now() + BOUND_WITHIN;
-        loop {
-            let names = self.unwatched().join(", ");
-            if names.is_empty() {
-                return;
-            }
-            if Instant::now() > deadline {
-                tracing::warn!(
-                    nodes = names,
-                    "if one of these nodes dies, nobody will notice: does the UDP port after its TCP port reach it?"
-                );
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(20));
+        let names = || self.unwatched().join(", ");
+        let nodes = ticker::retry(BOUND_WITHIN, Duration::from_millis(20), names, |names| {
+            !names.is_empty()
+        });
+        if !nodes.is_empty() {
+            tracing::warn!(
+                nodes,
+                "if one of these nodes dies, nobody will notice: does the UDP port after its TCP port reach it?"
+            );
         }
+    }
+
+    pub(super) fn watch_deaths(self: &Arc<Self>) -> io::Result<()> {
+        ticker::repeat("deaths", self, LOOK_EVERY, |this| {
+            if let Err(error) = this.look_for_dead() {
+                tracing::warn!(error = error.message, "looking for dead nodes");
+            }
+            Some(LOOK_EVERY)
+        })
     }
 
     /// Looks for nodes that this voter has not answered for a while, and has those declared dead that a majority of the voters
@@ -216,15 +221,4 @@ fn beat_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     net::sockopt::set_socket_reuseport(&socket, true)?;
     net::bind(&socket, &address)?;
     Ok(UdpSocket::from(socket))
-}
-
-/// Looks for dead nodes as long as there is a daemon.
-pub(super) fn watch(admission: &Weak<Admission>) {
-    loop {
-        std::thread::sleep(LOOK_EVERY);
-        let Some(admission) = admission.upgrade() else { return };
-        if let Err(error) = admission.look_for_dead() {
-            tracing::warn!(error = error.message, "looking for dead nodes");
-        }
-    }
 }

@@ -1,5 +1,6 @@
 //! What holds and gives this node's leases: init, or the process itself if it is a witness.
 
+use crate::ticker;
 use dunlin_cluster::lease::{Plan, Silence};
 use dunlin_nest::Nest;
 use dunlin_nest::init::beats::{Beats, Outside};
@@ -8,7 +9,6 @@ use dunlin_proto::members::Secret;
 use std::fs::File;
 use std::io;
 use std::net::UdpSocket;
-use std::thread;
 
 /// The thread that sends and answers beats. See `dunlin_cluster::lease`.
 pub enum LeaseKeeper {
@@ -22,7 +22,7 @@ impl LeaseKeeper {
     /// Starts the thread in this process.
     pub fn start() -> io::Result<LeaseKeeper> {
         let (beats, run) = Beats::new(|_| {});
-        thread::Builder::new().name("beats".into()).spawn(run)?;
+        ticker::spawn("beats", run)?;
         Ok(LeaseKeeper::Own(beats))
     }
 

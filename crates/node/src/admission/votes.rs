@@ -4,6 +4,7 @@ use super::LeaseKeeper;
 use crate::config::NodeConfig;
 use crate::members::{PROMISES, read, write};
 use crate::peers::{Peers, Request, Services};
+use crate::ticker;
 use dunlin_cluster::views::{Now, Promises, ViewAction, ViewMsg, Views, plan};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
@@ -14,7 +15,6 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, Weak};
-use std::thread;
 use std::time::{Duration, Instant};
 
 /// How long a voter may take to receive a message. If it fails, the message counts as lost.
@@ -79,17 +79,11 @@ impl Votes {
     /// Starts to repeat what has got no majority.
     pub(super) fn start(self: &Arc<Self>) -> io::Result<()> {
         self.carry_out();
-        let weak = Arc::downgrade(self);
-        thread::Builder::new()
-            .name("votes".into())
-            .spawn(move || {
-                while let Some(votes) = weak.upgrade() {
-                    votes.wait();
-                    lock(&votes.machine).tick(votes.now());
-                    votes.carry_out();
-                }
-            })
-            .map(drop)
+        ticker::every("votes", self, Duration::ZERO, |votes| {
+            votes.wait();
+            lock(&votes.machine).tick(votes.now());
+            votes.carry_out();
+        })
     }
 
     fn wait(&self) {
@@ -106,17 +100,15 @@ impl Votes {
         let number = next.number;
         lock(&self.machine).propose(self.now(), next);
         self.carry_out();
-        let mut adopted = lock(&self.adopted);
-        while *adopted < number {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                lock(&self.machine).withdraw();
-                return false;
-            }
-            let waited = self.has_adopted.wait_timeout(adopted, left);
-            adopted = waited.ignore_poison().0;
+        let left = deadline.saturating_duration_since(Instant::now());
+        let waited = self
+            .has_adopted
+            .wait_timeout_while(lock(&self.adopted), left, |adopted| *adopted < number);
+        let (adopted, _) = waited.ignore_poison();
+        if *adopted < number {
+            lock(&self.machine).withdraw();
         }
-        true
+        *adopted >= number
     }
 
     /// Takes a table that another member has.
@@ -179,9 +171,8 @@ impl Votes {
         // The channel is new, so there is room.
         let _ = sender.try_send(message);
         let peers = Arc::downgrade(&self.peers);
-        let send = move || send_all(&peers, to, &messages);
-        match thread::Builder::new().name("vote".into()).spawn(send) {
-            Ok(_) => drop(senders.insert(to, sender)),
+        match ticker::spawn("vote", move || send_all(&peers, to, &messages)) {
+            Ok(()) => drop(senders.insert(to, sender)),
             Err(error) => tracing::warn!(%error, "a vote was not sent"),
         }
     }

@@ -3,11 +3,11 @@
 //! An answer may have to wait for another node. Without a limit, a user with thousands of threads could make thousands
 //! of the daemon's threads wait, and leave none for others. Calls beyond the limit wait in a queue of their user.
 
+use crate::ticker;
 use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::thread;
 
 /// How many calls of one user are served at the same time.
 const MAX_THREADS: usize = 32;
@@ -45,11 +45,11 @@ impl Crew {
                 next = crew.next(uid);
             }
         };
-        let started = thread::Builder::new().name("notified call".into()).spawn(serve);
+        let started = ticker::spawn("notified call", serve);
         if started.is_err() {
             Self::leave(&mut self.shares(), uid);
         }
-        started.map(drop)
+        started
     }
 
     /// The next work for a thread of this user. If there is none, the thread must end, and is not counted any more.

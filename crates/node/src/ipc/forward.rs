@@ -216,7 +216,7 @@ impl Forwarder {
             }
         };
         let mut awaited = lock(&self.awaited);
-        if !awaited.contains(&node) && thread::Builder::new().name("ipc await".into()).spawn(listen).is_ok() {
+        if !awaited.contains(&node) && ticker::spawn("ipc await", listen).is_ok() {
             awaited.insert(node);
         }
     }

@@ -7,6 +7,7 @@
 //! EPERM, and ipcs(1) uses system calls. That is so in another IPC namespace, too.
 
 use super::listing::Listing;
+use crate::ticker;
 use dunlin_nest::{Nest, Record};
 use dunlin_process::files::proc_fd;
 use dunlin_sys::fanotify::{AccessKind, AccessWatch, FileAccess};
@@ -70,8 +71,7 @@ pub fn start(nest: &Nest, listing: &Arc<Listing>) -> io::Result<()> {
         let file = lists.put_empty(kind)?;
         lists.empty.push((kind, file));
     }
-    let thread = std::thread::Builder::new().name("ipc lists".into());
-    thread.spawn(move || lists.serve()).map(drop)
+    ticker::spawn("ipc lists", move || lists.serve())
 }
 
 impl Lists {

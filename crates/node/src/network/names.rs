@@ -9,6 +9,7 @@
 //! program that has one open can move if it could move with the machine's file.
 
 use crate::config::NodeConfig;
+use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_proto::members::Members;
 use dunlin_sys::mutex::lock;
@@ -52,7 +53,7 @@ struct Text {
 pub fn watch<T: Send + Sync + 'static>(nest: &Nest, owner: Weak<T>, refresh: fn(&T)) -> io::Result<()> {
     let mounts = File::open(format!("/proc/{}/mountinfo", nest.init_pid()))?;
     let mut known = versions();
-    let watch = move || {
+    ticker::spawn("names", move || {
         loop {
             // After an interruption the files are only compared early.
             let _ = poll(&mut [PollFd::new(&mounts, PollFlags::PRI)], Some(&LOOK_EVERY));
@@ -63,8 +64,7 @@ pub fn watch<T: Send + Sync + 'static>(nest: &Nest, owner: Weak<T>, refresh: fn(
                 refresh(&owner);
             }
         }
-    };
-    std::thread::Builder::new().name("names".into()).spawn(watch).map(drop)
+    })
 }
 
 /// What tells each of the machine's files from its earlier states.

@@ -20,6 +20,7 @@ use crate::failure::{failure, nest_failure};
 use crate::network::edge::Edge;
 use crate::peers::{Peers, Request, Services};
 use crate::processes::{LostPorts, NestProc};
+use crate::ticker;
 use closed::{Claimants, GetClosed};
 use dunlin_cluster::ports::{Arbiter, CLAIM_STANDS, MAX_PORTS, Verdict};
 use dunlin_proto::control::FailureKind;
@@ -139,7 +140,7 @@ impl Ports {
         });
         ports.follow_members()?;
         let watching = Arc::downgrade(&ports);
-        thread::Builder::new().name("ports".into()).spawn(move || {
+        ticker::spawn("ports", move || {
             let mut pause = RETRY_EVERY;
             loop {
                 // This returns early when something is being bound. That may not be done yet, so look again soon.
@@ -179,16 +180,8 @@ impl Ports {
         if self.is_gathering.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
-        let gathering = Arc::downgrade(self);
-        let gather = move || {
-            if let Some(ports) = gathering.upgrade() {
-                ports.gather();
-            }
-        };
-        thread::Builder::new()
-            .name("ports of the others".into())
-            .spawn(gather)
-            .map(drop)
+        let ports = self.clone();
+        ticker::spawn("ports of the others", move || ports.gather())
     }
 
     /// The node that is the arbiter: the gateway if it lives, otherwise the living node with the lowest slot.

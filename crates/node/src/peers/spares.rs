@@ -4,6 +4,7 @@
 //! are made ready, so that it does not wait for that.
 
 use super::{GREET_WITHIN, Peers};
+use crate::ticker;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
@@ -60,6 +61,6 @@ impl Peers {
             }
         };
         // Without a thread, there are no spare connections.
-        let _ = std::thread::Builder::new().name("spares".into()).spawn(connect);
+        let _ = ticker::spawn("spares", connect);
     }
 }

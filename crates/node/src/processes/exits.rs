@@ -6,19 +6,17 @@
 //! process. If none has it, the status is `Unknown`.
 
 use super::NestProc;
+use crate::ticker;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::pidfd;
 use rustix::event::epoll;
-use rustix::io::Errno;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Condvar, Mutex};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How many endings are remembered.
 pub const MAX_REMEMBERED: usize = 1024;
@@ -104,12 +102,7 @@ impl Exits {
             recorded: Condvar::new(),
             on_end: Box::new(on_end),
         });
-        let weak = Arc::downgrade(&exits);
-        thread::Builder::new().name("exits".into()).spawn(move || {
-            while let Some(exits) = weak.upgrade() {
-                exits.turn();
-            }
-        })?;
+        ticker::every("exits", &exits, Duration::ZERO, |exits| exits.turn())?;
         Ok(exits)
     }
 
@@ -141,18 +134,14 @@ impl Exits {
 
     /// Ends the watches of a process that leaves this node. What happens to its task here is not its end any more.
     pub fn left(&self, pid: Pid) {
-        let mut state = lock(&self.state);
-        let tokens: Vec<u64> = state
-            .watches
-            .iter()
-            .filter(|(_, w)| w.pid == pid)
-            .map(|(t, _)| *t)
-            .collect();
-        for watch in tokens.iter().filter_map(|t| state.watches.remove(t)) {
-            // This fails only if the pidfd is not in the epoll set, and then nothing is to be done.
-            let _ = epoll::delete(&self.epoll, &watch.pidfd);
-            watch.tell(Seen::Left);
-        }
+        lock(&self.state).watches.retain(|_, watch| {
+            if watch.pid == pid {
+                // This fails only if the pidfd is not in the epoll set, and then nothing is to be done.
+                let _ = epoll::delete(&self.epoll, &watch.pidfd);
+                watch.tell(Seen::Left);
+            }
+            watch.pid != pid
+        });
     }
 
     /// Remembers how a process has ended. The oldest ending is forgotten if there are too many.
@@ -218,19 +207,8 @@ impl Exits {
     }
 
     fn turn(&self) {
-        let mut events = [MaybeUninit::uninit(); 64];
         // The timeout lets the thread notice that `Exits` was dropped.
-        let timeout = rustix::event::Timespec { tv_sec: 1, tv_nsec: 0 };
-        let ready = match epoll::wait(&self.epoll, &mut events, Some(&timeout)) {
-            Ok((ready, _)) => ready,
-            Err(Errno::INTR) => return,
-            Err(e) => {
-                tracing::error!("waiting for the ends of processes: {e}");
-                return thread::sleep(Duration::from_secs(1));
-            }
-        };
-        for event in ready {
-            let token = event.data.u64();
+        for token in dunlin_sys::epoll::wait(self.epoll.as_fd(), Duration::from_secs(1)) {
             let watch = lock(&self.state).watches.get(&token).cloned();
             if let Some(watch) = watch {
                 self.settle(&watch);
@@ -268,18 +246,11 @@ impl Exits {
     }
 
     fn status_from_reaper(&self, watch: &Watch) -> ExitStatus {
-        let deadline = Instant::now() + REAPER_WITHIN;
-        let mut state = lock(&self.state);
-        loop {
-            if let Some(ended) = state.ended.get(&watch.pid).filter(|e| e.number > watch.since) {
-                return ended.status;
-            }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return ExitStatus::Unknown;
-            }
-            state = self.recorded.wait_timeout(state, left).ignore_poison().0;
-        }
+        let ended = |state: &State| state.ended.get(&watch.pid).copied().filter(|e| e.number > watch.since);
+        let waited = self
+            .recorded
+            .wait_timeout_while(lock(&self.state), REAPER_WITHIN, |state| ended(state).is_none());
+        ended(&waited.ignore_poison().0).map_or(ExitStatus::Unknown, |ended| ended.status)
     }
 }
 

@@ -10,7 +10,7 @@ use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::MAX_TEXT_BYTES;
 use dunlin_sys::mutex::IgnorePoison;
-use rustix::event::{Timespec, epoll};
+use rustix::event::epoll;
 use rustix::fs::{OFlags, fstat};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -175,19 +175,10 @@ impl ExportedQueues {
     }
 
     fn collect_changes(&self) {
-        const LONGEST_WAIT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
-        let mut events = Vec::with_capacity(256);
-        // After a signal, the next round gets the events.
-        let _ = epoll::wait(
-            &self.changes,
-            rustix::buffer::spare_capacity(&mut events),
-            Some(&LONGEST_WAIT),
-        );
+        const LONGEST_WAIT: Duration = Duration::from_secs(5);
+        let changed = dunlin_sys::epoll::wait(self.changes.as_fd(), LONGEST_WAIT);
         let table = self.exports.lock();
-        for export in events
-            .iter()
-            .filter_map(|event| table.get::<QueueExport>(event.data.u64()))
-        {
+        for export in changed.into_iter().filter_map(|id| table.get::<QueueExport>(id)) {
             export.changed_ns.store(monotonic_ns(), SeqCst);
         }
         self.has_changed.notify_all();

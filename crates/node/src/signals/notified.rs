@@ -10,6 +10,7 @@
 use super::{Sent, Signals, send};
 use crate::calls::{Call, Handler};
 use crate::surrogates::registry::HiddenKind;
+use crate::ticker;
 use dunlin_nest::Response;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Pid;
@@ -18,8 +19,7 @@ use dunlin_sys::seccomp::Answerer;
 use dunlin_sys::siginfo::{self, SIGINFO_BYTES};
 use rustix::io::Errno;
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long to wait for the report that a surrogate was killed. The nest's init looks for killed surrogates every 20
 /// ms, less often if there are many.
@@ -100,13 +100,8 @@ fn has_surrogate(signals: &Signals, pid: Pid) -> bool {
 /// end, must not find the process alive elsewhere. If a surrogate is registered but has no task, it was just killed or
 /// is about to be made; this waits until it is known which.
 fn was_killed_here(signals: &Signals, pid: Pid) -> bool {
-    let deadline = Instant::now() + LOOKED_AT_WITHIN;
-    while has_surrogate(signals, pid)
-        && Instant::now() < deadline
-        && signals.nest.host_pid(pid).is_ok_and(|host| host.is_none())
-    {
-        thread::sleep(Duration::from_millis(1));
-    }
+    let is_open = || has_surrogate(signals, pid) && matches!(signals.nest.host_pid(pid), Ok(None));
+    ticker::wait_until(LOOKED_AT_WITHIN, Duration::from_millis(1), || !is_open());
     signals.hidden.was_killed(pid)
 }
 

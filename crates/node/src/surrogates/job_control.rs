@@ -13,6 +13,7 @@
 //! applied once, and never after a later one from the same node. [`JobControl`] also holds signals back while their
 //! process is being captured, until it is known where the process runs.
 
+use crate::ticker;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::procfs::ProcDir;
@@ -20,8 +21,8 @@ use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// How long a task may take to stop after SIGSTOP. It stops only when it is scheduled.
 const STOPS_WITHIN: Duration = Duration::from_millis(500);
@@ -57,10 +58,7 @@ pub fn is_stopped(host: i32) -> Option<bool> {
 
 /// Waits until a task that was sent SIGSTOP has stopped, at most 500 ms.
 pub fn wait_until_stopped(host: i32) {
-    let deadline = Instant::now() + STOPS_WITHIN;
-    while is_stopped(host) == Some(false) && Instant::now() < deadline {
-        thread::sleep(LOOK);
-    }
+    ticker::wait_until(STOPS_WITHIN, LOOK, || is_stopped(host) != Some(false));
 }
 
 /// The `siginfo_t` of a SIGCONT with which this daemon continues a surrogate. It can be told from any other: no process
@@ -202,7 +200,7 @@ mod tests {
         assert_eq!(send(1), None);
         let waiting = || {
             let job_control = job_control.clone();
-            thread::spawn(move || job_control.while_not_captured(PID, Duration::from_secs(60), |o| o.clone()))
+            std::thread::spawn(move || job_control.while_not_captured(PID, Duration::from_secs(60), |o| o.clone()))
         };
         let waits = waiting();
         job_control.release(PID);

@@ -19,6 +19,7 @@ mod terminal;
 pub use relatives::KnownRelatives;
 
 use crate::surrogates::registry::{Hidden, HiddenKind};
+use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_nest::tasks::has_ended;
 use dunlin_process::capture::freeze::LeftBehind;
@@ -29,7 +30,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const INIT: Pid = Pid(1);
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -133,30 +134,28 @@ impl Surrogates {
 
     /// The task that has this PID here. If it is being ended, this waits for that first.
     fn find(&self, pid: Pid) -> io::Result<Option<i32>> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let host = self.nest.host_pid(pid)?;
-            let leaving = host.is_some() && self.hidden.kind(pid) == Some(HiddenKind::Leaving);
-            if !leaving || Instant::now() >= deadline {
-                return Ok(host);
-            }
-            std::thread::sleep(POLL);
-        }
+        let is_leaving = || self.hidden.kind(pid) == Some(HiddenKind::Leaving);
+        let host = || self.nest.host_pid(pid);
+        ticker::retry(PATIENCE, POLL, host, |host| matches!(host, Ok(Some(_))) && is_leaving())
+    }
+
+    /// Waits until no task has this PID, at most for `within`.
+    fn await_gone(&self, pid: Pid, within: Duration) -> io::Result<()> {
+        ticker::retry(
+            within,
+            POLL,
+            || self.nest.host_pid(pid),
+            |host| matches!(host, Ok(Some(_))),
+        )
+        .map(drop)
     }
 }
 
 /// Repeats `make` while the PID is in use, at most for [`FREE_WITHIN`]. A PID is in use until the last task whose group
 /// or session has that number is reaped. After a failed attempt, such tasks may still be ending.
-fn once_free<T>(mut make: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let deadline = Instant::now() + FREE_WITHIN;
-    loop {
-        match make() {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && Instant::now() < deadline => {
-                std::thread::sleep(POLL);
-            }
-            done => return done,
-        }
-    }
+fn once_free<T>(make: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let is_in_use = |error: &io::Error| error.kind() == io::ErrorKind::AlreadyExists;
+    ticker::retry(FREE_WITHIN, POLL, make, |made| made.as_ref().is_err_and(is_in_use))
 }
 
 /// The error for a family that the kernel cannot be made to build here.

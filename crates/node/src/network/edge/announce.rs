@@ -10,6 +10,7 @@ mod scan;
 use crate::failure::failure;
 use crate::network::edge::{Edge, EdgeError, kernel, name};
 use crate::peers::{PeerError, Peers, Request, Services};
+use crate::ticker;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
@@ -62,11 +63,20 @@ pub fn start(edge: &Edge, peers: &Arc<Peers>) -> io::Result<()> {
         .filter(|e| e.node == peers.own() && e.endpoint.peer().is_none() && !e.held);
     let open = |epoch| Open { epoch, expected: None };
     inner.news.board().ports = own.map(|e| (e.endpoint, open(e.epoch))).collect();
-    crate::network::edge::away::start(edge, Arc::downgrade(peers))?;
-    let (looking, nest) = (Arc::downgrade(peers), edge.clone());
-    thread::Builder::new()
-        .name("edge look".into())
-        .spawn(move || keep_looking(&nest, &looking))?;
+    super::away::start(edge, peers)?;
+    let (nest, mut tidied) = (edge.clone(), Instant::now());
+    ticker::repeat("edge look", peers, Duration::ZERO, move |_| {
+        if let Err(e) = nest.scan() {
+            tracing::warn!("looking for sockets in the nest: {e}");
+        }
+        if tidied.elapsed() > TIDY_EVERY {
+            tidied = Instant::now();
+            if let Err(e) = nest.tidy() {
+                tracing::warn!("{e}");
+            }
+        }
+        Some(LOOK_EVERY)
+    })?;
     follow_members(edge, peers)
 }
 
@@ -81,28 +91,10 @@ pub fn follow_members(edge: &Edge, peers: &Arc<Peers>) -> io::Result<()> {
             continue;
         }
         board.queues.insert(peer, VecDeque::new());
-        let (telling, inner) = (Arc::downgrade(peers), inner.clone());
-        thread::Builder::new()
-            .name("edge tell".into())
-            .spawn(move || keep_telling(&inner, &telling, peer))?;
+        let (peers, inner) = (Arc::downgrade(peers), inner.clone());
+        ticker::spawn("edge tell", move || send_loop(&inner, &peers, peer))?;
     }
     Ok(())
-}
-
-fn keep_looking(edge: &Edge, peers: &Weak<Peers>) {
-    let mut tidied = Instant::now();
-    while peers.strong_count() > 0 {
-        if let Err(e) = edge.scan() {
-            tracing::warn!("looking for sockets in the nest: {e}");
-        }
-        if tidied.elapsed() > TIDY_EVERY {
-            tidied = Instant::now();
-            if let Err(e) = edge.tidy() {
-                tracing::warn!("{e}");
-            }
-        }
-        thread::sleep(LOOK_EVERY);
-    }
 }
 
 impl Edge {
@@ -124,53 +116,37 @@ impl Edge {
     }
 }
 
-fn keep_telling(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
+/// Sends news to a peer until it has left the cluster. Without news, it repeats the list of open ports.
+fn send_loop(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
     let mut within = Duration::ZERO;
-    loop {
-        let Some(slot) = peers.upgrade().map(|peers| peers.own()) else {
-            return;
-        };
-        let Some(mut news) = inner.news.next(peer, within) else {
-            return;
-        };
-        let queued = news.len();
-        if queued == 0 {
-            let ports = inner.news.board().ports.clone();
-            let all = ports.into_iter().take(MAX_TOLD);
-            news.extend(all.map(|(endpoint, open)| SocketNews::At {
-                endpoint,
-                node: slot,
-                epoch: open.epoch,
-            }));
-        }
+    while let Some(queued) = inner.news.next(peer, within) {
         let Some(peers) = peers.upgrade() else { return };
-        let request = SocketsAre {
-            mac: inner.mac(),
-            news: news.clone(),
-        };
-        match peers.ask(peer, &request) {
-            Ok(()) => {
-                inner.news.delivered(peer, true);
-                within = REPEAT_EVERY;
-            }
-            Err(PeerError::Failed(failure)) => {
-                inner.news.delivered(peer, true);
+        let (mut news, node) = (queued.clone(), inner.own);
+        if news.is_empty() {
+            let ports = inner.news.board().ports.clone().into_iter().take(MAX_TOLD);
+            news.extend(ports.map(|(endpoint, Open { epoch, .. })| SocketNews::At { endpoint, node, epoch }));
+        }
+        let mac = inner.mac();
+        match peers.ask(peer, &SocketsAre { mac, news }) {
+            Ok(()) => {}
+            Err(PeerError::Failed(refusal)) => {
                 tracing::debug!(
                     "{} does not take news of sockets: {}",
                     peers.name(peer),
-                    failure.message
+                    refusal.message
                 );
-                within = REPEAT_EVERY;
             }
             Err(_) => {
-                news.truncate(queued);
-                inner.news.put_back(peer, news);
+                inner.news.put_back(peer, queued);
                 inner.news.delivered(peer, false);
                 drop(peers);
                 within = Duration::ZERO;
                 thread::sleep(RETRY_AFTER);
+                continue;
             }
         }
+        inner.news.delivered(peer, true);
+        within = REPEAT_EVERY;
     }
 }
 

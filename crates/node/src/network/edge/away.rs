@@ -7,6 +7,7 @@
 
 use crate::network::edge::{Edge, EdgeError, kernel};
 use crate::peers::{Peers, Request, Services};
+use crate::ticker;
 use dunlin_proto::endpoint::Proto;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
@@ -16,8 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, Weak};
-use std::thread;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
@@ -136,19 +136,13 @@ pub(super) fn serve_peers(edge: &Edge, services: &mut Services) {
 }
 
 /// Starts the thread that frees ports. It runs until `peers` is dropped.
-pub(super) fn start(edge: &Edge, peers: Weak<Peers>) -> io::Result<()> {
+pub(super) fn start(edge: &Edge, peers: &Arc<Peers>) -> io::Result<()> {
     let edge = edge.clone();
-    let keep_freeing = move || {
-        while let Some(peers) = peers.upgrade() {
-            if let Err(error) = free(&edge, &peers) {
-                tracing::warn!(%error, "ports of sockets that are gone stay reserved");
-            }
-            drop(peers);
-            thread::sleep(ASK_EVERY);
+    ticker::every("ports away", peers, ASK_EVERY, move |peers| {
+        if let Err(error) = free(&edge, peers) {
+            tracing::warn!(%error, "ports of sockets that are gone stay reserved");
         }
-    };
-    thread::Builder::new().name("ports away".into()).spawn(keep_freeing)?;
-    Ok(())
+    })
 }
 
 /// Frees the ports that no other node has. A node that does not answer may have all of them.

@@ -12,6 +12,7 @@ use crate::events::{Events, What};
 use crate::failure::nest_failure;
 use crate::network::edge::{Edge, Inner, devices, name, outside, paths};
 use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
+use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_sys::links::{self, Device};
@@ -19,7 +20,7 @@ use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -78,40 +79,28 @@ pub fn start(
 ) -> io::Result<()> {
     let Some(inner) = &edge.0 else { return Ok(()) };
     paths::start(inner, peers)?;
-    let keeper = Keeper {
+    let gateway = Gateway {
         name: config.name.clone(),
         inner: inner.clone(),
-        edge: edge.clone(),
         nest: nest.clone(),
-        peers: Arc::downgrade(peers),
         events: events.clone(),
     };
-    thread::Builder::new()
-        .name("gateway".into())
-        .spawn(move || keeper.run())
-        .map(drop)
+    ticker::every("gateway", peers, LOOK_EVERY, move |peers| {
+        if let Err(error) = gateway.follow(peers) {
+            tracing::warn!(%error, "the outside address is not where it should be");
+        }
+    })
 }
 
-struct Keeper {
+/// This node in the role of the gateway, which it may not have at present.
+struct Gateway {
     name: String,
     inner: Arc<Inner>,
-    edge: Edge,
     nest: Nest,
-    peers: Weak<Peers>,
     events: Arc<Events>,
 }
 
-impl Keeper {
-    fn run(&self) {
-        while let Some(peers) = self.peers.upgrade() {
-            if let Err(error) = self.follow(&peers) {
-                tracing::warn!(%error, "the outside address is not where it should be");
-            }
-            drop(peers);
-            thread::sleep(LOOK_EVERY);
-        }
-    }
-
+impl Gateway {
     fn follow(&self, peers: &Peers) -> io::Result<()> {
         let outside = lock(&self.inner.outside).clone();
         let members = peers.members.table();
@@ -151,6 +140,7 @@ impl Keeper {
 
     /// Learns where the connections are that the number of their port does not tell.
     fn learn_flows(&self, peers: &Peers) {
+        let edge = Edge(Some(self.inner.clone()));
         for (node, answer) in peers.ask_others(&ListFlows, LOOK_WITHIN) {
             let flows = match answer {
                 Ok(flows) => flows,
@@ -160,7 +150,7 @@ impl Keeper {
                 }
             };
             for flow in flows.into_iter().filter_map(Endpoint::checked) {
-                if let Err(error) = self.edge.assign(flow, node, OLDEST) {
+                if let Err(error) = edge.assign(flow, node, OLDEST) {
                     return tracing::warn!(%error, "connections may break");
                 }
             }

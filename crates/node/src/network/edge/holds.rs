@@ -8,6 +8,7 @@
 //! those that arrive at the moment of the last step.
 
 use crate::network::edge::{Edge, EdgeError, Hold, Inner, entry, epoch_now, kernel, name};
+use crate::ticker;
 use dunlin_nest::{Record, Shelf};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::{MoveId, Slot};
@@ -15,7 +16,7 @@ use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::steer::Name;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long after the end of a hold a packet may still be on its way into the park.
@@ -151,13 +152,12 @@ fn key(hold: &Hold) -> String {
 
 /// Lets packets go that were still on their way into the park when a hold ended. It looks for them for a while after
 /// each end.
-pub(crate) fn watch_strays(inner: Weak<Inner>) {
-    while let Some(inner) = inner.upgrade() {
-        let Some(until) = wanted(&inner) else { continue };
-        if let Err(e) = let_go(&inner, until) {
+pub(super) fn watch_strays(inner: &Arc<Inner>) -> std::io::Result<()> {
+    ticker::every("edge strays", inner, Duration::ZERO, |inner| {
+        if let Some(Err(e)) = wanted(inner).map(|until| let_go(inner, until)) {
             tracing::warn!("packets may wait in vain: reading the park: {e}");
         }
-    }
+    })
 }
 
 /// Waits for the end of a hold, for at most a second, because the edge may be dropped.

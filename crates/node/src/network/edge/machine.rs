@@ -2,6 +2,7 @@
 
 use crate::network::edge::attached::MAX_DEVICES;
 use crate::network::edge::{Inner, devices};
+use crate::ticker;
 use dunlin_sys::links::{self, Changes, Device};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::steer::{self, NOWHERE, Program, Site};
@@ -22,7 +23,7 @@ const MAX_ADDRESSES: usize = 4096;
 /// Starts the thread that follows the changes, in the calling thread's network namespace.
 pub(super) fn watch(inner: &Arc<Inner>, changes: Changes) -> io::Result<()> {
     let inner = Arc::downgrade(inner);
-    let follow = move || {
+    ticker::spawn("edge devices", move || {
         loop {
             let waited = changes.wait(LOOK_EVERY);
             let Some(inner) = inner.upgrade() else { return };
@@ -32,9 +33,7 @@ pub(super) fn watch(inner: &Arc<Inner>, changes: Changes) -> io::Result<()> {
             drop(inner);
             thread::sleep(PAUSE);
         }
-    };
-    thread::Builder::new().name("edge devices".into()).spawn(follow)?;
-    Ok(())
+    })
 }
 
 impl Inner {

@@ -11,7 +11,7 @@ use crate::network::edge::away::AwayPorts;
 use crate::network::edge::devices::{self, Names};
 use crate::network::edge::outside::Outside;
 use crate::network::edge::park::Park;
-use crate::network::edge::{Edge, EdgeError, Inner, kernel, machine};
+use crate::network::edge::{Edge, EdgeError, Inner, holds, kernel, machine};
 use dunlin_cluster::slices::Slices;
 use dunlin_nest::Nest;
 use dunlin_nest::store::Store;
@@ -105,11 +105,7 @@ impl Edge {
         let renewed = lock(&inner.attached).renew(&inner.tables, &inner.names, nest);
         renewed.map_err(failed("steering"))?;
         machine::watch(&inner, changes).map_err(failed("serving"))?;
-        let watched = Arc::downgrade(&inner);
-        std::thread::Builder::new()
-            .name("edge strays".into())
-            .spawn(move || crate::network::edge::holds::watch_strays(watched))
-            .map_err(failed("serving"))?;
+        holds::watch_strays(&inner).map_err(failed("serving"))?;
         Ok(Edge(Some(inner)))
     }
 

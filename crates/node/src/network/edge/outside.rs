@@ -8,6 +8,7 @@ use crate::failure::{failure, nest_failure};
 use crate::members;
 use crate::network::edge::{Edge, Inner, devices};
 use crate::peers::{PeerError, Peers, Request, Services};
+use crate::ticker;
 use dunlin_proto::control::{Failure, FailureKind, OutsideRequest};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
@@ -17,8 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The file in `disk_dir` with the setting of `dunlin gateway set`.
 pub const FILE: &str = "outside.toml";
@@ -256,18 +256,16 @@ impl Inner {
         if outside.gateways(&members).present(&members) != Some(self.own) {
             return Ok(());
         }
-        let deadline = Instant::now() + SET_WITHIN;
-        loop {
-            let all = links::devices().map_err(nest_failure)?;
-            let has = |address: &&IpAddr| all.iter().any(|device| device.addresses.contains(address));
-            let Some(lacking) = outside.wanted.addresses.iter().find(|address| !has(address)) else {
-                return Ok(());
-            };
-            if Instant::now() > deadline {
-                let message = format!("the setting holds, but node {} has not got {lacking}", self.config.name);
-                return Err(failure(FailureKind::Other, message, Some("its daemon's log tells why")));
-            }
-            thread::sleep(LOOK_EVERY);
-        }
+        let lacking = || -> io::Result<Option<&IpAddr>> {
+            let all = links::devices()?;
+            let has = |address: &IpAddr| all.iter().any(|device| device.addresses.contains(address));
+            Ok(outside.wanted.addresses.iter().find(|address| !has(address)))
+        };
+        let lacking = ticker::retry(SET_WITHIN, LOOK_EVERY, lacking, |found| matches!(found, Ok(Some(_))));
+        let Some(lacking) = lacking.map_err(nest_failure)? else {
+            return Ok(());
+        };
+        let message = format!("the setting holds, but node {} has not got {lacking}", self.config.name);
+        Err(failure(FailureKind::Other, message, Some("its daemon's log tells why")))
     }
 }

@@ -9,6 +9,7 @@ use crate::failure::{failure, nest_failure};
 use crate::network::edge::outside::Outside;
 use crate::network::edge::{Edge, EdgeError, Inner, epoch_now, kernel};
 use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
+use crate::ticker;
 use dunlin_proto::control::{Failure, FailureKind, PathRow};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
@@ -93,16 +94,8 @@ pub(super) fn serve_peers(inner: &Arc<Inner>, services: &mut Services) {
 
 /// Starts the thread that probes. It runs until `peers` is dropped.
 pub(super) fn start(inner: &Arc<Inner>, peers: &Arc<Peers>) -> io::Result<()> {
-    let (inner, peers) = (inner.clone(), Arc::downgrade(peers));
-    let keep_probing = move || {
-        while let Some(peers) = peers.upgrade() {
-            inner.probe_due(&peers);
-            drop(peers);
-            thread::sleep(LOOK_EVERY);
-        }
-    };
-    thread::Builder::new().name("edge probes".into()).spawn(keep_probing)?;
-    Ok(())
+    let inner = inner.clone();
+    ticker::every("edge probes", peers, LOOK_EVERY, move |peers| inner.probe_due(peers))
 }
 
 /// The probed paths of all nodes that answer, ordered by their names.

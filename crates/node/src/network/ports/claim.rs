@@ -5,12 +5,12 @@
 //! repeated if this node was suspended before it got the answer, because the claim may stand no longer.
 
 use super::{CLAIM_WITHIN, ClaimPorts, Ports, Taken, bound};
+use crate::ticker;
 use dunlin_cluster::ports::{CLAIM_STANDS, Verdict};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::thread;
 use std::time::{Duration, Instant};
 
 /// How often to check whether a port that is moving away has a new node.
@@ -89,8 +89,7 @@ impl Ports {
             let is_held = self.edge.is_held(port).unwrap_or(false);
             is_held && bound::look(&self.edge).is_ok_and(|bound| !bound.contains(port))
         };
-        while ports.iter().any(is_between) && Instant::now() < until {
-            thread::sleep(CHECK_EVERY);
-        }
+        let left = until.saturating_duration_since(Instant::now());
+        ticker::wait_until(left, CHECK_EVERY, || !ports.iter().any(is_between));
     }
 }

@@ -12,6 +12,7 @@ use crate::network::sockets::callers::Callers;
 use crate::network::sockets::endpoints;
 use crate::network::sockets::error::{LeaveError, kernel};
 use crate::network::sockets::taken::{Taken, look_at};
+use crate::ticker;
 use closer::Closer;
 use dunlin_process::descriptors::glimpse::in_two;
 use dunlin_process::descriptors::internet::parted;
@@ -24,7 +25,7 @@ use dunlin_sys::foothold::Table;
 use dunlin_sys::socket::tcp::{self};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, OwnedFd};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub use early::{EarlyLook, EarlyLooks};
 pub use sealed::Sealed;
@@ -124,12 +125,9 @@ impl Leaving {
                 .collect(),
         };
         let called = |fd: &OwnedFd| tcp::info(fd.as_fd()).is_ok_and(|info| info.waiting > 0);
-        let until = Instant::now() + ACCEPT_WITHIN;
-        while (watched.iter().any(called) || self.callers.half_way(&ports).is_ok_and(|found| found.is_some()))
-            && Instant::now() < until
-        {
-            std::thread::sleep(ACCEPT_EVERY);
-        }
+        ticker::wait_until(ACCEPT_WITHIN, ACCEPT_EVERY, || {
+            !watched.iter().any(called) && !matches!(self.callers.half_way(&ports), Ok(Some(_)))
+        });
         Ok(())
     }
 

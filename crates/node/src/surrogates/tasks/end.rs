@@ -3,6 +3,7 @@
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::core_flag::RLIMIT_CORE;
 use crate::surrogates::tasks::{PATIENCE, Surrogates, other};
+use crate::ticker;
 use dunlin_process::tracee::borrowed::Borrowed;
 use dunlin_process::tracee::fatal::die_by;
 use dunlin_proto::control::ExitStatus;
@@ -22,15 +23,8 @@ impl Surrogates {
     /// still turning the surrogate into the process, this waits until that has failed, because a task can have only one
     /// tracer.
     pub fn end(&self, pid: Pid, status: ExitStatus) -> io::Result<()> {
-        let deadline = Instant::now() + LONGEST_MOVE;
-        loop {
-            match self.end_now(pid, status) {
-                Err(error) if is_traced(&error) && Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(2));
-                }
-                done => return done,
-            }
-        }
+        let (end, pause) = (|| self.end_now(pid, status), Duration::from_millis(2));
+        ticker::retry(LONGEST_MOVE, pause, end, |ended| ended.as_ref().is_err_and(is_traced))
     }
 
     fn end_now(&self, pid: Pid, status: ExitStatus) -> io::Result<()> {

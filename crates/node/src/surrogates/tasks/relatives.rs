@@ -7,7 +7,7 @@
 
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group, can_clone};
-use crate::surrogates::tasks::{INIT, PATIENCE, POLL, Surrogates, impossible, other};
+use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, other};
 use dunlin_nest::tasks::{Task, children_of, task};
 use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::image::Relative;
@@ -129,9 +129,8 @@ impl Surrogates {
         makers.iter().for_each(|maker| self.discard(*maker));
         let deadline = Instant::now() + PATIENCE;
         for maker in makers {
-            while self.nest.host_pid(maker).is_ok_and(|host| host.is_some()) && Instant::now() < deadline {
-                std::thread::sleep(POLL);
-            }
+            // Without an answer from init, there is nothing to wait for.
+            let _ = self.await_gone(maker, deadline.saturating_duration_since(Instant::now()));
         }
         for reaper in std::mem::take(&mut relatives.subreapers) {
             if let Err(error) = self.set_subreaper(reaper, false) {

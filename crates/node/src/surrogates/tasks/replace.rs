@@ -4,7 +4,7 @@
 use crate::failure::log;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::can_clone;
-use crate::surrogates::tasks::{INIT, KnownRelatives, PATIENCE, POLL, Surrogates, impossible, once_free, other};
+use crate::surrogates::tasks::{INIT, KnownRelatives, PATIENCE, Surrogates, impossible, once_free, other};
 use dunlin_nest::Record;
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::confinement::tasks::{may_fork, may_get_threads};
@@ -18,7 +18,6 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::surrogate;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::time::Instant;
 
 /// A surrogate at the home of its process that is being replaced. For a moment, neither the old nor the new one exists.
 #[derive(Debug, Serialize, Deserialize)]
@@ -184,10 +183,7 @@ impl Surrogates {
         if let Some(process) = rustix::process::Pid::from_raw(host) {
             rustix::process::kill_process(process, rustix::process::Signal::KILL)?;
         }
-        let deadline = Instant::now() + PATIENCE;
-        while self.nest.host_pid(pid)?.is_some() && Instant::now() < deadline {
-            std::thread::sleep(POLL);
-        }
+        self.await_gone(pid, PATIENCE)?;
         let made = make();
         if made.is_err() {
             self.make_anywhere(relative);

@@ -118,19 +118,13 @@ impl News {
     /// Takes the next news for a peer. Waits for them at most for `within`; then the result is empty. `None` if the peer has
     /// left the cluster.
     pub(super) fn next(&self, peer: Slot, within: Duration) -> Option<Vec<SocketNews>> {
-        let deadline = Instant::now() + within;
-        let mut board = self.board();
-        loop {
-            let queue = board.queues.get_mut(&peer)?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            if !queue.is_empty() || left.is_zero() {
-                let count = queue.len().min(MAX_TOLD);
-                let news = queue.drain(..count).collect();
-                board.sending.insert(peer);
-                return Some(news);
-            }
-            board = self.changed.wait_timeout(board, left).ignore_poison().0;
-        }
+        let has_none = |board: &mut Board| board.queues.get(&peer).is_some_and(VecDeque::is_empty);
+        let waited = self.changed.wait_timeout_while(self.board(), within, has_none);
+        let (mut board, _) = waited.ignore_poison();
+        let queue = board.queues.get_mut(&peer)?;
+        let news = queue.drain(..queue.len().min(MAX_TOLD)).collect();
+        board.sending.insert(peer);
+        Some(news)
     }
 
     pub(super) fn put_back(&self, peer: Slot, news: Vec<SocketNews>) {
