@@ -223,24 +223,22 @@ impl Call {
 
     /// The calling process, with its credentials in the nest's user namespace.
     pub fn sender(&self) -> io::Result<Sender> {
-        let task = self.calls.directory.proc.credentials(self.tid)?.ok_or_else(gone)?;
-        let who = Caller {
-            uid: task.uid,
-            euid: task.euid,
-            privileged: self.may(Capability::Kill)?,
-        };
+        let status = self.calls.directory.proc.status(self.tid)?.ok_or_else(gone)?;
+        let [uid, euid, ..] = status.uids;
+        let privileged = self.may(Capability::Kill)?;
         Ok(Sender {
-            process: task.process,
-            who,
+            process: Pid(status.tgid),
+            who: Caller { uid, euid, privileged },
         })
     }
 
     /// Whether the caller has this capability in the nest. One that it has only in a user namespace of its own does not
     /// count.
     pub fn may(&self, capability: Capability) -> io::Result<bool> {
-        let task = self.calls.directory.proc.credentials(self.tid)?.ok_or_else(gone)?;
+        let status = self.calls.directory.proc.status(self.tid)?.ok_or_else(gone)?;
+        let [_, _, effective, ..] = status.capabilities;
         let is_nests = self.is_in_nests(NamespaceKind::User)?;
-        Ok(is_nests && task.capabilities & (1 << capability as u32) != 0)
+        Ok(is_nests && effective & (1 << capability as u32) != 0)
     }
 
     /// Answers the call.

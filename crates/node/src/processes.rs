@@ -19,6 +19,8 @@ use dunlin_proto::ids::{LAST_OWN_PID, Modulus, MoveId, Pid};
 use dunlin_proto::peer::Caller;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace;
+use dunlin_sys::procfs::machine::TICK_NS;
+use dunlin_sys::procfs::socket_inode;
 use dunlin_sys::procfs::stat::Stat;
 use dunlin_sys::procfs::status::Status;
 use load::Meter;
@@ -56,19 +58,6 @@ pub enum NamespaceKind {
     Ipc,
     /// Limits what capabilities apply to.
     User,
-}
-
-/// The credentials of a thread. See credentials(7).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Credentials {
-    /// The process to which the thread belongs.
-    pub process: Pid,
-    /// The real user ID.
-    pub uid: u32,
-    /// The effective user ID.
-    pub euid: u32,
-    /// The effective capabilities as a bit mask. They apply in the thread's own user namespace.
-    pub capabilities: u64,
 }
 
 /// The age of a process, and the resources that it uses.
@@ -149,16 +138,9 @@ impl NestProc {
 
     /// The inodes of a process's sockets. None if it has ended.
     pub fn sockets(&self, pid: Pid) -> io::Result<BTreeSet<u32>> {
-        let inode = |fd: i32| {
-            let link = rustix::fs::readlinkat(&self.0, format!("{pid}/fd/{fd}"), Vec::new()).ok()?;
-            let number = link.to_str().ok()?.strip_prefix("socket:[")?.strip_suffix(']')?;
-            number.parse().ok()
-        };
-        Ok(self
-            .numbers(pid, "fd", usize::MAX)?
-            .into_iter()
-            .filter_map(inode)
-            .collect())
+        let link = |fd: i32| rustix::fs::readlinkat(&self.0, format!("{pid}/fd/{fd}"), Vec::new()).ok();
+        let links = self.numbers(pid, "fd", usize::MAX)?.into_iter().filter_map(link);
+        Ok(links.filter_map(|link| socket_inode(link.as_bytes())).collect())
     }
 
     /// What the first descriptors of a process refer to. No server of NFS or FUSE is asked, because it may hang.
@@ -189,16 +171,6 @@ impl NestProc {
             pid,
             uid: status.uids[0],
             name: status.name,
-        }))
-    }
-
-    /// The credentials of a thread. `None` if there is no such thread.
-    pub fn credentials(&self, tid: Pid) -> io::Result<Option<Credentials>> {
-        Ok(self.status(tid)?.map(|s| Credentials {
-            process: Pid(s.tgid),
-            uid: s.uids[0],
-            euid: s.uids[1],
-            capabilities: s.capabilities[2],
         }))
     }
 
@@ -272,12 +244,10 @@ impl NestProc {
 
     /// The age and the use of resources of a process. `None` if there is no such process.
     pub fn life(&self, pid: Pid) -> io::Result<Option<Life>> {
-        /// The kernel's USER_HZ.
-        const TICKS_PER_SECOND: u64 = 100;
         let (Some(status), Some(stat)) = (self.status(pid)?, self.stat(pid)?) else {
             return Ok(None);
         };
-        let time = |ticks: u64| Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND);
+        let time = |ticks: u64| Duration::from_nanos(ticks.saturating_mul(TICK_NS));
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
         let now = Duration::new(now.tv_sec as u64, now.tv_nsec as u32);
         Ok(Some(Life {
@@ -288,7 +258,8 @@ impl NestProc {
         }))
     }
 
-    fn status(&self, pid: Pid) -> io::Result<Option<Status>> {
+    /// The `status` of a thread. `None` if there is no such thread.
+    pub(crate) fn status(&self, pid: Pid) -> io::Result<Option<Status>> {
         let bytes = self.read(pid, "status")?.unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
         // With very many groups, the text is cut off before the capabilities.

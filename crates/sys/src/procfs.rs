@@ -5,6 +5,7 @@
 
 pub mod fdinfo;
 pub mod limits;
+pub mod machine;
 pub mod maps;
 pub mod net;
 pub mod special;
@@ -85,13 +86,23 @@ pub(crate) fn parse_error(file: &'static str, line: &str) -> ParseError {
 
 /// How many bytes of memory the machine can give without swapping.
 pub fn memory_available() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find(|line| line.starts_with("MemAvailable:"))?;
-    line.split_ascii_whitespace()
-        .nth(1)?
-        .parse::<u64>()
-        .ok()
-        .map(|kib| kib * 1024)
+    machine::memory().ok().map(|(_, available)| available)
+}
+
+/// Parses a thread's `schedstat`: how long it has run, and how long it has waited for a CPU, in nanoseconds.
+pub fn parse_schedstat(text: &[u8]) -> Option<(u64, u64)> {
+    two_numbers(str::from_utf8(text).ok()?)
+}
+
+/// The inode of the socket that a link in `fd` names. `None` for other files.
+pub fn socket_inode(link: &[u8]) -> Option<u32> {
+    let number = link.strip_prefix(b"socket:[")?.strip_suffix(b"]")?;
+    str::from_utf8(number).ok()?.parse().ok()
+}
+
+fn two_numbers<T: std::str::FromStr>(text: &str) -> Option<(T, T)> {
+    let mut words = text.split_ascii_whitespace();
+    Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
 }
 
 /// The PIDs of all processes in /proc. One that starts or ends meanwhile may be missing.

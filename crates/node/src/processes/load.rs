@@ -13,12 +13,15 @@ use super::NestProc;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::CpuLoad;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::parse_schedstat;
 use dunlin_sys::procfs::status::Status;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
+
+pub use dunlin_sys::procfs::machine::busy_time;
 
 /// Until when a result is given to others who ask.
 const FRESH: Duration = Duration::from_millis(250);
@@ -107,8 +110,13 @@ fn sample(proc: &NestProc, pids: &[Pid], before: Option<&Sample>) -> io::Result<
     for pid in pids {
         for tid in proc.threads(*pid)? {
             let text = proc.read(*pid, &format!("task/{tid}/schedstat"))?;
-            let Some(mut times) = text.and_then(|text| Times::parse(&text)) else {
+            let Some((ran, waited)) = text.and_then(|text| parse_schedstat(&text)) else {
                 continue;
+            };
+            let mut times = Times {
+                ran,
+                waited,
+                sleeps: None,
             };
             let earlier = before.map(|before| (taken - before.taken, before.times_of(*pid, tid)));
             if earlier.is_some_and(|(elapsed, earlier)| times.may_be_waiting(earlier, elapsed)) {
@@ -126,17 +134,6 @@ fn sample(proc: &NestProc, pids: &[Pid], before: Option<&Sample>) -> io::Result<
 fn sleeps_if_awake(status: &[u8]) -> Option<u64> {
     let status = Status::parse(&String::from_utf8_lossy(status)).ok()?;
     (status.state == 'R').then_some(status.switches[0])
-}
-
-/// The time that all CPUs together were busy, in nanoseconds, by the text of `/proc/stat`. See proc_stat(5).
-pub fn busy_time(stat: &str) -> Option<u64> {
-    /// The unit of these times, the kernel's USER_HZ.
-    const TICK_NS: u64 = 10_000_000;
-    let cpus = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
-    let ticks: Vec<u64> = cpus.split_ascii_whitespace().filter_map(|n| n.parse().ok()).collect();
-    // user, nice, system, idle, iowait, irq, softirq, steal. The time of guests is part of the first two.
-    let busy = [0, 1, 2, 5, 6].iter().map(|at| ticks.get(*at)).sum::<Option<u64>>()?;
-    Some(busy * TICK_NS)
 }
 
 /// The loads between two samples.
@@ -171,16 +168,6 @@ impl Sample {
 }
 
 impl Times {
-    /// Parses a `schedstat` file: the time on a CPU, the time waiting for one, and the number of turns.
-    fn parse(text: &[u8]) -> Option<Times> {
-        let mut fields = std::str::from_utf8(text).ok()?.split_ascii_whitespace();
-        Some(Times {
-            ran: fields.next()?.parse().ok()?,
-            waited: fields.next()?.parse().ok()?,
-            sleeps: None,
-        })
-    }
-
     /// Whether a thread waits so much that its sleeps matter. `earlier` was read `elapsed` ago.
     fn may_be_waiting(self, earlier: Times, elapsed: Duration) -> bool {
         let waited = self.waited.saturating_sub(earlier.waited);
@@ -288,19 +275,5 @@ mod tests {
         let status = "Name:\tloop\nState:\tR (running)\nvoluntary_ctxt_switches:\t7\nnonvoluntary_ctxt_switches:\t9\n";
         assert_eq!(sleeps_if_awake(status.as_bytes()), Some(7));
         assert_eq!(sleeps_if_awake(status.replace("\tR", "\tS").as_bytes()), None);
-    }
-
-    #[test]
-    fn idle_and_stolen_time_is_not_busy() {
-        let stat = "cpu  1 2 3 1000 2000 4 5 3000 1 2\ncpu0 7 7 7 7 7 7 7 7 7 7\n";
-        assert_eq!(busy_time(stat), Some(150_000_000));
-        assert_eq!(busy_time("cpu  1 2 3\n"), None);
-    }
-
-    #[test]
-    fn a_schedstat_is_read_and_a_cut_one_is_not() {
-        let times = Times::parse(b"12 34 5\n").unwrap();
-        assert_eq!((times.ran, times.waited), (12, 34));
-        assert_eq!(Times::parse(b"12\n"), None);
     }
 }

@@ -11,7 +11,7 @@ use dunlin_process::relaying::QueueRef;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::ipc::mqueue::{self, Blocking, QueueOperation};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, special};
 use rustix::event::epoll;
 use rustix::fs::{OFlags, fstat};
 use serde::{Deserialize, Serialize};
@@ -94,7 +94,7 @@ impl StandIn {
     /// Whether a description from [`StandIn::open`] may be left.
     pub(super) fn is_open(&self) -> bool {
         let info = ProcDir::own().text(&format!("fdinfo/{}", self.descriptions.as_raw_fd()));
-        info.map_or(true, |info| info.contains("tfd:"))
+        !info.is_ok_and(|info| special::watches(&info).is_ok_and(|watches| watches.is_empty()))
     }
 
     /// Shows a level, unless a later one is known. `before` is the level that has just made a call fail with EAGAIN.

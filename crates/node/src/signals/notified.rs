@@ -194,6 +194,6 @@ mod tests {
         assert_eq!(wanted(nr::TGKILL, [130, 130, 10, 0]), signal(Payload::Sender(SI_TKILL)));
         assert_eq!(wanted(nr::TGKILL, [130, 131, 10, 0]), Wanted::Presence);
         assert_eq!(wanted(nr::RT_SIGQUEUEINFO, [130, 10, 77, 0]), signal(Payload::At(77)));
-        assert_eq!(wanted(434, [130, 0, 0, 0]), Wanted::Presence);
+        assert_eq!(wanted(nr::PIDFD_OPEN, [130, 0, 0, 0]), Wanted::Presence);
     }
 }

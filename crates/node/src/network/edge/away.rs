@@ -11,6 +11,7 @@ use crate::ticker;
 use dunlin_proto::endpoint::Proto;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::machine::{parse_ports, print_ports};
 use dunlin_sys::sockdiag::{SockDiag, TIME_WAIT};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +61,7 @@ impl AwayPorts {
         let mut text = String::new();
         setting.read_to_string(&mut text)?;
         let now = Instant::now();
-        let ports = parse(&text).map(|port| (port, now)).collect();
+        let ports = parse_ports(&text).map(|port| (port, now)).collect();
         Ok(AwayPorts {
             setting,
             ports: Mutex::new(ports),
@@ -69,9 +70,9 @@ impl AwayPorts {
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<u16, Instant>)) -> io::Result<()> {
         let mut ports = lock(&self.ports);
-        let before = text(ports.keys());
+        let before = print_ports(ports.keys());
         change(&mut ports);
-        let after = text(ports.keys());
+        let after = print_ports(ports.keys());
         if before != after {
             self.setting.write_all_at(after.as_bytes(), 0)?;
         }
@@ -174,45 +175,9 @@ fn confirm(ports: &mut BTreeMap<u16, Instant>, in_use: &BTreeSet<u16>, now: Inst
     });
 }
 
-/// The ports in the form of the setting: numbers and ranges, with commas between them.
-fn text<'a>(ports: impl Iterator<Item = &'a u16>) -> String {
-    let mut ranges: Vec<(u16, u16)> = Vec::new();
-    for port in ports {
-        match ranges.last_mut() {
-            Some((_, last)) if port.checked_sub(1) == Some(*last) => *last = *port,
-            _ => ranges.push((*port, *port)),
-        }
-    }
-    let shown = ranges.iter().map(|(first, last)| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    });
-    // An empty write changes nothing; a line without numbers clears the setting.
-    shown.collect::<Vec<_>>().join(",") + "\n"
-}
-
-fn parse(text: &str) -> impl Iterator<Item = u16> {
-    text.trim()
-        .split(',')
-        .filter_map(|range| {
-            let (first, last) = range.split_once('-').unwrap_or((range, range));
-            Some(first.parse().ok()?..=last.parse().ok()?)
-        })
-        .flatten()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_setting_is_written_and_read() {
-        let ports = BTreeSet::from([20_711, 20_712, 20_713, 21_000]);
-        assert_eq!(text(ports.iter()), "20711-20713,21000\n");
-        assert_eq!(parse(&text(ports.iter())).collect::<BTreeSet<_>>(), ports);
-        assert_eq!(text([].iter()), "\n");
-        assert_eq!(parse("\n").count(), 0);
-    }
 
     #[test]
     fn a_port_is_freed_when_nobody_has_had_it_for_a_while() {

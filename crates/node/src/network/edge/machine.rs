@@ -5,6 +5,7 @@ use crate::network::edge::{Inner, devices};
 use crate::ticker;
 use dunlin_sys::links::{self, Changes, Device};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::machine::port_range;
 use dunlin_sys::steer::{self, NOWHERE, Program, Site};
 use std::collections::BTreeMap;
 use std::io;
@@ -71,7 +72,7 @@ impl Inner {
             self.tables.set_routes(&routes)?;
             devices::let_route(&self.names)?;
         }
-        let (spare_first, spare_count) = spare_ports(&std::fs::read_to_string(PORT_RANGE)?)?;
+        let (spare_first, spare_count) = spare_ports(port_range()?);
         self.tables.set_site(&Site {
             link_if: link.index,
             daemon_port: self.config.listen.port(),
@@ -124,24 +125,18 @@ fn is_reachable(address: &IpAddr) -> bool {
     }
 }
 
-const PORT_RANGE: &str = "/proc/sys/net/ipv4/ip_local_port_range";
-
 /// The first and the number of the ports that the machine does not give out by itself. If those are too few, all ports
 /// serve, and the machine's sockets come first where two connections meet.
-fn spare_ports(range: &str) -> io::Result<(u16, u16)> {
+fn spare_ports((low, high): (u16, u16)) -> (u16, u16) {
     const ENOUGH: u16 = 2048;
     const UNPRIVILEGED: u16 = 1024;
-    let mut numbers = range.split_whitespace().map(str::parse::<u16>);
-    let (Some(Ok(low)), Some(Ok(high))) = (numbers.next(), numbers.next()) else {
-        return Err(io::Error::other(format!("{PORT_RANGE} has {range:?}")));
-    };
-    Ok(if u16::MAX - high >= ENOUGH {
+    if u16::MAX - high >= ENOUGH {
         (high + 1, u16::MAX - high)
     } else if low >= UNPRIVILEGED + ENOUGH {
         (UNPRIVILEGED, low - UNPRIVILEGED)
     } else {
         (UNPRIVILEGED, u16::MAX - UNPRIVILEGED)
-    })
+    }
 }
 
 #[cfg(test)]
@@ -150,9 +145,8 @@ mod tests {
 
     #[test]
     fn programs_leave_from_ports_that_the_machine_does_not_give_out() {
-        assert_eq!(spare_ports("32768\t60999\n").unwrap(), (61000, 4536));
-        assert_eq!(spare_ports("10000 65535").unwrap(), (1024, 8976));
-        assert_eq!(spare_ports("1024 65535").unwrap(), (1024, 64511));
-        assert!(spare_ports("").is_err());
+        assert_eq!(spare_ports((32768, 60999)), (61000, 4536));
+        assert_eq!(spare_ports((10000, 65535)), (1024, 8976));
+        assert_eq!(spare_ports((1024, 65535)), (1024, 64511));
     }
 }

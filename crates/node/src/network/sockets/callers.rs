@@ -15,6 +15,7 @@ use dunlin_process::descriptors::socket as image;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::MoveId;
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sockdiag::{self, SockDiag};
 use dunlin_sys::socket::tcp::{self, State};
 use dunlin_sys::socket::{self, callers};
@@ -121,7 +122,7 @@ impl Callers {
     /// Opens what [`Callers::take`] needs. Call it before the freeze.
     pub fn open(&mut self, edge: &Edge, host: i32) -> io::Result<()> {
         if self.gate.is_none() {
-            let network = File::open(format!("/proc/{host}/ns/net"))?;
+            let network = File::open(ProcDir::process(host).path("ns/net"))?;
             self.gate = Some(Gate {
                 diag: socket::in_network(network.as_fd(), SockDiag::open)??,
                 entrance: edge.entrance(network.as_fd())?,

@@ -10,7 +10,7 @@ use dunlin_process::descriptors::Files;
 use dunlin_process::descriptors::socket::{Caller, FrozenSocket, SocketOption, SocketState};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, socket_inode};
 use dunlin_sys::socket::{self, FAMILY_V4, FAMILY_V6, STREAM, tcp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -70,7 +70,7 @@ pub fn speak(edge: &Edge, host: i32, kept: &[KeptSocket]) -> io::Result<()> {
             tcp::finish(fd.as_fd(), &finish(socket.buffers, &socket.options))?;
         }
         if !socket.callers.is_empty() {
-            let network = File::open(format!("/proc/{host}/ns/net"))?;
+            let network = File::open(ProcDir::process(host).path("ns/net"))?;
             let entrance = edge.entrance(network.as_fd())?.ok_or(io::ErrorKind::Unsupported)?;
             let callers = socket.callers.iter().map(callers::portable);
             entrance.go_on(fd.as_fd(), &callers.collect::<io::Result<Vec<_>>>()?)?;
@@ -85,8 +85,7 @@ pub fn put_back(host: i32) -> io::Result<u32> {
     let mut count = 0;
     for number in dir.numbers("fd")? {
         let link = dir.link(&format!("fd/{number}"));
-        let is_socket = link.is_ok_and(|link| link.as_os_str().as_encoded_bytes().starts_with(b"socket:"));
-        if !is_socket {
+        if !link.is_ok_and(|link| socket_inode(link.as_os_str().as_encoded_bytes()).is_some()) {
             continue;
         }
         let fd = take_descriptor(host, number)?;

@@ -19,7 +19,7 @@ use std::os::unix::fs::FileExt;
 pub(super) const RLIMIT_CORE: u32 = 4;
 const PR_SET_DUMPABLE: u64 = 4;
 /// With a lower limit, the kernel begins no dump.
-const LEAST_BYTES: u64 = 4096;
+const LEAST_BYTES: u64 = dunlin_sys::PAGE;
 const DIRECTORY_FD: i32 = 3;
 
 impl Surrogates {
