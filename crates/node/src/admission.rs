@@ -170,21 +170,16 @@ impl Admission {
 
     /// Answers a node that wants to join.
     pub fn serve_newcomer(&self, request: &JoinRequest, key: NodeKey, stream: &Channel) -> io::Result<()> {
-        let Some(ends) = self.peers.tokens.take(request.secret) else {
-            let reason =
-                "this token cannot be used: it was used before, is older than 15 minutes, or was made before the \
-                          daemon was restarted; hint: `dunlin cluster token` makes another"
-                    .to_owned();
-            return DeadlineStream::new(stream, Instant::now() + REPLY_WITHIN)
-                .write_frame(&JoinReply::Refused { reason });
+        const UNUSABLE: &str = "this token cannot be used: it was used before, is older than 15 minutes, or was made before \
+                                the daemon was restarted; hint: `dunlin cluster token` makes another";
+        let tokens = &self.peers.tokens;
+        let joined = match tokens.take(request.secret) {
+            Some(ends) => self
+                .introduce(request, key)
+                .inspect_err(|_| tokens.give_back(request.secret, ends)),
+            None => Err(UNUSABLE.into()),
         };
-        let reply = match self.introduce(request, key) {
-            Ok(joined) => joined,
-            Err(reason) => {
-                self.peers.tokens.give_back(request.secret, ends);
-                JoinReply::Refused { reason }
-            }
-        };
+        let reply = joined.unwrap_or_else(|reason| JoinReply::Refused { reason });
         DeadlineStream::new(stream, Instant::now() + REPLY_WITHIN).write_frame(&reply)
     }
 

@@ -56,10 +56,20 @@ pub fn nest_failure(error: io::Error) -> Failure {
 
 /// The answer to a question that came too early.
 pub fn not_yet(why: &str) -> Failure {
+    passing(FailureKind::Other, why, "ask again")
+}
+
+/// A failure whose cause is temporary.
+pub fn passing(kind: FailureKind, message: impl Into<String>, hint: &str) -> Failure {
     Failure {
         is_passing: true,
-        ..failure(FailureKind::Other, why.to_owned(), Some("ask again"))
+        ..failure(kind, message, Some(hint))
     }
+}
+
+/// Refuses a request that has a bad value.
+pub fn invalid<T>(message: impl Into<String>, hint: &str) -> Result<T, Failure> {
+    Err(failure(FailureKind::Invalid, message, Some(hint)))
 }
 
 /// Logs the failure of a step of which no caller hears.

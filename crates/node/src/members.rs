@@ -11,6 +11,7 @@ use dunlin_transport::Identity;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock};
@@ -170,26 +171,47 @@ impl Membership {
     }
 }
 
-/// Makes these nodes the members of one cluster, each with a key. For tests that start all daemons of a cluster at once.
-pub fn introduce(configs: &[NodeConfig]) -> io::Result<()> {
-    let mut members = Members {
+/// A member that has one key, and on which the others count.
+pub fn member(name: &str, slot: Slot, address: SocketAddr, key: NodeKey) -> ClusterNode {
+    ClusterNode {
+        name: name.into(),
+        slot,
+        address,
+        key,
+        next_key: None,
+        is_away: false,
+        entered: 0,
+    }
+}
+
+/// The first table of a new cluster.
+pub fn first_table(nodes: Vec<ClusterNode>) -> io::Result<Members> {
+    Ok(Members {
         number: 1,
         secret: secret()?,
+        nodes,
         ..Members::default()
-    };
+    })
+}
+
+/// The key in a file, which is made if there is none.
+pub fn identity(file: &Path) -> io::Result<Identity> {
+    match Identity::load(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Identity::create(file),
+        known => known,
+    }
+}
+
+/// Makes these nodes the members of one cluster, each with a key. For tests that start all daemons of a cluster at once.
+pub fn introduce(configs: &[NodeConfig]) -> io::Result<()> {
+    let mut nodes = Vec::new();
     for config in configs {
         let mut private = std::fs::DirBuilder::new();
         private.recursive(true).mode(0o700).create(&config.disk_dir)?;
-        members.nodes.push(ClusterNode {
-            name: config.name.clone(),
-            slot: Slot(config.slot),
-            address: config.listen,
-            key: Identity::create(&config.disk_dir.join(KEY))?.public(),
-            next_key: None,
-            is_away: false,
-            entered: 0,
-        });
+        let key = Identity::create(&config.disk_dir.join(KEY))?.public();
+        nodes.push(member(&config.name, Slot(config.slot), config.listen, key));
     }
+    let members = first_table(nodes)?;
     configs
         .iter()
         .try_for_each(|config| write(&config.disk_dir.join(MEMBERS), &members))
@@ -220,6 +242,15 @@ pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
     Ok(stored.content)
 }
 
+/// Like [`read`]. `None` if there is no such file. An error names the file.
+pub fn read_optional<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
+    match read(file) {
+        Ok(content) => Ok(Some(content)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", file.display()))),
+    }
+}
+
 /// Stores the members, or the promises about them. The file is replaced as a whole, so it is never half written.
 pub fn write<T: Serialize>(file: &Path, content: &T) -> io::Result<()> {
     let stored = Stored {
@@ -238,26 +269,23 @@ pub fn write<T: Serialize>(file: &Path, content: &T) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    fn member(slot: u16) -> ClusterNode {
-        ClusterNode {
-            name: format!("n{slot}"),
-            slot: Slot(slot),
-            address: format!("10.0.0.{slot}:7117").parse().unwrap(),
-            key: NodeKey([slot as u8; 32]),
-            next_key: (slot == 2).then_some(NodeKey([200; 32])),
-            is_away: false,
-            entered: 0,
-        }
-    }
-
-    fn table(number: u64, slots: &[u16]) -> Members {
+    /// A table of the nodes n1, n2, … with these slots. Only n2 has a next key.
+    pub(crate) fn table(number: u64, slots: &[u16], away: &[u16]) -> Members {
+        let node = |slot: &u16| {
+            let address = format!("10.0.0.{slot}:7117").parse().unwrap();
+            ClusterNode {
+                next_key: (*slot == 2).then_some(NodeKey([200; 32])),
+                is_away: away.contains(slot),
+                ..member(&format!("n{slot}"), Slot(*slot), address, NodeKey([*slot as u8; 32]))
+            }
+        };
         Members {
             number,
-            nodes: slots.iter().map(|slot| member(*slot)).collect(),
+            nodes: slots.iter().map(node).collect(),
             ..Members::default()
         }
     }
@@ -265,14 +293,14 @@ mod tests {
     #[test]
     fn only_a_newer_table_is_adopted_and_it_is_stored_first() {
         let file = std::env::temp_dir().join(format!("dunlin-members-{}", std::process::id()));
-        let membership = Membership::new(Slot(1), table(1, &[1]), Some(file.clone()));
+        let membership = Membership::new(Slot(1), table(1, &[1], &[]), Some(file.clone()));
         let seen = Arc::new(AtomicU64::new(0));
         let watched = seen.clone();
         membership.watch(move |members| watched.store(members.number, Ordering::Relaxed));
-        assert!(membership.adopt(&table(3, &[1, 2])).unwrap());
-        assert!(!membership.adopt(&table(2, &[1])).unwrap());
+        assert!(membership.adopt(&table(3, &[1, 2], &[])).unwrap());
+        assert!(!membership.adopt(&table(2, &[1], &[])).unwrap());
         assert_eq!(seen.load(Ordering::Relaxed), 3);
-        assert_eq!(read::<Members>(&file).unwrap(), table(3, &[1, 2]));
+        assert_eq!(read::<Members>(&file).unwrap(), table(3, &[1, 2], &[]));
         assert_eq!(membership.slot_of("n2"), Some(Slot(2)));
         assert_eq!(membership.owner_of(&NodeKey([200; 32])), Some(Slot(2)));
         let newer = std::fs::read_to_string(&file)
@@ -282,7 +310,7 @@ mod tests {
         assert!(read::<Members>(&file).unwrap_err().to_string().contains("version 9"));
         std::fs::remove_file(&file).unwrap();
         std::fs::create_dir(&file).unwrap();
-        assert!(membership.adopt(&table(4, &[1])).is_err());
+        assert!(membership.adopt(&table(4, &[1], &[])).is_err());
         assert_eq!(membership.table().number, 3);
         std::fs::remove_dir(&file).unwrap();
     }

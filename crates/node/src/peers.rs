@@ -11,8 +11,9 @@
 mod connect;
 mod connections;
 mod entrance;
+mod pool;
 mod requests;
-mod spares;
+
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod tokens;
@@ -28,15 +29,14 @@ use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{JoinRequest, NodeKey};
 use dunlin_proto::peer::{Hello, Purpose, Welcome};
 use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL};
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::IgnorePoison;
 use dunlin_transport::{Channel, Endpoint, Identity};
 use entrance::Entrance;
+use pool::Pool;
 use requests::{Answer, Call};
-use spares::{Spares, WAITS_FOR};
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 use tokens::Tokens;
 
@@ -49,6 +49,14 @@ pub const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const GREET_WITHIN: Duration = Duration::from_secs(3);
 /// The longest greeting that is read.
 const MAX_HELLO_BYTES: usize = 4096;
+/// How many idle connections are kept for each peer, and how many spare ones.
+const MAX_IDLE: usize = 4;
+const MAX_SPARES: usize = 8;
+/// How long a member may leave a connection without a purpose.
+const WAITS_FOR: Duration = Duration::from_secs(30);
+/// How long a spare connection is used. The other end must not give it up just then.
+const SPARE_LASTS: Duration = Duration::from_secs(20);
+
 /// Why a request to a peer failed. Each variant says whether the peer may have carried it out.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
@@ -97,6 +105,9 @@ pub enum PeerError {
     },
 }
 
+/// The reply of each node that was asked.
+pub type Replies<R> = Vec<(Slot, Result<<R as Request>::Reply, PeerError>)>;
+
 /// How long the other nodes may take to answer while a user waits.
 pub const LOOK_WITHIN: Duration = Duration::from_millis(1500);
 
@@ -110,8 +121,10 @@ pub struct Peers {
     pub members: Arc<Membership>,
     /// Encrypts in the name of this node. It is replaced when the node gets another key.
     endpoint: RwLock<Endpoint>,
-    idle: Mutex<BTreeMap<Slot, Vec<Channel>>>,
-    spares: Spares,
+    /// Connections for requests.
+    idle: Pool,
+    /// Connections that are encrypted already, and wait for a purpose.
+    spares: Pool,
     services: OnceLock<Services>,
     /// The tokens with which new nodes may join.
     pub tokens: Arc<Tokens>,
@@ -142,8 +155,8 @@ impl Peers {
             source: (!ip.is_unspecified()).then_some(ip),
             endpoint: RwLock::new(endpoint(identity, &members, &tokens)),
             members,
-            idle: Mutex::default(),
-            spares: Spares::default(),
+            idle: Pool::new(MAX_IDLE, Duration::MAX),
+            spares: Pool::new(MAX_SPARES, SPARE_LASTS),
             services: OnceLock::new(),
             tokens,
             entrance: Entrance::default(),
@@ -160,13 +173,13 @@ impl Peers {
     pub fn close_others(&self) {
         let is_member = |slot| self.members.node(slot).is_some();
         self.entrance.close_others(is_member);
-        lock(&self.idle).retain(|slot, _| is_member(*slot));
+        self.idle.retain(is_member);
     }
 
     /// Forgets the idle connections to a node that has lost everything. If it has lost its power, it has closed none of them.
     pub fn forget_connections(&self, node: Slot) {
-        lock(&self.idle).remove(&node);
-        self.spares.forget(node);
+        self.idle.retain(|other| other != node);
+        self.spares.retain(|other| other != node);
     }
 
     fn endpoint(&self) -> Endpoint {
@@ -242,10 +255,7 @@ impl Peers {
 
     /// Like [`Peers::ask`], with another limit than [`ANSWER_WITHIN`].
     pub fn ask_within<R: Request>(&self, to: Slot, request: &R, within: Duration) -> Result<R::Reply, PeerError> {
-        let lost = |source| PeerError::Lost {
-            name: self.name(to),
-            source: in_words(source),
-        };
+        let lost = |source| self.lost(to, source);
         let call = Call::of(request).map_err(lost)?;
         let answer = match to == self.own() {
             true => self.answer(to, &call),
@@ -263,7 +273,7 @@ impl Peers {
 
     /// Sends a request over an idle connection, or a new one, and waits for the answer.
     fn exchange(&self, to: Slot, call: &Call, deadline: Instant) -> Result<Answer, PeerError> {
-        let stream = match self.take_idle(to) {
+        let stream = match self.idle.take(to) {
             Some(stream) => stream,
             None => self.open_until(to, Purpose::Rpc, deadline.min(Instant::now() + GREET_WITHIN))?,
         };
@@ -271,40 +281,28 @@ impl Peers {
         let answer = until
             .write_frame(call)
             .and_then(|()| until.read_frame(frame::MAX_FRAME_BYTES));
-        match answer {
-            Ok(answer) => {
-                self.keep_idle(to, stream);
-                Ok(answer)
-            }
-            Err(source) => Err(PeerError::Lost {
-                name: self.name(to),
-                source: in_words(source),
-            }),
-        }
+        let answer = answer.map_err(|source| self.lost(to, source))?;
+        self.idle.put(to, stream);
+        Ok(answer)
+    }
+
+    fn lost(&self, node: Slot, source: io::Error) -> PeerError {
+        let (name, source) = (self.name(node), in_words(source));
+        PeerError::Lost { name, source }
     }
 
     /// Sends a request to all other nodes at the same time, and waits for all answers.
-    pub fn ask_others<R: Request + Sync>(
-        &self,
-        request: &R,
-        within: Duration,
-    ) -> Vec<(Slot, Result<R::Reply, PeerError>)>
-    where
-        R::Reply: Send,
-    {
+    pub fn ask_others<R: Request<Reply: Send> + Sync>(&self, request: &R, within: Duration) -> Replies<R> {
         self.ask_each(&self.others(), request, within)
     }
 
     /// Like [`Peers::ask_others`], for these nodes only.
-    pub fn ask_each<R: Request + Sync>(
+    pub fn ask_each<R: Request<Reply: Send> + Sync>(
         &self,
         slots: &[Slot],
         request: &R,
         within: Duration,
-    ) -> Vec<(Slot, Result<R::Reply, PeerError>)>
-    where
-        R::Reply: Send,
-    {
+    ) -> Replies<R> {
         if let [slot] = *slots {
             return vec![(slot, self.ask_within(slot, request, within))];
         }
@@ -313,10 +311,7 @@ impl Peers {
                 .iter()
                 .map(|slot| (*slot, scope.spawn(|| self.ask_within(*slot, request, within))))
                 .collect();
-            let lost = |slot| PeerError::Lost {
-                name: self.name(slot),
-                source: io::Error::other("the call panicked"),
-            };
+            let lost = |slot| self.lost(slot, io::Error::other("the call panicked"));
             calls
                 .into_iter()
                 .map(|(slot, call)| (slot, call.join().unwrap_or_else(|_| Err(lost(slot)))))
@@ -326,10 +321,7 @@ impl Peers {
 
     /// Asks all other nodes for something that a user waits for. Returns the replies, and the names of the nodes that did not
     /// answer within [`LOOK_WITHIN`].
-    pub fn survey<R: Request + Sync>(&self, request: &R) -> (Vec<R::Reply>, Vec<String>)
-    where
-        R::Reply: Send,
-    {
+    pub fn survey<R: Request<Reply: Send> + Sync>(&self, request: &R) -> (Vec<R::Reply>, Vec<String>) {
         let (mut replies, mut silent) = (vec![], vec![]);
         for (slot, reply) in self.ask_others(request, LOOK_WITHIN) {
             match reply {

@@ -12,15 +12,17 @@ use crate::network::edge;
 use crate::streams::logs;
 use dunlin_nest::{cgroup, proxy, wire};
 use dunlin_sys::procfs::ProcDir;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::io;
+use std::io::ErrorKind::{DirectoryNotEmpty, NotFound, ResourceBusy};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 /// How long a daemon may take to end after SIGTERM, and the nest after its PID 1 was killed.
-const END_WITHIN_SECONDS: i64 = 20;
+const END_WITHIN: Duration = Duration::from_secs(20);
 
 /// The files that a node keeps in its state directory.
 const FILES: [&str; 7] = [
@@ -41,15 +43,21 @@ const CLUSTER_FILES: [&str; 6] = [KEY, NEXT_KEY, MEMBERS, PROMISES, REFUSED, edg
 
 /// Forgets the cluster that a node has left.
 pub fn forget_cluster(config: &NodeConfig) -> Result<(), RemovalError> {
-    for name in CLUSTER_FILES {
-        remove_file(&config.disk_dir.join(name)).map_err(|source| RemovalError {
-            what: format!("removing {name} of node {}", config.name),
-            source,
-        })?;
+    remove_from_disk(config, &CLUSTER_FILES)
+}
+
+fn remove_from_disk(config: &NodeConfig, names: &[&str]) -> Result<(), RemovalError> {
+    for name in names {
+        remove_file(&config.disk_dir.join(name)).map_err(failed(config, &format!("removing {name}")))?;
     }
     // It fails if there are other files, or no such directory.
     let _ = std::fs::remove_dir(&config.disk_dir);
     Ok(())
+}
+
+fn failed(config: &NodeConfig, step: &str) -> impl FnOnce(io::Error) -> RemovalError + use<> {
+    let what = format!("{step} of node {}", config.name);
+    move |source| RemovalError { what, source }
 }
 
 /// The step that failed. The steps before it are done, and the later ones were not begun.
@@ -63,10 +71,7 @@ pub struct RemovalError {
 /// Ends a node's daemon and its programs, and removes its nest, devices, control group and state.
 pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
     let state = &config.state_dir;
-    let failed = |what: &str| {
-        let what = format!("{what} of node {}", config.name);
-        move |source| RemovalError { what, source }
-    };
+    let failed = |step: &str| failed(config, step);
     end_daemon(state).map_err(failed("ending the daemon"))?;
     end_listener(&state.join(proxy::messages::SOCKET_NAME)).map_err(failed("ending the proxy"))?;
     // Everything in the nest ends with its PID 1.
@@ -77,19 +82,10 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
         remove_file(&state.join(name)).map_err(failed(&format!("removing {name}")))?;
     }
     logs::remove_all(&config.log_dir).map_err(failed("removing the logs"))?;
-    for name in LASTING_FILES {
-        remove_file(&config.disk_dir.join(name)).map_err(failed(&format!("removing {name}")))?;
-    }
-    // It fails if there are other files, or no such directory.
-    let _ = std::fs::remove_dir(&config.disk_dir);
+    remove_from_disk(config, &LASTING_FILES)?;
     // The directory stays if it is a mount point or has files of the user's in it.
     match std::fs::remove_dir(state) {
-        Err(e)
-            if !matches!(
-                e.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::ResourceBusy
-            ) =>
-        {
+        Err(e) if !matches!(e.kind(), NotFound | DirectoryNotEmpty | ResourceBusy) => {
             Err(failed("removing the state directory")(e))
         }
         _ => Ok(()),
@@ -98,7 +94,7 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
 
 fn end_daemon(state: &Path) -> io::Result<()> {
     let text = match std::fs::read_to_string(state.join("daemon.pid")) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(e) if e.kind() == NotFound => return Ok(()),
         text => text?,
     };
     let mut words = text.split_ascii_whitespace();
@@ -151,17 +147,11 @@ fn end(process: &std::os::fd::OwnedFd, signal: Signal) -> io::Result<()> {
         Err(Errno::SRCH) => return Ok(()),
         sent => sent?,
     }
-    let within = Timespec {
-        tv_sec: END_WITHIN_SECONDS,
-        tv_nsec: 0,
-    };
-    match poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&within))? {
-        0 => Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            format!("it has not ended within {END_WITHIN_SECONDS} s"),
-        )),
-        _ => Ok(()),
-    }
+    let has_ended = dunlin_sys::poll::until(process, PollFlags::IN, Instant::now() + END_WITHIN)?;
+    let late = format!("it has not ended within {} s", END_WITHIN.as_secs());
+    has_ended
+        .then_some(())
+        .ok_or(io::Error::new(io::ErrorKind::TimedOut, late))
 }
 
 fn remove_file(path: &Path) -> io::Result<()> {
@@ -171,7 +161,7 @@ fn remove_file(path: &Path) -> io::Result<()> {
         false => std::fs::remove_file(path),
     };
     match removed {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        Err(e) if e.kind() != NotFound => Err(e),
         _ => Ok(()),
     }
 }

@@ -35,6 +35,7 @@ pub mod pagemap;
 pub mod peergroups;
 pub mod pidfd;
 pub mod placeholder;
+pub mod poll;
 pub mod probe;
 pub mod procfs;
 pub mod pthread;

@@ -2,7 +2,8 @@
 
 use super::{Admission, GetMembers, MembersAre};
 use crate::config::{NodeConfig, Tunnel};
-use crate::failure::{failure, unreachable};
+use crate::failure::{failure, invalid, passing, unreachable};
+use crate::members::member;
 use crate::peers::{LOOK_WITHIN, PeerError, Request, Services};
 use dunlin_cluster::views::{successor, voters};
 use dunlin_proto::control::{Failure, FailureKind};
@@ -93,7 +94,6 @@ impl Admission {
         let answers = self.peers.ask_each(&members, &question, LOOK_WITHIN);
         let answering = answers.into_iter().filter(|(_, answer)| answer.is_ok());
         let alive: Vec<Slot> = answering.map(|(slot, _)| slot).collect();
-        let invalid = |message, hint: &str| Err(failure(FailureKind::Invalid, message, Some(hint)));
         if let Some(slot) = slots.iter().find(|slot| alive.contains(slot)) {
             let message = format!("node {} is alive", self.peers.name(*slot));
             return invalid(message, "give `dunlin leave` there");
@@ -148,16 +148,8 @@ impl Admission {
             }
             let slot = place_of(request, nodes, &self.config)?;
             let at = nodes.partition_point(|node| node.slot < slot);
-            let member = ClusterNode {
-                name: request.name.clone(),
-                slot,
-                address: request.address,
-                key: request.key,
-                next_key: None,
-                is_away: true,
-                entered: 0,
-            };
-            nodes.insert(at, member);
+            let new = member(&request.name, slot, request.address, request.key);
+            nodes.insert(at, ClusterNode { is_away: true, ..new });
             Ok(())
         })
     }
@@ -190,7 +182,7 @@ impl Admission {
         nodes.retain(|node| !slots.contains(&node.slot));
         if nodes.first().map(|node| node.slot) != Some(self.peers.own()) {
             let message = format!("node {} has another table of members", self.config.name);
-            return Err(failure(FailureKind::Invalid, message, Some("try again")));
+            return invalid(message, "try again");
         }
         self.votes.learn(&successor(&table, nodes));
         self.tell_all();
@@ -219,10 +211,7 @@ impl Admission {
                 let message =
                     "the nodes that keep the table of members have not agreed: a majority of them must answer";
                 let hint = "`dunlin nodes` shows who is silent; the change may still be made when they are back";
-                return Err(Failure {
-                    is_passing: true,
-                    ..failure(FailureKind::Unreachable, message, Some(hint))
-                });
+                return Err(passing(FailureKind::Unreachable, message, hint));
             }
             has_changed = true;
         }
@@ -241,15 +230,14 @@ impl Admission {
 
 /// The slot that a new node gets. The error says what is in the way.
 fn place_of(request: &Admit, members: &[ClusterNode], config: &NodeConfig) -> Result<Slot, Failure> {
-    let refused = |message: String, hint: &str| Err(failure(FailureKind::Invalid, message, Some(hint)));
     let taken = |slot: Slot| members.iter().find(|node| node.slot == slot);
     if let Some(node) = members.iter().find(|node| node.name == request.name) {
         let message = format!("there is a node {} already, at {}", node.name, node.address);
-        return refused(message, "choose another name by --name");
+        return invalid(message, "choose another name by --name");
     }
     if let Some(node) = members.iter().find(|node| node.address == request.address) {
         let message = format!("node {} has the address {}", node.name, node.address);
-        return refused(message, "choose another address by --listen");
+        return invalid(message, "choose another address by --listen");
     }
     let tunnels = config
         .network
@@ -257,22 +245,22 @@ fn place_of(request: &Admit, members: &[ClusterNode], config: &NodeConfig) -> Re
         .is_some_and(|network| network.tunnel == Tunnel::Always);
     if tunnels && (!request.address.is_ipv4() || request.address.port() != config.listen.port()) {
         let message = format!("{} does not fit `tunnel = true`", request.address);
-        return refused(message, "all nodes listen on IPv4, at the same port");
+        return invalid(message, "all nodes listen on IPv4, at the same port");
     }
     if !is_name(&request.name) {
         let message = format!("{:?} is no name for a node", request.name);
-        return refused(
+        return invalid(
             message,
             "a name has up to 63 letters, digits and hyphens, and begins with a letter",
         );
     }
     if request.slot.is_some_and(|slot| slot.is_witness() != request.is_witness) {
-        return refused("this slot is not one of its kind".into(), "leave out --slot");
+        return invalid("this slot is not one of its kind", "leave out --slot");
     }
     if let Some(slot) = request.slot {
         return match taken(slot) {
-            Some(node) => refused(format!("node {} has {slot}", node.name), "leave out --slot"),
-            None if slot.0 >= config.modulus && !request.is_witness => refused(
+            Some(node) => invalid(format!("node {} has {slot}", node.name), "leave out --slot"),
+            None if slot.0 >= config.modulus && !request.is_witness => invalid(
                 format!("{slot} is not below the modulus {}", config.modulus),
                 "leave out --slot",
             ),
@@ -286,15 +274,8 @@ fn place_of(request: &Admit, members: &[ClusterNode], config: &NodeConfig) -> Re
         true => witnesses.map(Slot).find(|slot| taken(*slot).is_none()),
         false => nodes.map(Slot).find(|slot| taken(*slot).is_none()),
     };
-    free.map_or_else(
-        || {
-            refused(
-                format!("all {} slots are taken", config.modulus),
-                "another node must leave first",
-            )
-        },
-        Ok,
-    )
+    let full = format!("all {} slots are taken", config.modulus);
+    free.map_or(invalid(full, "another node must leave first"), Ok)
 }
 
 /// Whether a name can be part of a host name (RFC 1123), which it is in the nests.
@@ -321,18 +302,10 @@ mod tests {
     fn a_node_gets_a_free_slot_or_a_reason() {
         let config = NodeConfig::founding("test", 3, "10.0.0.1:7117".parse().unwrap());
         let mut members = Vec::new();
-        let mut place = |name, slot, address| -> Result<u16, String> {
+        let mut place = |name: &str, slot, address| -> Result<u16, String> {
             let request = request(name, slot, address);
             let slot = place_of(&request, &members, &config).map_err(|failure| failure.message)?;
-            members.push(ClusterNode {
-                name: name.into(),
-                slot,
-                address: request.address,
-                key: request.key,
-                next_key: None,
-                is_away: false,
-                entered: 0,
-            });
+            members.push(member(name, slot, request.address, request.key));
             Ok(slot.0)
         };
         assert_eq!(place("a", None, "10.0.0.1:7117"), Ok(1));

@@ -7,7 +7,7 @@
 use super::Admission;
 use crate::events::What;
 use crate::failure::nest_failure;
-use crate::members::{REFUSED, read, write};
+use crate::members::{REFUSED, read, read_optional, write};
 use crate::peers::{LOOK_WITHIN, Request, Services};
 use crate::ticker;
 use dunlin_cluster::lease::DEAD;
@@ -15,7 +15,8 @@ use dunlin_cluster::views::{beat_address, is_bound, plan, voters};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members};
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+use rustix::net::addr::SocketAddrArg;
+use rustix::net::{self, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -69,10 +70,7 @@ impl Admission {
         let socket = beat_socket(address);
         let socket = socket.map_err(|error| io::Error::new(error.kind(), format!("UDP port {address}: {error}")))?;
         self.leases.begin(self.peers.own(), table.secret, socket)?;
-        let known = match read::<Refusals>(&self.config.disk_dir.join(REFUSED)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Refusals::default(),
-            known => known?,
-        };
+        let known: Refusals = read_optional(&self.config.disk_dir.join(REFUSED))?.unwrap_or_default();
         self.leases.refuse(known.view, known.nodes, true)?;
         self.leases.adopt(plan(&table))
     }
@@ -84,16 +82,11 @@ impl Admission {
         let refused = self.leases.refuse(view, nodes, false)?;
         if !refused.is_empty() {
             let file = self.config.disk_dir.join(REFUSED);
-            let mut known: Refusals = read(&file).unwrap_or_default();
-            if known.view != view {
-                known = Refusals {
-                    view,
-                    nodes: Vec::new(),
-                };
-            }
-            if refused.iter().any(|node| !known.nodes.contains(node)) {
-                known.nodes.extend(&refused);
-                write(&file, &known)?;
+            let stored = read::<Refusals>(&file).ok().filter(|known| known.view == view);
+            let mut nodes = stored.unwrap_or_default().nodes;
+            if refused.iter().any(|node| !nodes.contains(node)) {
+                nodes.extend(&refused);
+                write(&file, &Refusals { view, nodes })?;
             }
         }
         Ok(Refused { refused, bound })
@@ -212,12 +205,12 @@ impl Admission {
 
 /// Makes the socket for beats. Init still has that of the daemon before, so both must be allowed to use the port.
 fn beat_socket(address: SocketAddr) -> io::Result<UdpSocket> {
-    let family = if address.is_ipv4() {
-        AddressFamily::INET
-    } else {
-        AddressFamily::INET6
-    };
-    let socket = net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    let socket = net::socket_with(
+        address.as_any().address_family(),
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
     net::sockopt::set_socket_reuseport(&socket, true)?;
     net::bind(&socket, &address)?;
     Ok(UdpSocket::from(socket))

@@ -5,7 +5,7 @@ use crate::members::{self, KEY, MEMBERS};
 use crate::streams::logs::make_private;
 use crate::untrusted::DeadlineStream;
 use dunlin_proto::ids::Slot;
-use dunlin_proto::members::{ClusterNode, JoinReply, JoinRequest, Members, Token};
+use dunlin_proto::members::{JoinReply, JoinRequest, Members, Token};
 use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL};
 use dunlin_transport::{Endpoint, Identity};
 use std::io;
@@ -70,26 +70,9 @@ pub struct Wishes {
 /// Founds a cluster with the node `config` as its only member.
 pub fn found(config: &NodeConfig) -> Result<(), NewcomerError> {
     let identity = prepare(&config.name, &config.disk_dir)?;
-    let secret = members::secret().map_err(|source| NewcomerError::File {
-        what: "random numbers".into(),
-        source,
-    })?;
-    let own = ClusterNode {
-        name: config.name.clone(),
-        slot: Slot(config.slot),
-        address: config.listen,
-        key: identity.public(),
-        next_key: None,
-        is_away: false,
-        entered: 0,
-    };
-    let members = Members {
-        number: 1,
-        secret,
-        nodes: vec![own],
-        ..Members::default()
-    };
-    store(&config.disk_dir, &members)
+    let own = members::member(&config.name, Slot(config.slot), config.listen, identity.public());
+    let members = members::first_table(vec![own]).map_err(failed("random numbers"))?;
+    write_members(&config.disk_dir, &members)
 }
 
 /// Joins the cluster of the member at `address`. Returns the configuration that it proposes for this node (TOML).
@@ -128,33 +111,29 @@ pub fn join(address: SocketAddr, token: &Token, wishes: &Wishes, disk_dir: &Path
     match answer {
         JoinReply::Joined {
             members, configuration, ..
-        } => store(disk_dir, &members).map(|()| configuration),
+        } => write_members(disk_dir, &members).map(|()| configuration),
         JoinReply::Refused { reason } => Err(NewcomerError::Refused(reason)),
     }
 }
 
 /// Makes the directory, and a key if there is none yet.
 fn prepare(name: &str, disk_dir: &Path) -> Result<Identity, NewcomerError> {
-    let file = |what: &Path| {
-        let what = what.display().to_string();
-        move |source| NewcomerError::File { what, source }
-    };
-    make_private("disk_dir", disk_dir).map_err(file(disk_dir))?;
+    make_private("disk_dir", disk_dir).map_err(failed(disk_dir.display()))?;
     if disk_dir.join(MEMBERS).exists() {
         return Err(NewcomerError::Member { name: name.into() });
     }
     let path = disk_dir.join(KEY);
-    let identity = match Identity::load(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Identity::create(&path),
-        known => known,
-    };
-    identity.map_err(file(&path))
+    members::identity(&path).map_err(failed(path.display()))
 }
 
-fn store(disk_dir: &Path, members: &Members) -> Result<(), NewcomerError> {
+fn write_members(disk_dir: &Path, members: &Members) -> Result<(), NewcomerError> {
     let path = disk_dir.join(MEMBERS);
-    members::write(&path, members).map_err(|source| NewcomerError::File {
-        what: path.display().to_string(),
+    members::write(&path, members).map_err(failed(path.display()))
+}
+
+fn failed(what: impl ToString) -> impl FnOnce(io::Error) -> NewcomerError {
+    move |source| NewcomerError::File {
+        what: what.to_string(),
         source,
-    })
+    }
 }

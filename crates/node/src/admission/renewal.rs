@@ -5,15 +5,14 @@
 //! out. Each step can be repeated: after a crash, the table and the files tell which one is next.
 
 use super::{Admission, LOOK_WITHIN};
-use crate::failure::{failure, nest_failure};
-use crate::members::{KEY, NEXT_KEY};
+use crate::failure::{failure, nest_failure, passing};
+use crate::members::{KEY, NEXT_KEY, identity};
 use crate::peers::{Request, Services};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::members::{ClusterNode, NodeKey};
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Identity;
 use serde::{Deserialize, Serialize};
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,11 +81,7 @@ impl Admission {
         let own = own.ok_or_else(|| failure(FailureKind::Invalid, "this node was removed from the cluster", None))?;
         let used = Identity::load(&current).map_err(nest_failure)?.public();
         if own.next_key != Some(used) {
-            let new = match Identity::load(&next) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Identity::create(&next),
-                known => known,
-            };
-            let new = new.map_err(nest_failure)?;
+            let new = identity(&next).map_err(nest_failure)?;
             self.ask_voter(&KeysAre {
                 key: used,
                 next_key: Some(new.public()),
@@ -112,16 +107,14 @@ impl Admission {
             .into_iter()
             .filter(|(_, known)| !matches!(known, Ok(known) if *known >= number));
         let unaware: Vec<String> = unaware.map(|(slot, _)| self.peers.name(slot)).collect();
-        match unaware.is_empty() {
-            true => Ok(()),
-            false => Err(Failure {
-                is_passing: true,
-                ..failure(
-                    FailureKind::Unreachable,
-                    format!("the new key is not used yet: {} do not know it", unaware.join(", ")),
-                    Some("it will be as soon as they answer"),
-                )
-            }),
+        if unaware.is_empty() {
+            return Ok(());
         }
+        let message = format!("the new key is not used yet: {} do not know it", unaware.join(", "));
+        Err(passing(
+            FailureKind::Unreachable,
+            message,
+            "it will be as soon as they answer",
+        ))
     }
 }

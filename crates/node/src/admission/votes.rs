@@ -2,7 +2,7 @@
 
 use super::LeaseKeeper;
 use crate::config::NodeConfig;
-use crate::members::{PROMISES, read, write};
+use crate::members::{PROMISES, read, read_optional, write};
 use crate::peers::{Peers, Request, Services};
 use crate::ticker;
 use dunlin_cluster::views::{Now, Promises, ViewAction, ViewMsg, Views, plan};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::{Duration, Instant};
 
@@ -55,11 +55,7 @@ pub(super) struct Votes {
 impl Votes {
     pub(super) fn open(config: &NodeConfig, peers: Arc<Peers>, leases: Arc<LeaseKeeper>) -> io::Result<Arc<Votes>> {
         let file = config.disk_dir.join(PROMISES);
-        let promises = match read::<Promises>(&file) {
-            Ok(promises) => Some(promises),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", file.display()))),
-        };
+        let promises = read_optional::<Promises>(&file)?;
         let table = peers.members.table();
         let machine = Views::restore(peers.own(), Members::clone(&table), promises, peers.boot());
         Ok(Arc::new(Votes {
@@ -162,11 +158,11 @@ impl Votes {
     /// Hands a message to the thread that sends to its receiver, one after the other.
     fn send(self: &Arc<Self>, to: Slot, message: ViewMsg) {
         let mut senders = lock(&self.senders);
-        let message = match senders.get(&to).map(|sender| sender.try_send(message.clone())) {
-            None | Some(Err(std::sync::mpsc::TrySendError::Disconnected(_))) => message,
+        match senders.get(&to).map(|sender| sender.try_send(message.clone())) {
+            None | Some(Err(TrySendError::Disconnected(_))) => {}
             // A message that does not fit is lost. The vote is repeated.
             Some(_) => return,
-        };
+        }
         let (sender, messages) = sync_channel(MAX_WAITING);
         // The channel is new, so there is room.
         let _ = sender.try_send(message);

@@ -81,7 +81,6 @@ impl Gateways {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dunlin_proto::members::{ClusterNode, NodeKey};
 
     #[derive(Deserialize, Serialize)]
     struct File {
@@ -89,19 +88,7 @@ mod tests {
     }
 
     fn members(away: &[u16]) -> Members {
-        let node = |slot: u16| ClusterNode {
-            name: format!("n{slot}"),
-            slot: Slot(slot),
-            address: "192.0.2.1:7117".parse().unwrap(),
-            key: NodeKey([0; 32]),
-            next_key: None,
-            is_away: away.contains(&slot),
-            entered: 0,
-        };
-        Members {
-            nodes: (1..4).map(node).collect(),
-            ..Members::default()
-        }
+        crate::members::tests::table(1, &[1, 2, 3], away)
     }
 
     #[test]

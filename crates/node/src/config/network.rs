@@ -84,9 +84,16 @@ impl NetworkConfig {
     /// The network of a new cluster.
     pub fn founding() -> NetworkConfig {
         NetworkConfig {
+            inside: Ipv4Addr::new(10, 177, 0, 1),
+            inside6: Ipv6Addr::new(0xfd64, 0x756e, 0x6c69, 0x6e00, 0, 0, 0, 1),
+            first_port: default_first_port(),
+            gateway: Gateways::default(),
+            outside: None,
+            outside6: None,
+            outside_device: None,
             tunnel: Tunnel::Auto,
             node_addresses: true,
-            ..NetworkConfig::inside_only()
+            outside_mtu: default_outside_mtu(),
         }
     }
 
@@ -103,22 +110,6 @@ impl NetworkConfig {
     /// Whether dunlin gives the outside address to the gateway's device. Otherwise the machine's owner does.
     pub fn manages_outside(&self) -> bool {
         self.node_addresses || self.gateway.are_several()
-    }
-
-    /// A network that programs see, without a way to the world.
-    pub fn inside_only() -> NetworkConfig {
-        NetworkConfig {
-            inside: Ipv4Addr::new(10, 177, 0, 1),
-            inside6: Ipv6Addr::new(0xfd64, 0x756e, 0x6c69, 0x6e00, 0, 0, 0, 1),
-            first_port: default_first_port(),
-            gateway: Gateways::default(),
-            outside: None,
-            outside6: None,
-            outside_device: None,
-            tunnel: Tunnel::Never,
-            node_addresses: false,
-            outside_mtu: default_outside_mtu(),
-        }
     }
 
     /// The device to the world, if `node` may be the gateway.
@@ -150,9 +141,8 @@ impl NetworkConfig {
             return Err("tunnel = true needs an IPv4 address in `listen`".into());
         }
         let special = |a: &IpAddr| a.is_unspecified() || a.is_loopback() || a.is_multicast();
-        let outside = [self.outside.map(IpAddr::V4), self.outside6.map(IpAddr::V6)];
         let mut addresses = vec![IpAddr::V4(self.inside), IpAddr::V6(self.inside6), config.listen.ip()];
-        addresses.extend(outside.into_iter().flatten());
+        addresses.extend(self.outside_addresses());
         for (i, address) in addresses.iter().enumerate() {
             if special(address) && i != 2 {
                 return Err(format!("{address} cannot be an address of a nest or of the cluster"));

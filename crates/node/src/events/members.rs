@@ -27,31 +27,13 @@ pub(super) fn changes(before: &Members, now: &Members) -> Vec<What> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dunlin_proto::members::NodeKey;
-
-    fn table(number: u64, nodes: &[(u16, bool)]) -> Members {
-        let node = |(slot, is_away): &(u16, bool)| ClusterNode {
-            name: format!("n{slot}"),
-            slot: Slot(*slot),
-            address: "10.0.0.1:7117".parse().unwrap(),
-            key: NodeKey([0; 32]),
-            next_key: None,
-            is_away: *is_away,
-            entered: 0,
-        };
-        Members {
-            number,
-            nodes: nodes.iter().map(node).collect(),
-            ..Members::default()
-        }
-    }
+    use crate::members::tests::table;
 
     #[test]
     fn each_change_of_the_members_is_an_event() {
-        let before = table(7, &[(1, false), (2, false), (3, true), (4, false)]);
-        let after = [(1, false), (2, true), (3, false), (5, true)];
+        let before = table(7, &[1, 2, 3, 4], &[3]);
         let kinds = |number| -> Vec<String> {
-            let changes = changes(&before, &table(number, &after));
+            let changes = changes(&before, &table(number, &[1, 2, 3, 5], &[2, 5]));
             changes
                 .iter()
                 .map(|what| format!("{} {}", what.kind(), what.about().unwrap()))

@@ -14,7 +14,7 @@ use dunlin_nest::Nest;
 use dunlin_proto::members::Members;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::{namespace, steer};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::PollFlags;
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use std::fmt::Write as _;
@@ -25,7 +25,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::{Mutex, Weak};
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 const HOSTS: &str = "/etc/hosts";
 const RESOLVER: &str = "/etc/resolv.conf";
@@ -38,7 +38,7 @@ const UPSTREAMS: [&str; 3] = [
 /// The domain of the machines' names in the nests, which are `NODE.dunlin.internal`.
 const DOMAIN: &str = "dunlin.internal";
 /// How often the machine's files are compared with what they were.
-const LOOK_EVERY: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The content of a file of the machine, or one made from it.
 struct Text {
@@ -55,8 +55,8 @@ pub fn watch<T: Send + Sync + 'static>(nest: &Nest, owner: Weak<T>, refresh: fn(
     let mut known = versions();
     ticker::spawn("names", move || {
         loop {
-            // After an interruption the files are only compared early.
-            let _ = poll(&mut [PollFd::new(&mounts, PollFlags::PRI)], Some(&LOOK_EVERY));
+            // After an error the files are only compared early.
+            let _ = dunlin_sys::poll::until(&mounts, PollFlags::PRI, Instant::now() + LOOK_EVERY);
             let Some(owner) = owner.upgrade() else { return };
             let now = versions();
             if now != known {
@@ -186,8 +186,6 @@ fn write(path: &Path, new: &Text) -> io::Result<std::path::PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dunlin_proto::ids::Slot;
-    use dunlin_proto::members::{ClusterNode, NodeKey};
 
     #[test]
     fn a_stub_on_the_loopback_is_no_server_for_the_nest() {
@@ -202,20 +200,7 @@ mod tests {
     fn the_host_name_and_the_machines_have_addresses() {
         let text = "cluster = \"birds\"\nname = \"n2\"\nslot = 2\nlisten = \"10.0.0.2:7117\"\nstate_dir = \"/x\"\n\
                     ";
-        let node = |slot: u16| ClusterNode {
-            name: format!("n{slot}"),
-            slot: Slot(slot),
-            address: format!("10.0.0.{slot}:7117").parse().unwrap(),
-            key: NodeKey([0; 32]),
-            next_key: None,
-            is_away: false,
-            entered: 0,
-        };
-        let members = Members {
-            number: 1,
-            nodes: vec![node(1), node(2)],
-            ..Members::default()
-        };
+        let members = crate::members::tests::table(1, &[1, 2], &[]);
         let alone = NodeConfig::parse(text).unwrap();
         assert_eq!(own_hosts(&alone, &members), "127.0.1.1 birds\n");
         let network = format!("{text}[network]\ninside = \"10.9.9.9\"\ninside6 = \"fd00::9\"\n");

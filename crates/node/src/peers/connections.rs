@@ -1,18 +1,16 @@
-//! Connections to peers: those that are idle, and new ones.
+//! Opens connections to peers.
 
 use super::{GREET_WITHIN, MAX_HELLO_BYTES, PeerError, Peers, connect};
+use crate::ticker;
 use crate::untrusted::DeadlineStream;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, NodeKey};
 use dunlin_proto::peer::{Hello, Purpose, Welcome};
 use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL};
-use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::io;
+use std::sync::Arc;
 use std::time::Instant;
-
-/// How many idle connections are kept for each peer.
-const MAX_IDLE: usize = 4;
 
 /// Replaces error texts that do not help, like "resource temporarily unavailable" for a timeout.
 pub(super) fn in_words(error: io::Error) -> io::Error {
@@ -69,24 +67,26 @@ impl Peers {
     }
 
     /// Makes an encrypted connection, which has no purpose yet.
-    pub(super) fn connect(&self, node: &ClusterNode, deadline: Instant) -> io::Result<Channel> {
+    fn connect(&self, node: &ClusterNode, deadline: Instant) -> io::Result<Channel> {
         let keys: Vec<NodeKey> = [Some(node.key), node.next_key].into_iter().flatten().collect();
         let stream = connect::connect(node.address, self.source, deadline)?;
         self.endpoint().connect(stream, &keys, deadline)
     }
 
-    pub(super) fn take_idle(&self, to: Slot) -> Option<Channel> {
-        let mut idle = lock(&self.idle);
-        let streams = idle.get_mut(&to)?;
-        // An idle connection has nothing to read. If it has, even the end of the stream, the peer has given it up.
-        std::iter::from_fn(|| streams.pop()).find(|channel| !channel.is_readable())
-    }
-
-    pub(super) fn keep_idle(&self, to: Slot, stream: Channel) {
-        let mut idle = lock(&self.idle);
-        let streams = idle.entry(to).or_default();
-        if streams.len() < MAX_IDLE {
-            streams.push(stream);
-        }
+    /// Makes `count` connections to a node ready on a thread of its own. The next calls of [`Peers::open`] then need no
+    /// handshake, which takes milliseconds of the CPUs at both ends. If that fails, they make their connections themselves.
+    pub fn make_ready(self: &Arc<Self>, to: Slot, count: usize) {
+        let peers = self.clone();
+        // Without a thread, there are no spare connections.
+        let _ = ticker::spawn("spares", move || {
+            let connect = |_| {
+                peers
+                    .connect(&peers.members.node(to)?, Instant::now() + GREET_WITHIN)
+                    .ok()
+            };
+            (0..count)
+                .map_while(connect)
+                .for_each(|channel| peers.spares.put(to, channel));
+        });
     }
 }

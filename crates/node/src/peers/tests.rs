@@ -1,6 +1,7 @@
 use super::*;
-use crate::members::Membership;
-use dunlin_proto::members::{ClusterNode, Members};
+use crate::members::{Membership, first_table, member};
+use dunlin_proto::members::Members;
+use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -8,21 +9,9 @@ use std::thread;
 
 fn config(slot: u16, listen: SocketAddr) -> NodeConfig {
     NodeConfig {
-        cluster: "test".into(),
         name: format!("n{slot}"),
         slot,
-        modulus: 64,
-        listen,
-        state_dir: "/nonexistent".into(),
-        log_dir: "/nonexistent".into(),
-        disk_dir: "/nonexistent".into(),
-        shared: vec![],
-        own_files: false,
-        pid_limit: None,
-        clock_offset_seconds: 0,
-        cpu: Default::default(),
-        limits: Default::default(),
-        network: None,
+        ..NodeConfig::founding("test", 64, listen)
     }
 }
 
@@ -30,20 +19,15 @@ fn config(slot: u16, listen: SocketAddr) -> NodeConfig {
 fn members<const N: usize>(addresses: [SocketAddr; N]) -> [Peers; N] {
     let identities: [Identity; N] = std::array::from_fn(|_| Identity::temporary().unwrap());
     let slot = |at: usize| at as u16 + 1;
-    let nodes = (0..N).map(|at| ClusterNode {
-        name: format!("n{}", slot(at)),
-        slot: Slot(slot(at)),
-        address: addresses[at],
-        key: identities[at].public(),
-        next_key: None,
-        is_away: false,
-        entered: 0,
-    });
-    let table = Members {
-        number: 1,
-        nodes: nodes.collect(),
-        ..Members::default()
+    let node = |at| {
+        member(
+            &format!("n{}", slot(at)),
+            Slot(slot(at)),
+            addresses[at],
+            identities[at].public(),
+        )
     };
+    let table = first_table((0..N).map(node).collect()).unwrap();
     std::array::from_fn(|at| {
         let members = Arc::new(Membership::new(Slot(slot(at)), table.clone(), None));
         let boot = 11 * u64::from(slot(at));
@@ -121,9 +105,9 @@ fn calls_share_a_connection_and_a_dead_one_is_replaced() {
         assert_eq!(peers.ask(Slot(2), &Double(4)).unwrap(), 8);
     }
     // The pool knows of the end of the first connection only after it has arrived.
-    while peers.idle.lock().unwrap()[&Slot(2)]
+    while lock(&peers.idle.channels)[&Slot(2)]
         .iter()
-        .any(|channel| !channel.is_readable())
+        .any(|(_, channel)| !channel.is_readable())
     {
         thread::yield_now();
     }

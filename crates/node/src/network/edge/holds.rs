@@ -14,7 +14,7 @@ use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::steer::Name;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -177,11 +177,5 @@ fn wanted(inner: &Arc<Inner>) -> Option<Instant> {
 fn let_go(inner: &Arc<Inner>, until: Instant) -> std::io::Result<()> {
     inner.turn().flush_strays()?;
     let tap = rustix::io::dup(inner.turn().tap())?;
-    let left = until.saturating_duration_since(Instant::now());
-    let timeout = rustix::time::Timespec::try_from(left).unwrap_or_default();
-    let mut polled = [PollFd::new(&tap, PollFlags::IN)];
-    match poll(&mut polled, Some(&timeout)) {
-        Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-        Err(e) => Err(e.into()),
-    }
+    dunlin_sys::poll::until(tap, PollFlags::IN, until).map(drop)
 }

@@ -4,7 +4,7 @@
 //! disk, and a node that was away gets it with its first probe. Of two settings, the one with the higher number holds.
 
 use crate::config::{Gateways, NetworkConfig, NodeConfig};
-use crate::failure::{failure, nest_failure};
+use crate::failure::{failure, invalid, nest_failure};
 use crate::members;
 use crate::network::edge::{Edge, Inner, devices};
 use crate::peers::{PeerError, Peers, Request, Services};
@@ -40,19 +40,13 @@ pub struct Outside {
 impl Outside {
     /// The setting that holds on a node.
     pub fn load(config: &NodeConfig, network: &NetworkConfig) -> io::Result<Outside> {
-        let file = config.disk_dir.join(FILE);
-        match members::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Outside {
-                number: 0,
-                by: Slot(0),
-                wanted: OutsideRequest {
-                    addresses: network.outside_addresses(),
-                    gateways: network.gateway.names().to_vec(),
-                    device: network.outside_device.clone(),
-                },
-            }),
-            read => read.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", file.display()))),
-        }
+        let wanted = OutsideRequest {
+            addresses: network.outside_addresses(),
+            gateways: network.gateway.names().to_vec(),
+            device: network.outside_device.clone(),
+        };
+        let (number, by) = (0, Slot(0));
+        Ok(members::read_optional(&config.disk_dir.join(FILE))?.unwrap_or(Outside { number, by, wanted }))
     }
 
     /// Whether a command has replaced what the configuration says.
@@ -198,7 +192,6 @@ impl Inner {
 
     /// Checks that this node could follow a setting, and that it would take nothing from the machine.
     fn check(&self, wanted: &OutsideRequest) -> Result<(), Failure> {
-        let invalid = |message: String, hint: &str| Err(failure(FailureKind::Invalid, message, Some(hint)));
         let (node, all) = (&self.config.name, links::devices().map_err(nest_failure)?);
         let present = lock(&self.outside).wanted.addresses.clone();
         const FREE: &str = "choose a free address of the nodes' network: it moves between the gateways";

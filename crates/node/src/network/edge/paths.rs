@@ -5,7 +5,7 @@
 //! other.
 
 use crate::config::Tunnel;
-use crate::failure::{failure, nest_failure};
+use crate::failure::{failure, invalid, nest_failure};
 use crate::network::edge::outside::Outside;
 use crate::network::edge::{Edge, EdgeError, Inner, epoch_now, kernel};
 use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
@@ -241,7 +241,7 @@ impl Inner {
         if first.has_portals != self.network.node_addresses {
             let message = format!("`node_addresses` differs between {own} and {}", other.name);
             let hint = "give all nodes the same value, and restart their daemons";
-            return Some(Err(failure(FailureKind::Invalid, message, Some(hint))));
+            return Some(invalid(message, hint));
         }
         Some(Ok(()))
     }
@@ -251,7 +251,7 @@ impl Inner {
         if self.network.tunnel == Tunnel::Never {
             let message = format!("node {node} has `tunnel = false`");
             let hint = "set `tunnel = \"auto\"` in [network] on all nodes, and restart their daemons";
-            return Err(failure(FailureKind::Invalid, message, Some(hint)));
+            return invalid(message, hint);
         }
         self.open_tunnel().map_err(|error| {
             let message = format!("node {node} cannot open a tunnel at UDP port {port}: {error}");
