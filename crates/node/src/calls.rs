@@ -47,6 +47,24 @@ pub struct Handler {
     pub take: Box<dyn Fn(Call) + Send + Sync>,
 }
 
+impl Handler {
+    /// Passes the calls to a part of the daemon.
+    pub fn of<T: Send + Sync + 'static>(
+        answerer: Answerer,
+        part: &Arc<T>,
+        take: impl Fn(&Arc<T>, Call) + Send + Sync + 'static,
+    ) -> Handler {
+        let part = part.clone();
+        let take = Box::new(move |call| take(&part, call));
+        Handler { answerer, take }
+    }
+}
+
+/// The answer by which a call fails.
+pub const fn fail(errno: Errno) -> Response {
+    Response::Errno(errno.raw_os_error())
+}
+
 /// All handlers.
 pub struct Calls {
     directory: Arc<Directory>,

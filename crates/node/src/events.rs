@@ -83,17 +83,20 @@ impl Events {
 
     /// Like [`Events::record`], for something that happened while there was no daemon. `at_ms` counts from 1970.
     pub fn record_at(&self, at_ms: u64, what: &What) {
-        what.log();
-        let program = what.program();
+        let facts = what.facts();
+        match facts.is_warning {
+            true => tracing::warn!(kind = facts.kind, "{what}"),
+            false => tracing::info!(kind = facts.kind, "{what}"),
+        }
         lock(&self.store).add(ClusterEvent {
             number: 0,
             at_ms,
             view: self.members.table().number,
             node: self.name.clone(),
-            kind: what.kind().into(),
-            about: what.about().map(str::to_owned),
-            pid: program.map(|program| program.pid),
-            uid: program.map(|program| program.uid),
+            kind: facts.kind.into(),
+            about: facts.about.cloned(),
+            pid: facts.program.map(|program| program.pid),
+            uid: facts.program.map(|program| program.uid),
             text: what.to_string(),
         });
     }

@@ -19,7 +19,7 @@ mod queue_names;
 pub mod requests;
 mod search;
 
-use crate::calls::{Call, Handler};
+use crate::calls::Handler;
 use crate::directory::Directory;
 use crate::exports::Exports;
 use crate::peers::Services;
@@ -70,7 +70,7 @@ impl Ipc {
                 search: search.clone(),
                 queues: queues.clone(),
             }),
-            forwarder: Forwarder::new(directory.clone(), queues.clone(), search.clone(), attachments),
+            forwarder: Forwarder::new(queues.clone(), search.clone(), attachments),
             clients: Arc::new(Clients {
                 directory: directory.clone(),
                 exports,
@@ -100,10 +100,10 @@ impl Ipc {
             }
         };
         [
-            handler(Answerer::Keys, &self.keys, Keys::take),
-            handler(Answerer::Objects, &self.forwarder, list_or_forward),
-            handler(Answerer::QueueNames, &self.queue_names, QueueNames::take),
-            handler(Answerer::QueueCalls, &self.forwarder, Forwarder::take_queue_call),
+            Handler::of(Answerer::Keys, &self.keys, Keys::take),
+            Handler::of(Answerer::Objects, &self.forwarder, list_or_forward),
+            Handler::of(Answerer::QueueNames, &self.queue_names, QueueNames::take),
+            Handler::of(Answerer::QueueCalls, &self.forwarder, Forwarder::take_queue_call),
         ]
     }
 
@@ -115,17 +115,5 @@ impl Ipc {
         self.queue_names.serve(services);
         self.forwarder.serve(services);
         self.clients.serve(services);
-    }
-}
-
-fn handler<T: Send + Sync + 'static>(
-    answerer: Answerer,
-    part: &Arc<T>,
-    take: impl Fn(&Arc<T>, Call) + Send + Sync + 'static,
-) -> Handler {
-    let part = part.clone();
-    Handler {
-        answerer,
-        take: Box::new(move |call| take(&part, call)),
     }
 }

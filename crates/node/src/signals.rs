@@ -13,7 +13,7 @@ pub mod senders;
 
 use crate::basics::Basics;
 use crate::directory::{Directory, Place};
-use crate::failure::{failure, nest_failure, no_process, unreachable};
+use crate::failure::{failure, invalid, nest_failure, no_process, unreachable};
 use crate::peers::{PeerError, Peers, Reached, Request, Services};
 use crate::streams::runs::Runs;
 use crate::surrogates::job_control::{self, JobControl};
@@ -56,8 +56,6 @@ pub struct Signals {
     runs: Arc<Runs>,
     /// The processes here that have signalled surrogates.
     pub senders: senders::Senders,
-    /// A random number that identifies this run of the daemon.
-    boot: u64,
 }
 
 /// Asks the node of a process to send it a signal.
@@ -131,25 +129,45 @@ impl Signals {
             directory,
             runs,
             senders: Default::default(),
-            boot: basics.peers.boot(),
         })
     }
 
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
         services.add(self, |signals, from, request: SendSignal| {
-            let info = request.siginfo.as_deref();
-            let sent = Sent {
-                signal: request.signal,
-                info: None,
-                by: request.by,
-                sequence: request.sequence,
-            };
-            deliver(signals, from, request.pid, info, sent)
+            signals.deliver(from, &request)
         });
         services.add(self, |signals, _, news: ChildChanged| {
-            child_changed(signals, news.parent, news.child, news.change, news.last_applied).map_err(nest_failure)
+            child_changed(signals, &news).map_err(nest_failure)
         });
+    }
+
+    /// Delivers a signal from the node `from` to a process that should be here.
+    fn deliver(&self, from: Slot, request: &SendSignal) -> Result<Reached, Failure> {
+        let SendSignal {
+            pid,
+            signal,
+            by,
+            sequence,
+            ..
+        } = *request;
+        let info = request.siginfo.as_deref().map(<&SigInfo>::try_from).transpose();
+        let info = info.map_err(|_| failure(FailureKind::Invalid, "a siginfo is not 128 bytes long", None))?;
+        match self.directory.here(pid).map_err(nest_failure)? {
+            Some(process) => deliver_to(
+                self,
+                from,
+                pid,
+                process,
+                Sent {
+                    signal,
+                    info,
+                    by,
+                    sequence,
+                },
+            ),
+            None => Ok(Reached::NotHere),
+        }
     }
 }
 
@@ -200,37 +218,13 @@ fn ask(signals: &Signals, slot: Slot, pid: Pid, sent: Sent<'_>) -> Result<Option
     }
 }
 
-/// Delivers a signal from the node `from` to a process that should be here.
-pub fn deliver(
-    signals: &Signals,
-    from: Slot,
-    pid: Pid,
-    info: Option<&[u8]>,
-    sent: Sent<'_>,
-) -> Result<Reached, Failure> {
-    let info = match info.map(<&SigInfo>::try_from).transpose() {
-        Ok(info) => info,
-        Err(_) => return Err(failure(FailureKind::Invalid, "a siginfo is not 128 bytes long", None)),
-    };
-    match signals.directory.here(pid) {
-        Ok(Some(process)) => deliver_to(signals, from, pid, process, Sent { info, ..sent }),
-        Ok(None) => Ok(Reached::NotHere),
-        Err(e) => Err(nest_failure(e)),
-    }
-}
-
 fn deliver_to(signals: &Signals, from: Slot, pid: Pid, process: OwnedFd, sent: Sent<'_>) -> Result<Reached, Failure> {
     let signal = sent.signal;
     if !(0..=LAST_SIGNAL).contains(&signal) {
-        let message = format!("there is no signal {signal}");
-        return Err(failure(FailureKind::Invalid, message, Some("signals go up to 64")));
+        return invalid(format!("there is no signal {signal}"), "signals go up to 64");
     }
-    let users = match signals.directory.proc.users(pid) {
-        Ok(Some(users)) => users,
-        Ok(None) => return Err(no_process(pid)),
-        Err(e) => return Err(nest_failure(e)),
-    };
-    if !may_signal(sent.by, users) {
+    let users = signals.directory.proc.users(pid).map_err(nest_failure)?;
+    if !may_signal(sent.by, users.ok_or_else(|| no_process(pid))?) {
         let message = format!("process {pid} is another user's");
         return Err(failure(FailureKind::Forbidden, message, Some("ask root")));
     }
@@ -283,19 +277,13 @@ fn may_signal(by: Caller, (uid, saved_uid): (u32, u32)) -> bool {
 }
 
 /// Shows a parent on this node how its child elsewhere has changed: the child's surrogate stops, continues or ends too,
-/// and the kernel tells the parent. `last_applied` is the last job signal from this node that the child had applied
-/// before the change.
+/// and the kernel tells the parent.
 ///
 /// Returns `NotYet` if the parent or the child is just being moved, and `NotHere` if the parent is not on this node.
-pub fn child_changed(
-    signals: &Arc<Signals>,
-    parent: Pid,
-    child: Pid,
-    change: Change,
-    last_applied: u64,
-) -> io::Result<Reached> {
+fn child_changed(signals: &Signals, news: &ChildChanged) -> io::Result<Reached> {
+    let (parent, child) = (news.parent, news.child);
     let is_here = || signals.directory.here(parent).map(|parent| parent.is_some());
-    let stops = match change {
+    let stops = match news.change {
         // Showing an end does not hold up a capture of the parent. So refuse while one is going on.
         Change::Ended(_) if signals.job_control.is_held(parent) => return Ok(Reached::NotYet),
         Change::Ended(status) => {
@@ -311,7 +299,7 @@ pub fn child_changed(
     let shown = signals
         .job_control
         .while_not_captured(parent, Duration::ZERO, |_| match is_here()? {
-            true => show_stop(signals, child, stops, last_applied),
+            true => show_stop(signals, child, stops, news.last_applied),
             // No parent here would see the stop, and a stopped surrogate would not pass on the signals that it is sent.
             false => Ok(Reached::NotHere),
         });
@@ -342,7 +330,11 @@ fn show_stop(signals: &Signals, child: Pid, stops: bool, last_applied: u64) -> i
         pidfd::send(surrogate, number::STOP, None)?;
         job_control::wait_until_stopped(host);
     } else {
-        pidfd::send(surrogate, number::CONT, Some(&job_control::own_sigcont(signals.boot)))?;
+        pidfd::send(
+            surrogate,
+            number::CONT,
+            Some(&job_control::own_sigcont(signals.peers.boot())),
+        )?;
     }
     Ok(Reached::Done)
 }

@@ -62,6 +62,12 @@ pub enum TraceError {
     },
 }
 
+impl From<TraceError> for io::Error {
+    fn from(error: TraceError) -> Self {
+        io::Error::other(error)
+    }
+}
+
 /// Where a signal came from that stopped a thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Origin {

@@ -1,10 +1,21 @@
-//! Reads the kernel's `siginfo_t`, see sigaction(2).
+//! Reads and makes the kernel's `siginfo_t`, see sigaction(2).
 
 /// The size of a `siginfo_t`.
 pub const SIGINFO_BYTES: usize = 128;
 
 /// The bytes of a `siginfo_t`.
 pub type SigInfo = [u8; SIGINFO_BYTES];
+
+/// A signal that a process sends. `value` is the `si_value` of sigqueue(3).
+pub fn new(signal: i32, code: i32, sender: i32, uid: u32, value: u64) -> SigInfo {
+    let mut info = [0; SIGINFO_BYTES];
+    info[0..4].copy_from_slice(&signal.to_ne_bytes());
+    info[8..12].copy_from_slice(&code.to_ne_bytes());
+    info[16..20].copy_from_slice(&sender.to_ne_bytes());
+    info[20..24].copy_from_slice(&uid.to_ne_bytes());
+    info[24..32].copy_from_slice(&value.to_ne_bytes());
+    info
+}
 
 /// `si_signo`.
 pub fn signal(info: &SigInfo) -> i32 {

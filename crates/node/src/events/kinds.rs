@@ -60,86 +60,49 @@ pub enum What {
         /// Protocol and number.
         port: String,
         /// The node that has the port now.
-        holder: String,
-        /// The program that has it now, if it is known.
-        by: Option<Program>,
+        node: String,
+        /// The program that has it now.
+        by: Program,
     },
 }
 
-impl What {
+/// What is known of an event besides its text.
+pub(super) struct Facts<'a> {
     /// The word by which scripts know it.
-    pub(super) fn kind(&self) -> &'static str {
-        match self {
-            What::Joined(_) => "joined",
-            What::Admitted(_) => "admitted",
-            What::Silent(_) => "silent",
-            What::Dead(_) => "dead",
-            What::Removed(_) => "removed",
-            What::Reborn(_) => "reborn",
-            What::Rebooted => "rebooted",
-            What::Lost(..) => "lost",
-            What::Incomplete(..) | What::Outvoted(_) => "killed",
-            What::Heir(_) => "heir",
-            What::Stopped => "stopped",
-            What::Resumed => "resumed",
-            What::Gateway => "gateway",
-            What::NoGateway => "no-gateway",
-            What::Arbiter => "arbiter",
-            What::Incoherent(..) => "incoherent",
-            What::Deaf { .. } => "deaf",
-        }
-    }
-
+    pub kind: &'static str,
+    pub is_warning: bool,
     /// The other node that it is about.
-    pub(super) fn about(&self) -> Option<&str> {
-        match self {
-            What::Joined(node)
-            | What::Admitted(node)
-            | What::Silent(node)
-            | What::Dead(node)
-            | What::Removed(node)
-            | What::Reborn(node)
-            | What::Lost(_, node)
-            | What::Incomplete(_, _, node)
-            | What::Heir(node)
-            | What::Deaf { holder: node, .. } => Some(node),
-            What::Rebooted
-            | What::Outvoted(_)
-            | What::Stopped
-            | What::Resumed
-            | What::Gateway
-            | What::NoGateway
-            | What::Incoherent(..)
-            | What::Arbiter => None,
-        }
-    }
+    pub about: Option<&'a String>,
+    pub program: Option<&'a Program>,
+}
 
-    /// The process that it is about.
-    pub(super) fn program(&self) -> Option<&Program> {
-        match self {
-            What::Lost(program, _)
-            | What::Incomplete(program, ..)
-            | What::Outvoted(program)
-            | What::Deaf { program, .. } => Some(program),
-            What::Incoherent(program, _) => program.as_ref(),
-            _ => None,
-        }
-    }
-
-    pub(super) fn log(&self) {
-        let kind = self.kind();
-        match self {
-            What::Silent(_)
-            | What::Dead(_)
-            | What::Reborn(_)
-            | What::Rebooted
-            | What::Lost(..)
-            | What::Incomplete(..)
-            | What::Outvoted(_)
-            | What::Stopped
-            | What::Incoherent(..)
-            | What::Deaf { .. } => tracing::warn!(kind, "{self}"),
-            _ => tracing::info!(kind, "{self}"),
+impl What {
+    pub(super) fn facts(&self) -> Facts<'_> {
+        let (kind, is_warning, about, program) = match self {
+            What::Joined(node) => ("joined", false, Some(node), None),
+            What::Admitted(node) => ("admitted", false, Some(node), None),
+            What::Silent(node) => ("silent", true, Some(node), None),
+            What::Dead(node) => ("dead", true, Some(node), None),
+            What::Removed(node) => ("removed", false, Some(node), None),
+            What::Reborn(node) => ("reborn", true, Some(node), None),
+            What::Rebooted => ("rebooted", true, None, None),
+            What::Lost(program, node) => ("lost", true, Some(node), Some(program)),
+            What::Incomplete(program, _, node) => ("killed", true, Some(node), Some(program)),
+            What::Outvoted(program) => ("killed", true, None, Some(program)),
+            What::Heir(nodes) => ("heir", false, Some(nodes), None),
+            What::Stopped => ("stopped", true, None, None),
+            What::Resumed => ("resumed", false, None, None),
+            What::Gateway => ("gateway", false, None, None),
+            What::NoGateway => ("no-gateway", false, None, None),
+            What::Arbiter => ("arbiter", false, None, None),
+            What::Incoherent(program, _) => ("incoherent", true, None, program.as_ref()),
+            What::Deaf { program, node, .. } => ("deaf", true, Some(node), Some(program)),
+        };
+        Facts {
+            kind,
+            is_warning,
+            about,
+            program,
         }
     }
 }
@@ -193,18 +156,12 @@ impl fmt::Display for What {
             What::Deaf {
                 program,
                 port,
-                holder,
+                node,
                 by,
-            } => {
-                write!(
-                    f,
-                    "nobody reaches {program} at {port} any more: {holder} has given the port to "
-                )?;
-                match by {
-                    Some(by) => write!(f, "{by}"),
-                    None => write!(f, "another program"),
-                }
-            }
+            } => write!(
+                f,
+                "nobody reaches {program} at {port} any more: {node} has given the port to {by}"
+            ),
         }
     }
 }

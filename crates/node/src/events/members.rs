@@ -36,7 +36,7 @@ mod tests {
             let changes = changes(&before, &table(number, &[1, 2, 3, 5], &[2, 5]));
             changes
                 .iter()
-                .map(|what| format!("{} {}", what.kind(), what.about().unwrap()))
+                .map(|what| format!("{} {}", what.facts().kind, what.facts().about.unwrap()))
                 .collect()
         };
         assert_eq!(kinds(8), ["removed n4", "dead n2", "admitted n3", "joined n5"]);

@@ -73,16 +73,12 @@ impl Store {
     /// Adds an event and gives it its number. If the last one says the same, that is enough.
     pub(super) fn add(&mut self, event: ClusterEvent) {
         let last = self.events.back();
-        let is_same = |last: &ClusterEvent| {
-            let ClusterEvent { number, at_ms, .. } = *last;
-            *last
-                == ClusterEvent {
-                    number,
-                    at_ms,
-                    ..event.clone()
-                }
+        let undated = |event: &ClusterEvent| ClusterEvent {
+            number: 0,
+            at_ms: 0,
+            ..event.clone()
         };
-        if last.is_some_and(is_same) {
+        if last.is_some_and(|last| undated(last) == undated(&event)) {
             return;
         }
         let number = last.map_or(1, |last| last.number + 1);
@@ -118,12 +114,8 @@ impl Store {
     /// The next events after the one with this number, at most so many, and whether there are more.
     pub(super) fn after(&self, seen: u64, most: usize) -> (Vec<&ClusterEvent>, bool) {
         // If the reader has seen more than there is, this node has lost its disk since.
-        let seen = if self.events.back().is_some_and(|last| last.number < seen) {
-            0
-        } else {
-            seen
-        };
-        let from = self.events.partition_point(|event| event.number <= seen);
+        let is_known = self.events.back().is_some_and(|last| seen <= last.number);
+        let from = self.events.partition_point(|event| is_known && event.number <= seen);
         let next = self.events.range(from..).take(most).collect();
         (next, self.events.len() > from + most)
     }

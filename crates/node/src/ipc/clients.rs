@@ -65,12 +65,8 @@ impl Clients {
             Ok((progress, export.and_then(|id| this.queues.exports.read(id))))
         });
         services.add(self, |this, from, AwaitCalls| {
-            match this
-                .directory
-                .nest
-                .ask_proxy(&ToProxy::Await(from))
-                .map_err(nest_failure)?
-            {
+            let answer = this.directory.nest.ask_proxy(&ToProxy::Await(from));
+            match answer.map_err(nest_failure)? {
                 Some(FromProxy::Woken(tickets)) => Ok(tickets),
                 Some(_) | None => Err(nest_failure(no_answer())),
             }

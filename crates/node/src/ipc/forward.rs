@@ -11,7 +11,7 @@ mod errand;
 use super::attachments::Attachments;
 use super::requests::{AwaitCalls, CheckClients, ClientStates};
 use super::search::Search;
-use crate::calls::Call;
+use crate::calls::{Call, fail};
 use crate::directory::Directory;
 use crate::failure::nest_failure;
 use crate::peers::Services;
@@ -41,7 +41,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long a process counts as a user of a node after a call. Nothing like close(2) tells that it has finished.
 const USED_FOR: Duration = Duration::from_secs(60);
 /// The answer if this daemon cannot serve a call.
-const OTHERWISE: Response = Response::Errno(Errno::NOMEM.raw_os_error());
+const OTHERWISE: Response = fail(Errno::NOMEM);
 
 /// The calls of this node's programs on objects of other nodes.
 pub struct Forwarder {
@@ -66,14 +66,9 @@ struct Parked {
 }
 
 impl Forwarder {
-    pub fn new(
-        directory: Arc<Directory>,
-        queues: Arc<Queues>,
-        search: Arc<Search>,
-        attachments: Arc<Attachments>,
-    ) -> Arc<Forwarder> {
+    pub fn new(queues: Arc<Queues>, search: Arc<Search>, attachments: Arc<Attachments>) -> Arc<Forwarder> {
         Arc::new(Forwarder {
-            directory,
+            directory: search.directory.clone(),
             queues,
             search,
             attachments,

@@ -2,7 +2,7 @@
 
 use super::requests::{FindKey, NameState};
 use super::search::{Decision, ObjectName, Search};
-use crate::calls::Call;
+use crate::calls::{Call, fail};
 use crate::failure::nest_failure;
 use crate::peers::Services;
 use dunlin_nest::Response;
@@ -44,15 +44,11 @@ impl Keys {
             return;
         };
         let keys = self.clone();
-        call.pass_on(
-            sender.who.uid,
-            Response::Errno(Errno::NOMEM.raw_os_error()),
-            move |call| {
-                if let Err(error) = keys.answer(call, query) {
-                    tracing::warn!(pid = %sender.process, ?query, %error, "a program gets no System V object");
-                }
-            },
-        );
+        call.pass_on(sender.who.uid, fail(Errno::NOMEM), move |call| {
+            if let Err(error) = keys.answer(call, query) {
+                tracing::warn!(pid = %sender.process, ?query, %error, "a program gets no System V object");
+            }
+        });
     }
 
     fn answer(&self, call: Call, query: KeyQuery) -> io::Result<()> {

@@ -7,7 +7,7 @@
 use super::attachments::Attachments;
 use super::requests::ListObjects;
 use super::search::Search;
-use crate::calls::Call;
+use crate::calls::{Call, fail};
 use crate::directory::Directory;
 use crate::failure::nest_failure;
 use crate::peers::{LOOK_WITHIN, PeerError, Services};
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 const FRESH_FOR: Duration = Duration::from_secs(1);
 /// The most objects of a kind from one node. A kernel has no more indexes.
 const MAX_OBJECTS: usize = 1 << 15;
-const OTHERWISE: Response = Response::Errno(Errno::NOMEM.raw_os_error());
+const OTHERWISE: Response = fail(Errno::NOMEM);
 
 /// The objects of the cluster, as this node lists them.
 pub struct Listing {

@@ -5,7 +5,7 @@
 
 use super::requests::{FindQueue, FoundQueue, QueueIntent};
 use super::search::{DECIDE_WITHIN, Decision, ObjectName, Search, pauses};
-use crate::calls::Call;
+use crate::calls::{Call, fail};
 use crate::failure::nest_failure;
 use crate::peers::Services;
 use crate::queues::Queues;
@@ -46,7 +46,7 @@ impl QueueNames {
             return;
         };
         let this = self.clone();
-        call.pass_on(sender.who.uid, Response::Errno(OTHERWISE.raw_os_error()), move |call| {
+        call.pass_on(sender.who.uid, fail(OTHERWISE), move |call| {
             if let Err(error) = this.answer(call) {
                 tracing::warn!(pid = %sender.process, %error, "a program gets no POSIX message queue");
             }

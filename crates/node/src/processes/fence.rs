@@ -5,11 +5,13 @@
 
 use crate::events::{Events, What};
 use crate::processes::program;
+use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::Hidden;
 use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_proto::ids::Pid;
+use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
@@ -42,10 +44,8 @@ pub(crate) fn end_fenced(nest: &Nest, hidden: &Hidden, events: &Events) -> io::R
     programs.retain(|(_, pid)| hidden.kind(*pid).is_none());
     for (host, pid) in &programs {
         events.record(&What::Outvoted(program(nest, *pid)));
-        if let Some(host) = rustix::process::Pid::from_raw(*host) {
-            // It fails if the process has ended.
-            let _ = rustix::process::kill_process(host, rustix::process::Signal::KILL);
-        }
+        // It fails if the process has ended.
+        let _ = kill(*host, Signal::KILL);
     }
     let have_ended = || programs.iter().all(|(host, _)| has_ended(*host));
     let late = || io::Error::new(io::ErrorKind::TimedOut, "killed processes have not ended");

@@ -8,8 +8,7 @@
 //! SIGKILL goes to the process and not to its surrogate. Otherwise wait(2) would return while the process still runs.
 
 use super::{Sent, Signals, send};
-use crate::calls::{Call, Handler};
-use crate::surrogates::registry::HiddenKind;
+use crate::calls::{Call, Handler, fail};
 use crate::ticker;
 use dunlin_nest::Response;
 use dunlin_proto::control::FailureKind;
@@ -47,10 +46,7 @@ enum Payload {
 
 /// The handler of the calls that name a process.
 pub fn handler(signals: Arc<Signals>) -> Handler {
-    Handler {
-        answerer: Answerer::Signals,
-        take: Box::new(move |call| take(&signals, call)),
-    }
+    Handler::of(Answerer::Signals, &signals, take)
 }
 
 fn take(signals: &Arc<Signals>, call: Call) {
@@ -58,10 +54,11 @@ fn take(signals: &Arc<Signals>, call: Call) {
     let Ok(Some(target)) = call.process(0) else {
         return call.answer(Response::Continue);
     };
+    let wanted = wanted(call.nr, target, |index| call.number(index));
     if signals.nest.host_pid(target).is_ok_and(|found| found.is_some()) {
-        let wanted = wanted(call.nr, target, |index| call.number(index));
         let is_program = signals.hidden.kind(call.tid()).is_none();
-        if is_program && matches!(wanted, Wanted::Signal { signal: SIGKILL, .. }) && has_surrogate(signals, target) {
+        if is_program && matches!(wanted, Wanted::Signal { signal: SIGKILL, .. }) && signals.hidden.is_surrogate(target)
+        {
             let signals = signals.clone();
             let kill = move |call: &Call| {
                 carry_out(&signals, call, wanted).map_or(Response::Continue, |()| Response::Value(0))
@@ -70,7 +67,7 @@ fn take(signals: &Arc<Signals>, call: Call) {
         }
         if is_program
             && matches!(wanted, Wanted::Signal { signal: 1.., .. })
-            && has_surrogate(signals, target)
+            && signals.hidden.is_surrogate(target)
             && let Ok(sender) = call.sender()
         {
             signals.senders.add(sender.process, target);
@@ -78,29 +75,19 @@ fn take(signals: &Arc<Signals>, call: Call) {
         return call.answer(Response::Continue);
     }
     let signals = signals.clone();
-    call.answer_by(Response::Errno(Errno::AGAIN.raw_os_error()), move |call| {
+    call.answer_by(fail(Errno::AGAIN), move |call| {
         if was_killed_here(&signals, target) {
-            return Response::Errno(Errno::SRCH.raw_os_error());
+            return fail(Errno::SRCH);
         }
-        match carry_out(&signals, call, wanted(call.nr, target, |index| call.number(index))) {
-            Ok(()) => Response::Value(0),
-            Err(errno) => Response::Errno(errno.raw_os_error()),
-        }
+        carry_out(&signals, call, wanted).map_or_else(fail, |()| Response::Value(0))
     });
-}
-
-fn has_surrogate(signals: &Signals, pid: Pid) -> bool {
-    matches!(
-        signals.hidden.kind(pid),
-        Some(HiddenKind::Departed | HiddenKind::Relative)
-    )
 }
 
 /// Whether the surrogate of this process was killed here a moment ago. A program that killed it, and waited for its
 /// end, must not find the process alive elsewhere. If a surrogate is registered but has no task, it was just killed or
 /// is about to be made; this waits until it is known which.
 fn was_killed_here(signals: &Signals, pid: Pid) -> bool {
-    let is_open = || has_surrogate(signals, pid) && matches!(signals.nest.host_pid(pid), Ok(None));
+    let is_open = || signals.hidden.is_surrogate(pid) && matches!(signals.nest.host_pid(pid), Ok(None));
     ticker::wait_until(LOOKED_AT_WITHIN, Duration::from_millis(1), || !is_open());
     signals.hidden.was_killed(pid)
 }
@@ -129,7 +116,7 @@ fn carry_out(signals: &Signals, call: &Call, wanted: Wanted) -> Result<(), Errno
     // The caller waits in the kernel. If it does not exist any more, it was killed, and nobody reads the answer.
     let sender = call.sender().map_err(|_| Errno::SRCH)?;
     let info = match payload {
-        Payload::Sender(code) => of_sender(signal, code, sender.process, sender.who.uid),
+        Payload::Sender(code) => siginfo::new(signal, code, sender.process.0, sender.who.uid, 0),
         Payload::At(address) => of_caller(call, address, signal)?,
     };
     let sent = Sent {
@@ -138,30 +125,18 @@ fn carry_out(signals: &Signals, call: &Call, wanted: Wanted) -> Result<(), Errno
         by: sender.who,
         sequence: None,
     };
-    match send(signals, pid, sent) {
-        Ok(()) => Ok(()),
-        Err(failure) => Err(match failure.kind {
-            FailureKind::NoProcess => Errno::SRCH,
-            FailureKind::Forbidden => Errno::PERM,
-            FailureKind::Invalid => Errno::INVAL,
-            _ => {
-                tracing::warn!(
-                    "a program's signal {signal} to process {pid} is lost: {}",
-                    failure.message
-                );
-                Errno::SRCH
-            }
-        }),
-    }
-}
-
-fn of_sender(signal: i32, code: i32, sender: Pid, uid: u32) -> [u8; SIGINFO_BYTES] {
-    let mut info = [0u8; SIGINFO_BYTES];
-    info[0..4].copy_from_slice(&signal.to_ne_bytes());
-    info[8..12].copy_from_slice(&code.to_ne_bytes());
-    info[16..20].copy_from_slice(&sender.0.to_ne_bytes());
-    info[20..24].copy_from_slice(&uid.to_ne_bytes());
-    info
+    send(signals, pid, sent).map_err(|failure| match failure.kind {
+        FailureKind::NoProcess => Errno::SRCH,
+        FailureKind::Forbidden => Errno::PERM,
+        FailureKind::Invalid => Errno::INVAL,
+        _ => {
+            tracing::warn!(
+                "a program's signal {signal} to process {pid} is lost: {}",
+                failure.message
+            );
+            Errno::SRCH
+        }
+    })
 }
 
 fn of_caller(call: &Call, address: u64, signal: i32) -> Result<[u8; SIGINFO_BYTES], Errno> {

@@ -17,7 +17,6 @@ use dunlin_proto::control::{ExitStatus, FailureKind};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::siginfo::{self, SigInfo};
 use std::sync::Arc;
 
@@ -89,7 +88,7 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
     if signal != number::CONT {
         return pass_on(signals, pid, signal, Some(info), None);
     }
-    if info[..32] == job_control::own_sigcont(signals.boot)[..32] {
+    if info[..32] == job_control::own_sigcont(signals.peers.boot())[..32] {
         return;
     }
     let sequence = match signals.hidden.job(pid) {
@@ -148,16 +147,11 @@ fn pass_on(signals: &Arc<Signals>, pid: Pid, signal: i32, info: Option<&SigInfo>
 
 /// Kills the process of a surrogate that was killed by SIGKILL. A surrogate cannot catch that signal and report it.
 fn gone(signals: &Arc<Signals>, pid: Pid) {
-    match signals.hidden.kind(pid) {
-        // A later task has this PID by now and lives, so the entry describes that one.
-        Some(HiddenKind::Departed | HiddenKind::Relative) if lives(signals, pid) => {}
-        Some(HiddenKind::Departed | HiddenKind::Relative) => {
-            // Programs here must find it dead from now on, although its process is still dying elsewhere (see
-            // `notified`).
-            signals.hidden.set_killed(pid);
-            pass_on(signals, pid, number::KILL, None, None);
-        }
-        Some(HiddenKind::Keeper | HiddenKind::Blank | HiddenKind::Leaving) | None => {}
+    // If a later task has this PID by now and lives, the entry describes that one.
+    if signals.hidden.is_surrogate(pid) && !lives(signals, pid) {
+        // Programs here must find it dead from now on, although its process is still dying elsewhere (see `notified`).
+        signals.hidden.set_killed(pid);
+        pass_on(signals, pid, number::KILL, None, None);
     }
 }
 
@@ -211,11 +205,20 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
         State::Changed => return Acted::Done,
         State::Unknown => return Acted::NotYet,
     };
-    // If the parent is being moved, it is told after its arrival.
-    match tell(signals, slot, parent, child, change, last_applied) {
-        Some(Reached::NotYet | Reached::NotHere) => Acted::NotYet,
-        Some(_) | None => Acted::Done,
+    let request = ChildChanged {
+        parent,
+        child,
+        change,
+        last_applied,
+    };
+    tracing::debug!(?request, ?slot, "telling of a child");
+    match signals.peers.ask(slot, &request) {
+        // If the parent is being moved, it is told after its arrival.
+        Ok(Reached::NotYet | Reached::NotHere) => return Acted::NotYet,
+        Ok(Reached::Done) => {}
+        Err(e) => tracing::warn!("process {parent} may not hear of its child {child}: {e}"),
     }
+    Acted::Done
 }
 
 /// Whether a process lives, although a task with its PID has ended here. That task was left over from its move, or was a
@@ -231,8 +234,7 @@ fn has_outlived(signals: &Signals, pid: Pid) -> bool {
 /// Whether a task with this PID exists and has not ended.
 fn lives(signals: &Signals, pid: Pid) -> bool {
     let host = signals.nest.host_pid(pid).ok().flatten();
-    host.and_then(|host| ProcDir::process(host).stat().ok())
-        .is_some_and(|stat| !matches!(stat.state, 'Z' | 'X'))
+    host.is_some_and(job_control::lives)
 }
 
 /// Ends the surrogate of a child that had already ended here when the surrogate was made. The kernel then tells the
@@ -276,31 +278,6 @@ fn current_state(signals: &Arc<Signals>, child: Pid, change: Change, slot: Slot)
             None => State::Changed,
         }
     })
-}
-
-/// Tells the node `slot` of the change. Returns `None` if there was no answer.
-fn tell(
-    signals: &Arc<Signals>,
-    slot: Slot,
-    parent: Pid,
-    child: Pid,
-    change: Change,
-    last_applied: u64,
-) -> Option<Reached> {
-    tracing::debug!(%parent, %child, ?change, last_applied, ?slot, "telling of a child");
-    let request = ChildChanged {
-        parent,
-        child,
-        change,
-        last_applied,
-    };
-    match signals.peers.ask(slot, &request) {
-        Ok(reply) => Some(reply),
-        Err(e) => {
-            tracing::warn!("process {parent} may not hear of its child {child}: {e}");
-            None
-        }
-    }
 }
 
 /// Decodes the `si_code` and `si_status` of a SIGCHLD (see sigaction(2)).

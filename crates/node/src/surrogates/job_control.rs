@@ -56,6 +56,19 @@ pub fn is_stopped(host: i32) -> Option<bool> {
     }
 }
 
+/// Whether a task exists and is no zombie.
+pub fn lives(host: i32) -> bool {
+    ProcDir::process(host)
+        .stat()
+        .is_ok_and(|stat| !matches!(stat.state, 'Z' | 'X'))
+}
+
+/// Sends a signal to a process, by its PID on the machine.
+pub fn kill(host: i32, signal: Signal) -> std::io::Result<()> {
+    let process = rustix::process::Pid::from_raw(host).ok_or(std::io::ErrorKind::InvalidInput)?;
+    Ok(rustix::process::kill_process(process, signal)?)
+}
+
 /// Waits until a task that was sent SIGSTOP has stopped, at most 500 ms.
 pub fn wait_until_stopped(host: i32) {
     ticker::wait_until(STOPS_WITHIN, LOOK, || is_stopped(host) != Some(false));
@@ -66,11 +79,7 @@ pub fn wait_until_stopped(host: i32) {
 pub fn own_sigcont(boot: u64) -> [u8; 128] {
     /// The `si_code` of sigqueue(3).
     const SI_QUEUE: i32 = -1;
-    let mut info = [0u8; 128];
-    info[0..4].copy_from_slice(&Signal::CONT.as_raw().to_ne_bytes());
-    info[8..12].copy_from_slice(&SI_QUEUE.to_ne_bytes());
-    info[24..32].copy_from_slice(&boot.to_ne_bytes());
-    info
+    dunlin_sys::siginfo::new(Signal::CONT.as_raw(), SI_QUEUE, 0, 0, boot)
 }
 
 #[derive(Debug, Default)]
@@ -225,9 +234,8 @@ mod tests {
     fn stopped_tasks_are_recognised() {
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let host = child.id() as i32;
-        let process = rustix::process::Pid::from_child(&child);
         assert_eq!(is_stopped(host), Some(false));
-        rustix::process::kill_process(process, rustix::process::Signal::STOP).unwrap();
+        kill(host, Signal::STOP).unwrap();
         wait_until_stopped(host);
         assert_eq!(is_stopped(host), Some(true));
         child.kill().unwrap();

@@ -55,20 +55,16 @@ pub struct Hidden(Mutex<BTreeMap<Pid, HiddenTask>>);
 impl Hidden {
     /// Hides `pid`, or changes its kind. Its stops and continuations stay known, unless it was killed.
     pub fn insert(&self, pid: Pid, kind: HiddenKind) {
-        let since = Instant::now();
         let mut tasks = self.lock();
         // The same task gets another kind. After a kill it is a new task.
         let same = tasks.get(&pid).filter(|task| !lock(&task.job).killed);
-        let job = same.map(|task| task.job.clone()).unwrap_or_default();
-        tasks.insert(
-            pid,
-            HiddenTask {
-                kind,
-                since,
-                shows_end: false,
-                job,
-            },
-        );
+        let task = HiddenTask {
+            kind,
+            since: Instant::now(),
+            shows_end: false,
+            job: same.map(|task| task.job.clone()).unwrap_or_default(),
+        };
+        tasks.insert(pid, task);
     }
 
     /// Removes the entry of a task that is gone or has become a process. Returns its last kind.
@@ -88,6 +84,11 @@ impl Hidden {
     /// The kind of `pid`. `None` if it is an ordinary program, or nothing.
     pub fn kind(&self, pid: Pid) -> Option<HiddenKind> {
         self.lock().get(&pid).map(|t| t.kind)
+    }
+
+    /// Whether `pid` is a surrogate that is not being ended.
+    pub fn is_surrogate(&self, pid: Pid) -> bool {
+        matches!(self.kind(pid), Some(HiddenKind::Departed | HiddenKind::Relative))
     }
 
     /// All tasks that have had this kind for at least `age`.

@@ -27,7 +27,10 @@ use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::tracee::install::Installer;
 use dunlin_process::tracee::privileges;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::Errno;
+use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::ptrace::Stopped;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,4 +168,18 @@ fn impossible(why: impl Into<String>) -> io::Error {
 
 fn other(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::other(error)
+}
+
+/// Has a stopped task make a system call. Returns the kernel's answer, which is negative for an error.
+fn inject(thread: &Stopped, number: i64, arguments: [u64; 6]) -> io::Result<i64> {
+    let at = syscall_instruction(&ProcDir::process(thread.tid())).map_err(other)?;
+    Ok(thread.inject(at, number, arguments)?)
+}
+
+/// Turns the answer of a call that returns 0 into a result.
+fn succeeded(answer: i64) -> Result<(), Errno> {
+    match answer {
+        0 => Ok(()),
+        error => Err(Errno(-error as i32)),
+    }
 }

@@ -53,50 +53,44 @@ impl Ports {
 
     /// Names the programs that have these ports, once for each.
     ///
-    /// The arbiter's table lags behind moves. So a port counts as lost only if its holder confirms that another program has it
+    /// The arbiter's table lags behind moves. So a port counts as lost only if the other node confirms that another program has it
     /// there. During a move, the same program has it on both nodes.
     pub(super) fn name_deaf(&self, lost: &[LostPort]) {
         let known = lock(&self.lost_ports).clone();
         if lost.is_empty() && known.is_empty() {
             return;
         }
-        let holders: BTreeMap<Endpoint, Slot> = lost.iter().map(|lost| (lost.port, lost.holder)).collect();
-        let wanted: Vec<Endpoint> = holders.keys().copied().collect();
+        let nodes: BTreeMap<Endpoint, Slot> = lost.iter().map(|lost| (lost.port, lost.holder)).collect();
+        let wanted: Vec<Endpoint> = nodes.keys().copied().collect();
         let owners = self.owners(&wanted).unwrap_or_else(|error| {
             tracing::warn!(%error, ports = ?wanted, "nobody reaches programs here at these ports");
             Vec::new()
         });
         let mut deaf = BTreeMap::<Pid, BTreeMap<String, String>>::new();
         for (port, program) in owners.iter().cloned() {
-            let holder = holders[&port];
-            let (name, holder_name) = (format!("{} port {}", port.proto, port.port), self.peers.name(holder));
+            let (name, node) = (format!("{} port {}", port.proto, port.port), nodes[&port]);
             let is_known = known.get(&program.pid).is_some_and(|ports| ports.contains_key(&name));
+            let ports = deaf.entry(program.pid).or_default();
             // A socket of both families has two ports.
-            let before = deaf
-                .entry(program.pid)
-                .or_default()
-                .insert(name.clone(), holder_name.clone());
-            if before.is_none() && !is_known {
-                match self.peers.ask(holder, &GetOwner { port }) {
-                    Ok(Some(by)) if !owners.iter().any(|(its, owner)| *its == port && owner.pid == by.pid) => {
-                        // The user of the deaf program reads this event, and must not learn what others run.
-                        let by = match by.uid == program.uid {
-                            true => by,
-                            false => Program {
-                                name: String::new(),
-                                ..by
-                            },
-                        };
-                        self.events.record(&What::Deaf {
-                            program,
-                            port: name,
-                            holder: holder_name,
-                            by: Some(by),
-                        });
+            if ports.insert(name.clone(), self.peers.name(node)).is_some() || is_known {
+                continue;
+            }
+            match self.peers.ask(node, &GetOwner { port }) {
+                Ok(Some(mut by)) if !owners.iter().any(|(its, owner)| *its == port && owner.pid == by.pid) => {
+                    // The user of the deaf program reads this event, and must not learn what others run.
+                    if by.uid != program.uid {
+                        by.name.clear();
                     }
-                    // The next report asks again.
-                    _ => drop(deaf.entry(program.pid).or_default().remove(&name)),
+                    let (port, node) = (name, self.peers.name(node));
+                    self.events.record(&What::Deaf {
+                        program,
+                        port,
+                        node,
+                        by,
+                    });
                 }
+                // The next report asks again.
+                _ => drop(ports.remove(&name)),
             }
         }
         *lock(&self.lost_ports) = deaf;

@@ -5,7 +5,7 @@
 //! claimed.
 
 use super::{Ports, Taken};
-use crate::calls::{Call, Capability, Handler};
+use crate::calls::{Call, Capability, Handler, fail};
 use crate::network::edge::announce;
 use dunlin_nest::Response;
 use dunlin_proto::endpoint::{Endpoint, Proto};
@@ -26,7 +26,7 @@ const ADDRESS_BYTES: [usize; 2] = [16, 28];
 
 /// The handler of the calls that take a port.
 pub fn handler(ports: Arc<Ports>) -> Handler {
-    let take = move |call: Call| {
+    Handler::of(Answerer::Ports, &ports, |ports, call| {
         let ports = ports.clone();
         // If the caller cannot be read, it was killed.
         let Ok(sender) = call.sender() else { return };
@@ -36,11 +36,7 @@ pub fn handler(ports: Arc<Ports>) -> Handler {
             ports.claimants.answered(tid, id);
             ports.look_soon();
         });
-    };
-    Handler {
-        answerer: Answerer::Ports,
-        take: Box::new(take),
-    }
+    })
 }
 
 fn decide(ports: &Ports, call: &Call) -> Response {
@@ -60,7 +56,7 @@ fn decide(ports: &Ports, call: &Call) -> Response {
         Err(Taken(holder)) => {
             let holder = ports.peers.name(holder);
             tracing::info!(%tid, port = %wanted.ports[0], %holder, "a program wants a port that another node has");
-            Response::Errno(Errno::ADDRINUSE.raw_os_error())
+            fail(Errno::ADDRINUSE)
         }
     }
 }

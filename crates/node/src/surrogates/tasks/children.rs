@@ -4,26 +4,24 @@
 //! Before a blank becomes the process, its family as the kernel sees it is compared with the real one. If they differ,
 //! the move fails. Later changes of children are handled by [`crate::signals`].
 
-use crate::surrogates::job_control::{self, own_sigcont, wait_until_stopped};
+use crate::surrogates::job_control::{self, kill, lives, own_sigcont, wait_until_stopped};
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group};
-use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, other};
+use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, inject, other, succeeded};
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::capture::abandoned::stop_all;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Child, Lineage, Relative};
 use dunlin_process::tracee::continued;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Stopped, TraceError};
+use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
-
-const SIGCONT: i32 = 18;
 
 impl Surrogates {
     /// Makes surrogates of a process's children under its blank. This OS thread must trace the blank and have stopped
@@ -31,12 +29,7 @@ impl Surrogates {
     /// the blank that may be overwritten.
     pub fn make_children(&self, maker: i32, place: u64, children: &[Child]) -> io::Result<()> {
         let parent = task(maker).ok_or(io::ErrorKind::NotFound)?;
-        let number = |host: i32| {
-            ProcDir::process(host)
-                .status()
-                .map(|status| status.ns_pids.last().copied())
-        };
-        let maker_pid = number(maker)?.map_or(Pid(0), Pid);
+        let maker_pid = Pid(ProcDir::process(maker).status()?.ns_pids.last().copied().unwrap_or(0));
         let mut led = Vec::new();
         // Make leaders first, because a group exists only with its first member.
         let mut children: Vec<&Child> = children.iter().collect();
@@ -69,13 +62,7 @@ impl Surrogates {
                         group,
                         is_sibling: false,
                     };
-                    self.make_child(
-                        &Stopped::find(maker).map_err(other)?,
-                        (maker, Some(place)),
-                        pid,
-                        options,
-                        &child.comm,
-                    )
+                    self.make_child(&Stopped::find(maker)?, (maker, Some(place)), pid, options, &child.comm)
                 };
                 if let Group::Of(group) = group
                     && group != child.pid
@@ -176,15 +163,8 @@ impl Surrogates {
         /// WEXITED, __WALL.
         const END: u64 = 4 | 0x4000_0000;
         self.discard(child);
-        let at = syscall_instruction(&ProcDir::process(parent)).map_err(other)?;
         let arguments = [P_PID, child.0 as u64, 0, END, 0, 0];
-        let answer = Stopped::find(parent)
-            .and_then(|thread| thread.inject(at, nr::WAITID, arguments))
-            .map_err(other)?;
-        match answer {
-            0 => Ok(()),
-            error => Err(dunlin_sys::Errno(-error as i32).into()),
-        }
+        Ok(succeeded(inject(&Stopped::find(parent)?, nr::WAITID, arguments)?)?)
     }
 
     /// Stops, continues or ends the surrogate of a child, so that it is in the state that the parent last knew. If
@@ -211,13 +191,13 @@ impl Surrogates {
         if job_control::is_stopped(host) != Some(job.stopped) {
             return Ok(());
         }
-        let process = rustix::process::Pid::from_raw(host).ok_or(io::ErrorKind::InvalidInput)?;
-        let stop = || -> io::Result<()> {
-            rustix::process::kill_process(process, rustix::process::Signal::STOP)?;
-            wait_until_stopped(host);
-            Ok(())
+
+        let stop = || kill(host, Signal::STOP).map(|()| wait_until_stopped(host));
+        let go_on = || {
+            self.nest
+                .signal(pid, Signal::CONT.as_raw(), &own_sigcont(self.boot))
+                .map(drop)
         };
-        let go_on = || self.nest.signal(pid, SIGCONT, &own_sigcont(self.boot)).map(drop);
         match &child.stop {
             Some(_) if !job.stopped => {
                 job.stopped = true;
@@ -243,7 +223,7 @@ impl Surrogates {
         let mut job = lock(&job);
         if job.stopped && job_control::is_stopped(host) == Some(true) {
             job.stopped = false;
-            self.nest.signal(pid, SIGCONT, &own_sigcont(self.boot))?;
+            self.nest.signal(pid, Signal::CONT.as_raw(), &own_sigcont(self.boot))?;
         }
         Ok(())
     }
@@ -258,11 +238,8 @@ fn is_spent_keeper(host: i32) -> bool {
 /// Waits until a task that is being ended is a zombie.
 fn settle_end(host: i32) {
     let deadline = Instant::now() + PATIENCE;
-    let lives = || {
-        let stat = ProcDir::process(host).stat();
-        stat.is_ok_and(|stat| !matches!(stat.state, 'Z' | 'X'))
-    };
-    while lives() && Instant::now() < deadline {
+
+    while lives(host) && Instant::now() < deadline {
         std::thread::yield_now();
     }
 }
@@ -287,10 +264,8 @@ fn stop_again(host: i32) -> io::Result<()> {
         return Ok(());
     }
     let threads = stop_all(host).map_err(other)?;
-    let process = rustix::process::Pid::from_raw(host).ok_or(io::ErrorKind::InvalidInput)?;
-    let sent = [rustix::process::Signal::CONT, rustix::process::Signal::STOP]
-        .into_iter()
-        .try_for_each(|signal| rustix::process::kill_process(process, signal));
+
+    let sent = kill(host, Signal::CONT).and_then(|()| kill(host, Signal::STOP));
     for thread in threads {
         match thread.detach(0) {
             Ok(()) | Err(TraceError::Gone { .. }) => {}
@@ -298,5 +273,5 @@ fn stop_again(host: i32) -> io::Result<()> {
         }
     }
     wait_until_stopped(host);
-    Ok(sent?)
+    sent
 }

@@ -4,7 +4,7 @@
 //! was, and must not get a rival. So the surrogate dumps into an empty file system that is mounted nowhere. That works
 //! only if `kernel.core_pattern` names a file in the working directory. See core(5).
 
-use crate::surrogates::tasks::{Surrogates, other};
+use crate::surrogates::tasks::{Surrogates, other, succeeded};
 use dunlin_process::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
@@ -29,10 +29,7 @@ impl Surrogates {
             return Err(io::Error::other("kernel.core_pattern is not a plain name"));
         }
         let call = |number, [first, second]: [u64; 2]| -> io::Result<()> {
-            match thread.inject(at, number, [first, second, 0, 0, 0, 0]).map_err(other)? {
-                0 => Ok(()),
-                errno => Err(io::Error::from_raw_os_error(-errno as i32)),
-            }
+            Ok(succeeded(thread.inject(at, number, [first, second, 0, 0, 0, 0])?)?)
         };
         let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_create(&context)?;
@@ -50,7 +47,7 @@ impl Surrogates {
         let all = limits::parse(&dir.text("limits")?)?;
         let hard = all.get(RLIMIT_CORE as usize).map_or(0, |(_, hard)| *hard);
         let limit = [LEAST_BYTES, hard.max(LEAST_BYTES)].map(u64::to_le_bytes).concat();
-        let place = (thread.registers().map_err(other)?.rsp - 1024) & !15;
+        let place = (thread.registers()?.rsp - 1024) & !15;
         let memory = OpenOptions::new().write(true).open(dir.path("mem"))?;
         memory.write_all_at(&limit, place)?;
         call(nr::SETRLIMIT, [u64::from(RLIMIT_CORE), place])?;

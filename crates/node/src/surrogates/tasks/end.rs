@@ -1,5 +1,6 @@
 //! Ends a surrogate with the exit status of its process, or because no process here needs it any more.
 
+use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::core_flag::RLIMIT_CORE;
 use crate::surrogates::tasks::{PATIENCE, Surrogates, other};
@@ -12,6 +13,7 @@ use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running, TraceError};
+use rustix::process::Signal;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -51,8 +53,8 @@ impl Surrogates {
             suspend_seccomp: true,
             ..Options::default()
         };
-        let running = Running::seize(host, options).map_err(other)?;
-        let (thread, _) = running.stop(Instant::now() + PATIENCE).map_err(other)?;
+        let running = Running::seize(host, options)?;
+        let (thread, _) = running.stop(Instant::now() + PATIENCE)?;
         let thread = Borrowed::new(thread).map_err(other)?;
         let at = syscall_instruction(&ProcDir::process(host)).map_err(other)?;
         let code = match status {
@@ -82,12 +84,11 @@ impl Surrogates {
     pub fn discard(&self, pid: Pid) {
         if self.hidden.kind(pid) == Some(HiddenKind::Relative)
             && let Ok(Some(host)) = self.nest.host_pid(pid)
-            && let Some(host) = rustix::process::Pid::from_raw(host)
         {
             // Keep it hidden until it is gone, because the surrogate of its parent may report its end.
             self.hidden.insert(pid, HiddenKind::Leaving);
             let _ = self.nest.unregister_surrogate(pid);
-            let _ = rustix::process::kill_process(host, rustix::process::Signal::KILL);
+            let _ = kill(host, Signal::KILL);
         }
     }
 }

@@ -4,6 +4,7 @@
 //! and then an injected execveat(2). A task that was to become a process, or that a process has left, only executes the
 //! program.
 
+use crate::surrogates::job_control::kill;
 use crate::surrogates::tasks::{Surrogates, impossible, other};
 use dunlin_process::confinement::tasks::may_fork;
 use dunlin_process::tracee::install::Wanted;
@@ -17,6 +18,7 @@ use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::{Options, Stopped};
 use dunlin_sys::refuge::Refuge;
 use dunlin_sys::surrogate;
+use rustix::process::Signal;
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -27,6 +29,8 @@ const AT_EMPTY_PATH: u64 = 0x1000;
 const CLONE_VM: u64 = 0x100;
 const CLONE_PARENT: u64 = 0x8000;
 const SIGCHLD: u64 = 17;
+/// The arguments of close_range(2).
+const ALL_DESCRIPTORS: [u64; 6] = [0, u32::MAX as u64, 0, 0, 0, 0];
 
 /// Where a new surrogate is put by the task that makes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,23 +105,23 @@ impl Surrogates {
         let arena = mappings.iter().find(|m| m.write && Foothold::is_arena(m));
         let writable = arena.or_else(|| mappings.iter().find(|m| m.write && !m.shared));
         let writable = writable.ok_or_else(|| io::Error::other(format!("process {pid} has no memory to write to")))?;
-        let all = [0, u64::from(u32::MAX), 0, 0, 0, 0];
-        // The exec waits until the other threads have ended, which traced threads do only after they are detached.
-        for tid in dir.threads()?.into_iter().filter(|tid| *tid != host) {
-            let _ = Stopped::find(tid).and_then(|thread| thread.detach(0));
-        }
-        let thread = Stopped::find(host).map_err(other)?;
-        thread.set_signal_mask(SCRIPT_MASK).map_err(other)?;
+        // The exec ends the other threads, which wait in the script loop. It also waits until the tracer of each has
+        // seen its end, but the tracer is this thread, which waits for the exec. So detach them first.
+        let detach_others = || -> io::Result<()> {
+            for tid in dir.threads()?.into_iter().filter(|tid| *tid != host) {
+                let _ = Stopped::find(tid).and_then(|thread| thread.detach(0));
+            }
+            Ok(())
+        };
+        detach_others()?;
+        let thread = Stopped::find(host)?;
+        thread.set_signal_mask(SCRIPT_MASK)?;
         if arena.is_none() {
             surrogate::secure(&thread, host)?;
         }
         clear_async(&thread, at, &dir)?;
-        thread.inject(at, nr::CLOSE_RANGE, all).map_err(other)?;
-        // The exec ends the other threads, which wait in the script loop. It also waits until the tracer of each has
-        // seen its end, but the tracer is this thread, which waits for the exec. So detach them first.
-        for tid in dir.threads()?.into_iter().filter(|tid| *tid != host) {
-            let _ = Stopped::find(tid).and_then(|thread| thread.detach(0));
-        }
+        thread.inject(at, nr::CLOSE_RANGE, ALL_DESCRIPTORS)?;
+        detach_others()?;
         let place = writable.end - 64;
         privileges::regain(&thread, at, place)?;
         self.execute(thread, pid, at, place, &dir, comm)
@@ -145,9 +149,9 @@ impl Surrogates {
         let arguments = [CLONE_VM | is_sibling | SIGCHLD, stack.unwrap_or(0), 0, 0, 0, 0];
         let made = thread.inject_clone(at, nr::CLONE, arguments);
         if let Some(secured) = secured {
-            thread.set_registers(&secured).map_err(other)?;
+            thread.set_registers(&secured)?;
         }
-        let (answer, child) = made.map_err(other)?;
+        let (answer, child) = made?;
         let _ = guard.finish()?;
         if answer < 0 && !may_fork(maker) {
             return Err(impossible(format!(
@@ -160,47 +164,14 @@ impl Surrogates {
             )));
         };
         let host = child.tid();
-        let below_stack = (thread.registers().map_err(other)?.rsp - 2048) & !15;
+        let below_stack = (thread.registers()?.rsp - 2048) & !15;
         let place = place.unwrap_or(below_stack);
-        let became = self.become_surrogate(child, pid, at, place, &dir, options, comm);
-        if became.is_err()
-            && let Some(host) = rustix::process::Pid::from_raw(host)
-        {
-            let _ = rustix::process::kill_process(host, rustix::process::Signal::KILL);
+        let became =
+            separate(&child, pid, at, options.group).and_then(|()| self.execute(child, pid, at, place, &dir, comm));
+        if became.is_err() {
+            let _ = kill(host, Signal::KILL);
         }
         became.map(|()| host)
-    }
-
-    #[allow(clippy::too_many_arguments)] // the steps of one manoeuvre
-    fn become_surrogate(
-        &self,
-        child: Stopped,
-        pid: Pid,
-        at: u64,
-        place: u64,
-        maker: &ProcDir,
-        options: ChildOptions,
-        comm: &[u8],
-    ) -> io::Result<()> {
-        if surrogate::is_one(child.tid()) {
-            surrogate::secure_child(&child)?;
-        }
-        child.set_signal_mask(u64::MAX).map_err(other)?;
-        let (number, arguments) = match options.group {
-            Group::Inherited => (nr::GETPID, [0; 6]),
-            Group::NewSession => (nr::SETSID, [0; 6]),
-            Group::Of(group) => (nr::SETPGID, [0, group.0 as u64, 0, 0, 0, 0]),
-        };
-        let answer = child.inject(at, number, arguments).map_err(other)?;
-        if answer < 0 {
-            let why = dunlin_sys::Errno(-answer as i32);
-            return Err(io::Error::other(format!(
-                "the entry of {pid} could not be put in its process group: {why}"
-            )));
-        }
-        let all = [0, u64::from(u32::MAX), 0, 0, 0, 0];
-        child.inject(at, nr::CLOSE_RANGE, all).map_err(other)?;
-        self.execute(child, pid, at, place, maker, comm)
     }
 
     /// Makes a stopped task execute the surrogate program, and detaches it. `place` is the address of 64 bytes that may
@@ -239,11 +210,33 @@ impl Surrogates {
             .open(memory.path("mem"))?
             .write_all_at(&words, place)?;
         let arguments = [3, place + 16, place, 0, AT_EMPTY_PATH, 0];
-        let executed = thread.inject_exec(at, nr::EXECVEAT, arguments).map_err(other)?;
+        let executed = thread.inject_exec(at, nr::EXECVEAT, arguments)?;
         executed?;
-        thread.set_signal_mask(u64::MAX).map_err(other)?;
+        thread.set_signal_mask(u64::MAX)?;
         thread.detach(0).map_err(other)
     }
+}
+
+/// Puts a new task into its process group, and closes the descriptors that it has inherited.
+fn separate(child: &Stopped, pid: Pid, at: u64, group: Group) -> io::Result<()> {
+    if surrogate::is_one(child.tid()) {
+        surrogate::secure_child(child)?;
+    }
+    child.set_signal_mask(u64::MAX)?;
+    let (number, arguments) = match group {
+        Group::Inherited => (nr::GETPID, [0; 6]),
+        Group::NewSession => (nr::SETSID, [0; 6]),
+        Group::Of(group) => (nr::SETPGID, [0, group.0 as u64, 0, 0, 0, 0]),
+    };
+    let answer = child.inject(at, number, arguments)?;
+    if answer < 0 {
+        let why = dunlin_sys::Errno(-answer as i32);
+        return Err(io::Error::other(format!(
+            "the entry of {pid} could not be put in its process group: {why}"
+        )));
+    }
+    child.inject(at, nr::CLOSE_RANGE, ALL_DESCRIPTORS)?;
+    Ok(())
 }
 
 /// Removes O_ASYNC from all descriptors of a task, before they are closed. Otherwise a descriptor could signal the
@@ -255,7 +248,7 @@ fn clear_async(thread: &Stopped, at: u64, dir: &ProcDir) -> io::Result<()> {
         let info = FdInfo::parse(&dir.text(&format!("fdinfo/{number}"))?).map_err(io::Error::from)?;
         if info.flags & O_ASYNC != 0 {
             let arguments = [number as u64, F_SETFL, u64::from(info.flags & !O_ASYNC), 0, 0, 0];
-            thread.inject(at, nr::FCNTL, arguments).map_err(other)?;
+            thread.inject(at, nr::FCNTL, arguments)?;
         }
     }
     Ok(())

@@ -7,14 +7,12 @@
 
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group, can_clone};
-use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, other};
+use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, inject};
 use dunlin_nest::tasks::{Task, children_of, task};
 use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::image::Relative;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
-use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::nr;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::surrogate;
 use std::collections::BTreeMap;
 use std::io;
@@ -206,10 +204,7 @@ impl Surrogates {
             ));
         }
         let arguments = [PR_SET_CHILD_SUBREAPER, u64::from(reaps), 0, 0, 0, 0];
-        self.with_stopped(host, |thread| {
-            let at = syscall_instruction(&ProcDir::process(host)).map_err(other)?;
-            thread.inject(at, nr::PRCTL, arguments).map(drop).map_err(other)
-        })
+        self.with_stopped(host, |thread| inject(thread, nr::PRCTL, arguments).map(drop))
     }
 
     /// Makes a child of a surrogate that ends when it has a child itself. It gets one of the low PIDs that every nest

@@ -2,9 +2,10 @@
 //! another node. Replaces a surrogate that cannot be changed, or whose limit forbids the threads of its process.
 
 use crate::failure::log;
+use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::can_clone;
-use crate::surrogates::tasks::{INIT, KnownRelatives, PATIENCE, Surrogates, impossible, once_free, other};
+use crate::surrogates::tasks::{INIT, KnownRelatives, PATIENCE, Surrogates, impossible, inject, once_free};
 use dunlin_nest::Record;
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::confinement::tasks::{may_fork, may_get_threads};
@@ -12,10 +13,10 @@ use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::surrogate;
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::io;
 
@@ -34,8 +35,7 @@ impl Surrogates {
     /// Whether a process that arrives could not get its threads in its surrogate here. A surrogate that the process has
     /// left behind has its RLIMIT_NPROC, and only a new task has a higher one.
     pub(crate) fn is_too_limited(&self, lineage: &Lineage) -> io::Result<bool> {
-        let kind = self.hidden.kind(lineage.pid);
-        if lineage.limited_threads == 0 || !matches!(kind, Some(HiddenKind::Departed | HiddenKind::Relative)) {
+        if lineage.limited_threads == 0 || !self.hidden.is_surrogate(lineage.pid) {
             return Ok(false);
         }
         let host = self.nest.host_pid(lineage.pid)?;
@@ -127,12 +127,8 @@ impl Surrogates {
             if relative.pgid != relative.pid && !self.group_exists(relative.pgid)? {
                 self.make_leader(relative.pgid, relative.sid, relatives)?;
             }
-            let answer = self.with_stopped(host, |thread| {
-                let at = syscall_instruction(&ProcDir::process(host)).map_err(other)?;
-                let arguments = [0, relative.pgid.0 as u64, 0, 0, 0, 0];
-                thread.inject(at, nr::SETPGID, arguments).map_err(other)
-            })?;
-            if answer == 0 {
+            let arguments = [0, relative.pgid.0 as u64, 0, 0, 0, 0];
+            if self.with_stopped(host, |thread| inject(thread, nr::SETPGID, arguments))? == 0 {
                 return Ok(host);
             }
         }
@@ -180,9 +176,7 @@ impl Surrogates {
         // Do not mark it as `Leaving`: a late report of its end must not be taken for the end of the new one.
         self.hidden.insert(pid, HiddenKind::Blank);
         self.nest.unregister_surrogate(pid)?;
-        if let Some(process) = rustix::process::Pid::from_raw(host) {
-            rustix::process::kill_process(process, rustix::process::Signal::KILL)?;
-        }
+        kill(host, Signal::KILL)?;
         self.await_gone(pid, PATIENCE)?;
         let made = make();
         if made.is_err() {

@@ -4,8 +4,7 @@
 //! that makes them. The kernel takes the terminal from all members when the leader ends, which also happens when a shell
 //! moves to another node.
 
-use crate::surrogates::registry::HiddenKind;
-use crate::surrogates::tasks::{KnownRelatives, Surrogates, other};
+use crate::surrogates::tasks::{KnownRelatives, Surrogates, other, succeeded};
 use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
@@ -19,10 +18,7 @@ impl Surrogates {
     /// Gives the surrogate of a session leader its controlling terminal again. It may have lost the terminal while
     /// nobody here used it.
     pub(crate) fn restore_terminal(&self, lineage: &Lineage, relatives: &KnownRelatives) -> io::Result<()> {
-        let is_surrogate = matches!(
-            self.hidden.kind(lineage.sid),
-            Some(HiddenKind::Departed | HiddenKind::Relative)
-        );
+        let is_surrogate = self.hidden.is_surrogate(lineage.sid);
         match self.nest.host_pid(lineage.sid)?.filter(|_| is_surrogate) {
             Some(host) if ProcDir::process(host).stat()?.tty_nr == 0 => self.set_terminal(lineage.sid, host, relatives),
             Some(_) | None => Ok(()),
@@ -67,20 +63,10 @@ impl Surrogates {
             let installed = self.installer.install(thread, at, pid, vec![wanted], options);
             installed.map_err(other)?;
             let arguments = [FREE as u64, TIOCSCTTY, 0, 0, 0, 0];
-            let answer = thread.inject(at, nr::IOCTL, arguments).map_err(other)?;
-            thread
-                .inject(at, nr::CLOSE, [FREE as u64, 0, 0, 0, 0, 0])
-                .map_err(other)?;
+            let answer = thread.inject(at, nr::IOCTL, arguments)?;
+            thread.inject(at, nr::CLOSE, [FREE as u64, 0, 0, 0, 0, 0])?;
             Ok(answer)
         })?;
-        match answer {
-            0 => Ok(()),
-            error => {
-                let why = dunlin_sys::Errno(-error as i32);
-                Err(io::Error::other(format!(
-                    "session {pid} could not have its terminal: {why}"
-                )))
-            }
-        }
+        succeeded(answer).map_err(|why| io::Error::other(format!("session {pid} could not have its terminal: {why}")))
     }
 }
