@@ -126,6 +126,13 @@ impl SockDiag {
         self.list_with(protocol, six, states, 0)
     }
 
+    /// Like [`SockDiag::list`], for both families.
+    pub fn list_both(&mut self, protocol: u8, states: &[u8]) -> io::Result<Vec<InetSocket>> {
+        let mut all = self.list(protocol, false, states)?;
+        all.extend(self.list(protocol, true, states)?);
+        Ok(all)
+    }
+
     /// `extensions` are the attributes that the kernel should add, as a bit mask.
     fn list_with(&mut self, protocol: u8, six: bool, states: &[u8], extensions: u8) -> io::Result<Vec<InetSocket>> {
         let mut request = Vec::with_capacity(HEADER_BYTES + 56);

@@ -30,6 +30,7 @@ pub mod paths;
 mod portals;
 
 pub use door::{Door, Entrance};
+pub use holds::Hold;
 pub use open::remove as remove_devices;
 
 use crate::config::{NetworkConfig, NodeConfig};
@@ -40,7 +41,7 @@ use dunlin_cluster::slices::Slices;
 use dunlin_nest::store::Store;
 use dunlin_nest::{Record, Shelf};
 use dunlin_proto::endpoint::{Endpoint, Family, Inside, Proto};
-use dunlin_proto::ids::{MoveId, Slot};
+use dunlin_proto::ids::Slot;
 use dunlin_sys::links::Device;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::sockdiag::SockDiag;
@@ -93,30 +94,6 @@ pub(crate) struct Inner {
     /// it.
     porter: OnceLock<Option<Porter>>,
     on_duty: Mutex<door::Duty>,
-}
-
-/// Endpoints whose packets wait. Dropping this does not end the hold: call [`Edge::release`] or [`Edge::hand_over`].
-#[derive(Debug)]
-#[must_use = "what is held stays held until it is released or handed over"]
-pub struct Hold {
-    /// The number of the hold, which is also the epoch of its beginning. A move can have several holds.
-    id: u64,
-    by: MoveId,
-    endpoints: Vec<Endpoint>,
-    /// The epoch of each endpoint's entry before the hold.
-    epochs: Vec<u64>,
-}
-
-impl Hold {
-    /// The move that this hold is for.
-    pub fn by(&self) -> MoveId {
-        self.by
-    }
-
-    /// The endpoints whose packets wait.
-    pub fn endpoints(&self) -> &[Endpoint] {
-        &self.endpoints
-    }
 }
 
 /// Why the edge refused an operation. Nothing was changed unless the variant says otherwise.
@@ -227,18 +204,11 @@ impl Edge {
     /// All entries of the steering table.
     pub fn entries(&self) -> Result<Vec<Entry>, EdgeError> {
         let Some(inner) = &self.0 else { return Ok(Vec::new()) };
-        let read = |learned| {
-            let entries = if learned {
-                inner.tables.learned()
-            } else {
-                inner.tables.entries()
-            };
-            entries.map_err(kernel("reading", &"the table"))
-        };
+        let tables = [(false, inner.tables.entries()), (true, inner.tables.learned())];
         let now = monotonic();
         let mut all = Vec::new();
-        for learned in [false, true] {
-            for (name, entry) in read(learned)? {
+        for (learned, entries) in tables {
+            for (name, entry) in entries.map_err(kernel("reading", &"the table"))? {
                 all.extend(endpoint(&name).map(|endpoint| Entry {
                     endpoint,
                     node: Slot(entry.hop),
@@ -392,8 +362,7 @@ fn shown(name: &Name) -> String {
 
 /// CLOCK_MONOTONIC, which the steering programs use as well.
 fn monotonic() -> Duration {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-    Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
+    Duration::from_nanos(dunlin_process::tracee::known_sleeps::monotonic_ns())
 }
 
 impl std::fmt::Debug for Edge {

@@ -212,13 +212,8 @@ impl Ports {
                 arbiter.truth(from, &parse(ports), seen_at);
                 lost::ports_of(from, arbiter)
             });
-            lost.ok_or_else(|| {
-                failure(
-                    FailureKind::Unreachable,
-                    "the arbiter of ports is elsewhere, or starts",
-                    None,
-                )
-            })
+            let why = "the arbiter of ports is elsewhere, or starts";
+            lost.ok_or_else(|| failure(FailureKind::Unreachable, why, None))
         });
         services.add(self, |this, _, GetClosed { ports }| Ok(this.closed(ports)));
         services.add(self, |this, _, GetOwner { port }| {
@@ -232,8 +227,7 @@ impl Ports {
     }
 
     fn claimed(&self, from: Slot, ports: &[Endpoint]) -> Option<Verdict> {
-        let good = |port: &Endpoint| port.peer().is_none() && port.port != 0;
-        if ports.len() > 2 || !ports.iter().all(good) {
+        if ports.len() > 2 || !ports.iter().all(is_port) {
             return None;
         }
         // A socket may have moved since the last reports. Its packets are steered to the new node already. That node has the
@@ -344,6 +338,9 @@ impl Ports {
 }
 
 fn parse(bound: Vec<Endpoint>) -> BTreeSet<Endpoint> {
-    let good = |port: &Endpoint| port.peer().is_none() && port.port != 0;
-    bound.into_iter().filter(good).take(MAX_PORTS).collect()
+    bound.into_iter().filter(is_port).take(MAX_PORTS).collect()
+}
+
+fn is_port(endpoint: &Endpoint) -> bool {
+    endpoint.peer().is_none() && endpoint.port != 0
 }

@@ -477,7 +477,7 @@ fn a_new_daemon_takes_up_what_is_held() {
     assert!(is_quiet(&server));
     let held = two.edge.held().unwrap();
     assert_eq!(
-        (held.len(), held[0].by(), held[0].endpoints()),
+        (held.len(), held[0].by(), &held[0].endpoints()[..]),
         (1, by(9), &[endpoint][..])
     );
     two.edge.release(&held[0]).unwrap();

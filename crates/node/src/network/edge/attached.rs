@@ -47,12 +47,6 @@ impl Record for Form {
     const VERSION: u16 = 2;
 }
 
-/// The parts of an edge that stay when its programs are replaced.
-pub struct Kernel {
-    pub tables: Tables,
-    pub park: OwnedFd,
-}
-
 /// The links of this build's programs.
 pub struct Attached {
     shelf: Shelf<Form>,
@@ -90,7 +84,7 @@ impl Attached {
     }
 
     /// Takes over what an earlier daemon has left. Its links are taken only if they have this build's programs.
-    pub fn take_up(store: Arc<dyn Store>, network: &NetworkConfig) -> io::Result<Option<(Kernel, Attached)>> {
+    pub fn take_up(store: Arc<dyn Store>, network: &NetworkConfig) -> io::Result<Option<(Tables, Attached)>> {
         let shelf = Shelf::<Form>::of(store.clone());
         let Some(Entry { fds, record, .. }) = shelf.get(KEY)? else {
             // A record that cannot be read may still keep devices open, and they are in the way of new ones.
@@ -106,7 +100,7 @@ impl Attached {
         let mut fds = fds.into_iter().skip(programs);
         let mut tables: Vec<OwnedFd> = fds.by_ref().take(tables).collect();
         let park = fds.next().expect("counted");
-        let mut attached = Attached::nothing(store, network, park.try_clone()?);
+        let mut attached = Attached::nothing(store, network, park);
         attached.had_room = record.tunnel;
         if record.has_portals != network.node_addresses {
             tables.truncate(Tables::BEFORE_PORTALS);
@@ -117,12 +111,17 @@ impl Attached {
             }
         }
         let tables = Tables::complete(tables, network.node_addresses)?;
-        Ok(Some((Kernel { tables, park }, attached)))
+        Ok(Some((tables, attached)))
     }
 
     /// Whether the nest's MTU left room for a tunnel when this daemon started.
     pub fn has_room_for_tunnel(&self) -> bool {
         self.had_room
+    }
+
+    /// A descriptor of the park.
+    pub fn park(&self) -> io::Result<OwnedFd> {
+        self.park.try_clone()
     }
 
     /// Attaches the programs on the nest's side, unless they are there.

@@ -9,10 +9,8 @@ use crate::network::edge::{Edge, EdgeError, kernel};
 use crate::peers::{Peers, Request, Services};
 use crate::ticker;
 use dunlin_proto::endpoint::Proto;
-use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::machine::{parse_ports, print_ports};
-use dunlin_sys::sockdiag::{SockDiag, TIME_WAIT};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -28,7 +26,7 @@ const ASK_EVERY: Duration = Duration::from_secs(4);
 const LEAST: Duration = Duration::from_secs(8);
 /// How long a node may take to look through its sockets.
 const ASK_WITHIN: Duration = Duration::from_secs(2);
-/// The states of TCP sockets that keep their port.
+/// The states of TCP sockets that keep their port. TIME_WAIT is none of them.
 const STATES: [u8; 11] = [1, 2, 3, 4, 5, 7, 8, 9, 10, 11, 13];
 /// A part of the range that always remains free: one in this many ports.
 const FREE_PART: usize = 4;
@@ -112,19 +110,17 @@ impl Edge {
         let mut used = BTreeSet::new();
         let mut diag = lock(&self.inner()?.diag);
         for proto in [Proto::Tcp, Proto::Udp] {
-            for six in [false, true] {
-                let listed = list(&mut diag, proto, six).map_err(kernel("looking for sockets of", &proto))?;
-                used.extend(listed.intersection(wanted));
-            }
+            let listed = diag.list_both(proto.number(), &STATES);
+            let sockets = listed.map_err(kernel("looking for sockets of", &proto))?;
+            used.extend(
+                sockets
+                    .iter()
+                    .map(|socket| socket.local.port())
+                    .filter(|port| wanted.contains(port)),
+            );
         }
         Ok(used)
     }
-}
-
-fn list(diag: &mut SockDiag, proto: Proto, six: bool) -> io::Result<BTreeSet<u16>> {
-    debug_assert!(!STATES.contains(&TIME_WAIT));
-    let sockets = diag.list(proto.number(), six, &STATES)?;
-    Ok(sockets.iter().map(|socket| socket.local.port()).collect())
 }
 
 /// Registers the request by which other nodes ask for ports.
@@ -154,8 +150,7 @@ fn free(edge: &Edge, peers: &Peers) -> Result<(), EdgeError> {
         return Ok(());
     }
     let asked_at = Instant::now();
-    let request = GetPortsInUse { ports };
-    let answers: Vec<(Slot, _)> = peers.ask_others(&request, ASK_WITHIN);
+    let answers = peers.ask_others(&GetPortsInUse { ports }, ASK_WITHIN);
     let in_use = answers.into_iter().map(|(_, answer)| answer);
     let Ok(in_use) = in_use.collect::<Result<Vec<_>, _>>() else {
         return Ok(());

@@ -7,13 +7,13 @@
 //! last the table stops holding, and the packets that came in between are let go. So packets stay in order, except
 //! those that arrive at the moment of the last step.
 
-use crate::network::edge::{Edge, EdgeError, Hold, Inner, entry, epoch_now, kernel, name};
+use crate::network::edge::{Edge, EdgeError, Inner, entry, epoch_now, kernel, name};
 use crate::ticker;
 use dunlin_nest::{Record, Shelf};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_sys::mutex::{IgnorePoison, lock};
-use dunlin_sys::steer::Name;
+use dunlin_sys::steer::{self, Name};
 use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -25,6 +25,7 @@ const STRAYS_FOR: Duration = Duration::from_millis(50);
 /// The record of a hold.
 #[derive(Debug, Serialize, Deserialize)]
 struct Held {
+    /// The number of the hold, which is also the epoch of its beginning. A move can have several holds.
     id: u64,
     by: MoveId,
     /// The endpoints, and the epoch of each one's entry before the hold.
@@ -34,6 +35,23 @@ struct Held {
 impl Record for Held {
     const KIND: &'static str = "hold";
     const VERSION: u16 = 1;
+}
+
+/// Endpoints whose packets wait. Dropping this does not end the hold: call [`Edge::release`] or [`Edge::hand_over`].
+#[derive(Debug)]
+#[must_use = "what is held stays held until it is released or handed over"]
+pub struct Hold(Held);
+
+impl Hold {
+    /// The move that this hold is for.
+    pub fn by(&self) -> MoveId {
+        self.0.by
+    }
+
+    /// The endpoints whose packets wait.
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        self.0.endpoints.iter().map(|(endpoint, _)| *endpoint).collect()
+    }
 }
 
 impl Edge {
@@ -51,25 +69,23 @@ impl Edge {
             .map(|name| inner.entry_of(name))
             .collect::<Result<Vec<_>, _>>()?;
         let id = park.next_hold(epoch_now());
-        let hold = Hold {
-            id,
-            by,
-            endpoints: endpoints.to_vec(),
-            epochs: old.iter().map(|old| old.map_or(0, |e| e.epoch)).collect(),
-        };
-        inner.record(&hold)?;
+        let epoch = |old: &Option<steer::Entry>| old.map_or(0, |entry| entry.epoch);
+        let endpoints = endpoints.iter().copied().zip(old.iter().map(epoch)).collect();
+        let held = Held { id, by, endpoints };
+        let kept = inner.holds().keep_soon(key(&held), &held, &[]);
+        kept.map_err(kernel("recording what is held for move", &by))?;
         park.hold(id, names.iter().copied());
-        for ((name, old), epoch) in names.iter().zip(old).zip(&hold.epochs) {
-            inner.set(name, old, inner.own, true, *epoch)?;
+        for (name, old) in names.iter().zip(old) {
+            inner.set(name, old, inner.own, true, epoch(&old))?;
         }
-        Ok(hold)
+        Ok(Hold(held))
     }
 
     /// Called at the source after a move was aborted and the sockets work again: delivers the waiting packets here, in
     /// order. It can be repeated after an error.
     pub fn release(&self, hold: &Hold) -> Result<(), EdgeError> {
         let inner = self.inner()?;
-        inner.end(hold, inner.own, &hold.epochs)
+        inner.end(&hold.0, inner.own, &hold.0.endpoints)
     }
 
     /// Called at the source when the sockets work on the node `to`: sends the waiting packets there, in order, and all
@@ -81,51 +97,39 @@ impl Edge {
     pub fn hand_over(&self, hold: &Hold, to: Slot) -> Result<(), EdgeError> {
         let inner = self.inner()?;
         // The news is dated by the hold. A hand-over can be late, and must not undo a later move of the socket.
-        let dated = |before: &u64| hold.id.max(before.saturating_add(1));
-        let epochs: Vec<u64> = hold.epochs.iter().map(dated).collect();
-        inner.end(hold, to, &epochs)?;
-        inner.news.moved(to, hold.endpoints.iter().copied().zip(epochs));
+        let date = |(endpoint, before): &(Endpoint, u64)| (*endpoint, hold.0.id.max(before.saturating_add(1)));
+        let dated: Vec<_> = hold.0.endpoints.iter().map(date).collect();
+        inner.end(&hold.0, to, &dated)?;
+        inner.news.moved(to, dated.into_iter());
         Ok(())
     }
 
     /// The holds of an earlier daemon of this node that were not ended.
     pub fn held(&self) -> Result<Vec<Hold>, EdgeError> {
         let Some(inner) = &self.0 else { return Ok(Vec::new()) };
-        let failed = || kernel("asking init for", &"what is held");
-        let mut holds = Vec::new();
-        for entry in Shelf::<Held>::of(inner.store.clone()).all().map_err(failed())? {
-            let Held { id, by, endpoints } = entry.record;
-            let (endpoints, epochs): (Vec<_>, Vec<_>) = endpoints.into_iter().unzip();
-            inner.turn().hold(id, endpoints.iter().map(name));
-            holds.push(Hold {
-                id,
-                by,
-                endpoints,
-                epochs,
-            });
+        let kept = inner
+            .holds()
+            .all()
+            .map_err(kernel("asking init for", &"what is held"))?;
+        let holds: Vec<Hold> = kept.into_iter().map(|entry| Hold(entry.record)).collect();
+        for hold in &holds {
+            inner.turn().hold(hold.0.id, hold.endpoints().iter().map(name));
         }
         Ok(holds)
     }
 }
 
 impl Inner {
-    fn record(&self, hold: &Hold) -> Result<(), EdgeError> {
-        let endpoints = hold.endpoints.iter().copied();
-        let held = Held {
-            id: hold.id,
-            by: hold.by,
-            endpoints: endpoints.zip(hold.epochs.iter().copied()).collect(),
-        };
-        let failed = kernel("recording what is held for move", &hold.by);
-        let shelf = Shelf::of(self.store.clone());
-        shelf.keep_soon(key(hold), &held, &[]).map_err(failed)
+    fn holds(&self) -> Shelf<Held> {
+        Shelf::of(self.store.clone())
     }
 
-    fn end(&self, hold: &Hold, at: Slot, epochs: &[u64]) -> Result<(), EdgeError> {
+    /// Steers the endpoints of a hold to the node `at`, each with its new epoch.
+    fn end(&self, hold: &Held, at: Slot, endpoints: &[(Endpoint, u64)]) -> Result<(), EdgeError> {
         let mut park = self.turn();
         let failed = || kernel("letting go what was held for move", &hold.by);
-        let mut entries = Vec::with_capacity(epochs.len());
-        for (endpoint, epoch) in hold.endpoints.iter().zip(epochs) {
+        let mut entries = Vec::with_capacity(endpoints.len());
+        for (endpoint, epoch) in endpoints {
             let name = name(endpoint);
             let old = self.entry_of(&name)?;
             self.set(&name, old, at, true, *epoch)?;
@@ -137,16 +141,14 @@ impl Inner {
         }
         park.flush(hold.id).map_err(failed())?;
         park.end(hold.id);
-        Shelf::<Held>::of(self.store.clone())
-            .forget_soon(key(hold))
-            .map_err(failed())?;
+        self.holds().forget_soon(key(hold)).map_err(failed())?;
         *lock(&self.strays) = Some(Instant::now() + STRAYS_FOR);
         self.strays_wanted.notify_all();
         Ok(())
     }
 }
 
-fn key(hold: &Hold) -> String {
+fn key(hold: &Held) -> String {
     format!("{}/{}", hold.by, hold.id)
 }
 

@@ -6,7 +6,7 @@
 use crate::config::{NetworkConfig, NodeConfig, Tunnel};
 use crate::members::Membership;
 use crate::network::edge::announce::News;
-use crate::network::edge::attached::{Attached, Kernel};
+use crate::network::edge::attached::Attached;
 use crate::network::edge::away::AwayPorts;
 use crate::network::edge::devices::{self, Names};
 use crate::network::edge::outside::Outside;
@@ -52,11 +52,11 @@ impl Edge {
         let outside = Outside::load(config, network).map_err(failed("reading the outside address of"))?;
         let found = Attached::take_up(store.clone(), network).map_err(failed("taking up"))?;
         let is_new = found.is_none();
-        let (kernel_side, attached) = match found {
+        let (tables, attached) = match found {
             Some(found) => found,
             None => make(config, network, &names, nest, &link, store.clone()).map_err(failed("making"))?,
         };
-        if attached.has_room_for_tunnel() != has_room_for_tunnel(network) {
+        if attached.has_room_for_tunnel() != (network.tunnel != Tunnel::Never) {
             devices::resize(&names, nest, network, mtu(network, &link)).map_err(failed("resizing"))?;
         }
         if is_new || network.tunnel == Tunnel::Never {
@@ -72,6 +72,7 @@ impl Edge {
         let settings = settings(config, network, &names, nest).map_err(failed("configuring"))?;
         let diag = namespace::in_network(nest, SockDiag::open).map_err(failed("looking into"))?;
         let away = namespace::in_network(nest, AwayPorts::open).map_err(failed("reserving ports of"))?;
+        let park = attached.park().map_err(failed("taking up"))?;
         let inner = Arc::new(Inner {
             own: Slot(config.slot),
             inside: Inside {
@@ -90,8 +91,8 @@ impl Edge {
             settings,
             names,
             link: Mutex::new(link),
-            tables: kernel_side.tables,
-            park: Mutex::new(Park::new(Tap::from_fd(kernel_side.park))),
+            tables,
+            park: Mutex::new(Park::new(Tap::from_fd(park))),
             strays: Mutex::default(),
             strays_wanted: Condvar::new(),
             news: News::default(),
@@ -130,16 +131,11 @@ pub fn remove(config: &NodeConfig) -> io::Result<()> {
     devices::remove(config)
 }
 
-fn has_room_for_tunnel(network: &NetworkConfig) -> bool {
-    network.tunnel != Tunnel::Never
-}
-
 /// The MTU of the nest. A connection keeps its segment size when it moves, so it must fit every path from the start.
 fn mtu(network: &NetworkConfig, link: &Device) -> u32 {
-    let room = if has_room_for_tunnel(network) {
-        devices::TUNNEL_BYTES
-    } else {
-        0
+    let room = match network.tunnel {
+        Tunnel::Never => 0,
+        Tunnel::Always | Tunnel::Auto => devices::TUNNEL_BYTES,
     };
     link.mtu.min(devices::MAX_MTU).saturating_sub(room)
 }
@@ -152,7 +148,7 @@ fn make(
     nest: BorrowedFd<'_>,
     link: &Device,
     store: Arc<dyn Store>,
-) -> io::Result<(Kernel, Attached)> {
+) -> io::Result<(Tables, Attached)> {
     let tables = Tables::complete(Vec::new(), network.node_addresses)?;
     let mtu = mtu(network, link);
     devices::join(names, nest, mtu)?;
@@ -160,8 +156,7 @@ fn make(
     devices::ready_park(names)?;
     devices::configure_nest(nest, network, Slot(config.slot), config.modulus, mtu)?;
     devices::join_machine(names, steer::machine(config.slot), network.inside)?;
-    let attached = Attached::nothing(store, network, park.try_clone()?);
-    Ok((Kernel { tables, park }, attached))
+    Ok((tables, Attached::nothing(store, network, park)))
 }
 
 /// The settings of the programs that steer packets, without those that follow the machine and the members.

@@ -68,31 +68,30 @@ impl Park {
             self.pass(&packet);
         }
         let deadline = Instant::now() + FLUSH_WITHIN;
-        while let Some(length) = self.tap.receive(&mut self.buffer)? {
-            match self.holder() {
-                Some(holder) if holder != hold => {
-                    let packet = self.buffer[..length].to_vec();
-                    self.kept.entry(holder).or_default().push_back(packet);
-                }
-                _ => self.pass(&self.buffer[..length]),
-            }
-            if Instant::now() > deadline {
-                break;
-            }
-        }
+        while self.sort_next(Some(hold))? && Instant::now() <= deadline {}
         Ok(())
     }
 
     /// Lets the packets go on that belong to no hold.
     pub fn flush_strays(&mut self) -> io::Result<()> {
-        while let Some(length) = self.tap.receive(&mut self.buffer)? {
-            let packet = self.buffer[..length].to_vec();
-            match self.holder() {
-                Some(holder) => self.kept.entry(holder).or_default().push_back(packet),
-                None => self.pass(&packet),
-            }
-        }
+        while self.sort_next(None)? {}
         Ok(())
+    }
+
+    /// Lets the next packet go on, unless it belongs to another hold than `ending`. Returns whether there was one.
+    fn sort_next(&mut self, ending: Option<u64>) -> io::Result<bool> {
+        let Some(length) = self.tap.receive(&mut self.buffer)? else {
+            return Ok(false);
+        };
+        match self.holder().filter(|hold| Some(*hold) != ending) {
+            Some(hold) => self
+                .kept
+                .entry(hold)
+                .or_default()
+                .push_back(self.buffer[..length].to_vec()),
+            None => self.pass(&self.buffer[..length]),
+        }
+        Ok(true)
     }
 
     /// The daemon's end of the device, for poll(2).

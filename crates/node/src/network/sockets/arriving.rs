@@ -13,9 +13,10 @@ use crate::network::sockets::{endpoints, what};
 use dunlin_process::descriptors::Common;
 use dunlin_process::descriptors::glimpse::in_two;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
+use dunlin_sys::namespace::in_network;
 use dunlin_sys::sockdiag::SockDiag;
 use dunlin_sys::socket::wire::Loop;
-use dunlin_sys::socket::{self, options};
+use dunlin_sys::socket::options;
 use made::{FEW, Made, Then, Ways, make};
 use std::collections::BTreeMap;
 use std::io;
@@ -50,11 +51,9 @@ impl Arriving {
             edge.load_porter();
         }
         self.open_ways(edge, network).map_err(about(sockets[0].1))?;
-        let made = socket::in_network(network, || {
-            let each = sockets
-                .iter()
-                .map(|(key, socket)| make(socket).map(|made| (*key, made)));
-            each.collect::<Result<Vec<_>, _>>()
+        let make_one = |(key, socket): &(u64, &Socket)| make(socket).map(|made| (*key, made));
+        let made = in_network(network, || {
+            Ok(sockets.iter().map(make_one).collect::<Result<Vec<_>, _>>())
         });
         for (key, made) in made.map_err(about(sockets[0].1))?? {
             common.keep(key, made.fd.try_clone().map_err(about(&made.socket))?);
@@ -71,9 +70,9 @@ impl Arriving {
     fn open_ways(&mut self, edge: &Edge, network: BorrowedFd<'_>) -> io::Result<()> {
         if self.ways.is_none() {
             self.ways = Some(Ways {
-                around: socket::in_network(network, Loop::open)??,
+                around: in_network(network, Loop::open)?,
                 door: edge.door(network)?,
-                diag: Mutex::new(socket::in_network(network, SockDiag::open)??),
+                diag: Mutex::new(in_network(network, SockDiag::open)?),
                 entrance: None,
             });
         }
@@ -212,16 +211,12 @@ impl Arriving {
                     tracing::error!(%error, "packets for sockets that came may not find them");
                 }
             };
-            let steered = match endpoints.len() {
-                0 => None,
-                few if few < FEW => {
-                    steer();
-                    None
-                }
-                _ => Some(scope.spawn(steer)),
-            };
+            match endpoints.len() {
+                0 => {}
+                1..FEW => steer(),
+                _ => drop(scope.spawn(steer)),
+            }
             let Ok(_) = in_two(&mut all, speak);
-            steered.map(|steered| steered.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
         self.finished = all;
     }

@@ -8,13 +8,15 @@
 //! that [`Callers::take`] returns.
 
 use crate::network::edge::{Edge, Entrance};
-use crate::network::sockets::connection::{from_image, to_image};
+use crate::network::sockets::connection::{from_image, to_image, to_reset};
 use crate::network::sockets::endpoints;
 use dunlin_nest::{Entry, Record};
+use dunlin_process::descriptors::internet::is_loopback;
 use dunlin_process::descriptors::socket as image;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::MoveId;
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::namespace::in_network;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sockdiag::{self, SockDiag};
 use dunlin_sys::socket::tcp::{self, State};
@@ -101,20 +103,8 @@ impl Callers {
     fn restore(&mut self, entry: Entry<Kept>) -> io::Result<()> {
         let kept = &entry.record;
         let at = (kept.host, kept.number);
-        let queue = match self.queues.iter_mut().position(|queue| queue.at == at) {
-            Some(index) => &mut self.queues[index],
-            None => {
-                self.queues.push(Queue {
-                    key: 0,
-                    at,
-                    listening: take_descriptor(kept.host, kept.number)?,
-                    keys: Vec::new(),
-                    accepted: Vec::new(),
-                    known: Vec::new(),
-                });
-                self.queues.last_mut().expect("just pushed")
-            }
-        };
+        let listening = || take_descriptor(kept.host, kept.number);
+        let queue = self.queue(|queue| queue.at == at, (0, at), listening)?;
         queue.keys.push(entry.key.clone());
         queue.add(entry)
     }
@@ -124,7 +114,7 @@ impl Callers {
         if self.gate.is_none() {
             let network = File::open(ProcDir::process(host).path("ns/net"))?;
             self.gate = Some(Gate {
-                diag: socket::in_network(network.as_fd(), SockDiag::open)??,
+                diag: in_network(network.as_fd(), SockDiag::open)?,
                 entrance: edge.entrance(network.as_fd())?,
             });
         }
@@ -146,21 +136,15 @@ impl Callers {
     /// Whether a connection over loopback waits at the port.
     pub fn over_loopback(&mut self, port: u16) -> io::Result<bool> {
         let waits = |socket: &sockdiag::InetSocket| {
-            socket.inode == 0
-                && socket.local.port() == port
-                && dunlin_process::descriptors::internet::is_loopback(socket.local.ip())
+            socket.inode == 0 && socket.local.port() == port && is_loopback(socket.local.ip())
         };
-        Ok(self
-            .list(&[sockdiag::ESTABLISHED, sockdiag::CLOSE_WAIT])?
-            .iter()
-            .any(waits))
+        let connections = self.list(&[sockdiag::ESTABLISHED, sockdiag::CLOSE_WAIT])?;
+        Ok(connections.iter().any(waits))
     }
 
     fn list(&mut self, states: &[u8]) -> io::Result<Vec<sockdiag::InetSocket>> {
         let gate = self.gate.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-        let mut all = gate.diag.list(socket::TCP as u8, false, states)?;
-        all.extend(gate.diag.list(socket::TCP as u8, true, states)?);
-        Ok(all)
+        gate.diag.list_both(socket::TCP as u8, states)
     }
 
     /// Takes the callers out of the listening socket `key`, which is the descriptor `at` of a stopped process. Returns
@@ -172,21 +156,29 @@ impl Callers {
         (key, at): (u64, (i32, i32)),
         listening: BorrowedFd<'_>,
     ) -> io::Result<Vec<Endpoint>> {
-        let index = match self.queues.iter().position(|queue| queue.key == key) {
-            Some(index) => index,
-            None => {
-                self.queues.push(Queue {
-                    key,
-                    at,
-                    listening: listening.try_clone_to_owned()?,
-                    keys: Vec::new(),
-                    accepted: Vec::new(),
-                    known: Vec::new(),
-                });
-                self.queues.len() - 1
-            }
-        };
-        self.queues[index].take(edge, by)
+        let queue = self.queue(|queue| queue.key == key, (key, at), || listening.try_clone_to_owned())?;
+        queue.take(edge, by)
+    }
+
+    /// Finds a queue, or adds it.
+    fn queue(
+        &mut self,
+        is_it: impl Fn(&Queue) -> bool,
+        (key, at): (u64, (i32, i32)),
+        listening: impl FnOnce() -> io::Result<OwnedFd>,
+    ) -> io::Result<&mut Queue> {
+        let index = self.queues.iter().position(is_it).unwrap_or(self.queues.len());
+        if index == self.queues.len() {
+            self.queues.push(Queue {
+                key,
+                at,
+                listening: listening()?,
+                keys: Vec::new(),
+                accepted: Vec::new(),
+                known: Vec::new(),
+            });
+        }
+        Ok(&mut self.queues[index])
     }
 
     /// Captures the callers that were taken out, and again those that have got packets since. Returns whether there
@@ -322,7 +314,7 @@ impl Accepted {
             return Ok(false);
         }
         let connection = match before.filter(|before| !before.reset) {
-            _ if is_over => over(tcp::unread(fd)?),
+            _ if is_over => to_image(to_reset(tcp::unread(fd)?, 1 << 15, 1460)),
             Some(before) => to_image(tcp::capture_again(fd, &from_image(&before.connection)?)?),
             None => to_image(tcp::capture(fd)?),
         };
@@ -334,26 +326,6 @@ impl Accepted {
             reset: is_over,
         });
         Ok(true)
-    }
-}
-
-/// A connection that its peer has reset. Its sequence numbers do not matter.
-fn over(received: Vec<u8>) -> image::Connection {
-    const MSS: u32 = 1460;
-    image::Connection {
-        state: State::Established as u8,
-        receive_from: 1,
-        received,
-        send_from: 1,
-        sending: Vec::new(),
-        unsent: 0,
-        fin_unsent: false,
-        window: [0, 1 << 15, 1 << 15, 1 << 15, 1],
-        mss: MSS,
-        sack: false,
-        scales: None,
-        timestamp: None,
-        deaf: false,
     }
 }
 

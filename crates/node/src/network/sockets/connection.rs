@@ -42,3 +42,22 @@ pub(super) fn from_image(c: &image::Connection) -> io::Result<tcp::Connection> {
         deaf: c.deaf,
     })
 }
+
+/// A connection that is only made to be reset, with these unread bytes. Its sequence numbers do not matter.
+pub(super) fn to_reset(received: Vec<u8>, window: u32, mss: u32) -> tcp::Connection {
+    tcp::Connection {
+        state: State::Established,
+        receive_from: 1,
+        received,
+        send_from: 1,
+        sending: Vec::new(),
+        unsent: 0,
+        fin_unsent: false,
+        window: [0, window, window, window, 1],
+        mss,
+        sack: false,
+        scales: None,
+        timestamp: None,
+        deaf: false,
+    }
+}

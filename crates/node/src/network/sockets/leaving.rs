@@ -82,12 +82,10 @@ impl Leaving {
         });
         let holds: Vec<Hold> = holds.into_iter().filter(|hold| hold.by() == by).collect();
         Leaving {
-            held: holds.iter().flat_map(|hold| hold.endpoints().iter().copied()).collect(),
+            held: holds.iter().flat_map(Hold::endpoints).collect(),
             holds,
-            planned: BTreeMap::new(),
-            taken: Vec::new(),
             callers: Callers::take_up(edge, by),
-            closer: None,
+            ..Leaving::default()
         }
     }
 
@@ -242,13 +240,12 @@ impl Leaving {
                     flags,
                     fd,
                     is: look.is,
-                    // The state of any other TCP socket is read when it is in repair.
-                    state: look.is.listening.then_some(tcp::State::Listening),
+
                     reuse: look.reuse,
                     changed: look.changed,
                     in_repair: false,
                     info: None,
-                    segments: 0,
+
                     queued: 0,
                     window: None,
                 }),
@@ -294,20 +291,14 @@ impl Leaving {
             }
             let can_be_taken = self.callers.can_be_taken();
             if !can_be_taken || self.callers.over_loopback(taken.is.port).map_err(taken.kernel())? {
-                return Err(LeaveError::Obstacles(vec![obstacle::descriptor(
-                    taken.owner.0,
-                    taken.owner.1,
-                    "a listening socket",
-                    match can_be_taken {
-                        true => {
-                            "connections of this machine with itself wait in it that the program has not accepted yet"
-                        }
-                        false => {
-                            "connections wait in it that the program has not accepted yet, and this kernel cannot have them wait elsewhere"
-                        }
-                    },
-                    "try again when it has; `dunlin doctor` says what the kernel lacks",
-                )]));
+                let why = match can_be_taken {
+                    true => "connections of this machine with itself wait in it that the program has not accepted yet",
+                    false => {
+                        "connections wait in it that the program has not accepted yet, and this kernel cannot have them wait elsewhere"
+                    }
+                };
+                let hint = "try again when it has; `dunlin doctor` says what the kernel lacks";
+                return Err(taken.refuse("a listening socket", why, hint));
             }
             let at = (taken.key, (taken.host, taken.owner.1));
             let news = self.callers.take(edge, by, at, taken.fd.as_fd());
@@ -349,7 +340,7 @@ impl Leaving {
         let connections = self
             .taken
             .drain(..)
-            .filter(|taken| taken.state == Some(tcp::State::Established));
+            .filter(|taken| taken.tcp_state() == Some(tcp::State::Established));
         self.closer = Closer::start(connections.map(|taken| taken.fd).collect());
     }
 

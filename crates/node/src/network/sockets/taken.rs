@@ -27,12 +27,12 @@ pub(crate) struct Taken {
     pub(crate) is: Is,
     /// The socket's description, if it differs from the plan.
     pub(crate) changed: Option<Socket>,
-    pub(crate) state: Option<State>,
+
     pub(crate) reuse: bool,
     pub(crate) in_repair: bool,
     /// The kernel's information about it, since it is in repair.
     pub(crate) info: Option<tcp::Info>,
-    pub(crate) segments: u32,
+
     /// The memory of its waiting datagrams, before they were read.
     pub(crate) queued: u32,
     pub(crate) window: Option<[u32; 5]>,
@@ -70,14 +70,23 @@ impl Taken {
         kernel(self.owner.0, self.owner.1)
     }
 
+    /// The error for a socket that cannot move now.
+    pub(crate) fn refuse(&self, what: &str, why: &str, hint: &str) -> LeaveError {
+        LeaveError::Obstacles(vec![obstacle::descriptor(self.owner.0, self.owner.1, what, why, hint)])
+    }
+
+    /// `None` for a datagram socket. The state of a TCP socket that does not listen is read when it is in repair.
+    pub(crate) fn tcp_state(&self) -> Option<State> {
+        let listening = self.is.listening.then_some(State::Listening);
+        listening.or(self.info.map(|info| info.state))
+    }
+
     pub(crate) fn enter_repair(&mut self) -> Result<(), LeaveError> {
         let kernel = self.kernel();
         if self.is.tcp && !self.is.listening {
             tcp::enter_repair(self.fd.as_fd()).map_err(&kernel)?;
             self.in_repair = true;
-            let info = tcp::info(self.fd.as_fd()).map_err(&kernel)?;
-            (self.state, self.segments) = (Some(info.state), info.segments_in);
-            self.info = Some(info);
+            self.info = Some(tcp::info(self.fd.as_fd()).map_err(&kernel)?);
         }
         Ok(())
     }
@@ -92,24 +101,15 @@ impl Taken {
             return Ok(false);
         }
         let info = tcp::info(self.fd.as_fd()).map_err(&kernel)?;
-        let received = info.segments_in != self.segments || Some(info.state) != self.state;
-        self.info = Some(info);
-        (self.state, self.segments) = (Some(info.state), info.segments_in);
-        Ok(received)
+        let before = self.info.replace(info);
+        Ok(before.is_none_or(|before| (before.state, before.segments_in) != (info.state, info.segments_in)))
     }
 
     pub(crate) fn capture(&mut self, before: Option<&FrozenSocket>) -> Result<FrozenSocket, LeaveError> {
         let kernel = self.kernel();
         let state = self.state(before).map_err(&kernel)?;
-        let Some(state) = state else {
-            return Err(LeaveError::Obstacles(vec![obstacle::descriptor(
-                self.owner.0,
-                self.owner.1,
-                "a connection",
-                "it has failed, or got an urgent byte, and the program does not know yet",
-                "try again when it does",
-            )]));
-        };
+        let why = "it has failed, or got an urgent byte, and the program does not know yet";
+        let state = state.ok_or_else(|| self.refuse("a connection", why, "try again when it does"))?;
         let tcp::Buffers { send, receive, locked } = tcp::buffers(self.fd.as_fd()).map_err(&kernel)?;
         Ok(FrozenSocket {
             key: self.key,
@@ -124,7 +124,7 @@ impl Taken {
     /// Reads the state of the socket. `None` if that is not possible now.
     fn state(&mut self, before: Option<&FrozenSocket>) -> io::Result<Option<SocketState>> {
         let fd = self.fd.as_fd();
-        let Some(state) = self.state else {
+        let Some(state) = self.tcp_state() else {
             self.queued = udp::queued_bytes(fd)?;
             let waiting = udp::queue(fd, self.is.v6)?;
             let datagram = |udp::Waiting { from, to, bytes }| image::Datagram { from, to, bytes };

@@ -121,15 +121,12 @@ pub fn ports(edge: &Edge, of: &[(Proto, &[u8])]) -> Result<BTreeMap<Endpoint, BT
     let mut diag = lock(&inner.diag);
     let mut found = BTreeMap::<_, BTreeSet<u32>>::new();
     for (proto, states) in of {
-        for six in [false, true] {
-            let listed = diag.list(proto.number(), six, states);
-            for socket in listed.map_err(kernel("looking for sockets of", proto))? {
-                // A datagram socket with a port of our slice has most likely got it from the kernel.
-                let any = *proto == Proto::Udp && inner.slices.node(socket.local.port()) == Some(inner.own);
-                if !any {
-                    for port in answers_for(*proto, socket.local, socket.v6_only) {
-                        found.entry(port).or_default().insert(socket.inode);
-                    }
+        let listed = diag.list_both(proto.number(), states);
+        for socket in listed.map_err(kernel("looking for sockets of", proto))? {
+            // A datagram socket with a port of our slice has most likely got it from the kernel.
+            if *proto != Proto::Udp || inner.slices.node(socket.local.port()) != Some(inner.own) {
+                for port in answers_for(*proto, socket.local, socket.v6_only) {
+                    found.entry(port).or_default().insert(socket.inode);
                 }
             }
         }

@@ -58,11 +58,9 @@ impl Ways {
     /// Removes the connections in TIME_WAIT that keep a new socket from its addresses.
     fn clear_time_wait(&self, is_in_the_way: impl Fn(&sockdiag::InetSocket) -> bool) -> io::Result<()> {
         let mut diag = lock(&self.diag);
-        for six in [false, true] {
-            let all = diag.list(socket::TCP as u8, six, &[sockdiag::TIME_WAIT])?;
-            for old in all.iter().filter(|old| is_in_the_way(old)) {
-                diag.destroy(old)?;
-            }
+        let all = diag.list_both(socket::TCP as u8, &[sockdiag::TIME_WAIT])?;
+        for old in all.iter().filter(|old| is_in_the_way(old)) {
+            diag.destroy(old)?;
         }
         Ok(())
     }
@@ -249,21 +247,7 @@ impl Made {
             (IpAddr::V6(_), false) => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
         };
         let nobody = SocketAddr::new(nobody, 9);
-        let connection = tcp::Connection {
-            state: State::Established,
-            receive_from: 1,
-            received: received.to_vec(),
-            send_from: 1,
-            sending: Vec::new(),
-            unsent: 0,
-            fin_unsent: false,
-            window: [0, 1 << 16, 1 << 16, 1 << 16, 1],
-            mss: 536,
-            sack: false,
-            scales: None,
-            timestamp: None,
-            deaf: false,
-        };
+        let connection = connection::to_reset(received.to_vec(), 1 << 16, 536);
         let deliver = |packet: &[u8]| ways.deliver(packet);
         let connect = |remote| tcp::rebuild(fd, local, remote, &connection, &deliver).map(|()| remote);
         let is_taken = |error: &io::Error| error.kind() == io::ErrorKind::AddrNotAvailable;
