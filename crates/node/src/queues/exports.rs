@@ -2,28 +2,28 @@
 
 use super::messages::{FillLevel, LevelReading, ListStandIns, QueueChanges, WatchQueues};
 use super::{LIMITED, reopen};
-use crate::exports::{Export, Exports, Table, check_limit};
+use crate::exports::{Answers, Export, Exports, Table, check_limit};
 use crate::ticker;
 use dunlin_nest::{Nest, Record, Shelf};
 use dunlin_process::relaying::QueueRef;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::MAX_TEXT_BYTES;
-use dunlin_sys::mutex::IgnorePoison;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use rustix::event::epoll;
 use rustix::fs::{OFlags, fstat};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Condvar};
-use std::time::Duration;
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::{Duration, Instant};
 
 /// How long an export waits for its first stand-in. A move may take so long to make it, or may never happen.
 const CLAIM_WITHIN: Duration = Duration::from_secs(30);
 /// How long a watch waits.
 const WATCH_FOR: Duration = Duration::from_millis(250);
-/// An export counts as used for so long after a request has named it. It is checked as often.
+/// An export counts as used for so long after a request has named it. It is checked as often. No renewal may be shorter.
 const USED_FOR: Duration = Duration::from_millis(500);
 /// The pause after changes were collected. Otherwise each message of a busy queue would wake a thread.
 const COLLECT_AFTER: Duration = Duration::from_millis(1);
@@ -47,13 +47,18 @@ pub(crate) struct ExportedQueues {
     changes: OwnedFd,
     /// Its mutex is that of the table of exports.
     has_changed: Condvar,
+    census: Arc<Census>,
 }
+
+/// When the other nodes were last asked for their stand-ins, and what they answered.
+type Census = Mutex<Option<(Instant, Answers<Vec<u64>>)>>;
 
 pub(crate) struct QueueExport {
     queue: QueueRef,
     /// The calls of other nodes are made through it. It is open for reading and writing, and blocks.
     pub fd: OwnedFd,
     changed_ns: AtomicU64,
+    census: Arc<Census>,
 }
 
 impl Export for QueueExport {
@@ -64,8 +69,15 @@ impl Export for QueueExport {
     }
 
     /// Any node may have a stand-in, because processes take the reference along.
+    ///
+    /// The queues share the answers to a question that is at most [`USED_FOR`] old. A node that has made a stand-in since
+    /// has renewed the export for at least that time, so this check cannot release it.
     fn is_needed(&self, exports: &Exports) -> bool {
-        let stand_ins = exports.ask(exports.peers.others(), &ListStandIns);
+        let called_at = Instant::now();
+        let mut census = lock(&self.census);
+        census.take_if(|(asked_at, _)| *asked_at + USED_FOR < called_at);
+        let ask = || (Instant::now(), exports.ask(exports.peers.others(), &ListStandIns));
+        let (_, stand_ins) = census.get_or_insert_with(ask);
         stand_ins.need(None, |ids| ids.contains(&self.queue.id))
     }
 
@@ -97,6 +109,7 @@ impl ExportedQueues {
             shelf: nest.shelf(),
             changes: epoll::create(epoll::CreateFlags::CLOEXEC)?,
             has_changed: Condvar::new(),
+            census: Arc::default(),
         });
         for mut entry in this.shelf.all()? {
             if let Some(fd) = entry.fds.pop() {
@@ -143,8 +156,13 @@ impl ExportedQueues {
         use epoll::{EventData, EventFlags as Flags};
         let edges = Flags::IN | Flags::OUT | Flags::ET;
         epoll::add(&self.changes, &fd, EventData::new_u64(queue.id), edges)?;
-        let changed_ns = monotonic_ns().into();
-        Ok(Arc::new(QueueExport { queue, fd, changed_ns }))
+        let (changed_ns, census) = (monotonic_ns().into(), self.census.clone());
+        Ok(Arc::new(QueueExport {
+            queue,
+            fd,
+            changed_ns,
+            census,
+        }))
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<Arc<QueueExport>> {
