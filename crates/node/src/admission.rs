@@ -42,11 +42,11 @@ const REPLY_WITHIN: Duration = Duration::from_secs(5);
 
 /// Tells a node of a new table.
 #[derive(Debug, Serialize, Deserialize)]
-struct MembersAre {
+struct MembersUpdate {
     members: Members,
 }
 
-impl Request for MembersAre {
+impl Request for MembersUpdate {
     const NAME: &'static str = "members";
     type Reply = ();
 }
@@ -144,7 +144,7 @@ impl Admission {
 
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |admission, _, MembersAre { members }| {
+        services.add(self, |admission, _, MembersUpdate { members }| {
             admission.votes.learn(&members);
             Ok(())
         });

@@ -3,9 +3,9 @@
 //! [`Events::record`] logs an event and stores it, in memory and on the node's disk. So the events outlive the daemon, and
 //! the machine's next start.
 
+mod history;
 mod kinds;
 mod members;
-mod store;
 
 pub use kinds::{Program, What};
 
@@ -17,12 +17,12 @@ use dunlin_proto::events::{ClusterEvent, Seen};
 use dunlin_proto::members::Members;
 use dunlin_proto::peer::Caller;
 use dunlin_sys::mutex::lock;
+use history::History;
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
-use store::Store;
 
-pub use store::FILES;
+pub use history::FILES;
 
 /// How many events of one node an answer has.
 const MOST_IN_ANSWER: usize = 500;
@@ -54,7 +54,7 @@ pub struct Events {
     members: Arc<Membership>,
     /// The table of members whose changes were recorded last.
     followed: Mutex<Arc<Members>>,
-    store: Mutex<Store>,
+    history: Mutex<History>,
 }
 
 impl Events {
@@ -64,7 +64,7 @@ impl Events {
             name: config.name.clone(),
             members: members.clone(),
             followed: Mutex::new(members.table()),
-            store: Mutex::new(Store::open(&config.disk_dir)),
+            history: Mutex::new(History::open(&config.disk_dir)),
         });
         let weak = Arc::downgrade(&events);
         members.watch(move |table| {
@@ -88,7 +88,7 @@ impl Events {
             true => tracing::warn!(kind = facts.kind, "{what}"),
             false => tracing::info!(kind = facts.kind, "{what}"),
         }
-        lock(&self.store).add(ClusterEvent {
+        lock(&self.history).add(ClusterEvent {
             number: 0,
             at_ms,
             view: self.members.table().number,
@@ -116,9 +116,9 @@ impl Events {
 
     /// Events about processes are told only to root and the user of the process.
     fn page(&self, seen: &Seen, by: Caller) -> Page {
-        let store = lock(&self.store);
+        let history = lock(&self.history);
         let seen = seen.get(&self.members.own()).copied().unwrap_or(0);
-        let (next, has_more) = store.after(seen, MOST_IN_ANSWER);
+        let (next, has_more) = history.after(seen, MOST_IN_ANSWER);
         let last = next.last().map_or(seen, |event| event.number);
         let may_see = |event: &&&ClusterEvent| by.privileged || event.uid.is_none_or(|uid| uid == by.uid);
         Page {

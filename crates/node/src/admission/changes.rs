@@ -1,6 +1,6 @@
 //! Changes the table of members by a vote.
 
-use super::{Admission, GetMembers, MembersAre};
+use super::{Admission, GetMembers, MembersUpdate};
 use crate::config::{NodeConfig, Tunnel};
 use crate::failure::{failure, invalid, passing, unreachable};
 use crate::members::member;
@@ -185,7 +185,7 @@ impl Admission {
             return invalid(message, "try again");
         }
         self.votes.learn(&successor(&table, nodes));
-        self.tell_all();
+        self.send_table();
         Ok(())
     }
 
@@ -203,7 +203,7 @@ impl Admission {
             change(&mut nodes, table.number + 1)?;
             if nodes.iter().eq(table.all()) {
                 if has_changed {
-                    self.tell_all();
+                    self.send_table();
                 }
                 return Ok(Members::clone(&table));
             }
@@ -217,10 +217,10 @@ impl Admission {
         }
     }
 
-    fn tell_all(&self) {
+    fn send_table(&self) {
         let members = Members::clone(&self.peers.members.table());
         let others = self.peers.members.others();
-        for (slot, answer) in self.peers.ask_each(&others, &MembersAre { members }, LOOK_WITHIN) {
+        for (slot, answer) in self.peers.ask_each(&others, &MembersUpdate { members }, LOOK_WITHIN) {
             if let Err(error) = answer {
                 tracing::info!(node = %self.peers.name(slot), %error, "it learns of the new members later");
             }

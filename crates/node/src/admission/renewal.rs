@@ -21,12 +21,12 @@ const KEY_LASTS: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Tells a voter which keys the calling node has.
 #[derive(Debug, Serialize, Deserialize)]
-struct KeysAre {
+struct KeyUpdate {
     key: NodeKey,
     next_key: Option<NodeKey>,
 }
 
-impl Request for KeysAre {
+impl Request for KeyUpdate {
     const NAME: &'static str = "keys";
     type Reply = ();
 }
@@ -44,7 +44,7 @@ pub(super) fn serve(admission: &Arc<Admission>, services: &mut Services) {
     services.add(admission, |admission, _, GetNumber| {
         Ok(admission.peers.members.table().number)
     });
-    services.add(admission, |admission, from, KeysAre { key, next_key }| {
+    services.add(admission, |admission, from, KeyUpdate { key, next_key }| {
         let change = |nodes: &mut Vec<ClusterNode>, _: u64| {
             let is_own = |node: &&mut ClusterNode| node.slot == from;
             let node = nodes.iter_mut().find(is_own);
@@ -82,7 +82,7 @@ impl Admission {
         let used = Identity::load(&current).map_err(nest_failure)?.public();
         if own.next_key != Some(used) {
             let new = identity(&next).map_err(nest_failure)?;
-            self.ask_voter(&KeysAre {
+            self.ask_voter(&KeyUpdate {
                 key: used,
                 next_key: Some(new.public()),
             })?;
@@ -91,7 +91,7 @@ impl Admission {
             self.peers.use_identity(&new);
         }
         let key = Identity::load(&current).map_err(nest_failure)?.public();
-        self.ask_voter(&KeysAre { key, next_key: None })?;
+        self.ask_voter(&KeyUpdate { key, next_key: None })?;
         tracing::info!(%key, "this node has a new key");
         Ok(())
     }

@@ -85,14 +85,14 @@ mod tests {
     #[test]
     fn many_calls_of_one_user_do_not_delay_another() {
         let crew = Arc::<Crew>::default();
-        let (open, gate) = channel::<()>();
-        let gate = Arc::new(Mutex::new(gate));
+        let (open, blocked) = channel::<()>();
+        let blocked = Arc::new(Mutex::new(blocked));
         let (done, served) = channel();
         for call in 0..3 * MAX_THREADS {
-            let (gate, done) = (gate.clone(), done.clone());
+            let (blocked, done) = (blocked.clone(), done.clone());
             let work = move || {
-                // Ends when the gate opens.
-                let _ = gate.lock().unwrap().recv();
+                // Ends when the sender is dropped.
+                let _ = blocked.lock().unwrap().recv();
                 done.send(call).unwrap();
             };
             crew.take(1, work).unwrap();

@@ -256,7 +256,7 @@ impl Edge {
         Ok(())
     }
 
-    /// The store for records of this type that must outlive this daemon.
+    /// The shelf for records of this type that must outlive this daemon.
     pub(crate) fn shelf<T: Record>(&self) -> Option<Shelf<T>> {
         self.0.as_ref().map(|inner| Shelf::of(inner.store.clone()))
     }

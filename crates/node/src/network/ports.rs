@@ -232,7 +232,7 @@ impl Ports {
         }
         // A socket may have moved since the last reports. Its packets are steered to the new node already. That node has the
         // port unless it says otherwise.
-        let mut steered = ports.iter().filter_map(|port| self.edge.holder(port).ok().flatten());
+        let mut steered = ports.iter().filter_map(|port| self.edge.node_of(port).ok().flatten());
         if let Some(node) = steered.find(|node| *node != from) {
             let all = self.ask_all();
             let has_none = |bound: &BTreeSet<Endpoint>| ports.iter().all(|port| !bound.contains(port));
@@ -243,15 +243,15 @@ impl Ports {
         }
         let claim = || self.decide(|arbiter| arbiter.claim(from, ports, Instant::now()));
         let mut verdict = claim();
-        if let Some(Verdict::Taken(holder)) = verdict {
-            // The holder may have closed the port since its last report. Or the port has moved to a node that has not
+        if let Some(Verdict::Taken(node)) = verdict {
+            // That node may have closed the port since its last report. Or the port has moved to a node that has not
             // reported yet.
             let (asked_at, question) = (Instant::now(), GetClosed { ports: ports.to_vec() });
             let closed = thread::scope(|scope| {
                 scope.spawn(|| self.ask_all());
-                self.peers.ask_within(holder, &question, ASK_WITHIN).unwrap_or_default()
+                self.peers.ask_within(node, &question, ASK_WITHIN).unwrap_or_default()
             });
-            self.decide(|arbiter| arbiter.closed(holder, &closed, asked_at));
+            self.decide(|arbiter| arbiter.closed(node, &closed, asked_at));
             verdict = claim();
         }
         verdict

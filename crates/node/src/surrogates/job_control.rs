@@ -92,14 +92,14 @@ struct State {
 }
 
 #[derive(Debug, Default)]
-struct Gate {
+struct Job {
     state: Mutex<State>,
     changed: Condvar,
 }
 
 /// The job signals that the processes on this node have applied, and which processes are being captured.
 #[derive(Debug, Default)]
-pub struct JobControl(Mutex<BTreeMap<Pid, Arc<Gate>>>);
+pub struct JobControl(Mutex<BTreeMap<Pid, Arc<Job>>>);
 
 impl JobControl {
     /// Calls `act` to signal a process. `act` may read and change the applied sequence numbers. If the process is being
@@ -110,9 +110,9 @@ impl JobControl {
         within: Duration,
         act: impl FnOnce(&mut LastApplied) -> T,
     ) -> Option<T> {
-        let gate = self.gate(pid);
-        let state = gate.lock();
-        let (mut state, _) = gate
+        let job = self.job(pid);
+        let state = job.lock();
+        let (mut state, _) = job
             .changed
             .wait_timeout_while(state, within, |s| s.held && !s.left)
             .ignore_poison();
@@ -121,38 +121,38 @@ impl JobControl {
 
     /// Whether the process is being captured.
     pub fn is_held(&self, pid: Pid) -> bool {
-        self.lock().get(&pid).is_some_and(|gate| gate.lock().held)
+        self.lock().get(&pid).is_some_and(|job| job.lock().held)
     }
 
     /// Calls `read` with the applied sequence numbers of a process. Nobody can signal the process meanwhile.
     pub fn inspect<T>(&self, pid: Pid, read: impl FnOnce(&LastApplied) -> T) -> T {
-        read(&self.gate(pid).lock().last_applied)
+        read(&self.job(pid).lock().last_applied)
     }
 
     /// Holds signals back, because the process is about to be captured. Returns when no signal is being sent any more.
     /// The returned numbers travel with the process.
     pub fn hold(&self, pid: Pid) -> LastApplied {
-        let gate = self.gate(pid);
-        let mut state = gate.lock();
+        let job = self.job(pid);
+        let mut state = job.lock();
         state.held = true;
         state.last_applied.clone()
     }
 
     /// Lets signals through again: the process was not moved.
     pub fn release(&self, pid: Pid) {
-        let gate = self.lock().get(&pid).cloned();
-        if let Some(gate) = gate {
-            gate.lock().held = false;
-            gate.changed.notify_all();
+        let job = self.lock().get(&pid).cloned();
+        if let Some(job) = job {
+            job.lock().held = false;
+            job.changed.notify_all();
         }
     }
 
     /// Removes a process that has left or ended. Signals that wait for it are refused.
     pub fn remove(&self, pid: Pid) {
-        let gate = self.lock().remove(&pid);
-        if let Some(gate) = gate {
-            gate.lock().left = true;
-            gate.changed.notify_all();
+        let job = self.lock().remove(&pid);
+        if let Some(job) = job {
+            job.lock().left = true;
+            job.changed.notify_all();
         }
     }
 
@@ -160,7 +160,7 @@ impl JobControl {
     pub fn insert(&self, pid: Pid, last_applied: LastApplied) {
         self.remove(pid);
         if !last_applied.is_empty() {
-            self.gate(pid).lock().last_applied = last_applied;
+            self.job(pid).lock().last_applied = last_applied;
         }
     }
 
@@ -172,16 +172,16 @@ impl JobControl {
         }
     }
 
-    fn gate(&self, pid: Pid) -> Arc<Gate> {
+    fn job(&self, pid: Pid) -> Arc<Job> {
         self.lock().entry(pid).or_default().clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Pid, Arc<Gate>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Pid, Arc<Job>>> {
         lock(&self.0)
     }
 }
 
-impl Gate {
+impl Job {
     fn lock(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }

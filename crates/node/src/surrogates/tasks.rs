@@ -36,7 +36,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const INIT: Pid = Pid(1);
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a task may take to stop or to end.
+const TASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two looks at /proc.
 const POLL: Duration = Duration::from_millis(1);
 /// How long to wait for a PID that a task which is being ended still uses.
@@ -139,7 +140,9 @@ impl Surrogates {
     fn find(&self, pid: Pid) -> io::Result<Option<i32>> {
         let is_leaving = || self.hidden.kind(pid) == Some(HiddenKind::Leaving);
         let host = || self.nest.host_pid(pid);
-        ticker::retry(PATIENCE, POLL, host, |host| matches!(host, Ok(Some(_))) && is_leaving())
+        ticker::retry(TASK_TIMEOUT, POLL, host, |host| {
+            matches!(host, Ok(Some(_))) && is_leaving()
+        })
     }
 
     /// Waits until no task has this PID, at most for `within`.

@@ -82,5 +82,5 @@ fn a_scan_from_before_the_return_of_a_socket_does_not_close_its_port() {
     // The nest has no socket, as in a list that was read just before the return.
     two.edge.arrive(&[endpoint]).unwrap();
     assert_eq!(two.edge.scan().unwrap(), []);
-    assert_eq!(two.edge.holder(&endpoint).unwrap(), Some(two.slot));
+    assert_eq!(two.edge.node_of(&endpoint).unwrap(), Some(two.slot));
 }

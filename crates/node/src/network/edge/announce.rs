@@ -41,14 +41,14 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// Tells a node where sockets are, and which MAC address the caller has on the link between the nodes.
 #[derive(Debug, Serialize, Deserialize)]
-struct SocketsAre {
+struct SocketUpdate {
     /// The caller's MAC address.
     mac: [u8; 6],
     /// The news, the oldest first.
     news: Vec<SocketNews>,
 }
 
-impl Request for SocketsAre {
+impl Request for SocketUpdate {
     const NAME: &'static str = "sockets";
     type Reply = ();
 }
@@ -106,7 +106,7 @@ impl Edge {
     }
 
     /// The node that has a port, as far as is known here.
-    pub fn holder(&self, port: &Endpoint) -> Result<Option<Slot>, EdgeError> {
+    pub fn node_of(&self, port: &Endpoint) -> Result<Option<Slot>, EdgeError> {
         Ok(self.inner()?.entry_of(&name(port))?.map(|entry| Slot(entry.hop)))
     }
 
@@ -127,7 +127,7 @@ fn send_loop(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
             news.extend(ports.map(|(endpoint, Open { epoch, .. })| SocketNews::At { endpoint, node, epoch }));
         }
         let mac = inner.mac();
-        match peers.ask(peer, &SocketsAre { mac, news }) {
+        match peers.ask(peer, &SocketUpdate { mac, news }) {
             Ok(()) => {}
             Err(PeerError::Failed(refusal)) => {
                 tracing::debug!(
@@ -154,7 +154,7 @@ fn send_loop(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
 pub fn serve_peers(edge: &Edge, services: &mut Services) {
     let Some(inner) = &edge.0 else { return };
     crate::network::edge::away::serve_peers(edge, services);
-    services.add(inner, |inner, from, SocketsAre { mac, news }| {
+    services.add(inner, |inner, from, SocketUpdate { mac, news }| {
         let taken = take(&Edge(Some(inner.clone())), from, mac, news);
         taken.map_err(|e| failure(FailureKind::Other, e.to_string(), None))
     });

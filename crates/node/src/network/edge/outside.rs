@@ -95,11 +95,11 @@ impl Request for CheckOutside {
 
 /// Tells a node a setting. The reply comes when it is in effect there.
 #[derive(Debug, Serialize, Deserialize)]
-struct OutsideIs {
+struct OutsideUpdate {
     outside: Outside,
 }
 
-impl Request for OutsideIs {
+impl Request for OutsideUpdate {
     const NAME: &'static str = "outside";
     type Reply = ();
 }
@@ -109,7 +109,7 @@ pub(super) fn serve_peers(inner: &Arc<Inner>, services: &mut Services) {
         inner.check(&wanted)?;
         Ok(lock(&inner.outside).clone())
     });
-    services.add(inner, |inner, _, OutsideIs { outside }| {
+    services.add(inner, |inner, _, OutsideUpdate { outside }| {
         inner.adopt(&outside).map_err(nest_failure)?;
         inner.await_address(&outside)
     });
@@ -139,7 +139,7 @@ pub fn set(edge: &Edge, peers: &Peers, wanted: &OutsideRequest) -> Result<(), Fa
         by: peers.own(),
         wanted: check.wanted,
     };
-    for (slot, answer) in peers.ask_each(&nodes, &OutsideIs { outside }, 2 * SET_WITHIN) {
+    for (slot, answer) in peers.ask_each(&nodes, &OutsideUpdate { outside }, 2 * SET_WITHIN) {
         answer.map_err(|error| explain(slot, error, "it learns the setting from the others when it is back"))?;
     }
     Ok(())

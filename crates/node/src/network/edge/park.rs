@@ -83,7 +83,7 @@ impl Park {
         let Some(length) = self.tap.receive(&mut self.buffer)? else {
             return Ok(false);
         };
-        match self.holder().filter(|hold| Some(*hold) != ending) {
+        match self.hold_of_packet().filter(|hold| Some(*hold) != ending) {
             Some(hold) => self
                 .kept
                 .entry(hold)
@@ -107,7 +107,7 @@ impl Park {
     }
 
     /// The hold that the packet in the buffer belongs to.
-    fn holder(&mut self) -> Option<u64> {
+    fn hold_of_packet(&mut self) -> Option<u64> {
         let parsed = parse(&self.buffer[HEADER_BYTES..])?;
         let flow = match parsed {
             Parsed::Later(fragment) => *self.fragments.get(&fragment)?,

@@ -77,7 +77,7 @@ impl Ports {
 
     /// The other nodes to which packets for these ports are steered.
     fn others_with(&self, ports: &[Endpoint]) -> BTreeSet<Slot> {
-        let nodes = ports.iter().filter_map(|port| self.edge.holder(port).ok().flatten());
+        let nodes = ports.iter().filter_map(|port| self.edge.node_of(port).ok().flatten());
         nodes.filter(|node| *node != self.peers.own()).collect()
     }
 

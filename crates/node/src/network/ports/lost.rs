@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 
-/// A port that the node which has reported it does not hold.
+/// A port that the node which has reported it has lost.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct LostPort {
     port: Endpoint,
+    /// The node that has the port. The name is on the wire.
     holder: Slot,
 }
 
@@ -29,7 +30,7 @@ impl Request for GetOwner {
     type Reply = Option<Program>;
 }
 
-/// The ports that a node has bound and that others hold.
+/// The ports that a node has bound and that were given to others.
 pub(super) fn ports_of(node: Slot, arbiter: &Arbiter) -> Vec<LostPort> {
     let lost = arbiter.contested().filter(|(_, _, others)| others.contains(&node));
     lost.map(|(port, holder, _)| LostPort { port, holder }).collect()

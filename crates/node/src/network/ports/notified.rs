@@ -53,9 +53,9 @@ fn decide(ports: &Ports, call: &Call) -> Response {
     ports.claimants.begin(tid, call.id(), &wanted.ports);
     match ports.claim(&wanted.ports, wanted.open) {
         Ok(()) => Response::Continue,
-        Err(Taken(holder)) => {
-            let holder = ports.peers.name(holder);
-            tracing::info!(%tid, port = %wanted.ports[0], %holder, "a program wants a port that another node has");
+        Err(Taken(node)) => {
+            let node = ports.peers.name(node);
+            tracing::info!(%tid, port = %wanted.ports[0], %node, "a program wants a port that another node has");
             fail(Errno::ADDRINUSE)
         }
     }

@@ -45,7 +45,7 @@ impl Record for Kept {
 /// What is needed to inspect the listening sockets of a network, and to put callers into them. The kernel takes tens of
 /// milliseconds to close these descriptors, so that must not happen while packets are held ([`Callers::close`]).
 #[derive(Debug)]
-struct Gate {
+struct Access {
     diag: SockDiag,
     entrance: Option<Entrance>,
 }
@@ -53,7 +53,7 @@ struct Gate {
 /// The callers that were taken out for one move.
 #[derive(Debug, Default)]
 pub struct Callers {
-    gate: Option<Gate>,
+    access: Option<Access>,
     queues: Vec<Queue>,
 }
 
@@ -111,9 +111,9 @@ impl Callers {
 
     /// Opens what [`Callers::take`] needs. Call it before the freeze.
     pub fn open(&mut self, edge: &Edge, host: i32) -> io::Result<()> {
-        if self.gate.is_none() {
+        if self.access.is_none() {
             let network = File::open(ProcDir::process(host).path("ns/net"))?;
-            self.gate = Some(Gate {
+            self.access = Some(Access {
                 diag: in_network(network.as_fd(), SockDiag::open)?,
                 entrance: edge.entrance(network.as_fd())?,
             });
@@ -123,7 +123,7 @@ impl Callers {
 
     /// Whether callers can be taken out and put into a queue again. Not every kernel allows that.
     pub fn can_be_taken(&self) -> bool {
-        self.gate.as_ref().is_some_and(|gate| gate.entrance.is_some())
+        self.access.as_ref().is_some_and(|access| access.entrance.is_some())
     }
 
     /// A port and peer of a connection whose handshake is under way at one of these ports, if there is one.
@@ -143,8 +143,8 @@ impl Callers {
     }
 
     fn list(&mut self, states: &[u8]) -> io::Result<Vec<sockdiag::InetSocket>> {
-        let gate = self.gate.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-        gate.diag.list_both(socket::TCP as u8, states)
+        let access = self.access.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        access.diag.list_both(socket::TCP as u8, states)
     }
 
     /// Takes the callers out of the listening socket `key`, which is the descriptor `at` of a stopped process. Returns
@@ -202,7 +202,7 @@ impl Callers {
     pub fn put_back(&mut self, edge: &Edge) {
         for mut queue in std::mem::take(&mut self.queues) {
             let opened = self.open(edge, queue.at.0);
-            let entrance = self.gate.as_ref().and_then(|gate| gate.entrance.as_ref());
+            let entrance = self.access.as_ref().and_then(|access| access.entrance.as_ref());
             let put_back = opened.and_then(|()| queue.put_back(edge, entrance.ok_or(io::ErrorKind::Unsupported)?));
             if let Err(error) = put_back {
                 let (host, number) = queue.at;
@@ -213,7 +213,7 @@ impl Callers {
 
     /// Closes what [`Callers::open`] has opened. Call it when no packets are held any more.
     pub fn close(&mut self) {
-        self.gate = None;
+        self.access = None;
     }
 
     /// Closes the callers here without telling their peers, because they are on another node now.

@@ -7,7 +7,7 @@
 use crate::surrogates::job_control::{self, kill, lives, own_sigcont, wait_until_stopped};
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group};
-use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, inject, other, succeeded};
+use crate::surrogates::tasks::{INIT, Surrogates, TASK_TIMEOUT, impossible, inject, other, succeeded};
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::capture::abandoned::stop_all;
 use dunlin_process::error::CaptureError;
@@ -237,7 +237,7 @@ fn is_spent_keeper(host: i32) -> bool {
 
 /// Waits until a task that is being ended is a zombie.
 fn settle_end(host: i32) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TASK_TIMEOUT;
 
     while lives(host) && Instant::now() < deadline {
         std::thread::yield_now();

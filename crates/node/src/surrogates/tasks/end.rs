@@ -3,7 +3,7 @@
 use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::core_flag::RLIMIT_CORE;
-use crate::surrogates::tasks::{PATIENCE, Surrogates, other};
+use crate::surrogates::tasks::{Surrogates, TASK_TIMEOUT, other};
 use crate::ticker;
 use dunlin_process::tracee::borrowed::Borrowed;
 use dunlin_process::tracee::fatal::die_by;
@@ -54,7 +54,7 @@ impl Surrogates {
             ..Options::default()
         };
         let running = Running::seize(host, options)?;
-        let (thread, _) = running.stop(Instant::now() + PATIENCE)?;
+        let (thread, _) = running.stop(Instant::now() + TASK_TIMEOUT)?;
         let thread = Borrowed::new(thread).map_err(other)?;
         let at = syscall_instruction(&ProcDir::process(host)).map_err(other)?;
         let code = match status {

@@ -7,7 +7,7 @@
 
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group, can_clone};
-use crate::surrogates::tasks::{INIT, PATIENCE, Surrogates, impossible, inject};
+use crate::surrogates::tasks::{INIT, Surrogates, TASK_TIMEOUT, impossible, inject};
 use dunlin_nest::tasks::{Task, children_of, task};
 use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::image::Relative;
@@ -125,7 +125,7 @@ impl Surrogates {
     pub(crate) fn end_temporary(&self, relatives: &mut KnownRelatives) {
         let makers = std::mem::take(&mut relatives.temporary);
         makers.iter().for_each(|maker| self.discard(*maker));
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TASK_TIMEOUT;
         for maker in makers {
             // Without an answer from init, there is nothing to wait for.
             let _ = self.await_gone(maker, deadline.saturating_duration_since(Instant::now()));

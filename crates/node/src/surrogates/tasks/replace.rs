@@ -5,7 +5,7 @@ use crate::failure::log;
 use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::can_clone;
-use crate::surrogates::tasks::{INIT, KnownRelatives, PATIENCE, Surrogates, impossible, inject, once_free};
+use crate::surrogates::tasks::{INIT, KnownRelatives, Surrogates, TASK_TIMEOUT, impossible, inject, once_free};
 use dunlin_nest::Record;
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::confinement::tasks::{may_fork, may_get_threads};
@@ -177,7 +177,7 @@ impl Surrogates {
         self.hidden.insert(pid, HiddenKind::Blank);
         self.nest.unregister_surrogate(pid)?;
         kill(host, Signal::KILL)?;
-        self.await_gone(pid, PATIENCE)?;
+        self.await_gone(pid, TASK_TIMEOUT)?;
         let made = make();
         if made.is_err() {
             self.make_anywhere(relative);

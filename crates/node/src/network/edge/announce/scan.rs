@@ -43,7 +43,7 @@ impl Edge {
         let mut news = Vec::new();
         for port in opened {
             let _turn = inner.turn();
-            let is_elsewhere = self.holder(&port)?.is_some_and(|node| node != inner.own);
+            let is_elsewhere = self.node_of(&port)?.is_some_and(|node| node != inner.own);
             if !is_elsewhere && !inner.news.is_arriving(&port) {
                 news.extend(inner.announce_open(port, None)?);
             }

@@ -32,7 +32,7 @@ impl Record for Line {
 }
 
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct History {
     directory: PathBuf,
     /// In the order of their numbers.
     events: VecDeque<ClusterEvent>,
@@ -40,10 +40,10 @@ pub(super) struct Store {
     newer: Option<(File, usize)>,
 }
 
-impl Store {
+impl History {
     /// Reads what is stored. What cannot be read is named in the log, and left out.
-    pub(super) fn open(directory: &Path) -> Store {
-        let mut store = Store {
+    pub(super) fn open(directory: &Path) -> History {
+        let mut history = History {
             directory: directory.into(),
             events: VecDeque::new(),
             newer: None,
@@ -53,8 +53,8 @@ impl Store {
         let (after, is_whole) = read(&newer);
         let count = after.len();
         for event in before.into_iter().chain(after) {
-            if store.events.back().is_none_or(|last| last.number < event.number) {
-                store.events.push_back(event);
+            if history.events.back().is_none_or(|last| last.number < event.number) {
+                history.events.push_back(event);
             }
         }
         let opened = append_to(&newer).and_then(|mut file| {
@@ -64,10 +64,10 @@ impl Store {
             Ok((file, count))
         });
         match opened {
-            Ok(opened) => store.newer = Some(opened),
+            Ok(opened) => history.newer = Some(opened),
             Err(error) => tracing::warn!(%error, file = %newer.display(), "events are kept in memory only"),
         }
-        store
+        history
     }
 
     /// Adds an event and gives it its number. If the last one says the same, that is enough.
@@ -175,8 +175,8 @@ mod tests {
         }
 
         fn texts(&self) -> Vec<String> {
-            let store = Store::open(&self.0);
-            store.events.iter().map(|event| event.text.clone()).collect()
+            let history = History::open(&self.0);
+            history.events.iter().map(|event| event.text.clone()).collect()
         }
     }
 
@@ -203,30 +203,30 @@ mod tests {
     #[test]
     fn the_latest_events_are_kept_and_no_more() {
         let directory = Directory::new("bounded");
-        let mut store = Store::open(&directory.0);
+        let mut history = History::open(&directory.0);
         let all = 3 * IN_FILE + 1;
-        (0..all).for_each(|n| store.add(event(&n.to_string())));
-        assert_eq!(store.events.len(), 2 * IN_FILE);
-        drop(store);
+        (0..all).for_each(|n| history.add(event(&n.to_string())));
+        assert_eq!(history.events.len(), 2 * IN_FILE);
+        drop(history);
         let kept = directory.texts();
         assert_eq!(kept.last(), Some(&(all - 1).to_string()));
         assert!(kept.len() > IN_FILE && kept.len() <= 2 * IN_FILE, "{}", kept.len());
-        let mut store = Store::open(&directory.0);
-        store.add(event("next"));
-        assert_eq!(store.events.back().unwrap().number, all as u64 + 1);
+        let mut history = History::open(&directory.0);
+        history.add(event("next"));
+        assert_eq!(history.events.back().unwrap().number, all as u64 + 1);
     }
 
     #[test]
     fn a_daemon_that_is_killed_loses_at_most_the_line_it_writes() {
         let directory = Directory::new("killed");
-        let mut store = Store::open(&directory.0);
-        ["a", "b"].iter().for_each(|text| store.add(event(text)));
-        drop(store);
+        let mut history = History::open(&directory.0);
+        ["a", "b"].iter().for_each(|text| history.add(event(text)));
+        drop(history);
         let file = directory.0.join(FILES[0]);
         let whole = std::fs::read(&file).unwrap();
         for length in whole.len() / 2 + 1..whole.len() - 1 {
             std::fs::write(&file, &whole[..length]).unwrap();
-            Store::open(&directory.0).add(event("c"));
+            History::open(&directory.0).add(event("c"));
             assert_eq!(directory.texts(), ["a", "c"], "{length} bytes");
         }
     }
@@ -234,9 +234,9 @@ mod tests {
     #[test]
     fn what_cannot_be_read_is_skipped() {
         let directory = Directory::new("skipped");
-        let mut store = Store::open(&directory.0);
-        ["a", "b", "c", "d"].iter().for_each(|text| store.add(event(text)));
-        drop(store);
+        let mut history = History::open(&directory.0);
+        ["a", "b", "c", "d"].iter().for_each(|text| history.add(event(text)));
+        drop(history);
         let file = directory.0.join(FILES[0]);
         let text = std::fs::read_to_string(&file).unwrap();
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -250,11 +250,11 @@ mod tests {
     #[test]
     fn a_reader_gets_what_it_has_not_seen() {
         let directory = Directory::new("pages");
-        let mut store = Store::open(&directory.0);
+        let mut history = History::open(&directory.0);
         // The second one says nothing new.
-        ["a", "a", "b", "c"].iter().for_each(|text| store.add(event(text)));
+        ["a", "a", "b", "c"].iter().for_each(|text| history.add(event(text)));
         let after = |seen, most| {
-            let (events, has_more) = store.after(seen, most);
+            let (events, has_more) = history.after(seen, most);
             let texts: String = events.iter().map(|event| event.text.as_str()).collect();
             (texts, has_more)
         };
