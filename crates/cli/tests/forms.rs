@@ -272,9 +272,7 @@ impl Source {
         }
         for (path, file) in &self.0 {
             for item in &file.items {
-                if let Item::Impl(item) = item
-                    && let Some(names) = request(item)
-                {
+                if let Some(names) = request(item) {
                     kinds[0].2.extend(names.iter().filter_map(|name| self.find(path, name)));
                 }
                 if let Item::Impl(item) = item
@@ -365,15 +363,22 @@ fn is_of(item: &ItemImpl, name: &str) -> bool {
         .is_some_and(|last| last.ident == name)
 }
 
-/// Of `impl Request for NAME`: the name, and the types of the reply.
-fn request(item: &ItemImpl) -> Option<BTreeSet<String>> {
-    let mut names = BTreeSet::from([item.self_ty.to_token_stream().to_string()]);
-    let reply = item.items.iter().find_map(|item| match item {
-        ImplItem::Type(reply) if reply.ident == "Reply" => Some(&reply.ty),
-        _ => None,
-    })?;
-    names_in(reply, &mut names);
-    is_of(item, "Request").then_some(names)
+/// Of `request!(NAME, …)` or `impl Request for NAME`: the name, and the types of the reply.
+fn request(item: &Item) -> Option<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    match item {
+        Item::Macro(call) if call.mac.path.is_ident("request") => names_in(&call.mac.tokens, &mut names),
+        Item::Impl(item) if is_of(item, "Request") => {
+            names_in(&item.self_ty, &mut names);
+            for item in &item.items {
+                if let ImplItem::Type(reply) = item {
+                    names_in(&reply.ty, &mut names);
+                }
+            }
+        }
+        _ => return None,
+    }
+    Some(names)
 }
 
 /// Of `impl Record for NAME`: the kind, the version and the name.
@@ -497,7 +502,7 @@ fn plain(of: &Type) -> String {
     plain
 }
 
-fn names_in(of: &Type, named: &mut BTreeSet<String>) {
+fn names_in(of: &impl ToTokens, named: &mut BTreeSet<String>) {
     let text = of.to_token_stream().to_string();
     let words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
     named.extend(

@@ -15,7 +15,7 @@ mod votes;
 
 use crate::config::{NetworkConfig, NodeConfig, Tunnel};
 use crate::events::Events;
-use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request, Services, check_protocol};
+use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services, check_protocol, request};
 use crate::ticker;
 use crate::untrusted::DeadlineStream;
 use changes::{Admit, Enter, Leave};
@@ -46,10 +46,7 @@ struct MembersUpdate {
     members: Members,
 }
 
-impl Request for MembersUpdate {
-    const NAME: &'static str = "members";
-    type Reply = ();
-}
+request!(MembersUpdate, "members", ());
 
 /// Asks a node for its table, if that is newer.
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,10 +54,7 @@ struct GetMembers {
     newer_than: u64,
 }
 
-impl Request for GetMembers {
-    const NAME: &'static str = "newer members";
-    type Reply = Option<Members>;
-}
+request!(GetMembers, "newer members", Option<Members>);
 
 /// Changes who is a member.
 pub struct Admission {

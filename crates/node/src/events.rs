@@ -11,7 +11,7 @@ pub use kinds::{Program, What};
 
 use crate::config::NodeConfig;
 use crate::members::Membership;
-use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
+use crate::peers::{LOOK_WITHIN, Peers, Services, request};
 use dunlin_proto::control::Reply;
 use dunlin_proto::events::{ClusterEvent, Seen};
 use dunlin_proto::members::Members;
@@ -34,10 +34,7 @@ struct GetEvents {
     by: Caller,
 }
 
-impl Request for GetEvents {
-    const NAME: &'static str = "events";
-    type Reply = Page;
-}
+request!(GetEvents, "events", Page);
 
 /// Some events of one node.
 #[derive(Debug, Serialize, Deserialize)]

@@ -41,6 +41,7 @@ use std::time::{Duration, Instant};
 use tokens::Tokens;
 
 pub use entrance::Place;
+pub(crate) use requests::request;
 pub use requests::{Reached, Request, Services};
 
 /// How long a peer may take to answer a request, unless the caller says otherwise.

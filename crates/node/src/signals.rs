@@ -14,7 +14,7 @@ pub mod senders;
 use crate::basics::Basics;
 use crate::directory::{Directory, Place};
 use crate::failure::{failure, invalid, nest_failure, no_process, unreachable};
-use crate::peers::{PeerError, Peers, Reached, Request, Services};
+use crate::peers::{PeerError, Peers, Reached, Services, request};
 use crate::streams::runs::Runs;
 use crate::surrogates::job_control::{self, JobControl};
 use crate::surrogates::registry::Hidden;
@@ -72,10 +72,7 @@ struct SendSignal {
     sequence: Option<u64>,
 }
 
-impl Request for SendSignal {
-    const NAME: &'static str = "signal";
-    type Reply = Reached;
-}
+request!(SendSignal, "signal", Reached);
 
 /// Tells a node that a child has changed in a way that the kernel reports to its parent (see wait(2)).
 #[derive(Debug, Serialize, Deserialize)]
@@ -87,10 +84,7 @@ struct ChildChanged {
     last_applied: u64,
 }
 
-impl Request for ChildChanged {
-    const NAME: &'static str = "child changed";
-    type Reply = Reached;
-}
+request!(ChildChanged, "child changed", Reached);
 
 /// A signal and what is sent with it.
 #[derive(Debug, Clone, Copy)]

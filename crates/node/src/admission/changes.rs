@@ -4,7 +4,7 @@ use super::{Admission, GetMembers, MembersUpdate};
 use crate::config::{NodeConfig, Tunnel};
 use crate::failure::{failure, invalid, passing, unreachable};
 use crate::members::member;
-use crate::peers::{LOOK_WITHIN, PeerError, Request, Services};
+use crate::peers::{LOOK_WITHIN, PeerError, Request, Services, request};
 use dunlin_cluster::views::{successor, voters};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::Slot;
@@ -30,10 +30,7 @@ pub(super) struct Admit {
     pub key: NodeKey,
 }
 
-impl Request for Admit {
-    const NAME: &'static str = "admit";
-    type Reply = Members;
-}
+request!(Admit, "admit", Members);
 
 /// Asks a voter to count on the calling node from now on.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,19 +39,13 @@ pub(super) struct Enter {
     pub is_bound: bool,
 }
 
-impl Request for Enter {
-    const NAME: &'static str = "enter";
-    type Reply = ();
-}
+request!(Enter, "enter", ());
 
 /// Tells a voter that the calling node leaves the cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Leave;
 
-impl Request for Leave {
-    const NAME: &'static str = "leave";
-    type Reply = ();
-}
+request!(Leave, "leave", ());
 
 /// Asks a voter to remove nodes that are off.
 #[derive(Debug, Serialize, Deserialize)]
@@ -64,10 +55,7 @@ struct Remove {
     is_forced: bool,
 }
 
-impl Request for Remove {
-    const NAME: &'static str = "remove nodes";
-    type Reply = ();
-}
+request!(Remove, "remove nodes", ());
 
 pub(super) fn serve(admission: &Arc<Admission>, services: &mut Services) {
     services.add(admission, |admission, _, request: Admit| admission.register(&request));

@@ -8,7 +8,7 @@ use super::Admission;
 use crate::events::What;
 use crate::failure::nest_failure;
 use crate::members::{REFUSED, read, read_optional, write};
-use crate::peers::{LOOK_WITHIN, Request, Services};
+use crate::peers::{LOOK_WITHIN, Services, request};
 use crate::ticker;
 use dunlin_cluster::lease::DEAD;
 use dunlin_cluster::views::{beat_address, is_bound, plan, voters};
@@ -43,10 +43,7 @@ struct RefuseLeases {
     nodes: Vec<Slot>,
 }
 
-impl Request for RefuseLeases {
-    const NAME: &'static str = "refuse leases";
-    type Reply = Refused;
-}
+request!(RefuseLeases, "refuse leases", Refused);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Refused {

@@ -7,7 +7,7 @@
 use super::{Admission, LOOK_WITHIN};
 use crate::failure::{failure, nest_failure, passing};
 use crate::members::{KEY, NEXT_KEY, identity};
-use crate::peers::{Request, Services};
+use crate::peers::{Services, request};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::members::{ClusterNode, NodeKey};
 use dunlin_sys::mutex::lock;
@@ -26,19 +26,13 @@ struct KeyUpdate {
     next_key: Option<NodeKey>,
 }
 
-impl Request for KeyUpdate {
-    const NAME: &'static str = "keys";
-    type Reply = ();
-}
+request!(KeyUpdate, "keys", ());
 
 /// Asks a node for the number of its table.
 #[derive(Debug, Serialize, Deserialize)]
 struct GetNumber;
 
-impl Request for GetNumber {
-    const NAME: &'static str = "number of members";
-    type Reply = u64;
-}
+request!(GetNumber, "number of members", u64);
 
 pub(super) fn serve(admission: &Arc<Admission>, services: &mut Services) {
     services.add(admission, |admission, _, GetNumber| {

@@ -3,7 +3,7 @@
 use super::LeaseKeeper;
 use crate::config::NodeConfig;
 use crate::members::{PROMISES, read, read_optional, write};
-use crate::peers::{Peers, Request, Services};
+use crate::peers::{Peers, Services, request};
 use crate::ticker;
 use dunlin_cluster::views::{Now, Promises, ViewAction, ViewMsg, Views, plan};
 use dunlin_proto::ids::Slot;
@@ -30,10 +30,7 @@ const TURN: Duration = Duration::from_secs(1);
 #[derive(Debug, Serialize, Deserialize)]
 struct Vote(ViewMsg);
 
-impl Request for Vote {
-    const NAME: &'static str = "vote";
-    type Reply = ();
-}
+request!(Vote, "vote", ());
 
 /// This node's machine for the votes.
 pub(super) struct Votes {

@@ -1,6 +1,6 @@
 //! The requests between the node of a caller and the node of an object. Each may be repeated.
 
-use crate::peers::Request;
+use crate::peers::request;
 use crate::queues::messages::LevelReading;
 use dunlin_nest::proxy::messages::{CallProgress, RemoteCall, Ticket};
 use dunlin_process::relaying::QueueRef;
@@ -18,19 +18,13 @@ pub struct MakeCall {
     pub call: RemoteCall,
 }
 
-impl Request for MakeCall {
-    const NAME: &'static str = "ipc call";
-    type Reply = (CallProgress, Option<LevelReading>);
-}
+request!(MakeCall, "ipc call", (CallProgress, Option<LevelReading>));
 
 /// Waits a while for blocked calls of the calling node to return.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AwaitCalls;
 
-impl Request for AwaitCalls {
-    const NAME: &'static str = "ipc await";
-    type Reply = Vec<Ticket>;
-}
+request!(AwaitCalls, "ipc await", Vec<Ticket>);
 
 /// Asks a node what it knows of these calls and processes.
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,10 +33,7 @@ pub struct CheckClients {
     pub(crate) processes: Vec<Pid>,
 }
 
-impl Request for CheckClients {
-    const NAME: &'static str = "ipc clients";
-    type Reply = ClientStates;
-}
+request!(CheckClients, "ipc clients", ClientStates);
 
 /// Those of the calls and processes that are on a node.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -70,10 +61,7 @@ pub struct FindKey {
     pub(crate) rights: Rights,
 }
 
-impl Request for FindKey {
-    const NAME: &'static str = "ipc key";
-    type Reply = NameState<i64>;
-}
+request!(FindKey, "ipc key", NameState<i64>);
 
 /// Opens or unlinks a POSIX message queue, if the called node has it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,10 +71,7 @@ pub struct FindQueue {
     pub(crate) rights: Rights,
 }
 
-impl Request for FindQueue {
-    const NAME: &'static str = "ipc queue";
-    type Reply = NameState<FoundQueue>;
-}
+request!(FindQueue, "ipc queue", NameState<FoundQueue>);
 
 /// The call that names a queue.
 #[derive(Debug, Serialize, Deserialize)]
@@ -119,10 +104,7 @@ pub struct ListObjects {
     pub(crate) only: Option<i32>,
 }
 
-impl Request for ListObjects {
-    const NAME: &'static str = "ipc list";
-    type Reply = Vec<ListedObject>;
-}
+request!(ListObjects, "ipc list", Vec<ListedObject>);
 
 /// Asks a node how often System V memory is attached there. The reply has only the ids of segments.
 #[derive(Debug, Serialize, Deserialize)]
@@ -130,10 +112,7 @@ pub struct CountAttachments {
     pub(crate) ids: BTreeSet<i32>,
 }
 
-impl Request for CountAttachments {
-    const NAME: &'static str = "ipc attachments";
-    type Reply = BTreeMap<i32, Attached>;
-}
+request!(CountAttachments, "ipc attachments", BTreeMap<i32, Attached>);
 
 /// The attachments of a segment.
 #[derive(Debug, Default, Clone, Copy, Serialize, Deserialize)]

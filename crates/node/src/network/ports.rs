@@ -18,7 +18,7 @@ use crate::config::Gateways;
 use crate::events::{Events, What};
 use crate::failure::{failure, nest_failure};
 use crate::network::edge::Edge;
-use crate::peers::{Peers, Request, Services};
+use crate::peers::{Peers, Services, request};
 use crate::processes::{LostPorts, NestProc};
 use crate::ticker;
 use closed::{Claimants, GetClosed};
@@ -59,10 +59,7 @@ struct ClaimPorts {
     ports: Vec<Endpoint>,
 }
 
-impl Request for ClaimPorts {
-    const NAME: &'static str = "claim ports";
-    type Reply = Option<Verdict>;
-}
+request!(ClaimPorts, "claim ports", Option<Verdict>);
 
 /// Tells the arbiter which ports the nest of the calling node has bound.
 #[derive(Debug, Serialize, Deserialize)]
@@ -72,19 +69,13 @@ struct Bound {
     age_ms: u32,
 }
 
-impl Request for Bound {
-    const NAME: &'static str = "ports bound";
-    type Reply = Vec<LostPort>;
-}
+request!(Bound, "ports bound", Vec<LostPort>);
 
 /// Asks a node which ports its nest has bound.
 #[derive(Debug, Serialize, Deserialize)]
 struct GetBound;
 
-impl Request for GetBound {
-    const NAME: &'static str = "which ports";
-    type Reply = Vec<Endpoint>;
-}
+request!(GetBound, "which ports", Vec<Endpoint>);
 
 /// Claims ports for the programs of this node, and decides about claims if this node is the arbiter.
 pub struct Ports {

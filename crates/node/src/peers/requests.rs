@@ -20,6 +20,17 @@ pub trait Request: Serialize + DeserializeOwned {
     type Reply: Serialize + DeserializeOwned;
 }
 
+/// Makes a type a [`Request`]: `request!(GetNumber, "name on the wire", Reply)`.
+macro_rules! request {
+    ($request:ty, $name:literal, $reply:ty) => {
+        impl $crate::peers::Request for $request {
+            const NAME: &'static str = $name;
+            type Reply = $reply;
+        }
+    };
+}
+pub(crate) use request;
+
 /// The reply to a request about a process that may have moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reached {

@@ -69,19 +69,13 @@ fn pair(
 #[derive(Debug, Serialize, Deserialize)]
 struct Double(u32);
 
-impl Request for Double {
-    const NAME: &'static str = "double";
-    type Reply = u32;
-}
+request!(Double, "double", u32);
 
 /// A request that the called node does not know.
 #[derive(Debug, Serialize, Deserialize)]
 struct Halve(u32);
 
-impl Request for Halve {
-    const NAME: &'static str = "halve";
-    type Reply = u32;
-}
+request!(Halve, "halve", u32);
 
 fn doubling(part: &Arc<()>) -> Services {
     let mut services = Services::default();

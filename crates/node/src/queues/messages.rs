@@ -2,7 +2,7 @@
 //!
 //! Times are those of the origin's monotonic clock, which outlives its daemon.
 
-use crate::peers::Request;
+use crate::peers::request;
 use serde::{Deserialize, Serialize};
 
 /// What poll(2) tells about a queue.
@@ -29,10 +29,7 @@ pub struct ReadQueue {
     pub(super) id: u64,
 }
 
-impl Request for ReadQueue {
-    const NAME: &'static str = "queue read";
-    type Reply = Option<LevelReading>;
-}
+request!(ReadQueue, "queue read", Option<LevelReading>);
 
 /// Waits a while for any export to change. The caller may get more stand-ins meanwhile.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,10 +39,7 @@ pub struct WatchQueues {
     pub(super) since_ns: u64,
 }
 
-impl Request for WatchQueues {
-    const NAME: &'static str = "queue watch";
-    type Reply = QueueChanges;
-}
+request!(WatchQueues, "queue watch", QueueChanges);
 
 /// The reply to [`WatchQueues`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,7 +54,4 @@ pub struct QueueChanges {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListStandIns;
 
-impl Request for ListStandIns {
-    const NAME: &'static str = "queue stand-ins";
-    type Reply = Vec<u64>;
-}
+request!(ListStandIns, "queue stand-ins", Vec<u64>);

@@ -9,7 +9,7 @@ mod scan;
 
 use crate::failure::failure;
 use crate::network::edge::{Edge, EdgeError, kernel, name};
-use crate::peers::{PeerError, Peers, Request, Services};
+use crate::peers::{PeerError, Peers, Services, request};
 use crate::ticker;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::endpoint::Endpoint;
@@ -48,10 +48,7 @@ struct SocketUpdate {
     news: Vec<SocketNews>,
 }
 
-impl Request for SocketUpdate {
-    const NAME: &'static str = "sockets";
-    type Reply = ();
-}
+request!(SocketUpdate, "sockets", ());
 
 /// Starts the threads. They run until `peers` is dropped.
 pub fn start(edge: &Edge, peers: &Arc<Peers>) -> io::Result<()> {

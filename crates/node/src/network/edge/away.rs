@@ -6,7 +6,7 @@
 //! ip(7), until no other node has a socket with them.
 
 use crate::network::edge::{Edge, EdgeError, kernel};
-use crate::peers::{Peers, Request, Services};
+use crate::peers::{Peers, Services, request};
 use crate::ticker;
 use dunlin_proto::endpoint::Proto;
 use dunlin_sys::mutex::lock;
@@ -37,10 +37,7 @@ struct GetPortsInUse {
     ports: BTreeSet<u16>,
 }
 
-impl Request for GetPortsInUse {
-    const NAME: &'static str = "ports in use";
-    type Reply = BTreeSet<u16>;
-}
+request!(GetPortsInUse, "ports in use", BTreeSet<u16>);
 
 /// The reserved ports of a nest.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use crate::config::NodeConfig;
 use crate::events::{Events, What};
 use crate::failure::nest_failure;
 use crate::network::edge::{Edge, Inner, devices, name, outside, paths};
-use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
+use crate::peers::{LOOK_WITHIN, Peers, Services, request};
 use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_proto::endpoint::{Endpoint, Proto};
@@ -36,10 +36,7 @@ const OLDEST: u64 = 1;
 #[derive(Debug, Serialize, Deserialize)]
 struct ListFlows;
 
-impl Request for ListFlows {
-    const NAME: &'static str = "flows";
-    type Reply = Vec<Endpoint>;
-}
+request!(ListFlows, "flows", Vec<Endpoint>);
 
 /// Registers the requests about the gateway and the paths between the nests.
 pub fn serve_peers(edge: &Edge, services: &mut Services) {

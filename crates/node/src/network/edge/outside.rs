@@ -7,7 +7,7 @@ use crate::config::{Gateways, NetworkConfig, NodeConfig};
 use crate::failure::{failure, invalid, nest_failure};
 use crate::members;
 use crate::network::edge::{Edge, Inner, devices};
-use crate::peers::{PeerError, Peers, Request, Services};
+use crate::peers::{PeerError, Peers, Services, request};
 use crate::ticker;
 use dunlin_proto::control::{Failure, FailureKind, OutsideRequest};
 use dunlin_proto::ids::Slot;
@@ -88,10 +88,7 @@ struct CheckOutside {
     wanted: OutsideRequest,
 }
 
-impl Request for CheckOutside {
-    const NAME: &'static str = "check outside";
-    type Reply = Outside;
-}
+request!(CheckOutside, "check outside", Outside);
 
 /// Tells a node a setting. The reply comes when it is in effect there.
 #[derive(Debug, Serialize, Deserialize)]
@@ -99,10 +96,7 @@ struct OutsideUpdate {
     outside: Outside,
 }
 
-impl Request for OutsideUpdate {
-    const NAME: &'static str = "outside";
-    type Reply = ();
-}
+request!(OutsideUpdate, "outside", ());
 
 pub(super) fn serve_peers(inner: &Arc<Inner>, services: &mut Services) {
     services.add(inner, |inner, _, CheckOutside { wanted }| {

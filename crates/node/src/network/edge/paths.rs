@@ -8,7 +8,7 @@ use crate::config::Tunnel;
 use crate::failure::{failure, invalid, nest_failure};
 use crate::network::edge::outside::Outside;
 use crate::network::edge::{Edge, EdgeError, Inner, epoch_now, kernel};
-use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
+use crate::peers::{LOOK_WITHIN, Peers, Services, request};
 use crate::ticker;
 use dunlin_proto::control::{Failure, FailureKind, PathRow};
 use dunlin_proto::ids::Slot;
@@ -61,19 +61,13 @@ struct Probed {
     outside: Outside,
 }
 
-impl Request for Probe {
-    const NAME: &'static str = "probe";
-    type Reply = Probed;
-}
+request!(Probe, "probe", Probed);
 
 /// Asks a node for its paths to the others.
 #[derive(Debug, Serialize, Deserialize)]
 struct GetPaths;
 
-impl Request for GetPaths {
-    const NAME: &'static str = "paths";
-    type Reply = Vec<PathRow>;
-}
+request!(GetPaths, "paths", Vec<PathRow>);
 
 pub(super) fn serve_peers(inner: &Arc<Inner>, services: &mut Services) {
     services.add(inner, |inner, from, request: Probe| {

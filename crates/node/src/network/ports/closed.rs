@@ -4,7 +4,7 @@
 //! is still to come. The node of the program can: it knows the threads whose calls have made the claims.
 
 use super::{Ports, bound};
-use crate::peers::Request;
+use crate::peers::request;
 use dunlin_cluster::ports::CLAIM_STANDS;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Pid;
@@ -20,10 +20,7 @@ pub(super) struct GetClosed {
     pub ports: Vec<Endpoint>,
 }
 
-impl Request for GetClosed {
-    const NAME: &'static str = "closed ports";
-    type Reply = Vec<Endpoint>;
-}
+request!(GetClosed, "closed ports", Vec<Endpoint>);
 
 /// The latest call of each thread that has claimed ports. The earlier calls of a thread are over.
 #[derive(Debug, Default)]

@@ -2,7 +2,7 @@
 
 use super::{Ports, bound};
 use crate::events::{Program, What};
-use crate::peers::Request;
+use crate::peers::request;
 use dunlin_cluster::ports::Arbiter;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, Slot};
@@ -25,10 +25,7 @@ pub(super) struct GetOwner {
     pub port: Endpoint,
 }
 
-impl Request for GetOwner {
-    const NAME: &'static str = "owner of a port";
-    type Reply = Option<Program>;
-}
+request!(GetOwner, "owner of a port", Option<Program>);
 
 /// The ports that a node has bound and that were given to others.
 pub(super) fn ports_of(node: Slot, arbiter: &Arbiter) -> Vec<LostPort> {
