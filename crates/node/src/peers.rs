@@ -13,7 +13,6 @@ mod connections;
 mod entrance;
 mod pool;
 mod requests;
-
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod tokens;

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::io;
-use std::io::ErrorKind::{DirectoryNotEmpty, NotFound, ResourceBusy};
+use std::io::ErrorKind::{DirectoryNotEmpty, NotFound, ResourceBusy, TimedOut};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -102,16 +102,11 @@ fn end_daemon(state: &Path) -> io::Result<()> {
     let Some(pid) = pid.and_then(|pid| Pid::from_raw(pid.parse().ok()?)) else {
         return Ok(());
     };
-    let daemon = match pidfd_open(pid, PidfdFlags::empty()) {
-        Err(Errno::SRCH) => return Ok(()),
-        daemon => daemon?,
-    };
     // The PID may have been reused. The start time tells the processes apart.
-    let stat = ProcDir::process(pid.as_raw_nonzero().get()).stat().ok();
-    if stat.map(|stat| stat.start_time.to_string()).as_deref() != start {
-        return Ok(());
-    }
-    end(&daemon, Signal::TERM)
+    end(pid, Signal::TERM, || {
+        let stat = ProcDir::process(pid.as_raw_nonzero().get()).stat().ok();
+        stat.map(|stat| stat.start_time.to_string()).as_deref() == start
+    })
 }
 
 /// Kills the process that listens at a socket.
@@ -123,11 +118,7 @@ fn end_listener(path: &Path) -> io::Result<()> {
         connected => connected?,
     }
     // SO_PEERCRED names the process that listens, whatever any file says.
-    let listener = sockopt::socket_peercred(&socket)?.pid;
-    match pidfd_open(listener, PidfdFlags::empty()) {
-        Err(Errno::SRCH) => Ok(()),
-        listener => end(&listener?, Signal::KILL),
-    }
+    end(sockopt::socket_peercred(&socket)?.pid, Signal::KILL, || true)
 }
 
 /// Removes the nest's control group, which is empty now.
@@ -142,16 +133,20 @@ fn remove_group(config: &NodeConfig) -> io::Result<()> {
     Ok(())
 }
 
-fn end(process: &std::os::fd::OwnedFd, signal: Signal) -> io::Result<()> {
-    match pidfd_send_signal(process, signal) {
+/// Ends a process and waits for that, if it exists and `is_meant` when its pidfd is open.
+fn end(pid: Pid, signal: Signal, is_meant: impl Fn() -> bool) -> io::Result<()> {
+    let process = match pidfd_open(pid, PidfdFlags::empty()) {
+        Err(Errno::SRCH) => return Ok(()),
+        Ok(_) if !is_meant() => return Ok(()),
+        process => process?,
+    };
+    match pidfd_send_signal(&process, signal) {
         Err(Errno::SRCH) => return Ok(()),
         sent => sent?,
     }
     let has_ended = dunlin_sys::poll::until(process, PollFlags::IN, Instant::now() + END_WITHIN)?;
-    let late = format!("it has not ended within {} s", END_WITHIN.as_secs());
-    has_ended
-        .then_some(())
-        .ok_or(io::Error::new(io::ErrorKind::TimedOut, late))
+    let late = || io::Error::new(TimedOut, format!("it has not ended within {} s", END_WITHIN.as_secs()));
+    has_ended.then_some(()).ok_or_else(late)
 }
 
 fn remove_file(path: &Path) -> io::Result<()> {

@@ -138,28 +138,15 @@ impl Signals {
 
     /// Delivers a signal from the node `from` to a process that should be here.
     fn deliver(&self, from: Slot, request: &SendSignal) -> Result<Reached, Failure> {
-        let SendSignal {
-            pid,
-            signal,
-            by,
-            sequence,
-            ..
-        } = *request;
         let info = request.siginfo.as_deref().map(<&SigInfo>::try_from).transpose();
         let info = info.map_err(|_| failure(FailureKind::Invalid, "a siginfo is not 128 bytes long", None))?;
-        match self.directory.here(pid).map_err(nest_failure)? {
-            Some(process) => deliver_to(
-                self,
-                from,
-                pid,
-                process,
-                Sent {
-                    signal,
-                    info,
-                    by,
-                    sequence,
-                },
-            ),
+        let sent = Sent {
+            info,
+            sequence: request.sequence,
+            ..Sent::bare(request.signal, request.by)
+        };
+        match self.directory.here(request.pid).map_err(nest_failure)? {
+            Some(process) => deliver_to(self, from, request.pid, process, sent),
             None => Ok(Reached::NotHere),
         }
     }
@@ -167,17 +154,25 @@ impl Signals {
 
 /// Sends a signal to a process on any node. After [`FailureKind::Unreachable`], the signal may have been delivered.
 pub fn send(signals: &Signals, pid: Pid, sent: Sent<'_>) -> Result<(), Failure> {
+    let request = SendSignal {
+        pid,
+        signal: sent.signal,
+        siginfo: sent.info.map(|info| info.to_vec()),
+        by: sent.by,
+        sequence: sent.sequence,
+    };
     let mut attempts = 0;
     let deadline = Instant::now() + CAPTURED_AT_MOST;
     while attempts < ATTEMPTS && Instant::now() < deadline {
         let reply = match signals.directory.locate(pid)? {
             Place::Here(process) => deliver_to(signals, signals.directory.slot, pid, process, sent)?,
-            Place::At(slot) => match ask(signals, slot, pid, sent)? {
-                Some(reply) => reply,
-                None => {
+            Place::At(slot) => match signals.peers.ask(slot, &request) {
+                // Only a job signal may be repeated, because the process applies it once.
+                Err(PeerError::Lost { .. }) if sent.sequence.is_some() => {
                     attempts += 1;
                     continue;
                 }
+                reply => reply.map_err(|error| unreachable(&error))?,
             },
             Place::Ended { .. } | Place::Nowhere => return Err(no_process(pid)),
         };
@@ -193,23 +188,6 @@ pub fn send(signals: &Signals, pid: Pid, sent: Sent<'_>) -> Result<(), Failure> 
     }
     let message = format!("process {pid} is being moved, and could not be reached");
     Err(failure(FailureKind::Unreachable, message, Some("try again")))
-}
-
-/// Asks a peer to signal a process. `None` means that no answer came and the request may be repeated. That is safe only
-/// for a job signal, because the process applies it once.
-fn ask(signals: &Signals, slot: Slot, pid: Pid, sent: Sent<'_>) -> Result<Option<Reached>, Failure> {
-    let request = SendSignal {
-        pid,
-        signal: sent.signal,
-        siginfo: sent.info.map(|i| i.to_vec()),
-        by: sent.by,
-        sequence: sent.sequence,
-    };
-    match signals.peers.ask(slot, &request) {
-        Ok(reply) => Ok(Some(reply)),
-        Err(PeerError::Lost { .. }) if sent.sequence.is_some() => Ok(None),
-        Err(e) => Err(unreachable(&e)),
-    }
 }
 
 fn deliver_to(signals: &Signals, from: Slot, pid: Pid, process: OwnedFd, sent: Sent<'_>) -> Result<Reached, Failure> {
@@ -324,11 +302,8 @@ fn show_stop(signals: &Signals, child: Pid, stops: bool, last_applied: u64) -> i
         pidfd::send(surrogate, number::STOP, None)?;
         job_control::wait_until_stopped(host);
     } else {
-        pidfd::send(
-            surrogate,
-            number::CONT,
-            Some(&job_control::own_sigcont(signals.peers.boot())),
-        )?;
+        let info = job_control::own_sigcont(signals.peers.boot());
+        pidfd::send(surrogate, number::CONT, Some(&info))?;
     }
     Ok(Reached::Done)
 }

@@ -202,12 +202,8 @@ impl Admission {
 
 /// Makes the socket for beats. Init still has that of the daemon before, so both must be allowed to use the port.
 fn beat_socket(address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = net::socket_with(
-        address.as_any().address_family(),
-        SocketType::DGRAM,
-        SocketFlags::CLOEXEC,
-        None,
-    )?;
+    let family = address.as_any().address_family();
+    let socket = net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
     net::sockopt::set_socket_reuseport(&socket, true)?;
     net::bind(&socket, &address)?;
     Ok(UdpSocket::from(socket))

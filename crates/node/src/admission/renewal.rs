@@ -105,10 +105,7 @@ impl Admission {
             return Ok(());
         }
         let message = format!("the new key is not used yet: {} do not know it", unaware.join(", "));
-        Err(passing(
-            FailureKind::Unreachable,
-            message,
-            "it will be as soon as they answer",
-        ))
+        let hint = "it will be as soon as they answer";
+        Err(passing(FailureKind::Unreachable, message, hint))
     }
 }

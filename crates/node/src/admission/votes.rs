@@ -8,7 +8,7 @@ use crate::ticker;
 use dunlin_cluster::views::{Now, Promises, ViewAction, ViewMsg, Views, plan};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::{lock, lock_after};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -94,10 +94,7 @@ impl Votes {
         lock(&self.machine).propose(self.now(), next);
         self.carry_out();
         let left = deadline.saturating_duration_since(Instant::now());
-        let waited = self
-            .has_adopted
-            .wait_timeout_while(lock(&self.adopted), left, |adopted| *adopted < number);
-        let (adopted, _) = waited.ignore_poison();
+        let adopted = lock_after(&self.adopted, &self.has_adopted, left, |adopted| *adopted < number);
         if *adopted < number {
             lock(&self.machine).withdraw();
         }

@@ -7,7 +7,7 @@ use crate::ticker;
 use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 /// How many calls of one user are served at the same time.
 const MAX_THREADS: usize = 32;
@@ -29,7 +29,7 @@ impl Crew {
     pub fn take(self: &Arc<Self>, uid: u32, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let work: Work = Box::new(work);
         {
-            let mut shares = self.shares();
+            let mut shares = lock(&self.0);
             let share = shares.entry(uid).or_default();
             if share.threads >= MAX_THREADS {
                 share.waiting.push_back(work);
@@ -47,14 +47,14 @@ impl Crew {
         };
         let started = ticker::spawn("notified call", serve);
         if started.is_err() {
-            Self::leave(&mut self.shares(), uid);
+            Self::leave(&mut lock(&self.0), uid);
         }
         started
     }
 
     /// The next work for a thread of this user. If there is none, the thread must end, and is not counted any more.
     fn next(&self, uid: u32) -> Option<Work> {
-        let mut shares = self.shares();
+        let mut shares = lock(&self.0);
         let next = shares.get_mut(&uid).and_then(|share| share.waiting.pop_front());
         // Under the same lock: work that comes in between would wait for a thread that ends.
         if next.is_none() {
@@ -70,10 +70,6 @@ impl Crew {
                 shares.remove(&uid);
             }
         }
-    }
-
-    fn shares(&self) -> MutexGuard<'_, BTreeMap<u32, Share>> {
-        lock(&self.0)
     }
 }
 
@@ -97,7 +93,7 @@ mod tests {
             };
             crew.take(1, work).unwrap();
         }
-        assert_eq!(crew.shares()[&1].threads, MAX_THREADS);
+        assert_eq!(lock(&crew.0)[&1].threads, MAX_THREADS);
         crew.take(2, move || done.send(usize::MAX).unwrap()).unwrap();
         assert_eq!(served.recv(), Ok(usize::MAX), "another user's call waited");
         drop(open);

@@ -23,7 +23,7 @@ use dunlin_nest::tasks::has_ended;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::ipc::residue;
-use dunlin_sys::mutex::lock;
+use dunlin_sys::mutex::{lock, lock_after};
 use errand::{Errand, state_of};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,11 +83,12 @@ impl Forwarder {
     /// Starts the thread that watches parked calls.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
         ticker::repeat("ipc parked", self, Duration::ZERO, |this| {
-            let parked = lock(&this.parked);
-            drop(
-                this.has_parked
-                    .wait_timeout_while(parked, ASK_AGAIN_AFTER, |all| all.is_empty()),
-            );
+            drop(lock_after(
+                &this.parked,
+                &this.has_parked,
+                ASK_AGAIN_AFTER,
+                BTreeMap::is_empty,
+            ));
             let began = Instant::now();
             this.look();
             lock(&this.used).retain(|_, at| began.saturating_duration_since(*at) < USED_FOR);

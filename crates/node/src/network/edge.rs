@@ -150,11 +150,6 @@ impl Edge {
         self.0.as_ref().map(|inner| inner.inside)
     }
 
-    /// Which node gives out which ports by itself. `None` without a network.
-    pub fn slices(&self) -> Option<Slices> {
-        self.0.as_ref().map(|inner| inner.slices)
-    }
-
     /// Called at the destination of a move before sockets with these endpoints are opened: keeps this node from
     /// announcing them while the move can still be aborted.
     pub fn expect(&self, endpoints: &[Endpoint]) {

@@ -26,7 +26,7 @@ use dunlin_cluster::ports::{Arbiter, CLAIM_STANDS, MAX_PORTS, Verdict};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::{lock, lock_after};
 use lost::{GetOwner, LostPort};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -253,10 +253,8 @@ impl Ports {
         if !self.is_arbiter() {
             return None;
         }
-        let unready = |arbiter: &mut Option<Arbiter>| arbiter.is_none();
-        let waited = self.ready.wait_timeout_while(lock(&self.arbiter), ASK_WITHIN, unready);
-        let (mut guard, _) = waited.ignore_poison();
-        guard.as_mut().map(decision)
+        let mut arbiter = lock_after(&self.arbiter, &self.ready, ASK_WITHIN, Option::is_none);
+        arbiter.as_mut().map(decision)
     }
 
     /// Fills the arbiter's table at its start, by asking all nodes.

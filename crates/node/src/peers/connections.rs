@@ -34,14 +34,7 @@ impl Peers {
         if node.is_away {
             return Err(PeerError::Away(node.name));
         }
-        let hello = Hello {
-            protocol: PROTOCOL,
-            oldest: OLDEST_PROTOCOL,
-            cluster: self.cluster.clone(),
-            from: self.own(),
-            boot: self.boot,
-            purpose,
-        };
+        let hello = self.hello(purpose);
         let greet = |channel: Channel| {
             DeadlineStream::new(&channel, deadline).write_frame(&hello)?;
             let welcome = DeadlineStream::new(&channel, deadline).read_frame::<Welcome>(MAX_HELLO_BYTES)?;
@@ -66,6 +59,17 @@ impl Peers {
         }
     }
 
+    pub(super) fn hello(&self, purpose: Purpose) -> Hello {
+        Hello {
+            protocol: PROTOCOL,
+            oldest: OLDEST_PROTOCOL,
+            cluster: self.cluster.clone(),
+            from: self.own(),
+            boot: self.boot,
+            purpose,
+        }
+    }
+
     /// Makes an encrypted connection, which has no purpose yet.
     fn connect(&self, node: &ClusterNode, deadline: Instant) -> io::Result<Channel> {
         let keys: Vec<NodeKey> = [Some(node.key), node.next_key].into_iter().flatten().collect();
@@ -79,14 +83,13 @@ impl Peers {
         let peers = self.clone();
         // Without a thread, there are no spare connections.
         let _ = ticker::spawn("spares", move || {
-            let connect = |_| {
-                peers
-                    .connect(&peers.members.node(to)?, Instant::now() + GREET_WITHIN)
-                    .ok()
-            };
-            (0..count)
-                .map_while(connect)
-                .for_each(|channel| peers.spares.put(to, channel));
+            for _ in 0..count {
+                let Some(node) = peers.members.node(to) else { return };
+                let Ok(channel) = peers.connect(&node, Instant::now() + GREET_WITHIN) else {
+                    return;
+                };
+                peers.spares.put(to, channel);
+            }
         });
     }
 }

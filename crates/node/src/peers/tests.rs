@@ -19,15 +19,9 @@ fn config(slot: u16, listen: SocketAddr) -> NodeConfig {
 fn members<const N: usize>(addresses: [SocketAddr; N]) -> [Peers; N] {
     let identities: [Identity; N] = std::array::from_fn(|_| Identity::temporary().unwrap());
     let slot = |at: usize| at as u16 + 1;
-    let node = |at| {
-        member(
-            &format!("n{}", slot(at)),
-            Slot(slot(at)),
-            addresses[at],
-            identities[at].public(),
-        )
-    };
-    let table = first_table((0..N).map(node).collect()).unwrap();
+    let (name, key) = (|at| format!("n{}", slot(at)), |at: usize| identities[at].public());
+    let nodes = (0..N).map(|at| member(&name(at), Slot(slot(at)), addresses[at], key(at)));
+    let table = first_table(nodes.collect()).unwrap();
     std::array::from_fn(|at| {
         let members = Arc::new(Membership::new(Slot(slot(at)), table.clone(), None));
         let boot = 11 * u64::from(slot(at));
@@ -189,14 +183,7 @@ fn greeted(peers: &Peers, change: impl Fn(&mut Hello)) -> Welcome {
     let deadline = Instant::now() + GREET_WITHIN;
     let stream = connect::connect(node.address, None, deadline).unwrap();
     let mut stream = peers.endpoint().connect(stream, &[node.key], deadline).unwrap();
-    let mut hello = Hello {
-        protocol: PROTOCOL,
-        oldest: OLDEST_PROTOCOL,
-        cluster: "test".into(),
-        from: Slot(1),
-        boot: 1,
-        purpose: Purpose::Rpc,
-    };
+    let mut hello = peers.hello(Purpose::Rpc);
     change(&mut hello);
     frame::write(&mut stream, &hello).unwrap();
     frame::read(&mut stream).unwrap()

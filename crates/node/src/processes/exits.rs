@@ -9,7 +9,7 @@ use super::NestProc;
 use crate::ticker;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::{lock, lock_after};
 use dunlin_sys::pidfd;
 use rustix::event::epoll;
 use std::collections::{BTreeMap, VecDeque};
@@ -60,9 +60,7 @@ pub struct Watch {
 impl Watch {
     /// Waits until the process ends or leaves, at most for `within`.
     pub fn wait(&self, within: Duration) -> Seen {
-        let seen = lock(&self.seen);
-        let wait = self.changed.wait_timeout_while(seen, within, |s| *s == Seen::Running);
-        *wait.ignore_poison().0
+        *lock_after(&self.seen, &self.changed, within, |seen| *seen == Seen::Running)
     }
 
     fn tell(&self, what: Seen) {
@@ -247,10 +245,9 @@ impl Exits {
 
     fn status_from_reaper(&self, watch: &Watch) -> ExitStatus {
         let ended = |state: &State| state.ended.get(&watch.pid).copied().filter(|e| e.number > watch.since);
-        let waited = self
-            .recorded
-            .wait_timeout_while(lock(&self.state), REAPER_WITHIN, |state| ended(state).is_none());
-        ended(&waited.ignore_poison().0).map_or(ExitStatus::Unknown, |ended| ended.status)
+        let is_early = |state: &State| ended(state).is_none();
+        let state = lock_after(&self.state, &self.recorded, REAPER_WITHIN, is_early);
+        ended(&state).map_or(ExitStatus::Unknown, |ended| ended.status)
     }
 }
 

@@ -56,18 +56,16 @@ fn take(signals: &Arc<Signals>, call: Call) {
     };
     let wanted = wanted(call.nr, target, |index| call.number(index));
     if signals.nest.host_pid(target).is_ok_and(|found| found.is_some()) {
-        let is_program = signals.hidden.kind(call.tid()).is_none();
-        if is_program && matches!(wanted, Wanted::Signal { signal: SIGKILL, .. }) && signals.hidden.is_surrogate(target)
-        {
+        let is_to_surrogate = signals.hidden.kind(call.tid()).is_none() && signals.hidden.is_surrogate(target);
+        if is_to_surrogate && matches!(wanted, Wanted::Signal { signal: SIGKILL, .. }) {
             let signals = signals.clone();
             let kill = move |call: &Call| {
                 carry_out(&signals, call, wanted).map_or(Response::Continue, |()| Response::Value(0))
             };
             return call.answer_by(Response::Continue, kill);
         }
-        if is_program
+        if is_to_surrogate
             && matches!(wanted, Wanted::Signal { signal: 1.., .. })
-            && signals.hidden.is_surrogate(target)
             && let Ok(sender) = call.sender()
         {
             signals.senders.add(sender.process, target);

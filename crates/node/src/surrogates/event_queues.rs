@@ -9,9 +9,9 @@ use crate::surrogates::job_control::next_sequence;
 use dunlin_nest::NestEvent;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::{lock, lock_after};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Condvar, Mutex, MutexGuard};
+use std::sync::{Condvar, Mutex};
 use std::time::Instant;
 
 /// An event of a process or of its surrogate.
@@ -44,7 +44,7 @@ impl EventQueues {
     /// Adds an event to the queue of a process. Returns `true` if no thread works on that queue: then the caller has to
     /// make sure that [`EventQueues::next`] is called until the queue is empty.
     pub fn add(&self, pid: Pid, event: ProcessEvent) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let is_first = !state.queues.contains_key(&pid);
         state.queues.entry(pid).or_default().push_back(event);
         is_first
@@ -52,7 +52,7 @@ impl EventQueues {
 
     /// Takes the next event of a process. Call it only after the event before has been forwarded.
     pub fn next(&self, pid: Pid) -> Option<ProcessEvent> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let next = state.queues.get_mut(&pid)?.pop_front();
         if next.is_none() {
             state.queues.remove(&pid);
@@ -72,22 +72,16 @@ impl EventQueues {
 
     /// Records that everything before the mark is in the queues.
     pub fn reached(&self, mark: u64) {
-        self.state().reached = mark;
+        lock(&self.state).reached = mark;
         self.changed.notify_all();
     }
 
     /// Waits until all events of these processes before the mark have been forwarded. Returns `false` if
     /// that took longer than `until`.
     pub fn wait(&self, pids: &[Pid], mark: u64, until: Instant) -> bool {
-        let is_behind =
-            |state: &mut State| state.reached < mark || pids.iter().any(|pid| state.queues.contains_key(pid));
+        let is_behind = |state: &State| state.reached < mark || pids.iter().any(|pid| state.queues.contains_key(pid));
         let within = until.saturating_duration_since(Instant::now());
-        let waited = self.changed.wait_timeout_while(self.state(), within, is_behind);
-        !waited.ignore_poison().1.timed_out()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        !is_behind(&lock_after(&self.state, &self.changed, within, is_behind))
     }
 }
 

@@ -15,13 +15,12 @@
 
 use crate::ticker;
 use dunlin_proto::ids::{Pid, Slot};
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::{lock, lock_after};
 use dunlin_sys::procfs::ProcDir;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// How long a task may take to stop after SIGSTOP. It stops only when it is scheduled.
@@ -111,47 +110,43 @@ impl JobControl {
         act: impl FnOnce(&mut LastApplied) -> T,
     ) -> Option<T> {
         let job = self.job(pid);
-        let state = job.lock();
-        let (mut state, _) = job
-            .changed
-            .wait_timeout_while(state, within, |s| s.held && !s.left)
-            .ignore_poison();
+        let mut state = lock_after(&job.state, &job.changed, within, |s| s.held && !s.left);
         (!state.held && !state.left).then(|| act(&mut state.last_applied))
     }
 
     /// Whether the process is being captured.
     pub fn is_held(&self, pid: Pid) -> bool {
-        self.lock().get(&pid).is_some_and(|job| job.lock().held)
+        lock(&self.0).get(&pid).is_some_and(|job| lock(&job.state).held)
     }
 
     /// Calls `read` with the applied sequence numbers of a process. Nobody can signal the process meanwhile.
     pub fn inspect<T>(&self, pid: Pid, read: impl FnOnce(&LastApplied) -> T) -> T {
-        read(&self.job(pid).lock().last_applied)
+        read(&lock(&self.job(pid).state).last_applied)
     }
 
     /// Holds signals back, because the process is about to be captured. Returns when no signal is being sent any more.
     /// The returned numbers travel with the process.
     pub fn hold(&self, pid: Pid) -> LastApplied {
         let job = self.job(pid);
-        let mut state = job.lock();
+        let mut state = lock(&job.state);
         state.held = true;
         state.last_applied.clone()
     }
 
     /// Lets signals through again: the process was not moved.
     pub fn release(&self, pid: Pid) {
-        let job = self.lock().get(&pid).cloned();
+        let job = lock(&self.0).get(&pid).cloned();
         if let Some(job) = job {
-            job.lock().held = false;
+            lock(&job.state).held = false;
             job.changed.notify_all();
         }
     }
 
     /// Removes a process that has left or ended. Signals that wait for it are refused.
     pub fn remove(&self, pid: Pid) {
-        let job = self.lock().remove(&pid);
+        let job = lock(&self.0).remove(&pid);
         if let Some(job) = job {
-            job.lock().left = true;
+            lock(&job.state).left = true;
             job.changed.notify_all();
         }
     }
@@ -160,30 +155,20 @@ impl JobControl {
     pub fn insert(&self, pid: Pid, last_applied: LastApplied) {
         self.remove(pid);
         if !last_applied.is_empty() {
-            self.job(pid).lock().last_applied = last_applied;
+            lock(&self.job(pid).state).last_applied = last_applied;
         }
     }
 
     /// Removes all processes for which `is_gone` is true.
     pub fn remove_all(&self, is_gone: impl Fn(Pid) -> bool) {
-        let known: Vec<Pid> = self.lock().keys().copied().collect();
+        let known: Vec<Pid> = lock(&self.0).keys().copied().collect();
         for pid in known.into_iter().filter(|pid| is_gone(*pid)) {
             self.remove(pid);
         }
     }
 
     fn job(&self, pid: Pid) -> Arc<Job> {
-        self.lock().entry(pid).or_default().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Pid, Arc<Job>>> {
-        lock(&self.0)
-    }
-}
-
-impl Job {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        lock(&self.0).entry(pid).or_default().clone()
     }
 }
 

@@ -8,7 +8,7 @@ use dunlin_proto::ids::{Incarnation, Pid, Slot};
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// What a hidden task is.
@@ -55,7 +55,7 @@ pub struct Hidden(Mutex<BTreeMap<Pid, HiddenTask>>);
 impl Hidden {
     /// Hides `pid`, or changes its kind. Its stops and continuations stay known, unless it was killed.
     pub fn insert(&self, pid: Pid, kind: HiddenKind) {
-        let mut tasks = self.lock();
+        let mut tasks = lock(&self.0);
         // The same task gets another kind. After a kill it is a new task.
         let same = tasks.get(&pid).filter(|task| !lock(&task.job).killed);
         let task = HiddenTask {
@@ -69,12 +69,12 @@ impl Hidden {
 
     /// Removes the entry of a task that is gone or has become a process. Returns its last kind.
     pub fn remove(&self, pid: Pid) -> Option<HiddenKind> {
-        self.lock().remove(&pid).map(|t| t.kind)
+        lock(&self.0).remove(&pid).map(|t| t.kind)
     }
 
     /// Removes the entry of a keeper or of a leaving task that is gone. The entry of a later task with this PID stays.
     pub fn remove_ended(&self, pid: Pid) {
-        let mut tasks = self.lock();
+        let mut tasks = lock(&self.0);
         let kind = tasks.get(&pid).map(|task| task.kind);
         if matches!(kind, Some(HiddenKind::Leaving | HiddenKind::Keeper)) {
             tasks.remove(&pid);
@@ -83,7 +83,7 @@ impl Hidden {
 
     /// The kind of `pid`. `None` if it is an ordinary program, or nothing.
     pub fn kind(&self, pid: Pid) -> Option<HiddenKind> {
-        self.lock().get(&pid).map(|t| t.kind)
+        lock(&self.0).get(&pid).map(|t| t.kind)
     }
 
     /// Whether `pid` is a surrogate that is not being ended.
@@ -93,20 +93,23 @@ impl Hidden {
 
     /// All tasks that have had this kind for at least `age`.
     pub fn all(&self, kind: HiddenKind, age: Duration) -> Vec<Pid> {
-        let tasks = self.lock();
+        let tasks = lock(&self.0);
         let found = tasks.iter().filter(|(_, t)| t.kind == kind && t.since.elapsed() >= age);
         found.map(|(pid, _)| *pid).collect()
     }
 
     /// The stops and continuations of a surrogate. Hold the lock while you stop or continue it.
     pub fn job(&self, pid: Pid) -> Option<Arc<Mutex<SurrogateState>>> {
-        self.lock().get(&pid).map(|task| task.job.clone())
+        lock(&self.0).get(&pid).map(|task| task.job.clone())
     }
 
     /// All surrogates that are stopped, as [`SurrogateState::stopped`] says.
     pub fn stopped(&self) -> Vec<Pid> {
         // Release the lock first: a thread that holds a job's lock may call methods of `Hidden`.
-        let jobs: Vec<_> = self.lock().iter().map(|(pid, task)| (*pid, task.job.clone())).collect();
+        let jobs: Vec<_> = lock(&self.0)
+            .iter()
+            .map(|(pid, task)| (*pid, task.job.clone()))
+            .collect();
         jobs.into_iter()
             .filter(|(_, job)| lock(job).stopped)
             .map(|(pid, _)| pid)
@@ -123,14 +126,14 @@ impl Hidden {
     /// Records that the surrogate leaves to show its parent that the process has ended.
     pub fn set_ended(&self, pid: Pid) {
         self.insert(pid, HiddenKind::Leaving);
-        if let Some(task) = self.lock().get_mut(&pid) {
+        if let Some(task) = lock(&self.0).get_mut(&pid) {
             task.shows_end = true;
         }
     }
 
     /// Whether the task leaves although its process may live. No program may see its end.
     pub fn is_left_over(&self, pid: Pid) -> bool {
-        let tasks = self.lock();
+        let tasks = lock(&self.0);
         tasks
             .get(&pid)
             .is_some_and(|task| task.kind == HiddenKind::Leaving && !task.shows_end)
@@ -147,10 +150,6 @@ impl Hidden {
     /// Whether the surrogate was killed on this node, and its entry still exists.
     pub fn was_killed(&self, pid: Pid) -> bool {
         self.job(pid).is_some_and(|job| lock(&job).killed)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Pid, HiddenTask>> {
-        lock(&self.0)
     }
 }
 
@@ -187,39 +186,35 @@ pub struct Residents(Mutex<BTreeMap<Pid, Resident>>);
 impl Residents {
     /// Enters a process, or replaces what was known of it.
     pub fn insert(&self, pid: Pid, resident: Resident) {
-        self.lock().insert(pid, resident);
+        lock(&self.0).insert(pid, resident);
     }
 
     /// Changes an entry, if there is one.
     pub fn change(&self, pid: Pid, change: impl FnOnce(&mut Resident)) {
-        if let Some(resident) = self.lock().get_mut(&pid) {
+        if let Some(resident) = lock(&self.0).get_mut(&pid) {
             change(resident);
         }
     }
 
     /// Removes a process that has left or ended.
     pub fn remove(&self, pid: Pid) -> Option<Resident> {
-        self.lock().remove(&pid)
+        lock(&self.0).remove(&pid)
     }
 
     /// The entry of a process. `None` if it did not come from another node.
     pub fn get(&self, pid: Pid) -> Option<Resident> {
-        self.lock().get(&pid).cloned()
+        lock(&self.0).get(&pid).cloned()
     }
 
     /// All entries.
     pub fn all(&self) -> Vec<(Pid, Resident)> {
-        let all = self.lock();
+        let all = lock(&self.0);
         all.iter().map(|(pid, resident)| (*pid, resident.clone())).collect()
     }
 
     /// Whether reading the memory of a process may wait for another node.
     pub fn has_pages_elsewhere(&self, pid: Pid) -> bool {
         self.get(pid).is_some_and(|r| !(r.elsewhere)().is_empty())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Pid, Resident>> {
-        lock(&self.0)
     }
 }
 

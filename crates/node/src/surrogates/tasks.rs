@@ -147,13 +147,8 @@ impl Surrogates {
 
     /// Waits until no task has this PID, at most for `within`.
     fn await_gone(&self, pid: Pid, within: Duration) -> io::Result<()> {
-        ticker::retry(
-            within,
-            POLL,
-            || self.nest.host_pid(pid),
-            |host| matches!(host, Ok(Some(_))),
-        )
-        .map(drop)
+        let host = || self.nest.host_pid(pid);
+        ticker::retry(within, POLL, host, |host| matches!(host, Ok(Some(_)))).map(drop)
     }
 }
 

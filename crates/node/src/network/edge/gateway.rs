@@ -76,51 +76,39 @@ pub fn start(
 ) -> io::Result<()> {
     let Some(inner) = &edge.0 else { return Ok(()) };
     paths::start(inner, peers)?;
-    let gateway = Gateway {
-        name: config.name.clone(),
-        inner: inner.clone(),
-        nest: nest.clone(),
-        events: events.clone(),
-    };
+    let (name, inner, nest, events) = (config.name.clone(), inner.clone(), nest.clone(), events.clone());
     ticker::every("gateway", peers, LOOK_EVERY, move |peers| {
-        if let Err(error) = gateway.follow(peers) {
+        if let Err(error) = inner.follow_gateway(&name, &nest, peers, &events) {
             tracing::warn!(%error, "the outside address is not where it should be");
         }
     })
 }
 
-/// This node in the role of the gateway, which it may not have at present.
-struct Gateway {
-    name: String,
-    inner: Arc<Inner>,
-    nest: Nest,
-    events: Arc<Events>,
-}
-
-impl Gateway {
-    fn follow(&self, peers: &Peers) -> io::Result<()> {
-        let outside = lock(&self.inner.outside).clone();
+impl Inner {
+    /// Takes the outside address if this node, which has this name, is the gateway. Otherwise gives it up.
+    fn follow_gateway(self: &Arc<Self>, name: &str, nest: &Nest, peers: &Peers, events: &Events) -> io::Result<()> {
+        let outside = lock(&self.outside).clone();
         let members = peers.members.table();
         let gateways = outside.gateways(&members);
-        if !outside.is_managed(&self.inner.network) || !gateways.contain(&self.name) {
+        if !outside.is_managed(&self.network) || !gateways.contain(name) {
             return Ok(());
         }
         let all = links::devices()?;
         // The daemon has said so when the device went.
-        let Some(device) = self.inner.outside_device(&outside, &all) else {
+        let Some(device) = self.outside_device(&outside, &all) else {
             return Ok(());
         };
         let addresses = outside.wanted.addresses.iter();
         let (has, lacks): (Vec<IpAddr>, Vec<IpAddr>) = addresses.partition(|a| device.addresses.contains(a));
-        let is_relieved = gateways.are_several() && self.nest.is_fenced()?;
+        let is_relieved = gateways.are_several() && nest.is_fenced()?;
         if gateways.present(&members) != Some(peers.own()) || is_relieved {
             for address in has {
                 devices::give_up(&device.name, address)?;
-                self.events.record(&What::NoGateway);
+                events.record(&What::NoGateway);
             }
         } else if !lacks.is_empty() {
             self.learn_flows(peers);
-            let present = lock(&self.inner.outside);
+            let present = lock(&self.outside);
             // Whoever has changed the setting meanwhile has taken its addresses back already.
             if *present != outside {
                 return Ok(());
@@ -129,15 +117,15 @@ impl Gateway {
                 .iter()
                 .try_for_each(|address| devices::take(&device.name, *address))?;
             drop(present);
-            self.events.record(&What::Gateway);
+            events.record(&What::Gateway);
             announce(device, &lacks)?;
         }
         Ok(())
     }
 
     /// Learns where the connections are that the number of their port does not tell.
-    fn learn_flows(&self, peers: &Peers) {
-        let edge = Edge(Some(self.inner.clone()));
+    fn learn_flows(self: &Arc<Self>, peers: &Peers) {
+        let edge = Edge(Some(self.clone()));
         for (node, answer) in peers.ask_others(&ListFlows, LOOK_WITHIN) {
             let flows = match answer {
                 Ok(flows) => flows,

@@ -12,7 +12,7 @@ use crate::ticker;
 use dunlin_nest::{Record, Shelf};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::{MoveId, Slot};
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::{lock, lock_after};
 use dunlin_sys::steer::{self, Name};
 use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
@@ -107,10 +107,8 @@ impl Edge {
     /// The holds of an earlier daemon of this node that were not ended.
     pub fn held(&self) -> Result<Vec<Hold>, EdgeError> {
         let Some(inner) = &self.0 else { return Ok(Vec::new()) };
-        let kept = inner
-            .holds()
-            .all()
-            .map_err(kernel("asking init for", &"what is held"))?;
+        let failed = kernel("asking init for", &"what is held");
+        let kept = inner.holds().all().map_err(failed)?;
         let holds: Vec<Hold> = kept.into_iter().map(|entry| Hold(entry.record)).collect();
         for hold in &holds {
             inner.turn().hold(hold.0.id, hold.endpoints().iter().map(name));
@@ -164,11 +162,8 @@ pub(super) fn watch_strays(inner: &Arc<Inner>) -> std::io::Result<()> {
 
 /// Waits for the end of a hold, for at most a second, because the edge may be dropped.
 fn wanted(inner: &Arc<Inner>) -> Option<Instant> {
-    let mut strays = lock(&inner.strays);
-    if strays.is_none() {
-        let waited = inner.strays_wanted.wait_timeout(strays, Duration::from_secs(1));
-        strays = waited.ignore_poison().0;
-    }
+    let within = Duration::from_secs(1);
+    let mut strays = lock_after(&inner.strays, &inner.strays_wanted, within, Option::is_none);
     let until = (*strays)?;
     if until <= Instant::now() {
         *strays = None;

@@ -160,7 +160,7 @@ impl Leaving {
         early: EarlyLooks,
     ) -> Result<Vec<FrozenSocket>, LeaveError> {
         self.take(edge, owners, early)?;
-        let changed = self.taken.iter().filter_map(|taken| taken.changed.as_ref());
+        let changed = self.taken.iter().filter_map(|taken| taken.look.changed.as_ref());
         edge.reserve(changed.clone().filter_map(own_port))?;
         let news: BTreeSet<Endpoint> = changed.flat_map(endpoints::of).collect();
         self.hold_more(edge, by, news)?;
@@ -183,7 +183,7 @@ impl Leaving {
             if !changed {
                 let mut portals = edge.portals(&self.held)?;
                 for (taken, frozen) in self.taken.iter().zip(&mut frozen) {
-                    frozen.portals = portals.remove(&taken.is.port).unwrap_or_default();
+                    frozen.portals = portals.remove(&taken.look.port).unwrap_or_default();
                     if let SocketState::Listening { callers, .. } = &mut frozen.state {
                         *callers = self.callers.of(frozen.key);
                     }
@@ -239,13 +239,9 @@ impl Leaving {
                     key,
                     flags,
                     fd,
-                    is: look.is,
-
-                    reuse: look.reuse,
-                    changed: look.changed,
+                    look,
                     in_repair: false,
                     info: None,
-
                     queued: 0,
                     window: None,
                 }),
@@ -253,9 +249,9 @@ impl Leaving {
             }
         }
         // Unchanged sockets were already checked when the plan was made.
-        if self.taken.iter().any(|taken| taken.changed.is_some()) {
+        if self.taken.iter().any(|taken| taken.look.changed.is_some()) {
             let all = self.taken.iter().filter_map(|taken| {
-                let socket = taken.changed.as_ref().or(self.planned.get(&taken.key))?;
+                let socket = taken.look.changed.as_ref().or(self.planned.get(&taken.key))?;
                 Some((taken.owner.0, taken.owner.1, socket))
             });
             obstacles.extend(parted(all));
@@ -268,12 +264,12 @@ impl Leaving {
 
     /// Takes the callers out of all listening sockets and captures them. Returns whether there was anything new.
     fn take_callers(&mut self, edge: &Edge, by: MoveId) -> Result<bool, LeaveError> {
-        let listening: Vec<&Taken> = self.taken.iter().filter(|taken| taken.is.listening).collect();
+        let listening: Vec<&Taken> = self.taken.iter().filter(|taken| taken.look.listening).collect();
         let Some(first) = listening.first() else {
             return Ok(false);
         };
         self.callers.open(edge, first.host).map_err(first.kernel())?;
-        let ports: BTreeSet<u16> = listening.iter().map(|taken| taken.is.port).collect();
+        let ports: BTreeSet<u16> = listening.iter().map(|taken| taken.look.port).collect();
         // Check handshakes first, and complete connections after that. In this order, none is missed between the two.
         if let Some((port, from)) = self.callers.half_way(&ports).map_err(first.kernel())? {
             return Err(LeaveError::Obstacles(vec![obstacle::obstacle(
@@ -290,7 +286,7 @@ impl Leaving {
                 continue;
             }
             let can_be_taken = self.callers.can_be_taken();
-            if !can_be_taken || self.callers.over_loopback(taken.is.port).map_err(taken.kernel())? {
+            if !can_be_taken || self.callers.over_loopback(taken.look.port).map_err(taken.kernel())? {
                 let why = match can_be_taken {
                     true => "connections of this machine with itself wait in it that the program has not accepted yet",
                     false => {
@@ -314,7 +310,7 @@ impl Leaving {
         self.callers.put_back(edge);
         for taken in std::mem::take(&mut self.taken) {
             if taken.in_repair
-                && let Err(error) = tcp::leave_repair(taken.fd.as_fd(), taken.reuse, taken.window)
+                && let Err(error) = tcp::leave_repair(taken.fd.as_fd(), taken.look.reuse, taken.window)
             {
                 let (pid, number) = taken.owner;
                 tracing::error!(%pid, number, %error, "a socket could not be put back as it was");
@@ -324,10 +320,12 @@ impl Leaving {
 
     /// Delivers the held packets here. Call it after [`Leaving::put_back`].
     pub fn release(&mut self, edge: &Edge) {
-        for hold in std::mem::take(&mut self.holds) {
-            if let Err(error) = edge.release(&hold) {
-                tracing::error!(%error, "held packets could not be released");
-            }
+        self.end_holds("released", |hold| edge.release(hold));
+    }
+
+    fn end_holds(&mut self, how: &str, end: impl Fn(&Hold) -> Result<(), EdgeError>) {
+        for error in self.holds.drain(..).filter_map(|hold| end(&hold).err()) {
+            tracing::error!(%error, "held packets could not be {how}");
         }
         self.held.clear();
         self.callers.close();
@@ -346,13 +344,7 @@ impl Leaving {
 
     /// Sends the held packets to the node `to`. Call it after that node has said that the processes run there.
     pub fn hand_over(&mut self, edge: &Edge, to: Slot) {
-        for hold in std::mem::take(&mut self.holds) {
-            if let Err(error) = edge.hand_over(&hold, to) {
-                tracing::error!(%error, %to, "held packets could not be handed over");
-            }
-        }
-        self.held.clear();
-        self.callers.close();
+        self.end_holds("handed over", |hold| edge.hand_over(hold, to));
         if let Some(closer) = self.closer.take() {
             closer.finish();
         }

@@ -24,45 +24,26 @@ pub(crate) struct Taken {
     pub(crate) key: u64,
     pub(crate) flags: u32,
     pub(crate) fd: OwnedFd,
-    pub(crate) is: Is,
-    /// The socket's description, if it differs from the plan.
-    pub(crate) changed: Option<Socket>,
-
-    pub(crate) reuse: bool,
+    pub(crate) look: Look,
     pub(crate) in_repair: bool,
     /// The kernel's information about it, since it is in repair.
     pub(crate) info: Option<tcp::Info>,
-
     /// The memory of its waiting datagrams, before they were read.
     pub(crate) queued: u32,
     pub(crate) window: Option<[u32; 5]>,
 }
 
-/// What must be known about a socket to read it.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Is {
-    pub(crate) tcp: bool,
-    pub(crate) v6: bool,
+/// The result of checking a socket in the freeze: what must be known to read it.
+#[derive(Debug)]
+pub(crate) struct Look {
+    tcp: bool,
+    v6: bool,
     pub(crate) listening: bool,
     pub(crate) port: u16,
-}
-
-impl Is {
-    fn of(socket: &Socket) -> Is {
-        Is {
-            tcp: is_tcp(socket),
-            v6: socket.family == FAMILY_V6,
-            listening: socket.listening,
-            port: socket.local.map_or(0, |local| local.port()),
-        }
-    }
-}
-
-/// The result of checking a socket in the freeze.
-pub(crate) struct Look {
-    pub(crate) is: Is,
-    pub(crate) changed: Option<Socket>,
+    /// Whether it has SO_REUSEADDR.
     pub(crate) reuse: bool,
+    /// The socket's description, if it differs from the plan.
+    pub(crate) changed: Option<Socket>,
 }
 
 impl Taken {
@@ -77,13 +58,13 @@ impl Taken {
 
     /// `None` for a datagram socket. The state of a TCP socket that does not listen is read when it is in repair.
     pub(crate) fn tcp_state(&self) -> Option<State> {
-        let listening = self.is.listening.then_some(State::Listening);
+        let listening = self.look.listening.then_some(State::Listening);
         listening.or(self.info.map(|info| info.state))
     }
 
     pub(crate) fn enter_repair(&mut self) -> Result<(), LeaveError> {
         let kernel = self.kernel();
-        if self.is.tcp && !self.is.listening {
+        if self.look.tcp && !self.look.listening {
             tcp::enter_repair(self.fd.as_fd()).map_err(&kernel)?;
             self.in_repair = true;
             self.info = Some(tcp::info(self.fd.as_fd()).map_err(&kernel)?);
@@ -94,7 +75,7 @@ impl Taken {
     /// Whether a packet has come in since it was captured.
     pub(crate) fn has_received(&mut self) -> Result<bool, LeaveError> {
         let kernel = self.kernel();
-        if !self.is.tcp {
+        if !self.look.tcp {
             return Ok(udp::queued_bytes(self.fd.as_fd()).map_err(&kernel)? != self.queued);
         }
         if !self.in_repair {
@@ -115,7 +96,7 @@ impl Taken {
             key: self.key,
             flags: self.flags,
             buffers: [send, receive, locked],
-            changed: self.changed.clone(),
+            changed: self.look.changed.clone(),
             state,
             portals: Vec::new(),
         })
@@ -126,7 +107,7 @@ impl Taken {
         let fd = self.fd.as_fd();
         let Some(state) = self.tcp_state() else {
             self.queued = udp::queued_bytes(fd)?;
-            let waiting = udp::queue(fd, self.is.v6)?;
+            let waiting = udp::queue(fd, self.look.v6)?;
             let datagram = |udp::Waiting { from, to, bytes }| image::Datagram { from, to, bytes };
             return Ok(Some(SocketState::Datagrams(
                 waiting.into_iter().map(datagram).collect(),
@@ -201,9 +182,11 @@ pub(crate) fn look_at(
     let Some(now) = changed.as_ref().or(planned) else {
         return Err(failed(io::ErrorKind::InvalidData.into()));
     };
-    let is = Is::of(now);
     Ok(Ok(Look {
-        is,
+        tcp: is_tcp(now),
+        v6: now.family == FAMILY_V6,
+        listening: now.listening,
+        port: now.local.map_or(0, |local| local.port()),
         reuse: now
             .options
             .iter()

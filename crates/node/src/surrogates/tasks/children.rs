@@ -23,6 +23,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
 
+const SIGCONT: i32 = Signal::CONT.as_raw();
+
 impl Surrogates {
     /// Makes surrogates of a process's children under its blank. This OS thread must trace the blank and have stopped
     /// it. Existing surrogates are brought into the state that their processes had. `place` is the address of memory in
@@ -191,13 +193,8 @@ impl Surrogates {
         if job_control::is_stopped(host) != Some(job.stopped) {
             return Ok(());
         }
-
         let stop = || kill(host, Signal::STOP).map(|()| wait_until_stopped(host));
-        let go_on = || {
-            self.nest
-                .signal(pid, Signal::CONT.as_raw(), &own_sigcont(self.boot))
-                .map(drop)
-        };
+        let go_on = || self.nest.signal(pid, SIGCONT, &own_sigcont(self.boot)).map(drop);
         match &child.stop {
             Some(_) if !job.stopped => {
                 job.stopped = true;
@@ -223,7 +220,7 @@ impl Surrogates {
         let mut job = lock(&job);
         if job.stopped && job_control::is_stopped(host) == Some(true) {
             job.stopped = false;
-            self.nest.signal(pid, Signal::CONT.as_raw(), &own_sigcont(self.boot))?;
+            self.nest.signal(pid, SIGCONT, &own_sigcont(self.boot))?;
         }
         Ok(())
     }
@@ -238,7 +235,6 @@ fn is_spent_keeper(host: i32) -> bool {
 /// Waits until a task that is being ended is a zombie.
 fn settle_end(host: i32) {
     let deadline = Instant::now() + TASK_TIMEOUT;
-
     while lives(host) && Instant::now() < deadline {
         std::thread::yield_now();
     }
@@ -264,7 +260,6 @@ fn stop_again(host: i32) -> io::Result<()> {
         return Ok(());
     }
     let threads = stop_all(host).map_err(other)?;
-
     let sent = kill(host, Signal::CONT).and_then(|()| kill(host, Signal::STOP));
     for thread in threads {
         match thread.detach(0) {

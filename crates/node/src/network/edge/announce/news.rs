@@ -4,7 +4,7 @@ use super::ARRIVED_WITHIN;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::SocketNews;
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::{lock, lock_after};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -89,14 +89,13 @@ impl News {
 
     /// Waits until all peers that answer have got all news. Returns `false` if that takes longer than `within`.
     pub(super) fn wait_told(&self, within: Duration) -> bool {
-        let untold = |board: &mut Board| {
+        let untold = |board: &Board| {
             let waits = |(peer, queue): (&Slot, &VecDeque<SocketNews>)| {
                 !board.away.contains(peer) && (!queue.is_empty() || board.sending.contains(peer))
             };
             board.queues.iter().any(waits)
         };
-        let waited = self.changed.wait_timeout_while(self.board(), within, untold);
-        !waited.ignore_poison().1.timed_out()
+        !untold(&lock_after(&self.board, &self.changed, within, untold))
     }
 
     /// Notes whether the news that was being sent to a peer has arrived.
@@ -118,9 +117,8 @@ impl News {
     /// Takes the next news for a peer. Waits for them at most for `within`; then the result is empty. `None` if the peer has
     /// left the cluster.
     pub(super) fn next(&self, peer: Slot, within: Duration) -> Option<Vec<SocketNews>> {
-        let has_none = |board: &mut Board| board.queues.get(&peer).is_some_and(VecDeque::is_empty);
-        let waited = self.changed.wait_timeout_while(self.board(), within, has_none);
-        let (mut board, _) = waited.ignore_poison();
+        let has_none = |board: &Board| board.queues.get(&peer).is_some_and(VecDeque::is_empty);
+        let mut board = lock_after(&self.board, &self.changed, within, has_none);
         let queue = board.queues.get_mut(&peer)?;
         let news = queue.drain(..queue.len().min(MAX_TOLD)).collect();
         board.sending.insert(peer);
