@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 use votes::Votes;
 
 pub use changes::is_name;
-pub use leases::LeaseKeeper;
+pub use leases::BeatThread;
 
 /// How often a node asks another one whether there is a newer table.
 const ASK_EVERY: Duration = Duration::from_secs(3);
@@ -60,7 +60,7 @@ request!(GetMembers, "newer members", Option<Members>);
 pub struct Admission {
     config: Arc<NodeConfig>,
     peers: Arc<Peers>,
-    leases: Arc<LeaseKeeper>,
+    leases: Arc<BeatThread>,
     votes: Arc<Votes>,
     events: Arc<Events>,
     /// Held while this node gets a new key.
@@ -72,7 +72,7 @@ impl Admission {
     pub fn new(
         config: Arc<NodeConfig>,
         peers: Arc<Peers>,
-        leases: LeaseKeeper,
+        leases: BeatThread,
         events: Arc<Events>,
     ) -> io::Result<Arc<Admission>> {
         let leases = Arc::new(leases);

@@ -17,7 +17,7 @@ mod witness;
 pub use crate::node::Node;
 pub use shutdown::shut_down;
 
-use crate::admission::{Admission, LeaseKeeper};
+use crate::admission::{Admission, BeatThread};
 use crate::balance::Balance;
 use crate::basics::Basics;
 use crate::calls::Calls;
@@ -334,7 +334,7 @@ fn assemble(
     let admission = Admission::new(
         config.clone(),
         peers.clone(),
-        LeaseKeeper::Init(nest.clone()),
+        BeatThread::Init(nest.clone()),
         events.clone(),
     )?;
     let proc = proc()?;

@@ -11,26 +11,26 @@ use std::io;
 use std::net::UdpSocket;
 
 /// The thread that sends and answers beats. See `dunlin_cluster::lease`.
-pub enum LeaseKeeper {
+pub enum BeatThread {
     /// Init has it, so a daemon may end without the node's death.
     Init(Nest),
     /// This process has it. It runs no programs, so it needs no fence.
     Own(Beats),
 }
 
-impl LeaseKeeper {
+impl BeatThread {
     /// Starts the thread in this process.
-    pub fn start() -> io::Result<LeaseKeeper> {
+    pub fn start() -> io::Result<BeatThread> {
         let (beats, run) = Beats::new(|_| {});
         ticker::spawn("beats", run)?;
-        Ok(LeaseKeeper::Own(beats))
+        Ok(BeatThread::Own(beats))
     }
 
     /// Begins to send and answer beats.
     pub(super) fn begin(&self, slot: Slot, secret: Secret, socket: UdpSocket) -> io::Result<()> {
         match self {
-            LeaseKeeper::Init(nest) => nest.begin_beats(slot, secret, &socket),
-            LeaseKeeper::Own(beats) => {
+            BeatThread::Init(nest) => nest.begin_beats(slot, secret, &socket),
+            BeatThread::Own(beats) => {
                 socket.set_nonblocking(true)?;
                 let fence = File::options().write(true).open("/dev/null")?;
                 beats.begin(slot, Outside { socket, fence, secret });
@@ -42,8 +42,8 @@ impl LeaseKeeper {
     /// Follows a new view.
     pub(super) fn adopt(&self, plan: Plan) -> io::Result<()> {
         match self {
-            LeaseKeeper::Init(nest) => nest.adopt_plan(plan),
-            LeaseKeeper::Own(beats) => {
+            BeatThread::Init(nest) => nest.adopt_plan(plan),
+            BeatThread::Own(beats) => {
                 beats.with(|leases, now| leases.adopt(now, plan));
                 Ok(())
             }
@@ -53,8 +53,8 @@ impl LeaseKeeper {
     /// Notes that this node has accepted a view in a vote, and does not know whether it was decided.
     pub(super) fn accepted_view(&self) -> io::Result<()> {
         match self {
-            LeaseKeeper::Init(nest) => nest.accepted_view(),
-            LeaseKeeper::Own(beats) => {
+            BeatThread::Init(nest) => nest.accepted_view(),
+            BeatThread::Own(beats) => {
                 beats.with(|leases, now| leases.accepted(now));
                 Ok(())
             }
@@ -64,16 +64,16 @@ impl LeaseKeeper {
     /// See [`Beats::refuse`].
     pub(super) fn refuse(&self, view: u64, nodes: Vec<Slot>, is_known: bool) -> io::Result<Vec<Slot>> {
         match self {
-            LeaseKeeper::Init(nest) => nest.refuse_leases(view, nodes, is_known),
-            LeaseKeeper::Own(beats) => Ok(beats.refuse(view, nodes, is_known)),
+            BeatThread::Init(nest) => nest.refuse_leases(view, nodes, is_known),
+            BeatThread::Own(beats) => Ok(beats.refuse(view, nodes, is_known)),
         }
     }
 
     /// See [`Beats::silence`].
     pub(super) fn silence(&self, nodes: Vec<Slot>) -> io::Result<Vec<Silence>> {
         match self {
-            LeaseKeeper::Init(nest) => nest.silence(nodes),
-            LeaseKeeper::Own(beats) => Ok(beats.silence(&nodes)),
+            BeatThread::Init(nest) => nest.silence(nodes),
+            BeatThread::Own(beats) => Ok(beats.silence(&nodes)),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The part of this node in the votes on the table of members: drives [`Views`].
 
-use super::LeaseKeeper;
+use super::BeatThread;
 use crate::config::NodeConfig;
 use crate::members::{PROMISES, read, read_optional, write};
 use crate::peers::{Peers, Services, request};
@@ -35,7 +35,7 @@ request!(Vote, "vote", ());
 /// This node's machine for the votes.
 pub(super) struct Votes {
     peers: Arc<Peers>,
-    leases: Arc<LeaseKeeper>,
+    leases: Arc<BeatThread>,
     file: PathBuf,
     machine: Mutex<Views>,
     /// Notified when the machine may have another timeout.
@@ -50,7 +50,7 @@ pub(super) struct Votes {
 }
 
 impl Votes {
-    pub(super) fn open(config: &NodeConfig, peers: Arc<Peers>, leases: Arc<LeaseKeeper>) -> io::Result<Arc<Votes>> {
+    pub(super) fn open(config: &NodeConfig, peers: Arc<Peers>, leases: Arc<BeatThread>) -> io::Result<Arc<Votes>> {
         let file = config.disk_dir.join(PROMISES);
         let promises = read_optional::<Promises>(&file)?;
         let table = peers.members.table();

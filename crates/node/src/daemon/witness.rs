@@ -4,7 +4,7 @@
 
 use super::place::{Acceptor, StateDir};
 use super::{DaemonError, ENTER_EVERY, io_error};
-use crate::admission::{Admission, LeaseKeeper};
+use crate::admission::{Admission, BeatThread};
 use crate::config::NodeConfig;
 use crate::control::Visit;
 use crate::events::Events;
@@ -33,7 +33,7 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
     let members = Arc::new(members);
     let events = Events::open(&config, &members);
     let peers = Arc::new(Peers::new(&config, members, &identity, dunlin_sys::random()));
-    let started = LeaseKeeper::start()
+    let started = BeatThread::start()
         .and_then(|leases| Admission::new(Arc::new(config.clone()), peers.clone(), leases, events.clone()));
     let admission = started.map_err(io_error("voting"))?;
     let mut services = Services::default();
