@@ -3,7 +3,7 @@
 //! A session whose leader has ended can only be joined by a child of a member. So when a second member arrives at a node,
 //! the first one has to make its entry there, by an injected clone(2).
 
-use super::{PATIENCE, assert_earlier_move_is_open, move_when_free};
+use super::{LONGEST, PATIENCE, assert_earlier_move_is_open, move_when_free};
 use crate::support::Workshop;
 use crate::support::agent::Agent;
 use crate::support::chance::kill_steps;
@@ -57,4 +57,35 @@ fn a_program_that_makes_an_entry_survives_its_daemon() {
         steps += stride;
         deadline = Instant::now() + PATIENCE;
     }
+}
+
+/// The parent's blank makes an entry for the child. What a killed daemon leaves of that entry is no child that has ended,
+/// and no keeper.
+#[test]
+fn a_parent_that_arrives_keeps_its_child_if_the_daemon_dies() {
+    let name = "keeps-child";
+    let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    let mut child = parent.fork("child");
+    lab.move_tree(parent.pid, "n3");
+    let (first, stride) = kill_steps(97);
+    for steps in (first..LONGEST).step_by(stride as usize) {
+        let when = format!("n2 was killed at step {steps}");
+        println!("{when}");
+        lab.signal_daemon("n2", 9);
+        lab.start_daemon_with_fuse("n2", steps);
+        let (moved, survived) = while_fused(&lab, "n2", None, || lab.move_as(request(parent.pid, "n2")));
+        for to in ["n2", "n3"] {
+            move_when_free(&lab, &request(child.pid, to));
+        }
+        assert_eq!(parent.ask("os.waitpid(-1, os.WNOHANG)"), "(0, 0)", "{when}");
+        assert_eq!(child.ask("os.getppid()"), parent.pid.to_string(), "{when}");
+        if survived && moved.is_ok() {
+            return;
+        }
+        if lab.process(parent.pid).is_some_and(|row| row.node == "n2") {
+            move_when_free(&lab, &request(parent.pid, "n3"));
+        }
+    }
+    panic!("the move does not end");
 }

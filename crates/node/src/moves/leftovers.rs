@@ -129,7 +129,11 @@ impl Leftovers {
             let parent = ProcDir::process(host).status().map_or(0, |status| status.ppid);
             let arena = |of: &Abandoned| of.arena().ok();
             if found(Pid(0), parent).is_some_and(|parents| arena(&parents) == arena(&abandoned)) {
-                self.hidden.insert(pid, HiddenKind::Keeper);
+                match abandoned.is_blank() {
+                    // A blank was making the entry of a child.
+                    true => self.end_unborn(pid, host),
+                    false => self.hidden.insert(pid, HiddenKind::Keeper),
+                }
             } else if abandoned.is_blank() {
                 // This needs the events of the nest, which are not handled yet, so do it in a thread.
                 self.hidden.insert(pid, HiddenKind::Blank);
