@@ -22,4 +22,4 @@ pub mod stream;
 pub const PROTOCOL: u32 = 8 + form::AHEAD;
 
 /// The oldest protocol version that this build understands. It is the previous version, once there is one.
-pub const OLDEST_PROTOCOL: u32 = 6;
+pub const OLDEST_PROTOCOL: u32 = 7;
