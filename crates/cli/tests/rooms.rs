@@ -11,8 +11,9 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 31] = [
+const ROOMS: [&str; 33] = [
     "ticker",
+    "watcher",
     "config",
     "untrusted",
     "members",
@@ -24,7 +25,7 @@ const ROOMS: [&str; 31] = [
     "home",
     "processes",
     "basics",
-    "streams",
+    "runs",
     "admission",
     "directory",
     "calls",
@@ -33,6 +34,7 @@ const ROOMS: [&str; 31] = [
     "ipc",
     "network",
     "relays",
+    "streams",
     "segments",
     "memory",
     "relatives",

@@ -2,7 +2,7 @@
 //! of it.
 
 use crate::control::Connection;
-use dunlin_proto::control::{ExitStatus, INPUT_WINDOW_BYTES, Reply, RunInput};
+use dunlin_proto::control::{ExitStatus, INPUT_WINDOW_BYTES, Reply, RunInput, WindowSize};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Pid;
 use std::os::unix::net::UnixStream;
@@ -111,6 +111,19 @@ impl Run {
     #[track_caller]
     pub fn signal(&mut self, signal: i32) {
         self.send(&RunInput::Signal(signal));
+    }
+
+    /// Changes the size of the program's terminal.
+    #[track_caller]
+    pub fn resize(&mut self, size: WindowSize) {
+        self.send(&RunInput::Resize(size));
+    }
+
+    /// Goes away, as a `dunlin run` that is killed.
+    pub fn hang_up(self) {
+        self.input
+            .shutdown(std::net::Shutdown::Both)
+            .expect("the socket is connected");
     }
 
     #[track_caller]

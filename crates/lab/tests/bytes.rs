@@ -117,7 +117,10 @@ impl Traffic {
                 why.contains("has not read the bytes that it has waited for") || why.contains("nobody reads there");
             // A reader cannot leave alone while the other process has the same proxy. Another move is chosen.
             let shares_proxy = why.contains("may read it too");
-            assert!((is_open || must_read || shares_proxy) && Instant::now() < deadline, "{words:?}: {why}");
+            assert!(
+                (is_open || must_read || shares_proxy) && Instant::now() < deadline,
+                "{words:?}: {why}"
+            );
             if must_read {
                 self.pids.iter().for_each(|pid| self.lab.kill(*pid, SIGCONT));
             }
@@ -178,7 +181,12 @@ impl Traffic {
 fn run(lab: &Lab, words: &[String]) -> Result<(), String> {
     let output = lab.dunlin(&words.iter().map(String::as_str).collect::<Vec<_>>());
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    println!("{}: {words:?}: {}: {}", lab.layout().name, output.status, said.trim_end());
+    println!(
+        "{}: {words:?}: {}: {}",
+        lab.layout().name,
+        output.status,
+        said.trim_end()
+    );
     output.status.success().then_some(()).ok_or(said)
 }
 

@@ -46,15 +46,32 @@ fn input_is_read_once_after_moves_back_and_forth() {
 
 #[test]
 fn children_on_other_nodes_and_their_shell_read_the_same_input() {
-    let lab = Lab::up("input-shared", &Options::default());
-    let workshop = Workshop::new("input-shared");
+    share_input("input-shared", "n1", ["n2", "n3"]);
+}
+
+/// The shell's node has copies of the first bytes when each child leaves it.
+#[test]
+fn children_leave_a_moved_shell_and_read_the_same_input() {
+    share_input("input-left", "n2", ["n3", "n1"]);
+}
+
+fn share_input(name: &str, of_shell: &str, of_children: [&str; 2]) {
+    let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
     let child = |n| format!("sh -c 'echo $$ > pid{n}; while ! [ -e go{n} ]; do sleep 0.05; done; exec head -c 500000'");
-    let script = format!("{}; {}; exec cat", child(1), child(2));
+    let script = format!(
+        "while ! [ -e go ]; do sleep 0.05; done; head -c 100; {}; {}; exec cat",
+        child(1),
+        child(2)
+    );
     let run = lab
         .node("n1")
         .run_as(spec_in(&workshop.path(""), &["sh", "-c", &script]));
+    if of_shell != "n1" {
+        lab.move_tree(run.pid, of_shell);
+    }
     let typist = type_lines(run);
-    for (n, to) in [(1, "n2"), (2, "n3")] {
+    workshop.file("go", "");
+    for (n, to) in (1..).zip(of_children) {
         let mut pid = None;
         lab.until("the child", |_| {
             let written = std::fs::read_to_string(workshop.path(&format!("pid{n}"))).unwrap_or_default();

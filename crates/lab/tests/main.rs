@@ -47,6 +47,7 @@ mod servers;
 mod shared_memory;
 mod sockets;
 mod strangers;
+mod streams;
 mod support;
 mod system_v;
 mod terminals;

@@ -12,6 +12,8 @@ fn pair(name: &str, setup: &str) -> (Lab, Workshop, Agent, Agent) {
     let mut parent = Agent::start_detached(&lab, &workshop, "parent");
     let imports = "sys.dont_write_bytecode = True; import select, traffic as t";
     assert_eq!(parent.ask(&format!("{imports}; {setup}")), "done");
+    // The streams of the run would have relays, too.
+    parent.ask("[os.dup2(os.open(os.devnull, os.O_RDWR), fd) for fd in (0, 1, 2)]");
     let child = parent.fork("child");
     (lab, workshop, parent, child)
 }

@@ -31,7 +31,7 @@ use crate::home::Home;
 use crate::ipc::Ipc;
 use crate::members::{MembersError, Membership};
 use crate::memory::{Arrivals, Keepers, advice};
-use crate::moves::{self, Built, Needs, Recovery, RunStreams, machine};
+use crate::moves::{self, Built, Needs, Recovery, machine};
 use crate::network::edge::{Edge, EdgeError, announce, gateway};
 use crate::network::names;
 use crate::network::ports::{self, Ports};
@@ -41,17 +41,15 @@ use crate::processes::{LostPorts, NestProc, fence};
 use crate::queues::Queues;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
+use crate::runs::logs::make_private;
 use crate::segments::Sharing;
 use crate::signals::{self, Signals};
-use crate::streams::logs::{Logs, make_private};
-use crate::streams::runs::Runs;
-use crate::streams::terminal;
+use crate::streams;
 use crate::ticker;
 use dunlin_nest::{Nest, NestError, NestEvent};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::Members;
-use dunlin_proto::peer::Purpose;
 use dunlin_sys::{open_files, termination};
 use dunlin_transport::Identity;
 use events::Workers;
@@ -223,8 +221,6 @@ fn assemble(
     nest_gone: Arc<OwnedFd>,
 ) -> io::Result<Arc<Node>> {
     let config = Arc::new(config);
-    let slot = Slot(config.slot);
-    let logs = Logs::open(&config.log_dir)?;
     let proc = || NestProc::open(nest.root());
     let events = Events::open(&config, &members);
     let peers = Arc::new(Peers::new(&config, members, &identity, dunlin_sys::random()));
@@ -235,28 +231,6 @@ fn assemble(
             workers.ended(pid, ended);
         }
     })?;
-    let dialled = peers.clone();
-    let dial = move |open: dunlin_proto::stream::StreamOpen| {
-        match dialled.open(open.stream.run.origin, Purpose::Stream(open)) {
-            // No program may wait for an origin that has left the cluster.
-            Err(crate::peers::PeerError::Unknown(slot)) => Err(crate::peers::PeerError::Away(slot.to_string())),
-            opened => opened,
-        }
-    };
-    let terminals = nest.clone();
-    let runs = Runs::new(
-        slot,
-        crate::streams::runs::NestMark::of(nest.init_pid())?,
-        Arc::new(nest.clone()),
-        Box::new(move || terminal::open_master(terminals.root())),
-        logs.clone(),
-        proc()?,
-        dial,
-    );
-    let run_streams = Arc::new(RunStreams {
-        runs: runs.clone(),
-        peers: peers.clone(),
-    });
     if let Err(why) = machine::furnish(&config, &nest) {
         tracing::warn!("/proc/cpuinfo in the nest shows all features of the CPU: {why}");
     }
@@ -268,8 +242,17 @@ fn assemble(
     let arrivals = Arrivals::new(&basics);
     let relatives = Relatives::new(&basics, arrivals.clone());
     let ends = Ends::new(&basics, arrivals.clone(), relatives.clone());
+    let mut services = Services::default();
+    let streams::Built {
+        logs,
+        runs,
+        streams,
+        terminals,
+        protocol7,
+    } = streams::build(&basics, relays.clone(), &mut services)?;
     let needs = Needs {
-        streams: run_streams,
+        streams: streams.clone(),
+        terminals: terminals.clone(),
         edge: edge.clone(),
         segments: segments.clone(),
         relays: relays.clone(),
@@ -278,7 +261,6 @@ fn assemble(
         relatives: relatives.clone(),
         ends: ends.clone(),
     };
-    let mut services = Services::default();
     let Built {
         mover,
         destination,
@@ -351,6 +333,9 @@ fn assemble(
         nest,
         peers,
         runs,
+        streams,
+        terminals,
+        protocol7,
         proc,
         surrogates: basics.surrogates,
         exits: basics.exits,
@@ -393,6 +378,8 @@ fn assemble(
     follow_members(&node);
     node.admission.start()?;
     let runs = node.runs.restore()?;
+    node.protocol7.migrate(nest)?;
+    node.terminals.start()?;
     let started = Workers::start(&node)?;
     if workers.set(started.clone()).is_err() {
         return Err(io::Error::other("the workers are started once"));

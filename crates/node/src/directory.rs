@@ -8,11 +8,11 @@ mod labels;
 use crate::basics::Basics;
 use crate::failure::{failure, nest_failure, no_process, unreachable};
 use crate::home::Home;
-use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request, Services};
+use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services, request};
 use crate::processes::exits::{Exits, Watch};
 use crate::processes::load::Meter;
 use crate::processes::{self, FROZEN, LostPorts, NestProc, SegmentsOf};
-use crate::streams::runs::Runs;
+use crate::runs::Runs;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::ticker;
 use dunlin_cluster::table::Whereabouts;
@@ -42,10 +42,7 @@ struct ListProcesses {
     load: bool,
 }
 
-impl Request for ListProcesses {
-    const NAME: &'static str = "processes";
-    type Reply = Vec<ProcessRow>;
-}
+request!(ListProcesses, "processes", Vec<ProcessRow>);
 
 /// Asks the home of a process where the process is.
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,10 +51,7 @@ pub struct Locate {
     pub pid: Pid,
 }
 
-impl Request for Locate {
-    const NAME: &'static str = "locate";
-    type Reply = Located;
-}
+request!(Locate, "locate", Located);
 
 /// Asks a node whether a process runs there.
 #[derive(Debug, Serialize, Deserialize)]
@@ -65,10 +59,7 @@ struct HasProcess {
     pid: Pid,
 }
 
-impl Request for HasProcess {
-    const NAME: &'static str = "has process";
-    type Reply = bool;
-}
+request!(HasProcess, "has process", bool);
 
 /// Fills in [`ProcessRow::depends_on`].
 type FindDependencies = Box<dyn Fn(&mut [ProcessRow]) + Send + Sync>;

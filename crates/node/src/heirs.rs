@@ -14,7 +14,7 @@ use crate::home::Home;
 use crate::home::introductions::Introductions;
 use crate::memory::Arrivals;
 use crate::moves::{Commits, Router, TICK};
-use crate::peers::{PeerError, Peers, Request, Services};
+use crate::peers::{PeerError, Peers, Request, Services, request};
 use crate::relatives::Relatives;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::ticker;
@@ -41,10 +41,7 @@ struct ListKept {
     number: u64,
 }
 
-impl Request for ListKept {
-    const NAME: &'static str = "kept processes";
-    type Reply = Recollection;
-}
+request!(ListKept, "kept processes", Recollection);
 
 #[derive(Debug, Default)]
 struct State {

@@ -29,7 +29,6 @@ mod records;
 mod recovery;
 mod requests;
 mod router;
-mod run_streams;
 mod shared_paths;
 mod source;
 mod threads;
@@ -45,7 +44,6 @@ pub use files::SharedFiles;
 pub use outcome::{MoveOutcome, Report, Reporter};
 pub use recovery::Recovery;
 pub use router::Router;
-pub use run_streams::{RunStreams, Streams};
 pub use source::Mover;
 pub(crate) use upkeep::TICK;
 
@@ -58,6 +56,7 @@ use crate::peers::Services;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
 use crate::segments::Sharing;
+use crate::streams::{Streams, Terminals};
 use dunlin_nest::Nest;
 use std::fs::File;
 use std::io;
@@ -70,8 +69,10 @@ const FILES_PER_PROCESS: usize = 8;
 
 /// What moves need of the daemon, beside the [`Basics`]. Only constructors see this struct.
 pub struct Needs {
-    /// The streams and terminals of runs.
-    pub streams: Arc<dyn Streams>,
+    /// The pipes of runs.
+    pub streams: Arc<Streams>,
+    /// The terminals of runs.
+    pub terminals: Arc<Terminals>,
     /// Steers the packets of sockets that move.
     pub edge: Edge,
     /// The shared memory that processes on several nodes use.

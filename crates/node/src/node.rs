@@ -14,16 +14,17 @@ use crate::memory::Arrivals;
 use crate::moves::{Destination, Examiner, Mover, Router, SharedFiles};
 use crate::network::edge::Edge;
 use crate::network::ports::Ports;
-use crate::peers::{LOOK_WITHIN, Peers, Request, Services};
+use crate::peers::{LOOK_WITHIN, Peers, Services, request};
 use crate::processes::exits::Exits;
 use crate::processes::{NestProc, programs};
 use crate::queues::Queues;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
+use crate::runs::logs::Logs;
+use crate::runs::{Run, Runs};
 use crate::segments::Sharing;
 use crate::signals::Signals;
-use crate::streams::logs::Logs;
-use crate::streams::runs::{Run, Runs};
+use crate::streams::{Protocol7, Streams, Terminals};
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::surrogates::tasks::Surrogates;
@@ -39,10 +40,7 @@ use std::sync::Arc;
 #[derive(Debug, Serialize, Deserialize)]
 struct GetStatus;
 
-impl Request for GetStatus {
-    const NAME: &'static str = "status";
-    type Reply = NodeStatus;
-}
+request!(GetStatus, "status", NodeStatus);
 
 /// All parts of a daemon.
 pub struct Node {
@@ -65,6 +63,9 @@ pub struct Node {
     pub(crate) nest: Nest,
     pub(crate) peers: Arc<Peers>,
     pub(crate) runs: Arc<Runs>,
+    pub(crate) streams: Arc<Streams>,
+    pub(crate) terminals: Arc<Terminals>,
+    pub(crate) protocol7: Protocol7,
     pub(crate) exits: Arc<Exits>,
     pub(crate) hidden: Arc<Hidden>,
     pub(crate) residents: Arc<Residents>,

@@ -14,6 +14,7 @@ pub mod messages;
 mod proxy;
 mod pump;
 mod readers;
+mod streams;
 mod transfer;
 
 use crate::basics::Basics;
@@ -150,10 +151,16 @@ impl Relays {
         }
     }
 
-    /// The inode number of each proxy, and what it stands for.
-    pub(crate) fn originals(&self) -> Vec<(u64, Original)> {
-        let all = lock(&self.proxies);
-        all.values().map(|proxy| (proxy.near.number, proxy.original)).collect()
+    /// The inode number of each proxy, what it stands for, and whether that is a stream of a run.
+    pub(crate) fn originals(&self) -> Vec<(u64, Original, bool)> {
+        let all = self.proxies(|_| true).into_iter();
+        all.map(|proxy| (proxy.near.number, proxy.original, proxy.stream.is_some()))
+            .collect()
+    }
+
+    fn add(&self, proxy: Arc<Proxy>) -> io::Result<()> {
+        lock(&self.proxies).insert(proxy.id, proxy.clone());
+        pump::start(self, proxy.clone()).inspect_err(|_| proxy.close(self))
     }
 
     fn flush(&self, which: impl Fn(&Proxy) -> bool) -> Vec<(Arc<Proxy>, u64)> {
@@ -192,7 +199,8 @@ impl Relaying for Relays {
     }
 
     fn original_of(&self, inode: u64) -> Option<Original> {
-        Some(self.proxies(|proxy| proxy.near.number == inode).pop()?.original)
+        let mut found = self.proxies(|proxy| proxy.near.number == inode && proxy.stream.is_none());
+        Some(found.pop()?.original)
     }
 
     fn settle(&self, inode: u64) -> Result<(), &'static str> {
@@ -225,19 +233,18 @@ impl Relaying for Relays {
         // All writers of a pipe on this node share one proxy, which keeps their writes in order.
         if original.role == Role::Writer {
             for proxy in self.proxies(|proxy| proxy.writes_to(original)) {
-                if let Some(fd) = proxy.add_writer()? {
+                if let Some(fd) = proxy.add_user()? {
                     return Ok(fd);
                 }
             }
         }
-        let owners = self.proxies(|_| true).into_iter().map(|proxy| proxy.near.owner);
+        let others = self.proxies(|proxy| proxy.stream.is_none());
+        let owners = others.into_iter().map(|proxy| proxy.near.owner);
         check_limit(owners, original.inode.owner, LIMITED)?;
         let (id, original) = (dunlin_sys::random(), *original);
         let opened = self.peers.ask(original.origin, &OpenRelay { id, original });
         opened.map_err(io::Error::other)?;
-        let proxy = Proxy::new(&self.nest, id, original, Inode::of(&near)?, far)?;
-        lock(&self.proxies).insert(id, proxy.clone());
-        pump::start(self, proxy.clone()).inspect_err(|_| proxy.close(self))?;
+        self.add(Proxy::new(&self.nest, id, (original, None), Inode::of(&near)?, far)?)?;
         Ok(near)
     }
 }

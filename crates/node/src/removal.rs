@@ -9,7 +9,7 @@ use crate::events;
 use crate::members::{KEY, MEMBERS, NEXT_KEY, PROMISES, REFUSED};
 use crate::moves::machine;
 use crate::network::edge;
-use crate::streams::logs;
+use crate::runs::logs;
 use dunlin_nest::{cgroup, proxy, wire};
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;

@@ -15,7 +15,7 @@ use crate::basics::Basics;
 use crate::directory::{Directory, Place};
 use crate::failure::{failure, invalid, nest_failure, no_process, unreachable};
 use crate::peers::{PeerError, Peers, Reached, Services, request};
-use crate::streams::runs::Runs;
+use crate::runs::Runs;
 use crate::surrogates::job_control::{self, JobControl};
 use crate::surrogates::registry::Hidden;
 use crate::surrogates::tasks::Surrogates;

@@ -1,55 +1,171 @@
-//! The standard streams of programs that `dunlin run` has started, also of those that have moved.
+//! The standard streams of runs, on whichever node their processes are. See docs/design/relays.md.
 //!
-//! Each run has an *origin*: the node where it was started, and where its caller is. There, [`origin`] holds the
-//! streams of the run. On any other node, a [`relay`] carries the bytes of one stream between the programs and the
-//! origin. [`port`] is the local pipe or terminal of a stream, and [`outbox`] keeps a run's output in order.
-//!
-//! While both daemons live, no byte of a stream is lost, doubled or reordered, even if the connection between them
-//! breaks. All queues have limits. A move that settles a stream never waits for the reader of the run's output.
+//! A stream is a pipe at the run's origin ([`crate::runs`]). Any other node has a proxy of it ([`crate::relays`]). A
+//! terminal is two such pipes, and a console on each node ([`terminals`]).
 
-pub mod logs;
-pub mod origin;
-pub mod outbox;
-pub mod port;
-pub mod relay;
-pub mod runs;
-pub mod terminal;
-#[cfg(test)]
-mod tests;
+mod protocol7;
+pub mod requests;
+mod terminals;
 
-use dunlin_proto::stream::StreamKind;
-use rustix::io::Errno;
+use crate::basics::Basics;
+use crate::failure::failure;
+use crate::peers::{Peers, Services};
+use crate::processes::NestProc;
+use crate::relays::Relays;
+use crate::relays::messages::OpenStream;
+use crate::runs::consoles::Consoles;
+use crate::runs::logs::{Logs, Reader};
+use crate::runs::{NestMark, Runs, terminal};
+use dunlin_process::relaying::Role;
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::{RunId, Slot};
+use dunlin_proto::stream::{StreamKind, StreamRef};
+use requests::SettleRun;
+use rustix::fs::{FileType, fstat};
+use rustix::pipe::{PipeFlags, pipe_with};
+use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
 
-/// The size limit of one piece of a stream.
-pub const PIECE_BYTES: usize = 64 << 10;
+pub use protocol7::Protocol7;
+pub use terminals::Terminals;
 
-/// Receives what happens at a [`port::Port`].
-pub trait Side: Send + Sync {
-    /// Waits until more output is wanted. Returns `false` if none will ever be wanted again.
-    fn wait_for_room(&self) -> bool;
-    /// Takes output, whether it was wanted or not. Never blocks.
-    fn output(&self, stream: StreamKind, bytes: &[u8]);
-    /// The port has written so many bytes of input to the program's pipe or terminal.
-    fn taken(&self, bytes: usize);
-    /// All input has been written, and then the writing end was closed. Every other copy of the writing end must be
-    /// closed too, because otherwise the program does not see the end.
-    fn input_ended(&self);
-    /// No process has the near end open. Returns `true` if the stream goes on, because a process has it open by now, or
-    /// may have later.
-    fn unused(&self, port: &port::Port) -> bool;
+/// How long the reader of a log waits for another node, and for the disk.
+const COMPLETE_WITHIN: Duration = Duration::from_secs(3);
+
+/// Finds the pipes of runs.
+pub struct Streams {
+    peers: Arc<Peers>,
+    runs: Arc<Runs>,
+    relays: Arc<Relays>,
 }
 
-/// Reads everything that is there now.
-fn read_all(fd: BorrowedFd<'_>, into: &mut Vec<u8>) -> io::Result<()> {
-    let mut buffer = vec![0u8; PIECE_BYTES];
-    loop {
-        match rustix::io::read(fd, &mut buffer) {
-            Ok(0) | Err(Errno::AGAIN) => return Ok(()),
-            Ok(read) => into.extend(&buffer[..read]),
-            Err(Errno::INTR) => {}
-            Err(e) => return Err(e.into()),
+/// What runs add to a daemon.
+pub struct Built {
+    /// The output of detached runs.
+    pub logs: Arc<Logs>,
+    /// The runs of this node.
+    pub runs: Arc<Runs>,
+    /// The pipes of all runs.
+    pub streams: Arc<Streams>,
+    /// The terminals of all runs.
+    pub terminals: Arc<Terminals>,
+    /// The streams of release 0.1.0.
+    pub protocol7: Protocol7,
+}
+
+/// Builds these parts, and registers their requests. They are empty until [`Runs::restore`].
+pub fn build(basics: &Basics, relays: Arc<Relays>, services: &mut Services) -> io::Result<Built> {
+    let (nest, peers) = (basics.nest.clone(), basics.peers.clone());
+    let (logs, mark) = (Logs::open(&basics.config.log_dir)?, NestMark::of(nest.init_pid())?);
+    let (store, proc) = (Arc::new(nest.clone()), NestProc::open(nest.root())?);
+    let consoles = Consoles::new(
+        Box::new(move || terminal::open_master(nest.root())),
+        proc,
+        store.clone(),
+    );
+    let runs = Runs::new(peers.own(), mark, store, consoles.clone(), logs.clone());
+    let streams = Arc::new(Streams {
+        peers,
+        runs: runs.clone(),
+        relays,
+    });
+    let terminals = Terminals::new(basics, runs.clone(), streams.clone(), consoles.clone());
+    streams.serve_peers(services);
+    terminals.serve_peers(services);
+    Ok(Built {
+        protocol7: Protocol7::new(streams.clone(), consoles),
+        logs,
+        runs,
+        streams,
+        terminals,
+    })
+}
+
+impl Streams {
+    fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |streams, from, request: OpenStream| {
+            let export = |fd| streams.relays.export_stream(from, &request, fd).map(|()| true);
+            let opened = streams.open_here(request.stream, request.role);
+            let exported = opened.and_then(|fd| fd.map_or(Ok(false), export));
+            exported.map_err(|error| failure(FailureKind::Other, error.to_string(), None))
+        });
+        services.add(self, |streams, _, SettleRun { run }| {
+            // What is late is still delivered.
+            let _ = streams
+                .relays
+                .settle_streams(|stream, role| stream.run == run && role.writes());
+            Ok(())
+        });
+    }
+
+    /// The stream whose pipe or proxy a descriptor is.
+    pub fn identify(&self, fd: BorrowedFd<'_>) -> Option<StreamRef> {
+        let stat = fstat(fd).ok()?;
+        let inode = (FileType::from_raw_mode(stat.st_mode) == FileType::Fifo).then_some(stat.st_ino)?;
+        let stream = self.runs.stream_of(inode).or_else(|| self.relays.stream_of(inode))?;
+        // A named pipe may have the same inode number.
+        (rustix::fs::fstatfs(fd).ok()?.f_type == PIPEFS_MAGIC).then_some(stream)
+    }
+
+    /// Opens an end of a stream's pipe, with a description of its own. If the stream has ended, the other end is closed.
+    pub fn open(&self, stream: StreamRef, role: Role) -> io::Result<OwnedFd> {
+        let opened = match stream.run.origin == self.peers.own() {
+            true => self.open_here(stream, role)?,
+            false => self.relays.connect_stream(stream, role)?,
+        };
+        if let Some(fd) = opened {
+            return Ok(fd);
         }
+        let (reading, writing) = pipe_with(PipeFlags::CLOEXEC)?;
+        Ok(if role.reads() { reading } else { writing })
+    }
+
+    /// `None` if the stream has ended.
+    fn open_here(&self, stream: StreamRef, role: Role) -> io::Result<Option<OwnedFd>> {
+        let pipe = match (stream.stream, role.reads()) {
+            (StreamKind::Stdin | StreamKind::Tty, true) => StreamKind::Stdin,
+            (StreamKind::Stdout | StreamKind::Tty, false) => StreamKind::Stdout,
+            (StreamKind::Stderr, false) => StreamKind::Stderr,
+            _ => return Err(io::ErrorKind::InvalidInput.into()),
+        };
+        self.runs.run_of(stream)?.map_or(Ok(None), |run| run.pipes().open(pipe))
+    }
+
+    /// Returns when the origin has all that was written to these streams here, and knows what was read.
+    pub fn settle(&self, streams: &BTreeSet<StreamRef>) -> io::Result<()> {
+        self.relays.settle_streams(|stream, _| streams.contains(&stream))
+    }
+
+    /// The other nodes that use a run of this one.
+    fn nodes_of(&self, run: RunId) -> Vec<Slot> {
+        let pipes = self.runs.run(run).map(|run| run.pipes().inodes()).unwrap_or_default();
+        self.relays.users_of(|inode| pipes.iter().any(|(_, its)| *its == inode))
+    }
+
+    /// Waits until a log has all that was written to its run before this call, on any node that answers.
+    pub fn complete(&self, log: &Reader) {
+        let (origin, nonce) = (self.peers.own(), log.nonce());
+        // The last output of a run that is over may still be queued.
+        let Some(run) = self.runs.run(RunId { origin, nonce }) else {
+            return log.wait_for_end(COMPLETE_WITHIN);
+        };
+        let request = SettleRun { run: run.id() };
+        self.peers.ask_each(&self.nodes_of(run.id()), &request, COMPLETE_WITHIN);
+        run.pipes().drain();
+        run.pipes().outbox().flush(COMPLETE_WITHIN);
+    }
+}
+
+/// The type of the file system of unnamed pipes. See statfs(2).
+const PIPEFS_MAGIC: i64 = 0x5049_5045;
+
+/// What a process does with a standard stream that is a pipe.
+pub fn role_of(stream: StreamKind) -> Role {
+    match stream {
+        StreamKind::Stdin => Role::Reader,
+        _ => Role::Writer,
     }
 }

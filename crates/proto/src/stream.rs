@@ -1,22 +1,11 @@
-//! The frames that carry a standard stream of a run between the run's origin and the node where a moved process uses
-//! it.
+//! The names of the standard streams of runs, and the settings of terminals.
 //!
-//! A *relay* is the local pipe or terminal that the moved process has instead of the original, together with a
-//! connection to the origin. The relay's node opens the connection, and the origin sends the first frame,
-//! [`StreamFrame::Resume`].
-//!
-//! In each direction at most [`WINDOW_BYTES`] may be sent before the receiver reports them as [`StreamFrame::Taken`]. A
-//! pipe whose writers are frozen may exceed this, because a flush must empty it.
-//!
-//! If the connection breaks, the relay's node opens a new one, and both sides repeat what the other has not received.
-//! For this, they count all bytes since the relay was made.
+//! [`StreamOpen`] and [`StreamFrame`] are how a node of protocol 7 carries a stream. It opens a connection to the run's
+//! origin, and after a break it opens another one and repeats what has not been acknowledged.
 
 use crate::control::WindowSize;
 use crate::ids::{Pid, RunId, Slot};
 use serde::{Deserialize, Serialize};
-
-/// The most bytes that may be sent and not yet taken, for one direction of one stream.
-pub const WINDOW_BYTES: u64 = 256 << 10;
 
 /// A standard stream of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -51,22 +40,6 @@ impl StreamKind {
             StreamKind::Tty,
         ];
         all.into_iter().find(|stream| stream.number() == number)
-    }
-
-    /// Whether bytes flow from the origin to the process.
-    pub fn takes_input(self) -> bool {
-        match self {
-            StreamKind::Stdin | StreamKind::Tty => true,
-            StreamKind::Stdout | StreamKind::Stderr => false,
-        }
-    }
-
-    /// Whether bytes flow from the process to the origin.
-    pub fn gives_output(self) -> bool {
-        match self {
-            StreamKind::Stdout | StreamKind::Stderr | StreamKind::Tty => true,
-            StreamKind::Stdin => false,
-        }
     }
 }
 

@@ -11,6 +11,11 @@ use std::net::Shutdown;
 /// Set in a stored position if the content of the buffer does not count.
 const VOID: u64 = 1 << 63;
 
+/// The proxy of a reader sends nothing. Its send buffer has one of these marks while it gives its copies back. With the
+/// first, the content is what was withdrawn from the proxy. With the second, the other bits say how much was read.
+const WITHDRAWING: u64 = 1 << 62;
+const WITHDRAWN: u64 = 1 << 61;
+
 /// One of the two buffers of a [`Side`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Buffer {
@@ -33,6 +38,8 @@ pub trait Side {
     fn discard(&mut self, buffer: Buffer) -> io::Result<()>;
     /// Moves up to `most` bytes from the end to the send buffer.
     fn take(&mut self, most: u64) -> io::Result<()>;
+    /// Moves all that the programs have not read from a pipe to the send buffer, in one step.
+    fn withdraw(&mut self) -> io::Result<()>;
     /// Copies the content of the send buffer.
     fn content(&mut self) -> io::Result<Vec<Chunk>>;
     /// Adds as many bytes to the receive buffer as fit, and returns their number.
@@ -112,6 +119,39 @@ impl SendBuffer {
         (self.start, self.length) = (self.taken(), 0);
         side.store(Buffer::Send, self.start | VOID)?;
         clear(side, Buffer::Send, self.start)
+    }
+}
+
+/// Takes the copies out of a reader's proxy. Nothing is delivered from [`Withdrawal::begin`] until [`Withdrawal::end`].
+pub(super) struct Withdrawal {
+    /// The position up to which programs have read.
+    pub read: u64,
+}
+
+impl Withdrawal {
+    pub fn begin(side: &mut impl Side) -> io::Result<()> {
+        side.store(Buffer::Send, WITHDRAWING)
+    }
+
+    /// Empties the proxy. `None` if no withdrawal has begun.
+    pub fn resume(side: &mut impl Side, send: &SendBuffer, input: Receipt) -> io::Result<Option<Withdrawal>> {
+        let read = match send.start {
+            WITHDRAWING => {
+                side.withdraw()?;
+                let read = input.delivered - side.length(Buffer::Send)?;
+                side.store(Buffer::Send, read | WITHDRAWN)?;
+                read
+            }
+            word if word & WITHDRAWN != 0 => word & !WITHDRAWN,
+            _ => return Ok(None),
+        };
+        Ok(Some(Withdrawal { read }))
+    }
+
+    /// Lets the input go on after the last byte that was read. The origin must know of it.
+    pub fn end(self, side: &mut impl Side) -> io::Result<()> {
+        side.store(Buffer::Receive, self.read | VOID)?;
+        clear(side, Buffer::Send, 0)
     }
 }
 

@@ -47,7 +47,7 @@ impl Receipt {
 }
 
 /// Brings the output of a proxy to the origin, and asks for input.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub struct Exchange {
     /// The relay.
     pub id: u64,
@@ -65,6 +65,9 @@ pub struct Exchange {
     pub read: u64,
     /// For how many bytes a program waits.
     pub wanted: u64,
+    /// Whether the proxy has dropped its copies after `read`, so that others may read again.
+    #[serde(default)]
+    pub gives_back: bool,
 }
 
 /// The reply to an [`Exchange`].
@@ -80,6 +83,9 @@ pub struct Exchanged {
     pub taken: u64,
     /// What follows the input.
     pub supply: Supply,
+    /// Whether the proxy gets copies.
+    #[serde(default)]
+    pub is_exclusive: bool,
 }
 
 /// What else there is to read at the origin.

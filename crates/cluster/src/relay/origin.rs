@@ -15,7 +15,7 @@ use std::net::Shutdown;
 pub enum Access {
     /// Others may read, too.
     Shared,
-    /// The proxy gets copies. This is stored, and holds until the relay ends.
+    /// The proxy gets copies. This is stored, and holds until the relay ends or gives its copies back.
     Exclusive,
     /// Another relay is exclusive.
     Barred,
@@ -27,6 +27,8 @@ pub trait OriginHost {
     fn side(&mut self) -> &mut impl Side;
     /// Makes the relay exclusive if nobody else can read.
     fn try_exclusive(&mut self) -> io::Result<()>;
+    /// Makes the relay shared again.
+    fn end_exclusive(&mut self) -> io::Result<()>;
     /// How the relay may read now.
     fn access(&mut self) -> Access;
     /// Whether nobody can read what is written to the original.
@@ -86,10 +88,10 @@ fn write(host: &mut impl OriginHost, request: &Exchange, reply: &mut Exchanged) 
 }
 
 fn read(host: &mut impl OriginHost, request: &Exchange, reply: &mut Exchanged) -> io::Result<()> {
-    if host.side().waiting()? > 0 {
+    if !request.gives_back && host.side().waiting()? > 0 {
         host.try_exclusive()?;
     }
-    let (access, accepted) = (host.access(), request.input.accepted);
+    let (mut access, accepted) = (host.access(), request.input.accepted);
     let side = host.side();
     let mut buffer = SendBuffer::open(side)?;
     buffer.acknowledge(side, accepted)?;
@@ -105,7 +107,12 @@ fn read(host: &mut impl OriginHost, request: &Exchange, reply: &mut Exchanged) -
         Access::Shared | Access::Barred => {}
     }
     reply.taken = buffer.taken();
-    if request.input.has_room() {
+    if request.gives_back {
+        if access == Access::Exclusive {
+            host.end_exclusive()?;
+            access = host.access();
+        }
+    } else if request.input.has_room() {
         if access != Access::Exclusive || !buffer.is_empty() {
             reply.input = buffer.after(side, accepted)?;
         } else if reply.taken + side.waiting()? > accepted {
@@ -113,6 +120,7 @@ fn read(host: &mut impl OriginHost, request: &Exchange, reply: &mut Exchanged) -
             reply.input = Span { start, chunks }.from(accepted);
         }
     }
+    reply.is_exclusive = access == Access::Exclusive;
     // In this order, because a writer may write and close in between.
     let has_no_writer = host.has_no_writer()?;
     reply.supply = match host.side().waiting()? {

@@ -1,9 +1,10 @@
 //! The proxy's side of a relay. It moves bytes between the proxy and the origin, one step at a time.
 //!
 //! A *flush* ends when the origin has all that was written before it began, and knows what was read.
+//! The flush of a run's input also *gives back* its copies, because a process may leave while another one stays.
 
 use super::Directions;
-use super::buffers::{ReceiveBuffer, SendBuffer, Side};
+use super::buffers::{ReceiveBuffer, SendBuffer, Side, Withdrawal};
 use super::messages::{Exchange, Exchanged, Receipt, Span, Supply};
 use std::io;
 use std::net::Shutdown;
@@ -13,6 +14,8 @@ use std::time::Duration;
 const URGENT_AFTER: Duration = Duration::from_millis(20);
 /// An idle pump asks after this time whether the original still exists.
 const ASK_AFTER: Duration = Duration::from_secs(2);
+/// The same for the output of a run. Nearly each moved program has one, and its next write would find that out.
+const ASK_OUTPUT_AFTER: Duration = Duration::from_secs(10);
 /// The receipt for fewer bytes than this waits for the next exchange. A program often answers a short message at once,
 /// and its answer would have to wait for the receipt's round trip.
 const SHORT_BYTES: u64 = 1024;
@@ -80,6 +83,8 @@ pub enum End {
 pub struct Pump {
     id: u64,
     directions: Directions,
+    /// Whether it carries a standard stream of a run. Only the origins of those take copies back.
+    is_stream: bool,
     /// The last reply of the origin.
     origin: Exchanged,
     /// What the origin was last told.
@@ -110,10 +115,11 @@ struct Flush {
 
 impl Pump {
     /// A pump that knows nothing of its origin.
-    pub fn new(id: u64, directions: Directions) -> Pump {
+    pub fn new(id: u64, directions: Directions, is_stream: bool) -> Pump {
         Pump {
             id,
             directions,
+            is_stream,
             origin: Exchanged::default(),
             told: Progress::default(),
             read: 0,
@@ -133,11 +139,14 @@ impl Pump {
             let (until, since) = (self.written(host, &send)?, now);
             self.flush = Some(Flush { ticket, until, since });
         }
+        let sent = now.max(self.asked_at + Duration::from_nanos(1));
+        if let Some(withdrawal) = Withdrawal::resume(host.side(), &send, receive.receipt())? {
+            return self.give_back(host, withdrawal, sent);
+        }
         receive.deliver(host.side(), false)?;
         let near = host.near()?;
         let progress = self.progress(host, &send, receive.receipt(), near)?;
         let is_starved = near.is_some() && progress.read == progress.input.accepted;
-        let sent = now.max(self.asked_at + Duration::from_nanos(1));
         let request = Exchange {
             id: self.id,
             sent_ns: sent.as_nanos() as u64,
@@ -154,8 +163,13 @@ impl Pump {
                 true => host.demand(),
                 false => 0,
             },
+            gives_back: false,
         };
-        let has_news = host.take_news() || self.is_in_doubt || now > self.asked_at + ASK_AFTER;
+        let ask_after = match self.is_stream && self.directions.writes {
+            true => ASK_OUTPUT_AFTER,
+            false => ASK_AFTER,
+        };
+        let has_news = host.take_news() || self.is_in_doubt || now > self.asked_at + ask_after;
         let has_work = !request.output.chunks.is_empty() || request.wanted > 0 || request.is_urgent;
         if !has_news && !has_work {
             if progress == self.told {
@@ -175,6 +189,31 @@ impl Pump {
         let has_moved = reply.output != self.origin.output || !input.chunks.is_empty();
         (self.origin, self.told, self.is_in_doubt) = (reply, progress, false);
         self.conclude(host, &send, near, has_moved)
+    }
+
+    /// Tells the origin that the copies are withdrawn. That ends a flush.
+    fn give_back(&mut self, host: &mut impl PumpHost, withdrawal: Withdrawal, sent: Duration) -> io::Result<Next> {
+        let read = withdrawal.read;
+        let (accepted, delivered) = (read, read);
+        let request = Exchange {
+            id: self.id,
+            sent_ns: sent.as_nanos() as u64,
+            input: Receipt { accepted, delivered },
+            read,
+            gives_back: true,
+            ..Exchange::default()
+        };
+        (self.is_in_doubt, self.asked_at) = (true, sent);
+        let Some(reply) = host.ask(&request)? else {
+            return Ok(Next::Never(End::Lost));
+        };
+        withdrawal.end(host.side())?;
+        (self.told.input, self.told.read, self.read) = (request.input, read, read);
+        (self.origin, self.is_in_doubt) = (reply, false);
+        if let Some(flush) = self.flush.take() {
+            host.end_flush(flush.ticket, false);
+        }
+        Ok(Next::Now)
     }
 
     /// Whether the news is only a receipt that can wait. See [`SHORT_BYTES`].
@@ -219,8 +258,14 @@ impl Pump {
             && self.is_delivered(flush.until)
             && is_shutdown_told
         {
-            host.end_flush(flush.ticket, owns_input);
-            self.flush = None;
+            // A proxy that release 0.1.0 has made may hold bytes from before its relay.
+            let owns_input = owns_input || near.is_some_and(|near| near.unread > self.told.input.delivered);
+            if self.is_stream && self.origin.is_exclusive && !owns_input {
+                Withdrawal::begin(host.side())?;
+            } else {
+                host.end_flush(flush.ticket, owns_input);
+                self.flush = None;
+            }
             return Ok(Next::Now);
         }
         let awaits_reader = self.told.read < self.told.input.accepted || self.origin.supply == Supply::OnDemand;
@@ -239,6 +284,10 @@ impl Pump {
         near: Option<Near>,
     ) -> io::Result<Progress> {
         let Some(near) = near else {
+            // A pipe keeps its content when its last reader closes it.
+            if self.directions.reads && !self.directions.writes {
+                self.read = input.delivered.saturating_sub(host.side().waiting()?);
+            }
             // A socket that is closed with bytes that seem unread resets its peer. So a delayed receipt is still sent.
             let (read, shutdown) = (self.read, self.told.shutdown);
             return Ok(Progress { input, read, shutdown });

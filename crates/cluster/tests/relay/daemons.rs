@@ -170,6 +170,14 @@ impl Side for Daemon<'_, '_> {
         Ok(())
     }
 
+    fn withdraw(&mut self) -> io::Result<()> {
+        self.effect()?;
+        let bytes = self.sink().read(usize::MAX);
+        self.world.tally.withdrawn += bytes.len() as u64;
+        self.buffer(Buffer::Send).1.bytes.extend(bytes);
+        Ok(())
+    }
+
     fn content(&mut self) -> io::Result<Vec<Chunk>> {
         self.effect()?;
         Ok(chunks(&mut self.buffer(Buffer::Send).1))
@@ -236,6 +244,12 @@ impl OriginHost for Daemon<'_, '_> {
         if !has_reader && self.rivals().next().is_none() {
             self.world.relays[self.id].is_exclusive = true;
         }
+        Ok(())
+    }
+
+    fn end_exclusive(&mut self) -> io::Result<()> {
+        self.effect()?.is_exclusive = false;
+        self.world.announce();
         Ok(())
     }
 

@@ -21,12 +21,17 @@ const fn setup(processes: usize, reads: bool, writes: bool) -> Setup {
     Setup {
         processes,
         directions: Directions { reads, writes },
+        is_stream: false,
         flaw: None,
     }
 }
 
 const ONLY_READER: Setup = setup(1, true, false);
 const READERS: Setup = setup(3, true, false);
+const INPUT_OF_A_RUN: Setup = Setup {
+    is_stream: true,
+    ..READERS
+};
 const WRITER: Setup = setup(1, false, true);
 const SOCKET: Setup = setup(1, true, true);
 
@@ -59,6 +64,11 @@ fn several_readers_share_the_bytes() {
 }
 
 #[test]
+fn a_child_leaves_the_only_reader_of_a_run_s_input() {
+    assert!(simulate(INPUT_OF_A_RUN).withdrawn > 0);
+}
+
+#[test]
 fn the_bytes_of_a_writer_arrive_in_order() {
     simulate(WRITER);
 }
@@ -76,6 +86,7 @@ fn the_simulation_notices_planted_faults() {
         (Flaw::LateRequestsSeemNew, READERS),
         (Flaw::ReadersAreOverlooked, READERS),
         (Flaw::NewsIsDropped, SOCKET),
+        (Flaw::CopiesAreKept, INPUT_OF_A_RUN),
     ] {
         setup.flaw = Some(flaw);
         let found = (0..10 * SEEDS).find_map(|seed| {

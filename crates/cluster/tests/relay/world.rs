@@ -16,6 +16,8 @@ pub struct Setup {
     /// How many processes share the description. One that writes is alone.
     pub processes: usize,
     pub directions: Directions,
+    /// Whether it is a run's input. The other processes are then forked by the first one, wherever that is.
+    pub is_stream: bool,
     pub flaw: Option<Flaw>,
 }
 
@@ -26,6 +28,7 @@ pub enum Flaw {
     LateRequestsSeemNew,
     ReadersAreOverlooked,
     NewsIsDropped,
+    CopiesAreKept,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +40,7 @@ pub struct Tally {
     pub copies: u64,
     pub demands: u64,
     pub enlarged: u64,
+    pub withdrawn: u64,
 }
 
 pub struct Pipe {
@@ -109,9 +113,10 @@ pub struct Memory {
 }
 
 impl Memory {
-    fn new(id: usize, directions: Directions) -> Memory {
+    fn new(id: usize, setup: Setup) -> Memory {
+        let gives_back = setup.is_stream && setup.flaw != Some(Flaw::CopiesAreKept);
         Memory {
-            pump: Some(Pump::new(id as u64, directions)),
+            pump: Some(Pump::new(id as u64, setup.directions, gives_back)),
             next: Next::Now,
             is_woken: false,
             has_news: false,
@@ -178,6 +183,10 @@ impl<'a> World<'a> {
     pub fn new(seed: u64, setup: Setup, tally: &'a mut Tally) -> World<'a> {
         let mut rng = Rng::new(seed);
         let (input, output) = (Pipe::new(&mut rng), Pipe::new(&mut rng));
+        let mut processes = vec![Process::default(); setup.processes];
+        for child in processes.iter_mut().skip(1).filter(|_| setup.is_stream) {
+            child.stage = Stage::Ended;
+        }
         World {
             rng,
             setup,
@@ -186,7 +195,7 @@ impl<'a> World<'a> {
             is_troubled: true,
             original: Object { input, output },
             relays: Vec::new(),
-            processes: vec![Process::default(); setup.processes],
+            processes,
             deaths: 0,
             late: Vec::new(),
             depth: 0,
@@ -270,7 +279,7 @@ impl<'a> World<'a> {
         let directions = self.setup.directions;
         if let Some(id) = self.any_relay().filter(|_| self.rng.chance(500)) {
             self.relays[id].deaths += 1;
-            self.relays[id].memory = Memory::new(id, directions);
+            self.relays[id].memory = Memory::new(id, self.setup);
             return;
         }
         self.deaths += 1;
@@ -363,6 +372,10 @@ impl<'a> World<'a> {
                 let returns = place.is_some() && self.rng.chance(200);
                 Stage::Leaving((!returns).then(|| self.open_relay()))
             }
+            Stage::Ended if self.setup.is_stream && self.processes[0].stage == Stage::Running && self.has_fault(30) => {
+                self.processes[index] = self.processes[0].clone();
+                Stage::Running
+            }
             Stage::Running | Stage::Ended => stage,
             Stage::Leaving(to) => match place.map(|id| &mut self.relays[id]) {
                 Some(relay) => {
@@ -407,7 +420,7 @@ impl<'a> World<'a> {
             written: 0,
             delivered: 0,
             deaths: 0,
-            memory: Memory::new(id, directions),
+            memory: Memory::new(id, self.setup),
             origin: Some(Origin::new(directions)),
         });
         id

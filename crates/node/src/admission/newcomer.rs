@@ -2,7 +2,7 @@
 
 use crate::config::NodeConfig;
 use crate::members::{self, KEY, MEMBERS};
-use crate::streams::logs::make_private;
+use crate::runs::logs::make_private;
 use crate::untrusted::DeadlineStream;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{JoinReply, JoinRequest, Members, Token};

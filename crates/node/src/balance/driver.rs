@@ -4,7 +4,7 @@ use super::units::{History, KNOWN_FOR, Past, Unit, first_of, past_of};
 use super::{Balance, verdicts};
 use crate::failure::nest_failure;
 use crate::moves::{Asker, MoveOutcome, Report};
-use crate::peers::{Request, Services};
+use crate::peers::{Services, request};
 use dunlin_cluster::balance::{Action, FULL, Offer, OfferReply, Reason, SHORT};
 use dunlin_proto::control::{MoveMode, MoveReport, MoveRequest, Obstacle, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
@@ -28,10 +28,7 @@ struct MayCome {
     apart: Option<String>,
 }
 
-impl Request for MayCome {
-    const NAME: &'static str = "may come";
-    type Reply = Option<OfferReply>;
-}
+request!(MayCome, "may come", Option<OfferReply>);
 
 /// Tells a node that a program which it has agreed to take has come, or does not come.
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,10 +42,7 @@ fn yes() -> bool {
     true
 }
 
-impl Request for Settled {
-    const NAME: &'static str = "settled";
-    type Reply = ();
-}
+request!(Settled, "settled", ());
 
 impl Balance {
     /// Starts to decide, once a second, unless balancing is off.

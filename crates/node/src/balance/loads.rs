@@ -2,7 +2,7 @@
 
 use super::Balance;
 use crate::failure::nest_failure;
-use crate::peers::{Request, Services};
+use crate::peers::{Services, request};
 use crate::processes::capacity::{self, Memory};
 use crate::processes::programs;
 use dunlin_proto::load::{CpuLoad, NodeLoad, NodeRow};
@@ -14,10 +14,7 @@ use std::sync::Arc;
 #[derive(Debug, Serialize, Deserialize)]
 struct GetLoad;
 
-impl Request for GetLoad {
-    const NAME: &'static str = "load";
-    type Reply = NodeRow;
-}
+request!(GetLoad, "load", NodeRow);
 
 impl Balance {
     pub(super) fn serve_loads(self: &Arc<Self>, services: &mut Services) {

@@ -5,7 +5,7 @@
 
 use super::{Balance, KEY, unix_ms};
 use crate::failure::nest_failure;
-use crate::peers::{PeerError, Request, Services};
+use crate::peers::{PeerError, Services, request};
 use dunlin_nest::Record;
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
@@ -48,10 +48,7 @@ struct TellNews {
     setting: Setting,
 }
 
-impl Request for TellNews {
-    const NAME: &'static str = "news of loads";
-    type Reply = Setting;
-}
+request!(TellNews, "news of loads", Setting);
 
 impl Balance {
     pub(super) fn serve_news(self: &Arc<Self>, services: &mut Services) {

@@ -1,7 +1,7 @@
 //! Remembers what this node has decided, and the numbers behind it, for `dunlin why`.
 
 use super::{Balance, unix_ms};
-use crate::peers::{Request, Services};
+use crate::peers::{Services, request};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::Verdict;
 use dunlin_sys::mutex::lock;
@@ -27,10 +27,7 @@ struct GetVerdicts {
     pid: Pid,
 }
 
-impl Request for GetVerdicts {
-    const NAME: &'static str = "verdicts";
-    type Reply = Vec<Verdict>;
-}
+request!(GetVerdicts, "verdicts", Vec<Verdict>);
 
 /// The latest verdicts of this node, oldest first.
 pub(super) struct Verdicts {

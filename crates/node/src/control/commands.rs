@@ -207,7 +207,7 @@ fn logs(node: &Node, pid: Pid, follow: bool, caller: Caller, tell: Tell<'_>) -> 
     let mut log = node.logs.read(pid).map_err(broken)?.ok_or_else(missing)?;
     node.directory.permit(caller, log.owner().map_err(broken)?, pid)?;
     if !follow {
-        node.runs.complete(&log, &node.peers);
+        node.streams.complete(&log);
     }
     loop {
         let more = follow && log.wait(FOLLOW_WITHIN).map_err(broken)?;

@@ -1,7 +1,6 @@
 //! Finds the objects of other nodes that the programs here use, for `dunlin ps`. See docs/design/exports.md.
 
 use crate::node::Node;
-use crate::streams::port::Identity;
 use dunlin_process::relaying::Role;
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::endpoint::{Endpoint, Proto};
@@ -62,19 +61,16 @@ pub fn fill_in(node: &Node, rows: &mut [ProcessRow]) {
 /// The objects here that stand for something on another node, each with that node and the word for users.
 fn remote_objects(node: &Node) -> BTreeMap<Object, (Slot, &'static str)> {
     let mut all = BTreeMap::new();
-    for (inode, original) in node.relays.originals() {
+    for (inode, original, is_stream) in node.relays.originals() {
         let what = match original.role {
+            _ if is_stream => "streams",
             Role::Reader | Role::Writer => "pipes",
             Role::Peer | Role::Listener => "sockets",
         };
         all.insert(Object::Inode(inode), (original.origin, what));
     }
-    for (identity, origin) in node.runs.relayed() {
-        let object = match identity {
-            Identity::Pipe(_, inode) => Object::Inode(inode),
-            Identity::Terminal(device, number) => Object::Terminal(device, number),
-        };
-        all.insert(object, (origin, "streams"));
+    for ((device, number), run) in node.terminals.devices() {
+        all.insert(Object::Terminal(device, number), (run.origin, "streams"));
     }
     for stand_in in node.queues.stand_ins() {
         all.insert(Object::FileOn(stand_in.device), (stand_in.queue.origin, "queues"));

@@ -8,9 +8,9 @@
 use crate::failure::failure;
 use crate::moves::machine::hidden_features;
 use crate::node::Node;
+use crate::runs::outbox::Drain;
+use crate::runs::{Owner, Run, Wiring};
 use crate::signals::{self, Sent};
-use crate::streams::outbox::Drain;
-use crate::streams::runs::{Owner, Run, Wiring};
 use dunlin_nest::{Bounds, SpawnError, SpawnSpec};
 use dunlin_proto::control::{Failure, FailureKind, INPUT_WINDOW_BYTES, Reply, RunInput, RunSpec};
 use dunlin_proto::frame;
@@ -159,24 +159,20 @@ fn take(node: &Arc<Node>, run: &Run, input: RunInput, received: &mut u64) -> boo
     match input {
         RunInput::Stdin(bytes) => {
             *received += bytes.len() as u64;
-            if received.saturating_sub(run.streams().outbox().total_input_taken()) > 2 * INPUT_WINDOW_BYTES {
+            if received.saturating_sub(run.pipes().outbox().total_input_taken()) > 2 * INPUT_WINDOW_BYTES {
                 tracing::warn!("the caller of run {pid} sends more input than it was granted");
                 return false;
             }
-            run.streams().input(&bytes);
+            run.pipes().input(&bytes);
         }
-        RunInput::StdinEnd => run.streams().end_input(),
+        RunInput::StdinEnd => run.pipes().end_input(),
         // The caller signals his own program, with his own permissions.
         RunInput::Signal(signal) => {
             if let Err(e) = signals::send(&node.signals, pid, Sent::bare(signal, Caller::user(run.owner().uid))) {
                 tracing::warn!("signal {signal} to run {pid}: {}", e.message);
             }
         }
-        RunInput::Resize(size) => {
-            if let Err(e) = run.streams().resize(size) {
-                tracing::warn!("the size of the terminal of run {pid}: {e}");
-            }
-        }
+        RunInput::Resize(size) => node.terminals.resize(run.id(), size),
     }
     true
 }

@@ -209,7 +209,7 @@ fn try_again(node: &Weak<Node>, reports: &Receiver<NestEvent>) {
 fn watched_end(node: &Arc<Node>, pid: Pid, status: ExitStatus) {
     if node.residents.get(pid).is_some() {
         // Its output has to arrive before the news of its end.
-        node.runs.settle_relays();
+        node.terminals.drain();
         node.relays.flush_output();
         node.ends.ended(pid, status, &*node.router);
     }

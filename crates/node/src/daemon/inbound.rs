@@ -26,7 +26,7 @@ pub fn serve(node: &Arc<Node>, stream: TcpStream, place: Place) -> io::Result<()
             frame::write(&mut stream, &last)
         }
         Purpose::Run(starter) => control::remote_run::serve(node, starter, stream),
-        Purpose::Stream(open) => node.runs.serve(hello.from, open, stream),
+        Purpose::Stream(open) => node.protocol7.serve(open, &stream),
         Purpose::Relocation => {
             node.router.serve(hello.from, stream);
             Ok(())
@@ -45,7 +45,6 @@ pub fn services(node: &Arc<Node>, mut services: Services) -> Services {
     node.directory.serve(&mut services);
     node.admission.serve(&mut services);
     node.events.serve(&mut services);
-    node.runs.serve_peers(&mut services);
     node.signals.serve(&mut services);
     node.ipc.serve(&mut services);
     node.arrivals.serve_peers(&mut services);

@@ -11,7 +11,7 @@ use crate::events::Events;
 use crate::failure::failure;
 use crate::members::Membership;
 use crate::peers::{Peers, Place, Services, Visitor};
-use crate::streams::logs::make_private;
+use crate::runs::logs::make_private;
 use crate::ticker;
 use dunlin_proto::control::{FailureKind, Reply, Request};
 use dunlin_proto::frame;

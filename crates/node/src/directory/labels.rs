@@ -4,7 +4,7 @@
 
 use super::Directory;
 use crate::failure::{failure, nest_failure};
-use crate::peers::{Request, Services};
+use crate::peers::{Services, request};
 use dunlin_nest::Record;
 use dunlin_proto::control::{Failure, FailureKind, Labels};
 use dunlin_proto::ids::Pid;
@@ -32,10 +32,7 @@ impl Record for Labelled {
 #[derive(Debug, Serialize, Deserialize)]
 struct GetLabels;
 
-impl Request for GetLabels {
-    const NAME: &'static str = "labels";
-    type Reply = Vec<(Pid, Labels)>;
-}
+request!(GetLabels, "labels", Vec<(Pid, Labels)>);
 
 impl Directory {
     pub(super) fn serve_labels(self: &Arc<Self>, services: &mut Services) {

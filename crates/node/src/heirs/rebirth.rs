@@ -11,7 +11,7 @@
 use crate::events::What;
 use crate::failure::{log, nest_failure};
 use crate::heirs::Heirs;
-use crate::peers::{Request, Services};
+use crate::peers::{Services, request};
 use crate::surrogates::registry::HiddenKind;
 use crate::ticker;
 use dunlin_cluster::relocation::home::{HomeEvent, Recollection};
@@ -65,10 +65,7 @@ struct Introduce {
     number: u64,
 }
 
-impl Request for Introduce {
-    const NAME: &'static str = "introduce";
-    type Reply = Recollection;
-}
+request!(Introduce, "introduce", Recollection);
 
 impl Heirs {
     pub(super) fn serve_introductions(self: &Arc<Self>, services: &mut Services) {

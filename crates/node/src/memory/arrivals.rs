@@ -11,7 +11,7 @@ pub(super) use claims::{GetNeeded, IMAGES_AT_ONCE};
 use crate::basics::Basics;
 use crate::events::Events;
 use crate::failure::log;
-use crate::peers::{Peers, Request, Services};
+use crate::peers::{Peers, Services, request};
 use crate::processes::exits::Exits;
 use crate::surrogates::registry::{Hidden, Resident, Residents};
 use dunlin_nest::{Nest, Record};
@@ -73,10 +73,7 @@ pub struct GetDrain {
     pub pid: Pid,
 }
 
-impl Request for GetDrain {
-    const NAME: &'static str = "drain";
-    type Reply = Option<Drain>;
-}
+request!(GetDrain, "drain", Option<Drain>);
 
 /// The processes that came by a move, and the pages that they still lack.
 pub struct Arrivals {

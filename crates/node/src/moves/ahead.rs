@@ -7,7 +7,7 @@
 //! a later round, or named as stale in the freeze. So the move is correct after any number of rounds. Their number is
 //! limited, however fast the program writes.
 
-use crate::peers::{Peers, Reached, Request};
+use crate::peers::{Peers, Reached, request};
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::capture::Source;
 use dunlin_process::error::CaptureError;
@@ -41,10 +41,7 @@ pub struct GetAhead {
     pub pid: Pid,
 }
 
-impl Request for GetAhead {
-    const NAME: &'static str = "ahead";
-    type Reply = Option<u64>;
-}
+request!(GetAhead, "ahead", Option<u64>);
 
 /// Tells the destination that pages of such a process were written after they were sent, and have to be fetched again.
 /// The reply is `NotYet` if earlier ones are still to come.
@@ -58,10 +55,7 @@ pub struct Recall {
     pub ranges: Vec<(u64, u64)>,
 }
 
-impl Request for Recall {
-    const NAME: &'static str = "recall";
-    type Reply = Reached;
-}
+request!(Recall, "recall", Reached);
 
 /// The address spaces that are being filled here before their programs arrive.
 #[derive(Default)]

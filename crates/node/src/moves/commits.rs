@@ -13,7 +13,7 @@ use crate::home::Home;
 use crate::moves::records::{KeptDestination, KeptSource, records};
 use crate::moves::router::Router;
 use crate::moves::threads::{MoveEvent, MoveThread};
-use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request, Services};
+use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services, request};
 use crate::surrogates::registry::Residents;
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::source::{SourceEvent, SourceStage};
@@ -43,10 +43,7 @@ struct WasCommitted {
     destination: Slot,
 }
 
-impl Request for WasCommitted {
-    const NAME: &'static str = "was committed";
-    type Reply = bool;
-}
+request!(WasCommitted, "was committed", bool);
 
 /// Asks the source of these moves which of them still wait for their outcome.
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,10 +51,7 @@ struct ListUndecided {
     moves: Vec<MoveId>,
 }
 
-impl Request for ListUndecided {
-    const NAME: &'static str = "undecided moves";
-    type Reply = Vec<MoveId>;
-}
+request!(ListUndecided, "undecided moves", Vec<MoveId>);
 
 /// The proof that a move to this node was committed.
 #[derive(Debug, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use crate::basics::Basics;
 use crate::config::NodeConfig;
 use crate::failure::unreachable;
 use crate::moves::shared_paths::SharedPaths;
-use crate::peers::{PeerError, Peers, Request, Services};
+use crate::peers::{PeerError, Peers, Services, request};
 use dunlin_nest::Nest;
 use dunlin_process::caches::Holding;
 use dunlin_process::descriptors::DescriptionKind;
@@ -34,10 +34,7 @@ pub struct CompareShared {
     pub directories: Vec<SharedDirectory>,
 }
 
-impl Request for CompareShared {
-    const NAME: &'static str = "compare-shared";
-    type Reply = Vec<String>;
-}
+request!(CompareShared, "compare-shared", Vec<String>);
 
 /// Asks a node to compare its file with one of the caller, and to keep the verdict for a move.
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,10 +47,7 @@ pub struct CompareContent {
     pub hash: Option<Hash>,
 }
 
-impl Request for CompareContent {
-    const NAME: &'static str = "compare-content";
-    type Reply = Comparison;
-}
+request!(CompareContent, "compare-content", Comparison);
 
 /// How far a comparison of two files is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! This node's machine: what the nest's programs see of its CPU, and what other nodes learn of it before a move.
 
 use crate::config::NodeConfig;
-use crate::peers::Request;
+use crate::peers::request;
 use dunlin_nest::Nest;
 use dunlin_process::machine::hiding::{Hidden, cpuinfo_without};
 use dunlin_process::machine::{self, Machine};
@@ -29,10 +29,7 @@ const TICK_NS: i64 = 10_000_000;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetMachine;
 
-impl Request for GetMachine {
-    const NAME: &'static str = "machine";
-    type Reply = Machine;
-}
+request!(GetMachine, "machine", Machine);
 
 /// The features that this node hides from new programs.
 pub fn hidden_features(config: &NodeConfig) -> Hidden {

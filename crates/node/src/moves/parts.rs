@@ -122,9 +122,6 @@ pub(super) trait SourcePart {
     /// The process with this PID on the machine loses its mappings next.
     fn leaves(&mut self, _host: i32) {}
 
-    /// One process has been cleared away here.
-    fn left(&mut self, _: &Left) {}
-
     /// The processes run at the destination.
     fn resumed(&mut self) {}
 }

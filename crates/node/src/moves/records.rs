@@ -80,6 +80,7 @@ pub(crate) struct Left {
     pub(crate) segments: Vec<i32>,
     /// The signals that are sent with it.
     pub(crate) pending: Vec<i32>,
+    /// Always empty. Release 0.1.0 cannot read the record without it.
     pub(crate) streams: Vec<(RunId, u8)>,
     /// Whether it leaves no keeper. The destination then has all its pages before the commit.
     #[serde(default)]

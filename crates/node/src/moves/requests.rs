@@ -1,6 +1,6 @@
 //! Requests between the nodes of a move that are not part of the move protocol.
 
-use crate::peers::Request;
+use crate::peers::{Request, request};
 use dunlin_process::image::Plan;
 use dunlin_proto::control::Obstacle;
 use serde::{Deserialize, Serialize};
@@ -12,10 +12,7 @@ pub struct Examine {
     pub plans: Vec<Plan>,
 }
 
-impl Request for Examine {
-    const NAME: &'static str = "examine";
-    type Reply = Vec<Obstacle>;
-}
+request!(Examine, "examine", Vec<Obstacle>);
 
 /// Asks a node for its CLOCK_MONOTONIC and CLOCK_BOOTTIME outside the nest, in nanoseconds.
 #[derive(Debug, Serialize, Deserialize)]

@@ -54,7 +54,7 @@ pub(crate) struct Call {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Answer {
     /// The encoded reply, of the type [`Request::Reply`].
-    Reply(Vec<u8>),
+    Reply(#[serde(with = "dunlin_proto::bytes")] Vec<u8>),
     /// The request was not carried out.
     Failed(Failure),
     /// The called daemon does not know the request, or cannot decode it.

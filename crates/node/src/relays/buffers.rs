@@ -3,11 +3,12 @@
 use super::transfer::{self, Inspector, WINDOW_BYTES, or_nothing};
 use dunlin_cluster::relay::{Buffer, Chunk, Side};
 use dunlin_process::relaying::Inode;
+use dunlin_process::tracee::pipe_size::resize;
 use dunlin_sys::fuse;
 use rustix::buffer::spare_capacity;
-use rustix::fs::{FlockOperation, MemfdFlags, fcntl_lock, memfd_create};
+use rustix::fs::{FlockOperation, MemfdFlags, OFlags, fcntl_lock, memfd_create};
 use rustix::io::ioctl_fionread;
-use rustix::pipe::{SpliceFlags, splice};
+use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, splice};
 use std::fs::File;
 use std::io;
 use std::net::Shutdown;
@@ -22,10 +23,10 @@ struct Pipe {
 }
 
 impl Pipe {
-    fn new() -> io::Result<Pipe> {
+    fn new(first: u64) -> io::Result<Pipe> {
         let (reader, writer) = transfer::pipe()?;
         let position = File::from(memfd_create("dunlin-relay", MemfdFlags::CLOEXEC)?);
-        position.write_all_at(&[0; 8], 0)?;
+        position.write_all_at(&first.to_le_bytes(), 0)?;
         Ok(Pipe {
             reader,
             writer,
@@ -42,7 +43,12 @@ pub(super) struct Buffers {
 
 impl Buffers {
     pub fn new() -> io::Result<Buffers> {
-        let (send, receive) = (Pipe::new()?, Pipe::new()?);
+        Buffers::receiving_at(0)
+    }
+
+    /// Buffers whose first byte from the other node has this position.
+    pub fn receiving_at(position: u64) -> io::Result<Buffers> {
+        let (send, receive) = (Pipe::new(0)?, Pipe::new(position)?);
         Ok(Buffers { send, receive })
     }
 
@@ -139,6 +145,17 @@ impl Side for Turn<'_> {
         fuse::step();
         let (to, most) = (&self.buffers.send.writer, most.min(i32::MAX as u64) as usize);
         or_nothing(splice(self.end, None, to, None, most, SpliceFlags::NONBLOCK)).map(drop)
+    }
+
+    fn withdraw(&mut self) -> io::Result<()> {
+        let (from, to) = (transfer::reopen(self.end, OFlags::RDONLY)?, &self.buffers.send.writer);
+        resize(to, fcntl_getpipe_size(&from)?.max(WINDOW_BYTES))?;
+        fuse::step();
+        or_nothing(splice(&from, None, to, None, i32::MAX as usize, SpliceFlags::NONBLOCK))?;
+        match ioctl_fionread(&from)? {
+            0 => Ok(()),
+            _ => Err(io::Error::other("a program has just enlarged its input")),
+        }
     }
 
     fn content(&mut self) -> io::Result<Vec<Chunk>> {

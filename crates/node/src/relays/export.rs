@@ -1,11 +1,12 @@
 //! The origin's side of a relay. It keeps the description of a moved process, and reads and writes for that process.
 
 use super::buffers::{Buffers, Turn};
-use super::messages::WakeRelay;
+use super::messages::{OpenStream, WakeRelay};
 use super::readers::Readers;
-use super::transfer::{Inspector, Watcher, readiness};
+use super::transfer::Inspector;
 use super::{CHECK_EVERY, LIMITED, Relays, directions};
 use crate::exports::{Export, Exports, Table, check_limit};
+use crate::watcher::{Watcher, readiness};
 use dunlin_cluster::relay::{Access, Exchange, Exchanged, Origin, OriginHost, Side};
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::{Inode, Original, Relaying, Role};
@@ -19,6 +20,9 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+/// How often the idle output of a run checks that its proxy exists. Nearly each moved program has one.
+const CHECK_OUTPUT_EVERY: Duration = Duration::from_secs(10);
+
 /// What init keeps of an export. The descriptors are those of [`Buffers::parts`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct KeptExport {
@@ -27,13 +31,16 @@ struct KeptExport {
     node: Slot,
     inode: Inode,
     role: Role,
-    /// Whether the proxy gets copies. No other relay may read until this one has ended.
+    /// Whether the proxy gets copies. No other relay may read meanwhile.
     is_exclusive: bool,
+    /// Whether it is a pipe of a run. The limit of runs bounds these.
+    #[serde(default)]
+    is_stream: bool,
 }
 
 impl Record for KeptExport {
     const KIND: &'static str = "relay-export";
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
 }
 
 pub(super) struct RelayExport {
@@ -45,6 +52,8 @@ pub(super) struct RelayExport {
     watcher: Watcher,
     /// Whether the proxy is told of the next change.
     is_armed: AtomicBool,
+    /// When the proxy has last answered. `None` if it has to be told of a change.
+    answered_at: Mutex<Option<Instant>>,
 }
 
 struct State {
@@ -63,11 +72,32 @@ impl RelayExport {
             inode,
             role,
             is_exclusive: false,
+            is_stream: false,
         };
-        let export = RelayExport::new(record, (Buffers::new()?, relays.reclaim(original)?))?;
+        RelayExport::add(relays, record, (Buffers::new()?, relays.reclaim(original)?))
+    }
+
+    /// Keeps an end of a run's pipe for a proxy on another node.
+    pub fn open_stream(relays: &Relays, node: Slot, request: &OpenStream, fd: OwnedFd) -> io::Result<()> {
+        let record = KeptExport {
+            id: request.id,
+            node,
+            inode: Inode::of(&fd)?,
+            role: request.role,
+            is_exclusive: false,
+            is_stream: true,
+        };
+        RelayExport::add(relays, record, (Buffers::receiving_at(request.position)?, fd))
+    }
+
+    fn add(relays: &Relays, record: KeptExport, parts: (Buffers, OwnedFd)) -> io::Result<()> {
+        let (id, export) = (record.id, RelayExport::new(record, parts)?);
         let mut table = relays.exports.lock();
-        let owners = table.all::<RelayExport>().map(|other| other.inode().owner);
-        check_limit(owners, inode.owner, LIMITED)?;
+        if !record.is_stream {
+            let others = table.all::<RelayExport>().map(RelayExport::record);
+            let owners = others.filter(|other| !other.is_stream).map(|other| other.inode.owner);
+            check_limit(owners, record.inode.owner, LIMITED)?;
+        }
         if table.get::<RelayExport>(id).is_some() {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -95,6 +125,7 @@ impl RelayExport {
                 inspector: Inspector::default(),
             }),
             is_armed: AtomicBool::new(true),
+            answered_at: Mutex::default(),
         }))
     }
 
@@ -145,6 +176,23 @@ impl RelayExport {
         self.keep(&relays.nest)
     }
 
+    /// Lets the other relays read again.
+    fn end_exclusive(&self, relays: &Relays) -> io::Result<()> {
+        let table = relays.exports.lock();
+        table
+            .get::<RelayExport>(self.record().id)
+            .ok_or(io::ErrorKind::NotFound)?;
+        lock(&self.record).is_exclusive = false;
+        self.rivals(&table).for_each(RelayExport::announce);
+        self.keep(&relays.nest)
+    }
+
+    /// Tells the proxy of a change that the kernel does not announce.
+    fn announce(&self) {
+        self.is_armed.store(true, SeqCst);
+        self.watcher.wake();
+    }
+
     /// The other exports that read the same object.
     fn rivals<'a>(&self, table: &'a Table) -> impl Iterator<Item = &'a RelayExport> + use<'a> {
         let own = self.record();
@@ -172,6 +220,10 @@ impl OriginHost for Host<'_> {
         self.export.try_exclusive(self.relays, self.readers)
     }
 
+    fn end_exclusive(&mut self) -> io::Result<()> {
+        self.export.end_exclusive(self.relays)
+    }
+
     fn access(&mut self) -> Access {
         if self.export.record().is_exclusive {
             return Access::Exclusive;
@@ -196,23 +248,35 @@ impl Export for RelayExport {
     /// The check also tells the proxy of a change, so it is due at once after one.
     fn wait(&self) {
         let began = Instant::now();
-        self.watcher.wait(CHECK_EVERY);
-        while !self.is_armed.swap(false, SeqCst) && began.elapsed() < CHECK_EVERY {
-            self.watcher.wait(CHECK_EVERY);
+        while began.elapsed() < CHECK_EVERY {
+            if self.watcher.wait(CHECK_EVERY) && self.is_armed.swap(false, SeqCst) {
+                *lock(&self.answered_at) = None;
+                return;
+            }
         }
     }
 
     fn is_needed(&self, exports: &Exports) -> bool {
-        let KeptExport { id, node, .. } = self.record();
-        exports.ask(vec![node], &WakeRelay { id }).need(None, |exists| *exists)
+        let KeptExport {
+            id,
+            node,
+            role,
+            is_stream,
+            ..
+        } = self.record();
+        let mut answered_at = lock(&self.answered_at);
+        let is_recent = answered_at.is_some_and(|at| at.elapsed() < CHECK_OUTPUT_EVERY);
+        if is_stream && role.writes() && is_recent && !exports.peers.is_dead(node) {
+            return true;
+        }
+        let answers = exports.ask(vec![node], &WakeRelay { id });
+        *answered_at = answers.0.get(&node).copied().flatten().map(|_| Instant::now());
+        answers.need(None, |exists| *exists)
     }
 
     /// Other users of the object see the same as if the process had closed it here.
     fn release(&self, nest: &Nest, table: &Table) -> io::Result<()> {
-        for export in self.rivals(table).chain([self]) {
-            export.is_armed.store(true, SeqCst);
-            export.watcher.wake();
-        }
+        self.rivals(table).chain([self]).for_each(RelayExport::announce);
         nest.shelf::<KeptExport>().forget(self.record().id)
     }
 }

@@ -1,7 +1,8 @@
 //! The requests between the two sides of a relay.
 
-use crate::peers::Request;
-use dunlin_process::relaying::Original;
+use crate::peers::request;
+use dunlin_process::relaying::{Original, Role};
+use dunlin_proto::stream::StreamRef;
 use serde::{Deserialize, Serialize};
 
 pub use dunlin_cluster::relay::{Exchange, Exchanged};
@@ -13,10 +14,19 @@ pub struct OpenRelay {
     pub(super) original: Original,
 }
 
-impl Request for OpenRelay {
-    const NAME: &'static str = "relay-open";
-    type Reply = ();
+request!(OpenRelay, "relay-open", ());
+
+/// Like [`OpenRelay`], for a pipe of a run. The reply is `false` if the stream has ended.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenStream {
+    pub(super) id: u64,
+    pub(crate) stream: StreamRef,
+    pub(crate) role: Role,
+    /// The position of the next output. It is not 0 if the origin has lost the relay in a reboot.
+    pub(super) position: u64,
 }
+
+request!(OpenStream, "relay-open-stream", bool);
 
 /// Tells the origin that a proxy is closed.
 #[derive(Debug, Serialize, Deserialize)]
@@ -24,10 +34,7 @@ pub struct CloseRelay {
     pub(super) id: u64,
 }
 
-impl Request for CloseRelay {
-    const NAME: &'static str = "relay-close";
-    type Reply = ();
-}
+request!(CloseRelay, "relay-close", ());
 
 /// Tells a proxy that its original may have changed. The reply says whether the proxy exists.
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,13 +42,7 @@ pub struct WakeRelay {
     pub(super) id: u64,
 }
 
-impl Request for WakeRelay {
-    const NAME: &'static str = "relay-wake";
-    type Reply = bool;
-}
+request!(WakeRelay, "relay-wake", bool);
 
-/// The reply is `None` if the relay has ended.
-impl Request for Exchange {
-    const NAME: &'static str = "relay-exchange";
-    type Reply = Option<Exchanged>;
-}
+// The reply is `None` if the relay has ended.
+request!(Exchange, "relay-exchange", Option<Exchanged>);

@@ -6,18 +6,19 @@
 use super::Relays;
 use super::buffers::Buffers;
 use super::messages::CloseRelay;
-use super::transfer::{Watcher, readiness};
+use super::transfer::reopen;
+use crate::watcher::{Watcher, readiness};
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::{Holder, Inode, Original, Role};
 use dunlin_proto::ids::SegmentId;
+use dunlin_proto::stream::StreamRef;
 use dunlin_sys::mutex::{IgnorePoison, lock};
-use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Instant;
@@ -31,16 +32,20 @@ struct KeptProxy {
     original: Original,
     near: Inode,
     segments: BTreeSet<SegmentId>,
+    #[serde(default)]
+    stream: Option<StreamRef>,
 }
 
 impl Record for KeptProxy {
     const KIND: &'static str = "relay-proxy";
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
 }
 
 pub(super) struct Proxy {
     pub id: u64,
     pub original: Original,
+    /// The stream of a run that it carries. The inode of its original is then not known.
+    pub stream: Option<StreamRef>,
     pub near: Inode,
     pub far: OwnedFd,
     pub buffers: Buffers,
@@ -53,7 +58,7 @@ pub(super) struct Proxy {
     segments: Mutex<BTreeSet<SegmentId>>,
     flushes: Mutex<Flushes>,
     flushed: Condvar,
-    /// Locked while the shelf is changed, or a writer is added.
+    /// Locked while the shelf is changed, or a user is added.
     is_closed: Mutex<bool>,
 }
 
@@ -66,13 +71,20 @@ struct Flushes {
 }
 
 impl Proxy {
-    pub fn new(nest: &Nest, id: u64, mut original: Original, near: Inode, far: OwnedFd) -> io::Result<Arc<Proxy>> {
+    pub fn new(
+        nest: &Nest,
+        id: u64,
+        (mut original, stream): (Original, Option<StreamRef>),
+        near: Inode,
+        far: OwnedFd,
+    ) -> io::Result<Arc<Proxy>> {
         original.holder = Holder::Relay(id);
         let record = KeptProxy {
             id,
             original,
             near,
             segments: BTreeSet::new(),
+            stream,
         };
         let proxy = Proxy::of(record, (Buffers::new()?, far))?;
         proxy.keep(nest)?;
@@ -89,8 +101,9 @@ impl Proxy {
         Ok(Arc::new(Proxy {
             id: record.id,
             original: record.original,
+            stream: record.stream,
             near: record.near,
-            watcher: Watcher::new(Some(&far))?,
+            watcher: Watcher::new([&far])?,
             far,
             buffers,
             has_news: AtomicBool::new(false),
@@ -109,6 +122,7 @@ impl Proxy {
             original: self.original,
             near: self.near,
             segments: lock(&self.segments).clone(),
+            stream: self.stream,
         };
         match *is_closed {
             true => Ok(()),
@@ -130,24 +144,30 @@ impl Proxy {
         self.end_flush(u64::MAX, Some(ENDED));
     }
 
-    /// Opens another writing end of a pipe. `None` if the relay is ending.
-    pub fn add_writer(&self) -> io::Result<Option<OwnedFd>> {
+    /// Opens another near end of a pipe. `None` if the relay is ending.
+    pub fn add_user(&self) -> io::Result<Option<OwnedFd>> {
         let is_closed = lock(&self.is_closed);
-        let path = ProcDir::own().path(&format!("fd/{}", self.far.as_raw_fd()));
-        let open = || rustix::fs::open(path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
-        Ok((!*is_closed).then(open).transpose()?)
+        let reads = self.original.role.reads();
+        // What a pipe without readers holds may have been read elsewhere.
+        if *is_closed || reads && readiness(&self.far)?.contains(PollFlags::ERR) {
+            return Ok(None);
+        }
+        reopen(&self.far, if reads { OFlags::RDONLY } else { OFlags::WRONLY }).map(Some)
     }
 
-    /// Whether a pipe is empty and has no writer. If so, none is added any more.
+    /// Whether a pipe has no user, and no output. If so, no user is added any more.
     pub fn retire(&self) -> io::Result<bool> {
         let mut is_closed = lock(&self.is_closed);
-        *is_closed = readiness(&self.far)? == PollFlags::HUP;
+        let ready = readiness(&self.far)?;
+        *is_closed = ready == PollFlags::HUP || ready.contains(PollFlags::ERR);
         Ok(*is_closed)
     }
 
     pub fn writes_to(&self, other: &Original) -> bool {
         let own = &self.original;
-        own.role.writes() && (own.origin, own.inode, own.role) == (other.origin, other.inode, other.role)
+        self.stream.is_none()
+            && own.role.writes()
+            && (own.origin, own.inode, own.role) == (other.origin, other.inode, other.role)
     }
 
     pub fn add_segments(&self, nest: &Nest, more: &BTreeSet<SegmentId>) -> io::Result<()> {

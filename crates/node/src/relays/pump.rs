@@ -1,11 +1,14 @@
 //! The thread that moves bytes between a proxy and its origin. It carries out the steps of a [`Pump`].
 
 use super::buffers::Turn;
+use super::messages::OpenStream;
 use super::proxy::Proxy;
 use super::readers::Readers;
-use super::transfer::{Inspector, readiness};
+use super::streams;
+use super::transfer::Inspector;
 use super::{CHECK_EVERY, Relays, directions};
-use dunlin_cluster::relay::{End, Exchange, Exchanged, Near, Next, Pump, PumpHost, Side};
+use crate::watcher::readiness;
+use dunlin_cluster::relay::{Buffer, End, Exchange, Exchanged, Near, Next, Pump, PumpHost, Side};
 use dunlin_process::relaying::Role;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_sys::procfs::ProcDir;
@@ -56,9 +59,17 @@ pub(super) fn start(relays: &Relays, proxy: Arc<Proxy>) -> io::Result<()> {
 
 fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
     let role = proxy.original.role;
-    let (mut pump, mut inspector) = (Pump::new(proxy.id, directions(role)), Inspector::default());
+    let new_pump = || Pump::new(proxy.id, directions(role), proxy.stream.is_some());
+    let (mut pump, mut inspector) = (new_pump(), Inspector::default());
     let (mut pause, mut has_failed) = (MIN_PAUSE, false);
     while let Some(relays) = relays.upgrade() {
+        if proxy.stream.is_some() && relays.peers.is_dead(proxy.original.origin) {
+            if !streams::outlive_origin(&relays, proxy) {
+                return proxy.close(&relays);
+            }
+            pump = new_pump();
+            continue;
+        }
         let turn = proxy.buffers.turn(&proxy.far, proxy.near, &mut inspector);
         let next = turn.and_then(|turn| {
             let mut host = Host {
@@ -74,7 +85,7 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
         let may_close = role == Role::Listener && programs.flushed_at.elapsed() < CHECK_EVERY;
         match next {
             Ok(Next::Now) => pause = MIN_PAUSE,
-            Ok(Next::OnChange) if !may_close => proxy.watcher.wait(CHECK_EVERY),
+            Ok(Next::OnChange) if !may_close => _ = proxy.watcher.wait(CHECK_EVERY),
             Ok(Next::Soon | Next::OnChange) => {
                 proxy.watcher.wait(pause);
                 pause = MAX_PAUSE.min(pause * 2);
@@ -96,6 +107,7 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
 fn report_loss(relays: &Relays, proxy: &Proxy, end: End) {
     match end {
         End::Done => {}
+        End::Lost if proxy.stream.is_some() => {}
         End::Unread => tracing::warn!(
             inode = proxy.near.number,
             "a process has closed a relayed pipe without reading what it had waited for; other readers miss that"
@@ -145,9 +157,27 @@ impl PumpHost for Host<'_> {
     }
 
     fn ask(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>> {
-        match self.proxy.original.origin {
-            origin if self.relays.peers.is_dead(origin) => Ok(None),
-            origin => self.relays.peers.ask(origin, request).map_err(io::Error::other),
+        let (peers, origin) = (&self.relays.peers, self.proxy.original.origin);
+        let ask = || peers.ask(origin, request).map_err(io::Error::other);
+        let Some(stream) = self.proxy.stream else {
+            return if peers.is_dead(origin) { Ok(None) } else { ask() };
+        };
+        if let Some(reply) = ask()? {
+            return Ok(Some(reply));
+        }
+        // The origin has rebooted, or has not heard of this relay yet. Only output can go on in the middle.
+        let role = self.proxy.original.role;
+        let position = self.turn.load(Buffer::Send)?;
+        let may_open = role.writes() || (position, request.input.accepted) == (0, 0);
+        let request = OpenStream {
+            id: request.id,
+            stream,
+            role,
+            position,
+        };
+        match may_open && peers.ask(origin, &request).map_err(io::Error::other)? {
+            true => Err(io::Error::other("its relay was opened anew")),
+            false => Ok(None),
         }
     }
 
@@ -166,7 +196,7 @@ impl PumpHost for Host<'_> {
     }
 
     fn retire(&mut self) -> io::Result<bool> {
-        Ok(self.proxy.original.role != Role::Writer || self.proxy.retire()?)
+        Ok(self.proxy.near.is_socket || self.proxy.original.role == Role::Listener || self.proxy.retire()?)
     }
 }
 

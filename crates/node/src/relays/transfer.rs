@@ -1,11 +1,13 @@
 //! Reads, writes and watches the pipes and sockets of programs. Programs share the descriptions, so their flags stay.
 
+use crate::watcher::readiness;
 use dunlin_cluster::relay::Chunk;
 use dunlin_process::tracee::pipe_size::{MAX_PIPE_BYTES, resize};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::{self, tcp};
 use rustix::buffer::spare_capacity;
-use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
+use rustix::event::PollFlags;
+use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::{RecvFlags, recv};
 use rustix::pipe::{PIPE_BUF, PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, splice, tee};
@@ -16,7 +18,6 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
-use std::time::Duration;
 
 /// How many bytes of a stream are on their way at most: the default capacity of a pipe.
 pub(super) const WINDOW_BYTES: usize = 64 << 10;
@@ -25,17 +26,18 @@ pub(super) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?)
 }
 
+/// Opens another description of the same pipe.
+pub(super) fn reopen(end: impl AsFd, access: OFlags) -> io::Result<OwnedFd> {
+    let path = ProcDir::own().path(&format!("fd/{}", end.as_fd().as_raw_fd()));
+    Ok(rustix::fs::open(path, access | OFlags::CLOEXEC, Mode::empty())?)
+}
+
 /// The number of bytes that a call has moved. 0 if it would block, or if the peer has closed with bytes unread.
 pub(super) fn or_nothing(moved: rustix::io::Result<usize>) -> io::Result<usize> {
     match moved {
         Err(Errno::AGAIN | Errno::CONNRESET) => Ok(0),
         moved => Ok(moved?),
     }
-}
-
-/// The present state by poll(2). Unlike FIONREAD, this does not wait for the lock of a pipe.
-pub(super) fn readiness(fd: impl AsFd) -> io::Result<PollFlags> {
-    Ok(PollFlags::from_bits_truncate(socket::readiness(fd.as_fd())? as u16))
 }
 
 /// Looks into the pipes or the socket of one relay. It keeps what it has opened, because that costs more than a look.
@@ -162,42 +164,6 @@ fn anonymously<T>(send: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let sent = set_real(Uid::from_raw(UNUSED), Gid::from_raw(UNUSED)).and_then(|()| send());
     set_real(user, group)?;
     sent
-}
-
-/// Lets a thread sleep until a pipe or socket changes, or another thread wakes it.
-pub(super) struct Watcher {
-    set: OwnedFd,
-    bell: OwnedFd,
-}
-
-impl Watcher {
-    /// The watch is edge-triggered, because bytes may stay unread for long.
-    pub fn new(fd: Option<&OwnedFd>) -> io::Result<Watcher> {
-        use epoll::{EventData, EventFlags as Flags};
-        let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        epoll::add(&set, &bell, EventData::new_u64(0), Flags::IN | Flags::ET)?;
-        if let Some(fd) = fd {
-            let changes = Flags::IN | Flags::OUT | Flags::RDHUP | Flags::ET;
-            epoll::add(&set, fd, EventData::new_u64(0), changes)?;
-        }
-        Ok(Watcher { set, bell })
-    }
-
-    pub fn wake(&self) {
-        // This fails only if the counter is full.
-        let _ = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
-    }
-
-    /// After an error, this returns early.
-    pub fn wait(&self, longest: Duration) {
-        // epoll_wait(2) counts in milliseconds.
-        let longest = Timespec::try_from(longest).unwrap_or_default();
-        let _ = poll(&mut [PollFd::new(&self.set, PollFlags::IN)], Some(&longest));
-        let mut events = Vec::with_capacity(2);
-        let events = spare_capacity(&mut events);
-        let _ = epoll::wait(&self.set, events, Some(&Timespec::default()));
-    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::records::Stage;
 use super::table::{FOR_MOVE, Row};
 use super::upkeep::TidySegments;
 use super::{ANSWER_WITHIN, Sharing};
-use crate::peers::{Request, Services};
+use crate::peers::{Request, Services, request};
 use dunlin_cluster::succession::Succession;
 use dunlin_proto::ids::{SegmentId, Slot};
 use serde::{Deserialize, Serialize};
@@ -42,10 +42,7 @@ struct ManageSegment {
     shape: Shape,
 }
 
-impl Request for ManageSegment {
-    const NAME: &'static str = "manage segment";
-    type Reply = ();
-}
+request!(ManageSegment, "manage segment", ());
 
 /// What a node must know to make a replica.
 #[derive(Debug, Clone, Serialize, Deserialize)]

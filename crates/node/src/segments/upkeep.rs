@@ -7,7 +7,7 @@
 
 use super::records::Stage;
 use super::{ANSWER_WITHIN, Sharing, ask_all};
-use crate::peers::{Request, Services};
+use crate::peers::{Request, Services, request};
 use dunlin_cluster::segment::Manager;
 use dunlin_pager::segments::SegmentState;
 use dunlin_process::memory::shared::Memory;
@@ -77,19 +77,13 @@ enum SegmentOrder {
     Own,
 }
 
-impl Request for TendSegment {
-    const NAME: &'static str = "tend segment";
-    type Reply = bool;
-}
+request!(TendSegment, "tend segment", bool);
 
 /// Tells a manager to look at its segments now.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct TidySegments {}
 
-impl Request for TidySegments {
-    const NAME: &'static str = "tidy segments";
-    type Reply = ();
-}
+request!(TidySegments, "tidy segments", ());
 
 impl Sharing {
     pub(super) fn serve_upkeep(self: &Arc<Self>, services: &mut Services) {

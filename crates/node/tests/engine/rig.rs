@@ -8,7 +8,7 @@ use dunlin_node::events::Events;
 use dunlin_node::exports::Exports;
 use dunlin_node::members::Membership;
 use dunlin_node::memory::{Arrivals, Keepers};
-use dunlin_node::moves::{self, Built, Destination, Mover, Needs, Router, Streams, machine};
+use dunlin_node::moves::{self, Built, Destination, Mover, Needs, Router, machine};
 use dunlin_node::peers::{Peers, Services, Visitor};
 use dunlin_node::processes::NestProc;
 use dunlin_node::processes::exits::Exits;
@@ -18,42 +18,13 @@ use dunlin_node::relays::Relays;
 use dunlin_node::segments::Sharing;
 use dunlin_pager::server::ImageStore;
 use dunlin_proto::control::{MoveMode, MoveReport, MoveRequest, WaitFor};
-use dunlin_proto::ids::{Pid, RunId, Slot};
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Purpose;
-use dunlin_proto::stream::TtyState;
 use dunlin_transport::Channel;
-use std::io;
 use std::net::TcpListener;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-
-struct NoStreams;
-
-impl Streams for NoStreams {
-    fn identify(&self, _: BorrowedFd<'_>) -> Option<(RunId, u8)> {
-        None
-    }
-    fn open(&self, _: RunId, _: u8) -> io::Result<OwnedFd> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-    fn terminal(&self, _: Pid) -> io::Result<Option<(RunId, TtyState)>> {
-        Ok(None)
-    }
-    fn in_front(&self, _: RunId) -> io::Result<Vec<Pid>> {
-        Ok(Vec::new())
-    }
-    fn set_terminal(&self, _: RunId, _: &TtyState) -> io::Result<()> {
-        Ok(())
-    }
-    fn settle(&self, _: RunId, _: u8) -> io::Result<()> {
-        Ok(())
-    }
-    fn hold_input(&self, _: Pid) {}
-    fn release_input(&self, _: Pid) {}
-    fn departed(&self, _: Pid, _: &[(RunId, u8)], _: Slot) {}
-    fn arrived(&self, _: Pid, _: &[(RunId, u8)]) {}
-}
 
 pub struct Node {
     pub name: String,
@@ -143,8 +114,11 @@ impl Node {
         let arrivals = Arrivals::new(&basics);
         let relatives = Relatives::new(&basics, arrivals.clone());
         let ends = Ends::new(&basics, arrivals.clone(), relatives.clone());
+        let mut services = Services::default();
+        let runs = dunlin_node::streams::build(&basics, relays.clone(), &mut services).unwrap();
         let needs = Needs {
-            streams: Arc::new(NoStreams),
+            streams: runs.streams,
+            terminals: runs.terminals,
             edge: dunlin_node::network::edge::Edge::none(),
             segments: Sharing::start(&basics, relays.clone()).unwrap(),
             relays,
@@ -153,7 +127,6 @@ impl Node {
             relatives,
             ends: ends.clone(),
         };
-        let mut services = Services::default();
         let Built {
             mover,
             destination,

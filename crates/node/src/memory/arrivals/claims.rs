@@ -5,7 +5,7 @@
 //! a process has left must keep its claims until the process's new node has claimed the same images.
 
 use crate::memory::Arrivals;
-use crate::peers::{LOOK_WITHIN, PeerError, Request};
+use crate::peers::{LOOK_WITHIN, PeerError, request};
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
 use serde::{Deserialize, Serialize};
@@ -35,10 +35,7 @@ pub struct Needed {
     pub is_claimed: bool,
 }
 
-impl Request for GetNeeded {
-    const NAME: &'static str = "needed images";
-    type Reply = Vec<Needed>;
-}
+request!(GetNeeded, "needed images", Vec<Needed>);
 
 impl Arrivals {
     /// Which of these images this node needs.

@@ -8,6 +8,7 @@ use crate::moves::examiner::discovery::{EXAMINATION, Purpose};
 use crate::moves::hints;
 use crate::moves::machine::{GetMachine, hidden_features};
 use crate::moves::outcome::MoveOutcome;
+use crate::moves::parts::streams::StreamsPart;
 use crate::moves::requests::Examine;
 use crate::peers::PeerError;
 use dunlin_process::capture::Source;
@@ -160,6 +161,7 @@ impl Examiner {
             let aimed = source.aim(machine.as_ref(), (&hidden, self.nest.init_pid()), notes);
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);
             all.extend(source.sleeps_in_handler());
+            all.extend(StreamsPart::needs_protocol_8(source).filter(|_| machine.is_none()));
         }
         let plans: Vec<&ProcessPlan> = sources.iter().map(|source| &source.plan).collect();
         all.extend(

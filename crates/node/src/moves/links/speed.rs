@@ -3,7 +3,7 @@
 //! A device's nominal speed says nothing about switches, tunnels, shapers or virtual devices. So requests of growing size
 //! are timed. A daemon that does not know the request reads all of it before it says so, which serves as well.
 
-use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request};
+use crate::peers::{LOOK_WITHIN, PeerError, Peers, request};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
@@ -25,10 +25,7 @@ pub(crate) struct LinkProbe {
     padding: Vec<u8>,
 }
 
-impl Request for LinkProbe {
-    const NAME: &'static str = "link probe";
-    type Reply = ();
-}
+request!(LinkProbe, "link probe", ());
 
 /// What a link achieves between two daemons, with their encryption.
 #[derive(Debug, Clone, Copy)]

@@ -8,7 +8,7 @@ use crate::moves::error::ArrivalError;
 use crate::moves::parts::{DestinationPart, Part, Rebuilt, SourcePart};
 use crate::moves::records::{Left, WaitingProcess};
 use crate::moves::router::Router;
-use crate::peers::{PeerError, Peers, Reached, Request, Services};
+use crate::peers::{PeerError, Peers, Reached, Services, request};
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_process::capture::abandoned::{Abandoned, Locker};
 use dunlin_process::capture::freeze::Frozen;
@@ -53,10 +53,7 @@ pub enum LockStep {
     Released,
 }
 
-impl Request for HandOverLocks {
-    const NAME: &'static str = "locks";
-    type Reply = Reached;
-}
+request!(HandOverLocks, "locks", Reached);
 
 /// A step, and where to confirm it.
 type Told = (LockStep, Sender<()>);

@@ -1,11 +1,11 @@
-//! The streams and terminals of runs in a move. No other file of a move calls [`Streams`].
+//! The streams and terminals of runs in a move. Their bytes are settled in the freeze, and the keys follow the first process.
 
 use crate::moves::Needs;
 use crate::moves::error::{ArrivalError, during, other};
 use crate::moves::parts::{Capture, DestinationPart, Part, Rebuilt, SourcePart};
 use crate::moves::payload::FrozenProcess;
-use crate::moves::records::{Left, WaitingProcess};
-use crate::moves::run_streams::Streams;
+use crate::moves::records::WaitingProcess;
+use crate::streams::{Streams, Terminals, role_of};
 use crate::surrogates::registry::Hidden;
 use crate::surrogates::tasks::KnownRelatives;
 use dunlin_cluster::relocation::source::Plan;
@@ -13,37 +13,70 @@ use dunlin_process::capture::Source;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Lineage;
-use dunlin_process::obstacle::obstacle;
+use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::steps;
 use dunlin_proto::control::Obstacle;
-use dunlin_proto::ids::{MoveId, Pid, RunId, Slot};
-use dunlin_proto::stream::{StreamKind, TtyState};
+use dunlin_proto::ids::{MoveId, Pid, RunId};
+use dunlin_proto::stream::{StreamKind, StreamRef, TtyState};
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 /// Also answers what the capture and the restore ask about streams.
-pub(crate) struct StreamsPart(Arc<dyn Streams>);
+#[derive(Clone)]
+pub(crate) struct StreamsPart {
+    streams: Arc<Streams>,
+    terminals: Arc<Terminals>,
+    /// The processes of one move that may be the first of a run with a terminal.
+    with_terminals: BTreeSet<Pid>,
+}
 
 impl StreamsPart {
     pub(crate) fn new(needs: &Needs) -> StreamsPart {
-        StreamsPart(needs.streams.clone())
+        StreamsPart {
+            streams: needs.streams.clone(),
+            terminals: needs.terminals.clone(),
+            with_terminals: BTreeSet::new(),
+        }
     }
 
-    /// See [`Streams::identify`].
+    /// The run and the number of the stream that a descriptor belongs to.
     pub(crate) fn identify(&self, fd: BorrowedFd<'_>) -> Option<(RunId, u8)> {
-        self.0.identify(fd)
+        let found = self.streams.identify(fd).or_else(|| self.terminals.identify(fd))?;
+        Some((found.run, found.stream.number()))
     }
 
-    /// See [`Streams::terminal`].
+    /// The run and the settings of a process's controlling terminal.
     pub(crate) fn terminal(&self, pid: Pid) -> io::Result<Option<(RunId, TtyState)>> {
-        self.0.terminal(pid)
+        self.terminals.of_process(pid)
     }
 
-    /// See [`Streams::open`].
-    pub(crate) fn open(&self, run: RunId, stream: u8) -> io::Result<OwnedFd> {
-        self.0.open(run, stream)
+    /// Opens a stream on this node for a process that arrives.
+    pub(crate) fn open(&self, run: RunId, number: u8) -> io::Result<OwnedFd> {
+        match StreamKind::from_number(number).ok_or(io::ErrorKind::InvalidData)? {
+            StreamKind::Tty => self.terminals.open(run),
+            stream => self.streams.open(StreamRef { run, stream }, role_of(stream)),
+        }
+    }
+
+    /// Why a process cannot go to a node of protocol 7, which carries streams in another way.
+    pub(crate) fn needs_protocol_8(source: &Source) -> Option<Obstacle> {
+        let why = "the destination speaks protocol 7, and cannot relay them";
+        let found = obstacle(
+            source.pid,
+            "descriptor",
+            "standard streams",
+            why,
+            "upgrade the destination",
+        );
+        streams_of(source).next().map(|_| found)
+    }
+
+    fn take_keys(&self) {
+        self.with_terminals
+            .iter()
+            .for_each(|pid| self.terminals.take_keys(*pid));
     }
 
     /// The obstacles of terminals. Keys reach only one node, so the leader of a session and the foreground processes of
@@ -53,7 +86,7 @@ impl StreamsPart {
         let runs: BTreeSet<RunId> = terminals.map(|(run, _)| run).collect();
         let mut obstacles = Vec::new();
         for run in runs {
-            let mut front = self.0.in_front(run).unwrap_or_default();
+            let mut front = self.terminals.in_front(run).unwrap_or_default();
             front.retain(|pid| hidden.kind(*pid).is_none());
             let moves = |pid: &&Pid| party.iter().any(|(member, _)| member == *pid);
             let stays = front.iter().find(|pid| !moves(pid));
@@ -71,89 +104,83 @@ impl StreamsPart {
     }
 }
 
+/// The streams that a process has open, and its controlling terminal.
+fn streams_of(source: &Source) -> impl Iterator<Item = StreamRef> + use<> {
+    let terminal = source
+        .plan
+        .image
+        .lineage
+        .terminal
+        .map(|(run, _)| (run, StreamKind::Tty.number()));
+    let all: BTreeSet<_> = source.streams().into_iter().chain(terminal).collect();
+    all.into_iter()
+        .filter_map(|(run, number)| StreamKind::from_number(number).map(|stream| StreamRef { run, stream }))
+}
+
+fn is_terminal(stream: &StreamRef) -> bool {
+    stream.stream == StreamKind::Tty
+}
+
 impl Part for StreamsPart {
-    fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
-        Box::new(AtSource {
-            streams: self.0.clone(),
-            to: plan.destination,
-            held: BTreeSet::new(),
-        })
+    fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
+        Box::new(self.clone())
     }
 
     fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
-        Box::new(AtDestination {
-            streams: self.0.clone(),
-            used: Vec::new(),
-        })
+        Box::new(self.clone())
     }
 }
 
-struct AtSource {
-    streams: Arc<dyn Streams>,
-    to: Slot,
-    /// The processes whose input is held back.
-    held: BTreeSet<Pid>,
-}
-
-impl AtSource {
-    fn settle<'a>(&self, sources: impl Iterator<Item = &'a Source>) -> io::Result<()> {
-        let mut all = sources.flat_map(Source::streams);
-        all.try_for_each(|(run, stream)| self.streams.settle(run, stream))
-    }
-}
-
-impl SourcePart for AtSource {
+impl SourcePart for StreamsPart {
+    /// Output that is settled now does not lengthen the freeze.
     fn hold(&mut self, running: &[Source]) -> Result<(), CaptureError> {
-        for source in running {
-            self.held.insert(source.pid);
-            self.streams.hold_input(source.pid);
+        let mut outputs: BTreeSet<StreamRef> = running.iter().flat_map(streams_of).collect();
+        outputs.retain(|stream| matches!(stream.stream, StreamKind::Stdout | StreamKind::Stderr));
+        self.streams.settle(&outputs)?;
+        for source in running
+            .iter()
+            .filter(|source| streams_of(source).any(|stream| is_terminal(&stream)))
+        {
+            self.with_terminals.insert(source.pid);
+            self.terminals.give_up_keys(source.pid)?;
         }
-        Ok(self.settle(running.iter())?)
-    }
-
-    /// A child that has ended while its tree was stopped does not move.
-    fn freeze(&mut self, stopped: &[Frozen]) -> Result<(), CaptureError> {
-        let stopped: BTreeSet<Pid> = stopped.iter().map(|frozen| frozen.source.pid).collect();
-        self.held
-            .difference(&stopped)
-            .for_each(|pid| self.streams.release_input(*pid));
-        self.held = stopped;
         Ok(())
     }
 
     fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
-        self.settle(stopped.iter().rev().map(|frozen| &frozen.source))?;
+        let used: BTreeSet<StreamRef> = stopped.iter().flat_map(|frozen| streams_of(&frozen.source)).collect();
+        let (terminals, pipes): (BTreeSet<_>, BTreeSet<_>) = used.into_iter().partition(is_terminal);
+        let settle = |terminal: &StreamRef| self.terminals.settle(terminal.run, &self.with_terminals);
+        if let Err(error) = self
+            .streams
+            .settle(&pipes)
+            .and_then(|()| terminals.iter().try_for_each(settle))
+        {
+            let pid = stopped.first().map_or(Pid(0), |frozen| frozen.source.pid);
+            let found = obstacle(pid, "descriptor", "standard streams", error.to_string(), "try again");
+            return Err(CaptureError::Obstacles(vec![passing(found)]));
+        }
         steps::mark("streams");
         let mut processes = rest(stopped)?;
         for lineage in processes.iter_mut().map(|process| &mut process.essence.lineage) {
             if lineage.terminal.is_some() {
-                lineage.terminal = self.streams.terminal(lineage.pid)?;
+                lineage.terminal = self.terminal(lineage.pid)?;
             }
         }
         Ok(processes)
     }
 
     fn thawed(&mut self) {
-        self.held.iter().for_each(|pid| self.streams.release_input(*pid));
-    }
-
-    fn left(&mut self, left: &Left) {
-        self.streams.departed(left.pid, &left.streams, self.to);
+        self.take_keys();
     }
 }
 
-struct AtDestination {
-    streams: Arc<dyn Streams>,
-    /// The streams of each process.
-    used: Vec<(Pid, Vec<(RunId, u8)>)>,
-}
-
-impl DestinationPart for AtDestination {
+impl DestinationPart for StreamsPart {
     fn place(&mut self, lineage: &Lineage, relatives: &mut KnownRelatives) -> Result<(), ArrivalError> {
         if let Some((run, _)) = lineage.terminal
             && !relatives.has_terminal(lineage.sid)
         {
-            let terminal = self.streams.open(run, StreamKind::Tty.number());
+            let terminal = self.terminals.open(run);
             relatives.add_terminal(lineage.sid, terminal.map_err(during("its terminal"))?);
         }
         Ok(())
@@ -161,10 +188,10 @@ impl DestinationPart for AtDestination {
 
     fn complete(&mut self, process: &Rebuilt<'_>, _: &mut WaitingProcess) -> Result<(), ArrivalError> {
         let lineage = &process.essence.lineage;
-        self.used.push((lineage.pid, process.files.streams()));
+        self.with_terminals.insert(lineage.pid);
         // The settings of the terminal are known where the leader of its session is.
         if let Some((run, state)) = lineage.terminal.filter(|_| lineage.sid == lineage.pid) {
-            let set = self.streams.set_terminal(run, &state);
+            let set = self.terminals.set(run, &state);
             set.map_err(|error| ArrivalError::Terminal(lineage.pid, error))?;
             process.blank.set_foreground(state.foreground).map_err(other)?;
         }
@@ -172,8 +199,6 @@ impl DestinationPart for AtDestination {
     }
 
     fn settled(&mut self) {
-        self.used
-            .iter()
-            .for_each(|(pid, used)| self.streams.arrived(*pid, used));
+        self.take_keys();
     }
 }

@@ -85,7 +85,6 @@ impl DepartedMove {
                     this.remains.push(parked.clone());
                 }
             }
-            this.held.parts.iter_mut().for_each(|part| part.left(&parked));
             tracing::info!(%pid, %to, "a process has left");
             mover.arrivals.remove(pid);
             mover.job_control.remove(pid);

@@ -282,7 +282,7 @@ impl FrozenMove {
                 .map(|(.., segment)| segment.id)
                 .collect(),
             pending: frozen.pending().to_vec(),
-            streams: frozen.source.streams(),
+            streams: Vec::new(),
             is_keeperless: self.prepared.party.is_keeperless,
         }
     }

@@ -133,7 +133,6 @@ impl ResumedMove {
                 }
             }
         }
-        self.departed.held.parts.iter_mut().for_each(|part| part.left(left));
         mover.arrivals.remove(pid);
         true
     }

@@ -2,7 +2,7 @@
 
 use super::listings::{FileStamp, is_listed};
 use super::{KeptPlaceholder, Names, Placeholder, report};
-use crate::peers::{PeerError, Request, Services};
+use crate::peers::{PeerError, Services, request};
 use crate::segments::ANSWER_WITHIN;
 use crate::segments::nest_shm::Name;
 use dunlin_process::memory::shared::Memory;
@@ -22,10 +22,7 @@ struct ChangeShmName {
     to: Option<Vec<u8>>,
 }
 
-impl Request for ChangeShmName {
-    const NAME: &'static str = "change shm name";
-    type Reply = ();
-}
+request!(ChangeShmName, "change shm name", ());
 
 impl Names {
     pub fn serve_changes(self: &Arc<Self>, services: &mut Services) {

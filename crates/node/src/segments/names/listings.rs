@@ -4,7 +4,7 @@
 //! that changes, and repeats it. A node without files sends nothing.
 
 use super::Names;
-use crate::peers::{Request, Services};
+use crate::peers::{Services, request};
 use crate::segments::nest_shm::Name;
 use crate::segments::{ANSWER_WITHIN, PATIENCE};
 use crate::ticker;
@@ -84,10 +84,7 @@ struct ShmListing {
     files: BTreeMap<Vec<u8>, ListedFile>,
 }
 
-impl Request for ShmListing {
-    const NAME: &'static str = "shm listing";
-    type Reply = ();
-}
+request!(ShmListing, "shm listing", ());
 
 /// The files of the other nodes.
 pub(super) struct Listings {

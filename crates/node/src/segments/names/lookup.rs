@@ -5,7 +5,7 @@
 //! [`dunlin_cluster::search`] keeps two nodes from creating the same name.
 
 use super::Names;
-use crate::peers::Request;
+use crate::peers::request;
 use crate::segments::ask_all;
 use dunlin_cluster::search::{Answer, Rules, Verdict};
 use dunlin_process::memory::shared::Memory;
@@ -31,10 +31,7 @@ pub enum MemoryKey {
     SystemV(i32),
 }
 
-impl Request for FindMemory {
-    const NAME: &'static str = "find memory";
-    type Reply = FoundMemory;
-}
+request!(FindMemory, "find memory", FoundMemory);
 
 /// The greatest answer of all nodes counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

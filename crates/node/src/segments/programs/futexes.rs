@@ -5,7 +5,7 @@
 //! their sleepers whenever a page leaves. So only the first sleep on a word has to wait for a scan.
 
 use super::{Programs, Sharer};
-use crate::peers::{Request, Services};
+use crate::peers::{Services, request};
 use crate::segments::ask_all;
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::inspect::thread_time;
@@ -61,10 +61,7 @@ struct FindOwner {
     tid: Pid,
 }
 
-impl Request for FindOwner {
-    const NAME: &'static str = "find holder";
-    type Reply = OwnerState;
-}
+request!(FindOwner, "find holder", OwnerState);
 
 /// The greatest answer of all nodes counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -1,9 +1,8 @@
-//! The records of runs and relays that the nest keeps for the next daemon. The daemon's ends of the streams are kept
-//! with them.
+//! The record of a run that init keeps for the next daemon.
 
 use dunlin_nest::Record;
 use dunlin_proto::ids::{Pid, RunId};
-use dunlin_proto::stream::{StreamKind, StreamRef};
+use dunlin_proto::stream::StreamKind;
 use serde::{Deserialize, Serialize};
 
 /// What the streams of a run are connected to.
@@ -20,7 +19,8 @@ pub enum Sort {
 /// The first process of a run that was revived without a log.
 pub const UNKNOWN_PID: Pid = Pid(0);
 
-/// A run. With it are kept the daemon's ends of `streams`, in that order.
+/// A run. With it is kept one end of each pipe of `streams`, in that order. Release 0.1.0 has kept a terminal's master
+/// in place of its pipes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRecord {
     /// The PID of the first process.
@@ -37,20 +37,8 @@ pub struct RunRecord {
     pub streams: Vec<StreamKind>,
 }
 
-/// A relay. With it the daemon's end of its stream is kept.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RelayRecord {
-    /// The stream that the relay carries.
-    pub stream: StreamRef,
-}
-
 impl Record for RunRecord {
     const KIND: &'static str = "run";
-    const VERSION: u16 = 1;
-}
-
-impl Record for RelayRecord {
-    const KIND: &'static str = "relay";
     const VERSION: u16 = 1;
 }
 

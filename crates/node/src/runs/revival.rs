@@ -35,7 +35,7 @@ impl NestMark {
 
 impl Runs {
     /// The run of a stream whose origin is this node. `None` if the stream is over.
-    pub(super) fn run_of(&self, stream: StreamRef) -> io::Result<Option<Arc<Run>>> {
+    pub(crate) fn run_of(&self, stream: StreamRef) -> io::Result<Option<Arc<Run>>> {
         let id = stream.run;
         let is_earlier = id.origin == self.own && self.mark.put_on(id.nonce) != id.nonce;
         let _reviving = lock(&self.reviving);
@@ -56,12 +56,11 @@ impl Runs {
             sort: Sort::Detached,
             streams: vec![StreamKind::Stdout, StreamKind::Stderr],
         };
-        let streams = self.logged_streams(id, &record)?;
+        let pipes = self.logged_pipes(id, &record)?;
         for stream in &record.streams {
-            streams.add_pipe(*stream)?;
+            pipes.add(*stream)?;
         }
-        let run = self.take_up(&record, streams)?;
-        self.keep(&run)?;
+        let run = self.take_up(id, &record, pipes)?;
         tracing::info!(%pid, "a run from before the reboot goes on");
         Ok(run)
     }

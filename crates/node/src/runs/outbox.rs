@@ -6,7 +6,7 @@
 //! nothing does.
 
 use dunlin_proto::control::Reply;
-use dunlin_proto::stream::{StreamKind, WINDOW_BYTES};
+use dunlin_proto::stream::StreamKind;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use std::collections::VecDeque;
 use std::io;
@@ -14,23 +14,15 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
+/// The size limit of one piece of a stream.
+pub const PIECE_BYTES: usize = 64 << 10;
+/// How much output is queued before its writers have to wait.
+const WINDOW_BYTES: u64 = 256 << 10;
+
 /// The destination of a run's output.
 pub trait Drain: Send {
     /// Passes one reply on. This may block. It is not called again after an error.
     fn put(&mut self, reply: Reply) -> io::Result<()>;
-}
-
-/// Called when output has been passed on, with the number of bytes.
-pub type Credit = Arc<dyn Fn(usize) + Send + Sync>;
-
-enum Item {
-    Say(Reply),
-    Output {
-        stream: u8,
-        bytes: Vec<u8>,
-        credit: Option<Credit>,
-    },
-    InputTaken(u32),
 }
 
 enum Phase {
@@ -41,7 +33,7 @@ enum Phase {
 }
 
 struct State {
-    queue: VecDeque<Item>,
+    queue: VecDeque<Reply>,
     bytes: u64,
     /// The bytes of output that have gone out since the start.
     passed: u64,
@@ -88,7 +80,7 @@ impl Outbox {
         let mut state = lock(&self.state);
         state.held = false;
         if let Some(first) = first {
-            state.queue.push_front(Item::Say(first));
+            state.queue.push_front(first);
         }
         self.changed.notify_all();
     }
@@ -98,34 +90,16 @@ impl Outbox {
         lock(&self.state).input_taken
     }
 
-    /// Waits until less than a window of output is queued. Returns `false` if the queue is closed.
-    pub fn wait_for_room(&self) -> bool {
-        let mut state = lock(&self.state);
-        while state.bytes >= WINDOW_BYTES && matches!(state.phase, Phase::Open) {
-            state = self.wait(state);
-        }
-        !matches!(state.phase, Phase::Closed)
+    /// Waits until less than a window of output is queued, or the queue has ended.
+    pub fn wait_for_room(&self) {
+        let is_full = |state: &mut State| state.bytes >= WINDOW_BYTES && matches!(state.phase, Phase::Open);
+        drop(self.changed.wait_while(lock(&self.state), is_full));
     }
 
-    /// Queues output. `credit` is called when it has been passed on, or dropped because nobody reads it.
-    pub fn put(&self, stream: StreamKind, bytes: &[u8], credit: Option<Credit>) {
-        let stream = if stream == StreamKind::Stderr { 2 } else { 1 };
-        let mut state = lock(&self.state);
-        if matches!(state.phase, Phase::Open) {
-            state.bytes += bytes.len() as u64;
-            state.queue.push_back(Item::Output {
-                stream,
-                bytes: bytes.to_vec(),
-                credit,
-            });
-            self.changed.notify_all();
-        } else {
-            drop(state);
-            // Nobody reads it. For the writer that is the same as if it had been read.
-            if let Some(credit) = credit {
-                credit(bytes.len());
-            }
-        }
+    /// Queues output.
+    pub fn put(&self, stream: StreamKind, bytes: &[u8]) {
+        let (stream, bytes) = (if stream == StreamKind::Stderr { 2 } else { 1 }, bytes.to_vec());
+        self.say(Reply::Output { stream, bytes });
     }
 
     /// Tells the caller that the program has taken so many bytes of input, so that the caller may send more.
@@ -137,8 +111,8 @@ impl Outbox {
         }
         state.input_taken += u64::from(bytes);
         match state.queue.back_mut() {
-            Some(Item::InputTaken(more)) => *more = more.saturating_add(bytes),
-            Some(Item::Output { .. } | Item::Say(_)) | None => state.queue.push_back(Item::InputTaken(bytes)),
+            Some(Reply::InputTaken { bytes: more }) => *more = more.saturating_add(bytes),
+            _ => state.queue.push_back(Reply::InputTaken { bytes }),
         }
         self.changed.notify_all();
     }
@@ -147,7 +121,8 @@ impl Outbox {
     pub fn say(&self, reply: Reply) {
         let mut state = lock(&self.state);
         if matches!(state.phase, Phase::Open) {
-            state.queue.push_back(Item::Say(reply));
+            state.bytes += output_bytes(&reply);
+            state.queue.push_back(reply);
         }
         self.changed.notify_all();
     }
@@ -166,19 +141,8 @@ impl Outbox {
         let mut state = lock(&self.state);
         state.phase = Phase::Closed;
         state.bytes = 0;
-        let forgotten = std::mem::take(&mut state.queue);
+        state.queue.clear();
         self.changed.notify_all();
-        drop(state);
-        for item in forgotten {
-            if let Item::Output {
-                bytes,
-                credit: Some(credit),
-                ..
-            } = item
-            {
-                credit(bytes.len());
-            }
-        }
     }
 
     /// Waits until everything has gone out after [`Outbox::finish`]. Returns `false` if that takes longer than
@@ -222,27 +186,23 @@ impl Outbox {
                 state = self.wait(state);
             };
             drop(state);
-            match item {
-                Item::Say(reply) => drain.put(reply)?,
-                Item::InputTaken(bytes) => drain.put(Reply::InputTaken { bytes })?,
-                Item::Output { stream, bytes, credit } => {
-                    let length = bytes.len();
-                    let put = drain.put(Reply::Output { stream, bytes });
-                    if let Some(credit) = credit {
-                        credit(length);
-                    }
-                    let mut state = lock(&self.state);
-                    state.bytes = state.bytes.saturating_sub(length as u64);
-                    state.passed += length as u64;
-                    drop(state);
-                    self.changed.notify_all();
-                    put?;
-                }
-            }
+            let length = output_bytes(&item);
+            drain.put(item)?;
+            let mut state = lock(&self.state);
+            state.bytes = state.bytes.saturating_sub(length);
+            state.passed += length;
+            self.changed.notify_all();
         }
     }
 
     fn wait<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         self.changed.wait(state).ignore_poison()
+    }
+}
+
+fn output_bytes(reply: &Reply) -> u64 {
+    match reply {
+        Reply::Output { bytes, .. } => bytes.len() as u64,
+        _ => 0,
     }
 }

@@ -1,47 +1,42 @@
-//! The runs of this node, which are programs started by `dunlin run`, and the relays for streams of other nodes' runs.
+//! The runs of this node: the programs that `dunlin run` has started here, which makes it their *origin*.
 //!
-//! PID 1 of the nest has a copy of the daemon's end of every stream. So programs get no SIGPIPE when a daemon dies, and
-//! the next daemon restores the streams. A run whose caller was lost with the daemon goes on, and its output goes to a
-//! log.
+//! Init has a copy of the daemon's end of every pipe. So programs get no SIGPIPE when a daemon dies, and the next daemon
+//! restores the pipes. A run whose caller was lost with the daemon goes on, and its output goes to a log.
 //!
-//! The caller is told of the end of the run's first process after everything that this process wrote. The streams stay
-//! open for as long as any process uses them.
-//!
-//! A move calls [`Runs::identify`] for each descriptor at the source, and [`Runs::open_remote`] at the destination. At
-//! the source it calls [`Runs::settle`] for each stream after its writers are frozen, and after the commit
-//! [`Runs::departed`] if the run's first process has moved. The origin stores the settings of a terminal in the
-//! meantime.
+//! The caller is told of the end of the run's first process after everything that this process wrote. The pipes stay
+//! open for as long as any process uses them. [`crate::streams`] brings them to other nodes.
 
 mod background;
-mod following;
+pub mod consoles;
+pub mod logs;
+pub mod outbox;
+mod pipes;
 mod record;
-pub mod requests;
 mod restoring;
 mod revival;
+pub mod terminal;
 #[cfg(test)]
 mod tests;
 
-use crate::processes::NestProc;
-use crate::streams::logs::Logs;
-use crate::streams::origin::{News, Streams};
-use crate::streams::outbox::{Drain, Outbox};
-use crate::streams::relay::{Dial, Relay};
-use crate::streams::terminal;
+use crate::failure::log;
 use background::Background;
+use consoles::Consoles;
 use dunlin_nest::Shelf;
 use dunlin_nest::store::Store;
 use dunlin_proto::control::{ExitStatus, Reply, WindowSize};
 use dunlin_proto::ids::{Pid, RunId, Slot};
-use dunlin_proto::stream::{StreamKind, StreamOpen, StreamRef};
+use dunlin_proto::stream::{StreamKind, StreamRef};
 use dunlin_sys::mutex::lock;
-use dunlin_transport::Channel;
-use record::{RelayRecord, RunRecord, Sort, run_key};
+use logs::Logs;
+use outbox::{Drain, Outbox};
+use pipes::{News, Pipes};
+use record::{RunRecord, Sort, run_key};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub use revival::NestMark;
 
@@ -71,7 +66,7 @@ pub struct Run {
     pid: Arc<OnceLock<Pid>>,
     owner: Owner,
     sort: Sort,
-    streams: Arc<Streams>,
+    pipes: Arc<Pipes>,
     abandoned: AtomicBool,
     /// The first process has ended. Others may still use the streams.
     ended: AtomicBool,
@@ -80,6 +75,11 @@ pub struct Run {
 }
 
 impl Run {
+    /// Its name in the cluster.
+    pub fn id(&self) -> RunId {
+        self.id
+    }
+
     /// The PID of the first process. `None` before it is started.
     pub fn pid(&self) -> Option<Pid> {
         self.pid.get().copied()
@@ -95,78 +95,55 @@ impl Run {
         self.sort == Sort::Terminal
     }
 
-    /// The run's streams.
-    pub fn streams(&self) -> &Arc<Streams> {
-        &self.streams
+    /// The run's pipes.
+    pub fn pipes(&self) -> &Pipes {
+        &self.pipes
     }
 }
 
-#[derive(Default)]
-struct State {
-    runs: BTreeMap<u64, Arc<Run>>,
-    relays: BTreeMap<u64, Arc<Relay>>,
-}
-
-/// Makes a new terminal in the nest and returns its master.
-pub type OpenTerminal = Box<dyn Fn() -> io::Result<OwnedFd> + Send + Sync>;
-
-/// All runs and relays of a node.
+/// All runs of a node.
 pub struct Runs {
     own: Slot,
     mark: NestMark,
     /// Held while a run of an earlier nest is revived, so that its relays find the same one.
     reviving: Mutex<()>,
     kept: Shelf<RunRecord>,
-    relay_records: Shelf<RelayRecord>,
-    /// Makes a new terminal in the nest and returns its master.
-    terminal: OpenTerminal,
-    dial: Box<dyn Fn(StreamOpen) -> Result<Channel, crate::peers::PeerError> + Send + Sync>,
+    consoles: Arc<Consoles>,
     logs: Arc<Logs>,
-    proc: NestProc,
-    state: Mutex<State>,
+    runs: Mutex<BTreeMap<u64, Arc<Run>>>,
     myself: Weak<Runs>,
 }
 
 impl Runs {
-    /// Makes an empty registry. `dial` connects a stream to its run's origin.
+    /// Makes an empty registry.
     pub fn new(
         own: Slot,
         mark: NestMark,
         store: Arc<dyn Store>,
-        terminal: OpenTerminal,
+        consoles: Arc<Consoles>,
         logs: Arc<Logs>,
-        proc: NestProc,
-        dial: impl Fn(StreamOpen) -> Result<Channel, crate::peers::PeerError> + Send + Sync + 'static,
     ) -> Arc<Runs> {
-        let (dial, state) = (Box::new(dial), Mutex::default());
         Arc::new_cyclic(|myself| Runs {
             own,
             mark,
             reviving: Mutex::default(),
-            kept: Shelf::of(store.clone()),
-            relay_records: Shelf::of(store),
-            terminal,
-            dial,
+            kept: Shelf::of(store),
+            consoles,
             logs,
-            proc,
-            state,
+            runs: Mutex::default(),
             myself: myself.clone(),
         })
     }
 
     /// The number of runs of a user.
     pub fn count_of(&self, uid: u32) -> usize {
-        lock(&self.state)
-            .runs
-            .values()
-            .filter(|run| run.owner.uid == uid)
-            .count()
+        lock(&self.runs).values().filter(|run| run.owner.uid == uid).count()
     }
 
     /// Whether the run's first process runs and its caller is there.
     pub fn is_live(&self, run: &Run) -> bool {
         let is_over = run.abandoned.load(Ordering::Acquire) || run.ended.load(Ordering::Acquire);
-        !is_over && lock(&self.state).runs.contains_key(&run.id.nonce)
+        !is_over && lock(&self.runs).contains_key(&run.id.nonce)
     }
 
     /// Makes the streams of a run, and calls `spawn` with descriptors 0, 1 and 2 to start the program.
@@ -197,7 +174,7 @@ impl Runs {
             (None, Some(drain)) => Box::new(Background::new(drain, self.logs.clone(), id, pid.clone(), owner)),
             (None, None) => return Err(io::Error::other("a run that is not detached needs a caller").into()),
         };
-        let streams = self.streams(id, Outbox::start(drain, lost)?);
+        let pipes = Pipes::new(Outbox::start(drain, lost)?)?;
         let sort = match wiring {
             Wiring::Pipes => Sort::Pipes,
             Wiring::Terminal(_) => Sort::Terminal,
@@ -208,28 +185,29 @@ impl Runs {
             pid,
             owner,
             sort,
-            streams,
+            pipes,
             abandoned: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             recorded: Mutex::new(true),
         });
-        lock(&self.state).runs.insert(id.nonce, run.clone());
-        let started = self.wire(&run, wiring).map_err(E::from).and_then(spawn);
-        match started {
+        lock(&self.runs).insert(id.nonce, run.clone());
+        let wired = self
+            .wire(&run, wiring)
+            .and_then(|stdio| self.copy(&run).map(|()| stdio));
+        match wired.map_err(E::from).and_then(spawn) {
             Ok(pid) => {
                 assert!(run.pid.set(pid).is_ok(), "a run is started once");
-                run.streams.set_top(pid);
                 // The program runs, so an error from now on must not make the start fail.
-                let named = if is_logged {
-                    self.logs.name(id.nonce, pid)
-                } else {
-                    Ok(())
+                let named = match self.consoles.of(id) {
+                    Some(console) => console.set_first(pid),
+                    None if is_logged => self.logs.name(id.nonce, pid),
+                    None => Ok(()),
                 };
                 if let Err(e) = named.and_then(|()| self.keep(&run)) {
                     tracing::warn!("run {pid} will not survive this daemon: {e}");
                 }
                 let started = (wiring != Wiring::Detached).then_some(Reply::Started { pid });
-                run.streams.outbox().release(started);
+                run.pipes.outbox().release(started);
                 Ok(run)
             }
             Err(e) => {
@@ -242,55 +220,73 @@ impl Runs {
 
     /// Makes the descriptors 0, 1 and 2 of the program.
     fn wire(&self, run: &Arc<Run>, wiring: Wiring) -> io::Result<[OwnedFd; 3]> {
-        let streams = &run.streams;
+        let pipes = &run.pipes;
         match wiring {
             Wiring::Pipes => Ok([
-                streams.add_pipe(StreamKind::Stdin)?,
-                streams.add_pipe(StreamKind::Stdout)?,
-                streams.add_pipe(StreamKind::Stderr)?,
+                pipes.add(StreamKind::Stdin)?,
+                pipes.add(StreamKind::Stdout)?,
+                pipes.add(StreamKind::Stderr)?,
             ]),
             Wiring::Detached => {
-                let out = streams.add_pipe(StreamKind::Stdout)?;
+                let out = pipes.add(StreamKind::Stdout)?;
                 Ok([std::fs::File::open("/dev/null")?.into(), out.try_clone()?, out])
             }
             Wiring::Terminal(size) => {
-                let master = (self.terminal)()?;
+                let (master, slave) = self.consoles.new_terminal(run.owner.uid)?;
                 terminal::resize(&master, size)?;
-                let slave = terminal::slave(master.as_fd())?;
-                std::os::unix::fs::fchown(&slave, Some(run.owner.uid), None)?;
-                streams.adopt(StreamKind::Tty, master)?;
+                self.add_console(run.id, None, pipes, master)?;
                 Ok([slave.try_clone()?, slave.try_clone()?, slave])
             }
         }
     }
 
+    /// Gives a run the two pipes of a terminal, and a console that reads the keys.
+    fn add_console(&self, run: RunId, first: Option<Pid>, pipes: &Pipes, master: OwnedFd) -> io::Result<()> {
+        let (keys, screen) = (pipes.add(StreamKind::Stdin)?, pipes.add(StreamKind::Stdout)?);
+        self.consoles.add(run, first, [master, screen], Some(keys)).map(drop)
+    }
+
+    /// The pipe of a run here that has this inode number.
+    pub(crate) fn stream_of(&self, inode: u64) -> Option<StreamRef> {
+        lock(&self.runs).values().find_map(|run| {
+            let (stream, _) = run.pipes.inodes().into_iter().find(|(_, its)| *its == inode)?;
+            Some(StreamRef { run: run.id, stream })
+        })
+    }
+
     /// The run whose first process this is, if that has not ended.
     pub fn of(&self, pid: Pid) -> Option<Arc<Run>> {
         let is_it = |r: &&Arc<Run>| r.pid() == Some(pid) && !r.ended.load(Ordering::Acquire);
-        lock(&self.state).runs.values().find(is_it).cloned()
+        lock(&self.runs).values().find(is_it).cloned()
     }
 
     /// Tells the caller that the run's first process has ended, after everything that it wrote. The run is over when no
     /// process uses its streams.
     pub fn ended(&self, pid: Pid, status: ExitStatus) {
         let Some(run) = self.of(pid) else { return };
-        run.streams.drain();
+        if let Some(console) = self.consoles.of(run.id) {
+            log("passing on the last output of a terminal", console.drain());
+        }
+        run.pipes.drain();
         if run.ended.swap(true, Ordering::AcqRel) {
             return;
         }
-        run.streams.outbox().say(Reply::Exited(status));
-        run.streams.end_input();
+        run.pipes.outbox().say(Reply::Exited(status));
+        run.pipes.end_input();
         if let Err(e) = self.keep(&run) {
             tracing::warn!("what run {pid} left in the background will not survive this daemon: {e}");
         }
-        run.streams.release();
+        run.pipes.release();
+        if run.abandoned.load(Ordering::Acquire) {
+            self.end(&run, None);
+        }
     }
 
     /// Closes the streams of a run, because its caller has gone. The run exists until its first process ends.
     pub fn abandon(&self, run: &Run) {
         run.abandoned.store(true, Ordering::Release);
-        run.streams.outbox().close();
-        run.streams.close();
+        run.pipes.outbox().close();
+        run.pipes.close();
         self.unrecord(run);
         if run.ended.load(Ordering::Acquire) {
             self.end(run, None);
@@ -298,21 +294,22 @@ impl Runs {
     }
 
     fn end(&self, run: &Run, last: Option<Reply>) {
-        run.streams.close();
-        lock(&self.state).runs.remove(&run.id.nonce);
+        run.pipes.close();
+        lock(&self.runs).remove(&run.id.nonce);
         self.unrecord(run);
-        run.streams.outbox().finish(last);
+        run.pipes.outbox().finish(last);
     }
 
     fn unrecord(&self, run: &Run) {
         let mut recorded = lock(&run.recorded);
         if std::mem::take(&mut *recorded) {
-            forgotten(self.kept.forget(run_key(run.id)));
+            log("forgetting a run", self.kept.forget(run_key(run.id)));
         }
     }
 
-    fn run(&self, id: RunId) -> Option<Arc<Run>> {
-        lock(&self.state).runs.get(&id.nonce).filter(|r| r.id == id).cloned()
+    /// A run of this node that is not over.
+    pub(crate) fn run(&self, id: RunId) -> Option<Arc<Run>> {
+        lock(&self.runs).get(&id.nonce).filter(|r| r.id == id).cloned()
     }
 
     /// Stores the run and the daemon's ends of its streams in the nest. It is called again when the input has ended,
@@ -323,14 +320,7 @@ impl Runs {
         if !*recorded {
             return Ok(());
         }
-        let all = [
-            StreamKind::Stdin,
-            StreamKind::Stdout,
-            StreamKind::Stderr,
-            StreamKind::Tty,
-        ];
-        let ends = all.iter().filter_map(|s| Some((*s, run.streams.port(*s)?.far()?)));
-        let (streams, fds): (Vec<_>, Vec<_>) = ends.unzip();
+        let (streams, fds): (Vec<_>, Vec<_>) = run.pipes.ends().into_iter().unzip();
         let fds: Vec<_> = fds.iter().map(|fd| fd.as_fd()).collect();
         let record = RunRecord {
             pid,
@@ -343,76 +333,30 @@ impl Runs {
         self.kept.keep(run_key(run.id), &record, &fds)
     }
 
-    fn streams(&self, id: RunId, outbox: Arc<Outbox>) -> Arc<Streams> {
-        let runs = self.myself.clone();
-        Streams::new(id, outbox, move |news| {
+    /// Starts the threads of a registered run that has all its pipes.
+    fn copy(&self, run: &Run) -> io::Result<()> {
+        let (runs, id) = (self.myself.clone(), run.id);
+        run.pipes.start(move |news| {
             let Some(runs) = runs.upgrade() else { return };
             let Some(run) = runs.run(id) else { return };
             match news {
-                News::InputEnded => {
-                    if let Err(e) = runs.keep(&run) {
-                        tracing::warn!("the end of a run's input may not be seen: {e}");
-                    }
-                }
+                News::InputEnded => log("showing the end of a run's input", runs.keep(&run)),
+                // An abandoned run exists until its first process ends.
+                News::Unused if !run.ended.load(Ordering::Acquire) => {}
                 News::Unused => runs.end(&run, Some(Reply::Done)),
             }
         })
     }
 
-    fn relay(&self, which: impl Fn(&Relay) -> bool) -> Option<Arc<Relay>> {
-        lock(&self.state)
-            .relays
-            .values()
-            .find(|r| !r.is_closed() && which(r))
-            .cloned()
-    }
-
-    /// Waits until the output of all ended runs has gone out, at most for `within`.
+    /// Reads no more output, because the daemon ends. Waits until what was read has gone out, at most for `within`.
     pub fn finish(&self, within: Duration) {
-        let runs: Vec<_> = lock(&self.state).runs.values().cloned().collect();
-        let deadline = std::time::Instant::now() + within;
+        let runs: Vec<_> = lock(&self.runs).values().cloned().collect();
+        runs.iter().for_each(|run| run.pipes.stop());
+        let deadline = Instant::now() + within;
         for run in runs {
-            run.streams
+            run.pipes
                 .outbox()
-                .wait_closed(deadline.saturating_duration_since(std::time::Instant::now()));
+                .wait_closed(deadline.saturating_duration_since(Instant::now()));
         }
-    }
-}
-
-/// Connects relays to the origins of their runs.
-struct RelayDial(Weak<Runs>);
-
-impl Dial for RelayDial {
-    fn dial(&self, open: StreamOpen) -> Result<Channel, crate::peers::PeerError> {
-        match self.0.upgrade() {
-            Some(runs) => (runs.dial)(open),
-            None => Err(crate::peers::PeerError::Unknown(open.stream.run.origin)),
-        }
-    }
-
-    fn input_ended(&self, relay: u64) {
-        if let Some(runs) = self.0.upgrade() {
-            forgotten(runs.relay_records.forget(relay));
-        }
-    }
-
-    fn over(&self, _: StreamRef, relay: u64) {
-        if let Some(runs) = self.0.upgrade() {
-            lock(&runs.state).relays.remove(&relay);
-            forgotten(runs.relay_records.forget(relay));
-        }
-    }
-}
-
-fn gone(stream: StreamRef) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::NotFound,
-        format!("{:?} of a run that is over", stream.stream),
-    )
-}
-
-fn forgotten(done: io::Result<()>) {
-    if let Err(e) = done {
-        tracing::warn!("what the nest keeps of a run stays: {e}");
     }
 }

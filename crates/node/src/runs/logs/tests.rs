@@ -1,7 +1,7 @@
 //! Logs in directories that the tests make.
 
-use crate::streams::logs::*;
-use crate::streams::outbox::Drain;
+use crate::runs::logs::*;
+use crate::runs::outbox::Drain;
 use dunlin_proto::control::Reply;
 
 fn directory(name: &str) -> PathBuf {

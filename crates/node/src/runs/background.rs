@@ -3,9 +3,9 @@
 //! While the run's first process lives, the output goes to the caller. Afterwards the caller may go away without harm:
 //! the rest of the output then goes to the run's log.
 
-use crate::streams::logs::{Log, Logs};
-use crate::streams::outbox::Drain;
-use crate::streams::runs::Owner;
+use crate::runs::Owner;
+use crate::runs::logs::{Log, Logs};
+use crate::runs::outbox::Drain;
 use dunlin_proto::control::Reply;
 use dunlin_proto::ids::{Pid, RunId};
 use std::io;

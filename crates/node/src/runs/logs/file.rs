@@ -3,8 +3,8 @@
 //! Old output is removed by making a hole at the beginning of the file (fallocate(2)), so file positions stay valid.
 //! Readers get a line that says where output is missing.
 
-use crate::streams::logs::{Logs, MAX_RUN_BYTES, lock};
-use crate::streams::outbox::Drain;
+use crate::runs::logs::{Logs, MAX_RUN_BYTES, lock};
+use crate::runs::outbox::Drain;
 use dunlin_proto::control::Reply;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
@@ -191,7 +191,7 @@ impl Reader {
     /// is a line that says so.
     pub fn read(&mut self) -> io::Result<Vec<u8>> {
         let position = seek(&self.file, SeekFrom::Current(0))?;
-        let mut bytes = vec![0; crate::streams::PIECE_BYTES];
+        let mut bytes = vec![0; crate::runs::outbox::PIECE_BYTES];
         let read = self.file.read(&mut bytes)?;
         bytes.truncate(read);
         // Check after reading, because what was there a moment ago may be a hole by now.

@@ -1,6 +1,5 @@
 //! Makes pseudo-terminals in the nest (pty(7)), and reads and sets their settings, which travel as a [`TtyState`].
 
-use super::read_all;
 use dunlin_proto::control::WindowSize;
 use dunlin_proto::stream::TtyState;
 use rustix::event::{PollFd, PollFlags};
@@ -9,7 +8,7 @@ use rustix::pty::OpenptFlags;
 use rustix::termios::{
     ControlModes, InputModes, LocalModes, OptionalActions, OutputModes, SpecialCodeIndex, Termios, Winsize,
 };
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 /// The special characters in the order of the kernel's `c_cc`. See termios(3).
@@ -131,8 +130,8 @@ pub fn settle_keys(master: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Takes out the input that no program has read, including the line that is being edited.
-pub fn take_unread(master: BorrowedFd<'_>, into: &mut Vec<u8>) -> io::Result<()> {
-    let slave = slave(master)?;
+pub fn take_unread(master: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
+    let (slave, mut unread) = (std::fs::File::from(slave(master)?), Vec::new());
     rustix::fs::fcntl_setfl(&slave, OFlags::RDWR | OFlags::NONBLOCK)?;
     let settings = rustix::termios::tcgetattr(&slave)?;
     let mut raw: Termios = settings.clone();
@@ -140,9 +139,12 @@ pub fn take_unread(master: BorrowedFd<'_>, into: &mut Vec<u8>) -> io::Result<()>
     raw.special_codes[SpecialCodeIndex::VMIN] = 1;
     raw.special_codes[SpecialCodeIndex::VTIME] = 0;
     rustix::termios::tcsetattr(&slave, OptionalActions::Now, &raw)?;
-    let read = read_all(slave.as_fd(), into);
+    let read = (&slave).read_to_end(&mut unread);
     rustix::termios::tcsetattr(&slave, OptionalActions::Now, &settings)?;
-    read
+    match read {
+        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+        _ => Ok(unread),
+    }
 }
 
 #[cfg(test)]
@@ -177,9 +179,7 @@ mod tests {
         let _user = slave(master.as_fd()).unwrap();
         rustix::io::write(&master, b"one\ntwo").unwrap();
         let before = state(&master).unwrap();
-        let mut unread = Vec::new();
-        take_unread(master.as_fd(), &mut unread).unwrap();
-        assert_eq!(unread, b"one\ntwo");
+        assert_eq!(take_unread(master.as_fd()).unwrap(), b"one\ntwo");
         assert_eq!(state(&master).unwrap(), before);
     }
 }

@@ -1,0 +1,104 @@
+//! Restores the runs of an earlier daemon, from what init has kept.
+//!
+//! The caller of a run was lost with that daemon. So its input ends, and its output goes to a log.
+
+use crate::runs::outbox::{Drain, Outbox};
+use crate::runs::pipes::Pipes;
+use crate::runs::record::{RunRecord, UNKNOWN_PID};
+use crate::runs::{Owner, Run, Runs};
+use crate::ticker;
+use dunlin_nest::Entry;
+use dunlin_proto::control::Reply;
+use dunlin_proto::ids::{Pid, RunId};
+use dunlin_proto::stream::StreamKind;
+use dunlin_sys::mutex::lock;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+/// How long other nodes may take to open their relays, after a reboot of this one or its upgrade from release 0.1.0.
+const RELAYS_WITHIN: Duration = Duration::from_secs(30);
+
+/// Takes the output of a run whose owner is not known, and who therefore cannot get a log.
+struct Discard;
+
+impl Drain for Discard {
+    fn put(&mut self, _: Reply) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Runs {
+    /// Restores all runs and consoles. Returns the first processes of the runs. Some of them may have ended meanwhile,
+    /// and the caller has to call [`Runs::ended`] for those.
+    pub fn restore(&self) -> io::Result<Vec<Pid>> {
+        for entry in self.kept.all()? {
+            let key = entry.key.clone();
+            if let Err(e) = self.restore_run(entry) {
+                tracing::warn!("what was kept of run {key} is of no use: {e}");
+                self.kept.forget(key)?;
+            }
+        }
+        self.consoles.restore()?;
+        let runs = lock(&self.runs);
+        let live = runs.values().filter(|r| !r.ended.load(Ordering::Acquire));
+        Ok(live.filter_map(|r| r.pid()).collect())
+    }
+
+    fn restore_run(&self, Entry { key, record, fds, .. }: Entry<RunRecord>) -> io::Result<()> {
+        let nonce = u64::from_str_radix(&key, 16).map_err(io::Error::other)?;
+        let id = RunId {
+            origin: self.own,
+            nonce,
+        };
+        let pipes = self.logged_pipes(id, &record)?;
+        for (stream, fd) in record.streams.iter().zip(fds) {
+            match stream {
+                StreamKind::Tty => self.add_console(id, Some(record.pid), &pipes, fd)?,
+                _ => pipes.adopt(*stream, fd)?,
+            }
+        }
+        self.take_up(id, &record, pipes).map(drop)
+    }
+
+    /// Makes the pipes of a run whose caller is gone. There is none yet.
+    pub(super) fn logged_pipes(&self, id: RunId, record: &RunRecord) -> io::Result<Arc<Pipes>> {
+        let drain: Box<dyn Drain> = match record.pid {
+            UNKNOWN_PID => Box::new(Discard),
+            pid => Box::new(self.logs.resume(id.nonce, pid, record.uid)?),
+        };
+        let outbox = Outbox::start(drain, || {})?;
+        outbox.release(None);
+        Pipes::new(outbox)
+    }
+
+    /// Registers a run whose caller is gone.
+    pub(super) fn take_up(&self, id: RunId, record: &RunRecord, pipes: Arc<Pipes>) -> io::Result<Arc<Run>> {
+        let owner = Owner {
+            uid: record.uid,
+            gid: record.gid,
+        };
+        let run = Arc::new(Run {
+            id,
+            pid: Arc::new(OnceLock::from(record.pid)),
+            owner,
+            sort: record.sort,
+            pipes,
+            abandoned: AtomicBool::new(false),
+            ended: AtomicBool::new(record.ended),
+            recorded: Mutex::new(true),
+        });
+        lock(&self.runs).insert(id.nonce, run.clone());
+        self.keep(&run)?;
+        run.pipes.end_input();
+        self.copy(&run)?;
+        if record.ended {
+            ticker::repeat("run left", &run, RELAYS_WITHIN, |run| {
+                run.pipes.release();
+                None
+            })?;
+        }
+        Ok(run)
+    }
+}

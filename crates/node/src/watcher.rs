@@ -1,0 +1,50 @@
+//! Lets a thread sleep until a descriptor changes, or another thread wakes it.
+
+use rustix::event::epoll::{self, EventData, EventFlags};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
+/// The watch is edge-triggered, because bytes may stay unread for long. So wait only after a call that would block.
+pub(crate) struct Watcher {
+    set: OwnedFd,
+    bell: OwnedFd,
+}
+
+impl Watcher {
+    pub fn new(fds: impl IntoIterator<Item: AsFd>) -> io::Result<Watcher> {
+        let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        epoll::add(&set, &bell, EventData::new_u64(0), EventFlags::IN | EventFlags::ET)?;
+        let watcher = Watcher { set, bell };
+        fds.into_iter().try_for_each(|fd| watcher.add(fd))?;
+        Ok(watcher)
+    }
+
+    pub fn add(&self, fd: impl AsFd) -> io::Result<()> {
+        let changes = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
+        Ok(epoll::add(&self.set, fd, EventData::new_u64(0), changes)?)
+    }
+
+    pub fn wake(&self) {
+        // This fails only if the counter is full.
+        let _ = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
+    }
+
+    /// Returns `false` if `longest` has passed without a change. After an error, this returns early.
+    pub fn wait(&self, longest: impl Into<Option<Duration>>) -> bool {
+        // epoll_wait(2) counts in milliseconds.
+        let longest = longest.into().and_then(|longest| Timespec::try_from(longest).ok());
+        let _ = poll(&mut [PollFd::new(&self.set, PollFlags::IN)], longest.as_ref());
+        let mut events = Vec::with_capacity(4);
+        let events = rustix::buffer::spare_capacity(&mut events);
+        epoll::wait(&self.set, events, Some(&Timespec::default())) != Ok(0)
+    }
+}
+
+/// The present state by poll(2). Unlike FIONREAD, this does not wait for the lock of a pipe.
+pub(crate) fn readiness(fd: impl AsFd) -> io::Result<PollFlags> {
+    let ready = dunlin_sys::socket::readiness(fd.as_fd())?;
+    Ok(PollFlags::from_bits_truncate(ready as u16))
+}
