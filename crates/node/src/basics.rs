@@ -5,6 +5,7 @@ use crate::events::Events;
 use crate::home::Home;
 use crate::home::introductions::Introductions;
 use crate::peers::Peers;
+use crate::processes::NestProc;
 use crate::processes::exits::Exits;
 use crate::processes::load::Meter;
 use crate::processes::{Busy, SegmentsOf};
@@ -25,6 +26,7 @@ use std::sync::Arc;
 pub struct Basics {
     pub(crate) config: Arc<NodeConfig>,
     pub(crate) nest: Nest,
+    pub(crate) proc: Arc<NestProc>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) events: Arc<Events>,
     pub(crate) exits: Arc<Exits>,
@@ -58,6 +60,7 @@ impl Basics {
         let hidden = Arc::<Hidden>::default();
         let installer = Arc::new(Installer::new(modulus, here));
         Ok(Basics {
+            proc: Arc::new(NestProc::open(nest.root())?),
             surrogates: Arc::new(Surrogates::new(
                 nest.clone(),
                 hidden.clone(),

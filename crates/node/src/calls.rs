@@ -12,9 +12,11 @@ mod crew;
 pub(crate) mod escorts;
 pub(crate) mod search;
 
-use crate::directory::Directory;
+use crate::basics::Basics;
 use crate::processes::NamespaceKind;
+use crate::processes::NestProc;
 pub(crate) use crew::Crew;
+use dunlin_nest::Nest;
 use dunlin_nest::Response;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::Caller;
@@ -67,16 +69,18 @@ pub const fn fail(errno: Errno) -> Response {
 
 /// All handlers.
 pub struct Calls {
-    directory: Arc<Directory>,
+    nest: Nest,
+    proc: Arc<NestProc>,
     crew: Arc<Crew>,
     handlers: Vec<Handler>,
 }
 
 impl Calls {
     /// If two handlers name the same answerer, the first one gets the calls.
-    pub fn new(directory: Arc<Directory>, handlers: Vec<Handler>) -> Arc<Calls> {
+    pub fn new(basics: &Basics, handlers: Vec<Handler>) -> Arc<Calls> {
         Arc::new(Calls {
-            directory,
+            nest: basics.nest.clone(),
+            proc: basics.proc.clone(),
             crew: Arc::default(),
             handlers,
         })
@@ -164,7 +168,7 @@ impl Call {
     /// The caller sleeps interruptibly at first. When it is woken, it sleeps again, and only a fatal signal ends that
     /// sleep (SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV). So its state tells exactly whether the kernel has chosen it.
     pub fn is_interrupted(&self) -> io::Result<bool> {
-        let (state, _) = self.calls.directory.proc.activity(self.tid)?.ok_or_else(gone)?;
+        let (state, _) = self.calls.proc.activity(self.tid)?.ok_or_else(gone)?;
         self.check_waiting()?;
         Ok(state == 'D')
     }
@@ -205,7 +209,7 @@ impl Call {
     pub fn socket(&self, index: usize) -> io::Result<Option<OwnedFd>> {
         let socket = self.descriptor(index)?;
         let network = namespace::of_socket(socket.as_fd())?;
-        Ok((network == self.calls.directory.proc.nests(NamespaceKind::Network)?).then_some(socket))
+        Ok((network == self.calls.proc.nests(NamespaceKind::Network)?).then_some(socket))
     }
 
     /// A copy of the descriptor that an argument names.
@@ -213,12 +217,12 @@ impl Call {
         let number = self.arguments[index] as i32;
         // Use the thread's own descriptor table, which may differ from that of its process. Before Linux 6.9, only the
         // table of the process can be reached.
-        let taken = match self.calls.directory.nest.thread_pidfd(self.tid) {
+        let taken = match self.calls.nest.thread_pidfd(self.tid) {
             Ok(Some(thread)) => Table::from(thread).take(number),
             Ok(None) => return Err(gone()),
             Err(_) => {
                 let process = self.sender()?.process;
-                take_descriptor(self.calls.directory.nest.host_pid(process)?.ok_or_else(gone)?, number)
+                take_descriptor(self.calls.nest.host_pid(process)?.ok_or_else(gone)?, number)
             }
         };
         self.check_waiting()?;
@@ -227,7 +231,7 @@ impl Call {
 
     /// Gives the caller a copy of a descriptor, with FD_CLOEXEC. The result is the answer that returns its number.
     pub fn install(&self, fd: BorrowedFd<'_>) -> Response {
-        match dunlin_sys::addfd::install_anywhere(self.calls.directory.nest.listener().as_fd(), self.id, fd) {
+        match dunlin_sys::addfd::install_anywhere(self.calls.nest.listener().as_fd(), self.id, fd) {
             Ok(number) => Response::Value(number.into()),
             Err(errno) => Response::Errno(errno.0),
         }
@@ -235,13 +239,13 @@ impl Call {
 
     /// Fills `into` from the caller's memory. This waits for pages that are on other nodes.
     pub fn memory(&self, address: u64, into: &mut [u8]) -> io::Result<()> {
-        self.calls.directory.proc.memory(self.tid, address, into)?;
+        self.calls.proc.memory(self.tid, address, into)?;
         self.check_waiting()
     }
 
     /// The calling process, with its credentials in the nest's user namespace.
     pub fn sender(&self) -> io::Result<Sender> {
-        let status = self.calls.directory.proc.status(self.tid)?.ok_or_else(gone)?;
+        let status = self.calls.proc.status(self.tid)?.ok_or_else(gone)?;
         let [uid, euid, ..] = status.uids;
         let privileged = self.may(Capability::Kill)?;
         Ok(Sender {
@@ -253,7 +257,7 @@ impl Call {
     /// Whether the caller has this capability in the nest. One that it has only in a user namespace of its own does not
     /// count.
     pub fn may(&self, capability: Capability) -> io::Result<bool> {
-        let status = self.calls.directory.proc.status(self.tid)?.ok_or_else(gone)?;
+        let status = self.calls.proc.status(self.tid)?.ok_or_else(gone)?;
         let [_, _, effective, ..] = status.capabilities;
         let is_nests = self.is_in_nests(NamespaceKind::User)?;
         Ok(is_nests && effective & (1 << capability as u32) != 0)
@@ -299,7 +303,7 @@ impl Call {
 
     /// Answers the call now. A later answer has no effect. Returns whether the caller still waited.
     pub fn respond(&self, response: Response) -> bool {
-        let taken = self.calls.directory.nest.respond(self.id, response);
+        let taken = self.calls.nest.respond(self.id, response);
         taken
             .inspect_err(|e| tracing::warn!("a program's call stays unanswered: {e}"))
             .unwrap_or(false)
@@ -309,7 +313,7 @@ impl Call {
     pub fn host(&self) -> io::Result<i32> {
         let host = match self.host.get() {
             Some(host) => *host,
-            None => self.calls.directory.nest.host_pid(self.tid)?.ok_or_else(gone)?,
+            None => self.calls.nest.host_pid(self.tid)?.ok_or_else(gone)?,
         };
         self.check_waiting()?;
         Ok(*self.host.get_or_init(|| host))
@@ -320,14 +324,14 @@ impl Call {
     }
 
     fn is_in_nests(&self, kind: NamespaceKind) -> io::Result<bool> {
-        let own = self.calls.directory.proc.namespace(self.tid, kind)?;
+        let own = self.calls.proc.namespace(self.tid, kind)?;
         self.check_waiting()?;
-        Ok(own == self.calls.directory.proc.nests(kind)?)
+        Ok(own == self.calls.proc.nests(kind)?)
     }
 
     /// Fails if the caller was killed. Another task may have its number by now, so what was read must not be used.
     pub fn check_waiting(&self) -> io::Result<()> {
-        match self.calls.directory.nest.listener().is_waiting(self.id) {
+        match self.calls.nest.listener().is_waiting(self.id) {
             true => Ok(()),
             false => Err(gone()),
         }

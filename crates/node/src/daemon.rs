@@ -287,7 +287,7 @@ fn assemble(
         proc()?,
         lost_ports.clone(),
     )?;
-    let directory = Directory::new(&basics, runs.clone(), lost_ports)?;
+    let directory = Directory::new(&basics, runs.clone(), lost_ports);
     let signals = Signals::new(&basics, directory.clone(), runs.clone());
     let handlers = [
         Some(signals::notified::handler(signals.clone())),
@@ -298,6 +298,7 @@ fn assemble(
     ];
     let counted = segments.clone();
     let ipc = Ipc::new(
+        &basics,
         &directory,
         exports,
         &queues,
@@ -323,7 +324,7 @@ fn assemble(
     let node = Arc::new(Node {
         admission,
         config,
-        calls: Calls::new(directory.clone(), handlers),
+        calls: Calls::new(&basics, handlers),
         ipc,
         directory,
         signals,

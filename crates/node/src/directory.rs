@@ -67,19 +67,19 @@ type FindDependencies = Box<dyn Fn(&mut [ProcessRow]) + Send + Sync>;
 /// What this node knows of the processes of the cluster.
 pub struct Directory {
     /// The slot of this node.
-    pub slot: Slot,
+    slot: Slot,
     /// The cluster's modulus, by which a PID tells its home.
-    pub modulus: Modulus,
+    modulus: Modulus,
     /// The nest of this node.
-    pub nest: Nest,
+    nest: Nest,
     /// The nest's `/proc`.
-    pub proc: NestProc,
+    proc: Arc<NestProc>,
     /// Measures the load of the processes here.
     meter: Arc<Meter>,
     /// The connections to the other nodes.
-    pub peers: Arc<Peers>,
+    peers: Arc<Peers>,
     /// The tasks of the nest that are no ordinary programs.
-    pub hidden: Arc<Hidden>,
+    hidden: Arc<Hidden>,
     /// The processes here that came from other nodes.
     residents: Arc<Residents>,
     /// The programs here that have lost ports to other nodes.
@@ -115,12 +115,12 @@ pub enum Place {
 }
 
 impl Directory {
-    /// Opens the nest's `/proc`.
-    pub fn new(basics: &Basics, runs: Arc<Runs>, lost_ports: Arc<LostPorts>) -> io::Result<Arc<Directory>> {
-        Ok(Arc::new(Directory {
+    /// Knows no dependencies yet.
+    pub fn new(basics: &Basics, runs: Arc<Runs>, lost_ports: Arc<LostPorts>) -> Arc<Directory> {
+        Arc::new(Directory {
             slot: Slot(basics.config.slot),
             modulus: Modulus(basics.config.modulus),
-            proc: NestProc::open(basics.nest.root())?,
+            proc: basics.proc.clone(),
             meter: basics.meter.clone(),
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
@@ -132,7 +132,7 @@ impl Directory {
             lost_ports,
             runs,
             find_dependencies: OnceLock::new(),
-        }))
+        })
     }
 
     pub(crate) fn find_dependencies_by(&self, find: FindDependencies) {

@@ -19,6 +19,7 @@ mod queue_names;
 pub mod requests;
 mod search;
 
+use crate::basics::Basics;
 use crate::calls::Handler;
 use crate::directory::Directory;
 use crate::exports::Exports;
@@ -51,18 +52,19 @@ pub(crate) struct Ipc {
 impl Ipc {
     /// Starts nothing yet.
     pub fn new(
+        basics: &Basics,
         directory: &Arc<Directory>,
         exports: Arc<Exports>,
         queues: &Arc<Queues>,
         count_here: CountHere,
     ) -> io::Result<Ipc> {
-        let search = Search::new(directory.clone())?;
+        let search = Search::new(basics)?;
         let attachments = Arc::new(Attachments {
-            peers: directory.peers.clone(),
+            peers: basics.peers.clone(),
             count_here,
         });
         Ok(Ipc {
-            nest: directory.nest.clone(),
+            nest: basics.nest.clone(),
             attachments: attachments.clone(),
             keys: Keys::new(search.clone()),
             listing: Listing::new(search.clone(), attachments.clone()),
@@ -70,8 +72,9 @@ impl Ipc {
                 search: search.clone(),
                 queues: queues.clone(),
             }),
-            forwarder: Forwarder::new(queues.clone(), search.clone(), attachments),
+            forwarder: Forwarder::new(basics, queues.clone(), search.clone(), attachments),
             clients: Arc::new(Clients {
+                nest: basics.nest.clone(),
                 directory: directory.clone(),
                 exports,
                 queues: queues.clone(),

@@ -15,13 +15,14 @@ use crate::basics::Basics;
 use crate::directory::{Directory, Place};
 use crate::failure::{failure, invalid, nest_failure, no_process, unreachable};
 use crate::peers::{PeerError, Peers, Reached, Services, request};
+use crate::processes::NestProc;
 use crate::runs::Runs;
 use crate::surrogates::job_control::{self, JobControl};
 use crate::surrogates::registry::Hidden;
 use crate::surrogates::tasks::Surrogates;
 use dunlin_nest::Nest;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind};
-use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::ids::{Modulus, Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::siginfo::SigInfo;
@@ -48,6 +49,8 @@ const CAPTURED_AT_MOST: Duration = Duration::from_secs(300);
 /// What is needed to send a signal to any process of the cluster.
 pub struct Signals {
     nest: Nest,
+    proc: Arc<NestProc>,
+    modulus: Modulus,
     peers: Arc<Peers>,
     hidden: Arc<Hidden>,
     job_control: Arc<JobControl>,
@@ -116,6 +119,8 @@ impl Signals {
     pub fn new(basics: &Basics, directory: Arc<Directory>, runs: Arc<Runs>) -> Arc<Signals> {
         Arc::new(Signals {
             nest: basics.nest.clone(),
+            proc: basics.proc.clone(),
+            modulus: Modulus(basics.config.modulus),
             peers: basics.peers.clone(),
             hidden: basics.hidden.clone(),
             job_control: basics.job_control.clone(),
@@ -165,7 +170,7 @@ pub fn send(signals: &Signals, pid: Pid, sent: Sent<'_>) -> Result<(), Failure> 
     let deadline = Instant::now() + CAPTURED_AT_MOST;
     while attempts < ATTEMPTS && Instant::now() < deadline {
         let reply = match signals.directory.locate(pid)? {
-            Place::Here(process) => deliver_to(signals, signals.directory.slot, pid, process, sent)?,
+            Place::Here(process) => deliver_to(signals, signals.peers.own(), pid, process, sent)?,
             Place::At(slot) => match signals.peers.ask(slot, &request) {
                 // Only a job signal may be repeated, because the process applies it once.
                 Err(PeerError::Lost { .. }) if sent.sequence.is_some() => {
@@ -195,7 +200,7 @@ fn deliver_to(signals: &Signals, from: Slot, pid: Pid, process: OwnedFd, sent: S
     if !(0..=LAST_SIGNAL).contains(&signal) {
         return invalid(format!("there is no signal {signal}"), "signals go up to 64");
     }
-    let users = signals.directory.proc.users(pid).map_err(nest_failure)?;
+    let users = signals.proc.users(pid).map_err(nest_failure)?;
     if !may_signal(sent.by, users.ok_or_else(|| no_process(pid))?) {
         let message = format!("process {pid} is another user's");
         return Err(failure(FailureKind::Forbidden, message, Some("ask root")));

@@ -24,6 +24,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The processes of other nodes that use objects of this one.
 pub struct Clients {
+    pub nest: Nest,
     pub directory: Arc<Directory>,
     pub exports: Arc<Exports>,
     pub queues: Arc<Queues>,
@@ -31,6 +32,7 @@ pub struct Clients {
 
 /// The calls and undo lists that the proxy keeps, as one export. The proxy outlives the daemon, so there is no record.
 struct ProxyExport {
+    nest: Nest,
     directory: Arc<Directory>,
     has_undo: AtomicBool,
     /// The processes that seemed to have ended at the last check.
@@ -45,6 +47,7 @@ impl Clients {
             return Ok(());
         }
         let export = Arc::new(ProxyExport {
+            nest: self.nest.clone(),
             directory: self.directory.clone(),
             has_undo: AtomicBool::new(false),
             missing: Mutex::default(),
@@ -65,7 +68,7 @@ impl Clients {
             Ok((progress, export.and_then(|id| this.queues.exports.read(id))))
         });
         services.add(self, |this, from, AwaitCalls| {
-            let answer = this.directory.nest.ask_proxy(&ToProxy::Await(from));
+            let answer = this.nest.ask_proxy(&ToProxy::Await(from));
             match answer.map_err(nest_failure)? {
                 Some(FromProxy::Woken(tickets)) => Ok(tickets),
                 Some(_) | None => Err(nest_failure(no_answer())),
@@ -74,7 +77,7 @@ impl Clients {
     }
 
     fn call(&self, request: &ToProxy, queue: Option<BorrowedFd<'_>>) -> io::Result<CallProgress> {
-        let nest = &self.directory.nest;
+        let nest = &self.nest;
         let mut answer = nest.ask_proxy_with(request, queue)?;
         if answer.is_none() {
             nest.start_proxy()?;
@@ -117,7 +120,7 @@ impl Export for ProxyExport {
 
 impl ProxyExport {
     fn forget(&self, ended: ProxyClients) -> io::Result<ProxyClients> {
-        match self.directory.nest.ask_proxy(&ToProxy::Release(ended))? {
+        match self.nest.ask_proxy(&ToProxy::Release(ended))? {
             Some(FromProxy::Left(left)) => Ok(left),
             Some(_) => Err(no_answer()),
             None => Ok(ProxyClients::default()),

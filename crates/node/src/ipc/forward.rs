@@ -11,12 +11,15 @@ mod errand;
 use super::attachments::Attachments;
 use super::requests::{AwaitCalls, CheckClients, ClientStates};
 use super::search::Search;
+use crate::basics::Basics;
 use crate::calls::{Call, fail};
-use crate::directory::Directory;
 use crate::failure::nest_failure;
+use crate::peers::Peers;
 use crate::peers::Services;
 use crate::queues::Queues;
+use crate::surrogates::registry::Hidden;
 use crate::ticker;
+use dunlin_nest::Nest;
 use dunlin_nest::Response;
 use dunlin_nest::proxy::messages::{RemoteOperation, Ticket};
 use dunlin_nest::tasks::has_ended;
@@ -45,7 +48,10 @@ const OTHERWISE: Response = fail(Errno::NOMEM);
 
 /// The calls of this node's programs on objects of other nodes.
 pub struct Forwarder {
-    directory: Arc<Directory>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    hidden: Arc<Hidden>,
+    modulus: u16,
     queues: Arc<Queues>,
     search: Arc<Search>,
     attachments: Arc<Attachments>,
@@ -66,9 +72,17 @@ struct Parked {
 }
 
 impl Forwarder {
-    pub fn new(queues: Arc<Queues>, search: Arc<Search>, attachments: Arc<Attachments>) -> Arc<Forwarder> {
+    pub fn new(
+        basics: &Basics,
+        queues: Arc<Queues>,
+        search: Arc<Search>,
+        attachments: Arc<Attachments>,
+    ) -> Arc<Forwarder> {
         Arc::new(Forwarder {
-            directory: search.directory.clone(),
+            nest: basics.nest.clone(),
+            peers: basics.peers.clone(),
+            hidden: basics.hidden.clone(),
+            modulus: basics.config.modulus,
             queues,
             search,
             attachments,
@@ -140,17 +154,17 @@ impl Forwarder {
     fn nodes_for(&self, operation: &Operation) -> Option<Vec<Slot>> {
         let id = operation.id();
         if !operation.is_on_memory() {
-            return Some(vec![Slot(residue(id, self.directory.modulus.0))]);
+            return Some(vec![Slot(residue(id, self.modulus))]);
         }
         // Shared memory moves with its processes, so its id does not tell where it is.
-        let mut nodes = self.directory.peers.others();
+        let mut nodes = self.peers.others();
         if operation.counts_attachments()
             && self
                 .search
                 .in_nest(|| Ok(dunlin_sys::sysv::exists(id)))
                 .unwrap_or(false)
         {
-            nodes.push(self.attachments.is_segment_here(id).then_some(self.directory.slot)?);
+            nodes.push(self.attachments.is_segment_here(id).then_some(self.peers.own())?);
         }
         Some(nodes)
     }
@@ -195,7 +209,7 @@ impl Forwarder {
     fn await_reports(self: &Arc<Self>, node: Slot) {
         let this = self.clone();
         let listen = move || loop {
-            let woken = this.directory.peers.ask(node, &AwaitCalls).unwrap_or_else(|_| {
+            let woken = this.peers.ask(node, &AwaitCalls).unwrap_or_else(|_| {
                 thread::sleep(RETRY_AFTER);
                 Vec::new()
             });
@@ -218,7 +232,7 @@ impl Forwarder {
     }
 
     fn states(&self, from: Slot, CheckClients { mut tickets, processes }: CheckClients) -> io::Result<ClientStates> {
-        let Directory { nest, hidden, .. } = &*self.directory;
+        let (nest, hidden) = (&self.nest, &self.hidden);
         tickets.retain(|ticket| nest.listener().is_waiting(ticket.id) || lock(&self.open).contains_key(ticket));
         let mut states = ClientStates {
             waiting: tickets,

@@ -70,7 +70,7 @@ impl Keys {
 
     fn state(&self, from: Slot, FindKey { query, rights }: &FindKey) -> io::Result<NameState<i64>> {
         // A 32-bit program makes ids that would mean other objects on other nodes.
-        let is_usable = |id: &i64| from == self.search.directory.slot || !(0..FIRST_CLUSTER_ID.into()).contains(id);
+        let is_usable = |id: &i64| from == self.search.peers.own() || !(0..FIRST_CLUSTER_ID.into()).contains(id);
         self.search.state(&ObjectName::Key(query.kind, query.key), || {
             self.search.in_nest(|| {
                 rights.assume()?;
@@ -80,9 +80,8 @@ impl Keys {
     }
 
     fn create(&self, call: Call, kind: ObjectKind) -> io::Result<()> {
-        let directory = &self.search.directory;
         let count = self.count.fetch_add(1, Ordering::Relaxed);
-        let id = cluster_id(kind, (directory.modulus.0, directory.slot.0), count);
+        let id = cluster_id(kind, (self.search.modulus.0, self.search.peers.own().0), count);
         self.search.in_nest(|| {
             let next = NextId::set(kind, id)?;
             self.search.create(call, || next.is_taken())

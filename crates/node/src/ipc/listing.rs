@@ -8,7 +8,6 @@ use super::attachments::Attachments;
 use super::requests::ListObjects;
 use super::search::Search;
 use crate::calls::{Call, fail};
-use crate::directory::Directory;
 use crate::failure::nest_failure;
 use crate::peers::{LOOK_WITHIN, PeerError, Services};
 use dunlin_nest::Response;
@@ -138,7 +137,7 @@ impl Listing {
 
     /// The present status of an object, from the node that has made it or else from this one.
     fn present(&self, kind: ObjectKind, id: i32) -> Option<ListedObject> {
-        let Directory { peers, modulus, .. } = &*self.search.directory;
+        let (peers, modulus) = (&self.search.peers, self.search.modulus);
         let (maker, only) = (Slot(residue(id, modulus.0)), Some(id));
         let find =
             |objects: Vec<ListedObject>| objects.into_iter().find(|object| object.id == id && object.is_of(kind));
@@ -155,7 +154,7 @@ impl Listing {
     }
 
     fn gather(&self, kind: ObjectKind) -> io::Result<BTreeMap<i32, ListedObject>> {
-        let Directory { peers, modulus, .. } = &*self.search.directory;
+        let (peers, modulus) = (&self.search.peers, self.search.modulus);
         let mut all: BTreeMap<_, _> = self
             .own(kind, None)?
             .into_iter()

@@ -92,7 +92,7 @@ impl QueueNames {
     }
 
     fn find(&self, from: Slot, FindQueue { name, intent, rights }: &FindQueue) -> io::Result<Option<FoundQueue>> {
-        if from == self.search.directory.slot {
+        if from == self.search.peers.own() {
             return Ok(self.search.in_nest(|| exists(name))?.then_some(FoundQueue::Local));
         }
         let done = self.search.in_nest(|| {

@@ -4,13 +4,16 @@
 //! the object twice.
 
 use super::requests::NameState;
+use crate::basics::Basics;
 use crate::calls::Call;
 use crate::calls::search::{Rounds, Searches};
-use crate::directory::Directory;
+use crate::peers::Peers;
 use crate::peers::{LOOK_WITHIN, PeerError, Request};
+use crate::processes::NestProc;
 use dunlin_cluster::search::{Answer, Rules, Verdict};
 use dunlin_nest::Response;
 use dunlin_process::tracee::injection::ERESTARTNOINTR;
+use dunlin_proto::ids::Modulus;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::ipc::ObjectKind;
 use dunlin_sys::mutex::lock;
@@ -39,7 +42,9 @@ pub enum ObjectName {
 
 /// The searches of this node.
 pub struct Search {
-    pub directory: Arc<Directory>,
+    pub peers: Arc<Peers>,
+    pub modulus: Modulus,
+    proc: Arc<NestProc>,
     namespace: File,
     searches: Searches<ObjectName>,
     /// The threads that are making objects, each with the id of its call, until it calls again.
@@ -55,11 +60,13 @@ pub enum Decision<'a, T> {
 }
 
 impl Search {
-    pub fn new(directory: Arc<Directory>) -> io::Result<Arc<Search>> {
+    pub fn new(basics: &Basics) -> io::Result<Arc<Search>> {
         Ok(Arc::new(Search {
-            namespace: File::open(ProcDir::process(directory.nest.init_pid()).path("ns/ipc"))?,
-            searches: Searches::new(directory.slot),
-            directory,
+            namespace: File::open(ProcDir::process(basics.nest.init_pid()).path("ns/ipc"))?,
+            searches: Searches::new(basics.peers.own()),
+            peers: basics.peers.clone(),
+            modulus: Modulus(basics.config.modulus),
+            proc: basics.proc.clone(),
             creators: Mutex::default(),
         }))
     }
@@ -95,7 +102,7 @@ impl Search {
         find: &(impl Request<Reply = NameState<T>> + Sync),
         new: Option<ObjectName>,
     ) -> io::Result<Decision<'_, T>> {
-        let Directory { peers, slot, .. } = &*self.directory;
+        let (peers, slot) = (&self.peers, &self.peers.own());
         let mut rounds = self.searches.begin(Rules::IPC, new);
         loop {
             if let NameState::Found(found) = peers.ask(*slot, find).map_err(io::Error::other)? {
@@ -129,7 +136,7 @@ impl Search {
     pub fn create(&self, call: Call, is_made: impl Fn() -> io::Result<bool>) -> io::Result<()> {
         /// No call takes so many clock ticks of processor time.
         const TICKS: u64 = 3;
-        let (proc, tid, id) = (&self.directory.proc, call.tid(), call.id());
+        let (proc, tid, id) = (&self.proc, call.tid(), call.id());
         let Some((_, before)) = proc.activity(tid)? else {
             return Ok(());
         };

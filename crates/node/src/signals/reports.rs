@@ -82,7 +82,7 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
     }
     // Away from its home, a process has a terminal only while it is there. That the terminal is closed afterwards is no
     // news.
-    if of_terminal && signals.directory.modulus.home(pid) != Some(signals.directory.slot) {
+    if of_terminal && signals.modulus.home(pid) != Some(signals.peers.own()) {
         return;
     }
     if signal != number::CONT {
@@ -172,7 +172,7 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
             // The parent has arrived before this report, and got a new surrogate of the child.
             (Change::Ended(_), HiddenKind::Relative) if lives(signals, child) => match signals.directory.find(child) {
                 // What has ended was only left over from the child's move.
-                Ok(Place::At(slot)) if slot != signals.directory.slot => return Acted::Done,
+                Ok(Place::At(slot)) if slot != signals.peers.own() => return Acted::Done,
                 // The child itself has ended here.
                 Ok(_) => {}
                 Err(_) => return Acted::NotYet,
@@ -225,7 +225,7 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
 /// blank that has died with an earlier daemon.
 fn has_outlived(signals: &Signals, pid: Pid) -> bool {
     match signals.directory.find(pid) {
-        Ok(Place::At(slot)) => slot != signals.directory.slot,
+        Ok(Place::At(slot)) => slot != signals.peers.own(),
         Ok(Place::Here(_)) => signals.directory.has_arrived(pid) && lives(signals, pid),
         Ok(Place::Ended { .. } | Place::Nowhere) | Err(_) => false,
     }

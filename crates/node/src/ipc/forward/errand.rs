@@ -92,7 +92,7 @@ impl Errand {
         let mut has_values = false;
         while let Some(&node) = self.nodes.last() {
             self.request.call.caller = state_of(&call);
-            let progress = self.forwarder.directory.peers.ask(node, &self.request);
+            let progress = self.forwarder.peers.ask(node, &self.request);
             if self.request.call.caller == CallerState::Killed {
                 // If the node has not heard it, it finds out when it checks its clients.
                 return;
@@ -196,7 +196,7 @@ impl Errand {
             && let Some(node) = self.nodes.last()
         {
             self.request.call.caller = CallerState::Killed;
-            if let Err(error) = self.forwarder.directory.peers.ask(*node, &self.request) {
+            if let Err(error) = self.forwarder.peers.ask(*node, &self.request) {
                 tracing::warn!(pid = %self.request.call.pid, %error, "a killed process keeps what its last IPC call took");
             }
         }
