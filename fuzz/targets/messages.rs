@@ -2,7 +2,7 @@
 
 use dunlin_cluster::lease::Beat;
 use dunlin_cluster::views::ViewMsg;
-use dunlin_nest::proxy::messages::{RemoteCall, RemoteOperation};
+use dunlin_nest::deputy::messages::{RemoteCall, RemoteOperation};
 use dunlin_node::ipc::requests as ipc;
 use dunlin_node::peers;
 use dunlin_node::queues::messages as queues;

@@ -57,8 +57,8 @@ const MESSAGES: [(&str, u32, &[Root]); 3] = [
             ("nest/src/wire.rs", "Built"),
             ("nest/src/wire.rs", "Request"),
             ("nest/src/wire.rs", "FromInit"),
-            ("nest/src/proxy/messages.rs", "ToProxy"),
-            ("nest/src/proxy/messages.rs", "FromProxy"),
+            ("nest/src/deputy/messages.rs", "ToDeputy"),
+            ("nest/src/deputy/messages.rs", "FromDeputy"),
         ],
     ),
 ];

@@ -40,15 +40,15 @@ fn becomes(lab: &Lab, agent: &mut Agent, command: &str, answer: &str) {
     lab.until(command, |_| agent.ask(command) == answer);
 }
 
-/// Waits until a thread of this lab's proxy on n1 sleeps in msgrcv(2) on the queue.
+/// Waits until a thread of this lab's deputy on n1 sleeps in msgrcv(2) on the queue.
 #[track_caller]
 fn until_receiving(lab: &Lab, owner: &mut Agent) {
     let call = format!("70 {:#x} ", owner.ask("q").parse::<i32>().unwrap());
-    lab.until("a receiver", |_| proxy_calls(&call).next().is_some());
+    lab.until("a receiver", |_| deputy_calls(&call).next().is_some());
 }
 
-/// The threads of all proxies whose `/proc/TID/syscall` begins so.
-fn proxy_calls(call: &str) -> impl Iterator<Item = std::path::PathBuf> {
+/// The threads of all deputies whose `/proc/TID/syscall` begins so.
+fn deputy_calls(call: &str) -> impl Iterator<Item = std::path::PathBuf> {
     let entries = |dir: std::path::PathBuf| {
         std::fs::read_dir(dir)
             .into_iter()
@@ -57,8 +57,8 @@ fn proxy_calls(call: &str) -> impl Iterator<Item = std::path::PathBuf> {
             .map(|entry| entry.path())
     };
     let text = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let proxies = entries("/proc".into()).filter(move |dir| text(dir.join("comm")) == "dunlin-proxy\n");
-    proxies
+    let deputies = entries("/proc".into()).filter(move |dir| text(dir.join("comm")) == "dunlin-proxy\n");
+    deputies
         .flat_map(move |dir| entries(dir.join("task")))
         .filter(move |task| text(task.join("syscall")).starts_with(call))
 }
@@ -133,7 +133,7 @@ fn a_blocked_call_ends_by_a_wake_a_signal_or_a_removal() {
     lab.kill(waiter.pid, SIGUSR1);
     assert_eq!(waiter.answer(), "'EINTR'");
 
-    // The proxy still waits for the killed process when the message comes.
+    // The deputy still waits for the killed process when the message comes.
     let mut child = waiter.fork("child");
     child.send("receive(q)");
     until_receiving(&lab, &mut owner);

@@ -29,7 +29,7 @@ mod steer;
 mod store;
 mod surrogates;
 
-use crate::proxy;
+use crate::deputy;
 use crate::wire::{self, Blueprint, Built};
 use build::{StepError, step};
 use dunlin_cluster::allotment::Allotment;
@@ -55,10 +55,10 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         complain(format_args!("{info}"));
         std::process::exit(70);
     }));
-    if args.first().is_some_and(|role| role == proxy::ROLE) {
+    if args.first().is_some_and(|role| role == deputy::ROLE) {
         build::privileges();
-        let served = proxy::run(args.get(1).map(std::path::Path::new));
-        let served = served.inspect_err(|e| complain(format_args!("the proxy: {e}")));
+        let served = deputy::run(args.get(1).map(std::path::Path::new));
+        let served = served.inspect_err(|e| complain(format_args!("the deputy: {e}")));
         return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if !args.is_empty() {

@@ -3,7 +3,7 @@
 //! - [`init`] is the program that PID 1 runs. It starts programs, gives out PIDs, answers fork(2) and clone(2) of the
 //!   whole nest, and keeps descriptors and records while no daemon is there.
 //! - [`Nest`] is the daemon's handle to init.
-//! - [`proxy`] makes System V calls in the nest for processes on other nodes.
+//! - [`deputy`] makes System V calls in the nest for processes on other nodes.
 //! - [`Shelf`] keeps the records that one daemon leaves for the next.
 //! - [`wire`] has the messages between daemon and init, and their version.
 //!
@@ -13,7 +13,7 @@ pub mod cgroup;
 pub mod init;
 pub mod mqueue;
 mod nest;
-pub mod proxy;
+pub mod deputy;
 mod shelf;
 pub mod shm;
 pub mod status;

@@ -5,7 +5,7 @@
 //! - [`keys`] finds objects by key, and gives new ones their ids.
 //! - [`queue_names`] finds POSIX message queues by name. Both use [`search`].
 //! - [`forward`] sends calls to the node that has the object. [`queue_calls`] reads those on stand-ins.
-//! - [`clients`] passes them to the nest's proxy there, and tells the proxy which callers have ended.
+//! - [`clients`] passes them to the nest's deputy there, and tells the deputy which callers have ended.
 //! - [`listing`] lists the objects of all nodes, also for [`proc_lists`], and [`attachments`] counts the users of shared memory.
 
 mod attachments;

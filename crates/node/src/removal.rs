@@ -10,7 +10,7 @@ use crate::members::{KEY, MEMBERS, NEXT_KEY, PROMISES, REFUSED};
 use crate::moves::machine;
 use crate::network::edge;
 use crate::runs::logs;
-use dunlin_nest::{cgroup, proxy, wire};
+use dunlin_nest::{cgroup, deputy, wire};
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
@@ -73,7 +73,7 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
     let state = &config.state_dir;
     let failed = |step: &str| failed(config, step);
     end_daemon(state).map_err(failed("ending the daemon"))?;
-    end_listener(&state.join(proxy::messages::SOCKET_NAME)).map_err(failed("ending the proxy"))?;
+    end_listener(&state.join(deputy::messages::SOCKET_NAME)).map_err(failed("ending the deputy"))?;
     // Everything in the nest ends with its PID 1.
     end_listener(&state.join(wire::SOCKET_NAME)).map_err(failed("ending the nest"))?;
     edge::remove_devices(config).map_err(failed("removing the network devices"))?;

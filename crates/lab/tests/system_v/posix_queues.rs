@@ -1,6 +1,6 @@
 //! POSIX message queues are found and used from every node.
 
-use super::{SIGKILL, SIGUSR1, becomes, is, proxy_calls};
+use super::{SIGKILL, SIGUSR1, becomes, is, deputy_calls};
 use crate::support::Workshop;
 use crate::support::agent::Agent;
 use dunlin_lab::Lab;
@@ -21,14 +21,14 @@ fn cluster(name: &str) -> (Lab, Workshop, [Agent; 3]) {
     (lab, workshop, agents)
 }
 
-/// Waits until a thread of the owner's proxy sleeps in mq_timedreceive(2), and returns it. `old` does not count.
+/// Waits until a thread of the owner's deputy sleeps in mq_timedreceive(2), and returns it. `old` does not count.
 #[track_caller]
 fn receiver(lab: &Lab, owner: &mut Agent, old: Option<&PathBuf>) -> PathBuf {
     let namespace = PathBuf::from(owner.ask("os.readlink('/proc/self/ns/ipc')").trim_matches('\''));
     let is_new = |task: &PathBuf| Some(task) != old && task.join("ns/ipc").read_link().is_ok_and(|is| is == namespace);
     let mut found = None;
     lab.until("a receiver", |_| {
-        found = proxy_calls("243 ").find(is_new);
+        found = deputy_calls("243 ").find(is_new);
         found.is_some()
     });
     found.unwrap()

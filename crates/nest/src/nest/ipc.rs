@@ -1,9 +1,9 @@
-//! The daemon's requests to the [proxy](crate::proxy), and its start.
+//! The daemon's requests to the [deputy](crate::deputy), and its start.
 
 use super::Nest;
 use super::start::{LOG_NAME, connect, packet_socket};
-use crate::proxy::messages::{FromProxy, SOCKET_NAME, ToProxy};
-use crate::proxy::{PATIENCE, ROLE};
+use crate::deputy::messages::{FromDeputy, SOCKET_NAME, ToDeputy};
+use crate::deputy::{PATIENCE, ROLE};
 use crate::wire;
 use dunlin_sys::fdpass;
 use dunlin_sys::mutex::lock;
@@ -19,14 +19,14 @@ use std::process::Command;
 use std::sync::Mutex;
 
 impl Nest {
-    /// Asks the proxy. `None` if the nest has none.
-    pub fn ask_proxy(&self, request: &ToProxy) -> io::Result<Option<FromProxy>> {
-        self.ask_proxy_with(request, None)
+    /// Asks the deputy. `None` if the nest has none.
+    pub fn ask_deputy(&self, request: &ToDeputy) -> io::Result<Option<FromDeputy>> {
+        self.ask_deputy_with(request, None)
     }
 
-    /// Like [`Nest::ask_proxy`], with the descriptor of the queue that a call names.
-    pub fn ask_proxy_with(&self, request: &ToProxy, queue: Option<BorrowedFd<'_>>) -> io::Result<Option<FromProxy>> {
-        let Some(socket) = self.connect_proxy()? else {
+    /// Like [`Nest::ask_deputy`], with the descriptor of the queue that a call names.
+    pub fn ask_deputy_with(&self, request: &ToDeputy, queue: Option<BorrowedFd<'_>>) -> io::Result<Option<FromDeputy>> {
+        let Some(socket) = self.connect_deputy()? else {
             return Ok(None);
         };
         sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(PATIENCE))?;
@@ -34,11 +34,11 @@ impl Nest {
         wire::decode(&fdpass::receive(&socket, true)?.bytes).map(Some)
     }
 
-    /// Starts the proxy unless it runs. It can be asked at once.
-    pub fn start_proxy(&self) -> io::Result<()> {
+    /// Starts the deputy unless it runs. It can be asked at once.
+    pub fn start_deputy(&self) -> io::Result<()> {
         static STARTING: Mutex<()> = Mutex::new(());
         let _turn = lock(&STARTING);
-        if self.connect_proxy()?.is_some() {
+        if self.connect_deputy()?.is_some() {
             return Ok(());
         }
         let (path, socket) = (self.0.socket.with_file_name(SOCKET_NAME), packet_socket()?);
@@ -58,14 +58,14 @@ impl Nest {
             .args(&self.0.cgroup)
             .current_dir("/");
         command.stdin(socket).stdout(self.0.init.try_clone()?).stderr(log);
-        let mut proxy = with_stdio_alone(&mut command).spawn()?;
+        let mut deputy = with_stdio_alone(&mut command).spawn()?;
         std::thread::Builder::new()
-            .name("reap proxy".into())
-            .spawn(move || proxy.wait())
+            .name("reap deputy".into())
+            .spawn(move || deputy.wait())
             .map(drop)
     }
 
-    fn connect_proxy(&self) -> io::Result<Option<OwnedFd>> {
+    fn connect_deputy(&self) -> io::Result<Option<OwnedFd>> {
         match connect(&self.0.socket.with_file_name(SOCKET_NAME)) {
             Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => Ok(None),
             connected => connected.map(Some),

@@ -1,4 +1,4 @@
-//! Passes the calls of other nodes to the nest's proxy, and tells the proxy which of its clients have ended.
+//! Passes the calls of other nodes to the nest's deputy, and tells the deputy which of its clients have ended.
 
 use super::requests::{AwaitCalls, CheckClients, MakeCall};
 use crate::directory::{Directory, Place};
@@ -7,7 +7,7 @@ use crate::failure::nest_failure;
 use crate::peers::Services;
 use crate::queues::Queues;
 use dunlin_nest::Nest;
-use dunlin_nest::proxy::messages::{CallProgress, FromProxy, ProxyClients, RemoteOperation, ToProxy};
+use dunlin_nest::deputy::messages::{CallProgress, FromDeputy, DeputyClients, RemoteOperation, ToDeputy};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeSet;
@@ -30,8 +30,8 @@ pub struct Clients {
     pub queues: Arc<Queues>,
 }
 
-/// The calls and undo lists that the proxy keeps, as one export. The proxy outlives the daemon, so there is no record.
-struct ProxyExport {
+/// The calls and undo lists that the deputy keeps, as one export. The deputy outlives the daemon, so there is no record.
+struct DeputyExport {
     nest: Nest,
     directory: Arc<Directory>,
     has_undo: AtomicBool,
@@ -40,13 +40,13 @@ struct ProxyExport {
 }
 
 impl Clients {
-    /// Has the proxy's clients checked until none is left.
+    /// Has the deputy's clients checked until none is left.
     pub fn export(&self) -> io::Result<()> {
         let mut table = self.exports.lock();
-        if table.renew::<ProxyExport>(0, Duration::ZERO).is_some() {
+        if table.renew::<DeputyExport>(0, Duration::ZERO).is_some() {
             return Ok(());
         }
-        let export = Arc::new(ProxyExport {
+        let export = Arc::new(DeputyExport {
             nest: self.nest.clone(),
             directory: self.directory.clone(),
             has_undo: AtomicBool::new(false),
@@ -63,34 +63,34 @@ impl Clients {
             };
             let queue = export.and_then(|id| this.queues.exports.get(id));
             let fd = queue.as_ref().map(|queue| queue.fd.as_fd());
-            let progress = this.call(&ToProxy::Call(from, Box::new(call)), fd);
+            let progress = this.call(&ToDeputy::Call(from, Box::new(call)), fd);
             let progress = this.export().and(progress).map_err(nest_failure)?;
             Ok((progress, export.and_then(|id| this.queues.exports.read(id))))
         });
         services.add(self, |this, from, AwaitCalls| {
-            let answer = this.nest.ask_proxy(&ToProxy::Await(from));
+            let answer = this.nest.ask_deputy(&ToDeputy::Await(from));
             match answer.map_err(nest_failure)? {
-                Some(FromProxy::Woken(tickets)) => Ok(tickets),
+                Some(FromDeputy::Woken(tickets)) => Ok(tickets),
                 Some(_) | None => Err(nest_failure(no_answer())),
             }
         });
     }
 
-    fn call(&self, request: &ToProxy, queue: Option<BorrowedFd<'_>>) -> io::Result<CallProgress> {
+    fn call(&self, request: &ToDeputy, queue: Option<BorrowedFd<'_>>) -> io::Result<CallProgress> {
         let nest = &self.nest;
-        let mut answer = nest.ask_proxy_with(request, queue)?;
+        let mut answer = nest.ask_deputy_with(request, queue)?;
         if answer.is_none() {
-            nest.start_proxy()?;
-            answer = nest.ask_proxy_with(request, queue)?;
+            nest.start_deputy()?;
+            answer = nest.ask_deputy_with(request, queue)?;
         }
         match answer {
-            Some(FromProxy::Progress(progress)) => Ok(progress),
+            Some(FromDeputy::Progress(progress)) => Ok(progress),
             Some(_) | None => Err(no_answer()),
         }
     }
 }
 
-impl Export for ProxyExport {
+impl Export for DeputyExport {
     const NAME: &'static str = "ipc clients";
 
     fn wait(&self) {
@@ -100,14 +100,14 @@ impl Export for ProxyExport {
 
     /// Releases the clients that have ended.
     fn is_needed(&self, exports: &Exports) -> bool {
-        let is_empty = |clients: &ProxyClients| clients.calls.is_empty() && clients.processes.is_empty();
+        let is_empty = |clients: &DeputyClients| clients.calls.is_empty() && clients.processes.is_empty();
         let left = self
-            .forget(ProxyClients::default())
+            .forget(DeputyClients::default())
             .and_then(|all| match is_empty(&all) {
                 true => Ok(all),
                 false => self.forget(self.ended(all, exports)),
             });
-        let left = left.inspect_err(|error| tracing::warn!(%error, "the proxy does not answer"));
+        let left = left.inspect_err(|error| tracing::warn!(%error, "the deputy does not answer"));
         let has_undo = left.as_ref().is_ok_and(|left| !left.processes.is_empty());
         self.has_undo.store(has_undo, Ordering::SeqCst);
         !left.as_ref().is_ok_and(is_empty)
@@ -118,17 +118,17 @@ impl Export for ProxyExport {
     }
 }
 
-impl ProxyExport {
-    fn forget(&self, ended: ProxyClients) -> io::Result<ProxyClients> {
-        match self.nest.ask_proxy(&ToProxy::Release(ended))? {
-            Some(FromProxy::Left(left)) => Ok(left),
+impl DeputyExport {
+    fn forget(&self, ended: DeputyClients) -> io::Result<DeputyClients> {
+        match self.nest.ask_deputy(&ToDeputy::Release(ended))? {
+            Some(FromDeputy::Left(left)) => Ok(left),
             Some(_) => Err(no_answer()),
-            None => Ok(ProxyClients::default()),
+            None => Ok(DeputyClients::default()),
         }
     }
 
     /// Those of the clients that have ended.
-    fn ended(&self, ProxyClients { mut calls, processes }: ProxyClients, exports: &Exports) -> ProxyClients {
+    fn ended(&self, DeputyClients { mut calls, processes }: DeputyClients, exports: &Exports) -> DeputyClients {
         let peers = &exports.peers;
         let check = CheckClients {
             tickets: calls.iter().map(|(_, ticket)| *ticket).collect(),
@@ -154,10 +154,10 @@ impl ProxyExport {
         let missing: BTreeSet<Pid> = check.processes.iter().copied().filter(seems_ended).collect();
         let before = std::mem::replace(&mut *lock(&self.missing), missing.clone());
         let processes = missing.intersection(&before).copied().collect();
-        ProxyClients { calls, processes }
+        DeputyClients { calls, processes }
     }
 }
 
 fn no_answer() -> io::Error {
-    io::Error::other("the proxy does not answer")
+    io::Error::other("the deputy does not answer")
 }

@@ -21,7 +21,7 @@ use crate::surrogates::registry::Hidden;
 use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_nest::Response;
-use dunlin_nest::proxy::messages::{RemoteOperation, Ticket};
+use dunlin_nest::deputy::messages::{RemoteOperation, Ticket};
 use dunlin_nest::tasks::has_ended;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::operation::Operation;

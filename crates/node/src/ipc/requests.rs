@@ -2,7 +2,7 @@
 
 use crate::peers::request;
 use crate::queues::messages::LevelReading;
-use dunlin_nest::proxy::messages::{CallProgress, RemoteCall, Ticket};
+use dunlin_nest::deputy::messages::{CallProgress, RemoteCall, Ticket};
 use dunlin_process::relaying::QueueRef;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::ipc::listing::ListedObject;

@@ -6,7 +6,7 @@ use crate::ipc::queue_calls::QueueCall;
 use crate::ipc::requests::MakeCall;
 use crate::peers::PeerError;
 use dunlin_nest::Response;
-use dunlin_nest::proxy::messages::{CallProgress, CallerState, RemoteCall, RemoteOperation, Ticket};
+use dunlin_nest::deputy::messages::{CallProgress, CallerState, RemoteCall, RemoteOperation, Ticket};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::listing::set_attachments;
 use dunlin_sys::ipc::operation::Returned;

@@ -4,7 +4,7 @@ use crate::moves::FILES_PER_PROCESS;
 use crate::moves::destination::Destination;
 use crate::moves::payload::{self, Acceptance, Proposal};
 use dunlin_cluster::relocation::destination::DestinationEvent;
-use dunlin_nest::proxy::messages::{FromProxy, ToProxy};
+use dunlin_nest::deputy::messages::{FromDeputy, ToDeputy};
 use dunlin_process::image::Plan;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::{machine, semaphores};
@@ -51,10 +51,10 @@ impl Destination {
         Ok(obstacles)
     }
 
-    /// Reports adjustments (SEM_UNDO) that this node's proxy has for a process. Its native calls would not find them.
+    /// Reports adjustments (SEM_UNDO) that this node's deputy has for a process. Its native calls would not find them.
     pub(super) fn adjusted_here(&self, pid: Pid) -> io::Result<Option<Obstacle>> {
-        match self.nest.ask_proxy(&ToProxy::Probe(pid))? {
-            Some(FromProxy::Adjusted(set)) => Ok(set.map(|set| semaphores::adjusted(pid, set))),
+        match self.nest.ask_deputy(&ToDeputy::Probe(pid))? {
+            Some(FromDeputy::Adjusted(set)) => Ok(set.map(|set| semaphores::adjusted(pid, set))),
             Some(_) => Err(io::ErrorKind::InvalidData.into()),
             None => Ok(None),
         }

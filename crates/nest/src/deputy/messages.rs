@@ -1,4 +1,4 @@
-//! The messages between a daemon and the proxy. They have the [version](crate::wire::VERSION) of init's messages.
+//! The messages between a daemon and the deputy. They have the [version](crate::wire::VERSION) of init's messages.
 
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::mqueue::QueueOperation;
@@ -6,7 +6,7 @@ use dunlin_sys::ipc::operation::{Operation, Returned};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 
-/// The name of the proxy's socket in the node's state directory.
+/// The name of the deputy's socket in the node's state directory.
 pub const SOCKET_NAME: &str = "ipc.sock";
 
 /// Identifies a call among those of its node. The next daemon of that node finds the same ticket.
@@ -36,7 +36,7 @@ pub struct RemoteCall {
 /// What a call asks for.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum RemoteOperation {
-    /// A call on the POSIX message queue that the daemon exports under this id. The proxy gets a descriptor with it.
+    /// A call on the POSIX message queue that the daemon exports under this id. The deputy gets a descriptor with it.
     Queue(u64, QueueOperation),
     /// A call on a System V object. It has no tag, because the previous version knows no other kind.
     #[serde(untagged)]
@@ -75,9 +75,9 @@ pub enum CallProgress {
     Done(Returned),
 }
 
-/// A request to the proxy.
+/// A request to the deputy.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum ToProxy {
+pub enum ToDeputy {
     /// Makes a call of this node unless it was made before. The answer is `Progress`.
     Call(Slot, Box<RemoteCall>),
     /// Waits a while for blocked calls of this node to return. The answer is `Woken`.
@@ -85,21 +85,21 @@ pub enum ToProxy {
     /// Asks whether a process has adjustments. The answer is `Adjusted`.
     Probe(Pid),
     /// Forgets these calls, and applies the adjustments of these processes. The answer is `Left`.
-    Release(ProxyClients),
+    Release(DeputyClients),
 }
 
-/// Those for whom the proxy keeps something.
+/// Those for whom the deputy keeps something.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct ProxyClients {
+pub struct DeputyClients {
     /// Calls, with the nodes of their callers.
     pub calls: Vec<(Slot, Ticket)>,
     /// Processes that have used SEM_UNDO.
     pub processes: Vec<Pid>,
 }
 
-/// An answer of the proxy.
+/// An answer of the deputy.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum FromProxy {
+pub enum FromDeputy {
     /// How far the call is.
     Progress(CallProgress),
     /// These calls have returned. Each is reported once.
@@ -107,5 +107,5 @@ pub enum FromProxy {
     /// The id of a set in which the process may have an adjustment.
     Adjusted(Option<i32>),
     /// The remaining clients.
-    Left(ProxyClients),
+    Left(DeputyClients),
 }

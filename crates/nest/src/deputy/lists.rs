@@ -76,7 +76,7 @@ impl UndoList {
     }
 }
 
-/// Starts a thread with a small stack. The proxy may have thousands.
+/// Starts a thread with a small stack. The deputy may have thousands.
 pub fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     std::thread::Builder::new().stack_size(256 << 10).spawn(work).map(drop)
 }

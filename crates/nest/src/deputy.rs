@@ -1,7 +1,7 @@
-//! The *proxy*: makes System V calls in this nest for processes on other nodes (docs/design/ipc.md).
+//! The *deputy*: makes System V calls in this nest for processes on other nodes (docs/design/ipc.md).
 //! It also makes their calls on POSIX message queues.
 //!
-//! It is a process of its own, `dunlin init proxy`, because results and SEM_UNDO must outlive the daemon. It has the
+//! It is a process of its own, `dunlin init deputy`, because results and SEM_UNDO must outlive the daemon. It has the
 //! nest's IPC namespace and control group, but no PID in the nest. The daemon starts it for the first call, and it ends
 //! with init. Each connection carries one [request](messages).
 
@@ -20,7 +20,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The argument of `dunlin init` that makes it the proxy.
+/// The argument of `dunlin init` that makes it the deputy.
 pub(crate) const ROLE: &str = "proxy";
 /// How long either side waits for a message.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(4);

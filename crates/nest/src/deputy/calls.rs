@@ -1,11 +1,11 @@
-//! The calls that the proxy makes, and their results.
+//! The calls that the deputy makes, and their results.
 //!
 //! Each call has a thread with the caller's rights, which blocks in the kernel like a local caller. The result stays
 //! until the caller's next call, or until the daemon releases it. So any daemon may ask for it again.
 
 use super::lists::{self, UndoList};
 use super::messages::{
-    CallProgress, CallerState, FromProxy, ProxyClients, RemoteCall, RemoteOperation, Ticket, ToProxy,
+    CallProgress, CallerState, FromDeputy, DeputyClients, RemoteCall, RemoteOperation, Ticket, ToDeputy,
 };
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::mqueue;
@@ -34,7 +34,7 @@ const SAME_NEST: u64 = 1 << 40;
 type Key = (Slot, Ticket);
 type Guard<'a> = MutexGuard<'a, State>;
 
-/// All that the proxy knows.
+/// All that the deputy knows.
 #[derive(Default)]
 pub struct Table {
     state: Mutex<State>,
@@ -97,15 +97,15 @@ impl State {
 
 impl Table {
     /// Carries out a request. `queue` is the descriptor that came with it.
-    pub fn answer(self: &Arc<Self>, request: ToProxy, queue: Option<OwnedFd>) -> FromProxy {
+    pub fn answer(self: &Arc<Self>, request: ToDeputy, queue: Option<OwnedFd>) -> FromDeputy {
         match request {
-            ToProxy::Call(node, call) => FromProxy::Progress(self.call(node, *call, queue)),
-            ToProxy::Await(node) => FromProxy::Woken(self.woken(node)),
-            ToProxy::Probe(pid) => {
+            ToDeputy::Call(node, call) => FromDeputy::Progress(self.call(node, *call, queue)),
+            ToDeputy::Await(node) => FromDeputy::Woken(self.woken(node)),
+            ToDeputy::Probe(pid) => {
                 let list = lock(&self.state).lists.get(&pid).cloned();
-                FromProxy::Adjusted(list.and_then(|list| list.adjusted()))
+                FromDeputy::Adjusted(list.and_then(|list| list.adjusted()))
             }
-            ToProxy::Release(ended) => FromProxy::Left(self.release(ended)),
+            ToDeputy::Release(ended) => FromDeputy::Left(self.release(ended)),
         }
     }
 
@@ -226,7 +226,7 @@ impl Table {
             // There is nobody else to tell.
             let _ = writeln!(
                 io::stderr(),
-                "dunlin proxy: {object} does not take back what killed process {pid} got"
+                "dunlin deputy: {object} does not take back what killed process {pid} got"
             );
         }
     }
@@ -270,7 +270,7 @@ impl Table {
         woken
     }
 
-    fn release(&self, ended: ProxyClients) -> ProxyClients {
+    fn release(&self, ended: DeputyClients) -> DeputyClients {
         let mut state = lock(&self.state);
         for key in ended.calls {
             state = self.close(state, key, false);
@@ -278,7 +278,7 @@ impl Table {
         for pid in ended.processes {
             state.lists.remove(&pid);
         }
-        ProxyClients {
+        DeputyClients {
             calls: state.calls.keys().copied().collect(),
             processes: state.lists.keys().copied().collect(),
         }
