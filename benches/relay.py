@@ -7,6 +7,7 @@
 A parent on n1 shares two pipes or a socket pair with its child, which has moved to n2. Each is the only reader of its
 end. They measure the round trip of one byte, and a stream to and from the child in writes of 64 KiB. The relay is
 encrypted, and the TCP connection is not. Each node has one CPU for its daemon and its process.
+The floor is a bare relay: a process for each direction and node that copies between a pipe and TCP, and does no more.
 
 Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 otherwise.
 """
@@ -28,11 +29,11 @@ LEAST_SHARE = 0.5
 MOST_EXTRA_US = 50
 
 
-def over_tcp(lab: Lab, sizes: tuple[int, int]) -> Workload:
-    """Measures one connection between the nodes themselves."""
+def over_tcp(lab: Lab, sizes: tuple[int, int], prefix: str = "") -> Workload:
+    """Measures one connection between the nodes themselves, or with the prefix "bare-" a bare relay over it."""
     address = lab.address("n2")
-    _, listen = lab.argv("relayed", "LOG", *sizes, CPUS["n2"], "listen", address)
-    log, connect = lab.argv("relayed", "LOG", *sizes, CPUS["n1"], "connect", address)
+    _, listen = lab.argv("relayed", "LOG", *sizes, CPUS["n2"], f"{prefix}listen", address)
+    log, connect = lab.argv("relayed", "LOG", *sizes, CPUS["n1"], f"{prefix}connect", address)
     server = lab.inside("n2", *listen)
     if not server.stdout.readline():
         raise Broken(f"nothing listens at {address}")
@@ -59,16 +60,17 @@ def over_relay(lab: Lab, sizes: tuple[int, int], kind: str) -> Workload:
 def compare(point: str, lab: Lab, megabytes: int, quick: bool) -> Iterator[Row]:
     """The rows of one link."""
     sizes = (megabytes // 4, 1000) if quick else (megabytes, 5000)
-    runs: dict[str, list[Workload]] = {kind: [] for kind in ("tcp", *KINDS)}
+    runs: dict[str, list[Workload]] = {kind: [] for kind in ("tcp", "bare", *KINDS)}
     for _ in range(1 if quick else 5):
         runs["tcp"].append(over_tcp(lab, sizes))
+        runs["bare"].append(over_tcp(lab, sizes, "bare-"))
         for kind in KINDS:
             runs[kind].append(over_relay(lab, sizes, kind))
 
     def values(kind: str, word: str) -> list[float]:
         return [float(run.lines(word)[0][0]) for run in runs[kind]]
 
-    for kind, name in KINDS.items():
+    for kind, name in (KINDS | {"bare": "floor"}).items():
         for way in ("to", "from"):
             yield row(
                 point,

@@ -4,12 +4,15 @@
  *   relayed LOG MB COUNT CPU connect ADDRESS      the parent's part, over TCP
  *   relayed LOG MB COUNT CPU listen ADDRESS       the child's part; prints "listening"
  *
+ * With "bare-" before connect and listen, each part has two pipes, and processes copy between those and the connection.
  * The parent logs "child PID", "ready", "trip MICROSECONDS" (the median), "to MIB_PER_SECOND", "from MIB_PER_SECOND"
  * and "done". */
 #include "meter.h"
 #include <arpa/inet.h>
 #include <netinet/tcp.h>
 #include <sched.h>
+#include <signal.h>
+#include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/wait.h>
 
@@ -108,6 +111,26 @@ static int over_tcp(const char *address, int listens)
 	return fd;
 }
 
+/* The least that a relay does in one direction. It ends with its parent. */
+static void copy(int from, int to)
+{
+	static char block[BLOCK];
+	if (fork())
+		return;
+	prctl(PR_SET_PDEATHSIG, SIGKILL);
+	for (ssize_t n; (n = read(from, block, BLOCK)) > 0 && write(to, block, n) == n;)
+		;
+	_exit(0);
+}
+
+static void put_pipes_before(int connection)
+{
+	int down[2], up[2];
+	need(!pipe(down) && !pipe(up), "no pipes");
+	copy(connection, down[1]), copy(up[0], connection);
+	in = down[0], out = up[1];
+}
+
 /* Forks. Each process keeps only its own ends, so that it is the only reader. */
 static pid_t split(int is_socket)
 {
@@ -134,7 +157,7 @@ int main(int argc, char **argv)
 		pattern[i] = i % PERIOD;
 	int is_tcp = argc == 7;
 	pid_t child = is_tcp ? 0 : split(!strcmp(argv[5], "socket"));
-	int measures = child || !strcmp(argv[5], "connect");
+	int measures = child || strstr(argv[5], "connect");
 	if (measures) {
 		log_file = open_log(argv[1]);
 		fprintf(log_file, "child %d\nready\n", child);
@@ -144,6 +167,14 @@ int main(int argc, char **argv)
 	while (!is_tcp && access(argv[6], F_OK))
 		usleep(10000);
 	run_on(argv[is_tcp || measures ? 4 : 7]);
+	if (strstr(argv[5], "bare-"))
+		put_pipes_before(in);
 	(measures ? measure : answer)(atol(argv[2]), atol(argv[3]));
-	wait(0);
+	/* The last bytes of the answer may still be in a pipe. */
+	if (is_tcp && !measures)
+		need(read(in, pattern, 1) >= 0, "no last byte");
+	else if (is_tcp)
+		put(1), usleep(100000);
+	else
+		wait(0);
 }
