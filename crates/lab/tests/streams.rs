@@ -2,9 +2,9 @@
 
 use crate::support::Workshop;
 use crate::support::agent::{Agent, agent_spec};
-use dunlin_lab::harness::Run;
+use dunlin_lab::harness::{Run, spec};
 use dunlin_lab::{Lab, Options};
-use dunlin_proto::control::{ExitStatus, RunSpec, WindowSize};
+use dunlin_proto::control::{ExitStatus, Reply, Request, RunSpec, WindowSize};
 
 const SIGKILL: i32 = 9;
 
@@ -96,5 +96,37 @@ fn a_moved_program_notices_that_its_caller_is_gone() {
             "BrokenPipeError: [Errno 32] Broken pipe"
         );
         lab.move_process(program.pid, to);
+    }
+}
+
+/// A pipe that doubled in each move would reach its limit in half of these.
+#[test]
+fn a_program_moves_while_its_caller_does_not_read() {
+    let lab = Lab::up("stream-unread", &Options::default());
+    for tty in [None, Some(WindowSize { rows: 11, cols: 22 })] {
+        let mut caller = lab.node("n1").connect();
+        caller
+            .send(&Request::Run(RunSpec {
+                tty,
+                ..spec(&["seq", "3000000"])
+            }))
+            .unwrap();
+        let Ok(Reply::Started { pid }) = caller.receive() else {
+            panic!("it has not started");
+        };
+        for to in ["n2", "n3", "n1"].into_iter().cycle().take(18) {
+            lab.move_process(pid, to);
+        }
+        let mut printed = Vec::new();
+        while let Reply::Output { bytes, .. } = caller.receive().unwrap() {
+            printed.extend(bytes);
+        }
+        let printed = String::from_utf8(printed).unwrap();
+        assert!(
+            printed
+                .lines()
+                .map(|line| line.parse().ok())
+                .eq((1..=3_000_000).map(Some))
+        );
     }
 }

@@ -139,7 +139,12 @@ fn no_output_is_lost_if_its_origin_is_upgraded_last() {
 mod soak {
     #[test]
     fn no_output_is_lost_in_the_other_orders() {
-        for order in [["n1", "n3", "n2"], ["n2", "n1", "n3"], ["n3", "n1", "n2"], ["n3", "n2", "n1"]] {
+        for order in [
+            ["n1", "n3", "n2"],
+            ["n2", "n1", "n3"],
+            ["n3", "n1", "n2"],
+            ["n3", "n2", "n1"],
+        ] {
             super::output_survives(&format!("upgrade-{}", order.concat()), order);
         }
     }

@@ -10,10 +10,10 @@
 //! The nest outlives the daemon, so nothing here may name the daemon, a peer or a move.
 
 pub mod cgroup;
+pub mod deputy;
 pub mod init;
 pub mod mqueue;
 mod nest;
-pub mod deputy;
 mod shelf;
 pub mod shm;
 pub mod status;

@@ -37,7 +37,7 @@ use proxy::Proxy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// What the limit for each user counts. Each export and each proxy has a thread and up to 15 descriptors.
@@ -59,6 +59,8 @@ pub struct Relays {
     proxies: Mutex<BTreeMap<u64, Arc<Proxy>>>,
     /// Held while a proxy is connected. Its origin knows it before `proxies` does.
     connecting: Mutex<()>,
+    /// Empties the pipe with this inode number if a run has it.
+    make_room: OnceLock<Box<dyn Fn(u64) + Send + Sync>>,
     me: Weak<Relays>,
 }
 
@@ -80,6 +82,7 @@ impl Relays {
             exports,
             proxies: Mutex::new(proxies),
             connecting: Mutex::default(),
+            make_room: OnceLock::new(),
             me: me.clone(),
         }))
     }

@@ -254,6 +254,14 @@ impl Runs {
         })
     }
 
+    /// Empties the output pipes of a run here, because a move or an exit waits for room in them. An enlarged pipe would fill
+    /// up again if the run's caller does not read.
+    pub(crate) fn make_room(&self, id: RunId) {
+        if let Some(run) = self.run(id).filter(|run| !run.pipes.outbox().is_overfull()) {
+            run.pipes.drain();
+        }
+    }
+
     /// The run whose first process this is, if that has not ended.
     pub fn of(&self, pid: Pid) -> Option<Arc<Run>> {
         let is_it = |r: &&Arc<Run>| r.pid() == Some(pid) && !r.ended.load(Ordering::Acquire);

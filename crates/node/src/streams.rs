@@ -67,6 +67,14 @@ pub fn build(basics: &Basics, relays: Arc<Relays>, services: &mut Services) -> i
         store.clone(),
     );
     let runs = Runs::new(peers.own(), mark, store, consoles.clone(), logs.clone());
+    let of_pipes = Arc::downgrade(&runs);
+    relays.make_room_by(Box::new(move |inode| {
+        if let Some(runs) = of_pipes.upgrade()
+            && let Some(stream) = runs.stream_of(inode)
+        {
+            runs.make_room(stream.run);
+        }
+    }));
     let streams = Arc::new(Streams {
         peers,
         runs: runs.clone(),

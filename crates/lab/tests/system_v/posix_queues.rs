@@ -1,6 +1,6 @@
 //! POSIX message queues are found and used from every node.
 
-use super::{SIGKILL, SIGUSR1, becomes, is, deputy_calls};
+use super::{SIGKILL, SIGUSR1, becomes, deputy_calls, is};
 use crate::support::Workshop;
 use crate::support::agent::Agent;
 use dunlin_lab::Lab;

@@ -5,7 +5,7 @@
 
 use super::lists::{self, UndoList};
 use super::messages::{
-    CallProgress, CallerState, FromDeputy, DeputyClients, RemoteCall, RemoteOperation, Ticket, ToDeputy,
+    CallProgress, CallerState, DeputyClients, FromDeputy, RemoteCall, RemoteOperation, Ticket, ToDeputy,
 };
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::mqueue;

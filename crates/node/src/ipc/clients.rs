@@ -7,7 +7,7 @@ use crate::failure::nest_failure;
 use crate::peers::Services;
 use crate::queues::Queues;
 use dunlin_nest::Nest;
-use dunlin_nest::deputy::messages::{CallProgress, FromDeputy, DeputyClients, RemoteOperation, ToDeputy};
+use dunlin_nest::deputy::messages::{CallProgress, DeputyClients, FromDeputy, RemoteOperation, ToDeputy};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeSet;

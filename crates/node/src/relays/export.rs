@@ -151,6 +151,9 @@ impl RelayExport {
         // A program can hold the lock of its pipe for any time. That may stop one thread, but no more.
         let crossed = |_| io::Error::other("two requests of a relay have crossed");
         let state = &mut *self.state.try_lock().map_err(crossed)?;
+        if let Some(make_room) = relays.make_room.get().filter(|_| request.is_urgent) {
+            make_room(self.inode().number);
+        }
         let mut host = Host {
             turn: self.buffers.turn(&self.fd, self.inode(), &mut state.inspector)?,
             export: self,

@@ -30,6 +30,11 @@ const SETTLE_WITHIN: Duration = Duration::from_secs(2);
 const WAITING_BYTES: usize = 256 << 10;
 
 impl Relays {
+    /// Sets what is tried before the pipe of a run is enlarged for a flush. The function gets the inode number.
+    pub(crate) fn make_room_by(&self, make_room: Box<dyn Fn(u64) + Send + Sync>) {
+        assert!(self.make_room.set(make_room).is_ok(), "it is set once");
+    }
+
     /// Opens the proxy of a stream for a process. `None` if the stream has ended.
     pub(crate) fn connect_stream(&self, stream: StreamRef, role: Role) -> io::Result<Option<OwnedFd>> {
         let _connecting = lock(&self.connecting);

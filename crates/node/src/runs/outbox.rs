@@ -96,6 +96,11 @@ impl Outbox {
         drop(self.changed.wait_while(lock(&self.state), is_full));
     }
 
+    /// Whether so much is queued that not even a move may add more.
+    pub fn is_overfull(&self) -> bool {
+        lock(&self.state).bytes >= 64 * WINDOW_BYTES
+    }
+
     /// Queues output.
     pub fn put(&self, stream: StreamKind, bytes: &[u8]) {
         let (stream, bytes) = (if stream == StreamKind::Stderr { 2 } else { 1 }, bytes.to_vec());

@@ -192,7 +192,7 @@ impl Terminals {
         {
             let _turn = lock(&console.turn);
             let _keys = console.set_keys(None)?;
-            console.drain()?;
+            self.drain_one(console)?;
             self.streams.settle(&BTreeSet::from([stream_of(console.run)]))?;
             terminal::settle_keys(console.master.as_fd())?;
         }
@@ -205,7 +205,7 @@ impl Terminals {
         let Some(console) = self.consoles.of(run) else {
             return Ok(());
         };
-        console.drain()?;
+        self.drain_one(&console)?;
         self.streams
             .relays
             .settle_streams(|its, role| its == stream_of(run) && role.writes())?;
@@ -222,8 +222,13 @@ impl Terminals {
     /// Moves what programs have written to terminals into the pipes. Call it before the end of a process is reported.
     pub fn drain(&self) {
         for console in self.consoles.all() {
-            log("passing on the output of a terminal", console.drain());
+            log("passing on the output of a terminal", self.drain_one(&console));
         }
+    }
+
+    fn drain_one(&self, console: &Console) -> io::Result<()> {
+        self.runs.make_room(console.run);
+        console.drain()
     }
 
     /// Lets the consoles of a first process read the keys, because it has arrived or was not moved.
