@@ -3,6 +3,7 @@
 
     unlimited  the link of a lab as it is, which is as fast as the CPUs
     gigabit    a link of 1 Gbit/s
+    terminal   the echo of a key by the terminal of a program that never moves, against --baseline
 
 A parent on n1 shares two pipes or a socket pair with its child, which has moved to n2. Each is the only reader of its
 end. They measure the round trip of one byte, and a stream to and from the child in writes of 64 KiB. The relay is
@@ -13,7 +14,10 @@ Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 othe
 """
 
 import os
+import pty
+import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
@@ -106,5 +110,31 @@ def gigabit(lab: Lab, quick: bool) -> Iterator[Row]:
         yield from compare("gigabit", shaped, 128, quick)
 
 
+def echoes(lab: Lab, count: int) -> float:
+    """The median time from a key to its echo through `dunlin run`, in microseconds."""
+    master, slave = pty.openpty()
+    command = [lab.dunlin, "--lab", lab.name, "--node", "n1", "run", "-t", "--", "sh", "-c", "stty raw; echo; exec sleep 600"]
+    with subprocess.Popen(["setsid", "-c", *command], stdin=slave, stdout=slave, stderr=slave) as run:
+        os.read(master, 100)
+        took = []
+        for _ in range(count):
+            began = time.perf_counter()
+            os.write(master, b"x")
+            os.read(master, 1)
+            took.append((time.perf_counter() - began) * 1e6)
+        run.kill()
+    os.close(master)
+    os.close(slave)
+    return median(took)
+
+
+def terminal(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The keys and the screen of a terminal pass through pipes, also at the origin."""
+    with lab.with_baseline() as labs:
+        own, *earlier = zip(*([echoes(one, 1000) for one in labs] for _ in range(2 if quick else 7)), strict=True)
+    reference = median(earlier[0]) if earlier else None
+    yield row("terminal", "echo of a key", "µs", own, against="baseline, µs" if earlier else "", reference=reference)
+
+
 if __name__ == "__main__":
-    main("relay", __doc__, [unlimited, gigabit])
+    main("relay", __doc__, [unlimited, gigabit, terminal])
