@@ -145,14 +145,14 @@ pub(super) fn outlive_origin(relays: &Relays, proxy: &Proxy) -> bool {
         return false;
     }
     if proxy.original.role.writes() {
-        crate::failure::log("dropping output for a dead node", make_room(&proxy.far));
+        crate::failure::log("dropping output for a dead node", drop_if_full(&proxy.far));
     }
     proxy.watcher.wait(CHECK_EVERY);
     true
 }
 
 /// Enlarges a full pipe once, and after that drops its content.
-fn make_room(far: &OwnedFd) -> io::Result<()> {
+fn drop_if_full(far: &OwnedFd) -> io::Result<()> {
     let is_full = || io::Result::Ok(!readiness(reopen(far, OFlags::WRONLY)?)?.contains(PollFlags::OUT));
     // Closing a writing end wakes the watcher if no other one is open.
     if readiness(far)? != PollFlags::IN || !is_full()? {
