@@ -70,6 +70,22 @@ fn a_late_hand_over_is_older_than_the_next_move() {
 }
 
 #[test]
+fn a_late_hand_over_leaves_a_socket_that_has_returned_where_it_is() {
+    let rig = Rig::new();
+    let [one, two] = &rig.machines;
+    let endpoint = port(Proto::Udp, 5000);
+    let hold = two.edge.hold(by(1), &[endpoint]).unwrap();
+    let sender = udp(&two.nest, "0.0.0.0:0");
+    sender.send_to(&0u32.to_ne_bytes(), (INSIDE, 5000)).unwrap();
+    until("it is held", || two.edge.counters().unwrap().held == 1);
+    let returned = udp(&two.nest, "0.0.0.0:5000");
+    two.edge.arrive(&[endpoint]).unwrap();
+    two.edge.hand_over(&hold, one.slot).unwrap();
+    assert_eq!(two.edge.node_of(&endpoint).unwrap(), Some(two.slot));
+    take_numbers(&returned, 0..1);
+}
+
+#[test]
 fn a_scan_from_before_the_return_of_a_socket_does_not_close_its_port() {
     let rig = Rig::new();
     let [one, two] = &rig.machines;

@@ -127,9 +127,13 @@ impl Inner {
         let mut park = self.turn();
         let failed = || kernel("letting go what was held for move", &hold.by);
         let mut entries = Vec::with_capacity(endpoints.len());
-        for (endpoint, epoch) in endpoints {
+        for ((endpoint, epoch), (_, before)) in endpoints.iter().zip(&hold.endpoints) {
             let name = name(endpoint);
             let old = self.entry_of(&name)?;
+            // A held entry keeps its epoch, unless its socket has come back, or an earlier call has got this far.
+            if old.is_some_and(|old| old.epoch > *before && (old.hop, old.hold, old.epoch) != (at.0, true, *epoch)) {
+                continue;
+            }
             self.set(&name, old, at, true, *epoch)?;
             entries.push((name, entry(old, at, false, *epoch)));
         }
