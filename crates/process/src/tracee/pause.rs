@@ -19,7 +19,7 @@ use dunlin_sys::ptrace::{Options, Running, Stop, TraceError};
 use dunlin_sys::refuge::{Others, Refuge};
 use std::fs::File;
 use std::ops::{Deref, DerefMut};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The first thread of a program, stopped for a moment.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Pause {
         let dir = ProcDir::process(host);
         let pid = Pid(dir.status()?.ns_pids.last().copied().ok_or(CaptureError::Gone)?);
         // Look for the refuge while the program runs, because this takes long.
-        let refuge = match syscall_instruction(&dir) {
+        let refuge = match instruction_after_exec(&dir) {
             Err(FootholdError::NoVdso) => return Err(without_vdso(pid)),
             at => Refuge::find(host, at?)?,
         };
@@ -130,6 +130,22 @@ impl Pause {
         }
         self.thread.release()
     }
+}
+
+/// Like [`syscall_instruction`], for a running process. execve(2) closes descriptors before it maps the vDSO, so whoever
+/// has seen the exec by a pipe may find none yet. The command line is empty until the program is loaded.
+fn instruction_after_exec(dir: &ProcDir) -> Result<u64, FootholdError> {
+    let deadline = Instant::now() + STOP_PATIENCE;
+    let is_loading = || {
+        let lives = dir.stat().is_ok_and(|stat| !matches!(stat.state, 'Z' | 'X'));
+        lives && dir.bytes("cmdline").is_ok_and(|line| line.is_empty())
+    };
+    syscall_instruction(dir).or_else(|_| {
+        while is_loading() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        syscall_instruction(dir)
+    })
 }
 
 fn without_vdso(pid: Pid) -> CaptureError {
