@@ -10,7 +10,7 @@ mod locks;
 mod replies;
 
 use crate::control::{Expectation, Wish};
-use crate::service::Daemon;
+use crate::daemon::Daemon;
 use crate::wire::{EntryName, FileAnswer, FileCall, NodeAttributes, ROOT};
 use callers::Caller;
 use dunlin_proto::ids::Slot;

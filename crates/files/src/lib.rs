@@ -8,6 +8,7 @@
 
 mod client;
 pub mod control;
+mod daemon;
 pub mod link;
 pub mod mount;
 mod server;

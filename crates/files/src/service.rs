@@ -7,11 +7,11 @@
 //! program, and it ends with init. Its connections to other nodes outlive the daemon, too.
 
 use crate::client::View;
-use crate::control::{self, Fulfilled, LOG_NAME, Order, SOCKET_NAME, ServiceIdentity, Wish};
+use crate::control::{self, Fulfilled, LOG_NAME, Order, SOCKET_NAME, ServiceIdentity};
+use crate::daemon::Daemon;
 use crate::errno;
 use crate::server::Server;
 use crate::wire::{FileAnswer, FileCall, VERSION};
-use dunlin_proto::form;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{Fork, fork};
@@ -35,22 +35,6 @@ pub const ROLE: &str = "files";
 const GREET_WITHIN: Duration = Duration::from_secs(3);
 /// The pause after a connection could not be accepted.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-
-/// The daemon that listens to the service's wishes, with its PID.
-#[derive(Default)]
-pub(crate) struct Daemon(Mutex<Option<(OwnedFd, i32)>>);
-
-impl Daemon {
-    /// Returns whether a daemon has got the wish.
-    pub fn wish(&self, wish: Wish) -> bool {
-        let send = |(socket, _): &(OwnedFd, i32)| fdpass::send(socket, &form::encode(&wish)?, &[], None, false);
-        lock(&self.0).as_ref().is_some_and(|daemon| send(daemon).is_ok())
-    }
-
-    pub fn pid(&self) -> i32 {
-        lock(&self.0).as_ref().map_or(0, |(_, pid)| *pid)
-    }
-}
 
 struct Service {
     identity: ServiceIdentity,
@@ -161,11 +145,8 @@ impl Service {
             if control::send(connection, &result, returned.as_ref().map(AsFd::as_fd).as_slice()).is_err() {
                 break;
             }
-            if listens && let Ok(peer) = net::sockopt::socket_peercred(connection) {
-                *lock(&self.daemon.0) = connection
-                    .try_clone()
-                    .ok()
-                    .map(|it| (it, peer.pid.as_raw_nonzero().get()));
+            if listens {
+                self.daemon.listens_on(connection);
             }
         }
         self.server.table.remove_holder(visit.holder);

@@ -1,6 +1,6 @@
 //! The thread that waits for a request. The kernel names only its file-system user and group, so /proc tells the rest.
 
-use crate::service::Daemon;
+use crate::daemon::Daemon;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use std::sync::OnceLock;

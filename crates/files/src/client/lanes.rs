@@ -4,7 +4,7 @@
 //! repeats the reply that it has kept for the lane. A call waits until the server answers, or its node is called dead.
 
 use crate::control::Wish;
-use crate::service::Daemon;
+use crate::daemon::Daemon;
 use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;

@@ -1,7 +1,7 @@
 //! Finds mapped files of the file root that cannot be used from another node.
 //!
 //! Each node has its own copy of a mapped page. So a mapping must not leave behind a process that writes to the file, or
-//! that is to see what is written through the mapping.
+//! that is to see what is written through the mapping. A record lock shows that a program expects such a process.
 
 use crate::files::identify;
 use crate::obstacle;
@@ -9,8 +9,12 @@ use crate::space::{MappingKind, Space};
 use crate::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::description_locks::{self, Range};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
+use rustix::fs::{Mode, OFlags};
+use std::os::fd::AsFd;
+use std::path::Path;
 
 /// `listing` has the mappings of which `space` was made.
 pub(super) fn look(
@@ -29,8 +33,8 @@ pub(super) fn look(
             continue;
         }
         // If it is gone, the freeze sees the final state.
-        let opener = identify(dir.path(&format!("map_files/{:x}-{:x}", range.0, range.1)));
-        let opener = opener.and_then(|file| around.opener(file, !writable));
+        let link = dir.path(&format!("map_files/{:x}-{:x}", range.0, range.1));
+        let opener = identify(&link).and_then(|file| around.opener(file, !writable));
         let mapper = || {
             let (listed, _) = listing
                 .iter()
@@ -44,6 +48,11 @@ pub(super) fn look(
                 ),
                 "move the whole tree (--tree), or end that process",
             ),
+            None if writable && has_record_lock(&link) => (
+                "it is mapped for writing and locked, as by SQLite in WAL mode, and its next user would not see the same pages"
+                    .into(),
+                "keep the program on this node, or use a mode without a mapped file (SQLite: journal_mode=DELETE)",
+            ),
             None if writable && !around.may_split() => (
                 "it is mapped for writing, and a program that maps it here later would not see those writes".into(),
                 "use `dunlin move`",
@@ -55,4 +64,14 @@ pub(super) fn look(
             ..obstacle::mapping(pid, range, &file.path, why, hint)
         });
     }
+}
+
+fn has_record_lock(link: &Path) -> bool {
+    let whole = Range {
+        write: Some(true),
+        start: 0,
+        length: 0,
+    };
+    let opened = rustix::fs::open(link, OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty());
+    opened.is_ok_and(|file| description_locks::test(file.as_fd(), whole).is_ok_and(|found| found.write.is_some()))
 }
