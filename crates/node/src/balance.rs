@@ -19,12 +19,11 @@ mod verdicts;
 use crate::basics::Basics;
 use crate::config::NodeConfig;
 use crate::directory::Directory;
-use crate::moves::{Destination, Examiner, Mover};
+use crate::moves::{Destination, Examiner, Mover, SharedFiles};
 use crate::network::edge::Edge;
 use crate::peers::{Peers, Services};
 use crate::processes::NestProc;
 use crate::processes::load::Meter;
-use crate::roots::FileRoots;
 use crate::segments::Sharing;
 use crate::surrogates::registry::{Hidden, Residents};
 use dunlin_cluster::balance::Balancer;
@@ -80,7 +79,7 @@ pub struct Balance {
     mover: Arc<Mover>,
     examiner: Arc<Examiner>,
     destination: Arc<Destination>,
-    roots: Arc<FileRoots>,
+    files: Arc<SharedFiles>,
     machine: Mutex<Balancer>,
     setting: Mutex<Setting>,
     sampler: Mutex<Sampler>,
@@ -102,7 +101,7 @@ impl Balance {
         edge: Edge,
         (mover, examiner): (Arc<Mover>, Arc<Examiner>),
         destination: Arc<Destination>,
-        roots: Arc<FileRoots>,
+        files: Arc<SharedFiles>,
     ) -> io::Result<Arc<Balance>> {
         let config = basics.config.clone();
         let setting = basics.nest.shelf::<Setting>().get(KEY)?;
@@ -134,7 +133,7 @@ impl Balance {
             mover,
             examiner,
             destination,
-            roots,
+            files,
             me: me.clone(),
         }))
     }

@@ -20,7 +20,6 @@ pub mod pipe;
 pub mod process;
 mod recapture;
 pub mod relayed;
-pub mod served;
 pub mod signals;
 pub mod socket;
 pub mod stream;

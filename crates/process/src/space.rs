@@ -216,7 +216,6 @@ mod tests {
             inode: 1,
             device: 0,
             handle: None,
-            served: None,
         };
         Space {
             layout: [0; 11],

@@ -82,7 +82,6 @@ impl crate::fixture::Node {
             pid,
             to: Some("nowhere".into()),
             tree: false,
-            leaves_files: false,
         })
         .last()
     }

@@ -367,7 +367,6 @@ pub fn ask_role(args: &[String]) -> ExitCode {
             pid,
             to: None,
             tree: false,
-            leaves_files: false,
         },
         "ps" => Request::Ps {
             local: false,

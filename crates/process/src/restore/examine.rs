@@ -44,11 +44,8 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
         ));
     }
     let rights = traits.rights();
-    // The files of the file root are there if its node answers.
-    let mut say = |file: &FileRef, open: &dyn Fn() -> Result<OwnedFd, FileError>| {
-        if file.served.is_none()
-            && let Err(error) = open()
-        {
+    let mut say = |file: &FileRef, looked: Result<OwnedFd, FileError>| {
+        if let Err(error) = looked {
             let obstacle = file::missing(pid, file, &error);
             if !obstacles.contains(&obstacle) {
                 obstacles.push(obstacle);
@@ -56,9 +53,9 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
         }
     };
     for directory in [&plan.image.traits.root, &plan.image.traits.cwd] {
-        say(directory, &|| files.enter(directory, &rights));
+        say(directory, files.enter(directory, &rights));
     }
-    let mut look = |file: &FileRef, flags: OFlags, how: Use| say(file, &|| files.open(file, flags, how, &rights));
+    let mut look = |file: &FileRef, flags: OFlags, how: Use| say(file, files.open(file, flags, how, &rights));
     look(&space.exe, OFlags::RDONLY, Use::Content);
     for mapping in &space.mappings {
         match mapping.kind {
@@ -99,9 +96,7 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
                 NamedKind::Path => description.flags,
                 _ => description.flags & O_ACCMODE,
             };
-            say(&file.file, &|| {
-                file.open(OFlags::from_bits_retain(flags), &rights, files)
-            });
+            say(&file.file, file.open(OFlags::from_bits_retain(flags), &rights, files));
         }
     }
     obstacles.extend(
