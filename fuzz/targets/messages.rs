@@ -2,6 +2,7 @@
 
 use dunlin_cluster::lease::Beat;
 use dunlin_cluster::views::ViewMsg;
+use dunlin_files::wire::{FileAnswer, FileRequest, Greeting};
 use dunlin_nest::deputy::messages::{RemoteCall, RemoteOperation};
 use dunlin_node::ipc::requests as ipc;
 use dunlin_node::peers;
@@ -26,7 +27,7 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 /// A type of message: its parser, and what makes examples of it.
 type Message = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-const MESSAGES: [Message; 31] = [
+const MESSAGES: [Message; 34] = [
     (parse::<Hello>, examples_of::<Hello>),
     (parse::<Welcome>, examples_of::<Welcome>),
     (parse::<JoinRequest>, || vec![encode(&join_request())]),
@@ -61,6 +62,9 @@ const MESSAGES: [Message; 31] = [
     request::<relays::CloseRelay>(),
     request::<relays::WakeRelay>(),
     request::<relays::Exchange>(),
+    (parse::<Greeting>, examples_of::<Greeting>),
+    (parse::<FileRequest>, examples_of::<FileRequest>),
+    (parse::<FileAnswer>, examples_of::<FileAnswer>),
 ];
 
 /// A request between daemons, and its reply.

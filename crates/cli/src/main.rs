@@ -246,6 +246,9 @@ pub struct CanMoveArgs {
     /// Check all its descendants too
     #[arg(long)]
     tree: bool,
+    /// Check a move with --leave-files, as `dunlin drain` makes it
+    #[arg(long)]
+    leave_files: bool,
     /// As JSON: {pid, to, movable, obstacles [{pid, kind, object, why, hint}], notes, depends_on {node: [what, ...]}}
     #[arg(long)]
     json: bool,
@@ -263,6 +266,9 @@ pub struct MoveArgs {
     /// Move all its descendants too
     #[arg(long)]
     tree: bool,
+    /// Give it the files of the new node, so that it does not depend on the node that has its files now
+    #[arg(long)]
+    leave_files: bool,
     /// When its memory is sent; that of a tree that forks all the time is always sent on demand
     #[arg(long, value_enum, default_value_t = Mode::Auto)]
     mode: Mode,
@@ -323,6 +329,11 @@ fn main() -> ExitCode {
             return exit::finish(Err(exit::Failed::new(exit::USAGE, message)));
         }
         return dunlin_nest::init::main(words);
+    }
+    if role.as_ref().is_some_and(|role| role == dunlin_files::service::ROLE)
+        && rustix::net::sockopt::socket_type(std::io::stdin()).is_ok()
+    {
+        return exit::finish(roles::files(words.next()));
     }
     if role.is_some_and(|role| role == background::ROLE) {
         return background::main();

@@ -5,7 +5,7 @@ use crate::exit::{self, Failed, Outcome, REFUSED};
 use crate::processes::bytes;
 use crate::progress::ProgressLine;
 use crate::text::plain;
-use crate::{CanMoveArgs, MoveArgs, Target, own_files};
+use crate::{CanMoveArgs, MoveArgs, Target};
 use dunlin_proto::control::{MoveReport, MoveRequest, Obstacle, Reply, Request, Side, Step};
 use dunlin_proto::ids::Pid;
 use serde::Serialize;
@@ -84,6 +84,7 @@ pub fn main(args: MoveArgs, target: &Target) -> Outcome {
         is_auto: args.mode.fixed().is_none(),
         wait: args.wait.into(),
         verify: args.verify,
+        leaves_files: args.leave_files,
     };
     let mut line = ProgressLine::new();
     let reply = target.follow(&Request::Move(request), |reply| {
@@ -94,10 +95,7 @@ pub fn main(args: MoveArgs, target: &Target) -> Outcome {
     });
     drop(line);
     match reply? {
-        Reply::Moved(reports) => {
-            own_files::warn(target);
-            moved(&reports, &args)
-        }
+        Reply::Moved(reports) => moved(&reports, &args),
         Reply::Refused(obstacles) => {
             if args.json {
                 exit::print_json(&json_verdict(pid, Some(&args.to), &obstacles))?;
@@ -118,6 +116,7 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
         destination,
         to,
         tree,
+        leave_files,
         ..
     } = args;
     let pid = target.pid(&process)?;
@@ -126,6 +125,7 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
         pid,
         to: to.clone(),
         tree,
+        leaves_files: leave_files,
     };
     let (obstacles, notes) = match target.ask(&request)? {
         Reply::Verdict { obstacles, notes } => (obstacles, notes),

@@ -1,20 +1,15 @@
-//! Warns that a program finds other files on another node.
+//! Warns that a drained program finds other files on its new node.
 
 use crate::{Target, exit};
 use dunlin_proto::control::{Reply, Request};
 
 /// Warns if the nodes have files of their own.
 pub fn warn(target: &Target) {
-    warn_unless(target, |_| false);
-}
-
-/// Like [`warn`], but says nothing if `is_only` holds for the name of the node that is asked.
-pub fn warn_unless(target: &Target, is_only: impl FnOnce(&str) -> bool) {
     // A daemon of protocol 7 does not know the request.
-    let Ok(Reply::Shared { node, directories }) = target.ask(&Request::Shared) else {
+    let Ok(Reply::Shared { directories, .. }) = target.ask(&Request::Shared) else {
         return;
     };
-    if directories.iter().any(|path| path == "/") || is_only(&node) {
+    if directories.iter().any(|path| path == "/") {
         return;
     }
     let hint = match &directories[..] {
@@ -22,6 +17,6 @@ pub fn warn_unless(target: &Target, is_only: impl FnOnce(&str) -> bool) {
         shared => format!("keep its data in a shared directory: {}", shared.join(", ")),
     };
     exit::say(&format!(
-        "warning: each node has files of its own, and a program opens those of the node where it runs\nhint: {hint}"
+        "warning: each node has files of its own, and the programs of a drained node get those of their new nodes\nhint: {hint}"
     ));
 }

@@ -69,6 +69,14 @@ pub fn node(args: NodeArgs) -> Outcome {
     Ok(0)
 }
 
+/// Runs the file service that a daemon has started, in this control group.
+pub fn files(cgroup: Option<std::ffi::OsString>) -> Outcome {
+    start_log();
+    let ran = dunlin_files::service::run(cgroup.as_ref().map(std::path::Path::new));
+    ran.map_err(|e| Failed::new(FAILED, format!("the file service: {e}")))?;
+    Ok(0)
+}
+
 /// Removes a node from this machine. Refuses if programs would end with it, unless the user accepts that with `--kill`.
 fn end(args: &NodeArgs) -> Outcome {
     let config = NodeConfig::load(&args.config).map_err(|e| Failed::new(FAILED, error_text(&e)))?;

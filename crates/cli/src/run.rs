@@ -6,7 +6,7 @@ use crate::background;
 use crate::connect::lost;
 use crate::exit::{self, FAILED, Failed, OWN_FAILURE, Outcome, USAGE};
 use crate::relay::{Input, Relay};
-use crate::{Target, output, own_files, terminal};
+use crate::{Target, output, terminal};
 use clap::Args;
 use dunlin_lab::control::Connection;
 use dunlin_proto::control::{ExitStatus, Labels, Placement, Reply, Request, RunSpec};
@@ -45,9 +45,12 @@ pub struct RunArgs {
     #[arg(long, value_name = "K=V")]
     env: Vec<OsString>,
     /// Start it on this node, on the least loaded of several, or on the `best` of all [default: the node that is asked; with
-    /// -d, `best` if the cluster balances itself and the directory is shared]
+    /// -d, `best` if the cluster balances itself]
     #[arg(long, value_name = "NODE,…", value_delimiter = ',')]
     on: Vec<String>,
+    /// Give it the files of the node on which it starts [default: those of the node that is asked]
+    #[arg(long)]
+    leave_files: bool,
     /// Give it a name, which commands take in place of its PID
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -112,9 +115,6 @@ pub fn logs(pid: Pid, follow: bool, target: &Target) -> Outcome {
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
     let detach = args.detach;
     let spec = spec(args, target.names_daemon())?;
-    if let Placement::Best(nodes) = &spec.placement {
-        own_files::warn_unless(target, |asked| *nodes == [asked]);
-    }
     // If the terminal is not ours, the program still gets one, but no input from us.
     let input = match (&spec.tty, terminal::is_ours()) {
         (None, _) => Input::Stream,
@@ -125,9 +125,12 @@ fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed>
     connection
         .send(&Request::Run(spec))
         .map_err(|e| lost(&connection, &e))?;
-    let pid = match connection.receive().map_err(|e| lost(&connection, &e))? {
-        Reply::Started { pid } => pid,
-        other => return Err(exit::unexpected(other)),
+    let pid = loop {
+        match connection.receive().map_err(|e| lost(&connection, &e))? {
+            Reply::Started { pid } => break pid,
+            Reply::Output { stream, bytes } => drop(output::write(stream, &bytes)?),
+            other => return Err(exit::unexpected(other)),
+        }
     };
     if detach {
         exit::print(&format!("{pid}\n"))?;
@@ -200,6 +203,7 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             [best] if best == "best" => Placement::Best(vec![]),
             _ => Placement::Best(args.on),
         },
+        takes_files: !args.leave_files,
         labels: Labels {
             name: args.name,
             stays: args.stay,

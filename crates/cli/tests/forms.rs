@@ -18,7 +18,7 @@ type Root = (&'static str, &'static str);
 
 /// What is sent, with its version and the types it begins with. Requests between daemons and their replies are found by the
 /// trait that they implement, and belong to the first.
-const MESSAGES: [(&str, u32, &[Root]); 3] = [
+const MESSAGES: [(&str, u32, &[Root]); 4] = [
     (
         "peers",
         dunlin_proto::PROTOCOL,
@@ -59,6 +59,18 @@ const MESSAGES: [(&str, u32, &[Root]); 3] = [
             ("nest/src/wire.rs", "FromInit"),
             ("nest/src/deputy/messages.rs", "ToDeputy"),
             ("nest/src/deputy/messages.rs", "FromDeputy"),
+        ],
+    ),
+    (
+        "files",
+        dunlin_files::wire::VERSION,
+        &[
+            ("files/src/wire.rs", "Greeting"),
+            ("files/src/wire.rs", "FileRequest"),
+            ("files/src/wire.rs", "FileAnswer"),
+            ("files/src/control.rs", "Order"),
+            ("files/src/control.rs", "Fulfilled"),
+            ("files/src/control.rs", "Wish"),
         ],
     ),
 ];
@@ -241,7 +253,7 @@ impl Source {
     fn read() -> Source {
         let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates/cli");
         let mut files = BTreeMap::new();
-        let mut queue: VecDeque<PathBuf> = ["proto", "cluster", "pager", "nest", "process", "node"]
+        let mut queue: VecDeque<PathBuf> = ["proto", "cluster", "files", "pager", "nest", "process", "node"]
             .map(|name| crates.join(name).join("src"))
             .into();
         while let Some(path) = queue.pop_front() {

@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 33] = [
+const ROOMS: [&str; 34] = [
     "ticker",
     "watcher",
     "config",
@@ -25,6 +25,7 @@ const ROOMS: [&str; 33] = [
     "home",
     "processes",
     "basics",
+    "roots",
     "runs",
     "admission",
     "directory",
@@ -50,13 +51,14 @@ const ROOMS: [&str; 33] = [
 const APART: &str = "removal";
 
 /// The parts of the daemon whose `impl` blocks are in at most [`MAX_FILES`] files.
-const PARTS: [&str; 21] = [
+const PARTS: [&str; 22] = [
     "Sharing",
     "Names",
     "Programs",
     "Exports",
     "Home",
     "Basics",
+    "FileRoots",
     "Directory",
     "Arrivals",
     "Keepers",

@@ -224,10 +224,22 @@ impl Lab {
     /// The obstacles to a move of this process.
     #[track_caller]
     pub fn can_move(&self, pid: Pid, to: Option<&str>) -> Vec<Obstacle> {
+        self.obstacles(pid, to, false)
+    }
+
+    /// The obstacles to a move of this process with `--leave-files`.
+    #[track_caller]
+    pub fn can_move_without_files(&self, pid: Pid, to: &str) -> Vec<Obstacle> {
+        self.obstacles(pid, Some(to), true)
+    }
+
+    #[track_caller]
+    fn obstacles(&self, pid: Pid, to: Option<&str>, leaves_files: bool) -> Vec<Obstacle> {
         match self.node("n1").ask(&Request::CanMove {
             pid,
             to: to.map(str::to_owned),
             tree: false,
+            leaves_files,
         }) {
             Reply::Verdict { obstacles, .. } => obstacles,
             other => panic!("can-move {pid}: {other:?}"),
@@ -310,5 +322,14 @@ pub fn request(pid: Pid, to: &str) -> MoveRequest {
         is_auto: false,
         wait: WaitFor::Drained,
         verify: false,
+        leaves_files: false,
+    }
+}
+
+/// Like [`request`], with `--leave-files`.
+pub fn request_without_files(pid: Pid, to: &str) -> MoveRequest {
+    MoveRequest {
+        leaves_files: true,
+        ..request(pid, to)
     }
 }

@@ -1,6 +1,6 @@
-//! Files on nodes with disks of their own: equal content, and a `shared` directory that is not shared.
+//! Moves with `--leave-files` between nodes with disks of their own: equal content, and a `shared` directory that is not shared.
 
-use dunlin_lab::harness::{NotMoved, request};
+use dunlin_lab::harness::{NotMoved, request_without_files};
 use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::ids::Pid;
@@ -24,8 +24,8 @@ fn shell(lab: &Lab, node: &str, script: &str) {
 /// The objects and causes for which both `can-move` and `move` refuse a process.
 #[track_caller]
 fn refusals(lab: &Lab, pid: Pid, to: &str) -> Vec<String> {
-    let foretold = lab.can_move(pid, Some(to));
-    let Err(NotMoved::Refused(obstacles)) = lab.move_as(request(pid, to)) else {
+    let foretold = lab.can_move_without_files(pid, to);
+    let Err(NotMoved::Refused(obstacles)) = lab.move_as(request_without_files(pid, to)) else {
         panic!("it was not refused; can-move said {foretold:?}")
     };
     assert_eq!(foretold, obstacles);
@@ -50,7 +50,7 @@ for line in sys.stdin: print(line.strip(), opened.read(), pages[:].decode(), flu
     }
     let mut reader = lab.node("n1").run(&["/var/tmp/python", "-c", READER]);
     reader.until_says("ready");
-    assert_eq!(lab.can_move(reader.pid, Some("n2")), []);
+    assert_eq!(lab.can_move_without_files(reader.pid, "n2"), []);
 
     // The verdict must not outlast a change that keeps size and modification time.
     let write = |text| format!("printf {text} >/var/tmp/mapped; touch -d 2002-01-01 /var/tmp/mapped");
@@ -59,9 +59,11 @@ for line in sys.stdin: print(line.strip(), opened.read(), pages[:].decode(), flu
     assert_eq!(refusals(&lab, reader.pid, "n2"), [differs]);
 
     shell(&lab, "n2", &write("two"));
-    lab.move_verified(reader.pid, "n2");
-    lab.move_process(reader.pid, "n1");
-    lab.move_process(reader.pid, "n2");
+    for node in ["n2", "n1", "n2"] {
+        let mut asked = request_without_files(reader.pid, node);
+        asked.verify = true;
+        lab.move_as(asked).unwrap();
+    }
     reader.type_in("read\n");
     reader.until_says("read one two");
 }
@@ -89,7 +91,7 @@ fn a_shared_directory_that_is_not_shared_is_noticed() {
     };
     let append = format!("exec 3>>{path}/log");
     let (idle, working, first) = (start(":"), start(&format!("cd {path}")), start(&append));
-    assert_eq!(lab.can_move(first.pid, Some("n2")), []);
+    assert_eq!(lab.can_move_without_files(first.pid, "n2"), []);
 
     let cause = "each node has a file system of its own there";
     let directory = format!("{path}: it is not shared: {cause}");

@@ -3,17 +3,17 @@
 use crate::support::Workshop;
 use crate::support::agent::Agent;
 use crate::support::fuse::kill_in_moves;
-use dunlin_lab::harness::{NotMoved, request};
+use dunlin_lab::harness::{NotMoved, request, request_without_files};
 use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::ids::Pid;
 use std::os::unix::fs::MetadataExt;
 
 /// The kinds of locks. Each is used on a file of its name.
-const KINDS: [&str; 3] = ["flock", "process", "description"];
+pub const KINDS: [&str; 3] = ["flock", "process", "description"];
 
 /// Teaches an agent `lock(kind, mode)`, and `want(kind, mode)`, which waits in a thread and then adds the kind to `got`.
-fn teach(agent: &mut Agent) {
+pub fn teach(agent: &mut Agent) {
     for line in [
         "import fcntl, struct, threading; files, got = {}, []",
         "file = lambda kind: files.get(kind) or files.setdefault(kind, os.open(kind, os.O_RDWR | os.O_CREAT))",
@@ -53,7 +53,7 @@ fn wait_for(lab: &Lab, workshop: &Workshop, agent: &mut Agent, kind: &str, mode:
 
 /// Checks that the holder runs, and still keeps both writers and readers out.
 #[track_caller]
-fn still_holds(holder: &mut Agent, other: &mut Agent, when: &str) {
+pub fn still_holds(holder: &mut Agent, other: &mut Agent, when: &str) {
     assert_eq!(holder.ask("1"), "1");
     assert_eq!(other.ask("got"), "[]", "{when}");
     for kind in KINDS {
@@ -131,14 +131,17 @@ fn a_lock_of_a_nodes_own_file_moves_only_if_nobody_else_wants_it() {
     for agent in [&mut holder, &mut there] {
         assert_eq!(agent.ask("lock('flock', 'EX')"), "None");
     }
-    let refused = format!("{:?}", lab.move_as(request(holder.pid, "n2")).unwrap_err());
+    let refused = format!(
+        "{:?}",
+        lab.move_as(request_without_files(holder.pid, "n2")).unwrap_err()
+    );
     assert!(refused.contains("holds its lock on the destination"), "{refused}");
     there.ask("lock('flock', 'UN')");
-    lab.move_process(holder.pid, "n2");
+    lab.move_as(request_without_files(holder.pid, "n2")).unwrap();
     assert!(there.ask("lock('flock', 'SH')").starts_with("BlockingIOError"));
     there.ask("want('flock', 'EX')");
     lab.until("the waiter is an obstacle", |_| {
-        let found = lab.can_move(holder.pid, Some("n1"));
+        let found = lab.can_move_without_files(holder.pid, "n1");
         found.iter().any(|one| one.why.contains("not on a shared file system"))
     });
 }

@@ -1,10 +1,12 @@
 //! Unmodified programs from Debian move again and again while they run. Their results are the same as without moves.
+//! Each node has files of its own.
 
 use crate::support::{Workshop, program, spec_in, until_it_ends, until_moved_enough};
+use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 /// The largest number of moves. After that, the program may finish undisturbed.
@@ -14,12 +16,7 @@ const MOST_MOVES: usize = 30;
 /// output and the same content in the files `leaves`. The command starts in a copy of the workshop's directory `input`.
 #[track_caller]
 fn same_when_moved(workshop: &Workshop, name: &str, argv: &[&str], tree: bool, leaves: &[&str]) {
-    let outcome = |dir: &Path, stdout: &str| {
-        let files = leaves
-            .iter()
-            .map(|f| std::fs::read(dir.join(f)).unwrap_or_else(|e| panic!("{f}: {e}")));
-        (stdout.to_owned(), files.collect::<Vec<_>>())
-    };
+    let sums = [&["sha256sum", "/dev/null"], leaves].concat();
     let still = start_directory(workshop, "unmoved");
     let done = Command::new(argv[0])
         .args(&argv[1..])
@@ -27,22 +24,31 @@ fn same_when_moved(workshop: &Workshop, name: &str, argv: &[&str], tree: bool, l
         .output()
         .unwrap_or_else(|e| panic!("{}: {e}\nhint: scripts/prepare installs it", argv[0]));
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    let expected = outcome(&still, &String::from_utf8_lossy(&done.stdout));
+    let left = Command::new(sums[0])
+        .args(&sums[1..])
+        .current_dir(&still)
+        .output()
+        .unwrap();
+    assert!(left.status.success(), "{left:?}");
+    let expected = [done.stdout, left.stdout].map(|said| String::from_utf8_lossy(&said).into_owned());
 
-    let lab = Lab::up(name, &Options::default());
+    let options = Options {
+        files: Files::Own(Vec::new()),
+        ..Options::default()
+    };
+    let (lab, moving) = (Lab::up(name, &options), workshop.path("moved"));
     until_moved_enough(|| {
-        let moving = start_directory(workshop, "moved");
+        let copy = ["sh", "-c", "rm -rf moved; cp -r input moved"];
+        assert_eq!(
+            lab.node("n1").run_as(spec_in(&workshop.path(""), &copy)).wait().stderr,
+            ""
+        );
         let run = lab.node("n1").run_as(spec_in(&moving, argv));
         let moves = until_it_ends(&lab, run.pid, tree, MOST_MOVES);
         let ended = run.wait();
         assert_eq!(ended.status, ExitStatus::Code(0), "{ended:?}");
-        let got = outcome(&moving, &ended.stdout);
-        assert!(
-            got == expected,
-            "the results differ: {:?} instead of {:?}",
-            got.0,
-            expected.0
-        );
+        let left = lab.node("n1").run_as(spec_in(&moving, &sums)).wait();
+        assert_eq!([ended.stdout, left.stdout], expected);
         moves
     });
 }
@@ -112,6 +118,35 @@ fn sqlite_in_a_loop_of_transactions() {
 }
 
 #[test]
+fn sort_with_spill_files() {
+    let workshop = Workshop::new("sort");
+    let numbers = String::from_iter((0..900_000u64).map(|i| format!("{}\n", i * i % 1_000_003)));
+    std::fs::write(workshop.subdir("input").join("numbers"), numbers).unwrap();
+    let argv = ["sort", "-n", "-S", "1M", "-T", ".", "-o", "sorted", "numbers"];
+    same_when_moved(&workshop, "sort", &argv, false, &["sorted"]);
+}
+
+#[test]
+fn make_with_jobs_and_git_clone() {
+    const RULES: &str = "PARTS := $(addsuffix .o, $(addprefix part, 1 2 3 4))
+all: $(PARTS) ; ar rcD all.a $^ && git init -q first && cp *.c *.o first && git -C first add . && \
+  git -C first -c user.name=a -c user.email=a@example.org commit -qm a && git clone -q --no-local first second && \
+  git -C second fsck && git -C second rev-parse HEAD^{tree}
+part%.c: ; echo 'int part$*(void) { return $*; }' >$@
+.SECONDARY:
+";
+    let workshop = Workshop::new("make");
+    std::fs::write(workshop.subdir("input").join("Makefile"), RULES).unwrap();
+    same_when_moved(
+        &workshop,
+        "make",
+        &["make", "-s", "-j3"],
+        true,
+        &["all.a", "second/part4.o"],
+    );
+}
+
+#[test]
 fn a_pipeline_of_bash_as_a_tree() {
     let workshop = Workshop::new("bash");
     let script = "for i in 1 2 3; do \
@@ -177,16 +212,7 @@ fn a_cpp_program_with_exceptions_and_threads() {
 fn a_java_virtual_machine() {
     let workshop = Workshop::new("java");
     let classes = workshop.compile("Objects.java");
-    // Without -XX:-UsePerfData, Java maps a file in /tmp that other programs read. Such shared memory cannot move yet.
-    let argv = [
-        "java",
-        "-XX:-UsePerfData",
-        "-Xmx192m",
-        "-cp",
-        classes.to_str().unwrap(),
-        "Objects",
-        "70",
-    ];
+    let argv = ["java", "-Xmx192m", "-cp", classes.to_str().unwrap(), "Objects", "70"];
     same_when_moved(&workshop, "java", &argv, false, &[]);
 }
 

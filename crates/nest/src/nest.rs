@@ -47,6 +47,7 @@ pub struct Nest(Arc<Inner>);
 struct Inner {
     connection: Connection,
     backlog: Mutex<backlog::Backlog>,
+    version: u32,
     init_pid: i32,
     init: OwnedFd,
     root: OwnedFd,
@@ -124,6 +125,8 @@ pub struct SpawnSpec {
     pub controlling_tty: bool,
     /// Resource limits and priorities. `None` gives the program init's original ones.
     pub bounds: Option<Bounds>,
+    /// Its mount namespace, unless that is the nest's. See [`Nest::sets_mounts`].
+    pub mounts: Option<OwnedFd>,
 }
 
 /// Why a program was not started. Nothing of it is left.
@@ -239,7 +242,7 @@ impl Nest {
 
     /// Starts a program as a child of init, in a session of its own. Returns its PID.
     pub fn spawn(&self, spec: SpawnSpec) -> Result<Pid, SpawnError> {
-        let fds = [spec.stdio[0].as_fd(), spec.stdio[1].as_fd(), spec.stdio[2].as_fd()];
+        let fds = Vec::from_iter(spec.stdio.iter().chain(&spec.mounts).map(AsFd::as_fd));
         let request = Request::Spawn(wire::Spawn {
             argv: spec.argv,
             env: spec.env,
@@ -259,6 +262,11 @@ impl Nest {
             }),
             other => Err(SpawnError::Other(unexpected(other))),
         }
+    }
+
+    /// Whether init can start a program in another mount namespace.
+    pub fn sets_mounts(&self) -> bool {
+        self.0.version >= 9
     }
 
     /// A pidfd of a process of the nest. `None` if there is no such process.

@@ -19,11 +19,12 @@ mod verdicts;
 use crate::basics::Basics;
 use crate::config::NodeConfig;
 use crate::directory::Directory;
-use crate::moves::{Destination, Examiner, Mover, SharedFiles};
+use crate::moves::{Destination, Examiner, Mover};
 use crate::network::edge::Edge;
 use crate::peers::{Peers, Services};
 use crate::processes::NestProc;
 use crate::processes::load::Meter;
+use crate::roots::FileRoots;
 use crate::segments::Sharing;
 use crate::surrogates::registry::{Hidden, Residents};
 use dunlin_cluster::balance::Balancer;
@@ -79,7 +80,7 @@ pub struct Balance {
     mover: Arc<Mover>,
     examiner: Arc<Examiner>,
     destination: Arc<Destination>,
-    files: Arc<SharedFiles>,
+    roots: Arc<FileRoots>,
     machine: Mutex<Balancer>,
     setting: Mutex<Setting>,
     sampler: Mutex<Sampler>,
@@ -101,7 +102,7 @@ impl Balance {
         edge: Edge,
         (mover, examiner): (Arc<Mover>, Arc<Examiner>),
         destination: Arc<Destination>,
-        files: Arc<SharedFiles>,
+        roots: Arc<FileRoots>,
     ) -> io::Result<Arc<Balance>> {
         let config = basics.config.clone();
         let setting = basics.nest.shelf::<Setting>().get(KEY)?;
@@ -133,7 +134,7 @@ impl Balance {
             mover,
             examiner,
             destination,
-            files,
+            roots,
             me: me.clone(),
         }))
     }

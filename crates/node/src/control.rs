@@ -52,8 +52,8 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
 fn begin(node: &Arc<Node>, identity: Starter, spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
     let place = node.balance.place(&spec)?;
     if place != node.slot() {
-        return remote_run::start(node, identity, &spec, stream, place);
+        return remote_run::start(node, identity, spec, stream, place);
     }
     let bounds = bounds::of_caller(stream, identity.uid).map_err(|e| bounds::unreadable(&e))?;
-    run::serve(node, identity, bounds, spec, stream)
+    run::serve(node, identity, (bounds, None), spec, stream)
 }

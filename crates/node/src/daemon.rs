@@ -41,6 +41,7 @@ use crate::processes::{LostPorts, NestProc, fence};
 use crate::queues::Queues;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
+use crate::roots::FileRoots;
 use crate::runs::logs::make_private;
 use crate::segments::Sharing;
 use crate::signals::{self, Signals};
@@ -170,7 +171,14 @@ impl Daemon {
         let nest_gone = Arc::new(nest_gone);
         let edge = Edge::open(&config, &members, &nest)?;
         let place_in_cluster = (members, identity);
-        let node = assemble(config, place_in_cluster, nest, edge, nest_events, nest_gone.clone());
+        let node = assemble(
+            config,
+            place_in_cluster,
+            (nest, exe),
+            edge,
+            nest_events,
+            nest_gone.clone(),
+        );
         let node = node.map_err(io_error("the nest"))?;
         let peers = serve_peers(listener, &node).map_err(io_error("serving peers"))?;
         enter(&node);
@@ -215,7 +223,7 @@ fn serve_peers(listener: TcpListener, node: &Arc<Node>) -> io::Result<Acceptor> 
 fn assemble(
     config: NodeConfig,
     (members, identity): (Arc<Membership>, Identity),
-    nest: Nest,
+    (nest, exe): (Nest, &Path),
     edge: Edge,
     nest_events: Receiver<NestEvent>,
     nest_gone: Arc<OwnedFd>,
@@ -243,6 +251,8 @@ fn assemble(
     let relatives = Relatives::new(&basics, arrivals.clone());
     let ends = Ends::new(&basics, arrivals.clone(), relatives.clone());
     let mut services = Services::default();
+    let roots = FileRoots::restore(&basics, exe)?;
+    roots.serve_peers(&mut services);
     let streams::Built {
         logs,
         runs,
@@ -251,6 +261,7 @@ fn assemble(
         protocol7,
     } = streams::build(&basics, relays.clone(), &mut services)?;
     let needs = Needs {
+        roots: roots.clone(),
         streams: streams.clone(),
         terminals: terminals.clone(),
         edge: edge.clone(),
@@ -312,7 +323,7 @@ fn assemble(
         edge.clone(),
         (mover.clone(), examiner.clone()),
         destination.clone(),
-        files.clone(),
+        roots.clone(),
     )?;
     let admission = Admission::new(
         config.clone(),
@@ -356,6 +367,7 @@ fn assemble(
         examiner,
         router,
         files,
+        roots,
         balance,
         events,
     });
@@ -435,6 +447,7 @@ fn furnish_names(node: &Node, members: &Members) {
 fn adapt(node: &Node, members: &Members) {
     let peers = &node.peers;
     furnish_names(node, members);
+    node.roots.follow_members();
     let steered = node.edge.follow_members().map_err(|error| error.to_string());
     let told = announce::follow_members(&node.edge, peers).map_err(|error| error.to_string());
     let introduced = node.heirs.follow_members().map_err(|error| error.to_string());

@@ -29,6 +29,7 @@ pub mod queues;
 pub mod relatives;
 pub mod relays;
 pub mod removal;
+pub mod roots;
 pub mod runs;
 pub mod segments;
 pub mod signals;

@@ -55,6 +55,7 @@ use crate::network::edge::Edge;
 use crate::peers::Services;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
+use crate::roots::FileRoots;
 use crate::segments::Sharing;
 use crate::streams::{Streams, Terminals};
 use dunlin_nest::Nest;
@@ -69,6 +70,8 @@ const FILES_PER_PROCESS: usize = 8;
 
 /// What moves need of the daemon, beside the [`Basics`]. Only constructors see this struct.
 pub struct Needs {
+    /// The file roots of processes.
+    pub roots: Arc<FileRoots>,
     /// The pipes of runs.
     pub streams: Arc<Streams>,
     /// The terminals of runs.
@@ -111,7 +114,7 @@ pub struct Built {
 pub fn build(basics: &Basics, needs: &Needs, services: &mut Services) -> Built {
     let router = Router::new(basics, needs);
     let commits = Commits::new(basics, router.clone());
-    let files = SharedFiles::new(basics);
+    let files = SharedFiles::new(basics, needs.roots.clone());
     let parts = Arc::new(parts::Parts::new(basics, needs, &router));
     let examiner = Examiner::new(basics, needs, files.clone());
     let leftovers = leftovers::Leftovers::new(basics, needs);

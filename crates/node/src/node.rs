@@ -20,6 +20,7 @@ use crate::processes::{NestProc, programs};
 use crate::queues::Queues;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
+use crate::roots::FileRoots;
 use crate::runs::logs::Logs;
 use crate::runs::{Run, Runs};
 use crate::segments::Sharing;
@@ -62,6 +63,7 @@ pub struct Node {
     pub logs: Arc<Logs>,
     pub(crate) nest: Nest,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) roots: Arc<FileRoots>,
     pub(crate) runs: Arc<Runs>,
     pub(crate) streams: Arc<Streams>,
     pub(crate) terminals: Arc<Terminals>,

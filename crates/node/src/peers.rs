@@ -39,6 +39,7 @@ use std::sync::{Arc, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 use tokens::Tokens;
 
+pub(crate) use connect::tune;
 pub use entrance::Place;
 pub(crate) use requests::request;
 pub use requests::{Reached, Request, Services};

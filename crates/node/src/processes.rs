@@ -154,9 +154,9 @@ impl NestProc {
             .collect())
     }
 
-    /// The working directory of a process. `None` if it has ended.
-    pub fn directory(&self, pid: Pid) -> Option<PathBuf> {
-        let link = rustix::fs::readlinkat(&self.0, format!("{pid}/cwd"), Vec::new()).ok()?;
+    /// The link of a process's mount namespace. `None` if it has ended.
+    pub fn mount_namespace(&self, pid: Pid) -> Option<PathBuf> {
+        let link = rustix::fs::readlinkat(&self.0, format!("{pid}/ns/mnt"), Vec::new()).ok()?;
         Some(OsString::from_vec(link.into_bytes()).into())
     }
 

@@ -25,8 +25,10 @@ use std::time::{Duration, Instant};
 const END_WITHIN: Duration = Duration::from_secs(20);
 
 /// The files that a node keeps in its state directory.
-const FILES: [&str; 7] = [
+const FILES: [&str; 9] = [
     "control.sock",
+    dunlin_files::control::SOCKET_NAME,
+    dunlin_files::control::LOG_NAME,
     "daemon.pid",
     "daemon.lock",
     "init.sock",
@@ -74,6 +76,7 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
     let failed = |step: &str| failed(config, step);
     end_daemon(state).map_err(failed("ending the daemon"))?;
     end_listener(&state.join(deputy::messages::SOCKET_NAME)).map_err(failed("ending the deputy"))?;
+    end_listener(&state.join(dunlin_files::control::SOCKET_NAME)).map_err(failed("ending the file service"))?;
     // Everything in the nest ends with its PID 1.
     end_listener(&state.join(wire::SOCKET_NAME)).map_err(failed("ending the nest"))?;
     edge::remove_devices(config).map_err(failed("removing the network devices"))?;

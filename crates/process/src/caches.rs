@@ -9,6 +9,7 @@
 
 mod deadline;
 mod held;
+mod mapped;
 mod whole;
 
 pub use held::Holding;
@@ -57,6 +58,7 @@ impl WriteBack {
 
     /// Writes back in the freeze. Afterwards this node has nothing of these processes that it could write later.
     pub fn finish(&self, root: BorrowedFd<'_>, all: &[Holding<'_>]) -> Result<(), Box<Obstacle>> {
+        mapped::settle(all)?;
         let files = Arc::from(held(all)?);
         deadline::each(&files, FILES_PATIENCE, write_back).map_err(|(file, error)| {
             let (why, hint) = match error.kind() {
@@ -130,6 +132,7 @@ impl Refresh {
     /// Drops it again in the freeze. The blanks must have closed and unmapped what the programs have, because a name
     /// stays in the cache while its file is in use.
     pub fn finish(&self, root: BorrowedFd<'_>, all: &[Holding<'_>]) -> Result<(), Box<Obstacle>> {
+        mapped::settle(all)?;
         for file in held(all)? {
             refresh(&file).map_err(|error| {
                 let why = format!("the destination cannot get its present state from the file server: {error}");

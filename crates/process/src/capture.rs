@@ -17,6 +17,7 @@ mod first_stop;
 pub mod freeze;
 mod handlers;
 mod locks;
+mod mapped;
 mod questions;
 mod reading;
 mod shared;
@@ -95,6 +96,8 @@ pub struct Source {
     first_sp: u64,
     /// The destination's machine, if the threads may not fit it as they are.
     unlike: Option<Machine>,
+    /// Whether it has the files of another node.
+    is_in_view: bool,
 }
 
 /// What was read about a process while it ran.
@@ -197,6 +200,7 @@ impl Source {
             let origin = FirstMachine::read(&dir, listing.iter().map(|(mapping, _)| mapping));
             obstacles.extend(origin.is_none().then(|| aim::origin_changed(pid)));
             shared::look(pid, &space, around, &mut obstacles);
+            mapped::look((pid, &dir), &space, &listing, around, &mut obstacles);
             obstacles.extend(key.iter().map(|key| keys::refused(pid, key)));
             obstacles.extend(is_confined.then(|| landlock::refused(pid, pid)));
             obstacles.extend(confinement::stays(pid, &answers.settings));
@@ -257,6 +261,7 @@ impl Source {
                 xsave: xsave::here().to_vec(),
                 origin: observed.origin,
                 labels: Some(labels),
+                file_root: around.files.follows(),
             },
             dir,
             time_namespace,
@@ -277,6 +282,7 @@ impl Source {
             vdso_code,
             first_sp,
             unlike: None,
+            is_in_view: around.files.view().is_some(),
         };
         source.plan.image.threads = source.tids.values().copied().map(placeholder).collect();
         source.plan.image.threads.sort_by_key(|t| (t.tid != pid, t.tid));
@@ -329,10 +335,9 @@ impl Source {
         self.plan.image.files.streams()
     }
 
-    /// Whether the process holds file locks.
+    /// Whether the process holds file locks that must be handed over.
     pub fn has_locks(&self) -> bool {
-        let mut all = self.plan.image.files.descriptions.iter();
-        all.any(|description| !description.locks.is_empty())
+        !crate::locks::of(&self.plan.image.files).is_empty()
     }
 
     /// How far the clocks of the process's time namespace are ahead of this daemon's, in nanoseconds.

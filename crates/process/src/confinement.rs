@@ -35,6 +35,8 @@ const NAMESPACES: [(&str, &str); 8] = [
     ("uts", "UTS"),
     ("cgroup", "cgroup"),
 ];
+/// The place of the mount namespace in [`NAMESPACES`].
+pub(crate) const MOUNTS: usize = 1;
 const SANDBOX_HINT: &str =
     "sandboxes and containers cannot be moved yet; run the program without unshare(2), or keep it on this node";
 

@@ -20,6 +20,7 @@ pub mod pipe;
 pub mod process;
 mod recapture;
 pub mod relayed;
+pub mod served;
 pub mod signals;
 pub mod socket;
 pub mod stream;

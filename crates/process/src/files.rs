@@ -1,5 +1,7 @@
 //! Describes the files of a nest to a peer, and finds the files that a peer has described.
 //!
+//! A file of the process's [file root](FileRoot) has a number. The others are found by their paths.
+//!
 //! A file is opened with root's rights only if it is proven to be the file that the process had open. Any other file is
 //! opened with the process's own rights, and refused if a difference can be seen. See
 //! `docs/design/files.md`.
@@ -10,6 +12,7 @@ mod identity;
 mod mounts;
 mod names;
 mod open;
+mod root;
 
 pub use directories::SharedDirectory;
 pub use identity::{Apart, FileHandle, Provider, is_local};
@@ -19,10 +22,14 @@ pub(crate) use names::{DELETED, MEMORY, TMPFS_MAGIC, hidden_name, is_in_shm, is_
 pub use names::{Name, name_of};
 pub(crate) use open::reopen;
 pub use open::{FileError, Use};
+pub use root::{FileRoot, Record, RootView};
 
+use dunlin_proto::ids::Slot;
 use dunlin_sys::handle;
 use dunlin_sys::rights::Rights;
-use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatxFlags, fstatfs, makedev, openat2, statx};
+use rustix::fs::{
+    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, fstatfs, makedev, openat2, statx,
+};
 use serde::{Deserialize, Serialize};
 use std::cell::OnceCell;
 use std::ffi::OsStr;
@@ -65,6 +72,9 @@ pub struct FileRef {
     pub device: u64,
     /// Identifies the file if it is on NFS, or on the mount of a directory that `shared` names.
     pub handle: Option<FileHandle>,
+    /// Its number, if it is a file of the process's [file root](FileRoot).
+    #[serde(default)]
+    pub served: Option<u64>,
 }
 
 impl FileRef {
@@ -90,6 +100,8 @@ impl FileRef {
 }
 
 const S_IFDIR: u32 = 0o040_000;
+/// The directories that a process has from the node where it runs, whatever its file root.
+pub const KERNEL_TREES: [&str; 3] = ["/proc", "/sys", "/dev"];
 
 /// Finds and describes files of a nest.
 #[derive(Debug)]
@@ -97,6 +109,9 @@ pub struct NestFiles<'a> {
     root: BorrowedFd<'a>,
     shared: Vec<Shared>,
     nfs: OnceCell<Vec<NfsMount>>,
+    file_root: Option<&'a dyn FileRoot>,
+    /// The nest's own files, if `root` is that of a view.
+    local: Option<Box<NestFiles<'a>>>,
 }
 
 /// A directory that the nodes share. If another file system is mounted below it, that one is not shared.
@@ -119,8 +134,82 @@ impl<'a> NestFiles<'a> {
             })
         };
         let shared = shared.iter().filter_map(open).collect();
-        let nfs = OnceCell::new();
-        NestFiles { root, shared, nfs }
+        NestFiles {
+            root,
+            shared,
+            nfs: OnceCell::new(),
+            file_root: None,
+            local: None,
+        }
+    }
+
+    /// The files as processes with this file root see them.
+    pub fn with_root(self, file_root: Option<&'a dyn FileRoot>) -> NestFiles<'a> {
+        let Some(view) = file_root.and_then(FileRoot::view) else {
+            return NestFiles { file_root, ..self };
+        };
+        let listed = self.shared.iter().map(|shared| shared.path.clone());
+        let bound = Vec::from_iter(listed.filter(|path| view.bound.contains(path)));
+        NestFiles {
+            file_root,
+            local: Some(Box::new(self)),
+            ..NestFiles::new(view.root, &bound)
+        }
+    }
+
+    pub(crate) fn file_root(&self) -> Option<&'a dyn FileRoot> {
+        self.file_root
+    }
+
+    pub(crate) fn view(&self) -> Option<RootView<'a>> {
+        self.file_root?.view()
+    }
+
+    /// The node whose files follow the processes.
+    pub(crate) fn follows(&self) -> Option<Slot> {
+        self.file_root?.node()
+    }
+
+    /// Whether a file is a regular file or a directory that follows the processes. `path` is its link in /proc.
+    pub(crate) fn serves(&self, file: BorrowedFd<'_>, path: &[u8]) -> io::Result<bool> {
+        if self.follows().is_none() {
+            return Ok(false);
+        }
+        let stat = match cached_stat(file) {
+            // Only its user may see the file system (FUSE).
+            Err(rustix::io::Errno::ACCESS) => return Ok(false),
+            stat => stat?,
+        };
+        let kind = FileType::from_raw_mode(stat.stx_mode.into());
+        Ok(matches!(kind, FileType::RegularFile | FileType::Directory) && self.is_of_root(file, &stat, path))
+    }
+
+    /// Each node has its own /dev, /proc and /sys, and its own mounts of the shared file systems.
+    fn is_of_root(&self, file: BorrowedFd<'_>, stat: &Statx, path: &[u8]) -> bool {
+        /// NFS, and the kernel's mounts for POSIX queues, secret memory and huge pages.
+        const OTHERS: [i64; 4] = [identity::NFS, 0x1980_0202, 0x5345_434d, 0x9584_58f6];
+        let Some(root) = self.file_root.filter(|root| root.node().is_some()) else {
+            return false;
+        };
+        let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
+        if let Some(view) = root.view() {
+            return device == view.device;
+        }
+        let is_below = |top: &&str| Path::new(OsStr::from_bytes(path)).starts_with(top);
+        let is_other = || {
+            root.is_view(device)
+                || dunlin_sys::shared::device().is_ok_and(|kernels| kernels == device)
+                || fstatfs(file).ok().is_none_or(|found| OTHERS.contains(&found.f_type))
+        };
+        let is_apart =
+            KERNEL_TREES.iter().any(is_below) || self.is_listed(stat) || stat.stx_dev_major == 0 && is_other();
+        path.starts_with(b"/") && !is_apart
+    }
+
+    /// Whether a file is on the mount of a directory that `shared` names.
+    fn is_listed(&self, stat: &Statx) -> bool {
+        let is_local = self.local.as_ref().is_some_and(|local| local.is_listed(stat));
+        is_local || self.shared.iter().any(|shared| shared.mount == stat.stx_mnt_id)
     }
 
     /// The nest's root directory.
@@ -132,14 +221,19 @@ impl<'a> NestFiles<'a> {
     pub fn describe(&self, link: &Path) -> io::Result<FileRef> {
         let file = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let mut path = std::fs::read_link(link)?.into_os_string().into_encoded_bytes();
+        // The server of a view is not asked. It may be dead, and the size and time of its files decide nothing.
+        let of_view = self.view().and_then(|view| {
+            let stat = cached_stat(file.as_fd()).ok()?;
+            (makedev(stat.stx_dev_major, stat.stx_dev_minor) == view.device).then_some(stat)
+        });
         let wanted = StatxFlags::BASIC_STATS | StatxFlags::MNT_ID;
-        let stat = statx(&file, "", AtFlags::EMPTY_PATH, wanted)?;
+        let stat = of_view.map_or_else(|| statx(&file, "", AtFlags::EMPTY_PATH, wanted), Ok)?;
         // The size and time of a directory change with every file in it, so they do not identify it.
         let is_directory = u32::from(stat.stx_mode) & 0o170_000 == S_IFDIR;
         let modified_ns = i128::from(stat.stx_mtime.tv_sec) * 1_000_000_000 + i128::from(stat.stx_mtime.tv_nsec);
-        let is_listed = self.shared.iter().any(|shared| shared.mount == stat.stx_mnt_id);
         // NFS has no block device.
-        let file_system = match (is_listed, stat.stx_dev_major) {
+        let file_system = match (self.is_listed(&stat), stat.stx_dev_major) {
+            _ if of_view.is_some() => None,
             (true, _) => Some(fstatfs(&file)?.f_type),
             (false, 0) => fstatfs(&file)
                 .ok()
@@ -151,14 +245,19 @@ impl<'a> NestFiles<'a> {
             path.extend(names::DELETED);
         }
         let id = (makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino);
+        let handle = file_system.map(|file_system| self.handle_of(&file, file_system, id));
+        let root = self.file_root.filter(|_| self.is_of_root(file.as_fd(), &stat, &path));
         Ok(FileRef {
+            served: root
+                .map(|root| root.lend(file, [stat.stx_mnt_id, id.0, id.1]))
+                .transpose()?,
             path,
             size: if is_directory { 0 } else { stat.stx_size },
             modified_ns: if is_directory { 0 } else { modified_ns },
             mode: stat.stx_mode.into(),
             inode: stat.stx_ino,
             device: makedev(stat.stx_rdev_major, stat.stx_rdev_minor),
-            handle: file_system.map(|file_system| self.handle_of(&file, file_system, id)),
+            handle,
         })
     }
 
@@ -203,6 +302,18 @@ fn open_directory(root: BorrowedFd<'_>, path: &Path) -> rustix::io::Result<Owned
     let how = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
     openat2(root, relative(path.as_os_str().as_bytes()), how, Mode::empty(), resolve)
+}
+
+/// The attributes that this node has of a file. No file server is asked.
+fn cached_stat(file: BorrowedFd<'_>) -> rustix::io::Result<Statx> {
+    let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+    statx(file, "", cached, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID)
+}
+
+/// The device and inode of the file behind a magic link of /proc. No file server is asked.
+pub(crate) fn identify(link: impl AsRef<Path>) -> Option<(u64, u64)> {
+    let stat = statx(CWD, link.as_ref(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
+    Some((makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino))
 }
 
 fn mount_of(file: &OwnedFd) -> io::Result<u64> {

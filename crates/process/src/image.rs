@@ -12,7 +12,7 @@ use crate::memory::aio::AioContext;
 use crate::memory::contents::Contents;
 use crate::space::Space;
 use crate::tracee::sleep::Sleep;
-use dunlin_proto::ids::{Pid, RunId};
+use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::TtyState;
 use dunlin_sys::cpu::Component;
 use serde::{Deserialize, Serialize};
@@ -243,6 +243,9 @@ pub struct Plan {
     /// The security labels of its threads. `None` from a node of protocol 7.
     #[serde(default)]
     pub labels: Option<Vec<String>>,
+    /// The node whose files it sees. With `None`, it gets those of the destination.
+    #[serde(default)]
+    pub file_root: Option<Slot>,
 }
 
 impl Plan {
@@ -270,6 +273,7 @@ impl Plan {
             xsave: self.xsave.clone(),
             origin: self.origin.clone(),
             labels: self.labels.clone(),
+            file_root: self.file_root,
         }
     }
 }

@@ -34,11 +34,25 @@ const EACCES: i64 = -13;
 /// File locks, each with the number of a descriptor.
 pub type Locks = Vec<(i32, FileLock)>;
 
-/// The locks of a descriptor table.
+/// The locks of a descriptor table that must be handed over. A description of the file root stays the same one, so its own
+/// locks are not among them.
 pub fn of(files: &Files) -> Locks {
-    let numbered = files.numbers().into_iter().zip(&files.descriptions);
-    let each = numbered.flat_map(|(number, all)| all.locks.iter().filter_map(move |lock| Some((number?, *lock))));
-    each.collect()
+    let mut all = Locks::new();
+    for (number, description) in files.numbers().into_iter().zip(&files.descriptions) {
+        let mut locks = description.locks.clone();
+        if let DescriptionKind::Served(served) = &description.kind {
+            let kind = LockKind::Process;
+            locks.retain(|lock| lock.kind == kind);
+            locks.extend(served.records.iter().map(|&(write, start, length)| FileLock {
+                kind,
+                write,
+                start,
+                length,
+            }));
+        }
+        all.extend(locks.into_iter().filter_map(|lock| Some((number?, lock))));
+    }
+    all
 }
 
 /// The obstacle for a lock that a source of protocol 7 would never release, because the old memory maps its file.

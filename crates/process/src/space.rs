@@ -216,6 +216,7 @@ mod tests {
             inode: 1,
             device: 0,
             handle: None,
+            served: None,
         };
         Space {
             layout: [0; 11],

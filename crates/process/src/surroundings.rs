@@ -7,7 +7,7 @@ use crate::confinement::landlock::Comparison;
 use crate::confinement::sharing;
 use crate::confinement::sharing::Pairs;
 use crate::error::CaptureError;
-use crate::files::NestFiles;
+use crate::files::{NestFiles, proc_fd};
 use crate::labels;
 use crate::memory::shared::{self, Memory};
 use crate::obstacle::obstacle;
@@ -174,12 +174,15 @@ impl<'a> Surroundings<'a> {
         })
     }
 
-    /// The namespaces of the nest, see [`confinement`].
+    /// The namespaces of the nest, but the mount namespace of the processes' file root. See [`confinement`].
     pub fn namespaces(&self) -> io::Result<&[OsString]> {
         if let Some(namespaces) = self.namespaces.get() {
             return Ok(namespaces);
         }
-        let found = confinement::namespaces(&ProcDir::process(self.nest.init()))?;
+        let mut found = confinement::namespaces(&ProcDir::process(self.nest.init()))?;
+        if let Some(root) = self.files.file_root() {
+            found[confinement::MOUNTS] = std::fs::read_link(proc_fd(&root.namespace()))?.into();
+        }
         Ok(self.namespaces.get_or_init(|| found))
     }
 

@@ -13,6 +13,9 @@ use dunlin_sys::procfs::{ProcDir, maps};
 use std::collections::BTreeMap;
 
 const O_CLOEXEC: u32 = 0o2_000_000;
+/// These two matter only while a path is looked up.
+const O_NOFOLLOW: u32 = 0o400_000;
+const O_DIRECTORY: u32 = 0o200_000;
 const O_LARGEFILE: u32 = 0o100_000;
 
 /// Compares the address ranges, protections and kinds of the copy's mappings with the wanted ones. The range `without`
@@ -125,7 +128,7 @@ pub fn compare_files(host: i32, files: &Files) -> Result<(), String> {
         let text = dir.text(&format!("fdinfo/{number}")).map_err(|e| e.to_string())?;
         let found = FdInfo::parse(&text).map_err(|e| e.to_string())?;
         let description = &files.descriptions[descriptor.description as usize];
-        let flags = (found.flags ^ description.flags) & !(O_CLOEXEC | O_LARGEFILE);
+        let flags = (found.flags ^ description.flags) & !(O_CLOEXEC | O_LARGEFILE | O_NOFOLLOW | O_DIRECTORY);
         if flags != 0 || (found.flags & O_CLOEXEC != 0) != descriptor.close_on_exec {
             return Err(format!(
                 "descriptor {number} has flags {:o}, not {:o}",

@@ -84,6 +84,9 @@ pub enum Request {
         to: Option<String>,
         /// Whether all descendants are to move too.
         tree: bool,
+        /// See [`MoveRequest::leaves_files`].
+        #[serde(default)]
+        leaves_files: bool,
     },
     /// Sends a signal to a process, whichever node it is on. The answer is `Done`.
     Kill {
@@ -148,6 +151,9 @@ pub struct RunSpec {
     /// What is to be remembered of it.
     #[serde(default)]
     pub labels: Labels,
+    /// Whether it has the files of the node that is asked, wherever it starts.
+    #[serde(default)]
+    pub takes_files: bool,
 }
 
 /// Where a new program starts.
@@ -156,7 +162,7 @@ pub enum Placement {
     /// On the node that is asked.
     #[default]
     Here,
-    /// On the least loaded node if the cluster balances itself and the directory is shared, else on the node that is asked.
+    /// On the least loaded node if the cluster balances itself and the files follow, else on the node that is asked.
     Automatic,
     /// On the least loaded of these nodes, by their names; of all nodes if there are none.
     Best(Vec<String>),

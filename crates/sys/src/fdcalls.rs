@@ -21,6 +21,17 @@ pub fn cached_pages(fd: BorrowedFd<'_>) -> Result<u64, Errno> {
     Ok(counts[0])
 }
 
+/// Makes an ioctl(2) that returns three words, as `_IOR` encodes it. Errors: EINVAL for any other request.
+pub fn ask_words(fd: BorrowedFd<'_>, request: u32) -> Result<[u64; 3], Errno> {
+    let mut words = [0u64; 3];
+    if request >> 16 != 0x8000 | size_of_val(&words) as u32 {
+        return Err(Errno(libc::EINVAL));
+    }
+    // SAFETY: the request says that the kernel writes as many bytes as `words` has.
+    check(unsafe { libc::ioctl(fd.as_raw_fd(), request.into(), words.as_mut_ptr()) }.into())?;
+    Ok(words)
+}
+
 /// A new signalfd, close-on-exec. Signal N is bit N − 1 of the mask. See signalfd(2).
 pub fn signalfd(mask: u64, nonblocking: bool) -> Result<OwnedFd, Errno> {
     let flags = libc::SFD_CLOEXEC | if nonblocking { libc::SFD_NONBLOCK } else { 0 };

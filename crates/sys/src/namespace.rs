@@ -56,6 +56,11 @@ pub fn unshare_directories() -> io::Result<()> {
     unshare(libc::CLONE_FS)
 }
 
+/// Moves the calling thread into a copy of its mount namespace.
+pub fn unshare_mounts() -> io::Result<()> {
+    unshare(libc::CLONE_NEWNS)
+}
+
 fn unshare(flags: i32) -> io::Result<()> {
     // SAFETY: changes namespaces of this process; no memory is involved (CLONE_FILES, the flag that would matter to
     // descriptors, is not among the flags).

@@ -29,7 +29,7 @@ impl Rights {
     /// Runs `act` with these rights instead of the calling thread's. The thread must be root.
     pub fn lend<T>(&self, act: impl FnOnce() -> T) -> Result<T, Errno> {
         let own = OwnRights::read()?;
-        if self.user == own.user && own.capabilities[0] & !self.capabilities == 0 {
+        if (self.user, self.group) == (own.user, own.group) && own.capabilities[0] & !self.capabilities == 0 {
             return Ok(act());
         }
         set_groups(&self.groups)?;

@@ -22,6 +22,8 @@ pub struct Child<'a> {
     pub argv: &'a [CString],
     /// The whole environment.
     pub env: &'a [CString],
+    /// The mount namespace. `None`: the parent's.
+    pub mounts: Option<BorrowedFd<'a>>,
     /// The working directory. `None`: the parent's.
     pub cwd: Option<&'a CStr>,
     /// The umask. `None`: the parent's.
@@ -88,7 +90,7 @@ pub enum Step {
     Stdio,
     /// TIOCSCTTY.
     Terminal,
-    /// chdir.
+    /// setns or chdir.
     Directory,
     /// setgroups, setresgid, setresuid.
     Owner,

@@ -67,6 +67,7 @@ pub fn all() -> Vec<Row> {
     let mut rows = vec![kernel(), machine(), root()];
     rows.extend(capabilities::all());
     rows.extend(features::all());
+    rows.push(fuse());
     rows.extend(surroundings());
     rows.extend(network::all());
     rows
@@ -98,6 +99,21 @@ fn machine() -> Row {
         "use an x86-64 machine",
     );
     need.row(if machine == "x86_64" { Ok(machine) } else { Err(machine) })
+}
+
+/// Opening the device loads the module.
+fn fuse() -> Row {
+    let need = useful(
+        "FUSE",
+        "a program keeps its files on another node",
+        "only programs that leave their files (--leave-files, `dunlin drain`) come to this node",
+        "modprobe fuse; or a kernel with CONFIG_FUSE_FS, and access to /dev/fuse",
+    );
+    let opened = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open(dunlin_files::mount::DEVICE);
+    need.row(opened.map(|_| "works".into()).map_err(|e| e.to_string()))
 }
 
 fn root() -> Row {

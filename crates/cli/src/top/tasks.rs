@@ -42,6 +42,7 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
                 pid,
                 to: Some(to.clone()),
                 tree,
+                leaves_files: false,
             };
             let obstacles = match target.ask(&request)? {
                 Reply::Verdict { obstacles, .. } => Ok(obstacles),
@@ -63,6 +64,7 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
                 is_auto: true,
                 wait: WaitFor::Drained,
                 verify: false,
+                leaves_files: false,
             };
             let last = target.follow(&Request::Move(request), |reply| {
                 if let Reply::Progress(progress) = reply {

@@ -202,6 +202,7 @@ async fn verdicts(State(shared): State<Arc<Shared>>, Query(lifted): Query<Lifted
                 pid,
                 to: Some(to.into()),
                 tree: lifted.tree,
+                leaves_files: false,
             };
             match target.ask(&request) {
                 Ok(Reply::Verdict { obstacles, .. }) => json!(moving::json_verdict(pid, Some(to), &obstacles)),
@@ -238,6 +239,7 @@ async fn start_move(State(shared): State<Arc<Shared>>, Query(dropped): Query<Dro
         is_auto: true,
         wait: WaitFor::Resumed,
         verify: false,
+        leaves_files: false,
     };
     let moved = shared.ask(
         move |target| match target.follow(&Request::Move(request), |_| Ok(()))? {

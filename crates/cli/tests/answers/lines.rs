@@ -73,11 +73,13 @@ fn options_mean_the_same_before_and_after_the_arguments() {
         is_auto: false,
         wait: WaitFor::Resumed,
         verify: false,
+        leaves_files: false,
     });
     let asking = Request::CanMove {
         pid: PID,
         to: Some("n2".into()),
         tree: true,
+        leaves_files: false,
     };
     let drain = |undo, mode| Request::Drain {
         node: "n2".into(),

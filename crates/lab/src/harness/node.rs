@@ -136,6 +136,7 @@ pub fn spec<S: AsRef<OsStr>>(argv: &[S]) -> RunSpec {
         umask: 0o022,
         detach: false,
         tty: None,
+        takes_files: true,
         ..RunSpec::default()
     }
 }

@@ -111,6 +111,7 @@ fn is_refused(lab: &Lab, program: &Program, way: Way, words: &str, checked: &Che
         pid: checked.pid,
         to: Some(request.to.clone()),
         tree: request.tree,
+        leaves_files: false,
     };
     match lab.node("n1").ask(&question) {
         Reply::Verdict { obstacles, .. } if in_words(&obstacles).contains(words) => {}

@@ -79,16 +79,16 @@ impl Launch {
     }
 }
 
-/// Makes a process for a program. An error is the answer to the daemon's request.
+/// Makes a process for a program. `fds` are its standard streams, and perhaps its mount namespace. An error is the answer to the daemon's request.
 pub fn program(
     spec: &Spawn,
-    stdio: &[OwnedFd],
+    fds: &[OwnedFd],
     steering: &Steering,
     cookie: u64,
     defaults: &Defaults,
 ) -> Result<Launch, Answer> {
     let invalid = |what: &str| failed(what, &Errno::INVAL.into());
-    let [stdin, stdout, stderr] = stdio else {
+    let [stdin, stdout, stderr, mounts @ ..] = fds else {
         return Err(invalid("three descriptors"));
     };
     // Received descriptors are above 2, because init's own 0, 1 and 2 are open.
@@ -120,6 +120,7 @@ pub fn program(
         program: Program::Paths(&paths),
         argv: &argv,
         env: &env,
+        mounts: mounts.first().map(AsFd::as_fd),
         cwd: Some(&cwd),
         umask: Some(spec.umask),
         owner: Some(Owner {
@@ -169,6 +170,7 @@ pub fn surrogate(
         program: Program::File(program.as_fd()),
         argv: &argv,
         env: &[],
+        mounts: None,
         cwd: None,
         umask: None,
         owner: spec.owner.map(|(uid, gid)| Owner { uid, gid, groups: &[] }),

@@ -75,6 +75,7 @@ pub fn open(blueprint: &Blueprint, exe: &Path) -> Result<(Nest, Receiver<NestEve
     let inner = Inner {
         backlog: Mutex::new(Backlog::start(&connection).map_err(talk)?),
         connection,
+        version,
         init_pid,
         init: init.map_err(|e| talk(e.into()))?,
         root: root.map_err(|e| talk(e.into()))?,

@@ -3,7 +3,7 @@
 use super::units::{History, KNOWN_FOR, Past, Unit, first_of, past_of};
 use super::{Balance, verdicts};
 use crate::failure::nest_failure;
-use crate::moves::{Asker, MoveOutcome, Report};
+use crate::moves::{MoveOutcome, Report};
 use crate::peers::{Services, request};
 use dunlin_cluster::balance::{Action, FULL, Offer, OfferReply, Reason, SHORT};
 use dunlin_proto::control::{MoveMode, MoveReport, MoveRequest, Obstacle, WaitFor};
@@ -211,6 +211,7 @@ impl Balance {
             is_auto: mode.is_none(),
             wait: WaitFor::Resumed,
             verify: false,
+            leaves_files: false,
         };
         let failed = |why: String, hint: Option<String>| {
             vec![Obstacle {
@@ -224,7 +225,7 @@ impl Balance {
         };
         let reports = self
             .mover
-            .move_out(request, Asker::Balancer)
+            .move_out(request, self.asker())
             .map_err(|e| failed(e.to_string(), None))?;
         for report in reports {
             match report {

@@ -40,7 +40,7 @@ impl Balance {
 
     /// Closes this node and sends everybody away. `tell` gets each program that has left. Returns the obstacles of those
     /// that stay; they run on. Without `mode`, one is chosen for each program. If nobody stays, it returns when the memory
-    /// of all programs has left, too.
+    /// of all programs has left, too. The obstacles are then those of programs elsewhere that have this node's files.
     pub fn empty(&self, mode: Option<MoveMode>, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
         self.close(true)?;
         let here = || programs(&self.proc, &self.hidden).map_err(nest_failure);
@@ -79,10 +79,29 @@ impl Balance {
             }
         }
         if left.is_empty() {
-            return self.wait_for_memory().map(|()| Vec::new());
+            return self.wait_for_memory().map(|()| self.file_users());
         }
         let obstacles = |pid| stuck.remove(&pid).unwrap_or_else(|| vec![newcomer(pid)]);
         Ok(left.into_iter().flat_map(obstacles).collect())
+    }
+
+    /// The obstacles that programs on other nodes have this node's files.
+    fn file_users(&self) -> Vec<Obstacle> {
+        let here = &self.config.name;
+        let users = self.roots.users_elsewhere().into_iter().map(|(pid, node)| Obstacle {
+            pid,
+            kind: "file".into(),
+            object: format!("the files of {here}"),
+            why: format!(
+                "it runs on {}, and would lose them if {here} were switched off",
+                self.peers.name(node)
+            ),
+            hint: format!(
+                "let it end; or `dunlin drain {here} --undo`, `dunlin move {pid} {here} --tree`, and drain again"
+            ),
+            is_passing: false,
+        });
+        users.collect()
     }
 
     /// Waits until no program on another node needs a page of this one. That includes programs that left earlier.

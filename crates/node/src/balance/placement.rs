@@ -9,9 +9,6 @@ use crate::failure::{failure, named_node, nest_failure};
 use dunlin_proto::control::{Failure, FailureKind, Placement, RunSpec};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::load::Balancing;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 
 impl Balance {
     /// The node on which this program starts.
@@ -21,12 +18,11 @@ impl Balance {
     /// If none of the nodes that the user has named can take it.
     pub fn place(&self, spec: &RunSpec) -> Result<Slot, Failure> {
         let here = Slot(self.config.slot);
-        let cwd = Path::new(OsStr::from_bytes(&spec.cwd));
         let named: &[String] = match &spec.placement {
             Placement::Here => return Ok(here),
             Placement::Automatic if self.mode() != Balancing::On => return Ok(here),
             // Its results would be on a node that its user has not chosen.
-            Placement::Automatic if !self.files.shared_paths().contains(cwd) => return Ok(here),
+            Placement::Automatic if !spec.takes_files && !self.roots.shares_all() => return Ok(here),
             Placement::Automatic => &[],
             Placement::Best(nodes) => nodes,
         };

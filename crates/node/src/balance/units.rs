@@ -62,6 +62,15 @@ pub(super) struct History {
 }
 
 impl Balance {
+    /// A drained node is about to be switched off, so its programs must not take its files along.
+    pub(super) fn asker(&self) -> Asker {
+        if self.destination.is_closed() {
+            Asker::Drain
+        } else {
+            Asker::Balancer
+        }
+    }
+
     /// What moves with this process. It moves alone until that was refused.
     pub(super) fn unit_of(&self, pid: Pid) -> Unit {
         let known = lock(&self.units).refused.get(&pid).map(|(_, unit)| unit.clone());
@@ -70,17 +79,15 @@ impl Balance {
 
     /// Notes that a process was refused. Finds out whether the process cannot leave alone, and whether its tree can.
     pub(super) fn note_refusal(&self, pid: Pid) {
-        let examine = |pid: Pid, tree: bool| match self.examiner.examine_here(
-            pid,
-            None,
-            tree,
-            Asker::Balancer,
-            &mut BTreeSet::new(),
-        ) {
-            Ok(Ok(obstacles)) => obstacles,
-            // It has ended, or is being moved.
-            Ok(Err(_)) | Err(_) => Vec::new(),
-        };
+        let examine =
+            |pid: Pid, tree: bool| match self
+                .examiner
+                .examine_here(pid, None, tree, self.asker(), &mut BTreeSet::new())
+            {
+                Ok(Ok(obstacles)) => obstacles,
+                // It has ended, or is being moved.
+                Ok(Err(_)) | Err(_) => Vec::new(),
+            };
         let obstacles = examine(pid, false);
         if obstacles.is_empty() {
             // The destination has refused it. Another one may take it.
@@ -148,8 +155,7 @@ impl Balance {
         std::iter::successors(Some(pid), parent).take(MAX_DEPTH)
     }
 
-    /// The programs that could leave, each with its whole unit. With `by_memory`, also those that need no CPU. A unit
-    /// stays if a member works in a directory of this node's own, because it would find other files there after a move.
+    /// The programs that could leave, each with its whole unit. With `by_memory`, also those that need no CPU.
     pub(super) fn programs(&self, by_memory: bool) -> io::Result<Vec<Program>> {
         lock(&self.units)
             .refused
@@ -197,24 +203,14 @@ impl Balance {
                 .any(|above| roots.get(&above) == Some(&true))
         };
         let separate = roots.iter().filter(|(root, _)| !in_tree(**root));
-        let shared = self.files.shared_paths();
-        let described = separate.filter_map(|(root, is_tree)| {
+        let described = separate.map(|(root, is_tree)| {
             let is_member = |pid: &Pid| pid == root || *is_tree && ancestors(&lives, *pid).any(|above| above == *root);
-            let mut workplaces = lives
-                .keys()
-                .filter(|pid| is_member(pid))
-                .filter_map(|pid| self.proc.directory(*pid));
-            if let Some(own) = workplaces.find(|path| !shared.contains(path)) {
-                let why = format!("it works in {}, which the nodes do not share", own.display());
-                self.verdicts.add(Some(*root), "stays", &why);
-                return None;
-            }
             let members: Vec<(&Life, CpuLoad)> = lives
                 .iter()
                 .filter(|(pid, _)| is_member(pid))
                 .map(|(pid, life)| (life, load(pid)))
                 .collect();
-            Some(self.describe(*root, &members))
+            self.describe(*root, &members)
         });
         Ok(described.collect())
     }

@@ -166,9 +166,10 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
         ));
     }
     node.directory.permit_details(caller, pid)?;
+    let user = |leaves_files| Asker::User { caller, leaves_files };
     let mut reply = match request {
-        Request::Move(request) => moving::move_out(node, Asker::User(caller), request, tell),
-        Request::CanMove { tree, .. } => moving::can_move(node, Asker::User(caller), pid, to, *tree),
+        Request::Move(request) => moving::move_out(node, user(request.leaves_files), request, tell),
+        Request::CanMove { tree, leaves_files, .. } => moving::can_move(node, user(*leaves_files), pid, to, *tree),
         _ => Err(failure(FailureKind::Invalid, "not a move", None)),
     }?;
     if let Reply::Refused(obstacles) | Reply::Verdict { obstacles, .. } = &mut reply {

@@ -44,6 +44,7 @@ pub fn fill_in(node: &Node, rows: &mut [ProcessRow]) {
     let (objects, deadline) = (remote_objects(node), Instant::now() + SCAN_WITHIN);
     for row in rows {
         let mut used = Vec::from_iter(node.ipc.origins_of(row.pid).into_iter().map(|at| (at, "system-v")));
+        used.extend(node.roots.node_of(row.pid).map(|at| (at, "files")));
         if !objects.is_empty() && Instant::now() < deadline {
             // A process whose descriptors cannot be read is still listed.
             let open = node.proc.open_files(row.pid).unwrap_or_default();

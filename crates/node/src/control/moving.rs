@@ -42,8 +42,7 @@ pub fn can_move(node: &Node, asker: Asker, pid: Pid, to: Option<Slot>, tree: boo
         obstacles,
         notes: node
             .files
-            .shared_paths()
-            .note()
+            .note(pid, !asker.keeps_files(true))
             .into_iter()
             .chain(to.into_iter().flat_map(|to| node.files.unshared_notes(to)))
             .chain(node.examiner.sharing_notes(pid, to, tree, asker))

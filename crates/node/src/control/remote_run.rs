@@ -6,7 +6,10 @@
 use super::{bounds, run};
 use crate::failure::{failure, unreachable};
 use crate::node::Node;
+use crate::peers::PeerError;
+use crate::roots::GetSharedDirectories;
 use dunlin_nest::Bounds;
+use dunlin_process::files::FileRoot;
 use dunlin_proto::control::{Failure, FailureKind, Reply, RunSpec};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
@@ -14,16 +17,27 @@ use dunlin_proto::peer::{Purpose, Starter};
 use dunlin_transport::Channel;
 use std::io;
 use std::net::Shutdown;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 /// Has the program start on the node `to`, and passes on what its caller and it say to each other. Returns when one of
 /// them has gone.
-pub fn start(node: &Node, starter: Starter, spec: &RunSpec, stream: &UnixStream, to: Slot) -> Result<(), Failure> {
+pub fn start(node: &Node, starter: Starter, mut spec: RunSpec, stream: &UnixStream, to: Slot) -> Result<(), Failure> {
     let bounds = bounds::of_caller(stream, starter.uid).map_err(|e| bounds::unreadable(&e))?;
     let peers = &node.peers;
+    spec.takes_files &= !node.roots.shares_all();
+    if spec.takes_files
+        && matches!(
+            peers.ask(to, &GetSharedDirectories),
+            Err(PeerError::NotUnderstood { .. })
+        )
+    {
+        // If the caller has gone, the program gets a hang-up.
+        let _ = frame::write(&mut &*stream, &other_files(&peers.name(to), "upgrade dunlin there"));
+    }
     let mut there = peers.open(to, Purpose::Run(starter)).map_err(|e| unreachable(&e))?;
-    let asked = frame::write(&mut there, &bounds).and_then(|()| frame::write(&mut there, spec));
+    let asked = frame::write(&mut there, &bounds).and_then(|()| frame::write(&mut there, &spec));
     asked.map_err(|e| {
         let message = format!("node {} was lost before the program was started: {e}", peers.name(to));
         failure(
@@ -39,20 +53,54 @@ pub fn start(node: &Node, starter: Starter, spec: &RunSpec, stream: &UnixStream,
 }
 
 /// Serves a run whose caller is on another node.
-pub fn serve(node: &Arc<Node>, starter: Starter, mut stream: Channel) -> io::Result<()> {
+pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel) -> io::Result<()> {
     let bounds: Bounds = frame::read(&mut stream)?;
     let spec: RunSpec = frame::read(&mut stream)?;
+    let mut mounts = None;
+    if spec.takes_files && !node.nest.sets_mounts() {
+        frame::write(
+            &mut stream,
+            &other_files(&node.config.name, "reboot it, because its nest is of an older version"),
+        )?;
+    } else if spec.takes_files {
+        match file_root(node, from) {
+            Ok(namespace) => mounts = namespace,
+            Err(refused) => return frame::write(&mut stream, &Reply::Error(refused)),
+        }
+    }
     let (ours, theirs) = UnixStream::pair()?;
     let passing = std::thread::Builder::new().name("remote-run".into()).spawn(move || {
         // The run ends when its stream does, whatever the reason.
         let _ = pass_on(&stream, &theirs);
     })?;
-    if let Err(refused) = run::serve(node, starter, bounds, spec, &ours) {
+    if let Err(refused) = run::serve(node, starter, (bounds, mounts), spec, &ours) {
         frame::write(&mut &ours, &Reply::Error(refused))?;
     }
     drop(ours);
     let _ = passing.join();
     Ok(())
+}
+
+/// The mount namespace with the files of the caller's node.
+fn file_root(node: &Node, from: Slot) -> Result<Option<OwnedFd>, Failure> {
+    let root = node.roots.open_anew(Some(from));
+    let namespace = root.and_then(|root| root.map(|root| root.namespace().try_clone_to_owned()).transpose());
+    namespace.map_err(|error| {
+        let (here, there) = (&node.config.name, node.peers.name(from));
+        let hint = format!("see `dunlin doctor` on {here}; with --leave-files, the program gets the files of {here}");
+        failure(
+            FailureKind::Other,
+            format!("{here} cannot show the files of {there}: {error}"),
+            Some(&hint),
+        )
+    })
+}
+
+/// The warning for a node that cannot give a new program its caller's files.
+fn other_files(node: &str, hint: &str) -> Reply {
+    let bytes =
+        format!("dunlin: warning: the program has the files of {node}, not those of this node\nhint: {hint}\n").into();
+    Reply::Output { stream: 2, bytes }
 }
 
 /// Passes bytes on in both directions until both sides have ended, or one is lost.

@@ -18,6 +18,7 @@ use dunlin_proto::peer::{Caller, Starter};
 use rustix::process::Signal;
 use std::io;
 use std::net::Shutdown;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
@@ -36,11 +37,11 @@ impl Drain for CallerDrain {
 }
 
 /// Starts the program and serves its caller until one of them has gone. An error means that the program was not
-/// started; it still has to be sent to the caller.
+/// started; it still has to be sent to the caller. The bounds come with the mount namespace, unless that is the nest's.
 pub fn serve(
     node: &Arc<Node>,
     identity: Starter,
-    bounds: Bounds,
+    bounds: (Bounds, Option<OwnedFd>),
     spec: RunSpec,
     stream: &UnixStream,
 ) -> Result<(), Failure> {
@@ -88,7 +89,7 @@ fn read_input(mut stream: &UnixStream) -> io::Result<RunInput> {
 fn start(
     node: &Arc<Node>,
     identity: Starter,
-    bounds: Bounds,
+    (bounds, mounts): (Bounds, Option<OwnedFd>),
     spec: RunSpec,
     wiring: Wiring,
     stream: &UnixStream,
@@ -132,6 +133,7 @@ fn start(
                 stdio,
                 controlling_tty: matches!(wiring, Wiring::Terminal(_)),
                 bounds: Some(bounds),
+                mounts,
             })
         });
     let run = run.map_err(|e| not_started(&e))?;

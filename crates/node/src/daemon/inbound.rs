@@ -13,6 +13,9 @@ use std::sync::Arc;
 
 /// Serves a connection that another node has opened, until it ends.
 pub fn serve(node: &Arc<Node>, stream: TcpStream, place: Place) -> io::Result<()> {
+    let Some(stream) = node.roots.take_connection(stream)? else {
+        return Ok(());
+    };
     let visitor = node.peers.greet(stream, &place)?;
     let (hello, mut stream) = match visitor {
         Visitor::Member(hello, stream) => (hello, stream),
@@ -25,7 +28,7 @@ pub fn serve(node: &Arc<Node>, stream: TcpStream, place: Place) -> io::Result<()
             let last = control::forwarded(node, caller, &request, &mut |reply| frame::write(&mut &stream, &reply));
             frame::write(&mut stream, &last)
         }
-        Purpose::Run(starter) => control::remote_run::serve(node, starter, stream),
+        Purpose::Run(starter) => control::remote_run::serve(node, hello.from, starter, stream),
         Purpose::Stream(open) => node.protocol7.serve(open, &stream),
         Purpose::Relocation => {
             node.router.serve(hello.from, stream);

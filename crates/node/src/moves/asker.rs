@@ -10,15 +10,31 @@ use dunlin_sys::procfs::ProcDir;
 #[derive(Debug, Clone, Copy)]
 pub enum Asker {
     /// The caller of `dunlin move` or `dunlin can-move`.
-    User(Caller),
-    /// The balancer, which also drains nodes.
+    User {
+        /// Who it is.
+        caller: Caller,
+        /// Whether the processes are to get the files of their destination.
+        leaves_files: bool,
+    },
+    /// The balancer.
     Balancer,
+    /// `dunlin drain`.
+    Drain,
 }
 
 impl Asker {
     /// Whether the processes may leave others that share their memory, pipes or sockets.
     pub(crate) fn may_split(self) -> bool {
-        matches!(self, Asker::User(_))
+        matches!(self, Asker::User { .. })
+    }
+
+    /// Whether the files of a node follow the processes. `lasts` tells that this node lives, and is not the source.
+    pub(crate) fn keeps_files(self, lasts: bool) -> bool {
+        match self {
+            Asker::User { leaves_files, .. } => !leaves_files,
+            Asker::Balancer => true,
+            Asker::Drain => lasts,
+        }
     }
 
     /// Fails unless the asker may move all these processes, which come with their PIDs on the machine.
@@ -32,8 +48,8 @@ impl Asker {
     /// the caller's.
     pub(crate) fn permit_users(self, users: impl Iterator<Item = (Pid, [u32; 4])>) -> Result<(), Vec<Obstacle>> {
         let uid = match self {
-            Asker::User(caller) if !caller.privileged => caller.uid,
-            Asker::User(_) | Asker::Balancer => return Ok(()),
+            Asker::User { caller, .. } if !caller.privileged => caller.uid,
+            Asker::User { .. } | Asker::Balancer | Asker::Drain => return Ok(()),
         };
         let others = users.filter(|(_, [real, _, saved, _])| *real != uid || *saved != uid);
         let obstacles: Vec<Obstacle> = others.map(|(pid, _)| of_another_user(pid)).collect();

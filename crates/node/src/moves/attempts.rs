@@ -143,6 +143,7 @@ mod tests {
             is_auto: false,
             wait: dunlin_proto::control::WaitFor::Resumed,
             verify: false,
+            leaves_files: false,
         };
         let mut attempts = Attempts::new(true);
         for n in 0..RUNNING {

@@ -39,6 +39,7 @@ use crate::processes::Busy;
 use crate::processes::exits::Exits;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
+use crate::roots::FileRoots;
 use crate::surrogates::job_control::JobControl;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::surrogates::tasks::Surrogates;
@@ -72,6 +73,7 @@ pub struct Destination {
     installer: Arc<Installer>,
     streams: StreamsPart,
     relays: Arc<Relays>,
+    roots: Arc<FileRoots>,
     arrivals: Arc<Arrivals>,
     relatives: Arc<Relatives>,
     ends: Arc<Ends>,
@@ -113,6 +115,7 @@ impl Destination {
             installer: basics.installer.clone(),
             streams: StreamsPart::new(needs),
             relays: needs.relays.clone(),
+            roots: needs.roots.clone(),
             arrivals: needs.arrivals.clone(),
             relatives: needs.relatives.clone(),
             ends: needs.ends.clone(),

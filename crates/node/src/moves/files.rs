@@ -4,17 +4,19 @@
 use crate::basics::Basics;
 use crate::config::NodeConfig;
 use crate::failure::unreachable;
+use crate::moves::asker::Asker;
 use crate::moves::shared_paths::SharedPaths;
 use crate::peers::{PeerError, Peers, Services, request};
+use crate::roots::{FileRoots, Root};
 use dunlin_nest::Nest;
 use dunlin_process::caches::Holding;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::files::content::{self, Hash};
-use dunlin_process::files::{FileRef, NestFiles, SharedDirectory, Use, nfs_mounts};
+use dunlin_process::files::{FileRef, FileRoot, NestFiles, SharedDirectory, Use, nfs_mounts};
 use dunlin_process::image::Plan;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, Obstacle};
-use dunlin_proto::ids::Slot;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -67,20 +69,47 @@ pub struct SharedFiles {
     config: Arc<NodeConfig>,
     nest: Nest,
     peers: Arc<Peers>,
+    roots: Arc<FileRoots>,
 }
 
 impl SharedFiles {
-    pub(super) fn new(basics: &Basics) -> Arc<SharedFiles> {
+    pub(super) fn new(basics: &Basics, roots: Arc<FileRoots>) -> Arc<SharedFiles> {
         Arc::new(SharedFiles {
             config: basics.config.clone(),
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
+            roots,
         })
     }
 
     /// The files as the nest's programs see them.
     pub(super) fn in_nest(&self) -> NestFiles<'_> {
         NestFiles::new(self.nest.root(), &self.config.shared)
+    }
+
+    /// The files as processes with this file root see them.
+    pub(super) fn in_root<'a>(&'a self, root: Option<&'a Root>) -> NestFiles<'a> {
+        self.in_nest().with_root(root.map(|root| root as &dyn FileRoot))
+    }
+
+    /// The file root with which these processes move. Those with another one than the first are refused later.
+    pub(super) fn root_of(&self, party: &[(Pid, i32)], asker: Asker) -> Option<Root> {
+        let lasts = |node| node != self.peers.own() && !self.peers.is_dead(node);
+        self.roots
+            .of_process(party.first()?.1, |node| asker.keeps_files(lasts(node)))
+    }
+
+    /// What a user should know of the files of a process here that is to move.
+    pub fn note(&self, pid: Pid, leaves_files: bool) -> Option<String> {
+        let paths = self.shared_paths();
+        if leaves_files {
+            return paths.note();
+        }
+        let node = self
+            .roots
+            .node_of(pid)
+            .or((!self.roots.shares_all()).then(|| self.peers.own()))?;
+        Some(paths.note_of_root(&self.peers.name(node)))
     }
 
     /// Registers these requests.

@@ -80,6 +80,9 @@ pub(crate) struct Left {
     pub(crate) segments: Vec<i32>,
     /// The signals that are sent with it.
     pub(crate) pending: Vec<i32>,
+    /// The file locks that it must hand over. With `None`, all that /proc lists.
+    #[serde(default)]
+    pub(crate) locks: Option<dunlin_process::locks::Locks>,
     /// Always empty. Release 0.1.0 cannot read the record without it.
     pub(crate) streams: Vec<(RunId, u8)>,
     /// Whether it leaves no keeper. The destination then has all its pages before the commit.
@@ -101,6 +104,7 @@ impl Left {
             rights: None,
             segments: Vec::new(),
             pending: Vec::new(),
+            locks: None,
             streams: Vec::new(),
             is_keeperless: false,
         }

@@ -19,7 +19,7 @@ impl SharedPaths {
     }
 
     /// Whether an absolute path without links is below a shared directory.
-    pub fn contains(&self, path: &Path) -> bool {
+    fn contains(&self, path: &Path) -> bool {
         self.listed.iter().chain(&self.nfs).any(|top| path.starts_with(top))
     }
 
@@ -43,6 +43,15 @@ impl SharedPaths {
             note += ": no directory is shared between the nodes";
         }
         Some(note)
+    }
+
+    /// A note that a program keeps the files of this node.
+    pub fn note_of_root(&self, node: &str) -> String {
+        let but = match &self.all()[..] {
+            [] => String::new(),
+            shared => format!(", apart from those in {}", shared.join(", ")),
+        };
+        format!("its files stay on {node}{but}: it loses them if {node} goes down")
     }
 
     /// All shared directories.

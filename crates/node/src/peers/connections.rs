@@ -77,6 +77,12 @@ impl Peers {
         self.endpoint().connect(stream, &keys, deadline)
     }
 
+    /// Opens a TCP connection to a node's daemon, without encryption and greeting.
+    pub fn connect_plain(&self, to: Slot) -> io::Result<std::net::TcpStream> {
+        let node = self.members.node(to).ok_or(io::ErrorKind::NotFound)?;
+        connect::connect(node.address, self.source, Instant::now() + GREET_WITHIN)
+    }
+
     /// Makes `count` connections to a node ready on a thread of its own. The next calls of [`Peers::open`] then need no
     /// handshake, which takes milliseconds of the CPUs at both ends. If that fails, they make their connections themselves.
     pub fn make_ready(self: &Arc<Self>, to: Slot, count: usize) {

@@ -82,6 +82,7 @@ impl crate::fixture::Node {
             pid,
             to: Some("nowhere".into()),
             tree: false,
+            leaves_files: false,
         })
         .last()
     }

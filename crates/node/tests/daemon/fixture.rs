@@ -367,6 +367,7 @@ pub fn ask_role(args: &[String]) -> ExitCode {
             pid,
             to: None,
             tree: false,
+            leaves_files: false,
         },
         "ps" => Request::Ps {
             local: false,

@@ -32,6 +32,7 @@ impl Node {
             is_auto: false,
             wait: WaitFor::Drained,
             verify: false,
+            leaves_files: false,
         };
         let last = self.ask(&Request::Move(request)).last();
         assert!(matches!(last, Reply::Moved(_)), "{last:?}");

@@ -117,6 +117,7 @@ impl Node {
         let mut services = Services::default();
         let runs = dunlin_node::streams::build(&basics, relays.clone(), &mut services).unwrap();
         let needs = Needs {
+            roots: dunlin_node::roots::FileRoots::restore(&basics, &std::env::current_exe().unwrap()).unwrap(),
             streams: runs.streams,
             terminals: runs.terminals,
             edge: dunlin_node::network::edge::Edge::none(),
@@ -190,6 +191,7 @@ impl Node {
             .spawn(SpawnSpec {
                 argv: argv.iter().map(|a| a.as_bytes().to_vec()).collect(),
                 env: vec![b"PATH=/usr/bin:/bin".to_vec()],
+                mounts: None,
                 cwd: b"/".to_vec(),
                 umask: 0o22,
                 uid: 0,
@@ -212,8 +214,12 @@ impl Node {
             is_auto: false,
             wait,
             verify,
+            leaves_files: false,
         };
-        let asker = Asker::User(dunlin_proto::peer::Caller::SYSTEM);
+        let asker = Asker::User {
+            caller: dunlin_proto::peer::Caller::SYSTEM,
+            leaves_files: false,
+        };
         for report in self.mover.move_out(request, asker).unwrap() {
             match report {
                 Report::Progress(_) => {}

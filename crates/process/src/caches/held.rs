@@ -142,7 +142,11 @@ pub(super) fn held(all: &[Holding<'_>]) -> Result<Vec<Held>, Box<Obstacle>> {
             if found.get(handle).is_some_and(|known| known.access >= access) {
                 continue;
             }
-            let link = link_of(by.host, place, &mut mappings).map_err(|error| {
+            let link = match place {
+                Place::Descriptor(number) => Ok(format!("fd/{number}")),
+                Place::Address(address) => link_at(by.host, address, &mut mappings),
+            };
+            let link = link.map_err(|error| {
                 let (name, why) = (
                     String::from_utf8_lossy(&file.path),
                     format!("it was not found: {error}"),
@@ -164,12 +168,9 @@ pub(super) fn held(all: &[Holding<'_>]) -> Result<Vec<Held>, Box<Obstacle>> {
     Ok(found.into_values().collect())
 }
 
-/// The kernel may have joined neighbouring mappings, so their borders are read from /proc, once.
-fn link_of(host: i32, place: Place, mappings: &mut Option<Vec<maps::Mapping>>) -> io::Result<String> {
-    let address = match place {
-        Place::Descriptor(number) => return Ok(format!("fd/{number}")),
-        Place::Address(address) => address,
-    };
+/// The name of the link to the file that is mapped at an address. The kernel may have joined neighbouring mappings, so their
+/// borders are read from /proc, once.
+pub(super) fn link_at(host: i32, address: u64, mappings: &mut Option<Vec<maps::Mapping>>) -> io::Result<String> {
     let mappings = match mappings {
         Some(mappings) => mappings,
         None => mappings.insert(maps::parse(&ProcDir::process(host).bytes("maps")?)?),

@@ -95,14 +95,15 @@ impl Source {
         Ok(without(regions, &runs(found.iter().filter(|c| !c.written))))
     }
 
-    /// Whether the process can read a file with O_DIRECT. The device then writes to pinned pages, which the tracking
-    /// does not see. So no page that was sent ahead is known to be up to date.
+    /// Whether the process can read a file with O_DIRECT, or in a view. The device or the file service then writes to pinned
+    /// pages, which the tracking does not see. So no page that was sent ahead is known to be up to date.
     pub fn reads_directly(&self) -> bool {
         let mut all = self.plan.image.files.descriptions.iter();
-        all.any(|description| {
-            let flags = OFlags::from_bits_retain(description.flags);
-            flags.contains(OFlags::DIRECT) && !flags.contains(OFlags::WRONLY)
-        })
+        self.is_in_view
+            || all.any(|description| {
+                let flags = OFlags::from_bits_retain(description.flags);
+                flags.contains(OFlags::DIRECT) && !flags.contains(OFlags::WRONLY)
+            })
     }
 
     /// Whether the address space still exists. It ends with the process, or when the process executes another program.

@@ -70,7 +70,14 @@ fn check(
     description: &Description,
     listed: &mut Option<Vec<Waiter>>,
 ) -> io::Result<Result<(), Refusal>> {
-    for lock in &look.glimpse.info.locks {
+    let is_served = matches!(description.kind, DescriptionKind::Served(_));
+    for lock in look
+        .glimpse
+        .info
+        .locks
+        .iter()
+        .filter(|lock| !is_served || lock.kind == LockKind::Posix)
+    {
         if lock.kind != LockKind::Posix && look.around.shares_description(look.handle()?)? {
             return look.refuse_shared(
                 "it holds a lock together with a process that stays here",
@@ -99,20 +106,22 @@ fn check(
 
 /// Why the original and its copy cannot share this lock during the move, if they cannot.
 fn gap(description: &Description, lock: &Lock) -> Option<&'static str> {
-    let handle = match &description.kind {
+    let (is_shared, is_nfs) = match &description.kind {
         DescriptionKind::Named(Named {
             file,
             kind: NamedKind::Regular | NamedKind::Directory,
-        }) => file.handle.as_ref(),
-        _ => None,
+        }) => (
+            file.handle.is_some(),
+            file.handle.as_ref().is_some_and(FileHandle::is_nfs),
+        ),
+        kind => (matches!(kind, DescriptionKind::Served(_)), false),
     };
-    // NFS makes a record lock of flock(2), and a shared record lock needs the right to read.
-    let is_record = lock.kind != LockKind::Flock || handle.is_some_and(FileHandle::is_nfs);
-    match handle {
-        None => Some("the file is not on a shared file system"),
-        Some(_) if is_record && description.flags & O_ACCMODE == O_WRONLY => Some("the file is open for writing only"),
-        Some(_) => None,
+    if !is_shared {
+        return Some("the file is not on a shared file system");
     }
+    // NFS makes a record lock of flock(2), and a shared record lock needs the right to read.
+    let is_record = lock.kind != LockKind::Flock || is_nfs;
+    (is_record && description.flags & O_ACCMODE == O_WRONLY).then_some("the file is open for writing only")
 }
 
 /// Who waits for a lock of the same file, and does not move along.

@@ -80,7 +80,7 @@ pub(super) fn read_traits(
 ) -> Result<Traits, CaptureError> {
     let mut directory = |name: &str, what: &str| -> Result<FileRef, CaptureError> {
         let directory = files.describe(&dir.path(name))?;
-        if directory.path.ends_with(b" (deleted)") {
+        if directory.path.ends_with(b" (deleted)") && directory.served.is_none() {
             obstacles.push(obstacle(
                 pid,
                 "file",

@@ -128,6 +128,9 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
         }
         described => described?,
     };
+    if flags & O_PATH != 0 && file.served.is_some() {
+        return Ok(Ok(named(file, NamedKind::Path)));
+    }
     if flags & O_PATH == 0 && file.kind() == S_IFCHR {
         return match is_everywhere(file.device) {
             true => Ok(Ok(named(file, NamedKind::Device))),
@@ -212,7 +215,7 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
 
 /// The refusal if a process that stays has the same description, and so the same offset. Each would have its own after
 /// the move. That does no harm if the description only appends.
-fn refuse_shared_offset(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+pub(super) fn refuse_shared_offset(look: &Look<'_>) -> io::Result<Option<Refusal>> {
     const O_WRONLY: u32 = 1;
     let flags = look.glimpse.info.flags;
     let only_writes = flags & O_ACCMODE == O_WRONLY;

@@ -5,8 +5,8 @@
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::{
-    Look, Refusal, epoll, event, file, mqueue, nameless, pipe, process, relayed, signals, socket::Socket, stream,
-    timer, unix::UnixSocket,
+    Look, Refusal, epoll, event, file, mqueue, nameless, pipe, process, relayed, served, signals, socket::Socket,
+    stream, timer, unix::UnixSocket,
 };
 use crate::error::RestoreError;
 use dunlin_sys::procfs::ParseError;
@@ -123,6 +123,8 @@ kinds! {
         Signals(signals::Mask),
         /// A process, see pidfd_open(2).
         Process(process::Process),
+        /// A file or directory of the process's file root.
+        Served(served::Served),
         /// A pipe or socket that stays on its node, because other processes use it.
         Relayed(relayed::Relayed),
         /// A unix socket, see unix(7).

@@ -47,6 +47,9 @@ pub enum FileError {
     /// The process writes to NFS, and its node runs a version that does not write back in the freeze.
     #[error("is written over NFS, and the source's dunlin would lose some of the writes")]
     OldSource,
+    /// The node that has the file does not give it out.
+    #[error("cannot be had from the node that has it: {0}")]
+    Unserved(io::Error),
 }
 
 impl FileError {
@@ -66,6 +69,9 @@ impl FileError {
             }
             FileError::Apart(apart) => apart.hint(),
             FileError::OldSource => "upgrade dunlin on the source; its programs run on meanwhile",
+            FileError::Unserved(_) => {
+                "see whether that node answers; `dunlin move --leave-files` gives the program the files of its destination"
+            }
         }
     }
 }
@@ -104,6 +110,35 @@ impl NestFiles<'_> {
     /// Opens the file that a peer has described, with the given rights. If they do not suffice, root's rights are used,
     /// but only for a file that is proven to be the one that the process had open.
     pub fn open(&self, file: &FileRef, flags: OFlags, wanted: Use, rights: &Rights) -> Result<OwnedFd, FileError> {
+        let is_served = file.served.is_some() && file.kind() == S_IFREG;
+        // An equal file of this node is quicker, and outlives the other node. A directory must be the view's: its `..` is.
+        let is_local = file.kind() != S_IFDIR && (!is_served || wanted == Use::Content);
+        let local = self.local.as_ref().filter(|_| is_local);
+        match local.map(|local| local.open_by_path(file, flags, wanted, rights)) {
+            Some(Ok(opened)) => Ok(opened),
+            _ if is_served => {
+                let found = self.find_served(file)?;
+                let open = || reopen(&found, flags);
+                lend(rights, open)?
+                    .or_else(|_| open())
+                    .map_err(|error| FileError::Unserved(error.into()))
+            }
+            // It may be the equal file of an earlier node.
+            Some(Err(error)) if wanted == Use::Content => self.open_by_path(file, flags, wanted, rights).or(Err(error)),
+            Some(Err(error)) => Err(error),
+            None => self.open_by_path(file, flags, wanted, rights),
+        }
+    }
+
+    /// Opens a file of the file root with O_PATH. Its number proves that the process had it.
+    fn find_served(&self, file: &FileRef) -> Result<OwnedFd, FileError> {
+        let found = self.file_root.zip(file.served).ok_or(io::ErrorKind::InvalidData.into());
+        found
+            .and_then(|(root, number)| root.find(number, &file.path))
+            .map_err(FileError::Unserved)
+    }
+
+    fn open_by_path(&self, file: &FileRef, flags: OFlags, wanted: Use, rights: &Rights) -> Result<OwnedFd, FileError> {
         let found = self.find(file, OFlags::NOFOLLOW, rights)?;
         let stat = found.check_kind(file)?;
         if !matches!(file.kind(), S_IFREG | S_IFDIR | S_IFCHR) {
@@ -149,11 +184,21 @@ impl NestFiles<'_> {
     /// Opens a directory that a peer has described, to be a working directory or root directory. The user must be able
     /// to reach it, but need not be able to read it.
     pub fn enter(&self, directory: &FileRef, rights: &Rights) -> Result<OwnedFd, FileError> {
-        let found = self.find(directory, OFlags::NOFOLLOW, rights)?;
-        let stat = found.check_kind(directory)?;
-        self.check_shared(directory, &found, &stat)?;
+        let found = match directory.served {
+            Some(_) => self.find_served(directory)?,
+            None => {
+                // A view shows the other node's directory where this node lacks a shared one.
+                self.local
+                    .as_ref()
+                    .map(|local| local.enter(directory, rights))
+                    .transpose()?;
+                let found = self.find(directory, OFlags::NOFOLLOW, rights)?;
+                self.check_shared(directory, &found, &found.check_kind(directory)?)?;
+                found.file
+            }
+        };
         // A descriptor with O_PATH cannot be installed in another process.
-        let open = || reopen(&found.file, OFlags::RDONLY | OFlags::DIRECTORY);
+        let open = || reopen(&found, OFlags::RDONLY | OFlags::DIRECTORY);
         match open() {
             // A file server may take root for nobody.
             Err(Errno::ACCESS | Errno::PERM) => lend(rights, open)?,
@@ -185,6 +230,9 @@ impl NestFiles<'_> {
 
     /// Opens what a peer has described with O_PATH only.
     pub fn path(&self, file: &FileRef, flags: OFlags, rights: &Rights) -> Result<OwnedFd, FileError> {
+        if file.served.is_some() {
+            return self.find_served(file);
+        }
         let found = self.find(file, flags & (OFlags::NOFOLLOW | OFlags::DIRECTORY), rights)?;
         found.check_kind(file)?;
         Ok(found.file)

@@ -12,9 +12,12 @@ use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{self, VmFlags};
 use dunlin_sys::procfs::stat::Layout;
+use rustix::fs::{FileType, Mode, OFlags};
 use std::collections::HashMap;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
 
 /// The flags in `VmFlags` that a program can set and that the destination restores.
 const CARRIED: &[&[u8; 2]] = &[
@@ -143,7 +146,7 @@ pub fn read(
 
 fn exe(pid: Pid, dir: &ProcDir, nest: &NestFiles<'_>, obstacles: &mut Vec<Obstacle>) -> io::Result<FileRef> {
     let exe = nest.describe(&dir.path("exe"))?;
-    if exe.path.ends_with(b" (deleted)") {
+    if exe.path.ends_with(b" (deleted)") && exe.served.is_none() {
         obstacles.push(obstacle::obstacle(
             pid,
             "file",
@@ -183,9 +186,7 @@ fn classify(
         b"[vvar_vclock]" => Ok(MappingKind::Kernel(KernelMapping::VvarClock)),
         b"[uprobes]" => Err(("it is being probed", "remove the uprobes on the program")),
         _ if aio::is(mapping) => aio::classify(dir, mapping)?,
-        _ if hugepages::is(mapping) => Ok(hugepages::classify(
-            &dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end)),
-        )?),
+        _ if hugepages::is(mapping) => Ok(hugepages::classify(&link_of(dir, mapping))?),
         _ if has(b"ht") => Err((
             "shared memory of explicit huge pages, or of a file in hugetlbfs, cannot be moved yet",
             "use transparent huge pages (madvise)",
@@ -206,7 +207,7 @@ fn classify(
         _ if has(b"dp") => Ok(MappingKind::Droppable),
         _ if !mapping.has_file() && !mapping.shared => Ok(MappingKind::Anonymous),
         _ if shared::is(mapping) => {
-            let link = dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
+            let link = link_of(dir, mapping);
             Ok(shared::classify(mapping, &link)?)
         }
         name if name.starts_with(b"/secretmem") => Err((
@@ -214,6 +215,7 @@ fn classify(
             "keep the process on this node",
         )),
         _ if system_v::is(mapping) => system_v::classify(dir, mapping)?,
+        _ if files.is_served(dir, mapping)? => files.mapping(dir, mapping, has(b"mw"))?,
         _ if mapping.shared && is_carried_file(dir, mapping)? => Ok(MappingKind::CarriedFile {
             file: file_id(mapping),
             offset: mapping.offset,
@@ -230,27 +232,7 @@ fn classify(
             "run the program with io_uring, perf and packet rings off",
         )),
         name if !name.starts_with(b"/") => Err(("it is of an unknown kind", "please report it")),
-        _ => {
-            let path = dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
-            let file = files.index(mapping, &path)?;
-            if files.files[file as usize].mode & libc_s_ifmt() != libc_s_ifreg() {
-                Err((
-                    "it maps a device",
-                    "close the device; processes that drive hardware stay where it is",
-                ))
-            } else if mapping.shared {
-                Ok(MappingKind::SharedFile {
-                    file,
-                    offset: mapping.offset,
-                    writable: has(b"mw"),
-                })
-            } else {
-                Ok(MappingKind::PrivateFile {
-                    file,
-                    offset: mapping.offset,
-                })
-            }
-        }
+        _ => files.mapping(dir, mapping, has(b"mw"))?,
     })
 }
 
@@ -262,7 +244,7 @@ fn file_id(mapping: &maps::Mapping) -> FileId {
 
 /// Whether the mapped file travels with the process: it has no name, or is in the nest's /dev/shm.
 fn is_carried_file(dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<bool> {
-    let link = dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
+    let link = link_of(dir, mapping);
     let name = &mapping.name;
     if is_memory(name) || is_in_shm(&link, name)? {
         return Ok(true);
@@ -274,14 +256,13 @@ fn is_carried_file(dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<bool> {
     Ok(is_deleted && name.starts_with(b"/") && meta.is_file() && meta.nlink() == silly_names)
 }
 
-fn libc_s_ifmt() -> u32 {
-    rustix::fs::FileType::Symlink.as_raw_mode()
-        | rustix::fs::FileType::Fifo.as_raw_mode()
-        | rustix::fs::FileType::Directory.as_raw_mode()
+/// The magic link to the file of a mapping.
+fn link_of(dir: &ProcDir, mapping: &maps::Mapping) -> PathBuf {
+    dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end))
 }
 
-fn libc_s_ifreg() -> u32 {
-    rustix::fs::FileType::RegularFile.as_raw_mode()
+fn key_of(mapping: &maps::Mapping) -> (u32, u32, u64, Vec<u8>) {
+    (mapping.device.0, mapping.device.1, mapping.inode, mapping.name.clone())
 }
 
 fn portable(mapping: &maps::Mapping, flags: &VmFlags, kind: MappingKind) -> Mapping {
@@ -321,8 +302,40 @@ impl<'a> FileTable<'a> {
         }
     }
 
-    fn index(&mut self, mapping: &maps::Mapping, path: &std::path::Path) -> io::Result<u32> {
-        let key = (mapping.device.0, mapping.device.1, mapping.inode, mapping.name.clone());
+    /// Whether a mapping is of a file of the process's file root. That need not have a name.
+    fn is_served(&self, dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<bool> {
+        if self.nest.follows().is_none() || !mapping.name.starts_with(b"/") || is_memory(&mapping.name) {
+            return Ok(false);
+        }
+        if let Some(index) = self.by_inode.get(&key_of(mapping)) {
+            return Ok(self.files[*index as usize].served.is_some());
+        }
+        let file = rustix::fs::open(link_of(dir, mapping), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        self.nest.serves(file.as_fd(), &mapping.name)
+    }
+
+    /// Describes a mapping of a file that the destination opens.
+    fn mapping(
+        &mut self,
+        dir: &ProcDir,
+        mapping: &maps::Mapping,
+        writable: bool,
+    ) -> io::Result<Result<MappingKind, Refusal>> {
+        let (file, offset) = (self.index(mapping, &link_of(dir, mapping))?, mapping.offset);
+        Ok(
+            match (FileType::from_raw_mode(self.files[file as usize].mode), mapping.shared) {
+                (FileType::RegularFile, true) => Ok(MappingKind::SharedFile { file, offset, writable }),
+                (FileType::RegularFile, false) => Ok(MappingKind::PrivateFile { file, offset }),
+                _ => Err((
+                    "it maps a device",
+                    "close the device; processes that drive hardware stay where it is",
+                )),
+            },
+        )
+    }
+
+    fn index(&mut self, mapping: &maps::Mapping, path: &Path) -> io::Result<u32> {
+        let key = key_of(mapping);
         if let Some(index) = self.by_inode.get(&key) {
             return Ok(*index);
         }

@@ -5,6 +5,7 @@
 
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
+use crate::files::{FileRoot, proc_fd};
 use crate::obstacle::obstacle;
 use crate::tracee::SCRIPT_MASK;
 use crate::tracee::install::Wanted;
@@ -64,6 +65,7 @@ pub(crate) fn start_anew(
         .inject(at, nr::CLOSE_RANGE, [0, u64::from(u32::MAX), 0, 0, 0, 0])
         .during(pid, "closing descriptors")?;
     set_clocks(pid, &dir, thread, at, clock_offsets_ns)?;
+    enter_file_root(pid, &dir, thread, at, kit)?;
     let effective = dir.status().during(pid, "reading its capabilities")?.capabilities[2];
     let (program, exe) = match effective & MAY_BE_GIVEN {
         0 => (exe, None),
@@ -101,6 +103,40 @@ pub(crate) fn start_anew(
     executed.during(pid, "executing the program")?;
     thread.set_signal_mask(SCRIPT_MASK).during(pid, "blocking signals")?;
     Ok(exe)
+}
+
+/// Gives the blank the mount namespace of its process's file root. An ordinary user's task cannot change that. It has
+/// inherited the one of its parent, which is right unless a relative has left its files behind.
+fn enter_file_root(pid: Pid, dir: &ProcDir, thread: &Stopped, at: u64, kit: &Kit<'_>) -> Result<(), RestoreError> {
+    const STEP: &str = "entering its file root";
+    const CLONE_NEWNS: u64 = 0x2_0000;
+    const EPERM: i64 = 1;
+    let Some(namespace) = kit.files.file_root().map(FileRoot::namespace) else {
+        return Ok(());
+    };
+    if dir.link("ns/mnt").during(pid, STEP)? == std::fs::read_link(proc_fd(&namespace)).during(pid, STEP)? {
+        return Ok(());
+    }
+    let wanted = Wanted {
+        fd: namespace.try_clone_to_owned().during(pid, STEP)?,
+        number: 3,
+        close_on_exec: true,
+    };
+    kit.install_by(pid, thread, at, vec![wanted])?;
+    match thread
+        .inject(at, nr::SETNS, [3, CLONE_NEWNS, 0, 0, 0, 0])
+        .during(pid, STEP)?
+    {
+        0 => Ok(()),
+        answer if answer == -EPERM => Err(RestoreError::Obstacles(vec![obstacle(
+            pid,
+            "file",
+            format_args!("the file root of process {pid}"),
+            "its entry on the destination has the files of another node, and only root's programs can change that",
+            "choose another node; or add --leave-files if its relatives there have that node's files, or else leave it out",
+        )])),
+        answer => Err(dunlin_sys::Errno(-answer as i32)).during(pid, STEP),
+    }
 }
 
 /// Gives the blank a time namespace of its own if its clocks do not fit the process's clocks, within the precision of

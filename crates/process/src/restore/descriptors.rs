@@ -8,6 +8,7 @@ use crate::caches::Holding;
 use crate::descriptors::file::{Named, NamedKind};
 use crate::descriptors::kind::Making;
 use crate::descriptors::nameless::Nameless;
+use crate::descriptors::served::Served;
 use crate::descriptors::stream::Stream;
 use crate::descriptors::{
     Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, owner, unix, unix_sockets, watches,
@@ -21,8 +22,8 @@ use dunlin_sys::nr;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::script::Script;
 use rustix::fs::OFlags;
-use std::collections::BTreeSet;
-use std::os::fd::OwnedFd;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::{AsFd, OwnedFd};
 
 const O_LARGEFILE: u32 = 0o100_000;
 
@@ -130,6 +131,7 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
     kit.common.made.retain(|key, _| listed.contains(key));
     let rights = rights(blanks);
     let all = recipients(blanks, &rights);
+    bind_served(&all, kit)?;
     unix::make::fill(&sockets(blanks), kit)?;
     watches::connect(&all, true, kit)?;
     owner::set(&all)?;
@@ -147,6 +149,34 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
         ..Common::default()
     };
     Ok(())
+}
+
+/// Makes the descriptions of a view stand for those that the node of the file root keeps.
+fn bind_served(all: &[Recipient<'_>], kit: &Kit<'_>) -> Result<(), RestoreError> {
+    let (Some(root), Some(first)) = (kit.files.file_root().filter(|root| root.view().is_some()), all.first()) else {
+        return Ok(());
+    };
+    let (pid, mut served) = (first.tracee.pid, BTreeMap::new());
+    for (process, description) in all
+        .iter()
+        .flat_map(|it| it.files.descriptions.iter().map(move |one| (it, one)))
+    {
+        if let DescriptionKind::Served(Served { opening, .. }) = description.kind {
+            let why = "a file whose description has no number";
+            let (fd, opening) = kit
+                .common
+                .descriptions
+                .get(&description.key)
+                .zip(opening)
+                .ok_or(RestoreError::Unsound { pid, why })?;
+            served.insert(description.key, (fd.as_fd(), opening, process.rights));
+        }
+    }
+    if served.is_empty() {
+        return Ok(());
+    }
+    root.bind(&Vec::from_iter(served.into_values()))
+        .during(pid, "taking over its open files")
 }
 
 /// Has the processes listen at their unix sockets.

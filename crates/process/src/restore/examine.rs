@@ -44,8 +44,11 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
         ));
     }
     let rights = traits.rights();
-    let mut say = |file: &FileRef, looked: Result<OwnedFd, FileError>| {
-        if let Err(error) = looked {
+    // The files of the file root are there if its node answers.
+    let mut say = |file: &FileRef, open: &dyn Fn() -> Result<OwnedFd, FileError>| {
+        if file.served.is_none()
+            && let Err(error) = open()
+        {
             let obstacle = file::missing(pid, file, &error);
             if !obstacles.contains(&obstacle) {
                 obstacles.push(obstacle);
@@ -53,9 +56,9 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
         }
     };
     for directory in [&plan.image.traits.root, &plan.image.traits.cwd] {
-        say(directory, files.enter(directory, &rights));
+        say(directory, &|| files.enter(directory, &rights));
     }
-    let mut look = |file: &FileRef, flags: OFlags, how: Use| say(file, files.open(file, flags, how, &rights));
+    let mut look = |file: &FileRef, flags: OFlags, how: Use| say(file, &|| files.open(file, flags, how, &rights));
     look(&space.exe, OFlags::RDONLY, Use::Content);
     for mapping in &space.mappings {
         match mapping.kind {
@@ -96,7 +99,9 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
                 NamedKind::Path => description.flags,
                 _ => description.flags & O_ACCMODE,
             };
-            say(&file.file, file.open(OFlags::from_bits_retain(flags), &rights, files));
+            say(&file.file, &|| {
+                file.open(OFlags::from_bits_retain(flags), &rights, files)
+            });
         }
     }
     obstacles.extend(

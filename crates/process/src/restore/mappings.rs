@@ -121,6 +121,14 @@ pub fn map(
         if numbers.contains_key(&key) {
             continue;
         }
+        // An equal file of this node would not show what is written later.
+        let shares = |m: &Mapping| matches!(m.kind, MappingKind::SharedFile { file: other, .. } if other == file);
+        let is_served = space.files[file as usize].served.is_some();
+        let how = if is_served && space.mappings.iter().any(shares) {
+            Use::Identity
+        } else {
+            how
+        };
         match kit.files.open(&space.files[file as usize], flags, how, rights) {
             Ok(fd) => drop(numbers.insert(key, want(fd))),
             Err(error) => {

@@ -1,6 +1,7 @@
 //! What the processes that stay do with a file that a moving process has open.
 
 use super::{CLOSES_WITHIN, Surroundings, TICK_MS, nest_pid};
+use crate::files::{identify, proc_fd};
 use crate::relaying::Relaying;
 use crate::waiting;
 use dunlin_proto::ids::Pid;
@@ -10,7 +11,6 @@ use dunlin_sys::procfs::{ProcDir, descriptor_numbers};
 use rustix::fs::OFlags;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 impl Surroundings<'_> {
@@ -71,8 +71,10 @@ impl Surroundings<'_> {
 
     /// Whether a process that stays has the same open file description as this descriptor of ours.
     pub fn shares_description(&self, fd: BorrowedFd<'_>) -> io::Result<bool> {
-        let (stat, own) = (rustix::fs::fstat(fd)?, std::process::id() as i32);
-        let file = (stat.st_dev, stat.st_ino);
+        let (file, own) = (
+            identify(proc_fd(&fd)).ok_or(io::ErrorKind::NotFound)?,
+            std::process::id() as i32,
+        );
         let is_it = |host, number| same_description((own, host), (fd.as_raw_fd(), number));
         // If the descriptor is gone, the process may have the description under another number.
         let has_another = |host| {
@@ -86,10 +88,21 @@ impl Surroundings<'_> {
 
     /// Whether a process that stays writes packets (O_DIRECT) to a pipe.
     pub fn has_packet_writer(&self, device: u64, inode: u64) -> bool {
-        self.descriptors_of((device, inode)).any(|(host, number)| {
-            let text = ProcDir::process(host).text(&format!("fdinfo/{number}"));
-            FdInfo::parse(&text.unwrap_or_default()).is_ok_and(|info| info.flags & OFlags::DIRECT.bits() != 0)
-        })
+        self.descriptors_of((device, inode))
+            .any(|descriptor| has_flag(descriptor, OFlags::DIRECT))
+    }
+
+    /// A process that stays and has the file with this device and inode open. With `writes`, only for writing.
+    pub fn opener(&self, file: (u64, u64), writes: bool) -> Option<Pid> {
+        let newcomers = self.newcomers.borrow();
+        let newly = newcomers.iter().find(|(_, open_files)| open_files.contains(&file));
+        let mut all = self
+            .descriptors_of(file)
+            .filter(|it| !writes || has_flag(*it, OFlags::ACCMODE));
+        newly
+            .map(|(host, _)| *host)
+            .or_else(|| Some(all.next()?.0))
+            .map(nest_pid)
     }
 
     /// Whether a process that stays waits for connections at a socket.
@@ -111,13 +124,16 @@ impl Surroundings<'_> {
     }
 }
 
+/// Whether a descriptor of a process has one of these flags.
+fn has_flag((host, number): (i32, i32), flags: OFlags) -> bool {
+    let text = ProcDir::process(host).text(&format!("fdinfo/{number}"));
+    FdInfo::parse(&text.unwrap_or_default()).is_ok_and(|info| info.flags & flags.bits() != 0)
+}
+
 /// The device, inode and descriptor number of each open file of a process. Empty if it has ended.
 pub(super) fn numbered_files(host: i32) -> Vec<((u64, u64), i32)> {
     let (thread, numbers) = descriptor_numbers(host);
     let dir = ProcDir::process(thread);
-    let file = |number| {
-        let meta = std::fs::metadata(dir.path(&format!("fd/{number}"))).ok()?;
-        Some(((meta.dev(), meta.ino()), number))
-    };
+    let file = |number| Some((identify(dir.path(&format!("fd/{number}")))?, number));
     numbers.into_iter().filter_map(file).collect()
 }

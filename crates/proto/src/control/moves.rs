@@ -55,6 +55,9 @@ pub struct MoveRequest {
     /// Compare the two copies in full before the source's copy is given up, and report the first difference. For tests:
     /// the freeze lasts until every page has been fetched.
     pub verify: bool,
+    /// Whether the processes get the files of the destination, in place of those that they have.
+    #[serde(default)]
+    pub leaves_files: bool,
 }
 
 /// The phase of a move.

@@ -75,6 +75,11 @@ pub(super) unsafe fn become_program(
                 libc::close(fd);
             }
         }
+        if let Some(mounts) = child.mounts
+            && libc::setns(mounts.as_raw_fd(), libc::CLONE_NEWNS) < 0
+        {
+            return (Step::Directory, errno());
+        }
         // While the child still has its parent's rights: the limits may be higher than its owner could set.
         if let Some(errno) = bind(&child.bounds, cookie) {
             return (Step::Bounds, errno);

@@ -48,6 +48,7 @@ fn start(program: &OwnedFd) -> (i32, KillOnDrop) {
         program: spawn::Program::File(program.as_fd()),
         argv: &argv,
         env: &[],
+        mounts: None,
         cwd: None,
         umask: None,
         owner: None,

@@ -18,11 +18,18 @@ use std::io;
 impl Destination {
     /// Checks whether these processes could be restored here, and returns what prevents it.
     pub fn examine_plans(&self, plans: &[Plan]) -> io::Result<Vec<Obstacle>> {
-        let files = self.files.in_nest();
+        let Some(first) = plans.first() else {
+            return Ok(Vec::new());
+        };
+        let root = match self.roots.open_anew(first.file_root) {
+            Ok(root) => root,
+            Err(error) => return Ok(vec![self.without_files(first, &error)]),
+        };
+        let files = self.files.in_root(root.as_ref());
         let mut obstacles = Vec::new();
-        if let Some(plan) = plans.first().filter(|_| self.is_closed()) {
+        if self.is_closed() {
             obstacles.push(obstacle(
-                plan.image.lineage.pid,
+                first.image.lineage.pid,
                 "node",
                 &self.config.name,
                 "it is drained, and takes no programs in",
@@ -49,6 +56,18 @@ impl Destination {
             }
         }
         Ok(obstacles)
+    }
+
+    /// The obstacle that this node cannot show the files of a process.
+    pub(super) fn without_files(&self, plan: &Plan, error: &io::Error) -> Obstacle {
+        let node = self.peers.name(plan.file_root.unwrap_or(self.here));
+        obstacle(
+            plan.image.lineage.pid,
+            "file",
+            format_args!("the files of {node}"),
+            format!("the destination cannot show them: {error}"),
+            "see `dunlin doctor` there; `dunlin move --leave-files` gives the program the files of its destination",
+        )
     }
 
     /// Reports adjustments (SEM_UNDO) that this node's deputy has for a process. Its native calls would not find them.

@@ -89,6 +89,8 @@ impl Destination {
         self.spawn(id, record.home, move |mut site| {
             let Destination { router, here, .. } = &*site.destination;
             let machine = DestinationMove::recover(router.now(), *here, Limits::default(), record, found);
+            let first = waiting.first().map(|(process, _)| process.host);
+            site.file_root = first.and_then(|host| site.destination.roots.of_process(host, |_| true));
             site.common.renamings = (0..).zip(renamings).collect();
             (site, Stage::Waiting(WaitingArrival(waiting)), machine)
         })

@@ -18,6 +18,7 @@ use dunlin_process::descriptors::nameless::bulk::FilePart;
 use dunlin_process::descriptors::{Files, Kit};
 use dunlin_process::error::RestoreError;
 use dunlin_process::image::{Lineage, Plan};
+use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::restore::{Blank, Findable};
 use dunlin_process::tracee::clocks;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
@@ -138,7 +139,7 @@ impl Site {
 
     /// Connects the blanks with each other, and with the images of their memory.
     fn connect(&mut self, processes: &[PreparedProcess]) -> Result<Refresh, ArrivalError> {
-        with_kit(&self.destination, &mut self.common, |kit| {
+        with_kit(&self.destination, self.file_root.as_ref(), &mut self.common, |kit| {
             Blank::connect(&mut self.blanks, kit)
         })?;
         let holdings: Vec<_> = self.blanks.iter().map(Blank::holding).collect();
@@ -171,6 +172,15 @@ impl Site {
             destination.surrogates.end(pid, ended.status)?;
             return Err(RestoreError::Died(pid).into());
         }
+        if task
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists)
+        {
+            // The surrogates that a killed daemon has left may keep the PID as their session. None is ended during an arrival.
+            destination.relatives.sweep_soon();
+            let (object, why) = (format!("PID {pid}"), "it is still in use on the destination");
+            return Err(Box::new(passing(obstacle(pid, "kernel", object, why, "try again"))).into());
+        }
         let task = task.map_err(|error| family_not_made(pid, "making its entry", error))?;
         destination
             .nest
@@ -197,6 +207,10 @@ impl Site {
         ahead: &[(i64, i64); 2],
     ) -> Result<(), ArrivalError> {
         let (destination, tag) = (&*self.destination, self.id.to_string());
+        if self.blanks.is_empty() {
+            let opened = destination.roots.open(process.plan.file_root);
+            self.file_root = opened.map_err(|error| Box::new(destination.without_files(&process.plan, &error)))?;
+        }
         if findable.add(&process.plan, &tag) {
             let kept = destination.remember_unfinished(self.id, findable);
             kept.map_err(during("its record could not be kept"))?;
@@ -212,7 +226,12 @@ impl Site {
         }
         let prepare = |kit: &mut Kit<'_>| Blank::prepare(task.host, !task.was_surrogate, &process.plan, offsets, kit);
         let made = self.blanks.len();
-        self.blanks.push(with_kit(destination, &mut self.common, prepare)?);
+        self.blanks.push(with_kit(
+            destination,
+            self.file_root.as_ref(),
+            &mut self.common,
+            prepare,
+        )?);
         let blank = &mut self.blanks[made];
         self.parts.iter_mut().try_for_each(|part| part.prepared(blank))?;
         // The surrogate does not report any more. What it has reported must reach the process first, because signals

@@ -129,7 +129,7 @@ impl Site {
             part.freeze(&mut sent, &mut self.common)?;
         }
         let (destination, essences) = (&*self.destination, all.iter().map(|(_, frozen)| &frozen.essence));
-        with_kit(destination, &mut self.common, |kit| {
+        with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
             Blank::load_descriptors(&mut self.blanks, essences, kit)
         })?;
         steps::mark("descriptors");
@@ -151,7 +151,7 @@ impl Site {
             stale.extend(awaited.map(|(_, start, pages)| (start, pages)));
             let known = destination.hidden.job(pid).is_some_and(|job| lock(&job).stopped);
             blank.settle_stop(&frozen.essence, known)?;
-            let remade = with_kit(destination, &mut self.common, |kit| {
+            let remade = with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
                 blank.load(&frozen.essence, &stale, kit)
             })?;
             make_children(destination, blank, process, frozen)?;
@@ -204,7 +204,7 @@ impl Site {
                 .iter_mut()
                 .try_for_each(|part| part.complete(&rebuilt, record))?;
         }
-        with_kit(&self.destination, &mut self.common, |kit| {
+        with_kit(&self.destination, self.file_root.as_ref(), &mut self.common, |kit| {
             Blank::publish(&self.blanks, kit)
         })?;
         for (blank, process) in self.blanks.iter().zip(processes) {

@@ -7,6 +7,7 @@ use crate::moves::parts::DestinationPart;
 use crate::moves::records::Unfinished;
 use crate::moves::transfer::StateReader;
 use crate::moves::{NEST_FILTERS, namespace};
+use crate::roots::Root;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::ArrivalTask;
 use dunlin_nest::tasks::children_of;
@@ -25,6 +26,8 @@ pub(super) struct Site {
     /// The connection of the source, when no later stage needs it. It is closed after the last message.
     pub(super) spent: Option<StateReader>,
     pub(super) common: Common,
+    /// The file root of the processes, once the first plan has come.
+    pub(super) file_root: Option<Root>,
     /// The tasks of all processes, parents first.
     pub(super) targets: Vec<Target>,
     /// The blanks that the first of them have become. They are together because the restore connects their descriptors.
@@ -49,6 +52,7 @@ impl Site {
             id,
             spent: None,
             common: Common::default(),
+            file_root: None,
             targets: Vec::new(),
             blanks: Vec::new(),
             paging: Paging::default(),
@@ -57,7 +61,7 @@ impl Site {
 
     /// Gives the hidden files their names, after the commit.
     pub(super) fn name_files(&mut self) {
-        let nest = self.destination.files.in_nest();
+        let nest = self.destination.files.in_root(self.file_root.as_ref());
         for renaming in std::mem::take(&mut self.common.renamings).values() {
             if let Err(error) = nest.carry_out(renaming) {
                 let path = String::from_utf8_lossy(&renaming.to);
@@ -69,7 +73,7 @@ impl Site {
     /// Removes everything. A task that was made for the move is ended, and one that was a surrogate becomes one again.
     pub(super) fn clear(&mut self) {
         self.paging = Paging::default();
-        let nest = self.destination.files.in_nest();
+        let nest = self.destination.files.in_root(self.file_root.as_ref());
         log("removing files and shared memory", self.common.remove(&nest));
         // After a failure, one task is half restored. Those after it are still as they were found or made.
         let touched = std::mem::take(&mut self.blanks).len() + 1;
@@ -114,17 +118,26 @@ impl Destination {
         let shelf = self.nest.shelf::<Unfinished>();
         let Ok(Some(entry)) = shelf.get(id) else { return };
         if was_aborted {
-            let files = self.files.in_nest();
-            let removed =
-                namespace(&self.nest, "ipc").and_then(|namespace| entry.record.made.remove(&files, namespace.as_fd()));
-            log("removing what an aborted move has made", removed);
+            // The record does not tell the file root. Its hidden names exist nowhere else.
+            let (made, views) = (entry.record.made, self.roots.all_views());
+            let views = views.iter().filter(|_| !made.files.is_empty());
+            for root in [None].into_iter().chain(views.map(Some)) {
+                let files = self.files.in_root(root);
+                let removed = namespace(&self.nest, "ipc").and_then(|namespace| made.remove(&files, namespace.as_fd()));
+                log("removing what an aborted move has made", removed);
+            }
         }
         log("dropping the record of what a move has made", shelf.forget(id));
     }
 }
 
 /// Calls `work` with what a restore needs of this node.
-pub(super) fn with_kit<T>(destination: &Destination, common: &mut Common, work: impl FnOnce(&mut Kit<'_>) -> T) -> T {
+pub(super) fn with_kit<T>(
+    destination: &Destination,
+    file_root: Option<&Root>,
+    common: &mut Common,
+    work: impl FnOnce(&mut Kit<'_>) -> T,
+) -> T {
     let steer = |pid: Pid| -> io::Result<Box<dyn FnOnce() -> io::Result<()> + '_>> {
         let guard = destination.nest.steer(pid)?;
         Ok(Box::new(move || {
@@ -138,7 +151,7 @@ pub(super) fn with_kit<T>(destination: &Destination, common: &mut Common, work: 
     let open_stream = |run: RunId, stream: u8| -> io::Result<OwnedFd> { destination.streams.open(run, stream) };
     let mut kit = Kit {
         installer: &destination.installer,
-        files: destination.files.in_nest(),
+        files: destination.files.in_root(file_root),
         surrogate: destination.nest.surrogate_program(),
         nest_filters: NEST_FILTERS,
         steer: &steer,

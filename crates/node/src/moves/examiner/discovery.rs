@@ -10,6 +10,7 @@ use crate::moves::outcome::MoveOutcome;
 use crate::moves::parts::sockets::owner;
 use crate::moves::{FILES_PER_PROCESS, NEST_FILTERS};
 use crate::processes::neighbours;
+use crate::roots::Root;
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::capture::Source;
 use dunlin_process::confinement::tasks::limited_threads;
@@ -103,11 +104,11 @@ impl Examiner {
         &self,
         party: &mut Vec<(Pid, i32)>,
         from: usize,
-        met: &mut Met,
+        (met, file_root): (&mut Met, Option<&Root>),
         purpose: Purpose,
     ) -> Result<Vec<Source>, MoveOutcome> {
         let identify = |fd: std::os::fd::BorrowedFd<'_>| self.streams.identify(fd);
-        let around = self.surroundings(&identify, party, purpose);
+        let around = self.surroundings(&identify, party, file_root, purpose);
         let watch = matches!(purpose, Purpose::MoveAhead { .. });
         let mut sources: Vec<Source> = Vec::new();
         let mut obstacles = Vec::new();
@@ -168,6 +169,7 @@ impl Examiner {
         &'a self,
         identify: &'a dyn Fn(std::os::fd::BorrowedFd<'_>) -> Option<(dunlin_proto::ids::RunId, u8)>,
         party: &[(Pid, i32)],
+        file_root: Option<&'a Root>,
         purpose: Purpose,
     ) -> Surroundings<'a> {
         let moving: BTreeSet<i32> = party.iter().map(|(_, host)| *host).collect();
@@ -189,7 +191,7 @@ impl Examiner {
             );
         }
         let moving = party.iter().map(|(_, host)| *host).collect();
-        let files = self.files.in_nest();
+        let files = self.files.in_root(file_root);
         let (Purpose::Examine { may_split } | Purpose::Move { may_split } | Purpose::MoveAhead { may_split }) = purpose;
         let view = View {
             nest: self.nest.clone(),

@@ -16,6 +16,7 @@ use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::Reason;
@@ -85,7 +86,7 @@ impl Examiner {
         };
         self.reserve_party(&party, id)?;
         let reserved = party.clone();
-        let examined = self.examine_party(&mut party, to, may_split, notes);
+        let examined = self.examine_party(&mut party, to, asker, notes);
         lock(&self.busy).retain(|pid, by| *by != id || !reserved.iter().any(|(member, _)| member == pid));
         examined
     }
@@ -94,10 +95,12 @@ impl Examiner {
         &self,
         party: &mut Vec<(Pid, i32)>,
         to: Option<Slot>,
-        may_split: bool,
+        asker: Asker,
         notes: &mut Notes,
     ) -> Result<(), MoveOutcome> {
-        let mut sources = self.prepare_sources(party, 0, &mut Met::default(), Purpose::Examine { may_split })?;
+        let (root, may_split) = (self.files.root_of(party, asker), asker.may_split());
+        let known = (&mut Met::default(), root.as_ref());
+        let mut sources = self.prepare_sources(party, 0, known, Purpose::Examine { may_split })?;
         let plans = sources.iter().map(|source| &source.plan);
         for description in plans.flat_map(|plan| &plan.image.files.descriptions) {
             if let DescriptionKind::Relayed(relayed) = &description.kind {
@@ -162,6 +165,19 @@ impl Examiner {
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);
             all.extend(source.sleeps_in_handler());
             all.extend(StreamsPart::needs_protocol_8(source).filter(|_| machine.is_none()));
+        }
+        if let Some(source) = sources
+            .iter()
+            .find(|source| source.plan.file_root.is_some() && machine.is_none())
+        {
+            let (name, why) = (
+                self.peers.name(to),
+                "its older dunlin cannot show the files of another node",
+            );
+            let hint =
+                format!("upgrade dunlin on {name}; or add --leave-files, and the program gets the files of {name}");
+            all.push(obstacle(source.pid, "node", name, why, hint));
+            return Ok(all);
         }
         let plans: Vec<&ProcessPlan> = sources.iter().map(|source| &source.plan).collect();
         all.extend(

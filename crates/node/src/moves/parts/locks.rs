@@ -120,7 +120,7 @@ impl SourcePart for AtSource {
     fn commit(&mut self, stopped: &[Frozen]) {
         let stop = |left: &Left| {
             locker(left.pid, left.host, |found| match Some(found.arena()?) == left.arena {
-                true => found.locks(),
+                true => left.locks.clone().map_or_else(|| found.locks(), Ok),
                 false => Ok(Vec::new()),
             })
         };

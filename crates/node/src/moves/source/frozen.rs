@@ -73,9 +73,13 @@ impl FrozenMove {
         }
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
         let may_split = self.prepared.party.asker.may_split();
-        let around = mover
-            .examiner
-            .surroundings(&identify, &self.prepared.party.members, Purpose::Move { may_split });
+        let file_root = self.prepared.party.file_root.clone();
+        let around = mover.examiner.surroundings(
+            &identify,
+            &self.prepared.party.members,
+            file_root.as_deref(),
+            Purpose::Move { may_split },
+        );
         around.look();
         let mut obstacles = Vec::new();
         for (pid, _) in &self.prepared.party.members {
@@ -282,6 +286,7 @@ impl FrozenMove {
                 .map(|(.., segment)| segment.id)
                 .collect(),
             pending: frozen.pending().to_vec(),
+            locks: Some(dunlin_process::locks::of(&frozen.source.plan.image.files)),
             streams: Vec::new(),
             is_keeperless: self.prepared.party.is_keeperless,
         }

@@ -140,7 +140,7 @@ impl<'a> Outgoing<'a> {
         })?;
         if is_ahead && self.context.request.is_auto && party.examined().any(|source| source.reads_directly()) {
             self.context.request.mode = MoveMode::Demand;
-            self.progress.errand.mode_reason = Some("it reads files with O_DIRECT".into());
+            self.progress.errand.mode_reason = Some("it reads files with O_DIRECT, or from another node".into());
         }
         let stopped = if stop_first {
             party.stop_first(&mut prepared.parts)

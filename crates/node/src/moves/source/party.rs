@@ -14,6 +14,7 @@ use crate::moves::outcome::MoveOutcome;
 use crate::moves::parts::SourceParts;
 use crate::moves::source::Mover;
 use crate::processes::fence;
+use crate::roots::Root;
 use crate::surrogates::job_control::LastApplied;
 use dunlin_nest::tasks::has_ended;
 use dunlin_process::capture::Source;
@@ -46,6 +47,8 @@ pub(crate) struct Party {
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
     pub(crate) met: Met,
+    /// It keeps the files open that they have lent.
+    pub(crate) file_root: Option<Arc<Root>>,
     pub(crate) running: Vec<Source>,
     pub(crate) stopped: Vec<Frozen>,
     /// The last job signal from each node that each process has applied.
@@ -56,6 +59,7 @@ impl Party {
     /// Makes a party of processes that have not been examined yet.
     pub(crate) fn new(mover: Arc<Mover>, by: MoveId, members: Vec<(Pid, i32)>, is_tree: bool, asker: Asker) -> Party {
         Party {
+            file_root: mover.files.root_of(&members, asker).map(Arc::new),
             mover,
             by,
             root: members.first().map_or(Pid(0), |(pid, _)| *pid),
@@ -74,10 +78,12 @@ impl Party {
     /// Examines all members while they run.
     pub(crate) fn look(&mut self, purpose: Purpose) -> Result<(), MoveOutcome> {
         self.fence_relatives()?;
-        self.running = self
-            .mover
-            .examiner
-            .prepare_sources(&mut self.members, 0, &mut self.met, purpose)?;
+        self.running = self.mover.examiner.prepare_sources(
+            &mut self.members,
+            0,
+            (&mut self.met, self.file_root.as_deref()),
+            purpose,
+        )?;
         Ok(())
     }
 
@@ -104,7 +110,7 @@ impl Party {
             self.running = self.mover.examiner.prepare_sources(
                 &mut self.members,
                 known,
-                &mut self.met,
+                (&mut self.met, self.file_root.as_deref()),
                 Purpose::Move { may_split },
             )?;
         }

@@ -10,7 +10,7 @@ use crate::capture::freeze::Frozen;
 use crate::capture::freeze::children::{children, note_late_end};
 use crate::capture::questions::{ProcessQuestions, ThreadAnswers, ThreadQuestions};
 use crate::capture::threads::{FrozenThread, ThreadAttributes};
-use crate::capture::{read_traits, shared, threads};
+use crate::capture::{mapped, read_traits, shared, threads};
 use crate::confinement::{filters, landlock, own_namespaces};
 use crate::descriptors::met::Met;
 use crate::error::CaptureError;
@@ -163,12 +163,9 @@ impl Frozen {
         }
         obstacles.extend(self.source.unfit(&images, space.as_ref())?);
         obstacles.extend(around.labelled(self.source.pid, host, self.threads.iter().map(|t| t.thread.tid()))?);
-        shared::look(
-            self.source.pid,
-            space.as_ref().unwrap_or(&self.source.plan.image.space),
-            around,
-            &mut obstacles,
-        );
+        let (source, now) = (&self.source, space.as_ref().unwrap_or(&self.source.plan.image.space));
+        shared::look(source.pid, now, around, &mut obstacles);
+        mapped::look((source.pid, &source.dir), now, &source.listing, around, &mut obstacles);
         // The process may have entered a sandbox since the plan.
         let what = format_args!("process {}", self.source.pid);
         obstacles.extend(own_namespaces(

@@ -34,7 +34,8 @@ impl Frozen {
     /// process could not return while its keeper still had the segment.
     ///
     /// Files that are mapped for writing over NFS are unmapped, too. While the keeper had one, this node would take other
-    /// nodes' changes for its own, and keep its old pages.
+    /// nodes' changes for its own, and keep its old pages. The same goes for files of the file root: a mapping keeps
+    /// its description open.
     pub fn hush(&self) -> Result<(), CaptureError> {
         const F_SETFL: u64 = 4;
         const O_ASYNC: u32 = 0o20_000;
@@ -50,7 +51,10 @@ impl Frozen {
         let space = &self.source.plan.image.space;
         for mapping in &space.mappings {
             let must_go = match mapping.kind {
-                MappingKind::SharedFile { file, writable, .. } => writable && space.files[file as usize].is_cached(),
+                MappingKind::SharedFile { file, writable, .. } => {
+                    let file = &space.files[file as usize];
+                    writable && (file.is_cached() || file.served.is_some())
+                }
                 kind => matches!(kind, MappingKind::SystemV(_) | MappingKind::Segment { .. }),
             };
             if must_go && script.has_room() {

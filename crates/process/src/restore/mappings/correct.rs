@@ -241,6 +241,7 @@ mod tests {
             inode,
             device: 0,
             handle: None,
+            served: None,
         };
         let mapping = |(start, end, kind): &(u64, u64, MappingKind)| Mapping {
             start: *start,

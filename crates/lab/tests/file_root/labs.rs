@@ -1,6 +1,6 @@
-//! Labs in which each node has its own root file system, like separate machines.
+//! Labs in which each node has its own root file system, like separate machines, and how programs leave their files.
 
-use crate::support::{Workshop, spec_in};
+use crate::support::spec_in;
 use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
 use std::path::{Path, PathBuf};
@@ -61,38 +61,41 @@ fn a_program_moves_between_equal_installations() {
 }
 
 #[test]
-fn programs_leave_their_files_only_by_command_and_with_a_warning() {
-    let workshop = Workshop::new("own-balance");
-    let shared = workshop.subdir("shared");
+fn the_balancer_takes_files_along_and_a_drain_does_not() {
     let options = Options {
         nodes: 2,
         cpu_percent: Some(20),
-        files: Files::Own(vec![shared.clone()]),
+        files: Files::Own(Vec::new()),
         ..Options::default()
     };
     let lab = Lab::up("own-balance", &options);
-    let start = |dir: &Path| {
+    let start = || {
         lab.node("n1")
-            .run_detached_as(spec_in(dir, &["sh", "-c", "while :; do :; done"]))
+            .run_detached_as(spec_in(Path::new("/usr"), &["sh", "-c", "while :; do :; done"]))
     };
-    let (bound, free) = ([start(Path::new("/usr")), start(Path::new("/usr"))], start(&shared));
+    let pids = [start(), start()];
     lab.dunlin(&["balance", "on"]);
     lab.until("one has left", |rows| rows.iter().any(|row| row.node == "n2"));
-    for row in lab.ps() {
-        assert_eq!(row.node == "n2", row.pid == free, "{row:?}");
-    }
-    let why = lab.dunlin(&["why", &bound[0].to_string()]).stdout;
-    assert!(String::from_utf8_lossy(&why).contains("it works in /usr, which the nodes do not share"));
     lab.dunlin(&["balance", "off"]);
-
-    let warns = |line: &str| {
-        let output = lab.dunlin(&Vec::from_iter(["--node", "n1"].into_iter().chain(line.split(' '))));
-        assert!(output.status.success(), "{line}: {output:?}");
-        let said = String::from_utf8_lossy(&output.stderr);
-        said.contains("each node has files of its own") && said.contains(shared.to_str().unwrap())
+    let needs_files = |pid| super::needs_files(&lab, pid);
+    let (away, home): (Vec<_>, Vec<_>) = pids.into_iter().partition(|pid| needs_files(*pid));
+    let ([away], [home]) = (&away[..], &home[..]) else {
+        panic!("{:?}", lab.ps())
     };
-    assert!(!warns("run --cwd / --on n1 true"));
-    assert!(warns("run --cwd / --on n2 true"));
-    assert!(warns(&format!("move {} n2", bound[0])));
-    assert!(warns("drain n1"));
+
+    let drained = lab.dunlin(&["drain", "n1"]);
+    let said = String::from_utf8_lossy(&drained.stderr);
+    assert_eq!(drained.status.code(), Some(4), "{said}");
+    assert!(said.contains("each node has files of its own"), "{said}");
+    assert!(
+        said.contains(&format!("process {away}: file the files of n1")),
+        "{said}"
+    );
+    assert!(lab.process(*home).unwrap().node == "n2" && !needs_files(*home));
+
+    for line in ["drain n1 --undo", &format!("move {away} n1 --tree"), "drain n1"] {
+        let output = lab.dunlin(&Vec::from_iter(line.split(' ')));
+        assert!(output.status.success(), "{line}: {output:?}");
+    }
+    assert!(!needs_files(*away));
 }

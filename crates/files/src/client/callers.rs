@@ -1,0 +1,94 @@
+//! The thread that waits for a request. The kernel names only its file-system user and group, so /proc tells the rest.
+
+use crate::daemon::Daemon;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::rights::Rights;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+/// How long the daemon waits for a server. It may hold a frozen program meanwhile.
+pub(super) const DAEMON_PATIENCE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Caller {
+    /// Its TID on this machine. 0 if the kernel asks for itself.
+    pub thread: u32,
+    pub user: u32,
+    group: u32,
+}
+
+impl Caller {
+    /// For a request on which nobody waits.
+    pub const NOBODY: Caller = Caller {
+        thread: 0,
+        user: u32::MAX,
+        group: u32::MAX,
+    };
+
+    pub fn of(request: &fuser::Request) -> Caller {
+        Caller {
+            thread: request.pid(),
+            user: request.uid().unwrap_or(u32::MAX),
+            group: request.gid().unwrap_or(u32::MAX),
+        }
+    }
+
+    fn dir(self) -> ProcDir {
+        ProcDir::process(self.thread as i32)
+    }
+
+    /// The rights without supplementary groups and capabilities.
+    pub fn least_rights(self) -> Rights {
+        Rights {
+            user: self.user,
+            group: self.group,
+            groups: Vec::new(),
+            capabilities: 0,
+        }
+    }
+
+    /// Capabilities count only in the machine's own user namespace.
+    pub fn rights(self) -> Rights {
+        static OWN: OnceLock<Option<std::path::PathBuf>> = OnceLock::new();
+        let Ok(status) = self.dir().status() else {
+            return self.least_rights();
+        };
+        let own = OWN.get_or_init(|| ProcDir::own().link("ns/user").ok());
+        let is_capable = status.capabilities[2] != 0 && own.is_some() && self.dir().link("ns/user").ok() == *own;
+        Rights {
+            groups: status.groups,
+            capabilities: if is_capable { status.capabilities[2] } else { 0 },
+            ..self.least_rights()
+        }
+    }
+
+    /// Its PID on this machine.
+    pub fn process(self) -> i32 {
+        self.dir().status().map_or(0, |status| status.tgid)
+    }
+
+    /// Whether it is in an fcntl(2) for a lock of an open file description. FUSE does not tell those from record locks.
+    /// `None` if the thread is gone.
+    pub fn locks_description(self) -> Option<bool> {
+        /// F_OFD_GETLK, F_OFD_SETLK and F_OFD_SETLKW.
+        const OF_DESCRIPTION: std::ops::RangeInclusive<u32> = 36..=38;
+        loop {
+            // /proc shows the call once the thread sleeps.
+            let text = self.dir().text("syscall").ok()?;
+            if !text.starts_with("running") {
+                let (_, [_, command, ..]) = dunlin_sys::procfs::parse_call(&text)?;
+                return Some(OF_DESCRIPTION.contains(&(command as u32)));
+            }
+            std::thread::sleep(Duration::from_micros(20));
+        }
+    }
+
+    /// Whether it is being killed, or is the daemon and has waited long enough. The kernel ends neither wait by itself.
+    pub fn cannot_wait(self, since: Instant, daemon: &Daemon) -> bool {
+        const SIGKILL: u64 = 1 << 8;
+        let Ok(status) = self.dir().status() else { return false };
+        (status.pending | status.process_pending) & SIGKILL != 0
+            || self.dir().is_exiting()
+            || status.tgid == daemon.pid() && since.elapsed() > DAEMON_PATIENCE
+    }
+}

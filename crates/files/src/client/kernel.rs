@@ -1,0 +1,621 @@
+//! Turns the requests of the kernel into calls.
+
+use super::callers::Caller;
+use super::locks::{Asked, range};
+use super::{Handle, View, replies};
+use crate::control::{Expectation, IDENTIFY};
+use crate::wire::{AttributeChange, EntryName, FileAnswer, FileCall, MAX_DATA, NewEntry};
+use fuser::{
+    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig,
+    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    TimeOrNow, WriteFlags,
+};
+use rustix::fs::OFlags;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+/// What a view needs of the kernel. Linux 6.6 has all of it.
+const NEEDED: InitFlags = InitFlags::FUSE_POSIX_LOCKS
+    .union(InitFlags::FUSE_FLOCK_LOCKS)
+    .union(InitFlags::FUSE_ATOMIC_O_TRUNC)
+    .union(InitFlags::FUSE_DONT_MASK)
+    .union(InitFlags::FUSE_POSIX_ACL)
+    .union(InitFlags::FUSE_HANDLE_KILLPRIV_V2)
+    .union(InitFlags::FUSE_HAS_IOCTL_DIR)
+    .union(InitFlags::FUSE_AUTO_INVAL_DATA)
+    .union(InitFlags::FUSE_PARALLEL_DIROPS)
+    .union(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
+
+pub(super) struct Kernel(pub Arc<View>);
+
+fn at(parent: INodeNo, name: &OsStr) -> EntryName {
+    EntryName {
+        parent: parent.0,
+        name: name.as_bytes().to_vec(),
+    }
+}
+
+impl Kernel {
+    /// Makes a call with the rights of the caller.
+    fn checked(
+        &self,
+        request: &Request,
+        call: FileCall,
+        done: impl FnOnce(&View, rustix::io::Result<FileAnswer>) + Send + 'static,
+    ) {
+        let caller = Caller::of(request);
+        self.0
+            .run(move |view| view.call(caller, Some(caller.rights()), call, done));
+    }
+
+    /// Makes a call that needs no permission. The kernel makes some within execve(2), where /proc may block.
+    fn unchecked(
+        &self,
+        request: &Request,
+        call: FileCall,
+        done: impl FnOnce(&View, rustix::io::Result<FileAnswer>) + Send + 'static,
+    ) {
+        self.0.send(Caller::of(request), None, call, done);
+    }
+
+    fn expected(&self, request: &Request) -> Option<Expectation> {
+        self.0.state().expected.get(&request.pid()).cloned()
+    }
+
+    fn make(&self, request: &Request, at: EntryName, what: NewEntry, umask: u32, reply: ReplyEntry) {
+        self.checked(request, FileCall::Make { at, what, umask }, replies::entry(reply));
+    }
+
+    fn remove(&self, request: &Request, at: EntryName, is_directory: bool, reply: ReplyEmpty) {
+        self.checked(request, FileCall::Remove { at, is_directory }, replies::empty(reply));
+    }
+
+    fn open_as(&self, request: &Request, node: u64, flags: OpenFlags, how: FopenFlags, reply: ReplyOpen) {
+        let opened = move |view: &View, handle| FileHandle(view.add_handle(handle));
+        if self.expected(request) == Some(Expectation::Blank(node)) {
+            let (opening, rights) = (None, None);
+            return reply.opened(opened(&self.0, Handle { opening, rights }), how);
+        }
+        let (caller, flags) = (Caller::of(request), flags.0 as u32);
+        self.0.run(move |view| {
+            let rights = Some(caller.rights());
+            view.call(
+                caller,
+                rights.clone(),
+                FileCall::Open { node, flags },
+                |view, result| match result {
+                    Ok(FileAnswer::Number(number)) => reply.opened(
+                        opened(
+                            view,
+                            Handle {
+                                opening: Some(number),
+                                rights,
+                            },
+                        ),
+                        how,
+                    ),
+                    other => reply.error(replies::error(other)),
+                },
+            );
+        });
+    }
+
+    fn create_as(&self, request: &Request, at: EntryName, (flags, mode, umask): (i32, u32, u32), reply: ReplyCreate) {
+        let (caller, flags) = (Caller::of(request), flags as u32);
+        self.0.run(move |view| {
+            let rights = Some(caller.rights());
+            view.call(
+                caller,
+                rights.clone(),
+                FileCall::Create { at, flags, mode, umask },
+                replies::created(rights, reply),
+            );
+        });
+    }
+
+    fn sync(&self, request: &Request, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
+        let opening = self.0.opening(handle.0);
+        self.unchecked(request, FileCall::Sync { opening, is_data_only }, replies::empty(reply));
+    }
+}
+
+impl Filesystem for Kernel {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        let lacks = |missing| io::Error::other(format!("the kernel's FUSE lacks {missing:?}"));
+        config.add_capabilities(NEEDED).map_err(lacks)?;
+        config
+            .set_max_write(MAX_DATA as u32)
+            .map_err(|_| io::ErrorKind::Unsupported)?;
+        Ok(())
+    }
+
+    /// Programs do not expect EINTR of a file, so only the wait for a lock ends.
+    fn interrupt(&self, _: &Request, request: RequestId) -> Result<(), Errno> {
+        self.0.interrupt(request.0);
+        Ok(())
+    }
+
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let (at, state) = (at(parent, name), self.0.state());
+        if let Some(found) = state
+            .pins
+            .get(&(at.parent, at.name.clone()))
+            .and_then(|node| state.pinned.get(node))
+        {
+            let generation = Generation(found.generation);
+            return reply.entry_with_ttls(&Duration::ZERO, &replies::FOR_EVER, &replies::attr(found), generation);
+        }
+        drop(state);
+        match self.expected(request) {
+            Some(Expectation::Name(name, node)) if name == at.name => {
+                self.unchecked(request, FileCall::Hold(node), replies::entry(reply))
+            }
+            _ => self.checked(request, FileCall::Lookup(at), replies::entry(reply)),
+        }
+    }
+
+    fn forget(&self, _: &Request, node: INodeNo, times: u64) {
+        self.0.forget(node.0, times);
+    }
+
+    fn getattr(&self, request: &Request, node: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        self.unchecked(
+            request,
+            FileCall::Attributes(node.0),
+            replies::attributes(node.0, reply),
+        );
+    }
+
+    fn setattr(
+        &self,
+        request: &Request,
+        INodeNo(node): INodeNo,
+        mode: Option<u32>,
+        user: Option<u32>,
+        group: Option<u32>,
+        size: Option<u64>,
+        accessed: Option<TimeOrNow>,
+        modified: Option<TimeOrNow>,
+        _: Option<SystemTime>,
+        handle: Option<FileHandle>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<BsdFileFlags>,
+        _: bool,
+        reply: ReplyAttr,
+    ) {
+        let change = AttributeChange {
+            owner: (user, group),
+            mode,
+            size,
+            times: [accessed, modified].map(|time| time.map(replies::new_time)),
+        };
+        let opening = handle.filter(|_| size.is_some()).map(|handle| self.0.opening(handle.0));
+        self.checked(
+            request,
+            FileCall::Change { node, opening, change },
+            replies::attributes(0, reply),
+        );
+    }
+
+    fn readlink(&self, request: &Request, node: INodeNo, reply: ReplyData) {
+        self.unchecked(request, FileCall::ReadLink(node.0), replies::data(reply));
+    }
+
+    fn mknod(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        device: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.make(request, at(parent, name), NewEntry::Special(mode, device), umask, reply);
+    }
+
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.make(request, at(parent, name), NewEntry::Directory(mode), umask, reply);
+    }
+
+    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+        let what = NewEntry::Symlink(target.as_os_str().as_bytes().to_vec());
+        self.make(request, at(parent, name), what, 0, reply);
+    }
+
+    fn link(&self, request: &Request, node: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.make(request, at(parent, name), NewEntry::Link(node.0), 0, reply);
+    }
+
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(request, at(parent, name), false, reply);
+    }
+
+    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(request, at(parent, name), true, reply);
+    }
+
+    fn rename(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        new_parent: INodeNo,
+        new_name: &OsStr,
+        flags: RenameFlags,
+        _: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        let (from, to, flags) = (at(parent, name), at(new_parent, new_name), flags.bits());
+        self.checked(request, FileCall::Rename { from, to, flags }, replies::empty(reply));
+    }
+
+    fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
+        self.open_as(request, node.0, flags, FopenFlags::FOPEN_DIRECT_IO, reply);
+    }
+
+    fn opendir(&self, request: &Request, node: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        self.open_as(request, node.0, flags, FopenFlags::empty(), reply);
+    }
+
+    fn create(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.create_as(request, at(parent, name), (flags, mode, umask), reply);
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        match self.expected(request) {
+            Some(Expectation::Blank(node)) => {
+                self.unchecked(request, FileCall::Hold(node), replies::created(None, reply))
+            }
+            _ => self.create_as(request, at(parent, OsStr::new("")), (flags, mode, umask), reply),
+        }
+    }
+
+    fn read(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        length: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let opening = self.0.opening(handle.0);
+        self.unchecked(
+            request,
+            FileCall::Read {
+                opening,
+                offset,
+                length,
+            },
+            replies::data(reply),
+        );
+    }
+
+    fn write(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        bytes: &[u8],
+        how: WriteFlags,
+        flags: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        const CAP_FSETID: u64 = 1 << 4;
+        let Some(Handle {
+            opening: Some(opening),
+            rights: Some(mut rights),
+        }) = self.0.state().handles.get(&handle.0).cloned()
+        else {
+            return reply.error(Errno::EBADF);
+        };
+        let (caller, is_of_mapping) = (Caller::of(request), how.contains(WriteFlags::FUSE_WRITE_CACHE));
+        if !is_of_mapping && caller.user != rights.user {
+            rights = caller.least_rights();
+        }
+        if how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
+            rights.capabilities &= !CAP_FSETID;
+        }
+        let appends = !is_of_mapping && flags.0 as u32 & OFlags::APPEND.bits() != 0;
+        let (offset, bytes) = ((!appends).then_some(offset), bytes.to_vec());
+        let caller = if is_of_mapping { Caller::NOBODY } else { caller };
+        self.0.send(
+            caller,
+            Some(rights),
+            FileCall::Write { opening, offset, bytes },
+            |_, result| match result {
+                Ok(FileAnswer::Number(length)) => reply.written(length as u32),
+                other => reply.error(replies::error(other)),
+            },
+        );
+    }
+
+    fn flush(&self, request: &Request, node: INodeNo, _: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        self.0.flush(Caller::of(request), node.0, owner.0, reply);
+    }
+
+    fn release(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.0.release(handle.0, reply);
+    }
+
+    fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.0.release(handle.0, reply);
+    }
+
+    fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
+        self.sync(request, handle, is_data_only, reply);
+    }
+
+    fn fsyncdir(&self, request: &Request, _: INodeNo, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
+        self.sync(request, handle, is_data_only, reply);
+    }
+
+    fn readdir(&self, request: &Request, _: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+        let (opening, length) = (self.0.opening(handle.0), reply.remaining_capacity() as u32);
+        self.unchecked(
+            request,
+            FileCall::List {
+                opening,
+                offset,
+                length,
+            },
+            |_, result| {
+                let Ok(FileAnswer::Entries(entries)) = result else {
+                    return reply.error(replies::error(result));
+                };
+                for entry in entries {
+                    if reply.add(
+                        INodeNo(entry.inode),
+                        entry.next,
+                        replies::kind(entry.mode),
+                        OsStr::from_bytes(&entry.name),
+                    ) {
+                        break;
+                    }
+                }
+                reply.ok();
+            },
+        );
+    }
+
+    fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
+        self.unchecked(request, FileCall::Space(node.0), |_, result| match result {
+            Ok(FileAnswer::Space([blocks, free, available, files, free_files, block, name, fragment])) => {
+                reply.statfs(
+                    blocks,
+                    free,
+                    available,
+                    files,
+                    free_files,
+                    block as u32,
+                    name as u32,
+                    fragment as u32,
+                );
+            }
+            other => reply.error(replies::error(other)),
+        });
+    }
+
+    fn getxattr(&self, request: &Request, INodeNo(node): INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let call = FileCall::GetExtended {
+            node,
+            name: Some(name.as_bytes().to_vec()),
+        };
+        match name.as_bytes() {
+            b"system.posix_acl_access" if !self.0.state().with_acl.contains(&node) => reply.error(Errno::ENODATA),
+            b"system.posix_acl_access" | b"security.capability" => {
+                self.unchecked(request, call, replies::extended(size, reply))
+            }
+            _ => self.checked(request, call, replies::extended(size, reply)),
+        }
+    }
+
+    fn listxattr(&self, request: &Request, INodeNo(node): INodeNo, size: u32, reply: ReplyXattr) {
+        self.checked(
+            request,
+            FileCall::GetExtended { node, name: None },
+            replies::extended(size, reply),
+        );
+    }
+
+    fn setxattr(
+        &self,
+        request: &Request,
+        INodeNo(node): INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _: u32,
+        reply: ReplyEmpty,
+    ) {
+        if name == "system.posix_acl_access" {
+            self.0.state().with_acl.insert(node);
+        }
+        let (name, value, flags) = (name.as_bytes().to_vec(), Some(value.to_vec()), flags as u32);
+        self.checked(
+            request,
+            FileCall::SetExtended {
+                node,
+                name,
+                value,
+                flags,
+            },
+            replies::empty(reply),
+        );
+    }
+
+    fn removexattr(&self, request: &Request, INodeNo(node): INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let (name, value, flags) = (name.as_bytes().to_vec(), None, 0);
+        self.checked(
+            request,
+            FileCall::SetExtended {
+                node,
+                name,
+                value,
+                flags,
+            },
+            replies::empty(reply),
+        );
+    }
+
+    fn getlk(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        last: u64,
+        kind: i32,
+        _: u32,
+        reply: ReplyLock,
+    ) {
+        self.0.test_lock(
+            Asked::new(request, node, handle, Some(owner), range(kind, start, last)),
+            reply,
+        );
+    }
+
+    fn setlk(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        last: u64,
+        kind: i32,
+        _: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let asked = Asked::new(request, node, handle, Some(owner), range(kind, start, last));
+        self.0.set_lock(asked, waits.then(|| request.request_id().0), reply);
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        _: LockOwner,
+        kind: i32,
+        _: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let asked = Asked::new(request, node, handle, None, range(kind, 0, u64::MAX));
+        self.0.set_lock(asked, waits.then(|| request.request_id().0), reply);
+    }
+
+    fn ioctl(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        FileHandle(handle): FileHandle,
+        _: IoctlFlags,
+        command: u32,
+        _: &[u8],
+        _: u32,
+        reply: ReplyIoctl,
+    ) {
+        if command != IDENTIFY {
+            return reply.error(Errno::ENOTTY);
+        }
+        let words = [handle, self.0.opening(handle), self.0.has_records(handle).into()];
+        reply.ioctl(0, &words.map(u64::to_ne_bytes).concat());
+    }
+
+    fn fallocate(
+        &self,
+        request: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        let (opening, mode) = (self.0.opening(handle.0), mode as u32);
+        self.checked(
+            request,
+            FileCall::Allocate {
+                opening,
+                mode,
+                offset,
+                length,
+            },
+            replies::empty(reply),
+        );
+    }
+
+    /// The kernel asks only for data and holes.
+    fn lseek(&self, request: &Request, _: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        const SEEK_HOLE: i32 = 4;
+        let (opening, offset, is_to_hole) = (self.0.opening(handle.0), offset as u64, whence == SEEK_HOLE);
+        self.unchecked(
+            request,
+            FileCall::Seek {
+                opening,
+                offset,
+                is_to_hole,
+            },
+            |_, result| match result {
+                Ok(FileAnswer::Number(offset)) => reply.offset(offset as i64),
+                other => reply.error(replies::error(other)),
+            },
+        );
+    }
+}

@@ -1,0 +1,201 @@
+//! Carries calls to a server, exactly once.
+//!
+//! A call takes a *lane* and a connection. If the connection breaks, the call is sent again on another one, and the server
+//! repeats the reply that it has kept for the lane. A call waits until the server answers, or its node is called dead.
+
+use crate::control::Wish;
+use crate::daemon::Daemon;
+use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES};
+use dunlin_proto::frame;
+use dunlin_proto::ids::Slot;
+use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::rights::Rights;
+use dunlin_transport::Channel;
+use rustix::event::PollFlags;
+use rustix::io::{Errno, Result};
+use std::io::{self, Write};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::{Duration, Instant};
+
+/// How often a call that waits looks at its caller and at the server's node.
+const TICK: Duration = Duration::from_millis(100);
+/// How long the server may pause within a frame.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// How many unused connections are kept.
+const MAX_IDLE: usize = 8;
+
+pub(crate) struct Lanes {
+    node: Slot,
+    daemon: Arc<Daemon>,
+    pool: Mutex<Pool>,
+    changed: Condvar,
+}
+
+struct Pool {
+    /// For new connections. Its number changes when the server's node dies.
+    greeting: Greeting,
+    is_dead: bool,
+    idle: Vec<Channel>,
+    /// The unused lanes, each with the number of its last request.
+    free: Vec<(u32, u64)>,
+}
+
+/// Called while a call waits. Returns whether a call that was not sent yet is to be dropped.
+type Waiting<'a> = &'a mut dyn FnMut() -> bool;
+
+impl Lanes {
+    pub(super) fn new(node: Slot, daemon: Arc<Daemon>) -> Lanes {
+        let pool = Pool {
+            greeting: Greeting {
+                client: dunlin_sys::random(),
+                pins: Vec::new(),
+            },
+            is_dead: false,
+            idle: Vec::new(),
+            free: (0..MAX_LANES).rev().map(|lane| (lane, 0)).collect(),
+        };
+        let (pool, changed) = (Mutex::new(pool), Condvar::new());
+        Lanes {
+            node,
+            daemon,
+            pool,
+            changed,
+        }
+    }
+
+    /// Takes a new connection to the server.
+    pub fn add(&self, mut channel: Channel) -> io::Result<()> {
+        let greeting = lock(&self.pool).greeting.clone();
+        channel.set_read_timeout(Some(PATIENCE))?;
+        channel.set_write_timeout(Some(PATIENCE))?;
+        frame::write(&mut channel, &greeting)?;
+        channel.flush()?;
+        self.put(greeting.client, channel);
+        Ok(())
+    }
+
+    pub(super) fn add_pin(&self, path: &[u8]) {
+        let pins = &mut lock(&self.pool).greeting.pins;
+        if !pins.iter().any(|known| known == path) {
+            pins.push(path.to_vec());
+        }
+    }
+
+    /// While the server's node is dead, all calls fail with EIO. What was open there stays lost.
+    pub fn set_dead(&self, is_dead: bool) {
+        let mut pool = lock(&self.pool);
+        if is_dead && !pool.is_dead {
+            pool.greeting.client = dunlin_sys::random();
+            pool.idle.clear();
+        }
+        pool.is_dead = is_dead;
+        self.changed.notify_all();
+    }
+
+    pub(super) fn ask(&self, rights: Option<Rights>, call: FileCall, waiting: Waiting<'_>) -> Result<FileAnswer> {
+        let client = lock(&self.pool).greeting.client;
+        let (lane, last) = self.take(client, |pool| &mut pool.free, &mut || match waiting() {
+            true => Err(Errno::INTR),
+            false => Ok(()),
+        })?;
+        let number = last + 1;
+        let request = frame::encode_within(
+            &FileRequest {
+                lane,
+                number,
+                rights,
+                call,
+            },
+            MAX_FRAME,
+        );
+        let reply = request
+            .map_err(|_| Errno::TOOBIG)
+            .and_then(|request| self.deliver(client, &request, waiting));
+        lock(&self.pool).free.push((lane, number));
+        self.changed.notify_all();
+        // An error number that the kernel does not accept would leave the caller without an answer.
+        reply?.map_err(|number| {
+            if (1..512).contains(&number) {
+                Errno::from_raw_os_error(number)
+            } else {
+                Errno::IO
+            }
+        })
+    }
+
+    fn deliver(&self, client: u64, request: &[u8], waiting: Waiting<'_>) -> Result<FileReply> {
+        let mut was_sent = false;
+        loop {
+            let mut is_first = true;
+            let mut channel = self.take(client, |pool| &mut pool.idle, &mut || {
+                if !std::mem::take(&mut is_first) && waiting() && !was_sent {
+                    return Err(Errno::INTR);
+                }
+                self.daemon.wish(Wish::Connection(self.node));
+                Ok(())
+            })?;
+            was_sent = true;
+            match self.exchange(client, &mut channel, request, waiting) {
+                Ok(reply) => {
+                    self.put(client, channel);
+                    return Ok(reply);
+                }
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(Errno::IO),
+                Err(error) => tracing::debug!(node = %self.node, %error, "a call is sent again"),
+            }
+        }
+    }
+
+    fn exchange(
+        &self,
+        client: u64,
+        channel: &mut Channel,
+        request: &[u8],
+        waiting: Waiting<'_>,
+    ) -> io::Result<FileReply> {
+        channel.write_all(request)?;
+        channel.flush()?;
+        while !dunlin_sys::poll::until(&*channel, PollFlags::IN, Instant::now() + TICK)? {
+            waiting();
+            if lock(&self.pool).greeting.client != client {
+                return Err(io::ErrorKind::HostUnreachable.into());
+            }
+        }
+        frame::read_within(channel, MAX_FRAME)
+    }
+
+    /// Takes a lane or a connection. If there is none, `lacks` is called at once, and after each [`TICK`].
+    fn take<T>(
+        &self,
+        client: u64,
+        list: fn(&mut Pool) -> &mut Vec<T>,
+        lacks: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<T> {
+        let mut patience = Duration::ZERO;
+        loop {
+            let is_lost = |pool: &Pool| pool.is_dead || pool.greeting.client != client;
+            let is_early = |pool: &mut Pool| !is_lost(pool) && list(pool).is_empty();
+            let (mut pool, _) = self
+                .changed
+                .wait_timeout_while(lock(&self.pool), patience, is_early)
+                .ignore_poison();
+            if is_lost(&pool) {
+                return Err(Errno::IO);
+            }
+            if let Some(taken) = list(&mut pool).pop() {
+                return Ok(taken);
+            }
+            drop(pool);
+            lacks()?;
+            patience = TICK;
+        }
+    }
+
+    fn put(&self, client: u64, channel: Channel) {
+        let mut pool = lock(&self.pool);
+        if pool.greeting.client == client && pool.idle.len() < MAX_IDLE {
+            pool.idle.push(channel);
+            self.changed.notify_all();
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Turns the answers of the server into replies to the kernel.
+
+use super::{Handle, View};
+use crate::wire::{FileAnswer, FileTime, NewTime, NodeAttributes};
+use dunlin_sys::rights::Rights;
+use fuser::{
+    FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty,
+    ReplyEntry, ReplyXattr, TimeOrNow,
+};
+use rustix::io::{Errno, Result};
+use std::time::{Duration, SystemTime};
+
+/// How long the kernel keeps a pinned name.
+pub(super) const FOR_EVER: Duration = Duration::from_secs(u32::MAX as u64);
+
+/// The error of a call that has failed, or has the wrong kind of answer.
+pub(super) fn error(result: Result<FileAnswer>) -> fuser::Errno {
+    fuser::Errno::from_i32(result.err().unwrap_or(Errno::IO).raw_os_error())
+}
+
+pub(super) fn empty(reply: ReplyEmpty) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |_, result| match result {
+        Ok(_) => reply.ok(),
+        failed => reply.error(error(failed)),
+    }
+}
+
+pub(super) fn data(reply: ReplyData) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |_, result| match result {
+        Ok(FileAnswer::Bytes(bytes)) => reply.data(&bytes),
+        other => reply.error(error(other)),
+    }
+}
+
+pub(super) fn entry(reply: ReplyEntry) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |view, result| match result {
+        Ok(FileAnswer::Node(found)) => {
+            view.count_lookup();
+            reply.entry_with_ttls(
+                &view.note(&found),
+                &Duration::ZERO,
+                &attr(&found),
+                Generation(found.generation),
+            );
+        }
+        other => reply.error(error(other)),
+    }
+}
+
+/// A pinned directory keeps its last attributes while its node is dead, so that the mounts below it can be reached.
+pub(super) fn attributes(node: u64, reply: ReplyAttr) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |view, result| {
+        let last = || view.state().pinned.get(&node).copied().map(FileAnswer::Node);
+        let result = match result {
+            Err(lost @ (Errno::IO | Errno::STALE)) => last().ok_or(lost),
+            result => result,
+        };
+        match result {
+            Ok(FileAnswer::Node(found)) => reply.attr(&view.note(&found), &attr(&found)),
+            other => reply.error(error(other)),
+        }
+    }
+}
+
+/// Also for a blank file without a name, whose call has held only its node.
+pub(super) fn created(rights: Option<Rights>, reply: ReplyCreate) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |view, result| {
+        let (found, opening) = match result {
+            Ok(FileAnswer::Created(found, opening)) => (found, Some(opening)),
+            Ok(FileAnswer::Node(found)) => (found, None),
+            other => return reply.error(error(other)),
+        };
+        view.count_lookup();
+        let (handle, generation) = (
+            view.add_handle(Handle { opening, rights }),
+            Generation(found.generation),
+        );
+        let (lasts, flags) = (view.note(&found), FopenFlags::FOPEN_DIRECT_IO);
+        reply.created(&lasts, &attr(&found), generation, FileHandle(handle), flags);
+    }
+}
+
+/// With a size of 0, the caller asks for the length.
+pub(super) fn extended(size: u32, reply: ReplyXattr) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |_, result| match result {
+        Ok(FileAnswer::Bytes(bytes)) if size == 0 => reply.size(bytes.len() as u32),
+        Ok(FileAnswer::Bytes(bytes)) if bytes.len() > size as usize => reply.error(fuser::Errno::ERANGE),
+        Ok(FileAnswer::Bytes(bytes)) => reply.data(&bytes),
+        other => reply.error(error(other)),
+    }
+}
+
+impl View {
+    /// Notes attributes that the kernel is about to get, and returns how long it may keep them.
+    ///
+    /// Those of a directory last for a tick of its clock, so that a component of a path costs one call and not two. The
+    /// server checks each permission again.
+    fn note(&self, found: &NodeAttributes) -> Duration {
+        let mut state = self.state();
+        match found.has_acl {
+            true => state.with_acl.insert(found.node),
+            false => state.with_acl.remove(&found.node),
+        };
+        match state.pinned.get_mut(&found.node) {
+            Some(pinned) => {
+                *pinned = NodeAttributes {
+                    generation: pinned.generation,
+                    ..*found
+                };
+                Duration::from_secs(1)
+            }
+            None => Duration::from_nanos(is_directory(found).into()),
+        }
+    }
+}
+
+pub(super) fn is_directory(found: &NodeAttributes) -> bool {
+    kind(found.mode) == FileType::Directory
+}
+
+pub(super) fn kind(mode: u32) -> FileType {
+    use rustix::fs::FileType as Of;
+    match Of::from_raw_mode(mode) {
+        Of::Directory => FileType::Directory,
+        Of::Symlink => FileType::Symlink,
+        Of::Fifo => FileType::NamedPipe,
+        Of::Socket => FileType::Socket,
+        Of::CharacterDevice => FileType::CharDevice,
+        Of::BlockDevice => FileType::BlockDevice,
+        Of::RegularFile | Of::Unknown => FileType::RegularFile,
+    }
+}
+
+pub(super) fn attr(found: &NodeAttributes) -> FileAttr {
+    let [atime, mtime, ctime] = found.times.map(system_time);
+    FileAttr {
+        ino: INodeNo(found.node),
+        size: found.size,
+        blocks: found.blocks,
+        atime,
+        mtime,
+        ctime,
+        crtime: ctime,
+        kind: kind(found.mode),
+        perm: (found.mode & 0o7777) as u16,
+        nlink: found.links,
+        uid: found.owner.0,
+        gid: found.owner.1,
+        rdev: found.device,
+        blksize: found.block_size,
+        flags: 0,
+    }
+}
+
+fn system_time((seconds, nanoseconds): FileTime) -> SystemTime {
+    let (epoch, whole) = (SystemTime::UNIX_EPOCH, Duration::from_secs(seconds.unsigned_abs()));
+    let second = if seconds < 0 {
+        epoch.checked_sub(whole)
+    } else {
+        epoch.checked_add(whole)
+    };
+    let time = second.and_then(|second| second.checked_add(Duration::from_nanos(nanoseconds.into())));
+    time.unwrap_or(epoch)
+}
+
+pub(super) fn new_time(time: TimeOrNow) -> NewTime {
+    const SECOND: i128 = 1_000_000_000;
+    let TimeOrNow::SpecificTime(time) = time else {
+        return NewTime::Now;
+    };
+    let since = match time.duration_since(SystemTime::UNIX_EPOCH) {
+        Ok(after) => after.as_nanos() as i128,
+        Err(before) => -(before.duration().as_nanos() as i128),
+    };
+    NewTime::At((since.div_euclid(SECOND) as i64, since.rem_euclid(SECOND) as u32))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_before_1970_survive_both_conversions() {
+        for time in [(0, 0), (1 << 40, 999_999_999), (-1, 1), (-86_400, 0)] {
+            assert_eq!(new_time(TimeOrNow::SpecificTime(system_time(time))), NewTime::At(time));
+        }
+    }
+}

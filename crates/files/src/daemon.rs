@@ -1,0 +1,31 @@
+//! What the service knows of the daemon of its node.
+
+use crate::control::Wish;
+use dunlin_proto::form;
+use dunlin_sys::fdpass;
+use dunlin_sys::mutex::lock;
+use rustix::net::sockopt::socket_peercred;
+use std::os::fd::OwnedFd;
+use std::sync::Mutex;
+
+/// The daemon that listens to the service's wishes, with its PID.
+#[derive(Default)]
+pub(crate) struct Daemon(Mutex<Option<(OwnedFd, i32)>>);
+
+impl Daemon {
+    /// Sends the wishes on this connection from now on.
+    pub fn listens_on(&self, connection: &OwnedFd) {
+        let pid = socket_peercred(connection).map(|peer| peer.pid.as_raw_nonzero().get());
+        *lock(&self.0) = connection.try_clone().ok().zip(pid.ok());
+    }
+
+    /// Returns whether a daemon has got the wish.
+    pub fn wish(&self, wish: Wish) -> bool {
+        let send = |(socket, _): &(OwnedFd, i32)| fdpass::send(socket, &form::encode(&wish)?, &[], None, false);
+        lock(&self.0).as_ref().is_some_and(|daemon| send(daemon).is_ok())
+    }
+
+    pub fn pid(&self) -> i32 {
+        lock(&self.0).as_ref().map_or(0, |(_, pid)| *pid)
+    }
+}

@@ -1,0 +1,219 @@
+//! Mounts a view, and opens the files in it that a process has brought. The daemon does this, because the service must
+//! never wait for itself.
+//!
+//! A view is the root directory of a mount namespace of its own. Directories of this node, such as /proc, are mounted in it.
+
+use crate::DELETED;
+use crate::control::{Expectation, Fulfilled, IDENTIFY, Order};
+use crate::link::Link;
+use crate::wire::RangeLock;
+use dunlin_proto::ids::Slot;
+use dunlin_sys::fdcalls::ask_words;
+use dunlin_sys::namespace::{in_mounts, unshare_mounts};
+use dunlin_sys::rights::Rights;
+use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags};
+use rustix::mount::{
+    self, FsMountFlags, FsOpenFlags, FsPickFlags, MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags,
+};
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+/// The device through which the kernel talks to a FUSE server.
+pub const DEVICE: &str = "/dev/fuse";
+
+/// A view that is mounted.
+#[derive(Debug)]
+pub struct Mounted {
+    /// The node whose files it shows.
+    pub node: Slot,
+    /// Its mount namespace.
+    pub namespace: OwnedFd,
+    /// Its root directory.
+    pub root: OwnedFd,
+    /// The device number of its files.
+    pub device: u64,
+}
+
+/// The device and the inode of a file, and its type. No server is asked.
+fn identify(file: impl AsFd) -> io::Result<(u64, u64, FileType)> {
+    let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+    let stat = fs::statx(file, "", cached, StatxFlags::INO | StatxFlags::TYPE)?;
+    let device = fs::makedev(stat.stx_dev_major, stat.stx_dev_minor);
+    Ok((device, stat.stx_ino, FileType::from_raw_mode(stat.stx_mode.into())))
+}
+
+impl Mounted {
+    /// Mounts a new view of a node's files, in a copy of the nest's mount namespace. `name` is the source in its mountinfo.
+    pub fn make(link: &Link, node: Slot, name: &str, nest: BorrowedFd<'_>) -> io::Result<Mounted> {
+        let device = fs::open(DEVICE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
+        let new = mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
+        let number = device.as_raw_fd().to_string();
+        let options = [
+            ("source", name),
+            ("subtype", "dunlin"),
+            ("fd", &number),
+            ("rootmode", "40000"),
+            ("user_id", "0"),
+            ("group_id", "0"),
+        ];
+        for (key, value) in options {
+            mount::fsconfig_set_string(&new, key, value)?;
+        }
+        mount::fsconfig_set_flag(&new, "allow_other")?;
+        mount::fsconfig_set_flag(&new, "default_permissions")?;
+        mount::fsconfig_create(&new)?;
+        link.tell(&Order::Serve(node), Some(device.as_fd()))?;
+        drop(device);
+        // A device number may mean another device here.
+        let root = mount::fsmount(&new, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?;
+        // The nest's /proc does not show the daemon.
+        let proc = fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let namespace = in_mounts(nest, || {
+            unshare_mounts()?;
+            mount::mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+            // setns(2) gives a process the topmost mount as its root.
+            mount::move_mount(&root, "", CWD, "/", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+            Ok(fs::openat(&proc, "thread-self/ns/mnt", OFlags::CLOEXEC, Mode::empty())?)
+        })?;
+        Mounted::of(node, namespace, root)
+    }
+
+    /// A view that was mounted before.
+    pub fn of(node: Slot, namespace: OwnedFd, root: OwnedFd) -> io::Result<Mounted> {
+        let (device, ..) = identify(&root)?;
+        Ok(Mounted {
+            node,
+            namespace,
+            root,
+            device,
+        })
+    }
+
+    /// Mounts a directory of the nest, and the mounts below it, at the same path in the view.
+    pub fn bind(&self, link: &Link, nest: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
+        let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+        let tree = in_mounts(nest, || Ok(mount::open_tree(CWD, path, how)?))?;
+        link.tell(&Order::Pin(self.node, path.as_os_str().as_bytes().to_vec()), None)?;
+        let (place, how) = (
+            self.look_up(path)?,
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH,
+        );
+        in_mounts(self.namespace.as_fd(), || {
+            Ok(mount::move_mount(&tree, "", &place, "", how)?)
+        })
+    }
+
+    /// Has the kernel drop the names that no process uses. A remount does that.
+    pub fn prune(&self) -> io::Result<()> {
+        let context = mount::fspick(
+            &self.root,
+            "",
+            FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC,
+        )?;
+        Ok(mount::fsconfig_reconfigure(context)?)
+    }
+
+    /// Opens a node with O_PATH, under its true name. `path` is where its process has last seen it.
+    pub fn find(&self, link: &Link, number: u64, path: &[u8]) -> io::Result<OwnedFd> {
+        let is_it =
+            |file: &OwnedFd| identify(file).is_ok_and(|(device, inode, _)| (device, inode) == (self.device, number));
+        let at = |path: &[u8]| self.look_up(Path::new(OsStr::from_bytes(path))).ok().filter(is_it);
+        if let Some(file) = at(path) {
+            return Ok(file);
+        }
+        let (Fulfilled::Path(now), _) = link.ask(&Order::Locate(self.node, number), None)? else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        if let Some(file) = at(&now) {
+            return Ok(file);
+        }
+        // The view answers that the last name leads to the node. The next lookup takes the name away again.
+        let (directory, mut name) = self.place_of(now.strip_suffix(DELETED).unwrap_or(&now))?;
+        let open = |name: &[u8]| {
+            fs::openat(
+                &directory,
+                name,
+                OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+                Mode::empty(),
+            )
+        };
+        if open(&name).is_ok_and(|other| identify(other).is_ok_and(|(.., kind)| kind == FileType::Directory)) {
+            // The processes that work in that directory would lose its path.
+            name = format!("#{number}").into_bytes();
+        }
+        let file = self.expecting(link, Expectation::Name(name.clone(), number), || Ok(open(&name)?))?;
+        drop(open(&name));
+        Some(file).filter(is_it).ok_or(rustix::io::Errno::STALE.into())
+    }
+
+    /// Opens a node that [`Mounted::find`] has found, without asking its server. [`Mounted::bind_openings`] must follow.
+    pub fn open_blank(&self, link: &Link, file: &OwnedFd, flags: OFlags) -> io::Result<OwnedFd> {
+        let ((_, number, _), own) = (identify(file)?, format!("/proc/self/fd/{}", file.as_raw_fd()));
+        if !flags.contains(OFlags::TMPFILE) {
+            let how = (flags - (OFlags::CREATE | OFlags::EXCL | OFlags::TRUNC | OFlags::NOFOLLOW)) | OFlags::CLOEXEC;
+            return self.expecting(link, Expectation::Blank(number), || {
+                Ok(fs::open(&own, how, Mode::empty())?)
+            });
+        }
+        // Only a file that the kernel has made without a name can get its first.
+        let (directory, _) = self.place_of(fs::readlink(&own, Vec::new())?.as_bytes())?;
+        let open = || Ok(fs::openat(&directory, ".", flags | OFlags::CLOEXEC, Mode::empty())?);
+        self.expecting(link, Expectation::Blank(number), open)
+    }
+
+    /// Makes blank descriptions stand for these openings. Writes to each will have the given rights.
+    pub fn bind_openings(&self, link: &Link, all: &[(BorrowedFd<'_>, u64, &Rights)]) -> io::Result<()> {
+        let each = all
+            .iter()
+            .map(|(file, opening, rights)| Ok((ask_words(*file, IDENTIFY)?[0], *opening, (*rights).clone())));
+        link.tell(&Order::Bind(self.node, each.collect::<io::Result<_>>()?), None)
+    }
+
+    /// The opening of a description of this view, and the record locks that the process `host` has set through it.
+    pub fn opening_of(&self, link: &Link, file: BorrowedFd<'_>, host: i32) -> io::Result<(u64, Vec<RangeLock>)> {
+        match ask_words(file, IDENTIFY)? {
+            [_, opening, 0] => Ok((opening, Vec::new())),
+            [handle, opening, _] => match link.ask(&Order::Records(self.node, handle, host), None)? {
+                (Fulfilled::Locks(locks), _) => Ok((opening, locks)),
+                _ => Err(io::ErrorKind::InvalidData.into()),
+            },
+        }
+    }
+
+    fn look_up(&self, path: &Path) -> io::Result<OwnedFd> {
+        let (how, resolve) = (
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+        );
+        Ok(fs::openat2(&self.root, path, how, Mode::empty(), resolve)?)
+    }
+
+    /// The last name of a path, and the nearest of its directories that is in the view.
+    fn place_of(&self, path: &[u8]) -> io::Result<(OwnedFd, Vec<u8>)> {
+        let path = Path::new(OsStr::from_bytes(path));
+        let is_ours = |it: &OwnedFd| {
+            identify(it).is_ok_and(|(device, _, kind)| (device, kind) == (self.device, FileType::Directory))
+        };
+        let directory = path
+            .ancestors()
+            .skip(1)
+            .find_map(|above| self.look_up(above).ok().filter(is_ours));
+        let name = path.file_name().map(|name| name.as_bytes().to_vec());
+        directory.zip(name).ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    fn expecting(
+        &self,
+        link: &Link,
+        expectation: Expectation,
+        open: impl FnOnce() -> io::Result<OwnedFd>,
+    ) -> io::Result<OwnedFd> {
+        let thread = rustix::thread::gettid().as_raw_nonzero().get() as u32;
+        link.tell(&Order::Expect(self.node, thread, Some(expectation)), None)?;
+        let opened = open();
+        link.tell(&Order::Expect(self.node, thread, None), None).and(opened)
+    }
+}

@@ -1,0 +1,112 @@
+//! Takes the locks of remote processes in this node's kernel, so that they exclude local programs too.
+
+use super::table::Opening;
+use super::{Errand, link_of};
+use crate::errno;
+use crate::wire::{Locker, RangeLock};
+use dunlin_sys::description_locks::{self, Range};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::fdinfo::FdInfo;
+use rustix::fs::{self, FlockOperation, Mode, OFlags};
+use rustix::io::Result;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+
+/// Held while a record lock is set, because the description of a process may be replaced for that.
+static RECORDS: Mutex<()> = Mutex::new(());
+
+impl Errand<'_> {
+    pub(super) fn lock(&self, opening: u64, locker: Locker, wanted: RangeLock) -> Result<()> {
+        let opening = self.table.held_opening(self.holder, opening)?;
+        match locker {
+            Locker::Whole => fs::flock(
+                &opening.file,
+                match wanted.write {
+                    Some(true) => FlockOperation::NonBlockingLockExclusive,
+                    Some(false) => FlockOperation::NonBlockingLockShared,
+                    None => FlockOperation::Unlock,
+                },
+            ),
+            Locker::Description => set(&opening.file, wanted),
+            Locker::Process(process) => {
+                let _records = lock(&RECORDS);
+                set(&*self.description_of(process, &opening, wanted.write)?, wanted)
+            }
+        }
+    }
+
+    pub(super) fn test_lock(&self, opening: u64, locker: Locker, wanted: RangeLock) -> Result<Vec<RangeLock>> {
+        let opening = self.table.held_opening(self.holder, opening)?;
+        let own = match locker {
+            Locker::Process(process) => self.table.records((self.holder, opening.node, process)),
+            Locker::Whole | Locker::Description => None,
+        };
+        let file = own.as_deref().unwrap_or(&opening.file);
+        let found = description_locks::test(file.as_fd(), range(wanted)).map_err(errno)?;
+        let Range { write, start, length } = found;
+        Ok(Vec::from_iter(write.map(|_| RangeLock { write, start, length })))
+    }
+
+    pub(super) fn records(&self, node: u64, process: u64) -> Result<Vec<RangeLock>> {
+        let own = self.table.records((self.holder, node, process));
+        own.map_or(Ok(Vec::new()), |file| locks_of(&file))
+    }
+
+    /// The description that has the record locks of a process. It is writable only if it must be, because that keeps the
+    /// file from being executed. The client's kernel has checked the caller's descriptor.
+    fn description_of(&self, process: u64, opening: &Opening, write: Option<bool>) -> Result<Arc<OwnedFd>> {
+        let of = (self.holder, opening.node, process);
+        let old = self.table.records(of);
+        if let Some(old) = &old
+            && (write != Some(true) || is_writable(old)?)
+        {
+            return Ok(old.clone());
+        }
+        let access = if is_writable(&opening.file)? {
+            OFlags::RDWR
+        } else {
+            OFlags::RDONLY
+        };
+        let open = || {
+            fs::open(
+                link_of(&opening.file),
+                access | OFlags::CLOEXEC | OFlags::NONBLOCK,
+                Mode::empty(),
+            )
+        };
+        // A file server may take root for nobody.
+        let new = Arc::new(open().or_else(|_| self.as_caller(open))?);
+        // The old description has only shared locks, so both can have them.
+        for kept in old.map_or(Ok(Vec::new()), |old| locks_of(&old))? {
+            set(&new, kept)?;
+        }
+        self.table.set_records(of, Some(new.clone()));
+        Ok(new)
+    }
+}
+
+fn is_writable(file: &OwnedFd) -> Result<bool> {
+    Ok(fs::fcntl_getfl(file)?.intersects(OFlags::ACCMODE))
+}
+
+fn range(RangeLock { write, start, length }: RangeLock) -> Range {
+    Range { write, start, length }
+}
+
+fn set(file: &OwnedFd, wanted: RangeLock) -> Result<()> {
+    description_locks::set(file.as_fd(), range(wanted)).map_err(errno)
+}
+
+fn locks_of(file: &OwnedFd) -> Result<Vec<RangeLock>> {
+    let text = ProcDir::own()
+        .text(&format!("fdinfo/{}", file.as_raw_fd()))
+        .map_err(errno)?;
+    let each = FdInfo::parse(&text).map_err(errno)?.locks.into_iter();
+    let each = each.map(|it| RangeLock {
+        write: Some(it.write),
+        start: it.start,
+        length: it.last.map_or(0, |last| last - it.start + 1),
+    });
+    Ok(each.collect())
+}

@@ -1,0 +1,135 @@
+//! Reads and changes the attributes of nodes.
+
+use super::table::stat_of;
+use super::{Errand, link_of};
+use crate::wire::{AttributeChange, NewTime, NodeAttributes};
+use rustix::fs::{self, AtFlags, CWD, FileType, Gid, Mode, OFlags, Statx, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::io::Result;
+use std::os::fd::OwnedFd;
+
+/// The name of the attribute with the access ACL.
+const ACL: &str = "system.posix_acl_access";
+/// The size limit of an attribute's value, and of the list of names. See xattr(7).
+const MAX_EXTENDED: usize = 64 << 10;
+
+pub(super) fn path_of(file: &OwnedFd) -> Result<Vec<u8>> {
+    Ok(fs::readlink(link_of(file), Vec::new())?.into_bytes())
+}
+
+impl Errand<'_> {
+    pub(super) fn attributes(&self, node: u64) -> Result<NodeAttributes> {
+        let file = &self.table.node(self.holder, node)?.file;
+        Ok(NodeAttributes {
+            node,
+            ..self.describe(file, &stat_of(file)?)
+        })
+    }
+
+    pub(super) fn hold(&self, node: u64) -> Result<NodeAttributes> {
+        self.table.hold_node(self.holder, node)?;
+        self.attributes(node)
+            .inspect_err(|_| self.table.forget(self.holder, &[(node, 1)]))
+    }
+
+    /// The attributes, with the inode in place of the node's number.
+    pub(super) fn describe(&self, file: &OwnedFd, stat: &Statx) -> NodeAttributes {
+        let is_link = FileType::from_raw_mode(stat.stx_mode.into()) == FileType::Symlink;
+        NodeAttributes {
+            node: stat.stx_ino,
+            generation: self.holder,
+            mode: stat.stx_mode.into(),
+            owner: (stat.stx_uid, stat.stx_gid),
+            links: stat.stx_nlink,
+            size: stat.stx_size,
+            blocks: stat.stx_blocks,
+            block_size: stat.stx_blksize,
+            device: fs::makedev(stat.stx_rdev_major, stat.stx_rdev_minor) as u32,
+            times: [stat.stx_atime, stat.stx_mtime, stat.stx_ctime].map(|time| (time.tv_sec, time.tv_nsec)),
+            has_acl: !is_link && has_extended(file, ACL),
+        }
+    }
+
+    pub(super) fn change(&self, node: u64, opening: Option<u64>, change: AttributeChange) -> Result<NodeAttributes> {
+        let held = self.table.node(self.holder, node)?;
+        let opening = opening.map(|it| self.table.held_opening(self.holder, it)).transpose()?;
+        let (link, (user, group)) = (link_of(&held.file), change.owner);
+        self.as_caller(|| {
+            // chown(2) without new owners changes the ctime.
+            if user.or(group).is_some() || change == AttributeChange::default() {
+                let (user, group) = (user.map(Uid::from_raw_unchecked), group.map(Gid::from_raw_unchecked));
+                fs::chownat(&held.file, "", user, group, AtFlags::EMPTY_PATH)?;
+            }
+            if let Some(mode) = change.mode {
+                fs::chmod(&link, Mode::from_raw_mode(mode))?;
+            }
+            match (change.size, &opening) {
+                (None, _) => {}
+                (Some(size), Some(opening)) => fs::ftruncate(&opening.file, size)?,
+                (Some(_), None) if held.kind != FileType::RegularFile => return Err(rustix::io::Errno::INVAL),
+                (Some(size), None) => {
+                    fs::ftruncate(fs::open(&link, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?, size)?
+                }
+            }
+            // A truncation has set the time, and its caller need not own the file.
+            if change.times != [None, None] && change.size.is_none() {
+                let [last_access, last_modification] = change.times.map(timespec);
+                let times = Timestamps {
+                    last_access,
+                    last_modification,
+                };
+                fs::utimensat(CWD, &link, &times, AtFlags::empty())?;
+            }
+            Ok(())
+        })?;
+        self.attributes(node)
+    }
+
+    pub(super) fn read_link(&self, node: u64) -> Result<Vec<u8>> {
+        Ok(fs::readlinkat(&self.table.node(self.holder, node)?.file, "", Vec::new())?.into_bytes())
+    }
+
+    pub(super) fn space(&self, node: u64) -> Result<[u64; 8]> {
+        let it = fs::fstatvfs(&self.table.node(self.holder, node)?.file)?;
+        Ok([
+            it.f_blocks,
+            it.f_bfree,
+            it.f_bavail,
+            it.f_files,
+            it.f_ffree,
+            it.f_bsize,
+            it.f_namemax,
+            it.f_frsize,
+        ])
+    }
+
+    pub(super) fn get_extended(&self, node: u64, name: Option<&[u8]>) -> Result<Vec<u8>> {
+        let (held, mut value) = (self.table.node(self.holder, node)?, vec![0; MAX_EXTENDED]);
+        let length = self.as_caller(|| match name {
+            Some(name) => fs::getxattr(link_of(&held.file), name, &mut value[..]),
+            None => fs::listxattr(link_of(&held.file), &mut value[..]),
+        })?;
+        value.truncate(length);
+        Ok(value)
+    }
+
+    pub(super) fn set_extended(&self, node: u64, name: &[u8], value: Option<&[u8]>, flags: u32) -> Result<()> {
+        let held = self.table.node(self.holder, node)?;
+        self.as_caller(|| match value {
+            Some(value) => fs::setxattr(link_of(&held.file), name, value, XattrFlags::from_bits_retain(flags)),
+            None => fs::removexattr(link_of(&held.file), name),
+        })
+    }
+}
+
+pub(super) fn has_extended(file: &OwnedFd, name: &str) -> bool {
+    fs::getxattr(link_of(file), name, &mut [0u8; 0][..]).is_ok()
+}
+
+fn timespec(time: Option<NewTime>) -> Timespec {
+    let (tv_sec, tv_nsec) = match time {
+        None => (0, fs::UTIME_OMIT),
+        Some(NewTime::Now) => (0, fs::UTIME_NOW),
+        Some(NewTime::At((seconds, nanoseconds))) => (seconds, nanoseconds.into()),
+    };
+    Timespec { tv_sec, tv_nsec }
+}

@@ -1,0 +1,228 @@
+//! The process of the file service, `dunlin files`.
+//!
+//! It is not a part of the daemon, for two reasons. Open files, locks and calls under way must outlive the daemon. And a
+//! killed process cannot end while one of its threads waits for a request that only another of them would answer.
+//!
+//! The service has the nest's control group, but no PID in the nest. The daemon starts it when files first follow a
+//! program, and it ends with init. Its connections to other nodes outlive the daemon, too.
+
+use crate::client::View;
+use crate::control::{self, Fulfilled, LOG_NAME, Order, SOCKET_NAME, ServiceIdentity};
+use crate::daemon::Daemon;
+use crate::errno;
+use crate::server::Server;
+use crate::wire::{FileAnswer, FileCall, VERSION};
+use dunlin_proto::ids::Slot;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::namespace::{Fork, fork};
+use dunlin_sys::{fdpass, open_files};
+use dunlin_transport::{Endpoint, Identity};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::{Errno, Result};
+use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::process::{Resource, Rlimit};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// The first argument that makes `dunlin` the file service.
+pub const ROLE: &str = "files";
+/// How long another service may take to prove its key.
+const GREET_WITHIN: Duration = Duration::from_secs(3);
+/// The pause after a connection could not be accepted.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+struct Service {
+    identity: ServiceIdentity,
+    endpoint: Endpoint,
+    daemon: Arc<Daemon>,
+    server: Server,
+    views: Mutex<BTreeMap<Slot, Arc<View>>>,
+}
+
+/// What ends with a connection of the daemon.
+struct Visit {
+    holder: u64,
+    expected: BTreeSet<(Slot, u32)>,
+}
+
+/// Starts the service of a nest. `root` is the nest's root directory, and `init` a pidfd of its PID 1.
+pub fn start(
+    exe: &Path,
+    state_dir: &Path,
+    cgroup: Option<&Path>,
+    root: BorrowedFd<'_>,
+    init: BorrowedFd<'_>,
+) -> io::Result<()> {
+    let (path, kind) = (state_dir.join(SOCKET_NAME), SocketType::SEQPACKET);
+    let socket = net::socket_with(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)?;
+    // The name gets the mode of the socket.
+    rustix::fs::fchmod(&socket, rustix::fs::Mode::from_raw_mode(0o600))?;
+    let _ = std::fs::remove_file(&path);
+    net::bind(&socket, &SocketAddrUnix::new(&path)?)?;
+    net::listen(&socket, i32::MAX)?;
+    let (ours, theirs) = net::socketpair(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)?;
+    fdpass::send(&ours, &[], &[socket.as_fd(), root, init], None, true)?;
+    let log = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(state_dir.join(LOG_NAME))?;
+    let mut command = Command::new(exe);
+    command.arg(ROLE).args(cgroup).current_dir("/");
+    command.stdin(theirs).stdout(Stdio::null()).stderr(log);
+    match dunlin_sys::spawn::with_stdio_alone(&mut command).status()?.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!(
+            "the file service has not started; see {LOG_NAME}"
+        ))),
+    }
+}
+
+/// The process that [`start`] has made. It returns at once, and leaves a child that serves until init has ended.
+pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
+    let fds = fdpass::receive(io::stdin(), true)?.fds;
+    let [socket, root, init] = <[OwnedFd; 3]>::try_from(fds).map_err(|_| io::ErrorKind::InvalidInput)?;
+    if let Some(cgroup) = cgroup {
+        std::fs::write(cgroup.join("cgroup.procs"), "0")?;
+    }
+    if fork()? != Fork::Child {
+        return Ok(());
+    }
+    rustix::process::setsid()?;
+    rustix::thread::set_name(c"dunlin-files")?;
+    // Both may be forbidden in a container.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
+    let _ = rustix::process::setrlimit(
+        Resource::Fsize,
+        Rlimit {
+            current: None,
+            maximum: None,
+        },
+    );
+    open_files::raise_limit();
+    // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).
+    net::listen(&socket, i32::MAX)?;
+    let identity = Identity::temporary()?;
+    let service = Arc::new(Service {
+        identity: ServiceIdentity {
+            version: VERSION,
+            key: identity.public(),
+        },
+        // Each connection is compared with the key that the daemon has named for it.
+        endpoint: Endpoint::new(&identity, |_| true),
+        daemon: Arc::default(),
+        server: Server::new(root)?,
+        views: Mutex::default(),
+    });
+    loop {
+        let mut fds = [PollFd::new(&socket, PollFlags::IN), PollFd::new(&init, PollFlags::IN)];
+        rustix::io::retry_on_intr(|| poll(&mut fds, None))?;
+        if !fds[1].revents().is_empty() {
+            return Ok(());
+        }
+        let service = service.clone();
+        match net::accept_with(&socket, SocketFlags::CLOEXEC) {
+            Ok(connection) => crate::spawn("orders", move || service.obey(&connection)),
+            Err(_) => std::thread::sleep(RETRY_AFTER),
+        }
+    }
+}
+
+impl Service {
+    fn obey(self: &Arc<Self>, connection: &OwnedFd) {
+        let mut visit = Visit {
+            holder: self.server.table.add_holder(),
+            expected: BTreeSet::new(),
+        };
+        while let Ok((order, fd)) = control::receive(connection) {
+            let (listens, mut returned) = (order == Order::Listen, None);
+            let result = self.carry_out(order, fd.ok_or(Errno::BADF), &mut visit, &mut returned);
+            let result = result.unwrap_or_else(|error| Fulfilled::Failed(error.raw_os_error()));
+            if control::send(connection, &result, returned.as_ref().map(AsFd::as_fd).as_slice()).is_err() {
+                break;
+            }
+            if listens {
+                self.daemon.listens_on(connection);
+            }
+        }
+        self.server.table.remove_holder(visit.holder);
+        for (node, thread) in visit.expected {
+            let _ = self.view(node).map(|view| view.expect(thread, None));
+        }
+    }
+
+    fn carry_out(
+        self: &Arc<Self>,
+        order: Order,
+        fd: Result<OwnedFd>,
+        visit: &mut Visit,
+        returned: &mut Option<OwnedFd>,
+    ) -> Result<Fulfilled> {
+        let table = &self.server.table;
+        match order {
+            Order::Listen => return Ok(Fulfilled::Welcome(self.identity)),
+            Order::Living(living) => {
+                for (node, view) in lock(&self.views).iter() {
+                    view.lanes.set_dead(!living.contains(node));
+                }
+                self.server.keep_only(&living);
+            }
+            Order::Call(node, key) => {
+                let (view, socket) = (self.view(node)?, fd?.into());
+                let channel = self.endpoint.connect(socket, &[key], Instant::now() + GREET_WITHIN);
+                channel.and_then(|channel| view.lanes.add(channel)).map_err(errno)?;
+            }
+            Order::Answer(node, key) => {
+                let accepted = self.endpoint.accept(fd?.into(), Instant::now() + GREET_WITHIN);
+                let (channel, _) = accepted
+                    .ok()
+                    .filter(|(_, proved)| *proved == key)
+                    .ok_or(Errno::ACCESS)?;
+                let service = self.clone();
+                crate::spawn("server", move || {
+                    if let Err(error) = service.server.serve(node, channel) {
+                        tracing::debug!(%node, %error, "a connection has ended");
+                    }
+                });
+            }
+            Order::Serve(node) => {
+                let view = View::start(node, self.daemon.clone(), fd?);
+                let view = view.inspect_err(|error| tracing::error!(%node, %error, "a view has not started"));
+                lock(&self.views).insert(node, view.map_err(errno)?);
+            }
+            Order::Pin(node, path) => self.view(node)?.pin(&path)?,
+            Order::LendNode => return table.lend_node(visit.holder, fd?).map(Fulfilled::Number),
+            Order::LendOpening(node) => return table.lend_opening(visit.holder, node, fd?).map(Fulfilled::Number),
+            Order::ReclaimNode(node) => *returned = Some(table.any_node(node)?.file.try_clone().map_err(errno)?),
+            Order::ReclaimOpening(opening) => {
+                *returned = Some(table.opening(opening)?.file.try_clone().map_err(errno)?)
+            }
+            Order::Locate(node, number) => {
+                return match self.view(node)?.ask(FileCall::Locate(number))? {
+                    FileAnswer::Bytes(path) => Ok(Fulfilled::Path(path)),
+                    _ => Err(Errno::IO),
+                };
+            }
+            Order::Expect(node, thread, expectation) => {
+                match expectation {
+                    Some(_) => visit.expected.insert((node, thread)),
+                    None => visit.expected.remove(&(node, thread)),
+                };
+                self.view(node)?.expect(thread, expectation);
+            }
+            Order::Bind(node, all) => self.view(node)?.bind(all)?,
+            Order::Records(node, handle, process) => {
+                return self.view(node)?.records(handle, process).map(Fulfilled::Locks);
+            }
+        }
+        Ok(Fulfilled::Done)
+    }
+
+    fn view(&self, node: Slot) -> Result<Arc<View>> {
+        lock(&self.views).get(&node).cloned().ok_or(Errno::NODEV)
+    }
+}

@@ -1,0 +1,269 @@
+//! The messages between the file services of two nodes.
+//!
+//! A client sends a [`Greeting`] on each connection, and then one [`FileRequest`] at a time. A *node* is a file of any
+//! type, and an *opening* is an open file description. Both have numbers that are the same for all clients.
+
+use dunlin_sys::rights::Rights;
+use serde::{Deserialize, Serialize};
+
+/// The version of these messages and of the [orders](crate::control). Neighbouring versions work together.
+pub const VERSION: u32 = 1;
+/// The most bytes that one call reads or writes.
+pub const MAX_DATA: usize = 1 << 20;
+/// The length limit of a frame. It has room for the data, and for the most groups that a process can have.
+pub const MAX_FRAME: usize = MAX_DATA + (512 << 10);
+/// How many requests a client may have under way.
+pub const MAX_LANES: u32 = 64;
+/// The node of the root directory.
+pub const ROOT: u64 = 1;
+
+/// The first frame of a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Greeting {
+    /// A random number. If it is new, the server closes all that it has kept for this node.
+    pub client: u64,
+    /// The paths of the directories that the client never looks up again.
+    pub pins: Vec<Vec<u8>>,
+}
+
+/// A call, with what the server needs to carry it out exactly once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileRequest {
+    /// The server keeps the last reply of each lane.
+    pub lane: u32,
+    /// It grows with each request of the lane. A request that is sent again keeps it.
+    pub number: u64,
+    /// The rights of the calling process. `None` for a call that needs no permission.
+    pub rights: Option<Rights>,
+    /// What is to be done.
+    pub call: FileCall,
+}
+
+/// The answer to a request, or an error number.
+pub type FileReply = Result<FileAnswer, i32>;
+
+/// A name in a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryName {
+    /// The node of the directory.
+    pub parent: u64,
+    /// One component of a path.
+    pub name: Vec<u8>,
+}
+
+/// What a client asks for. Flags and modes are those of the system calls.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs)] // the fields are the arguments of the system calls
+pub enum FileCall {
+    /// Holds the node of this name once more.
+    Lookup(EntryName),
+    /// Holds a node once more that another node has named.
+    Hold(u64),
+    /// Lets go of nodes, each so many times.
+    Forget(Vec<(u64, u64)>),
+    /// The present path of a node that another node has named.
+    Locate(u64),
+    /// stat(2).
+    Attributes(u64),
+    /// chown(2), chmod(2), truncate(2) and utimensat(2).
+    Change {
+        node: u64,
+        opening: Option<u64>,
+        change: AttributeChange,
+    },
+    /// readlink(2).
+    ReadLink(u64),
+    /// statfs(2).
+    Space(u64),
+    /// Makes a name, and holds its node.
+    Make { at: EntryName, what: NewEntry, umask: u32 },
+    /// unlink(2) or rmdir(2).
+    Remove { at: EntryName, is_directory: bool },
+    /// renameat2(2).
+    Rename { from: EntryName, to: EntryName, flags: u32 },
+    /// getxattr(2), or listxattr(2) without a name.
+    GetExtended { node: u64, name: Option<Vec<u8>> },
+    /// setxattr(2), or removexattr(2) without a value.
+    SetExtended {
+        node: u64,
+        name: Vec<u8>,
+        value: Option<Vec<u8>>,
+        flags: u32,
+    },
+    /// open(2) of a regular file or a directory.
+    Open { node: u64, flags: u32 },
+    /// open(2) with O_CREAT, or with O_TMPFILE if the name is empty.
+    Create {
+        at: EntryName,
+        flags: u32,
+        mode: u32,
+        umask: u32,
+    },
+    /// Holds openings once more that another node has named.
+    Adopt(Vec<u64>),
+    /// Lets go of an opening once.
+    Close(u64),
+    /// pread(2).
+    Read { opening: u64, offset: u64, length: u32 },
+    /// pwrite(2), or an append without an offset.
+    Write {
+        opening: u64,
+        offset: Option<u64>,
+        #[serde(with = "dunlin_proto::bytes")]
+        bytes: Vec<u8>,
+    },
+    /// fsync(2) or fdatasync(2).
+    Sync { opening: u64, is_data_only: bool },
+    /// getdents(2).
+    List { opening: u64, offset: u64, length: u32 },
+    /// fallocate(2).
+    Allocate {
+        opening: u64,
+        mode: u32,
+        offset: u64,
+        length: u64,
+    },
+    /// lseek(2) to data or to a hole.
+    Seek {
+        opening: u64,
+        offset: u64,
+        is_to_hole: bool,
+    },
+    /// Sets a lock without waiting.
+    Lock {
+        opening: u64,
+        locker: Locker,
+        lock: RangeLock,
+    },
+    /// Finds a lock that is in the way of this one.
+    TestLock {
+        opening: u64,
+        locker: Locker,
+        lock: RangeLock,
+    },
+    /// The record locks that a process has of a node.
+    Records { node: u64, process: u64 },
+    /// Releases them.
+    ReleaseRecords { node: u64, process: u64 },
+}
+
+/// What a call has returned.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileAnswer {
+    /// Nothing.
+    Done,
+    /// A count, an offset or an opening.
+    Number(u64),
+    /// Content, a path or an attribute.
+    Bytes(#[serde(with = "dunlin_proto::bytes")] Vec<u8>),
+    /// The attributes of a node.
+    Node(NodeAttributes),
+    /// A node and an opening of it.
+    Created(NodeAttributes, u64),
+    /// A part of a directory.
+    Entries(Vec<ListedEntry>),
+    /// Locks.
+    Locks(Vec<RangeLock>),
+    /// From statvfs(3): blocks, free and available blocks, files, free files, block size, name length, fragment size.
+    Space([u64; 8]),
+}
+
+/// A time in seconds since 1970, and nanoseconds.
+pub type FileTime = (i64, u32);
+
+/// What stat(2) shows of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeAttributes {
+    /// The number of the node. It is the inode number, unless another node has that.
+    pub node: u64,
+    /// It changes when the server has lost its nodes.
+    pub generation: u64,
+    /// The type and the permissions.
+    pub mode: u32,
+    /// The user and the group.
+    pub owner: (u32, u32),
+    /// The number of hard links.
+    pub links: u32,
+    /// The size in bytes.
+    pub size: u64,
+    /// The allocated blocks of 512 bytes.
+    pub blocks: u64,
+    /// The preferred size of reads and writes.
+    pub block_size: u32,
+    /// The number of a device.
+    pub device: u32,
+    /// The last access, modification and change.
+    pub times: [FileTime; 3],
+    /// Whether it has an access ACL.
+    pub has_acl: bool,
+}
+
+/// New attributes. `None` keeps one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttributeChange {
+    /// The user and the group.
+    pub owner: (Option<u32>, Option<u32>),
+    /// The permissions.
+    pub mode: Option<u32>,
+    /// The size in bytes.
+    pub size: Option<u64>,
+    /// The last access and modification.
+    pub times: [Option<NewTime>; 2],
+}
+
+/// A time to be set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewTime {
+    /// By the server's clock.
+    Now,
+    /// This one.
+    At(FileTime),
+}
+
+/// What a new name leads to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewEntry {
+    /// A directory with this mode.
+    Directory(u32),
+    /// What mknod(2) makes of this mode and device.
+    Special(u32, u32),
+    /// A symbolic link with this target.
+    Symlink(Vec<u8>),
+    /// This node.
+    Link(u64),
+}
+
+/// An entry of a directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedEntry {
+    /// Its name.
+    pub name: Vec<u8>,
+    /// Its inode number.
+    pub inode: u64,
+    /// Its type, as in `st_mode`.
+    pub mode: u32,
+    /// The offset of the next entry.
+    pub next: u64,
+}
+
+/// Who owns a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Locker {
+    /// The opening, by flock(2).
+    Whole,
+    /// The opening, by F_OFD_SETLK.
+    Description,
+    /// The process to which the client's kernel has given this number, by F_SETLK.
+    Process(u64),
+}
+
+/// A lock of a range of bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeLock {
+    /// Whether it is exclusive. `None` unlocks.
+    pub write: Option<bool>,
+    /// The first byte.
+    pub start: u64,
+    /// The number of bytes. 0 reaches beyond any end of the file.
+    pub length: u64,
+}

@@ -1,0 +1,120 @@
+//! Test suites for file systems that others have written: pjdfstest and fsx. `scripts/prepare` installs them.
+
+use super::{Apart, OWN};
+use crate::support::spec_in;
+use dunlin_proto::control::ExitStatus;
+use std::collections::BTreeSet;
+use std::path::Path;
+
+/// All operations of fsx, on a file that has several reads and writes of FUSE.
+const FSX: &str = "flen = 4194304
+[opsize]
+max = 300000
+[weights]
+close_open = 1
+invalidate = 1
+fsync = 1
+fdatasync = 1
+posix_fallocate = 1
+punch_hole = 1
+sendfile = 1
+posix_fadvise = 1
+copy_file_range = 1
+";
+
+const PJDFSTEST: &str = "[features]
+posix_fallocate = {}
+rename_ctime = {}
+utime_now = {}
+utimensat = {}
+[settings]
+naptime = 0.02
+allow_remount = false
+expected_failures = []
+[dummy_auth]
+entries = [['nobody', 'nogroup'], ['daemon', 'daemon']]
+";
+
+#[test]
+fn pjdfstest_fails_nowhere_that_the_home_does_not() {
+    let it = Apart::new("root-pjdfstest");
+    let settings = it.workshop.file("settings.toml", PJDFSTEST);
+    let passed = |node: &str| -> BTreeSet<String> {
+        it.at_home(&format!("mkdir {node}"));
+        let words = [
+            "--node",
+            "n1",
+            "run",
+            "--on",
+            node,
+            "--cwd",
+            OWN,
+            "pjdfstest",
+            "-c",
+            settings.to_str().unwrap(),
+        ];
+        let output = it.lab.dunlin(&[&words[..], &["-p", &format!("{OWN}/{node}")]].concat());
+        let said = String::from_utf8_lossy(&output.stdout);
+        println!(
+            "{node}: {}",
+            said.lines()
+                .filter(|line| !line.ends_with(" ok"))
+                .collect::<Vec<_>>()
+                .join("\n")
+        );
+        let names = said.lines().filter_map(|line| line.strip_suffix(" ok"));
+        names.map(|name| name.trim().to_owned()).collect()
+    };
+    let (at_home, away) = std::thread::scope(|scope| {
+        let at_home = scope.spawn(|| passed("n1"));
+        let away = passed("n2");
+        (at_home.join().unwrap(), away)
+    });
+    assert!(at_home.len() > 300, "only {} tests pass at home", at_home.len());
+    assert_eq!(Vec::from_iter(at_home.difference(&away)), Vec::<&String>::new());
+}
+
+/// Runs fsx while it makes so many moves, with a second between two. `between` gets the number of each move.
+fn fsx(name: &str, moves: usize, between: impl Fn(&Apart, usize)) {
+    const SIGTERM: i32 = 15;
+    let it = Apart::new(name);
+    let settings = it.workshop.file("settings.toml", FSX);
+    let argv = ["fsx", "-S", "29", "-f", settings.to_str().unwrap(), "file"];
+    let pid = it.lab.node("n1").run_detached_as(spec_in(Path::new(OWN), &argv));
+    let changed = || it.at_home("stat -c %z file 2>&1 || true");
+    for (step, node) in ["n2", "n3", "n1"].into_iter().cycle().take(moves).enumerate() {
+        let moved = it.lab.move_as(dunlin_lab::harness::request(pid, node));
+        assert!(moved.is_ok(), "move {step}: {moved:?}\n{}", it.lab.node("n1").logs(pid));
+        between(&it, step);
+        let before = changed();
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        it.lab.until("it writes", |rows| {
+            rows.iter().all(|row| row.pid != pid) || changed() != before
+        });
+    }
+    assert_eq!(it.lab.node("n1").logs(pid), "");
+    it.lab.kill(pid, SIGTERM);
+    assert_eq!(
+        it.lab.wait(pid),
+        ExitStatus::Signal {
+            signal: SIGTERM,
+            core: false
+        }
+    );
+}
+
+#[test]
+fn fsx_finds_no_fault_while_it_moves() {
+    fsx("root-fsx", 9, |_, _| {});
+}
+
+mod soak {
+    #[test]
+    fn fsx_finds_no_fault_through_a_hundred_daemon_kills() {
+        super::fsx("root-fsx-kills", 100, |it, step| {
+            let node = ["n1", "n2", "n3"][step / 3 % 3];
+            it.lab.signal_daemon(node, 9);
+            it.lab.start_daemon(node);
+        });
+    }
+}

@@ -1,0 +1,297 @@
+//! The file roots of this node's processes. See docs/design/files.md.
+//!
+//! The file service (`dunlin_files`) does the work. This room starts it, connects it with the services of other nodes, and
+//! mounts its views. [`Root`] is the file root of the processes of one move.
+
+mod root;
+mod service;
+
+pub use root::Root;
+
+use crate::basics::Basics;
+use crate::config::NodeConfig;
+use crate::failure::{log, nest_failure};
+use crate::peers::{LOOK_WITHIN, Peers, Services, request};
+use crate::processes::{NestProc, programs};
+use crate::surrogates::registry::Hidden;
+use dunlin_files::mount::{DEVICE, Mounted};
+use dunlin_nest::{Nest, Record};
+use dunlin_process::files::{KERNEL_TREES, NestFiles, SharedDirectory, nfs_mounts, proc_fd};
+use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::members::NodeKey;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+/// A process writes to the journal of the node where it runs.
+const JOURNAL: &str = "/run/systemd/journal";
+
+/// Asks a node for the directories that it may share with others: those of `shared`, and its NFS mounts.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetSharedDirectories;
+
+request!(GetSharedDirectories, "shared-directories", Vec<SharedDirectory>);
+
+/// Asks a node which of its processes have the files of the caller.
+#[derive(Debug, Serialize, Deserialize)]
+struct GetFileUsers;
+
+request!(GetFileUsers, "file-users", Vec<Pid>);
+
+/// Init keeps the mount namespace and the root directory of a view with this record.
+#[derive(Debug, Serialize, Deserialize)]
+struct KeptView {
+    node: Slot,
+    /// The key of the service that answers for it. The view ends with that service.
+    service: NodeKey,
+    bound: Vec<Vec<u8>>,
+}
+
+impl Record for KeptView {
+    const KIND: &'static str = "view";
+    const VERSION: u16 = 1;
+}
+
+/// The files of another node.
+#[derive(Debug)]
+struct View {
+    mounted: Mounted,
+    service: NodeKey,
+    /// The link of its mount namespace in /proc.
+    name: PathBuf,
+    /// The directories of this node that are mounted in it.
+    bound: Mutex<Vec<PathBuf>>,
+}
+
+/// Knows the file roots of this node's processes.
+pub struct FileRoots {
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    proc: Arc<NestProc>,
+    peers: Arc<Peers>,
+    hidden: Arc<Hidden>,
+    /// The nest's mount namespace.
+    mounts: File,
+    /// Whether the nodes share their root directory, so that no files have to follow.
+    shares_all: bool,
+    service: service::Service,
+    views: Mutex<BTreeMap<Slot, Arc<View>>>,
+    /// Held while a view is made or changed.
+    mounting: Mutex<()>,
+}
+
+impl FileRoots {
+    /// Takes over the service and the views of an earlier daemon. `exe` is the program that starts a service.
+    pub fn restore(basics: &Basics, exe: &Path) -> io::Result<Arc<FileRoots>> {
+        let (config, nest) = (basics.config.clone(), basics.nest.clone());
+        let this = Arc::new(FileRoots {
+            proc: basics.proc.clone(),
+            peers: basics.peers.clone(),
+            hidden: basics.hidden.clone(),
+            mounts: File::open(ProcDir::process(nest.init_pid()).path("ns/mnt"))?,
+            shares_all: shared_paths(&config, &nest).iter().any(|path| path == Path::new("/")),
+            service: service::Service::new(exe),
+            views: Mutex::default(),
+            mounting: Mutex::default(),
+            config,
+            nest,
+        });
+        for mut entry in this.nest.shelf::<KeptView>().all()? {
+            let KeptView { node, service, bound } = entry.record;
+            let (Some(root), Some(namespace)) = (entry.fds.pop(), entry.fds.pop()) else {
+                continue;
+            };
+            let bound = bound.iter().map(|path| OsStr::from_bytes(path).into()).collect();
+            // A view whose service has ended cannot even be looked at.
+            if let Ok(view) = Mounted::of(node, namespace, root).and_then(|mounted| View::new(mounted, service, bound))
+            {
+                lock(&this.views).insert(node, view);
+            }
+        }
+        if this.config.state_dir.join(dunlin_files::control::SOCKET_NAME).exists() {
+            log("taking over the file service", this.service().map(drop));
+        }
+        Ok(this)
+    }
+
+    /// Registers these requests.
+    pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |roots, _, GetSharedDirectories| {
+            Ok(NestFiles::new(roots.nest.root(), &shared_paths(&roots.config, &roots.nest)).shared_directories())
+        });
+        services.add(self, |roots, from, GetFileUsers| {
+            let mut all = programs(&roots.proc, &roots.hidden).map_err(nest_failure)?;
+            all.retain(|pid| roots.node_of(*pid) == Some(from));
+            Ok(all)
+        });
+        self.serve_connections(services);
+    }
+
+    /// Whether the nodes share their root directory, so that no files have to follow a program.
+    pub fn shares_all(&self) -> bool {
+        self.shares_all
+    }
+
+    /// The node whose files a process here has, unless that is this one.
+    pub fn node_of(&self, pid: Pid) -> Option<Slot> {
+        Some(self.view_named(|| self.proc.mount_namespace(pid))?.mounted.node)
+    }
+
+    /// The processes on other nodes that have this node's files, each with its node. A silent node is left out.
+    pub fn users_elsewhere(&self) -> Vec<(Pid, Slot)> {
+        let replies = self.peers.ask_others(&GetFileUsers, LOOK_WITHIN).into_iter();
+        let each = replies.flat_map(|(node, pids)| pids.unwrap_or_default().into_iter().map(move |pid| (pid, node)));
+        each.collect()
+    }
+
+    /// The file root of the process with this PID on the machine. `is_kept` tells whether the files of a node follow it.
+    /// `None` if the nodes share all files.
+    pub fn of_process(self: &Arc<Self>, host: i32, is_kept: impl FnOnce(Slot) -> bool) -> Option<Root> {
+        let view = self.view_named(|| ProcDir::process(host).link("ns/mnt").ok());
+        let node = view.as_ref().map_or(self.peers.own(), |view| view.mounted.node);
+        (view.is_some() || !self.shares_all)
+            .then(|| Root::new(self.clone(), Some(node).filter(|node| is_kept(*node)), view))
+    }
+
+    /// The file root for a process that is to have the files of this node. Without one, it gets the nest's.
+    pub fn open(self: &Arc<Self>, node: Option<Slot>) -> io::Result<Option<Root>> {
+        let view = match node {
+            None if lock(&self.views).is_empty() => return Ok(None),
+            Some(node) if node != self.peers.own() => Some(self.view_of(node)?),
+            Some(_) | None => None,
+        };
+        Ok(Some(Root::new(self.clone(), node, view)))
+    }
+
+    /// The file roots of all views.
+    pub fn all_views(self: &Arc<Self>) -> Vec<Root> {
+        let views = Vec::from_iter(lock(&self.views).values().cloned());
+        views
+            .into_iter()
+            .map(|view| Root::new(self.clone(), None, Some(view)))
+            .collect()
+    }
+
+    /// Like [`FileRoots::open`], but first mounts in the view what the two nodes have begun to share.
+    pub fn open_anew(self: &Arc<Self>, node: Option<Slot>) -> io::Result<Option<Root>> {
+        if let Some(other) = node.filter(|node| *node != self.peers.own()) {
+            let view = self.view_of(other)?;
+            // Its files are served also while its daemon is away.
+            let theirs = self
+                .peers
+                .ask_within(other, &GetSharedDirectories, LOOK_WITHIN)
+                .unwrap_or_default();
+            let (own, _mounting) = (NestFiles::new(self.nest.root(), &[]), lock(&self.mounting));
+            let shared = theirs
+                .iter()
+                .filter(|directory| directory.path != b"/" && own.is_apart(directory).is_none());
+            let mut new = Vec::from_iter(shared.map(|directory| PathBuf::from(OsStr::from_bytes(&directory.path))));
+            new.retain(|path| !lock(&view.bound).contains(path));
+            new.sort();
+            if !new.is_empty() {
+                self.bind(&view, &new)?;
+            }
+        }
+        self.open(node)
+    }
+
+    fn view_named(&self, name: impl FnOnce() -> Option<PathBuf>) -> Option<Arc<View>> {
+        let views = lock(&self.views);
+        let name = (!views.is_empty()).then(name)??;
+        views.values().find(|view| view.name == name).cloned()
+    }
+
+    fn view_of(self: &Arc<Self>, node: Slot) -> io::Result<Arc<View>> {
+        if self.peers.is_dead(node) {
+            return Err(io::Error::other("that node is dead"));
+        }
+        let service = self.service()?.key;
+        let known = || {
+            lock(&self.views)
+                .get(&node)
+                .filter(|view| view.service == service)
+                .cloned()
+        };
+        if let Some(view) = known() {
+            return Ok(view);
+        }
+        let _mounting = lock(&self.mounting);
+        if let Some(view) = known() {
+            return Ok(view);
+        }
+        let mounted = Mounted::make(&self.link()?, node, &self.peers.name(node), self.mounts.as_fd());
+        let mounted =
+            mounted.map_err(|error| io::Error::other(format!("FUSE ({DEVICE}) does not work here: {error}")))?;
+        let view = View::new(mounted, service, Vec::new())?;
+        // With the state directory, a program reaches this node's daemon.
+        let optional = [Path::new(JOURNAL), &self.config.state_dir];
+        let paths = KERNEL_TREES.iter().map(Path::new).chain(optional);
+        self.bind(&view, &Vec::from_iter(paths.map(Path::to_owned)))?;
+        lock(&self.views).insert(node, view.clone());
+        Ok(view)
+    }
+
+    /// Mounts those of these directories in a view that both nodes have, and stores the view.
+    fn bind(self: &Arc<Self>, view: &View, paths: &[PathBuf]) -> io::Result<()> {
+        let (link, mounted) = (self.link()?, &view.mounted);
+        for path in paths {
+            // A mount brings along those below it.
+            let is_there = lock(&view.bound).iter().any(|above| path.starts_with(above));
+            match (!is_there).then(|| mounted.bind(&link, self.mounts.as_fd(), path)) {
+                None | Some(Ok(())) => lock(&view.bound).push(path.clone()),
+                Some(Err(error)) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
+                Some(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {
+                    return Err(io::Error::other("that node does not answer"));
+                }
+                Some(Err(error)) => return Err(io::Error::other(format!("mounting {}: {error}", path.display()))),
+            }
+        }
+        let record = KeptView {
+            node: mounted.node,
+            service: view.service,
+            bound: lock(&view.bound)
+                .iter()
+                .map(|path| path.as_os_str().as_bytes().to_vec())
+                .collect(),
+        };
+        self.nest.shelf().keep(
+            mounted.node.0,
+            &record,
+            &[mounted.namespace.as_fd(), mounted.root.as_fd()],
+        )
+    }
+}
+
+impl View {
+    fn new(mounted: Mounted, service: NodeKey, bound: Vec<PathBuf>) -> io::Result<Arc<View>> {
+        let (name, bound) = (fs::read_link(proc_fd(&mounted.namespace))?, Mutex::new(bound));
+        Ok(Arc::new(View {
+            mounted,
+            service,
+            name,
+            bound,
+        }))
+    }
+}
+
+/// What `shared` names, and the nest's NFS mounts.
+fn shared_paths(config: &NodeConfig, nest: &Nest) -> Vec<PathBuf> {
+    let nfs = nfs_mounts(nest.root())
+        .unwrap_or_default()
+        .into_iter()
+        .flat_map(|mount| mount.points);
+    config
+        .shared
+        .iter()
+        .cloned()
+        .chain(nfs.filter(|point| !config.shared.contains(point)))
+        .collect()
+}

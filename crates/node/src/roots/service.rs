@@ -1,0 +1,208 @@
+//! Starts the file service, and connects it with those of other nodes.
+//!
+//! The services talk to each other directly, so that programs go on while a daemon is away. The daemons exchange the
+//! services' keys and a *ticket*. The calling daemon then opens a TCP connection that begins with the ticket, and both
+//! daemons hand it to their services, which encrypt it.
+
+use super::FileRoots;
+use crate::failure::{failure, log};
+use crate::peers::{Services, request};
+use crate::ticker;
+use dunlin_files::control::{Order, ServiceIdentity, Wish};
+use dunlin_files::link::Link;
+use dunlin_files::wire::VERSION;
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::Slot;
+use dunlin_proto::members::NodeKey;
+use dunlin_sys::mutex::lock;
+use rustix::event::PollFlags;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// The first byte of a connection with a ticket. That of TLS is 22.
+const MARK: u8 = b'F';
+/// How long a ticket is valid, and how long its connection may take.
+const TICKET_LASTS: Duration = Duration::from_secs(3);
+const MAX_TICKETS: usize = 4096;
+/// How many threads may work on equal wishes.
+const AT_ONCE: usize = 4;
+
+/// Announces a connection of the caller's file service. The reply has the key of the called one, and the ticket.
+#[derive(Debug, Serialize, Deserialize)]
+struct OpenFiles {
+    service: ServiceIdentity,
+}
+
+request!(OpenFiles, "open-files", (NodeKey, Ticket));
+
+type Ticket = [u64; 2];
+
+/// What the daemon knows of its file service.
+pub(super) struct Service {
+    exe: PathBuf,
+    /// `None` while there is no service.
+    identity: Mutex<Option<ServiceIdentity>>,
+    tickets: Mutex<HashMap<Ticket, (Slot, NodeKey, Instant)>>,
+    /// The wishes on which a thread works.
+    under_way: Mutex<Vec<Wish>>,
+    /// Held while the service is told who lives, so that it does not get an older list last.
+    telling: Mutex<()>,
+}
+
+impl Service {
+    pub fn new(exe: &Path) -> Service {
+        Service {
+            exe: exe.into(),
+            identity: Mutex::default(),
+            tickets: Mutex::default(),
+            under_way: Mutex::default(),
+            telling: Mutex::default(),
+        }
+    }
+}
+
+impl FileRoots {
+    /// Starts the service if there is none.
+    pub(super) fn service(self: &Arc<Self>) -> io::Result<ServiceIdentity> {
+        let mut known = lock(&self.service.identity);
+        if let Some(identity) = *known {
+            return Ok(identity);
+        }
+        let (state_dir, nest) = (&self.config.state_dir, &self.nest);
+        let link = Link::connect(state_dir).or_else(|_| {
+            dunlin_files::service::start(&self.service.exe, state_dir, nest.cgroup(), nest.root(), nest.init())?;
+            Link::connect(state_dir)
+        });
+        let (identity, wishes) = link?.listen()?;
+        check_version(identity)?;
+        let weak = Arc::downgrade(self);
+        ticker::spawn("wishes", move || {
+            for wish in wishes {
+                let Some(this) = weak.upgrade() else { return };
+                this.begin(wish);
+            }
+            if let Some(this) = weak.upgrade() {
+                tracing::error!(
+                    "the file service has ended: programs here have lost the files of other nodes, and the other way round"
+                );
+                *lock(&this.service.identity) = None;
+            }
+        })?;
+        *known = Some(identity);
+        drop(known);
+        self.follow_members();
+        Ok(identity)
+    }
+
+    /// A new connection to the service.
+    pub(super) fn link(self: &Arc<Self>) -> io::Result<Link> {
+        self.service()?;
+        Link::connect(&self.config.state_dir)
+    }
+
+    /// Tells the service which nodes live. If the others have called this one dead, they have given up what they had of it.
+    pub fn follow_members(&self) {
+        if lock(&self.service.identity).is_none() {
+            return;
+        }
+        let _telling = lock(&self.service.telling);
+        let living = match self.peers.members.table().is_living(self.peers.own()) {
+            true => self.peers.others(),
+            false => Vec::new(),
+        };
+        let told = Link::connect(&self.config.state_dir).and_then(|link| link.tell(&Order::Living(living), None));
+        log("telling the file service which nodes live", told);
+    }
+
+    fn begin(self: Arc<Self>, wish: Wish) {
+        let mut under_way = lock(&self.service.under_way);
+        if under_way.iter().filter(|other| **other == wish).count() >= AT_ONCE {
+            return;
+        }
+        let this = self.clone();
+        let work = move || {
+            let done = match wish {
+                Wish::Connection(node) => this.connect(node),
+                Wish::Prune(node) => {
+                    let view = lock(&this.views).get(&node).cloned();
+                    view.map_or(Ok(()), |view| view.mounted.prune())
+                }
+            };
+            if let Err(error) = done {
+                tracing::debug!(?wish, %error, "the file service will ask again");
+            }
+            let mut under_way = lock(&this.service.under_way);
+            under_way
+                .iter()
+                .position(|other| *other == wish)
+                .map(|at| under_way.swap_remove(at));
+        };
+        under_way.extend(ticker::spawn("wish", work).ok().map(|()| wish));
+    }
+
+    fn connect(self: &Arc<Self>, node: Slot) -> io::Result<()> {
+        let service = self.service()?;
+        let (key, ticket) = self.peers.ask(node, &OpenFiles { service }).map_err(io::Error::other)?;
+        let mut stream = self.peers.connect_plain(node)?;
+        stream.write_all(&[&[MARK][..], &ticket[0].to_le_bytes(), &ticket[1].to_le_bytes()].concat())?;
+        self.link()?.tell(&Order::Call(node, key), Some(stream.as_fd()))
+    }
+
+    pub(super) fn serve_connections(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |roots, from, OpenFiles { service }| {
+            let refused = |why: io::Error| failure(FailureKind::Other, format!("its file service: {why}"), None);
+            let own = check_version(service).and_then(|()| roots.service()).map_err(refused)?;
+            let mut tickets = lock(&roots.service.tickets);
+            tickets.retain(|_, (.., since)| since.elapsed() < TICKET_LASTS);
+            if tickets.len() >= MAX_TICKETS || roots.peers.is_dead(from) {
+                return Err(refused(io::ErrorKind::ConnectionRefused.into()));
+            }
+            let ticket = [dunlin_sys::random(), dunlin_sys::random()];
+            tickets.insert(ticket, (from, service.key, Instant::now()));
+            Ok((own.key, ticket))
+        });
+    }
+
+    /// Hands a new connection to the service if it begins with a ticket. Returns any other.
+    pub fn take_connection(self: &Arc<Self>, mut stream: TcpStream) -> io::Result<Option<TcpStream>> {
+        let mut bytes = [0; 17];
+        // A ticket is given out before its connection is made.
+        if lock(&self.service.tickets).is_empty() {
+            return Ok(Some(stream));
+        }
+        if !dunlin_sys::poll::until(&stream, PollFlags::IN, Instant::now() + TICKET_LASTS)? {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        if stream.peek(&mut bytes[..1])? == 0 || bytes[0] != MARK {
+            return Ok(Some(stream));
+        }
+        stream.set_read_timeout(Some(TICKET_LASTS / bytes.len() as u32))?;
+        stream.read_exact(&mut bytes)?;
+        let ticket = [1, 9].map(|at| u64::from_le_bytes(std::array::from_fn(|i| bytes[at + i])));
+        let given = lock(&self.service.tickets).remove(&ticket);
+        let (node, key, _) = given
+            .filter(|(.., since)| since.elapsed() < TICKET_LASTS)
+            .ok_or(io::ErrorKind::PermissionDenied)?;
+        crate::peers::tune(&stream)?;
+        self.link()?.tell(&Order::Answer(node, key), Some(stream.as_fd()))?;
+        Ok(None)
+    }
+}
+
+fn check_version(service: ServiceIdentity) -> io::Result<()> {
+    let why = || {
+        format!(
+            "a file service of version {} does not work with version {VERSION}",
+            service.version
+        )
+    };
+    (service.version.abs_diff(VERSION) <= 1)
+        .then_some(())
+        .ok_or_else(|| io::Error::other(why()))
+}

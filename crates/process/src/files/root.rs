@@ -1,0 +1,51 @@
+//! The *file root* of a process: the files of the node on which its family was started. See docs/design/files.md.
+//!
+//! On that node, the process has the nest's mount namespace. On any other it has that of a *view*. Files of the root are
+//! not found by their paths: the node that has them gives each a number.
+
+use dunlin_proto::ids::Slot;
+use dunlin_sys::rights::Rights;
+use rustix::fs::OFlags;
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+
+/// The files of another node, as this node shows them.
+#[derive(Debug, Clone, Copy)]
+pub struct RootView<'a> {
+    /// The root directory.
+    pub root: BorrowedFd<'a>,
+    /// The device number of the other node's files.
+    pub device: u64,
+    /// The directories of this node that are mounted in it.
+    pub bound: &'a [PathBuf],
+}
+
+/// A record lock: whether it is exclusive, its first byte, and its length.
+pub type Record = (bool, u64, u64);
+
+/// What capture and restore need of the file service, for the processes of one move. What is lent stays open for as long
+/// as this value exists.
+pub trait FileRoot: std::fmt::Debug {
+    /// The node that has the files. `None` if the processes are to get those of their destination.
+    fn node(&self) -> Option<Slot>;
+    /// The mount namespace of the processes on this node.
+    fn namespace(&self) -> BorrowedFd<'_>;
+    /// `None` if that is the nest's own.
+    fn view(&self) -> Option<RootView<'_>>;
+    /// Whether any view of this node has this device number.
+    fn is_view(&self, device: u64) -> bool;
+    /// The number of a file (O_PATH) with this mount, device and inode.
+    fn lend(&self, file: OwnedFd, identity: [u64; 3]) -> io::Result<u64>;
+    /// The number of an open file description of the file with this number. In a view, also the record locks that the
+    /// process `host` has set through it.
+    fn lend_description(&self, number: u64, description: BorrowedFd<'_>, host: i32) -> io::Result<(u64, Vec<Record>)>;
+    /// Opens the file with this number (O_PATH). `path` is where the source has seen it.
+    fn find(&self, number: u64, path: &[u8]) -> io::Result<OwnedFd>;
+    /// In a view: a description of a file that [`FileRoot::find`] has found. It cannot be used before [`FileRoot::bind`].
+    fn open_blank(&self, file: &OwnedFd, flags: OFlags) -> io::Result<OwnedFd>;
+    /// In a view: makes blank descriptions stand for those with these numbers.
+    fn bind(&self, all: &[(BorrowedFd<'_>, u64, &Rights)]) -> io::Result<()>;
+    /// Outside a view: the description with this number.
+    fn reclaim(&self, number: u64) -> io::Result<OwnedFd>;
+}
