@@ -2,7 +2,7 @@
 
 use dunlin_cluster::lease::Beat;
 use dunlin_cluster::views::ViewMsg;
-use dunlin_files::wire::{FileAnswer, FileRequest, Greeting};
+use dunlin_files::wire::{Changes, FileAnswer, FileRequest, Greeting};
 use dunlin_nest::deputy::messages::{RemoteCall, RemoteOperation};
 use dunlin_node::ipc::requests as ipc;
 use dunlin_node::peers;
@@ -27,7 +27,7 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 /// A type of message: its parser, and what makes examples of it.
 type Message = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-const MESSAGES: [Message; 34] = [
+const MESSAGES: [Message; 35] = [
     (parse::<Hello>, examples_of::<Hello>),
     (parse::<Welcome>, examples_of::<Welcome>),
     (parse::<JoinRequest>, || vec![encode(&join_request())]),
@@ -65,6 +65,7 @@ const MESSAGES: [Message; 34] = [
     (parse::<Greeting>, examples_of::<Greeting>),
     (parse::<FileRequest>, examples_of::<FileRequest>),
     (parse::<FileAnswer>, examples_of::<FileAnswer>),
+    (parse::<Changes>, examples_of::<Changes>),
 ];
 
 /// A request between daemons, and its reply.

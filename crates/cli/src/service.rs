@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 /// The configuration that the packaged unit reads.
 pub const CONFIG: &str = "/etc/dunlin/node.toml";
-/// How long a daemon may take to answer after its unit was started. It is systemd's default for the start of a unit.
-const ANSWER_WITHIN: Duration = Duration::from_secs(90);
+/// How long a daemon may take to answer after its unit was started. The first one has the kernel read its BTF.
+const ANSWER_WITHIN: Duration = Duration::from_secs(180);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const SEE_JOURNAL: &str = "`journalctl -u dunlin` tells why";
 

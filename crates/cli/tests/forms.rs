@@ -68,6 +68,7 @@ const MESSAGES: [(&str, u32, &[Root]); 4] = [
             ("files/src/wire.rs", "Greeting"),
             ("files/src/wire.rs", "FileRequest"),
             ("files/src/wire.rs", "FileAnswer"),
+            ("files/src/wire.rs", "Changes"),
             ("files/src/control.rs", "Order"),
             ("files/src/control.rs", "Fulfilled"),
             ("files/src/control.rs", "Wish"),

@@ -1,20 +1,25 @@
 //! Shows the files of another node as a FUSE file system.
 //!
-//! The kernel caches no name and no content, apart from mapped pages. [`kernel`] turns its requests into calls, and
-//! [`lanes`] carries them to the server.
+//! [`kernel`] turns the kernel's requests into calls, and [`lanes`] carries them to the server. The kernel [`caches`] what
+//! the server grants.
 
+mod caches;
 mod callers;
 mod kernel;
 mod lanes;
+mod ledger;
 mod locks;
 mod replies;
+mod twins;
+mod upkeep;
 
-use crate::control::{Expectation, Wish};
+use crate::control::Expectation;
 use crate::daemon::Daemon;
 use crate::wire::{EntryName, FileAnswer, FileCall, NodeAttributes, ROOT};
+use caches::Caches;
 use callers::Caller;
 use dunlin_proto::ids::Slot;
-use dunlin_sys::mutex::{IgnorePoison, lock, lock_after};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use lanes::Lanes;
 use rustix::io::{Errno, Result};
@@ -23,14 +28,10 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// How many threads read the kernel's requests. One of them never waits for the server.
 const READERS: usize = 4;
-/// The unused names are dropped after so many lookups, or so long after the first.
-const PRUNE_AFTER: (usize, Duration) = (1000, Duration::from_secs(1));
-/// How long forgotten nodes are collected for one call.
-const FORGET_AFTER: Duration = Duration::from_millis(100);
 
 /// The files of one other node.
 pub(crate) struct View {
@@ -40,7 +41,9 @@ pub(crate) struct View {
     /// How many readers wait for the server.
     busy: AtomicUsize,
     state: Mutex<State>,
-    /// Wakes the thread that prunes and forgets.
+    caches: Caches,
+    twins: twins::Twins,
+    /// Wakes the threads of [`upkeep`].
     has_upkeep: Condvar,
     locks: locks::Locks,
 }
@@ -56,10 +59,9 @@ struct State {
     with_acl: HashSet<u64>,
     /// By thread of the daemon.
     expected: HashMap<u32, Expectation>,
-    /// The lookups since the names were last dropped.
-    lookups: usize,
-    forgotten: Vec<(u64, u64)>,
-    is_unmounted: bool,
+    upkeep: upkeep::Upkeep,
+    /// How many times were made up for files that may have changed.
+    false_times: u32,
 }
 
 /// An open file of the kernel.
@@ -72,29 +74,32 @@ struct Handle {
 }
 
 impl View {
-    /// Answers the kernel on this FUSE device, until its file system is gone.
-    pub fn start(node: Slot, daemon: Arc<Daemon>, device: OwnedFd) -> io::Result<Arc<View>> {
+    /// Answers the kernel on this FUSE device, until its file system is gone. `root` is the nest's root directory.
+    pub fn start(node: Slot, daemon: Arc<Daemon>, device: OwnedFd, root: OwnedFd) -> io::Result<Arc<View>> {
         let view = Arc::new(View {
             node,
             lanes: Lanes::new(node, daemon.clone()),
             daemon,
             busy: AtomicUsize::new(0),
             state: Mutex::default(),
+            caches: Caches::new(),
+            twins: twins::Twins::new(root),
             has_upkeep: Condvar::new(),
             locks: locks::Locks::default(),
         });
         let mut config = fuser::Config::default();
         config.n_threads = Some(READERS);
         let session = fuser::Session::from_fd(kernel::Kernel(view.clone()), device, fuser::SessionACL::All, config)?;
-        let (served, kept) = (view.clone(), view.clone());
+        view.caches.notify_by(session.notifier());
+        let [served, kept, caching] = [(); 3].map(|()| view.clone());
         crate::spawn("view", move || {
             if let Err(error) = session.run() {
                 tracing::error!(%node, %error, "the files of this node are not shown any more");
             }
-            served.state().is_unmounted = true;
-            served.has_upkeep.notify_one();
+            served.end_upkeep();
         });
         crate::spawn("upkeep", move || kept.keep_up());
+        crate::spawn("follower", move || caching.keep_caches());
         Ok(view)
     }
 
@@ -132,6 +137,7 @@ impl View {
                 state.pinned.insert(found.node, found);
                 Ok(found.node)
             }
+            FileAnswer::Missing(_) => Err(Errno::NOENT),
             other => {
                 self.undo(&other);
                 Err(Errno::NOTDIR)
@@ -141,6 +147,9 @@ impl View {
 
     /// See [`Order::Expect`](crate::control::Order::Expect).
     pub fn expect(&self, thread: u32, expectation: Option<Expectation>) {
+        if let Some(Expectation::Name(at, _)) = &expectation {
+            self.caches.expire(at);
+        }
         let expected = &mut self.state().expected;
         match expectation {
             Some(expectation) => expected.insert(thread, expectation),
@@ -158,7 +167,7 @@ impl View {
                 Some(blank) => (blank.opening, blank.rights) = (Some(opening), Some(rights)),
                 None => {
                     drop(state);
-                    self.undo(&FileAnswer::Number(opening));
+                    self.undo(&FileAnswer::Opened(opening, None));
                     result = Err(Errno::BADF);
                 }
             }
@@ -205,13 +214,23 @@ impl View {
                 | FileCall::Open { .. }
                 | FileCall::Create { .. }
         );
-        let result = self.lanes.ask(rights, call, &mut || {
+        let (is_lookup, thread) = (matches!(call, FileCall::Lookup(_)), caller.thread);
+        let known = call
+            .is_repeatable()
+            .then(|| self.caches.ledger().known_to(thread))
+            .flatten();
+        let result = self.lanes.ask_knowing(known, rights, call, &mut || {
             if let Some(done) = done.take_if(|_| caller.cannot_wait(began, &self.daemon)) {
                 // After any other error of a lookup, the kernel takes the name for deleted.
                 done(self, Err(Errno::INTR));
             }
             done.is_none() && !is_needed
         });
+        match result {
+            Err(Errno::STALE) if known.is_some() => self.caches.ledger().retries(thread),
+            Err(_) | Ok(FileAnswer::Missing(_)) if is_lookup => self.caches.ledger().gives_up(thread),
+            _ => {}
+        }
         match (done, result) {
             (Some(done), result) => done(self, result),
             (None, Ok(answer)) if takes => self.undo(&answer),
@@ -224,27 +243,8 @@ impl View {
         if let FileAnswer::Node(found) | FileAnswer::Created(found, _) = answer {
             self.forget(found.node, 1);
         }
-        if let FileAnswer::Number(opening) | FileAnswer::Created(_, opening) = answer {
+        if let FileAnswer::Opened(opening, _) | FileAnswer::Created(_, opening) = answer {
             let _ = self.lanes.ask(None, FileCall::Close(*opening), &mut || false);
-        }
-    }
-
-    fn forget(&self, node: u64, times: u64) {
-        let mut state = self.state();
-        if !state.pinned.contains_key(&node) {
-            state.forgotten.push((node, times));
-            if state.forgotten.len() == 1 {
-                self.has_upkeep.notify_one();
-            }
-        }
-    }
-
-    /// Notes that the kernel holds a node once more.
-    fn count_lookup(&self) {
-        let mut state = self.state();
-        state.lookups += 1;
-        if state.lookups == 1 || state.lookups == PRUNE_AFTER.0 {
-            self.has_upkeep.notify_one();
         }
     }
 
@@ -259,39 +259,5 @@ impl View {
     /// The opening of a handle. 0, which no opening has, if it is blank.
     fn opening(&self, handle: u64) -> u64 {
         self.state().handles.get(&handle).and_then(|it| it.opening).unwrap_or(0)
-    }
-
-    /// Has unused nodes closed at the server. The kernel would keep them until it is short of memory.
-    fn keep_up(&self) {
-        const AT_ONCE: usize = 16 << 10;
-        let mut pruned = Instant::now();
-        loop {
-            let is_idle = |state: &mut State| state.lookups == 0 && state.forgotten.is_empty() && !state.is_unmounted;
-            if self
-                .has_upkeep
-                .wait_while(self.state(), is_idle)
-                .ignore_poison()
-                .is_unmounted
-            {
-                return;
-            }
-            let is_early = |state: &State| state.lookups != PRUNE_AFTER.0;
-            let mut state = lock_after(&self.state, &self.has_upkeep, FORGET_AFTER, is_early);
-            let is_due = state.lookups >= PRUNE_AFTER.0 || state.lookups > 0 && pruned.elapsed() > PRUNE_AFTER.1;
-            if is_due {
-                // Without a daemon, it is due again soon.
-                state.lookups = match self.daemon.wish(Wish::Prune(self.node)) {
-                    true => 0,
-                    false => PRUNE_AFTER.0 + 1,
-                };
-                pruned = Instant::now();
-            }
-            let forgotten = std::mem::take(&mut state.forgotten);
-            drop(state);
-            for some in forgotten.chunks(AT_ONCE) {
-                // It fails only if the server has lost its nodes.
-                let _ = self.lanes.ask(None, FileCall::Forget(some.to_vec()), &mut || false);
-            }
-        }
     }
 }

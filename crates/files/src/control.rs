@@ -2,7 +2,7 @@
 //!
 //! A connection carries one [`Order`] at a time. What an order has lent or announced ends with its connection.
 
-use crate::wire::RangeLock;
+use crate::wire::{EntryName, RangeLock};
 use dunlin_proto::form;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
@@ -52,13 +52,20 @@ pub enum Order {
     Bind(Slot, Vec<(u64, u64, Rights)>),
     /// The record locks that the process with this PID on the machine can set again through this handle.
     Records(Slot, u64, i32),
+    /// The answer comes with a descriptor that is readable while files have changed of which no client has been told. It has
+    /// none if the service lets nobody cache.
+    NewChanges,
+    /// The same for changes that a client has not confirmed.
+    UnconfirmedChanges,
+    /// The answer comes when no client caches what has changed so far.
+    Settle,
 }
 
 /// How a view answers a thread of the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expectation {
-    /// This name leads to this node, in any directory.
-    Name(Vec<u8>, u64),
+    /// This name leads to this node.
+    Name(EntryName, u64),
     /// An open gives a *blank* handle of this node, which has no opening yet.
     Blank(u64),
 }

@@ -6,16 +6,22 @@
 //!
 //! This crate cannot name a move, so no thread that answers the kernel waits for a freeze.
 
+pub mod barrier;
 mod client;
 pub mod control;
 mod daemon;
 pub mod link;
+mod local;
 pub mod mount;
 mod server;
 pub mod service;
 pub mod wire;
 
+use dunlin_transport::Channel;
+use rustix::event::PollFlags;
 use rustix::io::Errno;
+use std::io;
+use std::time::{Duration, Instant};
 
 /// What the kernel appends to the path of a deleted file in /proc.
 const DELETED: &[u8] = b" (deleted)";
@@ -27,8 +33,21 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     }
 }
 
-fn errno(error: impl Into<std::io::Error>) -> Errno {
+fn errno(error: impl Into<io::Error>) -> Errno {
     Errno::from_io_error(&error.into()).unwrap_or(Errno::IO)
+}
+
+/// Reads a frame that must begin before the deadline.
+fn read_by<T: serde::de::DeserializeOwned>(channel: &mut Channel, deadline: Instant) -> io::Result<T> {
+    /// How long the sender may pause within the frame.
+    const PATIENCE: Duration = Duration::from_millis(500);
+    if Instant::now() > deadline
+        || !channel.is_readable() && !dunlin_sys::poll::until(&*channel, PollFlags::IN, deadline)?
+    {
+        return Err(io::ErrorKind::TimedOut.into());
+    }
+    channel.set_read_timeout(Some(PATIENCE))?;
+    dunlin_proto::frame::read_within(channel, wire::MAX_FRAME)
 }
 
 /// The components of a path.

@@ -6,7 +6,7 @@
 use crate::DELETED;
 use crate::control::{Expectation, Fulfilled, IDENTIFY, Order};
 use crate::link::Link;
-use crate::wire::RangeLock;
+use crate::wire::{EntryName, RangeLock};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::fdcalls::ask_words;
 use dunlin_sys::namespace::{in_mounts, unshare_mounts};
@@ -144,7 +144,11 @@ impl Mounted {
             // The processes that work in that directory would lose its path.
             name = format!("#{number}").into_bytes();
         }
-        let file = self.expecting(link, Expectation::Name(name.clone(), number), || Ok(open(&name)?))?;
+        let at = EntryName {
+            parent: identify(&directory)?.1,
+            name: name.clone(),
+        };
+        let file = self.expecting(link, Expectation::Name(at, number), || Ok(open(&name)?))?;
         drop(open(&name));
         Some(file).filter(is_it).ok_or(rustix::io::Errno::STALE.into())
     }

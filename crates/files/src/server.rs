@@ -4,32 +4,44 @@
 //! root directory.
 
 mod data;
+mod grants;
+mod leases;
 mod locks;
 mod names;
 mod nodes;
 mod table;
+mod watches;
 
 use crate::errno;
-use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, ROOT};
+use crate::local::link_of;
+use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, ROOT, Stamp};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
+use dunlin_sys::sigwait::SignalFd;
 use dunlin_transport::Channel;
+use grants::Coherence;
+use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use table::Table;
+use watches::Watches;
 
 /// How long a client may pause within a frame.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// The most nodes and names that a client may cache.
+const MOST_ROOM: u64 = 1 << 16;
 
 /// The files of this node, as other nodes use them.
 pub(crate) struct Server {
     pub table: Table,
+    /// `None` if no client may cache.
+    coherence: Option<Arc<Coherence>>,
     sessions: Mutex<BTreeMap<Slot, Arc<Session>>>,
 }
 
@@ -44,17 +56,26 @@ struct Session {
 /// One call of a client.
 struct Errand<'a> {
     table: &'a Table,
+    coherence: Option<&'a Coherence>,
     holder: u64,
     rights: Option<&'a Rights>,
 }
 
 impl Server {
-    /// `root` is the nest's root directory.
-    pub fn new(root: OwnedFd) -> Result<Server> {
+    /// `root` is the nest's root directory, and `breaks` has the signal of leases.
+    pub fn new(root: OwnedFd, breaks: SignalFd) -> Result<Server> {
+        let coherence = Coherence::start(&root, breaks);
+        let coherence =
+            coherence.inspect_err(|error| tracing::warn!(%error, "other nodes cannot cache this node's files"));
         Ok(Server {
             table: Table::new(root)?,
+            coherence: coherence.ok(),
             sessions: Mutex::default(),
         })
+    }
+
+    pub fn watches(&self) -> Option<&Watches> {
+        self.coherence.as_deref().map(|it| &it.watches)
     }
 
     /// Closes everything of the nodes that are not listed.
@@ -65,7 +86,7 @@ impl Server {
             .partition(|(node, _)| living.contains(node));
         *sessions = kept;
         drop(sessions);
-        BTreeMap::into_values(dead).for_each(|session| self.table.remove_holder(session.holder));
+        BTreeMap::into_values(dead).for_each(|session| self.end(&session));
     }
 
     /// Answers a client until the connection ends.
@@ -74,7 +95,12 @@ impl Server {
         dunlin_sys::namespace::unshare_directories()?;
         channel.set_read_timeout(Some(PATIENCE))?;
         channel.set_write_timeout(Some(PATIENCE))?;
-        let session = self.session(from, &frame::read_within(&mut channel, MAX_FRAME)?);
+        let greeting: Greeting = frame::read_within(&mut channel, MAX_FRAME)?;
+        let session = self.session(from, &greeting);
+        if greeting.follows {
+            let watches = self.watches().ok_or(io::ErrorKind::Unsupported)?;
+            return watches.serve(session.holder, channel, || self.room());
+        }
         loop {
             while !channel.is_readable() {
                 let mut socket = [rustix::event::PollFd::new(&channel, rustix::event::PollFlags::IN)];
@@ -88,12 +114,8 @@ impl Server {
                 return Ok(());
             }
             if request.number > last.0 {
-                let errand = Errand {
-                    table: &self.table,
-                    holder: session.holder,
-                    rights: request.rights.as_ref(),
-                };
-                let reply: FileReply = errand.carry_out(request.call).map_err(Errno::raw_os_error);
+                let errand = self.errand(&session, request.rights.as_ref());
+                let reply: FileReply = errand.answer(request.call, request.known).map_err(Errno::raw_os_error);
                 *last = (request.number, frame::encode(&reply)?);
             }
             channel.write_all(&last.1)?;
@@ -111,11 +133,7 @@ impl Server {
             holder: self.table.add_holder(),
             lanes: (0..MAX_LANES).map(|_| Mutex::default()).collect(),
         });
-        let errand = Errand {
-            table: &self.table,
-            holder: session.holder,
-            rights: None,
-        };
+        let errand = self.errand(&session, None);
         for path in &greeting.pins {
             // A directory that is gone gives ESTALE.
             let _ = crate::names_of(path).try_fold(ROOT, |parent, name| errand.find(parent, name).map(|it| it.node));
@@ -123,25 +141,67 @@ impl Server {
         let old = sessions.insert(from, session.clone());
         drop(sessions);
         if let Some(old) = old {
-            self.table.remove_holder(old.holder);
+            self.end(&old);
         }
         session
+    }
+
+    fn end(&self, session: &Session) {
+        self.watches().inspect(|it| it.forget(session.holder));
+        self.table.remove_holder(session.holder);
+    }
+
+    fn errand<'a>(&'a self, session: &Session, rights: Option<&'a Rights>) -> Errand<'a> {
+        Errand {
+            table: &self.table,
+            coherence: self.coherence.as_deref(),
+            holder: session.holder,
+            rights,
+        }
+    }
+
+    /// The caches of all clients leave a user half of his descriptors.
+    fn room(&self) -> u32 {
+        let clients = lock(&self.sessions).len().max(1) as u64;
+        (self.table.share() / 2 / clients).min(MOST_ROOM) as u32
     }
 }
 
 impl Errand<'_> {
+    /// Carries out a call, and keeps the caches of the clients in step with it.
+    fn answer(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
+        use FileCall::{Allocate, Change, Create, Locate, Lock, Make, Open, Remove, Rename, SetExtended, Write};
+        let Some(watches) = self.coherence.map(|it| &it.watches) else {
+            return self.carry_out(call);
+        };
+        if known.is_some_and(|known| !watches.has_right_names(self.holder, known)) {
+            return Err(Errno::STALE);
+        }
+        // The caller's kernel knows of its own change, and holds the locks that an invalidation would need.
+        let except = match call {
+            Lock { .. } | Locate(_) => None,
+            Open { flags, .. } if flags & OFlags::TRUNC.bits() != 0 => Some(self.holder),
+            Allocate { .. } | Change { .. } | SetExtended { .. } | Write { .. } => Some(self.holder),
+            Create { .. } | Make { .. } | Remove { .. } | Rename { .. } => Some(self.holder),
+            _ => return self.carry_out(call),
+        };
+        self.carry_out(call).inspect(|_| watches.settle(except))
+    }
+
     fn carry_out(&self, call: FileCall) -> Result<FileAnswer> {
         use FileAnswer::{Bytes, Created, Done, Entries, Locks, Node, Number, Space};
         let (table, holder, done) = (self.table, self.holder, |()| Done);
         match call {
-            FileCall::Lookup(at) => self.find(at.parent, &at.name).map(Node),
+            FileCall::Lookup(at) => self.look_up(&at),
             FileCall::Hold(node) => self.hold(node).map(Node),
             FileCall::Forget(nodes) => {
                 table.forget(holder, &nodes);
                 Ok(Done)
             }
             FileCall::Locate(node) => nodes::path_of(&table.any_node(node)?.file).map(Bytes),
-            FileCall::Attributes(node) => self.attributes(node).map(Node),
+            FileCall::Attributes(node) => self.granted_attributes(node).map(Node),
+            FileCall::Digest(opening) => self.digest(opening),
+            FileCall::Renew(opening) => self.renew(opening).map(Node),
             FileCall::Change { node, opening, change } => self.change(node, opening, change).map(Node),
             FileCall::ReadLink(node) => self.read_link(node).map(Bytes),
             FileCall::Space(node) => self.space(node).map(Space),
@@ -155,7 +215,7 @@ impl Errand<'_> {
                 value,
                 flags,
             } => self.set_extended(node, &name, value.as_deref(), flags).map(done),
-            FileCall::Open { node, flags } => self.open(node, flags).map(Number),
+            FileCall::Open { node, flags } => self.open(node, flags),
             FileCall::Create { at, flags, mode, umask } => self
                 .create(&at, flags, mode, umask)
                 .map(|(node, opening)| Created(node, opening)),
@@ -208,9 +268,4 @@ impl Errand<'_> {
     fn user(&self) -> u32 {
         self.rights.map_or(0, |rights| rights.user)
     }
-}
-
-/// The path by which calls without a variant for descriptors reach this very file, also a symbolic link.
-fn link_of(file: &OwnedFd) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
 }

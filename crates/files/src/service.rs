@@ -11,11 +11,12 @@ use crate::control::{self, Fulfilled, LOG_NAME, Order, SOCKET_NAME, ServiceIdent
 use crate::daemon::Daemon;
 use crate::errno;
 use crate::server::Server;
-use crate::wire::{FileAnswer, FileCall, VERSION};
+use crate::wire::{FileAnswer, FileCall, ROOT, VERSION};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{Fork, fork};
-use dunlin_sys::{fdpass, open_files};
+use dunlin_sys::sigwait::SignalFd;
+use dunlin_sys::{fdpass, leases, open_files};
 use dunlin_transport::{Endpoint, Identity};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, Result};
@@ -104,6 +105,8 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
         },
     );
     open_files::raise_limit();
+    // No thread exists yet, so all will have the signal blocked.
+    let breaks = SignalFd::new(&[leases::SIGNAL])?;
     // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).
     net::listen(&socket, i32::MAX)?;
     let identity = Identity::temporary()?;
@@ -115,7 +118,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
         // Each connection is compared with the key that the daemon has named for it.
         endpoint: Endpoint::new(&identity, |_| true),
         daemon: Arc::default(),
-        server: Server::new(root)?,
+        server: Server::new(root, breaks)?,
         views: Mutex::default(),
     });
     loop {
@@ -162,7 +165,8 @@ impl Service {
         visit: &mut Visit,
         returned: &mut Option<OwnedFd>,
     ) -> Result<Fulfilled> {
-        let table = &self.server.table;
+        let (table, watches) = (&self.server.table, self.server.watches());
+        let copy = |fd: Option<&OwnedFd>| fd.map(OwnedFd::try_clone).transpose().map_err(errno);
         match order {
             Order::Listen => return Ok(Fulfilled::Welcome(self.identity)),
             Order::Living(living) => {
@@ -190,7 +194,8 @@ impl Service {
                 });
             }
             Order::Serve(node) => {
-                let view = View::start(node, self.daemon.clone(), fd?);
+                let root = table.any_node(ROOT)?.file.try_clone().map_err(errno)?;
+                let view = View::start(node, self.daemon.clone(), fd?, root);
                 let view = view.inspect_err(|error| tracing::error!(%node, %error, "a view has not started"));
                 lock(&self.views).insert(node, view.map_err(errno)?);
             }
@@ -218,6 +223,9 @@ impl Service {
             Order::Records(node, handle, process) => {
                 return self.view(node)?.records(handle, process).map(Fulfilled::Locks);
             }
+            Order::NewChanges => *returned = copy(watches.map(|it| &it.inotify))?,
+            Order::UnconfirmedChanges => *returned = copy(watches.map(|it| &it.unconfirmed))?,
+            Order::Settle => watches.into_iter().for_each(|it| it.settle(None)),
         }
         Ok(Fulfilled::Done)
     }

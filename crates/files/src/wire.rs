@@ -2,9 +2,13 @@
 //!
 //! A client sends a [`Greeting`] on each connection, and then one [`FileRequest`] at a time. A *node* is a file of any
 //! type, and an *opening* is an open file description. Both have numbers that are the same for all clients.
+//!
+//! A client that caches has one more connection. There the server sends [`Changes`], and the client answers each with a
+//! `bool`: whether it goes on caching.
 
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The version of these messages and of the [orders](crate::control). Neighbouring versions work together.
 pub const VERSION: u32 = 1;
@@ -16,6 +20,10 @@ pub const MAX_FRAME: usize = MAX_DATA + (512 << 10);
 pub const MAX_LANES: u32 = 64;
 /// The node of the root directory.
 pub const ROOT: u64 = 1;
+/// How long a client may trust its caches after a message that the server has answered.
+pub const TERM: Duration = Duration::from_secs(3);
+/// The longest pause before the next [`Changes`].
+pub const HEARTBEAT: Duration = Duration::from_millis(500);
 
 /// The first frame of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +32,41 @@ pub struct Greeting {
     pub client: u64,
     /// The paths of the directories that the client never looks up again.
     pub pins: Vec<Vec<u8>>,
+    /// Whether the connection is for [`Changes`].
+    pub follows: bool,
+}
+
+/// A point in the changes that a client is told of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stamp {
+    /// A random number for the connection that carries them.
+    pub follower: u64,
+    /// How many there have been.
+    pub changes: u64,
+}
+
+/// What a client must drop from its caches.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Changes {
+    /// It counts these too.
+    pub stamp: Stamp,
+    /// The attributes and the content of these nodes, and all names in them.
+    pub nodes: Vec<u64>,
+    /// How many nodes and names the client may keep.
+    pub room: u32,
+}
+
+/// What a client may cache of an answer, until it is told of a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// The changes before the answer.
+    pub stamp: Stamp,
+    /// The name that was looked up.
+    pub name: bool,
+    /// The attributes.
+    pub attributes: bool,
+    /// The content, while the opening lasts. Pages of an earlier opening are right if it had the same number.
+    pub content: Option<u64>,
 }
 
 /// A call, with what the server needs to carry it out exactly once.
@@ -35,6 +78,9 @@ pub struct FileRequest {
     pub number: u64,
     /// The rights of the calling process. `None` for a call that needs no permission.
     pub rights: Option<Rights>,
+    /// The changes that the client had dropped before its kernel walked the call's path. If a directory has changed since,
+    /// the server answers ESTALE, and that kernel looks up each name again.
+    pub known: Option<Stamp>,
     /// What is to be done.
     pub call: FileCall,
 }
@@ -65,6 +111,10 @@ pub enum FileCall {
     Locate(u64),
     /// stat(2).
     Attributes(u64),
+    /// fstat(2) of an opening, with a new grant of its content.
+    Renew(u64),
+    /// The BLAKE3 hash of an opening whose content is granted.
+    Digest(u64),
     /// chown(2), chmod(2), truncate(2) and utimensat(2).
     Change {
         node: u64,
@@ -147,17 +197,34 @@ pub enum FileCall {
     ReleaseRecords { node: u64, process: u64 },
 }
 
+impl FileCall {
+    /// Whether the kernel repeats the system call after ESTALE, with a new walk of its path. bind(2) does not.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        match self {
+            FileCall::Open { .. } | FileCall::Create { .. } | FileCall::Remove { .. } | FileCall::Rename { .. } => true,
+            FileCall::Make { what, .. } => !matches!(what, NewEntry::Special(..)),
+            _ => false,
+        }
+    }
+}
+
 /// What a call has returned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileAnswer {
     /// Nothing.
     Done,
-    /// A count, an offset or an opening.
+    /// A count or an offset.
     Number(u64),
     /// Content, a path or an attribute.
     Bytes(#[serde(with = "dunlin_proto::bytes")] Vec<u8>),
     /// The attributes of a node.
     Node(NodeAttributes),
+    /// The name leads to no node.
+    Missing(Grant),
+    /// The number of a [content](Grant::content), and its hash.
+    Digest(u64, [u8; 32]),
+    /// An opening.
+    Opened(u64, Option<Grant>),
     /// A node and an opening of it.
     Created(NodeAttributes, u64),
     /// A part of a directory.
@@ -172,7 +239,7 @@ pub enum FileAnswer {
 pub type FileTime = (i64, u32);
 
 /// What stat(2) shows of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAttributes {
     /// The number of the node. It is the inode number, unless another node has that.
     pub node: u64,
@@ -196,6 +263,8 @@ pub struct NodeAttributes {
     pub times: [FileTime; 3],
     /// Whether it has an access ACL.
     pub has_acl: bool,
+    /// What the client may cache.
+    pub grant: Option<Grant>,
 }
 
 /// New attributes. `None` keeps one.

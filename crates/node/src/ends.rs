@@ -110,6 +110,7 @@ impl Ends {
         drop(early);
         tracing::info!(%pid, ?status, ?incarnation, told = ?nodes, "a process from elsewhere has ended here");
         let ending = Ending::Exited(status);
+        self.peers.await_caches();
         for to in nodes.iter().copied().filter(|to| *to != self.here) {
             let notice = Notice::Ended {
                 pid,

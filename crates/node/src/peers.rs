@@ -21,6 +21,7 @@ use crate::config::NodeConfig;
 use crate::members::Membership;
 use crate::untrusted::DeadlineStream;
 use connections::in_words;
+use dunlin_files::barrier::Barrier;
 use dunlin_proto::control::Failure;
 use dunlin_proto::form;
 use dunlin_proto::frame;
@@ -130,6 +131,8 @@ pub struct Peers {
     /// The tokens with which new nodes may join.
     pub tokens: Arc<Tokens>,
     entrance: Entrance,
+    /// The file service arms it.
+    pub barrier: Barrier,
 }
 
 /// Who is at the other end of a connection that another node has opened.
@@ -161,6 +164,7 @@ impl Peers {
             services: OnceLock::new(),
             tokens,
             entrance: Entrance::default(),
+            barrier: Barrier::default(),
         }
     }
 
@@ -202,8 +206,17 @@ impl Peers {
                 Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 read => read?,
             };
-            frame::write(stream, &self.answer(from, &call))?;
+            let answer = self.answer(from, &call);
+            if self.services.get().is_some_and(|all| all.is_of_programs(&call)) {
+                self.await_caches();
+            }
+            frame::write(stream, &answer)?;
         }
+    }
+
+    /// Waits until no other node caches what programs here have changed. Call it before word of a program leaves this node.
+    pub fn await_caches(&self) {
+        self.barrier.pass();
     }
 
     fn answer(&self, from: Slot, call: &Call) -> Answer {
@@ -258,6 +271,9 @@ impl Peers {
     pub fn ask_within<R: Request>(&self, to: Slot, request: &R, within: Duration) -> Result<R::Reply, PeerError> {
         let lost = |source| self.lost(to, source);
         let call = Call::of(request).map_err(lost)?;
+        if R::IS_OF_PROGRAMS {
+            self.await_caches();
+        }
         let answer = match to == self.own() {
             true => self.answer(to, &call),
             false => self.exchange(to, &call, Instant::now() + within)?,

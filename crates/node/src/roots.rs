@@ -185,10 +185,7 @@ impl FileRoots {
         if let Some(other) = node.filter(|node| *node != self.peers.own()) {
             let view = self.view_of(other)?;
             // Its files are served also while its daemon is away.
-            let theirs = self
-                .peers
-                .ask_within(other, &GetSharedDirectories, LOOK_WITHIN)
-                .unwrap_or_default();
+            let theirs = self.peers.ask(other, &GetSharedDirectories).unwrap_or_default();
             let (own, _mounting) = (NestFiles::new(self.nest.root(), &[]), lock(&self.mounting));
             let shared = theirs
                 .iter()
@@ -231,6 +228,8 @@ impl FileRoots {
         let mounted =
             mounted.map_err(|error| io::Error::other(format!("FUSE ({DEVICE}) does not work here: {error}")))?;
         let view = View::new(mounted, service, Vec::new())?;
+        // The first call would count this against its own deadline. It asks again if this fails.
+        log("connecting to the file service of another node", self.connect(node));
         // With the state directory, a program reaches this node's daemon.
         let optional = [Path::new(JOURNAL), &self.config.state_dir];
         let paths = KERNEL_TREES.iter().map(Path::new).chain(optional);

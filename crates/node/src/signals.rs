@@ -14,7 +14,7 @@ pub mod senders;
 use crate::basics::Basics;
 use crate::directory::{Directory, Place};
 use crate::failure::{failure, invalid, nest_failure, no_process, unreachable};
-use crate::peers::{PeerError, Peers, Reached, Services, request};
+use crate::peers::{PeerError, Peers, Reached, Request, Services};
 use crate::processes::NestProc;
 use crate::runs::Runs;
 use crate::surrogates::job_control::{self, JobControl};
@@ -75,7 +75,11 @@ struct SendSignal {
     sequence: Option<u64>,
 }
 
-request!(SendSignal, "signal", Reached);
+impl Request for SendSignal {
+    const NAME: &'static str = "signal";
+    const IS_OF_PROGRAMS: bool = true;
+    type Reply = Reached;
+}
 
 /// Tells a node that a child has changed in a way that the kernel reports to its parent (see wait(2)).
 #[derive(Debug, Serialize, Deserialize)]
@@ -87,7 +91,11 @@ struct ChildChanged {
     last_applied: u64,
 }
 
-request!(ChildChanged, "child changed", Reached);
+impl Request for ChildChanged {
+    const NAME: &'static str = "child changed";
+    const IS_OF_PROGRAMS: bool = true;
+    type Reply = Reached;
+}
 
 /// A signal and what is sent with it.
 #[derive(Debug, Clone, Copy)]

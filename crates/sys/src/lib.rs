@@ -25,6 +25,7 @@ pub mod handle;
 pub mod inspect;
 pub mod interruption;
 pub mod ipc;
+pub mod leases;
 pub mod lending;
 pub mod links;
 pub mod mutex;

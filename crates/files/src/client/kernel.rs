@@ -29,6 +29,8 @@ const NEEDED: InitFlags = InitFlags::FUSE_POSIX_LOCKS
     .union(InitFlags::FUSE_HAS_IOCTL_DIR)
     .union(InitFlags::FUSE_AUTO_INVAL_DATA)
     .union(InitFlags::FUSE_PARALLEL_DIROPS)
+    .union(InitFlags::FUSE_CACHE_SYMLINKS)
+    .union(InitFlags::FUSE_HAS_EXPIRE_ONLY)
     .union(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
 
 pub(super) struct Kernel(pub Arc<View>);
@@ -68,40 +70,33 @@ impl Kernel {
     }
 
     fn make(&self, request: &Request, at: EntryName, what: NewEntry, umask: u32, reply: ReplyEntry) {
-        self.checked(request, FileCall::Make { at, what, umask }, replies::entry(reply));
+        self.checked(request, FileCall::Make { at, what, umask }, replies::entry(None, reply));
     }
 
     fn remove(&self, request: &Request, at: EntryName, is_directory: bool, reply: ReplyEmpty) {
         self.checked(request, FileCall::Remove { at, is_directory }, replies::empty(reply));
     }
 
-    fn open_as(&self, request: &Request, node: u64, flags: OpenFlags, how: FopenFlags, reply: ReplyOpen) {
-        let opened = move |view: &View, handle| FileHandle(view.add_handle(handle));
+    fn open_as(&self, request: &Request, node: u64, flags: OpenFlags, is_directory: bool, reply: ReplyOpen) {
+        let opened = move |view: &View, handle, grant, reply: ReplyOpen| {
+            let handle = view.add_handle(handle);
+            let how = (!is_directory).then(|| view.caches.open(node, handle, grant));
+            reply.opened(FileHandle(handle), how.unwrap_or(FopenFlags::empty()));
+        };
         if self.expected(request) == Some(Expectation::Blank(node)) {
             let (opening, rights) = (None, None);
-            return reply.opened(opened(&self.0, Handle { opening, rights }), how);
+            return opened(&self.0, Handle { opening, rights }, None, reply);
         }
         let (caller, flags) = (Caller::of(request), flags.0 as u32);
         self.0.run(move |view| {
-            let rights = Some(caller.rights());
-            view.call(
-                caller,
-                rights.clone(),
-                FileCall::Open { node, flags },
-                |view, result| match result {
-                    Ok(FileAnswer::Number(number)) => reply.opened(
-                        opened(
-                            view,
-                            Handle {
-                                opening: Some(number),
-                                rights,
-                            },
-                        ),
-                        how,
-                    ),
-                    other => reply.error(replies::error(other)),
-                },
-            );
+            let (rights, call) = (Some(caller.rights()), FileCall::Open { node, flags });
+            view.call(caller, rights.clone(), call, |view, result| match result {
+                Ok(FileAnswer::Opened(number, grant)) => {
+                    let opening = Some(number);
+                    opened(view, Handle { opening, rights }, grant, reply);
+                }
+                other => reply.error(replies::error(other)),
+            });
         });
     }
 
@@ -152,10 +147,10 @@ impl Filesystem for Kernel {
         }
         drop(state);
         match self.expected(request) {
-            Some(Expectation::Name(name, node)) if name == at.name => {
-                self.unchecked(request, FileCall::Hold(node), replies::entry(reply))
+            Some(Expectation::Name(name, node)) if name == at => {
+                self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply))
             }
-            _ => self.checked(request, FileCall::Lookup(at), replies::entry(reply)),
+            _ => self.checked(request, FileCall::Lookup(at.clone()), replies::entry(Some(at), reply)),
         }
     }
 
@@ -163,7 +158,11 @@ impl Filesystem for Kernel {
         self.0.forget(node.0, times);
     }
 
-    fn getattr(&self, request: &Request, node: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(&self, request: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
+        if let Some(FileHandle(handle)) = handle.filter(|it| self.0.caches.ledger().lacks_lease(node.0, it.0)) {
+            let call = FileCall::Renew(self.0.opening(handle));
+            return self.unchecked(request, call, replies::renewed(handle, reply));
+        }
         self.unchecked(
             request,
             FileCall::Attributes(node.0),
@@ -264,15 +263,19 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         let (from, to, flags) = (at(parent, name), at(new_parent, new_name), flags.bits());
-        self.checked(request, FileCall::Rename { from, to, flags }, replies::empty(reply));
+        let names = [from.clone(), to.clone()];
+        self.checked(request, FileCall::Rename { from, to, flags }, |view, result| {
+            view.caches.expire_soon(names);
+            replies::empty(reply)(view, result);
+        });
     }
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        self.open_as(request, node.0, flags, FopenFlags::FOPEN_DIRECT_IO, reply);
+        self.open_as(request, node.0, flags, false, reply);
     }
 
     fn opendir(&self, request: &Request, node: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        self.open_as(request, node.0, flags, FopenFlags::empty(), reply);
+        self.open_as(request, node.0, flags, true, reply);
     }
 
     fn create(
@@ -312,7 +315,7 @@ impl Filesystem for Kernel {
     fn read(
         &self,
         request: &Request,
-        _: INodeNo,
+        INodeNo(node): INodeNo,
         handle: FileHandle,
         offset: u64,
         length: u32,
@@ -320,16 +323,17 @@ impl Filesystem for Kernel {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let opening = self.0.opening(handle.0);
-        self.unchecked(
-            request,
-            FileCall::Read {
-                opening,
-                offset,
-                length,
-            },
-            replies::data(reply),
-        );
+        let (opening, caller, shared) = (self.0.opening(handle.0), Caller::of(request), self.0.clone());
+        let call = FileCall::Read {
+            opening,
+            offset,
+            length,
+        };
+        self.0
+            .run(move |view| match shared.read_twin(node, opening, offset, length) {
+                Some(bytes) => reply.data(&bytes),
+                None => view.call(caller, None, call, replies::data(reply)),
+            });
     }
 
     fn write(
@@ -380,18 +384,18 @@ impl Filesystem for Kernel {
     fn release(
         &self,
         _: &Request,
-        _: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         _: OpenFlags,
         _: Option<LockOwner>,
         _: bool,
         reply: ReplyEmpty,
     ) {
-        self.0.release(handle.0, reply);
+        self.0.release(node.0, handle.0, reply);
     }
 
-    fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
-        self.0.release(handle.0, reply);
+    fn releasedir(&self, _: &Request, node: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.0.release(node.0, handle.0, reply);
     }
 
     fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {

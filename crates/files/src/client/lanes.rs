@@ -5,7 +5,7 @@
 
 use crate::control::Wish;
 use crate::daemon::Daemon;
-use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES};
+use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, Stamp};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::{IgnorePoison, lock};
@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 const TICK: Duration = Duration::from_millis(100);
 /// How long the server may pause within a frame.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// How long the connection for changes may take before it is asked for again. No caller waits for it.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
 /// How many unused connections are kept.
 const MAX_IDLE: usize = 8;
 
@@ -36,6 +38,10 @@ struct Pool {
     greeting: Greeting,
     is_dead: bool,
     idle: Vec<Channel>,
+    /// Whether the next new connection is for changes.
+    wants_follower: bool,
+    /// That connection, and when it was greeted.
+    follower: Vec<(Channel, Instant)>,
     /// The unused lanes, each with the number of its last request.
     free: Vec<(u32, u64)>,
 }
@@ -49,9 +55,12 @@ impl Lanes {
             greeting: Greeting {
                 client: dunlin_sys::random(),
                 pins: Vec::new(),
+                follows: false,
             },
             is_dead: false,
             idle: Vec::new(),
+            wants_follower: false,
+            follower: Vec::new(),
             free: (0..MAX_LANES).rev().map(|lane| (lane, 0)).collect(),
         };
         let (pool, changed) = (Mutex::new(pool), Condvar::new());
@@ -65,13 +74,40 @@ impl Lanes {
 
     /// Takes a new connection to the server.
     pub fn add(&self, mut channel: Channel) -> io::Result<()> {
-        let greeting = lock(&self.pool).greeting.clone();
+        let (mut pool, now) = (lock(&self.pool), Instant::now());
+        let greeting = Greeting {
+            follows: std::mem::take(&mut pool.wants_follower),
+            ..pool.greeting.clone()
+        };
+        drop(pool);
         channel.set_read_timeout(Some(PATIENCE))?;
         channel.set_write_timeout(Some(PATIENCE))?;
         frame::write(&mut channel, &greeting)?;
         channel.flush()?;
-        self.put(greeting.client, channel);
+        if greeting.follows {
+            lock(&self.pool).follower = vec![(channel, now)];
+            self.changed.notify_all();
+        } else {
+            self.put(greeting.client, channel);
+        }
         Ok(())
+    }
+
+    /// Waits for a connection on which the server sends changes. Returns it with a time before its greeting, or `None`
+    /// if the server's node is dead.
+    pub(super) fn connect_follower(&self) -> Option<(Channel, Instant)> {
+        let (client, mut asked) = (lock(&self.pool).greeting.client, None::<Instant>);
+        let mut wish = || {
+            if asked.is_none_or(|at| at.elapsed() > ASK_AGAIN_AFTER) {
+                asked = Some(Instant::now());
+                lock(&self.pool).wants_follower = true;
+                self.daemon.wish(Wish::Connection(self.node));
+            }
+            Ok(())
+        };
+        let follower = self.take(client, |pool| &mut pool.follower, &mut wish);
+        lock(&self.pool).wants_follower = false;
+        follower.ok()
     }
 
     pub(super) fn add_pin(&self, path: &[u8]) {
@@ -93,6 +129,17 @@ impl Lanes {
     }
 
     pub(super) fn ask(&self, rights: Option<Rights>, call: FileCall, waiting: Waiting<'_>) -> Result<FileAnswer> {
+        self.ask_knowing(None, rights, call, waiting)
+    }
+
+    /// See [`FileRequest::known`].
+    pub(super) fn ask_knowing(
+        &self,
+        known: Option<Stamp>,
+        rights: Option<Rights>,
+        call: FileCall,
+        waiting: Waiting<'_>,
+    ) -> Result<FileAnswer> {
         let client = lock(&self.pool).greeting.client;
         let (lane, last) = self.take(client, |pool| &mut pool.free, &mut || match waiting() {
             true => Err(Errno::INTR),
@@ -104,6 +151,7 @@ impl Lanes {
                 lane,
                 number,
                 rights,
+                known,
                 call,
             },
             MAX_FRAME,

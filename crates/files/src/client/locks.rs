@@ -212,7 +212,9 @@ impl View {
     }
 
     /// The last descriptor and the last mapping of a handle are gone.
-    pub(super) fn release(self: &Arc<Self>, handle: u64, reply: ReplyEmpty) {
+    pub(super) fn release(self: &Arc<Self>, node: u64, handle: u64, reply: ReplyEmpty) {
+        self.caches.close(node, handle);
+        self.prune_later();
         let Some(opening) = self.state().handles.remove(&handle).and_then(|it| it.opening) else {
             return reply.ok();
         };

@@ -1,11 +1,13 @@
 //! Turns the answers of the server into replies to the kernel.
 
+use super::caches::GRANTED_FOR;
+use super::ledger::Ledger;
 use super::{Handle, View};
-use crate::wire::{FileAnswer, FileTime, NewTime, NodeAttributes};
+use crate::wire::{EntryName, FileAnswer, FileTime, NewTime, NodeAttributes};
 use dunlin_sys::rights::Rights;
 use fuser::{
-    FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty,
-    ReplyEntry, ReplyXattr, TimeOrNow,
+    FileAttr, FileHandle, FileType, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry,
+    ReplyXattr, TimeOrNow,
 };
 use rustix::io::{Errno, Result};
 use std::time::{Duration, SystemTime};
@@ -32,18 +34,46 @@ pub(super) fn data(reply: ReplyData) -> impl FnOnce(&View, Result<FileAnswer>) {
     }
 }
 
-pub(super) fn entry(reply: ReplyEntry) -> impl FnOnce(&View, Result<FileAnswer>) {
-    move |view, result| match result {
-        Ok(FileAnswer::Node(found)) => {
-            view.count_lookup();
-            reply.entry_with_ttls(
-                &view.note(&found),
-                &Duration::ZERO,
-                &attr(&found),
-                Generation(found.generation),
-            );
+/// `at` is the name, if the server may grant it.
+pub(super) fn entry(at: Option<EntryName>, reply: ReplyEntry) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |view, result| {
+        let (found, grant) = match result {
+            Ok(FileAnswer::Node(found)) => (Some(found), found.grant),
+            Ok(FileAnswer::Missing(grant)) => (None, Some(grant)),
+            other => return reply.error(error(other)),
+        };
+        view.want_caches();
+        found.inspect(|it| view.count_lookup(it.node));
+        let mut ledger = view.caches.ledger();
+        let at = at.filter(|_| ledger.accept(grant).is_some_and(|it| it.name));
+        let lasts = found.map(|it| view.note(&mut ledger, &it)).unwrap_or_default();
+        let name_lasts = at.map_or(Duration::ZERO, |at| {
+            ledger.add_name(at.parent, &at.name);
+            GRANTED_FOR
+        });
+        // The node 0 stands for a missing name.
+        let found = found.unwrap_or_default();
+        reply.entry_with_ttls(&lasts, &name_lasts, &attr(&found), Generation(found.generation));
+    }
+}
+
+/// For a read through a handle whose lease is gone. The kernel drops its pages when it sees another modification time.
+/// fstat(2) does not get this reply, and the kernel does not keep it.
+pub(super) fn renewed(handle: u64, reply: ReplyAttr) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |view, result| {
+        let Ok(FileAnswer::Node(mut found)) = result else {
+            return reply.error(error(result));
+        };
+        view.want_caches();
+        let mut ledger = view.caches.ledger();
+        let version = ledger.accept(found.grant).and_then(|it| it.content);
+        if version.is_some_and(|version| ledger.lease(found.node, handle, version)) {
+            return reply.attr(&view.note(&mut ledger, &found), &attr(&found));
         }
-        other => reply.error(error(other)),
+        let mut state = view.state();
+        state.false_times = (state.false_times + 1) % 999_999_999;
+        found.times[1].1 = (found.times[1].1 % 1_000_000_000 + state.false_times + 1) % 1_000_000_000;
+        reply.attr(&Duration::ZERO, &attr(&found));
     }
 }
 
@@ -56,7 +86,11 @@ pub(super) fn attributes(node: u64, reply: ReplyAttr) -> impl FnOnce(&View, Resu
             result => result,
         };
         match result {
-            Ok(FileAnswer::Node(found)) => reply.attr(&view.note(&found), &attr(&found)),
+            Ok(FileAnswer::Node(found)) => {
+                view.want_caches();
+                let mut ledger = view.caches.ledger();
+                reply.attr(&view.note(&mut ledger, &found), &attr(&found));
+            }
             other => reply.error(error(other)),
         }
     }
@@ -70,12 +104,13 @@ pub(super) fn created(rights: Option<Rights>, reply: ReplyCreate) -> impl FnOnce
             Ok(FileAnswer::Node(found)) => (found, None),
             other => return reply.error(error(other)),
         };
-        view.count_lookup();
+        view.count_lookup(found.node);
         let (handle, generation) = (
             view.add_handle(Handle { opening, rights }),
             Generation(found.generation),
         );
-        let (lasts, flags) = (view.note(&found), FopenFlags::FOPEN_DIRECT_IO);
+        let flags = view.caches.open(found.node, handle, None);
+        let lasts = view.note(&mut view.caches.ledger(), &found);
         reply.created(&lasts, &attr(&found), generation, FileHandle(handle), flags);
     }
 }
@@ -93,24 +128,28 @@ pub(super) fn extended(size: u32, reply: ReplyXattr) -> impl FnOnce(&View, Resul
 impl View {
     /// Notes attributes that the kernel is about to get, and returns how long it may keep them.
     ///
-    /// Those of a directory last for a tick of its clock, so that a component of a path costs one call and not two. The
-    /// server checks each permission again.
-    fn note(&self, found: &NodeAttributes) -> Duration {
+    /// Without a grant, those of a directory last for a tick of its clock, so that a component of a path costs one call and
+    /// not two. The server checks each permission again.
+    fn note(&self, ledger: &mut Ledger, found: &NodeAttributes) -> Duration {
+        let is_granted =
+            ledger.accept(found.grant).is_some_and(|it| it.attributes) && ledger.add_attributes(found.node);
         let mut state = self.state();
         match found.has_acl {
             true => state.with_acl.insert(found.node),
             false => state.with_acl.remove(&found.node),
         };
-        match state.pinned.get_mut(&found.node) {
+        let otherwise = match state.pinned.get_mut(&found.node) {
             Some(pinned) => {
                 *pinned = NodeAttributes {
                     generation: pinned.generation,
+                    grant: None,
                     ..*found
                 };
                 Duration::from_secs(1)
             }
             None => Duration::from_nanos(is_directory(found).into()),
-        }
+        };
+        if is_granted { GRANTED_FOR } else { otherwise }
     }
 }
 

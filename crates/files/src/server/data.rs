@@ -3,7 +3,7 @@
 use super::nodes::has_extended;
 use super::table::{Node, stat_of};
 use super::{Errand, link_of};
-use crate::wire::{EntryName, ListedEntry, MAX_DATA, NodeAttributes};
+use crate::wire::{EntryName, FileAnswer, ListedEntry, MAX_DATA, NodeAttributes};
 use dunlin_sys::PAGE_BYTES;
 use dunlin_sys::mutex::lock;
 use rustix::fs::{
@@ -26,17 +26,20 @@ const PASSED: OFlags = OFlags::ACCMODE
 const ALWAYS: OFlags = OFlags::CLOEXEC.union(OFlags::NOCTTY);
 
 impl Errand<'_> {
-    pub(super) fn open(&self, node: u64, flags: u32) -> Result<u64> {
+    pub(super) fn open(&self, node: u64, flags: u32) -> Result<FileAnswer> {
         let held = self.table.node(self.holder, node)?;
         let how = OFlags::from_bits_retain(flags) & PASSED | ALWAYS;
         let open = |how| fs::open(link_of(&held.file), how, Mode::empty());
         let file = match held.kind {
             FileType::RegularFile if flags & FMODE_EXEC != 0 => self.open_program(&held),
-            FileType::RegularFile => self.as_caller(|| open(how)),
+            FileType::RegularFile => self.despite_leases(|| open(how)),
             FileType::Directory => self.as_caller(|| open(how | OFlags::DIRECTORY)),
             _ => Err(Errno::NXIO),
         };
-        self.table.add_opening(self.holder, self.user(), node, file?)
+        let opening = self.table.add_opening(self.holder, self.user(), node, file?)?;
+        let may_cache = !OFlags::from_bits_retain(flags).intersects(OFlags::ACCMODE | OFlags::TRUNC | OFlags::DIRECT);
+        let grant = may_cache.then(|| self.grant_content(opening)).flatten();
+        Ok(FileAnswer::Opened(opening, grant))
     }
 
     /// A view is one mount for all file systems of this node, so their flags are checked here.
@@ -68,7 +71,7 @@ impl Errand<'_> {
         let how = how | asked & (PASSED | OFlags::EXCL) | ALWAYS;
         rustix::process::umask(Mode::from_raw_mode(umask));
         // After ESTALE, the client's kernel looks the name up again.
-        let file = match self.as_caller(|| fs::openat(&directory.file, name, how, Mode::from_raw_mode(mode))) {
+        let file = match self.despite_leases(|| fs::openat(&directory.file, name, how, Mode::from_raw_mode(mode))) {
             Err(Errno::LOOP | Errno::NXIO) => return Err(Errno::STALE),
             opened => opened?,
         };

@@ -46,6 +46,7 @@ impl Errand<'_> {
             device: fs::makedev(stat.stx_rdev_major, stat.stx_rdev_minor) as u32,
             times: [stat.stx_atime, stat.stx_mtime, stat.stx_ctime].map(|time| (time.tv_sec, time.tv_nsec)),
             has_acl: !is_link && has_extended(file, ACL),
+            grant: None,
         }
     }
 

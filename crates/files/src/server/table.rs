@@ -38,6 +38,14 @@ pub(crate) struct Opening {
     pub node: u64,
     /// Held by whoever uses the offset of the description.
     pub offset: Mutex<()>,
+    /// Keeps writers out while a client reads from its cache. It comes with the version of the content.
+    pub lease: Mutex<Option<(Arc<Lease>, u64)>>,
+}
+
+/// A read lease of this node's kernel. It has a description of its own, because that of an opening may go to a program.
+pub(crate) struct Lease {
+    pub file: OwnedFd,
+    pub node: u64,
 }
 
 /// The holder, the node and the process of record locks.
@@ -114,6 +122,11 @@ impl Table {
             share: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARES,
             inner: Mutex::default(),
         })
+    }
+
+    /// How many descriptors one user may cause.
+    pub(super) fn share(&self) -> u64 {
+        self.share
     }
 
     /// A new holder. Its number is random.
@@ -212,10 +225,18 @@ impl Table {
 
     /// Holds a new opening of a node, and returns its number.
     pub(super) fn add_opening(&self, holder: u64, user: u32, node: u64, file: OwnedFd) -> Result<u64> {
-        let (number, offset) = (dunlin_sys::random() | 1, Mutex::new(()));
+        let (number, offset, lease) = (dunlin_sys::random() | 1, Mutex::default(), Mutex::default());
         let mut inner = lock(&self.inner);
         inner.charge(holder, user, self.share)?;
-        let entry = Entry::new(Opening { file, node, offset }, user);
+        let entry = Entry::new(
+            Opening {
+                file,
+                node,
+                offset,
+                lease,
+            },
+            user,
+        );
         inner.openings.entry(number).or_insert(entry).hold(holder);
         Ok(number)
     }

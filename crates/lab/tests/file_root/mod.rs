@@ -1,5 +1,6 @@
 //! A program keeps the files of its first node, on nodes with disks of their own.
 
+mod caches;
 mod deaths;
 mod labs;
 mod locks;
@@ -51,6 +52,18 @@ impl Apart {
         let answers = self.workshop.path(&format!("{name}.answers"));
         std::fs::set_permissions(answers, PermissionsExt::from_mode(0o666)).unwrap();
         agent
+    }
+
+    /// The PID of a node's file service.
+    pub fn service(&self, node: &str) -> i32 {
+        let services = dunlin_sys::procfs::pids().unwrap().filter(|pid| {
+            let read = |name| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
+            read("comm") == "dunlin-files\n" && read("cgroup").contains(&format!("/{}/{node}", self.lab.name()))
+        });
+        let [service] = Vec::from_iter(services)[..] else {
+            panic!("{node} has not one service")
+        };
+        service
     }
 
     /// What a script prints that runs in [`OWN`] on n1.

@@ -203,13 +203,7 @@ fn unused_names_are_closed_at_home() {
         "3000"
     );
     let open = || {
-        let services = dunlin_sys::procfs::pids().unwrap().filter(|pid| {
-            let read = |name| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
-            read("comm") == "dunlin-files\n" && read("cgroup").contains(&format!("/{}/n1", it.lab.name()))
-        });
-        let [service] = Vec::from_iter(services)[..] else {
-            panic!("n1 has not one service")
-        };
+        let service = it.service("n1");
         let links = std::fs::read_dir(format!("/proc/{service}/fd")).unwrap().flatten();
         let links = links.filter_map(|fd| std::fs::read_link(fd.path()).ok());
         links

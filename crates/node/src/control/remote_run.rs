@@ -36,6 +36,7 @@ pub fn start(node: &Node, starter: Starter, mut spec: RunSpec, stream: &UnixStre
         // If the caller has gone, the program gets a hang-up.
         let _ = frame::write(&mut &*stream, &other_files(&peers.name(to), "upgrade dunlin there"));
     }
+    peers.await_caches();
     let mut there = peers.open(to, Purpose::Run(starter)).map_err(|e| unreachable(&e))?;
     let asked = frame::write(&mut there, &bounds).and_then(|()| frame::write(&mut there, &spec));
     asked.map_err(|e| {

@@ -1,6 +1,6 @@
 //! The requests between the node of a caller and the node of an object. Each may be repeated.
 
-use crate::peers::request;
+use crate::peers::{Request, request};
 use crate::queues::messages::LevelReading;
 use dunlin_nest::deputy::messages::{CallProgress, RemoteCall, Ticket};
 use dunlin_process::relaying::QueueRef;
@@ -18,7 +18,11 @@ pub struct MakeCall {
     pub call: RemoteCall,
 }
 
-request!(MakeCall, "ipc call", (CallProgress, Option<LevelReading>));
+impl Request for MakeCall {
+    const NAME: &'static str = "ipc call";
+    const IS_OF_PROGRAMS: bool = true;
+    type Reply = (CallProgress, Option<LevelReading>);
+}
 
 /// Waits a while for blocked calls of the calling node to return.
 #[derive(Debug, Serialize, Deserialize)]

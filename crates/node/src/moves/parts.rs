@@ -3,6 +3,7 @@
 //! A [`Part`] makes one object for each side of a move, which holds its state. The stages call these objects in the order
 //! of [`Parts::new`], and name none of them. Each method does nothing by default.
 
+mod caches;
 mod locks;
 mod relays;
 mod segments;
@@ -39,6 +40,7 @@ impl Parts {
     /// - Sockets are after streams and relays, so that they are checked while those are [captured](capture).
     pub(super) fn new(basics: &Basics, needs: &Needs, router: &Arc<Router>) -> Parts {
         Parts(vec![
+            Box::new(caches::CachesPart::new(basics)),
             Box::new(streams::StreamsPart::new(needs)),
             Box::new(relays::RelaysPart::new(needs)),
             Box::new(sockets::SocketsPart::new(basics, needs)),

@@ -16,6 +16,8 @@ use std::sync::{Arc, Weak};
 pub trait Request: Serialize + DeserializeOwned {
     /// The name on the wire. It must never change.
     const NAME: &'static str;
+    /// Whether it or its reply carries something that a program has said. That must not overtake its changes to files.
+    const IS_OF_PROGRAMS: bool = false;
     /// The answer if the request was carried out.
     type Reply: Serialize + DeserializeOwned;
 }
@@ -78,7 +80,7 @@ type Serve = Box<dyn Fn(Slot, &[u8]) -> Answer + Send + Sync>;
 
 /// The requests that a daemon answers, by name.
 #[derive(Default)]
-pub struct Services(BTreeMap<&'static str, Serve>);
+pub struct Services(BTreeMap<&'static str, (Serve, bool)>);
 
 impl Services {
     /// Answers requests of type `R` with `serve`. Only a weak reference to `part` is kept; after `part` is dropped,
@@ -106,7 +108,7 @@ impl Services {
                 Err(failure) => Answer::Failed(failure),
             }
         };
-        let before = self.0.insert(R::NAME, Box::new(serve));
+        let before = self.0.insert(R::NAME, (Box::new(serve), R::IS_OF_PROGRAMS));
         assert!(before.is_none(), "two services for the request {:?}", R::NAME);
     }
 
@@ -114,6 +116,11 @@ impl Services {
     pub(crate) fn answer(&self, from: Slot, call: &Call) -> Answer {
         self.0
             .get(call.name())
-            .map_or(Answer::Unknown, |serve| serve(from, &call.body))
+            .map_or(Answer::Unknown, |(serve, _)| serve(from, &call.body))
+    }
+
+    /// See [`Request::IS_OF_PROGRAMS`].
+    pub(crate) fn is_of_programs(&self, call: &Call) -> bool {
+        self.0.get(call.name()).is_some_and(|(_, is_it)| *is_it)
     }
 }

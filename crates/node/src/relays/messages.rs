@@ -1,6 +1,6 @@
 //! The requests between the two sides of a relay.
 
-use crate::peers::request;
+use crate::peers::{Request, request};
 use dunlin_process::relaying::{Original, Role};
 use dunlin_proto::stream::StreamRef;
 use serde::{Deserialize, Serialize};
@@ -45,4 +45,8 @@ pub struct WakeRelay {
 request!(WakeRelay, "relay-wake", bool);
 
 // The reply is `None` if the relay has ended.
-request!(Exchange, "relay-exchange", Option<Exchanged>);
+impl Request for Exchange {
+    const NAME: &'static str = "relay-exchange";
+    const IS_OF_PROGRAMS: bool = true;
+    type Reply = Option<Exchanged>;
+}

@@ -81,6 +81,7 @@ impl FileRoots {
         });
         let (identity, wishes) = link?.listen()?;
         check_version(identity)?;
+        self.peers.barrier.arm(state_dir)?;
         let weak = Arc::downgrade(self);
         ticker::spawn("wishes", move || {
             for wish in wishes {
@@ -91,6 +92,7 @@ impl FileRoots {
                 tracing::error!(
                     "the file service has ended: programs here have lost the files of other nodes, and the other way round"
                 );
+                this.peers.barrier.disarm();
                 *lock(&this.service.identity) = None;
             }
         })?;
@@ -146,7 +148,7 @@ impl FileRoots {
         under_way.extend(ticker::spawn("wish", work).ok().map(|()| wish));
     }
 
-    fn connect(self: &Arc<Self>, node: Slot) -> io::Result<()> {
+    pub(super) fn connect(self: &Arc<Self>, node: Slot) -> io::Result<()> {
         let service = self.service()?;
         let (key, ticket) = self.peers.ask(node, &OpenFiles { service }).map_err(io::Error::other)?;
         let mut stream = self.peers.connect_plain(node)?;

@@ -190,6 +190,12 @@ impl Examiner {
     /// Each request has a few plans, so that its size and the time for the answer do not grow with the tree.
     fn send_to_examine(&self, plans: &[&ProcessPlan], to: Slot) -> Result<Vec<Obstacle>, Failure> {
         const AT_ONCE: usize = 8;
+        /// The destination may have to start its file service, load FUSE and mount a view.
+        const WITH_FILES_WITHIN: Duration = Duration::from_secs(30);
+        let within = match plans.iter().any(|plan| plan.file_root.is_some_and(|node| node != to)) {
+            true => WITH_FILES_WITHIN,
+            false => crate::peers::ANSWER_WITHIN,
+        };
         let mut named = plans.iter().map(|plan| plan.outline());
         let mut all = Vec::new();
         loop {
@@ -197,7 +203,7 @@ impl Examiner {
             if plans.is_empty() {
                 return Ok(all);
             }
-            let examined = self.peers.ask(to, &Examine { plans });
+            let examined = self.peers.ask_within(to, &Examine { plans }, within);
             all.extend(examined.map_err(|error| unreachable(&error))?);
         }
     }

@@ -1,0 +1,201 @@
+//! Lets the kernel cache what the server grants, and has it drop what has changed.
+//!
+//! Attributes are dropped at once. That stops every path and every read at this service. A name needs the lock of its
+//! directory, which a request may hold that waits for the server. So names have a thread of their own.
+
+use super::ledger::{Ledger, Stale, TAKEN_WITHIN};
+use crate::wire::{Changes, EntryName, Grant, TERM};
+use dunlin_proto::frame;
+use dunlin_sys::mutex::lock;
+use dunlin_transport::Channel;
+use fuser::{FopenFlags, INodeNo, Notifier};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
+
+/// How long the kernel may keep what was granted. It is told to drop it much earlier.
+pub(super) const GRANTED_FOR: Duration = Duration::from_secs(3600);
+/// When an invalidation is repeated that a reply may have overtaken.
+const REPEATS: [Duration; 2] = [Duration::from_millis(20), TAKEN_WITHIN];
+
+pub(super) struct Caches {
+    kernel: Arc<KernelCaches>,
+    jobs: Sender<Job>,
+}
+
+#[derive(Default)]
+struct KernelCaches {
+    ledger: Mutex<Ledger>,
+    notifier: OnceLock<Notifier>,
+}
+
+/// Names to be dropped, and who is told when that is done.
+type Job = (Vec<Stale>, Sender<()>);
+
+impl Caches {
+    pub fn new() -> Caches {
+        let (kernel, (jobs, queue)) = (Arc::<KernelCaches>::default(), channel());
+        let shared = kernel.clone();
+        crate::spawn("names", move || shared.work(&queue));
+        Caches { kernel, jobs }
+    }
+
+    pub fn notify_by(&self, notifier: Notifier) {
+        let _ = self.kernel.notifier.set(notifier);
+    }
+
+    /// Hold it until the kernel has got the reply with a grant, so that no invalidation comes before.
+    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        lock(&self.kernel.ledger)
+    }
+
+    /// Notes a handle of a regular file, and returns how the kernel is to read through it.
+    pub fn open(&self, node: u64, handle: u64, grant: Option<Grant>) -> FopenFlags {
+        let mut ledger = self.ledger();
+        let Some(version) = ledger.accept(grant).and_then(|it| it.content) else {
+            if ledger.open_direct(node, handle) {
+                self.kernel.drop_attributes(node);
+            }
+            return FopenFlags::FOPEN_DIRECT_IO;
+        };
+        if !ledger.lease(node, handle, version) {
+            drop(ledger);
+            // The kernel would drop them only when the caller wakes, which may be after another open.
+            if self.kernel.notify(|it| it.inval_inode(INodeNo(node), 0, 0)) {
+                self.ledger().emptied(node, handle, version);
+            } else {
+                return FopenFlags::empty();
+            }
+        }
+        FopenFlags::FOPEN_KEEP_CACHE
+    }
+
+    pub fn close(&self, node: u64, handle: u64) {
+        let mut ledger = self.ledger();
+        if ledger.close(node, handle) {
+            self.kernel.drop_attributes(node);
+        }
+    }
+
+    /// Has the kernel look a name up at its next use. The caller must not be a request that holds the directory.
+    pub fn expire(&self, at: &EntryName) {
+        self.kernel.expire(at.parent, &at.name);
+    }
+
+    /// The same for a request. The kernel gives the new name of a renamed file the time limit of the old one.
+    pub fn expire_soon(&self, names: [EntryName; 2]) {
+        let stale = names.map(|at| Stale {
+            node: at.parent,
+            attributes: false,
+            names: vec![at.name],
+            is_recent: false,
+        });
+        let _ = self.jobs.send((stale.into(), channel().0));
+    }
+
+    /// Caches until `until`, or until the room is used up, and then drops everything. `greeted` is a time before the
+    /// server has heard of this connection. `has_room` learns how many nodes the view may hold.
+    pub fn follow(&self, mut channel: Channel, greeted: Instant, until: Instant, has_room: impl Fn(u32)) {
+        let result = self.listen(&mut channel, greeted, until, has_room);
+        let _ = self.drop_stale(Ledger::end).recv();
+        self.ledger().confirm();
+        if let Err(error) = result.and_then(|()| confirm(&mut channel, false)) {
+            tracing::debug!(%error, "the caches of a view were dropped early");
+        }
+    }
+
+    fn listen(
+        &self,
+        channel: &mut Channel,
+        greeted: Instant,
+        until: Instant,
+        has_room: impl Fn(u32),
+    ) -> io::Result<()> {
+        // The term counts from the last message that the server is known to have got.
+        let (mut spoke, mut term_ends) = (greeted, greeted + TERM);
+        loop {
+            let changes: Changes = crate::read_by(channel, term_ends)?;
+            term_ends = spoke + TERM;
+            has_room(changes.room);
+            let done = self.drop_stale(|ledger| ledger.receive(&changes));
+            let left = term_ends.saturating_duration_since(Instant::now());
+            done.recv_timeout(left).map_err(|_| io::ErrorKind::TimedOut)?;
+            self.ledger().confirm();
+            spoke = Instant::now();
+            if spoke > until || self.ledger().is_full() {
+                return Ok(());
+            }
+            confirm(channel, true)?;
+        }
+    }
+
+    /// Drops the attributes. The result tells when the names are dropped too.
+    fn drop_stale(&self, which: impl FnOnce(&mut Ledger) -> Vec<Stale>) -> Receiver<()> {
+        let mut ledger = self.ledger();
+        let (stale, (tell, done)) = (which(&mut ledger), channel());
+        for one in stale.iter().filter(|it| it.attributes) {
+            self.kernel.drop_attributes(one.node);
+        }
+        let _ = self.jobs.send((stale, tell));
+        done
+    }
+}
+
+/// Tells the server that the last changes were dropped, and whether the view goes on caching.
+fn confirm(channel: &mut Channel, goes_on: bool) -> io::Result<()> {
+    frame::write(channel, &goes_on)?;
+    channel.flush()
+}
+
+impl KernelCaches {
+    fn notify(&self, send: impl FnOnce(&Notifier) -> io::Result<()>) -> bool {
+        self.notifier.get().is_some_and(|notifier| send(notifier).is_ok())
+    }
+
+    fn drop_attributes(&self, node: u64) {
+        self.notify(|it| it.inval_inode(INodeNo(node), -1, 0));
+    }
+
+    /// The name stays in use until a lookup finds that it has changed. A process that works below it keeps its path.
+    fn expire(&self, directory: u64, name: &[u8]) {
+        self.notify(|it| it.expire_entry(INodeNo(directory), OsStr::from_bytes(name)));
+    }
+
+    fn expire_all(&self, stale: &[Stale]) {
+        for one in stale {
+            one.names.iter().for_each(|name| self.expire(one.node, name));
+        }
+    }
+
+    fn work(&self, jobs: &Receiver<Job>) {
+        let mut repeats: BTreeMap<Instant, Vec<Stale>> = BTreeMap::new();
+        loop {
+            while let Some(due) = repeats.first_entry().filter(|it| *it.key() <= Instant::now()) {
+                let stale = due.remove();
+                self.expire_all(&stale);
+                let ledger = lock(&self.ledger);
+                for one in stale.iter().filter(|it| it.attributes && !ledger.is_open(it.node)) {
+                    self.drop_attributes(one.node);
+                }
+            }
+            let next = repeats.keys().next();
+            match jobs.recv_timeout(next.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()))) {
+                Ok((mut stale, done)) => {
+                    self.expire_all(&stale);
+                    let _ = done.send(());
+                    stale.retain(|it| it.is_recent);
+                    for after in REPEATS.into_iter().filter(|_| !stale.is_empty()) {
+                        let due = repeats.entry(Instant::now() + after);
+                        due.or_default().extend_from_slice(&stale);
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! Keeps account of what the kernel may have cached. It makes no system call.
+
+use crate::wire::{Changes, Grant, Stamp};
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+/// A thread takes the reply to its request within this time.
+pub(super) const TAKEN_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    /// The last changes that have come. `None` while the view does not follow.
+    received: Option<Stamp>,
+    /// The last changes that the kernel has dropped. `None` while it has nothing cached.
+    dropped: Option<Stamp>,
+    /// The count of `dropped` at the last heartbeat.
+    settled: u64,
+    nodes: HashMap<u64, Granted>,
+    /// How many nodes and names were granted to this follower, and how many may be.
+    used: usize,
+    room: usize,
+    /// The version of the pages of each file.
+    contents: HashMap<u64, u64>,
+    /// The handles of each regular file.
+    open: HashMap<u64, HashMap<u64, Reading>>,
+    threads: HashMap<u32, Walker>,
+}
+
+struct Granted {
+    has_attributes: bool,
+    names: HashSet<Vec<u8>>,
+    last: Instant,
+}
+
+/// How the kernel reads through a handle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reading {
+    /// It asks for each read.
+    Direct,
+    /// It uses its pages, and the server keeps writers out.
+    Leased,
+    /// It uses its pages, but asks for the attributes before each read.
+    Recalled,
+}
+
+/// What is known of the paths that a thread walks.
+#[derive(Clone, Copy)]
+enum Walker {
+    /// They have begun after this count of changes was dropped.
+    After(u64),
+    /// The kernel walks its path again, and looks up each name.
+    Retries,
+}
+
+/// What the kernel must drop of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Stale {
+    pub node: u64,
+    pub attributes: bool,
+    pub names: Vec<Vec<u8>>,
+    /// Whether a reply about it may be on its way. The kernel would take that after the invalidation.
+    pub is_recent: bool,
+}
+
+impl Ledger {
+    /// The grant, if it holds. A change that has overtaken it may be of its node.
+    pub fn accept(&self, grant: Option<Grant>) -> Option<Grant> {
+        grant.filter(|it| Some(it.stamp) == self.received && !self.is_full())
+    }
+
+    pub fn follows(&self) -> bool {
+        self.received.is_some()
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.used > self.room
+    }
+
+    pub fn add_name(&mut self, directory: u64, name: &[u8]) {
+        self.used += usize::from(self.granted(directory).names.insert(name.to_vec()));
+    }
+
+    /// Returns whether the kernel may keep the attributes. It reads and seeks by the size of an open file, which needs a lease.
+    pub fn add_attributes(&mut self, node: u64) -> bool {
+        let may = !self.is_open(node) || self.is_leased(node);
+        if may {
+            self.granted(node).has_attributes = true;
+        }
+        may
+    }
+
+    /// Notes a handle. Returns whether the kernel must drop the attributes.
+    pub fn open_direct(&mut self, node: u64, handle: u64) -> bool {
+        let is_first = !self.is_open(node);
+        self.open.entry(node).or_default().insert(handle, Reading::Direct);
+        self.lose_attributes(node) || is_first
+    }
+
+    /// Notes a lease for a handle. Returns whether the kernel's pages are of this version.
+    pub fn lease(&mut self, node: u64, handle: u64, version: u64) -> bool {
+        self.open.entry(node).or_default().insert(handle, Reading::Leased);
+        let is_known = self.contents.get(&node) == Some(&version);
+        if !is_known {
+            self.forget(node);
+        }
+        is_known
+    }
+
+    /// The kernel has dropped the pages of a file, and will read them anew.
+    pub fn emptied(&mut self, node: u64, handle: u64, version: u64) {
+        if self.reading(node, handle) == Some(Reading::Leased) {
+            self.contents.insert(node, version);
+        }
+    }
+
+    /// Returns whether the kernel must drop the attributes.
+    pub fn close(&mut self, node: u64, handle: u64) -> bool {
+        let Some(handles) = self.open.get_mut(&node) else {
+            return false;
+        };
+        handles.remove(&handle);
+        if handles.is_empty() {
+            self.open.remove(&node);
+            return false;
+        }
+        self.lose_attributes(node)
+    }
+
+    /// The version of a file's content, while a lease keeps it.
+    pub fn leased_version(&self, node: u64) -> Option<u64> {
+        self.contents.get(&node).copied().filter(|_| self.is_leased(node))
+    }
+
+    pub fn is_open(&self, node: u64) -> bool {
+        self.open.contains_key(&node)
+    }
+
+    /// Whether reads through a handle would use pages that no lease protects.
+    pub fn lacks_lease(&self, node: u64, handle: u64) -> bool {
+        self.reading(node, handle) == Some(Reading::Recalled) && !self.is_leased(node)
+    }
+
+    /// The kernel has no pages of this node any more.
+    pub fn forget(&mut self, node: u64) {
+        self.contents.remove(&node);
+    }
+
+    pub fn receive(&mut self, changes: &Changes) -> Vec<Stale> {
+        (self.received, self.room) = (Some(changes.stamp), changes.room as usize);
+        self.dropped.get_or_insert(changes.stamp);
+        if changes.nodes.is_empty() {
+            self.settled = changes.stamp.changes;
+        }
+        changes.nodes.iter().for_each(|node| self.forget(*node));
+        changes.nodes.iter().filter_map(|node| self.recall(*node)).collect()
+    }
+
+    /// The view follows no more. Pages stay, because their version is compared at the next lease.
+    pub fn end(&mut self) -> Vec<Stale> {
+        (self.received, self.used) = (None, 0);
+        let all = Vec::from_iter(self.nodes.keys().chain(self.open.keys()).copied());
+        all.into_iter().filter_map(|node| self.recall(node)).collect()
+    }
+
+    /// The kernel has dropped all that [`Ledger::receive`] or [`Ledger::end`] has returned.
+    pub fn confirm(&mut self) {
+        self.dropped = self.received;
+        if self.dropped.is_none() {
+            (self.settled, self.threads) = (0, HashMap::new());
+        }
+    }
+
+    /// The changes that were dropped before a thread has walked the path of its request. `None` if no cached name was used.
+    pub fn known_to(&mut self, thread: u32) -> Option<Stamp> {
+        let dropped = self.dropped?;
+        let changes = match self.threads.insert(thread, Walker::After(dropped.changes)) {
+            Some(Walker::Retries) => return None,
+            Some(Walker::After(changes)) => changes.max(self.settled),
+            None => self.settled,
+        };
+        Some(Stamp { changes, ..dropped })
+    }
+
+    /// The request of a thread has got ESTALE. The kernel tries only once more.
+    pub fn retries(&mut self, thread: u32) {
+        self.threads.insert(thread, Walker::Retries);
+    }
+
+    /// A lookup has ended the walk of a thread.
+    pub fn gives_up(&mut self, thread: u32) {
+        if matches!(self.threads.get(&thread), Some(Walker::Retries)) {
+            self.threads.remove(&thread);
+        }
+    }
+
+    fn granted(&mut self, node: u64) -> &mut Granted {
+        let last = Instant::now();
+        let granted = self.nodes.entry(node).or_insert_with(|| {
+            self.used += 1;
+            Granted {
+                has_attributes: false,
+                names: HashSet::new(),
+                last,
+            }
+        });
+        granted.last = last;
+        granted
+    }
+
+    fn reading(&self, node: u64, handle: u64) -> Option<Reading> {
+        self.open.get(&node)?.get(&handle).copied()
+    }
+
+    fn is_leased(&self, node: u64) -> bool {
+        let handles = self.open.get(&node);
+        handles.is_some_and(|all| all.values().any(|it| *it == Reading::Leased))
+    }
+
+    /// An invalidation makes the kernel ignore attributes that are on their way. So there is none without need.
+    fn lose_attributes(&mut self, node: u64) -> bool {
+        let is_leased = self.is_leased(node);
+        let granted = self.nodes.get_mut(&node).filter(|_| !is_leased);
+        granted.is_some_and(|it| std::mem::take(&mut it.has_attributes))
+    }
+
+    fn recall(&mut self, node: u64) -> Option<Stale> {
+        for reading in self.open.get_mut(&node).into_iter().flat_map(HashMap::values_mut) {
+            if *reading == Reading::Leased {
+                *reading = Reading::Recalled;
+            }
+        }
+        let granted = self.nodes.remove(&node)?;
+        Some(Stale {
+            node,
+            attributes: granted.has_attributes,
+            names: granted.names.into_iter().collect(),
+            is_recent: granted.last.elapsed() < TAKEN_WITHIN,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: u64 = 7;
+
+    fn stamp(changes: u64) -> Stamp {
+        Stamp { follower: 1, changes }
+    }
+
+    fn tell(ledger: &mut Ledger, changes: u64, nodes: &[u64]) -> Vec<Stale> {
+        let (stamp, nodes, room) = (stamp(changes), nodes.to_vec(), 4);
+        ledger.receive(&Changes { stamp, nodes, room })
+    }
+
+    fn following() -> Ledger {
+        let mut ledger = Ledger::default();
+        tell(&mut ledger, 0, &[]);
+        ledger
+    }
+
+    #[test]
+    fn a_grant_holds_only_with_the_present_stamp_and_while_there_is_room() {
+        let holds = |ledger: &Ledger, stamp| {
+            let grant = Grant {
+                stamp,
+                name: true,
+                attributes: true,
+                content: None,
+            };
+            ledger.accept(Some(grant)).is_some()
+        };
+        let mut ledger = following();
+        assert!(holds(&ledger, stamp(0)));
+        tell(&mut ledger, 1, &[FILE]);
+        assert_eq!([0, 1, 2].map(|it| holds(&ledger, stamp(it))), [false, true, false]);
+        assert!(!holds(
+            &ledger,
+            Stamp {
+                follower: 2,
+                changes: 1
+            }
+        ));
+        (0..4).for_each(|name| ledger.add_name(2, &[name]));
+        assert!(!holds(&ledger, stamp(1)));
+        assert_eq!(ledger.end()[0].names.len(), 4);
+        assert!(!holds(&ledger, stamp(1)));
+    }
+
+    #[test]
+    fn the_attributes_of_an_open_file_are_kept_only_under_a_lease() {
+        let mut ledger = following();
+        assert!(ledger.add_attributes(FILE));
+        assert!(ledger.open_direct(FILE, 1) && !ledger.add_attributes(FILE));
+        assert!(!ledger.open_direct(FILE, 2));
+        ledger.lease(FILE, 3, 0);
+        assert!(ledger.add_attributes(FILE) && !ledger.close(FILE, 2));
+        assert!(ledger.close(FILE, 3) && !ledger.add_attributes(FILE));
+        assert!(!ledger.close(FILE, 1) && ledger.add_attributes(FILE));
+    }
+
+    #[test]
+    fn pages_outlast_a_follower_but_not_a_change() {
+        let mut ledger = following();
+        assert!(!ledger.lease(FILE, 1, 50));
+        ledger.emptied(FILE, 1, 50);
+        ledger.end();
+        assert!(ledger.lacks_lease(FILE, 1));
+        tell(&mut ledger, 0, &[]);
+        assert!(ledger.lease(FILE, 2, 50) && !ledger.lacks_lease(FILE, 1));
+        tell(&mut ledger, 1, &[FILE]);
+        ledger.emptied(FILE, 2, 50);
+        assert!(ledger.lacks_lease(FILE, 2) && !ledger.lease(FILE, 2, 50));
+    }
+
+    #[test]
+    fn a_walk_that_may_have_met_an_old_name_is_checked_once() {
+        let mut ledger = following();
+        tell(&mut ledger, 1, &[2]);
+        ledger.confirm();
+        assert_eq!(ledger.known_to(100), Some(stamp(0)));
+        ledger.retries(100);
+        assert_eq!(ledger.known_to(100), None);
+        assert_eq!(ledger.known_to(100), Some(stamp(1)));
+        tell(&mut ledger, 1, &[]);
+        assert_eq!(ledger.known_to(200), Some(stamp(1)));
+    }
+}

@@ -1,0 +1,198 @@
+//! Decides what a client may cache. A node is watched before its state is read, so no change falls between the two.
+
+use super::leases::Leases;
+use super::table::{Node, stat_of};
+use super::watches::Watches;
+use super::{Errand, link_of};
+use crate::local::{self, FileSystem, since_1970};
+use crate::wire::{EntryName, FileAnswer, Grant, NodeAttributes, Stamp};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::sigwait::SignalFd;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, StatxFlags};
+use rustix::io::{Errno, Result};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a directory must be quiet before its missing names are cached. A program that looks in vain often waits for
+/// the name.
+const LONG_QUIET_FOR: Duration = Duration::from_secs(60);
+
+/// What keeps the caches of other nodes right.
+pub(crate) struct Coherence {
+    pub watches: Watches,
+    leases: Leases,
+    /// When the nest was made, since 1970.
+    began: Duration,
+}
+
+/// A node that is watched.
+struct Watched {
+    file_system: FileSystem,
+    /// Its ctime.
+    changed: Duration,
+    age: Duration,
+}
+
+impl Coherence {
+    /// `breaks` has the signal of leases.
+    pub(super) fn start(root: &OwnedFd, breaks: SignalFd) -> io::Result<Arc<Coherence>> {
+        let mounts = fs::openat(root, "proc/1/mountinfo", OFlags::CLOEXEC, Mode::empty())?;
+        let this = Arc::new(Coherence {
+            watches: Watches::new()?,
+            leases: Leases::default(),
+            began: since_1970(fs::statx(root, "proc", AtFlags::empty(), StatxFlags::CTIME)?.stx_ctime),
+        });
+        let (watching, recalling) = (this.clone(), this.clone());
+        std::thread::Builder::new().name("watches".into()).spawn(move || {
+            let watches = &watching.watches;
+            loop {
+                let mut fds = [
+                    PollFd::new(&watches.inotify, PollFlags::IN),
+                    PollFd::new(&mounts, PollFlags::PRI),
+                ];
+                match poll(&mut fds, None).is_ok() && !fds[1].revents().is_empty() {
+                    true => watches.announce_all(),
+                    false => watches.collect(),
+                }
+            }
+        })?;
+        std::thread::Builder::new().name("leases".into()).spawn(move || {
+            loop {
+                let _ = poll(&mut [PollFd::new(&breaks, PollFlags::IN)], None);
+                breaks.drain();
+                recalling.leases.recall(&recalling.watches);
+            }
+        })?;
+        Ok(this)
+    }
+
+    /// A number that changes with the content of a file. `None` if a lease does not prove that it has no writer.
+    fn version(&self, watched: &Watched, stamp: Stamp) -> Option<u64> {
+        let changed = watched.changed.as_nanos() as u64;
+        match watched.file_system {
+            // A write through a mapping need not change its times. Only the watch notices it.
+            FileSystem::Memory => Some(changed ^ stamp.follower),
+            // A lease overlooks mappings there. But a file that is opened for writing is copied up, and gets a new ctime.
+            FileSystem::Overlay if watched.changed >= self.began => None,
+            _ => Some(changed),
+        }
+    }
+}
+
+impl Errand<'_> {
+    pub(super) fn look_up(&self, at: &EntryName) -> Result<FileAnswer> {
+        let Some(stamp) = self.stamp() else {
+            return self.find(at.parent, &at.name).map(FileAnswer::Node);
+        };
+        let directory = self.watch(at.parent, &*self.directory(at.parent, &at.name)?);
+        let grant = Grant {
+            stamp,
+            name: directory.is_some(),
+            attributes: false,
+            content: None,
+        };
+        match self.find(at.parent, &at.name) {
+            Ok(found) => Ok(FileAnswer::Node(self.watched_attributes(found.node, grant).unwrap_or(
+                NodeAttributes {
+                    grant: Some(grant),
+                    ..found
+                },
+            ))),
+            Err(Errno::NOENT) if directory.is_some_and(|it| it.age > LONG_QUIET_FOR) => Ok(FileAnswer::Missing(grant)),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) fn granted_attributes(&self, node: u64) -> Result<NodeAttributes> {
+        let grant = self.stamp().map(|stamp| Grant {
+            stamp,
+            name: false,
+            attributes: false,
+            content: None,
+        });
+        let watched = grant.and_then(|grant| self.watched_attributes(node, grant));
+        watched.map_or_else(|| self.attributes(node), Ok)
+    }
+
+    /// Takes a lease that lasts as long as the opening, if the file has no writer.
+    pub(super) fn grant_content(&self, opening: u64) -> Option<Grant> {
+        let (coherence, opening) = (self.coherence?, self.table.held_opening(self.holder, opening).ok()?);
+        let node = self.table.node(self.holder, opening.node).ok();
+        let (node, stamp) = (node.filter(|it| it.kind == FileType::RegularFile)?, self.stamp()?);
+        let version = coherence.version(&self.watch(opening.node, &node)?, stamp)?;
+        *lock(&opening.lease) = Some((coherence.leases.take(opening.node, &node)?, version));
+        // A writer may have come and gone before the lease. Its event then counts.
+        (self.stamp()? == stamp).then_some(Grant {
+            stamp,
+            name: false,
+            attributes: true,
+            content: Some(version),
+        })
+    }
+
+    /// The attributes of an opening's file, with a new lease if there can be one.
+    pub(super) fn renew(&self, opening: u64) -> Result<NodeAttributes> {
+        let (node, grant) = (
+            self.table.held_opening(self.holder, opening)?.node,
+            self.grant_content(opening),
+        );
+        self.attributes(node).map(|found| NodeAttributes { grant, ..found })
+    }
+
+    pub(super) fn digest(&self, opening: u64) -> Result<FileAnswer> {
+        let opening = self.table.held_opening(self.holder, opening)?;
+        let (lease, version) = lock(&opening.lease).clone().ok_or(Errno::AGAIN)?;
+        let digest = local::digest(&lease.file)?;
+        let is_unchanged = dunlin_sys::leases::stands(lease.file.as_fd());
+        is_unchanged
+            .then_some(FileAnswer::Digest(version, digest))
+            .ok_or(Errno::AGAIN)
+    }
+
+    /// Opens a file. With O_NONBLOCK, a lease gives EAGAIN, which the caller must not get for one of ours.
+    pub(super) fn despite_leases(&self, open: impl Fn() -> Result<OwnedFd>) -> Result<OwnedFd> {
+        const ATTEMPTS: usize = 8;
+        for _ in 1..ATTEMPTS {
+            match (self.as_caller(&open), self.coherence) {
+                (Err(Errno::AGAIN), Some(coherence)) => coherence.leases.recall(&coherence.watches),
+                (result, _) => return result,
+            }
+        }
+        self.as_caller(open)
+    }
+
+    fn stamp(&self) -> Option<Stamp> {
+        self.coherence?.watches.stamp(self.holder)
+    }
+
+    fn watched_attributes(&self, node: u64, grant: Grant) -> Option<NodeAttributes> {
+        self.watch(node, &*self.table.node(self.holder, node).ok()?)?;
+        let grant = Some(Grant {
+            attributes: true,
+            ..grant
+        });
+        self.attributes(node)
+            .ok()
+            .map(|found| NodeAttributes { grant, ..found })
+    }
+
+    /// Watches a node, if it is quiet and all of its changes pass through this kernel.
+    fn watch(&self, number: u64, node: &Node) -> Option<Watched> {
+        let ctime = stat_of(&node.file).ok()?.stx_ctime;
+        let (changed, age, is_directory) = (since_1970(ctime), local::age(ctime)?, node.kind == FileType::Directory);
+        if !is_directory && !matches!(node.kind, FileType::RegularFile | FileType::Symlink) {
+            return None;
+        }
+        let (file_system, watches) = (local::file_system(&node.file)?, &self.coherence?.watches);
+        let is_watched = watches.add(self.holder, number, &link_of(&node.file), is_directory);
+        // The ctime stands for the content, so it must be that which the watch has begun with.
+        (is_watched && since_1970(stat_of(&node.file).ok()?.stx_ctime) == changed).then_some(Watched {
+            file_system,
+            changed,
+            age,
+        })
+    }
+}

@@ -1,0 +1,241 @@
+//! Other nodes cache the files of a file root, and see each change.
+
+use super::{Apart, does};
+use crate::support::agent::Agent;
+use crate::support::until;
+use rustix::process::{Pid, Signal, kill_process};
+use std::time::Duration;
+
+/// Long enough for an old answer to come from a cache. A right one comes only after the service has continued.
+const A_WHILE: Duration = Duration::from_millis(300);
+
+/// A lab in which `memory` is a tmpfs. The content of a new file is not cached on the lab's overlay.
+fn with_memory(name: &str) -> Apart {
+    let it = Apart::new(name);
+    it.at_home("mkdir memory; mount -t tmpfs tmpfs memory");
+    it
+}
+
+fn signal(it: &Apart, node: &str, signal: Signal) {
+    kill_process(Pid::from_raw(it.service(node)).unwrap(), signal).unwrap();
+}
+
+/// Repeats a command of an agent on n2 until it needs no file service.
+fn warm(it: &Apart, agent: &mut Agent, command: &str) -> String {
+    let mut answer = None;
+    until(&format!("{command} is cached"), || {
+        agent.ask(command);
+        signal(it, "n2", Signal::STOP);
+        agent.send(command);
+        answer = agent.answer_within(A_WHILE);
+        signal(it, "n2", Signal::CONT);
+        if answer.is_none() {
+            agent.answer();
+        }
+        answer.is_some()
+    });
+    answer.unwrap()
+}
+
+#[test]
+fn a_reader_sees_each_kind_of_writer_at_once() {
+    let it = with_memory("cache-writers");
+    let [mut near, mut reader, mut third] = ["near", "reader", "third"].map(|name| it.agent(name));
+    it.lab.move_process(reader.pid, "n2");
+    it.lab.move_process(third.pid, "n3");
+    it.at_home("cd memory; for name in 0 1 2 3 4 5; do printf old >$name; done");
+    let writers = [
+        ("near", "fd = os.open(name, os.O_WRONLY); os.write(fd, b'new')", "new"),
+        ("near", "os.truncate(name, 1)", "o"),
+        (
+            "near",
+            "with open(name, 'r+b') as file: pages = mmap.mmap(file.fileno(), 3); pages[:] = b'map'",
+            "map",
+        ),
+        (
+            "third",
+            "os.write(os.open(name, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK), b'er')",
+            "older",
+        ),
+        ("third", "os.close(os.open(name, os.O_WRONLY | os.O_TRUNC))", ""),
+        ("reader", "os.write(os.open(name, os.O_WRONLY), b'own')", "own"),
+    ];
+    let read = "os.pread(cached, 9, 0).decode(), os.lseek(cached, 0, os.SEEK_END)";
+    for (name, (writer, write, text)) in writers.into_iter().enumerate() {
+        let name = format!("name = 'memory/{name}'");
+        does(
+            &mut reader,
+            &[&name, "time.sleep(max(0, os.stat(name).st_ctime + 1.1 - time.time()))"],
+        );
+        until("the handle uses the cache", || {
+            does(&mut reader, &["cached = os.open(name, os.O_RDONLY)"]);
+            is_leased(&reader.ask("os.stat(name).st_ino"))
+        });
+        assert_eq!(warm(&it, &mut reader, read), "('old', 3)");
+        let agent = match writer {
+            "near" => &mut near,
+            "third" => &mut third,
+            _ => &mut reader,
+        };
+        does(agent, &[&name, write]);
+        assert_eq!(reader.ask(read), format!("('{text}', {})", text.len()), "{write}");
+    }
+    // A writer that stays is seen without any event.
+    does(
+        &mut reader,
+        &["time.sleep(1.1); cached = os.open('memory/2', os.O_RDONLY)"],
+    );
+    for text in ["one", "two"] {
+        does(&mut near, &[&format!("pages[:] = b'{text}'")]);
+        assert_eq!(reader.ask(read), format!("('{text}', 3)"));
+    }
+    // The reader caches again when the writer has gone.
+    does(&mut reader, &["cached = os.open('memory/1', os.O_RDONLY)", read]);
+    it.at_home("printf last >memory/1");
+    assert_eq!(warm(&it, &mut reader, read), "('last', 4)");
+
+    // A silent reader holds a writer up for one term.
+    signal(&it, "n2", Signal::STOP);
+    it.at_home("printf later >memory/1");
+    signal(&it, "n2", Signal::CONT);
+    until("the reader has noticed", || reader.ask(read) == "('later', 5)");
+}
+
+fn is_leased(inode: &str) -> bool {
+    let locks = std::fs::read_to_string("/proc/locks").unwrap();
+    let mut lines = locks.lines();
+    lines.any(|line| line.contains("LEASE") && line.contains(&format!(":{inode} ")))
+}
+
+#[test]
+fn a_change_is_not_overtaken_by_word_of_it() {
+    let it = with_memory("cache-order");
+    it.at_home("for name in signal pipe exit lock move open; do mkdir $name; echo old >$name/file; done; touch locked");
+    let mut far = it.agent("far");
+    does(
+        &mut far,
+        &[
+            "import signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]); far = os.getpid()",
+            "reading, writing = os.pipe()",
+        ],
+    );
+    let [mut near, mut ending, mut moving] = ["near", "ending", "moving"].map(|name| far.fork(name));
+    it.lab.move_process(far.pid, "n2");
+    // The child has come back to its files, and its parent is elsewhere.
+    let wait = format!("os.waitpid({}, 0)", ending.pid);
+    does(&mut near, &["lock = open('locked'); fcntl.flock(lock, fcntl.LOCK_EX)"]);
+    let cases = [
+        (
+            "signal",
+            "os.kill(far, signal.SIGUSR1)",
+            "signal.sigwait([signal.SIGUSR1])",
+        ),
+        ("pipe", "os.write(writing, b'x')", "os.read(reading, 1)"),
+        ("exit", "os._exit(0)", &wait),
+        ("lock", "lock.close()", "fcntl.flock(open('locked'), fcntl.LOCK_EX)"),
+    ];
+    for (name, tell, hear) in cases {
+        let exists = format!("os.path.exists('{name}/file')");
+        assert_eq!(warm(&it, &mut far, &exists), "True");
+        far.send(&format!("[{hear}, {exists}][1]"));
+        signal(&it, "n2", Signal::STOP);
+        let agent = if name == "exit" { &mut ending } else { &mut near };
+        agent.send(&format!("os.unlink('{name}/file'); {tell}"));
+        let early = far.answer_within(A_WHILE);
+        signal(&it, "n2", Signal::CONT);
+        assert_eq!(early.unwrap_or_else(|| far.answer()), "False", "{name}");
+        if name != "exit" {
+            agent.answer();
+        }
+    }
+
+    // An open never reaches a file that has lost its name, however the program has heard of that.
+    assert_eq!(warm(&it, &mut far, "os.stat('open/file').st_size"), "4");
+    signal(&it, "n2", Signal::STOP);
+    does(
+        &mut near,
+        &["os.rename('open/file', 'open/kept'); open('open/file', 'w').close()"],
+    );
+    far.send("open('open/file', 'w').close()");
+    assert_eq!(far.answer_within(A_WHILE), None);
+    signal(&it, "n2", Signal::CONT);
+    assert_eq!(far.answer(), "None");
+    assert_eq!(it.at_home("cat open/kept"), "old\n");
+
+    assert_eq!(warm(&it, &mut far, "os.path.exists('move/file')"), "True");
+    does(&mut moving, &["os.unlink('move/file')"]);
+    it.lab.move_process(moving.pid, "n2");
+    assert_eq!(moving.ask("os.path.exists('move/file')"), "False");
+}
+
+#[test]
+fn each_kind_of_change_reaches_the_cached_names_and_attributes() {
+    let it = with_memory("cache-names");
+    it.at_home("mkdir a b c d e e/below; touch a/file b/file c/file d/file e/below/file; ln b/file link; ln -s a way");
+    let mut far = it.agent("far");
+    it.lab.move_process(far.pid, "n2");
+    let missing = "/usr/share/dunlin-missing";
+    for (look, before, change, after) in [
+        ("os.stat('b/file').st_size", "0", "echo x >>link", "2"),
+        ("os.stat('c/file').st_uid", "0", "chown 7 c/file", "7"),
+        ("os.stat('d').st_nlink", "2", "mkdir d/more", "3"),
+        (
+            "os.path.exists('e/below/file')",
+            "True",
+            "mount -t tmpfs tmpfs e",
+            "False",
+        ),
+        (
+            &format!("os.path.exists('{missing}')"),
+            "False",
+            &format!("touch {missing}"),
+            "True",
+        ),
+        ("os.readlink('way')", "'a'", "ln -sfn b way", "'b'"),
+    ] {
+        assert_eq!(warm(&it, &mut far, look), before, "{look}");
+        it.at_home(change);
+        // The end of a period would show the change, too.
+        let shows = (0..50).any(|_| far.ask(&format!("[time.sleep(0.02), {look}][1]")) == after);
+        assert!(shows, "{change}");
+    }
+    // The kernel keeps a name that it has renamed itself.
+    warm(&it, &mut far, "os.path.exists('a/file')");
+    does(&mut far, &["os.rename('a/file', 'd/more/new'); os.chdir('d/more')"]);
+    it.at_home("rm d/more/new");
+    assert_eq!(far.ask("os.path.exists('new'), os.getcwd()[-6:]"), "(False, 'd/more')");
+}
+
+#[test]
+fn an_equal_file_is_read_from_the_local_disk_and_no_other() {
+    const SIZE: u64 = 8 << 20;
+    let it = Apart::new("cache-twins");
+    for (node, last) in [("n1", "a"), ("n2", "b")] {
+        let script = format!(
+            "umask 022; mkdir /var/tmp/both; mount -t tmpfs tmpfs /var/tmp/both; cd /var/tmp/both; \
+             yes | head -c {SIZE} >equal; cp equal unequal; printf a >>equal; printf {last} >>unequal; \
+             touch -d @0 equal unequal"
+        );
+        assert_eq!(it.lab.node(node).run(&["sh", "-ec", &script]).wait().stderr, "");
+    }
+    let mut far = it.agent("far");
+    it.lab.move_process(far.pid, "n2");
+    let mut read = |name: &str| {
+        let before = it.lab.received_bytes("n2");
+        let open = format!("file = open('/var/tmp/both/{name}', 'rb')");
+        does(
+            &mut far,
+            &[&open, "os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)"],
+        );
+        assert_eq!(far.ask("file.read()[-3:]"), "b'y\\na'", "{name}");
+        it.lab.received_bytes("n2") - before
+    };
+    until("it is read from the disk of n2", || {
+        assert!(read("unequal") > SIZE);
+        read("equal") < SIZE / 8
+    });
+    assert!(read("unequal") > SIZE);
+    let change = format!("printf b | dd of=/var/tmp/both/equal bs=1 seek={SIZE} status=none");
+    assert_eq!(it.lab.node("n2").run(&["sh", "-ec", &change]).wait().stderr, "");
+    assert!(read("equal") > SIZE);
+}

@@ -1,0 +1,41 @@
+//! A program keeps the files of its first machine, on Debian's kernel and under systemd.
+
+use crate::site::{ALIKE, Site};
+
+/// Appends numbers by name and by a locked descriptor, and a last word when it is told to end.
+const JOB: &str = "exec 3>>by-descriptor
+flock 3
+trap 'echo farewell >last; exit' TERM
+echo ready
+while n=$((n + 1)); do echo $n >&3; echo $n >>by-name; sleep 0.5; done
+";
+
+#[test]
+fn a_program_writes_to_the_disk_of_its_first_machine() {
+    let site = Site::installed("disks", ALIKE);
+    site.form_cluster("");
+    let (n1, n2) = (&site.n1, &site.n2);
+    n1.write("/var/tmp/job", JOB);
+    n1.must("dunlin run -d --name job --cwd /var/tmp -- sh job");
+    n1.until("dunlin logs job | grep ready");
+    let counts_on = || {
+        let before = n1.must("wc -l </var/tmp/by-name");
+        n1.until(&format!(
+            "test $(wc -l </var/tmp/by-name) -gt $(({} + 1))",
+            before.trim()
+        ));
+        n1.must("! flock -n /var/tmp/by-descriptor true");
+    };
+    for to in ["n2", "n1", "n2"] {
+        n1.must(&format!("dunlin move --tree job {to}"));
+        counts_on();
+    }
+    site.both(|machine| machine.must("dpkg -i dunlin.deb"));
+    site.until_both_are_up();
+    counts_on();
+    n2.must("test ! -e /var/tmp/by-name");
+
+    n2.power_off();
+    assert_eq!(n1.does("cat /var/tmp/last").said, "farewell\n", "{}", n2.console());
+    n1.must("cd /var/tmp; for file in by-name by-descriptor; do seq $(wc -l <$file) | cmp - $file || exit; done");
+}
