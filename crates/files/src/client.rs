@@ -10,6 +10,7 @@ mod lanes;
 mod ledger;
 mod locks;
 mod replies;
+mod surveys;
 mod twins;
 mod upkeep;
 
@@ -215,9 +216,11 @@ impl View {
                 | FileCall::Create { .. }
         );
         let (is_lookup, thread) = (matches!(call, FileCall::Lookup(_)), caller.thread);
+        let makes_name = !matches!(call, FileCall::Open { .. } | FileCall::Remove { .. });
+        let changes_nodes = call.changes_nodes();
         let known = call
             .is_repeatable()
-            .then(|| self.caches.ledger().known_to(thread))
+            .then(|| self.caches.ledger().known_to(thread, makes_name))
             .flatten();
         let result = self.lanes.ask_knowing(known, rights, call, &mut || {
             if let Some(done) = done.take_if(|_| caller.cannot_wait(began, &self.daemon)) {
@@ -226,15 +229,51 @@ impl View {
             }
             done.is_none() && !is_needed
         });
+        if changes_nodes {
+            self.caches.ledger().surveys.distrust_all();
+        }
         match result {
             Err(Errno::STALE) if known.is_some() => self.caches.ledger().retries(thread),
-            Err(_) | Ok(FileAnswer::Missing(_)) if is_lookup => self.caches.ledger().gives_up(thread),
+            Err(_) | Ok(FileAnswer::Missing(_)) if is_lookup => self.caches.ledger().misses(thread),
             _ => {}
         }
         match (done, result) {
             (Some(done), result) => done(self, result),
             (None, Ok(answer)) if takes => self.undo(&answer),
             (None, _) => {}
+        }
+    }
+
+    /// Looks a name up, and fetches the other files of its directory if it is one of many.
+    fn look_up(self: &Arc<Self>, caller: Caller, at: EntryName, reply: fuser::ReplyEntry) {
+        let (directory, done) = (at.parent, replies::entry(Some(at.clone()), reply));
+        let surveyed = self.caches.ledger().surveyed(&at, caller.thread);
+        if let Some(found) = surveyed {
+            return done(self, Ok(FileAnswer::Node(found)));
+        }
+        let shared = self.clone();
+        self.run(move |view| {
+            let rights = caller.rights();
+            view.call(caller, Some(rights.clone()), FileCall::Lookup(at), |view, result| {
+                let is_granted = |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);
+                let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found));
+                done(view, result);
+                if let Some(epoch) = counts.then(|| view.caches.ledger().surveys.count(directory)).flatten() {
+                    crate::spawn("survey", move || shared.survey(directory, epoch, rights));
+                }
+            });
+        });
+    }
+
+    fn survey(&self, directory: u64, epoch: u64, rights: Rights) {
+        // Each file takes room three times: here, as a name, and as a node.
+        let most = (self.caches.ledger().room() / 3) as u32;
+        let answer = self
+            .lanes
+            .ask(Some(rights), FileCall::Survey { directory, most }, &mut || false);
+        if let Ok(FileAnswer::Surveyed(files)) = answer {
+            self.caches.ledger().add_survey(directory, epoch, files);
+            self.prune_later();
         }
     }
 

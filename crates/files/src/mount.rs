@@ -24,6 +24,9 @@ use std::path::Path;
 /// The device through which the kernel talks to a FUSE server.
 pub const DEVICE: &str = "/dev/fuse";
 
+/// Two such reads are under way, which fills a link of 1 Gbit/s. A page fault reads as much, and waits for all of it.
+const READ_AHEAD_KIB: &str = "512";
+
 /// A view that is mounted.
 #[derive(Debug)]
 pub struct Mounted {
@@ -78,7 +81,11 @@ impl Mounted {
             mount::move_mount(&root, "", CWD, "/", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
             Ok(fs::openat(&proc, "thread-self/ns/mnt", OFlags::CLOEXEC, Mode::empty())?)
         })?;
-        Mounted::of(node, namespace, root)
+        let mounted = Mounted::of(node, namespace, root)?;
+        let (major, minor) = (fs::major(mounted.device), fs::minor(mounted.device));
+        // /sys may be read-only. The default is 128 KiB.
+        let _ = std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), READ_AHEAD_KIB);
+        Ok(mounted)
     }
 
     /// A view that was mounted before.

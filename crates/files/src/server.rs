@@ -22,7 +22,6 @@ use dunlin_sys::rights::Rights;
 use dunlin_sys::sigwait::SignalFd;
 use dunlin_transport::Channel;
 use grants::Coherence;
-use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -170,7 +169,7 @@ impl Server {
 impl Errand<'_> {
     /// Carries out a call, and keeps the caches of the clients in step with it.
     fn answer(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
-        use FileCall::{Allocate, Change, Create, Locate, Lock, Make, Open, Remove, Rename, SetExtended, Write};
+        use FileCall::{Allocate, Locate, Lock, Write};
         let Some(watches) = self.coherence.map(|it| &it.watches) else {
             return self.carry_out(call);
         };
@@ -180,9 +179,8 @@ impl Errand<'_> {
         // The caller's kernel knows of its own change, and holds the locks that an invalidation would need.
         let except = match call {
             Lock { .. } | Locate(_) => None,
-            Open { flags, .. } if flags & OFlags::TRUNC.bits() != 0 => Some(self.holder),
-            Allocate { .. } | Change { .. } | SetExtended { .. } | Write { .. } => Some(self.holder),
-            Create { .. } | Make { .. } | Remove { .. } | Rename { .. } => Some(self.holder),
+            Allocate { .. } | Write { .. } => Some(self.holder),
+            _ if call.changes_nodes() => Some(self.holder),
             _ => return self.carry_out(call),
         };
         self.carry_out(call).inspect(|_| watches.settle(except))
@@ -193,6 +191,7 @@ impl Errand<'_> {
         let (table, holder, done) = (self.table, self.holder, |()| Done);
         match call {
             FileCall::Lookup(at) => self.look_up(&at),
+            FileCall::Survey { directory, most } => self.survey(directory, most).map(FileAnswer::Surveyed),
             FileCall::Hold(node) => self.hold(node).map(Node),
             FileCall::Forget(nodes) => {
                 table.forget(holder, &nodes);

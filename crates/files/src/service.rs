@@ -11,12 +11,12 @@ use crate::control::{self, Fulfilled, LOG_NAME, Order, SOCKET_NAME, ServiceIdent
 use crate::daemon::Daemon;
 use crate::errno;
 use crate::server::Server;
-use crate::wire::{FileAnswer, FileCall, ROOT, VERSION};
+use crate::wire::{FileAnswer, FileCall, MAX_DATA, ROOT, VERSION};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{Fork, fork};
 use dunlin_sys::sigwait::SignalFd;
-use dunlin_sys::{fdpass, leases, open_files};
+use dunlin_sys::{allocator, fdpass, leases, open_files};
 use dunlin_transport::{Endpoint, Identity};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, Result};
@@ -105,6 +105,8 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
         },
     );
     open_files::raise_limit();
+    allocator::limit_arenas(4);
+    allocator::reuse_blocks(4 * MAX_DATA as i32, 8 * MAX_DATA as i32);
     // No thread exists yet, so all will have the signal blocked.
     let breaks = SignalFd::new(&[leases::SIGNAL])?;
     // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).

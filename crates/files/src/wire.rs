@@ -18,6 +18,8 @@ pub const MAX_DATA: usize = 1 << 20;
 pub const MAX_FRAME: usize = MAX_DATA + (512 << 10);
 /// How many requests a client may have under way.
 pub const MAX_LANES: u32 = 64;
+/// The most entries of a directory that is surveyed.
+pub const MAX_SURVEYED: u32 = 1000;
 /// The node of the root directory.
 pub const ROOT: u64 = 1;
 /// How long a client may trust its caches after a message that the server has answered.
@@ -103,6 +105,8 @@ pub struct EntryName {
 pub enum FileCall {
     /// Holds the node of this name once more.
     Lookup(EntryName),
+    /// Holds the nodes of up to so many files of a directory, if their names and attributes can be granted.
+    Survey { directory: u64, most: u32 },
     /// Holds a node once more that another node has named.
     Hold(u64),
     /// Lets go of nodes, each so many times.
@@ -206,6 +210,16 @@ impl FileCall {
             _ => false,
         }
     }
+
+    /// Whether it changes a name, or the attributes of a file that need not be open.
+    pub(crate) fn changes_nodes(&self) -> bool {
+        use FileCall::{Change, Create, Make, Open, Remove, Rename, SetExtended};
+        match self {
+            Open { flags, .. } => flags & rustix::fs::OFlags::TRUNC.bits() != 0,
+            Change { .. } | Create { .. } | Make { .. } | Remove { .. } | Rename { .. } | SetExtended { .. } => true,
+            _ => false,
+        }
+    }
 }
 
 /// What a call has returned.
@@ -219,6 +233,8 @@ pub enum FileAnswer {
     Bytes(#[serde(with = "dunlin_proto::bytes")] Vec<u8>),
     /// The attributes of a node.
     Node(NodeAttributes),
+    /// Names with their nodes.
+    Surveyed(Vec<(Vec<u8>, NodeAttributes)>),
     /// The name leads to no node.
     Missing(Grant),
     /// The number of a [content](Grant::content), and its hash.

@@ -14,6 +14,19 @@ pub fn limit_arenas(most: i32) {
     let _ = most;
 }
 
+/// Takes blocks of up to `largest` bytes from the arenas, and has each keep `kept` free bytes. A block that is mapped anew
+/// costs a fault for each page.
+pub fn reuse_blocks(largest: i32, kept: i32) {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: mallopt takes two numbers and changes how later allocations are made.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, largest);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, kept);
+    }
+    #[cfg(not(target_env = "gnu"))]
+    let _ = (largest, kept);
+}
+
 /// Gives free memory back to the kernel. This takes milliseconds for each 100 MiB, and allocations wait meanwhile.
 pub fn trim() {
     #[cfg(target_env = "gnu")]

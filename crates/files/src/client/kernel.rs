@@ -150,7 +150,7 @@ impl Filesystem for Kernel {
             Some(Expectation::Name(name, node)) if name == at => {
                 self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply))
             }
-            _ => self.checked(request, FileCall::Lookup(at.clone()), replies::entry(Some(at), reply)),
+            _ => self.0.look_up(Caller::of(request), at, reply),
         }
     }
 

@@ -140,6 +140,9 @@ impl Lanes {
         call: FileCall,
         waiting: Waiting<'_>,
     ) -> Result<FileAnswer> {
+        if !matches!(call, FileCall::Write { .. } | FileCall::SetExtended { .. }) {
+            tracing::trace!(?call);
+        }
         let client = lock(&self.pool).greeting.client;
         let (lane, last) = self.take(client, |pool| &mut pool.free, &mut || match waiting() {
             true => Err(Errno::INTR),

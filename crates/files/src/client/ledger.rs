@@ -1,6 +1,7 @@
 //! Keeps account of what the kernel may have cached. It makes no system call.
 
-use crate::wire::{Changes, Grant, Stamp};
+use super::surveys::Surveys;
+use crate::wire::{Changes, EntryName, Grant, NodeAttributes, Stamp};
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,7 @@ pub(super) struct Ledger {
     /// The handles of each regular file.
     open: HashMap<u64, HashMap<u64, Reading>>,
     threads: HashMap<u32, Walker>,
+    pub surveys: Surveys,
 }
 
 struct Granted {
@@ -50,6 +52,8 @@ enum Walker {
     After(u64),
     /// The kernel walks its path again, and looks up each name.
     Retries,
+    /// That walk has met a missing name. It has ended, unless it is to make the name.
+    MayMake,
 }
 
 /// What the kernel must drop of a node.
@@ -76,6 +80,31 @@ impl Ledger {
         self.used > self.room
     }
 
+    /// How many more nodes and names may be granted.
+    pub fn room(&self) -> usize {
+        self.room.saturating_sub(self.used)
+    }
+
+    /// Keeps the files of a directory for the lookups to come. `epoch` is from [`Surveys::count`].
+    pub fn add_survey(&mut self, directory: u64, epoch: u64, files: Vec<(Vec<u8>, NodeAttributes)>) {
+        let holds = files.iter().all(|(_, found)| self.accept(found.grant).is_some());
+        let (open, closed) = files
+            .into_iter()
+            .partition::<Vec<_>, _>(|(_, found)| self.is_open(found.node));
+        self.used += closed.len();
+        self.surveys.add(directory, None, open);
+        self.surveys.add(directory, holds.then_some(epoch), closed);
+    }
+
+    /// Answers a lookup from a survey. A thread that has got ESTALE needs the server's answer.
+    pub fn surveyed(&mut self, at: &EntryName, thread: u32) -> Option<NodeAttributes> {
+        let retries = matches!(self.threads.get(&thread), Some(Walker::Retries | Walker::MayMake));
+        let stamp = self.received.filter(|_| !retries)?;
+        let found = self.surveys.take(at)?;
+        let grant = found.grant.map(|grant| Grant { stamp, ..grant });
+        Some(NodeAttributes { grant, ..found })
+    }
+
     pub fn add_name(&mut self, directory: u64, name: &[u8]) {
         self.used += usize::from(self.granted(directory).names.insert(name.to_vec()));
     }
@@ -92,6 +121,7 @@ impl Ledger {
     /// Notes a handle. Returns whether the kernel must drop the attributes.
     pub fn open_direct(&mut self, node: u64, handle: u64) -> bool {
         let is_first = !self.is_open(node);
+        self.surveys.distrust(node);
         self.open.entry(node).or_default().insert(handle, Reading::Direct);
         self.lose_attributes(node) || is_first
     }
@@ -118,7 +148,9 @@ impl Ledger {
         let Some(handles) = self.open.get_mut(&node) else {
             return false;
         };
-        handles.remove(&handle);
+        if handles.remove(&handle) == Some(Reading::Direct) {
+            self.surveys.distrust(node);
+        }
         if handles.is_empty() {
             self.open.remove(&node);
             return false;
@@ -151,13 +183,17 @@ impl Ledger {
         if changes.nodes.is_empty() {
             self.settled = changes.stamp.changes;
         }
-        changes.nodes.iter().for_each(|node| self.forget(*node));
+        for node in &changes.nodes {
+            self.forget(*node);
+            self.surveys.distrust(*node);
+        }
         changes.nodes.iter().filter_map(|node| self.recall(*node)).collect()
     }
 
     /// The view follows no more. Pages stay, because their version is compared at the next lease.
     pub fn end(&mut self) -> Vec<Stale> {
         (self.received, self.used) = (None, 0);
+        self.surveys.end();
         let all = Vec::from_iter(self.nodes.keys().chain(self.open.keys()).copied());
         all.into_iter().filter_map(|node| self.recall(node)).collect()
     }
@@ -171,12 +207,13 @@ impl Ledger {
     }
 
     /// The changes that were dropped before a thread has walked the path of its request. `None` if no cached name was used.
-    pub fn known_to(&mut self, thread: u32) -> Option<Stamp> {
+    pub fn known_to(&mut self, thread: u32, makes_name: bool) -> Option<Stamp> {
         let dropped = self.dropped?;
         let changes = match self.threads.insert(thread, Walker::After(dropped.changes)) {
             Some(Walker::Retries) => return None,
             Some(Walker::After(changes)) => changes.max(self.settled),
-            None => self.settled,
+            Some(Walker::MayMake) if makes_name => return None,
+            Some(Walker::MayMake) | None => self.settled,
         };
         Some(Stamp { changes, ..dropped })
     }
@@ -186,10 +223,10 @@ impl Ledger {
         self.threads.insert(thread, Walker::Retries);
     }
 
-    /// A lookup has ended the walk of a thread.
-    pub fn gives_up(&mut self, thread: u32) {
-        if matches!(self.threads.get(&thread), Some(Walker::Retries)) {
-            self.threads.remove(&thread);
+    /// A lookup of a thread has failed.
+    pub fn misses(&mut self, thread: u32) {
+        if let Some(walker @ Walker::Retries) = self.threads.get_mut(&thread) {
+            *walker = Walker::MayMake;
         }
     }
 
@@ -319,11 +356,16 @@ mod tests {
         let mut ledger = following();
         tell(&mut ledger, 1, &[2]);
         ledger.confirm();
-        assert_eq!(ledger.known_to(100), Some(stamp(0)));
+        assert_eq!(ledger.known_to(100, false), Some(stamp(0)));
         ledger.retries(100);
-        assert_eq!(ledger.known_to(100), None);
-        assert_eq!(ledger.known_to(100), Some(stamp(1)));
+        assert_eq!(ledger.known_to(100, false), None);
+        assert_eq!(ledger.known_to(100, false), Some(stamp(1)));
+        for (makes_name, known) in [(true, None), (false, Some(stamp(0)))] {
+            ledger.retries(100);
+            ledger.misses(100);
+            assert_eq!(ledger.known_to(100, makes_name), known);
+        }
         tell(&mut ledger, 1, &[]);
-        assert_eq!(ledger.known_to(200), Some(stamp(1)));
+        assert_eq!(ledger.known_to(200, false), Some(stamp(1)));
     }
 }

@@ -89,6 +89,7 @@ impl View {
             if let Some((channel, greeted)) = self.lanes.connect_follower() {
                 let has_room = |room| self.state().upkeep.room = room as usize;
                 self.caches.follow(channel, greeted, greeted + PERIOD, has_room);
+                self.prune_later();
                 if greeted.elapsed() > PERIOD {
                     self.state().upkeep.prune_at = Some(Instant::now());
                     self.has_upkeep.notify_all();
@@ -111,8 +112,9 @@ impl View {
                 // Without a daemon, it is due again soon.
                 upkeep.prune_at = (!self.daemon.wish(Wish::Prune(self.node))).then(|| Instant::now() + FORGET_AFTER);
             }
-            let forgotten = std::mem::take(&mut upkeep.forgotten);
+            let mut forgotten = std::mem::take(&mut upkeep.forgotten);
             drop(state);
+            forgotten.extend(self.caches.ledger().surveys.take_unused());
             for some in forgotten.chunks(AT_ONCE) {
                 // It fails only if the server has lost its nodes.
                 let _ = self.lanes.ask(None, FileCall::Forget(some.to_vec()), &mut || false);

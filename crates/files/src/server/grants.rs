@@ -5,7 +5,7 @@ use super::table::{Node, stat_of};
 use super::watches::Watches;
 use super::{Errand, link_of};
 use crate::local::{self, FileSystem, since_1970};
-use crate::wire::{EntryName, FileAnswer, Grant, NodeAttributes, Stamp};
+use crate::wire::{EntryName, FileAnswer, Grant, MAX_SURVEYED, NodeAttributes, Stamp};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::sigwait::SignalFd;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -104,6 +104,39 @@ impl Errand<'_> {
             Err(Errno::NOENT) if directory.is_some_and(|it| it.age > LONG_QUIET_FOR) => Ok(FileAnswer::Missing(grant)),
             Err(error) => Err(error),
         }
+    }
+
+    /// Directories are left out, because a lookup would wake an automounter or wait for another server.
+    pub(super) fn survey(&self, directory: u64, most: u32) -> Result<Vec<(Vec<u8>, NodeAttributes)>> {
+        let (node, stamp) = (
+            self.table.node(self.holder, directory)?,
+            self.stamp().ok_or(Errno::AGAIN)?,
+        );
+        self.watch(directory, &node).ok_or(Errno::AGAIN)?;
+        let how = OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
+        let entries = fs::Dir::new(fs::open(link_of(&node.file), how, Mode::empty())?)?;
+        let most = most.min(MAX_SURVEYED) as usize;
+        let mut entries = entries.take(most + 1).collect::<Result<Vec<_>>>()?;
+        if entries.len() > most {
+            return Err(Errno::TOOBIG);
+        }
+        entries.retain(|it| matches!(it.file_type(), FileType::RegularFile | FileType::Symlink));
+        let grant = Grant {
+            stamp,
+            name: true,
+            attributes: false,
+            content: None,
+        };
+        let each = entries.iter().filter_map(|entry| {
+            let name = entry.file_name().to_bytes();
+            let node = self.find(directory, name).ok()?.node;
+            let found = self.watched_attributes(node, grant);
+            if found.is_none() {
+                self.table.forget(self.holder, &[(node, 1)]);
+            }
+            Some((name.to_vec(), found?))
+        });
+        Ok(each.collect())
     }
 
     pub(super) fn granted_attributes(&self, node: u64) -> Result<NodeAttributes> {

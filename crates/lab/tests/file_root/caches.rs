@@ -1,6 +1,6 @@
 //! Other nodes cache the files of a file root, and see each change.
 
-use super::{Apart, does};
+use super::{Apart, OWN, does};
 use crate::support::agent::Agent;
 use crate::support::until;
 use rustix::process::{Pid, Signal, kill_process};
@@ -162,6 +162,21 @@ fn a_change_is_not_overtaken_by_word_of_it() {
     assert_eq!(far.answer(), "None");
     assert_eq!(it.at_home("cat open/kept"), "old\n");
 
+    // The kernel repeats such a call only once, so a new name must not be refused twice.
+    for make in [
+        "os.close(os.open('{}/new', os.O_CREAT))",
+        "os.mkdir('{}/directory')",
+        "os.rename('{}/file', '{}/other')",
+    ] {
+        it.at_home("rm -rf quiet; mkdir quiet; touch quiet/file");
+        warm(&it, &mut far, "os.path.exists('quiet/file')");
+        signal(&it, "n2", Signal::STOP);
+        does(&mut near, &["os.mkdir('quiet/more')"]);
+        far.send(&make.replace("{}", "quiet"));
+        signal(&it, "n2", Signal::CONT);
+        assert_eq!(far.answer(), "None", "{make}");
+    }
+
     assert_eq!(warm(&it, &mut far, "os.path.exists('move/file')"), "True");
     does(&mut moving, &["os.unlink('move/file')"]);
     it.lab.move_process(moving.pid, "n2");
@@ -238,4 +253,30 @@ fn an_equal_file_is_read_from_the_local_disk_and_no_other() {
     let change = format!("printf b | dd of=/var/tmp/both/equal bs=1 seek={SIZE} status=none");
     assert_eq!(it.lab.node("n2").run(&["sh", "-ec", &change]).wait().stderr, "");
     assert!(read("equal") > SIZE);
+}
+
+#[test]
+fn the_files_of_a_directory_come_at_once() {
+    let it = with_memory("cache-survey");
+    let mut far = it.agent("far");
+    it.lab.move_process(far.pid, "n2");
+    let mut round = 0;
+    until("files that were never looked up are known without their node", || {
+        round += 1;
+        it.at_home(&format!(
+            "mkdir memory/{round}; cd memory/{round}; seq 100 | xargs touch; sleep 1.1"
+        ));
+        let sizes = |names: &str| format!("sum(os.stat(str(name)).st_size for name in {names})");
+        let enter = format!("os.chdir('{OWN}/memory/{round}')");
+        does(&mut far, &[&enter, &sizes("range(1, 11)"), "time.sleep(0.3)"]);
+        signal(&it, "n1", Signal::STOP);
+        far.send(&sizes("range(11, 91)"));
+        let early = far.answer_within(A_WHILE);
+        signal(&it, "n1", Signal::CONT);
+        assert_eq!(far.answer(), "0");
+        early.is_some()
+    });
+    it.at_home(&format!("echo >memory/{round}/91"));
+    until("a change at home is seen", || far.ask("os.stat('91').st_size") == "1");
+    assert_eq!(far.ask("os.unlink('1'), os.path.exists('1')"), "(None, False)");
 }

@@ -17,7 +17,7 @@ use dunlin_proto::ids::Pid;
 use std::os::unix::fs::PermissionsExt;
 
 /// A directory that only n1 has.
-const OWN: &str = "/var/tmp/own";
+pub const OWN: &str = "/var/tmp/own";
 
 /// A lab whose nodes share only the workshop, through which the test talks to its agents.
 pub struct Apart {

@@ -32,7 +32,8 @@ fn every_acknowledged_write_is_in_the_log_at_home() {
         let expected = String::from_iter((1..=100).map(|count| format!("{}\n", step * 100 + count)));
         assert_eq!(client.wait().stdout, expected, "to {node}");
         // A child writes a new file, and the server renames it.
-        assert!(ask("bgrewriteaof").contains("started"));
+        let said = ask("bgrewriteaof");
+        assert!(said.contains("started"), "{said}{}", it.lab.node("n1").logs(pid));
         until("the log is rewritten", || {
             ask("info persistence").contains("aof_rewrite_in_progress:0")
         });
