@@ -1,12 +1,12 @@
 //! Databases, as Debian installs them, go round three nodes while clients outside use them.
 
+use crate::file_root::{Apart, OWN};
 use crate::support::outside::{Outside, PYTHON, addresses};
 use crate::support::{LEAST_MOVES, Workshop, program};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, WaitFor};
 use dunlin_proto::ids::Pid;
-use std::path::Path;
 use std::process::Command;
 
 /// Runs a command to prepare a database.
@@ -54,24 +54,17 @@ fn postgres_client(lab: &Lab, program: &str, arguments: &[&str]) -> String {
     client(lab, &[&[program, "-h", &outside, "-U", "postgres"], arguments].concat())
 }
 
-/// Starts PostgreSQL on n1 and waits until it answers. Returns its PID and its directory.
-fn start_postgres(lab: &Lab, workshop: &Workshop, shared_buffers: &str) -> (Pid, String) {
+/// Starts PostgreSQL on n1 with a new directory, and waits until it answers.
+fn start_postgres(lab: &Lab, data: &str, shared_buffers: &str) -> Pid {
     const AS: [&str; 3] = ["--reuid=postgres", "--regid=postgres", "--clear-groups"];
-    let (data, programs) = (workshop.subdir("data"), postgres_programs());
-    prepare(Command::new("chown").arg("postgres").arg(&data));
-    let text = |path: &Path| path.to_str().unwrap().to_owned();
-    let (initdb, server, data) = (
-        text(&programs.join("initdb")),
-        text(&programs.join("postgres")),
-        text(&data),
+    let [initdb, server] = ["initdb", "postgres"].map(|name| postgres_programs().join(name).display().to_string());
+    let script = format!(
+        "install -d -o postgres {data}; setpriv {} {initdb} -D {data} -A trust --no-sync; \
+         echo 'host all all all trust' >>{data}/pg_hba.conf; echo made",
+        AS.join(" ")
     );
-    let quick = ["-D", &data, "-A", "trust", "--no-sync"];
-    prepare(Command::new("setpriv").args(AS).arg(initdb).args(quick));
-    std::fs::write(
-        format!("{data}/pg_hba.conf"),
-        "local all all trust\nhost all all all trust\n",
-    )
-    .unwrap();
+    let made = lab.node("n1").run(&["sh", "-ec", &script]).wait();
+    assert!(made.stdout.ends_with("made\n"), "{}", made.stderr);
     let settings = [
         "listen_addresses=*",
         &format!("shared_buffers={shared_buffers}"),
@@ -82,7 +75,7 @@ fn start_postgres(lab: &Lab, workshop: &Workshop, shared_buffers: &str) -> (Pid,
     let argv: Vec<&str> = ["/usr/bin/setpriv"]
         .into_iter()
         .chain(AS)
-        .chain([&*server, "-D", &data])
+        .chain([&*server, "-D", data])
         .collect();
     let argv: Vec<&str> = argv.into_iter().chain(settings).collect();
     let server = lab.node("n1").run_detached(&argv);
@@ -91,7 +84,7 @@ fn start_postgres(lab: &Lab, workshop: &Workshop, shared_buffers: &str) -> (Pid,
         let argv = ["/usr/bin/pg_isready", "-h", &outside, "-U", "postgres"];
         lab.node("client").exec(&argv).status.success()
     });
-    (server, data)
+    server
 }
 
 /// Whether the accounts of pgbench agree.
@@ -101,11 +94,12 @@ pub const SUMS: &str = "select (select sum(abalance) from pgbench_accounts) = (s
 
 #[test]
 fn a_backend_of_postgresql_leaves_its_server_and_returns_under_load() {
-    let (lab, workshop) = (Lab::up("backend", &Options::default()), Workshop::new("backend"));
-    let (server, _) = start_postgres(&lab, &workshop, "16MB");
-    postgres_client(&lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
-    let ([outside, _], script) = (addresses(&lab), program("transfers.py"));
-    let mut sessions = Outside::start(&lab, &[PYTHON, script.to_str().unwrap(), &outside]);
+    let apart = Apart::new("backend");
+    let lab = &apart.lab;
+    let server = start_postgres(lab, &format!("{OWN}/data"), "16MB");
+    postgres_client(lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
+    let ([outside, _], script) = (addresses(lab), program("transfers.py"));
+    let mut sessions = Outside::start(lab, &[PYTHON, script.to_str().unwrap(), &outside]);
     let [backend, idle] = [(); 2].map(|()| Pid(sessions.line().parse().unwrap()));
     for (moves, node) in ["n2", "n1"].into_iter().cycle().take(40).enumerate() {
         // At first, each return makes the shared memory ordinary again. To share it anew takes most of the time.
@@ -123,7 +117,12 @@ fn a_backend_of_postgresql_leaves_its_server_and_returns_under_load() {
     lab.move_process(backend, "n2");
     sessions.say("stop");
     assert_eq!(sessions.line(), "all are in the history");
-    assert_eq!(postgres_client(&lab, "/usr/bin/psql", &["-tAc", SUMS]).trim(), "t");
+    assert_eq!(postgres_client(lab, "/usr/bin/psql", &["-tAc", SUMS]).trim(), "t");
+    let checked = postgres_programs().join("pg_amcheck").display().to_string();
+    assert_eq!(
+        postgres_client(lab, &checked, &["--install-missing", "--heapallindexed", "postgres"]),
+        ""
+    );
     // An idle backend learns of the server's death by the end of a pipe.
     lab.kill(server, 9);
     lab.until("the end of the backends", |rows| {
@@ -134,7 +133,8 @@ fn a_backend_of_postgresql_leaves_its_server_and_returns_under_load() {
 #[test]
 fn postgresql_moves_under_load_with_large_shared_buffers() {
     let (lab, workshop) = (Lab::up("postgres", &Options::default()), Workshop::new("postgres"));
-    let (server, data) = start_postgres(&lab, &workshop, "2GB");
+    let data = workshop.path("data").display().to_string();
+    let server = start_postgres(&lab, &data, "2GB");
     let bench = |arguments: &[&str]| postgres_client(&lab, "/usr/bin/pgbench", arguments);
     bench(&["-i", "-q", "-s", "10", "postgres"]);
     let said = move_during(&lab, server, || bench(&["-c", "8", "-j", "2", "-T", "15", "postgres"]));
