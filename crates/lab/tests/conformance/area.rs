@@ -4,6 +4,7 @@ use super::journey::{Outcome, Way, make};
 use super::program::{Program, of_area, programs};
 use crate::support::Workshop;
 use crate::support::compiler::compile;
+use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -22,7 +23,11 @@ pub fn holds(area: &str) {
     }
     let workshop = Workshop::new(&format!("conformance-{area}"));
     build(&workshop, &programs);
-    let lab = Lab::up(&format!("conformance-{area}"), &Options::default());
+    let options = Options {
+        files: Files::Own(vec![workshop.path("").components().collect()]),
+        ..Options::default()
+    };
+    let lab = Lab::up(&format!("conformance-{area}"), &options);
     let journeys = programs
         .iter()
         .flat_map(|p| Way::ALL.into_iter().filter(|w| w.suits(p)).map(move |w| (p, w)));

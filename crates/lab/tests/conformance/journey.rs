@@ -6,6 +6,7 @@ use crate::support::Workshop;
 use dunlin_lab::Lab;
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_proto::control::{MoveMode, MoveRequest, Obstacle, Reply, Request};
+use std::path::Path;
 
 /// The nodes that a program moves to, with home last.
 const LEGS: [&str; 3] = ["n2", "n3", "n1"];
@@ -69,7 +70,11 @@ pub fn make(lab: &Lab, workshop: &Workshop, program: &Program, way: Way) -> Resu
     let path = workshop.path("programs").join(program.name.trim_end_matches(".c"));
     let argv = way.command(program, path.to_str().expect("a plain path").to_owned());
     let directory = format!("{}.{way:?}", program.name.replace('/', "."));
-    let mut checked = Checked::start(lab, workshop, &directory, &argv);
+    let cwd = match way == Way::UserPrecopy || program.only_shared {
+        true => workshop.path(&directory),
+        false => Path::new("/var/tmp").join(directory),
+    };
+    let mut checked = Checked::start(lab, workshop, cwd, &argv);
     if let Err(why) = checked.says_ok(2) {
         return match checked.absent() {
             Some(what) if program.needs.is_some() => Ok(Outcome::Absent(what.to_owned())),

@@ -23,10 +23,11 @@ pub struct Checked<'a> {
 
 impl<'a> Checked<'a> {
     /// Starts a command on n1, in a new directory where every user may write.
-    pub fn start(lab: &'a Lab, workshop: &Workshop, directory: &str, argv: &[String]) -> Checked<'a> {
-        let cwd = workshop.subdir(directory);
-        let open_to_all = std::os::unix::fs::PermissionsExt::from_mode(0o777);
-        std::fs::set_permissions(&cwd, open_to_all).expect("its mode");
+    pub fn start(lab: &'a Lab, workshop: &Workshop, cwd: std::path::PathBuf, argv: &[String]) -> Checked<'a> {
+        let made = lab
+            .node("n1")
+            .run(&["mkdir", "-m", "777", cwd.to_str().expect("a plain path")]);
+        assert_eq!(made.wait().stderr, "");
         let mut spec = RunSpec {
             cwd: cwd.into_os_string().into_encoded_bytes(),
             ..spec(argv)

@@ -64,6 +64,10 @@ fn result(program: &Program) -> String {
         Expectation::Forbidden => "forbidden in a nest".to_owned(),
         Expectation::Refused(words) => format!("refused: “{words}”"),
     };
+    let result = match program.only_shared {
+        true => format!("{result}, on a shared file system; see [files.md](files.md) for the file root"),
+        false => result,
+    };
     match &program.known {
         Some(fault) => format!("**fault**: {fault} (to be: {result})"),
         None => result,

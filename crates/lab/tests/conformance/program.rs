@@ -72,6 +72,8 @@ pub struct Program {
     pub only_as_tree: bool,
     /// It can move only without its descendants.
     pub only_alone: bool,
+    /// The expectation holds only for a working directory on a shared file system.
+    pub only_shared: bool,
     /// Its text has a word by which programs make processes.
     pub may_have_children: bool,
     /// Only root can set up this state.
@@ -108,6 +110,7 @@ impl Program {
             expect: Expectation::Moves,
             only_as_tree: false,
             only_alone: false,
+            only_shared: false,
             may_have_children: MAKES_TASKS.iter().any(|word| text.contains(word)),
             only_root: false,
             needs: None,
@@ -128,6 +131,7 @@ impl Program {
                 }
                 ("with", "tree") => program.only_as_tree = true,
                 ("with", "nobody") => program.only_alone = true,
+                ("with", "shared files") => program.only_shared = true,
                 ("as", "root") => program.only_root = true,
                 ("needs", what) => program.needs = Some(what.into()),
                 ("known", fault) => program.known = Some(fault.into()),

@@ -1,6 +1,7 @@
 # A working directory that was deleted.
 #
 # expect: refused: deleted
+# with: shared files
 import os
 from state import turn, wrong
 

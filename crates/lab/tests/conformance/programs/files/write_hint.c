@@ -1,6 +1,7 @@
 // How long written data is expected to live (F_SET_RW_HINT).
 //
 // expect: moves
+// with: shared files
 #include "state.h"
 
 int main(void)

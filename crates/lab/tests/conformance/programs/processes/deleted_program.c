@@ -1,6 +1,7 @@
 // A program whose file was deleted while it ran.
 //
 // expect: refused: its file was deleted or replaced
+// with: shared files
 #include "state.h"
 
 int main(int count, char **arguments)
