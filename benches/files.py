@@ -4,13 +4,19 @@
     unlimited  one stream of reads or writes of 1 MiB, against one plain TCP connection on the link of a lab
     gigabit    the same on a link of 1 Gbit/s
     tools      Python's start, `git status` and `make`, against the same command on n1
+    home       the same commands on n1 while n2 caches their files, against a lab in which no program has left
+    names      the memory of both file services after a program has looked at a million names
     freeze     the freeze of a program with an open log, against that in a lab whose nodes share all files
 
 Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 otherwise.
 """
 
+import contextlib
 import json
+import re
+import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
@@ -27,7 +33,7 @@ began = time.perf_counter()
 subprocess.run(sys.argv[1:], check=True, stdout=subprocess.DEVNULL)
 print(time.perf_counter() - began)"""
 STREAM = """import os, sys, time
-file, block, began = os.open('stream', os.O_RDWR | os.O_CREAT), bytes(1 << 20), time.perf_counter()
+file, block, began = os.open('stream', os.O_WRONLY | os.O_CREAT if sys.argv[1] == 'writing' else 0), bytes(1 << 20), time.perf_counter()
 for _ in range(int(sys.argv[2])):
     assert (os.write(file, block) if sys.argv[1] == 'writing' else len(os.read(file, len(block)))) == len(block)
 print(int(sys.argv[2]) / (time.perf_counter() - began))"""
@@ -40,22 +46,55 @@ TOOLS = {
     "make, 4 files": ["make", "-B", "part1.o", "part2.o", "part3.o", "part4.o"],
 }
 MOST_SLOWDOWN = 1.5
+# A lab's own files are an overlay, on which new files are not cached.
+WORK = "/var/tmp/work"
+# A file is cached once it has not changed for a second.
+QUIET_SECONDS = 1.2
+NAMES = """import os, sys
+for directory in range(int(sys.argv[2]) // 500):
+    if sys.argv[1] == 'make': os.mkdir(str(directory))
+    for name in range(500): (os.mknod if sys.argv[1] == 'make' else os.stat)(f'{directory}/{name}')"""
 
 
 def on(lab: Lab, node: str, *argv: str) -> str:
     """Runs a command with the files of n1, and returns its output."""
-    output: str = lab.call("run", "--on", node, "--cwd", "/var/tmp", "--", *argv)
+    output: str = lab.call("run", "--on", node, "--cwd", WORK, "--", *argv)
     return output
+
+
+def furnish(lab: Lab, script: str = "") -> None:
+    """Makes the working directory on n1, and runs a script there."""
+    lab.call("run", "--", "sh", "-ec", f"mkdir {WORK}; mount -t tmpfs -o nr_inodes=0 tmpfs {WORK}; cd {WORK}; {script}")
+    time.sleep(QUIET_SECONDS)
+
+
+def services(lab: Lab, node: str) -> list[Path]:
+    """The directory in /proc of a node's file service, if it has one."""
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if (process / "comm").read_text() == "dunlin-files\n" and f"/{lab.name}/{node}" in (process / "cgroup").read_text():
+                found.append(process)
+    return found
+
+
+def calls(lab: Lab) -> int:
+    """How many TCP segments with data the file service of n2 has sent. A small call is one."""
+    (service,) = services(lab, "n2")
+    listed = subprocess.run(["nsenter", f"--net={service}/ns/net", "ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout
+    return sum(int(count) for count in re.findall(rf"pid={service.name},.*data_segs_out:(\d+)", listed))
 
 
 def streams(point: str, lab: Lab, megabytes: int, share: float, quick: bool) -> Iterator[Row]:
     """The rows of one link."""
     rates: dict[str, list[float]] = {"writing": [], "reading": []}
     bare = []
+    furnish(lab)
     for _ in range(1 if quick else 5):
         bare.append(float(over_tcp(lab, (megabytes, 10)).lines("to")[0][0]))
         for way, values in rates.items():
             values.append(float(on(lab, "n2", PYTHON, "-c", STREAM, way, str(megabytes))))
+            time.sleep(QUIET_SECONDS)
     for way, values in rates.items():
         yield row(point, way, "MiB/s", values, against="TCP, MiB/s", reference=median(bare), at_least=share, goal=f"≥ {share}")
 
@@ -75,15 +114,51 @@ def gigabit(lab: Lab, quick: bool) -> Iterator[Row]:
 def tools(lab: Lab, quick: bool) -> Iterator[Row]:
     """Commands that use many small files."""
     with Lab(lab.dunlin, 2, OWN_FILES) as apart:
-        on(apart, "n1", "sh", "-ec", PROJECT)
+        furnish(apart, PROJECT)
+        # Git reads the files again that are as new as its index.
+        on(apart, "n1", "git", "status")
+        on(apart, "n2", "true")
+        time.sleep(QUIET_SECONDS)
         for name, argv in TOOLS.items():
             took: dict[str, list[float]] = {"n1": [], "n2": []}
-            for _ in range(2 if quick else 4):
+            trips = []
+            for _ in range(3 if quick else 10):
                 for node, values in took.items():
+                    before = calls(apart)
                     values.append(float(on(apart, node, PYTHON, "-c", TIMED, *argv)) * 1e3)
+                trips.append(calls(apart) - before)
             # The first run has filled the caches.
-            away, home = took["n2"][1:], median(took["n1"][1:])
-            yield row("tools", name, "ms", away, against="on n1, ms", reference=home, at_most=MOST_SLOWDOWN, goal=f"≤ {MOST_SLOWDOWN}")
+            (first, *away), home = took["n2"], median(took["n1"][1:])
+            note = f"{median(trips[1:]):.0f} calls with those of the timer; the first run: {first:.0f} ms, {trips[0]} calls"
+            goal = f"≤ {MOST_SLOWDOWN}"
+            yield row("tools", name, "ms", away, against="on n1, ms", reference=home, at_most=MOST_SLOWDOWN, goal=goal, note=note)
+
+
+def home(lab: Lab, quick: bool) -> Iterator[Row]:
+    """What watches and leases cost a program that stays."""
+    with Lab(lab.dunlin, 2, OWN_FILES) as watched, Lab(lab.dunlin, 2, OWN_FILES) as alone:
+        for one in (watched, alone):
+            furnish(one, PROJECT)
+        for name, argv in TOOLS.items():
+            took: dict[Lab, list[float]] = {watched: [], alone: []}
+            for turn in range(3 if quick else 40):
+                if turn % 10 == 0:
+                    on(watched, "n2", *argv)
+                for one, values in took.items():
+                    values.append(float(on(one, "n1", PYTHON, "-c", TIMED, *argv)) * 1e3)
+            yield row("home", name, "ms", took[watched], against="alone, ms", reference=median(took[alone]), at_most=1.02, goal="≤ 1.02")
+
+
+def names(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The peak of resident memory."""
+    count = 20_000 if quick else 1_000_000
+    with Lab(lab.dunlin, 2, OWN_FILES) as apart:
+        furnish(apart)
+        for node, step in (("n1", "make"), ("n2", "look")):
+            on(apart, node, PYTHON, "-c", NAMES, step, str(count))
+        for node, role in (("n1", "server"), ("n2", "client")):
+            peaks = [re.findall(r"VmHWM:\s*(\d+)", (one / "status").read_text())[0] for one in services(apart, node)]
+            yield row("names", f"the {role} after {count:,} names", "MiB", [int(peak) / 1024 for peak in peaks])
 
 
 def freeze(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -100,4 +175,4 @@ def freeze(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("files", __doc__, [unlimited, gigabit, tools, freeze])
+    main("files", __doc__, [unlimited, gigabit, tools, home, names, freeze])
