@@ -56,7 +56,8 @@ fn pjdfstest_fails_nowhere_that_the_home_does_not() {
         let output = it.lab.dunlin(&[&words[..], &["-p", &format!("{OWN}/{node}")]].concat());
         let said = String::from_utf8_lossy(&output.stdout);
         println!(
-            "{node}: {}",
+            "{node}: {}{}",
+            String::from_utf8_lossy(&output.stderr),
             said.lines()
                 .filter(|line| !line.ends_with(" ok"))
                 .collect::<Vec<_>>()
