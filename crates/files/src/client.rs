@@ -5,13 +5,14 @@
 
 mod caches;
 mod callers;
+mod copies;
 mod kernel;
 mod lanes;
 mod ledger;
 mod locks;
+mod permits;
 mod replies;
 mod surveys;
-mod twins;
 mod upkeep;
 
 use crate::control::Expectation;
@@ -43,7 +44,7 @@ pub(crate) struct View {
     busy: AtomicUsize,
     state: Mutex<State>,
     caches: Caches,
-    twins: twins::Twins,
+    copies: copies::LocalCopies,
     /// Wakes the threads of [`upkeep`].
     has_upkeep: Condvar,
     locks: locks::Locks,
@@ -53,6 +54,8 @@ pub(crate) struct View {
 struct State {
     handles: HashMap<u64, Handle>,
     last_handle: u64,
+    /// The handles whose file the server has let this node map for writing.
+    permitted: HashSet<u64>,
     /// The names that are never looked up again, and the last attributes of their nodes and of the root.
     pins: HashMap<(u64, Vec<u8>), u64>,
     pinned: HashMap<u64, NodeAttributes>,
@@ -84,7 +87,7 @@ impl View {
             busy: AtomicUsize::new(0),
             state: Mutex::default(),
             caches: Caches::new(),
-            twins: twins::Twins::new(root),
+            copies: copies::LocalCopies::new(root),
             has_upkeep: Condvar::new(),
             locks: locks::Locks::default(),
         });

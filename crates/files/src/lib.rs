@@ -13,6 +13,7 @@ mod daemon;
 pub mod link;
 mod local;
 pub mod mount;
+mod outlet;
 mod server;
 pub mod service;
 pub mod wire;

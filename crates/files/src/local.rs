@@ -1,8 +1,11 @@
-//! What both the server and the client find out about files of this node.
+//! What both the server and the client find out about the files and processes of this node.
 
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::{ProcDir, parse_call};
 use rustix::fs::{self, StatxTimestamp};
 use rustix::io::{Errno, Result, pread};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::{Duration, SystemTime};
 
 /// The largest file that is compared by its digest.
@@ -51,6 +54,36 @@ pub fn digest(file: &OwnedFd) -> Result<[u8; 32]> {
         };
     }
     Err(Errno::FBIG)
+}
+
+/// The system call of a thread that is about to sleep in it. `None` if the thread is gone.
+pub fn awaited_call(thread: i32) -> Option<(i64, [u64; 6])> {
+    loop {
+        // /proc shows the call once the thread sleeps.
+        let text = ProcDir::process(thread).text("syscall").ok()?;
+        if !text.starts_with("running") {
+            return parse_call(&text);
+        }
+        std::thread::sleep(Duration::from_micros(20));
+    }
+}
+
+/// Runs `look`, which needs the lock of a thread's address space. `None` if that takes too long, as when the holder of the
+/// lock waits for a page. Such a thread is not looked at again until that look has ended.
+pub fn unless_stalled<T: Send + 'static>(thread: i32, look: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    const PATIENCE: Duration = Duration::from_secs(2);
+    static STALLED: Mutex<Vec<(i32, Weak<()>)>> = Mutex::new(Vec::new());
+    let mut stalled = lock(&STALLED);
+    stalled.retain(|(_, looking)| looking.strong_count() > 0);
+    if stalled.iter().any(|(other, _)| *other == thread) {
+        return None;
+    }
+    drop(stalled);
+    let (looking, (tell, result)) = (Arc::new(()), mpsc::channel());
+    let weak = Arc::downgrade(&looking);
+    crate::spawn("look", move || drop((tell.send(look()), looking)));
+    let result = result.recv_timeout(PATIENCE);
+    result.inspect_err(|_| lock(&STALLED).push((thread, weak))).ok()
 }
 
 /// The path by which calls without a variant for descriptors reach this very file, also a symbolic link.

@@ -9,11 +9,14 @@ mod leases;
 mod locks;
 mod names;
 mod nodes;
+mod permits;
 mod table;
 mod watches;
 
+use crate::daemon::Daemon;
 use crate::errno;
 use crate::local::link_of;
+use crate::outlet::Outlet;
 use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, ROOT, Stamp};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
@@ -22,9 +25,10 @@ use dunlin_sys::rights::Rights;
 use dunlin_sys::sigwait::SignalFd;
 use dunlin_transport::Channel;
 use grants::Coherence;
+use permits::Permits;
 use rustix::io::{Errno, Result};
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -41,6 +45,7 @@ pub(crate) struct Server {
     pub table: Table,
     /// `None` if no client may cache.
     coherence: Option<Arc<Coherence>>,
+    permits: Arc<Permits>,
     sessions: Mutex<BTreeMap<Slot, Arc<Session>>>,
 }
 
@@ -50,25 +55,28 @@ struct Session {
     holder: u64,
     /// The number and the reply of the last request of each lane. A lane is locked while its request is carried out.
     lanes: Vec<Mutex<(u64, Vec<u8>)>>,
+    outlet: Outlet,
 }
 
 /// One call of a client.
 struct Errand<'a> {
     table: &'a Table,
     coherence: Option<&'a Coherence>,
+    permits: &'a Arc<Permits>,
     holder: u64,
     rights: Option<&'a Rights>,
 }
 
 impl Server {
     /// `root` is the nest's root directory, and `breaks` has the signal of leases.
-    pub fn new(root: OwnedFd, breaks: SignalFd) -> Result<Server> {
+    pub fn new(root: OwnedFd, breaks: SignalFd, daemon: Arc<Daemon>) -> Result<Server> {
         let coherence = Coherence::start(&root, breaks);
         let coherence =
             coherence.inspect_err(|error| tracing::warn!(%error, "other nodes cannot cache this node's files"));
         Ok(Server {
             table: Table::new(root)?,
             coherence: coherence.ok(),
+            permits: Permits::new(daemon),
             sessions: Mutex::default(),
         })
     }
@@ -117,8 +125,7 @@ impl Server {
                 let reply: FileReply = errand.answer(request.call, request.known).map_err(Errno::raw_os_error);
                 *last = (request.number, frame::encode(&reply)?);
             }
-            channel.write_all(&last.1)?;
-            channel.flush()?;
+            session.outlet.send(&mut channel, &last.1)?;
         }
     }
 
@@ -131,6 +138,7 @@ impl Server {
             client: greeting.client,
             holder: self.table.add_holder(),
             lanes: (0..MAX_LANES).map(|_| Mutex::default()).collect(),
+            outlet: Outlet::default(),
         });
         let errand = self.errand(&session, None);
         for path in &greeting.pins {
@@ -148,12 +156,14 @@ impl Server {
     fn end(&self, session: &Session) {
         self.watches().inspect(|it| it.forget(session.holder));
         self.table.remove_holder(session.holder);
+        self.errand(session, None).release_permits();
     }
 
     fn errand<'a>(&'a self, session: &Session, rights: Option<&'a Rights>) -> Errand<'a> {
         Errand {
             table: &self.table,
             coherence: self.coherence.as_deref(),
+            permits: &self.permits,
             holder: session.holder,
             rights,
         }
@@ -221,7 +231,15 @@ impl Errand<'_> {
             FileCall::Adopt(openings) => table.adopt(holder, &openings).map(done),
             FileCall::Close(opening) => {
                 table.close(holder, opening);
+                self.release_permits();
                 Ok(Done)
+            }
+            FileCall::Permit(opening) => {
+                let opening = table.held_opening(holder, opening)?;
+                let taken = self.permits.take(holder, opening.node, &opening.file);
+                // The opening may have been closed meanwhile.
+                self.release_permits();
+                taken.map(done)
             }
             FileCall::Read {
                 opening,
@@ -254,6 +272,11 @@ impl Errand<'_> {
                 Ok(Done)
             }
         }
+    }
+
+    fn release_permits(&self) {
+        self.permits
+            .release(self.holder, |node| self.table.can_map(self.holder, node));
     }
 
     /// Runs `act` with the rights of the calling process.

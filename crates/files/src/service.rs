@@ -111,7 +111,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
     let breaks = SignalFd::new(&[leases::SIGNAL])?;
     // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).
     net::listen(&socket, i32::MAX)?;
-    let identity = Identity::temporary()?;
+    let (identity, daemon) = (Identity::temporary()?, Arc::<Daemon>::default());
     let service = Arc::new(Service {
         identity: ServiceIdentity {
             version: VERSION,
@@ -119,8 +119,8 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
         },
         // Each connection is compared with the key that the daemon has named for it.
         endpoint: Endpoint::new(&identity, |_| true),
-        daemon: Arc::default(),
-        server: Server::new(root, breaks)?,
+        server: Server::new(root, breaks, daemon.clone())?,
+        daemon,
         views: Mutex::default(),
     });
     loop {

@@ -199,6 +199,9 @@ pub enum FileCall {
     Records { node: u64, process: u64 },
     /// Releases them.
     ReleaseRecords { node: u64, process: u64 },
+    /// Keeps other nodes from mapping an opening's file for writing, while the client has any opening of it with O_RDWR.
+    /// The answer is EAGAIN if another node can map it now.
+    Permit(u64),
 }
 
 impl FileCall {

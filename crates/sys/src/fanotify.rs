@@ -80,12 +80,12 @@ impl AccessWatch {
 
     /// Begins or ends the watch of a file. Threads wait only with `blocks`.
     pub fn set(&self, file: &File, is_watched: bool, blocks: bool) -> io::Result<()> {
-        let how = if is_watched {
-            libc::FAN_MARK_ADD
-        } else {
-            libc::FAN_MARK_REMOVE
-        };
-        self.mark(how, if blocks { BEFORE | AFTER } else { AFTER }, file)
+        self.mark(change(is_watched), if blocks { BEFORE | AFTER } else { AFTER }, file)
+    }
+
+    /// Begins or ends a watch at which only those threads wait that open the file.
+    pub fn hold_opens(&self, file: impl AsFd, is_watched: bool) -> io::Result<()> {
+        self.mark(change(is_watched), libc::FAN_OPEN_PERM, file)
     }
 
     fn mark(&self, how: u32, mask: u64, file: impl AsFd) -> io::Result<()> {
@@ -97,6 +97,15 @@ impl AccessWatch {
 
     /// The next event. `None` if there is none, or if it was denied for lack of descriptors.
     pub fn take(&self) -> Option<FileAccess> {
+        self.take_below(MAX_NUMBER)
+    }
+
+    /// The same for a group that no other process will [take up](AccessWatch::take_up). Any descriptor serves.
+    pub fn take_any(&self) -> Option<FileAccess> {
+        self.take_below(i32::MAX)
+    }
+
+    fn take_below(&self, limit: i32) -> Option<FileAccess> {
         let mut event = [0u8; size_of::<libc::fanotify_event_metadata>()];
         rustix::io::read(&self.0, &mut event)
             .ok()
@@ -105,7 +114,7 @@ impl AccessWatch {
         // SAFETY: the kernel has opened this descriptor for the event. That of an overflow has none.
         let file = (fd >= 0).then(|| unsafe { File::from_raw_fd(fd) })?;
         let mask = u64::from_ne_bytes(*event[8..].first_chunk()?);
-        if fd >= MAX_NUMBER && mask & BEFORE != 0 {
+        if fd >= limit && mask & BEFORE != 0 {
             self.respond(fd, libc::FAN_DENY);
             return None;
         }
@@ -130,6 +139,14 @@ impl AccessWatch {
     fn respond(&self, number: i32, verdict: u32) {
         // This fails only if no event has the number.
         let _ = rustix::io::write(&self.0, [number.to_ne_bytes(), verdict.to_ne_bytes()].as_flattened());
+    }
+}
+
+fn change(is_watched: bool) -> u32 {
+    if is_watched {
+        libc::FAN_MARK_ADD
+    } else {
+        libc::FAN_MARK_REMOVE
     }
 }
 

@@ -72,15 +72,13 @@ impl Caller {
     pub fn locks_description(self) -> Option<bool> {
         /// F_OFD_GETLK, F_OFD_SETLK and F_OFD_SETLKW.
         const OF_DESCRIPTION: std::ops::RangeInclusive<u32> = 36..=38;
-        loop {
-            // /proc shows the call once the thread sleeps.
-            let text = self.dir().text("syscall").ok()?;
-            if !text.starts_with("running") {
-                let (_, [_, command, ..]) = dunlin_sys::procfs::parse_call(&text)?;
-                return Some(OF_DESCRIPTION.contains(&(command as u32)));
-            }
-            std::thread::sleep(Duration::from_micros(20));
-        }
+        let (_, [_, command, ..]) = crate::local::awaited_call(self.thread as i32)?;
+        Some(OF_DESCRIPTION.contains(&(command as u32)))
+    }
+
+    /// Nobody waits for a read ahead, so its caller may have ended.
+    pub fn is_gone(self) -> bool {
+        self.dir().is_exiting()
     }
 
     /// Whether it is being killed, or is the daemon and has waited long enough. The kernel ends neither wait by itself.

@@ -319,8 +319,8 @@ impl Filesystem for Kernel {
         handle: FileHandle,
         offset: u64,
         length: u32,
-        _: OpenFlags,
-        _: Option<LockOwner>,
+        flags: OpenFlags,
+        owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let (opening, caller, shared) = (self.0.opening(handle.0), Caller::of(request), self.0.clone());
@@ -329,11 +329,17 @@ impl Filesystem for Kernel {
             offset,
             length,
         };
-        self.0
-            .run(move |view| match shared.read_twin(node, opening, offset, length) {
+        // Only a read that bypasses the page cache names an owner.
+        let may_be_mapped = owner.is_none() && OFlags::from_bits_retain(flags.0 as u32).contains(OFlags::RDWR);
+        self.0.run(move |view| {
+            if may_be_mapped && let Err(error) = view.await_permit(caller, node, handle.0, length) {
+                return reply.error(replies::error(Err(error)));
+            }
+            match shared.read_copy(node, opening, offset, length) {
                 Some(bytes) => reply.data(&bytes),
                 None => view.call(caller, None, call, replies::data(reply)),
-            });
+            }
+        });
     }
 
     fn write(

@@ -5,6 +5,7 @@
 
 use crate::control::Wish;
 use crate::daemon::Daemon;
+use crate::outlet::Outlet;
 use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, Stamp};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
@@ -23,14 +24,15 @@ const TICK: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long the connection for changes may take before it is asked for again. No caller waits for it.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
-/// How many unused connections are kept.
-const MAX_IDLE: usize = 8;
+/// How many unused connections are kept. The kernel closes the files of an ended process all at once.
+const MAX_IDLE: usize = 24;
 
 pub(crate) struct Lanes {
     node: Slot,
     daemon: Arc<Daemon>,
     pool: Mutex<Pool>,
     changed: Condvar,
+    outlet: Outlet,
 }
 
 struct Pool {
@@ -69,6 +71,7 @@ impl Lanes {
             daemon,
             pool,
             changed,
+            outlet: Outlet::default(),
         }
     }
 
@@ -204,8 +207,7 @@ impl Lanes {
         request: &[u8],
         waiting: Waiting<'_>,
     ) -> io::Result<FileReply> {
-        channel.write_all(request)?;
-        channel.flush()?;
+        self.outlet.send(channel, request)?;
         while !dunlin_sys::poll::until(&*channel, PollFlags::IN, Instant::now() + TICK)? {
             waiting();
             if lock(&self.pool).greeting.client != client {

@@ -202,7 +202,9 @@ impl Ledger {
     pub fn confirm(&mut self) {
         self.dropped = self.received;
         if self.dropped.is_none() {
-            (self.settled, self.threads) = (0, HashMap::new());
+            self.settled = 0;
+            // A second ESTALE would reach the program.
+            self.threads.retain(|_, walker| !matches!(walker, Walker::After(_)));
         }
     }
 
@@ -367,5 +369,10 @@ mod tests {
         }
         tell(&mut ledger, 1, &[]);
         assert_eq!(ledger.known_to(200, false), Some(stamp(1)));
+        ledger.retries(200);
+        ledger.end();
+        ledger.confirm();
+        tell(&mut ledger, 0, &[]);
+        assert_eq!(ledger.known_to(200, false), None);
     }
 }

@@ -215,6 +215,7 @@ impl View {
     pub(super) fn release(self: &Arc<Self>, node: u64, handle: u64, reply: ReplyEmpty) {
         self.caches.close(node, handle);
         self.prune_later();
+        self.state().permitted.remove(&handle);
         let Some(opening) = self.state().handles.remove(&handle).and_then(|it| it.opening) else {
             return reply.ok();
         };

@@ -224,7 +224,7 @@ fn each_kind_of_change_reaches_the_cached_names_and_attributes() {
 #[test]
 fn an_equal_file_is_read_from_the_local_disk_and_no_other() {
     const SIZE: u64 = 8 << 20;
-    let it = Apart::new("cache-twins");
+    let it = Apart::new("cache-copies");
     for (node, last) in [("n1", "a"), ("n2", "b")] {
         let script = format!(
             "umask 022; mkdir /var/tmp/both; mount -t tmpfs tmpfs /var/tmp/both; cd /var/tmp/both; \

@@ -5,6 +5,7 @@ mod deaths;
 mod labs;
 mod locks;
 mod open_files;
+mod permits;
 mod redis;
 mod rights;
 mod suites;

@@ -1,7 +1,8 @@
 //! Finds mapped files of the file root that cannot be used from another node.
 //!
 //! Each node has its own copy of a mapped page. So a mapping must not leave behind a process that writes to the file, or
-//! that is to see what is written through the mapping. A record lock shows that a program expects such a process.
+//! that is to see what is written through the mapping. A mapped file with a record lock may be that of SQLite, which tells files
+//! apart by their device number. A move changes that.
 
 use crate::files::identify;
 use crate::obstacle;
@@ -49,12 +50,12 @@ pub(super) fn look(
                 "move the whole tree (--tree), or end that process",
             ),
             None if writable && has_record_lock(&link) => (
-                "it is mapped for writing and locked, as by SQLite in WAL mode, and its next user would not see the same pages"
+                "it is mapped for writing and locked, as by SQLite in WAL mode, which would take it for another file after a move"
                     .into(),
                 "keep the program on this node, or use a mode without a mapped file (SQLite: journal_mode=DELETE)",
             ),
             None if writable && !around.may_split() => (
-                "it is mapped for writing, and a program that maps it here later would not see those writes".into(),
+                "it is mapped for writing, and a program that is to map it here later would have to wait".into(),
                 "use `dunlin move`",
             ),
             None => continue,

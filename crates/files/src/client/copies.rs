@@ -1,6 +1,6 @@
 //! Reads a file from this node's disk, if that has the same content at the same path.
 //!
-//! Such a file is the *twin* of a node. The two are compared by digest, beside the reads that go to the server meanwhile.
+//! Such a file is the *local copy* of a node. The two are compared by digest, beside the reads that go to the server meanwhile.
 
 use super::View;
 use crate::local::{self, MAX_DIGESTED};
@@ -17,7 +17,7 @@ const FROM_OFFSET: u64 = 64 << 10;
 const MOST_KNOWN: usize = 16 << 10;
 const AT_ONCE: usize = 4;
 
-pub(super) struct Twins {
+pub(super) struct LocalCopies {
     /// The nest's root directory.
     root: OwnedFd,
     state: Mutex<State>,
@@ -25,13 +25,13 @@ pub(super) struct Twins {
 
 #[derive(Default)]
 struct State {
-    /// By node and version. `None` if there is no twin, or while it is looked for.
-    known: HashMap<(u64, u64), Option<Twin>>,
+    /// By node and version. `None` if there is no copy, or while it is looked for.
+    known: HashMap<(u64, u64), Option<LocalCopy>>,
     under_way: usize,
 }
 
 #[derive(Clone)]
-struct Twin {
+struct LocalCopy {
     path: Vec<u8>,
     identity: Identity,
 }
@@ -39,10 +39,10 @@ struct Twin {
 /// The device, the inode and the ctime.
 type Identity = (u32, u32, u64, i64, u32);
 
-impl Twins {
-    pub fn new(root: OwnedFd) -> Twins {
+impl LocalCopies {
+    pub fn new(root: OwnedFd) -> LocalCopies {
         let state = Mutex::default();
-        Twins { root, state }
+        LocalCopies { root, state }
     }
 
     /// With O_PATH.
@@ -52,9 +52,9 @@ impl Twins {
     }
 
     /// It waits for no file system that a user may have mounted on the path.
-    fn read(&self, twin: &Twin, offset: u64, length: u32) -> Option<Vec<u8>> {
-        let is_it = |file: &OwnedFd| stat(file).is_some_and(|it| identity(&it) == twin.identity);
-        let file = open(&self.find(&twin.path, ResolveFlags::CACHED).filter(is_it)?)?;
+    fn read(&self, copy: &LocalCopy, offset: u64, length: u32) -> Option<Vec<u8>> {
+        let is_it = |file: &OwnedFd| stat(file).is_some_and(|it| identity(&it) == copy.identity);
+        let file = open(&self.find(&copy.path, ResolveFlags::CACHED).filter(is_it)?)?;
         let mut bytes = vec![0; length as usize];
         let read = rustix::io::pread(&file, &mut bytes, offset).ok()?;
         bytes.truncate(read);
@@ -63,15 +63,15 @@ impl Twins {
 }
 
 impl View {
-    /// The bytes of a read, if the node is under a lease and has a twin.
-    pub(super) fn read_twin(self: &Arc<Self>, node: u64, opening: u64, offset: u64, length: u32) -> Option<Vec<u8>> {
+    /// The bytes of a read, if the node is under a lease and has a local copy.
+    pub(super) fn read_copy(self: &Arc<Self>, node: u64, opening: u64, offset: u64, length: u32) -> Option<Vec<u8>> {
         let key = (node, self.caches.ledger().leased_version(node)?);
-        let mut state = lock(&self.twins.state);
-        if let Some(twin) = state.known.get(&key).cloned() {
+        let mut state = lock(&self.copies.state);
+        if let Some(copy) = state.known.get(&key).cloned() {
             drop(state);
-            let bytes = self.twins.read(&twin?, offset, length);
+            let bytes = self.copies.read(&copy?, offset, length);
             if bytes.is_none() {
-                lock(&self.twins.state).known.remove(&key);
+                lock(&self.copies.state).known.remove(&key);
             }
             return bytes;
         }
@@ -82,12 +82,12 @@ impl View {
             state.known.insert(key, None);
             state.under_way += 1;
             let view = self.clone();
-            crate::spawn("twin", move || {
-                let found = view.find_twin(key, opening);
-                let mut state = lock(&view.twins.state);
+            crate::spawn("copy", move || {
+                let found = view.find_copy(key, opening);
+                let mut state = lock(&view.copies.state);
                 state.under_way -= 1;
                 match found {
-                    Some(twin) => state.known.insert(key, twin),
+                    Some(copy) => state.known.insert(key, copy),
                     None => state.known.remove(&key),
                 };
             });
@@ -96,14 +96,14 @@ impl View {
     }
 
     /// `None` if the server cannot tell now, as when the file was closed.
-    fn find_twin(&self, (node, version): (u64, u64), opening: u64) -> Option<Option<Twin>> {
+    fn find_copy(&self, (node, version): (u64, u64), opening: u64) -> Option<Option<LocalCopy>> {
         let (FileAnswer::Bytes(path), FileAnswer::Node(theirs)) = (
             self.ask(FileCall::Locate(node)).ok()?,
             self.ask(FileCall::Attributes(node)).ok()?,
         ) else {
             return None;
         };
-        let candidate = self.twins.find(&path, ResolveFlags::empty()).and_then(|file| {
+        let candidate = self.copies.find(&path, ResolveFlags::empty()).and_then(|file| {
             let ours = stat(&file).filter(|it| it.stx_size == theirs.size && it.stx_size <= MAX_DIGESTED)?;
             // No user may be able to change it, and each change must give a new ctime.
             let is_safe = FileType::from_raw_mode(ours.stx_mode.into()) == FileType::RegularFile
@@ -117,7 +117,7 @@ impl View {
         };
         match self.ask(FileCall::Digest(opening)).ok()? {
             FileAnswer::Digest(of, digest) if of == version => {
-                Some((local::digest(&file) == Ok(digest)).then_some(Twin { path, identity }))
+                Some((local::digest(&file) == Ok(digest)).then_some(LocalCopy { path, identity }))
             }
             _ => None,
         }

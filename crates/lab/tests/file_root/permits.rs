@@ -1,0 +1,100 @@
+//! One node at a time maps a file for writing.
+
+use super::{Apart, OWN, does};
+use crate::support::agent::Agent;
+use std::time::Duration;
+
+/// Long enough for a command that need not wait.
+const A_WHILE: Duration = Duration::from_millis(500);
+const MAPS: &str = "file = open('pages', 'r+b'); pages = mmap.mmap(file.fileno(), 0); pages[0] += 1";
+const UNMAPS: &str = "pages.close(), file.close()";
+
+/// A file of 1 MiB, and an agent on each of these nodes.
+fn with_agents<const N: usize>(name: &str, nodes: [&str; N]) -> (Apart, [Agent; N]) {
+    let it = Apart::new(name);
+    it.at_home("truncate -s 1M pages");
+    let agents = nodes.map(|node| {
+        let agent = it.agent(node);
+        if node != "n1" {
+            it.lab.move_process(agent.pid, node);
+        }
+        agent
+    });
+    (it, agents)
+}
+
+#[track_caller]
+fn waits(agent: &mut Agent) {
+    agent.send(MAPS);
+    assert_eq!(agent.answer_within(A_WHILE), None);
+}
+
+#[test]
+fn a_second_node_waits_until_the_first_has_let_go() {
+    let (it, mut agents) = with_agents("root-permits", ["n1", "n2", "n3"]);
+    does(&mut agents[0], &[MAPS]);
+    for (step, (from, to)) in [(0, 1), (1, 2), (2, 0), (0, 2)].into_iter().enumerate() {
+        waits(&mut agents[to]);
+        // A reader and a plain writer are not held up.
+        assert_eq!(it.at_home(": >>pages; wc -c <pages"), "1048576\n");
+        does(&mut agents[from], &["pages[0] += 1", UNMAPS]);
+        assert!(!agents[to].answer().contains("Error"));
+        assert_eq!(agents[to].ask("pages[0]"), (2 * step + 3).to_string());
+    }
+}
+
+#[test]
+fn a_wait_ends_with_its_process_and_a_permit_with_its_node() {
+    const SIGKILL: i32 = 9;
+    let (it, [mut home, mut first, mut second]) = with_agents("root-permits-end", ["n1", "n2", "n3"]);
+    does(&mut first, &[MAPS, "pages.flush()"]);
+    waits(&mut second);
+    it.lab.kill(second.pid, SIGKILL);
+    it.lab
+        .until("it has ended", |rows| rows.iter().all(|row| row.pid != second.pid));
+    waits(&mut home);
+    assert!(it.lab.dunlin(&["lab", "off", "n2"]).status.success());
+    assert!(!home.answer().contains("Error"));
+    assert_eq!(home.ask("pages[0]"), "2");
+}
+
+#[test]
+fn a_file_that_is_only_read_ahead_or_mapped_privately_needs_no_permit() {
+    let (_it, [mut home, mut away]) = with_agents("root-permits-none", ["n1", "n2"]);
+    does(&mut home, &[MAPS]);
+    does(
+        &mut away,
+        &["fd = os.open('pages', os.O_RDWR); os.posix_fadvise(fd, 0, 4096, os.POSIX_FADV_WILLNEED)"],
+    );
+    assert_eq!(away.ask("mmap.mmap(fd, 0, mmap.MAP_PRIVATE)[0]"), "1");
+    does(&mut home, &[UNMAPS, MAPS]);
+}
+
+#[test]
+fn sqlite_in_wal_mode_loses_no_commit_of_three_nodes() {
+    const COUNTS: &str = "import sqlite3, time
+for _ in range(40):
+    base = sqlite3.connect('base', timeout=60, isolation_level=None)
+    base.execute('update counter set n = n + 1')
+    time.sleep(0.005)
+    base.close()
+    time.sleep(0.02)";
+    let it = Apart::new("root-permits-wal");
+    it.at_home("sqlite3 base 'pragma journal_mode=wal; create table counter as select 0 as n'");
+    let count = |node| {
+        let words = [
+            "--node", "n1", "run", "--on", node, "--cwd", OWN, "--", "python3", "-c", COUNTS,
+        ];
+        let output = it.lab.dunlin(&words);
+        assert!(output.status.success(), "{node}: {output:?}");
+    };
+    std::thread::scope(|scope| {
+        for node in ["n1", "n2", "n3"] {
+            scope.spawn(move || count(node));
+        }
+    });
+    assert_eq!(
+        it.at_home("sqlite3 base 'pragma integrity_check; select n from counter'"),
+        "ok\n120\n"
+    );
+}
