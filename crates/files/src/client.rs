@@ -8,7 +8,7 @@ mod callers;
 mod copies;
 mod kernel;
 mod lanes;
-mod ledger;
+pub(crate) mod ledger;
 mod locks;
 mod permits;
 mod replies;

@@ -16,6 +16,8 @@ pub mod mount;
 mod outlet;
 mod server;
 pub mod service;
+#[cfg(test)]
+mod simulation;
 pub mod wire;
 
 use dunlin_transport::Channel;

@@ -4,6 +4,7 @@
 //! root directory.
 
 mod data;
+pub(crate) mod followers;
 mod grants;
 mod leases;
 mod locks;

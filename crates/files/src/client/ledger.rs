@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 pub(super) const TAKEN_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     /// The last changes that have come. `None` while the view does not follow.
     received: Option<Stamp>,
     /// The last changes that the kernel has dropped. `None` while it has nothing cached.
@@ -25,7 +25,7 @@ pub(super) struct Ledger {
     /// The handles of each regular file.
     open: HashMap<u64, HashMap<u64, Reading>>,
     threads: HashMap<u32, Walker>,
-    pub surveys: Surveys,
+    pub(super) surveys: Surveys,
 }
 
 struct Granted {
@@ -58,7 +58,7 @@ enum Walker {
 
 /// What the kernel must drop of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Stale {
+pub(crate) struct Stale {
     pub node: u64,
     pub attributes: bool,
     pub names: Vec<Vec<u8>>,
