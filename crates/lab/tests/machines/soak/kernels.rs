@@ -83,8 +83,8 @@ fn programs_and_connections_move_between_kernels_of_their_own() {
         for (to, how) in [("n2", ""), ("n1", "--wait resumed"), ("n2", "--wait resumed")] {
             traveller.moves(first, to, how, "round");
         }
-        // Each node has its own files.
-        second.must(&format!("touch /tmp/stop-{name}"));
+        // It has the files of its first machine.
+        first.must(&format!("touch /tmp/stop-{name}"));
         traveller.ends(first, "ok");
     }
 
@@ -99,7 +99,7 @@ fn programs_and_connections_move_between_kernels_of_their_own() {
         "{}",
         refused.said
     );
-    second.must("touch /tmp/stop-numbers");
+    first.must("touch /tmp/stop-numbers");
     traveller.ends(first, "ok");
 
     // A tree with pipes gives the same result as without a move.
