@@ -3,6 +3,7 @@
 //! [`kernel`] turns the kernel's requests into calls, and [`lanes`] carries them to the server. The kernel [`caches`] what
 //! the server grants.
 
+mod buffers;
 mod caches;
 mod callers;
 mod copies;

@@ -39,12 +39,8 @@ pub fn write(mem: &File, address: u64, bytes: &[u8]) -> io::Result<()> {
 
 /// Writes `bytes` at `address` if the process itself could. Returns how many were written.
 pub fn store(pid: i32, address: u64, bytes: &[u8]) -> Result<usize, Errno> {
-    let [local, remote] = [bytes.as_ptr() as u64, address].map(|start| libc::iovec {
-        iov_base: start as *mut libc::c_void,
-        iov_len: bytes.len(),
-    });
-    // SAFETY: the kernel only reads `bytes`, and checks the remote address against the other process's address space.
-    check(unsafe { libc::process_vm_writev(pid, &local, 1, &remote, 1, 0) } as i64).map(|n| n as usize)
+    let len = bytes.len();
+    scatter(pid, &[Span { address, len }], bytes)
 }
 
 /// A range of another process's memory.
@@ -54,6 +50,19 @@ pub struct Span {
     pub address: u64,
     /// The length in bytes.
     pub len: usize,
+}
+
+/// Writes `bytes` to the spans one after another, with one process_vm_writev. There may be 1,024 spans at most.
+pub fn scatter(pid: i32, spans: &[Span], bytes: &[u8]) -> Result<usize, Errno> {
+    let vector = |start: u64, iov_len| libc::iovec {
+        iov_base: start as *mut libc::c_void,
+        iov_len,
+    };
+    let local = vector(bytes.as_ptr() as u64, bytes.len());
+    let remote = Vec::from_iter(spans.iter().map(|span| vector(span.address, span.len)));
+    // SAFETY: the kernel only reads `bytes` and the vectors, and checks the remote addresses against the other process.
+    check(unsafe { libc::process_vm_writev(pid, &local, 1, remote.as_ptr(), remote.len() as u64, 0) } as i64)
+        .map(|n| n as usize)
 }
 
 /// How many spans one [`gather`] reads at most.

@@ -2,7 +2,7 @@
 
 use super::callers::Caller;
 use super::locks::{Asked, range};
-use super::{Handle, View, replies};
+use super::{Handle, View, buffers, replies};
 use crate::control::{Expectation, IDENTIFY};
 use crate::wire::{AttributeChange, EntryName, FileAnswer, FileCall, MAX_DATA, NewEntry};
 use fuser::{
@@ -335,9 +335,15 @@ impl Filesystem for Kernel {
             if may_be_mapped && let Err(error) = view.await_permit(caller, node, handle.0, length) {
                 return reply.error(replies::error(Err(error)));
             }
+            let done = |view: &View, result| {
+                if let (Some(_), Ok(FileAnswer::Bytes(bytes))) = (owner, &result) {
+                    buffers::fill(caller, offset, length, bytes);
+                }
+                replies::data(reply)(view, result);
+            };
             match shared.read_copy(node, opening, offset, length) {
-                Some(bytes) => reply.data(&bytes),
-                None => view.call(caller, None, call, replies::data(reply)),
+                Some(bytes) => done(view, Ok(FileAnswer::Bytes(bytes))),
+                None => view.call(caller, None, call, done),
             }
         });
     }

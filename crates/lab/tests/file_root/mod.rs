@@ -1,5 +1,6 @@
 //! A program keeps the files of its first node, on nodes with disks of their own.
 
+mod buffers;
 mod caches;
 mod deaths;
 mod labs;
