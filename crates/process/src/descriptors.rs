@@ -167,6 +167,17 @@ impl Look<'_> {
         Ok(refused.err())
     }
 
+    /// Turns the error of a file whose server is gone into a refusal.
+    pub fn refuse_if_lost<T>(&self, error: io::Error) -> io::Result<Result<T, Refusal>> {
+        match Errno::from_io_error(&error) {
+            Some(Errno::IO | Errno::STALE) => self.refuse(
+                &format!("the file is lost, as after the death of its node: {error}"),
+                "let the program close it, or end the program",
+            ),
+            _ => Err(error),
+        }
+    }
+
     /// Reports that the descriptor cannot move.
     pub fn refuse<T>(&self, why: &str, hint: &str) -> io::Result<Result<T, Refusal>> {
         let what = self.glimpse.link.display();

@@ -135,3 +135,31 @@ fn a_dead_node_releases_its_locks_and_its_files_give_eio() {
     });
     assert!(user.ask("os.write(fd, b'x')").contains("Input/output error"));
 }
+
+#[test]
+fn a_program_whose_files_have_died_can_be_drained() {
+    let it = Apart::new("root-off-drain");
+    let (lab, mut agent) = (&it.lab, it.agent("agent"));
+    does(
+        &mut agent,
+        &[
+            "os.chdir('/var/tmp')",
+            "with open('/etc/passwd') as file: pages = mmap.mmap(file.fileno(), 4, prot=mmap.PROT_READ)",
+            "kept, = [fd for fd in range(99) if os.path.realpath(f'/proc/self/fd/{fd}') == '/etc/passwd']",
+        ],
+    );
+    lab.move_process(agent.pid, "n2");
+    assert!(lab.dunlin(&["lab", "off", "n1"]).status.success());
+    assert!(agent.ask("open('/etc/passwd')").contains("Input/output error"));
+    let drain = || lab.dunlin(&["--node", "n2", "drain", "n2"]);
+    let refused = format!("{:?}", drain());
+    assert!(
+        refused.contains("/etc/passwd") && refused.contains("the file is lost"),
+        "{refused}"
+    );
+    // Python keeps a descriptor beside its mapping.
+    does(&mut agent, &["os.close(kept)"]);
+    let drained = drain();
+    assert!(drained.status.success(), "{drained:?}");
+    assert_eq!(agent.ask("pages[:], open('/etc/passwd').read(4)"), "(b'root', 'root')");
+}

@@ -43,6 +43,8 @@ impl Balance {
     /// of all programs has left, too. The obstacles are then those of programs elsewhere that have this node's files.
     pub fn empty(&self, mode: Option<MoveMode>, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
         self.close(true)?;
+        // The user may have followed the hints of the last attempt.
+        self.forget_refusals();
         let here = || programs(&self.proc, &self.hidden).map_err(nest_failure);
         let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
         let mut left = Vec::new();

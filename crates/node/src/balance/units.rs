@@ -77,6 +77,11 @@ impl Balance {
         known.unwrap_or(Unit::Alone)
     }
 
+    /// Has each process examined anew.
+    pub(super) fn forget_refusals(&self) {
+        lock(&self.units).refused.clear();
+    }
+
     /// Notes that a process was refused. Finds out whether the process cannot leave alone, and whether its tree can.
     pub(super) fn note_refusal(&self, pid: Pid) {
         let examine =

@@ -31,8 +31,10 @@ macro_rules! kinds {
             /// Finds the kind of a descriptor and captures it.
             pub(crate) fn capture(look: &Look<'_>) -> Found<Self> {
                 $(
-                    if <$state as Kind>::recognizes(look)? {
-                        return Self::wrap(look, <$state as Kind>::capture(look)?, Self::$kind);
+                    match <$state as Kind>::recognizes(look) {
+                        Ok(true) => return Self::wrap(look, <$state as Kind>::capture(look)?, Self::$kind),
+                        Ok(false) => {}
+                        Err(error) => return look.refuse_if_lost(error),
                     }
                 )*
                 look.refuse(

@@ -249,11 +249,14 @@ fn is_carried_file(dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<bool> {
     if is_memory(name) || is_in_shm(&link, name)? {
         return Ok(true);
     }
-    let meta = std::fs::metadata(&link)?;
     // On NFS, a deleted file has a name while it is open.
     let silly_names = u64::from(is_silly(name, mapping.inode));
-    let is_deleted = name.ends_with(b" (deleted)") || silly_names > 0;
-    Ok(is_deleted && name.starts_with(b"/") && meta.is_file() && meta.nlink() == silly_names)
+    // The server of any other file is not asked, because it may be dead.
+    if !name.starts_with(b"/") || !name.ends_with(b" (deleted)") && silly_names == 0 {
+        return Ok(false);
+    }
+    let meta = std::fs::metadata(&link)?;
+    Ok(meta.is_file() && meta.nlink() == silly_names)
 }
 
 /// The magic link to the file of a mapping.
