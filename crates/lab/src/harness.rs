@@ -40,8 +40,19 @@ pub enum NotMoved {
 }
 
 impl Default for Options {
-    /// A lab with three nodes that run the [binary under test](binary_under_test).
+    /// A lab with three nodes that run the [binary under test](binary_under_test). They share only the temporary
+    /// directory, where tests keep their programs.
     fn default() -> Self {
+        Options {
+            files: Files::Own(vec![std::env::temp_dir()]),
+            ..Options::with_shared_files()
+        }
+    }
+}
+
+impl Options {
+    /// Like the default, but the nodes share all files. So a program can outlive its first node with all that it needs.
+    pub fn with_shared_files() -> Options {
         Options::new(binary_under_test())
     }
 }

@@ -97,7 +97,7 @@ fn objects_recreated_for_a_user_are_his_and_give_him_no_rights() {
         "remade.py",
         &std::fs::read_to_string(crate::support::program("remade.py")).unwrap(),
     );
-    let lab = Lab::up("remade", &Options::default());
+    let lab = Lab::up("remade", &Options::with_shared_files());
     let kept = as_user(&lab, "n1", &program, &[]);
     kept.until_says("ready\n");
     lab.move_as(request(kept.pid, "n2")).unwrap();

@@ -30,7 +30,7 @@ fn said(output: Output) -> String {
 fn lab_of(name: &str, nodes: u16) -> Lab {
     let options = Options {
         nodes,
-        ..Options::default()
+        ..Options::with_shared_files()
     };
     Lab::up(name, &options)
 }

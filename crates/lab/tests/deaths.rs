@@ -104,7 +104,7 @@ fn a_node_that_was_cut_off_ends_what_was_called_dead_and_returns() {
 
 #[test]
 fn a_process_whose_home_died_can_be_moved_signalled_and_waited_for() {
-    let lab = Lab::up("orphan", &Options::default());
+    let lab = Lab::up("orphan", &Options::with_shared_files());
     let script = "trap 'exit 7' USR1; while :; do sleep 0.02; done";
     let pid = lab.node("n3").run_detached(&["sh", "-c", script]);
     lab.move_process(pid, "n2");
@@ -130,7 +130,7 @@ fn a_process_whose_home_died_can_be_moved_signalled_and_waited_for() {
 
 #[test]
 fn a_home_that_returns_knows_where_its_processes_are() {
-    let lab = Lab::up("heir", &Options::default());
+    let lab = Lab::up("heir", &Options::with_shared_files());
     let [moved, ended] = [1001, 1002].map(|time: u32| {
         let pid = lab.node("n3").run_detached(&["sleep", &time.to_string()]);
         lab.move_process(pid, "n2");
@@ -156,7 +156,7 @@ fn a_home_that_returns_knows_where_its_processes_are() {
 
 #[test]
 fn moves_go_on_when_their_home_dies() {
-    let lab = Lab::up("undecided", &Options::default());
+    let lab = Lab::up("undecided", &Options::with_shared_files());
     let all: Vec<Pid> = (0..4)
         .map(|_| {
             let pid = lab

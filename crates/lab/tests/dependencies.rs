@@ -41,10 +41,10 @@ fn a_process_that_leaves_its_family_depends_on_its_origin_until_it_returns() {
     until_depends(
         &lab,
         child.pid,
-        &json!({"n1": ["home", "parent", "pipes", "sockets", "streams"]}),
+        &json!({"n1": ["files", "home", "parent", "pipes", "sockets", "streams"]}),
     );
     until_depends(&lab, parent.pid, &json!({"n3": ["children"]}));
-    let words = "depends on n1 (home, parent, pipes, sockets, streams)";
+    let words = "depends on n1 (files, home, parent, pipes, sockets, streams)";
     let said = String::from_utf8(lab.dunlin(&["ps"]).stderr).unwrap();
     assert!(said.contains(&format!("process {} {words}", child.pid)), "{said}");
     let said = String::from_utf8(lab.dunlin(&["can-move", &child.pid.to_string()]).stdout).unwrap();
@@ -56,7 +56,7 @@ fn a_process_that_leaves_its_family_depends_on_its_origin_until_it_returns() {
     until_depends(
         &lab,
         child.pid,
-        &json!({"n1": ["home", "parent", "sockets", "streams"]}),
+        &json!({"n1": ["files", "home", "parent", "sockets", "streams"]}),
     );
     lab.move_process(child.pid, "n1");
     until_depends(&lab, child.pid, &json!({}));

@@ -15,7 +15,7 @@ fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
     // On such a link, memory follows for much longer than a move takes.
     let options = Options {
         rate_bits: Some(200_000_000),
-        ..Options::default()
+        ..Options::with_shared_files()
     };
     let (lab, workshop) = (Lab::up("drain-reboot", &options), Workshop::new("drain-reboot"));
     let pid = lab.node("n2").run_detached_as(agent_spec(&workshop, "logged"));

@@ -6,7 +6,7 @@ use std::process::Output;
 
 #[test]
 fn a_node_is_removed_completely_and_only_if_no_program_needs_it() {
-    let lab = Lab::up("removal", &Options::default());
+    let lab = Lab::up("removal", &Options::with_shared_files());
     let program = binary_under_test();
     let config = lab.layout().config("n1");
     let end = |more: &[&str]| -> Output {

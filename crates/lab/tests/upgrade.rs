@@ -66,7 +66,13 @@ fn upgrade(old: PathBuf, next: PathBuf) {
 /// Prints numbered lines, and upgrades the nodes in this order. The programs were moved from n1 to n2 by the release.
 fn output_survives(name: &str, order: [&str; 3]) {
     let lines = 100;
-    let lab = Lab::up(name, &Options::new(other_build("DUNLIN_RELEASED_BIN")));
+    let lab = Lab::up(
+        name,
+        &Options {
+            program: other_build("DUNLIN_RELEASED_BIN"),
+            ..Options::default()
+        },
+    );
     let workshop = Workshop::new(name);
     let tty = Some(WindowSize { rows: 24, cols: 80 });
     let on_terminal = lab.node("n1").run_as(RunSpec {
