@@ -7,6 +7,7 @@ mod buffers;
 mod caches;
 mod callers;
 mod copies;
+mod holds;
 mod kernel;
 mod lanes;
 pub(crate) mod ledger;
@@ -284,6 +285,7 @@ impl View {
     /// Lets go of a node or an opening of which the kernel does not learn.
     fn undo(&self, answer: &FileAnswer) {
         if let FileAnswer::Node(found) | FileAnswer::Created(found, _) = answer {
+            self.count_lookup(found);
             self.forget(found.node, 1);
         }
         if let FileAnswer::Opened(opening, _) | FileAnswer::Created(_, opening) = answer {

@@ -204,8 +204,10 @@ impl Errand<'_> {
             FileCall::Lookup(at) => self.look_up(&at),
             FileCall::Survey { directory, most } => self.survey(directory, most).map(FileAnswer::Surveyed),
             FileCall::Hold(node) => self.hold(node).map(Node),
-            FileCall::Forget(nodes) => {
-                table.forget(holder, &nodes);
+            FileCall::Forget(generation, nodes) => {
+                if generation == holder {
+                    table.forget(holder, &nodes);
+                }
                 Ok(Done)
             }
             FileCall::Locate(node) => nodes::path_of(&table.any_node(node)?.file).map(Bytes),

@@ -109,8 +109,8 @@ pub enum FileCall {
     Survey { directory: u64, most: u32 },
     /// Holds a node once more that another node has named.
     Hold(u64),
-    /// Lets go of nodes, each so many times.
-    Forget(Vec<(u64, u64)>),
+    /// Lets go of nodes of this [generation](NodeAttributes::generation), each so many times.
+    Forget(u64, Vec<(u64, u64)>),
     /// The present path of a node that another node has named.
     Locate(u64),
     /// stat(2).

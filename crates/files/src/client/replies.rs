@@ -43,7 +43,7 @@ pub(super) fn entry(at: Option<EntryName>, reply: ReplyEntry) -> impl FnOnce(&Vi
             other => return reply.error(error(other)),
         };
         view.want_caches();
-        found.inspect(|it| view.count_lookup(it.node));
+        found.inspect(|it| view.count_lookup(it));
         let mut ledger = view.caches.ledger();
         let at = at.filter(|_| ledger.accept(grant).is_some_and(|it| it.name));
         let lasts = found.map(|it| view.note(&mut ledger, &it)).unwrap_or_default();
@@ -104,7 +104,7 @@ pub(super) fn created(rights: Option<Rights>, reply: ReplyCreate) -> impl FnOnce
             Ok(FileAnswer::Node(found)) => (found, None),
             other => return reply.error(error(other)),
         };
-        view.count_lookup(found.node);
+        view.count_lookup(&found);
         let (handle, generation) = (
             view.add_handle(Handle { opening, rights }),
             Generation(found.generation),

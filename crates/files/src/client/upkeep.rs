@@ -1,9 +1,10 @@
 //! The periodic work of a view. Each node that the kernel remembers costs the server a descriptor, and keeps the blocks of
 //! a deleted file. So a view caches for one *period* at a time, and then has the kernel drop what no process uses.
 
+use super::holds::Holds;
 use super::{State, View};
 use crate::control::Wish;
-use crate::wire::FileCall;
+use crate::wire::{FileCall, NodeAttributes};
 use dunlin_sys::mutex::{IgnorePoison, lock_after};
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -22,6 +23,7 @@ const FOLLOW_EVERY: Duration = Duration::from_millis(200);
 pub(super) struct Upkeep {
     /// The nodes that the kernel has got since the names were last dropped, and still has.
     held: HashSet<u64>,
+    holds: Holds,
     room: usize,
     /// When the names are dropped next.
     prune_at: Option<Instant>,
@@ -33,10 +35,16 @@ pub(super) struct Upkeep {
 
 impl View {
     /// Notes that the kernel holds a node once more.
-    pub(super) fn count_lookup(&self, node: u64) {
+    pub(super) fn count_lookup(&self, found: &NodeAttributes) {
         self.prune_later();
+        let mut ledger = self.caches.ledger();
         let upkeep = &mut self.state().upkeep;
-        if upkeep.held.insert(node) && upkeep.held.len() > upkeep.room.max(LEAST_ROOM) {
+        if upkeep.holds.add(found.node, found.generation) {
+            upkeep.forgotten.clear();
+            ledger.surveys.end();
+            ledger.surveys.take_unused();
+        }
+        if upkeep.held.insert(found.node) && upkeep.held.len() > upkeep.room.max(LEAST_ROOM) {
             upkeep.prune_at = Some(Instant::now());
             self.has_upkeep.notify_all();
         }
@@ -54,7 +62,8 @@ impl View {
     pub(super) fn forget(&self, node: u64, times: u64) {
         self.caches.ledger().forget(node);
         let mut state = self.state();
-        if !state.pinned.contains_key(&node) {
+        let times = state.upkeep.holds.forget(node, times);
+        if times > 0 && !state.pinned.contains_key(&node) {
             state.upkeep.held.remove(&node);
             state.upkeep.forgotten.push((node, times));
             if state.upkeep.forgotten.len() == 1 {
@@ -112,12 +121,14 @@ impl View {
                 // Without a daemon, it is due again soon.
                 upkeep.prune_at = (!self.daemon.wish(Wish::Prune(self.node))).then(|| Instant::now() + FORGET_AFTER);
             }
-            let mut forgotten = std::mem::take(&mut upkeep.forgotten);
+            let (generation, mut forgotten) = (upkeep.holds.generation(), std::mem::take(&mut upkeep.forgotten));
             drop(state);
             forgotten.extend(self.caches.ledger().surveys.take_unused());
             for some in forgotten.chunks(AT_ONCE) {
                 // It fails only if the server has lost its nodes.
-                let _ = self.lanes.ask(None, FileCall::Forget(some.to_vec()), &mut || false);
+                let _ = self
+                    .lanes
+                    .ask(None, FileCall::Forget(generation, some.to_vec()), &mut || false);
             }
         }
     }

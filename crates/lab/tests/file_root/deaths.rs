@@ -109,6 +109,7 @@ fn a_dead_node_releases_its_locks_and_its_files_give_eio() {
     assert_eq!(user.answer(), "None");
     ok(&["lab", "on", "n3"]);
 
+    does(&mut user, &["[os.stat('/var/lib/dpkg/status') for _ in range(9)]"]);
     ok(&["lab", "off", "n1"]);
     waiter.send("os.read(fd, 1)");
     user.send("os.write(fd, b'x')");
@@ -134,6 +135,12 @@ fn a_dead_node_releases_its_locks_and_its_files_give_eio() {
         user.ask("os.path.exists('/etc/passwd')") == "True"
     });
     assert!(user.ask("os.write(fd, b'x')").contains("Input/output error"));
+    // The kernel forgets the file of before, which has the same number.
+    does(
+        &mut user,
+        &["path = os.open('/var/lib/dpkg/status', os.O_PATH); time.sleep(0.5)"],
+    );
+    assert_eq!(user.ask("open(f'/proc/self/fd/{path}').read(7)"), "'Package'");
 }
 
 #[test]
