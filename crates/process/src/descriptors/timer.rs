@@ -214,9 +214,11 @@ fn set(fd: &OwnedFd, timer: &TimerFd, host: i32) -> io::Result<()> {
     Err(io::Error::other("it expires faster than it can be set"))
 }
 
-/// If a timer has unread expirations, and further ones are due by now, adds those to the count.
+/// Adds the expirations that are due by now to the count. The kernel would count only one for a relative timer. It counts
+/// the only one of a timer without an interval itself.
 fn count_passed(timer: &mut TimerFd, now: i64) {
-    let Some(expires_ns) = timer.expires_ns.as_mut().filter(|e| timer.ticks > 0 && **e <= now) else {
+    let is_counted = timer.ticks > 0 || timer.interval_ns > 0;
+    let Some(expires_ns) = timer.expires_ns.as_mut().filter(|e| is_counted && **e <= now) else {
         return;
     };
     if timer.interval_ns == 0 {
@@ -325,6 +327,9 @@ mod tests {
         assert_eq!((timer.ticks, timer.expires_ns), (5, Some(130)));
         count_passed(&mut timer, 129);
         assert_eq!((timer.ticks, timer.expires_ns), (5, Some(130)));
+        let mut all_read = TimerFd { ticks: 0, ..timer };
+        count_passed(&mut all_read, 155);
+        assert_eq!((all_read.ticks, all_read.expires_ns), (3, Some(160)));
         timer.interval_ns = 0;
         count_passed(&mut timer, 130);
         assert_eq!((timer.ticks, timer.expires_ns), (6, None));
