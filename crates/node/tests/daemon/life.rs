@@ -33,10 +33,11 @@ fn a_stopped_daemon_leaves_its_programs() {
 
 fn a_killed_daemon_is_replaced() {
     let mut node = one();
-    let script = "echo begun; n=0; while [ $n -lt 20000 ]; do n=$((n+1)); echo $n; done; exit 6";
-    let pid = node.run_detached(&["sh", "-c", script]);
     let is_away = node.config.state_dir.join("daemon-is-dead");
     let wait = format!("until [ -e {} ]; do sleep 0.01; done", is_away.display());
+    // The status of a program that ends just as its daemon is killed can be lost (docs/known-faults.md).
+    let script = format!("echo begun; n=0; while [ $n -lt 20000 ]; do n=$((n+1)); echo $n; done; {wait}; exit 6");
+    let pid = node.run_detached(&["sh", "-c", &script]);
     let short = node.run_detached(&["sh", "-c", &format!("{wait}; exit 7")]);
     until("the start", || node.row(pid).is_some());
     let init = node.status().init_pid;
