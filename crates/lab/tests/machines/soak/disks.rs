@@ -10,6 +10,13 @@ echo ready
 while n=$((n + 1)); do echo $n >&3; echo $n >>by-name; sleep 0.5; done
 ";
 
+/// Each sqlite3 maps the index of the log for writing, and keeps it for a second.
+const COUNTS: &str = "for turn in 1 2 3 4; do
+sqlite3 -cmd '.timeout 100000' base 'update counter set n = n + 1' '.shell sleep 1' 'update counter set n = n + 1' || exit
+sleep 1
+done
+";
+
 #[test]
 fn a_program_writes_to_the_disk_of_its_first_machine() {
     let site = Site::installed("disks", ALIKE);
@@ -34,6 +41,11 @@ fn a_program_writes_to_the_disk_of_its_first_machine() {
     site.until_both_are_up();
     counts_on();
     n2.must("test ! -e /var/tmp/by-name");
+
+    n1.write("/var/tmp/counts", COUNTS);
+    n1.must("sqlite3 /var/tmp/base 'pragma journal_mode=wal; create table counter as select 0 as n'");
+    n1.must("cd /var/tmp; pid=$(dunlin run -d --on n2 -- sh counts) && sh counts && dunlin wait $pid");
+    assert_eq!(n1.must("sqlite3 /var/tmp/base 'select n from counter'"), "16\n");
 
     n2.power_off();
     assert_eq!(n1.does("cat /var/tmp/last").said, "farewell\n", "{}", n2.console());
