@@ -14,6 +14,7 @@ use dunlin_sys::description_locks::{self, Range};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use rustix::fs::{Mode, OFlags};
+use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 use std::path::Path;
 
@@ -25,12 +26,14 @@ pub(super) fn look(
     around: &Surroundings<'_>,
     obstacles: &mut Vec<Obstacle>,
 ) {
+    // A look costs round trips, and a file may have thousands of mappings.
+    let mut seen = BTreeSet::new();
     for mapping in &space.mappings {
         let MappingKind::SharedFile { file, writable, .. } = mapping.kind else {
             continue;
         };
         let (file, range) = (&space.files[file as usize], (mapping.start, mapping.end));
-        if file.served.is_none() {
+        if file.served.is_none_or(|number| !seen.insert((number, writable))) {
             continue;
         }
         // If it is gone, the freeze sees the final state.
