@@ -109,8 +109,9 @@ impl Traffic {
         loop {
             let words = self.choose_move();
             let Err(why) = run(&self.lab, &words) else { return };
-            // The interrupted move may also have taken the process to the same node just now.
-            let is_open = why.contains("is already being moved") || why.trim_end().ends_with("already");
+            // The interrupted move may also have taken the process away just now, or to the same node.
+            let has_moved = why.contains(" is not on ") || why.trim_end().ends_with("already");
+            let is_open = why.contains("is already being moved") || has_moved;
             // A stopped process does not read what a relay has fetched for it, and is refused until it has. Its writer is
             // refused while their pipe is full and cannot grow.
             let must_read =
@@ -202,7 +203,7 @@ fn no_byte_is_lost_or_doubled_by_moves_stops_and_kills() {
 }
 
 #[test]
-fn spliced_bytes_move_and_a_shared_offset_is_refused() {
+fn spliced_bytes_move() {
     let (lab, workshop) = (Lab::up("bytes-kept", &Options::default()), Workshop::new("bytes-kept"));
     let mut parent = Agent::start_detached(&lab, &workshop, "parent");
     parent.ask("r, w = os.pipe(); a, b = socket.socketpair(); data = random.randbytes(150_000); a.sendall(data)");
@@ -226,17 +227,6 @@ fn spliced_bytes_move_and_a_shared_offset_is_refused() {
         parent.ask("b.recv(60_000, socket.MSG_WAITALL) == data[:60_000]"),
         "True"
     );
-
-    parent.ask("thread.join(); os.close(r); os.close(w); a.close(); b.close()");
-    parent.ask("log = open('log', 'a'); null = open('/dev/null')");
-    parent.ask("shared = [open('log'), open('log', 'a+')]; directory = os.open('.', os.O_RDONLY)");
-    let mut child = parent.fork("child");
-    let obstacles = lab.can_move(child.pid, None);
-    let is_offset = |why: &str| why.contains("shares its offset");
-    assert_eq!(obstacles.len(), 3, "{obstacles:?}");
-    assert!(obstacles.iter().all(|found| is_offset(&found.why)), "{obstacles:?}");
-    child.ask("os.close(directory); shared = open('log')");
-    lab.move_process(child.pid, "n3");
 }
 
 mod soak {

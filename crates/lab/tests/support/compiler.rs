@@ -44,8 +44,8 @@ pub fn compile(source: &Path, headers: &Path, binary: &Path) {
     }
     let kept = cache.join(format!("{:016x}", hasher.finish()));
     if !kept.exists() {
-        // Another test may compile the same source.
-        let part = kept.with_extension(std::process::id().to_string());
+        // Another test or thread may compile the same source.
+        let part = kept.with_extension(rustix::thread::gettid().as_raw_nonzero().to_string());
         run(&part);
         std::fs::rename(part, &kept).expect("a name for the binary");
     }
