@@ -3,6 +3,7 @@
 //! [`kernel`] turns the kernel's requests into calls, and [`lanes`] carries them to the server. The kernel [`caches`] what
 //! the server grants.
 
+mod anchor;
 mod buffers;
 mod caches;
 mod callers;
@@ -12,19 +13,23 @@ mod kernel;
 mod lanes;
 pub(crate) mod ledger;
 mod locks;
+mod lookups;
+mod offsets;
 mod permits;
 mod replies;
 mod surveys;
+mod transfers;
 mod upkeep;
 
 use crate::control::Expectation;
 use crate::daemon::Daemon;
-use crate::wire::{EntryName, FileAnswer, FileCall, NodeAttributes, ROOT};
+use crate::wire::{EntryName, FileAnswer, FileCall, Grant, NodeAttributes, ROOT};
 use caches::Caches;
 use callers::Caller;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
+use fuser::FopenFlags;
 use lanes::Lanes;
 use rustix::io::{Errno, Result};
 use std::collections::{HashMap, HashSet};
@@ -56,8 +61,9 @@ pub(crate) struct View {
 struct State {
     handles: HashMap<u64, Handle>,
     last_handle: u64,
-    /// The handles whose file the server has let this node map for writing.
-    permitted: HashSet<u64>,
+    /// The handles with a shared offset, and whether a thread keeps those up to date.
+    shared_offsets: HashSet<u64>,
+    follows_offsets: bool,
     /// The names that are never looked up again, and the last attributes of their nodes and of the root.
     pins: HashMap<(u64, Vec<u8>), u64>,
     pinned: HashMap<u64, NodeAttributes>,
@@ -71,12 +77,17 @@ struct State {
 }
 
 /// An open file of the kernel.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Handle {
     /// `None` while it is blank.
     opening: Option<u64>,
     /// The rights of the process that has opened it.
     rights: Option<Rights>,
+    /// Whether the kernel has been told to pass on each read and write.
+    is_uncached: bool,
+    /// Whether the server has let this node map the file for writing.
+    is_permitted: bool,
+    offset: Option<Arc<offsets::SharedOffset>>,
 }
 
 impl View {
@@ -249,39 +260,6 @@ impl View {
         }
     }
 
-    /// Looks a name up, and fetches the other files of its directory if it is one of many.
-    fn look_up(self: &Arc<Self>, caller: Caller, at: EntryName, reply: fuser::ReplyEntry) {
-        let (directory, done) = (at.parent, replies::entry(Some(at.clone()), reply));
-        let surveyed = self.caches.ledger().surveyed(&at, caller.thread);
-        if let Some(found) = surveyed {
-            return done(self, Ok(FileAnswer::Node(found)));
-        }
-        let shared = self.clone();
-        self.run(move |view| {
-            let rights = caller.rights();
-            view.call(caller, Some(rights.clone()), FileCall::Lookup(at), |view, result| {
-                let is_granted = |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);
-                let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found));
-                done(view, result);
-                if let Some(epoch) = counts.then(|| view.caches.ledger().surveys.count(directory)).flatten() {
-                    crate::spawn("survey", move || shared.survey(directory, epoch, rights));
-                }
-            });
-        });
-    }
-
-    fn survey(&self, directory: u64, epoch: u64, rights: Rights) {
-        // Each file takes room three times: here, as a name, and as a node.
-        let most = (self.caches.ledger().room() / 3) as u32;
-        let answer = self
-            .lanes
-            .ask(Some(rights), FileCall::Survey { directory, most }, &mut || false);
-        if let Ok(FileAnswer::Surveyed(files)) = answer {
-            self.caches.ledger().add_survey(directory, epoch, files);
-            self.prune_later();
-        }
-    }
-
     /// Lets go of a node or an opening of which the kernel does not learn.
     fn undo(&self, answer: &FileAnswer) {
         if let FileAnswer::Node(found) | FileAnswer::Created(found, _) = answer {
@@ -293,12 +271,28 @@ impl View {
         }
     }
 
-    fn add_handle(&self, handle: Handle) -> u64 {
+    fn add_handle(&self, opening: Option<u64>, rights: Option<Rights>) -> u64 {
+        let handle = Handle {
+            opening,
+            rights,
+            ..Handle::default()
+        };
         let mut state = self.state();
         state.last_handle += 1;
         let number = state.last_handle;
         state.handles.insert(number, handle);
         number
+    }
+
+    /// Returns how the kernel is to read a regular file through a new handle.
+    fn choose_caching(&self, node: u64, handle: u64, grant: Option<Grant>) -> FopenFlags {
+        let how = self.caches.open(node, handle, grant);
+        let is_uncached = how.contains(FopenFlags::FOPEN_DIRECT_IO);
+        self.state()
+            .handles
+            .entry(handle)
+            .and_modify(|it| it.is_uncached = is_uncached);
+        how
     }
 
     /// The opening of a handle. 0, which no opening has, if it is blank.

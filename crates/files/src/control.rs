@@ -18,8 +18,14 @@ pub const SOCKET_NAME: &str = "files.sock";
 /// The log of the service, in the state directory.
 pub const LOG_NAME: &str = "files.log";
 
-/// The ioctl(2) by which an open file of a view tells its handle, its opening, and whether it may have record locks.
+/// The ioctl(2) by which an open file of a view tells its handle, its opening, and the following bits.
 pub(crate) const IDENTIFY: u32 = 0x8018_d101;
+/// It may have record locks.
+pub(crate) const HAS_RECORDS: u64 = 1;
+/// Each read and write comes to the service.
+pub(crate) const IS_UNCACHED: u64 = 2;
+/// Other nodes use its offset.
+pub(crate) const SHARES_OFFSET: u64 = 4;
 
 /// What the daemon asks of the service. A slot is that of the node whose files a view shows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,8 +63,15 @@ pub enum Order {
     NewChanges,
     /// The same for changes that a client has not confirmed.
     UnconfirmedChanges,
-    /// The answer comes when no client caches what has changed so far.
+    /// The answer comes when no client caches what has changed so far, and all nodes have the shared offsets.
     Settle,
+    /// The answer comes with a descriptor that is readable while this node shares an offset with another.
+    SharedOffsets,
+    /// Comes with an open file description of this node. The answer is 1 if another node uses its offset, or else 0.
+    IsOffsetShared,
+    /// A handle uses the offset of its opening from now on. A process has the handle as a descriptor. With `true`, the opening
+    /// first gets the handle's offset.
+    ShareOffset(Slot, u64, (i32, i32), bool),
 }
 
 /// How a view answers a thread of the daemon.

@@ -1,6 +1,7 @@
 //! What both the server and the client find out about the files and processes of this node.
 
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, parse_call};
 use rustix::fs::{self, StatxTimestamp};
 use rustix::io::{Errno, Result, pread};
@@ -68,8 +69,14 @@ pub fn awaited_call(thread: i32) -> Option<(i64, [u64; 6])> {
     }
 }
 
-/// Runs `look`, which needs the lock of a thread's address space. `None` if that takes too long, as when the holder of the
-/// lock waits for a page. Such a thread is not looked at again until that look has ended.
+/// The offset of a thread's descriptor. A read(2) or write(2) changes it only when it returns.
+pub fn offset_in(thread: i32, descriptor: i32) -> Option<u64> {
+    let text = ProcDir::process(thread).text(&format!("fdinfo/{descriptor}")).ok()?;
+    Some(FdInfo::parse(&text).ok()?.position)
+}
+
+/// Runs `look`, which needs a lock of a thread, such as that of its address space. `None` if that takes too long, as when the
+/// holder of the lock waits for a page. Such a thread is not looked at again until that look has ended.
 pub fn unless_stalled<T: Send + 'static>(thread: i32, look: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     const PATIENCE: Duration = Duration::from_secs(2);
     static STALLED: Mutex<Vec<(i32, Weak<()>)>> = Mutex::new(Vec::new());

@@ -4,7 +4,7 @@
 //! A view is the root directory of a mount namespace of its own. Directories of this node, such as /proc, are mounted in it.
 
 use crate::DELETED;
-use crate::control::{Expectation, Fulfilled, IDENTIFY, Order};
+use crate::control::{Expectation, Fulfilled, HAS_RECORDS, IDENTIFY, IS_UNCACHED, Order, SHARES_OFFSET};
 use crate::link::Link;
 use crate::wire::{EntryName, RangeLock};
 use dunlin_proto::ids::Slot;
@@ -46,6 +46,12 @@ fn identify(file: impl AsFd) -> io::Result<(u64, u64, FileType)> {
     let stat = fs::statx(file, "", cached, StatxFlags::INO | StatxFlags::TYPE)?;
     let device = fs::makedev(stat.stx_dev_major, stat.stx_dev_minor);
     Ok((device, stat.stx_ino, FileType::from_raw_mode(stat.stx_mode.into())))
+}
+
+fn look_up(root: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
+    let how = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+    Ok(fs::openat2(root, path, how, Mode::empty(), resolve)?)
 }
 
 impl Mounted {
@@ -134,7 +140,12 @@ impl Mounted {
         let (Fulfilled::Path(now), _) = link.ask(&Order::Locate(self.node, number), None)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
-        if let Some(file) = at(&now) {
+        let hidden = || {
+            self.look_below_mounts(Path::new(OsStr::from_bytes(&now)))
+                .ok()
+                .filter(is_it)
+        };
+        if let Some(file) = at(&now).or_else(hidden) {
             return Ok(file);
         }
         // The view answers that the last name leads to the node. The next lookup takes the name away again.
@@ -186,7 +197,7 @@ impl Mounted {
     /// The opening of a description of this view, and the record locks that the process `host` has set through it.
     pub fn opening_of(&self, link: &Link, file: BorrowedFd<'_>, host: i32) -> io::Result<(u64, Vec<RangeLock>)> {
         match ask_words(file, IDENTIFY)? {
-            [_, opening, 0] => Ok((opening, Vec::new())),
+            [_, opening, bits] if bits & HAS_RECORDS == 0 => Ok((opening, Vec::new())),
             [handle, opening, _] => match link.ask(&Order::Records(self.node, handle, host), None)? {
                 (Fulfilled::Locks(locks), _) => Ok((opening, locks)),
                 _ => Err(io::ErrorKind::InvalidData.into()),
@@ -194,12 +205,33 @@ impl Mounted {
         }
     }
 
-    fn look_up(&self, path: &Path) -> io::Result<OwnedFd> {
-        let (how, resolve) = (
-            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-            ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+    /// Whether other nodes use the offset of a description of this view. `None` if they could not, because this kernel caches
+    /// its reads.
+    pub fn shares_offset(&self, file: BorrowedFd<'_>) -> io::Result<Option<bool>> {
+        let [.., bits] = ask_words(file, IDENTIFY)?;
+        Ok((bits & IS_UNCACHED != 0).then_some(bits & SHARES_OFFSET != 0))
+    }
+
+    /// See [`Order::ShareOffset`].
+    pub fn share_offset(&self, link: &Link, file: BorrowedFd<'_>, is_newer: bool) -> io::Result<()> {
+        let ([handle, ..], user) = (
+            ask_words(file, IDENTIFY)?,
+            (std::process::id() as i32, file.as_raw_fd()),
         );
-        Ok(fs::openat2(&self.root, path, how, Mode::empty(), resolve)?)
+        link.tell(&Order::ShareOffset(self.node, handle, user, is_newer), None)
+    }
+
+    fn look_up(&self, path: &Path) -> io::Result<OwnedFd> {
+        look_up(&self.root, path)
+    }
+
+    /// Finds the other node's own file below a directory that both share.
+    fn look_below_mounts(&self, path: &Path) -> io::Result<OwnedFd> {
+        let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        look_up(
+            &in_mounts(self.namespace.as_fd(), || Ok(mount::open_tree(&self.root, "", how)?))?,
+            path,
+        )
     }
 
     /// The last name of a path, and the nearest of its directories that is in the view.

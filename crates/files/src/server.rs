@@ -10,15 +10,19 @@ mod leases;
 mod locks;
 mod names;
 mod nodes;
+mod offsets;
 mod permits;
 mod table;
 mod watches;
 
+use crate::barrier::Flag;
 use crate::daemon::Daemon;
 use crate::errno;
 use crate::local::link_of;
 use crate::outlet::Outlet;
-use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, ROOT, Stamp};
+use crate::wire::{
+    FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, OWN_OFFSET, ROOT, Stamp,
+};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
@@ -26,6 +30,7 @@ use dunlin_sys::rights::Rights;
 use dunlin_sys::sigwait::SignalFd;
 use dunlin_transport::Channel;
 use grants::Coherence;
+use offsets::Offsets;
 use permits::Permits;
 use rustix::io::{Errno, Result};
 use std::collections::BTreeMap;
@@ -44,6 +49,7 @@ const MOST_ROOM: u64 = 1 << 16;
 /// The files of this node, as other nodes use them.
 pub(crate) struct Server {
     pub table: Table,
+    pub offsets: Offsets,
     /// `None` if no client may cache.
     coherence: Option<Arc<Coherence>>,
     permits: Arc<Permits>,
@@ -62,6 +68,7 @@ struct Session {
 /// One call of a client.
 struct Errand<'a> {
     table: &'a Table,
+    offsets: &'a Offsets,
     coherence: Option<&'a Coherence>,
     permits: &'a Arc<Permits>,
     holder: u64,
@@ -70,12 +77,13 @@ struct Errand<'a> {
 
 impl Server {
     /// `root` is the nest's root directory, and `breaks` has the signal of leases.
-    pub fn new(root: OwnedFd, breaks: SignalFd, daemon: Arc<Daemon>) -> Result<Server> {
+    pub fn new(root: OwnedFd, breaks: SignalFd, daemon: Arc<Daemon>, flag: Arc<Flag>) -> Result<Server> {
         let coherence = Coherence::start(&root, breaks);
         let coherence =
             coherence.inspect_err(|error| tracing::warn!(%error, "other nodes cannot cache this node's files"));
         Ok(Server {
             table: Table::new(root)?,
+            offsets: Offsets::new(flag),
             coherence: coherence.ok(),
             permits: Permits::new(daemon),
             sessions: Mutex::default(),
@@ -157,12 +165,14 @@ impl Server {
     fn end(&self, session: &Session) {
         self.watches().inspect(|it| it.forget(session.holder));
         self.table.remove_holder(session.holder);
+        self.offsets.prune(&self.table);
         self.errand(session, None).release_permits();
     }
 
     fn errand<'a>(&'a self, session: &Session, rights: Option<&'a Rights>) -> Errand<'a> {
         Errand {
             table: &self.table,
+            offsets: &self.offsets,
             coherence: self.coherence.as_deref(),
             permits: &self.permits,
             holder: session.holder,
@@ -200,6 +210,14 @@ impl Errand<'_> {
     fn carry_out(&self, call: FileCall) -> Result<FileAnswer> {
         use FileAnswer::{Bytes, Created, Done, Entries, Locks, Node, Number, Space};
         let (table, holder, done) = (self.table, self.holder, |()| Done);
+        if let FileCall::Read { offset: OWN_OFFSET, .. }
+        | FileCall::Write {
+            offset: Some(OWN_OFFSET),
+            ..
+        } = call
+        {
+            self.offsets.note_use();
+        }
         match call {
             FileCall::Lookup(at) => self.look_up(&at),
             FileCall::Survey { directory, most } => self.survey(directory, most).map(FileAnswer::Surveyed),
@@ -234,6 +252,7 @@ impl Errand<'_> {
             FileCall::Adopt(openings) => table.adopt(holder, &openings).map(done),
             FileCall::Close(opening) => {
                 table.close(holder, opening);
+                self.offsets.prune(table);
                 self.release_permits();
                 Ok(Done)
             }
@@ -267,7 +286,17 @@ impl Errand<'_> {
                 offset,
                 is_to_hole,
             } => self.seek(opening, offset, is_to_hole).map(Number),
-            FileCall::Lock { opening, locker, lock } => self.lock(opening, locker, lock).map(done),
+            FileCall::Offset { opening, seek } => self.offsets.get(table, holder, opening, seek).map(Number),
+            FileCall::AwaitOffsets(round) => Ok(self.offsets.await_round(table, holder, round)),
+            FileCall::SettleOffsets => {
+                self.offsets.settle(table, Some(holder));
+                Ok(Done)
+            }
+            FileCall::Lock { opening, locker, lock } => {
+                self.lock(opening, locker, lock)?;
+                self.offsets.settle(table, None);
+                Ok(Done)
+            }
             FileCall::TestLock { opening, locker, lock } => self.test_lock(opening, locker, lock).map(Locks),
             FileCall::Records { node, process } => self.records(node, process).map(Locks),
             FileCall::ReleaseRecords { node, process } => {

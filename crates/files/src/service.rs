@@ -6,6 +6,7 @@
 //! The service has the nest's control group, but no PID in the nest. The daemon starts it when files first follow a
 //! program, and it ends with init. Its connections to other nodes outlive the daemon, too.
 
+use crate::barrier::Flag;
 use crate::client::View;
 use crate::control::{self, Fulfilled, LOG_NAME, Order, SOCKET_NAME, ServiceIdentity};
 use crate::daemon::Daemon;
@@ -42,6 +43,8 @@ struct Service {
     endpoint: Endpoint,
     daemon: Arc<Daemon>,
     server: Server,
+    /// Raised for each shared offset.
+    offsets: Arc<Flag>,
     views: Mutex<BTreeMap<Slot, Arc<View>>>,
 }
 
@@ -112,6 +115,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
     // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).
     net::listen(&socket, i32::MAX)?;
     let (identity, daemon) = (Identity::temporary()?, Arc::<Daemon>::default());
+    let offsets = Flag::new()?;
     let service = Arc::new(Service {
         identity: ServiceIdentity {
             version: VERSION,
@@ -119,7 +123,8 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
         },
         // Each connection is compared with the key that the daemon has named for it.
         endpoint: Endpoint::new(&identity, |_| true),
-        server: Server::new(root, breaks, daemon.clone())?,
+        server: Server::new(root, breaks, daemon.clone(), offsets.clone())?,
+        offsets,
         daemon,
         views: Mutex::default(),
     });
@@ -227,7 +232,18 @@ impl Service {
             }
             Order::NewChanges => *returned = copy(watches.map(|it| &it.inotify))?,
             Order::UnconfirmedChanges => *returned = copy(watches.map(|it| &it.unconfirmed))?,
-            Order::Settle => watches.into_iter().for_each(|it| it.settle(None)),
+            Order::SharedOffsets => *returned = copy(Some(&self.offsets.0))?,
+            Order::Settle => {
+                let views = Vec::from_iter(lock(&self.views).values().cloned());
+                views.iter().for_each(View::settle_offsets);
+                self.server.offsets.settle(table, None);
+                watches.into_iter().for_each(|it| it.settle(None));
+            }
+            Order::IsOffsetShared => return Ok(Fulfilled::Number(self.server.offsets.is_shared(table, &fd?).into())),
+            Order::ShareOffset(node, handle, user, is_newer) => {
+                self.view(node)?
+                    .share_offset(handle, user, is_newer, self.offsets.raise())?
+            }
         }
         Ok(Fulfilled::Done)
     }

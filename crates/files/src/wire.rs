@@ -22,6 +22,8 @@ pub const MAX_LANES: u32 = 64;
 pub const MAX_SURVEYED: u32 = 1000;
 /// The node of the root directory.
 pub const ROOT: u64 = 1;
+/// In place of an offset: that of the description, which the call then advances.
+pub const OWN_OFFSET: u64 = u64::MAX;
 /// How long a client may trust its caches after a message that the server has answered.
 pub const TERM: Duration = Duration::from_secs(3);
 /// The longest pause before the next [`Changes`].
@@ -157,9 +159,9 @@ pub enum FileCall {
     Adopt(Vec<u64>),
     /// Lets go of an opening once.
     Close(u64),
-    /// pread(2).
+    /// pread(2), or read(2) with [`OWN_OFFSET`].
     Read { opening: u64, offset: u64, length: u32 },
-    /// pwrite(2), or an append without an offset.
+    /// pwrite(2), write(2) with [`OWN_OFFSET`], or an append without an offset.
     Write {
         opening: u64,
         offset: Option<u64>,
@@ -202,6 +204,12 @@ pub enum FileCall {
     /// Keeps other nodes from mapping an opening's file for writing, while the client has any opening of it with O_RDWR.
     /// The answer is EAGAIN if another node can map it now.
     Permit(u64),
+    /// The offset of an opening, after an lseek(2) if there is one. The client has a copy of it from now on.
+    Offset { opening: u64, seek: Option<u64> },
+    /// Confirms that the client's copies of offsets are as new as this round, and waits a moment for the next.
+    AwaitOffsets(u64),
+    /// The answer comes when the copies of the other clients are up to date.
+    SettleOffsets,
 }
 
 impl FileCall {
@@ -252,6 +260,8 @@ pub enum FileAnswer {
     Locks(Vec<RangeLock>),
     /// From statvfs(3): blocks, free and available blocks, files, free files, block size, name length, fragment size.
     Space([u64; 8]),
+    /// A round, and openings with their offsets.
+    Offsets(u64, Vec<(u64, u64)>),
 }
 
 /// A time in seconds since 1970, and nanoseconds.

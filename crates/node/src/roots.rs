@@ -153,22 +153,31 @@ impl FileRoots {
     }
 
     /// The file root of the process with this PID on the machine. `is_kept` tells whether the files of a node follow it.
-    /// `None` if the nodes share all files.
-    pub fn of_process(self: &Arc<Self>, host: i32, is_kept: impl FnOnce(Slot) -> bool) -> Option<Root> {
-        let view = self.view_named(|| ProcDir::process(host).link("ns/mnt").ok());
-        let node = view.as_ref().map_or(self.peers.own(), |view| view.mounted.node);
-        (view.is_some() || !self.shares_all)
-            .then(|| Root::new(self.clone(), Some(node).filter(|node| is_kept(*node)), view))
+    pub fn of_process(self: &Arc<Self>, host: i32, is_kept: impl Fn(Slot) -> bool) -> Root {
+        let (view, own) = (
+            self.view_named(|| ProcDir::process(host).link("ns/mnt").ok()),
+            self.peers.own(),
+        );
+        let node = view
+            .as_ref()
+            .map(|view| view.mounted.node)
+            .or((!self.shares_all).then_some(own));
+        let mut root = Root::new(self.clone(), node.filter(|node| is_kept(*node)), view);
+        root.may_lend = is_kept(own);
+        root
     }
 
     /// The file root for a process that is to have the files of this node. Without one, it gets the nest's.
-    pub fn open(self: &Arc<Self>, node: Option<Slot>) -> io::Result<Option<Root>> {
-        let view = match node {
-            None if lock(&self.views).is_empty() => return Ok(None),
-            Some(node) if node != self.peers.own() => Some(self.view_of(node)?),
-            Some(_) | None => None,
-        };
-        Ok(Some(Root::new(self.clone(), node, view)))
+    pub fn open(self: &Arc<Self>, node: Option<Slot>) -> io::Result<Root> {
+        Ok(Root::new(self.clone(), node, self.view_unless_own(node)?))
+    }
+
+    /// The device number of each view, with its node.
+    pub fn devices(&self) -> Vec<(u64, Slot)> {
+        lock(&self.views)
+            .iter()
+            .map(|(node, view)| (view.mounted.device, *node))
+            .collect()
     }
 
     /// The file roots of all views.
@@ -181,7 +190,7 @@ impl FileRoots {
     }
 
     /// Like [`FileRoots::open`], but first mounts in the view what the two nodes have begun to share.
-    pub fn open_anew(self: &Arc<Self>, node: Option<Slot>) -> io::Result<Option<Root>> {
+    pub fn open_anew(self: &Arc<Self>, node: Option<Slot>) -> io::Result<Root> {
         if let Some(other) = node.filter(|node| *node != self.peers.own()) {
             let view = self.view_of(other)?;
             // Its files are served also while its daemon is away.
@@ -204,6 +213,18 @@ impl FileRoots {
         let views = lock(&self.views);
         let name = (!views.is_empty()).then(name)??;
         views.values().find(|view| view.name == name).cloned()
+    }
+
+    fn view_with(&self, device: u64) -> Option<Arc<View>> {
+        lock(&self.views)
+            .values()
+            .find(|view| view.mounted.device == device)
+            .cloned()
+    }
+
+    fn view_unless_own(self: &Arc<Self>, node: Option<Slot>) -> io::Result<Option<Arc<View>>> {
+        let other = node.filter(|node| *node != self.peers.own());
+        other.map(|node| self.view_of(node)).transpose()
     }
 
     fn view_of(self: &Arc<Self>, node: Slot) -> io::Result<Arc<View>> {

@@ -109,7 +109,21 @@ impl Outside for Daemon {
     }
 
     fn barrier(&self, segment: SegmentId) -> Option<Barrier> {
-        Some(Box::new(self.relays.barrier(segment)?))
+        let (output, peers) = (self.relays.barrier(segment), self.peers.clone());
+        // A lock in shared memory may guard an offset.
+        let pass = move || peers.await_caches();
+        let offsets = self
+            .peers
+            .barrier
+            .has_offsets()
+            .then(|| std::thread::Builder::new().spawn(pass).ok())
+            .flatten();
+        if output.is_none() && offsets.is_none() {
+            return None;
+        }
+        Some(Box::new(move || {
+            output.as_ref().is_none_or(|is_done| is_done()) && offsets.as_ref().is_none_or(|it| it.is_finished())
+        }))
     }
 
     fn pages_left(&self) {

@@ -213,7 +213,7 @@ impl Source {
             rights::look(pid, &status, answers.securebits, &mut obstacles);
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
-            add_mapped(&owner, &space.mappings, &[], &mut files.nameless, met, &mut obstacles)?;
+            add_mapped(&owner, &space, &[], &mut files.nameless, met, &mut obstacles)?;
             let stat = dir.stat()?;
             let observed = Observed {
                 files,

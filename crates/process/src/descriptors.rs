@@ -15,6 +15,7 @@ mod listener;
 pub mod met;
 pub mod mqueue;
 pub mod nameless;
+mod offset;
 pub(crate) mod owner;
 pub mod pipe;
 pub mod process;

@@ -22,7 +22,7 @@ pub(crate) use names::{DELETED, MEMORY, TMPFS_MAGIC, hidden_name, is_in_shm, is_
 pub use names::{Name, name_of};
 pub(crate) use open::reopen;
 pub use open::{FileError, Use};
-pub use root::{FileRoot, Record, RootView};
+pub use root::{FileRoot, OffsetPlace, Record, RootView};
 
 use dunlin_proto::ids::Slot;
 use dunlin_sys::handle;
@@ -75,6 +75,9 @@ pub struct FileRef {
     /// Its number, if it is a file of the process's [file root](FileRoot).
     #[serde(default)]
     pub served: Option<u64>,
+    /// It is a deleted file that a process executes or has mapped privately, and it travels as a copy.
+    #[serde(default)]
+    pub carried: Option<FileId>,
 }
 
 impl FileRef {
@@ -251,6 +254,7 @@ impl<'a> NestFiles<'a> {
             served: root
                 .map(|root| root.lend(file, [stat.stx_mnt_id, id.0, id.1]))
                 .transpose()?,
+            carried: None,
             path,
             size: if is_directory { 0 } else { stat.stx_size },
             modified_ns: if is_directory { 0 } else { modified_ns },
@@ -258,6 +262,24 @@ impl<'a> NestFiles<'a> {
             inode: stat.stx_ino,
             device: makedev(stat.stx_rdev_major, stat.stx_rdev_minor),
             handle,
+        })
+    }
+
+    /// Describes a file that has a number in `root`, wherever it is.
+    pub(crate) fn lend(root: &dyn FileRoot, link: &Path) -> io::Result<FileRef> {
+        let file = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let stat = cached_stat(file.as_fd())?;
+        let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
+        Ok(FileRef {
+            path: std::fs::read_link(link)?.into_os_string().into_encoded_bytes(),
+            size: 0,
+            modified_ns: 0,
+            mode: stat.stx_mode.into(),
+            inode: stat.stx_ino,
+            device: 0,
+            handle: None,
+            served: Some(root.lend(file, [stat.stx_mnt_id, device, stat.stx_ino])?),
+            carried: None,
         })
     }
 
@@ -308,6 +330,11 @@ fn open_directory(root: BorrowedFd<'_>, path: &Path) -> rustix::io::Result<Owned
 fn cached_stat(file: BorrowedFd<'_>) -> rustix::io::Result<Statx> {
     let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     statx(file, "", cached, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID)
+}
+
+/// The type of a file. No file server is asked.
+pub(crate) fn cached_type(file: BorrowedFd<'_>) -> io::Result<FileType> {
+    Ok(FileType::from_raw_mode(cached_stat(file)?.stx_mode.into()))
 }
 
 /// The device and inode of the file behind a magic link of /proc. No file server is asked.

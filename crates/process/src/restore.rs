@@ -87,10 +87,16 @@ impl Blank {
         let thread = stop_at_rest(running).during(pid, "stopping the blank")?;
         thread.set_signal_mask(SCRIPT_MASK).during(pid, "blocking signals")?;
         let (exe, rights) = (&plan.image.space.exe, plan.image.traits.rights());
-        let exe = kit
-            .files
-            .open(exe, OFlags::RDONLY, Use::Content, &rights)
-            .map_err(|error| RestoreError::Obstacles(vec![missing(pid, exe, &error)]))?;
+        descriptors::make_files(pid, &rights, &plan.image.files, kit)?;
+        let exe = match exe.carried {
+            Some(id) => kit
+                .common
+                .nameless
+                .open_program(id)
+                .during(pid, "opening its program")?,
+            None => (kit.files.open(exe, OFlags::RDONLY, Use::Content, &rights))
+                .map_err(|error| RestoreError::Obstacles(vec![missing(pid, exe, &error)]))?,
+        };
         surrogate::secure(&thread, host).during(pid, "securing its entry")?;
         let exe = start_anew(pid, host, &thread, clock_offsets_ns, exe, kit)?;
         surrogate::secure(&thread, host).during(pid, "securing its entry")?;
@@ -115,7 +121,6 @@ impl Blank {
         // Its old registers point into memory that is removed now. So after the script, the thread is parked again.
         let foothold = mappings::clear(pid, host, &thread, foothold, plan)?;
         mappings::map_origin(pid, host, &thread, &foothold, &plan.origin, kit)?;
-        descriptors::make_files(pid, &rights, &plan.image.files, kit)?;
         mappings::map(
             pid,
             host,

@@ -27,6 +27,16 @@ pub struct Space {
 }
 
 impl Space {
+    /// The files that travel with it, each with a mapping of it, or with none for the program's file.
+    pub(crate) fn carried(&self) -> impl Iterator<Item = (FileId, Option<&Mapping>)> {
+        let mapped = self.mappings.iter().filter_map(|mapping| match mapping.kind {
+            MappingKind::CarriedFile { file, .. } => Some((file, Some(mapping))),
+            MappingKind::PrivateFile { file, .. } => Some((self.files.get(file as usize)?.carried?, Some(mapping))),
+            _ => None,
+        });
+        self.exe.carried.map(|file| (file, None)).into_iter().chain(mapped)
+    }
+
     /// Checks an address space from a peer, and returns what is wrong with it. Mappings must be whole pages in the
     /// order of their addresses, and their files must be listed.
     pub fn unsound(&self) -> Option<&'static str> {
@@ -217,6 +227,7 @@ mod tests {
             device: 0,
             handle: None,
             served: None,
+            carried: None,
         };
         Space {
             layout: [0; 11],

@@ -2,7 +2,7 @@
 //!
 //! This reads every page on both nodes during the freeze, so it takes time in proportion to the memory.
 
-use crate::descriptors::Files;
+use crate::descriptors::{DescriptionKind, Files};
 use crate::digest::Digest;
 use crate::image::Essence;
 use crate::machine::{origin, vdso, xsave};
@@ -135,7 +135,8 @@ pub fn compare_files(host: i32, files: &Files) -> Result<(), String> {
                 found.flags, description.flags
             ));
         }
-        if found.position != description.position {
+        let is_shared = matches!(&description.kind, DescriptionKind::Served(served) if served.shared_at.is_some());
+        if found.position != description.position && !is_shared {
             let (is, was) = (found.position, description.position);
             return Err(format!("descriptor {number} is at offset {is}, not {was}"));
         }

@@ -56,6 +56,16 @@ pub fn unshare_directories() -> io::Result<()> {
     unshare(libc::CLONE_FS)
 }
 
+/// Gives the calling thread a descriptor table of its own, with only the standard streams. It must be a new thread, and
+/// must not exchange descriptors with the others.
+pub fn leave_descriptors() -> io::Result<()> {
+    // SAFETY: no memory is involved, and the table of the other threads keeps all its descriptors.
+    match unsafe { libc::syscall(libc::SYS_close_range, 3u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Moves the calling thread into a copy of its mount namespace.
 pub fn unshare_mounts() -> io::Result<()> {
     unshare(libc::CLONE_NEWNS)

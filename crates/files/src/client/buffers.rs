@@ -4,9 +4,7 @@
 //! pager may have sent such a page to another node. It learns of a write by process_vm_writev(2), which does fault.
 
 use super::callers::Caller;
-use crate::local::awaited_call;
-use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::procfs::fdinfo::FdInfo;
+use crate::local::{awaited_call, offset_in};
 use dunlin_sys::vmcopy::{self, Span};
 use dunlin_sys::{PAGE, nr};
 
@@ -39,11 +37,7 @@ fn buffer_of(thread: i32, offset: u64, length: u32) -> Option<(Vec<Span>, u64)> 
     let start = match number {
         _ if total == length as usize => offset,
         nr::PREAD64 | nr::PREADV | nr::PREADV2 if position != u64::MAX => position,
-        // The offset of the description changes only when the call returns.
-        _ => {
-            let text = ProcDir::process(thread).text(&format!("fdinfo/{}", descriptor as u32));
-            FdInfo::parse(&text.ok()?).ok()?.position
-        }
+        _ => offset_in(thread, descriptor as i32)?,
     };
     Some((parts, offset.checked_sub(start)?))
 }

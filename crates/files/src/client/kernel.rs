@@ -2,8 +2,9 @@
 
 use super::callers::Caller;
 use super::locks::{Asked, range};
-use super::{Handle, View, buffers, replies};
-use crate::control::{Expectation, IDENTIFY};
+use super::transfers::Transfer;
+use super::{View, replies};
+use crate::control::{Expectation, HAS_RECORDS, IDENTIFY, IS_UNCACHED, SHARES_OFFSET};
 use crate::wire::{AttributeChange, EntryName, FileAnswer, FileCall, MAX_DATA, NewEntry};
 use fuser::{
     BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig,
@@ -11,12 +12,12 @@ use fuser::{
     ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
     TimeOrNow, WriteFlags,
 };
-use rustix::fs::OFlags;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 /// What a view needs of the kernel. Linux 6.6 has all of it.
@@ -78,23 +79,19 @@ impl Kernel {
     }
 
     fn open_as(&self, request: &Request, node: u64, flags: OpenFlags, is_directory: bool, reply: ReplyOpen) {
-        let opened = move |view: &View, handle, grant, reply: ReplyOpen| {
-            let handle = view.add_handle(handle);
-            let how = (!is_directory).then(|| view.caches.open(node, handle, grant));
+        let opened = move |view: &View, opening, rights, grant, reply: ReplyOpen| {
+            let handle = view.add_handle(opening, rights);
+            let how = (!is_directory).then(|| view.choose_caching(node, handle, grant));
             reply.opened(FileHandle(handle), how.unwrap_or(FopenFlags::empty()));
         };
         if self.expected(request) == Some(Expectation::Blank(node)) {
-            let (opening, rights) = (None, None);
-            return opened(&self.0, Handle { opening, rights }, None, reply);
+            return opened(&self.0, None, None, None, reply);
         }
         let (caller, flags) = (Caller::of(request), flags.0 as u32);
         self.0.run(move |view| {
             let (rights, call) = (Some(caller.rights()), FileCall::Open { node, flags });
             view.call(caller, rights.clone(), call, |view, result| match result {
-                Ok(FileAnswer::Opened(number, grant)) => {
-                    let opening = Some(number);
-                    opened(view, Handle { opening, rights }, grant, reply);
-                }
+                Ok(FileAnswer::Opened(number, grant)) => opened(view, Some(number), rights, grant, reply),
                 other => reply.error(replies::error(other)),
             });
         });
@@ -323,29 +320,9 @@ impl Filesystem for Kernel {
         owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let (opening, caller, shared) = (self.0.opening(handle.0), Caller::of(request), self.0.clone());
-        let call = FileCall::Read {
-            opening,
-            offset,
-            length,
-        };
+        let transfer = Transfer::new(request, handle, offset, flags);
         // Only a read that bypasses the page cache names an owner.
-        let may_be_mapped = owner.is_none() && OFlags::from_bits_retain(flags.0 as u32).contains(OFlags::RDWR);
-        self.0.run(move |view| {
-            if may_be_mapped && let Err(error) = view.await_permit(caller, node, handle.0, length) {
-                return reply.error(replies::error(Err(error)));
-            }
-            let done = |view: &View, result| {
-                if let (Some(_), Ok(FileAnswer::Bytes(bytes))) = (owner, &result) {
-                    buffers::fill(caller, offset, length, bytes);
-                }
-                replies::data(reply)(view, result);
-            };
-            match shared.read_copy(node, opening, offset, length) {
-                Some(bytes) => done(view, Ok(FileAnswer::Bytes(bytes))),
-                None => view.call(caller, None, call, done),
-            }
-        });
+        self.0.read(transfer, node, length, owner.is_some(), reply);
     }
 
     fn write(
@@ -360,36 +337,14 @@ impl Filesystem for Kernel {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        const CAP_FSETID: u64 = 1 << 4;
-        let Some(Handle {
-            opening: Some(opening),
-            rights: Some(mut rights),
-        }) = self.0.state().handles.get(&handle.0).cloned()
-        else {
-            return reply.error(Errno::EBADF);
-        };
-        let (caller, is_of_mapping) = (Caller::of(request), how.contains(WriteFlags::FUSE_WRITE_CACHE));
-        if !is_of_mapping && caller.user != rights.user {
-            rights = caller.least_rights();
-        }
-        if how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
-            rights.capabilities &= !CAP_FSETID;
-        }
-        let appends = !is_of_mapping && flags.0 as u32 & OFlags::APPEND.bits() != 0;
-        let (offset, bytes) = ((!appends).then_some(offset), bytes.to_vec());
-        let caller = if is_of_mapping { Caller::NOBODY } else { caller };
-        self.0.send(
-            caller,
-            Some(rights),
-            FileCall::Write { opening, offset, bytes },
-            |_, result| match result {
-                Ok(FileAnswer::Number(length)) => reply.written(length as u32),
-                other => reply.error(replies::error(other)),
-            },
-        );
+        self.0
+            .write(Transfer::new(request, handle, offset, flags), bytes, how, reply);
     }
 
-    fn flush(&self, request: &Request, node: INodeNo, _: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+    fn flush(&self, request: &Request, node: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        if let Some(shared) = self.0.state().handles.get(&handle.0).and_then(|it| it.offset.as_ref()) {
+            shared.was_closed.store(true, Ordering::SeqCst);
+        }
         self.0.flush(Caller::of(request), node.0, owner.0, reply);
     }
 
@@ -590,7 +545,14 @@ impl Filesystem for Kernel {
         if command != IDENTIFY {
             return reply.error(Errno::ENOTTY);
         }
-        let words = [handle, self.0.opening(handle), self.0.has_records(handle).into()];
+        let open = self.0.state().handles.get(&handle).cloned().unwrap_or_default();
+        let bits = [
+            (self.0.has_records(handle), HAS_RECORDS),
+            (open.is_uncached, IS_UNCACHED),
+            (open.offset.is_some(), SHARES_OFFSET),
+        ];
+        let bits = bits.iter().filter(|(is_set, _)| *is_set).map(|(_, bit)| bit).sum();
+        let words = [handle, open.opening.unwrap_or(0), bits];
         reply.ioctl(0, &words.map(u64::to_ne_bytes).concat());
     }
 

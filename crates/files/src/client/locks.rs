@@ -96,7 +96,10 @@ impl Asked {
 impl View {
     /// `waits` has the number of a request that is to wait for its lock.
     pub(super) fn set_lock(self: &Arc<Self>, asked: Asked, waits: Option<u64>, reply: ReplyEmpty) {
+        let shared = self.clone();
         let work = move |view: &View| {
+            // The lock may guard an offset.
+            shared.settle_offsets();
             let mut reply = Some(reply);
             let result = view.take_lock(&asked, waits, &mut reply);
             waits.map(|request| lock(&view.locks.state).waiting.remove(&request));
@@ -215,7 +218,7 @@ impl View {
     pub(super) fn release(self: &Arc<Self>, node: u64, handle: u64, reply: ReplyEmpty) {
         self.caches.close(node, handle);
         self.prune_later();
-        self.state().permitted.remove(&handle);
+        self.state().shared_offsets.remove(&handle);
         let Some(opening) = self.state().handles.remove(&handle).and_then(|it| it.opening) else {
             return reply.ok();
         };

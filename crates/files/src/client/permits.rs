@@ -20,7 +20,7 @@ impl View {
     ///
     /// The kernel has few places for reads ahead, so those fail in place of waiting. It then asks for the one page.
     pub(super) fn await_permit(&self, caller: Caller, node: u64, handle: u64, length: u32) -> Result<()> {
-        if self.state().permitted.contains(&handle) || !has_mapped(caller, node) {
+        if self.state().handles.get(&handle).is_some_and(|it| it.is_permitted) || !has_mapped(caller, node) {
             return Ok(());
         }
         let (began, mut pause, mut is_logged) = (Instant::now(), SHORTEST_PAUSE, false);
@@ -42,7 +42,10 @@ impl View {
                 );
             }
         }
-        self.state().permitted.insert(handle);
+        self.state()
+            .handles
+            .entry(handle)
+            .and_modify(|it| it.is_permitted = true);
         Ok(())
     }
 }

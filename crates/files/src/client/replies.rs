@@ -1,8 +1,8 @@
 //! Turns the answers of the server into replies to the kernel.
 
+use super::View;
 use super::caches::GRANTED_FOR;
 use super::ledger::Ledger;
-use super::{Handle, View};
 use crate::wire::{EntryName, FileAnswer, FileTime, NewTime, NodeAttributes};
 use dunlin_sys::rights::Rights;
 use fuser::{
@@ -105,11 +105,8 @@ pub(super) fn created(rights: Option<Rights>, reply: ReplyCreate) -> impl FnOnce
             other => return reply.error(error(other)),
         };
         view.count_lookup(&found);
-        let (handle, generation) = (
-            view.add_handle(Handle { opening, rights }),
-            Generation(found.generation),
-        );
-        let flags = view.caches.open(found.node, handle, None);
+        let (handle, generation) = (view.add_handle(opening, rights), Generation(found.generation));
+        let flags = view.choose_caching(found.node, handle, None);
         let lasts = view.note(&mut view.caches.ledger(), &found);
         reply.created(&lasts, &attr(&found), generation, FileHandle(handle), flags);
     }

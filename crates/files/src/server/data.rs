@@ -3,14 +3,14 @@
 use super::nodes::has_extended;
 use super::table::{Node, stat_of};
 use super::{Errand, link_of};
-use crate::wire::{EntryName, FileAnswer, ListedEntry, MAX_DATA, NodeAttributes};
+use crate::wire::{EntryName, FileAnswer, ListedEntry, MAX_DATA, NodeAttributes, OWN_OFFSET};
 use dunlin_sys::PAGE_BYTES;
 use dunlin_sys::mutex::lock;
 use rustix::fs::{
     self, Access, AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, RawDir, SeekFrom, StatVfsMountFlags,
 };
 use rustix::io::{self, Errno, ReadWriteFlags, Result};
-use std::io::IoSlice;
+use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 
@@ -90,7 +90,8 @@ impl Errand<'_> {
         let opening = self.table.held_opening(self.holder, opening)?;
         let length = (length as usize).min(MAX_DATA);
         let (mut bytes, start) = aligned(length);
-        let read = io::pread(&opening.file, &mut bytes[start..start + length], offset)?;
+        let buffer = &mut [IoSliceMut::new(&mut bytes[start..start + length])];
+        let read = io::preadv2(&opening.file, buffer, offset, ReadWriteFlags::empty())?;
         bytes.truncate(start + read);
         bytes.drain(..start);
         Ok(bytes)
@@ -110,7 +111,8 @@ impl Errand<'_> {
             }
         };
         let written = self.as_caller(|| match offset {
-            None => io::pwritev2(file, &[IoSlice::new(bytes)], 0, ReadWriteFlags::APPEND),
+            None => io::pwritev2(file, &[IoSlice::new(bytes)], OWN_OFFSET, ReadWriteFlags::APPEND),
+            Some(OWN_OFFSET) => io::write(file, bytes),
             // The program has cleared O_APPEND, or the page is of a mapping.
             Some(offset) if flags.contains(OFlags::APPEND) => write_at(file, bytes, offset, flags),
             Some(offset) => io::pwrite(file, bytes, offset),

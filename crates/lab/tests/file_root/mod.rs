@@ -5,9 +5,11 @@ mod caches;
 mod deaths;
 mod labs;
 mod locks;
+mod offsets;
 mod open_files;
 mod permits;
 mod redis;
+mod replaced;
 mod rights;
 mod suites;
 

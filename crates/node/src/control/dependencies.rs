@@ -76,6 +76,9 @@ fn remote_objects(node: &Node) -> BTreeMap<Object, (Slot, &'static str)> {
     for stand_in in node.queues.stand_ins() {
         all.insert(Object::FileOn(stand_in.device), (stand_in.queue.origin, "queues"));
     }
+    for (device, origin) in node.roots.devices() {
+        all.insert(Object::FileOn(device), (origin, "files"));
+    }
     let found = connections(node).inspect_err(|error| tracing::warn!(%error, "`dunlin ps` shows no connections"));
     for (inode, portal) in found.unwrap_or_default() {
         all.insert(Object::Inode(inode.into()), (portal, "connections"));

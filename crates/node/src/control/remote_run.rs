@@ -85,7 +85,7 @@ pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel
 /// The mount namespace with the files of the caller's node.
 fn file_root(node: &Node, from: Slot) -> Result<Option<OwnedFd>, Failure> {
     let root = node.roots.open_anew(Some(from));
-    let namespace = root.and_then(|root| root.map(|root| root.namespace().try_clone_to_owned()).transpose());
+    let namespace = root.and_then(|root| root.namespace().try_clone_to_owned().map(Some));
     namespace.map_err(|error| {
         let (here, there) = (&node.config.name, node.peers.name(from));
         let hint = format!("see `dunlin doctor` on {here}; with --leave-files, the program gets the files of {here}");

@@ -95,8 +95,10 @@ impl SharedFiles {
     /// The file root with which these processes move. Those with another one than the first are refused later.
     pub(super) fn root_of(&self, party: &[(Pid, i32)], asker: Asker) -> Option<Root> {
         let lasts = |node| node != self.peers.own() && !self.peers.is_dead(node);
-        self.roots
-            .of_process(party.first()?.1, |node| asker.keeps_files(lasts(node)))
+        Some(
+            self.roots
+                .of_process(party.first()?.1, |node| asker.keeps_files(lasts(node))),
+        )
     }
 
     /// What a user should know of the files of a process here that is to move.

@@ -3,11 +3,11 @@
 use super::{FileRoots, View};
 use dunlin_files::control::Order;
 use dunlin_files::link::Link;
-use dunlin_process::files::{FileRoot, Record, RootView};
+use dunlin_process::files::{FileRoot, OffsetPlace, Record, RootView};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
-use rustix::fs::OFlags;
+use rustix::fs::{AtFlags, OFlags, StatxFlags, makedev, statx};
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
@@ -23,8 +23,16 @@ pub struct Root {
     node: Option<Slot>,
     view: Option<Arc<View>>,
     bound: Vec<PathBuf>,
+    /// Whether the processes may go on using descriptions of this node.
+    pub(super) may_lend: bool,
+    loans: Arc<Loans>,
+}
+
+/// What a move has lent, of any node's files.
+#[derive(Default)]
+struct Loans {
     link: OnceLock<Link>,
-    lent: Mutex<HashMap<[u64; 3], Lent>>,
+    files: Mutex<HashMap<[u64; 3], Lent>>,
 }
 
 impl Root {
@@ -34,17 +42,17 @@ impl Root {
             roots,
             node,
             view,
-            link: OnceLock::new(),
-            lent: Mutex::default(),
+            may_lend: true,
+            loans: Arc::default(),
         }
     }
 
     fn link(&self) -> io::Result<&Link> {
-        if let Some(link) = self.link.get() {
+        if let Some(link) = self.loans.link.get() {
             return Ok(link);
         }
         let link = self.roots.link()?;
-        Ok(self.link.get_or_init(|| link))
+        Ok(self.loans.link.get_or_init(|| link))
     }
 
     fn in_view(&self) -> io::Result<(&View, &Link)> {
@@ -78,13 +86,11 @@ impl FileRoot for Root {
     }
 
     fn is_view(&self, device: u64) -> bool {
-        lock(&self.roots.views)
-            .values()
-            .any(|view| view.mounted.device == device)
+        self.roots.view_with(device).is_some()
     }
 
     fn lend(&self, file: OwnedFd, identity @ [.., inode]: [u64; 3]) -> io::Result<u64> {
-        let mut lent = lock(&self.lent);
+        let mut lent = lock(&self.loans.files);
         if let Some((number, _)) = lent.get(&identity) {
             return Ok(*number);
         }
@@ -124,5 +130,40 @@ impl FileRoot for Root {
 
     fn reclaim(&self, number: u64) -> io::Result<OwnedFd> {
         self.link()?.reclaim(&Order::ReclaimOpening(number))
+    }
+
+    fn offset_place(&self, description: BorrowedFd<'_>) -> io::Result<OffsetPlace> {
+        let (peers, how) = (&self.roots.peers, AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC);
+        let stat = (!lock(&self.roots.views).is_empty()).then(|| statx(description, "", how, StatxFlags::empty()).ok());
+        let device = stat.flatten().map(|it| makedev(it.stx_dev_major, it.stx_dev_minor));
+        if let Some(view) = device.and_then(|device| self.roots.view_with(device)) {
+            let (node, is_shared) = (view.mounted.node, view.mounted.shares_offset(description)?);
+            return Ok(OffsetPlace {
+                node,
+                is_shared: is_shared == Some(true),
+                can_stay: is_shared.is_some_and(|is_shared| is_shared || self.node == Some(node)),
+            });
+        }
+        Ok(OffsetPlace {
+            node: peers.own(),
+            is_shared: peers.barrier.has_offsets() && self.link()?.lend(&Order::IsOffsetShared, description)? == 1,
+            can_stay: self.may_lend,
+        })
+    }
+
+    fn of_node(&self, node: Slot) -> io::Result<Arc<dyn FileRoot>> {
+        let view = match &self.view {
+            Some(view) if view.mounted.node == node => Some(view.clone()),
+            _ => self.roots.view_unless_own(Some(node))?,
+        };
+        Ok(Arc::new(Root {
+            loans: self.loans.clone(),
+            ..Root::new(self.roots.clone(), Some(node), view)
+        }))
+    }
+
+    fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()> {
+        let (view, link) = self.in_view()?;
+        view.mounted.share_offset(link, description, is_newer)
     }
 }

@@ -4,6 +4,7 @@
 //! This module decides which files can move. [`crate::files`] finds them on the other node.
 
 use crate::descriptors::kind::{Captured, Found, Kind, Making};
+use crate::descriptors::offset;
 use crate::descriptors::{Look, Refusal, nameless};
 use crate::error::RestoreError;
 use crate::files::{FileError, FileHandle, FileRef, Name, NestFiles, Use, is_in_shm, name_of};
@@ -19,7 +20,6 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-const O_APPEND: u32 = 0o2000;
 const O_PATH: u32 = 0o10_000_000;
 const O_ACCMODE: u32 = 0o3;
 const S_IFDIR: u32 = 0o040_000;
@@ -62,7 +62,7 @@ impl Kind for Named {
     /// The plan has checked the processes that existed then.
     fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
         match look.around.has_newcomers() && look.file_type()? != Some(FileType::CharacterDevice) {
-            true => refuse_shared_offset(look),
+            true => offset::refuse_if_shared(look),
             false => Ok(None),
         }
     }
@@ -190,8 +190,8 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
             );
         }
     };
-    if let Some(refusal) = refuse_shared_offset(look)? {
-        return Ok(Err(refusal));
+    if let Some(shared) = offset::capture_if_shared(look, file.kind() == S_IFREG && !is_of_kernel(&link)?)? {
+        return Ok(shared);
     }
     match file.kind() {
         _ if flags & O_PATH != 0 => Ok(Ok(named(file, NamedKind::Path))),
@@ -211,24 +211,6 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
         }
         _ => look.refuse("a descriptor of this kind cannot be moved", "close it before the move"),
     }
-}
-
-/// The refusal if a process that stays has the same description, and so the same offset. Each would have its own after
-/// the move. That does no harm if the description only appends.
-pub(super) fn refuse_shared_offset(look: &Look<'_>) -> io::Result<Option<Refusal>> {
-    const O_WRONLY: u32 = 1;
-    let flags = look.glimpse.info.flags;
-    let only_writes = flags & O_ACCMODE == O_WRONLY;
-    let has_offset = flags & O_PATH == 0 && !(only_writes && flags & O_APPEND != 0);
-    if !has_offset || !look.around.shares_description(look.handle()?)? {
-        return Ok(None);
-    }
-    let hint = match only_writes {
-        true => "move the tree (--tree), or open the file with O_APPEND",
-        false => "move the tree (--tree), or open the file in each process",
-    };
-    let why = "a process that stays here has the same open file description, and shares its offset";
-    Ok(look.refuse_shared::<()>(why, hint)?.err())
 }
 
 fn named(file: FileRef, kind: NamedKind) -> Captured<Named> {

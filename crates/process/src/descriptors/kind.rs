@@ -17,6 +17,8 @@ pub(crate) enum Captured<K> {
     State(K),
     /// Processes that stay use it, too, so it is relayed. The refusal holds if that is impossible.
     Shared(Refusal),
+    /// Processes that stay use its offset, so it stays here.
+    SharedOffset,
     /// The other node cannot find the file by a name, so it travels.
     Nameless,
     /// It may be of another kind by now. Only for [`Kind::recapture`].

@@ -125,7 +125,7 @@ kinds! {
         Signals(signals::Mask),
         /// A process, see pidfd_open(2).
         Process(process::Process),
-        /// A file or directory of the process's file root.
+        /// A file or directory of the process's file root, or any file whose offset other nodes use.
         Served(served::Served),
         /// A pipe or socket that stays on its node, because other processes use it.
         Relayed(relayed::Relayed),
@@ -152,6 +152,7 @@ impl DescriptionKind {
         Ok(match found {
             Ok(Captured::State(state)) => Ok(variant(state)),
             Ok(Captured::Shared(refusal)) => relayed::Relayed::instead_of(look, refusal)?.map(Self::Relayed),
+            Ok(Captured::SharedOffset) => Ok(Self::Served(served::Served::with_shared_offset(look)?)),
             Ok(Captured::Nameless) => nameless::identify(look)?.map(Self::Nameless),
             Ok(Captured::Unknown) => Self::capture(look)?,
             Err(refusal) => Err(refusal),

@@ -2,18 +2,22 @@
 //!
 //! The open file description stays on the node that has the file, with its locks of flock(2) and F_OFD_SETLK. Only its
 //! number travels. A process that returns to that node gets the description back.
+//!
+//! A description with a [shared offset](super::offset) stays on its node in the same way, whatever its file.
 
-use crate::descriptors::file::{missing, refuse_shared_offset};
+use crate::descriptors::file::{FileType, missing};
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
-use crate::descriptors::{Look, Refusal};
+use crate::descriptors::{Look, Refusal, offset};
 use crate::error::RestoreError;
-use crate::files::{FileError, FileRef, FileRoot, Record};
+use crate::files::{FileError, FileRef, FileRoot, NestFiles, Record};
+use dunlin_proto::ids::Slot;
 use rustix::fs::{MemfdFlags, OFlags, SeekFrom, fcntl_setfl, memfd_create, seek};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
-/// A description that the node of the file root keeps.
+/// A description that its node keeps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Served {
     /// The file.
@@ -22,9 +26,29 @@ pub struct Served {
     pub opening: Option<u64>,
     /// The record locks of a process in a view, which its kernel does not list.
     pub records: Vec<Record>,
+    /// That node, if processes of several nodes use the offset. Otherwise it is the node of the file root.
+    #[serde(default)]
+    pub shared_at: Option<Slot>,
 }
 
 impl Served {
+    pub(super) fn with_shared_offset(look: &Look<'_>) -> io::Result<Served> {
+        let root = look.around.files.file_root().ok_or(io::ErrorKind::InvalidData)?;
+        let node = root.offset_place(look.handle()?)?.node;
+        Ok(Served {
+            file: NestFiles::lend(&*root.of_node(node)?, &look.link()?)?,
+            opening: None,
+            records: Vec::new(),
+            shared_at: Some(node),
+        })
+    }
+
+    /// The files of the node that keeps the description.
+    pub(crate) fn root(&self, files: &NestFiles<'_>) -> io::Result<Arc<dyn FileRoot>> {
+        let root = files.file_root().ok_or(io::ErrorKind::InvalidData)?;
+        root.of_node(self.shared_at.or(root.node()).ok_or(io::ErrorKind::InvalidData)?)
+    }
+
     fn open(&self, root: &dyn FileRoot, flags: OFlags) -> io::Result<OwnedFd> {
         if root.view().is_some() {
             let number = self.file.served.ok_or(io::ErrorKind::InvalidData)?;
@@ -35,7 +59,9 @@ impl Served {
             return Ok(memfd_create("dunlin-blank", MemfdFlags::CLOEXEC)?);
         };
         let fd = root.reclaim(opening)?;
-        fcntl_setfl(&fd, flags)?;
+        if self.shared_at.is_none() {
+            fcntl_setfl(&fd, flags)?;
+        }
         Ok(fd)
     }
 }
@@ -45,49 +71,60 @@ impl Kind for Served {
 
     fn recognizes(look: &Look<'_>) -> io::Result<bool> {
         let (files, target) = (&look.around.files, look.target());
-        let may_be = files.follows().is_some() && target.starts_with(b"/") && !look.is_path();
-        Ok(may_be && files.serves(look.handle()?, target)?)
+        let Some(root) = files
+            .file_root()
+            .filter(|_| target.starts_with(b"/") && !look.is_path())
+        else {
+            return Ok(false);
+        };
+        Ok(files.serves(look.handle()?, target)? || root.offset_place(look.handle()?)?.is_shared)
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        if let Some(refusal) = refuse_shared_offset(look)? {
-            return Ok(Err(refusal));
+        let is_regular = crate::files::cached_type(look.handle()?)? == FileType::RegularFile;
+        if let Some(shared) = offset::capture_if_shared(look, is_regular)? {
+            return Ok(shared);
         }
         Ok(Ok(Captured::State(Served {
             file: look.around.files.describe(&look.link()?)?,
             opening: None,
             records: Vec::new(),
+            shared_at: None,
         })))
     }
 
     fn recapture(&self, look: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
         let mut served = match Self::capture(look)? {
-            Ok(Captured::State(served)) => served,
-            other => return Ok(other),
+            Ok(Captured::SharedOffset) => Served::with_shared_offset(look)?,
+            Ok(Captured::State(served)) if served.file.served.is_some() => served,
+            // The process that shared its offset has closed it.
+            Ok(_) => return Ok(Ok(Captured::Unknown)),
+            refused => return Ok(refused),
         };
-        let (root, number) = look
-            .around
-            .files
-            .file_root()
-            .zip(served.file.served)
-            .ok_or(io::ErrorKind::InvalidData)?;
-        let (opening, records) = root.lend_description(number, look.handle()?, look.host)?;
+        let (root, number) = (served.root(&look.around.files)?, served.file.served);
+        if served.shared_at.is_some() && root.view().is_some() {
+            root.share_offset(look.handle()?, true)?;
+        }
+        let (opening, records) = root.lend_description(number.unwrap_or_default(), look.handle()?, look.host)?;
         (served.opening, served.records) = (Some(opening), records);
         Ok(Ok(Captured::State(served)))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
-        let root = making.kit.files.file_root().ok_or(io::ErrorKind::InvalidData.into());
-        let opened = root.and_then(|root| self.open(root, making.flags - OFlags::LARGEFILE));
+        let root = self.root(&making.kit.files);
+        let opened = root.and_then(|root| self.open(&*root, making.flags - OFlags::LARGEFILE));
         Ok(opened.map_err(|error| Box::new(missing(making.tracee.pid, &self.file, &FileError::Unserved(error)))))
     }
 
     fn change(&self, before: &Served, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
-        Ok(making.kit.files.view().is_some() && self.file.served == before.file.served)
+        let is_same = (self.file.served, self.shared_at) == (before.file.served, before.shared_at);
+        Ok(is_same && self.root(&making.kit.files).is_ok_and(|root| root.view().is_some()))
     }
 
     fn set_offset(&self, fd: &OwnedFd, offset: u64) -> io::Result<()> {
-        seek(fd, SeekFrom::Start(offset))?;
+        if self.shared_at.is_none() {
+            seek(fd, SeekFrom::Start(offset))?;
+        }
         Ok(())
     }
 }

@@ -9,6 +9,7 @@ use rustix::fs::OFlags;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// The files of another node, as this node shows them.
 #[derive(Debug, Clone, Copy)]
@@ -23,6 +24,17 @@ pub struct RootView<'a> {
 
 /// A record lock: whether it is exclusive, its first byte, and its length.
 pub type Record = (bool, u64, u64);
+
+/// Where the offset of an open file description is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OffsetPlace {
+    /// The node that has the description itself.
+    pub node: Slot,
+    /// Whether processes of other nodes use it too.
+    pub is_shared: bool,
+    /// Whether the processes may go on using it there.
+    pub can_stay: bool,
+}
 
 /// What capture and restore need of the file service, for the processes of one move. What is lent stays open for as long
 /// as this value exists.
@@ -48,4 +60,10 @@ pub trait FileRoot: std::fmt::Debug {
     fn bind(&self, all: &[(BorrowedFd<'_>, u64, &Rights)]) -> io::Result<()>;
     /// Outside a view: the description with this number.
     fn reclaim(&self, number: u64) -> io::Result<OwnedFd>;
+    /// Where the offset of a description is. Its file need not be of this root.
+    fn offset_place(&self, description: BorrowedFd<'_>) -> io::Result<OffsetPlace>;
+    /// The files of any node, for a description that it keeps.
+    fn of_node(&self, node: Slot) -> io::Result<Arc<dyn FileRoot>>;
+    /// In a view: a description uses the offset of the one that it stands for. That first gets its offset, if it `is_newer`.
+    fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()>;
 }

@@ -1,7 +1,7 @@
 //! Reads the address space of a process, and decides for each mapping whether it can be restored. A mapping of an
 //! unknown kind is an obstacle. No content is read here.
 
-use crate::files::{FileId, FileRef, NestFiles, is_in_shm, is_memory, is_silly};
+use crate::files::{DELETED, FileId, FileRef, NestFiles, is_in_shm, is_memory, is_silly};
 use crate::machine::origin;
 use crate::memory::{aio, hugepages, shared, system_v};
 use crate::obstacle;
@@ -136,7 +136,7 @@ pub fn read(
             l.env_end,
         ],
         auxv: dir.bytes("auxv")?,
-        exe: exe(pid, dir, nest, obstacles)?,
+        exe: exe(dir, nest)?,
         files: files.files,
         mappings,
         future_locks,
@@ -144,18 +144,19 @@ pub fn read(
     })
 }
 
-fn exe(pid: Pid, dir: &ProcDir, nest: &NestFiles<'_>, obstacles: &mut Vec<Obstacle>) -> io::Result<FileRef> {
-    let exe = nest.describe(&dir.path("exe"))?;
-    if exe.path.ends_with(b" (deleted)") && exe.served.is_none() {
-        obstacles.push(obstacle::obstacle(
-            pid,
-            "file",
-            String::from_utf8_lossy(&exe.path),
-            "the program's file was deleted or replaced since it was started",
-            "restart the program, so that it runs from the file that is there now",
-        ));
+fn exe(dir: &ProcDir, nest: &NestFiles<'_>) -> io::Result<FileRef> {
+    let (link, exe) = (dir.path("exe"), nest.describe(&dir.path("exe"))?);
+    carried_if_deleted(exe, &link)
+}
+
+/// A package's upgrade replaces the files that a program executes and has mapped.
+fn carried_if_deleted(file: FileRef, link: &Path) -> io::Result<FileRef> {
+    if !file.path.ends_with(DELETED) || file.served.is_some() {
+        return Ok(file);
     }
-    Ok(exe)
+    let meta = std::fs::metadata(link)?;
+    let carried = Some(FileId(meta.dev(), meta.ino()));
+    Ok(FileRef { carried, ..file })
 }
 
 type Refusal = (&'static str, &'static str);
@@ -221,12 +222,10 @@ fn classify(
             offset: mapping.offset,
             writable: has(b"mw"),
         }),
-        name if name.ends_with(b" (deleted)") || name.starts_with(b"/memfd:") || is_silly(name, mapping.inode) => {
-            Err((
-                "its file was deleted or replaced",
-                "restart the program, so that it maps the file that is there now",
-            ))
-        }
+        name if mapping.shared && (name.ends_with(DELETED) || is_silly(name, mapping.inode)) => Err((
+            "it is shared, and its file has lost the name by which it was opened",
+            "restart the program, so that it maps the file that is there now",
+        )),
         name if name.starts_with(b"anon_inode:") || name.starts_with(b"socket:") => Err((
             "a ring or buffer shared with the kernel cannot be moved",
             "run the program with io_uring, perf and packet rings off",
@@ -344,14 +343,13 @@ impl<'a> FileTable<'a> {
         }
         let file = self.nest.describe(path)?;
         // The program may run, and may have mapped another file there by now.
-        if file.path != mapping.name {
+        if file.path != mapping.name
+            && !(is_silly(&mapping.name, mapping.inode) && file.path.starts_with(&mapping.name))
+        {
             return Err(io::ErrorKind::NotFound.into());
         }
         let index = self.files.len() as u32;
-        self.files.push(FileRef {
-            path: mapping.name.clone(),
-            ..file
-        });
+        self.files.push(carried_if_deleted(file, path)?);
         self.by_inode.insert(key, index);
         Ok(index)
     }

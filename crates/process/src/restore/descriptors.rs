@@ -8,7 +8,6 @@ use crate::caches::Holding;
 use crate::descriptors::file::{Named, NamedKind};
 use crate::descriptors::kind::Making;
 use crate::descriptors::nameless::Nameless;
-use crate::descriptors::served::Served;
 use crate::descriptors::stream::Stream;
 use crate::descriptors::{
     Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, owner, unix, unix_sockets, watches,
@@ -151,32 +150,41 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
     Ok(())
 }
 
-/// Makes the descriptions of a view stand for those that the node of the file root keeps.
+/// Makes the descriptions of views stand for those that other nodes keep.
 fn bind_served(all: &[Recipient<'_>], kit: &Kit<'_>) -> Result<(), RestoreError> {
-    let (Some(root), Some(first)) = (kit.files.file_root().filter(|root| root.view().is_some()), all.first()) else {
-        return Ok(());
-    };
-    let (pid, mut served) = (first.tracee.pid, BTreeMap::new());
-    for (process, description) in all
-        .iter()
-        .flat_map(|it| it.files.descriptions.iter().map(move |one| (it, one)))
-    {
-        if let DescriptionKind::Served(Served { opening, .. }) = description.kind {
-            let why = "a file whose description has no number";
-            let (fd, opening) = kit
-                .common
-                .descriptions
-                .get(&description.key)
-                .zip(opening)
-                .ok_or(RestoreError::Unsound { pid, why })?;
-            served.insert(description.key, (fd.as_fd(), opening, process.rights));
+    const STEP: &str = "taking over its open files";
+    let mut by_node = BTreeMap::new();
+    for process in all {
+        let pid = process.tracee.pid;
+        for description in &process.files.descriptions {
+            let DescriptionKind::Served(served) = &description.kind else {
+                continue;
+            };
+            let (why, fd) = (
+                "a file whose description has no number",
+                kit.common.descriptions.get(&description.key),
+            );
+            let (fd, opening) = fd.zip(served.opening).ok_or(RestoreError::Unsound { pid, why })?;
+            let (.., of_node) = by_node
+                .entry(served.shared_at)
+                .or_insert((pid, served, BTreeMap::new()));
+            of_node.insert(description.key, (fd.as_fd(), opening, process.rights));
         }
     }
-    if served.is_empty() {
-        return Ok(());
+    for (pid, served, descriptions) in by_node.into_values() {
+        let (root, all) = (
+            served.root(&kit.files).during(pid, STEP)?,
+            Vec::from_iter(descriptions.into_values()),
+        );
+        if root.view().is_some() {
+            root.bind(&all).during(pid, STEP)?;
+            let mut shared = all.iter().filter(|_| served.shared_at.is_some());
+            shared
+                .try_for_each(|(fd, ..)| root.share_offset(*fd, false))
+                .during(pid, STEP)?;
+        }
     }
-    root.bind(&Vec::from_iter(served.into_values()))
-        .during(pid, "taking over its open files")
+    Ok(())
 }
 
 /// Has the processes listen at their unix sockets.

@@ -47,6 +47,7 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
     // The files of the file root are there if its node answers.
     let mut say = |file: &FileRef, open: &dyn Fn() -> Result<OwnedFd, FileError>| {
         if file.served.is_none()
+            && file.carried.is_none()
             && let Err(error) = open()
         {
             let obstacle = file::missing(pid, file, &error);
@@ -102,6 +103,13 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
             say(&file.file, &|| {
                 file.open(OFlags::from_bits_retain(flags), &rights, files)
             });
+        }
+    }
+    for description in &plan.image.files.descriptions {
+        if let DescriptionKind::Served(served) = &description.kind
+            && let Err(error) = served.root(files)
+        {
+            obstacles.push(file::missing(pid, &served.file, &FileError::Unserved(error)));
         }
     }
     obstacles.extend(

@@ -121,6 +121,11 @@ pub fn map(
         if numbers.contains_key(&key) {
             continue;
         }
+        if let Some(id) = space.files[file as usize].carried {
+            let fd = kit.common.nameless.open(id, false);
+            numbers.insert(key, want(fd.during(pid, "opening a file that travels")?));
+            continue;
+        }
         // An equal file of this node would not show what is written later.
         let shares = |m: &Mapping| matches!(m.kind, MappingKind::SharedFile { file: other, .. } if other == file);
         let is_served = space.files[file as usize].served.is_some();

@@ -25,7 +25,7 @@ impl Destination {
             Ok(root) => root,
             Err(error) => return Ok(vec![self.without_files(first, &error)]),
         };
-        let files = self.files.in_root(root.as_ref());
+        let files = self.files.in_root(Some(&root));
         let mut obstacles = Vec::new();
         if self.is_closed() {
             obstacles.push(obstacle(

@@ -90,7 +90,7 @@ impl Destination {
             let Destination { router, here, .. } = &*site.destination;
             let machine = DestinationMove::recover(router.now(), *here, Limits::default(), record, found);
             let first = waiting.first().map(|(process, _)| process.host);
-            site.file_root = first.and_then(|host| site.destination.roots.of_process(host, |_| true));
+            site.file_root = first.map(|host| site.destination.roots.of_process(host, |_| true));
             site.common.renamings = (0..).zip(renamings).collect();
             (site, Stage::Waiting(WaitingArrival(waiting)), machine)
         })

@@ -209,7 +209,7 @@ impl Site {
         let (destination, tag) = (&*self.destination, self.id.to_string());
         if self.blanks.is_empty() {
             let opened = destination.roots.open(process.plan.file_root);
-            self.file_root = opened.map_err(|error| Box::new(destination.without_files(&process.plan, &error)))?;
+            self.file_root = Some(opened.map_err(|error| Box::new(destination.without_files(&process.plan, &error)))?);
         }
         if findable.add(&process.plan, &tag) {
             let kept = destination.remember_unfinished(self.id, findable);

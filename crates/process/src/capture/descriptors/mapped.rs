@@ -6,31 +6,28 @@ use crate::descriptors::glimpse::Glimpse;
 use crate::descriptors::met::Met;
 use crate::descriptors::nameless::{Nameless, NamelessFile, add_file, identify, is_denied, with_access};
 use crate::files::proc_fd;
-use crate::space::{Mapping, MappingKind};
+use crate::space::Space;
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{Mode, OFlags};
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// Adds the files behind `mappings` to `files`. `planned` has those of the plan, with their content.
+/// Adds the files that travel with an address space to `files`. `planned` has those of the plan, with their content.
 pub(crate) fn add_mapped(
     owner: &Owner<'_>,
-    mappings: &[Mapping],
+    space: &Space,
     planned: &[NamelessFile],
     files: &mut Vec<NamelessFile>,
     met: &mut Met,
     obstacles: &mut Vec<Obstacle>,
 ) -> io::Result<()> {
     let (dir, own_dir) = (ProcDir::process(owner.host), ProcDir::own());
-    for mapping in mappings {
-        let MappingKind::CarriedFile { file: id, .. } = mapping.kind else {
-            continue;
-        };
+    for (id, mapping) in space.carried() {
         if files.iter().any(|file| file.id == id) {
             continue;
         }
-        let link = dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
+        let link = dir.path(&mapping.map_or("exe".into(), |it| format!("map_files/{:x}-{:x}", it.start, it.end)));
         let how = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK;
         // Only root may follow this link.
         let path = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;

@@ -108,6 +108,17 @@ impl Made {
         Ok(reopen(&one.file, flags)?)
     }
 
+    /// Opens a file that a process executes. It must not be open for writing, so its content cannot change afterwards.
+    pub fn open_program(&mut self, id: FileId) -> io::Result<OwnedFd> {
+        let one = self.0.get_mut(&id).ok_or(io::ErrorKind::NotFound)?;
+        one.check()?;
+        // The first description of a memfd does not count as a writer, and its seals need it.
+        if !matches!(one.origin, Origin::Memory { .. }) {
+            one.file = reopen(&one.file, OFlags::RDONLY)?.into();
+        }
+        self.open(id, false)
+    }
+
     /// Restores the seals of memfds. Their content cannot be corrected afterwards. Fails if a file lacks its content.
     pub fn seal(&self, files: &[NamelessFile]) -> io::Result<()> {
         for file in files {

@@ -242,6 +242,7 @@ mod tests {
             device: 0,
             handle: None,
             served: None,
+            carried: None,
         };
         let mapping = |(start, end, kind): &(u64, u64, MappingKind)| Mapping {
             start: *start,

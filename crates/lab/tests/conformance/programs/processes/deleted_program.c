@@ -1,6 +1,6 @@
 // A program whose file was deleted while it ran.
 //
-// expect: refused: its file was deleted or replaced
+// expect: moves
 // with: shared files
 #include "state.h"
 
@@ -19,6 +19,6 @@ int main(int count, char **arguments)
 	must(readlink("/proc/self/exe", copy, sizeof copy - 1));
 	while (turn()) {
 		must(readlink("/proc/self/exe", name, sizeof name - 1));
-		same("the name ends in (deleted)", strstr(name, "/copy (deleted)") != 0, 1);
+		same("the name ends in (deleted)", strstr(name, " (deleted)") != 0, 1);
 	}
 }

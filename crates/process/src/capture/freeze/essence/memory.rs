@@ -96,11 +96,8 @@ impl Frozen {
                 .iter()
                 .all(|description| description.owner.is_none())
             && met.share_as(source.host, &glimpses, planned.keys())?;
-        let mappings = &space.unwrap_or(&source.plan.image.space).mappings;
-        let maps_files = mappings
-            .iter()
-            .any(|m| matches!(m.kind, MappingKind::CarriedFile { .. }));
-        if same && !descriptors::is_volatile(planned) && !maps_files {
+        let space = space.unwrap_or(&source.plan.image.space);
+        if same && !descriptors::is_volatile(planned) && space.carried().next().is_none() {
             descriptors::shared_since(&owner, &glimpses, planned, obstacles)?;
             return Ok(None);
         }
@@ -111,7 +108,7 @@ impl Frozen {
             descriptors::read(&owner, &glimpses, before, met, obstacles)?
         };
         descriptors::refresh(&owner, &glimpses, &nameless, &mut files, met, obstacles)?;
-        add_mapped(&owner, mappings, &nameless, &mut files.nameless, met, obstacles)?;
+        add_mapped(&owner, space, &nameless, &mut files.nameless, met, obstacles)?;
         descriptors::shared_since(&owner, &glimpses, &files, obstacles)?;
         source.glimpses = glimpses;
         if files == source.plan.image.files {

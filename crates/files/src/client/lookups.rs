@@ -1,0 +1,41 @@
+//! Looks names up, and fetches all files of a directory in which the kernel looks for many.
+
+use super::callers::Caller;
+use super::{View, replies};
+use crate::wire::{EntryName, FileAnswer, FileCall, NodeAttributes};
+use dunlin_sys::rights::Rights;
+use std::sync::Arc;
+
+impl View {
+    pub(super) fn look_up(self: &Arc<Self>, caller: Caller, at: EntryName, reply: fuser::ReplyEntry) {
+        let (directory, done) = (at.parent, replies::entry(Some(at.clone()), reply));
+        let surveyed = self.caches.ledger().surveyed(&at, caller.thread);
+        if let Some(found) = surveyed {
+            return done(self, Ok(FileAnswer::Node(found)));
+        }
+        let shared = self.clone();
+        self.run(move |view| {
+            let rights = caller.rights();
+            view.call(caller, Some(rights.clone()), FileCall::Lookup(at), |view, result| {
+                let is_granted = |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);
+                let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found));
+                done(view, result);
+                if let Some(epoch) = counts.then(|| view.caches.ledger().surveys.count(directory)).flatten() {
+                    crate::spawn("survey", move || shared.survey(directory, epoch, rights));
+                }
+            });
+        });
+    }
+
+    fn survey(&self, directory: u64, epoch: u64, rights: Rights) {
+        // Each file takes room three times: here, as a name, and as a node.
+        let most = (self.caches.ledger().room() / 3) as u32;
+        let answer = self
+            .lanes
+            .ask(Some(rights), FileCall::Survey { directory, most }, &mut || false);
+        if let Ok(FileAnswer::Surveyed(files)) = answer {
+            self.caches.ledger().add_survey(directory, epoch, files);
+            self.prune_later();
+        }
+    }
+}
