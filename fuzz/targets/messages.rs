@@ -174,6 +174,7 @@ pub fn members() -> Members {
         next_key: None,
         is_away: false,
         entered: 1,
+        protocol: 0,
     };
     Members {
         witnesses: Vec::new(),
@@ -181,6 +182,7 @@ pub fn members() -> Members {
         leased_since: 1,
         secret: Secret([7; 16]),
         nodes: (1..=5).map(node).collect(),
+        register: Default::default(),
     }
 }
 

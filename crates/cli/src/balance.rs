@@ -118,6 +118,7 @@ pub fn drain(node: &str, undo: bool, mode: Option<MoveMode>, target: &Target) ->
         node: node.into(),
         undo,
         mode,
+        takes_notes: true,
     };
     let mut has_warned = false;
     let last = target.follow(&request, |reply| match reply {
@@ -134,6 +135,10 @@ pub fn drain(node: &str, undo: bool, mode: Option<MoveMode>, target: &Target) ->
                 "process {pid} runs on {to} now ({mode}); {remaining} left on {node}\n"
             ))
             .map(drop)
+        }
+        Reply::Note(note) => {
+            exit::say(&note);
+            Ok(())
         }
         other => Err(exit::unexpected(other)),
     })?;

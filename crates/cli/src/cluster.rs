@@ -2,7 +2,7 @@
 
 use crate::Target;
 use crate::exit::{self, Failed};
-use dunlin_proto::control::{ProcessRow, Reply, Request};
+use dunlin_proto::control::{AbsentRow, ProcessRow, Reply, Request};
 use dunlin_proto::load::{Balancing, NodeRow};
 
 /// The nodes and processes of a cluster.
@@ -12,13 +12,15 @@ pub struct Cluster {
     pub processes: Vec<ProcessRow>,
     /// Nodes that did not answer. What runs there is missing.
     pub silent: Vec<String>,
+    /// The members without a row in `nodes`, the silent ones too.
+    pub absent: Vec<AbsentRow>,
     pub balancing: Balancing,
 }
 
 /// Reads the state of the cluster.
 pub fn look(target: &Target) -> Result<Cluster, Failed> {
-    let (nodes, silent) = match target.ask(&Request::Nodes)? {
-        Reply::Nodes { rows, silent } => (rows, silent),
+    let (nodes, silent, absent) = match target.ask(&Request::Nodes)? {
+        Reply::Nodes { rows, silent, absent } => (rows, silent, absent),
         other => return Err(exit::unexpected(other)),
     };
     let request = Request::Ps {
@@ -37,6 +39,7 @@ pub fn look(target: &Target) -> Result<Cluster, Failed> {
         nodes,
         processes,
         silent,
+        absent,
         balancing,
     })
 }

@@ -6,7 +6,7 @@ use crate::exit::{self, Failed, NOT_THERE, UNREACHABLE, USAGE};
 use dunlin_lab::control::{self, Connection};
 use dunlin_lab::layout::is_node_name;
 use dunlin_lab::{LabError, LabName, Layout};
-use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::control::{ProcessRow, Reply, Request};
 use dunlin_proto::ids::Pid;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,14 +32,7 @@ impl Target {
         if process.starts_with(|c: char| c.is_ascii_digit() || c == '-') {
             return crate::pid(process).map_err(|why| Failed::new(USAGE, format!("{process:?}: {why}")));
         }
-        let request = Request::Ps {
-            local: false,
-            load: false,
-        };
-        let rows = match self.ask(&request)? {
-            Reply::Processes { rows, .. } => rows,
-            other => return Err(exit::unexpected(other)),
-        };
+        let rows = self.processes()?;
         let named = rows.iter().find(|row| row.name.as_deref() == Some(process));
         named.map(|row| row.pid).ok_or_else(|| {
             let message = format!(
@@ -47,6 +40,18 @@ impl Target {
             );
             Failed::new(NOT_THERE, message)
         })
+    }
+
+    /// The processes of the cluster that the user may see, without their loads.
+    pub fn processes(&self) -> Result<Vec<ProcessRow>, Failed> {
+        let request = Request::Ps {
+            local: false,
+            load: false,
+        };
+        match self.ask(&request)? {
+            Reply::Processes { rows, .. } => Ok(rows),
+            other => Err(exit::unexpected(other)),
+        }
     }
 
     /// Connects to the daemon that the command is meant for.

@@ -17,11 +17,11 @@ use time::{OffsetDateTime, UtcOffset};
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// Changes of the members. All nodes record them, and the first record is shown.
-const SEEN_BY_ALL: [&str; 4] = ["joined", "admitted", "dead", "removed"];
+const SEEN_BY_ALL: [&str; 5] = ["joined", "admitted", "dead", "off", "removed"];
 
 /// An event in the output of `--json`. Scripts rely on the names.
 #[derive(Debug, Serialize)]
-struct JsonEvent<'a> {
+pub struct JsonEvent<'a> {
     at_ms: u64,
     view: u64,
     node: &'a str,
@@ -33,7 +33,7 @@ struct JsonEvent<'a> {
 
 /// What the user has been told, and what comes next.
 #[derive(Default)]
-struct Story {
+pub struct Story {
     seen: Seen,
     /// The view, the kind and the node of each change of the members.
     changes: BTreeSet<(u64, String, Option<String>)>,
@@ -69,7 +69,7 @@ pub fn events(follow: bool, json: bool, target: &Target) -> Outcome {
 
 impl Story {
     /// The events of all nodes that were not returned yet, in order.
-    fn next(&mut self, target: &Target) -> Result<Vec<ClusterEvent>, Failed> {
+    pub fn next(&mut self, target: &Target) -> Result<Vec<ClusterEvent>, Failed> {
         let mut new = Vec::new();
         loop {
             let seen = self.seen.clone();
@@ -120,23 +120,28 @@ fn in_order(mut events: Vec<ClusterEvent>) -> Vec<ClusterEvent> {
     keyed.into_iter().map(|(_, event)| event).collect()
 }
 
+/// The event in the form of `--json`.
+pub fn json_event(event: &ClusterEvent) -> JsonEvent<'_> {
+    JsonEvent {
+        at_ms: event.at_ms,
+        view: event.view,
+        node: &event.node,
+        event: &event.kind,
+        about: event.about.as_deref(),
+        pid: event.pid.map(|pid| pid.0),
+        text: &event.text,
+    }
+}
+
 fn line(event: &ClusterEvent, json: bool) -> String {
     if json {
-        return exit::json_line(&JsonEvent {
-            at_ms: event.at_ms,
-            view: event.view,
-            node: &event.node,
-            event: &event.kind,
-            about: event.about.as_deref(),
-            pid: event.pid.map(|pid| pid.0),
-            text: &event.text,
-        });
+        return exit::json_line(&json_event(event));
     }
     format!("{}  {}: {}\n", clock(event.at_ms), event.node, plain(&event.text))
 }
 
 /// The date and time here, as people write them. In UTC if the time zone is not known.
-fn clock(at_ms: u64) -> String {
+pub fn clock(at_ms: u64) -> String {
     let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(at_ms) * 1_000_000);
     let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
     let at = at.to_offset(UtcOffset::local_offset_at(at).unwrap_or(UtcOffset::UTC));

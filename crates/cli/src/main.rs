@@ -10,6 +10,7 @@ mod cluster;
 mod connect;
 mod dependencies;
 mod doctor;
+mod ended;
 mod events;
 mod exit;
 mod gateway;
@@ -30,6 +31,8 @@ mod run;
 mod segments;
 mod service;
 mod signals;
+mod status;
+mod stop;
 mod table;
 mod terminal;
 mod text;
@@ -42,6 +45,7 @@ use dunlin_proto::ids::Pid;
 use mode::Mode;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 /// Move running, unmodified programs between Linux machines.
 ///
@@ -83,17 +87,28 @@ enum Command {
     Ps {
         /// As JSON: an array of {pid, ppid, home, node, state, threads, cpu {used, wanted, waiting}, rss_bytes,
         /// pages_elsewhere {node: count}, lost_ports {port: node}, segments [{id, name, bytes, traffic}],
-        /// depends_on {node: [what, ...]}, moves, user, name, command}
+        /// depends_on {node: [what, ...]}, moves, user, name, command, exit}
+        #[arg(long)]
+        json: bool,
+        /// Also list the programs of `dunlin run` that have ended; in JSON their state is X, and exit is {code, signal, at_ms}
+        #[arg(short, long)]
+        all: bool,
+    },
+    /// Tell whether all is well: members, gateway, services, settings
+    ///
+    /// The exit code is 1 if something needs attention.
+    Status {
+        /// As JSON: {ok, checks [{topic, ok, text, hint}]}
         #[arg(long)]
         json: bool,
     },
-    /// List the nodes of the cluster and how busy they are
+    /// List the members of the cluster and how busy they are
     ///
     /// CPU and WANTS are numbers of CPUs: what programs used in the last second, and what they would have used if they had
     /// not waited for each other.
     Nodes {
         /// As JSON: an array of {name, cpus, cpu {used, wanted, waiting}, memory_bytes, available_bytes, processes,
-        /// drained}
+        /// drained, state}; state is up, or silent, dead, off or witness with all figures 0
         #[arg(long)]
         json: bool,
     },
@@ -118,6 +133,15 @@ enum Command {
         #[arg(required = true, value_name = "PID|NAME", value_parser = process)]
         processes: Vec<String>,
     },
+    /// End a program by SIGTERM, and a service for good
+    Stop {
+        /// The process or service
+        #[arg(value_name = "PID|NAME", value_parser = process)]
+        process: String,
+        /// Send SIGKILL if it has not ended after so many seconds
+        #[arg(short, long, value_name = "SECONDS", default_value_t = 10)]
+        timeout: u32,
+    },
     /// Wait for a process to end, and exit with its status
     Wait {
         /// The process
@@ -132,10 +156,14 @@ enum Command {
         /// Keep showing new output until the program ends
         #[arg(short, long)]
         follow: bool,
+        /// Begin with so many of the last lines
+        #[arg(short = 'n', long, value_name = "LINES")]
+        tail: Option<u64>,
     },
     /// Send the programs of a node to the others, so that it can be stopped or repaired
     ///
-    /// Returns when their memory has left, too. The node takes no programs in until --undo. What cannot go runs on, is named, and the exit code is 4.
+    /// Ends with 0 only when nothing depends on the node any more: its memory, names, logs and the gateway have left too. What
+    /// cannot go is named, and the exit code is 4. The node takes no programs in until --undo, even after a reboot.
     Drain {
         /// The node
         #[arg(value_name = "NODE")]
@@ -162,7 +190,7 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Tell what has happened in the cluster: who died, what was lost, who took over
+    /// Tell what has happened in the cluster: moves, exits, drains, deaths and losses
     ///
     /// Each line has the time by the clock of the node that saw it, and that node. Clocks differ, so events are ordered by the
     /// votes on the members first, and by time between two votes. Only root and its user are told of a process.
@@ -350,7 +378,8 @@ fn dispatch(cli: Cli) -> exit::Outcome {
     };
     match command {
         Command::Run(args) => run::run(args, target),
-        Command::Ps { json } => processes::ps(json, target),
+        Command::Ps { json, all } => processes::ps(json, all, target),
+        Command::Status { json } => status::status(json, target),
         Command::Nodes { json } => nodes::nodes(json, target),
         Command::Gateway { change, json, watch } => match change {
             Some(change) => gateway::change(change, target),
@@ -362,11 +391,9 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Move(args) => moving::main(args, target),
         Command::CanMove(args) => moving::can_move(args, target),
         Command::Kill { signal, processes } => processes::kill(&processes, signal.unwrap_or(signals::TERM), target),
-        Command::Wait { process } => run::wait(
-            target.pid(&process).map_err(exit::Failed::into_program_failure)?,
-            target,
-        ),
-        Command::Logs { process, follow } => run::logs(target.pid(&process)?, follow, target),
+        Command::Stop { process, timeout } => stop::stop(&process, Duration::from_secs(timeout.into()), target),
+        Command::Wait { process } => run::wait(&process, target),
+        Command::Logs { process, follow, tail } => run::logs(&process, follow, tail, target),
         Command::Drain { name, undo, mode } => balance::drain(&name, undo, mode.fixed(), target),
         Command::Balance { mode } => balance::balance(mode, target),
         Command::Why { about, json } => balance::why(&about, json, target),
@@ -415,6 +442,9 @@ mod tests {
             "dunlin",
             "dunlin wait 129",
             "dunlin logs 129 -f",
+            "dunlin logs web --tail 5",
+            "dunlin run -d --restart on-failure -- true",
+            "dunlin stop web --timeout 0",
             "dunlin doctor --json",
             "dunlin run -d --on n1,n2 --name web --stay --apart web -- sleep 1",
             "dunlin move web n2",
@@ -438,7 +468,7 @@ mod tests {
         ] {
             Cli::try_parse_from(line.split(' ')).unwrap_or_else(|e| panic!("{line}: {e}"));
         }
-        for line in ["dunlin run", "dunlin move 7"] {
+        for line in ["dunlin run", "dunlin move 7", "dunlin run --restart always true"] {
             assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
         }
     }

@@ -5,8 +5,8 @@ use crate::exit::{self, Outcome};
 use crate::processes::{JsonLoad, bytes, cpus, warn_of_silent};
 use crate::table::{self, Column};
 use crate::terminal;
-use dunlin_proto::control::{PathRow, Reply, Request};
-use dunlin_proto::load::NodeRow;
+use dunlin_proto::control::{Absence, AbsentRow, PathRow, Reply, Request};
+use dunlin_proto::load::{CpuLoad, NodeRow};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::io;
@@ -21,20 +21,24 @@ pub struct JsonRow<'a> {
     available_bytes: u64,
     processes: u32,
     drained: bool,
+    state: &'static str,
 }
 
-/// Lists every node of the cluster.
+/// Lists every member of the cluster.
 pub fn nodes(json: bool, target: &Target) -> Outcome {
-    let (rows, silent) = match target.ask(&Request::Nodes)? {
-        Reply::Nodes { rows, silent } => (rows, silent),
+    let (rows, silent, absent) = match target.ask(&Request::Nodes)? {
+        Reply::Nodes { rows, silent, absent } => (rows, silent, absent),
         other => return Err(exit::unexpected(other)),
     };
     warn_of_silent(&silent, "nothing is known of their load");
     if json {
-        return exit::print_json(&rows.iter().map(json_row).collect::<Vec<_>>());
+        return exit::print_json(&Vec::from_iter(
+            rows.iter().map(json_row).chain(absent.iter().map(absent_json_row)),
+        ));
     }
     let width = terminal::size(io::stdout()).map(|size| usize::from(size.cols));
-    exit::print(&table::aligned(&COLUMNS, rows.iter().map(cells), width))?;
+    let lines = rows.iter().map(cells).chain(absent.iter().map(absent_cells));
+    exit::print(&table::aligned(&COLUMNS, lines, width))?;
     let (witnesses, deaths_are_noticed) = match target.ask(&Request::Voting)? {
         Reply::Voting {
             witnesses,
@@ -45,7 +49,10 @@ pub fn nodes(json: bool, target: &Target) -> Outcome {
     if !witnesses.is_empty() {
         exit::say(&format!("witnesses, which only vote: {}", witnesses.join(", ")));
     }
-    if !deaths_are_noticed && rows.len() + silent.len() > 1 {
+    let is_gone = |row: &AbsentRow| matches!(row.state, Absence::Dead | Absence::Off);
+    if !deaths_are_noticed && absent.iter().any(is_gone) {
+        exit::say("nobody notices the next death while members are missing\nhint: `dunlin status` tells more");
+    } else if !deaths_are_noticed && rows.len() + silent.len() > 1 {
         exit::say(
             "nobody notices when one of these nodes dies\n\
              hint: a third node makes a majority, and so does any machine as a witness (`dunlin witness --help`)",
@@ -93,6 +100,21 @@ pub fn json_row(row: &NodeRow) -> JsonRow<'_> {
         available_bytes: row.available_bytes,
         processes: row.processes,
         drained: row.is_drained,
+        state: "up",
+    }
+}
+
+/// The same for a member without a load.
+pub fn absent_json_row(row: &AbsentRow) -> JsonRow<'_> {
+    JsonRow {
+        name: &row.name,
+        cpus: 0.0,
+        cpu: CpuLoad::default().into(),
+        memory_bytes: 0,
+        available_bytes: 0,
+        processes: 0,
+        drained: row.is_drained,
+        state: row.state.word(),
     }
 }
 
@@ -118,6 +140,13 @@ fn cells(row: &NodeRow) -> [String; 8] {
         row.processes.to_string(),
         if row.is_drained { "drained" } else { "-" }.into(),
     ]
+}
+
+fn absent_cells(row: &AbsentRow) -> [String; 8] {
+    let mut cells = ["-"; 8].map(String::from);
+    cells[0].clone_from(&row.name);
+    cells[7] = row.state.word().to_owned() + if row.is_drained { ",drained" } else { "" };
+    cells
 }
 
 /// Formats thousandths of a CPU without needless digits: 2, or 0.1.

@@ -1,11 +1,12 @@
 //! `dunlin ps` and `dunlin kill`.
 
 use crate::dependencies::{self, Dependencies};
+use crate::ended::{self, JsonExit};
 use crate::exit::{self, Outcome};
 use crate::table::{self, Column};
 use crate::text::plain;
 use crate::{Target, terminal};
-use dunlin_proto::control::{ProcessRow, Reply, Request, SegmentRow};
+use dunlin_proto::control::{ProcessRow, Reply, Request, RunRow, SegmentRow};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::CpuLoad;
 use serde::Serialize;
@@ -31,6 +32,7 @@ pub struct JsonRow<'a> {
     user: &'a str,
     name: Option<&'a str>,
     command: &'a str,
+    exit: Option<JsonExit>,
 }
 
 /// A load in JSON, in CPUs.
@@ -57,8 +59,8 @@ pub fn cpus(thousandths: u32) -> String {
     format!("{:.2}", f64::from(thousandths) / 1000.0)
 }
 
-/// Lists every process of the cluster.
-pub fn ps(json: bool, target: &Target) -> Outcome {
+/// Lists every process of the cluster, and with `all` the runs that are over.
+pub fn ps(json: bool, all: bool, target: &Target) -> Outcome {
     let (rows, silent) = match target.ask(&Request::Ps {
         local: false,
         load: true,
@@ -67,8 +69,10 @@ pub fn ps(json: bool, target: &Target) -> Outcome {
         other => return Err(exit::unexpected(other)),
     };
     warn_of_silent(&silent, "what runs there is missing from this list");
+    let over = if all { ended::rows(target)? } else { Vec::new() };
     if json {
-        return exit::print_json(&json_rows(&rows));
+        let over = over.iter().map(ended_json_row);
+        return exit::print_json(&Vec::from_iter(json_rows(&rows).into_iter().chain(over)));
     }
     for row in &rows {
         for (port, node) in &row.lost_ports {
@@ -82,7 +86,10 @@ pub fn ps(json: bool, target: &Target) -> Outcome {
         exit::say(&line);
     }
     let width = terminal::size(io::stdout()).map(|size| usize::from(size.cols));
-    exit::print(&table(&rows, width))
+    match over.is_empty() {
+        true => exit::print(&table(&rows, width)),
+        false => exit::print(&format!("{}\n{}", table(&rows, width), ended::table(&over, width))),
+    }
 }
 
 /// A line for each memory that processes of several nodes share, and one for its traffic.
@@ -150,6 +157,31 @@ fn json_row<'a>((row, depends_on): (&'a ProcessRow, Dependencies<'a>)) -> JsonRo
         user: &row.user,
         name: row.name.as_deref(),
         command: &row.command,
+        exit: None,
+    }
+}
+
+fn ended_json_row(row: &RunRow) -> JsonRow<'_> {
+    static NO_PAGES: BTreeMap<String, u64> = BTreeMap::new();
+    static NO_PORTS: BTreeMap<String, String> = BTreeMap::new();
+    JsonRow {
+        pid: row.pid.0,
+        ppid: 0,
+        home: &row.home,
+        node: row.end.as_ref().map_or("", |end| &end.node),
+        state: 'X',
+        threads: 0,
+        cpu: None,
+        rss_bytes: 0,
+        pages_elsewhere: &NO_PAGES,
+        lost_ports: &NO_PORTS,
+        segments: &[],
+        depends_on: Dependencies::default(),
+        moves: 0,
+        user: &row.user,
+        name: row.labels.name.as_deref(),
+        command: &row.command,
+        exit: Some(ended::json_exit(row)),
     }
 }
 
@@ -198,11 +230,13 @@ fn cells(row: &ProcessRow) -> [String; 13] {
         },
         row.moves.to_string(),
         row.user.clone(),
-        match &row.name {
-            Some(name) => format!("[{name}] {}", plain(&row.command)),
-            None => plain(&row.command),
-        },
+        title(row.name.as_deref(), &row.command),
     ]
+}
+
+/// A command line for a table, after the name of its program.
+pub fn title(name: Option<&str>, command: &str) -> String {
+    plain(&name.map_or(command.into(), |name| format!("[{name}] {command}")))
 }
 
 /// Formats a size in bytes with up to three digits and a unit.

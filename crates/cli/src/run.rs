@@ -4,13 +4,15 @@
 
 use crate::background;
 use crate::connect::lost;
-use crate::exit::{self, FAILED, Failed, OWN_FAILURE, Outcome, USAGE};
+use crate::ended::{self, Named};
+use crate::exit::{self, FAILED, Failed, NOT_THERE, OWN_FAILURE, Outcome, USAGE};
 use crate::relay::{Input, Relay};
 use crate::{Target, output, terminal};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use dunlin_lab::control::Connection;
 use dunlin_proto::control::{ExitStatus, Labels, Placement, Reply, Request, RunSpec};
 use dunlin_proto::ids::Pid;
+use dunlin_proto::register::Restart;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
@@ -60,9 +62,20 @@ pub struct RunArgs {
     /// Keep it apart from the other programs of this group: on another node, as long as there is one
     #[arg(long, value_name = "GROUP")]
     apart: Option<String>,
+    /// Make it a service: start it again when it ends or its node dies, until `dunlin stop`
+    #[arg(long, value_enum, value_name = "WHEN", requires = "detach")]
+    restart: Option<When>,
     /// The program and its arguments
     #[arg(trailing_var_arg = true, required = true, value_name = "CMD")]
     command: Vec<OsString>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum When {
+    /// Unless it has exited with 0
+    OnFailure,
+    /// Whenever it has ended
+    Always,
 }
 
 #[cfg(test)]
@@ -84,20 +97,35 @@ pub fn run(args: RunArgs, target: &Target) -> Outcome {
 }
 
 /// Waits for a process and ends as it did.
-pub fn wait(pid: Pid, target: &Target) -> Outcome {
-    let reply = target
-        .ask(&Request::Wait { pid })
-        .map_err(Failed::into_program_failure)?;
-    match reply {
-        Reply::Exited(status) => exit_as(status),
-        other => Err(exit::unexpected(other).into_program_failure()),
-    }
+pub fn wait(process: &str, target: &Target) -> Outcome {
+    let status = || match ended::find(process, target)? {
+        Named::Process(pid) => match target.ask(&Request::Wait { pid })? {
+            Reply::Exited(status) => Ok(status),
+            other => Err(exit::unexpected(other)),
+        },
+        Named::Over(run, _) => run.end.map(|end| end.status).ok_or_else(|| {
+            let message = format!("{process} was lost with its node\nhint: `dunlin events` tells more");
+            Failed::new(FAILED, message)
+        }),
+    };
+    exit_as(status().map_err(Failed::into_program_failure)?)
 }
 
 /// Shows the output of a detached run.
-pub fn logs(pid: Pid, follow: bool, target: &Target) -> Outcome {
+pub fn logs(process: &str, follow: bool, tail: Option<u64>, target: &Target) -> Outcome {
+    let pid = match ended::find(process, target)? {
+        Named::Process(pid) => pid,
+        Named::Over(run, false) => run.pid,
+        Named::Over(run, true) => {
+            let message = format!(
+                "the log of {process} is gone: a later program has got its PID {}\nhint: `dunlin ps -a` shows both",
+                run.pid
+            );
+            return Err(Failed::new(NOT_THERE, message));
+        }
+    };
     let mut connection = target.connect()?;
-    let request = Request::Logs { pid, follow };
+    let request = Request::Logs { pid, follow, tail };
     connection.send(&request).map_err(|e| lost(&connection, &e))?;
     loop {
         match connection.receive().map_err(|e| lost(&connection, &e))? {
@@ -109,6 +137,22 @@ pub fn logs(pid: Pid, follow: bool, target: &Target) -> Outcome {
             Reply::Done => return Ok(0),
             other => return Err(exit::unexpected(other)),
         }
+    }
+}
+
+/// The last `tail` lines of a log, and at most `most` bytes of them.
+pub fn end_of_log(pid: Pid, tail: Option<u64>, most: usize, target: &Target) -> Result<String, Failed> {
+    let (mut text, follow) = (Vec::new(), false);
+    let last = target.follow(&Request::Logs { pid, follow, tail }, |reply| {
+        if let Reply::Output { bytes, .. } = reply {
+            text.extend(bytes);
+            text.drain(..text.len().saturating_sub(most));
+        }
+        Ok(())
+    })?;
+    match last {
+        Reply::Done => Ok(String::from_utf8_lossy(&text).into_owned()),
+        other => Err(exit::about(pid, other)),
     }
 }
 
@@ -204,6 +248,10 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             _ => Placement::Best(args.on),
         },
         takes_files: !args.leave_files,
+        restart: args.restart.map(|when| match when {
+            When::OnFailure => Restart::OnFailure,
+            When::Always => Restart::Always,
+        }),
         labels: Labels {
             name: args.name,
             stays: args.stay,

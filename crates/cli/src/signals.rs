@@ -14,6 +14,8 @@ const RTMAX: i32 = 64;
 
 /// The signal that `kill` sends by default.
 pub const TERM: i32 = 15;
+pub const KILL: i32 = 9;
+pub const CONT: i32 = 18;
 
 /// Reads a signal, such as `TERM`, `SIGTERM`, `15` or `RTMIN+2`. `0` sends nothing and only checks that the process
 /// exists.

@@ -217,10 +217,12 @@ fn nodes_are_shown_with_their_load() {
         available_bytes: 1 << 30,
         processes: 7,
         is_drained: true,
+        counts: Default::default(),
     };
     let nodes = Reply::Nodes {
         rows: vec![node],
         silent: vec!["n2".into(), "n3".into()],
+        absent: vec![],
     };
     let voting = Reply::Voting {
         witnesses: vec!["w".into()],
@@ -434,7 +436,8 @@ fn logs_go_to_the_streams_they_came_from() {
             request,
             Request::Logs {
                 pid: Pid(129),
-                follow: true
+                follow: true,
+                tail: None
             }
         );
         client.say(Reply::Output {

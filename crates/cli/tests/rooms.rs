@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 34] = [
+const ROOMS: [&str; 37] = [
     "ticker",
     "watcher",
     "config",
@@ -27,6 +27,7 @@ const ROOMS: [&str; 34] = [
     "basics",
     "roots",
     "runs",
+    "catalog",
     "admission",
     "directory",
     "calls",
@@ -43,6 +44,8 @@ const ROOMS: [&str; 34] = [
     "moves",
     "heirs",
     "balance",
+    "launcher",
+    "supervisor",
     "node",
     "control",
     "daemon",

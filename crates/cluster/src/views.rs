@@ -117,6 +117,7 @@ pub fn successor(view: &Members, members: Vec<ClusterNode>) -> Members {
         witnesses,
         ..view.clone()
     };
+    crate::register::tidy(&mut next.register, &next.nodes);
     next.leased_since = match (voters(&next).len() > 1, view.leased_since) {
         (false, _) => 0,
         (true, 0) => next.number,

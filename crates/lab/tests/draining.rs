@@ -1,14 +1,12 @@
 //! A node that was drained can be switched off and on, and its programs live on.
 
-use crate::support::Workshop;
 use crate::support::agent::{Agent, agent_spec};
+use crate::support::commands::{events, must, rows, start};
+use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
+use crate::support::{Workshop, program, until};
+use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
-
-#[track_caller]
-fn must(lab: &Lab, arguments: &[&str]) {
-    let output = lab.dunlin(arguments);
-    assert!(output.status.success(), "{arguments:?}: {output:?}");
-}
+use dunlin_proto::control::ExitStatus;
 
 #[test]
 fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
@@ -27,7 +25,11 @@ fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
     logged.ask("import zlib; memory = os.urandom(24 << 20); os.write(1, b'before ')");
     let sums = [&mut logged, &mut attached].map(|program| program.ask("zlib.crc32(memory)"));
 
-    must(&lab, &["drain", "n2", "--mode", "demand"]);
+    let drained = lab.dunlin(&["drain", "n2", "--mode", "demand"]);
+    let said = String::from_utf8_lossy(&drained.stderr);
+    assert_eq!(drained.status.code(), Some(4), "{said}");
+    let names = |pid| said.contains(&format!("process {pid}: descriptor the caller or terminal of n2"));
+    assert!(names(attached.pid) && !names(pid), "{said}");
     must(&lab, &["lab", "off", "n2"]);
     logged.ask("os.write(1, b'between ')");
     // n2 manages the shared memory, and gets an heir only when it is called dead.
@@ -53,4 +55,113 @@ fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
     assert_eq!(logged.ask("os.write(1, b'after')"), "5");
     let log = lab.node("n2").logs(pid);
     assert!(log.starts_with("before ") && log.ends_with("between after"), "{log}");
+}
+
+#[test]
+fn names_logs_and_connections_leave_a_drained_gateway() {
+    let options = Options {
+        gateway: "n1,n2".into(),
+        ..Options::with_shared_files()
+    };
+    let lab = Lab::up("drain-all", &options);
+    let script = program("stream.py").to_str().unwrap().to_owned();
+    start(
+        &lab,
+        "n1",
+        &["--name", "echo"],
+        &format!("exec {PYTHON} {script} echo 8000"),
+    );
+    let counter = start(
+        &lab,
+        "n1",
+        &["--name", "counter"],
+        "exec awk 'BEGIN { for (;;) { print ++n; fflush(); system(\"sleep 0.01\") } }'",
+    );
+    lab.wait(start(&lab, "n1", &["--name", "job"], "echo result; exit 7"));
+    until("the server listens", || must(&lab, &["logs", "echo"]).contains("ready"));
+    let mut clients =
+        addresses(&lab).map(|address| Outside::start(&lab, &[PYTHON, &script, "talk", &address, "8000", "3"]));
+    clients.iter_mut().for_each(hears_more);
+
+    must(&lab, &["drain", "n1"]);
+    must(&lab, &["lab", "off", "n1"]);
+    clients.iter_mut().for_each(hears_more);
+    let ask = |words: &[&str]| must(&lab, &[&["--node", "n3"], words].concat());
+    assert_eq!(ask(&["logs", "job"]), "result\n");
+    assert!(ask(&["logs", "echo"]).contains("ready"));
+    let lines = ask(&["logs", "counter"]).lines().count();
+    until("the log grows", || {
+        ask(&["logs", "counter"]).lines().count() > lines + 3
+    });
+
+    must(&lab, &["lab", "on", "n1"]);
+    until("n1 is back", || lab.dunlin(&["status"]).status.success());
+    assert_eq!(rows(&lab, &["nodes"])[0]["drained"], true);
+    must(&lab, &["drain", "n1", "--undo"]);
+    must(&lab, &["move", "counter", "n1", "--tree"]);
+    let lines = ask(&["logs", "counter"]).lines().count();
+    until("the log grows at home", || {
+        ask(&["logs", "counter"]).lines().count() > lines + 3
+    });
+    must(&lab, &["stop", "counter"]);
+    assert!(matches!(lab.wait(counter), ExitStatus::Signal { signal: 15, .. }));
+    let log = ask(&["logs", "counter"]);
+    assert!(
+        log.lines().zip(1..).all(|(line, number)| line.parse() == Ok(number)),
+        "{log}"
+    );
+    let ended = rows(&lab, &["ps", "-a"])
+        .into_iter()
+        .find(|row| row["name"] == "counter");
+    assert_eq!(ended.unwrap()["exit"]["signal"], 15);
+    for client in &mut clients {
+        hears_more(client);
+        let words = client.last_words();
+        println!("{words}");
+        assert!(words.contains(" same,"), "{words}");
+    }
+    nothing_was_broken(&lab);
+}
+
+#[test]
+fn a_node_that_shuts_down_drains_first_and_takes_programs_when_it_is_back() {
+    let (lab, workshop) = (
+        Lab::up("shut-down", &Options::with_shared_files()),
+        Workshop::new("shut-down"),
+    );
+    let leaver = start(&lab, "n2", &["--name", "leaver"], "echo here; exec sleep 1000");
+    let pid = lab.node("n2").run_detached_as(agent_spec(&workshop, "sitter"));
+    let mut sitter = Agent::attach(&workshop, "sitter", pid);
+    sitter.ask("ctypes.CDLL(None).inotify_add_watch(ctypes.CDLL(None).inotify_init(), b'/tmp', 2)");
+
+    // As systemd does: the daemon first, then the nest.
+    let daemon = lab.daemon("n2").unwrap();
+    lab.signal_daemon("n2", 15);
+    daemon.until_ended();
+    let (binary, config) = (binary_under_test(), lab.layout().config("n2"));
+    let words = [
+        binary.to_str().unwrap(),
+        "node",
+        "--config",
+        config.to_str().unwrap(),
+        "--shut-down",
+        "10",
+    ];
+    let output = lab.node("n2").exec(&words);
+    assert!(output.status.success(), "{output:?}");
+    must(&lab, &["lab", "off", "n2"]);
+
+    assert_eq!(rows(&lab, &["nodes"])[2]["state"], "off", "{output:?}");
+    assert_eq!(Vec::from_iter(lab.ps().iter().map(|row| row.pid)), [leaver]);
+    assert_eq!(must(&lab, &["logs", "leaver"]), "here\n");
+    must(&lab, &["lab", "on", "n2"]);
+    until("n2 is back", || lab.dunlin(&["status"]).status.success());
+    until("n2 is open", || rows(&lab, &["nodes"])[1]["drained"] == false);
+    lab.move_process(leaver, "n2");
+    let terminated = events(&lab, "terminated");
+    assert!(
+        terminated.len() == 1 && terminated[0].contains("inotify"),
+        "{terminated:?}"
+    );
+    assert_eq!(events(&lab, "dead"), [""; 0]);
 }

@@ -37,6 +37,7 @@ fn daemon_role() {
         init_pid: 1,
         processes: 0,
         peers: peers.map(|p| (p, true)).collect(),
+        awaits_reboot: vec![],
     };
     eprintln!("the fake daemon of {me} is here");
     // Like init, the child has a session of its own. It must end with the lab.

@@ -293,7 +293,7 @@ fn is_well(lab: &Lab, node: &str) -> bool {
     let reply = connection
         .ok()
         .and_then(|connection| last_reply(connection, &Request::Nodes));
-    matches!(reply, Some(Reply::Nodes { rows, silent }) if rows.len() == NODES.len() && silent.is_empty())
+    matches!(reply, Some(Reply::Nodes { rows, silent, .. }) if rows.len() == NODES.len() && silent.is_empty())
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `dunlin web` in a real browser.
 
 use crate::support::agent::{Agent, agent_spec};
+use crate::support::commands::start;
 use crate::support::{Workshop, program};
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
@@ -29,6 +30,8 @@ fn programs_are_moved_in_a_browser() {
     let watched = sitter.ask("ctypes.CDLL(None).inotify_add_watch(ctypes.CDLL(None).inotify_init(), b'/tmp', 2)");
     assert_eq!(watched, "1", "a program that watches files cannot move");
 
+    let talker = start(&lab, "n1", &["--name", "talker"], "echo '<i>said</i>'; exec sleep 1000");
+
     let mut web = Command::new(binary_under_test());
     web.args(["--lab", lab.name(), "web"]).stdout(Stdio::piped());
     let mut server = Server(web.spawn().expect("a web server"));
@@ -38,6 +41,11 @@ fn programs_are_moved_in_a_browser() {
     let browsed = Command::new("/usr/bin/python3")
         .arg(program("browse.py"))
         .args([address.trim(), &traveller.pid.to_string(), &sitter.pid.to_string()])
+        .args([
+            talker.to_string().as_ref(),
+            binary_under_test().as_os_str(),
+            lab.name().as_ref(),
+        ])
         .env("HOME", workshop.path(""))
         .output()
         .expect("a browser");

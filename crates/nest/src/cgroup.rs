@@ -87,8 +87,10 @@ pub fn remove(path: &Path) {
         .into_iter()
         .filter_map(|controller| Hierarchy::of(&mountinfo, controller));
     let limits = limits.map(|hierarchy| group_in(&hierarchy, path));
-    // It fails if there is none.
-    let _ = std::fs::remove_dir(path.join(ENTANGLED));
+    for group in with_children(&path.join(ENTANGLED)) {
+        // It fails if there is none.
+        let _ = std::fs::remove_dir(group);
+    }
     for group in limits.chain([path.to_owned()]) {
         for directory in group.ancestors().take(3) {
             if std::fs::remove_dir(directory).is_err() {
@@ -96,6 +98,13 @@ pub fn remove(path: &Path) {
             }
         }
     }
+}
+
+/// The groups directly below a group, and then that one.
+pub(crate) fn with_children(group: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(group).into_iter().flatten().flatten();
+    let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    below.map(|entry| entry.path()).chain([group.to_owned()]).collect()
 }
 
 /// The control groups that limit a nest: one for each controller, in its own hierarchy.

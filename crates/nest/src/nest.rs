@@ -14,6 +14,7 @@ mod connection;
 mod failure;
 mod ipc;
 mod lease;
+mod services;
 mod start;
 mod steer;
 mod store;
@@ -127,6 +128,8 @@ pub struct SpawnSpec {
     pub bounds: Option<Bounds>,
     /// Its mount namespace, unless that is the nest's. See [`Nest::sets_mounts`].
     pub mounts: Option<OwnedFd>,
+    /// `cgroup.procs` of its control group, unless that is the nest's. It needs the same init.
+    pub group: Option<OwnedFd>,
 }
 
 /// Why a program was not started. Nothing of it is left.
@@ -242,7 +245,13 @@ impl Nest {
 
     /// Starts a program as a child of init, in a session of its own. Returns its PID.
     pub fn spawn(&self, spec: SpawnSpec) -> Result<Pid, SpawnError> {
-        let fds = Vec::from_iter(spec.stdio.iter().chain(&spec.mounts).map(AsFd::as_fd));
+        let fds = Vec::from_iter(
+            spec.stdio
+                .iter()
+                .chain(&spec.mounts)
+                .chain(&spec.group)
+                .map(AsFd::as_fd),
+        );
         let request = Request::Spawn(wire::Spawn {
             argv: spec.argv,
             env: spec.env,
@@ -253,6 +262,7 @@ impl Nest {
             groups: spec.groups,
             controlling_tty: spec.controlling_tty,
             bounds: spec.bounds,
+            has_group: spec.group.is_some(),
         });
         match self.0.connection.ask(request, &fds)?.answer {
             Answer::Started(pid) => Ok(pid),

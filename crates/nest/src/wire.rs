@@ -220,6 +220,9 @@ pub struct Spawn {
     pub controlling_tty: bool,
     /// Resource limits and priorities. `None` gives the program init's original ones.
     pub bounds: Option<Bounds>,
+    /// Whether the last descriptor is `cgroup.procs` of its control group.
+    #[serde(default)]
+    pub has_group: bool,
 }
 
 /// The resource limits and priorities of a process.

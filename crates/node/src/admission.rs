@@ -10,6 +10,7 @@ mod changes;
 mod deaths;
 mod leases;
 pub mod newcomer;
+mod register;
 mod renewal;
 mod votes;
 
@@ -22,9 +23,11 @@ use changes::{Admit, Enter, Leave};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, JoinReply, JoinRequest, Members, NodeKey, Token};
+use dunlin_proto::register::REGISTER_PROTOCOL;
 use dunlin_transport::Channel;
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use votes::Votes;
@@ -65,6 +68,8 @@ pub struct Admission {
     events: Arc<Events>,
     /// Held while this node gets a new key.
     renewing: Mutex<()>,
+    /// Whether this node shuts down.
+    is_retiring: AtomicBool,
 }
 
 impl Admission {
@@ -83,6 +88,7 @@ impl Admission {
             peers,
             events,
             renewing: Mutex::default(),
+            is_retiring: AtomicBool::new(false),
         }))
     }
 
@@ -148,6 +154,7 @@ impl Admission {
         });
         changes::serve(self, services);
         deaths::serve(self, services);
+        register::serve(self, services);
         renewal::serve(self, services);
         votes::serve(&self.votes, services);
     }
@@ -192,6 +199,11 @@ impl Admission {
         if request.protocol < NODE_ADDRESSES && config.network.as_ref().is_some_and(is_new) {
             return Err("its dunlin is too old for the network of this cluster; hint: upgrade it first".into());
         }
+        if request.protocol < REGISTER_PROTOCOL && !self.peers.members.table().register.is_empty() {
+            return Err(
+                "its dunlin is too old for a cluster with services or drained nodes; hint: upgrade it first".into(),
+            );
+        }
         if request.modulus.is_some_and(|modulus| modulus != config.modulus) {
             return Err(format!(
                 "the modulus here is {}; hint: correct `modulus` there",
@@ -204,6 +216,7 @@ impl Admission {
             is_witness: request.is_witness,
             address: request.address,
             key,
+            protocol: request.protocol,
         };
         let in_words = |failure: Failure| match failure.hint {
             Some(hint) => format!("{}; hint: {hint}", failure.message),
@@ -239,7 +252,19 @@ impl Admission {
     /// Whether the other nodes do not count on this one, because it has just joined, or was called dead.
     pub fn is_away(&self) -> bool {
         let own = self.peers.members.node(self.peers.own());
-        own.is_some_and(|own| own.is_away)
+        own.is_some_and(|own| own.is_away) && !self.is_retiring.load(Ordering::Relaxed)
+    }
+
+    /// The members whose daemons answer.
+    pub fn answering(&self) -> Vec<Slot> {
+        let members = Vec::from_iter(self.peers.members.table().all().map(|node| node.slot));
+        let answers = self
+            .peers
+            .ask_each(&members, &GetMembers { newer_than: u64::MAX }, LOOK_WITHIN);
+        answers
+            .into_iter()
+            .filter_map(|(slot, answer)| answer.ok().map(|_| slot))
+            .collect()
     }
 
     /// Has the other nodes count on this one. What they have called dead must have ended.

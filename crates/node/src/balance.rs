@@ -9,6 +9,7 @@
 mod driver;
 mod emptying;
 mod loads;
+pub(crate) mod mark;
 mod news;
 mod placement;
 mod sampling;
@@ -16,9 +17,12 @@ mod talks;
 mod units;
 mod verdicts;
 
+pub use emptying::{Leaver, Scope};
+
 use crate::basics::Basics;
 use crate::config::NodeConfig;
 use crate::directory::Directory;
+use crate::events::{Events, unix_ms};
 use crate::moves::{Destination, Examiner, Mover};
 use crate::network::edge::Edge;
 use crate::peers::{Peers, Services};
@@ -28,18 +32,17 @@ use crate::roots::FileRoots;
 use crate::segments::Sharing;
 use crate::surrogates::registry::{Hidden, Residents};
 use dunlin_cluster::balance::Balancer;
-use dunlin_nest::{Nest, Record};
+use dunlin_nest::Nest;
 use dunlin_pager::server::ImageStore;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::Balancing;
 use dunlin_sys::mutex::lock;
 use news::Setting;
 use sampling::Sampler;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use talks::Talks;
 use units::{History, Units};
 use verdicts::Verdicts;
@@ -47,28 +50,12 @@ use verdicts::Verdicts;
 /// The key of the one record of each type.
 const KEY: &str = "node";
 
-/// Whether this node is drained, for the next daemon.
-#[derive(Debug, Serialize, Deserialize)]
-struct Drained {
-    is_drained: bool,
-}
-
-impl Record for Drained {
-    const KIND: &'static str = "drained";
-    const VERSION: u16 = 1;
-}
-
-/// The milliseconds since 1970, by this machine's clock.
-fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    since.as_millis() as u64
-}
-
 /// The part of a daemon that balances.
 pub struct Balance {
     config: Arc<NodeConfig>,
     nest: Nest,
     peers: Arc<Peers>,
+    events: Arc<Events>,
     hidden: Arc<Hidden>,
     residents: Arc<Residents>,
     directory: Arc<Directory>,
@@ -106,8 +93,7 @@ impl Balance {
     ) -> io::Result<Arc<Balance>> {
         let config = basics.config.clone();
         let setting = basics.nest.shelf::<Setting>().get(KEY)?;
-        let drained = basics.nest.shelf::<Drained>().get(KEY)?;
-        destination.close(drained.is_some_and(|entry| entry.record.is_drained));
+        destination.close(mark::read(&config, &basics.nest)?);
         let proc = NestProc::open(basics.nest.root())?;
         let mut seed = [0; 8];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
@@ -123,6 +109,7 @@ impl Balance {
             config,
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
+            events: basics.events.clone(),
             hidden: basics.hidden.clone(),
             residents: basics.residents.clone(),
             directory,

@@ -64,6 +64,13 @@ pub struct NodeConfig {
     /// What the programs of this node may use together. By default, as much as the machine has.
     #[serde(default, deserialize_with = "values::limits")]
     pub limits: Limits,
+    /// How many seconds a machine that shuts down has to send its programs to other nodes. With 0, they all end.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "values::drain_seconds"
+    )]
+    pub drain_seconds: Option<u32>,
     /// What the programs of this node see of its CPU.
     #[serde(default, skip_serializing_if = "CpuConfig::is_default")]
     pub cpu: CpuConfig,
@@ -157,6 +164,7 @@ impl NodeConfig {
             pid_limit: None,
             clock_offset_seconds: 0,
             limits: Limits::default(),
+            drain_seconds: None,
             cpu: CpuConfig::default(),
             network: None,
         }

@@ -8,8 +8,10 @@ mod balancing;
 mod bounds;
 mod commands;
 pub(crate) mod dependencies;
+pub(crate) mod draining;
 mod forwarding;
 pub mod gateway;
+mod health;
 mod membership;
 pub(crate) mod moving;
 pub(crate) mod remote_run;
@@ -19,6 +21,7 @@ mod visitors;
 pub use commands::{forwarded, serve_peers};
 pub use visitors::{Visit, Visitors};
 
+use crate::launcher::Launch;
 use crate::node::Node;
 use dunlin_proto::control::{Failure, Reply, Request, RunSpec};
 use dunlin_proto::frame;
@@ -50,10 +53,18 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
 
 /// Starts the program of a caller here, on the node where he wants it. Like [`run::serve`].
 fn begin(node: &Arc<Node>, identity: Starter, spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
+    if spec.restart.is_some() {
+        node.admission.check_protocols()?;
+    }
     let place = node.balance.place(&spec)?;
     if place != node.slot() {
         return remote_run::start(node, identity, spec, stream, place);
     }
     let bounds = bounds::of_caller(stream, identity.uid).map_err(|e| bounds::unreadable(&e))?;
-    run::serve(node, identity, (bounds, None), spec, stream)
+    let launch = Launch {
+        starter: identity,
+        bounds,
+        spec,
+    };
+    run::serve(node, launch, (node.slot(), None), stream)
 }

@@ -21,7 +21,9 @@ use crate::admission::{Admission, BeatThread};
 use crate::balance::Balance;
 use crate::basics::Basics;
 use crate::calls::Calls;
+use crate::catalog::Catalog;
 use crate::config::NodeConfig;
+use crate::control::draining;
 use crate::directory::Directory;
 use crate::ends::Ends;
 use crate::events::Events;
@@ -29,6 +31,7 @@ use crate::exports::Exports;
 use crate::heirs::Heirs;
 use crate::home::Home;
 use crate::ipc::Ipc;
+use crate::launcher::Launcher;
 use crate::members::{MembersError, Membership};
 use crate::memory::{Arrivals, Keepers, advice};
 use crate::moves::{self, Built, Needs, Recovery, machine};
@@ -46,6 +49,7 @@ use crate::runs::logs::make_private;
 use crate::segments::Sharing;
 use crate::signals::{self, Signals};
 use crate::streams;
+use crate::supervisor::Supervisor;
 use crate::ticker;
 use dunlin_nest::{Nest, NestError, NestEvent};
 use dunlin_proto::control::ExitStatus;
@@ -71,6 +75,8 @@ const FINISH_WITHIN: Duration = Duration::from_secs(1);
 const CLOSE_AFTER: Duration = Duration::from_millis(500);
 /// How often a node on which the others do not count tries to change that.
 const ENTER_EVERY: Duration = Duration::from_millis(500);
+/// The pause after the register could not be told whether this node is drained.
+const PUBLISH_AGAIN_AFTER: Duration = Duration::from_secs(3);
 /// How long to wait for the exit status, from PID 1, of a run that ended while there was no daemon.
 const WORD_WITHIN: Duration = Duration::from_secs(3);
 
@@ -133,6 +139,7 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
     }
     let terminated = termination::watch().map_err(io_error("catching SIGTERM"))?;
     let daemon = Daemon::start(config, &exe)?;
+    daemon.node.supervisor.begin().map_err(io_error("watching services"))?;
     let mut polled = [
         PollFd::new(&terminated, PollFlags::IN),
         PollFd::new(&*daemon.nest_gone, PollFlags::IN),
@@ -183,6 +190,11 @@ impl Daemon {
         let peers = serve_peers(listener, &node).map_err(io_error("serving peers"))?;
         enter(&node);
         ticker::every("enter", &node, ENTER_EVERY, |node| enter(node)).map_err(io_error("entering the cluster"))?;
+        let publish = |node: &Arc<Node>| {
+            let has_failed = !node.admission.is_away() && draining::publish_mark(node).is_err();
+            Some(if has_failed { PUBLISH_AGAIN_AFTER } else { ENTER_EVERY })
+        };
+        ticker::repeat("mark", &node, ENTER_EVERY, publish).map_err(io_error("entering the cluster"))?;
         let served = node.clone();
         let control = Acceptor::control(place.control_socket()?, move |visit| {
             crate::control::serve(&served, visit)
@@ -249,8 +261,10 @@ fn assemble(
     let segments = Sharing::start(&basics, relays.clone())?;
     let arrivals = Arrivals::new(&basics);
     let relatives = Relatives::new(&basics, arrivals.clone());
-    let ends = Ends::new(&basics, arrivals.clone(), relatives.clone());
+    let catalog = Catalog::open(&basics)?;
+    let ends = Ends::new(&basics, catalog.clone(), arrivals.clone(), relatives.clone());
     let mut services = Services::default();
+    catalog.serve_peers(&mut services);
     let roots = FileRoots::restore(&basics, exe)?;
     roots.serve_peers(&mut services);
     let streams::Built {
@@ -259,9 +273,10 @@ fn assemble(
         streams,
         terminals,
         protocol7,
-    } = streams::build(&basics, relays.clone(), &mut services)?;
+    } = streams::build(&basics, relays.clone(), catalog.clone(), &mut services)?;
     let needs = Needs {
         roots: roots.clone(),
+        catalog: catalog.clone(),
         streams: streams.clone(),
         terminals: terminals.clone(),
         edge: edge.clone(),
@@ -298,7 +313,7 @@ fn assemble(
         proc()?,
         lost_ports.clone(),
     )?;
-    let directory = Directory::new(&basics, runs.clone(), lost_ports);
+    let directory = Directory::new(&basics, runs.clone(), catalog.clone(), lost_ports);
     let signals = Signals::new(&basics, directory.clone(), runs.clone());
     let handlers = [
         Some(signals::notified::handler(signals.clone())),
@@ -331,8 +346,21 @@ fn assemble(
         BeatThread::Init(nest.clone()),
         events.clone(),
     )?;
+    let launcher = Launcher::new(&basics, runs.clone(), catalog.clone(), destination.clone());
+    let supervisor = Supervisor::new(
+        &basics,
+        admission.clone(),
+        (catalog.clone(), directory.clone()),
+        launcher.clone(),
+        (roots.clone(), files.clone()),
+    );
+    supervisor.serve_peers(&mut services);
     let proc = proc()?;
     let node = Arc::new(Node {
+        awaits_reboot: applied::keys_awaiting_reboot(&config),
+        catalog,
+        launcher,
+        supervisor,
         admission,
         config,
         calls: Calls::new(&basics, handlers),
@@ -391,6 +419,7 @@ fn assemble(
     follow_members(&node);
     node.admission.start()?;
     let runs = node.runs.restore()?;
+    node.directory.adopt_runs(&runs)?;
     node.protocol7.migrate(nest)?;
     node.terminals.start()?;
     let started = Workers::start(&node)?;
@@ -493,7 +522,7 @@ fn settle_ended_runs(node: &Arc<Node>, runs: Vec<Pid>) -> io::Result<()> {
     ticker::repeat("settle", node, WORD_WITHIN, move |node| {
         for pid in &silent {
             if let Some(run) = node.runs.of(*pid).filter(|_| gone(node, pid)) {
-                node.run_ended(&run, *pid, ExitStatus::Unknown);
+                node.launcher.ended(&run, *pid, ExitStatus::Unknown);
             }
         }
         None

@@ -6,6 +6,7 @@
 mod labels;
 
 use crate::basics::Basics;
+use crate::catalog::Catalog;
 use crate::failure::{failure, nest_failure, no_process, unreachable};
 use crate::home::Home;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services, request};
@@ -90,6 +91,8 @@ pub struct Directory {
     exits: Arc<Exits>,
     /// The programs that `dunlin run` has started here, and their streams.
     runs: Arc<Runs>,
+    /// The names and ends of runs.
+    catalog: Arc<Catalog>,
     /// Where the processes are that were made on this node.
     home: Arc<Home>,
     /// It asks parts that are above this one, and are built later.
@@ -116,7 +119,7 @@ pub enum Place {
 
 impl Directory {
     /// Knows no dependencies yet.
-    pub fn new(basics: &Basics, runs: Arc<Runs>, lost_ports: Arc<LostPorts>) -> Arc<Directory> {
+    pub fn new(basics: &Basics, runs: Arc<Runs>, catalog: Arc<Catalog>, lost_ports: Arc<LostPorts>) -> Arc<Directory> {
         Arc::new(Directory {
             slot: Slot(basics.config.slot),
             modulus: Modulus(basics.config.modulus),
@@ -131,6 +134,7 @@ impl Directory {
             home: basics.home.clone(),
             lost_ports,
             runs,
+            catalog,
             find_dependencies: OnceLock::new(),
         })
     }
@@ -330,7 +334,7 @@ impl Directory {
     /// The processes of all nodes with their names, and the names of the nodes that did not answer.
     pub fn all_rows(&self, load: bool) -> io::Result<(Vec<ProcessRow>, Vec<String>)> {
         let (mut rows, silent) = self.gather_rows(load)?;
-        for (pid, labels) in self.labels()? {
+        for (pid, labels) in self.labels() {
             if let Some(row) = rows.get_mut(&pid) {
                 row.name = labels.name;
             }

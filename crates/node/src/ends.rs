@@ -1,6 +1,7 @@
 //! The ends of processes that have moved: reports them to their homes, and ends the surrogates there.
 
 use crate::basics::Basics;
+use crate::catalog::Catalog;
 use crate::events::{Events, What};
 use crate::failure::log;
 use crate::home::{Effects, Home};
@@ -36,6 +37,7 @@ pub struct Ends {
     peers: Arc<Peers>,
     events: Arc<Events>,
     exits: Arc<Exits>,
+    catalog: Arc<Catalog>,
     hidden: Arc<Hidden>,
     residents: Arc<Residents>,
     surrogates: Arc<Surrogates>,
@@ -51,13 +53,19 @@ pub struct Ends {
 
 impl Ends {
     /// Knows of no end yet.
-    pub fn new(basics: &Basics, arrivals: Arc<Arrivals>, relatives: Arc<Relatives>) -> Arc<Ends> {
+    pub fn new(
+        basics: &Basics,
+        catalog: Arc<Catalog>,
+        arrivals: Arc<Arrivals>,
+        relatives: Arc<Relatives>,
+    ) -> Arc<Ends> {
         Arc::new(Ends {
             here: Slot(basics.config.slot),
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
             events: basics.events.clone(),
             exits: basics.exits.clone(),
+            catalog,
             hidden: basics.hidden.clone(),
             residents: basics.residents.clone(),
             surrogates: basics.surrogates.clone(),
@@ -76,6 +84,7 @@ impl Ends {
             self.events
                 .record(&What::Lost(program(&self.nest, pid), self.peers.name(at)));
         }
+        self.catalog.end(pid, status_of(ending), at);
         self.end_departed(pid, status_of(ending));
     }
 
@@ -91,6 +100,7 @@ impl Ends {
         let Some((resident, arrival)) = self.arrivals.remove(pid) else {
             return;
         };
+        self.catalog.ended(pid, status);
         self.relatives.sweep_soon();
         self.ended_here(pid, &arrival.ids, resident.incarnation, status, moves);
     }

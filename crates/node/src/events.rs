@@ -14,6 +14,7 @@ use crate::members::Membership;
 use crate::peers::{LOOK_WITHIN, Peers, Services, request};
 use dunlin_proto::control::Reply;
 use dunlin_proto::events::{ClusterEvent, Seen};
+use dunlin_proto::load::Counts;
 use dunlin_proto::members::Members;
 use dunlin_proto::peer::Caller;
 use dunlin_sys::mutex::lock;
@@ -26,6 +27,15 @@ pub use history::FILES;
 
 /// How many events of one node an answer has.
 const MOST_IN_ANSWER: usize = 500;
+
+/// How many moves, exits and restarts of users other than root are stored in an hour. More would push out the deaths.
+const ROUTINE_IN_HOUR: u32 = 200;
+
+/// The milliseconds since 1970, by this machine's clock.
+pub fn unix_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    since.as_millis() as u64
+}
 
 /// Asks a node for its next events.
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,6 +62,9 @@ pub struct Events {
     /// The table of members whose changes were recorded last.
     followed: Mutex<Arc<Members>>,
     history: Mutex<History>,
+    counts: Mutex<Counts>,
+    /// An hour since 1970, and how many routine events it has had.
+    routine: Mutex<(u64, u32)>,
 }
 
 impl Events {
@@ -62,6 +75,8 @@ impl Events {
             members: members.clone(),
             followed: Mutex::new(members.table()),
             history: Mutex::new(History::open(&config.disk_dir)),
+            counts: Mutex::default(),
+            routine: Mutex::default(),
         });
         let weak = Arc::downgrade(&events);
         members.watch(move |table| {
@@ -74,8 +89,7 @@ impl Events {
 
     /// Logs that something happens now, and stores it. If the last event was the same, it is only logged.
     pub fn record(&self, what: &What) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.record_at(now.as_millis() as u64, what);
+        self.record_at(unix_ms(), what);
     }
 
     /// Like [`Events::record`], for something that happened while there was no daemon. `at_ms` counts from 1970.
@@ -85,6 +99,21 @@ impl Events {
             true => tracing::warn!(kind = facts.kind, "{what}"),
             false => tracing::info!(kind = facts.kind, "{what}"),
         }
+        self.count(what);
+        if !facts.is_warning && facts.uid.is_some_and(|uid| uid != 0) {
+            let (hour, mut routine) = (at_ms / 3_600_000, lock(&self.routine));
+            *routine = (
+                hour,
+                if routine.0 == hour {
+                    routine.1.saturating_add(1)
+                } else {
+                    1
+                },
+            );
+            if routine.1 > ROUTINE_IN_HOUR {
+                return;
+            }
+        }
         lock(&self.history).add(ClusterEvent {
             number: 0,
             at_ms,
@@ -93,9 +122,27 @@ impl Events {
             kind: facts.kind.into(),
             about: facts.about.cloned(),
             pid: facts.program.map(|program| program.pid),
-            uid: facts.program.map(|program| program.uid),
+            uid: facts.uid,
             text: what.to_string(),
         });
+    }
+
+    /// What this daemon has seen since it started.
+    pub fn counts(&self) -> Counts {
+        *lock(&self.counts)
+    }
+
+    fn count(&self, what: &What) {
+        let mut counts = lock(&self.counts);
+        match what {
+            What::Moved(.., freeze) => {
+                counts.moves += 1;
+                counts.freeze_us += freeze.as_micros() as u64;
+            }
+            // The home of an outvoted process has counted it as lost.
+            What::Lost(..) | What::Incomplete(..) => counts.losses += 1,
+            _ => {}
+        }
     }
 
     fn follow(&self, table: &Members) {

@@ -181,6 +181,7 @@ pub fn member(name: &str, slot: Slot, address: SocketAddr, key: NodeKey) -> Clus
         next_key: None,
         is_away: false,
         entered: 0,
+        protocol: dunlin_proto::PROTOCOL,
     }
 }
 

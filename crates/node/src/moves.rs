@@ -48,6 +48,7 @@ pub use source::Mover;
 pub(crate) use upkeep::TICK;
 
 use crate::basics::Basics;
+use crate::catalog::Catalog;
 use crate::ends::Ends;
 use crate::memory::Arrivals;
 use crate::memory::Keepers;
@@ -72,6 +73,8 @@ const FILES_PER_PROCESS: usize = 8;
 pub struct Needs {
     /// The file roots of processes.
     pub roots: Arc<FileRoots>,
+    /// The rows of runs.
+    pub catalog: Arc<Catalog>,
     /// The pipes of runs.
     pub streams: Arc<Streams>,
     /// The terminals of runs.

@@ -3,6 +3,7 @@
 use crate::admission::Admission;
 use crate::balance::Balance;
 use crate::calls::Calls;
+use crate::catalog::Catalog;
 use crate::config::NodeConfig;
 use crate::directory::Directory;
 use crate::ends::Ends;
@@ -10,6 +11,7 @@ use crate::events::Events;
 use crate::failure::nest_failure;
 use crate::heirs::Heirs;
 use crate::ipc::Ipc;
+use crate::launcher::Launcher;
 use crate::memory::Arrivals;
 use crate::moves::{Destination, Examiner, Mover, Router, SharedFiles};
 use crate::network::edge::Edge;
@@ -21,18 +23,19 @@ use crate::queues::Queues;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
 use crate::roots::FileRoots;
+use crate::runs::Runs;
 use crate::runs::logs::Logs;
-use crate::runs::{Run, Runs};
 use crate::segments::Sharing;
 use crate::signals::Signals;
 use crate::streams::{Protocol7, Streams, Terminals};
+use crate::supervisor::Supervisor;
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::surrogates::tasks::Surrogates;
 use dunlin_nest::Nest;
 use dunlin_pager::server::ImageStore;
-use dunlin_proto::control::{ExitStatus, NodeStatus};
-use dunlin_proto::ids::{Modulus, Pid, Slot};
+use dunlin_proto::control::NodeStatus;
+use dunlin_proto::ids::{Modulus, Slot};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
@@ -65,6 +68,11 @@ pub struct Node {
     pub(crate) peers: Arc<Peers>,
     pub(crate) roots: Arc<FileRoots>,
     pub(crate) runs: Arc<Runs>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) launcher: Arc<Launcher>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    /// The keys of the configuration that the nest has not taken up.
+    pub(crate) awaits_reboot: Vec<String>,
     pub(crate) streams: Arc<Streams>,
     pub(crate) terminals: Arc<Terminals>,
     pub(crate) protocol7: Protocol7,
@@ -130,13 +138,14 @@ impl Node {
                 .into_iter()
                 .map(|(slot, reply)| (self.peers.name(slot), reply.is_ok()))
                 .collect(),
+            awaits_reboot: self.awaits_reboot.clone(),
         })
     }
 
-    /// Records that the first process of a run has ended. A second call for the same process does no harm.
-    pub fn run_ended(&self, run: &Run, pid: Pid, status: ExitStatus) {
-        self.exits.record(pid, status, run.owner().uid);
-        self.runs.ended(pid, status);
-        self.directory.unlabel(pid);
+    /// The states of all nodes that answer, and the names of the others.
+    pub(crate) fn statuses(&self) -> (Vec<NodeStatus>, Vec<String>) {
+        let (mut all, silent) = self.peers.survey(&GetStatus);
+        all.extend(self.status(false));
+        (all, silent)
     }
 }

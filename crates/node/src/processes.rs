@@ -374,9 +374,7 @@ pub fn rows(
 /// The rows that a caller may see: all for root, and their own for other users.
 pub fn seen_by(caller: Caller, mut rows: Vec<ProcessRow>) -> Vec<ProcessRow> {
     if !caller.privileged {
-        let name = user_names()
-            .remove(&caller.uid)
-            .unwrap_or_else(|| caller.uid.to_string());
+        let name = user_name(caller.uid);
         rows.retain(|row| row.uid.map_or(row.user == name, |uid| uid == caller.uid));
         // A user who has started a set-user-ID program must not learn what it has open.
         for row in rows.iter_mut().filter(|row| row.saved_uid != Some(caller.uid)) {
@@ -384,6 +382,11 @@ pub fn seen_by(caller: Caller, mut rows: Vec<ProcessRow>) -> Vec<ProcessRow> {
         }
     }
     rows
+}
+
+/// The name of a user, or his number.
+pub fn user_name(uid: u32) -> String {
+    user_names().remove(&uid).unwrap_or_else(|| uid.to_string())
 }
 
 /// The user names from this node's `/etc/passwd`. Without that file, users are shown by number.

@@ -110,9 +110,12 @@ impl Relays {
             }
             Ok(())
         });
-        services.add(self, |relays, _, WakeRelay { id }| {
+        services.add(self, |relays, from, WakeRelay { id }| {
             let may_come = relays.connecting.try_lock().is_err();
-            let proxy = lock(&relays.proxies).get(&id).cloned();
+            let proxy = lock(&relays.proxies)
+                .get(&id)
+                .filter(|it| it.far_node() == from)
+                .cloned();
             Ok(proxy.inspect(|proxy| proxy.wake()).is_some() || may_come)
         });
     }
@@ -157,7 +160,9 @@ impl Relays {
     /// The inode number of each proxy, what it stands for, and whether that is a stream of a run.
     pub(crate) fn originals(&self) -> Vec<(u64, Original, bool)> {
         let all = self.proxies(|_| true).into_iter();
-        all.map(|proxy| (proxy.near.number, proxy.original, proxy.stream.is_some()))
+        let remote = all.filter(|proxy| proxy.far_node() == proxy.original.origin);
+        remote
+            .map(|proxy| (proxy.near.number, proxy.original, proxy.stream.is_some()))
             .collect()
     }
 

@@ -38,7 +38,13 @@ const FILES: [&str; 9] = [
 ];
 
 /// The files that a node keeps in its `disk_dir`.
-const LASTING_FILES: [&str; 4] = ["last-pid", "nest", events::FILES[0], events::FILES[1]];
+const LASTING_FILES: [&str; 5] = [
+    "last-pid",
+    "nest",
+    crate::balance::mark::FILE,
+    events::FILES[0],
+    events::FILES[1],
+];
 
 /// The files of `disk_dir` by which a node is a member of its cluster.
 const CLUSTER_FILES: [&str; 6] = [KEY, NEXT_KEY, MEMBERS, PROMISES, REFUSED, edge::outside::FILE];
@@ -85,6 +91,7 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
         remove_file(&state.join(name)).map_err(failed(&format!("removing {name}")))?;
     }
     logs::remove_all(&config.log_dir).map_err(failed("removing the logs"))?;
+    crate::catalog::remove_all(&config.disk_dir).map_err(failed("removing the records of runs"))?;
     remove_from_disk(config, &LASTING_FILES)?;
     // The directory stays if it is a mount point or has files of the user's in it.
     match std::fs::remove_dir(state) {

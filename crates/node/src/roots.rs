@@ -10,10 +10,9 @@ pub use root::Root;
 
 use crate::basics::Basics;
 use crate::config::NodeConfig;
-use crate::failure::{log, nest_failure};
-use crate::peers::{LOOK_WITHIN, Peers, Services, request};
-use crate::processes::{NestProc, programs};
-use crate::surrogates::registry::Hidden;
+use crate::failure::log;
+use crate::peers::{Peers, Services, request};
+use crate::processes::NestProc;
 use dunlin_files::mount::{DEVICE, Mounted};
 use dunlin_nest::{Nest, Record};
 use dunlin_process::files::{KERNEL_TREES, NestFiles, SharedDirectory, nfs_mounts, proc_fd};
@@ -39,12 +38,6 @@ const JOURNAL: &str = "/run/systemd/journal";
 pub struct GetSharedDirectories;
 
 request!(GetSharedDirectories, "shared-directories", Vec<SharedDirectory>);
-
-/// Asks a node which of its processes have the files of the caller.
-#[derive(Debug, Serialize, Deserialize)]
-struct GetFileUsers;
-
-request!(GetFileUsers, "file-users", Vec<Pid>);
 
 /// Init keeps the mount namespace and the root directory of a view with this record.
 #[derive(Debug, Serialize, Deserialize)]
@@ -77,7 +70,6 @@ pub struct FileRoots {
     nest: Nest,
     proc: Arc<NestProc>,
     peers: Arc<Peers>,
-    hidden: Arc<Hidden>,
     /// The nest's mount namespace.
     mounts: File,
     /// Whether the nodes share their root directory, so that no files have to follow.
@@ -95,7 +87,6 @@ impl FileRoots {
         let this = Arc::new(FileRoots {
             proc: basics.proc.clone(),
             peers: basics.peers.clone(),
-            hidden: basics.hidden.clone(),
             mounts: File::open(ProcDir::process(nest.init_pid()).path("ns/mnt"))?,
             shares_all: shared_paths(&config, &nest).iter().any(|path| path == Path::new("/")),
             service: service::Service::new(exe),
@@ -127,11 +118,6 @@ impl FileRoots {
         services.add(self, |roots, _, GetSharedDirectories| {
             Ok(NestFiles::new(roots.nest.root(), &shared_paths(&roots.config, &roots.nest)).shared_directories())
         });
-        services.add(self, |roots, from, GetFileUsers| {
-            let mut all = programs(&roots.proc, &roots.hidden).map_err(nest_failure)?;
-            all.retain(|pid| roots.node_of(*pid) == Some(from));
-            Ok(all)
-        });
         self.serve_connections(services);
     }
 
@@ -145,11 +131,11 @@ impl FileRoots {
         Some(self.view_named(|| self.proc.mount_namespace(pid))?.mounted.node)
     }
 
-    /// The processes on other nodes that have this node's files, each with its node. A silent node is left out.
-    pub fn users_elsewhere(&self) -> Vec<(Pid, Slot)> {
-        let replies = self.peers.ask_others(&GetFileUsers, LOOK_WITHIN).into_iter();
-        let each = replies.flat_map(|(node, pids)| pids.unwrap_or_default().into_iter().map(move |pid| (pid, node)));
-        each.collect()
+    /// Whether a process here has this node's files. One that has ended has none.
+    pub fn has_own_files(&self, pid: Pid) -> bool {
+        self.proc
+            .mount_namespace(pid)
+            .is_some_and(|its| self.proc.mount_namespace(Pid(1)) == Some(its))
     }
 
     /// The file root of the process with this PID on the machine. `is_kept` tells whether the files of a node follow it.

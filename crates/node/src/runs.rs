@@ -66,6 +66,10 @@ pub struct Run {
     pid: Arc<OnceLock<Pid>>,
     owner: Owner,
     sort: Sort,
+    /// Otherwise its output goes to a log.
+    has_caller: bool,
+    /// See [`RunRecord::fostered`].
+    fostered: Option<(Slot, u64)>,
     pipes: Arc<Pipes>,
     abandoned: AtomicBool,
     /// The first process has ended. Others may still use the streams.
@@ -93,6 +97,11 @@ impl Run {
     /// Whether the run has a terminal.
     pub fn has_terminal(&self) -> bool {
         self.sort == Sort::Terminal
+    }
+
+    /// Whether it was started with `-d`.
+    pub fn is_detached(&self) -> bool {
+        self.sort == Sort::Detached
     }
 
     /// The run's pipes.
@@ -185,6 +194,8 @@ impl Runs {
             pid,
             owner,
             sort,
+            has_caller: !is_logged,
+            fostered: None,
             pipes,
             abandoned: AtomicBool::new(false),
             ended: AtomicBool::new(false),
@@ -290,6 +301,23 @@ impl Runs {
         }
     }
 
+    /// The runs whose output goes from pipes to a log.
+    pub(crate) fn logged(&self) -> Vec<Arc<Run>> {
+        let runs = lock(&self.runs);
+        runs.values()
+            .filter(|run| !run.has_caller && !run.has_terminal())
+            .cloned()
+            .collect()
+    }
+
+    /// Lets a spread run end here with the last user of its pipes, although its first process lives on.
+    pub(crate) fn let_go(&self, run: &Run) {
+        if !run.ended.swap(true, Ordering::AcqRel) {
+            log("recording a spread run", self.keep(run));
+        }
+        run.pipes.release();
+    }
+
     /// Closes the streams of a run, because its caller has gone. The run exists until its first process ends.
     pub fn abandon(&self, run: &Run) {
         run.abandoned.store(true, Ordering::Release);
@@ -303,8 +331,9 @@ impl Runs {
 
     fn end(&self, run: &Run, last: Option<Reply>) {
         run.pipes.close();
-        lock(&self.runs).remove(&run.id.nonce);
+        // A fostered run with the same key may follow at once.
         self.unrecord(run);
+        lock(&self.runs).remove(&run.id.nonce);
         run.pipes.outbox().finish(last);
     }
 
@@ -317,7 +346,12 @@ impl Runs {
 
     /// A run of this node that is not over.
     pub(crate) fn run(&self, id: RunId) -> Option<Arc<Run>> {
-        lock(&self.runs).get(&id.nonce).filter(|r| r.id == id).cloned()
+        self.by_nonce(id.nonce).filter(|run| run.id == id)
+    }
+
+    /// The same for the run of a log.
+    pub(crate) fn by_nonce(&self, nonce: u64) -> Option<Arc<Run>> {
+        lock(&self.runs).get(&nonce).cloned()
     }
 
     /// Stores the run and the daemon's ends of its streams in the nest. It is called again when the input has ended,
@@ -337,6 +371,7 @@ impl Runs {
             gid: run.owner.gid,
             sort: run.sort,
             streams,
+            fostered: run.fostered,
         };
         self.kept.keep(run_key(run.id), &record, &fds)
     }

@@ -3,11 +3,14 @@
 //! A stream is a pipe at the run's origin ([`crate::runs`]). Any other node has a proxy of it ([`crate::relays`]). A
 //! terminal is two such pipes, and a console on each node ([`terminals`]).
 
+mod handover;
+mod logs;
 mod protocol7;
 pub mod requests;
 mod terminals;
 
 use crate::basics::Basics;
+use crate::catalog::Catalog;
 use crate::failure::failure;
 use crate::peers::{Peers, Services};
 use crate::processes::NestProc;
@@ -17,7 +20,7 @@ use crate::runs::consoles::Consoles;
 use crate::runs::logs::{Logs, Reader};
 use crate::runs::{NestMark, Runs, terminal};
 use dunlin_process::relaying::Role;
-use dunlin_proto::control::FailureKind;
+use dunlin_proto::control::{FailureKind, RunRow};
 use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamRef};
 use requests::SettleRun;
@@ -39,6 +42,8 @@ const COMPLETE_WITHIN: Duration = Duration::from_secs(3);
 pub struct Streams {
     peers: Arc<Peers>,
     runs: Arc<Runs>,
+    logs: Arc<Logs>,
+    catalog: Arc<Catalog>,
     relays: Arc<Relays>,
 }
 
@@ -57,7 +62,12 @@ pub struct Built {
 }
 
 /// Builds these parts, and registers their requests. They are empty until [`Runs::restore`].
-pub fn build(basics: &Basics, relays: Arc<Relays>, services: &mut Services) -> io::Result<Built> {
+pub fn build(
+    basics: &Basics,
+    relays: Arc<Relays>,
+    catalog: Arc<Catalog>,
+    services: &mut Services,
+) -> io::Result<Built> {
     let (nest, peers) = (basics.nest.clone(), basics.peers.clone());
     let (logs, mark) = (Logs::open(&basics.config.log_dir)?, NestMark::of(nest.init_pid())?);
     let (store, proc) = (Arc::new(nest.clone()), NestProc::open(nest.root())?);
@@ -78,6 +88,8 @@ pub fn build(basics: &Basics, relays: Arc<Relays>, services: &mut Services) -> i
     let streams = Arc::new(Streams {
         peers,
         runs: runs.clone(),
+        logs: logs.clone(),
+        catalog,
         relays,
     });
     let terminals = Terminals::new(basics, runs.clone(), streams.clone(), consoles.clone());
@@ -94,6 +106,8 @@ pub fn build(basics: &Basics, relays: Arc<Relays>, services: &mut Services) -> i
 
 impl Streams {
     fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        self.serve_logs(services);
+        self.serve_handover(services);
         services.add(self, |streams, from, request: OpenStream| {
             let export = |fd| streams.relays.export_stream(from, &request, fd).map(|()| true);
             let opened = streams.open_here(request.stream, request.role);
@@ -120,7 +134,7 @@ impl Streams {
 
     /// Opens an end of a stream's pipe, with a description of its own. If the stream has ended, the other end is closed.
     pub fn open(&self, stream: StreamRef, role: Role) -> io::Result<OwnedFd> {
-        let opened = match stream.run.origin == self.peers.own() {
+        let opened = match stream.run.origin == self.peers.own() || self.spread_run(stream).is_some() {
             true => self.open_here(stream, role)?,
             false => self.relays.connect_stream(stream, role)?,
         };
@@ -133,6 +147,9 @@ impl Streams {
 
     /// `None` if the stream has ended.
     fn open_here(&self, stream: StreamRef, role: Role) -> io::Result<Option<OwnedFd>> {
+        if let Some(row) = self.spread_run(stream).filter(|_| role.writes()) {
+            return self.runs.foster(&row, stream.stream);
+        }
         let pipe = match (stream.stream, role.reads()) {
             (StreamKind::Stdin | StreamKind::Tty, true) => StreamKind::Stdin,
             (StreamKind::Stdout | StreamKind::Tty, false) => StreamKind::Stdout,
@@ -140,6 +157,12 @@ impl Streams {
             _ => return Err(io::ErrorKind::InvalidInput.into()),
         };
         self.runs.run_of(stream)?.map_or(Ok(None), |run| run.pipes().open(pipe))
+    }
+
+    /// The run of an output that each node logs itself.
+    fn spread_run(&self, stream: StreamRef) -> Option<RunRow> {
+        let is_output = matches!(stream.stream, StreamKind::Stdout | StreamKind::Stderr);
+        self.catalog.get(stream.run).filter(|row| row.is_spread && is_output)
     }
 
     /// Returns when the origin has all that was written to these streams here, and knows what was read.
@@ -154,10 +177,9 @@ impl Streams {
     }
 
     /// Waits until a log has all that was written to its run before this call, on any node that answers.
-    pub fn complete(&self, log: &Reader) {
-        let (origin, nonce) = (self.peers.own(), log.nonce());
+    fn complete(&self, log: &Reader) {
         // The last output of a run that is over may still be queued.
-        let Some(run) = self.runs.run(RunId { origin, nonce }) else {
+        let Some(run) = self.runs.by_nonce(log.nonce()) else {
             return log.wait_for_end(COMPLETE_WITHIN);
         };
         let request = SettleRun { run: run.id() };

@@ -6,17 +6,20 @@
 
 mod moves;
 mod network;
+mod runs;
 mod segments;
 
 use crate::events::{ClusterEvent, Seen};
 use crate::ids::{Pid, Slot};
 use crate::load::{Balancing, CpuLoad, NodeRow, Verdict};
+use crate::register::Restart;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 pub use moves::{MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, Quantiles, Side, Step, WaitFor};
 pub use network::{OutsideRequest, PathRow};
+pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow};
 pub use segments::{SegmentRow, SegmentTraffic};
 
 /// A command of a user.
@@ -73,6 +76,9 @@ pub enum Request {
         /// When the pages travel. Without it, the node chooses for each program.
         #[serde(default)]
         mode: Option<MoveMode>,
+        /// Whether the caller takes `Note` too.
+        #[serde(default)]
+        takes_notes: bool,
     },
     /// Moves a process, whichever node it is on. The answers are `Progress`… and then `Moved` or `Refused`.
     Move(MoveRequest),
@@ -106,7 +112,19 @@ pub enum Request {
         pid: Pid,
         /// Continue with new output until the run ends.
         follow: bool,
+        /// Begin with so many of the last lines.
+        #[serde(default)]
+        tail: Option<u64>,
     },
+    /// Lists the runs that are over: all for root, else those of the caller. The answer is `Ended`.
+    Ended,
+    /// Has a service not be started again. The answer is `Stopping`, also if no service has the name.
+    Stop {
+        /// The name of the service.
+        name: String,
+    },
+    /// Asks whether all is well. The answer is `Health`.
+    Health,
     /// Asks for the state of this node and its peers. The answer is `Status`.
     Status,
     /// Asks for the gateway's table. The answer is `Gateway`.
@@ -154,6 +172,9 @@ pub struct RunSpec {
     /// Whether it has the files of the node that is asked, wherever it starts.
     #[serde(default)]
     pub takes_files: bool,
+    /// Makes it a service.
+    #[serde(default)]
+    pub restart: Option<Restart>,
 }
 
 /// Where a new program starts.
@@ -282,7 +303,23 @@ pub enum Reply {
         rows: Vec<NodeRow>,
         /// The names of the nodes and witnesses that did not answer.
         silent: Vec<String>,
+        /// The members without a row.
+        #[serde(default)]
+        absent: Vec<AbsentRow>,
     },
+    /// The runs that are over, oldest first.
+    Ended {
+        /// One row for each.
+        rows: Vec<RunRow>,
+        /// The names of the nodes that did not answer.
+        silent: Vec<String>,
+    },
+    /// Whether there was such a service, and its process that still runs.
+    Stopping(bool, Option<Pid>),
+    /// What `dunlin status` shows.
+    Health(Vec<HealthRow>),
+    /// A remark for people about a command that goes on.
+    Note(String),
     /// How the cluster votes.
     Voting {
         /// The names of the witnesses.
@@ -357,10 +394,14 @@ impl Reply {
             | Reply::Output { .. }
             | Reply::InputTaken { .. }
             | Reply::Progress(_)
+            | Reply::Note(_)
             | Reply::Left { .. } => false,
             Reply::Exited(_)
             | Reply::Processes { .. }
             | Reply::Nodes { .. }
+            | Reply::Ended { .. }
+            | Reply::Stopping(..)
+            | Reply::Health(_)
             | Reply::Voting { .. }
             | Reply::Unwatched(_)
             | Reply::Shared { .. }
@@ -540,4 +581,7 @@ pub struct NodeStatus {
     pub processes: u32,
     /// The configured peers by name, and whether each one answers.
     pub peers: BTreeMap<String, bool>,
+    /// The keys of its configuration that only a new nest takes up.
+    #[serde(default)]
+    pub awaits_reboot: Vec<String>,
 }

@@ -14,6 +14,7 @@ pub mod load;
 pub mod members;
 pub mod pages;
 pub mod peer;
+pub mod register;
 pub mod relocation;
 pub mod stream;
 

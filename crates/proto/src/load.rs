@@ -42,6 +42,20 @@ pub struct NodeRow {
     /// It takes no programs in, because it is drained.
     #[serde(default)]
     pub is_drained: bool,
+    /// What its daemon has seen since it started.
+    #[serde(default)]
+    pub counts: Counts,
+}
+
+/// What a daemon has seen since it started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counts {
+    /// The moves away from its node.
+    pub moves: u64,
+    /// The sum of their freezes, in microseconds.
+    pub freeze_us: u64,
+    /// The processes that have ended because a node died.
+    pub losses: u64,
 }
 
 /// Whether nodes send programs away by themselves.

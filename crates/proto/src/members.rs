@@ -1,6 +1,7 @@
 //! The members of a cluster, as every node knows them.
 
 use crate::ids::Slot;
+use crate::register::Register;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::SocketAddr;
@@ -72,6 +73,9 @@ pub struct ClusterNode {
     /// The number of the table with which it was let in, if it has obeyed leases since then. Otherwise 0.
     #[serde(default)]
     pub entered: u64,
+    /// The newest protocol that it is known to speak. 0 if a node of protocol 7 has written the table.
+    #[serde(default)]
+    pub protocol: u32,
 }
 
 /// All nodes of a cluster. A table with a higher number replaces the others.
@@ -89,6 +93,9 @@ pub struct Members {
     /// The members that only vote, ordered by slot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub witnesses: Vec<ClusterNode>,
+    /// What else the voters keep.
+    #[serde(default, skip_serializing_if = "Register::is_empty")]
+    pub register: Register,
 }
 
 impl Members {

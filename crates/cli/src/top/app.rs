@@ -3,7 +3,7 @@
 use super::dialog::Dialog;
 use super::task::{Task, moved};
 use crate::cluster::Cluster;
-use dunlin_proto::control::{MoveProgress, Obstacle, ProcessRow};
+use dunlin_proto::control::{AbsentRow, MoveProgress, Obstacle, ProcessRow};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::{Balancing, NodeRow};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers, MouseButton, MouseEvent, MouseEventKind};
@@ -69,7 +69,15 @@ pub struct App {
     pub nodes: Vec<NodeRow>,
     /// What share of its CPUs each node has used, in thousandths, the latest last.
     pub history: BTreeMap<String, VecDeque<u64>>,
+    /// Those that the filter lets through.
     pub processes: Vec<ProcessRow>,
+    /// The other ones.
+    pub hidden: Vec<ProcessRow>,
+    /// The words that each process must have.
+    pub filter: String,
+    /// Whether keys go into the filter.
+    pub is_filtering: bool,
+    pub absent: Vec<AbsentRow>,
     pub silent: Vec<String>,
     pub balancing: Balancing,
     pub following: BTreeMap<Pid, Following>,
@@ -96,6 +104,10 @@ impl App {
             nodes: Vec::new(),
             history: BTreeMap::new(),
             processes: Vec::new(),
+            hidden: Vec::new(),
+            filter: String::new(),
+            is_filtering: false,
+            absent: Vec::new(),
             silent: Vec::new(),
             balancing: Balancing::Off,
             following: BTreeMap::new(),
@@ -131,6 +143,7 @@ impl App {
                 nodes,
                 processes,
                 silent,
+                absent,
                 balancing,
             }) => {
                 for node in &nodes {
@@ -141,8 +154,8 @@ impl App {
                     }
                 }
                 self.follow(&processes);
-                (self.nodes, self.processes) = (nodes, processes);
-                (self.silent, self.balancing) = (silent, balancing);
+                (self.nodes, self.processes, self.hidden) = (nodes, processes, Vec::new());
+                (self.silent, self.absent, self.balancing) = (silent, absent, balancing);
                 self.node = self.node.min(self.nodes.len().saturating_sub(1));
                 self.sort();
             }
@@ -187,7 +200,15 @@ impl App {
         }
     }
 
+    /// Filters and orders the processes.
     fn sort(&mut self) {
+        let filter = self.filter.to_lowercase();
+        let all = self.processes.drain(..).chain(self.hidden.drain(..));
+        (self.processes, self.hidden) = all.partition(|row| {
+            let name = row.name.as_deref().unwrap_or_default();
+            let text = format!("{} {} {name} {} {}", row.pid, row.user, row.command, row.node).to_lowercase();
+            filter.split_whitespace().all(|word| text.contains(word))
+        });
         let order = self.order;
         self.processes.sort_by(|a, b| {
             let cpu = |row: &ProcessRow| row.cpu.unwrap_or_default().wanted;
@@ -217,7 +238,16 @@ impl App {
             return tasks;
         }
         self.said.clear();
+        if self.is_filtering && self.edit_filter(key.code) {
+            self.sort();
+            return Vec::new();
+        }
         match key.code {
+            KeyCode::Char('/') => self.is_filtering = true,
+            KeyCode::Esc if !self.filter.is_empty() => {
+                self.filter.clear();
+                self.sort();
+            }
             KeyCode::Char('q') | KeyCode::Esc => self.is_over = true,
             KeyCode::Up => self.step(-1),
             KeyCode::Down => self.step(1),
@@ -257,6 +287,18 @@ impl App {
             _ => {}
         }
         Vec::new()
+    }
+
+    /// Returns whether the key was one for the filter.
+    fn edit_filter(&mut self, key: KeyCode) -> bool {
+        match key {
+            KeyCode::Char(letter) => self.filter.push(letter),
+            KeyCode::Backspace => drop(self.filter.pop()),
+            KeyCode::Enter => self.is_filtering = false,
+            KeyCode::Esc => (self.filter, self.is_filtering) = (String::new(), false),
+            _ => return false,
+        }
+        true
     }
 
     /// Opens the list of nodes to which the selected process could move, and asks for the verdict of each.

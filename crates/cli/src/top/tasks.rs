@@ -94,6 +94,7 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
                 node: node.clone(),
                 undo,
                 mode: None,
+                takes_notes: false,
             };
             let last = target.follow(&request, |reply| {
                 if let Reply::Left {
@@ -120,21 +121,7 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
             }))
         }
         Task::Log { pid } => {
-            let mut text = Vec::new();
-            let last = target.follow(&Request::Logs { pid, follow: false }, |reply| {
-                if let Reply::Output { bytes, .. } = reply {
-                    text.extend(bytes);
-                    text.drain(..text.len().saturating_sub(MAX_LOG_BYTES));
-                }
-                Ok(())
-            })?;
-            match last {
-                Reply::Done => Ok(News::Log {
-                    pid,
-                    text: String::from_utf8_lossy(&text).into_owned(),
-                }),
-                other => Err(exit::about(pid, other)),
-            }
+            crate::run::end_of_log(pid, None, MAX_LOG_BYTES, target).map(|text| News::Log { pid, text })
         }
     }
 }

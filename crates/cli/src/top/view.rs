@@ -3,9 +3,9 @@
 use super::app::{App, Following, HISTORY, Order, Pane};
 use super::dialog::{Choice, Dialog, SIGNALS};
 use crate::nodes::whole_cpus;
-use crate::processes::{bytes, cpus, shared_over_nodes};
-use crate::text::{is_active, plain};
-use dunlin_proto::control::{MovePhase, ProcessRow};
+use crate::processes::{bytes, cpus, shared_over_nodes, title};
+use crate::text::is_active;
+use dunlin_proto::control::{Absence, MovePhase, ProcessRow};
 use dunlin_proto::load::{Balancing, NodeRow};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -96,10 +96,15 @@ fn title_of(app: &App) -> String {
         [] => String::new(),
         silent => format!(", no answer from {}", silent.join(", ")),
     };
+    let gone = app
+        .absent
+        .iter()
+        .filter(|row| matches!(row.state, Absence::Dead | Absence::Off));
+    let gone = String::from_iter(gone.map(|row| format!(", {} is {}", row.name, row.state.word())));
     format!(
-        "dunlin: {} nodes, {} processes{balancing}{silent}",
+        "dunlin: {} nodes, {} processes{balancing}{silent}{gone}",
         app.nodes.len(),
-        app.processes.len()
+        app.processes.len() + app.hidden.len()
     )
 }
 
@@ -107,13 +112,18 @@ fn foot_of(app: &App) -> String {
     if !app.said.is_empty() {
         return app.said.lines().next().unwrap_or_default().to_owned();
     }
+    match (app.is_filtering, &*app.filter) {
+        (true, filter) => return format!("filter: {filter}_   Enter keeps it, Esc clears it"),
+        (false, "") => {}
+        (false, filter) => return format!("filter: {filter}   {} hidden  / edit  Esc clears it", app.hidden.len()),
+    }
     let order = match app.order {
         Order::Cpu => "CPU",
         Order::Memory => "memory",
         Order::Pid => "PID",
         Order::Node => "node",
     };
-    format!("m move  k signal  l log  d drain node  s sorted by {order}  Tab list  ? help  q quit")
+    format!("m move  k signal  l log  d drain  / filter  s sorted by {order}  ? help  q quit")
 }
 
 fn node_line(app: &App, node: &NodeRow, width: u16) -> Line<'static> {
@@ -165,7 +175,7 @@ fn process_line(row: &ProcessRow) -> Line<'static> {
     let load =
         |part: fn(&dunlin_proto::load::CpuLoad) -> u32| row.cpu.as_ref().map_or("-".into(), |cpu| cpus(part(cpu)));
     let short = |text: &str, width: usize| text.chars().take(width).collect::<String>();
-    let command = plain(&row.command);
+    let command = title(row.name.as_deref(), &row.command);
     Line::raw(format!(
         "{:>7} {:<7} {:>6} {:>5} {:>5} {:>5} {:<8} {command}",
         row.pid.0,
@@ -303,6 +313,7 @@ fn content(dialog: &Dialog) -> (String, &'static str, Vec<String>, Option<usize>
                 "l                    show its output, if it was run with -d",
                 "d                    drain the selected node, or end that",
                 "s                    sort by CPU, memory, PID or node",
+                "/                    filter by name, command, user, node or PID",
                 "q, Esc               quit, or close a window",
                 "mouse                click selects, a second click moves, the wheel scrolls",
                 "",
@@ -361,6 +372,7 @@ mod tests {
             available_bytes: 4 << 30,
             processes: 1,
             is_drained: name == "n3",
+            counts: Default::default(),
         }
     }
 
@@ -397,6 +409,7 @@ mod tests {
             nodes: vec![node("n1", 1500), node("n2", 0), node("n3", 0)],
             processes: vec![process(129, "n1", 100), process(193, "n1", 1000)],
             silent: vec![],
+            absent: vec![],
             balancing: Balancing::On,
         }));
         app
@@ -408,6 +421,25 @@ mod tests {
         let buffer = terminal.backend().buffer().clone();
         let row = |y: u16| (0..80).map(|x| buffer[(x, y)].symbol().to_owned()).collect::<String>();
         (0..24).map(|y| row(y).trim_end().to_owned()).collect()
+    }
+
+    #[test]
+    fn the_filter_finds_a_name() {
+        let mut app = app();
+        app.processes[1].name = Some("Queue".into());
+        let press = |app: &mut App, code| app.key(KeyEvent::new(code, KeyModifiers::NONE));
+        "/que"
+            .chars()
+            .for_each(|letter| drop(press(&mut app, KeyCode::Char(letter))));
+        press(&mut app, KeyCode::Enter);
+        let shown = screen(&mut app).concat();
+        assert!(
+            shown.contains("[Queue] program129") && !shown.contains("program193"),
+            "{shown}"
+        );
+        assert_eq!(app.selected, Some(Pid(129)));
+        press(&mut app, KeyCode::Esc);
+        assert!(screen(&mut app).concat().contains("program193") && !app.is_over());
     }
 
     #[test]
@@ -533,6 +565,7 @@ mod tests {
                 processes: vec![with_pages(left)],
                 silent: vec![],
                 balancing: Balancing::Off,
+                absent: vec![],
             }));
         }
         let lines = screen(&mut app).join("\n");

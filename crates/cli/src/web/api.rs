@@ -5,9 +5,10 @@
 use super::metrics;
 use super::token::Token;
 use crate::cluster::{self, Cluster};
+use crate::events::{self, Story};
 use crate::exit::{self, Failed, NOT_THERE, REFUSED, UNREACHABLE, USAGE};
 use crate::text::plain_lines;
-use crate::{Target, moving, nodes, processes};
+use crate::{Target, moving, nodes, processes, run};
 use axum::extract::{Query, Request as HttpRequest, State};
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
@@ -16,6 +17,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use dunlin_proto::control::{MoveMode, MoveRequest, Reply, Request, WaitFor};
+use dunlin_proto::events::ClusterEvent;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::Balancing;
 use serde::Deserialize;
@@ -26,6 +28,10 @@ use tokio::sync::Mutex;
 
 /// Several pages share an answer that is not older than this.
 const FRESH: Duration = Duration::from_millis(400);
+/// How many of the last events, and of the last lines and bytes of a log, a page gets.
+const MOST_EVENTS: usize = 100;
+const MOST_LINES: u64 = 200;
+const MOST_LOG_BYTES: usize = 64 << 10;
 /// The page may load nothing from elsewhere, and no other page may show it in a frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
@@ -35,6 +41,8 @@ struct Shared {
     target: Target,
     /// The latest state of the cluster, and when it was read.
     latest: Mutex<Option<(Instant, Arc<Cluster>)>>,
+    /// The last events, and what comes after them.
+    events: std::sync::Mutex<(Vec<ClusterEvent>, Story)>,
 }
 
 /// A failure of the daemon as an HTTP response.
@@ -78,9 +86,12 @@ pub fn routes(target: Target, token: Token) -> Router {
     let shared = Arc::new(Shared {
         target,
         latest: Mutex::default(),
+        events: Default::default(),
     });
     let data = Router::new()
         .route("/api/cluster", get(cluster))
+        .route("/api/events", get(last_events))
+        .route("/api/logs", get(log))
         .route("/api/verdicts", get(verdicts))
         .route("/api/moves", post(start_move))
         .route("/api/drains", post(drain))
@@ -164,6 +175,7 @@ async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refus
         "nodes": cluster.nodes.iter().map(nodes::json_row).collect::<Vec<_>>(),
         "processes": processes::json_rows(&cluster.processes),
         "silent": cluster.silent,
+        "absent": cluster.absent.iter().map(nodes::absent_json_row).collect::<Vec<_>>(),
         "balancing": match cluster.balancing {
             Balancing::Off => "off",
             Balancing::Advise => "advise",
@@ -175,6 +187,28 @@ async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refus
 async fn scrape(State(shared): State<Arc<Shared>>) -> Result<impl IntoResponse, Refusal> {
     let cluster = shared.look().await?;
     Ok(([(CONTENT_TYPE, metrics::CONTENT)], metrics::text(&cluster)))
+}
+
+/// The last events, oldest first.
+async fn last_events(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refusal> {
+    let last = shared.clone().ask(move |target| {
+        let (last, story) = &mut *dunlin_sys::mutex::lock(&shared.events);
+        last.extend(story.next(target)?);
+        last.drain(..last.len().saturating_sub(MOST_EVENTS));
+        Ok(json!(last.iter().map(events::json_event).collect::<Vec<_>>()))
+    });
+    Ok(shown(last.await?))
+}
+
+#[derive(Debug, Deserialize)]
+struct OfProcess {
+    pid: i32,
+}
+
+/// The end of a log: `{text}`.
+async fn log(State(shared): State<Arc<Shared>>, Query(of): Query<OfProcess>) -> Result<Json<Value>, Refusal> {
+    let text = shared.ask(move |target| run::end_of_log(Pid(of.pid), Some(MOST_LINES), MOST_LOG_BYTES, target));
+    Ok(shown(json!({ "text": text.await? })))
 }
 
 /// A process to move. `tree` is whether its descendants go with it.
@@ -269,6 +303,7 @@ async fn drain(State(shared): State<Arc<Shared>>, Query(drained): Query<Drained>
             node: node.clone(),
             undo,
             mode: None,
+            takes_notes: false,
         };
         match target.follow(&request, |_| Ok(()))? {
             Reply::Done => Ok(json!({ "node": node })),

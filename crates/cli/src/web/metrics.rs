@@ -1,12 +1,14 @@
 //! The figures of the cluster in the OpenMetrics text format, which Prometheus reads.
 
 use crate::cluster::Cluster;
+use dunlin_proto::control::Absence;
 use dunlin_proto::load::{Balancing, NodeRow};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::{Metric, Registry, Unit};
 use std::sync::atomic::AtomicU64;
 
 /// The media type of the text.
@@ -63,6 +65,25 @@ const FIGURES: [Figure; 8] = [
     }),
 ];
 
+/// They begin at 0 with each daemon.
+const COUNTS: [Figure; 3] = [
+    ("node_moves", "Moves away from the node", None, |row| {
+        row.counts.moves as f64
+    }),
+    (
+        "node_freeze",
+        "Time for which those moves have stopped programs",
+        Some(Unit::Seconds),
+        |row| row.counts.freeze_us as f64 / 1e6,
+    ),
+    (
+        "node_losses",
+        "Processes that the node has seen end because a node died",
+        None,
+        |row| row.counts.losses as f64,
+    ),
+];
+
 /// Formats the state of the cluster. Figures of nodes that do not answer are left out, and their `node_up` is 0.
 pub fn text(cluster: &Cluster) -> String {
     let mut registry = Registry::with_prefix("dunlin");
@@ -73,9 +94,20 @@ pub fn text(cluster: &Cluster) -> String {
         }
         register(&mut registry, name, help, unit, gauges);
     }
+    for (name, help, unit, value) in COUNTS {
+        let counters = Family::<OfNode, Counter<f64, AtomicU64>>::default();
+        for row in &cluster.nodes {
+            counters.get_or_create(&of(&row.name)).inc_by(value(row));
+        }
+        register(&mut registry, name, help, unit, counters);
+    }
     let up = Gauges::default();
     for name in &cluster.silent {
         up.get_or_create(&of(name)).set(0.0);
+    }
+    for row in &cluster.absent {
+        up.get_or_create(&of(&row.name))
+            .set(f64::from(u8::from(row.state == Absence::Witness)));
     }
     for row in &cluster.nodes {
         up.get_or_create(&of(&row.name)).set(1.0);
@@ -106,10 +138,10 @@ pub fn text(cluster: &Cluster) -> String {
     text
 }
 
-fn register(registry: &mut Registry, name: &str, help: &str, unit: Option<Unit>, gauges: Gauges) {
+fn register(registry: &mut Registry, name: &str, help: &str, unit: Option<Unit>, metric: impl Metric) {
     match unit {
-        Some(unit) => registry.register_with_unit(name, help, unit, gauges),
-        None => registry.register(name, help, gauges),
+        Some(unit) => registry.register_with_unit(name, help, unit, metric),
+        None => registry.register(name, help, metric),
     }
 }
 
@@ -124,7 +156,8 @@ fn thousandths(value: u32) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dunlin_proto::load::CpuLoad;
+    use dunlin_proto::control::AbsentRow;
+    use dunlin_proto::load::{Counts, CpuLoad};
 
     #[test]
     fn each_node_has_its_figures() {
@@ -139,11 +172,21 @@ mod tests {
             available_bytes: 1 << 20,
             processes: 3,
             is_drained: false,
+            counts: Counts {
+                moves: 2,
+                freeze_us: 1500,
+                losses: 1,
+            },
         };
         let cluster = Cluster {
             nodes: vec![node],
             processes: Vec::new(),
             silent: vec!["n2".into()],
+            absent: vec![AbsentRow {
+                name: "n3".into(),
+                state: Absence::Dead,
+                is_drained: false,
+            }],
             balancing: Balancing::On,
         };
         let text = text(&cluster);
@@ -151,6 +194,10 @@ mod tests {
             "dunlin_node_cpus_used{node=\"n1\"} 0.5",
             "dunlin_node_memory_bytes{node=\"n1\"} 1073741824.0",
             "dunlin_node_up{node=\"n2\"} 0.0",
+            "dunlin_node_up{node=\"n3\"} 0.0",
+            "dunlin_node_moves_total{node=\"n1\"} 2.0",
+            "dunlin_node_freeze_seconds_total{node=\"n1\"} 0.0015",
+            "dunlin_node_losses_total{node=\"n1\"} 1.0",
             "dunlin_balancing 1",
             "# EOF",
         ] {

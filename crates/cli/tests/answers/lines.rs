@@ -85,6 +85,7 @@ fn options_mean_the_same_before_and_after_the_arguments() {
         node: "n2".into(),
         undo,
         mode,
+        takes_notes: false,
     };
     for (verb, arguments, options, request) in [
         ("move", "129 n2", "--tree --mode hybrid --wait resumed SOCKET", moving),
@@ -96,7 +97,16 @@ fn options_mean_the_same_before_and_after_the_arguments() {
             "--mode precopy SOCKET",
             drain(false, Some(MoveMode::Precopy)),
         ),
-        ("logs", "129", "-f SOCKET", Request::Logs { pid: PID, follow: true }),
+        (
+            "logs",
+            "129",
+            "-f SOCKET",
+            Request::Logs {
+                pid: PID,
+                follow: true,
+                tail: None,
+            },
+        ),
         ("wait", "129", "SOCKET", Request::Wait { pid: PID }),
     ] {
         for line in [

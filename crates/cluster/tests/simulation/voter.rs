@@ -36,7 +36,7 @@ pub struct Voter {
     pub promises: Option<Promises>,
     refused: (u64, Vec<Slot>),
     /// It has lost its power, and no other daemon has spoken to its own since. So nobody knows of programs that it has started.
-    is_alone: bool,
+    pub is_alone: bool,
     /// By how many thousandths its clock is fast.
     fast: u32,
 }
@@ -240,6 +240,7 @@ fn member(slot: Slot) -> ClusterNode {
         next_key: None,
         is_away: false,
         entered: 0,
+        protocol: 0,
     }
 }
 

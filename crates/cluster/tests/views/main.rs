@@ -9,6 +9,7 @@
 
 #[path = "../simulation/rng.rs"]
 mod rng;
+mod services;
 #[path = "../simulation/voter.rs"]
 mod voter;
 
@@ -44,6 +45,8 @@ struct World {
     nodes: BTreeMap<Slot, Voter>,
     history: History,
     deaths: u64,
+    /// The nodes that have lost power.
+    rebooted: Vec<Slot>,
 }
 
 impl Surroundings for Network {
@@ -105,6 +108,7 @@ impl World {
             nodes,
             history: History(BTreeMap::from([(1, view)])),
             deaths: 0,
+            rebooted: Vec::new(),
         }
     }
 
@@ -185,6 +189,7 @@ impl World {
             18..19 => {
                 let nest = self.network.rng.next();
                 self.nodes.get_mut(&slot).unwrap().reboot(nest, self.network.now);
+                self.rebooted.push(slot);
             }
             19..40 => self.restart(slot),
             40..80 => self.look_for_dead(slot),
@@ -231,6 +236,15 @@ impl World {
         *self.history.0.keys().next_back().unwrap()
     }
 
+    /// Proposes a further view. It ends the refusals of leases.
+    fn vote_again(&mut self, step: u32) {
+        let first = voters(&self.history.0[&self.last_view()])[0];
+        let key = NodeKey([step as u8; 32]);
+        self.on(first, |node, network| {
+            node.propose(|nodes, _| nodes[0].next_key = Some(key), network)
+        });
+    }
+
     /// Returns how many views were decided, and how many nodes were called dead.
     fn run(mut self) -> (u64, u64) {
         for _ in 0..FAULTY_STEPS {
@@ -252,11 +266,7 @@ impl World {
             }
             let last = self.last_view();
             if at % 100 == 0 {
-                let first = voters(&self.history.0[&last])[0];
-                let key = NodeKey([at as u8; 32]);
-                self.on(first, |node, network| {
-                    node.propose(|nodes, _| nodes[0].next_key = Some(key), network)
-                });
+                self.vote_again(at);
             }
             let now = self.network.now;
             let is_well = |node: &Voter| {
@@ -270,13 +280,18 @@ impl World {
     }
 }
 
+/// The seeds that the environment asks for, or so many.
+fn seeds(count: u64) -> std::ops::Range<u64> {
+    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    match number("DUNLIN_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..number("DUNLIN_VOTES").unwrap_or(count),
+    }
+}
+
 #[test]
 fn no_two_views_have_the_same_number() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seeds = match number("DUNLIN_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("DUNLIN_VOTES").unwrap_or(SEEDS),
-    };
+    let seeds = seeds(SEEDS);
     let (mut decided, mut deaths, count) = (0, 0, seeds.end - seeds.start);
     for seed in seeds {
         println!("DUNLIN_SEED={seed}");

@@ -79,7 +79,11 @@ impl Node<'_> {
     pub fn logs(&self, pid: Pid) -> String {
         let mut connection = self.connect();
         connection
-            .send(&Request::Logs { pid, follow: false })
+            .send(&Request::Logs {
+                pid,
+                follow: false,
+                tail: None,
+            })
             .expect("the daemon takes the request");
         let mut text = Vec::new();
         loop {

@@ -37,8 +37,12 @@ impl<'a> Checked<'a> {
             .extend([modules.into_bytes(), b"PYTHONDONTWRITEBYTECODE=1".to_vec()]);
         let pid = lab.node("n1").run_detached_as(spec);
         let mut log = lab.node("n1").connect();
-        log.send(&Request::Logs { pid, follow: true })
-            .expect("the daemon takes the request");
+        log.send(&Request::Logs {
+            pid,
+            follow: true,
+            tail: None,
+        })
+        .expect("the daemon takes the request");
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             let mut text = String::new();

@@ -1,7 +1,7 @@
-"""browse.py ADDRESS TRAVELLER SITTER: uses the page of `dunlin web` in Chromium as a person does, with the mouse, the keyboard
+"""browse.py ADDRESS TRAVELLER SITTER TALKER DUNLIN LAB: uses the page of `dunlin web` in Chromium as a person does, with the mouse, the keyboard
 and on a small screen. TRAVELLER is the PID of a program on n1 that can move, SITTER that of one that cannot. The traveller ends
-on n1. Run it with Debian's python3, which has Selenium."""
-import sys, urllib.error, urllib.request
+on n1. TALKER has a log. Run it with Debian's python3, which has Selenium."""
+import subprocess, sys, urllib.error, urllib.request
 from selenium import webdriver
 from selenium.webdriver.common.action_chains import ActionChains
 from selenium.webdriver.common.by import By
@@ -9,7 +9,7 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
 
-address, traveller, sitter = sys.argv[1:]
+address, traveller, sitter, talker, dunlin, lab = sys.argv[1:]
 base, token = address.split("#")
 
 
@@ -22,7 +22,7 @@ def answer(path, token):
         return error.code, ""
 
 
-for path in ("api/cluster", "metrics", "api/verdicts?pid=" + traveller):
+for path in ("api/cluster", "api/events", "api/logs?pid=" + talker, "metrics", "api/verdicts?pid=" + traveller):
     assert answer(path, None)[0] == 401, f"{path} without the token"
     assert answer(path, "0" * len(token))[0] == 401, f"{path} with a wrong token"
 status, figures = answer("metrics", token)
@@ -86,6 +86,13 @@ try:
     ActionChains(browser).send_keys(Keys.TAB).send_keys(Keys.ENTER).perform()
     until("it runs on n3", lambda: card(traveller, "n3"))
 
+    # A log, and the events.
+    card(talker).click()
+    until("its log", lambda: find("#output").text == "<i>said</i>")
+    ActionChains(browser).send_keys(Keys.ESCAPE).perform()
+    until("the moves among the events", lambda: f"process {traveller} " in find("#events").text)
+    assert 'dunlin_node_moves_total{node="n1"} 1.0' in answer("metrics", token)[1]
+
     # In the dark, on a phone, by a tap.
     phone = {"width": 390, "height": 780, "deviceScaleFactor": 2, "mobile": True}
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", phone)
@@ -113,6 +120,9 @@ try:
     find("#filter").send_keys("<b>bold</b>")
     until("one card is left", lambda: len(browser.find_elements(By.CSS_SELECTOR, ".card[data-pid]")) == 1)
     assert "<b>bold</b>?" in card(sitter).text
+
+    subprocess.run([dunlin, "--lab", lab, "lab", "off", "n3"], check=True, capture_output=True)
+    until("n3 is dead", lambda: find('.node[data-node="n3"] .state').text == "dead")
 finally:
     browser.quit()
 print("done")

@@ -3,6 +3,7 @@
 
 pub mod agent;
 pub mod chance;
+pub mod commands;
 pub mod compiler;
 pub mod fuse;
 pub mod manual;

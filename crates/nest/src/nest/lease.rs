@@ -2,7 +2,7 @@
 
 use super::Nest;
 use super::failure::{expect_done, unexpected};
-use crate::cgroup::ENTANGLED;
+use crate::cgroup::{ENTANGLED, with_children};
 use crate::wire::{Answer, Request};
 use dunlin_cluster::lease::{Plan, Silence};
 use dunlin_proto::ids::{Pid, Slot};
@@ -78,10 +78,15 @@ impl Nest {
 
     /// The processes behind the fence, each by its PID on this machine and in the nest.
     pub fn fenced(&self) -> io::Result<Vec<(i32, Pid)>> {
-        let text = match std::fs::read_to_string(self.entangled()?.join("cgroup.procs")) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            text => text?,
+        // A group that is removed meanwhile was empty.
+        let read = |group: &PathBuf| match std::fs::read_to_string(group.join("cgroup.procs")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound || !group.exists() => Ok(String::new()),
+            text => text,
         };
+        let text = with_children(&self.entangled()?)
+            .iter()
+            .map(read)
+            .collect::<io::Result<String>>()?;
         let in_nest = |host: i32| {
             let status = ProcDir::process(host).status().ok()?;
             status.ns_pids.get(1).copied().map(Pid)
@@ -98,7 +103,7 @@ impl Nest {
         }
     }
 
-    fn entangled(&self) -> io::Result<PathBuf> {
+    pub(super) fn entangled(&self) -> io::Result<PathBuf> {
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the nest has no control group");
         Ok(self.0.cgroup.as_ref().ok_or_else(missing)?.join(ENTANGLED))
     }

@@ -1,6 +1,6 @@
 //! Changes the table of members by a vote.
 
-use super::{Admission, GetMembers, MembersUpdate};
+use super::{Admission, MembersUpdate};
 use crate::config::{NodeConfig, Tunnel};
 use crate::failure::{failure, invalid, passing, unreachable};
 use crate::members::member;
@@ -9,6 +9,7 @@ use dunlin_cluster::views::{successor, voters};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members, NodeKey};
+use dunlin_proto::register::{REGISTER_PROTOCOL, Register};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,6 +29,9 @@ pub(super) struct Admit {
     pub is_witness: bool,
     pub address: std::net::SocketAddr,
     pub key: NodeKey,
+    /// The newest protocol that it speaks. 0 from a member of protocol 7.
+    #[serde(default)]
+    pub protocol: u32,
 }
 
 request!(Admit, "admit", Members);
@@ -78,10 +82,7 @@ impl Admission {
     pub fn remove(&self, slots: &[Slot]) -> Result<(), Failure> {
         let table = self.peers.members.table();
         let members: Vec<Slot> = table.all().map(|node| node.slot).collect();
-        let question = GetMembers { newer_than: u64::MAX };
-        let answers = self.peers.ask_each(&members, &question, LOOK_WITHIN);
-        let answering = answers.into_iter().filter(|(_, answer)| answer.is_ok());
-        let alive: Vec<Slot> = answering.map(|(slot, _)| slot).collect();
+        let alive = self.answering();
         if let Some(slot) = slots.iter().find(|slot| alive.contains(slot)) {
             let message = format!("node {} is alive", self.peers.name(*slot));
             return invalid(message, "give `dunlin leave` there");
@@ -129,7 +130,10 @@ impl Admission {
     }
 
     fn register(&self, request: &Admit) -> Result<Members, Failure> {
-        self.change(|nodes, _| {
+        self.change_table(|_, nodes, register| {
+            if request.protocol < REGISTER_PROTOCOL && !register.is_empty() {
+                return invalid("its dunlin is too old for this cluster", "upgrade it first");
+            }
             if nodes.iter().any(|node| node.key == request.key) {
                 // It has joined before, and the answer was lost.
                 return Ok(());
@@ -137,7 +141,15 @@ impl Admission {
             let slot = place_of(request, nodes, &self.config)?;
             let at = nodes.partition_point(|node| node.slot < slot);
             let new = member(&request.name, slot, request.address, request.key);
-            nodes.insert(at, ClusterNode { is_away: true, ..new });
+            let (is_away, protocol) = (true, request.protocol);
+            nodes.insert(
+                at,
+                ClusterNode {
+                    is_away,
+                    protocol,
+                    ..new
+                },
+            );
             Ok(())
         })
     }
@@ -183,19 +195,28 @@ impl Admission {
         &self,
         change: impl Fn(&mut Vec<ClusterNode>, u64) -> Result<(), Failure>,
     ) -> Result<Members, Failure> {
+        self.change_table(|table, nodes, _| change(nodes, table.number + 1))
+    }
+
+    /// The same for any change. It gets the present table, and copies of its members and its register.
+    pub(super) fn change_table(
+        &self,
+        change: impl Fn(&Members, &mut Vec<ClusterNode>, &mut Register) -> Result<(), Failure>,
+    ) -> Result<Members, Failure> {
         let deadline = Instant::now() + DECIDE_WITHIN;
         let mut has_changed = false;
         loop {
             let table = self.peers.members.table();
             let mut nodes: Vec<ClusterNode> = table.all().cloned().collect();
-            change(&mut nodes, table.number + 1)?;
-            if nodes.iter().eq(table.all()) {
+            let mut changed = Members::clone(&table);
+            change(&table, &mut nodes, &mut changed.register)?;
+            if nodes.iter().eq(table.all()) && changed.register == table.register {
                 if has_changed {
                     self.send_table();
                 }
                 return Ok(Members::clone(&table));
             }
-            if !self.votes.decide(successor(&table, nodes), deadline) {
+            if !self.votes.decide(successor(&changed, nodes), deadline) {
                 let message =
                     "the nodes that keep the table of members have not agreed: a majority of them must answer";
                 let hint = "`dunlin nodes` shows who is silent; the change may still be made when they are back";
@@ -283,6 +304,7 @@ mod tests {
             is_witness: false,
             address: address.parse().unwrap(),
             key: NodeKey([9; 32]),
+            protocol: dunlin_proto::PROTOCOL,
         }
     }
 

@@ -152,10 +152,11 @@ impl Votes {
     /// Hands a message to the thread that sends to its receiver, one after the other.
     fn send(self: &Arc<Self>, to: Slot, message: ViewMsg) {
         let mut senders = lock(&self.senders);
-        match senders.get(&to).map(|sender| sender.try_send(message.clone())) {
-            None | Some(Err(TrySendError::Disconnected(_))) => {}
-            // A message that does not fit is lost. The vote is repeated.
-            Some(_) => return,
+        // A message that does not fit is lost. The vote is repeated.
+        if let Some(sender) = senders.get(&to)
+            && !matches!(sender.try_send(message.clone()), Err(TrySendError::Disconnected(_)))
+        {
+            return;
         }
         let (sender, messages) = sync_channel(MAX_WAITING);
         // The channel is new, so there is room.

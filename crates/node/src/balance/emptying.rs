@@ -1,7 +1,7 @@
 //! Empties this node: it takes nobody in any more, and everybody is sent to other nodes.
 
 use super::units::Unit;
-use super::{Balance, Drained, KEY};
+use super::{Balance, mark};
 use crate::failure::{failure, nest_failure};
 use crate::processes::programs;
 use dunlin_proto::control::{Failure, FailureKind, MoveMode, MoveReport, Obstacle};
@@ -28,38 +28,47 @@ pub struct Leaver {
     pub mode: MoveMode,
 }
 
+/// How far a node is emptied.
+#[derive(Clone, Copy, Default)]
+pub struct Scope<'a> {
+    /// When the pages travel. Without it, a mode is chosen for each program.
+    pub mode: Option<MoveMode>,
+    /// No move begins after this.
+    pub deadline: Option<Instant>,
+    /// Tells why a process is to stay, although it could move.
+    pub keeps: Option<&'a (dyn Fn(Pid) -> Option<Obstacle> + Sync)>,
+}
+
 impl Balance {
-    /// Takes nobody in from now on, or takes programs in again. Holds for later daemons, too.
+    /// Takes nobody in from now on, or takes programs in again. That also holds after a reboot.
     pub fn close(&self, is_closed: bool) -> Result<(), Failure> {
-        let record = Drained { is_drained: is_closed };
-        let shelf = self.nest.shelf::<Drained>();
-        shelf.keep(KEY, &record, &[]).map_err(nest_failure)?;
+        let stored = mark::write(&self.config, is_closed);
+        stored.map_err(|error| failure(FailureKind::Other, format!("the node's disk: {error}"), None))?;
         self.destination.close(is_closed);
         Ok(())
     }
 
-    /// Closes this node and sends everybody away. `tell` gets each program that has left. Returns the obstacles of those
-    /// that stay; they run on. Without `mode`, one is chosen for each program. If nobody stays, it returns when the memory
-    /// of all programs has left, too. The obstacles are then those of programs elsewhere that have this node's files.
-    pub fn empty(&self, mode: Option<MoveMode>, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
-        self.close(true)?;
+    /// Sends everybody away from this node, which is closed. `tell` gets each program that has left. Returns the obstacles of
+    /// those that stay; they run on. If nobody stays, it returns when the memory of all programs has left, too.
+    pub fn empty(&self, scope: Scope<'_>, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
         // The user may have followed the hints of the last attempt.
         self.forget_refusals();
         let here = || programs(&self.proc, &self.hidden).map_err(nest_failure);
         let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
-        let mut left = Vec::new();
+        let (mut left, is_late) = (Vec::new(), || scope.deadline.is_some_and(|at| at < Instant::now()));
         for _ in 0..ROUNDS {
             let mut found = here()?;
             self.note_wishes(&found).map_err(nest_failure)?;
             // Children first. If those of a pipeline cannot leave alone, they take their parent along; without it, they could
             // not be moved together any more.
             found.sort_by_cached_key(|pid| std::cmp::Reverse(self.depth(*pid)));
-            for pid in found {
+            for pid in found.into_iter().take_while(|_| !is_late()) {
                 // It may have left with its tree.
                 if self.directory.here(pid).map_err(nest_failure)?.is_none() {
                     continue;
                 }
-                match self.send_somewhere(pid, mode)? {
+                let kept = scope.keeps.and_then(|keeps| keeps(pid));
+                match kept.map_or_else(|| self.send_somewhere(pid, scope.mode), |why| Ok(Err(vec![why])))? {
                     Ok(moved) => {
                         stuck.remove(&pid);
                         let remaining = here()?.len() as u32;
@@ -76,34 +85,15 @@ impl Balance {
             left = here()?;
             stuck.retain(|pid, _| left.contains(pid));
             let may_pass = stuck.values().flatten().any(|obstacle| obstacle.is_passing);
-            if !may_pass && left.iter().all(|pid| stuck.contains_key(pid)) {
+            if is_late() || !may_pass && left.iter().all(|pid| stuck.contains_key(pid)) {
                 break;
             }
         }
         if left.is_empty() {
-            return self.wait_for_memory().map(|()| self.file_users());
+            return self.wait_for_memory().map(|()| Vec::new());
         }
-        let obstacles = |pid| stuck.remove(&pid).unwrap_or_else(|| vec![newcomer(pid)]);
+        let obstacles = |pid| stuck.remove(&pid).unwrap_or_else(|| vec![untried(pid, is_late())]);
         Ok(left.into_iter().flat_map(obstacles).collect())
-    }
-
-    /// The obstacles that programs on other nodes have this node's files.
-    fn file_users(&self) -> Vec<Obstacle> {
-        let here = &self.config.name;
-        let users = self.roots.users_elsewhere().into_iter().map(|(pid, node)| Obstacle {
-            pid,
-            kind: "file".into(),
-            object: format!("the files of {here}"),
-            why: format!(
-                "it runs on {}, and would lose them if {here} were switched off",
-                self.peers.name(node)
-            ),
-            hint: format!(
-                "let it end; or `dunlin drain {here} --undo`, `dunlin move {pid} {here} --tree`, and drain again"
-            ),
-            is_passing: false,
-        });
-        users.collect()
     }
 
     /// Waits until no program on another node needs a page of this one. That includes programs that left earlier.
@@ -161,12 +151,15 @@ impl Balance {
 }
 
 /// The obstacle of a process that no round has tried to move.
-fn newcomer(pid: Pid) -> Obstacle {
+fn untried(pid: Pid, is_late: bool) -> Obstacle {
     Obstacle {
         pid,
         kind: "process".into(),
         object: pid.to_string(),
-        why: "it was started while the node was drained".into(),
+        why: match is_late {
+            true => "the time for the drain is over".into(),
+            false => "it was started while the node was drained".into(),
+        },
         hint: "drain the node again".into(),
         is_passing: true,
     }

@@ -33,6 +33,7 @@ impl Balance {
             available_bytes: memory.available,
             processes,
             is_drained: self.destination.is_closed(),
+            counts: self.events.counts(),
         })
     }
 

@@ -113,7 +113,7 @@ impl Balance {
 
     /// Notes what users want: which processes should stay, with their descendants, and which should be apart.
     pub(super) fn note_wishes(&self, pids: &[Pid]) -> io::Result<()> {
-        let mut labels = self.directory.labels()?;
+        let mut labels = self.directory.labels();
         let apart = labels
             .iter()
             .filter_map(|(pid, labels)| Some((*pid, labels.apart.clone()?)));

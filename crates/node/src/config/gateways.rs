@@ -5,7 +5,7 @@ use dunlin_proto::members::Members;
 use serde::{Deserialize, Serialize};
 
 /// The names of the nodes that may be the gateway, the preferred one first. In the file, one name may stand alone. The first
-/// living one of them is the gateway.
+/// living one of them is the gateway, unless it is drained.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Written", into = "Written")]
 pub struct Gateways(Vec<String>);
@@ -68,13 +68,14 @@ impl Gateways {
         self.0.iter().any(|name| name == node)
     }
 
-    /// The present gateway: the first that lives. A single one keeps its role when it is dead. `None` if none of them is a
+    /// The present gateway: the first that lives and is not drained, or else that lives. A single one keeps its role when it is dead. `None` if none of them is a
     /// member.
     pub fn present(&self, members: &Members) -> Option<Slot> {
         let member = |name: &String| members.nodes.iter().find(|node| node.name == *name);
-        let mut living = self.0.iter().filter_map(member).filter(|node| !node.is_away);
+        let living = self.0.iter().filter_map(member).filter(|node| !node.is_away);
+        let best = living.min_by_key(|node| members.register.drained.contains(&node.slot));
         let first = || self.0.iter().find_map(member);
-        living.next().or_else(first).map(|node| node.slot)
+        best.or_else(first).map(|node| node.slot)
     }
 }
 
@@ -98,6 +99,11 @@ mod tests {
         assert_eq!(present(&[]), Some(3));
         assert_eq!(present(&[3]), Some(1));
         assert_eq!(present(&[1, 3]), Some(3));
+        let mut drained = members(&[]);
+        for (node, gateway) in [(3, 1), (1, 3)] {
+            drained.register.drained.insert(Slot(node));
+            assert_eq!(file.gateway.present(&drained), Some(Slot(gateway)));
+        }
         assert_eq!(Gateways::only("n9").present(&members(&[])), None);
         assert!(file.gateway.are_several() && file.gateway.contain("n1") && !file.gateway.contain("n2"));
     }

@@ -62,6 +62,21 @@ pub(super) fn address<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, 
     parse_address(&String::deserialize(from)?).map_err(D::Error::custom)
 }
 
+/// The most that `drain_seconds` can be. The unit that stops the nest waits a little longer.
+const MOST_DRAIN_SECONDS: u32 = 600;
+
+pub(super) fn drain_seconds<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+    let seconds = i64::deserialize(from)?;
+    let valid = u32::try_from(seconds)
+        .ok()
+        .filter(|seconds| *seconds <= MOST_DRAIN_SECONDS);
+    valid.map(Some).ok_or_else(|| {
+        D::Error::custom(format_args!(
+            "drain_seconds is {seconds}; hint: give a number from 0 to {MOST_DRAIN_SECONDS}, or run `dunlin drain` before the shutdown"
+        ))
+    })
+}
+
 /// Reads the section `[limits]`. As a message to init, [`Limits`] skips unknown fields and knows no units.
 pub(super) fn limits<'de, D: Deserializer<'de>>(from: D) -> Result<Limits, D::Error> {
     #[derive(Deserialize)]

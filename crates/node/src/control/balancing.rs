@@ -1,7 +1,9 @@
 //! `dunlin balance`, `dunlin why` and `dunlin drain`.
 
+use super::draining::{self, Progress};
 use super::forwarding::pass_on;
 use super::moving::Tell;
+use crate::balance::Scope;
 use crate::directory::Place;
 use crate::failure::{failure, named_node, no_process};
 use crate::node::Node;
@@ -53,19 +55,30 @@ pub fn here(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> R
             verdicts.retain(|verdict| caller.privileged || verdict.pid.is_none());
             Ok(Reply::Verdicts(verdicts))
         }
-        Request::Drain { undo, mode, .. } => {
+        Request::Drain {
+            undo,
+            mode,
+            takes_notes,
+            ..
+        } => {
             only_root(caller, "a node is drained for all users")?;
             if *undo {
-                return node.balance.close(false).map(|()| Reply::Done);
+                return draining::undo(node).map(|()| Reply::Done);
             }
+            node.balance.close(true)?;
+            let scope = Scope {
+                mode: *mode,
+                ..Scope::default()
+            };
             // The node is emptied even if the caller goes away.
-            let obstacles = node.balance.empty(*mode, |leaver| {
-                drop(tell(Reply::Left {
+            let obstacles = draining::drain(node, scope, &mut |progress| match progress {
+                Progress::Left(leaver) => drop(tell(Reply::Left {
                     pid: leaver.pid,
                     to: leaver.to,
                     remaining: leaver.remaining,
                     mode: leaver.mode,
-                }));
+                })),
+                Progress::Note(note) => drop(takes_notes.then(|| tell(Reply::Note(note)))),
             })?;
             Ok(match obstacles.is_empty() {
                 true => Reply::Done,

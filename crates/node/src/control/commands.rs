@@ -5,9 +5,9 @@
 
 use crate::control::balancing;
 use crate::control::forwarding::pass_on;
-use crate::control::gateway;
 use crate::control::membership;
 use crate::control::moving::{self, Tell};
+use crate::control::{dependencies, gateway, health};
 use crate::directory::Place;
 use crate::failure::{failure, named_node, nest_failure, no_process, unreachable};
 use crate::moves::{Asker, of_another_user};
@@ -24,7 +24,6 @@ use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Caller;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
-use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::thread;
@@ -34,8 +33,6 @@ use std::time::Duration;
 const WAIT_WITHIN: Duration = Duration::from_secs(2);
 /// How long the asking node waits for that answer.
 const WAIT_ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// How often to check whether the reader of a followed log is still there.
-const FOLLOW_WITHIN: Duration = Duration::from_secs(1);
 /// The pause between two attempts to find a process that is being moved.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 /// How many attempts are made.
@@ -64,7 +61,11 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         Request::Nodes => node
             .balance
             .rows()
-            .map(|(rows, silent)| Reply::Nodes { rows, silent })
+            .map(|(rows, silent)| Reply::Nodes {
+                absent: health::absent(node, &silent),
+                rows,
+                silent,
+            })
             .map_err(nest_failure),
         Request::Voting => Ok(voting(node)),
         Request::Unwatched => Ok(Reply::Unwatched(node.admission.unwatched())),
@@ -79,10 +80,18 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             signals::send(&node.signals, *pid, Sent::bare(*signal, caller)).map(|()| Reply::Done)
         }
         Request::Wait { pid } => wait(node, *pid, caller, stream).map(Reply::Exited),
-        Request::Logs { pid, follow } => match node.modulus().home(*pid) {
-            Some(home) if home != node.slot() => pass_on(node, home, caller, request, tell),
-            Some(_) | None => logs(node, *pid, *follow, caller, tell),
-        },
+        Request::Logs { .. } => logs(node, caller, request, tell),
+        Request::Ended => {
+            let (rows, silent) = node.catalog.gather_ended(caller);
+            Ok(Reply::Ended { rows, silent })
+        }
+        Request::Stop { name } => {
+            let is_service = node.peers.members.table().register.services.contains_key(name);
+            node.supervisor
+                .remove(name, caller)
+                .map(|pid| Reply::Stopping(is_service, pid))
+        }
+        Request::Health => Ok(Reply::Health(health::check(node, caller))),
         Request::Move(_) | Request::CanMove { .. } => move_anywhere(node, caller, request, tell),
         Request::Gateway => gateway(node, caller, request, tell),
         Request::Events { seen } => Ok(node.events.gather(&node.peers, seen.clone(), caller)),
@@ -100,13 +109,16 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
 /// Carries out a command that another node has passed on. Returns the last reply; earlier ones go to `tell`.
 pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Reply {
     let done = match request {
-        Request::Logs { pid, follow } => logs(node, *pid, *follow, caller, tell),
+        Request::Logs { .. } => logs(node, caller, request, tell),
         Request::Move(_) | Request::CanMove { .. } => move_here(node, caller, request, tell),
         Request::Gateway => gateway::table(node),
         Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain { .. } => {
             balancing::here(node, caller, request, tell)
         }
         Request::Balance { .. }
+        | Request::Ended
+        | Request::Stop { .. }
+        | Request::Health
         | Request::Ps { .. }
         | Request::Nodes
         | Request::Voting
@@ -196,39 +208,19 @@ fn moved(node: &Node, request: &Request) -> Result<(Pid, Option<Slot>), Failure>
     Ok((pid, name.map(|name| named_node(&node.peers, name)).transpose()?))
 }
 
-fn logs(node: &Node, pid: Pid, follow: bool, caller: Caller, tell: Tell<'_>) -> Result<Reply, Failure> {
-    let broken = |e: io::Error| failure(FailureKind::Other, format!("the log of {pid}: {e}"), None);
-    let missing = || {
-        failure(
-            FailureKind::NoProcess,
-            format!("there is no log of {pid}"),
-            Some("only `dunlin run -d` makes one"),
-        )
+fn logs(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
+    let &Request::Logs { pid, follow, tail } = request else {
+        return Err(failure(FailureKind::Invalid, "not about a log", None));
     };
-    let mut log = node.logs.read(pid).map_err(broken)?.ok_or_else(missing)?;
-    node.directory.permit(caller, log.owner().map_err(broken)?, pid)?;
-    if !follow {
-        node.streams.complete(&log);
-    }
-    loop {
-        let more = follow && log.wait(FOLLOW_WITHIN).map_err(broken)?;
-        loop {
-            let bytes = log.read().map_err(broken)?;
-            if bytes.is_empty() {
-                break;
-            }
-            tell(Reply::Output { stream: 1, bytes }).map_err(broken)?;
-        }
-        if !more {
-            return Ok(Reply::Done);
-        }
-        // Writing an empty piece fails if the reader has gone.
-        tell(Reply::Output {
-            stream: 1,
-            bytes: vec![],
-        })
-        .map_err(broken)?;
-    }
+    let home = node.modulus().home(pid).unwrap_or(node.slot());
+    let Some(log) = node.streams.find_log(pid, home)? else {
+        return pass_on(node, home, caller, request, tell);
+    };
+    node.directory.permit(caller, log.owner(), pid)?;
+    let read = node.streams.read_log(log, (follow, tail), &mut |bytes| {
+        tell(Reply::Output { stream: 1, bytes })
+    });
+    read.map(|()| Reply::Done)
 }
 
 /// Asks the node of a process to wait for its end, for a limited time.
@@ -256,12 +248,26 @@ enum Waited {
 /// Registers the requests of other nodes that this module answers.
 pub fn serve_peers(node: &Arc<Node>, services: &mut Services) {
     services.add(node, |node, _, Wait { pid, by }| wait_here(node, pid, by));
+    dependencies::serve_peers(node, services);
 }
 
 fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Result<ExitStatus, Failure> {
     let mut looks = 0;
     while !is_gone(stream) {
-        let reply = match node.directory.locate(pid)? {
+        let place = node.directory.locate(pid);
+        // The daemon that has seen its end may be gone.
+        if matches!(place, Ok(Place::Nowhere) | Err(_))
+            && let Some(end) = node
+                .catalog
+                .gather_ended(caller)
+                .0
+                .into_iter()
+                .rfind(|row| row.pid == pid)
+                .and_then(|row| row.end)
+        {
+            return Ok(end.status);
+        }
+        let reply = match place? {
             Place::Here(_) => wait_here(node, pid, caller)?,
             Place::At(slot) => {
                 let request = Wait { pid, by: caller };

@@ -1,21 +1,46 @@
-//! Finds the objects of other nodes that the programs here use, for `dunlin ps`. See docs/design/exports.md.
+//! Finds the objects of other nodes that the programs here use, for `dunlin ps` and `dunlin drain`. See docs/design/exports.md.
 
+use crate::failure::nest_failure;
 use crate::node::Node;
+use crate::peers::{PeerError, Services, request};
+use crate::processes::programs;
 use dunlin_process::relaying::Role;
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::endpoint::{Endpoint, Proto};
-use dunlin_proto::ids::Slot;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::namespace::in_network;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sockdiag::SockDiag;
 use rustix::fs::{FileType, Statx, makedev};
-use std::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long descriptors are read. The node that asks for the rows does not wait much longer.
 const SCAN_WITHIN: Duration = Duration::from_millis(500);
+
+/// How long a node may take to read all descriptors for a drain.
+const SEARCH_WITHIN: Duration = Duration::from_secs(30);
+
+/// Asks a node which of its processes use something of the caller.
+#[derive(Debug, Serialize, Deserialize)]
+struct GetDependents;
+
+request!(GetDependents, "dependents", Vec<Dependent>);
+
+/// A process that uses something of another node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Dependent {
+    /// The process.
+    pub pid: Pid,
+    /// A word of [`ProcessRow::depends_on`], or `gateway`.
+    pub what: String,
+}
+
+type Objects = BTreeMap<Object, (Slot, &'static str)>;
 
 /// What a descriptor refers to.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -39,18 +64,40 @@ impl Object {
     }
 }
 
+/// Registers the requests of other nodes.
+pub fn serve_peers(node: &Arc<Node>, services: &mut Services) {
+    services.add(node, |node, from, GetDependents| {
+        let (objects, mut found) = (remote_objects(node, node.edge.gateway()), Vec::new());
+        for pid in programs(&node.proc, &node.hidden).map_err(nest_failure)? {
+            let of_caller = used_by(node, pid, &objects)
+                .into_iter()
+                .filter(|(origin, _)| *origin == from);
+            found.extend(of_caller.map(|(_, what)| Dependent { pid, what: what.into() }));
+        }
+        Ok(found)
+    });
+}
+
+/// The processes that use something of this node, each with its own node. One of protocol 7 tells of none.
+pub fn on_this_node(node: &Node) -> Result<Vec<(Slot, Dependent)>, PeerError> {
+    let mut all = Vec::new();
+    for (other, answer) in node.peers.ask_others(&GetDependents, SEARCH_WITHIN) {
+        match answer {
+            Err(PeerError::NotUnderstood { .. }) => {}
+            answer => all.extend(answer?.into_iter().map(|dependent| (other, dependent))),
+        }
+    }
+    Ok(all)
+}
+
 /// Fills in [`ProcessRow::depends_on`] for processes of this node.
 pub fn fill_in(node: &Node, rows: &mut [ProcessRow]) {
-    let (objects, deadline) = (remote_objects(node), Instant::now() + SCAN_WITHIN);
+    let (mut objects, deadline) = (remote_objects(node, None), Instant::now() + SCAN_WITHIN);
     for row in rows {
-        let mut used = Vec::from_iter(node.ipc.origins_of(row.pid).into_iter().map(|at| (at, "system-v")));
-        used.extend(node.roots.node_of(row.pid).map(|at| (at, "files")));
-        if !objects.is_empty() && Instant::now() < deadline {
-            // A process whose descriptors cannot be read is still listed.
-            let open = node.proc.open_files(row.pid).unwrap_or_default();
-            used.extend(open.iter().filter_map(|stat| objects.get(&Object::of(stat))));
+        if Instant::now() > deadline {
+            objects.clear();
         }
-        for (origin, what) in used.into_iter().filter(|(origin, _)| *origin != node.slot()) {
+        for (origin, what) in used_by(node, row.pid, &objects) {
             row.depends_on
                 .entry(node.peers.name(origin))
                 .or_default()
@@ -59,8 +106,21 @@ pub fn fill_in(node: &Node, rows: &mut [ProcessRow]) {
     }
 }
 
-/// The objects here that stand for something on another node, each with that node and the word for users.
-fn remote_objects(node: &Node) -> BTreeMap<Object, (Slot, &'static str)> {
+fn used_by(node: &Node, pid: Pid, objects: &Objects) -> BTreeSet<(Slot, &'static str)> {
+    let mut used = BTreeSet::from_iter(node.ipc.origins_of(pid).into_iter().map(|at| (at, "system-v")));
+    used.extend(node.roots.node_of(pid).map(|at| (at, "files")));
+    if !objects.is_empty() {
+        // A process whose descriptors cannot be read is still listed.
+        let open = node.proc.open_files(pid).unwrap_or_default();
+        used.extend(open.iter().filter_map(|stat| objects.get(&Object::of(stat))));
+    }
+    used.retain(|(origin, _)| *origin != node.slot());
+    used
+}
+
+/// The objects here that stand for something on another node, each with that node and the word for users. With `gateway`,
+/// the connections through that node count too.
+fn remote_objects(node: &Node, gateway: Option<Slot>) -> Objects {
     let mut all = BTreeMap::new();
     for (inode, original, is_stream) in node.relays.originals() {
         let what = match original.role {
@@ -79,17 +139,21 @@ fn remote_objects(node: &Node) -> BTreeMap<Object, (Slot, &'static str)> {
     for (device, origin) in node.roots.devices() {
         all.insert(Object::FileOn(device), (origin, "files"));
     }
-    let found = connections(node).inspect_err(|error| tracing::warn!(%error, "`dunlin ps` shows no connections"));
-    for (inode, portal) in found.unwrap_or_default() {
-        all.insert(Object::Inode(inode.into()), (portal, "connections"));
-    }
+    let found = connections(node, gateway).inspect_err(|error| tracing::warn!(%error, "connections are not listed"));
+    all.extend(
+        found
+            .unwrap_or_default()
+            .into_iter()
+            .map(|(inode, way)| (Object::Inode(inode.into()), way)),
+    );
     all
 }
 
-/// The TCP connections whose peers see them at the address of another node: the socket's inode number, and that node.
-fn connections(node: &Node) -> io::Result<Vec<(u32, Slot)>> {
-    if !node.edge.has_portals() {
-        return Ok(Vec::new());
+/// The TCP connections with the world, by the inode numbers of their sockets, each with the node through which it goes.
+fn connections(node: &Node, gateway: Option<Slot>) -> io::Result<BTreeMap<u32, (Slot, &'static str)>> {
+    let mut ways = BTreeMap::new();
+    if !node.edge.has_portals() && gateway.is_none() {
+        return Ok(ways);
     }
     let network = std::fs::File::open(ProcDir::process(node.nest.init_pid()).path("ns/net"))?;
     let mut inodes = BTreeMap::new();
@@ -99,10 +163,18 @@ fn connections(node: &Node) -> io::Result<Vec<(u32, Slot)>> {
             socket.inode,
         );
     }
-    let portals = node.edge.portals(&inodes.keys().copied().collect());
-    let portals = portals.map_err(io::Error::other)?.into_values().flatten();
-    let remote = portals.filter(|(_, portal)| *portal != node.slot());
-    Ok(remote
-        .filter_map(|(flow, portal)| Some((*inodes.get(&flow)?, portal)))
-        .collect())
+    if let Some(gateway) = gateway {
+        let flows = crate::network::edge::gateway::flows(&node.edge)?;
+        ways.extend(
+            flows
+                .iter()
+                .filter_map(|flow| Some((*inodes.get(flow)?, (gateway, "gateway")))),
+        );
+    }
+    if node.edge.has_portals() {
+        let portals = node.edge.portals(&inodes.keys().copied().collect());
+        let portals = portals.map_err(io::Error::other)?.into_values().flatten();
+        ways.extend(portals.filter_map(|(flow, portal)| Some((*inodes.get(&flow)?, (portal, "connections")))));
+    }
+    Ok(ways)
 }

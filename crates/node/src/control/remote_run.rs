@@ -5,6 +5,7 @@
 
 use super::{bounds, run};
 use crate::failure::{failure, unreachable};
+use crate::launcher::Launch;
 use crate::node::Node;
 use crate::peers::PeerError;
 use crate::roots::GetSharedDirectories;
@@ -65,16 +66,17 @@ pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel
         )?;
     } else if spec.takes_files {
         match file_root(node, from) {
-            Ok(namespace) => mounts = namespace,
+            Ok(namespace) => mounts = Some(namespace),
             Err(refused) => return frame::write(&mut stream, &Reply::Error(refused)),
         }
     }
+    let files = if mounts.is_some() { from } else { node.slot() };
     let (ours, theirs) = UnixStream::pair()?;
     let passing = std::thread::Builder::new().name("remote-run".into()).spawn(move || {
         // The run ends when its stream does, whatever the reason.
         let _ = pass_on(&stream, &theirs);
     })?;
-    if let Err(refused) = run::serve(node, starter, (bounds, mounts), spec, &ours) {
+    if let Err(refused) = run::serve(node, Launch { starter, bounds, spec }, (files, mounts), &ours) {
         frame::write(&mut &ours, &Reply::Error(refused))?;
     }
     drop(ours);
@@ -83,9 +85,9 @@ pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel
 }
 
 /// The mount namespace with the files of the caller's node.
-fn file_root(node: &Node, from: Slot) -> Result<Option<OwnedFd>, Failure> {
+fn file_root(node: &Node, from: Slot) -> Result<OwnedFd, Failure> {
     let root = node.roots.open_anew(Some(from));
-    let namespace = root.and_then(|root| root.namespace().try_clone_to_owned().map(Some));
+    let namespace = root.and_then(|root| root.namespace().try_clone_to_owned());
     namespace.map_err(|error| {
         let (here, there) = (&node.config.name, node.peers.name(from));
         let hint = format!("see `dunlin doctor` on {here}; with --leave-files, the program gets the files of {here}");

@@ -6,15 +6,15 @@
 //! background, or go.
 
 use crate::failure::failure;
-use crate::moves::machine::hidden_features;
+use crate::launcher::{Launch, Setting, start_failure};
 use crate::node::Node;
+use crate::runs::Run;
 use crate::runs::outbox::Drain;
-use crate::runs::{Owner, Run, Wiring};
 use crate::signals::{self, Sent};
-use dunlin_nest::{Bounds, SpawnError, SpawnSpec};
-use dunlin_proto::control::{Failure, FailureKind, INPUT_WINDOW_BYTES, Reply, RunInput, RunSpec};
+use dunlin_proto::control::{Failure, FailureKind, INPUT_WINDOW_BYTES, Reply, RunInput};
 use dunlin_proto::frame;
-use dunlin_proto::peer::{Caller, Starter};
+use dunlin_proto::ids::Slot;
+use dunlin_proto::peer::Caller;
 use rustix::process::Signal;
 use std::io;
 use std::net::Shutdown;
@@ -22,8 +22,6 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-/// How many runs a user may have on a node. Each one costs the daemon two threads and some descriptors.
-const MAX_RUNS: usize = 1000;
 /// The size limit of a [`RunInput`], which has at most 64 KiB of standard input.
 const MAX_INPUT_BYTES: usize = (64 << 10) + 16;
 
@@ -37,14 +35,15 @@ impl Drain for CallerDrain {
 }
 
 /// Starts the program and serves its caller until one of them has gone. An error means that the program was not
-/// started; it still has to be sent to the caller. The bounds come with the mount namespace, unless that is the nest's.
+/// started; it still has to be sent to the caller. The node of its file root comes with the mount namespace, unless that is
+/// the nest's.
 pub fn serve(
     node: &Arc<Node>,
-    identity: Starter,
-    bounds: (Bounds, Option<OwnedFd>),
-    spec: RunSpec,
+    launch: Launch,
+    (files, mounts): (Slot, Option<OwnedFd>),
     stream: &UnixStream,
 ) -> Result<(), Failure> {
+    let (spec, is_detached) = (&launch.spec, launch.spec.detach);
     if spec.argv.first().is_none_or(|program| program.is_empty()) {
         return Err(failure(
             FailureKind::Invalid,
@@ -52,20 +51,22 @@ pub fn serve(
             Some("dunlin run -- PROGRAM [ARGUMENT]…"),
         ));
     }
-    let wiring = match (spec.detach, spec.tty) {
-        (true, _) => Wiring::Detached,
-        (false, Some(size)) => Wiring::Terminal(size),
-        (false, None) => Wiring::Pipes,
-    };
     node.directory.accept(&spec.labels)?;
-    let labels = spec.labels.clone();
-    let run = start(node, identity, bounds, spec, wiring, stream)?;
-    if let Some(pid) = run.pid()
-        && let Err(error) = node.directory.label(pid, &labels)
-    {
-        tracing::warn!(%pid, %error, "the name of a run, and where it may be, are not remembered");
+    if let Some(restart) = spec.restart {
+        let pid = node.supervisor.add(launch, restart, files)?;
+        return tell(stream, &Reply::Started { pid });
     }
-    if let (Wiring::Detached, Some(pid)) = (wiring, run.pid()) {
+    let copy = || stream.try_clone().map_err(|error| start_failure(&error));
+    let (drain, connection) = (Box::new(CallerDrain(copy()?)), copy()?);
+    // This ends the thread that reads from the connection, which then hangs up.
+    let lost = Box::new(move || drop(connection.shutdown(Shutdown::Both)));
+    let setting = Setting {
+        mounts,
+        service: None,
+        caller: Some((drain, lost)),
+    };
+    let run = node.launcher.start(launch, setting)?;
+    if let Some(pid) = run.pid().filter(|_| is_detached) {
         return tell(stream, &Reply::Started { pid });
     }
     let mut received = 0;
@@ -84,66 +85,6 @@ pub fn serve(
 fn read_input(mut stream: &UnixStream) -> io::Result<RunInput> {
     let length = frame::read_length(&mut stream, MAX_INPUT_BYTES)?;
     frame::read_rest(&mut stream, length)
-}
-
-fn start(
-    node: &Arc<Node>,
-    identity: Starter,
-    (bounds, mounts): (Bounds, Option<OwnedFd>),
-    spec: RunSpec,
-    wiring: Wiring,
-    stream: &UnixStream,
-) -> Result<Arc<Run>, Failure> {
-    if identity.uid != 0 && node.runs.count_of(identity.uid) >= MAX_RUNS {
-        let message = format!(
-            "user {} has {MAX_RUNS} runs on this node, and gets no more",
-            identity.uid
-        );
-        let hint = "a run may start as many programs as it likes: run a script that starts them";
-        return Err(failure(FailureKind::Other, message, Some(hint)));
-    }
-    if node.destination.is_closed() {
-        let message = format!("node {} is drained, and starts no programs", node.config.name);
-        let hint = format!("name another --node, or: dunlin drain {} --undo", node.config.name);
-        return Err(failure(FailureKind::Other, message, Some(&hint)));
-    }
-    let copy = || stream.try_clone().map_err(|e| other(&e));
-    let (drain, connection) = (Box::new(CallerDrain(copy()?)), copy()?);
-    // This ends the thread that reads from the connection, which then hangs up.
-    let lost = move || drop(connection.shutdown(Shutdown::Both));
-    let owner = Owner {
-        uid: identity.uid,
-        gid: identity.gid,
-    };
-    let before = node.exits.latest();
-    let nest = node.nest.clone();
-    let mut env = spec.env;
-    hidden_features(&node.config).add_to(&mut env);
-    let run = node
-        .runs
-        .start::<SpawnError>(owner, wiring, Some(drain), lost, |stdio| {
-            nest.spawn(SpawnSpec {
-                argv: spec.argv,
-                env,
-                cwd: spec.cwd,
-                umask: spec.umask,
-                uid: identity.uid,
-                gid: identity.gid,
-                groups: identity.groups,
-                stdio,
-                controlling_tty: matches!(wiring, Wiring::Terminal(_)),
-                bounds: Some(bounds),
-                mounts,
-            })
-        });
-    let run = run.map_err(|e| not_started(&e))?;
-    // The program may have ended before it was registered as a run. Then its end has been reported already.
-    if let Some(pid) = run.pid()
-        && let Some(status) = node.exits.reaped_after(pid, before)
-    {
-        node.run_ended(&run, pid, status);
-    }
-    Ok(run)
 }
 
 /// Acts on one message of the caller. `false` ends the connection.
@@ -190,28 +131,6 @@ fn hang_up(node: &Arc<Node>, run: &Run) {
         tracing::warn!("run {pid} does not hear that its caller is gone: {}", e.message);
     }
     node.runs.abandon(run);
-}
-
-fn not_started(error: &SpawnError) -> Failure {
-    match error {
-        SpawnError::Exec { program, source } if source.kind() == io::ErrorKind::NotFound => failure(
-            FailureKind::NotFound,
-            format!("{program}: not found"),
-            Some("is it installed on that node?"),
-        ),
-        SpawnError::Exec { program, source } => {
-            failure(FailureKind::NotExecutable, format!("{program}: {source}"), None)
-        }
-        SpawnError::Other(e) => other(e),
-    }
-}
-
-fn other(error: &io::Error) -> Failure {
-    failure(
-        FailureKind::Other,
-        format!("the program was not started: {error}"),
-        None,
-    )
 }
 
 fn tell(stream: &UnixStream, reply: &Reply) -> Result<(), Failure> {

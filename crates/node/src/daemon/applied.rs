@@ -62,6 +62,16 @@ pub(super) fn note(config: &NodeConfig, init_pid: i32) -> io::Result<()> {
     fs::rename(new, record)
 }
 
+/// The keys of [`awaiting_reboot`].
+pub(super) fn keys_awaiting_reboot(config: &NodeConfig) -> Vec<String> {
+    let all = Applied::read(config).map(|applied| changes(&applied.nest, config));
+    all.into_iter()
+        .flatten()
+        .filter(|change| change.needs_nest)
+        .map(|change| change.key)
+        .collect()
+}
+
 /// The settings that differ from those of the running nest.
 pub fn awaiting_reboot(file: &ConfigFile) -> Vec<Finding> {
     let Some(applied) = Applied::read(&file.config) else {

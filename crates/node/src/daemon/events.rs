@@ -123,7 +123,7 @@ fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
     // The order matters. A run that is just being started is registered first, and then looks for its end here.
     node.exits.reaped(pid, status);
     if let Some(run) = node.runs.of(pid) {
-        node.run_ended(&run, pid, status);
+        node.launcher.ended(&run, pid, status);
     }
 }
 

@@ -1,9 +1,9 @@
 //! What users have said about their runs: a name, and where the program may be.
 //!
-//! The home of a program keeps its labels, with init, until the program ends.
+//! The [catalog](crate::catalog) has them at a program's home, and on the node where it runs.
 
 use super::Directory;
-use crate::failure::{failure, nest_failure};
+use crate::failure::failure;
 use crate::peers::{Services, request};
 use dunlin_nest::Record;
 use dunlin_proto::control::{Failure, FailureKind, Labels};
@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-/// The longest name. Init keeps all of them in memory.
+/// The longest name.
 const MAX_WORD_BYTES: usize = 64;
 
-/// The labels of one program, as init keeps them.
+/// The labels of one program, as init has kept them for release 0.1.0.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Labelled {
     pid: Pid,
@@ -28,7 +28,7 @@ impl Record for Labelled {
     const VERSION: u16 = 1;
 }
 
-/// Asks a node for the labels of all programs whose home it is.
+/// Asks a node for the labels of the programs that run there, or whose home it is.
 #[derive(Debug, Serialize, Deserialize)]
 struct GetLabels;
 
@@ -36,43 +36,41 @@ request!(GetLabels, "labels", Vec<(Pid, Labels)>);
 
 impl Directory {
     pub(super) fn serve_labels(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |directory, _, GetLabels| {
-            directory.labels_here().map_err(nest_failure)
-        });
+        services.add(self, |directory, _, GetLabels| Ok(directory.catalog.labels()));
     }
 
-    /// Remembers the labels of a program that was started here.
-    pub fn label(&self, pid: Pid, labels: &Labels) -> io::Result<()> {
-        if *labels == Labels::default() {
-            return Ok(());
+    /// Gives rows to the restored runs that have none: release 0.1.0 has started them, or the last daemon died just then.
+    pub fn adopt_runs(&self, first_processes: &[Pid]) -> io::Result<()> {
+        let shelf = self.nest.shelf::<Labelled>();
+        let runs = first_processes
+            .iter()
+            .filter_map(|pid| Some((*pid, self.runs.of(*pid)?)));
+        for (pid, run) in runs.filter(|(_, run)| self.catalog.get(run.id()).is_none()) {
+            let labels = shelf.get(pid)?.map(|entry| entry.record.labels).unwrap_or_default();
+            let name = self.proc.program(pid)?.map(|program| program.name.into_bytes());
+            self.catalog
+                .add(&self.catalog.new_row(&run, pid, name.as_slice(), labels), true);
         }
-        let labelled = Labelled {
-            pid,
-            labels: labels.clone(),
-        };
-        self.nest.shelf::<Labelled>().keep(pid, &labelled, &[])
+        shelf.keys()?.iter().try_for_each(|key| shelf.forget(key))
     }
 
-    /// Forgets the labels of a program that has ended.
-    pub fn unlabel(&self, pid: Pid) {
-        if let Err(error) = self.nest.shelf::<Labelled>().forget_soon(pid) {
-            tracing::warn!(%pid, %error, "the labels of a program that has ended are not forgotten");
-        }
-    }
-
-    fn labels_here(&self) -> io::Result<Vec<(Pid, Labels)>> {
-        let all = self.nest.shelf::<Labelled>().all()?;
-        let labelled = all.into_iter().map(|entry| (entry.record.pid, entry.record.labels));
-        Ok(labelled.collect())
-    }
-
-    /// The labels of all programs of the cluster, as far as their homes answer.
-    pub fn labels(&self) -> io::Result<BTreeMap<Pid, Labels>> {
+    /// The labels of all programs of the cluster, as far as the nodes answer.
+    pub fn labels(&self) -> BTreeMap<Pid, Labels> {
         let (others, _) = self.peers.survey(&GetLabels);
-        Ok(others.into_iter().flatten().chain(self.labels_here()?).collect())
+        others.into_iter().flatten().chain(self.catalog.labels()).collect()
     }
 
-    /// Checks the labels of a new program: that init can keep them, and that no other program of the cluster has the name.
+    /// The names of programs and services.
+    pub fn names(&self) -> BTreeSet<String> {
+        let services = self.peers.members.table().register.services.clone().into_keys();
+        self.labels()
+            .into_values()
+            .filter_map(|labels| labels.name)
+            .chain(services)
+            .collect()
+    }
+
+    /// Checks the labels of a new program: that they are names, and that no other program of the cluster has the name.
     pub fn accept(&self, wanted: &Labels) -> Result<(), Failure> {
         for word in [&wanted.name, &wanted.apart].into_iter().flatten() {
             let is_plain = |c: char| c.is_alphanumeric() || "-_.".contains(c);
@@ -85,7 +83,15 @@ impl Directory {
             }
         }
         let Some(name) = &wanted.name else { return Ok(()) };
-        let labels = self.labels().map_err(nest_failure)?;
+        if self.peers.members.table().register.services.contains_key(name) {
+            let hint = format!("choose another name, or give `dunlin stop {name}` first");
+            return Err(failure(
+                FailureKind::Invalid,
+                format!("a service is called {name} already"),
+                Some(&hint),
+            ));
+        }
+        let labels = self.labels();
         match labels.iter().find(|(_, labels)| labels.name.as_ref() == Some(name)) {
             None => Ok(()),
             Some((pid, _)) => Err(failure(
@@ -98,7 +104,7 @@ impl Directory {
 
     /// The names of the nodes that have programs of a group.
     pub fn nodes_of_group(&self, group: &str) -> io::Result<BTreeSet<String>> {
-        let labels = self.labels()?;
+        let labels = self.labels();
         let is_of_group = |pid: &Pid| {
             labels
                 .get(pid)

@@ -1,9 +1,11 @@
 //! The kinds of events, and how each is told.
 
 use dunlin_cluster::lease::DEAD;
+use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::time::Duration;
 
 /// A process that an event is about.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -27,6 +29,22 @@ pub enum What {
     Silent(String),
     /// The voters have called a node dead.
     Dead(String),
+    /// A node has shut down in order.
+    Off(String),
+    /// A process has moved from this node to that one, with so many others, and this freeze.
+    Moved(Program, String, usize, Duration),
+    /// The first process of a detached run has ended here.
+    Exited(Program, ExitStatus),
+    /// A service was started again.
+    Restarted(Program),
+    /// The service with this name and user could not be started, for this reason.
+    Unstarted(String, u32, String),
+    /// Nothing depends on this node any more.
+    Drained,
+    /// This node takes programs in again.
+    Undrained,
+    /// A process gets SIGTERM, because this node shuts down and it could not leave, for this reason.
+    Terminated(Program, String),
     /// A node has left the cluster, or was removed.
     Removed(String),
     /// Another node was started anew before it was called dead.
@@ -74,6 +92,8 @@ pub(super) struct Facts<'a> {
     /// The other node that it is about.
     pub about: Option<&'a String>,
     pub program: Option<&'a Program>,
+    /// The only user beside root who is told of it.
+    pub uid: Option<u32>,
 }
 
 impl What {
@@ -83,6 +103,14 @@ impl What {
             What::Admitted(node) => ("admitted", false, Some(node), None),
             What::Silent(node) => ("silent", true, Some(node), None),
             What::Dead(node) => ("dead", true, Some(node), None),
+            What::Off(node) => ("off", false, Some(node), None),
+            What::Moved(program, node, ..) => ("moved", false, Some(node), Some(program)),
+            What::Exited(program, _) => ("exited", false, None, Some(program)),
+            What::Restarted(program) => ("restarted", false, None, Some(program)),
+            What::Unstarted(..) => ("unstarted", false, None, None),
+            What::Drained => ("drained", false, None, None),
+            What::Undrained => ("undrained", false, None, None),
+            What::Terminated(program, _) => ("terminated", true, None, Some(program)),
             What::Removed(node) => ("removed", false, Some(node), None),
             What::Reborn(node) => ("reborn", true, Some(node), None),
             What::Rebooted => ("rebooted", true, None, None),
@@ -103,6 +131,10 @@ impl What {
             is_warning,
             about,
             program,
+            uid: match self {
+                What::Unstarted(_, uid, _) => Some(*uid),
+                _ => program.map(|program| program.uid),
+            },
         }
     }
 }
@@ -128,6 +160,31 @@ impl fmt::Display for What {
                 DEAD.as_secs()
             ),
             What::Dead(node) => write!(f, "{node} is dead, by a vote: what ran there is lost"),
+            What::Off(node) => write!(f, "{node} has shut down in order"),
+            What::Moved(program, node, others, freeze) => {
+                let others = if *others > 0 {
+                    format!(" with {others} more")
+                } else {
+                    String::new()
+                };
+                write!(
+                    f,
+                    "{program} has moved to {node}{others}, stopped for {:.1} ms",
+                    freeze.as_secs_f64() * 1e3
+                )
+            }
+            What::Exited(program, ExitStatus::Code(code)) => write!(f, "{program} has exited with {code}"),
+            What::Exited(program, ExitStatus::Signal { signal, .. }) => {
+                write!(f, "{program} was killed by signal {signal}")
+            }
+            What::Exited(program, ExitStatus::Unknown) => write!(f, "{program} has ended"),
+            What::Restarted(program) => {
+                write!(f, "the service {} runs again, as process {}", program.name, program.pid)
+            }
+            What::Unstarted(name, _, why) => write!(f, "the service {name} does not start: {why}"),
+            What::Drained => write!(f, "this node is drained: nothing depends on it"),
+            What::Undrained => write!(f, "this node takes programs in again"),
+            What::Terminated(program, why) => write!(f, "{program} gets SIGTERM, because this node shuts down: {why}"),
             What::Removed(node) => write!(f, "{node} has left the cluster, or was removed"),
             What::Reborn(node) => write!(f, "{node} was started anew: what ran there before is lost"),
             What::Rebooted => write!(f, "this node was started anew: what ran here before is lost"),

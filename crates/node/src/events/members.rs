@@ -14,6 +14,7 @@ pub(super) fn changes(before: &Members, now: &Members) -> Vec<What> {
         let name = node.name.clone();
         match find(before, node.slot).map(|old| old.is_away) {
             None => Some(What::Joined(name)),
+            Some(false) if now.register.off.contains(&node.slot) => Some(What::Off(name)),
             Some(false) if node.is_away => Some(What::Dead(name)),
             Some(true) if !node.is_away => Some(What::Admitted(name)),
             Some(_) => None,

@@ -4,6 +4,7 @@
 //! of [`Parts::new`], and name none of them. Each method does nothing by default.
 
 mod caches;
+mod catalog;
 mod locks;
 mod relays;
 mod segments;
@@ -41,6 +42,7 @@ impl Parts {
     pub(super) fn new(basics: &Basics, needs: &Needs, router: &Arc<Router>) -> Parts {
         Parts(vec![
             Box::new(caches::CachesPart::new(basics)),
+            Box::new(catalog::CatalogPart::new(basics, needs)),
             Box::new(streams::StreamsPart::new(needs)),
             Box::new(relays::RelaysPart::new(needs)),
             Box::new(sockets::SocketsPart::new(basics, needs)),

@@ -19,7 +19,7 @@ impl SharedPaths {
     }
 
     /// Whether an absolute path without links is below a shared directory.
-    fn contains(&self, path: &Path) -> bool {
+    pub fn contains(&self, path: &Path) -> bool {
         self.listed.iter().chain(&self.nfs).any(|top| path.starts_with(top))
     }
 

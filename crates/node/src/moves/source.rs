@@ -21,6 +21,7 @@ mod working_set;
 use crate::basics::Basics;
 use crate::config::NodeConfig;
 use crate::ends::Ends;
+use crate::events::Events;
 use crate::home::Home;
 use crate::memory::shared::{SharedPlace, open_served};
 use crate::memory::{Arrivals, Keepers};
@@ -57,6 +58,7 @@ pub struct Mover {
     config: Arc<NodeConfig>,
     nest: Nest,
     peers: Arc<Peers>,
+    events: Arc<Events>,
     exits: Arc<Exits>,
     hidden: Arc<Hidden>,
     surrogates: Arc<Surrogates>,
@@ -95,6 +97,7 @@ impl Mover {
             config: basics.config.clone(),
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
+            events: basics.events.clone(),
             exits: basics.exits.clone(),
             hidden: basics.hidden.clone(),
             surrogates: basics.surrogates.clone(),

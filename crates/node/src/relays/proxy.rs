@@ -10,7 +10,7 @@ use super::transfer::reopen;
 use crate::watcher::{Watcher, readiness};
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::{Holder, Inode, Original, Role};
-use dunlin_proto::ids::SegmentId;
+use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_proto::stream::StreamRef;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use rustix::event::PollFlags;
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Instant;
 
 pub(super) const ENDED: &str = "its relay has just ended";
@@ -34,6 +34,9 @@ struct KeptProxy {
     segments: BTreeSet<SegmentId>,
     #[serde(default)]
     stream: Option<StreamRef>,
+    /// See [`Proxy::far_node`].
+    #[serde(default)]
+    logger: Option<Slot>,
 }
 
 impl Record for KeptProxy {
@@ -54,6 +57,10 @@ pub(super) struct Proxy {
     pub has_news: AtomicBool,
     /// Whether output may have left the proxy that has not reached the original.
     pub is_sending: AtomicBool,
+    /// Whether its run is spread, so that the output is to be logged on this node.
+    pub is_spread: AtomicBool,
+    /// This node, once that is so.
+    logger: OnceLock<Slot>,
     /// The segments whose pages wait for the output.
     segments: Mutex<BTreeSet<SegmentId>>,
     flushes: Mutex<Flushes>,
@@ -85,6 +92,7 @@ impl Proxy {
             near,
             segments: BTreeSet::new(),
             stream,
+            logger: None,
         };
         let proxy = Proxy::of(record, (Buffers::new()?, far))?;
         proxy.keep(nest)?;
@@ -108,6 +116,8 @@ impl Proxy {
             buffers,
             has_news: AtomicBool::new(false),
             is_sending: AtomicBool::new(true),
+            is_spread: AtomicBool::new(false),
+            logger: record.logger.map_or_else(OnceLock::new, OnceLock::from),
             segments: Mutex::new(record.segments),
             flushes: Mutex::default(),
             flushed: Condvar::new(),
@@ -123,10 +133,32 @@ impl Proxy {
             near: self.near,
             segments: lock(&self.segments).clone(),
             stream: self.stream,
+            logger: self.logger.get().copied(),
         };
         match *is_closed {
             true => Ok(()),
             false => nest.shelf().keep(self.id, &record, &self.buffers.parts(&self.far)),
+        }
+    }
+
+    /// The node that has the other side of the relay.
+    pub fn far_node(&self) -> Slot {
+        self.logger.get().copied().unwrap_or(self.original.origin)
+    }
+
+    /// Ends the relay to the origin, which has all that was sent. The next exchange opens one to this node.
+    pub fn turn_here(&self, relays: &Relays) {
+        let origin = self.far_node();
+        if self.logger.set(relays.peers.own()).is_ok() {
+            crate::failure::log("recording a spread run", self.keep(&relays.nest));
+            self.tell_closed(relays, origin);
+        }
+    }
+
+    /// If this is lost, the node finds out by its next check.
+    fn tell_closed(&self, relays: &Relays, node: Slot) {
+        if !relays.peers.is_dead(node) {
+            let _ = relays.peers.ask(node, &CloseRelay { id: self.id });
         }
     }
 
@@ -136,10 +168,7 @@ impl Proxy {
         if let Err(error) = relays.nest.shelf::<KeptProxy>().forget(self.id) {
             tracing::error!(%error, "init keeps a relayed descriptor open");
         }
-        // If this is lost, the origin finds out by its next check.
-        if !relays.peers.is_dead(self.original.origin) {
-            let _ = relays.peers.ask(self.original.origin, &CloseRelay { id: self.id });
-        }
+        self.tell_closed(relays, self.far_node());
         lock(&relays.proxies).remove(&self.id);
         self.end_flush(u64::MAX, Some(ENDED));
     }

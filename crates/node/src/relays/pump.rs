@@ -63,7 +63,13 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
     let (mut pump, mut inspector) = (new_pump(), Inspector::default());
     let (mut pause, mut has_failed) = (MIN_PAUSE, false);
     while let Some(relays) = relays.upgrade() {
-        if proxy.stream.is_some() && relays.peers.is_dead(proxy.original.origin) {
+        let is_dead = relays.peers.is_dead(proxy.far_node());
+        if (is_dead || !proxy.is_sending.load(SeqCst)) && proxy.is_spread.swap(false, SeqCst) {
+            proxy.turn_here(&relays);
+            pump = new_pump();
+            continue;
+        }
+        if proxy.stream.is_some() && is_dead {
             if !streams::outlive_origin(&relays, proxy) {
                 return proxy.close(&relays);
             }
@@ -85,7 +91,7 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
         let may_close = role == Role::Listener && programs.flushed_at.elapsed() < CHECK_EVERY;
         match next {
             Ok(Next::Now) => pause = MIN_PAUSE,
-            Ok(Next::OnChange) if !may_close => _ = proxy.watcher.wait(CHECK_EVERY),
+            Ok(Next::OnChange) if !may_close && !proxy.is_spread.load(SeqCst) => _ = proxy.watcher.wait(CHECK_EVERY),
             Ok(Next::Soon | Next::OnChange) => {
                 proxy.watcher.wait(pause);
                 pause = MAX_PAUSE.min(pause * 2);
@@ -157,7 +163,7 @@ impl PumpHost for Host<'_> {
     }
 
     fn ask(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>> {
-        let (peers, origin) = (&self.relays.peers, self.proxy.original.origin);
+        let (peers, origin) = (&self.relays.peers, self.proxy.far_node());
         let ask = || peers.ask(origin, request).map_err(io::Error::other);
         let Some(stream) = self.proxy.stream else {
             return if peers.is_dead(origin) { Ok(None) } else { ask() };

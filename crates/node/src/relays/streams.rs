@@ -11,8 +11,8 @@ use super::{CHECK_EVERY, Relays};
 use crate::peers::{LOOK_WITHIN, PeerError};
 use crate::watcher::readiness;
 use dunlin_process::relaying::{Holder, Inode, Original, Role};
-use dunlin_proto::ids::Slot;
-use dunlin_proto::stream::StreamRef;
+use dunlin_proto::ids::{RunId, Slot};
+use dunlin_proto::stream::{StreamKind, StreamRef};
 use dunlin_sys::mutex::lock;
 use rustix::buffer::spare_capacity;
 use rustix::event::PollFlags;
@@ -91,6 +91,16 @@ impl Relays {
     /// Keeps an end of a run's pipe for the node that has asked.
     pub(crate) fn export_stream(&self, node: Slot, request: &OpenStream, fd: OwnedFd) -> io::Result<()> {
         RelayExport::open_stream(self, node, request, fd)
+    }
+
+    /// Has the output of these spread runs logged on this node, from the next byte on that their origins do not have.
+    pub(crate) fn log_here(&self, runs: &BTreeSet<RunId>) {
+        let is_output =
+            |it: StreamRef| runs.contains(&it.run) && matches!(it.stream, StreamKind::Stdout | StreamKind::Stderr);
+        for proxy in self.proxies(|proxy| proxy.stream.is_some_and(is_output) && proxy.far_node() != self.peers.own()) {
+            proxy.is_spread.store(true, SeqCst);
+            proxy.wake();
+        }
     }
 
     /// The stream that the proxy with this inode number carries.

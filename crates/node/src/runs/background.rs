@@ -4,7 +4,7 @@
 //! the rest of the output then goes to the run's log.
 
 use crate::runs::Owner;
-use crate::runs::logs::{Log, Logs};
+use crate::runs::logs::{Log, Logs, Piece};
 use crate::runs::outbox::Drain;
 use dunlin_proto::control::Reply;
 use dunlin_proto::ids::{Pid, RunId};
@@ -56,8 +56,12 @@ impl Drain for Background {
         if self.caller.put(reply.clone()).is_ok() || reply == Reply::Done {
             return Ok(());
         }
-        let pid = self.pid.get().ok_or(io::ErrorKind::NotFound)?;
-        let log = self.logs.resume(self.run.nonce, *pid, self.owner.uid)?;
+        let piece = Piece {
+            pid: *self.pid.get().ok_or(io::ErrorKind::NotFound)?,
+            nonce: self.run.nonce,
+            since_ms: 0,
+        };
+        let log = self.logs.resume(piece, self.owner.uid)?;
         self.log.insert(log).put(reply)
     }
 }

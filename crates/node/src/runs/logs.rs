@@ -1,12 +1,15 @@
-//! Stores the output of detached runs in files, one for each run, with both outputs in the order in which they came.
+//! Stores the output of detached runs in files, with both outputs in the order in which they came. A file is a
+//! [`Piece`] of a log.
 //!
 //! Only root can open the files: users read their logs through the daemon, and cannot write them. A run's log has at
 //! most [`MAX_RUN_BYTES`], and the logs of one user about [`MAX_USER_BYTES`] together. Beyond that the oldest output is
 //! removed. A log is never removed while it is written. When a PID is used again, it gets a new log.
 
 mod file;
+mod pieces;
 
 pub use file::{Log, Reader};
+pub use pieces::{Piece, PieceRow};
 
 use crate::ticker;
 use dunlin_proto::ids::Pid;
@@ -35,10 +38,13 @@ const SWEEP_AFTER: Duration = Duration::from_secs(3600);
 #[derive(Debug)]
 pub struct Logs {
     directory: PathBuf,
-    /// The logs that are being written, by the nonces of their runs.
-    growing: Mutex<BTreeMap<u64, Arc<Growth>>>,
+    /// The logs that are being written, by their keys.
+    growing: Mutex<BTreeMap<Key, Arc<Growth>>>,
     myself: Weak<Logs>,
 }
+
+/// The nonce of a piece's run, and when the piece was begun.
+type Key = (u64, u64);
 
 /// A log file.
 struct Kept {
@@ -46,7 +52,7 @@ struct Kept {
     uid: u32,
     bytes: u64,
     pid: Option<Pid>,
-    nonce: u64,
+    key: Key,
     path: PathBuf,
 }
 
@@ -92,67 +98,54 @@ impl Logs {
             .append(true)
             .create_new(true)
             .mode(0o600)
-            .open(self.path(None, nonce))?;
+            .open(self.path(None, (nonce, 0)))?;
         fchown(&file, Some(uid), Some(gid))?;
-        self.grow(file, nonce, uid)
+        self.grow(file, (nonce, 0), uid)
     }
 
     /// Gives the log of a run its PID. An older log of the same PID is removed, or loses the PID if it is still
     /// written.
     pub fn name(&self, nonce: u64, pid: Pid) -> io::Result<()> {
         self.retire(pid, nonce)?;
-        fs::rename(self.path(None, nonce), self.path(Some(pid), nonce))
+        fs::rename(self.path(None, (nonce, 0)), self.path(Some(pid), (nonce, 0)))
     }
 
     /// Removes the log of a run that was not started.
     pub fn discard(&self, nonce: u64) {
         // There may be no log.
-        let _ = fs::remove_file(self.path(None, nonce));
+        let _ = fs::remove_file(self.path(None, (nonce, 0)));
     }
 
-    /// Continues the log of a run, or creates one if the run had a caller, who has gone.
-    pub fn resume(&self, nonce: u64, pid: Pid, uid: u32) -> io::Result<Log> {
-        self.retire(pid, nonce)?;
+    /// Continues a piece of a log, or begins it.
+    pub fn resume(&self, piece: Piece, uid: u32) -> io::Result<Log> {
+        self.retire(piece.pid, piece.nonce)?;
         let file = OpenOptions::new()
             .append(true)
             .create(true)
             .mode(0o600)
-            .open(self.path(Some(pid), nonce))?;
+            .open(self.path_of(piece))?;
         fchown(&file, Some(uid), None)?;
-        self.grow(file, nonce, uid)
-    }
-
-    /// Opens the log of a PID for reading from the start. `None` if there is none.
-    pub fn read(&self, pid: Pid) -> io::Result<Option<Reader>> {
-        let Some(kept) = self.all()?.into_iter().find(|kept| kept.pid == Some(pid)) else {
-            return Ok(None);
-        };
-        let growth = lock(&self.growing).get(&kept.nonce).cloned();
-        match File::open(&kept.path) {
-            Ok(file) => Ok(Some(Reader::new(file, kept.nonce, growth))),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(e),
-        }
+        self.grow(file, (piece.nonce, piece.since_ms), uid)
     }
 
     /// The PID and the owner of the run with this nonce. `None` if it has no log under a PID.
     pub fn run_of(&self, nonce: u64) -> io::Result<Option<(Pid, u32)>> {
-        let kept = self.all()?.into_iter().find(|kept| kept.nonce == nonce);
+        let kept = self.all()?.into_iter().find(|kept| kept.key == (nonce, 0));
         Ok(kept.and_then(|kept| Some((kept.pid?, kept.uid))))
     }
 
-    fn grow(&self, file: File, nonce: u64, uid: u32) -> io::Result<Log> {
+    fn grow(&self, file: File, key: Key, uid: u32) -> io::Result<Log> {
         let log = Log::new(file, uid, self.myself.clone())?;
-        lock(&self.growing).insert(nonce, log.growth());
+        lock(&self.growing).insert(key, log.growth());
         Ok(log)
     }
 
     /// The PID belongs to a new run. Removes the old run's log, or takes the PID from it if it is still written.
     fn retire(&self, pid: Pid, nonce: u64) -> io::Result<()> {
         let earlier = self.all()?.into_iter();
-        for kept in earlier.filter(|kept| kept.pid == Some(pid) && kept.nonce != nonce) {
-            match lock(&self.growing).contains_key(&kept.nonce) {
-                true => fs::rename(&kept.path, self.path(None, kept.nonce))?,
+        for kept in earlier.filter(|kept| kept.pid == Some(pid) && kept.key.0 != nonce) {
+            match lock(&self.growing).contains_key(&kept.key) {
+                true => fs::rename(&kept.path, self.path(None, kept.key))?,
                 false => fs::remove_file(&kept.path)?,
             }
         }
@@ -164,7 +157,7 @@ impl Logs {
         let mut ended = self.all()?;
         let mut growing = lock(&self.growing);
         growing.retain(|_, growth| !growth.has_ended());
-        ended.retain(|kept| !growing.contains_key(&kept.nonce));
+        ended.retain(|kept| !growing.contains_key(&kept.key));
         drop(growing);
         let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
         for kept in ended.iter().rev() {
@@ -186,7 +179,7 @@ impl Logs {
         let growing = lock(&self.growing).clone();
         let (growing, ended): (Vec<_>, Vec<_>) = own
             .iter()
-            .partition(|kept| growing.get(&kept.nonce).is_some_and(|growth| !growth.has_ended()));
+            .partition(|kept| growing.get(&kept.key).is_some_and(|growth| !growth.has_ended()));
         for kept in ended {
             if bytes <= MAX_USER_BYTES {
                 return Ok(());
@@ -199,7 +192,7 @@ impl Logs {
             let all = lock(&self.growing).clone();
             growing
                 .iter()
-                .filter_map(|kept| all.get(&kept.nonce))
+                .filter_map(|kept| all.get(&kept.key))
                 .try_for_each(|growth| growth.keep_last(share))?;
         }
         Ok(())
@@ -209,9 +202,12 @@ impl Logs {
         all(&self.directory)
     }
 
-    fn path(&self, pid: Option<Pid>, nonce: u64) -> PathBuf {
+    fn path(&self, pid: Option<Pid>, (nonce, since_ms): Key) -> PathBuf {
         let pid = pid.map_or("run".into(), |pid| pid.to_string());
-        self.directory.join(format!("{pid}-{nonce:016x}"))
+        self.directory.join(match since_ms {
+            0 => format!("{pid}-{nonce:016x}"),
+            _ => format!("{pid}-{nonce:016x}-{since_ms}"),
+        })
     }
 }
 
@@ -233,11 +229,13 @@ fn all(directory: &Path) -> io::Result<Vec<Kept>> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
-        let Some((first, nonce)) = name.to_str().and_then(|name| name.split_once('-')) else {
+        let Some((first, rest)) = name.to_str().and_then(|name| name.split_once('-')) else {
             continue;
         };
         // The file may have been removed since.
-        let (Ok(nonce), Ok(data)) = (u64::from_str_radix(nonce, 16), entry.metadata()) else {
+        let (nonce, since_ms) = rest.split_once('-').unwrap_or((rest, "0"));
+        let (Ok(nonce), Ok(since_ms), Ok(data)) = (u64::from_str_radix(nonce, 16), since_ms.parse(), entry.metadata())
+        else {
             continue;
         };
         all.push(Kept {
@@ -245,11 +243,11 @@ fn all(directory: &Path) -> io::Result<Vec<Kept>> {
             uid: data.uid(),
             bytes: data.blocks() * 512,
             pid: first.parse().ok().map(Pid),
-            nonce,
+            key: (nonce, since_ms),
             path: entry.path(),
         });
     }
-    all.sort_by_key(|kept| (kept.last, kept.nonce));
+    all.sort_by_key(|kept| (kept.last, kept.key));
     Ok(all)
 }
 
@@ -261,4 +259,4 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

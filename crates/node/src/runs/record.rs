@@ -1,7 +1,7 @@
 //! The record of a run that init keeps for the next daemon.
 
 use dunlin_nest::Record;
-use dunlin_proto::ids::{Pid, RunId};
+use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::StreamKind;
 use serde::{Deserialize, Serialize};
 
@@ -35,11 +35,14 @@ pub struct RunRecord {
     pub sort: Sort,
     /// The streams whose ends are kept.
     pub streams: Vec<StreamKind>,
+    /// The origin of a spread run that this node logs, and when its piece of the log was begun.
+    #[serde(default)]
+    pub fostered: Option<(Slot, u64)>,
 }
 
 impl Record for RunRecord {
     const KIND: &'static str = "run";
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
 }
 
 /// The key of a run's record: its nonce, 16 hexadecimal digits.

@@ -2,6 +2,7 @@
 //!
 //! The caller of a run was lost with that daemon. So its input ends, and its output goes to a log.
 
+use crate::runs::logs::Piece;
 use crate::runs::outbox::{Drain, Outbox};
 use crate::runs::pipes::Pipes;
 use crate::runs::record::{RunRecord, UNKNOWN_PID};
@@ -49,7 +50,7 @@ impl Runs {
     fn restore_run(&self, Entry { key, record, fds, .. }: Entry<RunRecord>) -> io::Result<()> {
         let nonce = u64::from_str_radix(&key, 16).map_err(io::Error::other)?;
         let id = RunId {
-            origin: self.own,
+            origin: record.fostered.map_or(self.own, |(origin, _)| origin),
             nonce,
         };
         let pipes = self.logged_pipes(id, &record)?;
@@ -66,7 +67,10 @@ impl Runs {
     pub(super) fn logged_pipes(&self, id: RunId, record: &RunRecord) -> io::Result<Arc<Pipes>> {
         let drain: Box<dyn Drain> = match record.pid {
             UNKNOWN_PID => Box::new(Discard),
-            pid => Box::new(self.logs.resume(id.nonce, pid, record.uid)?),
+            pid => {
+                let (nonce, since_ms) = (id.nonce, record.fostered.map_or(0, |(_, since_ms)| since_ms));
+                Box::new(self.logs.resume(Piece { pid, nonce, since_ms }, record.uid)?)
+            }
         };
         let outbox = Outbox::start(drain, || {})?;
         outbox.release(None);
@@ -84,6 +88,8 @@ impl Runs {
             pid: Arc::new(OnceLock::from(record.pid)),
             owner,
             sort: record.sort,
+            has_caller: false,
+            fostered: record.fostered,
             pipes,
             abandoned: AtomicBool::new(false),
             ended: AtomicBool::new(record.ended),

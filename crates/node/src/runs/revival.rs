@@ -3,14 +3,21 @@
 //! A run that is not known here is over, and its writers get SIGPIPE; or it was lost with an earlier nest. The nonce of a
 //! run tells which. A revived run has no input, and its output goes on in its log. Without a log, the output is dropped.
 //! A terminal is not revived: it hangs up.
+//!
+//! Any node *fosters* a spread run in the same way, with a new piece of the log.
 
 use super::record::{RunRecord, Sort, UNKNOWN_PID};
 use super::{Run, Runs};
-use dunlin_proto::ids::RunId;
+use crate::events::unix_ms;
+use crate::ticker;
+use dunlin_proto::control::RunRow;
+use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamRef};
 use dunlin_sys::mutex::lock;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// How many bits of a nonce are random. The others are the mark.
 const RANDOM_BITS: u32 = 40;
@@ -26,6 +33,11 @@ impl NestMark {
         let digits = boot.get(..(u64::BITS - RANDOM_BITS) as usize / 4).unwrap_or_default();
         let boot = u64::from_str_radix(digits, 16).map_err(io::Error::other)?;
         Ok(NestMark(boot ^ u64::from(init_pid.unsigned_abs())))
+    }
+
+    /// The mark as it is stored.
+    pub fn number(self) -> u64 {
+        self.0
     }
 
     pub(super) fn put_on(self, random: u64) -> u64 {
@@ -45,8 +57,30 @@ impl Runs {
         }
     }
 
+    /// Opens an output of a spread run. It goes to a log of this node, for as long as a process here has it.
+    pub(crate) fn foster(&self, row: &RunRow, stream: StreamKind) -> io::Result<Option<OwnedFd>> {
+        const ENDS_WITHIN: Duration = Duration::from_secs(1);
+        let _reviving = lock(&self.reviving);
+        if let Some(near) = self.run(row.run).map_or(Ok(None), |run| run.pipes.open(stream))? {
+            return Ok(Some(near));
+        }
+        // Its last user has just left.
+        if !ticker::wait_until(ENDS_WITHIN, ENDS_WITHIN / 200, || self.run(row.run).is_none()) {
+            return Err(io::Error::other("the last piece of its log is not closed yet"));
+        }
+        let run = self.begin_anew(row.run, (row.pid, row.uid), Some((row.run.origin, unix_ms())))?;
+        let near = run.pipes.open(stream);
+        run.pipes.release();
+        near
+    }
+
     fn revive(&self, id: RunId) -> io::Result<Arc<Run>> {
         let (pid, uid) = self.logs.run_of(id.nonce)?.unwrap_or((UNKNOWN_PID, 0));
+        tracing::info!(%pid, "a run from before the reboot goes on");
+        self.begin_anew(id, (pid, uid), None)
+    }
+
+    fn begin_anew(&self, id: RunId, (pid, uid): (Pid, u32), fostered: Option<(Slot, u64)>) -> io::Result<Arc<Run>> {
         // No end of a first process will be reported to this nest, so the run lasts while its streams are used.
         let record = RunRecord {
             pid,
@@ -55,13 +89,12 @@ impl Runs {
             gid: 0,
             sort: Sort::Detached,
             streams: vec![StreamKind::Stdout, StreamKind::Stderr],
+            fostered,
         };
         let pipes = self.logged_pipes(id, &record)?;
         for stream in &record.streams {
             pipes.add(*stream)?;
         }
-        let run = self.take_up(id, &record, pipes)?;
-        tracing::info!(%pid, "a run from before the reboot goes on");
-        Ok(run)
+        self.take_up(id, &record, pipes)
     }
 }

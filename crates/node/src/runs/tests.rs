@@ -144,7 +144,7 @@ fn a_detached_run_writes_its_log_and_survives_the_daemon() {
     let runs = node.restart(&runs, &run);
     rustix::process::kill_process(child_pid.unwrap(), rustix::process::Signal::CONT).unwrap();
     end(&runs, &mut child);
-    let mut reader = runs.logs.read(pid).unwrap().unwrap();
+    let mut reader = logs::tests::only_piece(&runs.logs, pid);
     while reader.wait(Duration::from_secs(10)).unwrap() {}
     assert_eq!(reader.read().unwrap(), b"one\ntwo\n");
     assert!(node.store().labels().unwrap().is_empty());
@@ -203,7 +203,7 @@ fn a_caller_that_leaves_after_the_first_process_costs_the_others_nothing() {
     while !lock(&runs.runs).is_empty() {
         thread::yield_now();
     }
-    let mut reader = runs.logs.read(pid).unwrap().unwrap();
+    let mut reader = logs::tests::only_piece(&runs.logs, pid);
     while reader.wait(Duration::from_secs(10)).unwrap() {}
     assert_eq!(reader.read().unwrap(), b"late\n");
 }

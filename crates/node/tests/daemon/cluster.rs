@@ -68,6 +68,7 @@ fn commands_reach_processes_of_other_nodes() {
     let follower = one.ask(&Request::Logs {
         pid: child,
         follow: true,
+        tail: None,
     });
     let grandchild = Pid(follower.output_until("\n").trim().parse().unwrap());
     let waiter = one.ask(&Request::Wait { pid: grandchild });
@@ -100,6 +101,7 @@ fn programs_signal_programs_of_other_nodes() {
     let log = one.ask(&Request::Logs {
         pid: target,
         follow: true,
+        tail: None,
     });
     log.output_until("up\n");
     let bystander = two.run_detached(&["sleep", "1000"]);
@@ -172,7 +174,7 @@ fn every_node_sees_who_is_busy_and_who_sleeps() {
         load_of(loops).is_some_and(|cpu| cpu.used > 0 && cpu.wanted > 900)
     });
     until("the sleep", || load_of(sleeps).is_some_and(|cpu| cpu.wanted < 10));
-    let Reply::Nodes { rows, silent } = one.ask(&Request::Nodes).last() else {
+    let Reply::Nodes { rows, silent, .. } = one.ask(&Request::Nodes).last() else {
         panic!("no nodes");
     };
     assert_eq!(silent, Vec::<String>::new());

@@ -49,6 +49,7 @@ pub fn nodes<const N: usize>() -> [Node; N] {
             cpu: Default::default(),
             limits: Default::default(),
             network: None,
+            drain_seconds: None,
         };
         std::fs::create_dir_all(&config.state_dir).unwrap();
         config
@@ -206,7 +207,13 @@ impl Node {
 
     /// The whole log of a run that has ended or will.
     pub fn log_of(&self, pid: Pid) -> String {
-        self.ask(&Request::Logs { pid, follow: true }).outputs().0
+        self.ask(&Request::Logs {
+            pid,
+            follow: true,
+            tail: None,
+        })
+        .outputs()
+        .0
     }
 }
 
@@ -359,7 +366,11 @@ pub fn ask_role(args: &[String]) -> ExitCode {
     let request = match args[1].as_str() {
         "kill" => Request::Kill { pid, signal: 9 },
         "wait" => Request::Wait { pid },
-        "logs" => Request::Logs { pid, follow: false },
+        "logs" => Request::Logs {
+            pid,
+            follow: false,
+            tail: None,
+        },
         "token" => Request::Token,
         "renew" => Request::RenewKey,
         "leave" => Request::Leave,

@@ -69,7 +69,11 @@ fn output_and_end_of_a_moved_run_arrive() {
     let script = "import os,sys,time\ni=0\nwhile i<3000 or not os.path.exists(sys.argv[1]):\n \
         print(i,flush=True); time.sleep(0.0005); i+=1\nprint('end')\nsys.exit(5)";
     let pid = one.run_detached(&["python3", "-c", script, has_moved.to_str().unwrap()]);
-    let log = one.ask(&Request::Logs { pid, follow: true });
+    let log = one.ask(&Request::Logs {
+        pid,
+        follow: true,
+        tail: None,
+    });
     let mut seen = log.output_until("10\n");
     one.move_to(pid, "n2");
     std::fs::write(has_moved, "").unwrap();

@@ -150,10 +150,20 @@ fn a_detached_run_is_logged_shown_and_waited_for() {
             ("n1", "n1", 1, "root")
         );
         assert_eq!((row.threads, row.moves, row.pages_elsewhere.len()), (1, 0, 0));
-        let (out, _, last) = node.ask(&Request::Logs { pid, follow: false }).outputs();
+        let (out, _, last) = node
+            .ask(&Request::Logs {
+                pid,
+                follow: false,
+                tail: None,
+            })
+            .outputs();
         assert_eq!((out.as_str(), last), ("one\ntwo\n", Reply::Done));
     }
-    let follower = two.ask(&Request::Logs { pid, follow: true });
+    let follower = two.ask(&Request::Logs {
+        pid,
+        follow: true,
+        tail: None,
+    });
     let waiter = two.ask(&Request::Wait { pid });
     follower.output_until("two\n");
     assert_eq!(two.kill(pid, 9), Reply::Done);
@@ -163,7 +173,8 @@ fn a_detached_run_is_logged_shown_and_waited_for() {
         failure(
             two.ask(&Request::Logs {
                 pid: dunlin_proto::ids::Pid(65_537),
-                follow: true
+                follow: true,
+                tail: None
             })
             .last()
         ),

@@ -133,6 +133,7 @@ fn members() -> Arc<Membership> {
         next_key: None,
         is_away: false,
         entered: 0,
+        protocol: 0,
     };
     let table = Members {
         number: 1,

@@ -61,6 +61,7 @@ impl Rig {
             cpu: Default::default(),
             limits: Default::default(),
             network: None,
+            drain_seconds: None,
         });
         let configs: Vec<NodeConfig> = configs.collect();
         dunlin_node::members::introduce(&configs).unwrap();
@@ -113,10 +114,13 @@ impl Node {
         let relays = Relays::restore(&basics, exports, queues).unwrap();
         let arrivals = Arrivals::new(&basics);
         let relatives = Relatives::new(&basics, arrivals.clone());
-        let ends = Ends::new(&basics, arrivals.clone(), relatives.clone());
+        let catalog = dunlin_node::catalog::Catalog::open(&basics).unwrap();
+        let ends = Ends::new(&basics, catalog.clone(), arrivals.clone(), relatives.clone());
         let mut services = Services::default();
-        let runs = dunlin_node::streams::build(&basics, relays.clone(), &mut services).unwrap();
+        let runs = dunlin_node::streams::build(&basics, relays.clone(), catalog.clone(), &mut services).unwrap();
+        catalog.serve_peers(&mut services);
         let needs = Needs {
+            catalog,
             roots: dunlin_node::roots::FileRoots::restore(&basics, &std::env::current_exe().unwrap()).unwrap(),
             streams: runs.streams,
             terminals: runs.terminals,
@@ -192,6 +196,7 @@ impl Node {
                 argv: argv.iter().map(|a| a.as_bytes().to_vec()).collect(),
                 env: vec![b"PATH=/usr/bin:/bin".to_vec()],
                 mounts: None,
+                group: None,
                 cwd: b"/".to_vec(),
                 umask: 0o22,
                 uid: 0,

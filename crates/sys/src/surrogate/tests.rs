@@ -49,6 +49,7 @@ fn start(program: &OwnedFd) -> (i32, KillOnDrop) {
         argv: &argv,
         env: &[],
         mounts: None,
+        control_group: None,
         cwd: None,
         umask: None,
         owner: None,

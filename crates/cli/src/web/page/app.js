@@ -3,14 +3,14 @@
 // A card is lifted by dragging it, or by a click, a tap or the Enter key. Then each node says whether the program would
 // move there.
 
-import { byId, draw, element, title } from './view.js';
+import { byId, draw, drawEvents, drawOutput, element, title } from './view.js';
 
 const EVERY_MS = 1000;
 /** How far the pointer moves before a click becomes a drag, in pixels. */
 const DRAG_FROM = 6;
 const MOST_LOG = 100;
 
-let cluster = { nodes: [], processes: [], silent: [], balancing: 'off' };
+let cluster = { nodes: [], processes: [], silent: [], absent: [], balancing: 'off' };
 /** The program that is lifted: {pid, from, tree, verdicts by node}. */
 let lifted = null;
 const moving = new Map();
@@ -47,6 +47,7 @@ function say(text, isBad = false) {
 async function refresh() {
   try {
     cluster = await ask('GET', 'api/cluster');
+    drawEvents(await ask('GET', 'api/events'));
     byId('trouble').hidden = true;
   } catch (error) {
     byId('trouble').textContent = error.message;
@@ -55,8 +56,16 @@ async function refresh() {
   render();
 }
 
+/** Only a program of `dunlin run -d` has a log. */
+async function showLog() {
+  const current = lifted;
+  if (!current || byId('lift').hidden) return;
+  const log = await ask('GET', 'api/logs', { pid: current.pid }).catch(() => null);
+  if (lifted === current) drawOutput(log?.text);
+}
+
 async function keepFresh() {
-  if (!document.hidden) await refresh();
+  if (!document.hidden) await Promise.all([refresh(), showLog()]);
   setTimeout(keepFresh, EVERY_MS);
 }
 
@@ -110,6 +119,8 @@ async function lift(pid, { tree = false, isDragged = false } = {}) {
   byId('family').querySelector('span').textContent = `with its ${family === 1 ? 'descendant' : `${family} descendants`}`;
   byId('tree').checked = tree;
   byId('lift').hidden = isDragged;
+  drawOutput(null);
+  showLog();
   showVerdicts();
   try {
     current.verdicts = await ask('GET', 'api/verdicts', { pid, tree });

@@ -80,10 +80,12 @@ function setMeter(label, text, value, max) {
   Object.assign(meter, { max, high: max * 0.9, low: max * 0.7, value });
 }
 
-function drawNode(node, row) {
+const ABSENCES = { silent: 'does not answer', dead: 'dead', off: 'switched off', witness: 'witness: it only votes' };
+
+function drawNode(node, row, absence = 'silent') {
   node.classList.toggle('silent', !row);
-  node.querySelector('.drain').hidden = !row;
-  node.querySelector('.state').textContent = !row ? 'does not answer' : row.drained ? 'drained' : '';
+  node.querySelectorAll('.drain, .cpu, .memory').forEach((part) => { part.hidden = !row; });
+  node.querySelector('.state').textContent = !row ? ABSENCES[absence] : row.drained ? 'drained' : '';
   if (!row) return;
   node.querySelector('.drain').textContent = row.drained ? 'Take programs in again' : 'Drain';
   const { used, wanted } = row.cpu;
@@ -138,9 +140,27 @@ function drawLeft(item, process, pages) {
   card.querySelector('.facts').textContent = `${size(pages * PAGE_BYTES)} still go to ${process.node}`;
 }
 
-/** Draws everything. `moving` has the destinations of the moves that this page has begun, by PID. */
+/** Draws the events, the latest first. */
+export function drawEvents(events) {
+  const byKey = new Map(events.map((event) => [`${event.at_ms} ${event.node} ${event.text}`, event]).reverse());
+  reconcile(byId('events'), [...byKey.keys()], (key) => {
+    const { at_ms: at, node, text } = byKey.get(key);
+    return element('li', {}, element('time', { textContent: new Date(at).toLocaleString() }), ` ${node}: ${text}`);
+  });
+}
+
+/** Shows the end of a log, and follows it unless the reader has scrolled back. `null` hides it. */
+export function drawOutput(text) {
+  const output = byId('output');
+  const isAtEnd = output.hidden || output.scrollHeight - output.scrollTop - output.clientHeight < 2;
+  output.hidden = !text;
+  if (output.textContent !== (text ?? '')) output.textContent = text;
+  if (isAtEnd) output.scrollTop = output.scrollHeight;
+}
+
+/** Draws everything else. `moving` has the destinations of the moves that this page has begun, by PID. */
 export function draw(cluster, filter, moving) {
-  const names = [...cluster.nodes.map((row) => row.name), ...cluster.silent].sort();
+  const names = [...new Set([...cluster.nodes, ...cluster.absent].map((row) => row.name).concat(cluster.silent))].sort();
   const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
   const shown = cluster.processes.filter((process) => {
     const text = `${process.pid} ${process.user} ${process.name ?? ''} ${process.command} ${process.node}`.toLowerCase();
@@ -150,7 +170,7 @@ export function draw(cluster, filter, moving) {
   const focused = document.activeElement;
   reconcile(byId('nodes'), names, makeNode).forEach((node) => {
     const name = node.dataset.node;
-    drawNode(node, cluster.nodes.find((row) => row.name === name));
+    drawNode(node, cluster.nodes.find((row) => row.name === name), cluster.absent.find((row) => row.name === name)?.state);
     const here = shown.filter((process) => process.node === name);
     const gone = shown.filter((process) => process.pages_elsewhere[name]);
     const cards = new Map(here.slice(0, MOST_CARDS).map((process) => [`${process.pid}`, process]));

@@ -56,7 +56,7 @@ impl Examiner {
             failure(
                 FailureKind::NoProcess,
                 format!("process {pid} is not on this node"),
-                None,
+                Some("it has just moved or ended; `dunlin ps` tells"),
             )
         };
         if self.hidden.kind(pid).is_some() {

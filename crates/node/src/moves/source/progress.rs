@@ -1,5 +1,6 @@
 //! Measures a move at its source, and reports it to the one who asked for the move.
 
+use crate::events::{Program, What};
 use crate::failure::failure;
 use crate::memory::arrivals::GetDrain;
 use crate::moves::outcome::{MoveOutcome, Report, Reporter};
@@ -23,11 +24,14 @@ pub(crate) struct Errand {
     pub(super) sent_ahead: u32,
     /// Whether an attempt has found that no keeper can be made. `mode_reason` then says why.
     pub(super) is_keeperless: bool,
+    /// The process, as events name it.
+    program: Program,
 }
 
 impl Errand {
-    pub(super) fn new() -> Errand {
+    pub(super) fn new(program: Program) -> Errand {
         Errand {
+            program,
             asked: Instant::now(),
             mode_reason: None,
             sent_ahead: 0,
@@ -116,7 +120,17 @@ impl<'a> Progress<'a> {
     /// Reports that the processes have moved, once.
     pub(super) fn report_moved(&mut self, context: &Context, members: &[Pid]) {
         if !std::mem::replace(&mut self.is_reported, true) {
-            let reports = members.iter().map(|pid| self.report(context, *pid)).collect();
+            let reports = Vec::from_iter(members.iter().map(|pid| self.report(context, *pid)));
+            if let [first, others @ ..] = &reports[..] {
+                let (program, freeze) = (
+                    self.errand.program.clone(),
+                    Duration::from_secs_f64(first.freeze_ms / 1e3),
+                );
+                context
+                    .mover
+                    .events
+                    .record(&What::Moved(program, first.to.clone(), others.len(), freeze));
+            }
             let _ = self.reporter.send(Report::Outcome(MoveOutcome::Moved(reports)));
         }
     }

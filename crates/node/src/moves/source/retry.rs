@@ -14,6 +14,7 @@ use crate::moves::outcome::{MoveOutcome, Report};
 use crate::moves::source::Mover;
 use crate::moves::source::outgoing::Outgoing;
 use crate::moves::source::progress::Errand;
+use crate::processes::program;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use std::sync::Arc;
@@ -30,7 +31,7 @@ impl Mover {
         let mover = self.clone();
         let name = format!("moves-{}", request.pid);
         std::thread::Builder::new().name(name).spawn(move || {
-            let mut errand = Errand::new();
+            let mut errand = Errand::new(program(&mover.nest, request.pid));
             if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request, asker)).flatten() {
                 (request.mode, errand.mode_reason) = (choice.mode, Some(choice.reason));
             }

@@ -5,7 +5,7 @@
 //! sends them again.
 //!
 //! A gateway that is cut off from the other nodes gives the address up when it loses its lease, which is before another one
-//! takes it.
+//! takes it. One that is relieved while it lives keeps the address until the next has it. Both steer packets meanwhile.
 
 use crate::config::NodeConfig;
 use crate::events::{Events, What};
@@ -29,6 +29,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// How often the neighbours are told, and the pause in between. One frame may be lost.
 const ANNOUNCEMENTS: u32 = 3;
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(100);
+/// How long a living gateway waits for the next one. It is less than the time between the end of a lease and a death.
+const RELIEVED_WITHIN: Duration = Duration::from_millis(1500);
 /// The epoch of what a new gateway is told of connections. All other news is later.
 const OLDEST: u64 = 1;
 
@@ -38,11 +40,20 @@ struct ListFlows;
 
 request!(ListFlows, "flows", Vec<Endpoint>);
 
+/// Asks a node whether it has the outside address.
+#[derive(Debug, Serialize, Deserialize)]
+struct HasAddress;
+
+request!(HasAddress, "has outside address", bool);
+
 /// Registers the requests about the gateway and the paths between the nests.
 pub fn serve_peers(edge: &Edge, services: &mut Services) {
     if let Some(inner) = &edge.0 {
         outside::serve_peers(inner, services);
         paths::serve_peers(inner, services);
+        services.add(inner, |inner, _, HasAddress| {
+            Ok(Edge(Some(inner.clone())).has_outside_address())
+        });
         services.add(inner, |inner, _, ListFlows| {
             flows(&Edge(Some(inner.clone()))).map_err(nest_failure)
         });
@@ -50,7 +61,7 @@ pub fn serve_peers(edge: &Edge, services: &mut Services) {
 }
 
 /// The TCP connections of this nest with the world.
-fn flows(edge: &Edge) -> io::Result<Vec<Endpoint>> {
+pub fn flows(edge: &Edge) -> io::Result<Vec<Endpoint>> {
     let inside = edge.inside();
     let is_inside = |ip: IpAddr| inside.is_some_and(|inside| ip == inside.v4 || ip == inside.v6);
     let connections = edge.connections().map_err(io::Error::other)?.into_iter();
@@ -102,6 +113,11 @@ impl Inner {
         let (has, lacks): (Vec<IpAddr>, Vec<IpAddr>) = addresses.partition(|a| device.addresses.contains(a));
         let is_relieved = gateways.are_several() && nest.is_fenced()?;
         if gateways.present(&members) != Some(peers.own()) || is_relieved {
+            let is_in_order = !has.is_empty() && !is_relieved && members.is_living(peers.own());
+            if let Some(next) = gateways.present(&members).filter(|_| is_in_order) {
+                let has_it = || !matches!(peers.ask_within(next, &HasAddress, LOOK_EVERY), Ok(false));
+                ticker::wait_until(RELIEVED_WITHIN, ANNOUNCE_EVERY, has_it);
+            }
             for address in has {
                 devices::give_up(&device.name, address)?;
                 events.record(&What::NoGateway);
@@ -157,6 +173,17 @@ fn announce(device: &Device, addresses: &[IpAddr]) -> io::Result<()> {
 }
 
 impl Edge {
+    /// Whether a device of this machine has an outside address that dunlin can take away.
+    pub fn has_outside_address(&self) -> bool {
+        let Some(inner) = &self.0 else { return false };
+        let outside = lock(&inner.outside).clone();
+        let own = links::devices()
+            .unwrap_or_default()
+            .into_iter()
+            .flat_map(|device| device.addresses);
+        outside.is_managed(&inner.network) && own.into_iter().any(|it| outside.wanted.addresses.contains(&it))
+    }
+
     /// Removes what is known of the sockets of dead nodes. A node that returns tells of its sockets again.
     pub(crate) fn forget_dead(&self) -> Result<(), super::EdgeError> {
         let Some(inner) = &self.0 else { return Ok(()) };

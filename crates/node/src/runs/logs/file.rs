@@ -4,19 +4,19 @@
 //! Readers get a line that says where output is missing.
 
 use crate::runs::logs::{Logs, MAX_RUN_BYTES, lock};
-use crate::runs::outbox::Drain;
+use crate::runs::outbox::{Drain, PIECE_BYTES};
 use dunlin_proto::control::Reply;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::Duration;
 
-/// Old output is removed in pieces of this size. After as much new output, the total size of the user's logs is
+/// Old output is removed in steps of this size. After as much new output, the total size of the user's logs is
 /// checked.
-const PIECE: u64 = 1 << 20;
+const STEP: u64 = 1 << 20;
 
 /// What the writer and the readers of a log share.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl Log {
             uid,
             all,
             limit: MAX_RUN_BYTES,
-            look_at: end + PIECE,
+            look_at: end + STEP,
             is_losing: false,
             is_full: false,
         })
@@ -103,7 +103,7 @@ impl Log {
         self.growth.tell(|state| state.end = end);
         written?;
         if end >= self.look_at {
-            self.look_at = end + PIECE;
+            self.look_at = end + STEP;
             if let Err(e) = self.growth.keep_last(self.limit) {
                 self.is_full = true;
                 return Err(e);
@@ -143,10 +143,10 @@ impl Growth {
         lock(&self.state).has_ended
     }
 
-    /// Removes the oldest output until at most `bytes`, and a piece, are left.
+    /// Removes the oldest output until at most `bytes`, and a step, are left.
     pub(crate) fn keep_last(&self, bytes: u64) -> io::Result<()> {
         let mut state = lock(&self.state);
-        let start = state.end.saturating_sub(bytes) / PIECE * PIECE;
+        let start = state.end.saturating_sub(bytes) / STEP * STEP;
         if start > state.start {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             fallocate(&self.file, flags, 0, start)?;
@@ -182,16 +182,55 @@ impl Reader {
         }
     }
 
-    /// The user ID of the run's owner.
-    pub fn owner(&self) -> io::Result<u32> {
-        Ok(self.file.metadata()?.uid())
+    /// Where the next read begins.
+    pub fn position(&self) -> io::Result<u64> {
+        Ok(seek(&self.file, SeekFrom::Current(0))?)
+    }
+
+    /// Sets that.
+    pub fn set_position(&mut self, position: u64) -> io::Result<()> {
+        Ok(seek(&self.file, SeekFrom::Start(position)).map(drop)?)
+    }
+
+    /// Where so many of the last lines begin, and how many there are. An unfinished line counts.
+    pub fn last_lines(&self, wanted: u64) -> io::Result<(u64, u64)> {
+        let (end, first) = (
+            self.file.metadata()?.len(),
+            seek(&self.file, SeekFrom::Data(0)).unwrap_or(0),
+        );
+        if wanted == 0 || end == 0 {
+            return Ok((end, 0));
+        }
+        let (mut found, mut until, mut block) = (0, end - 1, vec![0; PIECE_BYTES]);
+        while until > first {
+            let start = until.saturating_sub(PIECE_BYTES as u64).max(first);
+            let block = &mut block[..(until - start) as usize];
+            self.file.read_exact_at(block, start)?;
+            for (at, _) in block.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
+                found += 1;
+                if found == wanted {
+                    return Ok((start + at as u64 + 1, found));
+                }
+            }
+            until = start;
+        }
+        Ok((0, found + 1))
+    }
+
+    /// Reads the next bytes that are kept, and returns them with their position.
+    pub fn read_kept(&mut self) -> io::Result<(u64, Vec<u8>)> {
+        let position = self.position()?;
+        let position = seek(&self.file, SeekFrom::Data(position)).unwrap_or(position);
+        let mut bytes = Vec::new();
+        (&self.file).take(STEP).read_to_end(&mut bytes)?;
+        Ok((position, bytes))
     }
 
     /// Reads the next bytes. The result is empty if there are none at present. If older output was removed, the result
     /// is a line that says so.
     pub fn read(&mut self) -> io::Result<Vec<u8>> {
         let position = seek(&self.file, SeekFrom::Current(0))?;
-        let mut bytes = vec![0; crate::runs::outbox::PIECE_BYTES];
+        let mut bytes = vec![0; PIECE_BYTES];
         let read = self.file.read(&mut bytes)?;
         bytes.truncate(read);
         // Check after reading, because what was there a moment ago may be a hole by now.

@@ -17,8 +17,14 @@ fn output(bytes: &[u8]) -> Reply {
     }
 }
 
+pub(crate) fn only_piece(logs: &Logs, pid: Pid) -> Reader {
+    let pieces = logs.pieces(Some(pid)).unwrap();
+    assert_eq!(pieces.len(), 1, "{pieces:?}");
+    logs.open_piece(pieces[0].piece).unwrap().unwrap()
+}
+
 fn read_all(logs: &Logs, pid: i32) -> Vec<u8> {
-    let mut reader = logs.read(Pid(pid)).unwrap().unwrap();
+    let mut reader = only_piece(logs, Pid(pid));
     let mut all = Vec::new();
     loop {
         let bytes = reader.read().unwrap();
@@ -36,7 +42,7 @@ fn a_log_is_followed_to_its_end() {
     let mut log = logs.create(1, 0, 0).unwrap();
     logs.name(1, Pid(129)).unwrap();
     log.put(output(b"one ")).unwrap();
-    let mut reader = logs.read(Pid(129)).unwrap().unwrap();
+    let mut reader = only_piece(&logs, Pid(129));
     let writer = std::thread::spawn(move || {
         for _ in 0..100 {
             log.put(output(b"more ")).unwrap();
@@ -56,7 +62,7 @@ fn a_log_is_followed_to_its_end() {
     }
     writer.join().unwrap();
     assert_eq!(seen, [b"one ".to_vec(), b"more ".repeat(100)].concat());
-    assert!(logs.read(Pid(130)).unwrap().is_none());
+    assert!(logs.pieces(Some(Pid(130))).unwrap().is_empty());
     fs::remove_dir_all(path).unwrap();
 }
 
@@ -68,7 +74,7 @@ fn the_oldest_output_goes_first_and_readers_are_told() {
     log.set_limit(2 << 20);
     logs.name(1, Pid(129)).unwrap();
     let line = |n: u32| format!("{n:0>1023}\n").into_bytes();
-    let mut early = logs.read(Pid(129)).unwrap().unwrap();
+    let mut early = only_piece(&logs, Pid(129));
     for n in 0..8 << 10 {
         log.put(output(&line(n))).unwrap();
     }
@@ -108,7 +114,7 @@ fn the_logs_of_a_user_fit_together() {
     drop(kept);
     drop(fill(200, 8));
     assert!(
-        of(8).all(|kept| kept.nonce != 101),
+        of(8).all(|kept| kept.key.0 != 101),
         "the oldest that is over goes first"
     );
     fs::remove_dir_all(path).unwrap();
@@ -126,7 +132,7 @@ fn what_is_old_goes_but_never_what_is_written() {
         file.set_modified(long_ago).unwrap();
     }
     logs.sweep().unwrap();
-    let left: Vec<u64> = logs.all().unwrap().iter().map(|kept| kept.nonce).collect();
+    let left: Vec<u64> = logs.all().unwrap().iter().map(|kept| kept.key.0).collect();
     assert_eq!(left, [1]);
     fs::remove_dir_all(path).unwrap();
 }
@@ -138,11 +144,20 @@ fn a_pid_that_is_given_out_anew_has_a_new_log() {
     let mut first = logs.create(1, 7, 7).unwrap();
     logs.name(1, Pid(129)).unwrap();
     first.put(output(b"first")).unwrap();
-    let mut second = logs.resume(2, Pid(129), 8).unwrap();
+    let mut second = logs
+        .resume(
+            Piece {
+                pid: Pid(129),
+                nonce: 2,
+                since_ms: 0,
+            },
+            8,
+        )
+        .unwrap();
     second.put(output(b"second")).unwrap();
     // A process that the first run has left in the background still writes.
     first.put(output(b" more")).unwrap();
     assert_eq!(read_all(&logs, 129), b"second");
-    assert_eq!(logs.read(Pid(129)).unwrap().unwrap().owner().unwrap(), 8);
+    assert_eq!(logs.pieces(Some(Pid(129))).unwrap()[0].uid, 8);
     fs::remove_dir_all(path).unwrap();
 }

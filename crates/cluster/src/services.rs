@@ -1,0 +1,130 @@
+//! Decides when and where a service starts again. See docs/design/services.md.
+//!
+//! The register names one instance and the node that starts it. Its *warden* is that node, or its heir. Only the warden
+//! has the voters name the next instance, and only when this one is over. So no two run at once.
+
+use crate::succession::Succession;
+use dunlin_proto::control::{ExitStatus, RunRow};
+use dunlin_proto::ids::Slot;
+use dunlin_proto::members::Members;
+use dunlin_proto::register::{Instance, Restart, Service};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The pause after the first early end. It doubles with each one.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// An instance that has run for so long has not ended early.
+const STABLE_AFTER: Duration = Duration::from_secs(30);
+
+/// What one node knows of an instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Testimony {
+    /// The number of the node's table of members.
+    pub table: u64,
+    /// The run, if the node has started it or has had its first process. An instance of the same service that is there takes its
+    /// place: a node may forget an end in a power cut, and start that instance again while the vote on the next one goes on.
+    pub run: Option<RunRow>,
+    /// Whether that process is there, or is arriving or leaving.
+    pub has_it: bool,
+}
+
+/// What all living nodes together know of an instance.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Fate {
+    /// A node has it.
+    Runs(RunRow),
+    /// No node has heard of it.
+    Unstarted,
+    /// It has ended. Without an [end](RunRow::end), it was lost with its node.
+    Over(RunRow),
+}
+
+/// What the warden does.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// Nothing.
+    Wait,
+    /// It starts the instance, once it has been the present one for so long.
+    Start(Duration),
+    /// It has the instance replaced. `None` ends the service.
+    Replace(Option<Service>),
+}
+
+/// The node that decides about a service.
+pub fn warden(service: &Service, table: &Members) -> Slot {
+    Succession::of(table).keeper(service.node)
+}
+
+/// Whether a node lives and takes programs in.
+pub fn is_open(table: &Members, node: Slot) -> bool {
+    table.is_living(node) && !table.register.drained.contains(&node)
+}
+
+/// `all` has an answer of each living node. `None` if one of them has another table than the warden.
+pub fn fate(table: &Members, all: &[Testimony]) -> Option<Fate> {
+    all.iter().all(|it| it.table == table.number).then_some(())?;
+    if let Some(run) = all.iter().filter(|it| it.has_it).find_map(|it| it.run.clone()) {
+        return Some(Fate::Runs(run));
+    }
+    let mut runs = all.iter().filter_map(|it| it.run.as_ref());
+    let Some(mut run) = runs.next().cloned() else {
+        return Some(Fate::Unstarted);
+    };
+    runs.for_each(|other| run.merge(other));
+    Some(Fate::Over(run))
+}
+
+/// The decision of the warden.
+pub fn verdict(service: &Service, table: &Members, fate: &Fate) -> Verdict {
+    match fate {
+        Fate::Runs(_) => Verdict::Wait,
+        Fate::Unstarted => match place(service, table) {
+            Some(place) if place == (service.node, service.files) => Verdict::Start(pause(service.failures)),
+            Some(_) => Verdict::Replace(Some(successor(service, table, service.failures))),
+            None => Verdict::Wait,
+        },
+        Fate::Over(run) => Verdict::Replace(match run.end.as_ref().filter(|_| !run.is_interrupted) {
+            Some(end) if end.status == ExitStatus::Code(0) && service.restart == Restart::OnFailure => None,
+            Some(end) if end.at_ms.saturating_sub(run.started_ms) < STABLE_AFTER.as_millis() as u64 => {
+                Some(after_failure(service, table))
+            }
+            _ => Some(successor(service, table, 0)),
+        }),
+    }
+}
+
+/// The successor of an instance that has ended early, or could not be started.
+pub fn after_failure(service: &Service, table: &Members) -> Service {
+    successor(service, table, service.failures.saturating_add(1))
+}
+
+/// The node that can start a service now, and the node of its file root.
+pub fn place(service: &Service, table: &Members) -> Option<(Slot, Slot)> {
+    let Service { node, files, .. } = *service;
+    let others = table.nodes.iter().map(|it| (it.slot, it.slot));
+    let mut places = [(node, files), (files, files)]
+        .into_iter()
+        .chain(others.filter(|_| service.is_portable));
+    places.find(|(node, files)| is_open(table, *node) && is_open(table, *files))
+}
+
+fn successor(service: &Service, table: &Members, failures: u32) -> Service {
+    let (node, files) = place(service, table).unwrap_or((service.files, service.files));
+    let instance = Instance {
+        number: service.instance.number + 1,
+        ..service.instance
+    };
+    Service {
+        instance,
+        node,
+        files,
+        failures,
+        ..service.clone()
+    }
+}
+
+fn pause(failures: u32) -> Duration {
+    let doubled = failures.checked_sub(1).map(|more| FIRST_PAUSE * (1 << more.min(16)));
+    doubled.unwrap_or_default().min(LONGEST_PAUSE)
+}

@@ -1,0 +1,276 @@
+//! A service on the nodes of the simulation, which are also drained at random.
+//!
+//! The promises:
+//! - No two instances run at once. One runs where its node holds a lease.
+//! - When the faults end, one instance runs, and the name has been in each view.
+
+use crate::voter::Voter;
+use crate::{CALM_STEPS, FAULTY_STEPS, Network, World};
+use dunlin_cluster::register::Amendment;
+use dunlin_cluster::services::{Testimony, Verdict, fate, verdict, warden};
+use dunlin_cluster::views::{successor, voters};
+use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
+use dunlin_proto::ids::{Pid, RunId, Slot};
+use dunlin_proto::register::{Instance, Restart, Service};
+use std::collections::BTreeMap;
+
+const NAME: &str = "web";
+
+/// What a node has of the service.
+#[derive(Default)]
+struct Host {
+    running: Option<Instance>,
+    rows: Vec<RunRow>,
+}
+
+struct Services {
+    world: World,
+    hosts: BTreeMap<Slot, Host>,
+    /// The requests that are on their way to a voter, and who has asked.
+    asked: Vec<(Slot, Amendment)>,
+    starts: u64,
+    /// Whether a warden takes the silence of a node for "it is not here".
+    is_hasty: bool,
+}
+
+fn amend(voter: &mut Voter, from: Slot, amendment: &Amendment, network: &mut Network) {
+    let Some(machine) = &mut voter.machine else { return };
+    let view = machine.view().clone();
+    let (mut nodes, mut changed) = (view.nodes.clone(), view.clone());
+    amendment
+        .apply((from, &view), &mut nodes, &mut changed.register)
+        .unwrap();
+    if changed != view {
+        machine.propose(network.now, successor(&changed, nodes));
+        voter.carry_out(network);
+    }
+}
+
+fn row(instance: Instance, node: Slot) -> RunRow {
+    RunRow {
+        run: RunId {
+            origin: node,
+            nonce: instance.number,
+        },
+        pid: Pid(129),
+        home: String::new(),
+        uid: 0,
+        user: String::new(),
+        command: String::new(),
+        labels: Labels::default(),
+        started_ms: 0,
+        is_detached: true,
+        instance: Some(instance),
+        is_spread: false,
+        is_interrupted: false,
+        end: None,
+    }
+}
+
+impl Services {
+    fn new(seed: u64, is_hasty: bool) -> Services {
+        let world = World::new(seed);
+        let hosts = world.nodes.keys().map(|slot| (*slot, Host::default())).collect();
+        Services {
+            world,
+            hosts,
+            asked: Vec::new(),
+            starts: 0,
+            is_hasty,
+        }
+    }
+
+    /// What the supervisor of a node does.
+    fn look(&mut self, own: Slot) {
+        let (node, network) = (&self.world.nodes[&own], &self.world.network);
+        let table = node.view.clone();
+        if node.machine.is_none() || !table.is_living(own) {
+            return;
+        }
+        let Some(service) = table.register.services.get(NAME) else {
+            let service = Service {
+                instance: Instance { service: 1, number: 0 },
+                node: own,
+                files: own,
+                is_portable: true,
+                restart: Restart::Always,
+                failures: 0,
+                uid: 0,
+                launch: String::new(),
+            };
+            return self.asked.push((own, Amendment::Add(NAME.into(), service)));
+        };
+        let testify = |slot: Slot| {
+            let (node, host) = (&self.world.nodes[&slot], &self.hosts[&slot]);
+            (node.machine.is_some() && (slot == own || !network.is_cut(own, slot))).then(|| Testimony {
+                table: node.view.number,
+                run: host
+                    .rows
+                    .iter()
+                    .find(|row| row.instance == host.running.or(Some(service.instance)))
+                    .cloned(),
+                has_it: host.running.is_some(),
+            })
+        };
+        let answers = table.nodes.iter().filter(|it| !it.is_away).map(|it| testify(it.slot));
+        let all: Option<Vec<_>> = answers.filter(|answer| answer.is_some() || !self.is_hasty).collect();
+        let Some(fate) = all
+            .and_then(|all| fate(&table, &all))
+            .filter(|_| warden(service, &table) == own)
+        else {
+            return;
+        };
+        match verdict(service, &table, &fate) {
+            Verdict::Wait => {}
+            Verdict::Replace(next) => self
+                .asked
+                .push((own, Amendment::Replace(service.instance, table.number, next))),
+            Verdict::Start(_) => {
+                let host = self.hosts.get_mut(&own).unwrap();
+                host.running = Some(service.instance);
+                host.rows.push(row(service.instance, own));
+                self.starts += 1;
+                // It has just spoken to all others.
+                self.world.nodes.get_mut(&own).unwrap().is_alone = false;
+            }
+        }
+    }
+
+    /// Brings any one request to any voter that its sender reaches.
+    fn deliver(&mut self) {
+        let at = self.world.network.rng.below(self.asked.len().max(1) as u64) as usize;
+        let Some((from, amendment)) = (at < self.asked.len()).then(|| self.asked.swap_remove(at)) else {
+            return;
+        };
+        let voters = voters(&self.world.nodes[&from].view);
+        let voter = self.world.network.rng.pick(&voters).unwrap();
+        if voter == from || !self.world.network.is_cut(from, voter) {
+            self.world
+                .on(voter, |voter, network| amend(voter, from, &amendment, network));
+        }
+    }
+
+    fn disturb(&mut self, slot: Slot, other: Slot) {
+        let (rng, now) = (&mut self.world.network.rng, self.world.network.now);
+        let host = self.hosts.get_mut(&slot).unwrap();
+        match rng.below(1000) {
+            0..10 => {
+                let instance = host.running.take();
+                for row in host.rows.iter_mut().filter(|row| row.instance == instance) {
+                    let (status, at_ms, node) = (ExitStatus::Code(1), 0, String::new());
+                    row.end = Some(RunEnd { status, at_ms, node });
+                }
+            }
+            10..13 => self.asked.push((slot, Amendment::Drained(rng.chance(300)))),
+            // A move needs both daemons, and both leases.
+            13..60 if !self.world.network.is_cut(slot, other) => {
+                let is_ready = |it: Slot| {
+                    let node = &self.world.nodes[&it];
+                    node.machine.is_some()
+                        && node.is_held(now)
+                        && node.view.is_living(slot)
+                        && node.view.is_living(other)
+                };
+                if let Some(instance) = host.running.take_if(|_| is_ready(slot) && is_ready(other)) {
+                    let host = self.hosts.get_mut(&other).unwrap();
+                    host.running = Some(instance);
+                    host.rows.push(row(instance, slot));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns how many instances run.
+    fn step(&mut self) -> usize {
+        let slots = Vec::from_iter(self.hosts.keys().copied());
+        let [slot, other] = [(); 2].map(|()| self.world.network.rng.pick(&slots).unwrap());
+        if !self.world.network.is_calm {
+            self.world.disturb();
+            self.disturb(slot, other);
+        }
+        for slot in std::mem::take(&mut self.world.rebooted) {
+            let host = self.hosts.get_mut(&slot).unwrap();
+            host.running = None;
+            // Rows are not synced.
+            host.rows.pop_if(|_| self.world.network.rng.chance(500));
+        }
+        self.world.step();
+        for (slot, host) in &mut self.hosts {
+            // A node ends its programs before it asks to be let in again.
+            host.running.take_if(|_| !self.world.nodes[slot].view.is_living(*slot));
+        }
+        if self.world.network.rng.chance(300) {
+            self.look(slot);
+        }
+        if self.world.network.rng.chance(200) {
+            self.deliver();
+        }
+        let runs = |(slot, host): &(&Slot, &Host)| {
+            host.running.is_some() && self.world.nodes[slot].is_held(self.world.network.now)
+        };
+        let running = Vec::from_iter(self.hosts.iter().filter(runs).map(|(slot, host)| (slot, host.running)));
+        assert!(running.len() <= 1, "two instances run: {running:?}");
+        running.len()
+    }
+
+    /// Returns how many instances were started.
+    fn run(mut self) -> u64 {
+        (0..FAULTY_STEPS).for_each(|_| _ = self.step());
+        self.world.network.is_calm = true;
+        self.world.network.cut.clear();
+        self.asked.clear();
+        let slots = Vec::from_iter(self.hosts.keys().copied());
+        for at in 0..CALM_STEPS {
+            for slot in slots.iter().filter(|_| at % 50 == 0) {
+                self.world.restart(*slot);
+                self.world.ask_around(*slot);
+                self.world.return_to(*slot);
+                if self.world.nodes[slot].view.register.drained.contains(slot) {
+                    self.asked.push((*slot, Amendment::Drained(false)));
+                }
+            }
+            if at % 500 == 499 {
+                self.world.vote_again(at);
+            }
+            let last = self.world.last_view();
+            let agree = self.world.nodes.values().all(|node| node.view.number == last);
+            if self.step() == 1 && agree {
+                let names = self
+                    .world
+                    .history
+                    .0
+                    .values()
+                    .map(|view| view.register.services.contains_key(NAME));
+                assert!(names.is_sorted(), "a view has lost the service");
+                return self.starts;
+            }
+        }
+        let (now, nodes) = (self.world.network.now, self.world.nodes.values());
+        let nodes = Vec::from_iter(nodes.map(|it| (it.view.number, it.is_held(now), self.hosts[&it.slot].running)));
+        panic!(
+            "the service does not run again: {nodes:?}\n{:?}",
+            self.world.history.0.last_key_value()
+        );
+    }
+}
+
+#[test]
+fn a_service_never_runs_twice_and_always_comes_back() {
+    let seeds = crate::seeds(300);
+    let count = seeds.end - seeds.start;
+    let starts = seeds.map(|seed| {
+        println!("DUNLIN_SEED={seed}");
+        Services::new(seed, false).run()
+    });
+    let starts: u64 = starts.sum();
+    println!("{count} clusters: {starts} starts");
+    assert!(starts > 2 * count, "{starts} starts");
+}
+
+/// Shows that the simulation would notice a warden that does not wait for a silent node.
+#[test]
+fn a_hasty_warden_is_caught() {
+    let is_caught = |seed| std::panic::catch_unwind(|| Services::new(seed, true).run()).is_err();
+    assert!((0..300).any(is_caught), "no seed shows it");
+}

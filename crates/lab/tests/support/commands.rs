@@ -1,0 +1,39 @@
+//! The command line, as a user's script calls it.
+
+use dunlin_lab::Lab;
+use dunlin_proto::ids::Pid;
+use serde_json::Value;
+
+/// The output of a command that must succeed.
+#[track_caller]
+pub fn must(lab: &Lab, arguments: &[&str]) -> String {
+    let output = lab.dunlin(arguments);
+    assert!(output.status.success(), "{arguments:?}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// The rows of a command that prints an array with `--json`.
+#[track_caller]
+pub fn rows(lab: &Lab, arguments: &[&str]) -> Vec<Value> {
+    serde_json::from_str(&must(lab, &[arguments, &["--json"]].concat())).expect("an array")
+}
+
+/// The texts of the events of this kind.
+#[track_caller]
+pub fn events(lab: &Lab, kind: &str) -> Vec<String> {
+    let lines = must(lab, &["events", "--json"]);
+    let all = lines
+        .lines()
+        .map(|line| serde_json::from_str::<Value>(line).expect("an event"));
+    let found = all.filter(|event| event["event"] == kind);
+    found
+        .map(|event| event["text"].as_str().expect("a text").into())
+        .collect()
+}
+
+/// Starts a script on a node by `run -d`, with further flags.
+#[track_caller]
+pub fn start(lab: &Lab, node: &str, flags: &[&str], script: &str) -> Pid {
+    let words = [&["--node", node, "run", "-d"], flags, &["--", "sh", "-c", script]].concat();
+    Pid(must(lab, &words).trim().parse().expect("a PID"))
+}

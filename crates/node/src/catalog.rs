@@ -1,0 +1,224 @@
+//! The runs that this node has started, or of which it has had a process: their names, users and ends.
+//!
+//! The row of a run travels with its processes, and each node keeps it on its disk. So a name lasts as long as its
+//! program, whichever nodes are off. A row is *bound* where its PID means its first process: in the nest that has started
+//! it, and in those to which that process has come.
+
+mod entries;
+
+pub use entries::remove_all;
+
+use crate::basics::Basics;
+use crate::config::NodeConfig;
+use crate::events::{Events, Program, What, unix_ms};
+use crate::peers::{Peers, Services, request};
+use crate::processes::{NestProc, user_name};
+use crate::runs::{NestMark, Run};
+use crate::surrogates::registry::{Hidden, HiddenKind};
+use crate::ticker;
+use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
+use dunlin_proto::ids::{Modulus, Pid, RunId, Slot};
+use dunlin_proto::peer::Caller;
+use dunlin_proto::register::Instance;
+use dunlin_sys::mutex::lock;
+use entries::Entries;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// How much of a command line is kept, in characters.
+const MAX_COMMAND: usize = 1000;
+const PRUNE_EVERY: Duration = Duration::from_secs(10);
+/// How many rows one answer has: the latest.
+const MOST_IN_ANSWER: usize = 5000;
+
+/// Gives a node rows. Those with `true` are bound there, because their first processes arrive.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AddRuns(pub Vec<(RunRow, bool)>);
+
+request!(AddRuns, "add runs", ());
+
+/// Asks a node for the rows that a caller may see. Those with `true` are of a process that runs there.
+#[derive(Debug, Serialize, Deserialize)]
+struct ListRuns(Caller);
+
+request!(ListRuns, "runs", Vec<(RunRow, bool)>);
+
+/// The rows of this node.
+pub struct Catalog {
+    config: Arc<NodeConfig>,
+    peers: Arc<Peers>,
+    events: Arc<Events>,
+    proc: Arc<NestProc>,
+    hidden: Arc<Hidden>,
+    entries: Mutex<Entries>,
+}
+
+impl Catalog {
+    /// Reads what is stored.
+    pub fn open(basics: &Basics) -> io::Result<Arc<Catalog>> {
+        let mark = NestMark::of(basics.nest.init_pid())?;
+        let catalog = Arc::new(Catalog {
+            config: basics.config.clone(),
+            peers: basics.peers.clone(),
+            events: basics.events.clone(),
+            proc: basics.proc.clone(),
+            hidden: basics.hidden.clone(),
+            entries: Mutex::new(Entries::read(&basics.config.disk_dir, mark.number())?),
+        });
+        ticker::repeat("catalog", &catalog, PRUNE_EVERY, |catalog| {
+            lock(&catalog.entries).prune(|pid| catalog.is_current(pid));
+            Some(PRUNE_EVERY)
+        })?;
+        Ok(catalog)
+    }
+
+    /// Registers the requests of other nodes.
+    pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
+        services.add(self, |catalog, _, AddRuns(rows)| {
+            rows.iter().for_each(|(row, binds)| catalog.add(row, *binds));
+            Ok(())
+        });
+        services.add(self, |catalog, _, ListRuns(caller)| Ok(catalog.list(caller)));
+    }
+
+    /// The row of a run that was just started here.
+    pub fn new_row(&self, run: &Run, pid: Pid, argv: &[Vec<u8>], labels: Labels) -> RunRow {
+        let words = Vec::from_iter(argv.iter().map(|word| String::from_utf8_lossy(word)));
+        RunRow {
+            run: run.id(),
+            pid,
+            home: self.config.name.clone(),
+            uid: run.owner().uid,
+            user: user_name(run.owner().uid),
+            command: words.join(" ").chars().take(MAX_COMMAND).collect(),
+            labels,
+            started_ms: unix_ms(),
+            is_detached: run.is_detached(),
+            instance: None,
+            is_spread: false,
+            is_interrupted: false,
+            end: None,
+        }
+    }
+
+    /// Merges a row with what is known here.
+    pub fn add(&self, row: &RunRow, binds: bool) {
+        lock(&self.entries).add(row, binds);
+    }
+
+    /// A process arrives. Its PID may have been that of another one, whose end only its home has heard of.
+    pub fn unbind(&self, pid: Pid) {
+        if !self.is_home_of(pid) {
+            lock(&self.entries).unbind(pid);
+        }
+    }
+
+    /// Notes that a process has ended on this node, if it is the first of a run.
+    pub fn ended(&self, pid: Pid, status: ExitStatus) {
+        if let Some(row) = self.end(pid, status, self.peers.own()).filter(|row| row.is_detached) {
+            self.events.record(&What::Exited(program_of(&row), status));
+        }
+    }
+
+    /// The same for any node. Returns the row if that is news.
+    pub fn end(&self, pid: Pid, status: ExitStatus, node: Slot) -> Option<RunRow> {
+        let mut entries = lock(&self.entries);
+        let (at_ms, node) = (unix_ms(), self.peers.name(node));
+        let row = RunRow {
+            end: Some(RunEnd { status, at_ms, node }),
+            ..entries.bound(pid)?.clone()
+        };
+        entries.add(&row, false);
+        Some(row)
+    }
+
+    /// The row of a run.
+    pub fn get(&self, run: RunId) -> Option<RunRow> {
+        lock(&self.entries).get(run.nonce).cloned()
+    }
+
+    /// The row of the run whose first process has this PID here.
+    pub fn bound(&self, pid: Pid) -> Option<RunRow> {
+        lock(&self.entries).bound(pid).cloned()
+    }
+
+    /// All rows.
+    pub fn rows(&self) -> Vec<RunRow> {
+        lock(&self.entries).rows().map(|(row, _)| row.clone()).collect()
+    }
+
+    /// The row of any instance of this one's service whose first process is here, or is arriving or leaving, with `true`. Else
+    /// the row of this instance.
+    pub fn instance(&self, instance: Instance) -> Option<(RunRow, bool)> {
+        let entries = lock(&self.entries);
+        let of_service = entries
+            .rows()
+            .filter(|(row, _)| row.instance.is_some_and(|it| it.service == instance.service));
+        let all = of_service.map(|(row, is_bound)| (row, is_bound && self.has(row.pid)));
+        let found = all.filter(|(row, has_it)| *has_it || row.instance == Some(instance));
+        let (row, has_it) = found.max_by_key(|(_, has_it)| *has_it)?;
+        Some((row.clone(), has_it))
+    }
+
+    /// The labels of the programs that run here, or whose home this is.
+    pub fn labels(&self) -> Vec<(Pid, Labels)> {
+        let entries = lock(&self.entries);
+        let labelled = entries
+            .rows()
+            .filter(|(row, is_bound)| *is_bound && row.labels != Labels::default());
+        let current = labelled.filter(|(row, _)| self.is_current(row.pid));
+        current.map(|(row, _)| (row.pid, row.labels.clone())).collect()
+    }
+
+    /// The runs of the cluster that are over, oldest first, and the names of the nodes that did not answer.
+    pub fn gather_ended(&self, caller: Caller) -> (Vec<RunRow>, Vec<String>) {
+        let (others, silent) = self.peers.survey(&ListRuns(caller));
+        let mut all: BTreeMap<RunId, (RunRow, bool)> = BTreeMap::new();
+        for (row, runs) in others.into_iter().flatten().chain(self.list(caller)) {
+            let known = all.entry(row.run).or_insert_with(|| (row.clone(), runs));
+            known.0.merge(&row);
+            known.1 |= runs;
+        }
+        let is_over = |(row, runs): &(RunRow, bool)| row.end.is_some() || !runs && silent.is_empty();
+        let mut ended = Vec::from_iter(all.into_values().filter(is_over).map(|(row, _)| row));
+        ended.sort_by_key(|row| row.started_ms);
+        (ended, silent)
+    }
+
+    fn list(&self, caller: Caller) -> Vec<(RunRow, bool)> {
+        let entries = lock(&self.entries);
+        let own = entries
+            .rows()
+            .filter(|(row, _)| caller.privileged || row.uid == caller.uid);
+        let mut all = Vec::from_iter(own.map(|(row, is_bound)| (row, is_bound && self.is_current(row.pid))));
+        all.sort_by_key(|(row, runs)| std::cmp::Reverse((*runs, row.started_ms)));
+        let latest = all.into_iter().take(MOST_IN_ANSWER);
+        latest.map(|(row, runs)| (row.clone(), runs)).collect()
+    }
+
+    fn is_home_of(&self, pid: Pid) -> bool {
+        Modulus(self.config.modulus).home(pid) == Some(self.peers.own())
+    }
+
+    /// Whether the process of a bound row still lives.
+    fn is_current(&self, pid: Pid) -> bool {
+        self.is_home_of(pid) || self.has(pid)
+    }
+
+    fn has(&self, pid: Pid) -> bool {
+        matches!(self.hidden.kind(pid), None | Some(HiddenKind::Blank)) && !matches!(self.proc.users(pid), Ok(None))
+    }
+}
+
+/// How events name the first process of a run.
+pub fn program_of(row: &RunRow) -> Program {
+    let first_word = || row.command.split(' ').next()?.rsplit('/').next().map(String::from);
+    Program {
+        pid: row.pid,
+        uid: row.uid,
+        name: row.labels.name.clone().or_else(first_word).unwrap_or_default(),
+    }
+}

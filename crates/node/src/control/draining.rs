@@ -1,0 +1,175 @@
+//! `dunlin drain`: sends everything away that this node has for others, and names what cannot go.
+
+use super::dependencies::{self, Dependent};
+use crate::balance::{Leaver, Scope};
+use crate::events::What;
+use crate::failure::{failure, unreachable};
+use crate::node::Node;
+use crate::ticker;
+use dunlin_cluster::register::Amendment;
+use dunlin_cluster::services::is_open;
+use dunlin_cluster::views::voters;
+use dunlin_proto::control::{Failure, FailureKind, Obstacle};
+use dunlin_proto::ids::Slot;
+use std::time::{Duration, Instant};
+
+/// How long the next gateway may take to get the outside address.
+const GATEWAY_WITHIN: Duration = Duration::from_secs(5);
+/// How long what has just left may still show as a dependency.
+const LINGERS: Duration = Duration::from_secs(2);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How often the number of logs that are left is told.
+const TELL_EVERY: Duration = Duration::from_secs(1);
+
+/// What the caller of a drain hears before its end.
+pub enum Progress {
+    /// A program has left.
+    Left(Leaver),
+    /// A sentence for people.
+    Note(String),
+}
+
+/// Closes this node and empties it. Returns the obstacles of what stays, or still depends on it.
+pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {
+    if let Err(why) = publish_mark(node) {
+        let name = &node.config.name;
+        tell(Progress::Note(format!(
+            "{name} keeps its roles, because no vote is possible: {}",
+            why.message
+        )));
+    }
+    let staying = node.balance.empty(scope, |leaver| tell(Progress::Left(leaver)))?;
+    if !staying.is_empty() {
+        return Ok(staying);
+    }
+    hand_over(node, tell)?;
+    let found = || dependencies::on_this_node(node).map_err(|error| unreachable(&error));
+    let found = ticker::retry(LINGERS, LINGERS / 4, found, |found| {
+        !found.as_ref().is_ok_and(Vec::is_empty)
+    });
+    let found = found.map_err(|mut failure| {
+        failure.hint =
+            Some("programs there may still depend on this node; drain it again when that one answers".into());
+        failure
+    })?;
+    warnings(node).into_iter().for_each(|note| tell(Progress::Note(note)));
+    if found.is_empty() {
+        node.events.record(&What::Drained);
+    }
+    Ok(found.iter().map(|dependent| obstacle(node, dependent)).collect())
+}
+
+/// Lets this node take programs in again.
+pub fn undo(node: &Node) -> Result<(), Failure> {
+    let was_closed = node.destination.is_closed();
+    node.balance.close(false)?;
+    if was_closed {
+        node.events.record(&What::Undrained);
+    }
+    // The daemon tries again.
+    let _ = publish_mark(node);
+    Ok(())
+}
+
+/// Has the register say whether this node is closed. The roles of gateway and arbiter follow that.
+pub fn publish_mark(node: &Node) -> Result<(), Failure> {
+    let (table, is_closed) = (node.peers.members.table(), node.destination.is_closed());
+    match table.register.drained.contains(&node.slot()) == is_closed {
+        true => Ok(()),
+        false => node.admission.amend(Amendment::Drained(is_closed)),
+    }
+}
+
+/// Gives other nodes the runs, the logs and the outside address. No program is left here.
+pub fn hand_over(node: &Node, tell: &mut dyn FnMut(Progress)) -> Result<(), Failure> {
+    let (table, own) = (node.peers.members.table(), node.slot());
+    let mut others = Vec::from_iter(
+        table
+            .nodes
+            .iter()
+            .map(|it| it.slot)
+            .filter(|it| *it != own && is_open(&table, *it)),
+    );
+    // The heir of this node comes first.
+    others.sort_by_key(|slot| (*slot < own, *slot));
+    let (mut told_at, mut result) = (Instant::now(), Ok(()));
+    for to in others {
+        result = node.streams.hand_over(to, |left| {
+            if told_at.elapsed() > TELL_EVERY {
+                told_at = Instant::now();
+                tell(Progress::Note(format!("{left} logs left on {}", node.config.name)));
+            }
+        });
+        if result.is_ok() {
+            break;
+        }
+    }
+    let is_relieved = || node.edge.gateway() == Some(own) || !node.edge.has_outside_address();
+    if !ticker::wait_until(GATEWAY_WITHIN, LOOK_EVERY, is_relieved) {
+        let message = format!("{} still has the outside address", node.config.name);
+        return Err(failure(FailureKind::Other, message, Some("its daemon's log tells why")));
+    }
+    result
+}
+
+/// What the cluster loses while this node is off, although no program depends on it now.
+fn warnings(node: &Node) -> Vec<String> {
+    let (table, own, name) = (node.peers.members.table(), node.slot(), &node.config.name);
+    let mut all = Vec::new();
+    let (voters, answering) = (voters(&table), node.admission.answering());
+    let others = voters
+        .iter()
+        .filter(|voter| **voter != own && answering.contains(voter));
+    if others.count() * 2 <= voters.len() && table.all().any(|it| it.slot != own && !it.is_away) {
+        let (harm, hint) = match voters.len() {
+            1 => (
+                "no node can join and no service starts again",
+                "a third node or a witness",
+            ),
+            _ => ("moved programs stop", "the nodes that do not answer"),
+        };
+        all.push(format!(
+            "warning: the others have no majority while {name} is off, so {harm}\nhint: first start {hint}"
+        ));
+    }
+    if node.edge.gateway() == Some(own) && !node.edge.outside_addresses().is_empty() {
+        all.push(format!(
+            "warning: {name} is the only gateway, so no client comes in while it is off\nhint: {MORE_GATEWAYS}"
+        ));
+    }
+    all
+}
+
+const MORE_GATEWAYS: &str = "`dunlin gateway set ADDRESS` lets any node take the outside address";
+
+fn obstacle(node: &Node, dependent: &(Slot, Dependent)) -> Obstacle {
+    let (at, Dependent { pid, what }) = dependent;
+    let (here, there) = (&node.config.name, node.peers.name(*at));
+    let return_it =
+        format!("let it end; or `dunlin drain {here} --undo`, `dunlin move {pid} {here} --tree`, and drain again");
+    let (kind, object, hint) = match &**what {
+        "files" => ("file", "the files", return_it),
+        "pipes" => ("descriptor", "the pipes", return_it),
+        "sockets" => ("descriptor", "the unix sockets", return_it),
+        "streams" => (
+            "descriptor",
+            "the caller or terminal",
+            "let it end; `dunlin run -d` needs no caller".into(),
+        ),
+        "connections" => (
+            "connection",
+            "the address",
+            "let its clients connect to the outside address".into(),
+        ),
+        "gateway" => ("connection", "the gateway", MORE_GATEWAYS.into()),
+        _ => ("ipc", "the System V objects or message queues", "let it end".into()),
+    };
+    Obstacle {
+        pid: *pid,
+        kind: kind.into(),
+        object: format!("{object} of {here}"),
+        why: format!("it runs on {there}, and would lose that if {here} were switched off"),
+        hint,
+        is_passing: false,
+    }
+}

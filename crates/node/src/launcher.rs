@@ -1,0 +1,168 @@
+//! Starts programs in the nest, for `dunlin run` and for services, and notes the ends of their runs.
+
+use crate::basics::Basics;
+use crate::catalog::Catalog;
+use crate::config::NodeConfig;
+use crate::failure::failure;
+use crate::moves::Destination;
+use crate::moves::machine::hidden_features;
+use crate::processes::exits::Exits;
+use crate::runs::outbox::Drain;
+use crate::runs::{Owner, Run, Runs, Wiring};
+use dunlin_nest::{Bounds, Nest, SpawnError, SpawnSpec};
+use dunlin_proto::control::{ExitStatus, Failure, FailureKind, RunRow, RunSpec};
+use dunlin_proto::ids::Pid;
+use dunlin_proto::peer::Starter;
+use dunlin_proto::register::Instance;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+/// How many runs a user may have on a node. Each one costs the daemon two threads and some descriptors.
+const MAX_RUNS: usize = 1000;
+
+/// A program, and for whom it is started. The register keeps this for each service.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Launch {
+    /// Its user.
+    pub starter: Starter,
+    /// The limits and priorities of its caller.
+    pub bounds: Bounds,
+    /// What is started.
+    pub spec: RunSpec,
+}
+
+impl dunlin_nest::Record for Launch {
+    const KIND: &'static str = "launch";
+    const VERSION: u16 = 1;
+}
+
+/// What a program gets on the node where it starts.
+#[derive(Default)]
+pub struct Setting {
+    /// Its mount namespace, unless that is the nest's.
+    pub mounts: Option<OwnedFd>,
+    /// The start of a service that it is, and `cgroup.procs` of its control group.
+    pub service: Option<(Instance, OwnedFd)>,
+    /// `None` for a detached run.
+    pub caller: Option<Listener>,
+}
+
+/// What takes the output of a run, and what is called if that fails.
+pub type Listener = (Box<dyn Drain>, Box<dyn FnOnce() + Send>);
+
+/// Starts the runs of this node.
+pub struct Launcher {
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    exits: Arc<Exits>,
+    runs: Arc<Runs>,
+    catalog: Arc<Catalog>,
+    destination: Arc<Destination>,
+}
+
+impl Launcher {
+    /// Starts nothing yet.
+    pub fn new(
+        basics: &Basics,
+        runs: Arc<Runs>,
+        catalog: Arc<Catalog>,
+        destination: Arc<Destination>,
+    ) -> Arc<Launcher> {
+        Arc::new(Launcher {
+            config: basics.config.clone(),
+            nest: basics.nest.clone(),
+            exits: basics.exits.clone(),
+            runs,
+            catalog,
+            destination,
+        })
+    }
+
+    /// Fails if this node is drained.
+    pub fn check_open(&self) -> Result<(), Failure> {
+        if !self.destination.is_closed() {
+            return Ok(());
+        }
+        let message = format!("node {} is drained, and starts no programs", self.config.name);
+        let hint = format!("name another --node, or: dunlin drain {} --undo", self.config.name);
+        Err(failure(FailureKind::Other, message, Some(&hint)))
+    }
+
+    /// After an error, nothing of the program is left.
+    pub fn start(&self, Launch { starter, bounds, spec }: Launch, setting: Setting) -> Result<Arc<Run>, Failure> {
+        let Starter { uid, gid, groups } = starter;
+        if uid != 0 && self.runs.count_of(uid) >= MAX_RUNS {
+            let message = format!("user {uid} has {MAX_RUNS} runs on this node, and gets no more");
+            let hint = "a run may start as many programs as it likes: run a script that starts them";
+            return Err(failure(FailureKind::Other, message, Some(hint)));
+        }
+        self.check_open()?;
+        let wiring = match (spec.detach, spec.tty) {
+            (true, _) => Wiring::Detached,
+            (false, Some(size)) => Wiring::Terminal(size),
+            (false, None) => Wiring::Pipes,
+        };
+        let ((drain, lost), (instance, group)) = (setting.caller.unzip(), setting.service.unzip());
+        let (before, mut env) = (self.exits.latest(), spec.env);
+        hidden_features(&self.config).add_to(&mut env);
+        let lost = move || lost.into_iter().for_each(|lost| lost());
+        let run = self.runs.start(Owner { uid, gid }, wiring, drain, lost, |stdio| {
+            self.nest.spawn(SpawnSpec {
+                argv: spec.argv.clone(),
+                env,
+                cwd: spec.cwd,
+                umask: spec.umask,
+                uid,
+                gid,
+                groups,
+                stdio,
+                controlling_tty: matches!(wiring, Wiring::Terminal(_)),
+                bounds: Some(bounds),
+                mounts: setting.mounts,
+                group,
+            })
+        });
+        let run = run.map_err(|error| not_started(&error))?;
+        if let Some(pid) = run.pid() {
+            let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
+            self.catalog.add(&RunRow { instance, ..row }, true);
+            // The program may have ended before it was registered. Then its end has been reported already.
+            if let Some(status) = self.exits.reaped_after(pid, before) {
+                self.ended(&run, pid, status);
+            }
+        }
+        Ok(run)
+    }
+
+    /// Records that the first process of a run has ended. A second call for the same process does no harm.
+    pub fn ended(&self, run: &Run, pid: Pid, status: ExitStatus) {
+        self.catalog.ended(pid, status);
+        self.exits.record(pid, status, run.owner().uid);
+        self.runs.ended(pid, status);
+    }
+}
+
+fn not_started(error: &SpawnError) -> Failure {
+    match error {
+        SpawnError::Exec { program, source } if source.kind() == io::ErrorKind::NotFound => failure(
+            FailureKind::NotFound,
+            format!("{program}: not found"),
+            Some("is it installed on that node?"),
+        ),
+        SpawnError::Exec { program, source } => {
+            failure(FailureKind::NotExecutable, format!("{program}: {source}"), None)
+        }
+        SpawnError::Other(error) => start_failure(error),
+    }
+}
+
+/// The failure of a start that the program is not to blame for.
+pub fn start_failure(error: &io::Error) -> Failure {
+    failure(
+        FailureKind::Other,
+        format!("the program was not started: {error}"),
+        None,
+    )
+}

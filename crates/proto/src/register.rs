@@ -1,0 +1,68 @@
+//! What the voters keep beside the members: the drained nodes, and the services.
+
+use crate::ids::Slot;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The first protocol whose nodes keep a [`Register`]. An older node would drop it from the next table.
+pub const REGISTER_PROTOCOL: u32 = 8;
+
+/// A part of the table of members.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Register {
+    /// The nodes that take no programs in. They are the gateway or start a service only if no other node can.
+    #[serde(default)]
+    pub drained: BTreeSet<Slot>,
+    /// The nodes that are away because they have shut down in order.
+    #[serde(default)]
+    pub off: BTreeSet<Slot>,
+    /// The programs that are started again, by name.
+    #[serde(default)]
+    pub services: BTreeMap<String, Service>,
+}
+
+impl Register {
+    /// Whether a node of protocol 7 would lose nothing.
+    pub fn is_empty(&self) -> bool {
+        *self == Register::default()
+    }
+}
+
+/// When a service is started again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Restart {
+    /// Unless it has exited with 0.
+    OnFailure,
+    /// Whenever it has ended.
+    Always,
+}
+
+/// One start of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Instance {
+    /// A random number of the service, below 2^63.
+    pub service: u64,
+    /// How many instances there were before.
+    pub number: u64,
+}
+
+/// A program that is started again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// The only one that may run.
+    pub instance: Instance,
+    /// The node that starts it.
+    pub node: Slot,
+    /// The node of its file root.
+    pub files: Slot,
+    /// Whether it works in a shared directory, so that the files of any node will do.
+    pub is_portable: bool,
+    /// When it is started again.
+    pub restart: Restart,
+    /// How many instances in a row have ended early.
+    pub failures: u32,
+    /// Its user.
+    pub uid: u32,
+    /// How it is started. The daemon encodes that, and writes it as hexadecimal digits.
+    pub launch: String,
+}
