@@ -118,8 +118,10 @@ impl Traffic {
                 why.contains("has not read the bytes that it has waited for") || why.contains("nobody reads there");
             // A reader cannot leave alone while the other process has the same proxy. Another move is chosen.
             let shares_proxy = why.contains("may read it too");
+            // What a killed daemon has left is removed soon after this refusal.
+            let is_left_over = why.contains("it is still in use on the destination");
             assert!(
-                (is_open || must_read || shares_proxy) && Instant::now() < deadline,
+                (is_open || must_read || shares_proxy || is_left_over) && Instant::now() < deadline,
                 "{words:?}: {why}"
             );
             if must_read {
