@@ -2,8 +2,8 @@
 
 use crate::exit::{self, Failed, NOT_THERE};
 use crate::table::{self, Column};
-use crate::text::plain;
-use crate::{Target, events, signals};
+use crate::text::{clock, plain, title};
+use crate::{Target, signals};
 use dunlin_proto::control::{ExitStatus, Reply, Request, RunRow};
 use dunlin_proto::ids::Pid;
 use serde::Serialize;
@@ -86,7 +86,7 @@ fn cells(row: &RunRow) -> [String; 7] {
         row.pid.to_string(),
         row.home.clone(),
         end.map_or("-".into(), |end| end.node.clone()),
-        end.map_or("-".into(), |end| events::clock(end.at_ms)),
+        end.map_or("-".into(), |end| clock(end.at_ms)),
         match end.map(|end| end.status) {
             Some(ExitStatus::Code(code)) => format!("exit {code}"),
             Some(ExitStatus::Signal { signal, .. }) => signals::name(signal),
@@ -94,6 +94,6 @@ fn cells(row: &RunRow) -> [String; 7] {
             None => "lost".into(),
         },
         plain(&row.user),
-        crate::processes::title(row.labels.name.as_deref(), &row.command),
+        title(row.labels.name.as_deref(), &row.command),
     ]
 }

@@ -4,14 +4,13 @@ use crate::Target;
 use crate::exit::{self, Failed, Outcome, UNREACHABLE};
 use crate::output::{self, Reader};
 use crate::processes::warn_of_silent;
-use crate::text::plain;
+use crate::text::{clock, plain};
 use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::events::{ClusterEvent, Seen};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
-use time::{OffsetDateTime, UtcOffset};
 
 /// How often `--follow` asks for new events.
 const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -138,21 +137,6 @@ fn line(event: &ClusterEvent, json: bool) -> String {
         return exit::json_line(&json_event(event));
     }
     format!("{}  {}: {}\n", clock(event.at_ms), event.node, plain(&event.text))
-}
-
-/// The date and time here, as people write them. In UTC if the time zone is not known.
-pub fn clock(at_ms: u64) -> String {
-    let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(at_ms) * 1_000_000);
-    let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let at = at.to_offset(UtcOffset::local_offset_at(at).unwrap_or(UtcOffset::UTC));
-    format!(
-        "{} {:02}:{:02}:{:02}.{:03}",
-        at.date(),
-        at.hour(),
-        at.minute(),
-        at.second(),
-        at.millisecond()
-    )
 }
 
 #[cfg(test)]

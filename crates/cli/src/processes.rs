@@ -4,7 +4,7 @@ use crate::dependencies::{self, Dependencies};
 use crate::ended::{self, JsonExit};
 use crate::exit::{self, Outcome};
 use crate::table::{self, Column};
-use crate::text::plain;
+use crate::text::{plain, title};
 use crate::{Target, terminal};
 use dunlin_proto::control::{ProcessRow, Reply, Request, RunRow, SegmentRow};
 use dunlin_proto::ids::Pid;
@@ -232,11 +232,6 @@ fn cells(row: &ProcessRow) -> [String; 13] {
         row.user.clone(),
         title(row.name.as_deref(), &row.command),
     ]
-}
-
-/// A command line for a table, after the name of its program.
-pub fn title(name: Option<&str>, command: &str) -> String {
-    plain(&name.map_or(command.into(), |name| format!("[{name}] {command}")))
 }
 
 /// Formats a size in bytes with up to three digits and a unit.

@@ -1,9 +1,10 @@
-//! Makes text harmless that users have chosen, such as the names of files and programs.
+//! Text for people. It makes text harmless that users have chosen, such as the names of files and programs.
 //!
 //! Control characters can be commands to a terminal, or begin a line that seems to be ours. The bidirectional controls of
 //! Unicode turn the words after them around, also in a browser.
 
 use std::fmt::Write as _;
+use time::{OffsetDateTime, UtcOffset};
 
 /// Whether a character does more than show itself.
 pub fn is_active(c: char) -> bool {
@@ -32,4 +33,24 @@ pub fn plain_json(json: &str) -> String {
         }
     }
     plain
+}
+
+/// A command line for a table, after the name of its program.
+pub fn title(name: Option<&str>, command: &str) -> String {
+    plain(&name.map_or(command.into(), |name| format!("[{name}] {command}")))
+}
+
+/// The date and time here, as people write them. In UTC if the time zone is not known.
+pub fn clock(at_ms: u64) -> String {
+    let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(at_ms) * 1_000_000);
+    let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
+    let at = at.to_offset(UtcOffset::local_offset_at(at).unwrap_or(UtcOffset::UTC));
+    format!(
+        "{} {:02}:{:02}:{:02}.{:03}",
+        at.date(),
+        at.hour(),
+        at.minute(),
+        at.second(),
+        at.millisecond()
+    )
 }

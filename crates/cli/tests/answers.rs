@@ -108,7 +108,7 @@ fn ps_shows_exactly_the_promised_fields() {
         "pages_elsewhere": {"n1": 12}, "lost_ports": {"tcp port 80": "n1"},
         "segments": [{"id": "01-7", "name": "/dev/shm/x", "bytes": 32, "traffic": {"pages_per_second": 0, "contended": []}}],
         "depends_on": {"n1": ["home", "memory"], "n3": ["pipes"]},
-        "moves": 1, "user": "root", "name": null, "command": "sleep 9",
+        "moves": 1, "user": "root", "name": null, "command": "sleep 9", "exit": null,
     }]);
     assert_eq!(parsed(&output.stdout), expected);
     assert!(
@@ -236,7 +236,7 @@ fn nodes_are_shown_with_their_load() {
     let output = fake.dunlin(&["nodes", "--json"]);
     let expected = json!([{
         "name": "n1", "cpus": 2.0, "cpu": {"used": 1.9, "wanted": 3.5, "waiting": 1.6},
-        "memory_bytes": 17_179_869_184_u64, "available_bytes": 1_073_741_824, "processes": 7, "drained": true,
+        "memory_bytes": 17_179_869_184_u64, "available_bytes": 1_073_741_824, "processes": 7, "drained": true, "state": "up",
     }]);
     assert_eq!(parsed(&output.stdout), expected);
     let warning = text(&output.stderr);

@@ -74,7 +74,10 @@ fn only_a_busy_program_with_memory_sends_it_ahead() {
 fn a_drain_chooses_unless_it_is_told_a_mode() {
     let lab = slow_lab("auto-drain");
     let busy = program(&lab, BUSY);
-    let left = said(&lab, &["drain", "n1"]);
+    // Its caller is attached at n1.
+    let drained = lab.dunlin(&["drain", "n1"]);
+    assert_eq!(drained.status.code(), Some(4), "{drained:?}");
+    let left = String::from_utf8_lossy(&drained.stdout);
     assert!(left.contains("runs on n2 now (hybrid)"), "{left}");
     said(&lab, &["drain", "n1", "--undo"]);
     let left = said(&lab, &["drain", "n2", "--mode", "demand"]);

@@ -279,7 +279,7 @@ fn with_a_witness_two_nodes_notice_each_others_death() {
     lab.until("the witness votes", |_| {
         warning("n2") == "dunlin: witnesses, which only vote: w\n"
     });
-    assert_eq!(nodes(&lab, "n1"), ["n1", "n2"]);
+    assert_eq!(nodes(&lab, "n1"), ["n1", "n2", "w"]);
     let moved = lab.dunlin(&["run", "--on", "w", "--", "true"]);
     assert!(
         String::from_utf8_lossy(&moved.stderr).contains("no node w"),

@@ -64,7 +64,10 @@ fn redis_on_nodes_that_are_drained() {
         hears_more(&mut at_work);
         let node = lab.process(server.pid).expect("a row").node;
         let drained = lab.dunlin(&["drain", &node]);
-        assert!(drained.status.success(), "{}", String::from_utf8_lossy(&drained.stderr));
+        // n1 is the only gateway, and has the caller of the run.
+        let said = String::from_utf8_lossy(&drained.stderr);
+        assert_eq!(drained.status.code(), Some(if node == "n1" { 4 } else { 0 }), "{said}");
+        assert_eq!(said.contains("the gateway of n1"), node == "n1", "{said}");
         hears_more(&mut at_work);
         assert_ne!(lab.process(server.pid).expect("a row").node, node);
         assert!(lab.dunlin(&["drain", &node, "--undo"]).status.success());

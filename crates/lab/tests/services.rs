@@ -66,6 +66,35 @@ fn a_service_starts_again_until_it_succeeds_or_is_stopped() {
     assert_eq!(lab.dunlin(&["stop", "web"]).status.code(), Some(3));
 }
 
+#[test]
+fn what_a_service_has_left_on_any_node_ends_with_its_next_start() {
+    let lab = Lab::up("service-rest", &Options::default());
+    let first = start(
+        &lab,
+        "n1",
+        &["--name", "web", "--restart", "always"],
+        "sleep 1001 & sleep 1002 & wait",
+    );
+    let workers = || {
+        Vec::from_iter(
+            lab.ps()
+                .iter()
+                .filter(|row| row.command.starts_with("sleep"))
+                .map(|row| row.pid),
+        )
+    };
+    until("both workers run", || workers().len() == 2);
+    let old = workers();
+    lab.move_tree(first, "n2");
+    lab.move_process(old[0], "n3");
+    lab.kill(first, 9);
+    next(&lab, "web", first);
+    until("only the new workers run", || {
+        let now = workers();
+        now.len() == 2 && now.iter().all(|pid| !old.contains(pid))
+    });
+}
+
 fn must_tell(lab: &Lab) -> String {
     String::from_utf8_lossy(&lab.dunlin(&["status"]).stdout).into_owned()
 }

@@ -3,8 +3,8 @@
 use super::app::{App, Following, HISTORY, Order, Pane};
 use super::dialog::{Choice, Dialog, SIGNALS};
 use crate::nodes::whole_cpus;
-use crate::processes::{bytes, cpus, shared_over_nodes, title};
-use crate::text::is_active;
+use crate::processes::{bytes, cpus, shared_over_nodes};
+use crate::text::{is_active, title};
 use dunlin_proto::control::{Absence, MovePhase, ProcessRow};
 use dunlin_proto::load::{Balancing, NodeRow};
 use ratatui::Frame;
@@ -467,7 +467,7 @@ mod tests {
         assert_eq!(lines[6], "    193 n1        0.50  1.00  5.0M     0 root     program193");
         assert_eq!(
             lines[23],
-            "m move  k signal  l log  d drain node  s sorted by CPU  Tab list  ? help  q quit"
+            "m move  k signal  l log  d drain  / filter  s sorted by CPU  ? help  q quit"
         );
     }
 

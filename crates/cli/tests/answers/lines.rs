@@ -85,7 +85,7 @@ fn options_mean_the_same_before_and_after_the_arguments() {
         node: "n2".into(),
         undo,
         mode,
-        takes_notes: false,
+        takes_notes: true,
     };
     for (verb, arguments, options, request) in [
         ("move", "129 n2", "--tree --mode hybrid --wait resumed SOCKET", moving),

@@ -58,6 +58,9 @@ impl Nest {
 
     /// Puts a process behind the fence, because other nodes know of it. Its later children are there, too.
     pub fn entangle(&self, host: i32) -> io::Result<()> {
+        if self.service_of(host).is_some() {
+            return Ok(());
+        }
         let procs = self.entangled()?.join("cgroup.procs");
         match std::fs::write(procs, host.to_string()) {
             // There is no fence before the beats begin.

@@ -1,44 +1,80 @@
-//! The control groups of services. They are behind the fence, so a service stops before another node starts it.
+//! The control groups of services: one for each instance, on each node that has a process of it. They are behind the fence,
+//! so a service stops before another node starts it.
 
 use super::Nest;
+use crate::cgroup::{ENTANGLED, with_children};
+use dunlin_proto::register::Instance;
+use dunlin_sys::procfs::ProcDir;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-const PREFIX: &str = "service-";
 /// How long killed processes may take to end.
 const END_WITHIN: Duration = Duration::from_secs(5);
 
-impl Nest {
-    /// Kills what is left of the service with this number, and returns `cgroup.procs` of its empty group. A process that has
-    /// taken part in a move is not in the group any more.
-    pub fn renew_service_group(&self, service: u64) -> io::Result<OwnedFd> {
-        let (group, began) = (self.entangled()?.join(format!("{PREFIX}{service:x}")), Instant::now());
-        fs::create_dir_all(&group)?;
-        while !fs::read_to_string(group.join("cgroup.procs"))?.is_empty() {
-            if began.elapsed() > END_WITHIN {
-                return Err(io::Error::other("processes of its last start do not end"));
-            }
-            fs::write(group.join("cgroup.kill"), "1")?;
-            std::thread::sleep(Duration::from_millis(5));
+fn instance_of(group: &Path) -> Option<Instance> {
+    let (service, number) = group.file_name()?.to_str()?.strip_prefix("service-")?.split_once('-')?;
+    Some(Instance {
+        service: u64::from_str_radix(service, 16).ok()?,
+        number: number.parse().ok()?,
+    })
+}
+
+fn kill_and_remove(group: &Path) -> io::Result<()> {
+    let began = Instant::now();
+    while fs::remove_dir(group).is_err() && group.exists() {
+        if began.elapsed() > END_WITHIN {
+            return Err(io::Error::other("processes of its last start do not end"));
         }
-        Ok(File::options().write(true).open(group.join("cgroup.procs"))?.into())
+        fs::write(group.join("cgroup.kill"), "1")?;
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(())
+}
+
+impl Nest {
+    /// The instance to which a process of this machine belongs.
+    pub fn service_of(&self, host: i32) -> Option<Instance> {
+        let groups = ProcDir::process(host).text("cgroup").ok()?;
+        let group = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::"))?);
+        instance_of(group).filter(|_| group.parent().is_some_and(|above| above.ends_with(ENTANGLED)))
     }
 
-    /// Removes the empty groups of the services that are not wanted.
-    pub fn remove_service_groups(&self, is_wanted: impl Fn(u64) -> bool) {
-        for entry in self.entangled().and_then(fs::read_dir).into_iter().flatten().flatten() {
-            let number = |name: &str| u64::from_str_radix(name.strip_prefix(PREFIX)?, 16).ok();
-            if entry
-                .file_name()
-                .to_str()
-                .and_then(number)
-                .is_some_and(|it| !is_wanted(it))
-            {
-                // It fails while the group has processes.
-                let _ = fs::remove_dir(entry.path());
+    /// Puts an arriving process into the group of its instance.
+    pub fn join_service(&self, host: i32, instance: Instance) -> io::Result<()> {
+        fs::write(self.service_group(instance)?.join("cgroup.procs"), host.to_string())
+    }
+
+    /// Kills what is left of an instance and of the earlier ones, and returns `cgroup.procs` of its empty group.
+    pub fn renew_service_group(&self, instance: Instance) -> io::Result<OwnedFd> {
+        let mut old = self.service_groups()?;
+        old.retain(|(other, _)| other.service == instance.service);
+        old.iter().try_for_each(|(_, group)| kill_and_remove(group))?;
+        let procs = self.service_group(instance)?.join("cgroup.procs");
+        Ok(File::options().write(true).open(procs)?.into())
+    }
+
+    /// Kills what the predecessors of these instances have left. Removes the groups of other services, if they are empty.
+    pub fn tidy_service_groups(&self, present: &[Instance]) -> io::Result<()> {
+        for (instance, group) in self.service_groups()? {
+            match present.iter().find(|it| it.service == instance.service) {
+                Some(present) if instance.number < present.number => kill_and_remove(&group)?,
+                Some(_) => {}
+                None => drop(fs::remove_dir(group)),
             }
         }
+        Ok(())
+    }
+
+    fn service_group(&self, Instance { service, number }: Instance) -> io::Result<PathBuf> {
+        let group = self.entangled()?.join(format!("service-{service:x}-{number}"));
+        fs::create_dir_all(&group).map(|()| group)
+    }
+
+    fn service_groups(&self) -> io::Result<Vec<(Instance, PathBuf)>> {
+        let all = with_children(&self.entangled()?).into_iter();
+        Ok(all.filter_map(|group| Some((instance_of(&group)?, group))).collect())
     }
 }

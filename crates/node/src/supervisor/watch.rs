@@ -31,22 +31,30 @@ struct Seen {
 impl Supervisor {
     /// Starts to decide. The runs of an earlier daemon must have been restored.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
-        let mut seen = BTreeMap::new();
+        let (mut seen, mut tidied_for) = (BTreeMap::new(), None);
         ticker::repeat("services", self, Duration::ZERO, move |this| {
+            this.tidy(&mut tidied_for);
             this.look(&mut seen);
             Some(LOOK_EVERY)
         })
     }
 
+    /// Ends what earlier instances have left on this node, once for each table.
+    fn tidy(&self, tidied_for: &mut Option<u64>) {
+        let table = self.peers.members.table();
+        if tidied_for.replace(table.number) != Some(table.number) {
+            let present = Vec::from_iter(table.register.services.values().map(|it| it.instance));
+            crate::failure::log(
+                "ending what a service has left",
+                self.nest.tidy_service_groups(&present),
+            );
+        }
+    }
+
     fn look(&self, seen: &mut BTreeMap<Instance, Seen>) {
         let (first, own) = (self.peers.members.table(), self.peers.own());
         let services = &first.register.services;
-        let known = seen.len();
         seen.retain(|instance, _| services.values().any(|it| it.instance == *instance));
-        if seen.len() < known {
-            self.nest
-                .remove_service_groups(|number| services.values().any(|it| it.instance.service == number));
-        }
         for name in services.keys() {
             // The last service may have caused a vote.
             let table = self.peers.members.table();

@@ -44,7 +44,7 @@ struct Emulator {
 
 impl Machine {
     pub(super) fn resume(host: &Host, workshop: &Workshop, number: usize, hardware: Hardware) -> Machine {
-        let saved = image::saved(number, hardware, &format!("{DEVICES} {KERNEL_OPTIONS}"));
+        let saved = image::saved(number, hardware, &format!("{DEVICES} {KERNEL_OPTIONS} stopped"));
         let lock = File::create(saved.join("lock")).expect("a lock file");
         flock(&lock, FlockOperation::LockExclusive).expect("the lock");
         if !saved.join("memory").exists() {
@@ -55,6 +55,12 @@ impl Machine {
         let files = workshop.subdir(&format!("n{number}"));
         overlay(&saved.join("disk"), "qcow2", &files);
         let machine = Machine::start(host, &files, number, hardware, Some(&saved.join("memory")));
+        let mut emulator = locked(&machine.emulator);
+        while emulator.ask("query-status", json!({}))["status"] == "inmigrate" {
+            std::thread::sleep(POLL);
+        }
+        emulator.ask("cont", json!({}));
+        drop(emulator);
         machine.set_clock();
         machine
     }
@@ -103,6 +109,8 @@ impl Machine {
         let head_start = if self.number == 2 { HEAD_START_SECONDS } else { 0 };
         self.must(&format!("modprobe nfsv4 && sleep {head_start} && sync"));
         let mut emulator = locked(&self.emulator);
+        // A copy of a machine that ran meanwhile had corrupt kernel memory.
+        emulator.ask("stop", json!({}));
         emulator.ask("migrate-set-parameters", json!({ "max-bandwidth": 1u64 << 40 }));
         emulator.ask(
             "migrate",

@@ -216,6 +216,10 @@ impl Site {
             kept.map_err(during("its record could not be kept"))?;
         }
         self.common.tag = tag;
+        if let Some(instance) = process.service {
+            let joined = destination.nest.join_service(task.host, instance);
+            joined.map_err(during("putting it into the group of its service"))?;
+        }
         let offsets = [0, 1].map(|i| {
             let (least, most) = ahead[i];
             let own = process.clock_offsets_ns[i];

@@ -301,7 +301,9 @@ impl Work for Outgoing<'_> {
 
     fn send_state(&mut self, state: State) -> Result<(), CaptureError> {
         match (state, &mut self.stage) {
-            (State::Plans, Stage::Prepared(prepared)) => prepared.send_plans(self.context.request.mode),
+            (State::Plans, Stage::Prepared(prepared)) => {
+                prepared.send_plans(&self.context.mover.nest, self.context.request.mode)
+            }
             (State::Essences, Stage::Frozen(frozen)) => {
                 self.progress.essence_bytes += frozen.send_captured()?;
                 Ok(())

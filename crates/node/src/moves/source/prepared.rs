@@ -11,6 +11,7 @@ use crate::moves::source::Mover;
 use crate::moves::source::party::Party;
 use crate::moves::transfer::StateWriter;
 use dunlin_cluster::relocation::source::Plan;
+use dunlin_nest::Nest;
 use dunlin_pager::server::NewImage;
 use dunlin_process::capture::{Source, demanded};
 use dunlin_process::descriptors::nameless::bulk::Bulk;
@@ -96,7 +97,7 @@ impl PreparedMove {
     }
 
     /// Sends the plans, which a message has announced.
-    pub(crate) fn send_plans(&mut self, mode: MoveMode) -> Result<(), CaptureError> {
+    pub(crate) fn send_plans(&mut self, nest: &Nest, mode: MoveMode) -> Result<(), CaptureError> {
         /// The destination makes each process before it reads the next plan.
         const PATIENCE: Duration = Duration::from_secs(60);
         let Some(mut state) = self.state.take() else {
@@ -118,6 +119,7 @@ impl PreparedMove {
                 image: self.images[&source.pid],
                 clock_offsets_ns: source.clock_offsets(),
                 ahead,
+                service: nest.service_of(source.host),
             };
             state.write(&prepared).map_err(|error| too_large(source.pid, error))?;
             for part in bulk.parts() {
