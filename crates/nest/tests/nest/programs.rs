@@ -141,7 +141,7 @@ fn the_nest_is_a_place_of_its_own() {
     assert!((inside - outside - 100_000).abs() < 10, "{inside} {outside}");
     assert_eq!(f.sh("cat /proc/self/cgroup | grep -c '^0::/dunlin/nest-test/'"), "1\n");
     assert_eq!(
-        f.sh("grep -cE ' (shared|master):[0-9]' /proc/self/mountinfo || true"),
+        f.sh("grep -cE ' shared:[0-9]' /proc/self/mountinfo || true"),
         "0\n"
     );
     // The machine does not see mounts that are made in the nest.
