@@ -1,7 +1,8 @@
 //! Databases, as Debian installs them, go round three nodes while clients outside use them.
 
 use crate::file_root::{Apart, OWN};
-use crate::support::outside::{Outside, PYTHON, addresses};
+use crate::support::commands::must;
+use crate::support::outside::{Outside, PYTHON, addresses, nothing_was_broken};
 use crate::support::{LEAST_MOVES, Workshop, program};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
@@ -154,6 +155,37 @@ fn postgresql_moves_under_load_with_large_shared_buffers() {
         .flatten()
         .any(|entry| entry.file_name() == "postmaster.pid");
     assert!(!log, "it did not shut down in order");
+}
+
+#[test]
+fn postgresql_serves_while_each_node_is_drained_and_switched_off() {
+    let options = Options {
+        gateway: "n1,n2,n3".into(),
+        ..Options::default()
+    };
+    let (lab, workshop) = (Lab::up("rolling", &options), Workshop::new("rolling"));
+    start_postgres(&lab, &workshop.path("data").display().to_string(), "16MB");
+    postgres_client(&lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
+    let ([outside, _], script) = (addresses(&lab), program("transfers.py"));
+    let mut sessions = Outside::start(&lab, &[PYTHON, script.to_str().unwrap(), &outside]);
+    let _backends = [(); 2].map(|()| sessions.line());
+    let mut serves = || {
+        sessions.say("more");
+        assert_eq!(sessions.line(), "committed");
+        let said = postgres_client(&lab, "/usr/bin/pgbench", &["-n", "-c", "2", "-t", "5", "postgres"]);
+        assert!(said.contains("number of failed transactions: 0 "), "{said}");
+    };
+    for node in ["n1", "n2", "n3"] {
+        must(&lab, &["drain", node]);
+        must(&lab, &["lab", "off", node]);
+        serves();
+        must(&lab, &["lab", "on", node]);
+        must(&lab, &["drain", node, "--undo"]);
+        lab.until("all is well", |_| lab.dunlin(&["status"]).status.success());
+        serves();
+    }
+    assert_eq!(postgres_client(&lab, "/usr/bin/psql", &["-tAc", SUMS]).trim(), "t");
+    nothing_was_broken(&lab);
 }
 
 #[test]

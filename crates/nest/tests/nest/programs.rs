@@ -140,10 +140,7 @@ fn the_nest_is_a_place_of_its_own() {
     let outside = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
     assert!((inside - outside - 100_000).abs() < 10, "{inside} {outside}");
     assert_eq!(f.sh("cat /proc/self/cgroup | grep -c '^0::/dunlin/nest-test/'"), "1\n");
-    assert_eq!(
-        f.sh("grep -cE ' shared:[0-9]' /proc/self/mountinfo || true"),
-        "0\n"
-    );
+    assert_eq!(f.sh("grep -cE ' shared:[0-9]' /proc/self/mountinfo || true"), "0\n");
     // The machine does not see mounts that are made in the nest.
     f.sh("mkdir -p /dev/shm/m && mount -t tmpfs none /dev/shm/m && findmnt /dev/shm/m >/dev/null");
     assert!(
