@@ -1,0 +1,76 @@
+#!/usr/bin/env python3
+"""What `dunlin drain` takes, and what drained programs cost afterwards.
+
+    many  80 and 800 sleepers, each a run of its own, leave one node of three
+    idle  the CPU of all three daemons while 1,000 sleepers are on other nodes than their home
+
+The nodes share their files. A drain counts only if all sleepers live afterwards, and none is on the drained node.
+
+Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 otherwise.
+"""
+
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent))
+from drive.bench import main
+from drive.lab import Broken, Lab
+from drive.report import Row, row
+
+MOST_GROWTH = 12
+MOST_IDLE_PERCENT = 2
+
+
+@contextmanager
+def drained(dunlin: str, count: int) -> Iterator[tuple[Lab, float]]:
+    """A lab whose sleepers have left n1, and the seconds that the drain took."""
+    with Lab(dunlin, 3) as lab:
+        for _ in range(count):
+            lab.call("run", "-d", "--", "sleep", "86400")
+        began = time.monotonic()
+        lab.call("drain", "n1")
+        took = time.monotonic() - began
+        nodes = [process["node"] for process in json.loads(lab.call("ps", "--json"))]
+        if len(nodes) != count or "n1" in nodes:
+            raise Broken(f"{len(nodes)} of {count} sleepers live, {nodes.count('n1')} on n1")
+        yield lab, took
+
+
+def many(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Ten times the programs."""
+    few, times = 20 if quick else 80, []
+    for count in (few, 10 * few):
+        with drained(lab.dunlin, count) as (_, took):
+            times.append(took)
+    goal = f"≤ {MOST_GROWTH}"
+    yield row("many", f"drain of {10 * few}", "s", times[1:], against=f"s for {few}", reference=times[0], at_most=MOST_GROWTH, goal=goal)
+
+
+def cpu_seconds(lab: Lab) -> float:
+    """What the daemons of a lab have used so far."""
+    pids = [path.read_text().split()[0] for path in Path("/run/dunlin/lab", lab.name).glob("*/daemon.pid")]
+    if len(pids) != lab.nodes:
+        raise Broken(f"{len(pids)} daemons were found")
+    fields = [Path("/proc", pid, "stat").read_text().rpartition(")")[2].split() for pid in pids]
+    return sum(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
+
+
+def idle(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The daemons while nothing happens, beside those of an empty lab."""
+    count, seconds = (100, 5) if quick else (1000, 20)
+    with drained(lab.dunlin, count) as (full, _):
+        time.sleep(3)
+        before = [cpu_seconds(one) for one in (full, lab)]
+        time.sleep(seconds)
+        used, empty = [(cpu_seconds(one) - then) * 100 / seconds for one, then in zip((full, lab), before, strict=True)]
+    goal = {"ratio": used - empty, "at_most": MOST_IDLE_PERCENT, "goal": f"≤ {MOST_IDLE_PERCENT} more"}
+    yield row("idle", f"daemons with {count} moved sleepers", "% CPU", [used], against="% without any", reference=empty, **goal)
+
+
+if __name__ == "__main__":
+    main("drain", __doc__, [many, idle])
