@@ -24,13 +24,18 @@ pub(crate) fn await_stop(pid: Pid, running: Running, deadline: Instant) -> Resul
 }
 
 /// Stops all threads of a process. The kernel may still be detaching a former tracer.
+///
+/// No other thread is taken while another tracer has the first one. That tracer may have it call execve(2), which waits until
+/// we reap the other threads, while our next attach waits for the call.
 pub(crate) fn stop_all_within(host: i32, patience: Duration) -> Result<Vec<Borrowed>, CaptureError> {
     const EPERM: i32 = 1;
     let deadline = Instant::now() + patience;
     let mut stopped: Vec<Borrowed> = Vec::new();
     loop {
         let mut new = false;
-        for tid in ProcDir::process(host).threads()? {
+        let mut threads = ProcDir::process(host).threads()?;
+        threads.sort_by_key(|tid| *tid != host);
+        for tid in threads {
             if stopped.iter().any(|thread| thread.tid() == tid) {
                 continue;
             }
@@ -51,6 +56,7 @@ pub(crate) fn stop_all_within(host: i32, patience: Duration) -> Result<Vec<Borro
                 Err(TraceError::Refused { errno, .. }) if errno.0 == EPERM && Instant::now() < deadline => {
                     new = true;
                     std::thread::sleep(Duration::from_millis(1));
+                    break;
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -71,4 +77,44 @@ fn unstoppable(pid: Pid, tid: i32) -> Obstacle {
         format!("it sleeps uninterruptibly ({wchan}): a vfork parent, or a file system that does not answer"),
         "wait until the call has ended, then try again",
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn no_thread_is_taken_while_another_tracer_has_the_first() {
+        let script =
+            "import threading, time; threading.Thread(target=time.sleep, args=[60]).start(); print(flush=True)";
+        let mut child = Command::new("/usr/bin/python3")
+            .args(["-c", script])
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let host = child.id() as i32;
+        let second = ProcDir::process(host)
+            .threads()
+            .unwrap()
+            .into_iter()
+            .find(|tid| *tid != host)
+            .unwrap();
+        let first = Running::seize(host, Options::default()).unwrap();
+        let other = std::thread::spawn(move || stop_all_within(host, Duration::from_millis(300)).is_ok());
+        let mut was_taken = false;
+        while !other.is_finished() {
+            was_taken |= !ProcDir::process(second)
+                .text("status")
+                .unwrap()
+                .contains("TracerPid:\t0\n");
+        }
+        let (thread, _) = first.stop(Instant::now() + Duration::from_secs(60)).unwrap();
+        thread.detach(0).unwrap();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(!other.join().unwrap() && !was_taken);
+    }
 }
