@@ -93,7 +93,7 @@ def cut(lab, quick):
         stopped.append(until("its programs stop", lambda: "frozen 1" in fence(lab, "n3").read_text()))
         time.sleep(DEAD_AFTER)
         lab.command("lab", "join", "--name", lab.name, "n3")
-        returned.append(until("it is let in", lambda: any(each["name"] == "n3" for each in json.loads(lab.call("nodes", "--json")))))
+        returned.append(until("it is let in", lambda: any((each["name"], each.get("state", "up")) == ("n3", "up") for each in json.loads(lab.call("nodes", "--json")))))
     yield row("cut", "until its moved programs stop", "s", stopped, against="s until they may be called dead", reference=DEAD_AFTER, at_most=1, goal="<= 1")
     yield row("cut", "from the link until it is let in", "s", returned)
 

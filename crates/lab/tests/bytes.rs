@@ -160,7 +160,11 @@ impl Traffic {
             }
             self.make_move();
             if may_cut {
-                self.lab.kill(pid, SIGCONT);
+                // A daemon's death can leave the child stopped, too (docs/known-faults.md).
+                self.pids
+                    .iter()
+                    .filter(|it| **it == pid || disturbance < 2)
+                    .for_each(|it| self.lab.kill(*it, SIGCONT));
                 self.check();
             }
         }

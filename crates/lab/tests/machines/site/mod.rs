@@ -95,7 +95,8 @@ impl Site {
     /// Waits until each node's daemon answers and reaches the other one.
     pub fn until_both_are_up(&self) {
         self.both(|machine| {
-            machine.until("dunlin nodes >/tmp/nodes && cat /tmp/nodes && test $(grep -c '^n[12] ' /tmp/nodes) = 2")
+            machine
+                .until("dunlin nodes >/tmp/nodes && cat /tmp/nodes && test $(grep -c '^n[12] *[0-9]' /tmp/nodes) = 2")
         });
     }
 

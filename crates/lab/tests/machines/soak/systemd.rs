@@ -12,7 +12,9 @@ while echo line >&3; do sleep 1; done
 
 fn start_writer(machine: &Machine, name: &str) -> String {
     machine.write("/usr/local/bin/writer", WRITER);
-    let pid = machine.must(&format!("dunlin run -d --cwd / -- sh /usr/local/bin/writer {name}"));
+    let pid = machine.must(&format!(
+        "dunlin run -d --stay --cwd / -- sh /usr/local/bin/writer {name}"
+    ));
     machine.until(&format!("dunlin logs {} | grep ready", pid.trim()));
     pid.trim().to_owned()
 }
@@ -62,11 +64,13 @@ fn the_nest_follows_its_machine_and_ends_before_the_network() {
     site.until_both_are_up();
     n2.must(&format!("dunlin ps | grep '^ *{writer} '"));
 
-    // A guest ends with n2, and its home learns how. A program that has left n2 runs on.
-    let sleep = "dunlin run -d --cwd / -- sleep 10000";
+    // A guest that must stay ends with n2, and its home learns how. Other programs leave n2, and run on.
+    let sleep = "dunlin run -d --stay --cwd / -- sleep 10000";
     let [guest, emigrant] = site.both(|machine| machine.must(sleep).trim().to_owned());
     n1.must(&format!("dunlin move {guest} n2 && dunlin move {emigrant} n1"));
+    n2.must("dunlin run -d --name leaver --cwd /srv -- sleep 10000");
     n2.power_off();
+    n1.must("dunlin ps | grep ' n1 .*leaver' && dunlin stop leaver");
     assert_eq!(last_line(&site, "writer"), "farewell", "{}", n2.console());
     assert_eq!(n1.does(&format!("dunlin wait {guest}")).code, 128 + 15);
 
@@ -74,6 +78,14 @@ fn the_nest_follows_its_machine_and_ends_before_the_network() {
     site.until_both_are_up();
     site.n1.until(&format!("dunlin ps | grep '^ *{emigrant} .* n1 '"));
     assert_eq!(site.n2.must("dunlin run -- cat /srv/late"), "late\n");
+
+    // The unit of the metrics makes its token, and serves whoever has it.
+    site.n1.must("systemctl start dunlin-web");
+    site.n1.until(
+        r#"bash -c 'exec 3<>/dev/tcp/127.0.0.1/9117
+           printf "GET /metrics HTTP/1.0\r\nAuthorization: Bearer $(cat /etc/dunlin/web-token)\r\n\r\n" >&3
+           grep ^dunlin_node_up <&3'"#,
+    );
 
     // The package stays while its node is the home of a program.
     let refused = site.n2.does("dpkg -r dunlin");
