@@ -35,11 +35,16 @@ fn a_killed_daemon_is_replaced() {
     let mut node = one();
     let is_away = node.config.state_dir.join("daemon-is-dead");
     let wait = format!("until [ -e {} ]; do sleep 0.01; done", is_away.display());
-    // The status of a program that ends just as its daemon is killed can be lost (docs/known-faults.md).
-    let script = format!("echo begun; n=0; while [ $n -lt 20000 ]; do n=$((n+1)); echo $n; done; {wait}; exit 6");
+    // What a program writes just as its daemon is killed can be lost, and so can its status (docs/known-faults.md).
+    let script = format!("echo begun; {wait}; n=0; while [ $n -lt 20000 ]; do n=$((n+1)); echo $n; done; exit 6");
     let pid = node.run_detached(&["sh", "-c", &script]);
     let short = node.run_detached(&["sh", "-c", &format!("{wait}; exit 7")]);
-    until("the start", || node.row(pid).is_some());
+    let log = dunlin_proto::control::Request::Logs {
+        pid,
+        follow: false,
+        tail: None,
+    };
+    until("the start", || node.ask(&log).outputs().0 == "begun\n");
     let init = node.status().init_pid;
     node.crash();
     // One of them ends while nobody is there.
@@ -50,11 +55,8 @@ fn a_killed_daemon_is_replaced() {
     node.start();
     assert_eq!(node.wait(short), code(7));
     let log = node.log_of(pid);
-    assert!(
-        log.starts_with("begun\n1\n") && log.ends_with("\n20000\n"),
-        "{} bytes",
-        log.len()
-    );
+    let numbers = String::from_iter((1..=20000).map(|n| format!("{n}\n")));
+    assert!(log == format!("begun\n{numbers}"), "{} bytes", log.len());
     assert_eq!(node.wait(pid), code(6));
 }
 
