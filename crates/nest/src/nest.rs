@@ -151,7 +151,8 @@ pub enum SpawnError {
 /// An event in the nest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NestEvent {
-    /// A child of init has ended and was reaped: a program, a surrogate or an orphan.
+    /// A child of init has ended and was reaped: a program, a surrogate or an orphan. Each new daemon gets the event
+    /// again until [`Nest::confirm_end_soon`].
     Reaped {
         /// The PID in the nest.
         pid: Pid,
@@ -387,6 +388,14 @@ impl Nest {
     /// Answers a notified call. Returns `false` if the caller has ended or the call is already answered.
     pub fn respond(&self, id: u64, response: Response) -> io::Result<bool> {
         self.0.listener.answer(id, response)
+    }
+
+    /// Tells init that a [`NestEvent::Reaped`] is recorded. An init of version 8 reports each end only once.
+    pub fn confirm_end_soon(&self, pid: Pid) -> io::Result<()> {
+        match self.0.version {
+            ..9 => Ok(()),
+            _ => self.0.connection.tell(Request::ConfirmEnd(pid), &[]),
+        }
     }
 
     /// Like [`Nest::reserve`], but does not wait for the answer. Later requests are still carried out later.

@@ -197,6 +197,8 @@ pub enum Request {
     },
     /// Asks for how long these nodes have not been answered. The answer is `Silences`.
     Silence(Vec<Slot>),
+    /// Confirms the oldest [`Event::Reaped`] of this PID. Until then, each new daemon gets it again. The answer is `Done`.
+    ConfirmEnd(Pid),
 }
 
 /// A program to start.

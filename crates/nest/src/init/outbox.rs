@@ -23,6 +23,8 @@ pub struct Outbox {
     events: Mutex<VecDeque<Event>>,
     /// Programs that init started for the daemon. Their ends are never dropped as those of orphans are.
     started: Mutex<BTreeSet<Pid>>,
+    /// The ends that have left the queue, until the daemon has recorded them. Oldest first.
+    unconfirmed: Mutex<VecDeque<(Pid, i32)>>,
     wake: OwnedFd,
 }
 
@@ -32,6 +34,7 @@ impl Outbox {
         Ok(Outbox {
             events: Mutex::default(),
             started: Mutex::default(),
+            unconfirmed: Mutex::default(),
             wake: rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
         })
     }
@@ -88,19 +91,33 @@ impl Outbox {
     /// Removes the oldest event.
     pub fn pop(&self) -> Option<Event> {
         let event = self.events().pop_front();
-        if let Some(Event::Reaped { pid, .. }) = &event {
-            self.started().remove(pid);
+        if let Some(Event::Reaped { pid, status }) = event {
+            let mut unconfirmed = lock(&self.unconfirmed);
+            if unconfirmed.len() >= CAPACITY {
+                let started = self.started();
+                let orphan = unconfirmed.iter().position(|(pid, _)| !started.contains(pid));
+                unconfirmed.remove(orphan.unwrap_or(0));
+            }
+            unconfirmed.push_back((pid, status));
         }
         event
     }
 
-    /// Puts undelivered events back at the front, in their order.
+    /// Forgets an end that the daemon has recorded.
+    pub fn confirm_end(&self, pid: Pid) {
+        let mut unconfirmed = lock(&self.unconfirmed);
+        if let Some(at) = unconfirmed.iter().position(|(its, _)| *its == pid) {
+            unconfirmed.remove(at);
+            self.started().remove(&pid);
+        }
+    }
+
+    /// Puts the unconfirmed ends and these undelivered events back at the front, in their order.
     pub fn give_back(&self, undelivered: Vec<Event>) {
+        let ends = std::mem::take(&mut *lock(&self.unconfirmed)).into_iter();
+        let ends = ends.map(|(pid, status)| Event::Reaped { pid, status });
         let mut events = self.events();
-        for event in undelivered.into_iter().rev() {
-            if let Event::Reaped { pid, .. } = &event {
-                self.started().insert(*pid);
-            }
+        for event in ends.chain(undelivered).rev() {
             events.push_front(event);
         }
     }

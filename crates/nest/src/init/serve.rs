@@ -4,7 +4,7 @@
 //! answered in order, except those that make a [task](tasks).
 //!
 //! When a connection ends, init ends the daemon's steering, so that the nest's programs can fork again. Notified calls
-//! that the old daemon left unanswered are sent to the new one.
+//! that the old daemon left unanswered are sent to the new one, and so are the ends that it has not confirmed.
 
 mod answers;
 mod tasks;
@@ -244,8 +244,8 @@ impl Server {
         self.steering.leave_turn();
         let _ = self.steering.end();
         let undelivered = daemon.out.into_iter().filter_map(|packet| match packet.message {
-            // Notified calls are recorded in `sent_calls`, and an answer is worthless without its daemon.
-            FromInit::Event(Event::Notification { .. }) | FromInit::Answer(..) => None,
+            // Notified calls are recorded in `sent_calls`, and ends in the outbox. An answer is worthless without its daemon.
+            FromInit::Event(Event::Notification { .. } | Event::Reaped { .. }) | FromInit::Answer(..) => None,
             FromInit::Event(event) => Some(event),
         });
         self.outbox.give_back(undelivered.collect());
@@ -264,7 +264,12 @@ impl Server {
             let Ok((_, request)) = wire::decode::<ToInit>(&received.bytes) else {
                 return;
             };
-            if let Request::Store { .. } | Request::Drop { .. } | Request::Reserve(_) | Request::Release(_) = request {
+            if let Request::Store { .. }
+            | Request::Drop { .. }
+            | Request::Reserve(_)
+            | Request::Release(_)
+            | Request::ConfirmEnd(_) = request
+            {
                 let _ = self.answer(0, request, received.fds);
             }
         }

@@ -37,6 +37,10 @@ pub const TESTS: &[Test] = &[
         "records_without_a_message_outlive_the_daemon_in_their_order",
         records_without_a_message_outlive_the_daemon_in_their_order,
     ),
+    (
+        "an_end_is_told_until_it_is_confirmed",
+        an_end_is_told_until_it_is_confirmed,
+    ),
     ("the_end_of_init_is_told", the_end_of_init_is_told),
 ];
 
@@ -59,6 +63,27 @@ fn programs_fork_on_without_a_daemon() {
     assert_eq!(f.nest().init_pid(), init);
     assert_eq!(f.ended(running.pid), 5 << 8, "the end was kept for the next daemon");
     f.sh("true");
+}
+
+fn an_end_is_told_until_it_is_confirmed() {
+    let mut f = Fixture::new();
+    let [confirmed, other] = [3, 4].map(|code| {
+        let pid = f.start(&["sh", "-c", &format!("exit {code}")]).pid;
+        assert_eq!(f.ended(pid), code << 8);
+        pid
+    });
+    f.nest().confirm_end_soon(confirmed).unwrap();
+    for _ in 0..2 {
+        f.reopen();
+        let first = f.wait_for(|e| matches!(e, NestEvent::Reaped { .. }));
+        assert_eq!(
+            first,
+            NestEvent::Reaped {
+                pid: other,
+                status: 4 << 8
+            }
+        );
+    }
 }
 
 fn calls_on_foreign_pids_are_the_daemons() {

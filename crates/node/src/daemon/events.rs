@@ -76,7 +76,11 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: &Receiver<NestEvent>) 
         let Some(node) = node.upgrade() else { return false };
         match event {
             NestEvent::InitGone => return true,
-            NestEvent::Reaped { pid, status } => reaped(&node, pid, status),
+            NestEvent::Reaped { pid, status } => {
+                reaped(&node, pid, status);
+                // This fails only if init is gone, which is the next event.
+                let _ = node.nest.confirm_end_soon(pid);
+            }
             NestEvent::Notification { id, pid, nr, args } => {
                 if !node.destination.notified(id, pid, nr, &args) {
                     node.calls.take(id, pid, nr, args);

@@ -113,6 +113,10 @@ impl Server {
             Request::Refuse { view, nodes, is_known } => {
                 Answer::Refused(self.beats.refuse(view, nodes, is_known)).into()
             }
+            Request::ConfirmEnd(pid) => {
+                self.outbox.confirm_end(pid);
+                Answer::Done.into()
+            }
             Request::Silence(nodes) => Answer::Silences(self.beats.silence(&nodes)).into(),
         };
         Some(outcome)
