@@ -6,7 +6,6 @@
 //! The caller is told of the end of the run's first process after everything that this process wrote. The pipes stay
 //! open for as long as any process uses them. [`crate::streams`] brings them to other nodes.
 
-mod background;
 pub mod consoles;
 pub mod logs;
 pub mod outbox;
@@ -19,7 +18,6 @@ pub mod terminal;
 mod tests;
 
 use crate::failure::log;
-use background::Background;
 use consoles::Consoles;
 use dunlin_nest::Shelf;
 use dunlin_nest::store::Store;
@@ -27,7 +25,7 @@ use dunlin_proto::control::{ExitStatus, Reply, WindowSize};
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamRef};
 use dunlin_sys::mutex::lock;
-use logs::Logs;
+use logs::{Logs, Piece};
 use outbox::{Drain, Outbox};
 use pipes::{News, Pipes};
 use record::{RunRecord, Sort, run_key};
@@ -39,6 +37,9 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 pub use revival::NestMark;
+
+/// The size limit of one piece of a stream.
+pub const PIECE_BYTES: usize = 64 << 10;
 
 /// What the standard streams of a run are connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -178,12 +179,17 @@ impl Runs {
         };
         let is_logged = log.is_some();
         let pid = Arc::new(OnceLock::new());
-        let drain = match (log, drain) {
-            (Some(log), _) => Box::new(log) as Box<dyn Drain>,
-            (None, Some(drain)) => Box::new(Background::new(drain, self.logs.clone(), id, pid.clone(), owner)),
+        let (logs, started) = (self.logs.clone(), pid.clone());
+        let open_log = move || {
+            let (pid, nonce, since_ms) = (*started.get().ok_or(io::ErrorKind::NotFound)?, id.nonce, 0);
+            logs.resume(Piece { pid, nonce, since_ms }, owner.uid)
+        };
+        let outbox = match (log, drain) {
+            (Some(log), _) => Outbox::of_log(log),
+            (None, Some(drain)) => Outbox::start(drain, open_log, lost)?,
             (None, None) => return Err(io::Error::other("a run that is not detached needs a caller").into()),
         };
-        let pipes = Pipes::new(Outbox::start(drain, lost)?)?;
+        let pipes = Pipes::new(outbox)?;
         let sort = match wiring {
             Wiring::Pipes => Sort::Pipes,
             Wiring::Terminal(_) => Sort::Terminal,

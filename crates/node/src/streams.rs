@@ -185,7 +185,6 @@ impl Streams {
         let request = SettleRun { run: run.id() };
         self.peers.ask_each(&self.nodes_of(run.id()), &request, COMPLETE_WITHIN);
         run.pipes().drain();
-        run.pipes().outbox().flush(COMPLETE_WITHIN);
     }
 }
 

@@ -276,7 +276,7 @@ impl Console {
 
 /// Moves bytes in one call, so that a killed daemon loses none. Returns 0 if that would block.
 fn pass(from: &OwnedFd, to: &OwnedFd) -> Result<usize, Errno> {
-    match splice(from, None, to, None, super::outbox::PIECE_BYTES, SpliceFlags::NONBLOCK) {
+    match splice(from, None, to, None, super::PIECE_BYTES, SpliceFlags::NONBLOCK) {
         Err(Errno::AGAIN | Errno::INTR) => Ok(0),
         moved => moved,
     }

@@ -95,7 +95,7 @@ impl Logs {
     pub fn create(&self, nonce: u64, uid: u32, gid: u32) -> io::Result<Log> {
         self.sweep()?;
         let file = OpenOptions::new()
-            .append(true)
+            .write(true)
             .create_new(true)
             .mode(0o600)
             .open(self.path(None, (nonce, 0)))?;
@@ -120,7 +120,8 @@ impl Logs {
     pub fn resume(&self, piece: Piece, uid: u32) -> io::Result<Log> {
         self.retire(piece.pid, piece.nonce)?;
         let file = OpenOptions::new()
-            .append(true)
+            .write(true)
+            .truncate(false)
             .create(true)
             .mode(0o600)
             .open(self.path_of(piece))?;

@@ -1,21 +1,25 @@
-//! Queues the output of a run for its caller or its log, in one order.
+//! Passes the output of a run to its caller or its log, in one order.
 //!
 //! One thread empties the queue into a [`Drain`]. Putting something in never waits for the drain; a source that can
 //! wait asks [`Outbox::wait_for_room`] first. Nothing goes out before [`Outbox::release`]. After [`Outbox::finish`],
 //! everything that was put in goes out, and then the last reply. After [`Outbox::close`], or an error of the drain,
 //! nothing does.
+//!
+//! A log needs neither the queue nor the thread, because its bytes must not be in the daemon's memory only.
 
+use super::PIECE_BYTES;
+use super::logs::Log;
 use dunlin_proto::control::Reply;
 use dunlin_proto::stream::StreamKind;
 use dunlin_sys::mutex::{IgnorePoison, lock};
+use rustix::io::Errno;
 use std::collections::VecDeque;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
-/// The size limit of one piece of a stream.
-pub const PIECE_BYTES: usize = 64 << 10;
 /// How much output is queued before its writers have to wait.
 const WINDOW_BYTES: u64 = 256 << 10;
 
@@ -25,18 +29,19 @@ pub trait Drain: Send {
     fn put(&mut self, reply: Reply) -> io::Result<()>;
 }
 
+#[derive(Default)]
 enum Phase {
+    #[default]
     Open,
     /// Nothing more comes in. After the queue this reply goes out, if there is one.
     Finishing(Option<Reply>),
     Closed,
 }
 
+#[derive(Default)]
 struct State {
     queue: VecDeque<Reply>,
     bytes: u64,
-    /// The bytes of output that have gone out since the start.
-    passed: u64,
     /// The run has not started, so nothing goes out yet.
     held: bool,
     input_taken: u64,
@@ -44,29 +49,36 @@ struct State {
 }
 
 /// The queue of one run.
+#[derive(Default)]
 pub struct Outbox {
+    /// Locked before the state, and while a pipe is read.
+    log: Mutex<Option<Log>>,
     state: Mutex<State>,
     changed: Condvar,
 }
 
 impl Outbox {
-    /// Starts the thread that empties the queue. It calls `broken` if the drain fails.
-    pub fn start(drain: Box<dyn Drain>, broken: impl FnOnce() + Send + 'static) -> io::Result<Arc<Outbox>> {
-        let state = State {
-            queue: VecDeque::new(),
-            bytes: 0,
-            passed: 0,
-            held: true,
-            input_taken: 0,
-            phase: Phase::Open,
-        };
-        let outbox = Arc::new(Outbox {
-            state: Mutex::new(state),
-            changed: Condvar::new(),
-        });
+    /// The outbox of a run without a caller.
+    pub fn of_log(log: Log) -> Arc<Outbox> {
+        let log = Mutex::new(Some(log));
+        Arc::new(Outbox {
+            log,
+            ..Outbox::default()
+        })
+    }
+
+    /// Starts the thread that empties the queue. It calls `broken` if the drain fails while the run's first process
+    /// lives. Afterwards the caller may go away without harm, and `open_log` gives the log for the rest.
+    pub fn start(
+        drain: Box<dyn Drain>,
+        open_log: impl FnOnce() -> io::Result<Log> + Send + 'static,
+        broken: impl FnOnce() + Send + 'static,
+    ) -> io::Result<Arc<Outbox>> {
+        let outbox = Arc::<Outbox>::default();
+        lock(&outbox.state).held = true;
         let emptied = outbox.clone();
         thread::Builder::new().name("run output".into()).spawn(move || {
-            if let Err(e) = emptied.empty(drain) {
+            if let Err(e) = emptied.empty(drain, open_log) {
                 tracing::debug!("a run's output is not wanted any more: {e}");
                 emptied.close();
                 broken();
@@ -101,10 +113,24 @@ impl Outbox {
         lock(&self.state).bytes >= 64 * WINDOW_BYTES
     }
 
-    /// Queues output.
-    pub fn put(&self, stream: StreamKind, bytes: &[u8]) {
-        let (stream, bytes) = (if stream == StreamKind::Stderr { 2 } else { 1 }, bytes.to_vec());
-        self.say(Reply::Output { stream, bytes });
+    /// Takes a piece of output out of a pipe, and returns its length.
+    pub fn take(&self, stream: StreamKind, pipe: &OwnedFd) -> io::Result<usize> {
+        let mut log = lock(&self.log);
+        if let Some(moved) = log.as_mut().and_then(|log| log.splice(pipe)) {
+            return Ok(moved);
+        }
+        let mut bytes = Vec::with_capacity(PIECE_BYTES);
+        let read = match rustix::io::read(pipe, rustix::buffer::spare_capacity(&mut bytes)) {
+            Ok(0) | Err(Errno::AGAIN | Errno::INTR) => return Ok(0),
+            read => read?,
+        };
+        bytes.shrink_to_fit();
+        let stream = if stream == StreamKind::Stderr { 2 } else { 1 };
+        match &mut *log {
+            Some(log) => log.append(&bytes),
+            None => self.say(Reply::Output { stream, bytes }),
+        }
+        Ok(read)
     }
 
     /// Tells the caller that the program has taken so many bytes of input, so that the caller may send more.
@@ -134,15 +160,18 @@ impl Outbox {
 
     /// Ends the queue. What is in it still goes out, and then the reply `last`.
     pub fn finish(&self, last: Option<Reply>) {
+        let mut log = lock(&self.log);
         let mut state = lock(&self.state);
         if matches!(state.phase, Phase::Open) {
-            state.phase = Phase::Finishing(last);
+            state.phase = log.take().map_or(Phase::Finishing(last), |_| Phase::Closed);
         }
         self.changed.notify_all();
     }
 
     /// Drops everything that is queued, and all that comes.
     pub fn close(&self) {
+        let mut log = lock(&self.log);
+        *log = None;
         let mut state = lock(&self.state);
         state.phase = Phase::Closed;
         state.bytes = 0;
@@ -158,15 +187,24 @@ impl Outbox {
         !waited.ignore_poison().1.timed_out()
     }
 
-    /// Waits until the output that is queued now has gone out, at most for `within`.
-    pub fn flush(&self, within: Duration) {
-        let state = lock(&self.state);
-        let total = state.passed + state.bytes;
-        let is_behind = |s: &mut State| s.passed < total && !matches!(s.phase, Phase::Closed);
-        drop(self.changed.wait_timeout_while(state, within, is_behind));
+    /// Writes a reply that the caller has not taken, and all that follows it, to a log.
+    fn turn_to(&self, mut log: Log, refused: Reply) {
+        let (mut place, mut state) = (lock(&self.log), lock(&self.state));
+        for reply in [refused].into_iter().chain(state.queue.drain(..)) {
+            if let Reply::Output { bytes, .. } = reply {
+                log.append(&bytes);
+            }
+        }
+        state.bytes = 0;
+        match state.phase {
+            Phase::Open => *place = Some(log),
+            Phase::Finishing(_) | Phase::Closed => state.phase = Phase::Closed,
+        }
+        self.changed.notify_all();
     }
 
-    fn empty(&self, mut drain: Box<dyn Drain>) -> io::Result<()> {
+    fn empty(&self, mut drain: Box<dyn Drain>, open_log: impl FnOnce() -> io::Result<Log>) -> io::Result<()> {
+        let mut has_exited = false;
         loop {
             let mut state = lock(&self.state);
             let item = loop {
@@ -184,7 +222,7 @@ impl Outbox {
                         drop(state);
                         let done = last.map_or(Ok(()), |last| drain.put(last));
                         self.changed.notify_all();
-                        return done;
+                        return if has_exited { Ok(()) } else { done };
                     }
                     Phase::Closed => return Ok(()),
                 }
@@ -192,10 +230,14 @@ impl Outbox {
             };
             drop(state);
             let length = output_bytes(&item);
-            drain.put(item)?;
+            has_exited |= matches!(item, Reply::Exited(_));
+            if !has_exited {
+                drain.put(item)?;
+            } else if drain.put(item.clone()).is_err() {
+                return open_log().map(|log| self.turn_to(log, item));
+            }
             let mut state = lock(&self.state);
             state.bytes = state.bytes.saturating_sub(length);
-            state.passed += length;
             self.changed.notify_all();
         }
     }

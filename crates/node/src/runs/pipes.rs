@@ -3,7 +3,8 @@
 //! Programs have the *near* ends, and the daemon has the *far* ends. A process on another node has its near end through
 //! a relay, and a terminal through its console. So the kernel tells when a pipe has no user left.
 
-use super::outbox::{Outbox, PIECE_BYTES};
+use super::PIECE_BYTES;
+use super::outbox::Outbox;
 use crate::watcher::{Watcher, readiness};
 use dunlin_proto::stream::StreamKind;
 use dunlin_sys::mutex::lock;
@@ -168,7 +169,7 @@ impl Pipes {
         for (stream, far) in self.outputs().filter(|_| *reading) {
             let mut left = ioctl_fionread(&far).unwrap_or(0);
             while left > 0
-                && let Ok(read @ 1..) = self.read_piece(stream, &far)
+                && let Ok(read @ 1..) = self.outbox.take(stream, &far)
             {
                 left = left.saturating_sub(read as u64);
             }
@@ -201,17 +202,6 @@ impl Pipes {
         self.input_watcher.wake();
     }
 
-    fn read_piece(&self, stream: StreamKind, far: &OwnedFd) -> io::Result<usize> {
-        let mut bytes = Vec::with_capacity(PIECE_BYTES);
-        match rustix::io::read(far, rustix::buffer::spare_capacity(&mut bytes)) {
-            Ok(0) | Err(Errno::AGAIN | Errno::INTR) => Ok(0),
-            read => {
-                self.outbox.put(stream, &bytes);
-                Ok(read?)
-            }
-        }
-    }
-
     /// Returns when no process can write any more.
     fn read_outputs(&self) -> io::Result<()> {
         loop {
@@ -220,7 +210,7 @@ impl Pipes {
             let reads = self
                 .outputs()
                 .filter(|_| *reading)
-                .map(|(stream, far)| self.read_piece(stream, &far));
+                .map(|(stream, far)| self.outbox.take(stream, &far));
             let read: usize = reads.sum::<io::Result<usize>>()?;
             drop(reading);
             if read > 0 {

@@ -65,14 +65,13 @@ impl Runs {
 
     /// Makes the pipes of a run whose caller is gone. There is none yet.
     pub(super) fn logged_pipes(&self, id: RunId, record: &RunRecord) -> io::Result<Arc<Pipes>> {
-        let drain: Box<dyn Drain> = match record.pid {
-            UNKNOWN_PID => Box::new(Discard),
+        let outbox = match record.pid {
+            UNKNOWN_PID => Outbox::start(Box::new(Discard), || Err(io::ErrorKind::NotFound.into()), || {})?,
             pid => {
                 let (nonce, since_ms) = (id.nonce, record.fostered.map_or(0, |(_, since_ms)| since_ms));
-                Box::new(self.logs.resume(Piece { pid, nonce, since_ms }, record.uid)?)
+                Outbox::of_log(self.logs.resume(Piece { pid, nonce, since_ms }, record.uid)?)
             }
         };
-        let outbox = Outbox::start(drain, || {})?;
         outbox.release(None);
         Pipes::new(outbox)
     }

@@ -14,6 +14,10 @@ pub const TESTS: &[Test] = &[
         "an_attached_run_survives_its_daemon",
         an_attached_run_survives_its_daemon,
     ),
+    (
+        "killed_daemons_lose_and_double_nothing_of_a_log",
+        killed_daemons_lose_and_double_nothing_of_a_log,
+    ),
     ("there_is_one_daemon", there_is_one_daemon),
     ("a_daemon_ends_with_its_nest", a_daemon_ends_with_its_nest),
 ];
@@ -35,16 +39,9 @@ fn a_killed_daemon_is_replaced() {
     let mut node = one();
     let is_away = node.config.state_dir.join("daemon-is-dead");
     let wait = format!("until [ -e {} ]; do sleep 0.01; done", is_away.display());
-    // What a program writes just as its daemon is killed can be lost, and so can its status (docs/known-faults.md).
-    let script = format!("echo begun; {wait}; n=0; while [ $n -lt 20000 ]; do n=$((n+1)); echo $n; done; exit 6");
-    let pid = node.run_detached(&["sh", "-c", &script]);
+    let script = "echo begun; n=0; while [ $n -lt 20000 ]; do n=$((n+1)); echo $n; done; exit 6";
+    let pid = node.run_detached(&["sh", "-c", script]);
     let short = node.run_detached(&["sh", "-c", &format!("{wait}; exit 7")]);
-    let log = dunlin_proto::control::Request::Logs {
-        pid,
-        follow: false,
-        tail: None,
-    };
-    until("the start", || node.ask(&log).outputs().0 == "begun\n");
     let init = node.status().init_pid;
     node.crash();
     // One of them ends while nobody is there.
@@ -58,6 +55,22 @@ fn a_killed_daemon_is_replaced() {
     let numbers = String::from_iter((1..=20000).map(|n| format!("{n}\n")));
     assert!(log == format!("begun\n{numbers}"), "{} bytes", log.len());
     assert_eq!(node.wait(pid), code(6));
+}
+
+fn killed_daemons_lose_and_double_nothing_of_a_log() {
+    let mut node = one();
+    let stop = node.config.state_dir.join("stop");
+    let script = "n=0; until [ -e $0 ] || [ $n = 4000000 ]; do echo $n; n=$((n+1)); done; echo $n; exit 6";
+    let pid = node.run_detached(&["sh", "-c", script, stop.to_str().unwrap()]);
+    for _ in 0..5 {
+        node.crash();
+        node.start();
+    }
+    std::fs::write(stop, "").unwrap();
+    assert_eq!(node.wait(pid), code(6));
+    let log = node.log_of(pid);
+    assert!(log.starts_with("0\n1\n") && log.ends_with('\n'));
+    assert_eq!(log.lines().zip(0..).find(|(line, n)| line.parse() != Ok(*n)), None);
 }
 
 fn an_attached_run_survives_its_daemon() {

@@ -3,13 +3,14 @@
 //! Old output is removed by making a hole at the beginning of the file (fallocate(2)), so file positions stay valid.
 //! Readers get a line that says where output is missing.
 
+use crate::runs::PIECE_BYTES;
 use crate::runs::logs::{Logs, MAX_RUN_BYTES, lock};
-use crate::runs::outbox::{Drain, PIECE_BYTES};
-use dunlin_proto::control::Reply;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
+use rustix::pipe::{SpliceFlags, splice};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::Duration;
@@ -90,18 +91,48 @@ impl Log {
         self.limit = limit;
     }
 
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.is_full {
-            return Ok(());
+    /// Moves output from a pipe to the file in one call, so that a killed daemon loses none. Returns the number of bytes.
+    /// `None` if the file does not take them that way. They are then still in the pipe.
+    pub fn splice(&mut self, pipe: &OwnedFd) -> Option<usize> {
+        let mut end = (!self.is_full).then(|| lock(&self.growth.state).end)?;
+        match splice(
+            pipe,
+            None,
+            &self.growth.file,
+            Some(&mut end),
+            PIECE_BYTES,
+            SpliceFlags::NONBLOCK,
+        ) {
+            Ok(0) | Err(Errno::AGAIN) => Some(0),
+            Ok(moved) => {
+                let grown = self.grow_to(end);
+                self.report(grown);
+                Some(moved)
+            }
+            Err(_) => None,
         }
-        let written = (&self.growth.file).write_all(bytes);
+    }
+
+    /// Adds output. A full disk must not stop the program, so what cannot be written is lost, with a warning.
+    pub fn append(&mut self, bytes: &[u8]) {
+        if self.is_full {
+            return;
+        }
+        let end = lock(&self.growth.state).end;
+        let written = self.growth.file.write_all_at(bytes, end);
         // After an error, a part of the bytes may have been written.
-        let end = match &written {
-            Ok(()) => lock(&self.growth.state).end + bytes.len() as u64,
-            Err(_) => self.growth.file.metadata()?.len(),
-        };
+        let grown = self.growth.file.metadata().and_then(|file| self.grow_to(file.len()));
+        self.report(written.and(grown));
+    }
+
+    fn report(&mut self, result: io::Result<()>) {
+        if let (false, Err(error)) = (std::mem::replace(&mut self.is_losing, result.is_err()), result) {
+            tracing::warn!("the log of a run: {error}");
+        }
+    }
+
+    fn grow_to(&mut self, end: u64) -> io::Result<()> {
         self.growth.tell(|state| state.end = end);
-        written?;
         if end >= self.look_at {
             self.look_at = end + STEP;
             if let Err(e) = self.growth.keep_last(self.limit) {
@@ -111,21 +142,6 @@ impl Log {
             if let Some(all) = self.all.upgrade() {
                 all.fit(self.uid)?;
             }
-        }
-        Ok(())
-    }
-}
-
-impl Drain for Log {
-    fn put(&mut self, reply: Reply) -> io::Result<()> {
-        let Reply::Output { bytes, .. } = &reply else {
-            return Ok(());
-        };
-        // A full disk must not stop the program. What cannot be written is lost, with a warning in the daemon's log.
-        match self.append(bytes) {
-            Ok(()) => self.is_losing = false,
-            Err(e) if !std::mem::replace(&mut self.is_losing, true) => tracing::warn!("the log of a run: {e}"),
-            Err(_) => {}
         }
         Ok(())
     }

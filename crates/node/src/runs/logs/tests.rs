@@ -1,20 +1,11 @@
 //! Logs in directories that the tests make.
 
 use crate::runs::logs::*;
-use crate::runs::outbox::Drain;
-use dunlin_proto::control::Reply;
 
 fn directory(name: &str) -> PathBuf {
     let path = std::env::temp_dir().join(format!("dunlin-logs-{name}-{}", std::process::id()));
     let _ = fs::remove_dir_all(&path);
     path
-}
-
-fn output(bytes: &[u8]) -> Reply {
-    Reply::Output {
-        stream: 1,
-        bytes: bytes.to_vec(),
-    }
 }
 
 pub(crate) fn only_piece(logs: &Logs, pid: Pid) -> Reader {
@@ -41,11 +32,11 @@ fn a_log_is_followed_to_its_end() {
     let logs = Logs::open(&path).unwrap();
     let mut log = logs.create(1, 0, 0).unwrap();
     logs.name(1, Pid(129)).unwrap();
-    log.put(output(b"one ")).unwrap();
+    log.append(b"one ");
     let mut reader = only_piece(&logs, Pid(129));
     let writer = std::thread::spawn(move || {
         for _ in 0..100 {
-            log.put(output(b"more ")).unwrap();
+            log.append(b"more ");
         }
     });
     let mut seen = Vec::new();
@@ -76,7 +67,7 @@ fn the_oldest_output_goes_first_and_readers_are_told() {
     let line = |n: u32| format!("{n:0>1023}\n").into_bytes();
     let mut early = only_piece(&logs, Pid(129));
     for n in 0..8 << 10 {
-        log.put(output(&line(n))).unwrap();
+        log.append(&line(n));
     }
     let seen = read_all(&logs, 129);
     let note = b"[dunlin: 6291456 bytes of older output are not kept]\n";
@@ -97,11 +88,11 @@ fn the_oldest_output_goes_first_and_readers_are_told() {
 fn the_logs_of_a_user_fit_together() {
     let path = directory("user");
     let logs = Logs::open(&path).unwrap();
-    let piece = output(&vec![b'x'; 1 << 20]);
+    let piece = vec![b'x'; 1 << 20];
     let fill = |nonce: u64, uid: u32| {
         let mut log = logs.create(nonce, uid, uid).unwrap();
         logs.name(nonce, Pid(nonce as i32)).unwrap();
-        (0..40).for_each(|_| log.put(piece.clone()).unwrap());
+        (0..40).for_each(|_| log.append(&piece));
         log
     };
     drop(fill(100, 7));
@@ -143,7 +134,7 @@ fn a_pid_that_is_given_out_anew_has_a_new_log() {
     let logs = Logs::open(&path).unwrap();
     let mut first = logs.create(1, 7, 7).unwrap();
     logs.name(1, Pid(129)).unwrap();
-    first.put(output(b"first")).unwrap();
+    first.append(b"first");
     let mut second = logs
         .resume(
             Piece {
@@ -154,9 +145,9 @@ fn a_pid_that_is_given_out_anew_has_a_new_log() {
             8,
         )
         .unwrap();
-    second.put(output(b"second")).unwrap();
+    second.append(b"second");
     // A process that the first run has left in the background still writes.
-    first.put(output(b" more")).unwrap();
+    first.append(b" more");
     assert_eq!(read_all(&logs, 129), b"second");
     assert_eq!(logs.pieces(Some(Pid(129))).unwrap()[0].uid, 8);
     fs::remove_dir_all(path).unwrap();
