@@ -33,7 +33,7 @@ use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
 use export::RelayExport;
 use messages::{CloseRelay, OpenRelay, WakeRelay};
-use proxy::Proxy;
+use proxy::{FlushError, Proxy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -215,8 +215,10 @@ impl Relaying for Relays {
         let (proxy, ticket) = self
             .flush(|proxy| proxy.near.number == inode)
             .pop()
-            .ok_or(proxy::ENDED)?;
-        proxy.await_flush(ticket, Instant::now() + FLUSH_WITHIN)
+            .ok_or(FlushError::Ended.in_words())?;
+        proxy
+            .await_flush(ticket, Instant::now() + FLUSH_WITHIN)
+            .map_err(FlushError::in_words)
     }
 
     fn reclaim(&self, original: &Original) -> io::Result<OwnedFd> {

@@ -90,13 +90,13 @@ pub fn build(
         runs: runs.clone(),
         logs: logs.clone(),
         catalog,
-        relays,
+        relays: relays.clone(),
     });
-    let terminals = Terminals::new(basics, runs.clone(), streams.clone(), consoles.clone());
+    let terminals = Terminals::new(basics, runs.clone(), streams.clone(), relays.clone(), consoles.clone());
     streams.serve_peers(services);
     terminals.serve_peers(services);
     Ok(Built {
-        protocol7: Protocol7::new(streams.clone(), consoles),
+        protocol7: Protocol7::new(streams.clone(), relays, consoles),
         logs,
         runs,
         streams,

@@ -1,11 +1,15 @@
-//! Lets a thread sleep until a descriptor changes, or another thread wakes it.
+//! Watches the pipes and sockets that the daemon shares with programs, and opens further ends of such pipes.
 
+use dunlin_sys::procfs::ProcDir;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use rustix::fs::{Mode, OFlags};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
+/// Lets a thread sleep until a descriptor changes, or another thread wakes it.
+///
 /// The watch is edge-triggered, because bytes may stay unread for long. So wait only after a call that would block.
 pub(crate) struct Watcher {
     set: OwnedFd,
@@ -47,4 +51,10 @@ impl Watcher {
 pub(crate) fn readiness(fd: impl AsFd) -> io::Result<PollFlags> {
     let ready = dunlin_sys::socket::readiness(fd.as_fd())?;
     Ok(PollFlags::from_bits_truncate(ready as u16))
+}
+
+/// Opens another description of the same pipe.
+pub(crate) fn reopen(end: impl AsFd, access: OFlags) -> io::Result<OwnedFd> {
+    let path = ProcDir::own().path(&format!("fd/{}", end.as_fd().as_raw_fd()));
+    Ok(rustix::fs::open(path, access | OFlags::CLOEXEC, Mode::empty())?)
 }

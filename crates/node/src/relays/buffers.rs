@@ -1,6 +1,7 @@
 //! The pipes and files that are the [`Side`] of a relay. Init has copies of them.
 
 use super::transfer::{self, Inspector, WINDOW_BYTES, or_nothing};
+use crate::watcher::reopen;
 use dunlin_cluster::relay::{Buffer, Chunk, Side};
 use dunlin_process::relaying::Inode;
 use dunlin_process::tracee::pipe_size::resize;
@@ -148,7 +149,7 @@ impl Side for Turn<'_> {
     }
 
     fn withdraw(&mut self) -> io::Result<()> {
-        let (from, to) = (transfer::reopen(self.end, OFlags::RDONLY)?, &self.buffers.send.writer);
+        let (from, to) = (reopen(self.end, OFlags::RDONLY)?, &self.buffers.send.writer);
         resize(to, fcntl_getpipe_size(&from)?.max(WINDOW_BYTES))?;
         fuse::step();
         or_nothing(splice(&from, None, to, None, i32::MAX as usize, SpliceFlags::NONBLOCK))?;

@@ -6,8 +6,7 @@
 use super::Relays;
 use super::buffers::Buffers;
 use super::messages::CloseRelay;
-use super::transfer::reopen;
-use crate::watcher::{Watcher, readiness};
+use crate::watcher::{Watcher, readiness, reopen};
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::{Holder, Inode, Original, Role};
 use dunlin_proto::ids::{SegmentId, Slot};
@@ -23,7 +22,23 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Instant;
 
-pub(super) const ENDED: &str = "its relay has just ended";
+/// Why a proxy cannot be left after a flush.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum FlushError {
+    Ended,
+    OwnsInput,
+    Late,
+}
+
+impl FlushError {
+    pub fn in_words(self) -> &'static str {
+        match self {
+            FlushError::Ended => "its relay has just ended",
+            FlushError::OwnsInput => "it is relayed, and the process has not read the bytes that it has waited for",
+            FlushError::Late => "it is relayed, and the other node does not answer or nobody reads there",
+        }
+    }
+}
 
 /// What init keeps of a proxy. The descriptors are those of [`Buffers::parts`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -74,7 +89,7 @@ struct Flushes {
     asked: u64,
     done: u64,
     /// Why the proxy could not be left at the last flush.
-    obstacle: Option<&'static str>,
+    obstacle: Option<FlushError>,
 }
 
 impl Proxy {
@@ -170,7 +185,7 @@ impl Proxy {
         }
         self.tell_closed(relays, self.far_node());
         lock(&relays.proxies).remove(&self.id);
-        self.end_flush(u64::MAX, Some(ENDED));
+        self.end_flush(u64::MAX, Some(FlushError::Ended));
     }
 
     /// Opens another near end of a pipe. `None` if the relay is ending.
@@ -242,7 +257,7 @@ impl Proxy {
         (flushes.asked > flushes.done).then_some(flushes.asked)
     }
 
-    pub fn end_flush(&self, ticket: u64, obstacle: Option<&'static str>) {
+    pub fn end_flush(&self, ticket: u64, obstacle: Option<FlushError>) {
         let mut flushes = lock(&self.flushes);
         (flushes.done, flushes.obstacle) = (ticket, obstacle);
         self.flushed.notify_all();
@@ -253,7 +268,7 @@ impl Proxy {
     }
 
     /// Waits for a flush. The error says why the proxy cannot be left.
-    pub fn await_flush(&self, ticket: u64, deadline: Instant) -> Result<(), &'static str> {
+    pub fn await_flush(&self, ticket: u64, deadline: Instant) -> Result<(), FlushError> {
         let left = deadline.saturating_duration_since(Instant::now());
         let waited = self
             .flushed
@@ -261,7 +276,7 @@ impl Proxy {
         let (flushes, _) = waited.ignore_poison();
         match flushes.done >= ticket {
             true => flushes.obstacle.map_or(Ok(()), Err),
-            false => Err("it is relayed, and the other node does not answer or nobody reads there"),
+            false => Err(FlushError::Late),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::buffers::Turn;
 use super::messages::OpenStream;
-use super::proxy::Proxy;
+use super::proxy::{FlushError, Proxy};
 use super::readers::Readers;
 use super::streams;
 use super::transfer::Inspector;
@@ -196,8 +196,8 @@ impl PumpHost for Host<'_> {
     }
 
     fn end_flush(&mut self, ticket: u64, owns_input: bool) {
-        let obstacle = "it is relayed, and the process has not read the bytes that it has waited for";
-        self.proxy.end_flush(ticket, owns_input.then_some(obstacle));
+        self.proxy
+            .end_flush(ticket, owns_input.then_some(FlushError::OwnsInput));
         self.programs.flushed_at = Instant::now();
     }
 

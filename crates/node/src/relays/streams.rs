@@ -5,11 +5,11 @@
 
 use super::export::RelayExport;
 use super::messages::OpenStream;
-use super::proxy::Proxy;
-use super::transfer::{or_nothing, reopen};
+use super::proxy::{FlushError, Proxy};
+use super::transfer::or_nothing;
 use super::{CHECK_EVERY, Relays};
 use crate::peers::{LOOK_WITHIN, PeerError};
-use crate::watcher::readiness;
+use crate::watcher::{readiness, reopen};
 use dunlin_process::relaying::{Holder, Inode, Original, Role};
 use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamRef};
@@ -118,9 +118,9 @@ impl Relays {
         for (proxy, ticket) in self.flush(is_due) {
             match proxy.await_flush(ticket, deadline) {
                 // An output that has ended holds nothing for others.
-                Err(super::proxy::ENDED) if proxy.original.role.writes() => {}
-                Err(super::proxy::ENDED) if rustix::io::ioctl_fionread(&proxy.far)? == 0 => {}
-                Err(why) => return Err(io::Error::other(why)),
+                Err(FlushError::Ended) if proxy.original.role.writes() => {}
+                Err(FlushError::Ended) if rustix::io::ioctl_fionread(&proxy.far)? == 0 => {}
+                Err(why) => return Err(io::Error::other(why.in_words())),
                 Ok(()) => {}
             }
         }

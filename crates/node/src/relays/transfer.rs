@@ -7,7 +7,6 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::{self, tcp};
 use rustix::buffer::spare_capacity;
 use rustix::event::PollFlags;
-use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::{RecvFlags, recv};
 use rustix::pipe::{PIPE_BUF, PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, splice, tee};
@@ -24,12 +23,6 @@ pub(super) const WINDOW_BYTES: usize = 64 << 10;
 
 pub(super) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?)
-}
-
-/// Opens another description of the same pipe.
-pub(super) fn reopen(end: impl AsFd, access: OFlags) -> io::Result<OwnedFd> {
-    let path = ProcDir::own().path(&format!("fd/{}", end.as_fd().as_raw_fd()));
-    Ok(rustix::fs::open(path, access | OFlags::CLOEXEC, Mode::empty())?)
 }
 
 /// The number of bytes that a call has moved. 0 if it would block, or if the peer has closed with bytes unread.

@@ -5,17 +5,16 @@
 
 use super::PIECE_BYTES;
 use super::outbox::Outbox;
-use crate::watcher::{Watcher, readiness};
+use crate::watcher::{Watcher, readiness, reopen};
 use dunlin_proto::stream::StreamKind;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
-use rustix::fs::{Mode, OFlags, fcntl_setfl, fstat};
+use rustix::fs::{OFlags, fcntl_setfl, fstat};
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::pipe::{PipeFlags, pipe_with};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
@@ -264,6 +263,5 @@ fn near_end(stream: StreamKind, end: impl AsFd) -> io::Result<OwnedFd> {
         StreamKind::Stdin => OFlags::RDONLY,
         _ => OFlags::WRONLY,
     };
-    let path = ProcDir::own().path(&format!("fd/{}", end.as_fd().as_raw_fd()));
-    Ok(rustix::fs::open(path, access | OFlags::CLOEXEC, Mode::empty())?)
+    reopen(end, access)
 }

@@ -4,6 +4,7 @@
 //! origin still takes such output. It has no input to send, because its callers were lost with the last daemon.
 
 use super::{Streams, role_of};
+use crate::relays::Relays;
 use crate::runs::consoles::Consoles;
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::Role;
@@ -32,6 +33,7 @@ impl Record for RelayRecord {
 /// Serves nodes of protocol 7, and takes over what such a daemon has left on this one.
 pub struct Protocol7 {
     streams: Arc<Streams>,
+    relays: Arc<Relays>,
     consoles: Arc<Consoles>,
     /// How many bytes each of their relays has delivered. A new connection repeats some.
     received: Mutex<BTreeMap<u64, Arc<Mutex<u64>>>>,
@@ -39,10 +41,11 @@ pub struct Protocol7 {
 
 impl Protocol7 {
     /// Knows no relay yet.
-    pub(super) fn new(streams: Arc<Streams>, consoles: Arc<Consoles>) -> Protocol7 {
+    pub(super) fn new(streams: Arc<Streams>, relays: Arc<Relays>, consoles: Arc<Consoles>) -> Protocol7 {
         let received = Mutex::default();
         Protocol7 {
             streams,
+            relays,
             consoles,
             received,
         }
@@ -51,7 +54,7 @@ impl Protocol7 {
     /// Turns the old records into proxies and consoles. A daemon that is killed meanwhile leaves the rest to the next.
     /// The consoles must have been restored.
     pub fn migrate(&self, nest: &Nest) -> io::Result<()> {
-        let (shelf, relays) = (nest.shelf::<RelayRecord>(), &self.streams.relays);
+        let (shelf, relays) = (nest.shelf::<RelayRecord>(), &self.relays);
         for Entry { key, record, fds, .. } in shelf.all()? {
             let stream = record.stream;
             match fds.into_iter().next() {

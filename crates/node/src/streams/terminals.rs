@@ -8,6 +8,7 @@ use super::requests::{ConsoleSetup, GetConsole, Resize, TakeTyped, TerminalIs};
 use crate::basics::Basics;
 use crate::failure::log;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request, Services};
+use crate::relays::Relays;
 use crate::runs::consoles::{Console, Consoles};
 use crate::runs::{Runs, terminal};
 use crate::ticker;
@@ -32,6 +33,7 @@ pub struct Terminals {
     peers: Arc<Peers>,
     runs: Arc<Runs>,
     streams: Arc<Streams>,
+    relays: Arc<Relays>,
     consoles: Arc<Consoles>,
     /// Whether a process runs its program on this node, and no move has it.
     is_settled_here: Box<dyn Fn(Pid) -> bool + Send + Sync>,
@@ -52,6 +54,7 @@ impl Terminals {
         basics: &Basics,
         runs: Arc<Runs>,
         streams: Arc<Streams>,
+        relays: Arc<Relays>,
         consoles: Arc<Consoles>,
     ) -> Arc<Terminals> {
         let (nest, hidden, busy) = (basics.nest.clone(), basics.hidden.clone(), basics.busy.clone());
@@ -63,6 +66,7 @@ impl Terminals {
             peers: basics.peers.clone(),
             runs,
             streams,
+            relays,
             consoles,
             is_settled_here: Box::new(is_settled_here),
             adding: Mutex::default(),
@@ -206,8 +210,7 @@ impl Terminals {
             return Ok(());
         };
         self.drain_one(&console)?;
-        self.streams
-            .relays
+        self.relays
             .settle_streams(|its, role| its == stream_of(run) && role.writes())?;
         let state = terminal::state(&console.master)?;
         let typed = match console.first().is_some_and(|first| frozen.contains(&first)) {
