@@ -9,6 +9,7 @@
 //! the daemon holds, so programs only wait while there is no daemon.
 
 mod buffers;
+mod census;
 mod export;
 pub mod messages;
 mod proxy;
@@ -40,11 +41,13 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-/// What the limit for each user counts. Each export and each proxy has a thread and up to 15 descriptors.
+/// What the limit for each user counts. Each export and each proxy has a thread and up to 17 descriptors.
 const LIMITED: &str = "relayed descriptors";
 /// How long a freeze, or the news of an exit, waits for a relay.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
-/// How often each side of an idle relay checks that the other one still exists.
+/// The pause after a request has failed.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// How often a node checks that the other sides of its relays still exist.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The relays of this node.
@@ -87,8 +90,9 @@ impl Relays {
         }))
     }
 
-    /// Starts the threads of the restored proxies. It must be known by now which tasks are unsettled.
-    pub fn resume(&self) -> io::Result<()> {
+    /// Starts the census and the restored proxies. It must be known by now which tasks are unsettled.
+    pub fn resume(self: &Arc<Self>) -> io::Result<()> {
+        crate::ticker::every("relays", self, CHECK_EVERY, |relays| census::take(relays))?;
         let mut proxies = self.proxies(|_| true).into_iter();
         proxies.try_for_each(|proxy| pump::start(self, proxy))
     }
@@ -110,13 +114,14 @@ impl Relays {
             }
             Ok(())
         });
-        services.add(self, |relays, from, WakeRelay { id }| {
+        services.add(self, |relays, from, census::ListRelays| Ok(census::list(relays, from)));
+        services.add(self, |relays, from, WakeRelay { id, update }| {
             let may_come = relays.connecting.try_lock().is_err();
             let proxy = lock(&relays.proxies)
                 .get(&id)
                 .filter(|it| it.far_node() == from)
                 .cloned();
-            Ok(proxy.inspect(|proxy| proxy.wake()).is_some() || may_come)
+            Ok(proxy.inspect(|proxy| proxy.hear(update)).is_some() || may_come)
         });
     }
 

@@ -39,11 +39,16 @@ impl Watcher {
     /// Returns `false` if `longest` has passed without a change. After an error, this returns early.
     pub fn wait(&self, longest: impl Into<Option<Duration>>) -> bool {
         // epoll_wait(2) counts in milliseconds.
-        let longest = longest.into().and_then(|longest| Timespec::try_from(longest).ok());
-        let _ = poll(&mut [PollFd::new(&self.set, PollFlags::IN)], longest.as_ref());
+        let timeout = longest
+            .into()
+            .and_then(|longest| Timespec::try_from(longest).ok())
+            .map(|longest| {
+                let _ = poll(&mut [PollFd::new(&self.set, PollFlags::IN)], Some(&longest));
+                Timespec::default()
+            });
         let mut events = Vec::with_capacity(4);
         let events = rustix::buffer::spare_capacity(&mut events);
-        epoll::wait(&self.set, events, Some(&Timespec::default())) != Ok(0)
+        epoll::wait(&self.set, events, timeout.as_ref()) != Ok(0)
     }
 }
 

@@ -25,9 +25,23 @@ pub enum Buffer {
     Receive,
 }
 
+/// The numbers of bytes at which a relay changes its pace. They decide nothing else.
+#[derive(Debug, Clone, Copy)]
+pub struct Sizes {
+    /// The receipt for less than this waits for the next exchange, and updates go on without it. A program often answers
+    /// a short message at once, and its answer would have to wait for the receipt's round trip.
+    pub short_bytes: u64,
+    /// A relay that carries this much in a tenth of a second gets larger pipes.
+    pub fast_bytes: u64,
+}
+
 /// What outlives the daemon on one side of a relay: two buffers, and an *end* of the programs' pipe or socket. Nobody
 /// else uses the buffers during a step. No call blocks.
 pub trait Side {
+    /// They are the same in each call.
+    fn sizes(&self) -> Sizes;
+    /// Enlarges the buffers and the end, as far as the kernel allows.
+    fn widen(&mut self);
     /// The word that was stored last. It is 0 at first.
     fn load(&mut self, buffer: Buffer) -> io::Result<u64>;
     /// Replaces the word in one step.
@@ -40,8 +54,8 @@ pub trait Side {
     fn take(&mut self, most: u64) -> io::Result<()>;
     /// Moves all that the programs have not read from a pipe to the send buffer, in one step.
     fn withdraw(&mut self) -> io::Result<()>;
-    /// Copies the content of the send buffer.
-    fn content(&mut self) -> io::Result<Vec<Chunk>>;
+    /// Copies the content of the send buffer, without its first `skip` bytes.
+    fn content(&mut self, skip: u64) -> io::Result<Vec<Chunk>>;
     /// Adds as many bytes to the receive buffer as fit, and returns their number.
     fn append(&mut self, bytes: &[u8]) -> io::Result<usize>;
     /// Moves as much as fits from the receive buffer to the end, which may grow if that `is_urgent`. Returns `false` if
@@ -49,8 +63,12 @@ pub trait Side {
     fn deliver(&mut self, is_urgent: bool) -> io::Result<bool>;
     /// How many bytes wait at the end.
     fn waiting(&mut self) -> io::Result<u64>;
-    /// Copies the first bytes that wait at the end.
-    fn peek(&mut self) -> io::Result<Vec<Chunk>>;
+    /// Copies the first bytes that wait at the end, without `skip` of them.
+    fn peek(&mut self, skip: u64) -> io::Result<Vec<Chunk>>;
+    /// Whether nobody can read what is written to the end.
+    fn has_no_reader(&mut self) -> io::Result<bool>;
+    /// Whether no more bytes can come to the end.
+    fn has_no_writer(&mut self) -> io::Result<bool>;
     /// Shuts down the end, which is a socket.
     fn shut_down(&mut self, how: Shutdown) -> io::Result<()>;
 }
@@ -107,8 +125,8 @@ impl SendBuffer {
         if self.is_empty() || accepted >= self.taken() {
             return Ok(Span::default());
         }
-        let (start, chunks) = (self.start, side.content()?);
-        Ok(Span { start, chunks }.from(accepted))
+        let start = self.start.max(accepted);
+        side.content(start - self.start).map(|chunks| Span { start, chunks })
     }
 
     /// Empties the buffer if the other node has accepted all of it.

@@ -18,15 +18,9 @@ pub struct Span {
 }
 
 impl Span {
-    /// Removes the bytes before a position.
-    pub(super) fn from(mut self, position: u64) -> Span {
-        for Chunk(bytes) in &mut self.chunks {
-            let known = position.saturating_sub(self.start).min(bytes.len() as u64);
-            bytes.drain(..known as usize);
-            self.start += known;
-        }
-        self.chunks.retain(|chunk| !chunk.0.is_empty());
-        self
+    /// The position after the last byte.
+    pub(super) fn end(&self) -> u64 {
+        self.start + self.chunks.iter().map(|chunk| chunk.0.len() as u64).sum::<u64>()
     }
 }
 
@@ -68,6 +62,12 @@ pub struct Exchange {
     /// Whether the proxy has dropped its copies after `read`, so that others may read again.
     #[serde(default)]
     pub gives_back: bool,
+    /// Whether an [`Update`] may follow the reply.
+    #[serde(default)]
+    pub takes_updates: bool,
+    /// Whether so many bytes have passed that the relay should get larger pipes.
+    #[serde(default)]
+    pub is_fast: bool,
 }
 
 /// The reply to an [`Exchange`].
@@ -86,6 +86,21 @@ pub struct Exchanged {
     /// Whether the proxy gets copies.
     #[serde(default)]
     pub is_exclusive: bool,
+    /// Whether the origin has enlarged its pipes, so that the proxy may follow.
+    #[serde(default)]
+    pub is_wide: bool,
+}
+
+/// What the origin adds to its last reply without being asked. It takes nothing out of the original for that, so the next
+/// reply makes up for an update that is dropped.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Update {
+    /// The [`Exchange::sent_ns`] of that reply's request. After a later one, a position may mean another byte.
+    pub after_ns: u64,
+    /// How far the origin is with the output.
+    pub output: Receipt,
+    /// Further copies of the input.
+    pub input: Span,
 }
 
 /// What else there is to read at the origin.

@@ -6,7 +6,7 @@
 
 use super::Directions;
 use super::buffers::{ReceiveBuffer, SendBuffer, Side};
-use super::messages::{Exchange, Exchanged, Span, Supply};
+use super::messages::{Exchange, Exchanged, Receipt, Span, Supply, Update};
 use std::io;
 use std::net::Shutdown;
 
@@ -31,10 +31,40 @@ pub trait OriginHost {
     fn end_exclusive(&mut self) -> io::Result<()>;
     /// How the relay may read now.
     fn access(&mut self) -> Access;
-    /// Whether nobody can read what is written to the original.
-    fn has_no_reader(&mut self) -> io::Result<bool>;
-    /// Whether nobody can write to the original any more.
-    fn has_no_writer(&mut self) -> io::Result<bool>;
+}
+
+/// What the proxy must be told of a change. If that fails, it must be woken.
+#[derive(Debug)]
+pub enum News {
+    /// The proxy has to ask.
+    Wake,
+    /// It need not.
+    Update(Update),
+}
+
+/// What the origin knows of the pump.
+#[derive(Debug, Clone, Copy)]
+enum Peer {
+    /// Any change wakes it.
+    Asleep,
+    /// It is about to ask.
+    Woken,
+    /// It takes updates.
+    Told(Told),
+}
+
+/// The last exchange, and the updates since.
+#[derive(Debug, Clone, Copy)]
+struct Told {
+    input: Receipt,
+    read: u64,
+    output: Receipt,
+    is_broken: bool,
+    has_ended: bool,
+    is_exclusive: bool,
+    taken: u64,
+    /// The position after the last input that was sent.
+    sent: u64,
 }
 
 /// Answers the exchanges of one relay. Each daemon begins with a new one.
@@ -42,6 +72,8 @@ pub trait OriginHost {
 pub struct Origin {
     directions: Directions,
     last_sent_ns: u64,
+    peer: Peer,
+    is_wide: bool,
 }
 
 impl Origin {
@@ -50,6 +82,8 @@ impl Origin {
         Origin {
             directions,
             last_sent_ns: 0,
+            peer: Peer::Asleep,
+            is_wide: false,
         }
     }
 
@@ -59,20 +93,93 @@ impl Origin {
         if request.sent_ns <= self.last_sent_ns {
             return Err(io::Error::other("a later request of the relay has overtaken this one"));
         }
-        self.last_sent_ns = request.sent_ns;
-        let mut reply = Exchanged::default();
+        (self.last_sent_ns, self.peer) = (request.sent_ns, Peer::Asleep);
+        if request.is_fast && !std::mem::replace(&mut self.is_wide, true) {
+            host.side().widen();
+        }
+        let mut reply = Exchanged {
+            is_wide: self.is_wide,
+            ..Exchanged::default()
+        };
         if self.directions.writes {
-            write(host, request, &mut reply)?;
+            (reply.output, reply.is_broken) = write(host.side(), request)?;
         }
         if self.directions.reads {
             read(host, request, &mut reply)?;
         }
+        if request.takes_updates {
+            self.peer = Peer::Told(Told {
+                input: request.input,
+                read: request.read,
+                output: reply.output,
+                is_broken: reply.is_broken,
+                has_ended: reply.supply == Supply::End,
+                is_exclusive: reply.is_exclusive,
+                taken: reply.taken,
+                sent: reply.input.end().max(request.input.accepted),
+            });
+        }
         Ok(reply)
+    }
+
+    /// Delivers waiting output and looks for input, because the original has changed. After an error, the proxy must be
+    /// woken.
+    pub fn look(&mut self, side: &mut impl Side) -> io::Result<Option<News>> {
+        let mut told = match std::mem::replace(&mut self.peer, Peer::Woken) {
+            Peer::Asleep => return Ok(Some(News::Wake)),
+            Peer::Woken => return Ok(None),
+            Peer::Told(told) => told,
+        };
+        let (mut has_new_room, mut input) = (false, Span::default());
+        if self.directions.writes {
+            let (output, is_broken) = write(side, &Exchange::default())?;
+            if is_broken != told.is_broken {
+                return Ok(Some(News::Wake));
+            }
+            has_new_room = output.has_room() && !told.output.has_room();
+            told.output = output;
+        }
+        if self.directions.reads {
+            let Some(copies) = told.further_copies(side)? else {
+                return Ok(Some(News::Wake));
+            };
+            (told.sent, input) = (told.sent.max(copies.end()), copies);
+        }
+        self.peer = Peer::Told(told);
+        let (after_ns, output) = (self.last_sent_ns, told.output);
+        let is_news = has_new_room || !input.chunks.is_empty();
+        Ok(is_news.then_some(News::Update(Update {
+            after_ns,
+            output,
+            input,
+        })))
     }
 }
 
-fn write(host: &mut impl OriginHost, request: &Exchange, reply: &mut Exchanged) -> io::Result<()> {
-    let side = host.side();
+impl Told {
+    /// The input for an update. `None` if the change needs an exchange.
+    fn further_copies(&self, side: &mut impl Side) -> io::Result<Option<Span>> {
+        let (has_no_writer, waiting) = (side.has_no_writer()?, side.waiting()?);
+        // Only an exchange makes a relay exclusive. A flush must know whether there are copies to give back.
+        if self.has_ended != (has_no_writer && waiting == 0) || !self.is_exclusive && waiting > 0 {
+            return Ok(None);
+        }
+        // A receipt that crosses an update makes the reply repeat its bytes.
+        let may_cross = self.sent.saturating_sub(self.read) >= side.sizes().short_bytes;
+        let is_receipt_due = !self.input.has_room() || may_cross && self.sent > self.input.accepted;
+        if self.taken + waiting <= self.sent || is_receipt_due {
+            return Ok(Some(Span::default()));
+        }
+        if may_cross || self.sent < self.taken {
+            return Ok(None);
+        }
+        let (start, chunks) = (self.sent, side.peek(self.sent - self.taken)?);
+        Ok(Some(Span { start, chunks }))
+    }
+}
+
+/// Returns the receipt, and whether the output has no reader any more.
+fn write(side: &mut impl Side, request: &Exchange) -> io::Result<(Receipt, bool)> {
     let mut buffer = ReceiveBuffer::open(side)?;
     buffer.accept(side, &request.output)?;
     let is_read = buffer.deliver(side, request.is_urgent)?;
@@ -82,9 +189,7 @@ fn write(host: &mut impl OriginHost, request: &Exchange, reply: &mut Exchanged) 
             side.shut_down(how)?;
         }
     }
-    reply.is_broken = !is_read || host.has_no_reader()?;
-    reply.output = buffer.receipt();
-    Ok(())
+    Ok((buffer.receipt(), !is_read || side.has_no_reader()?))
 }
 
 fn read(host: &mut impl OriginHost, request: &Exchange, reply: &mut Exchanged) -> io::Result<()> {
@@ -116,13 +221,14 @@ fn read(host: &mut impl OriginHost, request: &Exchange, reply: &mut Exchanged) -
         if access != Access::Exclusive || !buffer.is_empty() {
             reply.input = buffer.after(side, accepted)?;
         } else if reply.taken + side.waiting()? > accepted {
-            let (start, chunks) = (reply.taken, side.peek()?);
-            reply.input = Span { start, chunks }.from(accepted);
+            let start = reply.taken.max(accepted);
+            let chunks = side.peek(start - reply.taken)?;
+            reply.input = Span { start, chunks };
         }
     }
     reply.is_exclusive = access == Access::Exclusive;
     // In this order, because a writer may write and close in between.
-    let has_no_writer = host.has_no_writer()?;
+    let has_no_writer = host.side().has_no_writer()?;
     reply.supply = match host.side().waiting()? {
         0 if has_no_writer => Supply::End,
         1.. if access == Access::Shared => Supply::OnDemand,

@@ -5,21 +5,18 @@
 
 use super::Directions;
 use super::buffers::{ReceiveBuffer, SendBuffer, Side, Withdrawal};
-use super::messages::{Exchange, Exchanged, Receipt, Span, Supply};
+use super::messages::{Exchange, Exchanged, Receipt, Span, Supply, Update};
 use std::io;
 use std::net::Shutdown;
 use std::time::Duration;
 
 /// How long a flush waits for a reader to make room, before the original is enlarged.
 const URGENT_AFTER: Duration = Duration::from_millis(20);
-/// An idle pump asks after this time whether the original still exists.
+/// One of several readers asks after this time whether it has become the only one. Nothing announces that.
 const ASK_AFTER: Duration = Duration::from_secs(2);
-/// The same for the output of a run. Nearly each moved program has one, and its next write would find that out.
-const ASK_OUTPUT_AFTER: Duration = Duration::from_secs(10);
-/// The receipt for fewer bytes than this waits for the next exchange. A program often answers a short message at once,
-/// and its answer would have to wait for the receipt's round trip.
-const SHORT_BYTES: u64 = 1024;
-/// How long after an exchange such a receipt waits.
+/// The time of [`Sizes::fast_bytes`](super::Sizes::fast_bytes).
+const FAST_WITHIN: Duration = Duration::from_millis(100);
+/// How long after an exchange a receipt may wait.
 const RECEIPT_DELAY: Duration = Duration::from_millis(1);
 
 /// The node of a [`Pump`]. The end of its [`Side`] is the daemon's end of the proxy.
@@ -32,6 +29,8 @@ pub trait PumpHost {
     fn demand(&mut self) -> u64;
     /// Whether the origin has announced a change since the last call.
     fn take_news(&mut self) -> bool;
+    /// The update that has come since the last call. If there were several, the others count as news.
+    fn take_update(&mut self) -> Option<Update>;
     /// Sends a request. `None` if the original is gone. After an error, the origin may still carry it out.
     fn ask(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>>;
     /// Notes whether output may have left the proxy that has not reached the original.
@@ -60,6 +59,8 @@ pub enum Next {
     Now,
     /// After a short pause, because nothing announces what the pump waits for.
     Soon,
+    /// After this time, or as for [`Next::OnChange`].
+    Within(Duration),
     /// When the proxy changes, the origin has news, or a flush is asked for.
     OnChange,
     /// The relay has ended.
@@ -95,6 +96,9 @@ pub struct Pump {
     is_in_doubt: bool,
     asked_at: Duration,
     flush: Option<Flush>,
+    /// When the present measurement of the rate has begun, and how many bytes had passed by then.
+    measured: (Duration, u64),
+    is_fast: bool,
 }
 
 /// The fields of an [`Exchange`] whose change the origin must hear of.
@@ -126,6 +130,8 @@ impl Pump {
             is_in_doubt: true,
             asked_at: Duration::ZERO,
             flush: None,
+            measured: (Duration::ZERO, 0),
+            is_fast: false,
         }
     }
 
@@ -142,6 +148,17 @@ impl Pump {
         let sent = now.max(self.asked_at + Duration::from_nanos(1));
         if let Some(withdrawal) = Withdrawal::resume(host.side(), &send, receive.receipt())? {
             return self.give_back(host, withdrawal, sent);
+        }
+        // The reply to a later request has all that an update had.
+        if let Some(update) = host.take_update()
+            && !self.is_in_doubt
+            && u128::from(update.after_ns) == self.asked_at.as_nanos()
+        {
+            // After an error, the next reply brings the bytes again.
+            receive
+                .accept(host.side(), &update.input)
+                .inspect_err(|_| self.is_in_doubt = true)?;
+            self.origin.output.delivered = self.origin.output.delivered.max(update.output.delivered);
         }
         receive.deliver(host.side(), false)?;
         let near = host.near()?;
@@ -164,30 +181,34 @@ impl Pump {
                 false => 0,
             },
             gives_back: false,
+            // A flush must hear of each delivery, also of a partial one.
+            takes_updates: self.flush.is_none(),
+            is_fast: self.is_fast,
         };
-        let ask_after = match self.is_stream && self.directions.writes {
-            true => ASK_OUTPUT_AFTER,
-            false => ASK_AFTER,
-        };
-        let has_news = host.take_news() || self.is_in_doubt || now > self.asked_at + ask_after;
+        let is_due = self.origin.supply == Supply::OnDemand && now > self.asked_at + ASK_AFTER;
+        let has_news = host.take_news() || self.is_in_doubt || is_due;
         let has_work = !request.output.chunks.is_empty() || request.wanted > 0 || request.is_urgent;
         if !has_news && !has_work {
             if progress == self.told {
                 return self.conclude(host, &send, near, false);
             }
-            if near.is_some() && self.may_delay(progress, now) {
-                return Ok(Next::Soon);
+            if let Some(next) = near.and_then(|_| self.delay(host.side(), progress, now)) {
+                return Ok(next);
             }
         }
         (self.is_in_doubt, self.asked_at) = (true, sent);
         let Some(mut reply) = host.ask(&request)? else {
             return Ok(Next::Never(End::Lost));
         };
+        if reply.is_wide && !self.origin.is_wide {
+            host.side().widen();
+        }
         let input = std::mem::take(&mut reply.input);
         send.acknowledge(host.side(), reply.output.accepted)?;
         receive.accept(host.side(), &input)?;
         let has_moved = reply.output != self.origin.output || !input.chunks.is_empty();
         (self.origin, self.told, self.is_in_doubt) = (reply, progress, false);
+        self.measure(host.side(), now);
         self.conclude(host, &send, near, has_moved)
     }
 
@@ -216,13 +237,26 @@ impl Pump {
         Ok(Next::Now)
     }
 
-    /// Whether the news is only a receipt that can wait. See [`SHORT_BYTES`].
-    fn may_delay(&self, progress: Progress, now: Duration) -> bool {
+    fn measure(&mut self, side: &impl Side, now: Duration) {
+        let passed = self.told.read.saturating_add(self.origin.output.delivered);
+        if now > self.measured.0 + FAST_WITHIN {
+            self.measured = (now, passed);
+        }
+        self.is_fast |= passed.saturating_sub(self.measured.1) >= side.sizes().fast_bytes;
+    }
+
+    /// When to go on if the news is only a receipt that can wait: a short one, or one that the reader is about to outdate.
+    fn delay(&self, side: &impl Side, progress: Progress, now: Duration) -> Option<Next> {
         let told = self.told;
-        let is_short =
-            progress.input.accepted < told.input.accepted + SHORT_BYTES && progress.read < told.read + SHORT_BYTES;
-        let is_awaited = self.flush.is_some() || progress.shutdown != told.shutdown || !told.input.has_room();
-        is_short && !is_awaited && now < self.asked_at + RECEIPT_DELAY
+        let left = (self.asked_at + RECEIPT_DELAY).checked_sub(now)?;
+        if self.flush.is_some() || progress.shutdown != told.shutdown {
+            return None;
+        }
+        match progress.input.accepted < told.read + side.sizes().short_bytes && told.input.has_room() {
+            // One of several readers gets its next bytes only when it is seen to wait.
+            true if self.origin.is_exclusive => Some(Next::Within(left)),
+            is_short => (is_short || progress.read < progress.input.accepted).then_some(Next::Soon),
+        }
     }
 
     /// Ends what is done, now that both sides know the same.

@@ -1,7 +1,9 @@
 //! The daemons, which run the machines, and the network between them.
 
 use crate::world::{Flaw, Pipe, Relay, Stage, World};
-use dunlin_cluster::relay::{Access, Buffer, Chunk, Exchange, Exchanged, Near, Next, OriginHost, PumpHost, Side};
+use dunlin_cluster::relay::{
+    Access, Buffer, Chunk, Exchange, Exchanged, Near, News, Next, OriginHost, PumpHost, Side, Sizes, Update,
+};
 use std::io;
 use std::net::Shutdown;
 
@@ -25,7 +27,44 @@ impl World<'_> {
         }
     }
 
+    /// Lets an export look at its original, or ends the journey of what it has found.
+    pub fn watch(&mut self, id: usize) {
+        if let Some(news) = self.relays[id].news.take() {
+            if let News::Update(update) = &news
+                && self.has_fault(300)
+            {
+                self.late_updates.push((id, update.clone()));
+            }
+            return match self.has_fault(100) {
+                true => self.relays[id].news = Some(News::Wake),
+                false => self.hear(id, news),
+            };
+        }
+        let relay = &mut self.relays[id];
+        let Some(mut origin) = relay.origin.take_if(|_| std::mem::take(&mut relay.has_changed)) else {
+            return;
+        };
+        if let Some(news) = Daemon::run(self, id, true, |daemon| origin.look(daemon)) {
+            let relay = &mut self.relays[id];
+            (relay.origin, relay.news) = (Some(origin), news.unwrap_or(Some(News::Wake)));
+        }
+    }
+
+    pub fn hear(&mut self, id: usize, news: News) {
+        let memory = &mut self.relays[id].memory;
+        memory.is_woken = true;
+        memory.has_news |= match news {
+            News::Wake => true,
+            News::Update(update) => memory.update.replace(update).is_some(),
+        };
+    }
+
     pub fn deliver_late(&mut self) {
+        if !self.late_updates.is_empty() && self.rng.chance(300) {
+            let index = self.rng.below(self.late_updates.len() as u64) as usize;
+            let (id, update) = self.late_updates.swap_remove(index);
+            self.hear(id, News::Update(update));
+        }
         if self.late.is_empty() {
             return;
         }
@@ -128,12 +167,42 @@ impl<'a, 'b> Daemon<'a, 'b> {
     }
 }
 
-fn chunks(pipe: &mut Pipe) -> Vec<Chunk> {
-    let slots = pipe.bytes.make_contiguous().chunks(3);
+fn chunks(pipe: &mut Pipe, skip: u64) -> Vec<Chunk> {
+    let slots = pipe
+        .bytes
+        .make_contiguous()
+        .get(skip as usize..)
+        .unwrap_or_default()
+        .chunks(3);
     slots.map(|slot| Chunk(slot.to_vec())).collect()
 }
 
 impl Side for Daemon<'_, '_> {
+    fn sizes(&self) -> Sizes {
+        self.world.sizes
+    }
+
+    fn widen(&mut self) {
+        self.world.tally.widened += 1;
+        for buffer in [Buffer::Send, Buffer::Receive] {
+            if self.effect().is_ok() {
+                self.buffer(buffer).1.capacity = 24;
+            }
+        }
+        if self.effect().is_ok() {
+            self.source().capacity = self.source().capacity.max(24);
+        }
+    }
+
+    fn has_no_reader(&mut self) -> io::Result<bool> {
+        self.effect().map(|_| false)
+    }
+
+    fn has_no_writer(&mut self) -> io::Result<bool> {
+        self.effect()?;
+        Ok(self.source().is_shut)
+    }
+
     fn load(&mut self, buffer: Buffer) -> io::Result<u64> {
         self.effect()?;
         Ok(self.buffer(buffer).0)
@@ -178,9 +247,9 @@ impl Side for Daemon<'_, '_> {
         Ok(())
     }
 
-    fn content(&mut self) -> io::Result<Vec<Chunk>> {
+    fn content(&mut self, skip: u64) -> io::Result<Vec<Chunk>> {
         self.effect()?;
-        Ok(chunks(&mut self.buffer(Buffer::Send).1))
+        Ok(chunks(&mut self.buffer(Buffer::Send).1, skip))
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -216,10 +285,10 @@ impl Side for Daemon<'_, '_> {
         Ok(if is_reader { self.sink() } else { self.source() }.bytes.len() as u64)
     }
 
-    fn peek(&mut self) -> io::Result<Vec<Chunk>> {
+    fn peek(&mut self, skip: u64) -> io::Result<Vec<Chunk>> {
         self.effect()?;
         self.world.tally.copies += 1;
-        Ok(chunks(self.source()))
+        Ok(chunks(self.source(), skip))
     }
 
     fn shut_down(&mut self, how: Shutdown) -> io::Result<()> {
@@ -263,15 +332,6 @@ impl OriginHost for Daemon<'_, '_> {
             (false, false) => Access::Shared,
         }
     }
-
-    fn has_no_reader(&mut self) -> io::Result<bool> {
-        self.effect().map(|_| false)
-    }
-
-    fn has_no_writer(&mut self) -> io::Result<bool> {
-        self.effect()?;
-        Ok(self.source().is_shut)
-    }
 }
 
 impl PumpHost for Daemon<'_, '_> {
@@ -301,8 +361,24 @@ impl PumpHost for Daemon<'_, '_> {
         relay.is_ok_and(|relay| std::mem::take(&mut relay.memory.has_news)) && is_heard
     }
 
+    fn take_update(&mut self) -> Option<Update> {
+        let memory = &mut self.effect().ok()?.memory;
+        let (mut update, asked_ns) = (memory.update.take()?, memory.asked_ns);
+        self.world.tally.updates += u64::from(update.after_ns == asked_ns);
+        if self.world.setup.flaw == Some(Flaw::LateUpdatesSeemNew) {
+            update.after_ns = asked_ns;
+        }
+        (self.world.setup.flaw != Some(Flaw::UpdatesAreDropped)).then_some(update)
+    }
+
     fn ask(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>> {
-        self.effect()?;
+        self.effect()?.memory.asked_ns = request.sent_ns;
+        // Release 0.1.0 neither sends nor reads these fields.
+        let request = &Exchange {
+            takes_updates: request.takes_updates && !self.world.is_mixed,
+            is_fast: request.is_fast && !self.world.is_mixed,
+            ..request.clone()
+        };
         // A request that is kept here is late if it is lost below, and else repeated.
         if self.world.has_fault(100) {
             self.world.late.push(request.clone());

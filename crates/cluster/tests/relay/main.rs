@@ -1,6 +1,6 @@
 //! Simulates processes that move about with a relayed pipe or socket. One seed determines a whole run.
 //!
-//! Requests are lost, repeated and late, and answers are lost or too late. Between any two effects of a daemon, programs
+//! Requests and updates are lost, repeated and late, and answers are lost or too late. Between any two effects of a daemon, programs
 //! run, other relays make steps, and daemons are killed. The promises:
 //! - Each byte is read once, and each reader gets its bytes in order. No stream ends before its last byte.
 //! - A proxy that seems to have no output has none on its way.
@@ -75,7 +75,8 @@ fn the_bytes_of_a_writer_arrive_in_order() {
 
 #[test]
 fn a_socket_carries_both_directions() {
-    assert!(simulate(SOCKET).copies > 0);
+    let tally = simulate(SOCKET);
+    assert!(tally.copies > 0 && tally.updates > 0 && tally.widened > 0);
 }
 
 #[test]
@@ -87,6 +88,9 @@ fn the_simulation_notices_planted_faults() {
         (Flaw::ReadersAreOverlooked, READERS),
         (Flaw::NewsIsDropped, SOCKET),
         (Flaw::CopiesAreKept, INPUT_OF_A_RUN),
+        (Flaw::LateUpdatesSeemNew, INPUT_OF_A_RUN),
+        (Flaw::UpdatesAreDropped, WRITER),
+        (Flaw::UpdatesAreDropped, ONLY_READER),
     ] {
         setup.flaw = Some(flaw);
         let found = (0..10 * SEEDS).find_map(|seed| {

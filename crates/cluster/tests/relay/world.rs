@@ -1,7 +1,7 @@
 //! The pipes, the programs and their moves, and the promises. Each byte of a stream has its position as its value.
 
 use crate::rng::Rng;
-use dunlin_cluster::relay::{Directions, Exchange, Next, Origin, Pump};
+use dunlin_cluster::relay::{Directions, Exchange, News, Next, Origin, Pump, Sizes, Update};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -29,6 +29,8 @@ pub enum Flaw {
     ReadersAreOverlooked,
     NewsIsDropped,
     CopiesAreKept,
+    LateUpdatesSeemNew,
+    UpdatesAreDropped,
 }
 
 #[derive(Debug, Default)]
@@ -41,6 +43,8 @@ pub struct Tally {
     pub demands: u64,
     pub enlarged: u64,
     pub withdrawn: u64,
+    pub updates: u64,
+    pub widened: u64,
 }
 
 pub struct Pipe {
@@ -97,6 +101,9 @@ pub struct Relay {
     pub memory: Memory,
     /// `None` during an exchange.
     pub origin: Option<Origin>,
+    /// Whether the kernel has announced a change of the original, and what is on its way to the proxy.
+    pub has_changed: bool,
+    pub news: Option<News>,
 }
 
 /// What the daemon of a proxy loses when it is killed.
@@ -106,6 +113,8 @@ pub struct Memory {
     pub next: Next,
     pub is_woken: bool,
     pub has_news: bool,
+    pub update: Option<Update>,
+    pub asked_ns: u64,
     pub is_sending: bool,
     pub asked: u64,
     pub flushed: u64,
@@ -120,6 +129,8 @@ impl Memory {
             next: Next::Now,
             is_woken: false,
             has_news: false,
+            update: None,
+            asked_ns: 0,
             is_sending: true,
             asked: 0,
             flushed: 0,
@@ -170,6 +181,10 @@ pub struct World<'a> {
     pub deaths: u64,
     /// Requests that are still on their way, though nobody waits for their answers.
     pub late: Vec<Exchange>,
+    pub late_updates: Vec<(usize, Update)>,
+    pub sizes: Sizes,
+    /// Whether one side of each relay is of release 0.1.0.
+    pub is_mixed: bool,
     /// How many steps and exchanges are under way.
     pub depth: u32,
     /// The next bytes that the programs at the origin write and read.
@@ -188,6 +203,12 @@ impl<'a> World<'a> {
             child.stage = Stage::Ended;
         }
         World {
+            sizes: Sizes {
+                short_bytes: 1 + rng.below(20),
+                fast_bytes: rng.below(100),
+            },
+            is_mixed: rng.chance(100),
+            late_updates: Vec::new(),
             rng,
             setup,
             tally,
@@ -209,11 +230,7 @@ impl<'a> World<'a> {
     pub fn run(mut self) -> Result<(), String> {
         let calm_from = self.rng.below(TROUBLED_EVENTS);
         for count in 0..calm_from + CALM_EVENTS {
-            if count == calm_from {
-                // The periodic check makes up for the news that was lost.
-                self.is_troubled = false;
-                self.announce();
-            }
+            self.is_troubled = count < calm_from;
             self.event();
             if let Some(violation) = self.violation {
                 return Err(violation);
@@ -252,14 +269,19 @@ impl<'a> World<'a> {
         let micros = if self.has_fault(5) { 30_000 } else { self.rng.below(100) };
         self.now += Duration::from_micros(micros);
         let process = self.rng.below(self.processes.len() as u64) as usize;
-        match self.rng.below(20) {
+        match self.rng.below(24) {
             0..2 => self.run_origin(),
             2..7 => self.run_process(process),
             7..10 => self.advance_move(process),
             10 if self.has_fault(150) => self.kill(),
             11 if self.depth < 3 && self.rng.chance(300) => self.deliver_late(),
             12 => self.close_unused(),
-            13.. if self.depth < 2 => {
+            13..17 if self.depth < 3 => {
+                if let Some(id) = self.any_relay() {
+                    self.watch(id);
+                }
+            }
+            17.. if self.depth < 2 => {
                 if let Some(id) = self.any_relay() {
                     self.step(id);
                 }
@@ -287,17 +309,13 @@ impl<'a> World<'a> {
         self.late.clear();
         for relay in &mut self.relays {
             relay.origin = Some(Origin::new(directions));
+            relay.news = Some(News::Wake);
         }
     }
 
-    /// Tells the proxies that the original has changed.
+    /// Tells the proxies that another relay has stopped reading.
     pub fn announce(&mut self) {
-        for id in 0..self.relays.len() {
-            if !self.relays[id].has_ended && !self.has_fault(100) {
-                let memory = &mut self.relays[id].memory;
-                (memory.has_news, memory.is_woken) = (true, true);
-            }
-        }
+        (0..self.relays.len()).for_each(|id| self.hear(id, News::Wake));
     }
 
     /// The programs that stay write the input and read the output.
@@ -316,8 +334,8 @@ impl<'a> World<'a> {
         let (output, consumed) = (&self.original.output, self.consumed);
         let is_cut = output.is_shut && output.bytes.is_empty() && consumed < BYTES;
         self.check(!is_cut, || format!("the output ends after {consumed} bytes"));
-        if has_changed {
-            self.announce();
+        for relay in &mut self.relays {
+            relay.has_changed |= has_changed;
         }
     }
 
@@ -422,6 +440,8 @@ impl<'a> World<'a> {
             deaths: 0,
             memory: Memory::new(id, self.setup),
             origin: Some(Origin::new(directions)),
+            has_changed: false,
+            news: None,
         });
         id
     }

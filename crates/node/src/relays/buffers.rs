@@ -1,15 +1,15 @@
 //! The pipes and files that are the [`Side`] of a relay. Init has copies of them.
 
-use super::transfer::{self, Inspector, WINDOW_BYTES, or_nothing};
-use crate::watcher::reopen;
-use dunlin_cluster::relay::{Buffer, Chunk, Side};
+use super::transfer::{self, ALL_BYTES, Inspector, WIDE_BYTES, WINDOW_BYTES, or_nothing};
+use crate::watcher::{readiness, reopen};
+use dunlin_cluster::relay::{Buffer, Chunk, Side, Sizes};
 use dunlin_process::relaying::Inode;
 use dunlin_process::tracee::pipe_size::resize;
 use dunlin_sys::fuse;
-use rustix::buffer::spare_capacity;
+use rustix::event::PollFlags;
 use rustix::fs::{FlockOperation, MemfdFlags, OFlags, fcntl_lock, memfd_create};
 use rustix::io::ioctl_fionread;
-use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, splice};
+use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, splice};
 use std::fs::File;
 use std::io;
 use std::net::Shutdown;
@@ -116,6 +116,26 @@ impl Drop for Turn<'_> {
 }
 
 impl Side for Turn<'_> {
+    fn sizes(&self) -> Sizes {
+        Sizes {
+            short_bytes: 1 << 10,
+            fast_bytes: 1 << 20,
+        }
+    }
+
+    fn widen(&mut self) {
+        for pipe in [
+            self.buffers.receive.writer.as_fd(),
+            self.buffers.send.writer.as_fd(),
+            self.end,
+        ] {
+            // A capacity that a program has chosen stays. A pipe that cannot grow is only slower.
+            if fcntl_getpipe_size(pipe) == Ok(WINDOW_BYTES) {
+                let _ = fcntl_setpipe_size(pipe, WIDE_BYTES);
+            }
+        }
+    }
+
     fn load(&mut self, buffer: Buffer) -> io::Result<u64> {
         let mut word = [0; 8];
         self.buffers.pipe(buffer).position.read_exact_at(&mut word, 0)?;
@@ -132,10 +152,7 @@ impl Side for Turn<'_> {
     }
 
     fn discard(&mut self, buffer: Buffer) -> io::Result<()> {
-        let (reader, mut bytes) = (&self.buffers.pipe(buffer).reader, Vec::with_capacity(WINDOW_BYTES));
-        while or_nothing(rustix::io::read(reader, spare_capacity(&mut bytes)))? > 0 {
-            bytes.clear();
-        }
+        while transfer::discard(&self.buffers.pipe(buffer).reader, ALL_BYTES)? > 0 {}
         Ok(())
     }
 
@@ -144,7 +161,7 @@ impl Side for Turn<'_> {
             self.inspector.report_descriptors(self.end, self.inode.number);
         }
         fuse::step();
-        let (to, most) = (&self.buffers.send.writer, most.min(i32::MAX as u64) as usize);
+        let (to, most) = (&self.buffers.send.writer, most.min(ALL_BYTES as u64) as usize);
         or_nothing(splice(self.end, None, to, None, most, SpliceFlags::NONBLOCK)).map(drop)
     }
 
@@ -152,15 +169,16 @@ impl Side for Turn<'_> {
         let (from, to) = (reopen(self.end, OFlags::RDONLY)?, &self.buffers.send.writer);
         resize(to, fcntl_getpipe_size(&from)?.max(WINDOW_BYTES))?;
         fuse::step();
-        or_nothing(splice(&from, None, to, None, i32::MAX as usize, SpliceFlags::NONBLOCK))?;
+        or_nothing(splice(&from, None, to, None, ALL_BYTES, SpliceFlags::NONBLOCK))?;
         match ioctl_fionread(&from)? {
             0 => Ok(()),
             _ => Err(io::Error::other("a program has just enlarged its input")),
         }
     }
 
-    fn content(&mut self) -> io::Result<Vec<Chunk>> {
-        self.inspector.peek_pipe(self.buffers.send.reader.as_fd())
+    fn content(&mut self, skip: u64) -> io::Result<Vec<Chunk>> {
+        let from = self.buffers.send.reader.as_fd();
+        self.inspector.peek_pipe(from, skip as usize, fcntl_getpipe_size(from)?)
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -184,12 +202,21 @@ impl Side for Turn<'_> {
         Ok(ioctl_fionread(self.end)?)
     }
 
-    fn peek(&mut self) -> io::Result<Vec<Chunk>> {
+    fn peek(&mut self, skip: u64) -> io::Result<Vec<Chunk>> {
+        let window = fcntl_getpipe_size(&self.buffers.send.reader)?;
         if !self.inode.is_socket {
-            return self.inspector.peek_pipe(self.end);
+            return self.inspector.peek_pipe(self.end, skip as usize, window);
         }
         self.inspector.report_descriptors(self.end, self.inode.number);
-        transfer::peek_socket(self.end)
+        transfer::peek_socket(self.end, skip as usize, window)
+    }
+
+    fn has_no_reader(&mut self) -> io::Result<bool> {
+        Ok(readiness(self.end)?.intersects(PollFlags::ERR | PollFlags::HUP))
+    }
+
+    fn has_no_writer(&mut self) -> io::Result<bool> {
+        Ok(readiness(self.end)?.intersects(PollFlags::HUP | PollFlags::RDHUP))
     }
 
     fn shut_down(&mut self, how: Shutdown) -> io::Result<()> {

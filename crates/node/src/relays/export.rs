@@ -4,24 +4,20 @@ use super::buffers::{Buffers, Turn};
 use super::messages::{OpenStream, WakeRelay};
 use super::readers::Readers;
 use super::transfer::Inspector;
-use super::{CHECK_EVERY, LIMITED, Relays, directions};
+use super::{CHECK_EVERY, LIMITED, RETRY_AFTER, Relays, directions};
 use crate::exports::{Export, Exports, Table, check_limit};
-use crate::watcher::{Watcher, readiness};
-use dunlin_cluster::relay::{Access, Exchange, Exchanged, Origin, OriginHost, Side};
+use crate::watcher::Watcher;
+use dunlin_cluster::relay::{Access, Exchange, Exchanged, News, Origin, OriginHost, Side};
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::{Inode, Original, Relaying, Role};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
-use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
-
-/// How often the idle output of a run checks that its proxy exists. Nearly each moved program has one.
-const CHECK_OUTPUT_EVERY: Duration = Duration::from_secs(10);
+use std::time::Duration;
 
 /// What init keeps of an export. The descriptors are those of [`Buffers::parts`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -48,12 +44,12 @@ pub(super) struct RelayExport {
     record: Mutex<KeptExport>,
     buffers: Buffers,
     /// Held during an exchange.
+    answering: Mutex<()>,
+    /// Held while the buffers are used.
     state: Mutex<State>,
     watcher: Watcher,
-    /// Whether the proxy is told of the next change.
-    is_armed: AtomicBool,
-    /// When the proxy has last answered. `None` if it has to be told of a change.
-    answered_at: Mutex<Option<Instant>>,
+    /// Whether the next check wakes the proxy, whatever the original shows.
+    must_wake: AtomicBool,
 }
 
 struct State {
@@ -124,13 +120,17 @@ impl RelayExport {
                 readers: Readers::of(record.inode),
                 inspector: Inspector::default(),
             }),
-            is_armed: AtomicBool::new(true),
-            answered_at: Mutex::default(),
+            answering: Mutex::default(),
+            must_wake: AtomicBool::new(true),
         }))
     }
 
     fn record(&self) -> KeptExport {
         *lock(&self.record)
+    }
+
+    pub fn id(&self) -> u64 {
+        self.record().id
     }
 
     pub fn node(&self) -> Slot {
@@ -150,7 +150,8 @@ impl RelayExport {
     pub fn exchange(&self, relays: &Relays, request: &Exchange) -> io::Result<Exchanged> {
         // A program can hold the lock of its pipe for any time. That may stop one thread, but no more.
         let crossed = |_| io::Error::other("two requests of a relay have crossed");
-        let state = &mut *self.state.try_lock().map_err(crossed)?;
+        let _answering = self.answering.try_lock().map_err(crossed)?;
+        let state = &mut *lock(&self.state);
         if let Some(make_room) = relays.make_room.get().filter(|_| request.is_urgent) {
             make_room(self.inode().number);
         }
@@ -160,8 +161,12 @@ impl RelayExport {
             relays,
             readers: &mut state.readers,
         };
-        self.is_armed.store(true, SeqCst);
         state.origin.exchange(&mut host, request)
+    }
+
+    fn look(&self) -> io::Result<Option<News>> {
+        let State { origin, inspector, .. } = &mut *lock(&self.state);
+        origin.look(&mut self.buffers.turn(&self.fd, self.inode(), inspector)?)
     }
 
     /// Begins to send copies if nobody else can read. A process that moves has a relay before it closes its descriptor
@@ -191,8 +196,8 @@ impl RelayExport {
     }
 
     /// Tells the proxy of a change that the kernel does not announce.
-    fn announce(&self) {
-        self.is_armed.store(true, SeqCst);
+    pub fn announce(&self) {
+        self.must_wake.store(true, SeqCst);
         self.watcher.wake();
     }
 
@@ -235,45 +240,33 @@ impl OriginHost for Host<'_> {
         let is_barred = self.export.rivals(&table).any(|rival| rival.record().is_exclusive);
         if is_barred { Access::Barred } else { Access::Shared }
     }
-
-    fn has_no_reader(&mut self) -> io::Result<bool> {
-        Ok(readiness(&self.export.fd)?.intersects(PollFlags::ERR | PollFlags::HUP))
-    }
-
-    fn has_no_writer(&mut self) -> io::Result<bool> {
-        Ok(readiness(&self.export.fd)?.intersects(PollFlags::HUP | PollFlags::RDHUP))
-    }
 }
 
 impl Export for RelayExport {
     const NAME: &'static str = "export";
 
-    /// The check also tells the proxy of a change, so it is due at once after one.
+    /// The check also tells the proxy of a change, so it is due at once after one. An idle export leaves it to
+    /// [`super::census`].
     fn wait(&self) {
-        let began = Instant::now();
-        while began.elapsed() < CHECK_EVERY {
-            if self.watcher.wait(CHECK_EVERY) && self.is_armed.swap(false, SeqCst) {
-                *lock(&self.answered_at) = None;
-                return;
-            }
-        }
+        self.watcher.wait(self.must_wake.load(SeqCst).then_some(CHECK_EVERY));
     }
 
     fn is_needed(&self, exports: &Exports) -> bool {
-        let KeptExport {
-            id,
-            node,
-            role,
-            is_stream,
-            ..
-        } = self.record();
-        let mut answered_at = lock(&self.answered_at);
-        let is_recent = answered_at.is_some_and(|at| at.elapsed() < CHECK_OUTPUT_EVERY);
-        if is_stream && role.writes() && is_recent && !exports.peers.is_dead(node) {
-            return true;
+        let KeptExport { id, node, .. } = self.record();
+        let update = match (!self.must_wake.swap(false, SeqCst)).then(|| self.look()) {
+            Some(Ok(None)) => return true,
+            Some(Ok(Some(News::Update(update)))) => {
+                exports.peers.await_caches();
+                Some(update)
+            }
+            Some(Ok(Some(News::Wake)) | Err(_)) | None => None,
+        };
+        let answers = exports.ask(vec![node], &WakeRelay { id, update });
+        if answers.0.get(&node) == Some(&None) {
+            self.must_wake.store(true, SeqCst);
+            // A busy original must not make a flood of attempts.
+            std::thread::sleep(RETRY_AFTER);
         }
-        let answers = exports.ask(vec![node], &WakeRelay { id });
-        *answered_at = answers.0.get(&node).copied().flatten().map(|_| Instant::now());
         answers.need(None, |exists| *exists)
     }
 

@@ -1,6 +1,7 @@
 //! The requests between the two sides of a relay.
 
 use crate::peers::{Request, request};
+use dunlin_cluster::relay::Update;
 use dunlin_process::relaying::{Original, Role};
 use dunlin_proto::stream::StreamRef;
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,9 @@ request!(CloseRelay, "relay-close", ());
 #[derive(Debug, Serialize, Deserialize)]
 pub struct WakeRelay {
     pub(super) id: u64,
+    /// It saves the proxy an exchange.
+    #[serde(default)]
+    pub(super) update: Option<Update>,
 }
 
 request!(WakeRelay, "relay-wake", bool);

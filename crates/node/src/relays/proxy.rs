@@ -7,6 +7,7 @@ use super::Relays;
 use super::buffers::Buffers;
 use super::messages::CloseRelay;
 use crate::watcher::{Watcher, readiness, reopen};
+use dunlin_cluster::relay::Update;
 use dunlin_nest::{Entry, Nest, Record};
 use dunlin_process::relaying::{Holder, Inode, Original, Role};
 use dunlin_proto::ids::{SegmentId, Slot};
@@ -70,6 +71,7 @@ pub(super) struct Proxy {
     pub watcher: Watcher,
     /// Whether the original may have changed since the last exchange.
     pub has_news: AtomicBool,
+    pub update: Mutex<Option<Update>>,
     /// Whether output may have left the proxy that has not reached the original.
     pub is_sending: AtomicBool,
     /// Whether its run is spread, so that the output is to be logged on this node.
@@ -130,6 +132,7 @@ impl Proxy {
             far,
             buffers,
             has_news: AtomicBool::new(false),
+            update: Mutex::default(),
             is_sending: AtomicBool::new(true),
             is_spread: AtomicBool::new(false),
             logger: record.logger.map_or_else(OnceLock::new, OnceLock::from),
@@ -241,6 +244,14 @@ impl Proxy {
     pub fn wake(&self) {
         self.has_news.store(true, SeqCst);
         self.watcher.wake();
+    }
+
+    /// Passes news of the origin to the pump, which has to ask if it misses an update.
+    pub fn hear(&self, update: Option<Update>) {
+        match update.is_some_and(|update| lock(&self.update).replace(update).is_none()) {
+            true => self.watcher.wake(),
+            false => self.wake(),
+        }
     }
 
     /// Asks for a flush, and returns its ticket.

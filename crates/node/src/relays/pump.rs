@@ -6,11 +6,12 @@ use super::proxy::{FlushError, Proxy};
 use super::readers::Readers;
 use super::streams;
 use super::transfer::Inspector;
-use super::{CHECK_EVERY, Relays, directions};
+use super::{CHECK_EVERY, RETRY_AFTER, Relays, directions};
 use crate::watcher::readiness;
-use dunlin_cluster::relay::{Buffer, End, Exchange, Exchanged, Near, Next, Pump, PumpHost, Side};
+use dunlin_cluster::relay::{Buffer, End, Exchange, Exchanged, Near, Next, Pump, PumpHost, Side, Update};
 use dunlin_process::relaying::Role;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::{in_network, unix};
 use rustix::event::PollFlags;
@@ -24,8 +25,6 @@ use std::time::{Duration, Instant};
 /// The pauses between looks for what the kernel does not announce: that a program has read, or waits for input.
 const MIN_PAUSE: Duration = Duration::from_micros(50);
 const MAX_PAUSE: Duration = Duration::from_millis(20);
-/// The pause after an exchange has failed.
-const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// What the thread knows of the programs that have the near end.
 struct Programs {
@@ -91,7 +90,14 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
         let may_close = role == Role::Listener && programs.flushed_at.elapsed() < CHECK_EVERY;
         match next {
             Ok(Next::Now) => pause = MIN_PAUSE,
-            Ok(Next::OnChange) if !may_close && !proxy.is_spread.load(SeqCst) => _ = proxy.watcher.wait(CHECK_EVERY),
+            Ok(Next::OnChange) if !may_close && !proxy.is_spread.load(SeqCst) => {
+                proxy.watcher.wait((role == Role::Listener).then_some(CHECK_EVERY));
+                pause = MIN_PAUSE;
+            }
+            Ok(Next::Within(time)) => {
+                proxy.watcher.wait(time);
+                pause = MIN_PAUSE;
+            }
             Ok(Next::Soon | Next::OnChange) => {
                 proxy.watcher.wait(pause);
                 pause = MAX_PAUSE.min(pause * 2);
@@ -160,6 +166,10 @@ impl PumpHost for Host<'_> {
 
     fn take_news(&mut self) -> bool {
         self.proxy.has_news.swap(false, SeqCst)
+    }
+
+    fn take_update(&mut self) -> Option<Update> {
+        lock(&self.proxy.update).take()
     }
 
     fn ask(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>> {

@@ -14,12 +14,17 @@ use rustix::process::{Gid, Uid, getegid, geteuid, getgid, getuid};
 use rustix::thread::{set_thread_res_gid, set_thread_res_uid};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
+use std::sync::OnceLock;
 
 /// How many bytes of a stream are on their way at most: the default capacity of a pipe.
 pub(super) const WINDOW_BYTES: usize = 64 << 10;
+/// The same for a fast relay. A freeze may have to send twice as much.
+pub(super) const WIDE_BYTES: usize = 256 << 10;
+/// More than a pipe holds.
+pub(super) const ALL_BYTES: usize = i32::MAX as usize;
 
 pub(super) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?)
@@ -33,39 +38,88 @@ pub(super) fn or_nothing(moved: rustix::io::Result<usize>) -> io::Result<usize> 
     }
 }
 
+/// Removes up to `most` bytes from a pipe without copying them, and returns their number.
+pub(super) fn discard(pipe: &OwnedFd, most: usize) -> io::Result<usize> {
+    static NULL: OnceLock<File> = OnceLock::new();
+    let null = match NULL.get() {
+        Some(null) => null,
+        None => File::options()
+            .write(true)
+            .open("/dev/null")
+            .map(|null| NULL.get_or_init(|| null))?,
+    };
+    or_nothing(splice(pipe, None, null, None, most, SpliceFlags::NONBLOCK))
+}
+
+/// Moves as many whole slots as fit from one pipe to another.
+fn pour(from: &OwnedFd, to: &OwnedFd) -> io::Result<usize> {
+    or_nothing(splice(from, None, to, None, ALL_BYTES, SpliceFlags::NONBLOCK))
+}
+
+/// Empties a pipe that holds `length` bytes.
+fn read_chunk(pipe: &OwnedFd, length: usize) -> io::Result<Chunk> {
+    // A write that has failed may leave an empty slot, which only a read of one more byte removes.
+    let mut bytes = Vec::with_capacity(length + 1);
+    // A read ends after a packet (O_DIRECT).
+    while or_nothing(rustix::io::read(pipe, spare_capacity(&mut bytes)))? > 0 && bytes.len() < length {}
+    Ok(Chunk(bytes))
+}
+
 /// Looks into the pipes or the socket of one relay. It keeps what it has opened, because that costs more than a look.
 #[derive(Default)]
 pub(super) struct Inspector {
-    /// Two empty pipes. The second has one slot.
-    pipes: Option<[(OwnedFd, OwnedFd); 2]>,
+    /// Three empty pipes: for the whole copy, with 16 slots, and with one slot.
+    pipes: Option<[(OwnedFd, OwnedFd); 3]>,
     /// The socket's file in /proc/self/fdinfo.
     info: Option<File>,
     has_reported_descriptors: bool,
 }
 
 impl Inspector {
-    /// Copies the first bytes of a pipe, a chunk for each slot. The kernel never spreads a small write over two slots.
-    pub fn peek_pipe(&mut self, from: BorrowedFd<'_>) -> io::Result<Vec<Chunk>> {
+    /// Copies the first slots of a pipe, as many as one of the capacity `window` has, without `skip` bytes. Chunks end
+    /// where slots do, because the kernel never spreads a small write over two slots.
+    pub fn peek_pipe(&mut self, from: BorrowedFd<'_>, skip: usize, window: usize) -> io::Result<Vec<Chunk>> {
         // After an error, the pipes may hold bytes. So they are put back only at the end.
-        let [copy, slot] = match self.pipes.take() {
+        let [copy, batch, slot] = match self.pipes.take() {
             Some(pipes) => pipes,
             None => {
                 let slot = pipe()?;
                 fcntl_setpipe_size(&slot.1, PIPE_BUF)?;
-                [pipe()?, slot]
+                [pipe()?, pipe()?, slot]
             }
         };
-        // A slot that was spliced in may be larger than a page.
-        let most = MAX_PIPE_BYTES as usize;
-        let (mut left, mut chunks) = (or_nothing(tee(from, &copy.1, most, SpliceFlags::NONBLOCK))?, Vec::new());
-        while left > 0 {
-            let length = or_nothing(splice(&copy.0, None, &slot.1, None, most, SpliceFlags::NONBLOCK))?;
-            // A write that has failed may leave an empty slot, which only a read of at least one byte removes.
-            let mut bytes = Vec::with_capacity(length.max(1));
-            left -= or_nothing(rustix::io::read(&slot.0, spare_capacity(&mut bytes)))?;
-            chunks.push(Chunk(bytes));
+        if fcntl_getpipe_size(&copy.1)? != window {
+            resize(&copy.1, window)?;
         }
-        self.pipes = Some([copy, slot]);
+        let (mut left, mut chunks) = (
+            or_nothing(tee(from, &copy.1, ALL_BYTES, SpliceFlags::NONBLOCK))?,
+            Vec::new(),
+        );
+        if skip > 0 {
+            let skipped = discard(&copy.0, skip)?;
+            if skipped < skip.min(left) {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            left -= skipped;
+        }
+        while left > PIPE_BUF {
+            let mut batched = pour(&copy.0, &batch.1)?;
+            left -= batched;
+            // The receiver's kernel cuts full pages at the same places.
+            if batched == WINDOW_BYTES {
+                chunks.push(read_chunk(&batch.0, batched)?);
+                continue;
+            }
+            while batched > 0 {
+                let length = pour(&batch.0, &slot.1)?;
+                chunks.push(read_chunk(&slot.0, length)?);
+                batched -= length;
+            }
+            read_chunk(&batch.0, 0)?;
+        }
+        chunks.push(read_chunk(&copy.0, left)?);
+        chunks.retain(|chunk| !chunk.0.is_empty());
+        self.pipes = Some([copy, batch, slot]);
         Ok(chunks)
     }
 
@@ -89,12 +143,13 @@ impl Inspector {
     }
 }
 
-/// Copies the first bytes that wait in a stream socket.
-pub(super) fn peek_socket(from: BorrowedFd<'_>) -> io::Result<Vec<Chunk>> {
-    let mut bytes = Vec::with_capacity(WINDOW_BYTES);
+/// Copies the first bytes that wait in a stream socket, without `skip` of them.
+pub(super) fn peek_socket(from: BorrowedFd<'_>, skip: usize, window: usize) -> io::Result<Vec<Chunk>> {
+    let mut bytes = Vec::with_capacity(window.min(ioctl_fionread(from)? as usize));
     let peeked = recv(from, spare_capacity(&mut bytes), RecvFlags::PEEK | RecvFlags::DONTWAIT);
     or_nothing(peeked.map(|(length, _)| length))?;
-    Ok(vec![Chunk(bytes)])
+    bytes.drain(..skip.min(bytes.len()));
+    Ok(Vec::from_iter((!bytes.is_empty()).then_some(Chunk(bytes))))
 }
 
 /// Fails if the kernel counts bytes of a unix socket as unread that a program has read. The reader of a proxy would get
@@ -115,7 +170,7 @@ pub(super) fn check_socket_counts() -> io::Result<()> {
 /// Moves the content of a pipe to another one. If that `is_urgent`, a full pipe gets a larger capacity and keeps it.
 pub(super) fn to_pipe(from: BorrowedFd<'_>, to: BorrowedFd<'_>, is_urgent: bool) -> io::Result<()> {
     loop {
-        or_nothing(splice(from, None, to, None, WINDOW_BYTES, SpliceFlags::NONBLOCK))?;
+        or_nothing(splice(from, None, to, None, ALL_BYTES, SpliceFlags::NONBLOCK))?;
         if !is_urgent || ioctl_fionread(from)? == 0 {
             return Ok(());
         }
@@ -132,15 +187,17 @@ pub(super) fn to_socket(from: BorrowedFd<'_>, to: BorrowedFd<'_>, is_urgent: boo
     if !(has_room || is_urgent && u64::from(tcp::unacknowledged(to)?) < MAX_PIPE_BYTES) {
         return Ok(());
     }
-    let send = |most| anonymously(|| or_nothing(splice(from, None, to, None, most, SpliceFlags::NONBLOCK)));
+    let send = |most| or_nothing(splice(from, None, to, None, most, SpliceFlags::NONBLOCK));
     // SPLICE_F_NONBLOCK does not apply to the socket. But three quarters of a writable socket's buffer are free.
     let before = tcp::buffers(to)?;
     if has_room {
-        while send(before.send as usize / 3)? > 0 && readiness(to)?.contains(PollFlags::OUT) {}
-        return Ok(());
+        return anonymously(|| {
+            while send(before.send as usize / 3)? > 0 && readiness(to)?.contains(PollFlags::OUT) {}
+            Ok(())
+        });
     }
     tcp::make_send_room(to, WINDOW_BYTES as u32)?;
-    let sent = send(WINDOW_BYTES);
+    let sent = anonymously(|| send(WINDOW_BYTES));
     tcp::set_buffers(to, before)?;
     sent.map(drop)
 }
@@ -162,12 +219,13 @@ fn anonymously<T>(send: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::fd::AsFd;
 
     #[test]
     fn a_look_into_a_pipe_keeps_small_writes_whole_and_leaves_them_there() {
         let ((reading, writing), mut inspector) = (pipe().unwrap(), Inspector::default());
         let mut look = || -> Vec<Vec<u8>> {
-            let chunks = inspector.peek_pipe(reading.as_fd()).unwrap();
+            let chunks = inspector.peek_pipe(reading.as_fd(), 0, WINDOW_BYTES).unwrap();
             chunks.into_iter().map(|chunk| chunk.0).collect()
         };
         assert!(look().is_empty());
@@ -178,5 +236,19 @@ mod tests {
         assert_eq!(look(), writes);
         rustix::io::read(&reading, &mut [0; 3000]).unwrap();
         assert_eq!(look(), writes[1..]);
+    }
+
+    #[test]
+    fn a_look_joins_full_pages_and_leaves_out_known_bytes() {
+        let ((reading, writing), mut inspector) = (pipe().unwrap(), Inspector::default());
+        resize(&writing, WIDE_BYTES).unwrap();
+        let writes = [vec![1; 3000], vec![2; WINDOW_BYTES], vec![3; 3000], vec![4; 3000]];
+        for bytes in &writes {
+            rustix::io::write(&writing, bytes).unwrap();
+        }
+        for (skip, rest) in [(3000, 1), (WIDE_BYTES, 4), (3000 + WINDOW_BYTES, 2)] {
+            let chunks = inspector.peek_pipe(reading.as_fd(), skip, WIDE_BYTES).unwrap();
+            assert!(chunks.iter().map(|chunk| &chunk.0).eq(&writes[rest..]));
+        }
     }
 }

@@ -1,0 +1,55 @@
+//! Checks that the other side of each relay still exists, with one request for each node. So idle relays can sleep.
+//!
+//! This decides nothing. A side whose partner is not listed is woken, and asks for itself.
+
+use super::Relays;
+use super::export::RelayExport;
+use crate::peers::request;
+use dunlin_proto::ids::Slot;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Asks for the sides of relays that a node has with the caller.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ListRelays;
+
+request!(ListRelays, "relay-list", RelayList);
+
+/// The ids, in ascending order.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct RelayList {
+    proxies: Vec<u64>,
+    exports: Vec<u64>,
+}
+
+pub(super) fn list(relays: &Relays, node: Slot) -> RelayList {
+    let proxies = relays.proxies(|proxy| proxy.far_node() == node);
+    let table = relays.exports.lock();
+    let exports = table.all::<RelayExport>().filter(|export| export.node() == node);
+    RelayList {
+        proxies: proxies.iter().map(|proxy| proxy.id).collect(),
+        exports: exports.map(RelayExport::id).collect(),
+    }
+}
+
+/// A dead node lists nothing, and neither does one of protocol 7.
+pub(super) fn take(relays: &Relays) {
+    let mut nodes = BTreeSet::from_iter(relays.users_of(|_| true));
+    // No proxy is held during the request, because that would keep its pipe open.
+    nodes.extend(relays.proxies(|_| true).iter().map(|proxy| proxy.far_node()));
+    let answers = relays.exports.ask(Vec::from_iter(nodes), &ListRelays);
+    for proxy in relays.proxies(|_| true) {
+        if !answers.need(Some(proxy.far_node()), |list| {
+            list.exports.binary_search(&proxy.id).is_ok()
+        }) {
+            proxy.wake();
+        }
+    }
+    for export in relays.exports.lock().all::<RelayExport>() {
+        if !answers.need(Some(export.node()), |list| {
+            list.proxies.binary_search(&export.id()).is_ok()
+        }) {
+            export.announce();
+        }
+    }
+}
