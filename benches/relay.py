@@ -4,6 +4,8 @@
     unlimited  the link of a lab as it is, which is as fast as the CPUs
     gigabit    a link of 1 Gbit/s
     terminal   the echo of a key by the terminal of a program that never moves, against --baseline
+    log        the output of a detached program that never moves, against --baseline
+    idle       the CPU time of both daemons while moved programs sleep, against --baseline
 
 A parent on n1 shares two pipes or a socket pair with its child, which has moved to n2. Each is the only reader of its
 end. They measure the round trip of one byte, and a stream to and from the child in writes of 64 KiB. The relay is
@@ -13,6 +15,7 @@ The floor is a bare relay: a process for each direction and node that copies bet
 Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 otherwise.
 """
 
+import contextlib
 import os
 import pty
 import subprocess
@@ -37,12 +40,12 @@ def over_tcp(lab: Lab, sizes: tuple[int, int], prefix: str = "") -> Workload:
     """Measures one connection between the nodes themselves, or with the prefix "bare-" a bare relay over it."""
     address = lab.address("n2")
     _, listen = lab.argv("relayed", "LOG", *sizes, CPUS["n2"], f"{prefix}listen", address)
-    log, connect = lab.argv("relayed", "LOG", *sizes, CPUS["n1"], f"{prefix}connect", address)
+    path, connect = lab.argv("relayed", "LOG", *sizes, CPUS["n1"], f"{prefix}connect", address)
     server = lab.inside("n2", *listen)
     if not server.stdout.readline():
         raise Broken(f"nothing listens at {address}")
     client = lab.inside("n1", *connect)
-    workload = Workload(log, client.pid)
+    workload = Workload(path, client.pid)
     workload.until("done")
     for process in (client, server):
         process.communicate(timeout=10)
@@ -136,5 +139,57 @@ def terminal(lab: Lab, quick: bool) -> Iterator[Row]:
     yield row("terminal", "echo of a key", "µs", own, against="baseline, µs" if earlier else "", reference=reference)
 
 
+def logging_ms(lab: Lab, size: int, count: int) -> float:
+    """How long a detached program takes for these writes."""
+    began = time.perf_counter()
+    lab.call("wait", lab.call("run", "-d", "--", "dd", "if=/dev/zero", f"bs={size}", f"count={count}").strip())
+    return (time.perf_counter() - began) * 1e3
+
+
+def log(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The daemon holds the lock of the program's pipe while it writes to the log."""
+    with lab.with_baseline() as labs:
+        for size, count in ((64, 500_000), (65536, 4096)):
+            own, *earlier = zip(*([logging_ms(one, size, count) for one in labs] for _ in range(3 if quick else 7)), strict=True)
+            reference = median(earlier[0]) if earlier else None
+            yield row("log", f"{count} writes of {size} B", "ms", own, against="baseline, ms" if earlier else "", reference=reference)
+
+
+def daemons(lab: Lab) -> list[int]:
+    """The PIDs of the daemons of n1 and n2."""
+    networks = {lab.inside(node, "readlink", "/proc/self/ns/net").communicate()[0].strip() for node in CPUS}
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # It has ended.
+            if os.readlink(process / "ns/net") in networks and b"\0node\0" in (process / "cmdline").read_bytes():
+                found.append(int(process.name))
+    return found
+
+
+def cpu_seconds(pids: list[int]) -> float:
+    """The CPU time of these processes. The clock is that of clock_getcpuclockid(3)."""
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+
+
+def idle_percent(lab: Lab, count: int) -> float:
+    """The share of a CPU that the daemons use after so many more sleepers have moved."""
+    for _ in range(count):
+        lab.call("move", lab.call("run", "-d", "--", "sleep", "3600").strip(), "n2", "--wait", "drained")
+    pids, seconds = daemons(lab), 10
+    time.sleep(3)
+    before = cpu_seconds(pids)
+    time.sleep(seconds)
+    return (cpu_seconds(pids) - before) / seconds * 100
+
+
+def idle(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Each sleeper has a relay for its output."""
+    with lab.with_baseline() as labs:
+        for count in (0, 100 if quick else 1000):
+            own, *earlier = [idle_percent(one, count) for one in labs]
+            reference = earlier[0] if earlier else None
+            yield row("idle", f"{count} moved sleepers", "% CPU", [own], against="baseline, % CPU" if earlier else "", reference=reference)
+
+
 if __name__ == "__main__":
-    main("relay", __doc__, [unlimited, gigabit, terminal])
+    main("relay", __doc__, [unlimited, gigabit, terminal, log, idle])
