@@ -2,13 +2,20 @@
 
 use crate::support::Workshop;
 use crate::support::agent::Agent;
+use crate::upgrade::other_build;
+use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
+use dunlin_sys::procfs::ProcDir;
 
 const SIGKILL: i32 = 9;
 
 /// A program that has run `setup`, and its child.
 fn pair(name: &str, setup: &str) -> (Lab, Workshop, Agent, Agent) {
-    let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
+    pair_in(&Options::default(), name, setup)
+}
+
+fn pair_in(options: &Options, name: &str, setup: &str) -> (Lab, Workshop, Agent, Agent) {
+    let (lab, workshop) = (Lab::up(name, options), Workshop::new(name));
     let mut parent = Agent::start_detached(&lab, &workshop, "parent");
     let imports = "sys.dont_write_bytecode = True; import select, traffic as t";
     assert_eq!(parent.ask(&format!("{imports}; {setup}")), "done");
@@ -114,6 +121,68 @@ fn no_byte_is_lost_or_doubled_when_daemons_are_killed() {
         advances(&mut child);
     }
     agree(&mut parent, &mut child, 4);
+}
+
+/// A parent, and its child on n2. They send as fast as they can, through two pipes and a socket pair.
+fn fast_pair(options: &Options, name: &str) -> (Lab, Workshop, Agent, Agent) {
+    let setup = "a, b = socket.socketpair(); r, w = os.pipe(); back, forth = os.pipe(); import fcntl; \
+                 t.PAUSE = 0; t.WRITES = t.READS = [100, 65536, 65536, 100000]";
+    let (lab, workshop, mut parent, mut child) = pair_in(options, name, setup);
+    lab.move_process(child.pid, "n2");
+    converse(&mut parent, "a", "b");
+    converse(&mut child, "b", "a");
+    parent.ask("os.close(r); os.close(forth); t.start(t.produce, w); t.start(t.consume, back)");
+    child.ask("os.close(w); os.close(back); t.start(t.produce, forth); t.start(t.consume, r)");
+    (lab, workshop, parent, child)
+}
+
+#[test]
+fn fast_relays_get_larger_pipes_and_keep_their_bytes() {
+    let (lab, _workshop, mut parent, mut child) = fast_pair(&Options::default(), "relay-fast");
+    for (killed, to) in [("n1", "n3"), ("n3", "n1")] {
+        child.ask("while any(fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ) == 65536 for fd in (r, forth)): time.sleep(0.01)");
+        lab.signal_daemon(killed, SIGKILL);
+        lab.start_daemon(killed);
+        assert_eq!(child.ask("t.advances(200)"), "True");
+        lab.move_process(child.pid, to);
+    }
+    agree(&mut parent, &mut child, 4);
+}
+
+#[test]
+fn relays_go_on_after_the_upgrade_of_either_side() {
+    for node in ["n1", "n2"] {
+        let released = Options::new(other_build("DUNLIN_RELEASED_BIN"));
+        let (lab, _workshop, mut parent, mut child) = fast_pair(&released, &format!("relay-old-{node}"));
+        lab.upgrade_daemon(node, &binary_under_test());
+        assert_eq!(child.ask("t.advances(500)"), "True");
+        agree(&mut parent, &mut child, 4);
+    }
+}
+
+#[test]
+fn the_threads_of_idle_relays_sleep() {
+    let (lab, _workshop, mut parent, mut child) = pair("relay-idle", "r, w = os.pipe()");
+    lab.move_process(child.pid, "n2");
+    let sleeps = |node: &str, name: &str| -> u64 {
+        let pid = lab.daemon(node).unwrap().pid;
+        let threads = ProcDir::process(pid)
+            .threads()
+            .unwrap()
+            .into_iter()
+            .map(|tid| ProcDir::thread(pid, tid));
+        let named = threads.filter(|thread| thread.text("comm").is_ok_and(|comm| comm.trim() == name));
+        named.map(|thread| thread.status().unwrap().switches[0]).sum()
+    };
+    let relays = || [sleeps("n1", "export"), sleeps("n2", "proxy")];
+    lab.until("a census that wakes no relay", |_| {
+        let (before, census) = (relays(), sleeps("n1", "relays"));
+        // Its thread sleeps for the answer, and then until the next census.
+        lab.until("two censuses", |_| sleeps("n1", "relays") >= census + 4);
+        !before.contains(&0) && relays() == before
+    });
+    child.ask("os.write(w, b'x')");
+    assert_eq!(parent.ask("os.read(r, 1)"), "b'x'");
 }
 
 #[test]

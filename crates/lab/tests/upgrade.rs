@@ -11,7 +11,7 @@ const MEMORY: &str = "import hashlib, random; data = bytearray(random.Random(5).
 const DIGEST: &str = "hashlib.sha256(data).hexdigest()";
 
 /// A build of another version, from `scripts/other-build`.
-fn other_build(variable: &str) -> PathBuf {
+pub fn other_build(variable: &str) -> PathBuf {
     let path = std::env::var_os(variable);
     path.unwrap_or_else(|| panic!("{variable} is not set; hint: scripts/test upgrade"))
         .into()

@@ -4,6 +4,8 @@ import ctypes, itertools, mmap, os, random, struct, threading, time
 PATTERN = random.Random(1).randbytes(100_003) * 2
 is_stopped = False
 count = 0
+WRITES, READS = [1, 100, 4000, 9000], [1, 100, 3000, 8000]
+PAUSE = 0.001
 results, threads = [], []
 
 
@@ -34,7 +36,7 @@ def rounds():
     for number in itertools.count():
         yield number
         count += 1
-        time.sleep(0.001)
+        time.sleep(PAUSE)
 
 
 def pattern(at, length):
@@ -48,13 +50,13 @@ def produce(fd, end=os.close):
         if is_stopped:
             end(fd)
             return at
-        at += os.write(fd, pattern(at, random.choice([1, 100, 4000, 9000])))
+        at += os.write(fd, pattern(at, random.choice(WRITES)))
 
 
 def consume(fd):
     at = 0
     for _ in rounds():
-        data = os.read(fd, random.choice([1, 100, 3000, 8000]))
+        data = os.read(fd, random.choice(READS))
         if data != pattern(at, len(data)):
             return f"wrong bytes at {at}: {len(data)} bytes from descriptor {fd}"
         if not data:
