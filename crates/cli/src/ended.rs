@@ -14,6 +14,7 @@ pub struct JsonExit {
     code: Option<i32>,
     signal: Option<i32>,
     at_ms: Option<u64>,
+    out_of_memory: Option<bool>,
 }
 
 /// What a PID or a name stands for.
@@ -47,6 +48,30 @@ pub fn find(process: &str, target: &Target) -> Result<Named, Failed> {
     Ok(Named::Over(Box::new(run.clone()), is_reused))
 }
 
+/// Tells the user if the run with this first process has just ended by its memory limit.
+pub fn explain(pid: Pid, status: ExitStatus, target: &Target) {
+    if status.is_by_sigkill()
+        && let Some(run) = rows(target).unwrap_or_default().iter().rfind(|row| row.pid == pid)
+    {
+        explain_run(run);
+    }
+}
+
+/// The same for any run that is over.
+pub fn explain_run(run: &RunRow) {
+    if let Some(bytes) = run
+        .quota
+        .and_then(|quota| quota.limits.memory_bytes)
+        .filter(|_| run.is_out_of_memory)
+    {
+        exit::say(&format!(
+            "process {} has ended at its memory limit of {} MiB\nhint: give it more by --memory",
+            run.pid,
+            bytes >> 20
+        ));
+    }
+}
+
 /// The end of a run in the form of `--json`.
 pub fn json_exit(row: &RunRow) -> JsonExit {
     let Some(end) = &row.end else {
@@ -61,6 +86,7 @@ pub fn json_exit(row: &RunRow) -> JsonExit {
         code,
         signal,
         at_ms: Some(end.at_ms),
+        out_of_memory: Some(row.is_out_of_memory),
     }
 }
 
@@ -88,6 +114,7 @@ fn cells(row: &RunRow) -> [String; 7] {
         end.map_or("-".into(), |end| end.node.clone()),
         end.map_or("-".into(), |end| clock(end.at_ms)),
         match end.map(|end| end.status) {
+            Some(_) if row.is_out_of_memory => "out of memory".into(),
             Some(ExitStatus::Code(code)) => format!("exit {code}"),
             Some(ExitStatus::Signal { signal, .. }) => signals::name(signal),
             Some(ExitStatus::Unknown) => "unknown".into(),

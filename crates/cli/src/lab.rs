@@ -2,6 +2,7 @@
 
 use crate::Target;
 use crate::exit::{self, Failed, NO_PROGRAM, NOT_EXECUTABLE, Outcome};
+use crate::limits::cpu_percent;
 use clap::{Args, Subcommand};
 use dunlin_lab::status::LabStatus;
 use dunlin_lab::up::Files;
@@ -106,14 +107,6 @@ enum LabCommand {
         #[arg(trailing_var_arg = true, required = true, value_name = "CMD")]
         command: Vec<OsString>,
     },
-}
-
-/// Parses a number of CPUs. Returns percent of one CPU.
-fn cpu_percent(text: &str) -> Result<u32, String> {
-    match text.parse::<f64>() {
-        Ok(cpus) if (0.01..=1024.0).contains(&cpus) => Ok((cpus * 100.0).round() as u32),
-        _ => Err("a number of CPUs is between 0.01 and 1024".into()),
-    }
 }
 
 /// Parses a rate as tc(8) spells it. Returns bits per second.

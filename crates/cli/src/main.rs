@@ -16,6 +16,7 @@ mod exit;
 mod gateway;
 mod kernel;
 mod lab;
+mod limits;
 mod manual;
 mod membership;
 mod mode;
@@ -86,11 +87,12 @@ enum Command {
     /// Root sees all, and other users their own. The other nodes that a process depends on are named on standard error.
     Ps {
         /// As JSON: an array of {pid, ppid, home, node, state, threads, cpu {used, wanted, waiting}, rss_bytes,
-        /// pages_elsewhere {node: count}, lost_ports {port: node}, segments [{id, name, bytes, traffic}],
+        /// limits {cpus, memory_bytes}, pages_elsewhere {node: count}, lost_ports {port: node}, segments [{id, name, bytes, traffic}],
         /// depends_on {node: [what, ...]}, moves, user, name, command, exit}
         #[arg(long)]
         json: bool,
-        /// Also list the programs of `dunlin run` that have ended; in JSON their state is X, and exit is {code, signal, at_ms}
+        /// Also list the programs of `dunlin run` that have ended; in JSON their state is X, and exit is {code, signal, at_ms,
+        /// out_of_memory}
         #[arg(short, long)]
         all: bool,
     },

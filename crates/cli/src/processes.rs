@@ -3,6 +3,7 @@
 use crate::dependencies::{self, Dependencies};
 use crate::ended::{self, JsonExit};
 use crate::exit::{self, Outcome};
+use crate::limits::JsonLimits;
 use crate::table::{self, Column};
 use crate::text::{plain, title};
 use crate::{Target, terminal};
@@ -24,6 +25,7 @@ pub struct JsonRow<'a> {
     threads: u32,
     cpu: Option<JsonLoad>,
     rss_bytes: u64,
+    limits: JsonLimits,
     pages_elsewhere: &'a BTreeMap<String, u64>,
     lost_ports: &'a BTreeMap<String, String>,
     segments: &'a [SegmentRow],
@@ -149,6 +151,7 @@ fn json_row<'a>((row, depends_on): (&'a ProcessRow, Dependencies<'a>)) -> JsonRo
         threads: row.threads,
         cpu: row.cpu.map(JsonLoad::from),
         rss_bytes: row.rss_bytes,
+        limits: row.limits.into(),
         pages_elsewhere: &row.pages_elsewhere,
         lost_ports: &row.lost_ports,
         segments: &row.segments,
@@ -173,6 +176,7 @@ fn ended_json_row(row: &RunRow) -> JsonRow<'_> {
         threads: 0,
         cpu: None,
         rss_bytes: 0,
+        limits: row.quota.map(|quota| quota.limits).unwrap_or_default().into(),
         pages_elsewhere: &NO_PAGES,
         lost_ports: &NO_PORTS,
         segments: &[],
@@ -273,6 +277,7 @@ mod tests {
             uid: Some(0),
             saved_uid: Some(0),
             depends_on: BTreeMap::new(),
+            limits: Default::default(),
             name: None,
             command: command.into(),
         }

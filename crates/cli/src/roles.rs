@@ -72,7 +72,8 @@ pub fn node(args: NodeArgs) -> Outcome {
 /// Runs the file service that a daemon has started, in this control group.
 pub fn files(cgroup: Option<std::ffi::OsString>) -> Outcome {
     start_log();
-    let ran = dunlin_files::service::run(cgroup.as_ref().map(std::path::Path::new));
+    let cgroup = cgroup.map(|nest| dunlin_nest::cgroup::plain(nest.as_ref()));
+    let ran = dunlin_files::service::run(cgroup.as_deref());
     ran.map_err(|e| Failed::new(FAILED, format!("the file service: {e}")))?;
     Ok(0)
 }

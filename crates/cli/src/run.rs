@@ -7,10 +7,10 @@ use crate::connect::lost;
 use crate::ended::{self, Named};
 use crate::exit::{self, FAILED, Failed, NOT_THERE, OWN_FAILURE, Outcome, USAGE};
 use crate::relay::{Input, Relay};
-use crate::{Target, output, terminal};
+use crate::{Target, limits, output, terminal};
 use clap::{Args, ValueEnum};
 use dunlin_lab::control::Connection;
-use dunlin_proto::control::{ExitStatus, Labels, Placement, Reply, Request, RunSpec};
+use dunlin_proto::control::{ExitStatus, Labels, Limits, Placement, Reply, Request, RunSpec};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::register::Restart;
 use std::ffi::OsString;
@@ -56,6 +56,12 @@ pub struct RunArgs {
     /// Give it a name, which commands take in place of its PID
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
+    /// Limit the memory of its processes on each node, such as 512M or 1.5G; the kernel kills one if they need more
+    #[arg(long, value_name = "SIZE", value_parser = limits::memory_bytes, allow_hyphen_values = true)]
+    memory: Option<u64>,
+    /// Limit the CPU time of its processes on each node to that of so many CPUs, such as 0.5 or 2
+    #[arg(long, value_name = "N", value_parser = limits::cpu_percent, allow_negative_numbers = true)]
+    cpus: Option<u32>,
     /// Move it only by command, also if its node is short of CPU or memory
     #[arg(long)]
     stay: bool,
@@ -100,13 +106,21 @@ pub fn run(args: RunArgs, target: &Target) -> Outcome {
 pub fn wait(process: &str, target: &Target) -> Outcome {
     let status = || match ended::find(process, target)? {
         Named::Process(pid) => match target.ask(&Request::Wait { pid })? {
-            Reply::Exited(status) => Ok(status),
+            Reply::Exited(status) => {
+                ended::explain(pid, status, target);
+                Ok(status)
+            }
             other => Err(exit::unexpected(other)),
         },
-        Named::Over(run, _) => run.end.map(|end| end.status).ok_or_else(|| {
-            let message = format!("{process} was lost with its node\nhint: `dunlin events` tells more");
-            Failed::new(FAILED, message)
-        }),
+        Named::Over(run, _) => run
+            .end
+            .as_ref()
+            .inspect(|_| ended::explain_run(&run))
+            .map(|end| end.status)
+            .ok_or_else(|| {
+                let message = format!("{process} was lost with its node\nhint: `dunlin events` tells more");
+                Failed::new(FAILED, message)
+            }),
     };
     exit_as(status().map_err(Failed::into_program_failure)?)
 }
@@ -159,6 +173,10 @@ pub fn end_of_log(pid: Pid, tail: Option<u64>, most: usize, target: &Target) -> 
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
     let detach = args.detach;
     let spec = spec(args, target.names_daemon())?;
+    let limits = spec.limits;
+    if limits.is_set() || spec.restart.is_some() {
+        refuse_older_daemon(target)?;
+    }
     // If the terminal is not ours, the program still gets one, but no input from us.
     let input = match (&spec.tty, terminal::is_ours()) {
         (None, _) => Input::Stream,
@@ -192,12 +210,31 @@ fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed>
             Reply::InputTaken { bytes } => relay.input_taken(bytes),
             Reply::Exited(status) => {
                 drop(relay);
+                if limits.memory_bytes.is_some() {
+                    ended::explain(pid, status, target);
+                }
                 background::leave(connection);
                 return Ok(Some(status));
             }
             other => return Err(exit::unexpected(other)),
         }
     }
+}
+
+/// A daemon of protocol 7 would start the program, and skip the options that it does not know.
+fn refuse_older_daemon(target: &Target) -> Result<(), Failed> {
+    if let Ok(Reply::Shared { .. }) = target.ask(&Request::Shared) {
+        return Ok(());
+    }
+    let name = match target.ask(&Request::Status)? {
+        Reply::Status(status) => status.name,
+        other => return Err(exit::unexpected(other)),
+    };
+    let why = "its dunlin is of an older version\nhint: upgrade it, and restart its daemon";
+    Err(Failed::new(
+        FAILED,
+        format!("node {name} knows neither limits nor services: {why}"),
+    ))
 }
 
 fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
@@ -240,6 +277,10 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
         umask: umask(),
         detach: args.detach,
         tty,
+        limits: Limits {
+            cpu_percent: args.cpus,
+            memory_bytes: args.memory,
+        },
         placement: match &args.on[..] {
             [] if args.apart.is_some() => Placement::Best(vec![]),
             [] if args.detach && !has_daemon => Placement::Automatic,

@@ -40,6 +40,7 @@ fn row(pid: i32) -> ProcessRow {
         uid: Some(0),
         saved_uid: Some(0),
         depends_on: [].into(),
+        limits: Default::default(),
         name: None,
         command: "sleep 9".into(),
     }
@@ -105,6 +106,7 @@ fn ps_shows_exactly_the_promised_fields() {
     let expected = json!([{
         "pid": 129, "ppid": 1, "home": "n1", "node": "n2", "state": "R", "threads": 2,
         "cpu": {"used": 0.25, "wanted": 1.0, "waiting": 0.75}, "rss_bytes": 4096,
+        "limits": {"cpus": null, "memory_bytes": null},
         "pages_elsewhere": {"n1": 12}, "lost_ports": {"tcp port 80": "n1"},
         "segments": [{"id": "01-7", "name": "/dev/shm/x", "bytes": 32, "traffic": {"pages_per_second": 0, "contended": []}}],
         "depends_on": {"n1": ["home", "memory"], "n3": ["pipes"]},

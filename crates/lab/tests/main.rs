@@ -26,6 +26,7 @@ mod keeperless;
 mod kills;
 mod leaks;
 mod life;
+mod limits;
 mod linearizability;
 mod locks;
 mod logs;

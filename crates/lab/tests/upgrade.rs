@@ -155,3 +155,35 @@ mod soak {
         }
     }
 }
+
+#[test]
+fn a_daemon_or_a_nest_of_the_release_refuses_limits() {
+    let program = other_build("DUNLIN_RELEASED_BIN");
+    let lab = Lab::up(
+        "up-limits",
+        &Options {
+            program,
+            ..Options::default()
+        },
+    );
+    lab.upgrade_daemon("n1", &binary_under_test());
+    for (asked, on, part) in [
+        (
+            "n1",
+            "n1",
+            "node n1 cannot keep the program's limits: its nest is of an older version",
+        ),
+        (
+            "n1",
+            "n2",
+            "node n2 cannot keep the program's limits: its dunlin is of an older version",
+        ),
+        ("n2", "n2", "node n2 knows neither limits nor services"),
+    ] {
+        let mut run = std::process::Command::new(binary_under_test());
+        run.args(["--lab", lab.name(), "--node", asked, "run", "-d", "--on", on]);
+        let output = run.args(["--memory", "1G", "sleep", "1000"]).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains(part), "{output:?}");
+    }
+    assert!(lab.ps().is_empty());
+}

@@ -2,6 +2,13 @@
 //!
 //! The nest of the packaged daemon has that path below the group of `dunlin-nest.service` instead, because systemd
 //! leaves only the groups below a unit with `Delegate=yes` to others.
+//!
+//! docs/design/limits.md shows the groups below it.
+
+mod limited;
+
+pub use limited::LimitedGroup;
+pub(crate) use limited::{LIMITED, quota_of};
 
 use crate::wire::Limits;
 use dunlin_sys::cgroup::{Hierarchy, mount_point};
@@ -10,6 +17,9 @@ use std::path::{Path, PathBuf};
 
 /// The name of the group, below that of the node, with the processes that other nodes know of.
 pub(crate) const ENTANGLED: &str = "entangled";
+
+/// The name of the group that has the processes of the node's own group, once a run has had limits.
+const UNLIMITED: &str = "unlimited";
 
 /// The groups of the packaged units, below the mount point.
 const DAEMON_UNIT: &str = "system.slice/dunlin.service";
@@ -31,18 +41,56 @@ pub(crate) fn path_for_new(mountinfo: &str, cluster: &str, node: &str) -> Result
     if !is_packaged || !unit.exists() {
         return path(mountinfo, cluster, node);
     }
-    vacate(&unit).map_err(|error| format!("moving the process of {}: {error}", unit.display()))?;
+    vacate(&unit, "unit").map_err(|error| format!("moving the process of {}: {error}", unit.display()))?;
     Ok(unit.join(below))
 }
 
-/// Moves the unit's own process into a group below it. A group with processes cannot pass controllers on.
-fn vacate(unit: &Path) -> io::Result<()> {
-    let aside = unit.join("unit");
+/// Moves the processes of a group into one below it. A group with processes cannot pass controllers on.
+fn vacate(group: &Path, name: &str) -> io::Result<()> {
+    /// A process may fork before it is moved, and one that is ending cannot be moved.
+    const ROUNDS: usize = 1000;
+    let aside = group.join(name);
     std::fs::create_dir_all(&aside)?;
-    let processes = std::fs::read_to_string(unit.join("cgroup.procs"))?;
-    processes
-        .lines()
-        .try_for_each(|pid| std::fs::write(aside.join("cgroup.procs"), pid))
+    for _ in 0..ROUNDS {
+        // `cgroup.procs` still lists a process that was moved after the end of its first thread.
+        if std::fs::read(group.join("cgroup.threads"))?.is_empty() {
+            return Ok(());
+        }
+        processes_in(group)?
+            .into_iter()
+            .try_for_each(|host| put(host, &aside))?;
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+    Err(io::Error::other(format!("processes do not leave {}", group.display())))
+}
+
+/// The group for the processes of a nest that have no limits and are not behind the fence, such as init.
+pub fn plain(nest: &Path) -> PathBuf {
+    Some(nest.join(UNLIMITED))
+        .filter(|it| it.exists())
+        .unwrap_or_else(|| nest.into())
+}
+
+/// Moves a process into a group, unless it has ended.
+pub(crate) fn put(host: i32, group: &Path) -> io::Result<()> {
+    match std::fs::write(group.join("cgroup.procs"), host.to_string()) {
+        Err(error) if error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error()) => Ok(()),
+        done => done,
+    }
+}
+
+fn processes_in(group: &Path) -> io::Result<Vec<i32>> {
+    match std::fs::read_to_string(group.join("cgroup.procs")) {
+        // A group that is removed meanwhile was empty.
+        Err(error) if error.kind() == io::ErrorKind::NotFound || !group.exists() => Ok(Vec::new()),
+        text => Ok(text?.lines().filter_map(|line| line.parse().ok()).collect()),
+    }
+}
+
+/// The processes in a group and below it, by their PIDs on this machine.
+pub fn processes(group: &Path) -> io::Result<Vec<i32>> {
+    let each: io::Result<Vec<_>> = tree(group).iter().map(|group| processes_in(group)).collect();
+    Ok(each?.concat())
 }
 
 /// The mount point of cgroup2, and `dunlin/CLUSTER/NODE`.
@@ -72,6 +120,9 @@ fn group_in(hierarchy: &Hierarchy, nest: &Path) -> PathBuf {
 pub(crate) fn of_process(pid: i32) -> Option<PathBuf> {
     let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let below = cgroups.lines().find_map(|l| l.strip_prefix("0::"))?;
+    let is_aside = below.split('/').nth_back(3) == Some("dunlin");
+    let above = below.strip_suffix(UNLIMITED).and_then(|it| it.strip_suffix('/'));
+    let below = above.filter(|_| is_aside).unwrap_or(below);
     // Neither the root nor a foreign cgroup may be returned, because the caller removes the directory.
     let ours = below.split('/').nth_back(2) == Some("dunlin");
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
@@ -87,11 +138,11 @@ pub fn remove(path: &Path) {
         .into_iter()
         .filter_map(|controller| Hierarchy::of(&mountinfo, controller));
     let limits = limits.map(|hierarchy| group_in(&hierarchy, path));
-    for group in with_children(&path.join(ENTANGLED)) {
-        // It fails if there is none.
-        let _ = std::fs::remove_dir(group);
-    }
     for group in limits.chain([path.to_owned()]) {
+        for below in children(&group).flat_map(|child| tree(&child)) {
+            // If it fails, so does the next step.
+            let _ = std::fs::remove_dir(below);
+        }
         for directory in group.ancestors().take(3) {
             if std::fs::remove_dir(directory).is_err() {
                 break;
@@ -100,28 +151,104 @@ pub fn remove(path: &Path) {
     }
 }
 
-/// The groups directly below a group, and then that one.
-pub(crate) fn with_children(group: &Path) -> Vec<PathBuf> {
+/// The groups directly below a group.
+pub(crate) fn children(group: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = std::fs::read_dir(group).into_iter().flatten().flatten();
     let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    below.map(|entry| entry.path()).chain([group.to_owned()]).collect()
+    below.map(|entry| entry.path())
 }
 
-/// The control groups that limit a nest: one for each controller, in its own hierarchy.
-pub(crate) fn limit(mountinfo: &str, nest: &Path, limits: Limits) -> Result<(), String> {
-    if let Some(percent) = limits.cpu_percent {
-        let (quota, period) = quota(percent);
-        let unified = [("cpu.max", format!("{quota} {period}"))];
-        let old = [
-            ("cpu.cfs_period_us", period.to_string()),
-            ("cpu.cfs_quota_us", quota.to_string()),
-        ];
-        set(mountinfo, "cpu", nest, &unified, &old)?;
+/// A group and all below it, children first.
+fn tree(group: &Path) -> Vec<PathBuf> {
+    children(group)
+        .flat_map(|child| tree(&child))
+        .chain([group.to_owned()])
+        .collect()
+}
+
+/// One limit, which one controller keeps.
+#[derive(Debug, Clone, Copy)]
+enum Limit {
+    CpuPercent(u32),
+    MemoryBytes(u64),
+}
+
+impl Limit {
+    fn each(limits: Limits) -> impl Iterator<Item = Limit> {
+        let cpu = limits.cpu_percent.map(Limit::CpuPercent);
+        cpu.into_iter().chain(limits.memory_bytes.map(Limit::MemoryBytes))
     }
-    if let Some(bytes) = limits.memory_bytes {
-        let unified = [("memory.max", bytes.to_string())];
-        let old = [("memory.limit_in_bytes", bytes.to_string())];
-        set(mountinfo, "memory", nest, &unified, &old)?;
+
+    fn controller(self) -> &'static str {
+        match self {
+            Limit::CpuPercent(_) => "cpu",
+            Limit::MemoryBytes(_) => "memory",
+        }
+    }
+
+    /// Makes a group with this limit.
+    fn set(self, hierarchy: &Hierarchy, group: &Path) -> io::Result<()> {
+        std::fs::create_dir_all(group)
+            .map_err(|error| io::Error::new(error.kind(), format!("making {}: {error}", group.display())))?;
+        if let Hierarchy::Unified(mount) = hierarchy {
+            // A group has only the controllers that all groups above it pass on. Those above a unit are systemd's, which
+            // has done so.
+            let above = Vec::from_iter(group.ancestors().skip(1).take_while(|path| path.starts_with(mount)));
+            for path in above.into_iter().rev() {
+                if !self.is_listed(&path.join("cgroup.subtree_control")) {
+                    write(path, "cgroup.subtree_control", format!("+{}", self.controller()))?;
+                }
+            }
+        }
+        match (self, hierarchy) {
+            (Limit::MemoryBytes(bytes), Hierarchy::Unified(_)) => write(group, "memory.max", bytes),
+            (Limit::MemoryBytes(bytes), Hierarchy::Old(_)) => write(group, "memory.limit_in_bytes", bytes),
+            (Limit::CpuPercent(percent), Hierarchy::Unified(_)) => {
+                let (quota, period) = quota(percent);
+                write(group, "cpu.max", format!("{quota} {period}"))
+            }
+            (Limit::CpuPercent(percent), Hierarchy::Old(_)) => {
+                // Version 1 refuses a limit above that of the parent.
+                let of_parent = |file| number(group.parent()?, file, "");
+                let most = || (of_parent("cpu.cfs_quota_us")? * 100).checked_div(of_parent("cpu.cfs_period_us")?);
+                let (quota, period) = quota(most().map_or(percent, |most| most.min(percent.into()) as u32));
+                write(group, "cpu.cfs_period_us", period)?;
+                write(group, "cpu.cfs_quota_us", quota)
+            }
+        }
+    }
+
+    /// Whether a list of controllers has that of this limit.
+    fn is_listed(self, file: &Path) -> bool {
+        let names = std::fs::read_to_string(file).unwrap_or_default();
+        names.split_ascii_whitespace().any(|name| name == self.controller())
+    }
+}
+
+fn write(group: &Path, file: &str, value: impl std::fmt::Display) -> io::Result<()> {
+    let path = group.join(file);
+    std::fs::write(&path, value.to_string())
+        .map_err(|error| io::Error::new(error.kind(), format!("writing {value} to {}: {error}", path.display())))
+}
+
+/// The number in the line of a group's file that begins with `key`.
+fn number(group: &Path, file: &str, key: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(group.join(file)).ok()?;
+    text.lines().find_map(|line| line.strip_prefix(key))?.parse().ok()
+}
+
+/// Makes the control groups that limit a nest, one for each controller, and moves the calling process into them.
+pub(crate) fn limit(mountinfo: &str, nest: &Path, limits: Limits) -> Result<(), String> {
+    for limit in Limit::each(limits) {
+        let controller = limit.controller();
+        let hierarchy = Hierarchy::of(mountinfo, controller).ok_or_else(|| {
+            format!("this machine has no control groups for {controller}; hint: remove `limits` from the configuration")
+        })?;
+        let group = group_in(&hierarchy, nest);
+        let joined = limit
+            .set(&hierarchy, &group)
+            .and_then(|()| write(&plain(&group), "cgroup.procs", 0));
+        joined.map_err(|error| error.to_string())?;
     }
     Ok(())
 }
@@ -133,50 +260,8 @@ fn quota(percent: u32) -> (u32, u32) {
     const PERIOD: u32 = 10_000;
     const LONGEST_PERIOD: u32 = 1_000_000;
     let percent = percent.max(1);
-    let period = PERIOD.max(LEAST * 100 / percent).min(LONGEST_PERIOD);
+    let period = PERIOD.max(LEAST.div_ceil(percent) * 100).min(LONGEST_PERIOD);
     ((period / 100).saturating_mul(percent), period)
-}
-
-/// Makes the group of one controller with these settings, and moves the calling process into it.
-fn set(
-    mountinfo: &str,
-    controller: &str,
-    nest: &Path,
-    unified: &[(&str, String)],
-    old: &[(&str, String)],
-) -> Result<(), String> {
-    let hierarchy = Hierarchy::of(mountinfo, controller).ok_or_else(|| {
-        format!("this machine has no control groups for {controller}; hint: remove `limits` from the configuration")
-    })?;
-    let group = group_in(&hierarchy, nest);
-    let write = |path: PathBuf, value: &str| {
-        std::fs::write(&path, value).map_err(|error| format!("writing {value} to {}: {error}", path.display()))
-    };
-    std::fs::create_dir_all(&group).map_err(|error| format!("making {}: {error}", group.display()))?;
-    let settings = match &hierarchy {
-        Hierarchy::Unified(mount) => {
-            // A group has only the controllers that all groups above it pass on.
-            let above: Vec<&Path> = group
-                .ancestors()
-                .skip(1)
-                .take_while(|path| path.starts_with(mount))
-                .collect();
-            for path in above.into_iter().rev() {
-                // The groups above a unit are systemd's, which has passed the controllers on.
-                let control = path.join("cgroup.subtree_control");
-                let passed = std::fs::read_to_string(&control).unwrap_or_default();
-                if !passed.split_ascii_whitespace().any(|name| name == controller) {
-                    write(control, &format!("+{controller}"))?;
-                }
-            }
-            unified
-        }
-        Hierarchy::Old(_) => old,
-    };
-    for (name, value) in settings {
-        write(group.join(name), value)?;
-    }
-    write(group.join("cgroup.procs"), "0")
 }
 
 /// The memory that a node's nest uses and cannot give back at once, in bytes. Only for a nest whose memory is limited.
@@ -189,13 +274,8 @@ pub fn memory_used(cluster: &str, node: &str) -> io::Result<u64> {
         Hierarchy::Unified(_) => ("memory.current", "inactive_file "),
         Hierarchy::Old(_) => ("memory.usage_in_bytes", "total_inactive_file "),
     };
-    let number = |text: &str| text.trim().parse::<u64>().map_err(io::Error::other);
-    let used = number(&std::fs::read_to_string(group.join(used))?)?;
-    let stat = std::fs::read_to_string(group.join("memory.stat"))?;
-    let cached = stat
-        .lines()
-        .find_map(|line| line.strip_prefix(cached))
-        .map_or(Ok(0), number)?;
+    let used = number(&group, used, "").ok_or_else(missing)?;
+    let cached = number(&group, "memory.stat", cached).unwrap_or(0);
     Ok(used.saturating_sub(cached))
 }
 
@@ -208,6 +288,7 @@ mod tests {
         assert_eq!(quota(10), (1_000, 10_000));
         assert_eq!(quota(250), (25_000, 10_000));
         assert_eq!(quota(1), (1_000, 100_000));
+        assert!((1..100).all(|percent| quota(percent).0 >= 1_000));
     }
 
     #[test]

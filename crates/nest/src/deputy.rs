@@ -32,7 +32,7 @@ pub(crate) fn run(cgroup: Option<&std::path::Path>) -> io::Result<()> {
     let (socket, init) = (io::stdin(), io::stdout());
     rustix::process::setsid()?;
     if let Some(cgroup) = cgroup {
-        std::fs::write(cgroup.join("cgroup.procs"), "0")?;
+        std::fs::write(crate::cgroup::plain(cgroup).join("cgroup.procs"), "0")?;
     }
     move_into_thread_name_spaces(init.as_fd(), ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION)?;
     rustix::thread::set_name(c"dunlin-proxy")?;

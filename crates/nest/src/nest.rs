@@ -12,6 +12,7 @@
 mod backlog;
 mod connection;
 mod failure;
+mod groups;
 mod ipc;
 mod lease;
 mod services;
@@ -38,6 +39,7 @@ use std::sync::{Arc, Mutex};
 pub use crate::wire::Bounds;
 pub use dunlin_sys::seccomp::Answer as Response;
 pub use failure::{NestFailure, errno};
+pub use groups::Grouping;
 pub use steer::SteerGuard;
 
 /// A handle to the node's nest.
@@ -57,6 +59,8 @@ struct Inner {
     /// Held while one of the daemon's threads makes a task, so that no other thread changes the steering.
     steering: Mutex<()>,
     cgroup: Option<PathBuf>,
+    /// Held while a process changes its control group, because the new one depends on the old.
+    regrouping: Mutex<()>,
     socket: PathBuf,
 }
 
@@ -128,8 +132,8 @@ pub struct SpawnSpec {
     pub bounds: Option<Bounds>,
     /// Its mount namespace, unless that is the nest's. See [`Nest::sets_mounts`].
     pub mounts: Option<OwnedFd>,
-    /// `cgroup.procs` of its control group, unless that is the nest's. It needs the same init.
-    pub group: Option<OwnedFd>,
+    /// `cgroup.procs` of its control groups, where those are not the nest's. They need the same init.
+    pub control_groups: Vec<OwnedFd>,
 }
 
 /// Why a program was not started. Nothing of it is left.
@@ -250,7 +254,7 @@ impl Nest {
             spec.stdio
                 .iter()
                 .chain(&spec.mounts)
-                .chain(&spec.group)
+                .chain(&spec.control_groups)
                 .map(AsFd::as_fd),
         );
         let request = Request::Spawn(wire::Spawn {
@@ -263,7 +267,7 @@ impl Nest {
             groups: spec.groups,
             controlling_tty: spec.controlling_tty,
             bounds: spec.bounds,
-            has_group: spec.group.is_some(),
+            control_groups: spec.control_groups.len() as u8,
         });
         match self.0.connection.ask(request, &fds)?.answer {
             Answer::Started(pid) => Ok(pid),

@@ -7,6 +7,7 @@
 //! is older still must end first.
 
 use dunlin_cluster::lease::{Plan, Silence};
+pub use dunlin_proto::control::Limits;
 use dunlin_proto::form;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::Secret;
@@ -61,17 +62,6 @@ pub struct Blueprint {
     /// The file that says from which PID on the next nest of this node may go on. It must survive a reboot.
     #[serde(default)]
     pub pid_file: Option<Vec<u8>>,
-}
-
-/// The most that all processes of a nest together may use. By default, as much as the machine has.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits {
-    /// CPU time in percent of one CPU. On a machine with 4 CPUs, 400 is no limit.
-    #[serde(default)]
-    pub cpu_percent: Option<u32>,
-    /// Memory in bytes. The kernel kills a process of the nest that needs more.
-    #[serde(default)]
-    pub memory_bytes: Option<u64>,
 }
 
 /// The result of building a nest.
@@ -222,9 +212,9 @@ pub struct Spawn {
     pub controlling_tty: bool,
     /// Resource limits and priorities. `None` gives the program init's original ones.
     pub bounds: Option<Bounds>,
-    /// Whether the last descriptor is `cgroup.procs` of its control group.
+    /// How many of the last descriptors are `cgroup.procs` of its control groups.
     #[serde(default)]
-    pub has_group: bool,
+    pub control_groups: u8,
 }
 
 /// The resource limits and priorities of a process.

@@ -8,6 +8,7 @@ use crate::peers::Peers;
 use crate::processes::NestProc;
 use crate::processes::exits::Exits;
 use crate::processes::load::Meter;
+use crate::processes::quotas::Quotas;
 use crate::processes::{Busy, SegmentsOf};
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::job_control::JobControl;
@@ -40,6 +41,7 @@ pub struct Basics {
     pub(crate) busy: Arc<Busy>,
     pub(crate) segments_of: Arc<SegmentsOf>,
     pub(crate) meter: Arc<Meter>,
+    pub(crate) quotas: Arc<Quotas>,
     pub(crate) pager: Pager,
     /// The events of processes and surrogates that have not been passed on yet.
     pub event_queues: Arc<EventQueues>,
@@ -68,6 +70,7 @@ impl Basics {
                 peers.boot(),
             )),
             home: Arc::new(Home::recover(nest.clone(), modulus, here)?),
+            quotas: Quotas::new(nest.clone(), hidden.clone()),
             config,
             nest,
             peers,

@@ -12,6 +12,7 @@ use crate::basics::Basics;
 use crate::config::NodeConfig;
 use crate::events::{Events, Program, What, unix_ms};
 use crate::peers::{Peers, Services, request};
+use crate::processes::quotas::Quotas;
 use crate::processes::{NestProc, user_name};
 use crate::runs::{NestMark, Run};
 use crate::surrogates::registry::{Hidden, HiddenKind};
@@ -31,6 +32,8 @@ use std::time::Duration;
 /// How much of a command line is kept, in characters.
 const MAX_COMMAND: usize = 1000;
 const PRUNE_EVERY: Duration = Duration::from_secs(10);
+/// How often the kills at memory limits are counted.
+const KILLS_EVERY: Duration = Duration::from_secs(1);
 /// How many rows one answer has: the latest.
 const MOST_IN_ANSWER: usize = 5000;
 
@@ -50,6 +53,7 @@ request!(ListRuns, "runs", Vec<(RunRow, bool)>);
 pub struct Catalog {
     config: Arc<NodeConfig>,
     peers: Arc<Peers>,
+    quotas: Arc<Quotas>,
     events: Arc<Events>,
     proc: Arc<NestProc>,
     hidden: Arc<Hidden>,
@@ -63,6 +67,7 @@ impl Catalog {
         let catalog = Arc::new(Catalog {
             config: basics.config.clone(),
             peers: basics.peers.clone(),
+            quotas: basics.quotas.clone(),
             events: basics.events.clone(),
             proc: basics.proc.clone(),
             hidden: basics.hidden.clone(),
@@ -72,6 +77,7 @@ impl Catalog {
             lock(&catalog.entries).prune(|pid| catalog.is_current(pid));
             Some(PRUNE_EVERY)
         })?;
+        ticker::every("quotas", &catalog, KILLS_EVERY, |catalog| catalog.tell_kills())?;
         Ok(catalog)
     }
 
@@ -100,6 +106,8 @@ impl Catalog {
             instance: None,
             is_spread: false,
             is_interrupted: false,
+            quota: None,
+            is_out_of_memory: false,
             end: None,
         }
     }
@@ -118,6 +126,10 @@ impl Catalog {
 
     /// Notes that a process has ended on this node, if it is the first of a run.
     pub fn ended(&self, pid: Pid, status: ExitStatus) {
+        if let Some(mut row) = self.bound(pid).filter(|_| status.is_by_sigkill()) {
+            row.is_out_of_memory = row.quota.is_some_and(|quota| self.quotas.has_just_killed(quota));
+            self.add(&row, false);
+        }
         if let Some(row) = self.end(pid, status, self.peers.own()).filter(|row| row.is_detached) {
             self.events.record(&What::Exited(program_of(&row), status));
         }
@@ -197,6 +209,17 @@ impl Catalog {
         all.sort_by_key(|(row, runs)| std::cmp::Reverse((*runs, row.started_ms)));
         let latest = all.into_iter().take(MOST_IN_ANSWER);
         latest.map(|(row, runs)| (row.clone(), runs)).collect()
+    }
+
+    fn tell_kills(&self) {
+        for (quota, kills) in self.quotas.look() {
+            let run = lock(&self.entries)
+                .rows()
+                .find(|(row, _)| row.quota == Some(quota))
+                .map(|(row, _)| program_of(row));
+            let bytes = quota.limits.memory_bytes.unwrap_or_default();
+            self.events.record(&What::OutOfMemory(run, bytes, kills));
+        }
     }
 
     fn is_home_of(&self, pid: Pid) -> bool {

@@ -57,6 +57,7 @@ fn begin(node: &Arc<Node>, identity: Starter, spec: RunSpec, stream: &UnixStream
         node.admission.check_protocols()?;
     }
     let place = node.balance.place(&spec)?;
+    crate::processes::quotas::check_start(&node.peers, place, spec.limits)?;
     if place != node.slot() {
         return remote_run::start(node, identity, spec, stream, place);
     }

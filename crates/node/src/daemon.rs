@@ -265,6 +265,7 @@ fn assemble(
     let ends = Ends::new(&basics, catalog.clone(), arrivals.clone(), relatives.clone());
     let mut services = Services::default();
     catalog.serve_peers(&mut services);
+    basics.quotas.serve_peers(&mut services);
     let roots = FileRoots::restore(&basics, exe)?;
     roots.serve_peers(&mut services);
     let streams::Built {

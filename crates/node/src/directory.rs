@@ -12,6 +12,7 @@ use crate::home::Home;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services, request};
 use crate::processes::exits::{Exits, Watch};
 use crate::processes::load::Meter;
+use crate::processes::quotas::Quotas;
 use crate::processes::{self, FROZEN, LostPorts, NestProc, SegmentsOf};
 use crate::runs::Runs;
 use crate::surrogates::registry::{Hidden, Residents};
@@ -79,6 +80,7 @@ pub struct Directory {
     meter: Arc<Meter>,
     /// The connections to the other nodes.
     peers: Arc<Peers>,
+    quotas: Arc<Quotas>,
     /// The tasks of the nest that are no ordinary programs.
     hidden: Arc<Hidden>,
     /// The processes here that came from other nodes.
@@ -127,6 +129,7 @@ impl Directory {
             meter: basics.meter.clone(),
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
+            quotas: basics.quotas.clone(),
             hidden: basics.hidden.clone(),
             residents: basics.residents.clone(),
             segments_of: basics.segments_of.clone(),
@@ -317,6 +320,7 @@ impl Directory {
         )?;
         if let Some(find) = self.find_dependencies.get().filter(|_| load) {
             find(&mut rows);
+            self.quotas.fill_in(&mut rows)?;
         }
         // The fence may have closed or opened meanwhile. It opens only after the end of all that was called dead.
         stopped.extend(self.nest.stopped_by_fence()?);

@@ -7,10 +7,11 @@ use crate::failure::failure;
 use crate::moves::Destination;
 use crate::moves::machine::hidden_features;
 use crate::processes::exits::Exits;
+use crate::processes::quotas::Quotas;
 use crate::runs::outbox::Drain;
 use crate::runs::{Owner, Run, Runs, Wiring};
-use dunlin_nest::{Bounds, Nest, SpawnError, SpawnSpec};
-use dunlin_proto::control::{ExitStatus, Failure, FailureKind, RunRow, RunSpec};
+use dunlin_nest::{Bounds, Grouping, Nest, SpawnError, SpawnSpec};
+use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Quota, RunRow, RunSpec};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::Starter;
 use dunlin_proto::register::Instance;
@@ -43,8 +44,8 @@ impl dunlin_nest::Record for Launch {
 pub struct Setting {
     /// Its mount namespace, unless that is the nest's.
     pub mounts: Option<OwnedFd>,
-    /// The start of a service that it is, and `cgroup.procs` of its control group.
-    pub service: Option<(Instance, OwnedFd)>,
+    /// The start of a service that it is.
+    pub service: Option<Instance>,
     /// `None` for a detached run.
     pub caller: Option<Listener>,
 }
@@ -57,6 +58,7 @@ pub struct Launcher {
     config: Arc<NodeConfig>,
     nest: Nest,
     exits: Arc<Exits>,
+    quotas: Arc<Quotas>,
     runs: Arc<Runs>,
     catalog: Arc<Catalog>,
     destination: Arc<Destination>,
@@ -74,6 +76,7 @@ impl Launcher {
             config: basics.config.clone(),
             nest: basics.nest.clone(),
             exits: basics.exits.clone(),
+            quotas: basics.quotas.clone(),
             runs,
             catalog,
             destination,
@@ -104,12 +107,20 @@ impl Launcher {
             (false, Some(size)) => Wiring::Terminal(size),
             (false, None) => Wiring::Pipes,
         };
-        let ((drain, lost), (instance, group)) = (setting.caller.unzip(), setting.service.unzip());
+        let ((drain, lost), instance) = (setting.caller.unzip(), setting.service);
+        let quota = spec.limits.is_set().then(|| Quota {
+            id: dunlin_sys::random(),
+            limits: spec.limits,
+        });
+        let grouping = Grouping {
+            quota,
+            service: instance,
+        };
         let (before, mut env) = (self.exits.latest(), spec.env);
         hidden_features(&self.config).add_to(&mut env);
         let lost = move || lost.into_iter().for_each(|lost| lost());
         let run = self.runs.start(Owner { uid, gid }, wiring, drain, lost, |stdio| {
-            self.nest.spawn(SpawnSpec {
+            let spec = |control_groups| SpawnSpec {
                 argv: spec.argv.clone(),
                 env,
                 cwd: spec.cwd,
@@ -121,13 +132,14 @@ impl Launcher {
                 controlling_tty: matches!(wiring, Wiring::Terminal(_)),
                 bounds: Some(bounds),
                 mounts: setting.mounts,
-                group,
-            })
+                control_groups,
+            };
+            self.quotas.start_in(grouping, |groups| self.nest.spawn(spec(groups)))?
         });
         let run = run.map_err(|error| not_started(&error))?;
         if let Some(pid) = run.pid() {
             let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
-            self.catalog.add(&RunRow { instance, ..row }, true);
+            self.catalog.add(&RunRow { instance, quota, ..row }, true);
             // The program may have ended before it was registered. Then its end has been reported already.
             if let Some(status) = self.exits.reaped_after(pid, before) {
                 self.ended(&run, pid, status);

@@ -7,6 +7,7 @@ pub mod capacity;
 pub mod exits;
 pub(crate) mod fence;
 pub mod load;
+pub mod quotas;
 
 use crate::events::Program;
 use crate::peers::Peers;
@@ -357,6 +358,7 @@ pub fn rows(
             lost_ports: lock(lost_ports).get(&pid).cloned().unwrap_or_default(),
             segments: Vec::new(),
             depends_on: BTreeMap::new(),
+            limits: Default::default(),
             moves: resident.map_or(0, |r| r.moves),
             user: users
                 .get(&status.uids[0])

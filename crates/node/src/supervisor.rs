@@ -202,10 +202,10 @@ impl Supervisor {
         let setting = || -> io::Result<Setting> {
             let root = (service.files != self.peers.own()).then(|| self.roots.open_anew(Some(service.files)));
             let mounts = root.map(|root| root?.namespace().try_clone_to_owned()).transpose()?;
-            let group = self.nest.renew_service_group(service.instance)?;
+            self.nest.end_instances(service.instance)?;
             Ok(Setting {
                 mounts,
-                service: Some((service.instance, group)),
+                service: Some(service.instance),
                 caller: None,
             })
         };

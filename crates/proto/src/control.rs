@@ -4,6 +4,7 @@
 //! After a `Run`, the client may also send [`RunInput`] frames at any time. The daemon identifies its client by
 //! `SO_PEERCRED` (unix(7)), never by the content of a message.
 
+mod limits;
 mod moves;
 mod network;
 mod runs;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+pub use limits::{Limits, Quota};
 pub use moves::{MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, Quantiles, Side, Step, WaitFor};
 pub use network::{OutsideRequest, PathRow};
 pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow};
@@ -166,6 +168,9 @@ pub struct RunSpec {
     /// Where it starts.
     #[serde(default)]
     pub placement: Placement,
+    /// The most that it may use on each node.
+    #[serde(default)]
+    pub limits: Limits,
     /// What is to be remembered of it.
     #[serde(default)]
     pub labels: Labels,
@@ -243,6 +248,13 @@ pub enum ExitStatus {
     /// The status is not known. Before Linux 6.15, the kernel tells only the parent how a process ended, and dunlin is
     /// the parent only of processes that `run` started.
     Unknown,
+}
+
+impl ExitStatus {
+    /// Whether SIGKILL has ended it. A shell exits with 137 if that happens to its last command.
+    pub fn is_by_sigkill(self) -> bool {
+        matches!(self, ExitStatus::Signal { signal: 9, .. } | ExitStatus::Code(137))
+    }
 }
 
 /// An answer of the daemon.
@@ -545,6 +557,9 @@ pub struct ProcessRow {
     /// `streams`, `queues`, `system-v`, `connections`. Empty from a node of protocol 7.
     #[serde(default)]
     pub depends_on: BTreeMap<String, BTreeSet<String>>,
+    /// The limits of its run. They are told only with the load.
+    #[serde(default)]
+    pub limits: Limits,
     /// The number of committed moves.
     pub moves: u32,
     /// The name of the real user, or the number if the node knows no name.

@@ -24,8 +24,8 @@ pub struct Child<'a> {
     pub env: &'a [CString],
     /// The mount namespace. `None`: the parent's.
     pub mounts: Option<BorrowedFd<'a>>,
-    /// `cgroup.procs` of its control group. `None`: the parent's.
-    pub control_group: Option<BorrowedFd<'a>>,
+    /// `cgroup.procs` of its control groups. In the other hierarchies it has the parent's.
+    pub control_groups: &'a [OwnedFd],
     /// The working directory. `None`: the parent's.
     pub cwd: Option<&'a CStr>,
     /// The umask. `None`: the parent's.

@@ -392,6 +392,7 @@ mod tests {
             rss_bytes: 5 << 20,
             pages_elsewhere: Default::default(),
             depends_on: Default::default(),
+            limits: Default::default(),
             saved_uid: None,
             lost_ports: Default::default(),
             segments: Default::default(),

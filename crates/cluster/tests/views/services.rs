@@ -63,6 +63,8 @@ fn row(instance: Instance, node: Slot) -> RunRow {
         instance: Some(instance),
         is_spread: false,
         is_interrupted: false,
+        quota: None,
+        is_out_of_memory: false,
         end: None,
     }
 }

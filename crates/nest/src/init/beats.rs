@@ -4,6 +4,7 @@
 //! was made outside the nest. Each datagram carries a keyed hash, so only members are heard.
 
 use super::complain;
+use crate::cgroup::{ENTANGLED, LIMITED};
 use crate::wire::Event;
 use dunlin_cluster::lease::{Beat, Leases, Now, Silence};
 use dunlin_proto::form;
@@ -12,6 +13,8 @@ use dunlin_proto::members::Secret;
 use dunlin_sys::inspect;
 use dunlin_sys::mutex::lock;
 use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::fs::{Dir, Mode, OFlags, openat};
+use rustix::io::Errno;
 use rustix::mm::MlockAllFlags;
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::File;
@@ -42,8 +45,32 @@ pub struct Outside {
     pub socket: UdpSocket,
     /// `cgroup.freeze` of the group with the processes that other nodes know of, see cgroups(7). A witness has `/dev/null`.
     pub fence: File,
+    /// The directory of the nest's group, where each run with limits has a further fence. A witness has none.
+    pub groups: Option<OwnedFd>,
     /// What members sign with.
     pub secret: Secret,
+}
+
+impl Outside {
+    /// The daemon relies on the nest's own fence being the first.
+    fn set_fences(&self, close: bool) -> io::Result<()> {
+        let value = if close { b"1" } else { b"0" };
+        self.fence.write_all_at(value, 0)?;
+        let Some(groups) = &self.groups else { return Ok(()) };
+        for entry in Dir::read_from(groups)? {
+            let path = format!("{}/{ENTANGLED}/cgroup.freeze", entry?.file_name().to_string_lossy());
+            if !path.starts_with(LIMITED) {
+                continue;
+            }
+            let fence = openat(groups, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
+            match fence.and_then(|fence| rustix::io::write(fence, value)) {
+                // A group that is being made or removed is empty.
+                Ok(_) | Err(Errno::NOENT | Errno::NODEV) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The leases, shared with the main thread.
@@ -141,7 +168,8 @@ fn run(leases: &Mutex<Option<Leases>>, given: &Receiver<Outside>, report: impl F
             }
             let close = !leases.is_held(now()) || now() < closed_until;
             if is_closed != Some(close) {
-                match outside.fence.write_all_at(if close { b"1" } else { b"0" }, 0) {
+                is_closed = None;
+                match outside.set_fences(close) {
                     Ok(()) => is_closed = Some(close),
                     Err(error) => complain(format_args!("the fence: {error}")),
                 }
@@ -187,12 +215,13 @@ pub fn read(key: &[u8; 32], datagram: &[u8]) -> Option<Beat> {
 
 /// Makes what has arrived with a request into what the thread needs.
 pub fn outside(fds: Vec<OwnedFd>, secret: Secret) -> io::Result<Outside> {
-    let [socket, fence] = <[OwnedFd; 2]>::try_from(fds).map_err(|_| io::ErrorKind::InvalidInput)?;
+    let [socket, fence, groups] = <[OwnedFd; 3]>::try_from(fds).map_err(|_| io::ErrorKind::InvalidInput)?;
     let socket = UdpSocket::from(socket);
     socket.set_nonblocking(true)?;
     Ok(Outside {
         socket,
         fence: fence.into(),
+        groups: Some(groups),
         secret,
     })
 }

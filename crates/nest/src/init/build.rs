@@ -65,7 +65,7 @@ pub fn join_cgroup(blueprint: &Blueprint) -> Result<(), StepError> {
     )?;
     let join = || {
         std::fs::create_dir_all(&path)?;
-        std::fs::write(path.join("cgroup.procs"), "0")
+        std::fs::write(cgroup::plain(&path).join("cgroup.procs"), "0")
     };
     step(&format!("entering cgroup {}", path.display()), join())?;
     let limited = cgroup::limit(&mountinfo, &path, blueprint.limits);

@@ -80,7 +80,7 @@ impl Launch {
 }
 
 /// Makes a process for a program. `fds` are its standard streams, perhaps its mount namespace, and perhaps its control
-/// group. An error is the answer to the daemon's request.
+/// groups. An error is the answer to the daemon's request.
 pub fn program(
     spec: &Spawn,
     fds: &[OwnedFd],
@@ -89,7 +89,7 @@ pub fn program(
     defaults: &Defaults,
 ) -> Result<Launch, Answer> {
     let invalid = |what: &str| failed(what, &Errno::INVAL.into());
-    let (fds, group) = fds.split_at(fds.len().saturating_sub(spec.has_group.into()));
+    let (fds, control_groups) = fds.split_at(fds.len().saturating_sub(spec.control_groups.into()));
     let [stdin, stdout, stderr, mounts @ ..] = fds else {
         return Err(invalid("three descriptors"));
     };
@@ -123,7 +123,7 @@ pub fn program(
         argv: &argv,
         env: &env,
         mounts: mounts.first().map(AsFd::as_fd),
-        control_group: group.first().map(AsFd::as_fd),
+        control_groups,
         cwd: Some(&cwd),
         umask: Some(spec.umask),
         owner: Some(Owner {
@@ -174,7 +174,7 @@ pub fn surrogate(
         argv: &argv,
         env: &[],
         mounts: None,
-        control_group: None,
+        control_groups: &[],
         cwd: None,
         umask: None,
         owner: spec.owner.map(|(uid, gid)| Owner { uid, gid, groups: &[] }),

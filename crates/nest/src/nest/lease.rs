@@ -2,7 +2,7 @@
 
 use super::Nest;
 use super::failure::{expect_done, unexpected};
-use crate::cgroup::{ENTANGLED, with_children};
+use crate::cgroup::{ENTANGLED, processes};
 use crate::wire::{Answer, Request};
 use dunlin_cluster::lease::{Plan, Silence};
 use dunlin_proto::ids::{Pid, Slot};
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::UdpSocket;
 use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 impl Nest {
     /// Has init send and answer beats on this socket.
@@ -24,7 +24,10 @@ impl Nest {
         }
         let fence = std::fs::File::options().write(true).open(group.join("cgroup.freeze"))?;
         let request = Request::BeginBeats { slot, secret };
-        let reply = self.0.connection.ask(request, &[socket.as_fd(), fence.as_fd()])?;
+        let nest = std::fs::File::open(self.group(None)?)?;
+        let mut fds = vec![socket.as_fd(), fence.as_fd()];
+        fds.extend(self.has_run_groups().then(|| nest.as_fd()));
+        let reply = self.0.connection.ask(request, &fds)?;
         expect_done(reply.answer)
     }
 
@@ -56,45 +59,19 @@ impl Nest {
         }
     }
 
-    /// Puts a process behind the fence, because other nodes know of it. Its later children are there, too.
-    pub fn entangle(&self, host: i32) -> io::Result<()> {
-        if self.service_of(host).is_some() {
-            return Ok(());
-        }
-        let procs = self.entangled()?.join("cgroup.procs");
-        match std::fs::write(procs, host.to_string()) {
-            // There is no fence before the beats begin.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            // The process has ended.
-            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error()) => Ok(()),
-            done => done,
-        }
-    }
-
     /// Whether init has stopped the processes behind the fence, because this node has lost its lease.
     pub fn is_fenced(&self) -> io::Result<bool> {
-        match std::fs::read_to_string(self.entangled()?.join("cgroup.freeze")) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            text => Ok(text?.trim() == "1"),
-        }
+        is_closed(&self.entangled()?)
     }
 
     /// The processes behind the fence, each by its PID on this machine and in the nest.
     pub fn fenced(&self) -> io::Result<Vec<(i32, Pid)>> {
-        // A group that is removed meanwhile was empty.
-        let read = |group: &PathBuf| match std::fs::read_to_string(group.join("cgroup.procs")) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound || !group.exists() => Ok(String::new()),
-            text => text,
-        };
-        let text = with_children(&self.entangled()?)
-            .iter()
-            .map(read)
-            .collect::<io::Result<String>>()?;
+        let each: io::Result<Vec<_>> = self.fences()?.iter().map(|fence| processes(fence)).collect();
         let in_nest = |host: i32| {
             let status = ProcDir::process(host).status().ok()?;
             status.ns_pids.get(1).copied().map(Pid)
         };
-        let hosts = text.lines().filter_map(|line| line.parse().ok());
+        let hosts = each?.into_iter().flatten();
         Ok(hosts.filter_map(|host| Some((host, in_nest(host)?))).collect())
     }
 
@@ -106,8 +83,14 @@ impl Nest {
         }
     }
 
-    pub(super) fn entangled(&self) -> io::Result<PathBuf> {
-        let missing = || io::Error::new(io::ErrorKind::NotFound, "the nest has no control group");
-        Ok(self.0.cgroup.as_ref().ok_or_else(missing)?.join(ENTANGLED))
+    fn entangled(&self) -> io::Result<PathBuf> {
+        Ok(self.group(None)?.join(ENTANGLED))
+    }
+}
+
+pub(super) fn is_closed(fence: &Path) -> io::Result<bool> {
+    match std::fs::read_to_string(fence.join("cgroup.freeze")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        text => Ok(text?.trim() == "1"),
     }
 }

@@ -2,19 +2,21 @@
 //! so a service stops before another node starts it.
 
 use super::Nest;
-use crate::cgroup::{ENTANGLED, with_children};
+use crate::cgroup::children;
 use dunlin_proto::register::Instance;
-use dunlin_sys::procfs::ProcDir;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long killed processes may take to end.
 const END_WITHIN: Duration = Duration::from_secs(5);
 
-fn instance_of(group: &Path) -> Option<Instance> {
+pub(super) fn group_name(Instance { service, number }: Instance) -> String {
+    format!("service-{service:x}-{number}")
+}
+
+pub(super) fn instance_of(group: &Path) -> Option<Instance> {
     let (service, number) = group.file_name()?.to_str()?.strip_prefix("service-")?.split_once('-')?;
     Some(Instance {
         service: u64::from_str_radix(service, 16).ok()?,
@@ -35,25 +37,11 @@ fn kill_and_remove(group: &Path) -> io::Result<()> {
 }
 
 impl Nest {
-    /// The instance to which a process of this machine belongs.
-    pub fn service_of(&self, host: i32) -> Option<Instance> {
-        let groups = ProcDir::process(host).text("cgroup").ok()?;
-        let group = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::"))?);
-        instance_of(group).filter(|_| group.parent().is_some_and(|above| above.ends_with(ENTANGLED)))
-    }
-
-    /// Puts an arriving process into the group of its instance.
-    pub fn join_service(&self, host: i32, instance: Instance) -> io::Result<()> {
-        fs::write(self.service_group(instance)?.join("cgroup.procs"), host.to_string())
-    }
-
-    /// Kills what is left of an instance and of the earlier ones, and returns `cgroup.procs` of its empty group.
-    pub fn renew_service_group(&self, instance: Instance) -> io::Result<OwnedFd> {
+    /// Kills what is left of an instance and of the earlier ones.
+    pub fn end_instances(&self, instance: Instance) -> io::Result<()> {
         let mut old = self.service_groups()?;
         old.retain(|(other, _)| other.service == instance.service);
-        old.iter().try_for_each(|(_, group)| kill_and_remove(group))?;
-        let procs = self.service_group(instance)?.join("cgroup.procs");
-        Ok(File::options().write(true).open(procs)?.into())
+        old.iter().try_for_each(|(_, group)| kill_and_remove(group))
     }
 
     /// Kills what the predecessors of these instances have left. Removes the groups of other services, if they are empty.
@@ -68,13 +56,8 @@ impl Nest {
         Ok(())
     }
 
-    fn service_group(&self, Instance { service, number }: Instance) -> io::Result<PathBuf> {
-        let group = self.entangled()?.join(format!("service-{service:x}-{number}"));
-        fs::create_dir_all(&group).map(|()| group)
-    }
-
     fn service_groups(&self) -> io::Result<Vec<(Instance, PathBuf)>> {
-        let all = with_children(&self.entangled()?).into_iter();
+        let all = self.fences()?.into_iter().flat_map(|fence| children(&fence));
         Ok(all.filter_map(|group| Some((instance_of(&group)?, group))).collect())
     }
 }

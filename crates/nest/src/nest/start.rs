@@ -82,6 +82,7 @@ pub fn open(blueprint: &Blueprint, exe: &Path) -> Result<(Nest, Receiver<NestEve
         listener: Listener::from(listener),
         program,
         steering: Mutex::new(()),
+        regrouping: Default::default(),
         cgroup: cgroup::of_process(init_pid),
         socket: path,
     };

@@ -158,7 +158,7 @@ pub fn try_start(nest: &Nest, argv: &[&str], change: impl FnOnce(&mut SpawnSpec)
         argv: argv.iter().map(|a| a.as_bytes().to_vec()).collect(),
         env: vec![format!("PATH={path}").into_bytes()],
         mounts: None,
-        group: None,
+        control_groups: Vec::new(),
         cwd: b"/".to_vec(),
         umask: 0o22,
         uid: 0,

@@ -33,7 +33,15 @@ impl BeatThread {
             BeatThread::Own(beats) => {
                 socket.set_nonblocking(true)?;
                 let fence = File::options().write(true).open("/dev/null")?;
-                beats.begin(slot, Outside { socket, fence, secret });
+                beats.begin(
+                    slot,
+                    Outside {
+                        socket,
+                        fence,
+                        groups: None,
+                        secret,
+                    },
+                );
                 Ok(())
             }
         }

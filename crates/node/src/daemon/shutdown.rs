@@ -134,7 +134,7 @@ fn announce_ends(node: &Node, staying: &[Obstacle]) -> io::Result<()> {
 fn living_nest(config: &NodeConfig) -> Option<PathBuf> {
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
     let group = cgroup::path(&mountinfo, &config.cluster, &config.name).ok()?;
-    let processes = std::fs::read_to_string(group.join("cgroup.procs")).ok()?;
+    let processes = cgroup::processes(&group).ok()?;
     (!processes.is_empty()).then_some(group)
 }
 

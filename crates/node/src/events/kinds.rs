@@ -35,6 +35,8 @@ pub enum What {
     Moved(Program, String, usize, Duration),
     /// The first process of a detached run has ended here.
     Exited(Program, ExitStatus),
+    /// A run, which this node may not know, has reached its limit of so many bytes. The kernel has killed so many processes.
+    OutOfMemory(Option<Program>, u64, u64),
     /// A service was started again.
     Restarted(Program),
     /// The service with this name and user could not be started, for this reason.
@@ -106,6 +108,7 @@ impl What {
             What::Off(node) => ("off", false, Some(node), None),
             What::Moved(program, node, ..) => ("moved", false, Some(node), Some(program)),
             What::Exited(program, _) => ("exited", false, None, Some(program)),
+            What::OutOfMemory(program, ..) => ("out-of-memory", false, None, program.as_ref()),
             What::Restarted(program) => ("restarted", false, None, Some(program)),
             What::Unstarted(..) => ("unstarted", false, None, None),
             What::Drained => ("drained", false, None, None),
@@ -178,6 +181,12 @@ impl fmt::Display for What {
                 write!(f, "{program} was killed by signal {signal}")
             }
             What::Exited(program, ExitStatus::Unknown) => write!(f, "{program} has ended"),
+            What::OutOfMemory(program, bytes, kills) => write!(
+                f,
+                "{} has reached its memory limit of {} MiB: the kernel has killed {kills} of its processes",
+                program.as_ref().map_or("a run".into(), |it| format!("the run of {it}")),
+                bytes >> 20
+            ),
             What::Restarted(program) => {
                 write!(f, "the service {} runs again, as process {}", program.name, program.pid)
             }

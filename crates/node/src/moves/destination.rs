@@ -37,6 +37,7 @@ use crate::moves::transfer::Transfers;
 use crate::peers::{Peers, Services};
 use crate::processes::Busy;
 use crate::processes::exits::Exits;
+use crate::processes::quotas::Quotas;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
 use crate::roots::FileRoots;
@@ -61,6 +62,7 @@ pub struct Destination {
     config: Arc<NodeConfig>,
     nest: Nest,
     peers: Arc<Peers>,
+    quotas: Arc<Quotas>,
     exits: Arc<Exits>,
     hidden: Arc<Hidden>,
     residents: Arc<Residents>,
@@ -103,6 +105,7 @@ impl Destination {
             config: basics.config.clone(),
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
+            quotas: basics.quotas.clone(),
             exits: basics.exits.clone(),
             hidden: basics.hidden.clone(),
             residents: basics.residents.clone(),

@@ -35,9 +35,9 @@ pub struct Prepared<P = Plan> {
     /// How many of [`FilePart`](dunlin_process::descriptors::nameless::bulk::FilePart) follow.
     #[serde(default)]
     pub parts: u64,
-    /// The start of a service to which it belongs.
+    /// Its control groups.
     #[serde(default)]
-    pub service: Option<dunlin_proto::register::Instance>,
+    pub grouping: dunlin_nest::Grouping,
 }
 
 /// Announces what is sent during the freeze, on the same connection: a [`FrozenProcess`] for each process, in the same

@@ -128,6 +128,13 @@ impl Mover {
         lock(&self.busy).retain(|_, by| *by != id);
     }
 
+    /// Whether the pages of a keeper may be read in the ways that pin them. The kernel then copies each page that is shared
+    /// since a fork. The copies count against a memory limit, and could get a process killed.
+    fn may_pin(&self, keeper: i32) -> bool {
+        let grouping = self.nest.grouping_of(keeper);
+        grouping.is_ok_and(|it| it.quota.is_none_or(|quota| quota.limits.memory_bytes.is_none()))
+    }
+
     /// Serves the image of a process whose move an earlier daemon has begun. `keeper` is a PID on the machine.
     fn serve_kept(
         self: &Arc<Self>,
@@ -142,7 +149,7 @@ impl Mover {
             id,
             mem: open("mem")?,
             pagemap: open("pagemap")?,
-            keeper: Some(keeper),
+            keeper: self.may_pin(keeper).then_some(keeper),
             regions: regions.into(),
             shared: open_served(keeper, shared)?,
             had_clients: true,

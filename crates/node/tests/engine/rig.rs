@@ -196,7 +196,7 @@ impl Node {
                 argv: argv.iter().map(|a| a.as_bytes().to_vec()).collect(),
                 env: vec![b"PATH=/usr/bin:/bin".to_vec()],
                 mounts: None,
-                group: None,
+                control_groups: Vec::new(),
                 cwd: b"/".to_vec(),
                 umask: 0o22,
                 uid: 0,

@@ -1,6 +1,6 @@
 //! What commands tell of runs, of services, and of the health of the cluster.
 
-use super::{ExitStatus, Labels};
+use super::{ExitStatus, Labels, Quota};
 use crate::ids::{Pid, RunId};
 use crate::register::Instance;
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,12 @@ pub struct RunRow {
     pub is_spread: bool,
     /// Whether it has got SIGTERM because its node shuts down.
     pub is_interrupted: bool,
+    /// Its limits.
+    #[serde(default)]
+    pub quota: Option<Quota>,
+    /// Whether it has ended because the kernel killed a process at its memory limit.
+    #[serde(default)]
+    pub is_out_of_memory: bool,
     /// `None` while it runs, or if it was lost with all who knew of it.
     pub end: Option<RunEnd>,
 }
@@ -52,6 +58,7 @@ impl RunRow {
     pub fn merge(&mut self, other: &RunRow) {
         self.is_spread |= other.is_spread;
         self.is_interrupted |= other.is_interrupted;
+        self.is_out_of_memory |= other.is_out_of_memory;
         let is_unknown = |end: &RunEnd| end.status == ExitStatus::Unknown;
         if self.end.as_ref().is_none_or(is_unknown) && other.end.is_some() {
             self.end.clone_from(&other.end);

@@ -54,6 +54,8 @@ pub struct Status {
     pub locked_kib: u64,
     /// The size of the resident memory in KiB; 0 for a zombie.
     pub resident_kib: u64,
+    /// The part of that which is private and belongs to no file.
+    pub anonymous_kib: u64,
     /// How often the thread has gone to sleep, and how often it was preempted.
     pub switches: [u64; 2],
     /// The CPU features that the thread has switched on, such as `shstk` (user shadow stack).
@@ -125,6 +127,7 @@ impl Status {
             "Seccomp_filters" => self.seccomp_filters = Some(value.parse().ok()?),
             "THP_enabled" => self.thp_enabled = value == "1",
             "VmLck" => self.locked_kib = kib(value)?,
+            "RssAnon" => self.anonymous_kib = kib(value)?,
             "VmRSS" => self.resident_kib = kib(value)?,
             "voluntary_ctxt_switches" => self.switches[0] = value.parse().ok()?,
             "nonvoluntary_ctxt_switches" => self.switches[1] = value.parse().ok()?,

@@ -50,10 +50,10 @@ pub(super) unsafe fn become_program(
     // would signal threads that this process does not have.
     unsafe {
         let errno = || *libc::__errno_location();
-        if let Some(group) = child.control_group
-            && libc::write(group.as_raw_fd(), c"0".as_ptr().cast(), 1) < 0
-        {
-            return (Step::Bounds, errno());
+        for group in child.control_groups {
+            if libc::write(group.as_raw_fd(), c"0".as_ptr().cast(), 1) < 0 {
+                return (Step::Bounds, errno());
+            }
         }
         if child.session && libc::setsid() < 0 {
             return (Step::Session, errno());

@@ -49,7 +49,7 @@ fn start(program: &OwnedFd) -> (i32, KillOnDrop) {
         argv: &argv,
         env: &[],
         mounts: None,
-        control_group: None,
+        control_groups: &[],
         cwd: None,
         umask: None,
         owner: None,

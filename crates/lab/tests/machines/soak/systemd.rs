@@ -123,6 +123,16 @@ fn a_nest_outside_the_unit_survives_an_upgrade_and_ends_in_order() {
     let limit = n2.must("cat /sys/fs/cgroup/system.slice/dunlin-nest.service/dunlin/others/n2/memory.max");
     assert_eq!(limit, "536870912\n");
 
+    // So do those of a run, also after systemd has looked at its groups again.
+    n2.must("dunlin run -d --memory 16M --cpus 0.5 sleep 1000 && systemctl daemon-reload && systemctl restart dunlin");
+    n2.until("dunlin nodes");
+    let limits =
+        n2.must("(cd /sys/fs/cgroup$(cut -d: -f3 /proc/$(pgrep -fx 'sleep 1000')/cgroup) && cat cpu.max memory.max)");
+    assert_eq!(limits, "5000 10000\n16777216\n");
+    n2.must(
+        "dunlin run --memory 16M dd if=/dev/zero of=/dev/null bs=64M count=1 2>&1 </dev/null | grep 'memory limit'",
+    );
+
     n1.power_off();
     assert_eq!(last_line(&site, "writer"), "farewell", "{}", n1.console());
 }

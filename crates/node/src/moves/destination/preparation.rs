@@ -216,10 +216,9 @@ impl Site {
             kept.map_err(during("its record could not be kept"))?;
         }
         self.common.tag = tag;
-        if let Some(instance) = process.service {
-            let joined = destination.nest.join_service(task.host, instance);
-            joined.map_err(during("putting it into the group of its service"))?;
-        }
+        let waiting = Vec::from_iter(self.targets.iter().skip(self.blanks.len()).map(|it| it.task.host));
+        let joined = destination.quotas.join(task.host, process.grouping, &waiting);
+        joined.map_err(during("putting it into its control groups"))?;
         let offsets = [0, 1].map(|i| {
             let (least, most) = ahead[i];
             let own = process.clock_offsets_ns[i];

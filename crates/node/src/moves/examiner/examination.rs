@@ -11,6 +11,7 @@ use crate::moves::outcome::MoveOutcome;
 use crate::moves::parts::streams::StreamsPart;
 use crate::moves::requests::Examine;
 use crate::peers::PeerError;
+use crate::processes::quotas;
 use dunlin_process::capture::Source;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::met::Met;
@@ -159,7 +160,8 @@ impl Examiner {
             Err(error) => return Err(unreachable(&error)),
         };
         let hidden = hidden_features(&self.config);
-        let mut all = Vec::new();
+        let party = sources.iter().map(|source| (source.pid, source.host));
+        let mut all = quotas::obstacles(&self.nest, &self.peers, party, to)?;
         for source in sources.iter_mut() {
             let aimed = source.aim(machine.as_ref(), (&hidden, self.nest.init_pid()), notes);
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);

@@ -76,7 +76,7 @@ impl DepartedMove {
                 Ok(None) => {}
                 Ok(Some(keeper)) => {
                     this.keepers.insert(pid, keeper);
-                    if let Some(image) = this.held.images.get(&pid) {
+                    if let Some(image) = this.held.images.get(&pid).filter(|_| mover.may_pin(keeper)) {
                         mover.images.set_keeper(*image, keeper);
                     }
                 }

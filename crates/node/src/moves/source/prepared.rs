@@ -119,7 +119,7 @@ impl PreparedMove {
                 image: self.images[&source.pid],
                 clock_offsets_ns: source.clock_offsets(),
                 ahead,
-                service: nest.service_of(source.host),
+                grouping: nest.grouping_of(source.host)?,
             };
             state.write(&prepared).map_err(|error| too_large(source.pid, error))?;
             for part in bulk.parts() {

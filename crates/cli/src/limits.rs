@@ -1,0 +1,35 @@
+//! `--memory` and `--cpus`: their values, and how commands tell of them.
+
+use dunlin_node::config::parse_size;
+use dunlin_proto::control::Limits;
+use serde::Serialize;
+
+/// The limits of a run in JSON. Scripts rely on the names.
+#[derive(Debug, Serialize)]
+pub struct JsonLimits {
+    cpus: Option<f64>,
+    memory_bytes: Option<u64>,
+}
+
+impl From<Limits> for JsonLimits {
+    fn from(limits: Limits) -> JsonLimits {
+        JsonLimits {
+            cpus: limits.cpu_percent.map(|percent| f64::from(percent) / 100.0),
+            memory_bytes: limits.memory_bytes,
+        }
+    }
+}
+
+/// Parses a number of CPUs. Returns percent of one CPU.
+pub fn cpu_percent(text: &str) -> Result<u32, String> {
+    match text.parse::<f64>() {
+        Ok(cpus) if (0.01..=1024.0).contains(&cpus) => Ok((cpus * 100.0).round() as u32),
+        _ => Err("a number of CPUs is between 0.01 and 1024".into()),
+    }
+}
+
+/// Parses the memory limit of a run.
+pub fn memory_bytes(text: &str) -> Result<u64, String> {
+    let bytes = Some(parse_size(text)?).filter(|bytes| Limits::MEMORY_BYTES.contains(bytes));
+    bytes.ok_or_else(|| "a memory limit is between 4M and 1024T; a number without a unit counts bytes".into())
+}

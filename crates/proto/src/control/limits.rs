@@ -1,0 +1,42 @@
+//! Limits of CPU time and memory.
+
+use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
+
+/// The most that the processes of a nest or of a run may use together. By default, as much as the machine has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Limits {
+    /// CPU time in percent of one CPU. On a machine with 4 CPUs, 400 is no limit.
+    #[serde(default)]
+    pub cpu_percent: Option<u32>,
+    /// Memory in bytes. The kernel kills one of the processes if they need more.
+    #[serde(default)]
+    pub memory_bytes: Option<u64>,
+}
+
+impl Limits {
+    /// The CPU time that a run may ask for.
+    pub const CPU_PERCENT: RangeInclusive<u32> = 1..=102_400;
+    /// The memory that a run may ask for. With less, the kernel may kill it before it has started.
+    pub const MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 50;
+
+    /// Whether anything is limited.
+    pub fn is_set(self) -> bool {
+        self != Limits::default()
+    }
+
+    /// Whether a run may ask for these.
+    pub fn is_valid(self) -> bool {
+        self.cpu_percent.is_none_or(|it| Self::CPU_PERCENT.contains(&it))
+            && self.memory_bytes.is_none_or(|it| Self::MEMORY_BYTES.contains(&it))
+    }
+}
+
+/// The limits of one run. Its processes share them on each node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Quota {
+    /// Random.
+    pub id: u64,
+    /// At least one is set.
+    pub limits: Limits,
+}
