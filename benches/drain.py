@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """What `dunlin drain` takes, and what drained programs cost afterwards.
 
-    many  80 and 800 sleepers, each a run of its own, leave one node of three
-    idle  the CPU of all three daemons while 1,000 sleepers are on other nodes than their home
+    many     80 and 800 sleepers, each a run of its own, leave one node of three
+    idle     the CPU of all three daemons while 1,000 sleepers are on other nodes than their home
+    gateway  the longest wait of an outside client while the gateway's node is drained and switched off
 
 The nodes share their files. A drain counts only if all sleepers live afterwards, and none is on the drained node.
 
@@ -11,6 +12,7 @@ Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 othe
 
 import json
 import os
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -19,11 +21,12 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive.bench import main
-from drive.lab import Broken, Lab
+from drive.lab import PYTHON, WORKLOADS, Broken, Lab
 from drive.report import Row, row
 
 MOST_GROWTH = 12
 MOST_IDLE_PERCENT = 2
+MOST_WAIT_MS = 200
 
 
 @contextmanager
@@ -72,5 +75,39 @@ def idle(lab: Lab, quick: bool) -> Iterator[Row]:
     yield row("idle", f"daemons with {count} moved sleepers", "% CPU", [used], against="% without any", reference=empty, **goal)
 
 
+def waits(dunlin: str, node: str) -> dict[str, dict[str, float]]:
+    """What the clients of a server on this node see of the end of n1, which is the gateway."""
+    echo = [PYTHON, str(WORKLOADS / "outside_echo.py")]
+    with Lab(dunlin, 3, ("--gateway", "n1,n2")) as lab:
+        pid = lab.call("run", "-d", "--", *echo, "serve", "8000", node=node).strip()
+        deadline = time.monotonic() + 30
+        while "ready" not in lab.call("logs", pid):
+            if time.monotonic() > deadline:
+                raise Broken("the server does not listen")
+        address = json.loads(lab.command("lab", "status", "--name", lab.name, "--json"))["outside_address"]
+        command = [dunlin, "--lab", lab.name, "lab", "exec", "client", "--", *echo, "talk", address, "8000"]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
+            if not client.stdout or client.stdout.readline() != "ready\n":
+                raise Broken("the client does not start")
+            time.sleep(0.5)
+            lab.call("drain", "n1")
+            lab.command("lab", "off", "--name", lab.name, "n1")
+            time.sleep(0.5)
+            seen: dict[str, dict[str, float]] = json.loads(client.communicate(timeout=60)[0])
+    if any(one["failures"] or not one["answers"] for one in seen.values()):
+        raise Broken(f"a client of the server on {node} was reset or got no answer: {seen}")
+    return seen
+
+
+def gateway(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The server stays on another node, or leaves with the address. The worst of all samples counts."""
+    for node, server in (("n3", "stays"), ("n1", "moves")):
+        samples = [waits(lab.dunlin, node) for _ in range(2 if quick else 10)]
+        for kind in ("open", "new"):
+            longest = [sample[kind]["longest_ms"] for sample in samples]
+            goal = {"ratio": max(longest) / MOST_WAIT_MS, "at_most": 1, "goal": "≤ 1", "note": "none was reset"}
+            yield row("gateway", f"{kind} connection, server {server}", "ms", longest, against="ms at most", reference=MOST_WAIT_MS, **goal)
+
+
 if __name__ == "__main__":
-    main("drain", __doc__, [many, idle])
+    main("drain", __doc__, [many, idle, gateway])
