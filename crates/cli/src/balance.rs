@@ -146,7 +146,7 @@ pub fn drain(node: &str, undo: bool, mode: Option<MoveMode>, target: &Target) ->
         Reply::Done if undo => exit::print(&format!("{node} takes programs in again\n")),
         Reply::Done => exit::print(&format!("{node} is empty, and takes no programs in\n")),
         Reply::Refused(obstacles) => Err(refused(
-            &format!("{node} takes nobody in, but these programs stay or depend on it"),
+            &format!("{node} takes nobody in, but these stay or depend on it"),
             &obstacles,
         )),
         other => Err(exit::unexpected(other)),

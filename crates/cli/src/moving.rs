@@ -184,7 +184,8 @@ fn obstacle_lines(obstacles: &[Obstacle]) -> String {
     let mut text = String::new();
     for o in obstacles {
         let (what, hint) = (plain(&o.to_string()), plain(&o.hint));
-        writeln!(text, "process {}: {what}\n  hint: {hint}", o.pid).expect("strings grow");
+        let whose = (o.pid.0 != 0).then(|| format!("process {}: ", o.pid));
+        writeln!(text, "{}{what}\n  hint: {hint}", whose.unwrap_or_default()).expect("strings grow");
     }
     text
 }

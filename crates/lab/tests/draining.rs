@@ -165,3 +165,62 @@ fn a_node_that_shuts_down_drains_first_and_takes_programs_when_it_is_back() {
     );
     assert_eq!(events(&lab, "dead"), [""; 0]);
 }
+
+#[test]
+fn objects_that_no_program_uses_are_named_until_they_are_gone() {
+    let lab = Lab::up("drain-ipc", &Options::with_shared_files());
+    let on = |node, script: &str| must(&lab, &["--node", node, "run", "sh", "-ec", script]);
+    let call = |call| {
+        on(
+            "n1",
+            &format!("{PYTHON} -c \"import ctypes; assert ctypes.CDLL(None).{call} >= 0\""),
+        )
+    };
+    call("mq_open(b'/jobs', 0o102, 0o600, None)");
+    on("n2", "echo other >/dev/shm/other");
+    on("n1", "ipcmk -S 1 -Q -M 4096; echo own >/dev/shm/own");
+    until("n1 shows the file of n2", || on("n1", "ls /dev/shm").contains("other"));
+    let drained = lab.dunlin(&["drain", "n1"]);
+    let said = String::from_utf8_lossy(&drained.stderr);
+    assert_eq!(
+        (drained.status.code(), said.matches("\nipc ").count()),
+        (Some(4), 5),
+        "{said}"
+    );
+    for object in [
+        "V semaphore set",
+        "V message queue",
+        "V segment",
+        "/dev/shm/own",
+        "/dev/mqueue/jobs",
+    ] {
+        assert!(said.contains(object), "{said}");
+    }
+    must(&lab, &["drain", "n1", "--undo"]);
+    on("n1", "ipcrm -a; rm /dev/shm/own");
+    call("mq_unlink(b'/jobs')");
+    must(&lab, &["drain", "n1"]);
+}
+
+#[test]
+fn the_manager_of_memory_is_needed_while_two_other_nodes_share_it() {
+    let (lab, workshop) = (
+        Lab::up("drain-shm", &Options::with_shared_files()),
+        Workshop::new("drain-shm"),
+    );
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    parent.ask("import mmap; memory = mmap.mmap(-1, 4096); memory[0] = 7");
+    // The queue spares the first drain the wait for the segment's end.
+    parent.ask("os.system('ipcmk -Q')");
+    let mut child = parent.fork("child");
+    lab.move_process(child.pid, "n3");
+    lab.move_process(parent.pid, "n2");
+    let drained = lab.dunlin(&["drain", "n1"]);
+    let named = format!("process {}: memory the shared memory of n1", child.pid);
+    assert!(String::from_utf8_lossy(&drained.stderr).contains(&named), "{drained:?}");
+    must(&lab, &["--node", "n2", "run", "ipcrm", "-a"]);
+    lab.move_process(child.pid, "n2");
+    must(&lab, &["drain", "n1"]);
+    must(&lab, &["lab", "off", "n1"]);
+    assert_eq!(child.ask("memory[0]"), "7");
+}

@@ -5,6 +5,7 @@
 //! is. Every connection gets a last reply, also when the command fails.
 
 mod balancing;
+mod belongings;
 mod bounds;
 mod commands;
 pub(crate) mod dependencies;

@@ -473,7 +473,7 @@ pub enum FailureKind {
 /// A reason why a process cannot move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obstacle {
-    /// The process that has the obstacle. A tree has several.
+    /// The process that has the obstacle. A tree has several. It is 0 for an object that a drained node has.
     pub pid: Pid,
     /// One word that scripts can rely on: `descriptor`, `mapping`, `file`, `cpu`, `kernel`, `thread`, `memory`,
     /// `permission`…

@@ -4,6 +4,7 @@ use crate::failure::nest_failure;
 use crate::node::Node;
 use crate::peers::{PeerError, Services, request};
 use crate::processes::programs;
+use dunlin_process::memory::shared;
 use dunlin_process::relaying::Role;
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::endpoint::{Endpoint, Proto};
@@ -36,7 +37,7 @@ request!(GetDependents, "dependents", Vec<Dependent>);
 pub struct Dependent {
     /// The process.
     pub pid: Pid,
-    /// A word of [`ProcessRow::depends_on`], or `gateway`.
+    /// A word of [`ProcessRow::depends_on`], `gateway`, or `segments` for shared memory that the node manages.
     pub what: String,
 }
 
@@ -73,6 +74,17 @@ pub fn serve_peers(node: &Arc<Node>, services: &mut Services) {
                 .into_iter()
                 .filter(|(origin, _)| *origin == from);
             found.extend(of_caller.map(|(_, what)| Dependent { pid, what: what.into() }));
+            let host = node.nest.host_pid(pid).map_err(nest_failure)?;
+            let mut segments = host
+                .into_iter()
+                .flat_map(shared::places)
+                .filter_map(|place| node.segments.segment_of(place.memory));
+            if segments.any(|(_, manager, _)| manager == from) {
+                found.push(Dependent {
+                    pid,
+                    what: "segments".into(),
+                });
+            }
         }
         Ok(found)
     });

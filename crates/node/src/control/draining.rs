@@ -1,9 +1,10 @@
 //! `dunlin drain`: sends everything away that this node has for others, and names what cannot go.
 
+use super::belongings;
 use super::dependencies::{self, Dependent};
 use crate::balance::{Leaver, Scope};
 use crate::events::What;
-use crate::failure::{failure, unreachable};
+use crate::failure::{failure, nest_failure, unreachable};
 use crate::node::Node;
 use crate::ticker;
 use dunlin_cluster::register::Amendment;
@@ -11,12 +12,15 @@ use dunlin_cluster::services::is_open;
 use dunlin_cluster::views::voters;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::Slot;
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 /// How long the next gateway may take to get the outside address.
 const GATEWAY_WITHIN: Duration = Duration::from_secs(5);
 /// How long what has just left may still show as a dependency.
 const LINGERS: Duration = Duration::from_secs(2);
+/// The same for shared memory that this node manages. A move keeps that a segment for up to 10 s.
+const SEGMENT_LINGERS: Duration = Duration::from_secs(15);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How often the number of logs that are left is told.
 const TELL_EVERY: Duration = Duration::from_secs(1);
@@ -43,10 +47,7 @@ pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Resul
         return Ok(staying);
     }
     hand_over(node, tell)?;
-    let found = || dependencies::on_this_node(node).map_err(|error| unreachable(&error));
-    let found = ticker::retry(LINGERS, LINGERS / 4, found, |found| {
-        !found.as_ref().is_ok_and(Vec::is_empty)
-    });
+    let found = settled_needs(node);
     let found = found.map_err(|mut failure| {
         failure.hint =
             Some("programs there may still depend on this node; drain it again when that one answers".into());
@@ -56,7 +57,30 @@ pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Resul
     if found.is_empty() {
         node.events.record(&What::Drained);
     }
-    Ok(found.iter().map(|dependent| obstacle(node, dependent)).collect())
+    Ok(found)
+}
+
+/// What still needs this node, after a wait for what is about to leave.
+fn settled_needs(node: &Node) -> Result<Vec<Obstacle>, Failure> {
+    let needs = || {
+        let dependents = dependencies::on_this_node(node).map_err(|error| unreachable(&error))?;
+        let dependents = dependents.iter().map(|dependent| obstacle(node, dependent));
+        Ok(dependents
+            .chain(belongings::obstacles(node).map_err(nest_failure)?)
+            .collect())
+    };
+    let changing_at = Cell::new(Instant::now());
+    ticker::retry(
+        SEGMENT_LINGERS,
+        LINGERS / 4,
+        needs,
+        |found: &Result<Vec<Obstacle>, _>| {
+            if found.as_ref().is_ok_and(|all| all.iter().all(|it| it.is_passing)) {
+                changing_at.set(Instant::now());
+            }
+            !found.as_ref().is_ok_and(Vec::is_empty) && changing_at.get().elapsed() < LINGERS
+        },
+    )
 }
 
 /// Lets this node take programs in again.
@@ -161,6 +185,11 @@ fn obstacle(node: &Node, dependent: &(Slot, Dependent)) -> Obstacle {
             "the address",
             "let its clients connect to the outside address".into(),
         ),
+        "segments" => (
+            "memory",
+            "the shared memory",
+            "move all processes that share it to one node, and drain again".into(),
+        ),
         "gateway" => ("connection", "the gateway", MORE_GATEWAYS.into()),
         _ => ("ipc", "the System V objects or message queues", "let it end".into()),
     };
@@ -170,6 +199,6 @@ fn obstacle(node: &Node, dependent: &(Slot, Dependent)) -> Obstacle {
         object: format!("{object} of {here}"),
         why: format!("it runs on {there}, and would lose that if {here} were switched off"),
         hint,
-        is_passing: false,
+        is_passing: what == "segments",
     }
 }

@@ -1,0 +1,123 @@
+//! Lists the IPC objects that would end with this node, although it has no programs.
+
+use crate::node::Node;
+use dunlin_process::files::proc_fd;
+use dunlin_process::memory::shared::Memory;
+use dunlin_process::obstacle::obstacle;
+use dunlin_proto::control::Obstacle;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::ipc::ObjectKind;
+use dunlin_sys::ipc::listing::ListedObject;
+use dunlin_sys::namespace::in_ipc;
+use dunlin_sys::placeholder;
+use dunlin_sys::procfs::ProcDir;
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::{fs, io};
+
+/// How many objects are named. The others are counted.
+const MOST_NAMED: usize = 100;
+
+struct Found<'a> {
+    node: &'a Node,
+    named: Vec<Obstacle>,
+    others: usize,
+}
+
+impl Found<'_> {
+    fn add(&mut self, object: String, memory: Option<Memory>, command: &str) {
+        let manager = memory
+            .and_then(|memory| self.node.segments.segment_of(memory))
+            .map(|it| it.1);
+        // The manager has taken the pages of this replica.
+        if manager.is_some_and(|manager| manager != self.node.slot()) {
+            return;
+        }
+        if self.named.len() >= MOST_NAMED {
+            self.others += 1;
+            return;
+        }
+        let name = &self.node.config.name;
+        let hint = format!(
+            "if no program needs it, switch {name} off; or undo the drain, and `dunlin run --on {name} {command}`"
+        );
+        self.named.push(Obstacle {
+            // A segment goes to the last node that uses it.
+            is_passing: manager.is_some(),
+            ..obstacle(
+                Pid(0),
+                "ipc",
+                object,
+                format!("{name} has it, and may lose it when it is switched off"),
+                hint,
+            )
+        });
+    }
+
+    fn add_files(&mut self, directory: &str, opened: OwnedFd) -> io::Result<()> {
+        for entry in fs::read_dir(proc_fd(&opened))? {
+            let entry = entry?;
+            // A file that was removed meanwhile has no metadata.
+            if !placeholder::is_at(&entry.path())
+                && let Ok(meta) = entry.metadata()
+            {
+                let path = format!("{directory}/{}", entry.file_name().as_bytes().escape_ascii());
+                self.add(path, Some(Memory::of_file(&meta)), "rm -r PATH");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An obstacle for each System V object, POSIX message queue and entry of /dev/shm that belongs to this node.
+pub fn obstacles(node: &Node) -> io::Result<Vec<Obstacle>> {
+    let mut found = Found {
+        node,
+        named: Vec::new(),
+        others: 0,
+    };
+    let namespace = fs::File::open(ProcDir::process(node.nest.init_pid()).path("ns/ipc"))?;
+    for (kind, words, option) in [
+        (ObjectKind::Semaphores, "semaphore set", 's'),
+        (ObjectKind::Queue, "message queue", 'q'),
+        (ObjectKind::Memory, "segment", 'm'),
+    ] {
+        for ListedObject { id, .. } in in_ipc(namespace.as_fd(), || ListedObject::all(kind, None))? {
+            let memory = (kind == ObjectKind::Memory).then_some(Memory::SystemV(id));
+            found.add(
+                format!("System V {words} {id}"),
+                memory,
+                &format!("ipcrm -{option} {id}"),
+            );
+        }
+    }
+    found.add_files("/dev/mqueue", in_ipc(namespace.as_fd(), mount_queues)?)?;
+    let how = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let shm = openat2(node.nest.root(), "/dev/shm", how, Mode::empty(), ResolveFlags::IN_ROOT)?;
+    found.add_files("/dev/shm", shm)?;
+    if found.others > 0 {
+        let why = format!("{} has them, too", node.config.name);
+        let hint = "`dunlin run ipcs` and `dunlin run ls /dev/shm /dev/mqueue` list them";
+        found.named.push(obstacle(
+            Pid(0),
+            "ipc",
+            format_args!("{} more objects", found.others),
+            why,
+            hint,
+        ));
+    }
+    Ok(found.named)
+}
+
+/// The POSIX message queues of the calling thread. A nest has /dev/mqueue only if its machine has.
+fn mount_queues() -> io::Result<OwnedFd> {
+    let context = fsopen("mqueue", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    Ok(fsmount(
+        &context,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::empty(),
+    )?)
+}
