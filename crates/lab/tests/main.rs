@@ -32,6 +32,7 @@ mod locks;
 mod logs;
 mod machine;
 mod membership;
+mod neighbours;
 mod network;
 mod one_device;
 mod operators;

@@ -7,6 +7,8 @@ use dunlin_sys::procfs::ProcDir;
 pub struct Task {
     /// The parent process.
     pub parent: Pid,
+    /// The PID of that on this machine.
+    pub parent_host: i32,
     /// The process group.
     pub group: Pid,
     /// The session.
@@ -22,6 +24,7 @@ pub fn task(host: i32) -> Option<Task> {
     let parent = ProcDir::process(status.ppid).status().ok()?;
     Some(Task {
         parent: last(&parent.ns_pids),
+        parent_host: status.ppid,
         group: last(&status.ns_pgids),
         session: last(&status.ns_sids),
         ended: status.state == 'Z',

@@ -4,6 +4,7 @@
 //! pages on other nodes, because that read could wait for a page.
 
 pub mod capacity;
+pub mod census;
 pub mod exits;
 pub(crate) mod fence;
 pub mod load;

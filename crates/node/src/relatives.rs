@@ -14,7 +14,7 @@ use crate::failure::log;
 use crate::home::Home;
 use crate::memory::Arrivals;
 use crate::peers::Peers;
-use crate::processes::neighbours;
+use crate::processes::census;
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::job_control::JobControl;
 use crate::surrogates::registry::{Hidden, HiddenKind};
@@ -129,7 +129,8 @@ impl Relatives {
         if relatives.is_empty() {
             return;
         }
-        let needed = self.needed(&BTreeSet::new());
+        let asked = BTreeSet::from_iter(relatives.iter().copied());
+        let needed = self.needed_among(|_, pid| asked.contains(&pid), &BTreeSet::new());
         for relative in relatives {
             // A surrogate first has to report the signals that it was sent. It is checked again in the next round.
             if needed.contains(&relative) || self.arrivals.needs(relative) {
@@ -261,16 +262,28 @@ impl Relatives {
         }
     }
 
+    /// Tells which of these processes, which leave, need a surrogate here although this is not their home.
+    pub(crate) fn needed(&self, leaving: &[(Pid, i32)]) -> BTreeSet<Pid> {
+        if leaving
+            .iter()
+            .all(|(pid, _)| self.modulus.home(*pid) == Some(self.here))
+        {
+            return BTreeSet::new();
+        }
+        let hosts = BTreeSet::from_iter(leaving.iter().map(|(_, host)| *host));
+        self.needed_among(|host, _| hosts.contains(&host), &hosts)
+    }
+
     /// The relatives that are needed here: ancestors and leaders of all processes that are here or have their home
     /// here, without those in `leaving`, and the leaders of the keepers that those will have.
-    pub(crate) fn needed(&self, leaving: &BTreeSet<i32>) -> BTreeSet<Pid> {
+    /// The answer holds only for the processes that `is_asked` picks.
+    fn needed_among(&self, is_asked: impl Fn(i32, Pid) -> bool, leaving: &BTreeSet<i32>) -> BTreeSet<Pid> {
         let mut tasks = BTreeMap::new();
         let mut anchors = Vec::new();
         let mut needed = BTreeSet::new();
         let mut living = BTreeSet::new();
         let mut absent = Vec::new();
-        for (host, pid) in neighbours(&self.nest) {
-            let Some(task) = task(host) else { continue };
+        for (host, pid, task) in census::kin(&self.nest, is_asked) {
             let leaves = leaving.contains(&host);
             let anchor = match self.hidden.kind(pid) {
                 // This includes a zombie, until the surrogate of its parent has reported its end. A process that leaves

@@ -1,6 +1,9 @@
 //! Finds out what the moving processes share with processes that stay.
 
 mod descriptors;
+mod open_files;
+
+pub use open_files::OpenFiles;
 
 use crate::confinement;
 use crate::confinement::landlock::Comparison;
@@ -37,8 +40,8 @@ pub const CLOSES_WITHIN: Duration = Duration::from_millis(500);
 /// The unit of start times: the kernel's USER_HZ.
 const TICK_MS: u64 = 10;
 
-/// The descriptors of each file, by device and inode: the PID in the nest, the PID on this machine, and the number.
-type Holders = HashMap<(u64, u64), Vec<(Pid, i32, i32)>>;
+/// The descriptors of the processes that stay, sorted: inode, device, the PID in the nest, the PID on this machine, and number.
+type Holders = Vec<(u64, u64, Pid, i32, i32)>;
 
 /// What must be asked of the PID namespace in which the processes live.
 pub trait Namespace {
@@ -46,6 +49,8 @@ pub trait Namespace {
     fn init(&self) -> i32;
     /// The relays of this node.
     fn relays(&self) -> &dyn Relaying;
+    /// What earlier moves have read of its processes.
+    fn open_files(&self) -> &OpenFiles;
     /// Whether the processes may leave others behind that use their memory, pipes and sockets.
     fn may_split(&self) -> bool;
     /// The PID of a process that any thread with this user and group may inspect, unless Landlock forbids it. See
@@ -314,7 +319,7 @@ impl<'a> Surroundings<'a> {
             .borrow()
             .values()
             .any(|open_files| open_files.contains(&file));
-        Ok(newly || self.holders().contains_key(&file))
+        Ok(newly || self.descriptors_of(file).next().is_some())
     }
 
     /// A process that stays and shares a mapping of this file or memory, which has this device and inode.
@@ -335,18 +340,23 @@ impl<'a> Surroundings<'a> {
     fn pairs(&self) -> &Pairs {
         self.pairs.get_or_init(|| {
             let staying = self.staying.iter().map(|(other, _)| *other);
-            Pairs::among(&self.moving.iter().copied().chain(staying).collect::<Vec<_>>())
+            Pairs::with(&self.moving, &Vec::from_iter(staying))
         })
     }
 
     fn holders(&self) -> &Holders {
         self.holders.get_or_init(|| {
             let mut holders = Holders::new();
-            for (host, pid) in &self.staying {
-                for (file, number) in numbered_files(*host) {
-                    holders.entry(file).or_default().push((*pid, *host, number));
-                }
-            }
+            self.nest
+                .open_files()
+                .each(&self.staying, &self.moving, |host, pid, files| {
+                    holders.extend(
+                        files
+                            .iter()
+                            .map(|((device, inode), number)| (*inode, *device, pid, host, *number)),
+                    );
+                });
+            holders.sort_unstable();
             holders
         })
     }

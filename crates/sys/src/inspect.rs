@@ -148,6 +148,21 @@ pub fn be_prompt() {
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1, 0, 0, 0) };
 }
 
+/// The processor time that all threads of a process have used. That of a running thread is as of its last tick.
+pub fn process_time(pid: i32) -> Result<std::time::Duration, Errno> {
+    const CPUCLOCK_SCHED: i32 = 2;
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call writes only `time`. The clock is that of clock_getcpuclockid(3).
+    check(unsafe { libc::clock_gettime((!pid << 3) | CPUCLOCK_SCHED, &mut time) }.into())?;
+    Ok(std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
+}
+
+/// The session of a process, see getsid(2). It is 0 if the caller's PID namespace has no number for it.
+pub fn session(pid: i32) -> Result<i32, Errno> {
+    // SAFETY: the call takes and returns a number.
+    check(unsafe { libc::getsid(pid) }.into()).map(|session| session as i32)
+}
+
 /// The processor time that the calling thread has used.
 pub fn thread_time() -> std::time::Duration {
     rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)

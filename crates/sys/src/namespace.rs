@@ -31,6 +31,14 @@ pub fn of_socket(socket: BorrowedFd<'_>) -> io::Result<Identity> {
     Ok(rustix::fs::fstat(&namespace)?.into())
 }
 
+/// The caller's number for the process that has this PID in a PID namespace. Fails with ENOTTY before Linux 6.11.
+pub fn outer_pid(namespace: BorrowedFd<'_>, pid: i32) -> Result<i32, crate::Errno> {
+    const NS_GET_TGID_FROM_PIDNS: libc::c_ulong = 0x8004_b707;
+    // SAFETY: the argument is a number, and the ioctl touches no memory.
+    let outer = unsafe { libc::ioctl(namespace.as_raw_fd(), NS_GET_TGID_FROM_PIDNS, libc::c_long::from(pid)) };
+    crate::check(outer.into()).map(|outer| outer as i32)
+}
+
 /// Tells the two processes apart after [`fork`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fork {

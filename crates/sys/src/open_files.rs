@@ -22,7 +22,8 @@ pub fn raise_limit() {
 
 /// How many more descriptors this process can open.
 pub fn left() -> usize {
-    let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
+    // Since Linux 6.2, the size of this directory is the number of descriptors.
+    let open = std::fs::metadata("/proc/self/fd").map_or(0, |meta| meta.len() as usize);
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(open)
 }

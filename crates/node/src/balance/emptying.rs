@@ -6,6 +6,7 @@ use crate::failure::{failure, nest_failure};
 use crate::processes::programs;
 use dunlin_proto::control::{Failure, FailureKind, MoveMode, MoveReport, Obstacle};
 use dunlin_proto::ids::Pid;
+use dunlin_proto::load::NodeRow;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,18 @@ const ROUNDS: usize = 4;
 /// How long to wait for memory of which no page leaves this node, and how often to check.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// The loads of the nodes are used for so many times as long as it took to get them, which grows with their processes.
+const SURVEY_SHARE: u32 = 20;
+const SURVEY_LASTS: Duration = Duration::from_secs(1);
+/// A program that needs more changes the loads: memory in bytes, and the part of its age for which it has run, as a divisor.
+const LIGHT: (u64, u32) = (16 << 20, 50);
+
+/// The nodes that take programs in, the least loaded first.
+struct Survey {
+    rows: Vec<NodeRow>,
+    good_until: Instant,
+}
 
 /// A program that has left.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,16 +75,28 @@ impl Balance {
             // Children first. If those of a pipeline cannot leave alone, they take their parent along; without it, they could
             // not be moved together any more.
             found.sort_by_cached_key(|pid| std::cmp::Reverse(self.depth(*pid)));
+            let (mut remaining, mut survey) = (found.len() as u32, None);
             for pid in found.into_iter().take_while(|_| !is_late()) {
                 // It may have left with its tree.
                 if self.directory.here(pid).map_err(nest_failure)?.is_none() {
                     continue;
                 }
+                let is_light = self.is_light(pid);
+                survey.take_if(|it: &mut Survey| !is_light || it.good_until < Instant::now());
                 let kept = scope.keeps.and_then(|keeps| keeps(pid));
-                match kept.map_or_else(|| self.send_somewhere(pid, scope.mode), |why| Ok(Err(vec![why])))? {
+                match kept.map_or_else(
+                    || self.send_somewhere(pid, scope.mode, &mut survey),
+                    |why| Err(vec![why]),
+                ) {
                     Ok(moved) => {
                         stuck.remove(&pid);
-                        let remaining = here()?.len() as u32;
+                        remaining = match is_light && self.unit_of(pid) == Unit::Alone && remaining > 1 {
+                            true => remaining - 1,
+                            false => {
+                                survey = None;
+                                here()?.len() as u32
+                            }
+                        };
                         tell(Leaver {
                             pid,
                             to: moved.to,
@@ -79,7 +104,10 @@ impl Balance {
                             mode: moved.mode,
                         });
                     }
-                    Err(obstacles) => drop(stuck.insert(pid, obstacles)),
+                    Err(obstacles) => {
+                        survey = None;
+                        stuck.insert(pid, obstacles);
+                    }
                 }
             }
             left = here()?;
@@ -120,14 +148,31 @@ impl Balance {
         Ok(())
     }
 
-    /// Moves a process to the least loaded node that takes it. Returns the report, or the obstacles at the last node.
-    fn send_somewhere(&self, pid: Pid, mode: Option<MoveMode>) -> Result<Result<MoveReport, Vec<Obstacle>>, Failure> {
-        let (mut rows, _) = self.rows().map_err(nest_failure)?;
-        rows.retain(|row| row.name != self.config.name && !row.is_drained);
-        rows.sort_by_key(|row| {
+    fn is_light(&self, pid: Pid) -> bool {
+        let life = self.proc.life(pid).ok().flatten();
+        life.is_some_and(|life| life.memory_bytes < LIGHT.0 && life.used * LIGHT.1 <= life.age)
+    }
+
+    fn survey(&self) -> Survey {
+        let began = Instant::now();
+        let (mut rows, _) = self.other_rows();
+        rows.retain(|row| !row.is_drained);
+        rows.sort_by_cached_key(|row| {
             let load = super::loads::decisive(row);
-            load.pressure().max(load.fullness())
+            (load.pressure().max(load.fullness()), row.name.clone())
         });
+        let good_until = Instant::now() + SURVEY_LASTS.min(began.elapsed() * SURVEY_SHARE);
+        Survey { rows, good_until }
+    }
+
+    /// Moves a process to the least loaded node that takes it. Returns the report, or the obstacles at the last node.
+    fn send_somewhere(
+        &self,
+        pid: Pid,
+        mode: Option<MoveMode>,
+        survey: &mut Option<Survey>,
+    ) -> Result<MoveReport, Vec<Obstacle>> {
+        let survey = survey.get_or_insert_with(|| self.survey());
         let mut obstacles = vec![Obstacle {
             pid,
             kind: "node".into(),
@@ -136,17 +181,17 @@ impl Balance {
             hint: "`dunlin nodes` shows them".into(),
             is_passing: false,
         }];
-        for row in rows {
+        for row in &survey.rows {
             let mut moved = self.move_unit(pid, &row.name, mode);
             if moved.is_err() && matches!(self.unit_of(pid), Unit::Tree(_)) {
                 moved = self.move_unit(pid, &row.name, mode);
             }
             match moved {
-                Ok(report) => return Ok(Ok(report)),
+                Ok(report) => return Ok(report),
                 Err(theirs) => obstacles = theirs,
             }
         }
-        Ok(Err(obstacles))
+        Err(obstacles)
     }
 }
 

@@ -48,9 +48,14 @@ impl Balance {
         Ok((load, programs.len() as u32))
     }
 
+    /// The loads of the other living nodes, and the names of those that did not answer.
+    pub(super) fn other_rows(&self) -> (Vec<NodeRow>, Vec<String>) {
+        self.peers.survey(&GetLoad)
+    }
+
     /// The loads of all nodes, ordered by name, and the names of the nodes that did not answer.
     pub fn rows(&self) -> io::Result<(Vec<NodeRow>, Vec<String>)> {
-        let (mut rows, mut silent) = self.peers.survey(&GetLoad);
+        let (mut rows, mut silent) = self.other_rows();
         silent.extend(self.peers.away());
         rows.push(self.row()?);
         rows.sort_by(|a, b| a.name.cmp(&b.name));

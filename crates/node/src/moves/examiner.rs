@@ -21,6 +21,7 @@ use crate::relays::Relays;
 use crate::segments::Sharing;
 use crate::surrogates::registry::{Hidden, Residents};
 use dunlin_nest::Nest;
+use dunlin_process::surroundings::OpenFiles;
 use dunlin_proto::ids::Slot;
 use std::sync::Arc;
 
@@ -39,6 +40,7 @@ pub struct Examiner {
     relays: Arc<Relays>,
     arrivals: Arc<Arrivals>,
     files: Arc<SharedFiles>,
+    open_files: Arc<OpenFiles>,
 }
 
 impl Examiner {
@@ -57,6 +59,7 @@ impl Examiner {
             relays: needs.relays.clone(),
             arrivals: needs.arrivals.clone(),
             files,
+            open_files: Arc::default(),
         })
     }
 }

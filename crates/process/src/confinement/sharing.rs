@@ -21,9 +21,27 @@ const KINDS: [(Sharing, &str); 3] = [
 pub(crate) struct Pairs(Vec<(i32, i32, &'static str)>);
 
 impl Pairs {
+    /// Finds at least one pair for each of `moving` that shares something with any process.
+    pub(crate) fn with(moving: &[i32], staying: &[i32]) -> Pairs {
+        let all = [moving, staying].concat();
+        // Sorting takes about so many comparisons for each process.
+        if moving.len() > all.len().max(2).ilog2() as usize {
+            return Pairs::among(&all);
+        }
+        let pairs = moving
+            .iter()
+            .flat_map(|one| all.iter().map(move |other| (*one, *other)));
+        let pairs = pairs.filter(|(one, other)| one != other);
+        Pairs(
+            pairs
+                .filter_map(|(one, other)| Some((one, other, between(one, other)?)))
+                .collect(),
+        )
+    }
+
     /// Compares all these processes, given by their PIDs on this machine. kcmp(2) returns an order, so not every pair
     /// needs a comparison.
-    pub(crate) fn among(hosts: &[i32]) -> Pairs {
+    fn among(hosts: &[i32]) -> Pairs {
         let of_kind = |(kind, words)| {
             let equal = equal_pairs(hosts, |one, other| inspect::sharing_order((one, other), kind).ok());
             equal.into_iter().map(move |(one, other)| (one, other, words))
@@ -40,6 +58,14 @@ impl Pairs {
         };
         self.0.iter().find_map(other)
     }
+}
+
+/// Those of these processes that have the same descriptor table as another one.
+pub(crate) fn with_shared_table(hosts: &[i32]) -> Vec<i32> {
+    let equal = equal_pairs(hosts, |one, other| {
+        inspect::sharing_order((one, other), Sharing::Files).ok()
+    });
+    equal.into_iter().flat_map(<[i32; 2]>::from).collect()
 }
 
 /// The neighbours that are equal when `hosts` are sorted by `order`. It returns `None` if one of the two has ended.

@@ -38,19 +38,15 @@ impl Surroundings<'_> {
         if let Some((host, _)) = newly {
             return Ok(Some(nest_pid(*host)));
         }
-        Ok(self
-            .holders()
-            .iter()
-            .find(|((_, ino), _)| *ino == inode)
-            .and_then(|(_, holders)| Some(holders.last()?.0)))
+        Ok(self.holders_of(inode).last().map(|(_, _, pid, ..)| *pid))
     }
 
     /// Whether only processes that have ended, or new descendants of the moving ones, keep this pipe or socket here.
     /// The next attempt to move a tree includes them.
     pub fn is_open_in_passing(&self, inode: u64) -> bool {
-        let of_inode = self.holders().iter().filter(|((_, ino), _)| *ino == inode);
-        let mut holders = of_inode.flat_map(|(_, holders)| holders);
-        holders.all(|(_, host, _)| self.is_new_descendant(*host))
+        self.holders_of(inode)
+            .iter()
+            .all(|(.., host, _)| self.is_new_descendant(*host))
     }
 
     fn is_new_descendant(&self, mut host: i32) -> bool {
@@ -118,9 +114,17 @@ impl Surroundings<'_> {
         hosts
     }
 
-    fn descriptors_of(&self, file: (u64, u64)) -> impl Iterator<Item = (i32, i32)> {
-        let all = self.holders().get(&file).into_iter().flatten();
-        all.map(|(_, host, number)| (*host, *number))
+    pub(super) fn descriptors_of(&self, (device, inode): (u64, u64)) -> impl Iterator<Item = (i32, i32)> {
+        let all = self
+            .holders_of(inode)
+            .iter()
+            .filter(move |(_, other, ..)| *other == device);
+        all.map(|(.., host, number)| (*host, *number))
+    }
+
+    fn holders_of(&self, inode: u64) -> &[(u64, u64, Pid, i32, i32)] {
+        let all = self.holders();
+        &all[all.partition_point(|it| it.0 < inode)..all.partition_point(|it| it.0 <= inode)]
     }
 }
 

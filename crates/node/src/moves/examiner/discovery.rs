@@ -9,7 +9,7 @@ use crate::moves::examiner::outsider::View;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::parts::sockets::owner;
 use crate::moves::{FILES_PER_PROCESS, NEST_FILTERS};
-use crate::processes::neighbours;
+use crate::processes::census;
 use crate::roots::Root;
 use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::capture::Source;
@@ -174,7 +174,7 @@ impl Examiner {
     ) -> Surroundings<'a> {
         let moving: BTreeSet<i32> = party.iter().map(|(_, host)| *host).collect();
         let (mut staying, mut others) = (Vec::new(), Vec::new());
-        for (host, pid) in neighbours(&self.nest) {
+        for (host, pid) in census::all(&self.nest) {
             if !moving.contains(&host) && pid.0 > LAST_OWN_PID && self.hidden.kind(pid).is_none() {
                 staying.push((host, pid));
             } else {
@@ -197,6 +197,7 @@ impl Examiner {
             nest: self.nest.clone(),
             segments: self.segments.clone(),
             planned,
+            open_files: self.open_files.clone(),
             relays: self.relays.clone(),
             may_split,
             outsiders: Default::default(),

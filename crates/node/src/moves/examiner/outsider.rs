@@ -11,7 +11,7 @@ use dunlin_nest::Nest;
 use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::memory::shared::Memory;
 use dunlin_process::relaying::Relaying;
-use dunlin_process::surroundings::Namespace;
+use dunlin_process::surroundings::{Namespace, OpenFiles};
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId, Slot};
 use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::nr;
@@ -30,6 +30,7 @@ pub struct View {
     pub(super) segments: Arc<Sharing>,
     /// If the processes are only examined: the memory that would become segments before they move.
     pub(super) planned: BTreeSet<Memory>,
+    pub(super) open_files: Arc<OpenFiles>,
     pub(super) relays: Arc<Relays>,
     /// Without this, the use of System V semaphores and queues is an obstacle.
     pub(super) may_split: bool,
@@ -44,6 +45,10 @@ impl Namespace for View {
 
     fn relays(&self) -> &dyn Relaying {
         &*self.relays
+    }
+
+    fn open_files(&self) -> &OpenFiles {
+        &self.open_files
     }
 
     fn may_split(&self) -> bool {

@@ -51,7 +51,7 @@ impl DepartedMove {
         let stopped = std::mem::take(&mut frozen.prepared.party.stopped);
         frozen.held.parts.iter_mut().for_each(|part| part.commit(&stopped));
         let members = &frozen.prepared.party.members;
-        let needed = mover.relatives.needed(&members.iter().map(|(_, host)| *host).collect());
+        let needed = mover.relatives.needed(members);
         for process in &stopped {
             frozen
                 .held

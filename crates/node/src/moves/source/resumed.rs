@@ -83,7 +83,9 @@ impl ResumedMove {
         let mut left = std::mem::take(&mut self.departed.remains);
         let needed = match left.is_empty() {
             true => BTreeSet::new(),
-            false => mover.relatives.needed(&left.iter().map(|left| left.host).collect()),
+            false => mover
+                .relatives
+                .needed(&Vec::from_iter(left.iter().map(|left| (left.pid, left.host)))),
         };
         left.retain(|one| {
             let is_cleared = self.clear_away(one, &needed);
