@@ -2,7 +2,7 @@
 """What `dunlin drain` takes, and what drained programs cost afterwards.
 
     many     80 and 800 sleepers, each a run of its own, leave one node of three
-    idle     the CPU of all three daemons while 1,000 sleepers are on other nodes than their home
+    idle     the CPU of all daemons and inits while 1,000 sleepers are on other nodes than their home
     gateway  the longest wait of an outside client while the gateway's node is drained and switched off
 
 The nodes share their files. A drain counts only if all sleepers live afterwards, and none is on the drained node.
@@ -11,7 +11,6 @@ Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 othe
 """
 
 import json
-import os
 import subprocess
 import sys
 import time
@@ -55,16 +54,14 @@ def many(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 def cpu_seconds(lab: Lab) -> float:
-    """What the daemons of a lab have used so far."""
-    pids = [path.read_text().split()[0] for path in Path("/run/dunlin/lab", lab.name).glob("*/daemon.pid")]
-    if len(pids) != lab.nodes:
-        raise Broken(f"{len(pids)} daemons were found")
-    fields = [Path("/proc", pid, "stat").read_text().rpartition(")")[2].split() for pid in pids]
-    return sum(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
+    """What all processes of a lab have used so far."""
+    mount = next(line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines() if " - cgroup2 " in line)
+    counters = dict(line.split() for line in Path(mount, "dunlin", lab.name, "cpu.stat").read_text().splitlines())
+    return int(counters["usage_usec"]) / 1e6
 
 
 def idle(lab: Lab, quick: bool) -> Iterator[Row]:
-    """The daemons while nothing happens, beside those of an empty lab."""
+    """The nodes while nothing happens, beside those of an empty lab."""
     count, seconds = (100, 5) if quick else (1000, 20)
     with drained(lab.dunlin, count) as (full, _):
         time.sleep(3)
@@ -72,7 +69,7 @@ def idle(lab: Lab, quick: bool) -> Iterator[Row]:
         time.sleep(seconds)
         used, empty = [(cpu_seconds(one) - then) * 100 / seconds for one, then in zip((full, lab), before, strict=True)]
     goal = {"ratio": used - empty, "at_most": MOST_IDLE_PERCENT, "goal": f"≤ {MOST_IDLE_PERCENT} more"}
-    yield row("idle", f"daemons with {count} moved sleepers", "% CPU", [used], against="% without any", reference=empty, **goal)
+    yield row("idle", f"nodes with {count} moved sleepers", "% CPU", [used], against="% without any", reference=empty, **goal)
 
 
 def waits(dunlin: str, node: str) -> dict[str, dict[str, float]]:

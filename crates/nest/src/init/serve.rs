@@ -132,9 +132,10 @@ impl Server {
             if ready.signal {
                 self.signals.drain();
             }
-            // Reap in every round, not only after a SIGCHLD: one signal may stand for many children, and a SIGCHLD for
-            // the nudger's tracee may hide another.
-            self.reap();
+            // Not every child sends SIGCHLD. But a request alone is no reason to reap, because wait(2) visits all children.
+            if ready.signal || !ready.daemon {
+                self.reap();
+            }
             if ready.outbox {
                 self.outbox.seen();
             }

@@ -26,8 +26,15 @@ const SIGCONT: i32 = 18;
 #[derive(Debug)]
 pub struct Surrogates {
     reports: OwnedFd,
-    /// Whether each surrogate was stopped, according to the last event about it.
-    registered: BTreeMap<Pid, bool>,
+    registered: BTreeMap<Pid, Known>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// Whether it was stopped, according to the last event about it.
+    stopped: bool,
+    /// Its CPU time before its state was last read. A process must run in order to stop or to end.
+    used: Option<Duration>,
 }
 
 impl Surrogates {
@@ -41,7 +48,7 @@ impl Surrogates {
 
     /// Accepts reports from this process from now on.
     pub fn register(&mut self, pid: Pid) {
-        self.registered.entry(pid).or_insert(false);
+        self.registered.entry(pid).or_default();
     }
 
     /// Ignores reports from this process from now on.
@@ -57,9 +64,10 @@ impl Surrogates {
                 break;
             };
             let pid = Pid(pid);
-            let Some(stopped) = self.registered.get_mut(&pid) else {
+            let Some(Known { stopped, used }) = self.registered.get_mut(&pid) else {
                 continue;
             };
+            *used = None;
             match report {
                 Report::Signal(info) => {
                     // The surrogate took the SIGCONT, so it ran. If it is stopped now, this is a new stop.
@@ -87,10 +95,14 @@ impl Surrogates {
         (count > 0).then(|| Duration::from_millis(20).max(Duration::from_micros(400) * count))
     }
 
-    /// Reads the states of all surrogates and returns what has changed.
+    /// Reads the states of the surrogates that have run, and returns what has changed.
     pub fn look(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
-        self.registered.retain(|pid, stopped| {
+        self.registered.retain(|pid, Known { stopped, used }| {
+            let now = dunlin_sys::inspect::process_time(pid.0).ok();
+            if std::mem::replace(used, now) == now && now.is_some() && !*stopped {
+                return true;
+            }
             let change = state_change(*pid, stopped);
             let is_gone = matches!(change, Some(Event::SurrogateGone(_)));
             events.extend(change);
@@ -101,7 +113,7 @@ impl Surrogates {
 
     /// Like [`Surrogates::look`], for some surrogates. An end is left for the next [`Surrogates::look`] to report.
     pub fn look_at(&mut self, pids: &[Pid]) -> Vec<Event> {
-        let mut changed = |pid: &Pid| state_change(*pid, self.registered.get_mut(pid)?);
+        let mut changed = |pid: &Pid| state_change(*pid, &mut self.registered.get_mut(pid)?.stopped);
         let events = pids.iter().filter_map(&mut changed);
         events
             .filter(|event| !matches!(event, Event::SurrogateGone(_)))
