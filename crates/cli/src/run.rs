@@ -53,6 +53,9 @@ pub struct RunArgs {
     /// Give it the files of the node on which it starts [default: those of the node that is asked]
     #[arg(long)]
     leave_files: bool,
+    /// Have this directory move with it, from disk to disk; it is made if it is missing (repeatable)
+    #[arg(long, value_name = "DIR", value_parser = crate::volumes::directory)]
+    volume: Vec<String>,
     /// Give it a name, which commands take in place of its PID
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -159,6 +162,9 @@ pub fn end_of_log(pid: Pid, tail: Option<u64>, most: usize, target: &Target) -> 
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
     let detach = args.detach;
     let spec = spec(args, target.names_daemon())?;
+    if !spec.volumes.is_empty() {
+        crate::volumes::ask(dunlin_proto::volumes::VolumeRequest::List, target)?;
+    }
     // If the terminal is not ours, the program still gets one, but no input from us.
     let input = match (&spec.tty, terminal::is_ours()) {
         (None, _) => Input::Stream,
@@ -248,6 +254,7 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             _ => Placement::Best(args.on),
         },
         takes_files: !args.leave_files,
+        volumes: args.volume,
         restart: args.restart.map(|when| match when {
             When::OnFailure => Restart::OnFailure,
             When::Always => Restart::Always,

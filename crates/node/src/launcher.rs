@@ -9,6 +9,7 @@ use crate::moves::machine::hidden_features;
 use crate::processes::exits::Exits;
 use crate::runs::outbox::Drain;
 use crate::runs::{Owner, Run, Runs, Wiring};
+use crate::volumes::Volumes;
 use dunlin_nest::{Bounds, Nest, SpawnError, SpawnSpec};
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, RunRow, RunSpec};
 use dunlin_proto::ids::Pid;
@@ -16,7 +17,7 @@ use dunlin_proto::peer::Starter;
 use dunlin_proto::register::Instance;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 /// How many runs a user may have on a node. Each one costs the daemon two threads and some descriptors.
@@ -59,6 +60,7 @@ pub struct Launcher {
     exits: Arc<Exits>,
     runs: Arc<Runs>,
     catalog: Arc<Catalog>,
+    volumes: Arc<Volumes>,
     destination: Arc<Destination>,
 }
 
@@ -68,6 +70,7 @@ impl Launcher {
         basics: &Basics,
         runs: Arc<Runs>,
         catalog: Arc<Catalog>,
+        volumes: Arc<Volumes>,
         destination: Arc<Destination>,
     ) -> Arc<Launcher> {
         Arc::new(Launcher {
@@ -76,6 +79,7 @@ impl Launcher {
             exits: basics.exits.clone(),
             runs,
             catalog,
+            volumes,
             destination,
         })
     }
@@ -99,6 +103,9 @@ impl Launcher {
             return Err(failure(FailureKind::Other, message, Some(hint)));
         }
         self.check_open()?;
+        let volumes = self
+            .volumes
+            .for_start(&spec.volumes, uid, setting.mounts.as_ref().map(AsFd::as_fd))?;
         let wiring = match (spec.detach, spec.tty) {
             (true, _) => Wiring::Detached,
             (false, Some(size)) => Wiring::Terminal(size),
@@ -127,7 +134,14 @@ impl Launcher {
         let run = run.map_err(|error| not_started(&error))?;
         if let Some(pid) = run.pid() {
             let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
-            self.catalog.add(&RunRow { instance, ..row }, true);
+            self.catalog.add(
+                &RunRow {
+                    instance,
+                    volumes,
+                    ..row
+                },
+                true,
+            );
             // The program may have ended before it was registered. Then its end has been reported already.
             if let Some(status) = self.exits.reaped_after(pid, before) {
                 self.ended(&run, pid, status);

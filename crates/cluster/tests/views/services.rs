@@ -63,6 +63,7 @@ fn row(instance: Instance, node: Slot) -> RunRow {
         instance: Some(instance),
         is_spread: false,
         is_interrupted: false,
+        volumes: Default::default(),
         end: None,
     }
 }

@@ -20,6 +20,7 @@ use crate::processes::Busy;
 use crate::relays::Relays;
 use crate::segments::Sharing;
 use crate::surrogates::registry::{Hidden, Residents};
+use crate::volumes::Volumes;
 use dunlin_nest::Nest;
 use dunlin_proto::ids::Slot;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ pub struct Examiner {
     relays: Arc<Relays>,
     arrivals: Arc<Arrivals>,
     files: Arc<SharedFiles>,
+    volumes: Arc<Volumes>,
 }
 
 impl Examiner {
@@ -55,6 +57,7 @@ impl Examiner {
             edge: needs.edge.clone(),
             segments: needs.segments.clone(),
             relays: needs.relays.clone(),
+            volumes: needs.volumes.clone(),
             arrivals: needs.arrivals.clone(),
             files,
         })
