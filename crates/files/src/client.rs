@@ -72,6 +72,7 @@ struct State {
     /// By thread of the daemon.
     expected: HashMap<u32, Expectation>,
     upkeep: upkeep::Upkeep,
+    permits: permits::Permits,
     /// How many times were made up for files that may have changed.
     false_times: u32,
 }
@@ -85,8 +86,6 @@ struct Handle {
     rights: Option<Rights>,
     /// Whether the kernel has been told to pass on each read and write.
     is_uncached: bool,
-    /// Whether the server has let this node map the file for writing.
-    is_permitted: bool,
     offset: Option<Arc<offsets::SharedOffset>>,
 }
 

@@ -72,6 +72,13 @@ pub enum Order {
     /// A handle uses the offset of its opening from now on. A process has the handle as a descriptor. With `true`, the opening
     /// first gets the handle's offset.
     ShareOffset(Slot, u64, (i32, i32), bool),
+    /// A process arrives that has the file of this opening mapped for writing. This node gets the next permit for it.
+    ReservePermit(Slot, u64),
+    /// Fails with EBUSY if a thread waits for the permit of this node. It keeps a page locked, so a lookup would wait too.
+    CheckUnawaited(Slot, u64),
+    /// Processes return from this node, and can map a node of our own files for writing. They bring these openings of it. With
+    /// `true`, they have it mapped. Fails with EBUSY if a process of another node may have it mapped, too.
+    AdmitMapper(Slot, u64, Vec<u64>, bool),
 }
 
 /// How a view answers a thread of the daemon.

@@ -105,6 +105,12 @@ impl Server {
         BTreeMap::into_values(dead).for_each(|session| self.end(&session));
     }
 
+    /// See [`Order::AdmitMapper`](crate::control::Order::AdmitMapper).
+    pub fn admit_mapper(&self, from: Slot, node: u64, openings: &[u64], maps: bool) -> Result<()> {
+        let source = lock(&self.sessions).get(&from).map(|session| session.holder);
+        self.permits.admit_mapper(&self.table, source, node, openings, maps)
+    }
+
     /// Answers a client until the connection ends.
     pub fn serve(&self, from: Slot, mut channel: Channel) -> io::Result<()> {
         // The umask of this thread is that of the caller.
@@ -263,6 +269,7 @@ impl Errand<'_> {
                 self.release_permits();
                 taken.map(done)
             }
+            FileCall::ReservePermit(opening) => self.permits.reserve(table, holder, opening).map(done),
             FileCall::Read {
                 opening,
                 offset,
@@ -307,8 +314,7 @@ impl Errand<'_> {
     }
 
     fn release_permits(&self) {
-        self.permits
-            .release(self.holder, |node| self.table.can_map(self.holder, node));
+        self.permits.release(self.table, self.holder);
     }
 
     /// Runs `act` with the rights of the calling process.

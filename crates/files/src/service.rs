@@ -239,6 +239,9 @@ impl Service {
                 self.server.offsets.settle(table, None);
                 watches.into_iter().for_each(|it| it.settle(None));
             }
+            Order::ReservePermit(node, opening) => self.view(node)?.reserve_permit(opening)?,
+            Order::CheckUnawaited(node, number) => self.view(node)?.check_unawaited(number)?,
+            Order::AdmitMapper(from, node, openings, maps) => self.server.admit_mapper(from, node, &openings, maps)?,
             Order::IsOffsetShared => return Ok(Fulfilled::Number(self.server.offsets.is_shared(table, &fd?).into())),
             Order::ShareOffset(node, handle, user, is_newer) => {
                 self.view(node)?

@@ -26,6 +26,8 @@ pub const ROOT: u64 = 1;
 pub const OWN_OFFSET: u64 = u64::MAX;
 /// How long a client may trust its caches after a message that the server has answered.
 pub const TERM: Duration = Duration::from_secs(3);
+/// How long a reserved permit waits for the processes of the server's node to let go of its file.
+pub(crate) const RESERVED_FOR: Duration = Duration::from_secs(10);
 /// The longest pause before the next [`Changes`].
 pub const HEARTBEAT: Duration = Duration::from_millis(500);
 
@@ -204,6 +206,8 @@ pub enum FileCall {
     /// Keeps other nodes from mapping an opening's file for writing, while the client has any opening of it with O_RDWR.
     /// The answer is EAGAIN if another node can map it now.
     Permit(u64),
+    /// A process arrives that has an opening's file mapped. The client gets the next permit, if it has the opening by then.
+    ReservePermit(u64),
     /// The offset of an opening, after an lseek(2) if there is one. The client has a copy of it from now on.
     Offset { opening: u64, seek: Option<u64> },
     /// Confirms that the client's copies of offsets are as new as this round, and waits a moment for the next.

@@ -10,9 +10,11 @@
 mod deadline;
 mod held;
 mod mapped;
+mod permits;
 mod whole;
 
 pub use held::Holding;
+pub use permits::take_permits;
 
 use crate::descriptors::file::unwritten;
 use crate::files::{FileHandle, NestFiles};

@@ -328,7 +328,7 @@ impl Filesystem for Kernel {
     fn write(
         &self,
         request: &Request,
-        _: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         offset: u64,
         bytes: &[u8],
@@ -338,7 +338,7 @@ impl Filesystem for Kernel {
         reply: ReplyWrite,
     ) {
         self.0
-            .write(Transfer::new(request, handle, offset, flags), bytes, how, reply);
+            .write(Transfer::new(request, handle, offset, flags), node.0, bytes, how, reply);
     }
 
     fn flush(&self, request: &Request, node: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {

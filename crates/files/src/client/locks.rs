@@ -218,6 +218,7 @@ impl View {
     pub(super) fn release(self: &Arc<Self>, node: u64, handle: u64, reply: ReplyEmpty) {
         self.caches.close(node, handle);
         self.prune_later();
+        self.state().permits.close(node, handle);
         self.state().shared_offsets.remove(&handle);
         let Some(opening) = self.state().handles.remove(&handle).and_then(|it| it.opening) else {
             return reply.ok();

@@ -56,11 +56,19 @@ impl View {
         });
     }
 
-    pub(super) fn write(self: &Arc<Self>, asked: Transfer, bytes: &[u8], how: WriteFlags, reply: ReplyWrite) {
+    pub(super) fn write(
+        self: &Arc<Self>,
+        asked: Transfer,
+        node: u64,
+        bytes: &[u8],
+        how: WriteFlags,
+        reply: ReplyWrite,
+    ) {
         const CAP_FSETID: u64 = 1 << 4;
         let Some(Handle {
             opening: Some(opening),
             rights: Some(mut rights),
+            is_uncached,
             ..
         }) = self.state().handles.get(&asked.handle).cloned()
         else {
@@ -77,8 +85,14 @@ impl View {
         let appends = !is_of_mapping && asked.flags.contains(OFlags::APPEND);
         let (offset, bytes) = ((!appends).then_some(asked.offset), bytes.to_vec());
         let call = FileCall::Write { opening, offset, bytes };
-        let done = |_: &View, result| match result {
-            Ok(FileAnswer::Number(length)) => reply.written(length as u32),
+        let done = move |view: &View, result| match result {
+            Ok(FileAnswer::Number(length)) => {
+                // A kernel may drop the pages only before a write. Another thread may have fetched the old ones since.
+                if is_uncached && !is_of_mapping && length > 0 && view.state().permits.is_mapped(node) {
+                    view.caches.drop_pages(node, asked.offset, length);
+                }
+                reply.written(length as u32);
+            }
             other => reply.error(replies::error(other)),
         };
         self.run(move |view| {

@@ -2,10 +2,14 @@
 //!
 //! A client takes a *permit* before its kernel gets such a page. A permit is refused while another client has one, or a
 //! process here can map the file for writing. While it lasts, an open(2) here with O_RDWR waits.
+//!
+//! A permit follows a process that moves. That may hold a lock in the file, for which the next holder would wait for ever.
 
 use super::link_of;
+use super::table::Table;
 use crate::daemon::Daemon;
 use crate::local::{awaited_call, unless_stalled};
+use crate::wire::RESERVED_FOR;
 use dunlin_sys::fanotify::{AccessWatch, FileAccess};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
@@ -47,10 +51,65 @@ struct Permit {
     node: u64,
     /// A description of its own, because that of an opening has locks.
     file: OwnedFd,
-    /// `false` while the processes of this node are searched.
-    is_granted: bool,
+    stage: Stage,
+    /// How often a process has returned to this node with the file. A search may have missed the last one.
+    returns: u64,
+    /// The next holder, and the opening that a moving process brings to it.
+    heir: Option<(u64, u64)>,
     waiting: Vec<FileAccess>,
     is_logged: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// The processes of this node are searched for the first time.
+    Asked,
+    /// A process of this node is on its way to the holder, with this opening.
+    Reserved {
+        opening: u64,
+        since: Instant,
+    },
+    Granted,
+    /// A process of the holder is on its way to this node. If the move fails, it goes on with its pages.
+    Returning,
+}
+
+impl Permit {
+    fn new(holder: u64, node: u64, opened: &OwnedFd, stage: Stage) -> Result<Permit> {
+        Ok(Permit {
+            holder,
+            node,
+            file: reopen(opened)?,
+            stage,
+            returns: 0,
+            heir: None,
+            waiting: Vec::new(),
+            is_logged: false,
+        })
+    }
+
+    fn is_in_use(&self, table: &Table) -> bool {
+        match self.stage {
+            Stage::Reserved { opening, .. } => table.held_opening(self.holder, opening).is_ok(),
+            Stage::Asked | Stage::Granted | Stage::Returning => table.can_map(self.holder, self.node, &[]),
+        }
+    }
+
+    /// Returns whether there is an heir.
+    fn pass_on(&mut self, table: &Table) -> bool {
+        let has_come = |(heir, opening): &(u64, u64)| table.held_opening(*heir, *opening).is_ok();
+        let Some((heir, opening)) = self.heir.take().filter(has_come) else {
+            return false;
+        };
+        self.holder = heir;
+        if self.stage != Stage::Granted {
+            self.stage = Stage::Reserved {
+                opening,
+                since: Instant::now(),
+            };
+        }
+        true
+    }
 }
 
 impl Permits {
@@ -66,46 +125,90 @@ impl Permits {
     /// Fails with EAGAIN if the holder must wait. `opened` is its opening of the node.
     pub fn take(self: &Arc<Self>, holder: u64, node: u64, opened: &OwnedFd) -> Result<()> {
         let identity = identify(opened, "")?;
-        if let Some(permit) = lock(&self.state).permits.get(&identity) {
-            return (permit.holder == holder && permit.is_granted)
-                .then_some(())
-                .ok_or(Errno::AGAIN);
-        }
-        if can_map(self.suspect.load(Ordering::Relaxed), identity) {
-            return Err(Errno::AGAIN);
-        }
-        let permit = Permit {
-            holder,
-            node,
-            file: reopen(opened)?,
-            is_granted: false,
-            waiting: Vec::new(),
-            is_logged: false,
+        let known = lock(&self.state)
+            .permits
+            .get(&identity)
+            .map(|it| (it.holder == holder, it.stage, it.returns));
+        let suspect = || Some(self.suspect.load(Ordering::Relaxed)).filter(|process| can_map(*process, identity));
+        let returns = match known {
+            Some((true, Stage::Granted, _)) => return Ok(()),
+            Some((true, Stage::Reserved { .. } | Stage::Returning, returns)) => returns,
+            Some((false, ..) | (true, Stage::Asked, _)) => return Err(Errno::AGAIN),
+            None if suspect().is_some() => return Err(Errno::AGAIN),
+            // The gate closes first, so that a process is either found or held up.
+            None => self
+                .begin(identity, Permit::new(holder, node, opened, Stage::Asked)?)
+                .map(|()| 0)?,
         };
-        // The gate closes first, so that a process is either found or held up.
-        self.begin(identity, permit)?;
-        let found = self.find_mapper(identity);
+        let found = suspect().or_else(|| self.find_mapper(identity));
+        found.inspect(|process| self.suspect.store(*process, Ordering::Relaxed));
         let mut state = lock(&self.state);
         let permit = state.permits.get_mut(&identity).filter(|it| it.holder == holder);
-        match (permit.ok_or(Errno::AGAIN)?, found) {
-            (permit, None) => permit.is_granted = true,
-            (_, Some(process)) => {
-                self.suspect.store(process, Ordering::Relaxed);
-                self.end(&mut state, identity);
-                return Err(Errno::AGAIN);
-            }
+        let permit = permit.ok_or(Errno::AGAIN)?;
+        if found.is_none() && permit.returns == returns {
+            permit.stage = Stage::Granted;
+            return Ok(());
         }
+        match permit.stage {
+            Stage::Reserved { since, .. } if since.elapsed() < RESERVED_FOR => {}
+            Stage::Asked | Stage::Reserved { .. } => self.end(&mut state, identity),
+            Stage::Granted | Stage::Returning => {}
+        }
+        Err(Errno::AGAIN)
+    }
+
+    /// See [`FileCall::ReservePermit`](crate::wire::FileCall::ReservePermit).
+    pub fn reserve(self: &Arc<Self>, table: &Table, holder: u64, opening: u64) -> Result<()> {
+        let opened = table.held_opening(holder, opening)?;
+        let (identity, since) = (identify(&opened.file, "")?, Instant::now());
+        let stage = Stage::Reserved { opening, since };
+        let reserve = |permit: &mut Permit| match permit.stage {
+            Stage::Asked => (permit.holder, permit.node, permit.stage) = (holder, opened.node, stage),
+            Stage::Reserved { .. } | Stage::Granted | Stage::Returning => permit.heir = Some((holder, opening)),
+        };
+        if lock(&self.state).permits.get_mut(&identity).map(reserve).is_none() {
+            self.begin(identity, Permit::new(holder, opened.node, &opened.file, stage)?)?;
+        }
+        // The opening may have been closed meanwhile.
+        self.release(table, holder);
         Ok(())
     }
 
-    /// Ends the permits of a holder, except those of the nodes that it may still have mapped.
-    pub fn release(&self, holder: u64, is_in_use: impl Fn(u64) -> bool) {
+    /// See [`Order::AdmitMapper`](crate::control::Order::AdmitMapper). The processes have the file by now, so each later
+    /// search finds them. If they have it mapped, their `source` has made sure that no other process there uses it.
+    pub fn admit_mapper(
+        &self,
+        table: &Table,
+        source: Option<u64>,
+        node: u64,
+        openings: &[u64],
+        maps: bool,
+    ) -> Result<()> {
+        let identity = identify(&table.any_node(node)?.file, "")?;
         let mut state = lock(&self.state);
-        let unused = state.permits.iter();
-        let unused = unused.filter(|(_, permit)| permit.holder == holder && !is_in_use(permit.node));
-        for identity in Vec::from_iter(unused.map(|(identity, _)| *identity)) {
-            self.end(&mut state, identity);
+        let Some(permit) = state.permits.get_mut(&identity) else {
+            return Ok(());
+        };
+        let is_theirs = Some(permit.holder) == source && (maps || !table.can_map(permit.holder, permit.node, openings));
+        match permit.stage {
+            Stage::Asked => {}
+            Stage::Reserved { .. } | Stage::Granted | Stage::Returning if !is_theirs => return Err(Errno::BUSY),
+            Stage::Reserved { .. } => {}
+            Stage::Granted | Stage::Returning => permit.stage = Stage::Returning,
         }
+        (permit.returns, permit.heir) = (permit.returns + 1, None);
+        Ok(())
+    }
+
+    /// Ends the permits of a holder or passes them on, except those of the nodes that it may still have mapped.
+    pub fn release(&self, table: &Table, holder: u64) {
+        let (mut state, mut unused) = (lock(&self.state), Vec::new());
+        for (identity, permit) in &mut state.permits {
+            if permit.holder == holder && !permit.is_in_use(table) && !permit.pass_on(table) {
+                unused.push(*identity);
+            }
+        }
+        unused.into_iter().for_each(|identity| self.end(&mut state, identity));
     }
 
     fn begin(self: &Arc<Self>, identity: Identity, permit: Permit) -> Result<()> {

@@ -293,12 +293,12 @@ impl Table {
         entry.map(|entry| entry.value.clone()).ok_or(Errno::IO)
     }
 
-    /// Whether a holder has an opening of a node with O_RDWR.
-    pub(super) fn can_map(&self, holder: u64, node: u64) -> bool {
+    /// Whether a holder has an opening of a node with O_RDWR, apart from some.
+    pub(super) fn can_map(&self, holder: u64, node: u64, except: &[u64]) -> bool {
         let is_for_both = |it: &Opening| fcntl_getfl(&it.file).is_ok_and(|flags| flags.contains(OFlags::RDWR));
         let inner = lock(&self.inner);
-        let mut held = inner.openings.values().filter(|it| it.holds.contains_key(&holder));
-        held.any(|it| it.value.node == node && is_for_both(&it.value))
+        let mut held = inner.openings.iter().filter(|(_, it)| it.holds.contains_key(&holder));
+        held.any(|(number, it)| it.value.node == node && !except.contains(number) && is_for_both(&it.value))
     }
 
     pub(super) fn records(&self, of: RecordsOf) -> Option<Arc<OwnedFd>> {

@@ -2,6 +2,7 @@
 
 use super::{Apart, OWN, does};
 use crate::support::agent::Agent;
+use dunlin_lab::harness::request;
 use std::time::Duration;
 
 /// Long enough for a command that need not wait.
@@ -41,6 +42,42 @@ fn a_second_node_waits_until_the_first_has_let_go() {
         assert!(!agents[to].answer().contains("Error"));
         assert_eq!(agents[to].ask("pages[0]"), (2 * step + 3).to_string());
     }
+}
+
+#[test]
+fn a_permit_follows_its_process_past_those_that_wait() {
+    let (it, [mut mover, mut away]) = with_agents("root-permits-follow", ["n1", "n3"]);
+    does(&mut mover, &[MAPS]);
+    waits(&mut away);
+    for node in ["n2", "n1", "n2"] {
+        it.lab.move_process(mover.pid, node);
+        assert_eq!(away.answer_within(A_WHILE), None, "on {node}");
+        does(&mut mover, &["pages[0] += 1"]);
+    }
+    let refused = format!("{:?}", it.lab.move_as(request(mover.pid, "n3")).unwrap_err());
+    assert!(refused.contains("waits to map the file"), "{refused}");
+    does(&mut mover, &[UNMAPS]);
+    assert!(!away.answer().contains("Error"));
+    it.lab.move_process(mover.pid, "n1");
+    waits(&mut mover);
+    it.lab.move_process(away.pid, "n2");
+    assert_eq!(mover.answer_within(A_WHILE), None);
+    assert_eq!(away.ask("pages[0]"), "5");
+}
+
+#[test]
+fn a_process_does_not_bring_a_file_home_that_another_node_has_mapped() {
+    let (it, [mut opener, mut mapper]) = with_agents("root-permits-return", ["n2", "n3"]);
+    does(&mut mapper, &[MAPS]);
+    does(&mut opener, &["fd = os.open('pages', os.O_RDWR)"]);
+    for next in ["n3", "n2"] {
+        let refused = format!("{:?}", it.lab.move_as(request(opener.pid, "n1")).unwrap_err());
+        assert!(refused.contains("another node has it mapped"), "{refused}");
+        it.lab.move_process(opener.pid, next);
+    }
+    does(&mut mapper, &[UNMAPS]);
+    it.lab.move_process(opener.pid, "n1");
+    assert_eq!(opener.ask("mmap.mmap(fd, 0)[0]"), "1");
 }
 
 #[test]

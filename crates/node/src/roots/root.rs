@@ -113,7 +113,11 @@ impl FileRoot for Root {
 
     fn find(&self, number: u64, path: &[u8]) -> io::Result<OwnedFd> {
         match &self.view {
-            Some(view) => view.mounted.find(self.link()?, number, path),
+            Some(view) => {
+                self.link()?
+                    .tell(&Order::CheckUnawaited(view.mounted.node, number), None)?;
+                view.mounted.find(self.link()?, number, path)
+            }
             None => self.link()?.reclaim(&Order::ReclaimNode(number)),
         }
     }
@@ -165,5 +169,14 @@ impl FileRoot for Root {
     fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()> {
         let (view, link) = self.in_view()?;
         view.mounted.share_offset(link, description, is_newer)
+    }
+
+    fn take_permit(&self, from: Slot, number: u64, descriptions: Vec<u64>, maps: bool) -> io::Result<()> {
+        let order = match (&self.view, descriptions.first()) {
+            (None, _) => Order::AdmitMapper(from, number, descriptions, maps),
+            (Some(view), Some(opening)) if maps => Order::ReservePermit(view.mounted.node, *opening),
+            (Some(_), _) => return Ok(()),
+        };
+        self.link()?.tell(&order, None)
     }
 }

@@ -69,6 +69,9 @@ impl FileError {
             }
             FileError::Apart(apart) => apart.hint(),
             FileError::OldSource => "upgrade dunlin on the source; its programs run on meanwhile",
+            FileError::Unserved(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                "a process on the destination waits to map the file; end it, or choose another node"
+            }
             FileError::Unserved(_) => {
                 "see whether that node answers; `dunlin move --leave-files` gives the program the files of its destination"
             }

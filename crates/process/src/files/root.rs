@@ -66,4 +66,7 @@ pub trait FileRoot: std::fmt::Debug {
     fn of_node(&self, node: Slot) -> io::Result<Arc<dyn FileRoot>>;
     /// In a view: a description uses the offset of the one that it stands for. That first gets its offset, if it `is_newer`.
     fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()>;
+    /// Processes arrive from a node with these descriptions of a file, all with O_RDWR. With `maps`, they have it mapped so.
+    /// Fails with `ResourceBusy` if two nodes could then write to its pages.
+    fn take_permit(&self, from: Slot, number: u64, descriptions: Vec<u64>, maps: bool) -> io::Result<()>;
 }

@@ -73,6 +73,9 @@ impl RebuiltArrival {
         site.load(&mut all, sockets)?;
         let holdings: Vec<_> = site.blanks.iter().map(Blank::holding).collect();
         prepared.refresh.finish(site.destination.nest.root(), &holdings)?;
+        if let Some(root) = &site.file_root {
+            dunlin_process::caches::take_permits(root, site.id.source, &holdings)?;
+        }
         steps::mark("caches of files");
         let drains_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());
         let mut spaces = site.paging.serve(drains_now).map_err(during(UNSERVED))?;
