@@ -11,6 +11,7 @@
 pub mod abandoned;
 mod ahead;
 mod aim;
+mod databases;
 pub(crate) mod descriptors;
 mod file_pages;
 mod first_stop;
@@ -98,6 +99,8 @@ pub struct Source {
     unlike: Option<Machine>,
     /// Whether it has the files of another node.
     is_in_view: bool,
+    /// Those that it had open for the plan.
+    databases: Option<databases::Databases>,
 }
 
 /// What was read about a process while it ran.
@@ -110,6 +113,7 @@ struct Observed {
     tids: BTreeMap<i32, Pid>,
     traits: Traits,
     resident_bytes: u64,
+    databases: Option<databases::Databases>,
     pagemap: File,
 }
 
@@ -215,7 +219,8 @@ impl Source {
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
             add_mapped(&owner, &space, &[], &mut files.nameless, met, &mut obstacles)?;
             let stat = dir.stat()?;
-            let observed = Observed {
+            let mut observed = Observed {
+                databases: None,
                 files,
                 origin: origin.unwrap_or_default(),
                 tids: read_tids(pid, host, &dir, &status, around, &mut obstacles)?,
@@ -228,6 +233,16 @@ impl Source {
             };
             obstacles.extend(rights::of_root_directory(pid, &dir, &status, &observed.traits.root));
             obstacles.extend(tasks::cannot_execute(pid, &observed.traits, stat.flags));
+            let process = databases::Process {
+                pid,
+                dir: &dir,
+                memory: &memory,
+                listing: &observed.listing,
+                space: &observed.space,
+                files: &observed.files,
+                root: &observed.traits.root,
+            };
+            observed.databases = process.databases(None, &mut obstacles);
             if obstacles.is_empty() {
                 Ok(observed)
             } else {
@@ -282,6 +297,7 @@ impl Source {
             vdso_code,
             first_sp,
             unlike: None,
+            databases: observed.databases,
             is_in_view: around.files.view().is_some(),
         };
         source.plan.image.threads = source.tids.values().copied().map(placeholder).collect();

@@ -23,6 +23,7 @@ pub mod registers;
 pub(crate) mod restart;
 pub mod shim;
 pub mod sleep;
+pub(crate) mod stat_shim;
 pub(crate) mod stop;
 pub mod trap;
 pub(crate) mod waker;

@@ -2,6 +2,7 @@
 
 mod buffers;
 mod caches;
+mod databases;
 mod deaths;
 mod labs;
 mod locks;

@@ -1,8 +1,7 @@
 //! Finds mapped files of the file root that cannot be used from another node.
 //!
 //! Each node has its own copy of a mapped page. So a mapping must not leave behind a process that writes to the file, or
-//! that is to see what is written through the mapping. A mapped file with a record lock may be that of SQLite, which tells files
-//! apart by their device number. A move changes that.
+//! that is to see what is written through the mapping. A mapping is made anew, so it loses the locks of its description.
 
 use crate::files::identify;
 use crate::obstacle;
@@ -52,10 +51,9 @@ pub(super) fn look(
                 ),
                 "move the whole tree (--tree), or end that process",
             ),
-            None if writable && has_record_lock(&link) => (
-                "it is mapped for writing and locked, as by SQLite in WAL mode, which would take it for another file after a move"
-                    .into(),
-                "keep the program on this node, or use a mode without a mapped file (SQLite: journal_mode=DELETE)",
+            None if writable && has_record_lock(&link) && !around.moving.iter().any(|host| has_open(*host, &link)) => (
+                "it is locked and has no descriptor, and a lock that only a mapping keeps would be lost".into(),
+                "keep the program on this node, or let it keep the file open",
             ),
             None if writable && !around.may_split() => (
                 "it is mapped for writing, and a program that is to map it here later would have to wait".into(),
@@ -78,4 +76,10 @@ fn has_record_lock(link: &Path) -> bool {
     };
     let opened = rustix::fs::open(link, OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty());
     opened.is_ok_and(|file| description_locks::test(file.as_fd(), whole).is_ok_and(|found| found.write.is_some()))
+}
+
+fn has_open(host: i32, link: &Path) -> bool {
+    let (dir, file) = (ProcDir::process(host), identify(link));
+    let mut numbers = dir.numbers("fd").into_iter().flatten();
+    numbers.any(|number| identify(dir.path(&format!("fd/{number}"))) == file)
 }

@@ -17,10 +17,10 @@ use std::fs::File;
 use std::io;
 use std::time::{Duration, Instant};
 
-const PROT_READ_EXEC: u64 = 5;
+pub(super) const PROT_READ_EXEC: u64 = 5;
 /// MAP_PRIVATE, MAP_ANONYMOUS and MAP_FIXED_NOREPLACE.
-const MAP_FLAGS: u64 = 0x10_0022;
-const MADV_POPULATE_READ: u64 = 22;
+pub(super) const MAP_FLAGS: u64 = 0x10_0022;
+pub(super) const MADV_POPULATE_READ: u64 = 22;
 /// How many bytes of a mapping are searched for call sites, and in how many mappings.
 const MAX_CODE_BYTES: u64 = 16 << 20;
 const MAX_SEARCHED: usize = 4;
@@ -39,11 +39,7 @@ impl Code {
     fn read(host: i32) -> io::Result<Code> {
         let memory = vmcopy::open_mem_writable(host)?;
         let mappings = maps::parse(&ProcDir::process(host).bytes("maps")?)?;
-        // A program without a C library may be linked statically.
-        let is_static = !mappings.iter().any(is_c_library);
-        let is_searched = |m: &&Mapping| m.execute && !m.shared && m.has_file() && (is_static || is_c_library(m));
-        let mut searched = mappings.iter().filter(is_searched).take(MAX_SEARCHED);
-        let sites = searched.find_map(|m| sites::find(&content(&memory, m, MAX_CODE_BYTES)?, m.start));
+        let sites = search_c_library(&memory, &mappings, sites::find);
         Ok(Code {
             sites: sites.unwrap_or_default(),
             memory,
@@ -170,13 +166,26 @@ fn may_be_in_call(thread: &ProcDir) -> bool {
     }
 }
 
+/// The first result of `find` for the code of the C library, which it gets with its address.
+pub(super) fn search_c_library<T>(
+    memory: &File,
+    mappings: &[Mapping],
+    find: impl Fn(&[u8], u64) -> Option<T>,
+) -> Option<T> {
+    // A program without a C library may be linked statically.
+    let is_static = !mappings.iter().any(is_c_library);
+    let is_searched = |m: &&Mapping| m.execute && !m.shared && m.has_file() && (is_static || is_c_library(m));
+    let mut searched = mappings.iter().filter(is_searched).take(MAX_SEARCHED);
+    searched.find_map(|m| find(&content(memory, m, MAX_CODE_BYTES)?, m.start))
+}
+
 fn is_c_library(mapping: &Mapping) -> bool {
     let file = mapping.name.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     let names = ["libc.so", "libc-2.", "libpthread", "ld-musl"];
     names.iter().any(|name| file.starts_with(name.as_bytes()))
 }
 
-fn content(memory: &File, mapping: &Mapping, max_bytes: u64) -> Option<Vec<u8>> {
+pub(super) fn content(memory: &File, mapping: &Mapping, max_bytes: u64) -> Option<Vec<u8>> {
     let mut bytes = vec![0; mapping.length().min(max_bytes) as usize];
     vmcopy::read(memory, mapping.start, &mut bytes).ok().map(|()| bytes)
 }
@@ -184,7 +193,7 @@ fn content(memory: &File, mapping: &Mapping, max_bytes: u64) -> Option<Vec<u8>> 
 /// Free pages within reach of an address, the best first. None is in the way of the heap or right below the stack.
 ///
 /// A program may count on a hole that it has made. It is least likely to have made a large gap above its libraries.
-fn free_pages(mappings: &[Mapping], near: u64) -> Vec<u64> {
+pub(super) fn free_pages(mappings: &[Mapping], near: u64) -> Vec<u64> {
     const LARGE_GAP: u64 = 16 << 20;
     let lowest = mappings.first().and_then(|first| first.start.checked_sub(PAGE));
     let mut pages = Vec::from_iter(lowest.map(|page| (false, page)));

@@ -10,7 +10,7 @@ use crate::capture::freeze::Frozen;
 use crate::capture::freeze::children::{children, note_late_end};
 use crate::capture::questions::{ProcessQuestions, ThreadAnswers, ThreadQuestions};
 use crate::capture::threads::{FrozenThread, ThreadAttributes};
-use crate::capture::{mapped, read_traits, shared, threads};
+use crate::capture::{databases, mapped, read_traits, shared, threads};
 use crate::confinement::{filters, landlock, own_namespaces};
 use crate::descriptors::met::Met;
 use crate::error::CaptureError;
@@ -156,7 +156,7 @@ impl Frozen {
         steps::mark("signals");
         let mut obstacles = Vec::new();
         obstacles.extend(confined.map(|tid| landlock::refused(self.source.pid, tid)));
-        let space = self.space_now(process.brk, around, &mut obstacles)?;
+        let mut space = self.space_now(process.brk, around, &mut obstacles)?;
         let planned = rings(&self.source.plan.image.space.mappings);
         if space.as_ref().is_some_and(|now| rings(&now.mappings).ne(planned)) {
             return Err(CaptureError::Changed("it has made or destroyed an AIO context"));
@@ -185,6 +185,22 @@ impl Frozen {
         let (pid, dir) = (self.source.pid, &self.source.dir);
         let traits = read_traits(pid, dir, &self.status, &process, &around.files, &mut obstacles)?;
         steps::mark("traits");
+        let (planned, source) = (self.source.databases.take(), &self.source);
+        let user = databases::Process {
+            pid,
+            dir,
+            memory: &source.memory,
+            listing: &source.listing,
+            space: space.as_ref().unwrap_or(&source.plan.image.space),
+            files: files.as_ref().unwrap_or(&source.plan.image.files),
+            root: &traits.root,
+        };
+        if let Some(databases) = user.databases(planned, &mut obstacles).filter(|_| obstacles.is_empty()) {
+            if user.keep(&databases, self.leader()?, &source.foothold)? {
+                space = self.space_now(process.brk, around, &mut obstacles)?.or(space);
+            }
+            steps::mark("databases");
+        }
         if !obstacles.is_empty() {
             return Err(CaptureError::Obstacles(obstacles));
         }
