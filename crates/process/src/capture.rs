@@ -188,9 +188,9 @@ impl Source {
         // The program runs, so anything may disappear while we look at it. In that case, the foothold must be removed.
         let look = |met: &mut Met| -> Result<Observed, CaptureError> {
             let mut obstacles = Vec::new();
-            let listing = space::listing(&dir)?;
+            let mut listing = space::listing(&dir)?;
             let layout = dir.stat()?.layout;
-            let space = space::read(
+            let mut space = space::read(
                 pid,
                 &dir,
                 &around.files,
@@ -218,6 +218,9 @@ impl Source {
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
             add_mapped(&owner, &space, &[], &mut files.nameless, met, &mut obstacles)?;
+            space::drop_vanished(&mut space, &mut listing, |id| {
+                files.nameless.iter().any(|file| file.id == id)
+            });
             let stat = dir.stat()?;
             let mut observed = Observed {
                 databases: None,

@@ -98,7 +98,16 @@ pub fn read(
         if inside || Foothold::is_arena(mapping) || origin::is_part(mapping) || mapping.name == b"[vsyscall]" {
             continue;
         }
-        match classify(dir, mapping, flags, segment_of, &mut files)? {
+        let kind = match classify(dir, mapping, flags, segment_of, &mut files) {
+            // The running program has unmapped it. No file is found for it, so the plan leaves it out.
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound && mapping.shared && mapping.name.ends_with(DELETED) =>
+            {
+                Ok(carried_file(mapping, flags))
+            }
+            kind => kind?,
+        };
+        match kind {
             Ok(kind) => mappings.push(portable(mapping, flags, kind)),
             Err((why, hint)) => {
                 obstacles.push(obstacle::mapping(
@@ -217,11 +226,7 @@ fn classify(
         )),
         _ if system_v::is(mapping) => system_v::classify(dir, mapping)?,
         _ if files.is_served(dir, mapping)? => files.mapping(dir, mapping, has(b"mw"))?,
-        _ if mapping.shared && is_carried_file(dir, mapping)? => Ok(MappingKind::CarriedFile {
-            file: file_id(mapping),
-            offset: mapping.offset,
-            writable: has(b"mw"),
-        }),
+        _ if mapping.shared && is_carried_file(dir, mapping)? => Ok(carried_file(mapping, flags)),
         name if mapping.shared && (name.ends_with(DELETED) || is_silly(name, mapping.inode)) => Err((
             "it is shared, and its file has lost the name by which it was opened",
             "restart the program, so that it maps the file that is there now",
@@ -233,6 +238,22 @@ fn classify(
         name if !name.starts_with(b"/") => Err(("it is of an unknown kind", "please report it")),
         _ => files.mapping(dir, mapping, has(b"mw"))?,
     })
+}
+
+fn carried_file(mapping: &maps::Mapping, flags: &VmFlags) -> MappingKind {
+    MappingKind::CarriedFile {
+        file: file_id(mapping),
+        offset: mapping.offset,
+        writable: flags.contains(b"mw"),
+    }
+}
+
+/// Takes the mappings out of a plan whose files were gone when they were to be read. They leave the listing too, so the
+/// freeze notices one that has come back.
+pub fn drop_vanished(space: &mut Space, listing: &mut Vec<(maps::Mapping, VmFlags)>, is_read: impl Fn(FileId) -> bool) {
+    let is_gone = |it: &mut Mapping| matches!(it.kind, MappingKind::CarriedFile { file, .. } if !is_read(file));
+    let gone = Vec::from_iter(space.mappings.extract_if(.., is_gone).map(|it| it.start));
+    listing.retain(|(it, _)| gone.binary_search(&it.start).is_err());
 }
 
 /// The file of a mapping, by which the other processes of a move know it.

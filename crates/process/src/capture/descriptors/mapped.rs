@@ -30,7 +30,11 @@ pub(crate) fn add_mapped(
         let link = dir.path(&mapping.map_or("exe".into(), |it| format!("map_files/{:x}-{:x}", it.start, it.end)));
         let how = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK;
         // Only root may follow this link.
-        let path = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let path = match rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
+            // The running program has unmapped it.
+            Err(rustix::io::Errno::NOENT) if mapping.is_some() => continue,
+            path => path?,
+        };
         let open = || Ok(rustix::fs::open(proc_fd(&path), how, Mode::empty())?);
         let fd = with_access(owner.around, open, is_denied)?;
         let glimpse = Glimpse::of(&own_dir, fd.as_raw_fd())?.ok_or(io::ErrorKind::NotFound)?;
