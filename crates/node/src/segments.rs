@@ -145,7 +145,7 @@ impl Sharing {
         let engine = Segments::start(here, Arc::new(daemon))?;
         let (shm, table) = (Arc::new(NestShm::of(&nest)?), Arc::<Table>::default());
         let programs = Arc::new(Programs::new(basics, engine.clone(), shm.clone(), table.clone(), alarm));
-        let gate = Arc::new(Gate::restore(&nest, programs.clone())?);
+        let gate = Arc::new(Gate::restore(&nest, &shm, programs.clone())?);
         Ok(Arc::new(Sharing {
             names: Arc::new(Names::restore(basics, shm.clone(), table.clone(), gate.clone())?),
             here,

@@ -1,8 +1,7 @@
 //! Makes threads wait that open or read a file, and reports those that have read or written it. See fanotify(7). Needs
 //! CAP_SYS_ADMIN.
 //!
-//! The kernel has no event before a write to a tmpfs. Since Linux 6.14, a read may not wait if its file was opened before the
-//! watch began.
+//! The kernel has no event before a write to a tmpfs.
 
 use crate::check;
 use std::fs::File;
@@ -81,6 +80,19 @@ impl AccessWatch {
     /// Begins or ends the watch of a file. Threads wait only with `blocks`.
     pub fn set(&self, file: &File, is_watched: bool, blocks: bool) -> io::Result<()> {
         self.mark(change(is_watched), if blocks { BEFORE | AFTER } else { AFTER }, file)
+    }
+
+    /// Lets later watches of other groups hold up each read on the file system of `directory`. This group gets no event.
+    ///
+    /// Since Linux 6.14, open(2) decides whether the reads of a description can wait. They can if a mark has that event,
+    /// even as one to be ignored.
+    pub fn expect_watches(&self, directory: impl AsFd) -> io::Result<()> {
+        let ignoring = libc::FAN_MARK_IGNORED_MASK | libc::FAN_MARK_IGNORED_SURV_MODIFY;
+        self.mark(
+            libc::FAN_MARK_ADD | libc::FAN_MARK_FILESYSTEM | ignoring,
+            libc::FAN_ACCESS_PERM,
+            directory,
+        )
     }
 
     /// Begins or ends a watch at which only those threads wait that open the file.

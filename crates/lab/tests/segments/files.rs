@@ -93,6 +93,32 @@ fn a_placeholder_is_never_read_as_zeros() {
 }
 
 #[test]
+fn an_old_descriptor_and_cp_find_no_holes_where_another_node_writes() {
+    let (lab, workshop) = set_up("files-holes");
+    let [mut one, mut two, _] = agents(&lab, &workshop);
+    run(
+        &mut one,
+        "n = 512 << 12; m = shm_create('/a', n); m[:] = b'x' * n; fd = os.open('/dev/shm/a', 0)",
+    );
+    lists(&lab, &mut two, "['a']");
+    run(
+        &mut two,
+        "m = mapped(os.open('/dev/shm/a', os.O_RDWR)); m[0] = ord('y')",
+    );
+    assert_eq!(one.ask("os.pread(fd, 2, 0)"), "b'yx'");
+    two.send("while m[1] == ord('x'): m[::4096] = b'y' * 512; time.sleep(0.005)");
+    let copy = workshop.path("copy").display().to_string();
+    for _ in 0..2 {
+        assert_eq!(
+            one.ask(&format!("sh('cp a {copy}'), open('{copy}', 'rb').read().count(0)")),
+            "('', 0)"
+        );
+    }
+    run(&mut one, "m[1] = 0");
+    assert_eq!(two.answer(), "done");
+}
+
+#[test]
 fn reads_see_what_another_node_writes_to_its_mapping() {
     let (lab, workshop) = set_up("files-read");
     let [mut one, mut two, mut three] = agents(&lab, &workshop);

@@ -3,7 +3,7 @@
 //!
 //! Only those files are watched. Init keeps the fanotify group, so threads wait while there is no daemon.
 
-use super::nest_shm::Opened;
+use super::nest_shm::{NestShm, Opened};
 use super::programs::Programs;
 use super::records::KeptGate;
 use crate::calls::Crew;
@@ -20,14 +20,16 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsFd;
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{RecvTimeoutError, Sender, TryRecvError, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How many threads of one user may wait. Each takes a descriptor of the daemon. Further calls fail.
 const MAX_WAITING: usize = 1024;
 /// How long pages stay for a read that was allowed.
-const READ_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const READ_WITHIN: Duration = Duration::from_secs(5);
+/// How long all pages stay for a thread that has opened a file, and has not read yet.
+pub(super) const LOOKS_WITHIN: Duration = Duration::from_millis(250);
 
 pub(super) struct Gate {
     programs: Arc<Programs>,
@@ -84,7 +86,7 @@ struct Servers {
 }
 
 impl Gate {
-    pub(super) fn restore(nest: &Nest, programs: Arc<Programs>) -> io::Result<Gate> {
+    pub(super) fn restore(nest: &Nest, shm: &NestShm, programs: Arc<Programs>) -> io::Result<Gate> {
         let shelf = nest.shelf::<KeptGate>();
         let group = match shelf.get("group")?.and_then(|mut entry| entry.fds.pop()) {
             Some(kept) => Some(AccessWatch::take_up(kept)),
@@ -100,6 +102,12 @@ impl Gate {
         let blocks = group.as_ref().is_some_and(|group| group.can_block(any));
         if !blocks {
             tracing::warn!("fanotify cannot make programs wait, so /dev/shm does not list the files of other nodes");
+        } else if shelf.get("expecting")?.is_none() {
+            let directory = File::open(shm.path(b"."))?;
+            match AccessWatch::new().and_then(|group| group.expect_watches(directory).map(|()| group)) {
+                Ok(group) => shelf.keep("expecting", &KeptGate {}, &[group.as_fd()])?,
+                Err(error) => tracing::warn!(%error, "a descriptor that is older than its segment can read zeros"),
+            }
         }
         Ok(Gate {
             programs,
@@ -129,13 +137,17 @@ impl Gate {
         let _ = self.group.as_ref().map(|group| group.set(file, false, self.blocks));
     }
 
-    /// Lets a thread read, and waits until it has. After [`READ_WITHIN`], the read counts as one past the gate.
-    pub(super) fn let_read(&self, waiter: &Waiter) {
+    /// Lets a thread go on, and waits for its next event. After `patience`, a read counts as one past the gate.
+    pub(super) fn let_read(&self, waiter: &Waiter, patience: Duration) {
         let (reading, end) = channel();
         lock(&self.readers).insert(waiter.access.tid, reading);
         waiter.allow();
-        if end.recv_timeout(READ_WITHIN) == Err(RecvTimeoutError::Timeout) {
-            lock(&self.readers).remove(&waiter.access.tid);
+        if end.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
+            // The entry may be that of the thread's next read by now.
+            let mut readers = lock(&self.readers);
+            if end.try_recv() == Err(TryRecvError::Empty) {
+                readers.remove(&waiter.access.tid);
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 //! A read waits until its pages are here. A write cannot be made to wait. So a thread that opens the file for writing waits
 //! until the segment has ended on this node, and the file is an ordinary one.
 
-use super::gate::{Intent, Waiter, intent_of};
+use super::gate::{Intent, LOOKS_WITHIN, READ_WITHIN, Waiter, intent_of};
 use super::names::lookup::{FindMemory, FoundMemory, MemoryKey};
 use super::nest_shm::{Name, describe};
 use super::records::{KeptSegment, Stage};
@@ -245,10 +245,14 @@ impl Sharing {
         }
         // A reader can hold up the writers of other nodes. So it must have their rights.
         let rights = || self.shm.file_rights(waiter.access.tid);
-        if let (Intent::Read(_), Some(name)) = (intent, &record.name)
-            && !rights().is_ok_and(|rights| name.admits(&rights))
-            && self.users_elsewhere(segment) == Some(SegmentUsers::Mappings)
-        {
+        let may_pin = || {
+            record
+                .name
+                .as_ref()
+                .is_none_or(|name| rights().is_ok_and(|rights| name.admits(&rights)))
+        };
+        let is_mapped_elsewhere = || self.users_elsewhere(segment) == Some(SegmentUsers::Mappings);
+        if matches!(intent, Intent::Read(_)) && !may_pin() && is_mapped_elsewhere() {
             return Err("another node has it mapped; hint: the user needs the permission to write it");
         }
         if !self.keeps(segment) {
@@ -259,10 +263,22 @@ impl Sharing {
                 let pages = bytes.start / PAGE..bytes.end.min(record.bytes).div_ceil(PAGE);
                 let read = self
                     .engine
-                    .with_pages(segment, pages, PATIENCE, || self.gate.let_read(waiter));
+                    .with_pages(segment, pages, PATIENCE, || self.gate.let_read(waiter, READ_WITHIN));
                 return Ok(read.is_some());
             }
-            Intent::OpenToRead => self.fetch_copy(waiter, record)?,
+            Intent::OpenToRead => {
+                self.fetch_copy(waiter, record)?;
+                // cp(1) calls fstat(2) next. If pages have left again by then, it takes them for holes and skips them.
+                if may_pin() && is_mapped_elsewhere() {
+                    let open = || self.keeps(segment).then(|| self.gate.let_read(waiter, LOOKS_WITHIN));
+                    let pages = 0..record.bytes.div_ceil(PAGE);
+                    return Ok(self
+                        .engine
+                        .with_pages(segment, pages, PATIENCE, open)
+                        .flatten()
+                        .is_some());
+                }
+            }
             Intent::Read(_) | Intent::OpenToMap | Intent::OpenToUpdate | Intent::OpenToWrite => {}
         }
         let is_kept = self.keeps(segment);
