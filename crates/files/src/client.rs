@@ -87,6 +87,8 @@ struct Handle {
     is_uncached: bool,
     /// Whether the server has let this node map the file for writing.
     is_permitted: bool,
+    /// Whether an exclusive lock needs the permit. `None` until the first one.
+    is_lock_table: Option<bool>,
     offset: Option<Arc<offsets::SharedOffset>>,
 }
 

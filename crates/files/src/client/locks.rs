@@ -122,6 +122,9 @@ impl View {
         {
             return Ok(FileAnswer::Done);
         }
+        if asked.owner.is_some() && asked.lock.write == Some(true) {
+            self.await_permit_to_lock(asked.caller, asked.node, asked.handle)?;
+        }
         let (began, mut pause, mut is_last) = (Instant::now(), SHORTEST_PAUSE, false);
         loop {
             let was_closing = lock(&locks.state).closing > 0;

@@ -71,6 +71,24 @@ fn a_file_that_is_only_read_ahead_or_mapped_privately_needs_no_permit() {
 }
 
 #[test]
+fn a_lock_table_is_not_locked_by_a_node_that_cannot_map_it() {
+    const LOCKS: &str = "fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1)";
+    let (_it, [mut home, mut away]) = with_agents("root-permits-lock", ["n1", "n2"]);
+    for (name, is_table) in [("base-shm", true), ("lock.mdb", true), ("base", false)] {
+        let opens = format!("import fcntl; file = open('{name}', 'w+b')");
+        does(&mut home, &[&opens]);
+        does(&mut away, &[&opens]);
+        away.send(LOCKS);
+        if is_table {
+            assert_eq!(away.answer_within(A_WHILE), None, "{name}");
+            does(&mut home, &[LOCKS, "file.close()"]);
+        }
+        assert!(!away.answer().contains("Error"), "{name}");
+        does(&mut away, &["file.close()"]);
+    }
+}
+
+#[test]
 fn sqlite_in_wal_mode_loses_no_commit_of_three_nodes() {
     const COUNTS: &str = "import sqlite3, time
 for _ in range(40):
