@@ -117,6 +117,23 @@ fn a_connection_that_is_half_closed_goes_on_in_the_other_direction() {
 }
 
 #[test]
+fn a_peer_does_not_hear_a_muted_connection() {
+    let lab = Lab::up("conn-muted", &Options::default());
+    let workshop = crate::support::Workshop::new("conn-muted");
+    let (mut agent, _run) = Agent::start(&lab, &workshop, "both");
+    let inside = lab.layout().inside().0;
+    agent.ask("door = socket.create_server(('', 8004))");
+    agent.ask(&format!("near = socket.create_connection(('{inside}', 8004))"));
+    agent.ask("far = door.accept()[0]");
+    let mark = |mark| format!("near.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, {mark})");
+    agent.ask(&mark(dunlin_sys::socket::tcp::MUTED));
+    assert_eq!(agent.ask("near.send(b'late')"), "4");
+    assert_eq!(agent.ask("__import__('select').select([far], [], [], 0.3)[0]"), "[]");
+    agent.ask(&mark(0));
+    assert_eq!(agent.ask("far.recv(100)"), "b'late'");
+}
+
+#[test]
 fn both_ends_of_a_connection_in_the_cluster_move_separately() {
     let lab = Lab::up("conn-inside", &Options::default());
     let workshop = crate::support::Workshop::new("conn-inside");

@@ -15,7 +15,7 @@ int nest_egress(struct __sk_buff *skb)
 {
   struct packet p;
   struct config *c = configuration();
-  if (!c)
+  if (!c || skb->mark == MUTED)
     return DROP;
   parse(skb, &p);
   if (!p.family)

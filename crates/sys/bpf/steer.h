@@ -7,6 +7,7 @@
 #include "bpf.h"
 
 #define NOWHERE 0xffff /* no hop */
+#define MUTED 0x64756e6d /* the mark of a connection's old copy, as in src/socket/tcp.rs */
 
 /* What the programs must know about their node: the only element of its table. */
 struct config {

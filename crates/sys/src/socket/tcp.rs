@@ -78,13 +78,21 @@ pub struct Connection {
 }
 
 /// How far the timestamps of a rebuilt connection are ahead of the captured ones, in milliseconds. Until the old socket
-/// is closed, its timers may still send an acknowledgement or unacknowledged data. Those segments have newer timestamps
+/// is muted, its timers may still send an acknowledgement or unacknowledged data. Those segments have newer timestamps
 /// than the captured one, by the time since the capture. A peer drops a segment whose timestamp is older than the
 /// newest that it has seen, so the new connection must be ahead of them. Too great a lead only makes the first measured
 /// round trip longer, by less than the second that the kernel assumes without a measurement.
 const CLOCK_LEAD_MILLIS: u32 = 250;
+/// The SO_MARK of a socket whose packets do not leave its nest. It is `MUTED` in bpf/steer.h.
+pub const MUTED: u32 = 0x6475_6e6d;
 
 impl Connection {
+    /// Whether the timers of the captured socket have something to send: its queue, or a delayed acknowledgement.
+    pub fn may_send(&self) -> bool {
+        let received_until = self.receive_from.wrapping_add(self.received.len() as u32);
+        self.state != State::Established || !self.sending.is_empty() || self.window[4] != received_until
+    }
+
     /// The timestamp with which the connection goes on elsewhere.
     pub(super) fn clock_ahead(&self) -> Option<u32> {
         self.timestamp
@@ -104,16 +112,34 @@ pub fn in_repair(socket: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(get_word(socket, TCP, TCP_REPAIR)? == 1)
 }
 
+/// Has the nest drop the packets of a socket in repair mode, until [`leave_repair`]. Repair mode does not stop its timers.
+///
+/// A socket that has a mark of its own is left as it is, because no later daemon could restore that.
+pub fn mute(socket: BorrowedFd<'_>) -> io::Result<()> {
+    Ok(replace_mark(socket, 0, MUTED).map(drop)?)
+}
+
+/// Returns whether the socket had the old mark.
+fn replace_mark(socket: BorrowedFd<'_>, old: u32, new: u32) -> Result<bool, Errno> {
+    let has_old = get_word(socket, SOL, libc::SO_MARK)? == old;
+    if has_old {
+        set_word(socket, SOL, libc::SO_MARK, new)?;
+    }
+    Ok(has_old)
+}
+
 /// Lets a socket go on where it is after [`enter_repair`]. Repair mode has cleared its SO_REUSEADDR, which is restored.
 /// `window` is that of the captured [`Connection`]; without it, the kernel asks the peer for its window.
 pub fn leave_repair(socket: BorrowedFd<'_>, reuse_address: bool, window: Option<[u32; 5]>) -> io::Result<()> {
     set_word(socket, TCP, TCP_REPAIR_QUEUE, NO_QUEUE)?;
-    let how = match window {
-        Some(window) => {
-            set_numbers(socket, TCP, TCP_REPAIR_WINDOW, &Window(window))?;
-            REPAIR_OFF_NO_PROBE
-        }
-        None => REPAIR_OFF,
+    let was_muted = replace_mark(socket, MUTED, 0)?;
+    if let Some(window) = window {
+        set_window(socket, window)?;
+    }
+    // The probe also repeats an acknowledgement that was dropped.
+    let how = match window.is_none() || was_muted {
+        true => REPAIR_OFF,
+        false => REPAIR_OFF_NO_PROBE,
     };
     set_word(socket, TCP, TCP_REPAIR, how)?;
     set_word(socket, SOL, libc::SO_REUSEADDR, u32::from(reuse_address))?;
@@ -319,5 +345,22 @@ mod tests {
         let reported = Window([next.wrapping_add(1000), send, largest, 0, next]);
         assert!(set_window(stream.as_fd(), reported.0).is_err());
         set_window(stream.as_fd(), reported.settable().0).unwrap();
+    }
+
+    #[test]
+    fn a_muted_connection_has_its_own_mark_after_an_abort() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        for (own, meanwhile) in [(0, MUTED), (7, 7)] {
+            let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let (socket, mark) = (stream.as_fd(), || get_word(stream.as_fd(), SOL, libc::SO_MARK).unwrap());
+            set_word(socket, SOL, libc::SO_MARK, own).unwrap();
+            enter_repair(socket).unwrap();
+            let captured = capture(socket).unwrap();
+            assert!(!captured.may_send());
+            mute(socket).unwrap();
+            assert_eq!(mark(), meanwhile);
+            leave_repair(socket, false, Some(captured.window)).unwrap();
+            assert_eq!(mark(), own);
+        }
     }
 }

@@ -183,6 +183,7 @@ impl Leaving {
             if !changed {
                 let mut portals = edge.portals(&self.held)?;
                 for (taken, frozen) in self.taken.iter().zip(&mut frozen) {
+                    taken.mute()?;
                     frozen.portals = portals.remove(&taken.look.port).unwrap_or_default();
                     if let SocketState::Listening { callers, .. } = &mut frozen.state {
                         *callers = self.callers.of(frozen.key);
@@ -244,6 +245,7 @@ impl Leaving {
                     info: None,
                     queued: 0,
                     window: None,
+                    may_send: false,
                 }),
                 Err(obstacle) => obstacles.push(*obstacle),
             }

@@ -31,6 +31,8 @@ pub(crate) struct Taken {
     /// The memory of its waiting datagrams, before they were read.
     pub(crate) queued: u32,
     pub(crate) window: Option<[u32; 5]>,
+    /// Whether its timers have something to send.
+    pub(crate) may_send: bool,
 }
 
 /// The result of checking a socket in the freeze: what must be known to read it.
@@ -70,6 +72,14 @@ impl Taken {
             self.info = Some(tcp::info(self.fd.as_fd()).map_err(&kernel)?);
         }
         Ok(())
+    }
+
+    /// Keeps the peer from hearing this copy of a captured connection, whose timestamps differ from those of the next.
+    pub(crate) fn mute(&self) -> Result<(), LeaveError> {
+        match self.may_send {
+            true => tcp::mute(self.fd.as_fd()).map_err(self.kernel()),
+            false => Ok(()),
+        }
     }
 
     /// Whether a packet has come in since it was captured.
@@ -145,7 +155,7 @@ impl Taken {
                 };
                 match captured {
                     Ok(connection) => {
-                        self.window = Some(connection.window);
+                        (self.window, self.may_send) = (Some(connection.window), connection.may_send());
                         SocketState::Connected(Box::new(to_image(connection)))
                     }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
