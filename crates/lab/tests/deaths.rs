@@ -1,6 +1,6 @@
 //! Nodes that die, or are cut off, while others depend on them.
 
-use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
+use crate::support::outside::{Outside, PYTHON, addresses, hears_more, no_connection_was_broken, nothing_was_broken};
 use crate::support::{Workshop, program};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ProcessRow;
@@ -216,6 +216,7 @@ fn connections_go_on_when_the_gateway_dies() {
     // From now on, the number of the port does not tell where the connections are.
     lab.move_process(server.pid, "n3");
     clients.iter_mut().for_each(hears_more);
+    nothing_was_broken(&lab);
     said(&lab.dunlin(&["lab", "off", "n1"]));
     let (v4, _) = lab.layout().outside();
     let has_address = |node: &str| {
@@ -232,7 +233,7 @@ fn connections_go_on_when_the_gateway_dies() {
         let words = client.last_words();
         assert!(words.contains(" same,"), "{words}");
     }
-    nothing_was_broken(&lab);
+    no_connection_was_broken(&lab);
 }
 
 #[test]

@@ -81,12 +81,24 @@ pub fn addresses(lab: &Lab) -> [String; 2] {
 /// Checks the TCP counters of the outside host: no connection was reset or timed out, and no packet was wrong.
 #[track_caller]
 pub fn nothing_was_broken(lab: &Lab) {
+    no_connection_was_broken(lab);
+    none_is_counted(lab, &["PAWSEstab"]);
+}
+
+/// The same, but a packet may have been overtaken by a later one, as when its path changes.
+#[track_caller]
+pub fn no_connection_was_broken(lab: &Lab) {
+    none_is_counted(lab, &["EstabResets", "TCPAbortOnTimeout", "InErrs"]);
+}
+
+#[track_caller]
+fn none_is_counted(lab: &Lab, counts: &[&str]) {
     let output = lab
         .node("client")
         .exec(&[PYTHON, program("stream.py").to_str().unwrap(), "counters"]);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     eprintln!("{text}");
-    for count in ["EstabResets", "PAWSEstab", "TCPAbortOnTimeout", "InErrs"] {
+    for count in counts {
         let line = text
             .lines()
             .find(|line| line.starts_with(count))
