@@ -2,6 +2,7 @@
 
 use dunlin_cluster::lease::Beat;
 use dunlin_cluster::views::ViewMsg;
+use dunlin_files::volumes::steps::{CopyStep, Receipt};
 use dunlin_files::wire::{Changes, FileAnswer, FileRequest, Greeting};
 use dunlin_nest::deputy::messages::{RemoteCall, RemoteOperation};
 use dunlin_node::ipc::requests as ipc;
@@ -27,7 +28,7 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 /// A type of message: its parser, and what makes examples of it.
 type Message = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-const MESSAGES: [Message; 35] = [
+const MESSAGES: [Message; 37] = [
     (parse::<Hello>, examples_of::<Hello>),
     (parse::<Welcome>, examples_of::<Welcome>),
     (parse::<JoinRequest>, || vec![encode(&join_request())]),
@@ -65,6 +66,8 @@ const MESSAGES: [Message; 35] = [
     (parse::<Greeting>, examples_of::<Greeting>),
     (parse::<FileRequest>, examples_of::<FileRequest>),
     (parse::<FileAnswer>, examples_of::<FileAnswer>),
+    (parse::<CopyStep>, examples_of::<CopyStep>),
+    (parse::<Receipt>, examples_of::<Receipt>),
     (parse::<Changes>, examples_of::<Changes>),
 ];
 

@@ -38,6 +38,7 @@ mod table;
 mod terminal;
 mod text;
 mod top;
+mod volumes;
 mod web;
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
@@ -162,6 +163,8 @@ enum Command {
         #[arg(short = 'n', long, value_name = "LINES")]
         tail: Option<u64>,
     },
+    /// List the directories that move with their programs, or change them
+    Volumes(volumes::VolumesArgs),
     /// Send the programs of a node to the others, so that it can be stopped or repaired
     ///
     /// Ends with 0 only when nothing depends on the node any more: its memory, names, logs and the gateway have left too. What
@@ -393,6 +396,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Move(args) => moving::main(args, target),
         Command::CanMove(args) => moving::can_move(args, target),
         Command::Kill { signal, processes } => processes::kill(&processes, signal.unwrap_or(signals::TERM), target),
+        Command::Volumes(args) => volumes::volumes(args, target),
         Command::Stop { process, timeout } => stop::stop(&process, Duration::from_secs(timeout.into()), target),
         Command::Wait { process } => run::wait(&process, target),
         Command::Logs { process, follow, tail } => run::logs(&process, follow, tail, target),

@@ -13,8 +13,11 @@ pub fn warn(target: &Target) {
         return;
     }
     let hint = match &directories[..] {
-        [] => "no directory is shared; keep its data on NFS, or in a directory that `shared` in node.toml names".into(),
-        shared => format!("keep its data in a shared directory: {}", shared.join(", ")),
+        [] => "no directory is shared; keep its data in a volume (`run --volume`), or on NFS".into(),
+        shared => format!(
+            "keep its data in a volume, or in a shared directory: {}",
+            shared.join(", ")
+        ),
     };
     exit::say(&format!(
         "warning: each node has files of its own, and the programs of a drained node get those of their new nodes\nhint: {hint}"

@@ -53,6 +53,9 @@ pub struct RunArgs {
     /// Give it the files of the node on which it starts [default: those of the node that is asked]
     #[arg(long)]
     leave_files: bool,
+    /// Have this directory move with it, from disk to disk; it is made if it is missing (repeatable)
+    #[arg(long, value_name = "DIR", value_parser = crate::volumes::directory)]
+    volume: Vec<String>,
     /// Give it a name, which commands take in place of its PID
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -174,7 +177,7 @@ fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed>
     let detach = args.detach;
     let spec = spec(args, target.names_daemon())?;
     let limits = spec.limits;
-    if limits.is_set() || spec.restart.is_some() {
+    if limits.is_set() || spec.restart.is_some() || !spec.volumes.is_empty() {
         refuse_older_daemon(target)?;
     }
     // If the terminal is not ours, the program still gets one, but no input from us.
@@ -233,7 +236,7 @@ fn refuse_older_daemon(target: &Target) -> Result<(), Failed> {
     let why = "its dunlin is of an older version\nhint: upgrade it, and restart its daemon";
     Err(Failed::new(
         FAILED,
-        format!("node {name} knows neither limits nor services: {why}"),
+        format!("node {name} knows no limits, services or volumes: {why}"),
     ))
 }
 
@@ -289,6 +292,7 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             _ => Placement::Best(args.on),
         },
         takes_files: !args.leave_files,
+        volumes: args.volume,
         restart: args.restart.map(|when| match when {
             When::OnFailure => Restart::OnFailure,
             When::Always => Restart::Always,

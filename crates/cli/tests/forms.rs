@@ -72,6 +72,8 @@ const MESSAGES: [(&str, u32, &[Root]); 4] = [
             ("files/src/control.rs", "Order"),
             ("files/src/control.rs", "Fulfilled"),
             ("files/src/control.rs", "Wish"),
+            ("files/src/volumes/steps.rs", "CopyStep"),
+            ("files/src/volumes/steps.rs", "Receipt"),
         ],
     ),
 ];

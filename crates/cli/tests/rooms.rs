@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 37] = [
+const ROOMS: [&str; 38] = [
     "ticker",
     "watcher",
     "config",
@@ -29,6 +29,7 @@ const ROOMS: [&str; 37] = [
     "runs",
     "catalog",
     "admission",
+    "volumes",
     "directory",
     "calls",
     "signals",
@@ -54,7 +55,7 @@ const ROOMS: [&str; 37] = [
 const APART: &str = "removal";
 
 /// The parts of the daemon whose `impl` blocks are in at most [`MAX_FILES`] files.
-const PARTS: [&str; 22] = [
+const PARTS: [&str; 23] = [
     "Sharing",
     "Names",
     "Programs",
@@ -77,6 +78,7 @@ const PARTS: [&str; 22] = [
     "Destination",
     "Mover",
     "Recovery",
+    "Volumes",
 ];
 const MAX_FILES: usize = 5;
 

@@ -19,3 +19,4 @@ pub mod slices;
 pub mod succession;
 pub mod table;
 pub mod views;
+pub mod volumes;

@@ -3,12 +3,18 @@
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members};
 use dunlin_proto::register::{Instance, Register, Service};
+use dunlin_proto::volumes::{Volume, VolumeId};
 use serde::{Deserialize, Serialize};
+use std::path::Path;
 
 /// How many services a user other than root may have.
 pub const MAX_SERVICES_OF_USER: usize = 32;
 /// The size limit of all services together. Each vote stores and sends all of them. Users other than root get half.
 pub const MAX_SERVICE_BYTES: usize = 4 << 20;
+/// How many volumes a user other than root may have.
+pub const MAX_VOLUMES_OF_USER: usize = 16;
+/// How many there may be in all. Each node has a mount and threads for each. Users other than root get half.
+pub const MAX_VOLUMES: usize = 128;
 
 /// A change that one node asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,9 +31,15 @@ pub enum Amendment {
     Files(Instance, Slot),
     /// An instance is over, as was found under the table with this number. It has this successor, or none.
     Replace(Instance, u64, Option<Service>),
+    /// A new volume at this path.
+    AddVolume(String, Volume),
+    /// The owner ends this epoch of a volume. That node is the next owner, if it takes programs in.
+    PassVolume(VolumeId, u64, Slot),
+    /// A volume ends, unless this epoch is over.
+    ReleaseVolume(VolumeId, u64),
 }
 
-/// Why an [`Amendment::Add`] is not made.
+/// Why a service or a volume is not added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Objection {
     /// Another service has the name.
@@ -36,6 +48,10 @@ pub enum Objection {
     TooMany,
     /// The services would exceed [`MAX_SERVICE_BYTES`].
     TooLarge,
+    /// Another volume is at the path, above it or below it.
+    Overlap,
+    /// There would be more than [`MAX_VOLUMES_OF_USER`] or [`MAX_VOLUMES`].
+    TooManyVolumes,
 }
 
 impl Amendment {
@@ -81,9 +97,43 @@ impl Amendment {
                 let same = services.values_mut().filter(|it| it.instance == *old);
                 same.for_each(|it| it.clone_from(new));
             }
+            Amendment::AddVolume(path, new) => add_volume(register, path, new)?,
+            Amendment::PassVolume(id, epoch, to) => {
+                let is_it = |it: &&mut Volume| (it.id, it.epoch, it.owner) == (*id, *epoch, from);
+                if let Some(volume) = register.volumes.values_mut().find(is_it) {
+                    volume.epoch += 1;
+                    volume.owner = if crate::services::is_open(table, *to) {
+                        *to
+                    } else {
+                        from
+                    };
+                }
+            }
+            Amendment::ReleaseVolume(id, epoch) => register.volumes.retain(|_, it| (it.id, it.epoch) != (*id, *epoch)),
         }
         Ok(())
     }
+}
+
+/// The first of these paths that is at, above or below `path`.
+pub fn overlapping<'a>(mut others: impl Iterator<Item = &'a String>, path: &str) -> Option<&'a String> {
+    others.find(|other| Path::new(other).starts_with(path) || Path::new(path).starts_with(other))
+}
+
+fn add_volume(register: &mut Register, path: &str, new: &Volume) -> Result<(), Objection> {
+    let all = &mut register.volumes;
+    if all.values().any(|it| it.id == new.id) {
+        return Ok(());
+    }
+    if overlapping(all.keys(), path).is_some() {
+        return Err(Objection::Overlap);
+    }
+    let of_user = all.values().filter(|it| it.uid == new.uid).count();
+    if all.len() >= MAX_VOLUMES || new.uid != 0 && (all.len() >= MAX_VOLUMES / 2 || of_user >= MAX_VOLUMES_OF_USER) {
+        return Err(Objection::TooManyVolumes);
+    }
+    all.insert(path.into(), new.clone());
+    Ok(())
 }
 
 fn check_room(register: &Register, new: &Service) -> Result<(), Objection> {
@@ -100,6 +150,7 @@ fn check_room(register: &Register, new: &Service) -> Result<(), Objection> {
 pub(crate) fn tidy(register: &mut Register, nodes: &[ClusterNode]) {
     let find = |slot: &Slot| nodes.iter().find(|node| node.slot == *slot);
     register.drained.retain(|slot| find(slot).is_some());
+    register.volumes.retain(|_, it| find(&it.owner).is_some());
     register.off.retain(|slot| find(slot).is_some_and(|node| node.is_away));
     register
         .services

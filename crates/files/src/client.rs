@@ -21,12 +21,13 @@ mod surveys;
 mod transfers;
 mod upkeep;
 
-use crate::control::Expectation;
+pub(crate) use lanes::Route;
+
+use crate::control::{Expectation, FileSet};
 use crate::daemon::Daemon;
 use crate::wire::{EntryName, FileAnswer, FileCall, Grant, NodeAttributes, ROOT};
 use caches::Caches;
 use callers::Caller;
-use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use fuser::FopenFlags;
@@ -42,9 +43,9 @@ use std::time::Instant;
 /// How many threads read the kernel's requests. One of them never waits for the server.
 const READERS: usize = 4;
 
-/// The files of one other node.
+/// The files of one other node, or of a volume.
 pub(crate) struct View {
-    node: Slot,
+    set: FileSet,
     daemon: Arc<Daemon>,
     pub lanes: Lanes,
     /// How many readers wait for the server.
@@ -94,10 +95,10 @@ struct Handle {
 
 impl View {
     /// Answers the kernel on this FUSE device, until its file system is gone. `root` is the nest's root directory.
-    pub fn start(node: Slot, daemon: Arc<Daemon>, device: OwnedFd, root: OwnedFd) -> io::Result<Arc<View>> {
+    pub fn start(set: FileSet, daemon: Arc<Daemon>, device: OwnedFd, root: OwnedFd) -> io::Result<Arc<View>> {
         let view = Arc::new(View {
-            node,
-            lanes: Lanes::new(node, daemon.clone()),
+            set,
+            lanes: Lanes::new(set, daemon.clone()),
             daemon,
             busy: AtomicUsize::new(0),
             state: Mutex::default(),
@@ -113,12 +114,14 @@ impl View {
         let [served, kept, caching] = [(); 3].map(|()| view.clone());
         crate::spawn("view", move || {
             if let Err(error) = session.run() {
-                tracing::error!(%node, %error, "the files of this node are not shown any more");
+                tracing::error!(?set, %error, "these files are not shown any more");
             }
             served.end_upkeep();
         });
         crate::spawn("upkeep", move || kept.keep_up());
-        crate::spawn("follower", move || caching.keep_caches());
+        if let FileSet::Root(_) = set {
+            crate::spawn("follower", move || caching.keep_caches());
+        }
         Ok(view)
     }
 
@@ -146,6 +149,22 @@ impl View {
         }
         self.lanes.add_pin(path);
         Ok(())
+    }
+
+    /// See [`Order::Unpin`](crate::control::Order::Unpin).
+    pub fn unpin(&self, path: &[u8]) {
+        self.lanes.remove_pin(path);
+        let (mut names, mut state) = (Vec::from_iter(crate::names_of(path).map(<[u8]>::to_vec)), self.state());
+        let (name, step) = (names.pop(), |parent, name| state.pins.get(&(parent, name)).copied());
+        if let Some(((parent, name), _)) = names
+            .into_iter()
+            .try_fold(ROOT, step)
+            .zip(name)
+            .and_then(|at| state.pins.remove_entry(&at))
+        {
+            drop(state);
+            self.caches.expire(&EntryName { parent, name });
+        }
     }
 
     fn pin_one(&self, at: EntryName) -> Result<u64> {

@@ -6,6 +6,7 @@ use crate::wire::{EntryName, RangeLock};
 use dunlin_proto::form;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
+use dunlin_proto::volumes::{Standing, VolumeId};
 use dunlin_sys::fdpass;
 use dunlin_sys::rights::Rights;
 use serde::de::DeserializeOwned;
@@ -27,37 +28,59 @@ pub(crate) const IS_UNCACHED: u64 = 2;
 /// Other nodes use its offset.
 pub(crate) const SHARES_OFFSET: u64 = 4;
 
-/// What the daemon asks of the service. A slot is that of the node whose files a view shows.
+/// The files that a view shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum FileSet {
+    /// The file root of this node.
+    Root(Slot),
+    /// A volume, whichever node has it.
+    Volume(VolumeId),
+}
+
+/// What a connection between two services carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Traffic {
+    /// The calls of the caller's view.
+    Calls(FileSet),
+    /// The [steps](crate::volumes::steps) of a copy from the caller.
+    Copy(VolumeId),
+}
+
+/// What the daemon asks of the service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
     /// The answer is [`Fulfilled::Welcome`]. From now on, the service sends [`Wish`]es on this connection.
     Listen,
     /// Only these nodes live. The files of the others give EIO, and what they have open here is closed.
     Living(Vec<Slot>),
-    /// Comes with a TCP connection to the service of this node, which will prove this key. It is for a view.
-    Call(Slot, NodeKey),
-    /// The same, but that service has a view of this node's files.
-    Answer(Slot, NodeKey),
+    /// Comes with a TCP connection to the service of this node, which will prove this key.
+    Call(Slot, NodeKey, Traffic),
+    /// The same for a connection from that service.
+    Answer(Slot, NodeKey, Traffic),
     /// Comes with the FUSE device of a new view.
-    Serve(Slot),
+    Serve(FileSet),
     /// The view never looks up this directory again, because something is mounted on it. A failed lookup would unmount that.
-    Pin(Slot, Vec<u8>),
-    /// Comes with a file of this node (O_PATH). The answer is its node.
-    LendNode,
+    Pin(FileSet, Vec<u8>),
+    /// Undoes that, but for the directories above.
+    Unpin(FileSet, Vec<u8>),
+    /// An order about one volume.
+    Volume(VolumeId, VolumeOrder),
+    /// Comes with a file of this node (O_PATH). The answer is its node in this set.
+    LendNode(FileSet),
     /// Comes with an open file description of this node. The answer is its opening.
-    LendOpening(u64),
+    LendOpening(FileSet, u64),
     /// The answer comes with this node of our own files (O_PATH).
     ReclaimNode(u64),
     /// The answer comes with this opening of our own files.
     ReclaimOpening(u64),
     /// The answer is the present path of a node.
-    Locate(Slot, u64),
+    Locate(FileSet, u64),
     /// What the next requests of this thread of the daemon mean.
-    Expect(Slot, u32, Option<Expectation>),
+    Expect(FileSet, u32, Option<Expectation>),
     /// Makes blank handles stand for openings. Writes will have the given rights.
-    Bind(Slot, Vec<(u64, u64, Rights)>),
+    Bind(FileSet, Vec<(u64, u64, Rights)>),
     /// The record locks that the process with this PID on the machine can set again through this handle.
-    Records(Slot, u64, i32),
+    Records(FileSet, u64, i32),
     /// The answer comes with a descriptor that is readable while files have changed of which no client has been told. It has
     /// none if the service lets nobody cache.
     NewChanges,
@@ -71,7 +94,62 @@ pub enum Order {
     IsOffsetShared,
     /// A handle uses the offset of its opening from now on. A process has the handle as a descriptor. With `true`, the opening
     /// first gets the handle's offset.
-    ShareOffset(Slot, u64, (i32, i32), bool),
+    ShareOffset(FileSet, u64, (i32, i32), bool),
+}
+
+/// What the daemon asks about a volume. An order with a [`Standing`] fails if that has changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeOrder {
+    /// Comes with its directory (O_PATH).
+    Open(VolumeSetup),
+    /// The answer comes with that directory, if the service has it.
+    Directory,
+    /// A mount with this device number is about to cover it.
+    Cover(u64),
+    /// This node is the owner. With `true`, it is dead.
+    Follow(Slot, bool),
+    /// The answer is [`Fulfilled::Volume`].
+    Status,
+    /// The service answers the calls of this epoch.
+    Serve(Standing, u64),
+    /// Another node is the owner in this epoch.
+    Cede(Standing, u64),
+    /// All calls fail.
+    Fail,
+    /// The answer is a number of bytes that its files take at least.
+    Measure,
+    /// Fails if a copy of so many bytes would be refused.
+    CheckRoom(u64),
+    /// Removes an old copy.
+    Prune,
+    /// It is no volume any more.
+    Forget,
+}
+
+/// What a service must know of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeSetup {
+    /// The service's node.
+    pub own: Slot,
+    /// The volume's user.
+    pub user: u32,
+    /// Whether the content of the directory becomes its files.
+    pub is_new: bool,
+}
+
+/// What a service knows of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeStatus {
+    /// Its node's part.
+    pub standing: Standing,
+    /// The node to which it copies the volume, and the bytes that are left of the present round.
+    pub sending: Option<(Slot, u64)>,
+    /// The node of the last copy, and why that has failed.
+    pub failure: Option<(Slot, String)>,
+    /// Whether files are set aside.
+    pub has_old_copy: bool,
+    /// Whether a client has a file open.
+    pub has_open_files: bool,
 }
 
 /// How a view answers a thread of the daemon.
@@ -90,6 +168,10 @@ pub enum Fulfilled {
     Done,
     /// It has failed with this error number.
     Failed(i32),
+    /// It has failed for this reason.
+    Refused(String),
+    /// Describes a volume.
+    Volume(VolumeStatus),
     /// Describes the service.
     Welcome(ServiceIdentity),
     /// A node or an opening.
@@ -112,10 +194,12 @@ pub struct ServiceIdentity {
 /// What the service asks of the daemon. It asks again if nothing happens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wish {
-    /// A connection to the service of this node.
-    Connection(Slot),
+    /// A connection to the service of this node, for a view.
+    Connection(Slot, FileSet),
+    /// The standing in a volume has changed. This wish is not repeated.
+    Volumes,
     /// The kernel is to drop the unused names of this view, because each costs its server a descriptor.
-    Prune(Slot),
+    Prune(FileSet),
 }
 
 pub(crate) fn send(socket: impl AsFd, message: &impl Serialize, fds: &[BorrowedFd<'_>]) -> io::Result<()> {

@@ -4,6 +4,8 @@
 //! Its `client` shows the files of another node as a FUSE file system, a *view*. The daemon [mounts](mount) views, and
 //! gives [orders](control) over a [link].
 //!
+//! Each of the [volumes] has a server and a view of its own.
+//!
 //! This crate cannot name a move, so no thread that answers the kernel waits for a freeze.
 
 pub mod barrier;
@@ -18,6 +20,7 @@ mod server;
 pub mod service;
 #[cfg(test)]
 mod simulation;
+pub mod volumes;
 pub mod wire;
 
 use dunlin_transport::Channel;

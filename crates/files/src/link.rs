@@ -31,6 +31,7 @@ impl Link {
         let socket = lock(&self.0);
         match control::send(&*socket, order, fd.as_slice()).and_then(|()| control::receive(&*socket)) {
             Ok((Fulfilled::Failed(number), _)) => Err(io::Error::from_raw_os_error(number)),
+            Ok((Fulfilled::Refused(why), _)) => Err(io::Error::other(why)),
             Ok(answer) => Ok(answer),
             Err(error) => {
                 // A late answer would be taken for that of the next order.

@@ -3,8 +3,9 @@
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, parse_call};
-use rustix::fs::{self, StatxTimestamp};
+use rustix::fs::{self, AtFlags, Statx, StatxFlags, StatxTimestamp};
 use rustix::io::{Errno, Result, pread};
+use serde::{Deserialize, Serialize};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::{Duration, SystemTime};
@@ -13,6 +14,30 @@ use std::time::{Duration, SystemTime};
 pub const MAX_DIGESTED: u64 = 256 << 20;
 /// What has changed a moment ago is likely to change again. After this time, a change also gives a new ctime.
 const QUIET_FOR: Duration = Duration::from_secs(1);
+
+/// Where a volume's directory has its state, and what is set aside.
+pub const VOLUME_DIRECTORY: &str = ".dunlin-volume";
+
+/// The device and the inode number of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Inode(pub u64, pub u64);
+
+impl Inode {
+    pub(crate) fn of(stat: &Statx) -> Inode {
+        Inode(fs::makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino)
+    }
+}
+
+/// Whether a name in the directory of a volume belongs to its node's disk, and not to the volume.
+pub fn is_reserved(name: &[u8]) -> bool {
+    name == VOLUME_DIRECTORY.as_bytes() || name == b"lost+found"
+}
+
+/// lstat(2) of a name, or of the descriptor itself without one. No file server is asked.
+pub fn stat_at(directory: &OwnedFd, name: &[u8]) -> Result<Statx> {
+    let how = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
+    fs::statx(directory, name, how, StatxFlags::BASIC_STATS)
+}
 
 /// A file system whose changes all pass through this kernel.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -3,8 +3,12 @@
 //!
 //! A view is the root directory of a mount namespace of its own. Directories of this node, such as /proc, are mounted in it.
 
+mod volumes;
+
+pub use volumes::unmount;
+
 use crate::DELETED;
-use crate::control::{Expectation, Fulfilled, HAS_RECORDS, IDENTIFY, IS_UNCACHED, Order, SHARES_OFFSET};
+use crate::control::{Expectation, FileSet, Fulfilled, HAS_RECORDS, IDENTIFY, IS_UNCACHED, Order, SHARES_OFFSET};
 use crate::link::Link;
 use crate::wire::{EntryName, RangeLock};
 use dunlin_proto::ids::Slot;
@@ -30,11 +34,11 @@ const READ_AHEAD_KIB: &str = "512";
 /// A view that is mounted.
 #[derive(Debug)]
 pub struct Mounted {
-    /// The node whose files it shows.
-    pub node: Slot,
+    /// The files that it shows.
+    pub set: FileSet,
     /// Its mount namespace.
     pub namespace: OwnedFd,
-    /// Its root directory.
+    /// The directory from which the paths of its files begin.
     pub root: OwnedFd,
     /// The device number of its files.
     pub device: u64,
@@ -48,36 +52,55 @@ fn identify(file: impl AsFd) -> io::Result<(u64, u64, FileType)> {
     Ok((device, stat.stx_ino, FileType::from_raw_mode(stat.stx_mode.into())))
 }
 
-fn look_up(root: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
+fn look_up(root: impl AsFd, path: &Path) -> io::Result<OwnedFd> {
     let how = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
     Ok(fs::openat2(root, path, how, Mode::empty(), resolve)?)
 }
 
+/// A mount of a new view, which is in no directory yet.
+fn new_view(link: &Link, set: FileSet, name: &str, flags: MountAttrFlags) -> io::Result<OwnedFd> {
+    let device = fs::open(DEVICE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
+    let new = mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    let number = device.as_raw_fd().to_string();
+    let options = [
+        ("source", name),
+        ("subtype", "dunlin"),
+        ("fd", &number),
+        ("rootmode", "40000"),
+        ("user_id", "0"),
+        ("group_id", "0"),
+    ];
+    for (key, value) in options {
+        mount::fsconfig_set_string(&new, key, value)?;
+    }
+    mount::fsconfig_set_flag(&new, "allow_other")?;
+    mount::fsconfig_set_flag(&new, "default_permissions")?;
+    mount::fsconfig_create(&new)?;
+    link.tell(&Order::Serve(set), Some(device.as_fd()))?;
+    drop(device);
+    // A device number may mean another device here.
+    let root = mount::fsmount(
+        &new,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        flags | MountAttrFlags::MOUNT_ATTR_NODEV,
+    )?;
+    let (device, ..) = identify(&root)?;
+    let (major, minor) = (fs::major(device), fs::minor(device));
+    // /sys may be read-only. The default is 128 KiB.
+    let _ = std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), READ_AHEAD_KIB);
+    Ok(root)
+}
+
+fn attach(tree: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
+    let how = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    in_mounts(namespace, || Ok(mount::move_mount(tree, "", place, "", how)?))
+}
+
 impl Mounted {
     /// Mounts a new view of a node's files, in a copy of the nest's mount namespace. `name` is the source in its mountinfo.
     pub fn make(link: &Link, node: Slot, name: &str, nest: BorrowedFd<'_>) -> io::Result<Mounted> {
-        let device = fs::open(DEVICE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
-        let new = mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        let number = device.as_raw_fd().to_string();
-        let options = [
-            ("source", name),
-            ("subtype", "dunlin"),
-            ("fd", &number),
-            ("rootmode", "40000"),
-            ("user_id", "0"),
-            ("group_id", "0"),
-        ];
-        for (key, value) in options {
-            mount::fsconfig_set_string(&new, key, value)?;
-        }
-        mount::fsconfig_set_flag(&new, "allow_other")?;
-        mount::fsconfig_set_flag(&new, "default_permissions")?;
-        mount::fsconfig_create(&new)?;
-        link.tell(&Order::Serve(node), Some(device.as_fd()))?;
-        drop(device);
-        // A device number may mean another device here.
-        let root = mount::fsmount(&new, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?;
+        let root = new_view(link, FileSet::Root(node), name, MountAttrFlags::empty())?;
         // The nest's /proc does not show the daemon.
         let proc = fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let namespace = in_mounts(nest, || {
@@ -87,18 +110,14 @@ impl Mounted {
             mount::move_mount(&root, "", CWD, "/", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
             Ok(fs::openat(&proc, "thread-self/ns/mnt", OFlags::CLOEXEC, Mode::empty())?)
         })?;
-        let mounted = Mounted::of(node, namespace, root)?;
-        let (major, minor) = (fs::major(mounted.device), fs::minor(mounted.device));
-        // /sys may be read-only. The default is 128 KiB.
-        let _ = std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), READ_AHEAD_KIB);
-        Ok(mounted)
+        Mounted::of(FileSet::Root(node), namespace, root)
     }
 
     /// A view that was mounted before.
-    pub fn of(node: Slot, namespace: OwnedFd, root: OwnedFd) -> io::Result<Mounted> {
+    pub fn of(set: FileSet, namespace: OwnedFd, root: OwnedFd) -> io::Result<Mounted> {
         let (device, ..) = identify(&root)?;
         Ok(Mounted {
-            node,
+            set,
             namespace,
             root,
             device,
@@ -109,14 +128,12 @@ impl Mounted {
     pub fn bind(&self, link: &Link, nest: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
         let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
         let tree = in_mounts(nest, || Ok(mount::open_tree(CWD, path, how)?))?;
-        link.tell(&Order::Pin(self.node, path.as_os_str().as_bytes().to_vec()), None)?;
-        let (place, how) = (
-            self.look_up(path)?,
-            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH,
-        );
-        in_mounts(self.namespace.as_fd(), || {
-            Ok(mount::move_mount(&tree, "", &place, "", how)?)
-        })
+        self.graft(link, &tree, path)
+    }
+
+    fn graft(&self, link: &Link, tree: &OwnedFd, path: &Path) -> io::Result<()> {
+        link.tell(&Order::Pin(self.set, path.as_os_str().as_bytes().to_vec()), None)?;
+        attach(tree, &self.look_up(path)?, self.namespace.as_fd())
     }
 
     /// Has the kernel drop the names that no process uses. A remount does that.
@@ -137,7 +154,7 @@ impl Mounted {
         if let Some(file) = at(path) {
             return Ok(file);
         }
-        let (Fulfilled::Path(now), _) = link.ask(&Order::Locate(self.node, number), None)? else {
+        let (Fulfilled::Path(now), _) = link.ask(&Order::Locate(self.set, number), None)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
         let hidden = || {
@@ -191,14 +208,14 @@ impl Mounted {
         let each = all
             .iter()
             .map(|(file, opening, rights)| Ok((ask_words(*file, IDENTIFY)?[0], *opening, (*rights).clone())));
-        link.tell(&Order::Bind(self.node, each.collect::<io::Result<_>>()?), None)
+        link.tell(&Order::Bind(self.set, each.collect::<io::Result<_>>()?), None)
     }
 
     /// The opening of a description of this view, and the record locks that the process `host` has set through it.
     pub fn opening_of(&self, link: &Link, file: BorrowedFd<'_>, host: i32) -> io::Result<(u64, Vec<RangeLock>)> {
         match ask_words(file, IDENTIFY)? {
             [_, opening, bits] if bits & HAS_RECORDS == 0 => Ok((opening, Vec::new())),
-            [handle, opening, _] => match link.ask(&Order::Records(self.node, handle, host), None)? {
+            [handle, opening, _] => match link.ask(&Order::Records(self.set, handle, host), None)? {
                 (Fulfilled::Locks(locks), _) => Ok((opening, locks)),
                 _ => Err(io::ErrorKind::InvalidData.into()),
             },
@@ -218,7 +235,7 @@ impl Mounted {
             ask_words(file, IDENTIFY)?,
             (std::process::id() as i32, file.as_raw_fd()),
         );
-        link.tell(&Order::ShareOffset(self.node, handle, user, is_newer), None)
+        link.tell(&Order::ShareOffset(self.set, handle, user, is_newer), None)
     }
 
     fn look_up(&self, path: &Path) -> io::Result<OwnedFd> {
@@ -229,7 +246,7 @@ impl Mounted {
     fn look_below_mounts(&self, path: &Path) -> io::Result<OwnedFd> {
         let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
         look_up(
-            &in_mounts(self.namespace.as_fd(), || Ok(mount::open_tree(&self.root, "", how)?))?,
+            in_mounts(self.namespace.as_fd(), || Ok(mount::open_tree(&self.root, "", how)?))?,
             path,
         )
     }
@@ -255,8 +272,8 @@ impl Mounted {
         open: impl FnOnce() -> io::Result<OwnedFd>,
     ) -> io::Result<OwnedFd> {
         let thread = rustix::thread::gettid().as_raw_nonzero().get() as u32;
-        link.tell(&Order::Expect(self.node, thread, Some(expectation)), None)?;
+        link.tell(&Order::Expect(self.set, thread, Some(expectation)), None)?;
         let opened = open();
-        link.tell(&Order::Expect(self.node, thread, None), None).and(opened)
+        link.tell(&Order::Expect(self.set, thread, None), None).and(opened)
     }
 }

@@ -3,17 +3,28 @@
 //! Each connection has a thread. A call names one component of a path, and follows no link. So it cannot leave the nest's
 //! root directory.
 
+mod covers;
 mod data;
 pub(crate) mod followers;
 mod grants;
+mod holdings;
 mod leases;
+mod listings;
 mod locks;
+mod movable;
 mod names;
 mod nodes;
 mod offsets;
 mod permits;
 mod table;
+mod tracking;
+mod turnstile;
 mod watches;
+
+pub use holdings::Holding;
+pub(crate) use movable::Movable;
+pub(crate) use tracking::{BLOCK, Dirt};
+pub(crate) use turnstile::Passage;
 
 use crate::barrier::Flag;
 use crate::daemon::Daemon;
@@ -23,6 +34,7 @@ use crate::outlet::Outlet;
 use crate::wire::{
     FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, OWN_OFFSET, ROOT, Stamp,
 };
+use covers::Covers;
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
@@ -46,9 +58,12 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// The most nodes and names that a client may cache.
 const MOST_ROOM: u64 = 1 << 16;
 
-/// The files of this node, as other nodes use them.
+/// This node's file root, or a volume, as clients use it.
 pub(crate) struct Server {
     pub table: Table,
+    pub covers: Covers,
+    /// `None` for a file root.
+    pub movable: Option<Movable>,
     pub offsets: Offsets,
     /// `None` if no client may cache.
     coherence: Option<Arc<Coherence>>,
@@ -65,9 +80,22 @@ struct Session {
     outlet: Outlet,
 }
 
+impl Session {
+    fn new(client: u64, holder: u64) -> Arc<Session> {
+        Arc::new(Session {
+            client,
+            holder,
+            lanes: (0..MAX_LANES).map(|_| Mutex::default()).collect(),
+            outlet: Outlet::default(),
+        })
+    }
+}
+
 /// One call of a client.
 struct Errand<'a> {
     table: &'a Table,
+    covers: &'a Covers,
+    movable: Option<&'a Movable>,
     offsets: &'a Offsets,
     coherence: Option<&'a Coherence>,
     permits: &'a Arc<Permits>,
@@ -83,6 +111,8 @@ impl Server {
             coherence.inspect_err(|error| tracing::warn!(%error, "other nodes cannot cache this node's files"));
         Ok(Server {
             table: Table::new(root)?,
+            covers: Covers::default(),
+            movable: None,
             offsets: Offsets::new(flag),
             coherence: coherence.ok(),
             permits: Permits::new(daemon),
@@ -123,6 +153,7 @@ impl Server {
                 rustix::io::retry_on_intr(|| rustix::event::poll(&mut socket, None))?;
             }
             let request: FileRequest = frame::read_within(&mut channel, MAX_FRAME)?;
+            let pass = self.admit(&request.call, PATIENCE)?;
             let lane = session.lanes.get(request.lane as usize);
             let mut last = lock(lane.ok_or(io::ErrorKind::InvalidData)?);
             // An older request comes from a connection that the client has given up.
@@ -134,6 +165,7 @@ impl Server {
                 let reply: FileReply = errand.answer(request.call, request.known).map_err(Errno::raw_os_error);
                 *last = (request.number, frame::encode(&reply)?);
             }
+            drop(pass);
             session.outlet.send(&mut channel, &last.1)?;
         }
     }
@@ -143,12 +175,7 @@ impl Server {
         if let Some(session) = sessions.get(&from).filter(|known| known.client == greeting.client) {
             return session.clone();
         }
-        let session = Arc::new(Session {
-            client: greeting.client,
-            holder: self.table.add_holder(),
-            lanes: (0..MAX_LANES).map(|_| Mutex::default()).collect(),
-            outlet: Outlet::default(),
-        });
+        let session = Session::new(greeting.client, self.table.add_holder());
         let errand = self.errand(&session, None);
         for path in &greeting.pins {
             // A directory that is gone gives ESTALE.
@@ -172,6 +199,8 @@ impl Server {
     fn errand<'a>(&'a self, session: &Session, rights: Option<&'a Rights>) -> Errand<'a> {
         Errand {
             table: &self.table,
+            covers: &self.covers,
+            movable: self.movable.as_ref(),
             offsets: &self.offsets,
             coherence: self.coherence.as_deref(),
             permits: &self.permits,
@@ -191,6 +220,9 @@ impl Errand<'_> {
     /// Carries out a call, and keeps the caches of the clients in step with it.
     fn answer(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
         use FileCall::{Allocate, Locate, Lock, Write};
+        if let Some(movable) = self.movable {
+            return self.carry_out_tracked(&movable.tracking, call);
+        }
         let Some(watches) = self.coherence.map(|it| &it.watches) else {
             return self.carry_out(call);
         };

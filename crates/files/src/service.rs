@@ -6,14 +6,17 @@
 //! The service has the nest's control group, but no PID in the nest. The daemon starts it when files first follow a
 //! program, and it ends with init. Its connections to other nodes outlive the daemon, too.
 
+mod volumes;
+
 use crate::barrier::Flag;
 use crate::client::View;
-use crate::control::{self, Fulfilled, LOG_NAME, Order, SOCKET_NAME, ServiceIdentity};
+use crate::control::{self, FileSet, Fulfilled, LOG_NAME, Order, SOCKET_NAME, ServiceIdentity, Traffic};
 use crate::daemon::Daemon;
 use crate::errno;
 use crate::server::Server;
+use crate::volumes::Volume;
 use crate::wire::{FileAnswer, FileCall, MAX_DATA, ROOT, VERSION};
-use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{Fork, fork};
 use dunlin_sys::sigwait::SignalFd;
@@ -42,16 +45,30 @@ struct Service {
     identity: ServiceIdentity,
     endpoint: Endpoint,
     daemon: Arc<Daemon>,
-    server: Server,
+    server: Arc<Server>,
+    volumes: Mutex<BTreeMap<VolumeId, Arc<Volume>>>,
     /// Raised for each shared offset.
     offsets: Arc<Flag>,
-    views: Mutex<BTreeMap<Slot, Arc<View>>>,
+    views: Mutex<BTreeMap<FileSet, Arc<View>>>,
 }
 
 /// What ends with a connection of the daemon.
+#[derive(Default)]
 struct Visit {
-    holder: u64,
-    expected: BTreeSet<(Slot, u32)>,
+    /// The servers to which it has lent files, each with its holder.
+    holders: Vec<(Arc<Server>, u64)>,
+    expected: BTreeSet<(FileSet, u32)>,
+}
+
+impl Visit {
+    fn holder_at(&mut self, server: &Arc<Server>) -> u64 {
+        if let Some((_, holder)) = self.holders.iter().find(|it| Arc::ptr_eq(&it.0, server)) {
+            return *holder;
+        }
+        let holder = server.table.add_holder();
+        self.holders.push((server.clone(), holder));
+        holder
+    }
 }
 
 /// Starts the service of a nest. `root` is the nest's root directory, and `init` a pidfd of its PID 1.
@@ -123,7 +140,8 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
         },
         // Each connection is compared with the key that the daemon has named for it.
         endpoint: Endpoint::new(&identity, |_| true),
-        server: Server::new(root, breaks, daemon.clone(), offsets.clone())?,
+        server: Arc::new(Server::new(root, breaks, daemon.clone(), offsets.clone())?),
+        volumes: Mutex::default(),
         offsets,
         daemon,
         views: Mutex::default(),
@@ -144,10 +162,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
 
 impl Service {
     fn obey(self: &Arc<Self>, connection: &OwnedFd) {
-        let mut visit = Visit {
-            holder: self.server.table.add_holder(),
-            expected: BTreeSet::new(),
-        };
+        let mut visit = Visit::default();
         while let Ok((order, fd)) = control::receive(connection) {
             let (listens, mut returned) = (order == Order::Listen, None);
             let result = self.carry_out(order, fd.ok_or(Errno::BADF), &mut visit, &mut returned);
@@ -159,9 +174,11 @@ impl Service {
                 self.daemon.listens_on(connection);
             }
         }
-        self.server.table.remove_holder(visit.holder);
-        for (node, thread) in visit.expected {
-            let _ = self.view(node).map(|view| view.expect(thread, None));
+        for (server, holder) in visit.holders {
+            server.table.remove_holder(holder);
+        }
+        for (set, thread) in visit.expected {
+            let _ = self.view(set).map(|view| view.expect(thread, None));
         }
     }
 
@@ -177,17 +194,28 @@ impl Service {
         match order {
             Order::Listen => return Ok(Fulfilled::Welcome(self.identity)),
             Order::Living(living) => {
-                for (node, view) in lock(&self.views).iter() {
-                    view.lanes.set_dead(!living.contains(node));
+                for (set, view) in lock(&self.views).iter() {
+                    // The owner of a volume may have changed with the same table.
+                    if let FileSet::Root(node) = set {
+                        view.lanes.set_dead(!living.contains(node));
+                    }
                 }
                 self.server.keep_only(&living);
+                let volumes = lock(&self.volumes).clone();
+                volumes.values().for_each(|volume| volume.keep_only(&living));
             }
-            Order::Call(node, key) => {
-                let (view, socket) = (self.view(node)?, fd?.into());
-                let channel = self.endpoint.connect(socket, &[key], Instant::now() + GREET_WITHIN);
-                channel.and_then(|channel| view.lanes.add(channel)).map_err(errno)?;
+            Order::Call(node, key, traffic) => {
+                let channel = self
+                    .endpoint
+                    .connect(fd?.into(), &[key], Instant::now() + GREET_WITHIN)
+                    .map_err(errno)?;
+                let taken = match traffic {
+                    Traffic::Calls(set) => self.view(set)?.lanes.add(node, channel),
+                    Traffic::Copy(id) => self.volume(id)?.send(node, channel),
+                };
+                taken.map_err(errno)?;
             }
-            Order::Answer(node, key) => {
+            Order::Answer(node, key, traffic) => {
                 let accepted = self.endpoint.accept(fd?.into(), Instant::now() + GREET_WITHIN);
                 let (channel, _) = accepted
                     .ok()
@@ -195,40 +223,70 @@ impl Service {
                     .ok_or(Errno::ACCESS)?;
                 let service = self.clone();
                 crate::spawn("server", move || {
-                    if let Err(error) = service.server.serve(node, channel) {
+                    let volume = |id| service.volume(id).map_err(io::Error::from);
+                    let served = match traffic {
+                        Traffic::Calls(FileSet::Root(_)) => service.server.serve(node, channel),
+                        Traffic::Calls(FileSet::Volume(id)) => crate::volumes::answer(volume(id).ok(), node, channel),
+                        Traffic::Copy(id) => volume(id).and_then(|it| it.receive(node, channel)),
+                    };
+                    if let Err(error) = served {
                         tracing::debug!(%node, %error, "a connection has ended");
                     }
                 });
             }
-            Order::Serve(node) => {
+            Order::Serve(set) => {
                 let root = table.any_node(ROOT)?.file.try_clone().map_err(errno)?;
-                let view = View::start(node, self.daemon.clone(), fd?, root);
-                let view = view.inspect_err(|error| tracing::error!(%node, %error, "a view has not started"));
-                lock(&self.views).insert(node, view.map_err(errno)?);
+                let view = View::start(set, self.daemon.clone(), fd?, root);
+                let view = view.inspect_err(|error| tracing::error!(?set, %error, "a view has not started"));
+                lock(&self.views).insert(set, view.map_err(errno)?);
             }
-            Order::Pin(node, path) => self.view(node)?.pin(&path)?,
-            Order::LendNode => return table.lend_node(visit.holder, fd?).map(Fulfilled::Number),
-            Order::LendOpening(node) => return table.lend_opening(visit.holder, node, fd?).map(Fulfilled::Number),
+            Order::Pin(set, path) => self.view(set)?.pin(&path)?,
+            Order::Unpin(set, path) => self.view(set)?.unpin(&path),
+            Order::Volume(id, order) => {
+                return Ok(self
+                    .tend(id, order, fd, returned)
+                    .unwrap_or_else(|why| Fulfilled::Refused(why.to_string())));
+            }
+            Order::LendNode(set) => {
+                let server = self.server_of(set)?;
+                return server
+                    .table
+                    .lend_node(visit.holder_at(&server), fd?)
+                    .map(Fulfilled::Number);
+            }
+            Order::LendOpening(set, node) => {
+                let (server, file) = (self.server_of(set)?, fd?);
+                let is_directory = || server.table.any_node(node).is_ok_and(|it| it.kind.is_dir());
+                if server.movable.is_some() && is_directory() && rustix::fs::tell(&file) != Ok(0) {
+                    return Ok(Fulfilled::Refused(
+                        "it has begun to list a directory before that was in a volume".into(),
+                    ));
+                }
+                return server
+                    .table
+                    .lend_opening(visit.holder_at(&server), node, file)
+                    .map(Fulfilled::Number);
+            }
             Order::ReclaimNode(node) => *returned = Some(table.any_node(node)?.file.try_clone().map_err(errno)?),
             Order::ReclaimOpening(opening) => {
                 *returned = Some(table.opening(opening)?.file.try_clone().map_err(errno)?)
             }
-            Order::Locate(node, number) => {
-                return match self.view(node)?.ask(FileCall::Locate(number))? {
+            Order::Locate(set, number) => {
+                return match self.view(set)?.ask(FileCall::Locate(number))? {
                     FileAnswer::Bytes(path) => Ok(Fulfilled::Path(path)),
                     _ => Err(Errno::IO),
                 };
             }
-            Order::Expect(node, thread, expectation) => {
+            Order::Expect(set, thread, expectation) => {
                 match expectation {
-                    Some(_) => visit.expected.insert((node, thread)),
-                    None => visit.expected.remove(&(node, thread)),
+                    Some(_) => visit.expected.insert((set, thread)),
+                    None => visit.expected.remove(&(set, thread)),
                 };
-                self.view(node)?.expect(thread, expectation);
+                self.view(set)?.expect(thread, expectation);
             }
-            Order::Bind(node, all) => self.view(node)?.bind(all)?,
-            Order::Records(node, handle, process) => {
-                return self.view(node)?.records(handle, process).map(Fulfilled::Locks);
+            Order::Bind(set, all) => self.view(set)?.bind(all)?,
+            Order::Records(set, handle, process) => {
+                return self.view(set)?.records(handle, process).map(Fulfilled::Locks);
             }
             Order::NewChanges => *returned = copy(watches.map(|it| &it.inotify))?,
             Order::UnconfirmedChanges => *returned = copy(watches.map(|it| &it.unconfirmed))?,
@@ -240,15 +298,22 @@ impl Service {
                 watches.into_iter().for_each(|it| it.settle(None));
             }
             Order::IsOffsetShared => return Ok(Fulfilled::Number(self.server.offsets.is_shared(table, &fd?).into())),
-            Order::ShareOffset(node, handle, user, is_newer) => {
-                self.view(node)?
+            Order::ShareOffset(set, handle, user, is_newer) => {
+                self.view(set)?
                     .share_offset(handle, user, is_newer, self.offsets.raise())?
             }
         }
         Ok(Fulfilled::Done)
     }
 
-    fn view(&self, node: Slot) -> Result<Arc<View>> {
-        lock(&self.views).get(&node).cloned().ok_or(Errno::NODEV)
+    fn server_of(&self, set: FileSet) -> Result<Arc<Server>> {
+        match set {
+            FileSet::Root(_) => Ok(self.server.clone()),
+            FileSet::Volume(id) => self.volume(id)?.server(Duration::ZERO),
+        }
+    }
+
+    fn view(&self, set: FileSet) -> Result<Arc<View>> {
+        lock(&self.views).get(&set).cloned().ok_or(Errno::NODEV)
     }
 }

@@ -178,7 +178,7 @@ fn a_daemon_or_a_nest_of_the_release_refuses_limits() {
             "n2",
             "node n2 cannot keep the program's limits: its dunlin is of an older version",
         ),
-        ("n2", "n2", "node n2 knows neither limits nor services"),
+        ("n2", "n2", "node n2 knows no limits, services or volumes"),
     ] {
         let mut run = std::process::Command::new(binary_under_test());
         run.args(["--lab", lab.name(), "--node", asked, "run", "-d", "--on", on]);

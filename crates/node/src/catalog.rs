@@ -21,6 +21,7 @@ use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Modulus, Pid, RunId, Slot};
 use dunlin_proto::peer::Caller;
 use dunlin_proto::register::Instance;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use entries::Entries;
 use serde::{Deserialize, Serialize};
@@ -108,6 +109,7 @@ impl Catalog {
             is_interrupted: false,
             quota: None,
             is_out_of_memory: false,
+            volumes: Default::default(),
             end: None,
         }
     }
@@ -173,6 +175,17 @@ impl Catalog {
         let found = all.filter(|(row, has_it)| *has_it || row.instance == Some(instance));
         let (row, has_it) = found.max_by_key(|(_, has_it)| *has_it)?;
         Some((row.clone(), has_it))
+    }
+
+    /// The first processes here of the runs that have this volume.
+    pub fn users_of(&self, volume: VolumeId) -> Vec<Pid> {
+        let entries = lock(&self.entries);
+        let rows = entries
+            .rows()
+            .filter(|(row, is_bound)| *is_bound && row.volumes.contains(&volume));
+        rows.map(|(row, _)| row.pid)
+            .filter(|pid| self.hidden.kind(*pid).is_none() && self.has(*pid))
+            .collect()
     }
 
     /// The labels of the programs that run here, or whose home this is.

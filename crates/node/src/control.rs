@@ -18,6 +18,7 @@ pub(crate) mod moving;
 pub(crate) mod remote_run;
 mod run;
 mod visitors;
+mod volumes;
 
 pub use commands::{forwarded, serve_peers};
 pub use visitors::{Visit, Visitors};
@@ -47,18 +48,20 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
             Ok(()) => return Ok(()),
             Err(failure) => Reply::Error(failure),
         },
+        Ok(Request::Volumes(request)) => volumes::serve(node, &identity, &request).unwrap_or_else(Reply::Error),
         Ok(other) => commands::local(node, Caller::user(identity.uid), &other, stream),
     };
     frame::write(&mut &*stream, &last)
 }
 
 /// Starts the program of a caller here, on the node where he wants it. Like [`run::serve`].
-fn begin(node: &Arc<Node>, identity: Starter, spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
+fn begin(node: &Arc<Node>, identity: Starter, mut spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
     if spec.restart.is_some() {
         node.admission.check_protocols()?;
     }
     let place = node.balance.place(&spec)?;
     crate::processes::quotas::check_start(&node.peers, place, spec.limits)?;
+    spec.volumes = node.volumes.define(&spec.volumes, &identity)?;
     if place != node.slot() {
         return remote_run::start(node, identity, spec, stream, place);
     }

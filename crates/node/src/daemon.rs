@@ -51,6 +51,7 @@ use crate::signals::{self, Signals};
 use crate::streams;
 use crate::supervisor::Supervisor;
 use crate::ticker;
+use crate::volumes::Volumes;
 use dunlin_nest::{Nest, NestError, NestEvent};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Pid, Slot};
@@ -275,7 +276,20 @@ fn assemble(
         terminals,
         protocol7,
     } = streams::build(&basics, relays.clone(), catalog.clone(), &mut services)?;
+    let admission = Admission::new(
+        config.clone(),
+        peers.clone(),
+        BeatThread::Init(nest.clone()),
+        events.clone(),
+    )?;
+    let volumes = Volumes::new(
+        &basics,
+        admission.clone(),
+        (catalog.clone(), roots.clone()),
+        &mut services,
+    );
     let needs = Needs {
+        volumes: volumes.clone(),
         roots: roots.clone(),
         catalog: catalog.clone(),
         streams: streams.clone(),
@@ -341,13 +355,13 @@ fn assemble(
         destination.clone(),
         roots.clone(),
     )?;
-    let admission = Admission::new(
-        config.clone(),
-        peers.clone(),
-        BeatThread::Init(nest.clone()),
-        events.clone(),
-    )?;
-    let launcher = Launcher::new(&basics, runs.clone(), catalog.clone(), destination.clone());
+    let launcher = Launcher::new(
+        &basics,
+        runs.clone(),
+        catalog.clone(),
+        volumes.clone(),
+        destination.clone(),
+    );
     let supervisor = Supervisor::new(
         &basics,
         admission.clone(),
@@ -397,6 +411,7 @@ fn assemble(
         router,
         files,
         roots,
+        volumes,
         balance,
         events,
     });
@@ -406,6 +421,8 @@ fn assemble(
             crate::control::dependencies::fill_in(&node, rows);
         }
     }));
+    // The move of an earlier daemon may wait for a volume.
+    node.volumes.begin()?;
     node.peers.serve(inbound::services(&node, services));
     node.admission.catch_up();
     commits.restore()?;

@@ -10,6 +10,7 @@ use crate::processes::exits::Exits;
 use crate::processes::quotas::Quotas;
 use crate::runs::outbox::Drain;
 use crate::runs::{Owner, Run, Runs, Wiring};
+use crate::volumes::Volumes;
 use dunlin_nest::{Bounds, Grouping, Nest, SpawnError, SpawnSpec};
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Quota, RunRow, RunSpec};
 use dunlin_proto::ids::Pid;
@@ -17,7 +18,7 @@ use dunlin_proto::peer::Starter;
 use dunlin_proto::register::Instance;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 /// How many runs a user may have on a node. Each one costs the daemon two threads and some descriptors.
@@ -61,6 +62,7 @@ pub struct Launcher {
     quotas: Arc<Quotas>,
     runs: Arc<Runs>,
     catalog: Arc<Catalog>,
+    volumes: Arc<Volumes>,
     destination: Arc<Destination>,
 }
 
@@ -70,6 +72,7 @@ impl Launcher {
         basics: &Basics,
         runs: Arc<Runs>,
         catalog: Arc<Catalog>,
+        volumes: Arc<Volumes>,
         destination: Arc<Destination>,
     ) -> Arc<Launcher> {
         Arc::new(Launcher {
@@ -79,6 +82,7 @@ impl Launcher {
             quotas: basics.quotas.clone(),
             runs,
             catalog,
+            volumes,
             destination,
         })
     }
@@ -102,6 +106,9 @@ impl Launcher {
             return Err(failure(FailureKind::Other, message, Some(hint)));
         }
         self.check_open()?;
+        let volumes = self
+            .volumes
+            .for_start(&spec.volumes, uid, setting.mounts.as_ref().map(AsFd::as_fd))?;
         let wiring = match (spec.detach, spec.tty) {
             (true, _) => Wiring::Detached,
             (false, Some(size)) => Wiring::Terminal(size),
@@ -139,7 +146,15 @@ impl Launcher {
         let run = run.map_err(|error| not_started(&error))?;
         if let Some(pid) = run.pid() {
             let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
-            self.catalog.add(&RunRow { instance, quota, ..row }, true);
+            self.catalog.add(
+                &RunRow {
+                    instance,
+                    quota,
+                    volumes,
+                    ..row
+                },
+                true,
+            );
             // The program may have ended before it was registered. Then its end has been reported already.
             if let Some(status) = self.exits.reaped_after(pid, before) {
                 self.ended(&run, pid, status);

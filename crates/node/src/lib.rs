@@ -40,4 +40,5 @@ mod supervisor;
 pub mod surrogates;
 mod ticker;
 pub(crate) mod untrusted;
+pub mod volumes;
 mod watcher;

@@ -59,6 +59,7 @@ use crate::relays::Relays;
 use crate::roots::FileRoots;
 use crate::segments::Sharing;
 use crate::streams::{Streams, Terminals};
+use crate::volumes::Volumes;
 use dunlin_nest::Nest;
 use std::fs::File;
 use std::io;
@@ -73,6 +74,8 @@ const FILES_PER_PROCESS: usize = 8;
 pub struct Needs {
     /// The file roots of processes.
     pub roots: Arc<FileRoots>,
+    /// The directories that follow programs.
+    pub volumes: Arc<Volumes>,
     /// The rows of runs.
     pub catalog: Arc<Catalog>,
     /// The pipes of runs.

@@ -32,6 +32,7 @@ use crate::supervisor::Supervisor;
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::surrogates::tasks::Surrogates;
+use crate::volumes::Volumes;
 use dunlin_nest::Nest;
 use dunlin_pager::server::ImageStore;
 use dunlin_proto::control::NodeStatus;
@@ -67,6 +68,8 @@ pub struct Node {
     pub(crate) nest: Nest,
     pub(crate) peers: Arc<Peers>,
     pub(crate) roots: Arc<FileRoots>,
+    /// The directories that follow programs.
+    pub(crate) volumes: Arc<Volumes>,
     pub(crate) runs: Arc<Runs>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) launcher: Arc<Launcher>,

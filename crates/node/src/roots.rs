@@ -5,6 +5,7 @@
 
 mod root;
 mod service;
+mod volumes;
 
 pub use root::Root;
 
@@ -13,15 +14,17 @@ use crate::config::NodeConfig;
 use crate::failure::log;
 use crate::peers::{Peers, Services, request};
 use crate::processes::NestProc;
+use dunlin_files::control::{FileSet, Traffic};
 use dunlin_files::mount::{DEVICE, Mounted};
 use dunlin_nest::{Nest, Record};
 use dunlin_process::files::{KERNEL_TREES, NestFiles, SharedDirectory, nfs_mounts, proc_fd};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::NodeKey;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
@@ -56,12 +59,15 @@ impl Record for KeptView {
 /// The files of another node.
 #[derive(Debug)]
 struct View {
+    node: Slot,
     mounted: Mounted,
     service: NodeKey,
     /// The link of its mount namespace in /proc.
     name: PathBuf,
     /// The directories of this node that are mounted in it.
     bound: Mutex<Vec<PathBuf>>,
+    /// The volumes that are known to be mounted in it.
+    volumes: Mutex<BTreeSet<VolumeId>>,
 }
 
 /// Knows the file roots of this node's processes.
@@ -76,6 +82,7 @@ pub struct FileRoots {
     shares_all: bool,
     service: service::Service,
     views: Mutex<BTreeMap<Slot, Arc<View>>>,
+    volumes: Mutex<BTreeMap<VolumeId, Arc<volumes::VolumeMount>>>,
     /// Held while a view is made or changed.
     mounting: Mutex<()>,
 }
@@ -91,6 +98,7 @@ impl FileRoots {
             shares_all: shared_paths(&config, &nest).iter().any(|path| path == Path::new("/")),
             service: service::Service::new(exe),
             views: Mutex::default(),
+            volumes: Mutex::default(),
             mounting: Mutex::default(),
             config,
             nest,
@@ -102,11 +110,13 @@ impl FileRoots {
             };
             let bound = bound.iter().map(|path| OsStr::from_bytes(path).into()).collect();
             // A view whose service has ended cannot even be looked at.
-            if let Ok(view) = Mounted::of(node, namespace, root).and_then(|mounted| View::new(mounted, service, bound))
+            if let Ok(view) = Mounted::of(FileSet::Root(node), namespace, root)
+                .and_then(|mounted| View::new(node, mounted, service, bound))
             {
                 lock(&this.views).insert(node, view);
             }
         }
+        this.restore_volumes()?;
         if this.config.state_dir.join(dunlin_files::control::SOCKET_NAME).exists() {
             log("taking over the file service", this.service().map(drop));
         }
@@ -119,6 +129,7 @@ impl FileRoots {
             Ok(NestFiles::new(roots.nest.root(), &shared_paths(&roots.config, &roots.nest)).shared_directories())
         });
         self.serve_connections(services);
+        self.serve_volumes(services);
     }
 
     /// Whether the nodes share their root directory, so that no files have to follow a program.
@@ -128,7 +139,7 @@ impl FileRoots {
 
     /// The node whose files a process here has, unless that is this one.
     pub fn node_of(&self, pid: Pid) -> Option<Slot> {
-        Some(self.view_named(|| self.proc.mount_namespace(pid))?.mounted.node)
+        Some(self.view_named(|| self.proc.mount_namespace(pid))?.node)
     }
 
     /// Whether a process here has this node's files. One that has ended has none.
@@ -146,7 +157,7 @@ impl FileRoots {
         );
         let node = view
             .as_ref()
-            .map(|view| view.mounted.node)
+            .map(|view| view.node)
             .or((!self.shares_all).then_some(own));
         let mut root = Root::new(self.clone(), node.filter(|node| is_kept(*node)), view);
         root.may_lend = is_kept(own);
@@ -168,8 +179,7 @@ impl FileRoots {
 
     /// The file roots of all views.
     pub fn all_views(self: &Arc<Self>) -> Vec<Root> {
-        let views = Vec::from_iter(lock(&self.views).values().cloned());
-        views
+        self.listed_views()
             .into_iter()
             .map(|view| Root::new(self.clone(), None, Some(view)))
             .collect()
@@ -179,6 +189,7 @@ impl FileRoots {
     pub fn open_anew(self: &Arc<Self>, node: Option<Slot>) -> io::Result<Root> {
         if let Some(other) = node.filter(|node| *node != self.peers.own()) {
             let view = self.view_of(other)?;
+            self.show_volumes_in(&view);
             // Its files are served also while its daemon is away.
             let theirs = self.peers.ask(other, &GetSharedDirectories).unwrap_or_default();
             let (own, _mounting) = (NestFiles::new(self.nest.root(), &[]), lock(&self.mounting));
@@ -193,6 +204,10 @@ impl FileRoots {
             }
         }
         self.open(node)
+    }
+
+    fn listed_views(&self) -> Vec<Arc<View>> {
+        lock(&self.views).values().cloned().collect()
     }
 
     fn view_named(&self, name: impl FnOnce() -> Option<PathBuf>) -> Option<Arc<View>> {
@@ -234,9 +249,12 @@ impl FileRoots {
         let mounted = Mounted::make(&self.link()?, node, &self.peers.name(node), self.mounts.as_fd());
         let mounted =
             mounted.map_err(|error| io::Error::other(format!("FUSE ({DEVICE}) does not work here: {error}")))?;
-        let view = View::new(mounted, service, Vec::new())?;
+        let view = View::new(node, mounted, service, Vec::new())?;
         // The first call would count this against its own deadline. It asks again if this fails.
-        log("connecting to the file service of another node", self.connect(node));
+        log(
+            "connecting to the file service of another node",
+            self.connect(node, Traffic::Calls(FileSet::Root(node))),
+        );
         // With the state directory, a program reaches this node's daemon.
         let optional = [Path::new(JOURNAL), &self.config.state_dir];
         let paths = KERNEL_TREES.iter().map(Path::new).chain(optional);
@@ -261,25 +279,25 @@ impl FileRoots {
             }
         }
         let record = KeptView {
-            node: mounted.node,
+            node: view.node,
             service: view.service,
             bound: lock(&view.bound)
                 .iter()
                 .map(|path| path.as_os_str().as_bytes().to_vec())
                 .collect(),
         };
-        self.nest.shelf().keep(
-            mounted.node.0,
-            &record,
-            &[mounted.namespace.as_fd(), mounted.root.as_fd()],
-        )
+        self.nest
+            .shelf()
+            .keep(view.node.0, &record, &[mounted.namespace.as_fd(), mounted.root.as_fd()])
     }
 }
 
 impl View {
-    fn new(mounted: Mounted, service: NodeKey, bound: Vec<PathBuf>) -> io::Result<Arc<View>> {
+    fn new(node: Slot, mounted: Mounted, service: NodeKey, bound: Vec<PathBuf>) -> io::Result<Arc<View>> {
         let (name, bound) = (fs::read_link(proc_fd(&mounted.namespace))?, Mutex::new(bound));
         Ok(Arc::new(View {
+            node,
+            volumes: Mutex::default(),
             mounted,
             service,
             name,

@@ -96,7 +96,7 @@ pub struct Source {
     first_sp: u64,
     /// The destination's machine, if the threads may not fit it as they are.
     unlike: Option<Machine>,
-    /// Whether it has the files of another node.
+    /// Whether it has the files of another node, or can open those of a volume.
     is_in_view: bool,
 }
 
@@ -282,7 +282,7 @@ impl Source {
             vdso_code,
             first_sp,
             unlike: None,
-            is_in_view: around.files.view().is_some(),
+            is_in_view: around.files.view().is_some() || around.files.has_volumes(),
         };
         source.plan.image.threads = source.tids.values().copied().map(placeholder).collect();
         source.plan.image.threads.sort_by_key(|t| (t.tid != pid, t.tid));

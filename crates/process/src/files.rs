@@ -25,6 +25,7 @@ pub use open::{FileError, Use};
 pub use root::{FileRoot, OffsetPlace, Record, RootView};
 
 use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::handle;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{
@@ -72,15 +73,23 @@ pub struct FileRef {
     pub device: u64,
     /// Identifies the file if it is on NFS, or on the mount of a directory that `shared` names.
     pub handle: Option<FileHandle>,
-    /// Its number, if it is a file of the process's [file root](FileRoot).
+    /// Its number, if it is a file of the process's [file root](FileRoot), or of a volume.
     #[serde(default)]
     pub served: Option<u64>,
+    /// That volume.
+    #[serde(default)]
+    pub volume: Option<VolumeId>,
     /// It is a deleted file that a process executes or has mapped privately, and it travels as a copy.
     #[serde(default)]
     pub carried: Option<FileId>,
 }
 
 impl FileRef {
+    /// Tells the files with numbers apart.
+    pub(crate) fn numbered(&self) -> Option<(Option<VolumeId>, u64)> {
+        Some((self.volume, self.served?))
+    }
+
     /// The file type, as in `st_mode`.
     pub fn kind(&self) -> u32 {
         self.mode & 0o170_000
@@ -173,9 +182,26 @@ impl<'a> NestFiles<'a> {
         self.file_root?.node()
     }
 
+    pub(crate) fn has_volumes(&self) -> bool {
+        self.file_root.is_some_and(FileRoot::has_volumes)
+    }
+
+    /// Whether any files follow the processes.
+    pub(crate) fn serves_any(&self) -> bool {
+        self.follows().is_some() || self.has_volumes()
+    }
+
+    fn volume_of(&self, file: BorrowedFd<'_>, path: &[u8]) -> Option<VolumeId> {
+        let (root, stat) = (
+            self.file_root.filter(|root| root.has_volumes())?,
+            cached_stat(file).ok()?,
+        );
+        root.volume_of(makedev(stat.stx_dev_major, stat.stx_dev_minor), path)
+    }
+
     /// Whether a file is a regular file or a directory that follows the processes. `path` is its link in /proc.
     pub(crate) fn serves(&self, file: BorrowedFd<'_>, path: &[u8]) -> io::Result<bool> {
-        if self.follows().is_none() {
+        if !self.serves_any() {
             return Ok(false);
         }
         let stat = match cached_stat(file) {
@@ -184,7 +210,8 @@ impl<'a> NestFiles<'a> {
             stat => stat?,
         };
         let kind = FileType::from_raw_mode(stat.stx_mode.into());
-        Ok(matches!(kind, FileType::RegularFile | FileType::Directory) && self.is_of_root(file, &stat, path))
+        Ok(matches!(kind, FileType::RegularFile | FileType::Directory)
+            && (self.is_of_root(file, &stat, path) || self.volume_of(file, path).is_some()))
     }
 
     /// Each node has its own /dev, /proc and /sys, and its own mounts of the shared file systems.
@@ -224,6 +251,12 @@ impl<'a> NestFiles<'a> {
     pub fn describe(&self, link: &Path) -> io::Result<FileRef> {
         let file = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let mut path = std::fs::read_link(link)?.into_os_string().into_encoded_bytes();
+        if let (Some(root), volume @ Some(id)) = (self.file_root, self.volume_of(file.as_fd(), &path)) {
+            return Ok(FileRef {
+                volume,
+                ..NestFiles::lend_open(&*root.of_volume(id)?, file, path)?
+            });
+        }
         // The server of a view is not asked. It may be dead, and the size and time of its files decide nothing.
         let of_view = self.view().and_then(|view| {
             let stat = cached_stat(file.as_fd()).ok()?;
@@ -255,6 +288,7 @@ impl<'a> NestFiles<'a> {
                 .map(|root| root.lend(file, [stat.stx_mnt_id, id.0, id.1]))
                 .transpose()?,
             carried: None,
+            volume: None,
             path,
             size: if is_directory { 0 } else { stat.stx_size },
             modified_ns: if is_directory { 0 } else { modified_ns },
@@ -268,10 +302,18 @@ impl<'a> NestFiles<'a> {
     /// Describes a file that has a number in `root`, wherever it is.
     pub(crate) fn lend(root: &dyn FileRoot, link: &Path) -> io::Result<FileRef> {
         let file = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        NestFiles::lend_open(
+            root,
+            file,
+            std::fs::read_link(link)?.into_os_string().into_encoded_bytes(),
+        )
+    }
+
+    fn lend_open(root: &dyn FileRoot, file: OwnedFd, path: Vec<u8>) -> io::Result<FileRef> {
         let stat = cached_stat(file.as_fd())?;
         let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
         Ok(FileRef {
-            path: std::fs::read_link(link)?.into_os_string().into_encoded_bytes(),
+            path,
             size: 0,
             modified_ns: 0,
             mode: stat.stx_mode.into(),
@@ -280,6 +322,7 @@ impl<'a> NestFiles<'a> {
             handle: None,
             served: Some(root.lend(file, [stat.stx_mnt_id, device, stat.stx_ino])?),
             carried: None,
+            volume: None,
         })
     }
 

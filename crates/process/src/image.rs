@@ -6,6 +6,7 @@
 pub use crate::space;
 pub use crate::traits::Traits;
 
+use crate::descriptors::DescriptionKind;
 use crate::descriptors::Files;
 use crate::machine::origin::FirstMachine;
 use crate::memory::aio::AioContext;
@@ -14,6 +15,7 @@ use crate::space::Space;
 use crate::tracee::sleep::Sleep;
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::TtyState;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::cpu::Component;
 use serde::{Deserialize, Serialize};
 
@@ -246,6 +248,25 @@ pub struct Plan {
     /// The node whose files it sees. With `None`, it gets those of the destination.
     #[serde(default)]
     pub file_root: Option<Slot>,
+}
+
+impl ProcessImage {
+    /// The volume of each file and directory that it holds in one.
+    pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
+        let open = self
+            .files
+            .descriptions
+            .iter()
+            .filter_map(|description| match &description.kind {
+                DescriptionKind::Served(served) => Some(&served.file),
+                DescriptionKind::Named(named) => Some(&named.file),
+                _ => None,
+            });
+        let others = [&self.space.exe, &self.traits.cwd, &self.traits.root];
+        open.chain(&self.space.files)
+            .chain(others)
+            .filter_map(|file| file.volume)
+    }
 }
 
 impl Plan {

@@ -228,6 +228,7 @@ mod tests {
             handle: None,
             served: None,
             carried: None,
+            volume: None,
         };
         Space {
             layout: [0; 11],

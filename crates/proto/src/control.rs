@@ -14,6 +14,7 @@ use crate::events::{ClusterEvent, Seen};
 use crate::ids::{Pid, Slot};
 use crate::load::{Balancing, CpuLoad, NodeRow, Verdict};
 use crate::register::Restart;
+use crate::volumes::{VolumeRequest, VolumeRow};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -125,6 +126,8 @@ pub enum Request {
         /// The name of the service.
         name: String,
     },
+    /// Lists or changes volumes.
+    Volumes(VolumeRequest),
     /// Asks whether all is well. The answer is `Health`.
     Health,
     /// Asks for the state of this node and its peers. The answer is `Status`.
@@ -177,6 +180,9 @@ pub struct RunSpec {
     /// Whether it has the files of the node that is asked, wherever it starts.
     #[serde(default)]
     pub takes_files: bool,
+    /// The absolute paths of the directories that move with it.
+    #[serde(default)]
+    pub volumes: Vec<String>,
     /// Makes it a service.
     #[serde(default)]
     pub restart: Option<Restart>,
@@ -328,6 +334,13 @@ pub enum Reply {
     },
     /// Whether there was such a service, and its process that still runs.
     Stopping(bool, Option<Pid>),
+    /// Volumes, ordered by path.
+    Volumes {
+        /// One row for each.
+        rows: Vec<VolumeRow>,
+        /// The names of the nodes that did not answer.
+        silent: Vec<String>,
+    },
     /// What `dunlin status` shows.
     Health(Vec<HealthRow>),
     /// A remark for people about a command that goes on.
@@ -414,6 +427,7 @@ impl Reply {
             | Reply::Ended { .. }
             | Reply::Stopping(..)
             | Reply::Health(_)
+            | Reply::Volumes { .. }
             | Reply::Voting { .. }
             | Reply::Unwatched(_)
             | Reply::Shared { .. }

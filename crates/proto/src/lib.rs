@@ -17,6 +17,7 @@ pub mod peer;
 pub mod register;
 pub mod relocation;
 pub mod stream;
+pub mod volumes;
 
 /// The version of the protocol between daemons, sent in every [`peer::Hello`]. Raise it when a message changes;
 /// `cli/tests/forms.rs` fails otherwise.

@@ -1,6 +1,7 @@
-//! What the voters keep beside the members: the drained nodes, and the services.
+//! What the voters keep beside the members: the drained nodes, the services and the volumes.
 
 use crate::ids::Slot;
+use crate::volumes::Volume;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,9 @@ pub struct Register {
     /// The programs that are started again, by name.
     #[serde(default)]
     pub services: BTreeMap<String, Service>,
+    /// The directories that move with their programs, by path.
+    #[serde(default)]
+    pub volumes: BTreeMap<String, Volume>,
 }
 
 impl Register {

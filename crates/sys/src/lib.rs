@@ -65,6 +65,7 @@ pub mod termination;
 pub mod uffd;
 pub mod verdict;
 pub mod vmcopy;
+pub mod write_watch;
 
 /// The size of a page in bytes.
 pub const PAGE_BYTES: usize = 4096;

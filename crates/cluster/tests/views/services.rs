@@ -65,6 +65,7 @@ fn row(instance: Instance, node: Slot) -> RunRow {
         is_interrupted: false,
         quota: None,
         is_out_of_memory: false,
+        volumes: Default::default(),
         end: None,
     }
 }

@@ -2,10 +2,12 @@
 //!
 //! A call takes a *lane* and a connection. If the connection breaks, the call is sent again on another one, and the server
 //! repeats the reply that it has kept for the lane. A call waits until the server answers, or its node is called dead.
+//! The next owner of a volume has the replies of the last one.
 
-use crate::control::Wish;
+use crate::control::{FileSet, Wish};
 use crate::daemon::Daemon;
 use crate::outlet::Outlet;
+use crate::volumes::Volume;
 use crate::wire::{FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, Stamp};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
@@ -27,8 +29,28 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
 /// How many unused connections are kept. The kernel closes the files of an ended process all at once.
 const MAX_IDLE: usize = 24;
 
+/// Where the server is.
+#[derive(Clone)]
+pub(crate) enum Route {
+    /// The daemon has not told it yet.
+    Unknown,
+    To(Slot),
+    /// In this process.
+    Here(Arc<Volume>),
+}
+
+impl Route {
+    fn node(&self) -> Option<Slot> {
+        match self {
+            Route::Unknown => None,
+            Route::To(node) => Some(*node),
+            Route::Here(volume) => Some(volume.own),
+        }
+    }
+}
+
 pub(crate) struct Lanes {
-    node: Slot,
+    set: FileSet,
     daemon: Arc<Daemon>,
     pool: Mutex<Pool>,
     changed: Condvar,
@@ -36,6 +58,7 @@ pub(crate) struct Lanes {
 }
 
 struct Pool {
+    route: Route,
     /// For new connections. Its number changes when the server's node dies.
     greeting: Greeting,
     is_dead: bool,
@@ -48,12 +71,25 @@ struct Pool {
     free: Vec<(u32, u64)>,
 }
 
+/// The number of the client, and the node of the server.
+type Ends = (u64, Option<Slot>);
+
+impl Pool {
+    fn ends(&self) -> Ends {
+        (self.greeting.client, self.route.node())
+    }
+}
+
 /// Called while a call waits. Returns whether a call that was not sent yet is to be dropped.
 type Waiting<'a> = &'a mut dyn FnMut() -> bool;
 
 impl Lanes {
-    pub(super) fn new(node: Slot, daemon: Arc<Daemon>) -> Lanes {
+    pub(super) fn new(set: FileSet, daemon: Arc<Daemon>) -> Lanes {
         let pool = Pool {
+            route: match set {
+                FileSet::Root(node) => Route::To(node),
+                FileSet::Volume(_) => Route::Unknown,
+            },
             greeting: Greeting {
                 client: dunlin_sys::random(),
                 pins: Vec::new(),
@@ -67,7 +103,7 @@ impl Lanes {
         };
         let (pool, changed) = (Mutex::new(pool), Condvar::new());
         Lanes {
-            node,
+            set,
             daemon,
             pool,
             changed,
@@ -76,7 +112,7 @@ impl Lanes {
     }
 
     /// Takes a new connection to the server.
-    pub fn add(&self, mut channel: Channel) -> io::Result<()> {
+    pub fn add(&self, node: Slot, mut channel: Channel) -> io::Result<()> {
         let (mut pool, now) = (lock(&self.pool), Instant::now());
         let greeting = Greeting {
             follows: std::mem::take(&mut pool.wants_follower),
@@ -91,7 +127,7 @@ impl Lanes {
             lock(&self.pool).follower = vec![(channel, now)];
             self.changed.notify_all();
         } else {
-            self.put(greeting.client, channel);
+            self.put((greeting.client, Some(node)), channel);
         }
         Ok(())
     }
@@ -104,11 +140,11 @@ impl Lanes {
             if asked.is_none_or(|at| at.elapsed() > ASK_AGAIN_AFTER) {
                 asked = Some(Instant::now());
                 lock(&self.pool).wants_follower = true;
-                self.daemon.wish(Wish::Connection(self.node));
+                self.wish_connection();
             }
             Ok(())
         };
-        let follower = self.take(client, |pool| &mut pool.follower, &mut wish);
+        let follower = self.take((client, &|_| true), |pool| &mut pool.follower, &mut wish);
         lock(&self.pool).wants_follower = false;
         follower.ok()
     }
@@ -117,6 +153,25 @@ impl Lanes {
         let pins = &mut lock(&self.pool).greeting.pins;
         if !pins.iter().any(|known| known == path) {
             pins.push(path.to_vec());
+        }
+    }
+
+    pub(super) fn remove_pin(&self, path: &[u8]) {
+        lock(&self.pool).greeting.pins.retain(|known| known != path);
+    }
+
+    pub fn set_route(&self, route: Route) {
+        let mut pool = lock(&self.pool);
+        if pool.route.node() != route.node() {
+            pool.route = route;
+            pool.idle.clear();
+            self.changed.notify_all();
+        }
+    }
+
+    fn wish_connection(&self) {
+        if let Route::To(node) = lock(&self.pool).route {
+            self.daemon.wish(Wish::Connection(node, self.set));
         }
     }
 
@@ -147,24 +202,22 @@ impl Lanes {
             tracing::trace!(?call);
         }
         let client = lock(&self.pool).greeting.client;
-        let (lane, last) = self.take(client, |pool| &mut pool.free, &mut || match waiting() {
+        let (lane, last) = self.take((client, &|_| true), |pool| &mut pool.free, &mut || match waiting() {
             true => Err(Errno::INTR),
             false => Ok(()),
         })?;
         let number = last + 1;
-        let request = frame::encode_within(
-            &FileRequest {
+        let reply = self.deliver(
+            client,
+            FileRequest {
                 lane,
                 number,
                 rights,
                 known,
                 call,
             },
-            MAX_FRAME,
+            waiting,
         );
-        let reply = request
-            .map_err(|_| Errno::TOOBIG)
-            .and_then(|request| self.deliver(client, &request, waiting));
         lock(&self.pool).free.push((lane, number));
         self.changed.notify_all();
         // An error number that the kernel does not accept would leave the caller without an answer.
@@ -177,32 +230,52 @@ impl Lanes {
         })
     }
 
-    fn deliver(&self, client: u64, request: &[u8], waiting: Waiting<'_>) -> Result<FileReply> {
-        let mut was_sent = false;
+    fn deliver(&self, client: u64, request: FileRequest, waiting: Waiting<'_>) -> Result<FileReply> {
+        let (mut request, mut was_sent) = (Some(request), false);
         loop {
-            let mut is_first = true;
-            let mut channel = self.take(client, |pool| &mut pool.idle, &mut || {
+            let route = lock(&self.pool).route.clone();
+            if let Route::Here(volume) = &route {
+                let greeting = Some(lock(&self.pool).greeting.clone())
+                    .filter(|it| it.client == client)
+                    .ok_or(Errno::IO)?;
+                match volume
+                    .server(TICK / 20)
+                    .and_then(|it| it.answer_here((volume.own, &greeting), &mut request, TICK))
+                {
+                    Err(Errno::AGAIN) if waiting() && !was_sent => return Err(Errno::INTR),
+                    Err(Errno::AGAIN) => continue,
+                    answered => return answered,
+                }
+            }
+            let bytes =
+                frame::encode_within(request.as_ref().ok_or(Errno::IO)?, MAX_FRAME).map_err(|_| Errno::TOOBIG)?;
+            let (mut is_first, node) = (true, route.node());
+            let taken = self.take((client, &|now| now.node() == node), |pool| &mut pool.idle, &mut || {
                 if !std::mem::take(&mut is_first) && waiting() && !was_sent {
                     return Err(Errno::INTR);
                 }
-                self.daemon.wish(Wish::Connection(self.node));
+                self.wish_connection();
                 Ok(())
-            })?;
+            });
+            let mut channel = match taken {
+                Err(Errno::AGAIN) => continue,
+                taken => taken?,
+            };
             was_sent = true;
-            match self.exchange(client, &mut channel, request, waiting) {
+            match self.exchange((client, node), &mut channel, &bytes, waiting) {
                 Ok(reply) => {
-                    self.put(client, channel);
+                    self.put((client, node), channel);
                     return Ok(reply);
                 }
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(Errno::IO),
-                Err(error) => tracing::debug!(node = %self.node, %error, "a call is sent again"),
+                Err(error) => tracing::debug!(set = ?self.set, %error, "a call is sent again"),
             }
         }
     }
 
     fn exchange(
         &self,
-        client: u64,
+        ends: Ends,
         channel: &mut Channel,
         request: &[u8],
         waiting: Waiting<'_>,
@@ -210,30 +283,34 @@ impl Lanes {
         self.outlet.send(channel, request)?;
         while !dunlin_sys::poll::until(&*channel, PollFlags::IN, Instant::now() + TICK)? {
             waiting();
-            if lock(&self.pool).greeting.client != client {
+            if lock(&self.pool).ends() != ends {
                 return Err(io::ErrorKind::HostUnreachable.into());
             }
         }
         frame::read_within(channel, MAX_FRAME)
     }
 
-    /// Takes a lane or a connection. If there is none, `lacks` is called at once, and after each [`TICK`].
+    /// Takes a lane or a connection. If there is none, `lacks` is called at once, and after each [`TICK`]. EAGAIN if the route
+    /// does not `fit` any more.
     fn take<T>(
         &self,
-        client: u64,
+        (client, fits): (u64, &dyn Fn(&Route) -> bool),
         list: fn(&mut Pool) -> &mut Vec<T>,
         lacks: &mut dyn FnMut() -> Result<()>,
     ) -> Result<T> {
         let mut patience = Duration::ZERO;
         loop {
             let is_lost = |pool: &Pool| pool.is_dead || pool.greeting.client != client;
-            let is_early = |pool: &mut Pool| !is_lost(pool) && list(pool).is_empty();
+            let is_early = |pool: &mut Pool| !is_lost(pool) && fits(&pool.route) && list(pool).is_empty();
             let (mut pool, _) = self
                 .changed
                 .wait_timeout_while(lock(&self.pool), patience, is_early)
                 .ignore_poison();
             if is_lost(&pool) {
                 return Err(Errno::IO);
+            }
+            if !fits(&pool.route) {
+                return Err(Errno::AGAIN);
             }
             if let Some(taken) = list(&mut pool).pop() {
                 return Ok(taken);
@@ -244,9 +321,9 @@ impl Lanes {
         }
     }
 
-    fn put(&self, client: u64, channel: Channel) {
+    fn put(&self, ends: Ends, channel: Channel) {
         let mut pool = lock(&self.pool);
-        if pool.greeting.client == client && pool.idle.len() < MAX_IDLE {
+        if pool.ends() == ends && pool.idle.len() < MAX_IDLE {
             pool.idle.push(channel);
             self.changed.notify_all();
         }

@@ -240,7 +240,7 @@ impl View {
                 // A program may seek just before its last close(2).
                 let is_unused = shared.was_closed.swap(false, SeqCst) && !anchor.is_in_use();
                 if let Err(error) = work(&view, &shared, &anchor) {
-                    tracing::debug!(node = %view.node, %error, "a shared offset is lost");
+                    tracing::debug!(set = ?view.set, %error, "a shared offset is lost");
                 }
                 lock(&shared.anchor).take_if(|_| is_unused);
             });

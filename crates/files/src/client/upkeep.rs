@@ -119,7 +119,7 @@ impl View {
             if is_due(upkeep) {
                 upkeep.held.clear();
                 // Without a daemon, it is due again soon.
-                upkeep.prune_at = (!self.daemon.wish(Wish::Prune(self.node))).then(|| Instant::now() + FORGET_AFTER);
+                upkeep.prune_at = (!self.daemon.wish(Wish::Prune(self.set))).then(|| Instant::now() + FORGET_AFTER);
             }
             let (generation, mut forgotten) = (upkeep.holds.generation(), std::mem::take(&mut upkeep.forgotten));
             drop(state);

@@ -33,7 +33,10 @@ impl Errand<'_> {
         let file = match held.kind {
             FileType::RegularFile if flags & FMODE_EXEC != 0 => self.open_program(&held),
             FileType::RegularFile => self.despite_leases(|| open(how)),
-            FileType::Directory => self.as_caller(|| open(how | OFlags::DIRECTORY)),
+            FileType::Directory => self
+                .covers
+                .check(held.key)
+                .and_then(|()| self.as_caller(|| open(how | OFlags::DIRECTORY))),
             _ => Err(Errno::NXIO),
         };
         let opening = self.table.add_opening(self.holder, self.user(), node, file?)?;
@@ -146,6 +149,9 @@ impl Errand<'_> {
     pub(super) fn list(&self, opening: u64, offset: u64, length: u32) -> Result<Vec<ListedEntry>> {
         /// The room for an entry with the longest name.
         const LEAST: usize = 512;
+        if let Some(movable) = self.movable {
+            return self.list_sorted(&movable.listings, opening, offset, length);
+        }
         let opening = self.table.held_opening(self.holder, opening)?;
         let _offset = lock(&opening.offset);
         fs::seek(&opening.file, SeekFrom::Start(offset))?;

@@ -7,7 +7,7 @@ use crate::wire::{Locker, RangeLock};
 use dunlin_sys::description_locks::{self, Range};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::procfs::fdinfo::FdInfo;
+use dunlin_sys::procfs::fdinfo::{FdInfo, LockKind};
 use rustix::fs::{self, FlockOperation, Mode, OFlags};
 use rustix::io::Result;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -20,14 +20,7 @@ impl Errand<'_> {
     pub(super) fn lock(&self, opening: u64, locker: Locker, wanted: RangeLock) -> Result<()> {
         let opening = self.table.held_opening(self.holder, opening)?;
         match locker {
-            Locker::Whole => fs::flock(
-                &opening.file,
-                match wanted.write {
-                    Some(true) => FlockOperation::NonBlockingLockExclusive,
-                    Some(false) => FlockOperation::NonBlockingLockShared,
-                    None => FlockOperation::Unlock,
-                },
-            ),
+            Locker::Whole => set_whole(&opening.file, wanted),
             Locker::Description => set(&opening.file, wanted),
             Locker::Process(process) => {
                 let _records = lock(&RECORDS);
@@ -94,19 +87,37 @@ fn range(RangeLock { write, start, length }: RangeLock) -> Range {
     Range { write, start, length }
 }
 
-fn set(file: &OwnedFd, wanted: RangeLock) -> Result<()> {
+pub(super) fn set_whole(file: &OwnedFd, wanted: RangeLock) -> Result<()> {
+    let how = match wanted.write {
+        Some(true) => FlockOperation::NonBlockingLockExclusive,
+        Some(false) => FlockOperation::NonBlockingLockShared,
+        None => FlockOperation::Unlock,
+    };
+    fs::flock(file, how)
+}
+
+pub(super) fn set(file: &OwnedFd, wanted: RangeLock) -> Result<()> {
     description_locks::set(file.as_fd(), range(wanted)).map_err(errno)
 }
 
 fn locks_of(file: &OwnedFd) -> Result<Vec<RangeLock>> {
+    Ok(all_of(file)?.into_iter().map(|(_, lock)| lock).collect())
+}
+
+/// The locks that a description owns.
+pub(super) fn all_of(file: &OwnedFd) -> Result<Vec<(Locker, RangeLock)>> {
     let text = ProcDir::own()
         .text(&format!("fdinfo/{}", file.as_raw_fd()))
         .map_err(errno)?;
     let each = FdInfo::parse(&text).map_err(errno)?.locks.into_iter();
-    let each = each.map(|it| RangeLock {
-        write: Some(it.write),
-        start: it.start,
-        length: it.last.map_or(0, |last| last - it.start + 1),
+    let each = each.filter_map(|it| {
+        let locker = match it.kind {
+            LockKind::Flock => Locker::Whole,
+            LockKind::OpenFile => Locker::Description,
+            LockKind::Posix | LockKind::Lease => return None,
+        };
+        let (write, start, length) = (Some(it.write), it.start, it.last.map_or(0, |last| last - it.start + 1));
+        Some((locker, RangeLock { write, start, length }))
     });
     Ok(each.collect())
 }

@@ -2,7 +2,8 @@
 
 use super::table::Node;
 use super::{Errand, link_of};
-use crate::wire::{EntryName, NewEntry, NodeAttributes};
+use crate::local::is_reserved;
+use crate::wire::{EntryName, NewEntry, NodeAttributes, ROOT};
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags};
 use rustix::io::{Errno, Result};
 use std::os::fd::OwnedFd;
@@ -13,11 +14,22 @@ impl Errand<'_> {
     pub(super) fn directory(&self, parent: u64, name: &[u8]) -> Result<Arc<Node>> {
         match matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
             true => Err(Errno::INVAL),
-            false => self.table.node(self.holder, parent),
+            false if self.hides(parent, name) => Err(Errno::PERM),
+            false => self
+                .table
+                .node(self.holder, parent)
+                .and_then(|it| self.covers.check(it.key).map(|()| it)),
         }
     }
 
+    fn hides(&self, parent: u64, name: &[u8]) -> bool {
+        self.movable.is_some() && parent == ROOT && is_reserved(name)
+    }
+
     pub(super) fn find(&self, parent: u64, name: &[u8]) -> Result<NodeAttributes> {
+        if self.hides(parent, name) {
+            return Err(Errno::NOENT);
+        }
         let directory = self.directory(parent, name)?;
         let how = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         // Only O_DIRECTORY makes an automounter mount.
@@ -26,7 +38,7 @@ impl Errand<'_> {
             Err(Errno::NOTDIR) => open(OFlags::empty()),
             opened => opened,
         })?;
-        self.enter(&directory, file)
+        self.enter(&directory, self.covers.uncover(file)?)
     }
 
     /// Holds the node of a file (O_PATH) that was found in a directory.

@@ -98,6 +98,16 @@ impl Permits {
         Ok(())
     }
 
+    /// The nodes for which a holder has a permit.
+    pub fn nodes_of(&self, holder: u64) -> Vec<u64> {
+        lock(&self.state)
+            .permits
+            .values()
+            .filter(|it| it.holder == holder)
+            .map(|it| it.node)
+            .collect()
+    }
+
     /// Ends the permits of a holder, except those of the nodes that it may still have mapped.
     pub fn release(&self, holder: u64, is_in_use: impl Fn(u64) -> bool) {
         let mut state = lock(&self.state);

@@ -3,6 +3,11 @@
 //! A *holder* is a client, or a connection of the daemon that has lent files for a move. An entry is closed when nobody
 //! holds it. Closing may block, so it never happens under the lock.
 
+mod inheritance;
+
+pub use inheritance::Holds;
+
+use crate::local::Inode;
 use crate::wire::ROOT;
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::mutex::lock;
@@ -28,8 +33,13 @@ pub(crate) struct Node {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Key {
     pub mount: u64,
-    device: (u32, u32),
-    inode: u64,
+    file: Inode,
+}
+
+impl Key {
+    pub fn inode(self) -> Inode {
+        self.file
+    }
 }
 
 /// An open file description.
@@ -62,6 +72,7 @@ struct Inner {
     holders: HashSet<u64>,
     nodes: HashMap<u64, Entry<Node>>,
     numbers: HashMap<Key, u64>,
+    numbering: inheritance::Numbering,
     openings: HashMap<u64, Entry<Opening>>,
     /// A description of ours for each process with record locks. It has them as locks of its own (F_OFD_SETLK).
     records: HashMap<RecordsOf, Arc<OwnedFd>>,
@@ -102,8 +113,7 @@ impl Node {
         let stat = stat_of(&file)?;
         let key = Key {
             mount: stat.stx_mnt_id,
-            device: (stat.stx_dev_major, stat.stx_dev_minor),
-            inode: stat.stx_ino,
+            file: Inode::of(&stat),
         };
         let kind = FileType::from_raw_mode(stat.stx_mode.into());
         Ok((Node { file, kind, key }, stat))
@@ -172,7 +182,7 @@ impl Table {
         }
         inner.charge(holder, user, self.share)?;
         // Programs compare inode numbers, and SQLite stops writing if that of its file has changed.
-        let mut number = node.key.inode;
+        let mut number = inner.numbering.of(node.key.file);
         while number <= ROOT || inner.nodes.contains_key(&number) {
             number = number.wrapping_add((node.key.mount % 4093 + 1) << 48 | 1 << 62);
         }

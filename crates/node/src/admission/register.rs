@@ -3,7 +3,7 @@
 use super::Admission;
 use crate::failure::{failure, invalid};
 use crate::peers::{LOOK_WITHIN, Services, request};
-use dunlin_cluster::register::{Amendment, MAX_SERVICES_OF_USER, Objection};
+use dunlin_cluster::register::{Amendment, MAX_SERVICES_OF_USER, MAX_VOLUMES, MAX_VOLUMES_OF_USER, Objection};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::register::REGISTER_PROTOCOL;
@@ -76,7 +76,9 @@ impl Admission {
                     format!("a user has at most {MAX_SERVICES_OF_USER} services"),
                     "`dunlin stop` ends one",
                 ),
-                Err(Objection::TooLarge) => invalid(
+                Err(Objection::Overlap) => invalid("the directory overlaps a volume", "`dunlin volumes` lists them"),
+Err(Objection::TooManyVolumes) => invalid(format!("a user has at most {MAX_VOLUMES_OF_USER} volumes, and a cluster {MAX_VOLUMES}, half of them for root"), "`dunlin volumes release` ends one"),
+Err(Objection::TooLarge) => invalid(
                     "the arguments and environments of all services together are too large",
                     "`dunlin stop` ends one; `env -i dunlin run` makes a small one",
                 ),

@@ -101,7 +101,9 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         Request::Token | Request::RenewKey | Request::RemoveNodes { .. } | Request::Leave => {
             membership::local(node, caller, request)
         }
-        Request::Run(_) => Err(failure(FailureKind::Invalid, "a run is not served here", None)),
+        Request::Run(_) | Request::Volumes(_) => {
+            Err(failure(FailureKind::Invalid, "this command is not served here", None))
+        }
     };
     done.unwrap_or_else(Reply::Error)
 }
@@ -119,6 +121,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         | Request::Ended
         | Request::Stop { .. }
         | Request::Health
+        | Request::Volumes(_)
         | Request::Ps { .. }
         | Request::Nodes
         | Request::Voting

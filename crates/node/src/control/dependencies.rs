@@ -121,6 +121,8 @@ pub fn fill_in(node: &Node, rows: &mut [ProcessRow]) {
 fn used_by(node: &Node, pid: Pid, objects: &Objects) -> BTreeSet<(Slot, &'static str)> {
     let mut used = BTreeSet::from_iter(node.ipc.origins_of(pid).into_iter().map(|at| (at, "system-v")));
     used.extend(node.roots.node_of(pid).map(|at| (at, "files")));
+    let volumes = node.catalog.bound(pid).into_iter().flat_map(|row| row.volumes);
+    used.extend(volumes.filter_map(|id| Some((node.volumes.owner(id)?, "volumes"))));
     if !objects.is_empty() {
         // A process whose descriptors cannot be read is still listed.
         let open = node.proc.open_files(pid).unwrap_or_default();
@@ -150,6 +152,13 @@ fn remote_objects(node: &Node, gateway: Option<Slot>) -> Objects {
     }
     for (device, origin) in node.roots.devices() {
         all.insert(Object::FileOn(device), (origin, "files"));
+    }
+    for (id, device) in node.roots.mounted_volumes() {
+        all.extend(
+            node.volumes
+                .owner(id)
+                .map(|owner| (Object::FileOn(device), (owner, "volumes"))),
+        );
     }
     let found = connections(node, gateway).inspect_err(|error| tracing::warn!(%error, "connections are not listed"));
     all.extend(

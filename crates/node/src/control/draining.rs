@@ -42,7 +42,8 @@ pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Resul
             why.message
         )));
     }
-    let staying = node.balance.empty(scope, |leaver| tell(Progress::Left(leaver)))?;
+    let mut staying = node.balance.empty(scope, |leaver| tell(Progress::Left(leaver)))?;
+    staying.extend(node.volumes.hand_over(&mut |note| tell(Progress::Note(note))));
     if !staying.is_empty() {
         return Ok(staying);
     }
@@ -173,6 +174,7 @@ fn obstacle(node: &Node, dependent: &(Slot, Dependent)) -> Obstacle {
         format!("let it end; or `dunlin drain {here} --undo`, `dunlin move {pid} {here} --tree`, and drain again");
     let (kind, object, hint) = match &**what {
         "files" => ("file", "the files", return_it),
+        "volumes" => ("volume", "the volumes", "drain it again".into()),
         "pipes" => ("descriptor", "the pipes", return_it),
         "sockets" => ("descriptor", "the unix sockets", return_it),
         "streams" => (

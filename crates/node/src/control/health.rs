@@ -54,6 +54,7 @@ pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
         );
     }
     rows.extend(services(node, caller));
+    rows.extend(volumes(node, caller));
     let waiting = statuses.iter().filter(|status| !status.awaits_reboot.is_empty());
     let mut settings = Vec::from_iter(waiting.map(|status| {
         let (name, keys) = (&status.name, status.awaits_reboot.join(", "));
@@ -142,6 +143,21 @@ fn gateway(node: &Node, absent: &[AbsentRow]) -> Option<HealthRow> {
         Some(it) => {
             let hint = "start it; `dunlin gateway set ADDRESS` lets any node take the outside address";
             row("gateway", format!("{name} is {}", it.state.word()), Some(hint))
+        }
+    })
+}
+
+fn volumes(node: &Node, caller: Caller) -> impl Iterator<Item = HealthRow> {
+    node.volumes.list(caller.uid).0.into_iter().map(|volume| {
+        let (path, owner, hint) = (&volume.path, &volume.node, Some("`dunlin volumes` tells more"));
+        match volume.faults.first() {
+            Some((at, why)) => row("volumes", format!("{path} on {at}: {why}"), hint),
+            None if volume.is_served => row("volumes", format!("{path} is on {owner}"), None),
+            None => row(
+                "volumes",
+                format!("{path} is on {owner}, which does not serve it"),
+                Some("start that node"),
+            ),
         }
     })
 }

@@ -1,7 +1,7 @@
 //! Carries out the commands by which root changes who is a member of the cluster.
 
 use crate::control::balancing::only_root;
-use crate::failure::{failure, named_node, nest_failure};
+use crate::failure::{failure, invalid, named_node, nest_failure};
 use crate::node::Node;
 use dunlin_proto::control::{Failure, FailureKind, Reply, Request};
 use dunlin_proto::peer::Caller;
@@ -27,7 +27,16 @@ pub fn local(node: &Node, caller: Caller, request: &Request) -> Result<Reply, Fa
             let slots: Result<Vec<_>, _> = nodes.iter().map(named).collect();
             node.admission.remove(&slots?).map(|()| Reply::Done)
         }
-        Request::Leave => node.admission.leave().map(|()| Reply::Done),
+        Request::Leave => {
+            let (table, name) = (node.peers.members.table(), &node.config.name);
+            match table.register.volumes.iter().find(|it| it.1.owner == node.slot()) {
+                Some((path, _)) => invalid(
+                    format!("{name} has the volume {path}"),
+                    &format!("`dunlin drain {name}` gives it away, and `dunlin volumes release` leaves it here"),
+                ),
+                None => node.admission.leave().map(|()| Reply::Done),
+            }
+        }
         _ => Err(failure(FailureKind::Invalid, "not about the members", None)),
     }
 }

@@ -89,8 +89,18 @@ fn drain(node: &Arc<Node>) -> Vec<Obstacle> {
 /// warning of `dunlin drain`.
 fn loses_files(node: &Node, pid: Pid) -> Option<Obstacle> {
     let dir = ProcDir::process(node.nest.host_pid(pid).ok()??);
+    let cwd = dir.link("cwd").ok()?;
     let is_safe = node.roots.node_of(pid).is_some()
-        || node.files.shared_paths().contains(&dir.link("cwd").ok()?)
+        || node.files.shared_paths().contains(&cwd)
+        || node
+            .peers
+            .members
+            .table()
+            .register
+            .volumes
+            .keys()
+            .any(|path| cwd.starts_with(path))
+        || node.catalog.bound(pid).is_some_and(|row| !row.volumes.is_empty())
         || dir
             .text("io")
             .is_ok_and(|text| text.lines().any(|line| line == "write_bytes: 0"));
@@ -101,7 +111,7 @@ fn loses_files(node: &Node, pid: Pid) -> Option<Obstacle> {
             "file",
             "the files of this node",
             why,
-            "keep its data in a shared directory",
+            "keep its data in a volume or a shared directory",
         )
     })
 }

@@ -41,6 +41,10 @@ pub enum What {
     Restarted(Program),
     /// The service with this name and user could not be started, for this reason.
     Unstarted(String, u32, String),
+    /// The volume with this path and user is on this node now.
+    VolumeArrived(String, u32),
+    /// It cannot follow its program to that node, for this reason.
+    VolumeStays(String, u32, String, String),
     /// Nothing depends on this node any more.
     Drained,
     /// This node takes programs in again.
@@ -111,6 +115,8 @@ impl What {
             What::OutOfMemory(program, ..) => ("out-of-memory", false, None, program.as_ref()),
             What::Restarted(program) => ("restarted", false, None, Some(program)),
             What::Unstarted(..) => ("unstarted", false, None, None),
+            What::VolumeArrived(..) => ("volume", false, None, None),
+            What::VolumeStays(_, _, node, _) => ("volume-stays", true, Some(node), None),
             What::Drained => ("drained", false, None, None),
             What::Undrained => ("undrained", false, None, None),
             What::Terminated(program, _) => ("terminated", true, None, Some(program)),
@@ -135,7 +141,7 @@ impl What {
             about,
             program,
             uid: match self {
-                What::Unstarted(_, uid, _) => Some(*uid),
+                What::Unstarted(_, uid, _) | What::VolumeArrived(_, uid) | What::VolumeStays(_, uid, ..) => Some(*uid),
                 _ => program.map(|program| program.uid),
             },
         }
@@ -191,6 +197,8 @@ impl fmt::Display for What {
                 write!(f, "the service {} runs again, as process {}", program.name, program.pid)
             }
             What::Unstarted(name, _, why) => write!(f, "the service {name} does not start: {why}"),
+            What::VolumeArrived(path, _) => write!(f, "the volume {path} is on this node now"),
+            What::VolumeStays(path, _, node, why) => write!(f, "the volume {path} cannot go to {node}: {why}"),
             What::Drained => write!(f, "this node is drained: nothing depends on it"),
             What::Undrained => write!(f, "this node takes programs in again"),
             What::Terminated(program, why) => write!(f, "{program} gets SIGTERM, because this node shuts down: {why}"),

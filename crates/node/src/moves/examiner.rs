@@ -20,6 +20,7 @@ use crate::processes::Busy;
 use crate::relays::Relays;
 use crate::segments::Sharing;
 use crate::surrogates::registry::{Hidden, Residents};
+use crate::volumes::Volumes;
 use dunlin_nest::Nest;
 use dunlin_process::surroundings::OpenFiles;
 use dunlin_proto::ids::Slot;
@@ -41,6 +42,7 @@ pub struct Examiner {
     arrivals: Arc<Arrivals>,
     files: Arc<SharedFiles>,
     open_files: Arc<OpenFiles>,
+    volumes: Arc<Volumes>,
 }
 
 impl Examiner {
@@ -57,6 +59,7 @@ impl Examiner {
             edge: needs.edge.clone(),
             segments: needs.segments.clone(),
             relays: needs.relays.clone(),
+            volumes: needs.volumes.clone(),
             arrivals: needs.arrivals.clone(),
             files,
             open_files: Arc::default(),

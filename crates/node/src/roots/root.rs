@@ -1,16 +1,20 @@
 //! The file root of the processes of one move, at its source or at its destination.
 
 use super::{FileRoots, View};
-use dunlin_files::control::Order;
+use dunlin_files::control::{FileSet, Order};
 use dunlin_files::link::Link;
-use dunlin_process::files::{FileRoot, OffsetPlace, Record, RootView};
+use dunlin_files::mount::Mounted;
+use dunlin_process::files::{FileRoot, OffsetPlace, Record, RootView, proc_fd};
 use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, makedev, statx};
 use std::collections::HashMap;
+use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::{fmt, io};
 
@@ -23,6 +27,8 @@ pub struct Root {
     node: Option<Slot>,
     view: Option<Arc<View>>,
     bound: Vec<PathBuf>,
+    /// With it, the numbers are those of this volume.
+    volume: Option<Mounted>,
     /// Whether the processes may go on using descriptions of this node.
     pub(super) may_lend: bool,
     loans: Arc<Loans>,
@@ -43,6 +49,7 @@ impl Root {
             node,
             view,
             may_lend: true,
+            volume: None,
             loans: Arc::default(),
         }
     }
@@ -55,9 +62,38 @@ impl Root {
         Ok(self.loans.link.get_or_init(|| link))
     }
 
-    fn in_view(&self) -> io::Result<(&View, &Link)> {
-        Ok((self.view.as_deref().ok_or(io::ErrorKind::InvalidInput)?, self.link()?))
+    fn mounted(&self) -> Option<&Mounted> {
+        self.volume.as_ref().or(self.view.as_ref().map(|view| &view.mounted))
     }
+
+    /// The set to which files of this node's disk are lent.
+    fn own_set(&self) -> FileSet {
+        self.volume
+            .as_ref()
+            .map_or(FileSet::Root(self.roots.peers.own()), |it| it.set)
+    }
+
+    /// Whether a file of the volume was opened before that has covered its directory.
+    fn is_from_before(&self, file: BorrowedFd<'_>) -> bool {
+        self.volume
+            .as_ref()
+            .is_some_and(|it| device_of(file) != Some(it.device))
+    }
+
+    fn in_view(&self) -> io::Result<(&Mounted, &Link)> {
+        Ok((self.mounted().ok_or(io::ErrorKind::InvalidInput)?, self.link()?))
+    }
+}
+
+fn device_of(file: BorrowedFd<'_>) -> Option<u64> {
+    let stat = statx(
+        file,
+        "",
+        AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+        StatxFlags::empty(),
+    )
+    .ok()?;
+    Some(makedev(stat.stx_dev_major, stat.stx_dev_minor))
 }
 
 impl fmt::Debug for Root {
@@ -78,9 +114,9 @@ impl FileRoot for Root {
     }
 
     fn view(&self) -> Option<RootView<'_>> {
-        self.view.as_ref().map(|view| RootView {
-            root: view.mounted.root.as_fd(),
-            device: view.mounted.device,
+        self.mounted().map(|view| RootView {
+            root: view.root.as_fd(),
+            device: view.device,
             bound: &self.bound,
         })
     }
@@ -94,38 +130,42 @@ impl FileRoot for Root {
         if let Some((number, _)) = lent.get(&identity) {
             return Ok(*number);
         }
-        let (number, kept) = match self.view {
+        let (number, kept) = match self.mounted().filter(|_| !self.is_from_before(file.as_fd())) {
             Some(_) => (inode, Some(file)),
-            None => (self.link()?.lend(&Order::LendNode, file.as_fd())?, None),
+            None => (self.link()?.lend(&Order::LendNode(self.own_set()), file.as_fd())?, None),
         };
         lent.insert(identity, (number, kept));
         Ok(number)
     }
 
     fn lend_description(&self, number: u64, description: BorrowedFd<'_>, host: i32) -> io::Result<(u64, Vec<Record>)> {
-        let Some(view) = &self.view else {
-            return Ok((self.link()?.lend(&Order::LendOpening(number), description)?, Vec::new()));
+        let Some(view) = self.mounted().filter(|_| !self.is_from_before(description)) else {
+            return Ok((
+                self.link()?
+                    .lend(&Order::LendOpening(self.own_set(), number), description)?,
+                Vec::new(),
+            ));
         };
-        let (opening, locks) = view.mounted.opening_of(self.link()?, description, host)?;
+        let (opening, locks) = view.opening_of(self.link()?, description, host)?;
         let records = locks.iter().map(|it| (it.write == Some(true), it.start, it.length));
         Ok((opening, records.collect()))
     }
 
     fn find(&self, number: u64, path: &[u8]) -> io::Result<OwnedFd> {
-        match &self.view {
-            Some(view) => view.mounted.find(self.link()?, number, path),
+        match self.mounted() {
+            Some(view) => view.find(self.link()?, number, path),
             None => self.link()?.reclaim(&Order::ReclaimNode(number)),
         }
     }
 
     fn open_blank(&self, file: &OwnedFd, flags: OFlags) -> io::Result<OwnedFd> {
         let (view, link) = self.in_view()?;
-        view.mounted.open_blank(link, file, flags)
+        view.open_blank(link, file, flags)
     }
 
     fn bind(&self, all: &[(BorrowedFd<'_>, u64, &Rights)]) -> io::Result<()> {
         let (view, link) = self.in_view()?;
-        view.mounted.bind_openings(link, all)
+        view.bind_openings(link, all)
     }
 
     fn reclaim(&self, number: u64) -> io::Result<OwnedFd> {
@@ -133,11 +173,21 @@ impl FileRoot for Root {
     }
 
     fn offset_place(&self, description: BorrowedFd<'_>) -> io::Result<OffsetPlace> {
-        let (peers, how) = (&self.roots.peers, AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC);
-        let stat = (!lock(&self.roots.views).is_empty()).then(|| statx(description, "", how, StatxFlags::empty()).ok());
-        let device = stat.flatten().map(|it| makedev(it.stx_dev_major, it.stx_dev_minor));
+        let (peers, has_volumes) = (&self.roots.peers, self.has_volumes());
+        let device = (has_volumes || !lock(&self.roots.views).is_empty())
+            .then(|| device_of(description))
+            .flatten();
+        let path = || std::fs::read_link(proc_fd(&description)).unwrap_or_default();
+        // The next owner of a volume would not get the offset.
+        if has_volumes && device.is_some_and(|it| self.volume_of(it, path().as_os_str().as_bytes()).is_some()) {
+            return Ok(OffsetPlace {
+                node: peers.own(),
+                is_shared: false,
+                can_stay: false,
+            });
+        }
         if let Some(view) = device.and_then(|device| self.roots.view_with(device)) {
-            let (node, is_shared) = (view.mounted.node, view.mounted.shares_offset(description)?);
+            let (node, is_shared) = (view.node, view.mounted.shares_offset(description)?);
             return Ok(OffsetPlace {
                 node,
                 is_shared: is_shared == Some(true),
@@ -153,7 +203,7 @@ impl FileRoot for Root {
 
     fn of_node(&self, node: Slot) -> io::Result<Arc<dyn FileRoot>> {
         let view = match &self.view {
-            Some(view) if view.mounted.node == node => Some(view.clone()),
+            Some(view) if view.node == node => Some(view.clone()),
             _ => self.roots.view_unless_own(Some(node))?,
         };
         Ok(Arc::new(Root {
@@ -162,8 +212,35 @@ impl FileRoot for Root {
         }))
     }
 
+    fn has_volumes(&self) -> bool {
+        !lock(&self.roots.volumes).is_empty()
+    }
+
+    fn volume_of(&self, device: u64, path: &[u8]) -> Option<VolumeId> {
+        let (mounted, peers) = (self.roots.mounted_volumes(), &self.roots.peers);
+        if let Some((id, _)) = mounted.iter().find(|it| it.1 == device) {
+            return Some(*id);
+        }
+        let (table, path) = (peers.members.table(), Path::new(OsStr::from_bytes(path)));
+        let (_, volume) = table.register.volumes.iter().find(|(top, _)| path.starts_with(top))?;
+        let is_covered = volume.owner == peers.own() && mounted.iter().any(|it| it.0 == volume.id);
+        (is_covered && !self.is_view(device)).then_some(volume.id)
+    }
+
+    fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>> {
+        let root = self
+            .view
+            .as_ref()
+            .map_or(self.roots.nest.root(), |view| view.mounted.root.as_fd());
+        Ok(Arc::new(Root {
+            volume: Some(self.roots.volume(volume)?.mounted.seen_from(self.namespace(), root)?),
+            loans: self.loans.clone(),
+            ..Root::new(self.roots.clone(), self.node, self.view.clone())
+        }))
+    }
+
     fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()> {
         let (view, link) = self.in_view()?;
-        view.mounted.share_offset(link, description, is_newer)
+        view.share_offset(link, description, is_newer)
     }
 }

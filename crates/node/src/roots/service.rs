@@ -8,7 +8,7 @@ use super::FileRoots;
 use crate::failure::{failure, log};
 use crate::peers::{Services, request};
 use crate::ticker;
-use dunlin_files::control::{Order, ServiceIdentity, Wish};
+use dunlin_files::control::{FileSet, Order, ServiceIdentity, Traffic, Wish};
 use dunlin_files::link::Link;
 use dunlin_files::wire::VERSION;
 use dunlin_proto::control::FailureKind;
@@ -22,6 +22,7 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -37,6 +38,7 @@ const AT_ONCE: usize = 4;
 #[derive(Debug, Serialize, Deserialize)]
 struct OpenFiles {
     service: ServiceIdentity,
+    traffic: Traffic,
 }
 
 request!(OpenFiles, "open-files", (NodeKey, Ticket));
@@ -48,11 +50,12 @@ pub(super) struct Service {
     exe: PathBuf,
     /// `None` while there is no service.
     identity: Mutex<Option<ServiceIdentity>>,
-    tickets: Mutex<HashMap<Ticket, (Slot, NodeKey, Instant)>>,
+    tickets: Mutex<HashMap<Ticket, (Slot, NodeKey, Traffic, Instant)>>,
     /// The wishes on which a thread works.
     under_way: Mutex<Vec<Wish>>,
     /// Held while the service is told who lives, so that it does not get an older list last.
     telling: Mutex<()>,
+    volume_news: Mutex<Option<SyncSender<()>>>,
 }
 
 impl Service {
@@ -63,6 +66,7 @@ impl Service {
             tickets: Mutex::default(),
             under_way: Mutex::default(),
             telling: Mutex::default(),
+            volume_news: Mutex::default(),
         }
     }
 }
@@ -120,6 +124,19 @@ impl FileRoots {
         };
         let told = Link::connect(&self.config.state_dir).and_then(|link| link.tell(&Order::Living(living), None));
         log("telling the file service which nodes live", told);
+        self.announce_volumes();
+    }
+
+    /// Gets a message when the register, the mounts or the service's standing in a volume may have changed.
+    pub fn news_of_volumes(&self) -> Receiver<()> {
+        let (tell, news) = sync_channel(1);
+        *lock(&self.service.volume_news) = Some(tell);
+        news
+    }
+
+    pub(super) fn announce_volumes(&self) {
+        // One message stands for any number.
+        let _ = lock(&self.service.volume_news).as_ref().map(|tell| tell.try_send(()));
     }
 
     fn begin(self: Arc<Self>, wish: Wish) {
@@ -130,8 +147,13 @@ impl FileRoots {
         let this = self.clone();
         let work = move || {
             let done = match wish {
-                Wish::Connection(node) => this.connect(node),
-                Wish::Prune(node) => {
+                Wish::Connection(node, set) => this.connect(node, Traffic::Calls(set)),
+                Wish::Volumes => {
+                    this.announce_volumes();
+                    Ok(())
+                }
+                Wish::Prune(FileSet::Volume(id)) => this.volume(id).and_then(|it| it.mounted.prune()),
+                Wish::Prune(FileSet::Root(node)) => {
                     let view = lock(&this.views).get(&node).cloned();
                     view.map_or(Ok(()), |view| view.mounted.prune())
                 }
@@ -148,16 +170,21 @@ impl FileRoots {
         under_way.extend(ticker::spawn("wish", work).ok().map(|()| wish));
     }
 
-    pub(super) fn connect(self: &Arc<Self>, node: Slot) -> io::Result<()> {
+    /// Connects the service with that of another node.
+    pub fn connect(self: &Arc<Self>, node: Slot, traffic: Traffic) -> io::Result<()> {
         let service = self.service()?;
-        let (key, ticket) = self.peers.ask(node, &OpenFiles { service }).map_err(io::Error::other)?;
+        let (key, ticket) = self
+            .peers
+            .ask(node, &OpenFiles { service, traffic })
+            .map_err(io::Error::other)?;
         let mut stream = self.peers.connect_plain(node)?;
         stream.write_all(&[&[MARK][..], &ticket[0].to_le_bytes(), &ticket[1].to_le_bytes()].concat())?;
-        self.link()?.tell(&Order::Call(node, key), Some(stream.as_fd()))
+        self.link()?
+            .tell(&Order::Call(node, key, traffic), Some(stream.as_fd()))
     }
 
     pub(super) fn serve_connections(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |roots, from, OpenFiles { service }| {
+        services.add(self, |roots, from, OpenFiles { service, traffic }| {
             let refused = |why: io::Error| failure(FailureKind::Other, format!("its file service: {why}"), None);
             let own = check_version(service).and_then(|()| roots.service()).map_err(refused)?;
             let mut tickets = lock(&roots.service.tickets);
@@ -166,7 +193,7 @@ impl FileRoots {
                 return Err(refused(io::ErrorKind::ConnectionRefused.into()));
             }
             let ticket = [dunlin_sys::random(), dunlin_sys::random()];
-            tickets.insert(ticket, (from, service.key, Instant::now()));
+            tickets.insert(ticket, (from, service.key, traffic, Instant::now()));
             Ok((own.key, ticket))
         });
     }
@@ -188,11 +215,12 @@ impl FileRoots {
         stream.read_exact(&mut bytes)?;
         let ticket = [1, 9].map(|at| u64::from_le_bytes(std::array::from_fn(|i| bytes[at + i])));
         let given = lock(&self.service.tickets).remove(&ticket);
-        let (node, key, _) = given
+        let (node, key, traffic, _) = given
             .filter(|(.., since)| since.elapsed() < TICKET_LASTS)
             .ok_or(io::ErrorKind::PermissionDenied)?;
         crate::peers::tune(&stream)?;
-        self.link()?.tell(&Order::Answer(node, key), Some(stream.as_fd()))?;
+        self.link()?
+            .tell(&Order::Answer(node, key, traffic), Some(stream.as_fd()))?;
         Ok(None)
     }
 }

@@ -1,6 +1,7 @@
 //! Nodes of one machine, each with a nest and a mover, and nothing of a daemon but the connections between them.
 
 use dunlin_nest::{Nest, NestEvent, Response, SpawnSpec};
+use dunlin_node::admission::{Admission, BeatThread};
 use dunlin_node::basics::Basics;
 use dunlin_node::config::NodeConfig;
 use dunlin_node::ends::Ends;
@@ -16,6 +17,7 @@ use dunlin_node::queues::Queues;
 use dunlin_node::relatives::Relatives;
 use dunlin_node::relays::Relays;
 use dunlin_node::segments::Sharing;
+use dunlin_node::volumes::Volumes;
 use dunlin_pager::server::ImageStore;
 use dunlin_proto::control::{MoveMode, MoveReport, MoveRequest, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
@@ -108,7 +110,9 @@ impl Node {
             }
         });
         machine::furnish(&config, &nest).ok();
-        let basics = Basics::new(Arc::new(config), nest.clone(), peers.clone(), story, exits.unwrap()).unwrap();
+        let (config, beats) = (Arc::new(config), BeatThread::Init(nest.clone()));
+        let admission = Admission::new(config.clone(), peers.clone(), beats, story.clone()).unwrap();
+        let basics = Basics::new(config, nest.clone(), peers.clone(), story, exits.unwrap()).unwrap();
         let exports = Exports::new(nest.clone(), peers.clone());
         let queues = Queues::start(nest.clone(), exports.clone()).unwrap();
         let relays = Relays::restore(&basics, exports, queues).unwrap();
@@ -119,9 +123,11 @@ impl Node {
         let mut services = Services::default();
         let runs = dunlin_node::streams::build(&basics, relays.clone(), catalog.clone(), &mut services).unwrap();
         catalog.serve_peers(&mut services);
+        let roots = dunlin_node::roots::FileRoots::restore(&basics, &std::env::current_exe().unwrap()).unwrap();
         let needs = Needs {
+            volumes: Volumes::new(&basics, admission, (catalog.clone(), roots.clone()), &mut services),
             catalog,
-            roots: dunlin_node::roots::FileRoots::restore(&basics, &std::env::current_exe().unwrap()).unwrap(),
+            roots,
             streams: runs.streams,
             terminals: runs.terminals,
             edge: dunlin_node::network::edge::Edge::none(),

@@ -18,7 +18,7 @@ use std::os::fd::AsFd;
 pub(super) fn settle(all: &[Holding<'_>]) -> Result<(), Box<Obstacle>> {
     let descriptions = all.iter().flat_map(|process| &process.files.descriptions);
     let written = descriptions.filter_map(|description| match &description.kind {
-        DescriptionKind::Served(served) if description.flags & OFlags::ACCMODE.bits() != 0 => served.file.served,
+        DescriptionKind::Served(served) if description.flags & OFlags::ACCMODE.bits() != 0 => served.file.numbered(),
         _ => None,
     });
     let (written, mut done) = (BTreeSet::from_iter(written), BTreeSet::new());
@@ -34,7 +34,7 @@ pub(super) fn settle(all: &[Holding<'_>]) -> Result<(), Box<Obstacle>> {
                 continue;
             };
             if !file
-                .served
+                .numbered()
                 .is_some_and(|number| (writable || written.contains(&number)) && done.insert(number))
             {
                 continue;

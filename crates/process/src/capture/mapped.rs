@@ -33,7 +33,7 @@ pub(super) fn look(
             continue;
         };
         let (file, range) = (&space.files[file as usize], (mapping.start, mapping.end));
-        if file.served.is_none_or(|number| !seen.insert((number, writable))) {
+        if file.numbered().is_none_or(|number| !seen.insert((number, writable))) {
             continue;
         }
         // If it is gone, the freeze sees the final state.

@@ -46,6 +46,9 @@ impl Served {
     /// The files of the node that keeps the description.
     pub(crate) fn root(&self, files: &NestFiles<'_>) -> io::Result<Arc<dyn FileRoot>> {
         let root = files.file_root().ok_or(io::ErrorKind::InvalidData)?;
+        if let Some(volume) = self.file.volume {
+            return root.of_volume(volume);
+        }
         root.of_node(self.shared_at.or(root.node()).ok_or(io::ErrorKind::InvalidData)?)
     }
 
@@ -117,7 +120,7 @@ impl Kind for Served {
     }
 
     fn change(&self, before: &Served, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
-        let is_same = (self.file.served, self.shared_at) == (before.file.served, before.shared_at);
+        let is_same = (self.file.numbered(), self.shared_at) == (before.file.numbered(), before.shared_at);
         Ok(is_same && self.root(&making.kit.files).is_ok_and(|root| root.view().is_some()))
     }
 

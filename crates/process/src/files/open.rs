@@ -112,7 +112,7 @@ impl NestFiles<'_> {
     pub fn open(&self, file: &FileRef, flags: OFlags, wanted: Use, rights: &Rights) -> Result<OwnedFd, FileError> {
         let is_served = file.served.is_some() && file.kind() == S_IFREG;
         // An equal file of this node is quicker, and outlives the other node. A directory must be the view's: its `..` is.
-        let is_local = file.kind() != S_IFDIR && (!is_served || wanted == Use::Content);
+        let is_local = file.kind() != S_IFDIR && file.volume.is_none() && (!is_served || wanted == Use::Content);
         let local = self.local.as_ref().filter(|_| is_local);
         match local.map(|local| local.open_by_path(file, flags, wanted, rights)) {
             Some(Ok(opened)) => Ok(opened),
@@ -134,7 +134,10 @@ impl NestFiles<'_> {
     fn find_served(&self, file: &FileRef) -> Result<OwnedFd, FileError> {
         let found = self.file_root.zip(file.served).ok_or(io::ErrorKind::InvalidData.into());
         found
-            .and_then(|(root, number)| root.find(number, &file.path))
+            .and_then(|(root, number)| match file.volume {
+                Some(volume) => root.of_volume(volume)?.find(number, &file.path),
+                None => root.find(number, &file.path),
+            })
             .map_err(FileError::Unserved)
     }
 

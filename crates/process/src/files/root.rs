@@ -4,6 +4,7 @@
 //! not found by their paths: the node that has them gives each a number.
 
 use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use std::io;
@@ -64,6 +65,12 @@ pub trait FileRoot: std::fmt::Debug {
     fn offset_place(&self, description: BorrowedFd<'_>) -> io::Result<OffsetPlace>;
     /// The files of any node, for a description that it keeps.
     fn of_node(&self, node: Slot) -> io::Result<Arc<dyn FileRoot>>;
+    /// Whether this node has mounted any volume.
+    fn has_volumes(&self) -> bool;
+    /// The volume of a file with this device number and path. Its files have numbers, whichever file root the processes get.
+    fn volume_of(&self, device: u64, path: &[u8]) -> Option<VolumeId>;
+    /// The files of a volume, as the processes see them. That is a view on each node.
+    fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>>;
     /// In a view: a description uses the offset of the one that it stands for. That first gets its offset, if it `is_newer`.
     fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()>;
 }

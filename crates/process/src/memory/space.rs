@@ -306,7 +306,7 @@ impl<'a> FileTable<'a> {
 
     /// Whether a mapping is of a file of the process's file root. That need not have a name.
     fn is_served(&self, dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<bool> {
-        if self.nest.follows().is_none() || !mapping.name.starts_with(b"/") || is_memory(&mapping.name) {
+        if !self.nest.serves_any() || !mapping.name.starts_with(b"/") || is_memory(&mapping.name) {
             return Ok(false);
         }
         if let Some(index) = self.by_inode.get(&key_of(mapping)) {

@@ -165,9 +165,10 @@ fn bind_served(all: &[Recipient<'_>], kit: &Kit<'_>) -> Result<(), RestoreError>
                 kit.common.descriptions.get(&description.key),
             );
             let (fd, opening) = fd.zip(served.opening).ok_or(RestoreError::Unsound { pid, why })?;
-            let (.., of_node) = by_node
-                .entry(served.shared_at)
-                .or_insert((pid, served, BTreeMap::new()));
+            let (.., of_node) =
+                by_node
+                    .entry((served.shared_at, served.file.volume))
+                    .or_insert((pid, served, BTreeMap::new()));
             of_node.insert(description.key, (fd.as_fd(), opening, process.rights));
         }
     }

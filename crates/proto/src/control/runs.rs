@@ -3,7 +3,9 @@
 use super::{ExitStatus, Labels, Quota};
 use crate::ids::{Pid, RunId};
 use crate::register::Instance;
+use crate::volumes::VolumeId;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// A program that `dunlin run` has started. Each node on which it has been keeps this.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +28,9 @@ pub struct RunRow {
     pub started_ms: u64,
     /// Whether it was started with `-d`.
     pub is_detached: bool,
+    /// The volumes that follow its first process.
+    #[serde(default)]
+    pub volumes: BTreeSet<VolumeId>,
     /// Which start of a service it is.
     pub instance: Option<Instance>,
     /// Whether its origin was drained, so that each node logs the output of its own processes.
@@ -57,6 +62,7 @@ impl RunRow {
     /// Adds what another node knows of the same run.
     pub fn merge(&mut self, other: &RunRow) {
         self.is_spread |= other.is_spread;
+        self.volumes.extend(&other.volumes);
         self.is_interrupted |= other.is_interrupted;
         self.is_out_of_memory |= other.is_out_of_memory;
         let is_unknown = |end: &RunEnd| end.status == ExitStatus::Unknown;
@@ -105,7 +111,7 @@ impl Absence {
 /// One line of `dunlin status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthRow {
-    /// One word that scripts can rely on: `members`, `deaths`, `gateway`, `paths`, `services` or `settings`.
+    /// One word that scripts can rely on: `members`, `deaths`, `gateway`, `paths`, `services`, `volumes` or `settings`.
     pub topic: String,
     /// What was found.
     pub text: String,

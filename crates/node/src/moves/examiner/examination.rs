@@ -181,6 +181,11 @@ impl Examiner {
             all.push(obstacle(source.pid, "node", name, why, hint));
             return Ok(all);
         }
+        let of_volumes = self.volumes.examine(sources, to)?;
+        // Each of their files would be named too.
+        if !of_volumes.is_empty() {
+            return Ok([all, of_volumes].concat());
+        }
         let plans: Vec<&ProcessPlan> = sources.iter().map(|source| &source.plan).collect();
         all.extend(
             self.files

@@ -243,6 +243,7 @@ mod tests {
             handle: None,
             served: None,
             carried: None,
+            volume: None,
         };
         let mapping = |(start, end, kind): &(u64, u64, MappingKind)| Mapping {
             start: *start,

@@ -1,0 +1,150 @@
+//! `dunlin volumes` shows the directories that move with their programs, and changes them.
+
+use crate::Target;
+use crate::exit::{self, Failed, Outcome};
+use crate::processes::{bytes, warn_of_silent};
+use crate::table::{Column, aligned};
+use crate::text::plain;
+use clap::{Args, Subcommand};
+use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::volumes::{VolumeRequest, VolumeRow};
+use serde_json::{Value, json};
+
+/// `dunlin volumes`.
+#[derive(Debug, Args)]
+pub struct VolumesArgs {
+    /// Print the list as JSON
+    #[arg(long)]
+    json: bool,
+    #[command(subcommand)]
+    change: Option<Change>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Change {
+    /// Have a directory move with a program that runs already
+    Add {
+        /// The program
+        #[arg(value_name = "PID|NAME", value_parser = crate::process)]
+        process: String,
+        /// A directory on the node where it runs
+        #[arg(value_name = "DIR", value_parser = directory)]
+        path: String,
+    },
+    /// Remove the old copies that volumes have left on other nodes
+    Prune {
+        /// The volume [default: all]
+        #[arg(value_name = "DIR", value_parser = directory)]
+        path: Option<String>,
+    },
+    /// Make a volume a plain directory of the node that has it, and remove its old copies
+    Release {
+        /// The volume
+        #[arg(value_name = "DIR", value_parser = directory)]
+        path: String,
+    },
+}
+
+/// Makes the path of a volume absolute. The daemon follows its links.
+pub fn directory(path: &str) -> Result<String, String> {
+    if path.contains(":/") {
+        return Err("a volume has the same path everywhere, so name one directory".into());
+    }
+    let whole = std::path::absolute(path).map_err(|error| error.to_string())?;
+    whole
+        .into_os_string()
+        .into_string()
+        .map_err(|_| "the path of a volume must be UTF-8".into())
+}
+
+/// Asks for rows. A daemon that knows no volumes fails, where it would ignore those of a run.
+pub fn ask(request: VolumeRequest, target: &Target) -> Result<(Vec<VolumeRow>, Vec<String>), Failed> {
+    match target.ask(&Request::Volumes(request))? {
+        Reply::Volumes { rows, silent } => Ok((rows, silent)),
+        other => Err(exit::unexpected(other)),
+    }
+}
+
+/// Carries out the command.
+pub fn volumes(args: VolumesArgs, target: &Target) -> Outcome {
+    let (request, line): (_, fn(&VolumeRow) -> String) = match args.change {
+        None => return list(args.json, target),
+        Some(Change::Add { process, path }) => {
+            let pid = target.pid(&process)?;
+            return match target.ask(&Request::Volumes(VolumeRequest::Add(pid, path.clone())))? {
+                Reply::Done => exit::print(&format!("{} moves with process {pid}\n", plain(&path))),
+                other => Err(exit::unexpected(other)),
+            };
+        }
+        Some(Change::Prune { path }) => (VolumeRequest::Prune(path), |row| {
+            format!("{}: removed the old copy on {}", row.path, row.old_copies.join(", "))
+        }),
+        Some(Change::Release { path }) => (VolumeRequest::Release(path), |row| match row.is_served {
+            true => format!("{} is a plain directory of {} now", row.path, row.node),
+            false => format!(
+                "{} is no volume any more; its old copies stay, because {} did not serve it",
+                row.path, row.node
+            ),
+        }),
+    };
+    let (rows, silent) = ask(request, target)?;
+    warn_of_silent(&silent, "old copies may be left there");
+    exit::print(&String::from_iter(rows.iter().map(|row| plain(&line(row)) + "\n")))
+}
+
+fn list(as_json: bool, target: &Target) -> Outcome {
+    let (rows, silent) = ask(VolumeRequest::List, target)?;
+    warn_of_silent(&silent, "programs and old copies there are missing");
+    if as_json {
+        return exit::print_json(&Vec::from_iter(rows.iter().map(json_row)));
+    }
+    let or_dash = |words: &[String]| if words.is_empty() { "-".into() } else { words.join(",") };
+    let cells = rows.iter().map(|row| {
+        let copying = row
+            .copying
+            .as_ref()
+            .map(|(to, left)| format!(" to {to}, {} left", bytes(*left)));
+        let state = format!("{}{}", state(row), copying.unwrap_or_default());
+        let programs = or_dash(&Vec::from_iter(row.programs.iter().map(ToString::to_string)));
+        [
+            &row.node,
+            &state,
+            &row.user,
+            &programs,
+            &or_dash(&row.old_copies),
+            &row.path,
+        ]
+        .map(|cell| plain(cell))
+    });
+    let columns = ["NODE", "STATE", "USER", "PROGRAMS", "OLD COPIES", "DIRECTORY"].map(Column::left);
+    exit::print(&aligned(&columns, cells, None))?;
+    for row in &rows {
+        for (node, why) in &row.faults {
+            exit::say(&plain(&format!("warning: {} on {node}: {why}", row.path)));
+        }
+    }
+    Ok(0)
+}
+
+fn state(row: &VolumeRow) -> &'static str {
+    match (row.is_served, &row.copying) {
+        (false, _) => "unavailable",
+        (true, Some(_)) => "copying",
+        (true, None) => "ready",
+    }
+}
+
+/// Scripts rely on the names.
+fn json_row(row: &VolumeRow) -> Value {
+    json!({
+        "path": row.path,
+        "user": row.user,
+        "node": row.node,
+        "state": state(row),
+        "copying_to": row.copying.as_ref().map(|it| &it.0),
+        "bytes_left": row.copying.as_ref().map(|it| it.1),
+        "programs": row.programs,
+        "old_copies": row.old_copies,
+        "faults": Vec::from_iter(row.faults.iter().map(|(node, text)| json!({"node": node, "text": text}))),
+    })
+}

@@ -1,0 +1,53 @@
+//! Reports the files in some directories that other processes write to. See fanotify(7). Needs CAP_SYS_ADMIN.
+
+use crate::check;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+
+/// A fanotify group that makes nobody wait.
+#[derive(Debug)]
+pub struct WriteWatch(OwnedFd);
+
+impl WriteWatch {
+    /// A group that watches no directory yet.
+    pub fn new() -> io::Result<WriteWatch> {
+        let flags = libc::FAN_CLASS_NOTIF | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK | libc::FAN_UNLIMITED_MARKS;
+        let opened = (libc::O_RDONLY | libc::O_CLOEXEC | libc::O_NONBLOCK) as u32;
+        // SAFETY: a call on plain integers.
+        let fd = check(unsafe { libc::fanotify_init(flags, opened) }.into())?;
+        // SAFETY: the kernel has just returned this descriptor.
+        Ok(WriteWatch(unsafe { OwnedFd::from_raw_fd(fd as i32) }))
+    }
+
+    /// Watches the files of a directory. A write through a mapping is reported when that ends.
+    pub fn add(&self, directory: impl AsFd) -> io::Result<()> {
+        let (group, directory) = (self.0.as_raw_fd(), directory.as_fd().as_raw_fd());
+        let mask = libc::FAN_MODIFY | libc::FAN_CLOSE_WRITE | libc::FAN_EVENT_ON_CHILD;
+        // SAFETY: without a path, the call takes only integers.
+        check(unsafe { libc::fanotify_mark(group, libc::FAN_MARK_ADD, mask, directory, std::ptr::null()) }.into())?;
+        Ok(())
+    }
+
+    /// Passes on the files that were written before this call. Returns `false` if the kernel has left some out.
+    pub fn drain(&self, mut written: impl FnMut(OwnedFd)) -> bool {
+        let mut event = [0u8; size_of::<libc::fanotify_event_metadata>()];
+        let Ok(queued) = rustix::io::ioctl_fionread(&self.0) else {
+            return false;
+        };
+        let mut is_complete = true;
+        for _ in 0..queued as usize / event.len() {
+            let read = rustix::io::read(&self.0, &mut event);
+            let [fd, pid] = [16, 20].map(|at| i32::from_ne_bytes(std::array::from_fn(|i| event[at + i])));
+            if read != Ok(event.len()) || fd < 0 {
+                is_complete = false;
+                continue;
+            }
+            // SAFETY: the kernel has opened this descriptor for the event.
+            let file = unsafe { OwnedFd::from_raw_fd(fd) };
+            if pid as u32 != std::process::id() {
+                written(file);
+            }
+        }
+        is_complete
+    }
+}
