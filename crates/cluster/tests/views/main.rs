@@ -10,10 +10,12 @@
 #[path = "../simulation/rng.rs"]
 mod rng;
 mod services;
+mod volumes;
 #[path = "../simulation/voter.rs"]
 mod voter;
 
-use dunlin_cluster::views::{Now, ViewMsg, voters};
+use dunlin_cluster::register::Amendment;
+use dunlin_cluster::views::{Now, ViewMsg, successor, voters};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{Members, NodeKey};
 use rng::Rng;
@@ -232,6 +234,19 @@ impl World {
         }
     }
 
+    /// Brings any one request to any voter that its sender reaches.
+    fn deliver(&mut self, asked: &mut Vec<(Slot, Amendment)>) {
+        let at = self.network.rng.below(asked.len().max(1) as u64) as usize;
+        let Some((from, amendment)) = (at < asked.len()).then(|| asked.swap_remove(at)) else {
+            return;
+        };
+        let voters = voters(&self.nodes[&from].view);
+        let voter = self.network.rng.pick(&voters).unwrap();
+        if voter == from || !self.network.is_cut(from, voter) {
+            self.on(voter, |voter, network| amend(voter, from, &amendment, network));
+        }
+    }
+
     fn last_view(&self) -> u64 {
         *self.history.0.keys().next_back().unwrap()
     }
@@ -277,6 +292,19 @@ impl World {
             }
         }
         panic!("the nodes do not agree, or not all are let in");
+    }
+}
+
+fn amend(voter: &mut Voter, from: Slot, amendment: &Amendment, network: &mut Network) {
+    let Some(machine) = &mut voter.machine else { return };
+    let view = machine.view().clone();
+    let (mut nodes, mut changed) = (view.nodes.clone(), view.clone());
+    amendment
+        .apply((from, &view), &mut nodes, &mut changed.register)
+        .unwrap();
+    if changed != view {
+        machine.propose(network.now, successor(&changed, nodes));
+        voter.carry_out(network);
     }
 }
 

@@ -4,11 +4,9 @@
 //! - No two instances run at once. One runs where its node holds a lease.
 //! - When the faults end, one instance runs, and the name has been in each view.
 
-use crate::voter::Voter;
-use crate::{CALM_STEPS, FAULTY_STEPS, Network, World};
+use crate::{CALM_STEPS, FAULTY_STEPS, World};
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::{Testimony, Verdict, fate, verdict, warden};
-use dunlin_cluster::views::{successor, voters};
 use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::register::{Instance, Restart, Service};
@@ -31,19 +29,6 @@ struct Services {
     starts: u64,
     /// Whether a warden takes the silence of a node for "it is not here".
     is_hasty: bool,
-}
-
-fn amend(voter: &mut Voter, from: Slot, amendment: &Amendment, network: &mut Network) {
-    let Some(machine) = &mut voter.machine else { return };
-    let view = machine.view().clone();
-    let (mut nodes, mut changed) = (view.nodes.clone(), view.clone());
-    amendment
-        .apply((from, &view), &mut nodes, &mut changed.register)
-        .unwrap();
-    if changed != view {
-        machine.propose(network.now, successor(&changed, nodes));
-        voter.carry_out(network);
-    }
 }
 
 fn row(instance: Instance, node: Slot) -> RunRow {
@@ -139,20 +124,6 @@ impl Services {
         }
     }
 
-    /// Brings any one request to any voter that its sender reaches.
-    fn deliver(&mut self) {
-        let at = self.world.network.rng.below(self.asked.len().max(1) as u64) as usize;
-        let Some((from, amendment)) = (at < self.asked.len()).then(|| self.asked.swap_remove(at)) else {
-            return;
-        };
-        let voters = voters(&self.world.nodes[&from].view);
-        let voter = self.world.network.rng.pick(&voters).unwrap();
-        if voter == from || !self.world.network.is_cut(from, voter) {
-            self.world
-                .on(voter, |voter, network| amend(voter, from, &amendment, network));
-        }
-    }
-
     fn disturb(&mut self, slot: Slot, other: Slot) {
         let (rng, now) = (&mut self.world.network.rng, self.world.network.now);
         let host = self.hosts.get_mut(&slot).unwrap();
@@ -207,7 +178,7 @@ impl Services {
             self.look(slot);
         }
         if self.world.network.rng.chance(200) {
-            self.deliver();
+            self.world.deliver(&mut self.asked);
         }
         let runs = |(slot, host): &(&Slot, &Host)| {
             host.running.is_some() && self.world.nodes[slot].is_held(self.world.network.now)
