@@ -5,6 +5,7 @@ pub mod agent;
 pub mod chance;
 pub mod commands;
 pub mod compiler;
+pub mod disks;
 pub mod fuse;
 pub mod manual;
 pub mod outside;

@@ -96,8 +96,12 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     step("keeping the nest's mounts from the machine", parted)?;
     if let Some(shared) = &blueprint.own_files {
         let path = |bytes: &Vec<u8>| PathBuf::from(OsStr::from_bytes(bytes));
-        let scratch = own_files::scratch(&path(&blueprint.state_dir))?;
-        own_files::enter(&scratch, &shared.iter().map(path).collect::<Vec<_>>())?;
+        let (state_dir, shared) = (path(&blueprint.state_dir), Vec::from_iter(shared.iter().map(path)));
+        own_files::enter(
+            &own_files::scratch(&state_dir)?,
+            &shared,
+            &state_dir.join(own_files::DISK),
+        )?;
     }
     let nodev = MountFlags::NOSUID | MountFlags::NODEV;
     let noexec = nodev | MountFlags::NOEXEC;

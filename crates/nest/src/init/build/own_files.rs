@@ -2,7 +2,7 @@
 //!
 //! The root is an overlay over the machine's file systems. So every node starts with the same files. What its programs
 //! write stays in memory on the node and is lost when the nest ends. Directories that the nodes share are bind mounts.
-//! See the kernel's documentation of overlayfs, and pivot_root(2).
+//! A test can give a node a disk, which outlives the nest. See the kernel's documentation of overlayfs, and pivot_root(2).
 
 use super::{StepError, step};
 use rustix::fs::Mode;
@@ -10,16 +10,19 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::{CString, OsString};
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Trees that the kernel provides. They are the same for every node, so they are bound instead of copied.
 const KERNEL_TREES: [&str; 2] = ["/dev", "/sys"];
 
+/// In the state directory, this may be a link to a block device with ext4. It is mounted under this name in the root directory.
+pub const DISK: &str = "disk";
+
 /// Gives this mount namespace a new root. `scratch` is an existing directory, over which a tmpfs is mounted. The
 /// directories in `shared` stay the machine's. No mount of the namespace may propagate to the machine.
 /// Later mounts of the machine arrive only below the shared directories.
-pub fn enter(scratch: &Path, shared: &[PathBuf]) -> Result<(), StepError> {
+pub fn enter(scratch: &Path, shared: &[PathBuf], disk: &Path) -> Result<(), StepError> {
     let mounts = step("reading mountinfo", std::fs::read_to_string("/proc/self/mountinfo"))?;
     let memory = MountFlags::NOSUID | MountFlags::NODEV;
     let mounted = rustix::mount::mount("tmpfs", scratch, "tmpfs", memory, c"mode=0700");
@@ -39,6 +42,12 @@ pub fn enter(scratch: &Path, shared: &[PathBuf]) -> Result<(), StepError> {
         let made = std::fs::create_dir_all(&target);
         let bound = made.and_then(|()| Ok(rustix::mount::mount_bind_recursive(path, &target)?));
         step(&format!("binding {}", path.display()), bound)?;
+    }
+    if disk.metadata().is_ok_and(|it| it.file_type().is_block_device()) {
+        let (target, flags) = (root.join(DISK), MountFlags::empty());
+        let made = std::fs::create_dir_all(&target);
+        let mounted = made.and_then(|()| Ok(rustix::mount::mount(disk, &target, "ext4", flags, c"")?));
+        step(&format!("mounting {}", disk.display()), mounted)?;
     }
     // `pivot_root(".", ".")` puts the old root over the new one at the same place. Unmounting "." then removes the old
     // root. See pivot_root(2).
