@@ -2,11 +2,12 @@
 
 use crate::file_root::{Apart, OWN};
 use crate::support::commands::must;
+use crate::support::disks::{DISK, Disks};
 use crate::support::outside::{Outside, PYTHON, addresses, nothing_was_broken};
 use crate::support::{LEAST_MOVES, Workshop, program};
-use dunlin_lab::harness::request;
+use dunlin_lab::harness::{request, spec};
 use dunlin_lab::{Lab, Options};
-use dunlin_proto::control::{MoveRequest, WaitFor};
+use dunlin_proto::control::{MoveRequest, RunSpec, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::process::Command;
 
@@ -55,8 +56,9 @@ fn postgres_client(lab: &Lab, program: &str, arguments: &[&str]) -> String {
     client(lab, &[&[program, "-h", &outside, "-U", "postgres"], arguments].concat())
 }
 
-/// Starts PostgreSQL on n1 with a new directory, and waits until it answers.
+/// Starts PostgreSQL on n1 with a new directory, and waits until it answers. On a disk, that is a volume, and commits are synced.
 fn start_postgres(lab: &Lab, data: &str, shared_buffers: &str) -> Pid {
+    let is_volume = data.starts_with(DISK);
     const AS: [&str; 3] = ["--reuid=postgres", "--regid=postgres", "--clear-groups"];
     let [initdb, server] = ["initdb", "postgres"].map(|name| postgres_programs().join(name).display().to_string());
     let script = format!(
@@ -69,7 +71,7 @@ fn start_postgres(lab: &Lab, data: &str, shared_buffers: &str) -> Pid {
     let settings = [
         "listen_addresses=*",
         &format!("shared_buffers={shared_buffers}"),
-        "fsync=off",
+        &format!("fsync={is_volume}"),
         &format!("unix_socket_directories={data}"),
     ];
     let settings = settings.iter().flat_map(|setting| ["-c", setting]);
@@ -79,7 +81,10 @@ fn start_postgres(lab: &Lab, data: &str, shared_buffers: &str) -> Pid {
         .chain([&*server, "-D", data])
         .collect();
     let argv: Vec<&str> = argv.into_iter().chain(settings).collect();
-    let server = lab.node("n1").run_detached(&argv);
+    let server = lab.node("n1").run_detached_as(RunSpec {
+        volumes: Vec::from_iter(is_volume.then(|| data.into())),
+        ..spec(&argv)
+    });
     let [outside, _] = addresses(lab);
     lab.until("postgresql answers", |_| {
         let argv = ["/usr/bin/pg_isready", "-h", &outside, "-U", "postgres"];
@@ -163,12 +168,19 @@ fn postgresql_serves_while_each_node_is_drained_and_switched_off() {
         gateway: "n1,n2,n3".into(),
         ..Options::default()
     };
-    let (lab, workshop) = (Lab::up("rolling", &options), Workshop::new("rolling"));
-    start_postgres(&lab, &workshop.path("data").display().to_string(), "16MB");
+    let lab = Lab::up("rolling", &options);
+    let mut disks = Disks::new(&lab, [512; 3]);
+    start_postgres(&lab, &format!("{DISK}/data"), "16MB");
     postgres_client(&lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
     let ([outside, _], script) = (addresses(&lab), program("transfers.py"));
     let mut sessions = Outside::start(&lab, &[PYTHON, script.to_str().unwrap(), &outside]);
     let _backends = [(); 2].map(|()| sessions.line());
+    // SIGALRM ends the time of pgbench. It fails if a client has lost its connection.
+    let script = format!(
+        "said=$(mktemp); pgbench -h {outside} -U postgres -n -c 2 -R 20 -T 1000 postgres >$said 2>&1 & read _
+         kill -ALRM $!; wait $!; echo $? $(cat $said); rm $said"
+    );
+    let mut bench = Outside::start(&lab, &["sh", "-c", &script]);
     let mut serves = || {
         sessions.say("more");
         assert_eq!(sessions.line(), "committed");
@@ -177,14 +189,24 @@ fn postgresql_serves_while_each_node_is_drained_and_switched_off() {
     };
     for node in ["n1", "n2", "n3"] {
         must(&lab, &["drain", node]);
-        must(&lab, &["lab", "off", node]);
+        disks.cut_power(node);
         serves();
-        must(&lab, &["lab", "on", node]);
+        disks.restore_power(node);
         must(&lab, &["drain", node, "--undo"]);
         lab.until("all is well", |_| lab.dunlin(&["status"]).status.success());
         serves();
     }
+    let said = bench.last_words();
+    assert!(
+        said.starts_with("0 ") && said.contains("number of failed transactions: 0 "),
+        "{said}"
+    );
     assert_eq!(postgres_client(&lab, "/usr/bin/psql", &["-tAc", SUMS]).trim(), "t");
+    let checked = postgres_programs().join("pg_amcheck").display().to_string();
+    assert_eq!(
+        postgres_client(&lab, &checked, &["--install-missing", "--heapallindexed", "postgres"]),
+        ""
+    );
     nothing_was_broken(&lab);
 }
 

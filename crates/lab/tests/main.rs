@@ -59,5 +59,6 @@ mod trees;
 mod unix_names;
 mod unlike;
 mod upgrade;
+mod volumes;
 mod web;
 mod workers;

@@ -94,7 +94,7 @@ fn needs_files(lab: &Lab, pid: Pid) -> bool {
 
 /// Has an agent carry out statements, none of which may fail.
 #[track_caller]
-fn does(agent: &mut Agent, lines: &[&str]) {
+pub fn does(agent: &mut Agent, lines: &[&str]) {
     for line in lines {
         let answer = agent.ask(line);
         assert!(!answer.contains("Error"), "{line}: {answer}");

@@ -1,0 +1,120 @@
+//! A volume follows its program, which keeps what it holds there.
+
+use super::{DATA, agent, listed, move_with_volume, shell, sleeper, until_on};
+use crate::file_root::does;
+use crate::support::Workshop;
+use crate::support::commands::{events, must};
+use crate::support::disks::Disks;
+use dunlin_lab::{Lab, Options};
+
+#[test]
+fn a_program_keeps_its_open_files_when_its_first_node_is_switched_off() {
+    let (lab, workshop) = (Lab::up("volume", &Options::default()), Workshop::new("volume"));
+    let mut disks = Disks::new(&lab, [32; 3]);
+    let mut program = agent(&lab, "n1", &workshop, &[DATA]);
+    does(
+        &mut program,
+        &[
+            &format!("import fcntl; os.chdir('{DATA}')"),
+            "log = open('log', 'ab', 0); log.write(b'before '); fcntl.flock(log, fcntl.LOCK_EX)",
+            "record = open('record', 'wb'); fcntl.lockf(record, fcntl.LOCK_EX, 10, 5)",
+            "gone = open('gone', 'w+b', 0); gone.write(b'deleted'); os.unlink('gone')",
+            "with open('mapped', 'w+b') as file: file.truncate(4096); memory = mmap.mmap(file.fileno(), 0)",
+            "memory[:3] = b'one'",
+            "os.mkdir('many'); [open(f'many/{n:0200}', 'w').close() for n in range(400)]",
+            "listing = os.scandir('many'); names = [next(listing).name]",
+        ],
+    );
+    let inodes = "[os.stat(name).st_ino for name in ('.', 'log', 'record', 'many', gone.fileno())]";
+    let before = program.ask(inodes);
+
+    // A drain leaves a program alone that can write to a mapped file.
+    must(&lab, &["move", &program.pid.to_string(), "n2", "--leave-files"]);
+    must(&lab, &["drain", "n1"]);
+    disks.cut_power("n1");
+
+    assert_eq!(program.ask(inodes), before);
+    assert_eq!(
+        program.ask("log.write(b'after'), os.pread(gone.fileno(), 9, 0)"),
+        "(5, b'deleted')"
+    );
+    does(
+        &mut program,
+        &["memory[3:6] = b'two'; memory.flush(); names += [it.name for it in listing]"],
+    );
+    assert_eq!(program.ask("sorted(map(int, names)) == list(range(400))"), "True");
+    let owner = listed(&lab)["node"].as_str().unwrap().to_owned();
+    assert_eq!(
+        std::fs::read(disks.path(&owner, DATA).join("log")).unwrap(),
+        b"before after"
+    );
+    for node in ["n2", "n3"] {
+        let script = format!(
+            "cd {DATA}; head -c 6 mapped; flock -n log true || echo ' locked'
+             /usr/bin/python3 -c 'import fcntl; fcntl.lockf(open(\"record\", \"a\"), 6, 1, 14)' 2>/dev/null || echo locked"
+        );
+        assert_eq!(shell(&lab, node, &script), "onetwo locked\nlocked\n", "{node}");
+    }
+}
+
+#[test]
+fn a_volume_is_added_to_a_running_program() {
+    let (lab, workshop) = (Lab::up("volume-add", &Options::default()), Workshop::new("volume-add"));
+    let mut disks = Disks::new(&lab, [32; 3]);
+    let mut program = agent(&lab, "n1", &workshop, &[]);
+    let opens = format!("os.mkdir('{DATA}'); os.chdir('{DATA}'); log = open('log', 'wb', 0); log.write(b'one ')");
+    does(&mut program, &[&opens]);
+    let inode = program.ask("os.fstat(log.fileno()).st_ino");
+
+    must(&lab, &["volumes", "add", &program.pid.to_string(), DATA]);
+    assert_eq!(program.ask("log.write(b'two ')"), "4");
+    must(&lab, &["drain", "n1"]);
+    disks.cut_power("n1");
+
+    assert_eq!(
+        program.ask("log.write(b'three'), open('log').read()"),
+        "(5, 'one two three')"
+    );
+    assert_eq!(program.ask("os.stat('log').st_ino"), inode);
+}
+
+#[test]
+fn old_copies_are_listed_and_removed() {
+    let lab = Lab::up("volume-prune", &Options::default());
+    let disks = Disks::new(&lab, [32; 3]);
+    let pid = sleeper(&lab, "n1");
+    shell(&lab, "n1", &format!("echo kept >{DATA}/file"));
+    move_with_volume(&lab, pid, "n2");
+    move_with_volume(&lab, pid, "n3");
+    let has = |node, name| disks.path(node, DATA).join(name).exists();
+    crate::support::until("n2 has set its copy aside", || !has("n2", "file"));
+    let row = listed(&lab);
+    assert_eq!(
+        (&row["old_copies"], &row["programs"]),
+        (&["n1", "n2"].into(), &[pid.0].into())
+    );
+    assert!(has("n1", ".dunlin-volume/copy/file") && !has("n1", "file") && has("n3", "file"));
+    assert_eq!(events(&lab, "volume").len(), 2);
+    let table = must(&lab, &["volumes"]);
+    let cells = Vec::from_iter(table.lines().nth(1).unwrap().split_whitespace());
+    assert_eq!(cells, ["n3", "ready", "root", &pid.to_string(), "n1,n2", DATA]);
+
+    must(&lab, &["volumes", "prune"]);
+    assert_eq!(listed(&lab)["old_copies"], serde_json::json!([]));
+    assert!(!has("n1", ".dunlin-volume/copy") && !has("n2", ".dunlin-volume/copy"));
+
+    assert!(
+        !lab.dunlin(&["volumes", "release", DATA]).status.success(),
+        "a program has it"
+    );
+    must(&lab, &["stop", &pid.to_string()]);
+    // A volume without a program leaves a drained node, too.
+    must(&lab, &["drain", "n2"]);
+    must(&lab, &["drain", "n3"]);
+    until_on(&lab, "n1");
+    must(&lab, &["volumes", "release", DATA]);
+    let everything = format!("ls -A {DATA}; cat {DATA}/file");
+    crate::support::until("it is a plain directory", || !has("n1", ".dunlin-volume"));
+    assert_eq!(shell(&lab, "n1", &everything), "file\nkept\n");
+    assert!(!has("n3", ".dunlin-volume/copy"));
+}
