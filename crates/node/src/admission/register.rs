@@ -77,8 +77,12 @@ impl Admission {
                     "`dunlin stop` ends one",
                 ),
                 Err(Objection::Overlap) => invalid("the directory overlaps a volume", "`dunlin volumes` lists them"),
-Err(Objection::TooManyVolumes) => invalid(format!("a user has at most {MAX_VOLUMES_OF_USER} volumes, and a cluster {MAX_VOLUMES}, half of them for root"), "`dunlin volumes release` ends one"),
-Err(Objection::TooLarge) => invalid(
+                Err(Objection::TooManyVolumes) => {
+                    let (each, all) = (MAX_VOLUMES_OF_USER, MAX_VOLUMES);
+                    let why = format!("a user has at most {each} volumes, and a cluster {all}, half of them for root");
+                    invalid(why, "`dunlin volumes release` ends one")
+                }
+                Err(Objection::TooLarge) => invalid(
                     "the arguments and environments of all services together are too large",
                     "`dunlin stop` ends one; `env -i dunlin run` makes a small one",
                 ),
