@@ -3,6 +3,7 @@
 use crate::support::commands::{events, must, rows, start};
 use crate::support::until;
 use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::{ExitStatus, Reply, Request};
 use serde_json::{Value, json};
 
 #[test]
@@ -35,6 +36,30 @@ fn ended_programs_keep_their_names_logs_and_statuses() {
     must(&lab, &["lab", "on", "n1"]);
     assert_eq!(must(&lab, &["logs", "job", "-n", "1"]), "5\n");
     assert_eq!(lab.dunlin(&["wait", "job"]).status.code(), Some(7));
+}
+
+#[test]
+fn a_program_is_listed_as_ended_when_wait_returns() {
+    let lab = Lab::up("waited", &Options::default());
+    for code in 1..=5 {
+        // Its node passes its last output on before it notes the end.
+        let script = format!("trap 'seq 100000; exit {code}' TERM; echo ready; while sleep 0.01; do :; done");
+        let pid = start(&lab, "n1", &[], &script);
+        until("the trap is set", || {
+            !must(&lab, &["logs", &pid.to_string()]).is_empty()
+        });
+        lab.move_process(pid, "n2");
+        let ended = std::thread::scope(|scope| {
+            scope.spawn(|| lab.kill(pid, 15));
+            lab.node("n2").ask(&Request::Wait { pid });
+            lab.node("n2").ask(&Request::Ended)
+        });
+        let Reply::Ended { rows, .. } = ended else {
+            panic!("{ended:?}")
+        };
+        let end = rows.iter().find(|row| row.pid == pid).and_then(|row| row.end.as_ref());
+        assert_eq!(end.map(|end| end.status), Some(ExitStatus::Code(code)));
+    }
 }
 
 #[test]

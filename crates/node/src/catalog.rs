@@ -35,6 +35,8 @@ const MAX_COMMAND: usize = 1000;
 const PRUNE_EVERY: Duration = Duration::from_secs(10);
 /// How often the kills at memory limits are counted.
 const KILLS_EVERY: Duration = Duration::from_secs(1);
+/// How long [`Catalog::await_end`] waits.
+const NOTED_WITHIN: Duration = Duration::from_secs(1);
 /// How many rows one answer has: the latest.
 const MOST_IN_ANSWER: usize = 5000;
 
@@ -147,6 +149,13 @@ impl Catalog {
         };
         entries.add(&row, false);
         Some(row)
+    }
+
+    /// Waits until the end of a process is noted, if it was the first of a run. Another thread does that, after it has
+    /// passed on the last output.
+    pub fn await_end(&self, pid: Pid) {
+        let is_bound = || lock(&self.entries).bound(pid).is_some();
+        ticker::retry(NOTED_WITHIN, Duration::from_millis(1), is_bound, |is_bound| *is_bound);
     }
 
     /// The row of a run.

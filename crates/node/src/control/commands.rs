@@ -278,7 +278,10 @@ fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Resu
                 let answer = peers.ask_within(slot, &request, WAIT_ANSWER_WITHIN);
                 answer.map_err(|e| unreachable(&e))?
             }
-            Place::Ended { status, uid } => return node.directory.permit(caller, uid, pid).map(|()| status),
+            Place::Ended { status, uid } => {
+                node.directory.permit(caller, uid, pid)?;
+                ended(node, pid, status)
+            }
             Place::Nowhere => return Err(no_process(pid)),
         };
         match reply {
@@ -298,11 +301,11 @@ fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Resu
 /// Waits for the end of a process that should be here, at most for [`WAIT_WITHIN`].
 fn wait_here(node: &Arc<Node>, pid: Pid, by: Caller) -> Result<Waited, Failure> {
     let Some(pidfd) = node.directory.here(pid).map_err(nest_failure)? else {
-        let Some(ended) = node.exits.ended(pid) else {
+        let Some(end) = node.exits.ended(pid) else {
             return Ok(Waited::NotHere);
         };
-        node.directory.permit(by, ended.uid, pid)?;
-        return Ok(Waited::Ended(ended.status));
+        node.directory.permit(by, end.uid, pid)?;
+        return Ok(ended(node, pid, end.status));
     };
     if let Some((uid, _)) = node.proc.users(pid).map_err(nest_failure)? {
         node.directory.permit(by, uid, pid)?;
@@ -310,9 +313,15 @@ fn wait_here(node: &Arc<Node>, pid: Pid, by: Caller) -> Result<Waited, Failure> 
     let watch = node.directory.watch(pid, pidfd).map_err(nest_failure)?;
     Ok(match watch.wait(WAIT_WITHIN) {
         Seen::Running => Waited::Runs,
-        Seen::Ended(status) => Waited::Ended(status),
+        Seen::Ended(status) => ended(node, pid, status),
         Seen::Left => Waited::NotHere,
     })
+}
+
+/// The answer for a process that has ended. The caller may look its run up next, so the catalog must know by then.
+fn ended(node: &Node, pid: Pid, status: ExitStatus) -> Waited {
+    node.catalog.await_end(pid);
+    Waited::Ended(status)
 }
 
 /// Whether the caller has closed its connection.
