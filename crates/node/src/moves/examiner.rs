@@ -6,7 +6,7 @@ mod outsider;
 mod sessions;
 mod sharing;
 
-pub(super) use discovery::Purpose;
+pub(super) use discovery::{Purpose, awaits_children};
 
 use crate::basics::Basics;
 use crate::config::NodeConfig;
