@@ -4,6 +4,7 @@ use crate::file_root::{Apart, OWN};
 use crate::support::commands::must;
 use crate::support::disks::{DISK, Disks};
 use crate::support::outside::{Outside, PYTHON, addresses, nothing_was_broken};
+use crate::support::postgres::{self, SUMS};
 use crate::support::{LEAST_MOVES, Workshop, program};
 use dunlin_lab::harness::{request, spec};
 use dunlin_lab::{Lab, Options};
@@ -43,13 +44,6 @@ fn move_during(lab: &Lab, server: Pid, clients: impl FnOnce() -> String + Send) 
     })
 }
 
-/// The directory that has the programs of the installed PostgreSQL.
-fn postgres_programs() -> std::path::PathBuf {
-    let versions = std::fs::read_dir("/usr/lib/postgresql").expect("scripts/prepare installs postgresql");
-    let newest = versions.flatten().map(|version| version.path().join("bin")).max();
-    newest.expect("a version of postgresql")
-}
-
 /// Runs a client of PostgreSQL on the outside host.
 fn postgres_client(lab: &Lab, program: &str, arguments: &[&str]) -> String {
     let [outside, _] = addresses(lab);
@@ -60,7 +54,7 @@ fn postgres_client(lab: &Lab, program: &str, arguments: &[&str]) -> String {
 fn start_postgres(lab: &Lab, data: &str, shared_buffers: &str) -> Pid {
     let is_volume = data.starts_with(DISK);
     const AS: [&str; 3] = ["--reuid=postgres", "--regid=postgres", "--clear-groups"];
-    let [initdb, server] = ["initdb", "postgres"].map(|name| postgres_programs().join(name).display().to_string());
+    let [initdb, server] = ["initdb", "postgres"].map(|name| postgres::programs().join(name).display().to_string());
     let script = format!(
         "install -d -o postgres {data}; setpriv {} {initdb} -D {data} -A trust --no-sync; \
          echo 'host all all all trust' >>{data}/pg_hba.conf; echo made",
@@ -93,11 +87,6 @@ fn start_postgres(lab: &Lab, data: &str, shared_buffers: &str) -> Pid {
     server
 }
 
-/// Whether the accounts of pgbench agree.
-pub const SUMS: &str = "select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)
-        and (select sum(tbalance) from pgbench_tellers) = (select sum(bbalance) from pgbench_branches)
-        and (select sum(abalance) from pgbench_accounts) = (select sum(bbalance) from pgbench_branches)";
-
 #[test]
 fn a_backend_of_postgresql_leaves_its_server_and_returns_under_load() {
     let apart = Apart::new("backend");
@@ -124,7 +113,7 @@ fn a_backend_of_postgresql_leaves_its_server_and_returns_under_load() {
     sessions.say("stop");
     assert_eq!(sessions.line(), "all are in the history");
     assert_eq!(postgres_client(lab, "/usr/bin/psql", &["-tAc", SUMS]).trim(), "t");
-    let checked = postgres_programs().join("pg_amcheck").display().to_string();
+    let checked = postgres::programs().join("pg_amcheck").display().to_string();
     assert_eq!(
         postgres_client(lab, &checked, &["--install-missing", "--heapallindexed", "postgres"]),
         ""
@@ -175,12 +164,7 @@ fn postgresql_serves_while_each_node_is_drained_and_switched_off() {
     let ([outside, _], script) = (addresses(&lab), program("transfers.py"));
     let mut sessions = Outside::start(&lab, &[PYTHON, script.to_str().unwrap(), &outside]);
     let _backends = [(); 2].map(|()| sessions.line());
-    // SIGALRM ends the time of pgbench. It fails if a client has lost its connection.
-    let script = format!(
-        "said=$(mktemp); pgbench -h {outside} -U postgres -n -c 2 -R 20 -T 1000 postgres >$said 2>&1 & read _
-         kill -ALRM $!; wait $!; echo $? $(cat $said); rm $said"
-    );
-    let mut bench = Outside::start(&lab, &["sh", "-c", &script]);
+    let mut bench = Outside::start(&lab, &["sh", "-c", &postgres::load(&outside, 20)]);
     let mut serves = || {
         sessions.say("more");
         assert_eq!(sessions.line(), "committed");
@@ -196,13 +180,9 @@ fn postgresql_serves_while_each_node_is_drained_and_switched_off() {
         lab.until("all is well", |_| lab.dunlin(&["status"]).status.success());
         serves();
     }
-    let said = bench.last_words();
-    assert!(
-        said.starts_with("0 ") && said.contains("number of failed transactions: 0 "),
-        "{said}"
-    );
+    postgres::saw_no_error(&bench.last_words());
     assert_eq!(postgres_client(&lab, "/usr/bin/psql", &["-tAc", SUMS]).trim(), "t");
-    let checked = postgres_programs().join("pg_amcheck").display().to_string();
+    let checked = postgres::programs().join("pg_amcheck").display().to_string();
     assert_eq!(
         postgres_client(&lab, &checked, &["--install-missing", "--heapallindexed", "postgres"]),
         ""

@@ -2,8 +2,8 @@
 
 mod reader;
 
-use crate::databases::SUMS;
 use crate::support::outside::nothing_was_broken;
+use crate::support::postgres::SUMS;
 use crate::support::until;
 use dunlin_lab::{Lab, cgroup};
 use reader::Reader;

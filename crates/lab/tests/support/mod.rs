@@ -9,6 +9,7 @@ pub mod disks;
 pub mod fuse;
 pub mod manual;
 pub mod outside;
+pub mod postgres;
 
 use dunlin_lab::Lab;
 use dunlin_lab::harness::{NotMoved, Run, request};

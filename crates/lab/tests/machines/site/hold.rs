@@ -1,6 +1,6 @@
 //! Keeps a site up after its test has passed or failed, for a person to look at.
 //!
-//! With `DUNLIN_MACHINES_HOLD=SECONDS` the test prints the path of a socket. A connection sends `n1`, `n2` or `host` and
+//! With `DUNLIN_MACHINES_HOLD=SECONDS` the test prints the path of a socket. A connection sends a machine's name or `host`, and
 //! a script, and gets the output. The site ends at `end`, or when nothing was sent for SECONDS.
 
 use super::{PATIENCE, Site};
@@ -29,12 +29,12 @@ pub(super) fn if_asked(site: &Site) {
         let mut request = String::new();
         let _ = caller.read_to_string(&mut request);
         let (place, script) = request.split_once(char::is_whitespace).unwrap_or((&request, ""));
-        let done = match place {
-            "n1" => site.n1.exchange(script, &[], PATIENCE),
-            "n2" => site.n2.exchange(script, &[], PATIENCE),
-            "host" => Ok(site.host.does(script)),
-            "end" => return,
-            _ => Err(std::io::Error::other("begin with n1, n2, host or end")),
+        let machine = site.machines().into_iter().find(|machine| machine.name() == place);
+        let done = match (machine, place) {
+            (Some(machine), _) => machine.exchange(script, &[], PATIENCE),
+            (None, "host") => Ok(site.host.does(script)),
+            (None, "end") => return,
+            _ => Err(std::io::Error::other("begin with a machine's name, host or end")),
         };
         let _ = match done {
             Ok(done) => writeln!(caller, "{}[exit code {}]", done.said, done.code),

@@ -19,7 +19,7 @@ ip link set lo up
 ip link add bridge0 type bridge
 ip address add 10.99.0.254/24 dev bridge0
 ip link set bridge0 up
-for tap in tap1 tap2; do ip tuntap add $tap mode tap; ip link set $tap master bridge0 up; done
+for tap in tap1 tap2 tap3; do ip tuntap add $tap mode tap; ip link set $tap master bridge0 up; done
 mount --bind "$1" "$1"
 mount -t proc none "$1/proc"
 mount --rbind /dev "$1/dev"
@@ -94,7 +94,7 @@ impl Host {
         command
     }
 
-    /// Runs a script of `sh`. The machines are at the devices `tap1` and `tap2` of `bridge0`.
+    /// Runs a script of `sh`. The machines are at the devices `tap1` to `tap3` of `bridge0`.
     pub fn does(&self, script: &str) -> Done {
         note("host", script);
         let done = self

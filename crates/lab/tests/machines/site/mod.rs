@@ -47,6 +47,8 @@ pub struct Done {
 pub struct Site {
     pub n1: Machine,
     pub n2: Machine,
+    /// See [`Site::add_third`].
+    pub n3: Option<Machine>,
     pub host: Host,
     pub workshop: Workshop,
     _place: File,
@@ -64,6 +66,7 @@ impl Site {
         let site = Site {
             n1,
             n2,
+            n3: None,
             host,
             workshop,
             _place: place,
@@ -82,6 +85,27 @@ impl Site {
             machine.mount_nfs("/srv");
         });
         site
+    }
+
+    /// Adds the machine n3, with the package. Methods that speak of both machines leave it out.
+    pub fn add_third(&mut self, hardware: Hardware) {
+        let machine = Machine::resume(&self.host, &self.workshop, 3, hardware);
+        machine.put(&self.workshop.path("package/dunlin.deb"), "/root/dunlin.deb");
+        self.n3 = Some(machine);
+    }
+
+    /// All machines, n1 first.
+    pub fn machines(&self) -> Vec<&Machine> {
+        [&self.n1, &self.n2].into_iter().chain(&self.n3).collect()
+    }
+
+    /// Boots a machine that is off.
+    pub fn power_on(&mut self, name: &str, hardware: Hardware) {
+        let mut all = [&mut self.n1, &mut self.n2].into_iter().chain(&mut self.n3);
+        let machine = all
+            .find(|machine| machine.name() == name)
+            .expect("a machine of that name");
+        machine.power_on(&self.host, hardware);
     }
 
     /// Makes a cluster of the nodes n1 and n2. `options` are those of `dunlin cluster init`.
@@ -134,7 +158,9 @@ impl Site {
 impl Drop for Site {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.both(|machine| eprintln!("{}", machine.last_words()));
+            for machine in self.machines() {
+                eprintln!("{}", machine.last_words());
+            }
         }
         hold::if_asked(self);
     }

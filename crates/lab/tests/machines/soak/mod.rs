@@ -4,6 +4,7 @@ mod disks;
 mod kernels;
 mod network;
 mod nfs;
+mod rolling;
 mod site;
 mod systemd;
 mod unlike;
