@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
 """What `dunlin drain` takes, and what drained programs cost afterwards.
 
-    many     80 and 800 sleepers, each a run of its own, leave one node of three
-    idle     the CPU of all daemons and inits while 1,000 sleepers are on other nodes than their home
-    gateway  the longest wait of an outside client while the gateway's node is drained and switched off
+    many      80 and 800 sleepers, each a run of its own, leave one node of three
+    idle      the CPU of all daemons and inits while 1,000 sleepers are on other nodes than their home
+    gateway   the longest wait of an outside client while the gateway's node is drained and switched off
+    copy      the rate at which a volume leaves over a link of 1 Gbit/s, against rsync
+    database  pgbench on a volume that has arrived, against a plain directory of that node
 
-The nodes share their files. A drain counts only if all sleepers live afterwards, and none is on the drained node.
+The nodes of the sleepers share their files. A drain counts only if all sleepers live afterwards, and none is on the drained node.
 
 Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 otherwise.
 """
@@ -22,6 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive.bench import main
 from drive.lab import PYTHON, WORKLOADS, Broken, Lab
 from drive.report import Row, row
+from volumes import copy, database
 
 MOST_GROWTH = 12
 MOST_IDLE_PERCENT = 2
@@ -107,4 +110,4 @@ def gateway(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("drain", __doc__, [many, idle, gateway])
+    main("drain", __doc__, [many, idle, gateway, copy, database])
