@@ -2,7 +2,6 @@
 
 use crate::support::Workshop;
 use crate::support::agent::Agent;
-use crate::support::commands::{must, start};
 use crate::upgrade::other_build;
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
@@ -244,26 +243,6 @@ fn a_close_and_the_death_of_a_node_end_a_pipe() {
     assert_eq!(parent.ask(&write("down[1]")), BROKEN);
     assert_eq!(grandchild.ask("os.read(own[0], 1)"), "b''");
     assert_eq!(grandchild.ask(&write("own[1]")), BROKEN);
-}
-
-#[test]
-fn a_shell_that_always_has_a_new_child_moves_alone() {
-    let lab = Lab::up("relay-children", &Options::default());
-    let shell = start(
-        &lab,
-        "n1",
-        &[],
-        "n=0; while n=$(sleep 0.3; echo $((n + 1))); do echo $n; done",
-    );
-    let numbers = || Vec::from_iter(must(&lab, &["logs", &shell.to_string()]).lines().map(String::from));
-    for to in ["n2", "n3", "n1"] {
-        lab.move_process(shell, to);
-        let before = numbers().len();
-        lab.until("it counts on", |_| numbers().len() > before + 1);
-    }
-    let all = numbers();
-    assert_eq!(all, Vec::from_iter((1..=all.len()).map(|n| n.to_string())));
-    until_no_relay(&lab);
 }
 
 #[test]

@@ -75,8 +75,6 @@ pub struct Surroundings<'a> {
     known: HashSet<i32>,
     /// When this value was made, as time since the boot.
     made_at: Duration,
-    /// Whether a pipe or socket pair that a new child has open is an obstacle that passes. Otherwise it is relayed.
-    pub awaits_children: bool,
     /// The addresses of the nest.
     pub inside: Option<Inside>,
     nest: Box<dyn Namespace>,
@@ -108,7 +106,6 @@ impl<'a> Surroundings<'a> {
         Surroundings {
             identify,
             made_at: since_boot(),
-            awaits_children: true,
             known: moving
                 .iter()
                 .copied()

@@ -6,7 +6,7 @@ mod outsider;
 mod sessions;
 mod sharing;
 
-pub(super) use discovery::{Purpose, awaits_children};
+pub(super) use discovery::Purpose;
 
 use crate::basics::Basics;
 use crate::config::NodeConfig;

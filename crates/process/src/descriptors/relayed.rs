@@ -40,12 +40,10 @@ impl Relayed {
     /// description cannot be relayed.
     pub(super) fn instead_of(look: &Look<'_>, refusal: Refusal) -> Found<Relayed> {
         // A new child soon closes the descriptor or moves along, and then no relay is needed.
-        if !may_relay(look) || refusal.is_passing && look.around.awaits_children {
+        if !may_relay(look) || refusal.is_passing {
             return Ok(Err(refusal));
         }
         let (role, template) = match describe(look)? {
-            // A server would leave its listener to a child that is about to close it.
-            Ok((Role::Listener, _)) | Err(_) if refusal.is_passing => return Ok(Err(refusal)),
             Ok(described) => described,
             Err(why) => return look.refuse(&format!("{}, and {why}", refusal.why), &refusal.hint),
         };

@@ -42,15 +42,6 @@ pub(crate) enum Purpose {
 /// The nonce that stands for an examination, in place of a real move.
 pub(crate) const EXAMINATION: u64 = 0;
 
-/// For how long the attempts to move one process wait for a moment at which no new child shares a pipe with it.
-const CHILDREN_AWAITED_FOR: Duration = Duration::from_secs(1);
-
-/// Whether an attempt still waits for new children to close their pipes and socket pairs. A shell that starts one child
-/// after the other always has a new one. A tree takes its children along, so it never relays to them.
-pub(crate) fn awaits_children(is_tree: bool, asked: Instant) -> bool {
-    is_tree || asked.elapsed() < CHILDREN_AWAITED_FOR
-}
-
 impl Examiner {
     /// The [processes that a move covers](Examiner::family), if the asker may move all of them.
     pub(crate) fn party(&self, pid: Pid, tree: bool, asker: Asker) -> Result<Vec<(Pid, i32)>, MoveOutcome> {
@@ -108,18 +99,16 @@ impl Examiner {
     }
 
     /// Examines the members of a party from index `from` on. Children that have ended meanwhile are removed from the
-    /// party. See [`awaits_children`] for the last argument.
+    /// party.
     pub(crate) fn prepare_sources(
         &self,
         party: &mut Vec<(Pid, i32)>,
         from: usize,
         (met, file_root): (&mut Met, Option<&Root>),
         purpose: Purpose,
-        awaits_children: bool,
     ) -> Result<Vec<Source>, MoveOutcome> {
         let identify = |fd: std::os::fd::BorrowedFd<'_>| self.streams.identify(fd);
-        let mut around = self.surroundings(&identify, party, file_root, purpose);
-        around.awaits_children = awaits_children;
+        let around = self.surroundings(&identify, party, file_root, purpose);
         let watch = matches!(purpose, Purpose::MoveAhead { .. });
         let mut sources: Vec<Source> = Vec::new();
         let mut obstacles = Vec::new();

@@ -4,7 +4,7 @@ use crate::failure::{failure, unreachable};
 use crate::moves::asker::Asker;
 use crate::moves::attempts::Attempts;
 use crate::moves::examiner::Examiner;
-use crate::moves::examiner::discovery::{EXAMINATION, Purpose, awaits_children};
+use crate::moves::examiner::discovery::{EXAMINATION, Purpose};
 use crate::moves::hints;
 use crate::moves::machine::{GetMachine, hidden_features};
 use crate::moves::outcome::MoveOutcome;
@@ -24,7 +24,7 @@ use dunlin_proto::relocation::Reason;
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// What a user should know of a move that is possible.
 type Notes = BTreeSet<&'static str>;
@@ -43,7 +43,7 @@ impl Examiner {
         asker: Asker,
         notes: &mut Notes,
     ) -> std::io::Result<Result<Vec<Obstacle>, Failure>> {
-        let (mut attempts, asked) = (Attempts::to_examine(tree), Instant::now());
+        let mut attempts = Attempts::to_examine(tree);
         loop {
             let examiner = self.clone();
             // Use a new thread, because ptrace(2) binds a process to a thread.
@@ -51,7 +51,7 @@ impl Examiner {
                 .name(format!("examine-{pid}"))
                 .spawn(move || {
                     let mut notes = Notes::new();
-                    (examiner.examine_once(pid, to, tree, (asker, asked), &mut notes), notes)
+                    (examiner.examine_once(pid, to, tree, asker, &mut notes), notes)
                 })?;
             let examined = thread.join();
             let (examined, found) = examined.map_err(|_| std::io::Error::other("the examination did not end well"))?;
@@ -72,7 +72,7 @@ impl Examiner {
         pid: Pid,
         to: Option<Slot>,
         tree: bool,
-        (asker, asked): (Asker, Instant),
+        asker: Asker,
         notes: &mut Notes,
     ) -> Result<(), MoveOutcome> {
         let mut party = self.party(pid, tree, asker)?;
@@ -87,7 +87,7 @@ impl Examiner {
         };
         self.reserve_party(&party, id)?;
         let reserved = party.clone();
-        let examined = self.examine_party(&mut party, to, asker, awaits_children(tree, asked), notes);
+        let examined = self.examine_party(&mut party, to, asker, notes);
         lock(&self.busy).retain(|pid, by| *by != id || !reserved.iter().any(|(member, _)| member == pid));
         examined
     }
@@ -97,12 +97,11 @@ impl Examiner {
         party: &mut Vec<(Pid, i32)>,
         to: Option<Slot>,
         asker: Asker,
-        awaits_children: bool,
         notes: &mut Notes,
     ) -> Result<(), MoveOutcome> {
         let (root, may_split) = (self.files.root_of(party, asker), asker.may_split());
         let known = (&mut Met::default(), root.as_ref());
-        let mut sources = self.prepare_sources(party, 0, known, Purpose::Examine { may_split }, awaits_children)?;
+        let mut sources = self.prepare_sources(party, 0, known, Purpose::Examine { may_split })?;
         let plans = sources.iter().map(|source| &source.plan);
         for description in plans.flat_map(|plan| &plan.image.files.descriptions) {
             if let DescriptionKind::Relayed(relayed) = &description.kind {

@@ -134,11 +134,10 @@ impl<'a> Outgoing<'a> {
         self.segments = mover
             .examiner
             .share_memory(&party.members, self.context.request.tree, may_split)?;
-        let purpose = match is_ahead {
+        party.look(match is_ahead {
             true => Purpose::MoveAhead { may_split },
             false => Purpose::Move { may_split },
-        };
-        party.look(purpose, self.progress.errand.asked)?;
+        })?;
         if is_ahead && self.context.request.is_auto && party.examined().any(|source| source.reads_directly()) {
             self.context.request.mode = MoveMode::Demand;
             self.progress.errand.mode_reason = Some("it reads files with O_DIRECT, or from another node".into());

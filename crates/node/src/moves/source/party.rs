@@ -9,7 +9,7 @@
 
 use crate::failure::{failure, nest_failure};
 use crate::moves::asker::Asker;
-use crate::moves::examiner::{Purpose, awaits_children};
+use crate::moves::examiner::Purpose;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::parts::SourceParts;
 use crate::moves::source::Mover;
@@ -75,15 +75,14 @@ impl Party {
         }
     }
 
-    /// Examines all members while they run. The move was `asked` for before its first attempt.
-    pub(crate) fn look(&mut self, purpose: Purpose, asked: Instant) -> Result<(), MoveOutcome> {
+    /// Examines all members while they run.
+    pub(crate) fn look(&mut self, purpose: Purpose) -> Result<(), MoveOutcome> {
         self.fence_relatives()?;
         self.running = self.mover.examiner.prepare_sources(
             &mut self.members,
             0,
             (&mut self.met, self.file_root.as_deref()),
             purpose,
-            awaits_children(self.is_tree, asked),
         )?;
         Ok(())
     }
@@ -113,7 +112,6 @@ impl Party {
                 known,
                 (&mut self.met, self.file_root.as_deref()),
                 Purpose::Move { may_split },
-                true,
             )?;
         }
         Err(self.not_stopped(CaptureError::Forked))

@@ -17,7 +17,7 @@ const LONGEST_SILENCE: Duration = Duration::from_secs(10);
 
 /// What the attempts at one move have in common.
 pub(crate) struct Errand {
-    pub(super) asked: Instant,
+    asked: Instant,
     /// Why the mode was chosen, unless the user asked for it.
     pub(super) mode_reason: Option<String>,
     /// How many attempts have begun to send memory ahead.
