@@ -24,6 +24,7 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -133,6 +134,8 @@ fn own_hosts(config: &NodeConfig, members: &Members) -> String {
 
 /// The nest's `/etc/resolv.conf`. `None` if the machine's can be used, or no usable one is found.
 fn resolver() -> Option<Text> {
+    static WAS_LACKING: AtomicBool = AtomicBool::new(false);
+    let was_lacking = WAS_LACKING.swap(false, Ordering::Relaxed);
     let machine = read(RESOLVER)?;
     if servers(&machine.text).any(is_elsewhere) {
         return None;
@@ -141,7 +144,8 @@ fn resolver() -> Option<Text> {
         .into_iter()
         .filter_map(read)
         .find(|upstream| servers(&upstream.text).any(is_elsewhere));
-    if found.is_none() {
+    WAS_LACKING.store(found.is_none(), Ordering::Relaxed);
+    if found.is_none() && !was_lacking {
         tracing::warn!(
             "no name server is known to the nest: {RESOLVER} names none but on the machine's loopback; \
              hint: name one there that is elsewhere"
