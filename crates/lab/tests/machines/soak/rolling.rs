@@ -18,7 +18,7 @@ fn pack(site: &Site) -> [PathBuf; 2] {
     let (programs, staged) = (postgres::programs(), site.workshop.subdir("staged"));
     let (programs, staged) = (programs.display(), staged.display());
     site.host.must(&format!(
-        "set -e; cd {staged}; mkdir -p opt/libraries data; chown 1000 data; version=$(basename $(dirname {programs}))
+        "set -e; cd {staged}; mkdir -p opt/libraries data; version=$(basename $(dirname {programs}))
          cp $(ldd {programs}/postgres | awk '$3 ~ /^\\// && $1 !~ /^lib[cm]\\.so/ {{ print $3 }}') opt/libraries
          tar cf {} opt -C / usr/lib/postgresql/$version/bin/postgres usr/lib/postgresql/$version/lib/amcheck.so \
            usr/share/postgresql/$version/extension usr/share/postgresql/$version/timezonesets
