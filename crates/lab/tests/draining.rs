@@ -58,6 +58,24 @@ fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
 }
 
 #[test]
+fn a_tree_that_no_node_takes_is_tried_once_for_each_node() {
+    let lab = Lab::up("drain-tree", &Options::default());
+    let script = "mkdir /var/tmp/only-here && cd /var/tmp/only-here && sleep 1000 | sleep 1000 | sleep 1000";
+    let root = start(&lab, "n1", &[], script);
+    lab.until("the pipeline runs", |rows| rows.len() == 4);
+
+    let drained = lab.dunlin(&["drain", "n1"]);
+    let said = String::from_utf8_lossy(&drained.stderr);
+    assert_eq!(drained.status.code(), Some(4), "{said}");
+    assert_eq!(said.matches("file /var/tmp/only-here").count(), 4, "{said}");
+    let log = std::fs::read_to_string(lab.layout().daemon_log("n1")).unwrap();
+    for node in ["n2", "n3"] {
+        let attempt = format!("the tree of {root} does not go to {node}: ");
+        assert_eq!(log.matches(&attempt).count(), 1, "{log}");
+    }
+}
+
+#[test]
 fn names_logs_and_connections_leave_a_drained_gateway() {
     let options = Options {
         gateway: "n1,n2".into(),

@@ -1,13 +1,13 @@
 //! Empties this node: it takes nobody in any more, and everybody is sent to other nodes.
 
-use super::units::Unit;
+use super::units::{Unit, first_of};
 use super::{Balance, mark};
 use crate::failure::{failure, nest_failure};
 use crate::processes::programs;
 use dunlin_proto::control::{Failure, FailureKind, MoveMode, MoveReport, Obstacle};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::NodeRow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// How often the list of processes is gone through. Programs may start others meanwhile.
@@ -27,6 +27,9 @@ struct Survey {
     rows: Vec<NodeRow>,
     good_until: Instant,
 }
+
+/// Why the trees of these processes did not go to these nodes. It counts until the round ends or something leaves.
+type Stayed = BTreeMap<(Pid, String), Vec<Obstacle>>;
 
 /// A program that has left.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,7 +78,7 @@ impl Balance {
             // Children first. If those of a pipeline cannot leave alone, they take their parent along; without it, they could
             // not be moved together any more.
             found.sort_by_cached_key(|pid| std::cmp::Reverse(self.depth(*pid)));
-            let (mut remaining, mut survey) = (found.len() as u32, None);
+            let (mut remaining, mut survey, mut stayed) = (found.len() as u32, None, Stayed::new());
             for pid in found.into_iter().take_while(|_| !is_late()) {
                 // It may have left with its tree.
                 if self.directory.here(pid).map_err(nest_failure)?.is_none() {
@@ -85,11 +88,12 @@ impl Balance {
                 survey.take_if(|it: &mut Survey| !is_light || it.good_until < Instant::now());
                 let kept = scope.keeps.and_then(|keeps| keeps(pid));
                 match kept.map_or_else(
-                    || self.send_somewhere(pid, scope.mode, &mut survey),
+                    || self.send_somewhere(pid, scope.mode, &mut survey, &mut stayed),
                     |why| Err(vec![why]),
                 ) {
                     Ok(moved) => {
                         stuck.remove(&pid);
+                        stayed.clear();
                         remaining = match is_light && self.unit_of(pid) == Unit::Alone && remaining > 1 {
                             true => remaining - 1,
                             false => {
@@ -121,7 +125,10 @@ impl Balance {
             return self.wait_for_memory().map(|()| Vec::new());
         }
         let obstacles = |pid| stuck.remove(&pid).unwrap_or_else(|| vec![untried(pid, is_late())]);
-        Ok(left.into_iter().flat_map(obstacles).collect())
+        // Each process of a tree has the obstacles of the whole tree.
+        let mut told = BTreeSet::new();
+        let is_new = |obstacle: &Obstacle| told.insert((obstacle.pid, obstacle.to_string()));
+        Ok(left.into_iter().flat_map(obstacles).filter(is_new).collect())
     }
 
     /// Waits until no program on another node needs a page of this one. That includes programs that left earlier.
@@ -171,6 +178,7 @@ impl Balance {
         pid: Pid,
         mode: Option<MoveMode>,
         survey: &mut Option<Survey>,
+        stayed: &mut Stayed,
     ) -> Result<MoveReport, Vec<Obstacle>> {
         let survey = survey.get_or_insert_with(|| self.survey());
         let mut obstacles = vec![Obstacle {
@@ -182,9 +190,9 @@ impl Balance {
             is_passing: false,
         }];
         for row in &survey.rows {
-            let mut moved = self.move_unit(pid, &row.name, mode);
+            let mut moved = self.send_to(pid, &row.name, mode, stayed);
             if moved.is_err() && matches!(self.unit_of(pid), Unit::Tree(_)) {
-                moved = self.move_unit(pid, &row.name, mode);
+                moved = self.send_to(pid, &row.name, mode, stayed);
             }
             match moved {
                 Ok(report) => return Ok(report),
@@ -192,6 +200,29 @@ impl Balance {
             }
         }
         Err(obstacles)
+    }
+
+    /// Moves the unit of a process to one node. A tree is tried only once for all its processes, because an attempt can take
+    /// seconds.
+    fn send_to(
+        &self,
+        pid: Pid,
+        to: &str,
+        mode: Option<MoveMode>,
+        stayed: &mut Stayed,
+    ) -> Result<MoveReport, Vec<Obstacle>> {
+        let Unit::Tree(root) = self.unit_of(pid) else {
+            let tell = |why: &Vec<Obstacle>| tracing::info!("{pid} does not go to {to} alone: {}", first_of(why));
+            return self.move_unit(pid, to, mode).inspect_err(tell);
+        };
+        let attempt = (root, to.to_owned());
+        if let Some(why) = stayed.get(&attempt) {
+            return Err(why.clone());
+        }
+        self.move_unit(pid, to, mode).inspect_err(|why| {
+            tracing::info!("the tree of {root} does not go to {to}: {}", first_of(why));
+            stayed.insert(attempt, why.clone());
+        })
     }
 }
 
