@@ -1,11 +1,12 @@
 //! A move keeps the file locks of a program from the processes that want them.
 
-use crate::support::Workshop;
 use crate::support::agent::Agent;
 use crate::support::fuse::kill_in_moves;
+use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::{NotMoved, request, request_without_files};
 use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use std::os::unix::fs::MetadataExt;
 
@@ -86,6 +87,29 @@ fn writers_wait_on_while_the_holder_moves() {
     }
     holder.ask("[lock(kind, 'UN') for kind in files]");
     lab.until("the writers have the locks", |_| other.ask("len(got)") == "3");
+}
+
+/// Each node has files of its own, so a round has moves to, between and from file views.
+#[test]
+fn the_old_copy_keeps_no_lock_from_becoming_exclusive() {
+    let workshop = Workshop::new("locks-alone");
+    let binary = workshop.compile("lock_upgrades.c");
+    let options = Options {
+        files: Files::Own(Vec::new()),
+        ..Options::default()
+    };
+    let lab = Lab::up("locks-alone", &options);
+    let spec = spec_in(&workshop.path(""), &[binary.to_str().unwrap()]);
+    let run = lab.node("n1").run_as(spec);
+    run.until_says("ready");
+    let mut nodes = ["n2", "n3", "n1"].into_iter().cycle().take(60);
+    let moved = nodes.try_for_each(|node| lab.move_as(request(run.pid, node)).map(drop));
+    if lab.process(run.pid).is_some() {
+        lab.kill(run.pid, 15);
+    }
+    let ended = run.wait();
+    assert_eq!(ended.status, ExitStatus::Code(0), "{ended:?}");
+    moved.unwrap();
 }
 
 #[test]

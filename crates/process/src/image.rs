@@ -270,6 +270,11 @@ impl ProcessImage {
 }
 
 impl Plan {
+    /// Whether a node of protocol 7 has sent it. Only that protocol has no labels.
+    pub fn is_of_protocol_7(&self) -> bool {
+        self.labels.is_none()
+    }
+
     /// A copy without the content of files and segments, which [`examine`](crate::restore::examine) does not need.
     pub fn outline(&self) -> Plan {
         let image = &self.image;

@@ -6,7 +6,7 @@
 //! 1. The original [shares](Holder::share) it.
 //! 2. The copy shares it, too.
 //! 3. The original [releases](Holder::release) it.
-//! 4. The copy [takes](Holder::take) it as it was.
+//! 4. The copy [takes](Holder::take) it as it was, and runs.
 //!
 //! No writer gets in between. A reader can, so a waiting reader is an obstacle of the capture.
 
@@ -57,8 +57,7 @@ pub fn of(files: &Files) -> Locks {
 
 /// The obstacle for a lock that a source of protocol 7 would never release, because the old memory maps its file.
 pub fn kept_by_mapping(plan: &Plan) -> Option<Obstacle> {
-    // Only that protocol has no labels.
-    let image = plan.labels.is_none().then_some(&plan.image)?;
+    let image = plan.is_of_protocol_7().then_some(&plan.image)?;
     let is_mapped = |file: &FileRef| image.space.files.iter().any(|mapped| mapped.path == file.path);
     let mut all = image.files.descriptions.iter();
     let file = all.find_map(|description| match &description.kind {

@@ -34,7 +34,7 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
     }
     let (traits, threads) = (&plan.image.traits, plan.image.threads.len());
     // A source of protocol 7 sends no labels. It cannot move a process without a keeper.
-    if plan.labels.is_none() && threads > 1 && !tasks::has_room(traits, threads) {
+    if plan.is_of_protocol_7() && threads > 1 && !tasks::has_room(traits, threads) {
         obstacles.push(crate::obstacle::obstacle(
             pid,
             "permission",

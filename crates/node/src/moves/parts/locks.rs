@@ -2,6 +2,9 @@
 //!
 //! The source leads through the steps of [`dunlin_process::locks`]. The destination also tries by itself to take the
 //! locks, because a source of protocol 7 says nothing, and a daemon may die between two steps.
+//!
+//! A copy gets a shared lock while its original still has it. It must not run yet: the original would keep it from making
+//! that lock exclusive.
 
 use crate::basics::Basics;
 use crate::moves::error::ArrivalError;
@@ -12,7 +15,9 @@ use crate::peers::{PeerError, Peers, Reached, Services, request};
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_process::capture::abandoned::{Abandoned, Locker};
 use dunlin_process::capture::freeze::Frozen;
+use dunlin_process::descriptors::Common;
 use dunlin_process::error::CaptureError;
+use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::locks::{Holder, Locks};
 use dunlin_process::restore::Blank;
 use dunlin_process::steps;
@@ -29,6 +34,8 @@ use std::time::{Duration, Instant};
 const PEER_PATIENCE: Duration = Duration::from_secs(120);
 /// How long the copies wait for a third process that has taken a lock in between.
 const THIRD_PATIENCE: Duration = Duration::from_secs(10);
+/// How long copies that have all their locks wait for the word that the originals have none.
+const RELEASE_PATIENCE: Duration = Duration::from_secs(10);
 /// How long the answer to one request may take.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
 const SHORTEST_PAUSE: Duration = Duration::from_micros(500);
@@ -93,6 +100,7 @@ impl Part for LocksPart {
             takers: self.takers.clone(),
             id,
             wanted: Vec::new(),
+            release_patience: Duration::ZERO,
         })
     }
 
@@ -136,15 +144,26 @@ struct AtDestination {
     id: MoveId,
     /// The locks of the processes that an earlier daemon has rebuilt, with their PIDs in the nest and on the machine.
     wanted: Vec<(Pid, i32, Locks)>,
+    /// How long to wait for [`LockStep::Released`].
+    release_patience: Duration,
 }
 
 impl DestinationPart for AtDestination {
+    fn prepare(&mut self, process: &ProcessPlan, _: &mut Common) -> Result<(), ArrivalError> {
+        if !process.is_of_protocol_7() {
+            self.release_patience = RELEASE_PATIENCE;
+        }
+        Ok(())
+    }
+
     fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
         record.locks = dunlin_process::locks::of(process.files);
         Ok(())
     }
 
     fn recover(&mut self, process: &WaitingProcess) {
+        // The earlier daemon may have had the word.
+        self.release_patience = ANSWER_PATIENCE;
         if !process.locks.is_empty() {
             self.wanted.push((process.pid, process.host, process.locks.clone()));
         }
@@ -156,7 +175,7 @@ impl DestinationPart for AtDestination {
         let lockers: Vec<Locker> = self.wanted.drain(..).filter_map(stop).collect();
         let copies = blanks.iter().filter_map(Blank::holder);
         let copies = copies.chain(lockers.iter().filter_map(Locker::holder));
-        self.takers.take(self.id, copies.collect());
+        self.takers.take(self.id, copies.collect(), self.release_patience);
         steps::mark("locks of files");
     }
 }
@@ -196,8 +215,8 @@ fn locker(pid: Pid, host: i32, choose: impl FnOnce(&Abandoned) -> std::io::Resul
 }
 
 impl Takers {
-    /// The destination's part. Returns when the copies have their locks, or at the deadline.
-    fn take(&self, by: MoveId, mut copies: Vec<Holder<'_>>) {
+    /// The destination's part. Returns when only the copies have the locks, or at the deadlines.
+    fn take(&self, by: MoveId, mut copies: Vec<Holder<'_>>, mut release_patience: Duration) {
         if copies.is_empty() {
             return;
         }
@@ -205,7 +224,7 @@ impl Takers {
         lock(&self.waiting).insert(by, sender);
         let began = Instant::now();
         let (mut deadline, mut wait) = (began + PEER_PATIENCE, SHORTEST_PAUSE);
-        while !copies.is_empty() && Instant::now() < deadline {
+        while !copies.is_empty() && Instant::now() < deadline || began.elapsed() < release_patience {
             match steps.recv_timeout(wait) {
                 Ok((LockStep::Shared, done)) => {
                     copies.iter().for_each(|holder| log(holder, holder.share()));
@@ -216,6 +235,7 @@ impl Takers {
                 }
                 Ok((LockStep::Released, done)) => {
                     deadline = deadline.min(Instant::now() + THIRD_PATIENCE);
+                    release_patience = Duration::ZERO;
                     let _ = done.send(());
                 }
                 Err(_) => {}
