@@ -1,7 +1,7 @@
 //! The socket options that travel with a socket.
 //!
 //! One table lists them. An option that comes from another node is set only if it is in the table. An option that this
-//! kernel does not know is left out, both when reading and when setting.
+//! kernel does not know is left out when reading. Setting it is an error, unless it has no effect on that socket.
 
 use super::{FAMILY_V6, STREAM, What, get, set};
 use crate::Errno;
@@ -309,7 +309,7 @@ fn set_all(socket: BorrowedFd<'_>, options: &[SocketOption], when: When) -> io::
             continue;
         }
         if let Err(error) = set(socket, option.level, option.name, &option.value) {
-            if may_stay_unset(option, error) {
+            if may_stay_unset(option, error) || is_withdrawn(socket, option) {
                 continue;
             }
             let what = format!("setting socket option {}/{}: {error}", option.level, option.name);
@@ -392,4 +392,11 @@ fn may_stay_unset(option: &SocketOption, error: Errno) -> bool {
     // it.
     let foreign = option.level == TCP && option.name == libc::TCP_CONGESTION && error.0 == libc::ENOENT;
     ((clamp || is_only_six(option)) && error.0 == libc::EINVAL) || foreign
+}
+
+/// Whether this kernel has taken the option away from this kind of socket, on which it never had an effect. Only TCP
+/// uses SO_TXREHASH, but older kernels list it for all sockets.
+pub fn is_withdrawn(socket: BorrowedFd<'_>, option: &SocketOption) -> bool {
+    (option.level, option.name) == (SOL, SO_TXREHASH)
+        && get(socket, SOL, SO_TXREHASH, &mut [0; 4]).is_err_and(|error| error.0 == libc::EOPNOTSUPP)
 }

@@ -174,7 +174,9 @@ impl Made {
         let wanted = settable(&self.socket.options);
         let now = options::read(fd, what(&self.socket), false);
         let ip = local.map(|local| local.ip());
-        let seen = |option: &&options::SocketOption| options::is_seen_in_repair(option, ip);
+        let seen = |option: &&options::SocketOption| {
+            options::is_seen_in_repair(option, ip) && !options::is_withdrawn(fd, option)
+        };
         if let Some(was) = wanted.iter().filter(seen).find(|option| !now.contains(option)) {
             let is = now.iter().find(|is| (is.level, is.name) == (was.level, was.name));
             let is = is.map_or_else(|| "not there".to_owned(), |is| format!("{:?}", is.value));
