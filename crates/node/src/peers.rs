@@ -87,10 +87,12 @@ pub enum PeerError {
         reason: String,
     },
     /// The connection broke, or the time ran out, after the request was sent. The peer may have carried it out.
-    #[error("node {name} was lost before it answered: {source}; what was asked may have been done")]
+    #[error("node {name} was lost before it answered `{request}`: {source}; what was asked may have been done")]
     Lost {
         /// The node's name.
         name: String,
+        /// The request's name.
+        request: String,
         /// The error of the socket.
         source: io::Error,
     },
@@ -269,7 +271,7 @@ impl Peers {
 
     /// Like [`Peers::ask`], with another limit than [`ANSWER_WITHIN`].
     pub fn ask_within<R: Request>(&self, to: Slot, request: &R, within: Duration) -> Result<R::Reply, PeerError> {
-        let lost = |source| self.lost(to, source);
+        let lost = |source| self.lost(to, R::NAME, source);
         let call = Call::of(request).map_err(lost)?;
         if R::IS_OF_PROGRAMS {
             self.await_caches();
@@ -298,14 +300,14 @@ impl Peers {
         let answer = until
             .write_frame(call)
             .and_then(|()| until.read_frame(frame::MAX_FRAME_BYTES));
-        let answer = answer.map_err(|source| self.lost(to, source))?;
+        let answer = answer.map_err(|source| self.lost(to, call.name(), source))?;
         self.idle.put(to, stream);
         Ok(answer)
     }
 
-    fn lost(&self, node: Slot, source: io::Error) -> PeerError {
-        let (name, source) = (self.name(node), in_words(source));
-        PeerError::Lost { name, source }
+    fn lost(&self, node: Slot, request: &str, source: io::Error) -> PeerError {
+        let (name, request, source) = (self.name(node), request.to_owned(), in_words(source));
+        PeerError::Lost { name, request, source }
     }
 
     /// Sends a request to all other nodes at the same time, and waits for all answers.
@@ -328,7 +330,7 @@ impl Peers {
                 .iter()
                 .map(|slot| (*slot, scope.spawn(|| self.ask_within(*slot, request, within))))
                 .collect();
-            let lost = |slot| self.lost(slot, io::Error::other("the call panicked"));
+            let lost = |slot| self.lost(slot, R::NAME, io::Error::other("the call panicked"));
             calls
                 .into_iter()
                 .map(|(slot, call)| (slot, call.join().unwrap_or_else(|_| Err(lost(slot)))))

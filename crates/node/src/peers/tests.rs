@@ -120,6 +120,7 @@ fn a_peer_that_does_not_answer_in_time_is_lost_and_one_that_is_not_there_unreach
     assert_eq!(peers.ask(Slot(2), &Double(4)).unwrap(), 8);
     let slow = peers.ask_within(Slot(2), &Double(1), Duration::from_millis(50));
     assert!(matches!(slow, Err(PeerError::Lost { .. })), "{slow:?}");
+    assert!(slow.unwrap_err().to_string().contains("`double`: no answer in time"));
     server.join().unwrap();
     let gone = peers.ask(Slot(2), &Double(1));
     assert!(matches!(gone, Err(PeerError::Unreachable { .. })), "{gone:?}");
