@@ -197,12 +197,8 @@ impl Examiner {
     /// Each request has a few plans, so that its size and the time for the answer do not grow with the tree.
     fn send_to_examine(&self, plans: &[&ProcessPlan], to: Slot) -> Result<Vec<Obstacle>, Failure> {
         const AT_ONCE: usize = 8;
-        /// The destination may have to start its file service, load FUSE and mount a view.
-        const WITH_FILES_WITHIN: Duration = Duration::from_secs(30);
-        let within = match plans.iter().any(|plan| plan.file_root.is_some_and(|node| node != to)) {
-            true => WITH_FILES_WITHIN,
-            false => crate::peers::ANSWER_WITHIN,
-        };
+        /// The destination opens each file, on its disk or on another node. It may first have to start its file service.
+        const WITHIN: Duration = Duration::from_secs(30);
         let mut named = plans.iter().map(|plan| plan.outline());
         let mut all = Vec::new();
         loop {
@@ -210,7 +206,7 @@ impl Examiner {
             if plans.is_empty() {
                 return Ok(all);
             }
-            let examined = self.peers.ask_within(to, &Examine { plans }, within);
+            let examined = self.peers.ask_within(to, &Examine { plans }, WITHIN);
             all.extend(examined.map_err(|error| unreachable(&error))?);
         }
     }
