@@ -72,8 +72,10 @@ static void check_clocks(void)
 		int64_t before = kernel_ns(clocks[i]), now = now_ns(clocks[i]), after = kernel_ns(clocks[i]);
 		CHECK(before <= now && now <= after, "clock %d: %ld is not from %ld to %ld", clocks[i], now, before, after);
 	}
-	/* The vDSO passes this one on to the kernel. */
-	CHECK(now_ns(CLOCK_THREAD_CPUTIME_ID) > 0, "no CPU time");
+	/* The vDSO passes this one on to the kernel. On a virtual machine, a new thread can read 0. */
+	struct timespec used = {-1, -1};
+	SYS(clock_gettime(CLOCK_THREAD_CPUTIME_ID, &used));
+	CHECK(used.tv_sec >= 0 && used.tv_nsec >= 0, "no CPU time was written");
 	struct timeval day;
 	struct timespec resolution;
 	SYS(gettimeofday(&day, 0));
