@@ -185,3 +185,14 @@ impl Run {
         }
     }
 }
+
+impl Drop for Run {
+    /// A test often fails later and elsewhere than its program, as with "there is no process".
+    fn drop(&mut self) {
+        if std::thread::panicking()
+            && let Ok(seen) = self.seen.0.lock()
+        {
+            eprintln!("--- process {}: {}", self.pid, seen.in_words());
+        }
+    }
+}
