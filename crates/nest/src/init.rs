@@ -16,6 +16,7 @@
 pub mod beats;
 mod build;
 mod exposure;
+mod first_forks;
 mod ipc;
 mod lasting;
 mod launch;
@@ -198,6 +199,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
     let notify_gate = gate.clone();
     let exposure = Arc::new(exposure::Exposure::new(outbox.clone()));
     let seen = exposure.clone();
+    let (escorted, answers) = std::sync::mpsc::channel();
     let notify = move || {
         if let Ok(listener) = receive_listener.recv() {
             notify::run(
@@ -205,7 +207,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
                 &notify_steering,
                 &noted_users,
                 &notify_gate,
-                &seen,
+                (&seen, &answers),
                 &for_notify,
             );
         }
@@ -245,6 +247,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         signals,
         outbox,
         steering,
+        escorted,
         users,
         listener,
         program,

@@ -402,6 +402,11 @@ impl Nest {
         }
     }
 
+    /// Answers a [`NestEvent::Exposed`]: the thread has its escort, or gets none. Its fork waits for that.
+    pub fn escorted_soon(&self, tid: Pid) -> io::Result<()> {
+        self.0.connection.tell(Request::Escorted(tid), &[])
+    }
+
     /// Like [`Nest::reserve`], but does not wait for the answer. Later requests are still carried out later.
     pub fn reserve_soon(&self, pids: &[Pid]) -> io::Result<()> {
         self.0.connection.tell(Request::Reserve(pids.to_vec()), &[])

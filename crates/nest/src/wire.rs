@@ -189,6 +189,8 @@ pub enum Request {
     Silence(Vec<Slot>),
     /// Confirms the oldest [`Event::Reaped`] of this PID. Until then, each new daemon gets it again. The answer is `Done`.
     ConfirmEnd(Pid),
+    /// Answers an [`Event::Exposed`]: the thread has its escort, or gets none. The answer is `Done`.
+    Escorted(Pid),
 }
 
 /// A program to start.

@@ -18,8 +18,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+const SIGCHLD: u64 = 1 << 16;
 /// SIGCHLD; the timers' SIGALRM, SIGVTALRM and SIGPROF; SIGIO; and the real-time signals but the two of libc.
-const FREQUENT: u64 = 1 << 16 | 1 << 13 | 1 << 25 | 1 << 26 | 1 << 28 | u64::MAX << 33;
+const FREQUENT: u64 = SIGCHLD | 1 << 13 | 1 << 25 | 1 << 26 | 1 << 28 | u64::MAX << 33;
 /// How long after a request the daemon may still have the escort.
 const ESCORTED_AT_MOST: Duration = Duration::from_secs(5);
 /// The most entries of each table.
@@ -72,26 +73,30 @@ impl Exposure {
     }
 
     /// Requests an escort for the caller if it is exposed. Call this before the call is answered.
-    pub fn look(&self, call: &Notification) {
+    ///
+    /// Returns whether it has done so for a caller that would handle SIGCHLD.
+    pub fn look(&self, call: &Notification) -> bool {
         let (now, tid) = (Instant::now(), call.tid as i32);
         {
             let mut looked = lock(&self.looked);
             let place = (call.tid, call.ip);
             if looked.get(&place).is_some_and(|at| now - *at < ESCORT_LASTS / 2) {
-                return;
+                return false;
             }
             if looked.len() >= MAX_ENTRIES {
                 looked.clear();
             }
             looked.insert(place, now);
         }
-        if !ProcDir::process(tid).status().is_ok_and(|status| is_exposed(&status)) {
-            return;
-        }
+        let Some(status) = ProcDir::process(tid).status().ok().filter(is_exposed) else {
+            return false;
+        };
         let mut requested = lock(&self.requested);
-        if self.outbox.offer(Event::Exposed(Pid(tid))) {
-            requested.note(tid, now);
+        if !self.outbox.offer(Event::Exposed(Pid(tid))) {
+            return false;
         }
+        requested.note(tid, now);
+        status.caught & !status.blocked & SIGCHLD != 0
     }
 
     /// Whether a ptrace(2) call wants to attach to a thread that may have an escort.
@@ -99,9 +104,13 @@ impl Exposure {
         self.may_have_escort(seccomp::tracee_of(call.args).unwrap_or(call.tid as i32))
     }
 
-    /// Asks the daemon to end the escort of a thread. Returns `false` if it has none.
+    /// Asks the daemon to end the escort of a thread. Its next call gets a new one. Returns `false` if it has none.
     pub fn ask_for_way(&self, tid: i32) -> bool {
-        self.may_have_escort(tid) && self.outbox.offer(Event::GiveWay(Pid(tid)))
+        let is_asked = self.may_have_escort(tid) && self.outbox.offer(Event::GiveWay(Pid(tid)));
+        if is_asked {
+            lock(&self.looked).retain(|(other, _), _| *other != tid as u32);
+        }
+        is_asked
     }
 
     fn may_have_escort(&self, tid: i32) -> bool {

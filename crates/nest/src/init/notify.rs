@@ -1,8 +1,8 @@
 //! The thread that receives every system call that the nest's filter notifies.
 //!
-//! Calls that make a task are let through in the order of their arrival. Each waits until the one before has its PID
-//! ([`super::steer`]). Other calls go to the daemon, if their [`Route`] says so. This thread has no filter, so no call
-//! of its own can wait for it.
+//! Calls that make a task are let through in the order of their arrival, unless one [waits for an escort](super::first_forks).
+//! Each waits until the one before has its PID ([`super::steer`]). Other calls go to the daemon, if their [`Route`]
+//! says so. This thread has no filter, so no call of its own can wait for it.
 //!
 //! Until a call is received here, any signal interrupts its caller, and only an escort can hide that
 //! ([`super::exposure`]). So this thread has real-time priority and receives a call as soon as the caller waits.
@@ -13,14 +13,18 @@
 //! caller that makes a new call has provably left its last one.
 
 use super::exposure::Exposure;
+use super::first_forks::FirstForks;
 use super::ipc::{Kind, Users};
 use super::outbox::Outbox;
 use super::shm::Gate;
 use super::steer::{Served, Steering};
+use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
 use dunlin_sys::seccomp::{Answer, Listener, Notification, Route};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use std::collections::VecDeque;
+use std::sync::mpsc::Receiver;
+use std::time::Instant;
 
 /// SCHED_FIFO with the lowest priority. SCHED_FLAG_RESET_ON_FORK keeps children from inheriting it.
 const FIFO_SCHEDULE: [i64; 4] = [1, 1, 0, 1];
@@ -31,8 +35,15 @@ const FIRST_NAP_NS: i64 = 20_000;
 /// The longest sleep.
 const LAST_NAP_NS: i64 = 1_000_000;
 
-/// Receives calls until the listener fails.
-pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate, exposure: &Exposure, outbox: &Outbox) {
+/// Receives calls until the listener fails. `escorted` has the daemon's answers to the requests of `exposure`.
+pub fn run(
+    listener: &Listener,
+    steering: &Steering,
+    users: &Users,
+    gate: &Gate,
+    (exposure, escorted): (&Exposure, &Receiver<Pid>),
+    outbox: &Outbox,
+) {
     // By default, the kernel may extend a sleep by 50 µs (`PR_SET_TIMERSLACK`).
     let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
     // A thread with real-time priority does not yield to normal ones, so yielding is useless for it.
@@ -41,49 +52,59 @@ pub fn run(listener: &Listener, steering: &Steering, users: &Users, gate: &Gate,
         Err(_) => YIELDS,
     };
     let mut waiting: VecDeque<Notification> = VecDeque::with_capacity(1024);
+    let mut first_forks: FirstForks<Notification> = FirstForks::new();
     let mut looks = 0;
     loop {
-        if waiting.is_empty() || has_call(listener, steering, if looks > yields { nap(looks - yields) } else { 0 }) {
-            let received = listener.receive();
-            if let Ok(Some(call)) = &received
-                && call.route() != Route::IfEscorted
-            {
-                exposure.look(call);
+        let patience = match (waiting.is_empty(), first_forks.deadline()) {
+            (true, None) => None,
+            (true, Some(deadline)) => Some(deadline.saturating_duration_since(Instant::now()).as_nanos() as i64),
+            (false, _) => Some(if looks > yields { nap(looks - yields) } else { 0 }),
+        };
+        let received = match patience.is_none_or(|nanoseconds| has_call(listener, steering, nanoseconds)) {
+            true => listener.receive(),
+            false => Ok(None),
+        };
+        // An answer that has come before this call must not let it go on.
+        waiting.extend(escorted.try_iter().filter_map(|tid| first_forks.answered(tid)));
+        while let Some(call) = first_forks.overdue(Instant::now(), |call| listener.is_waiting(call.id)) {
+            waiting.push_back(call);
+        }
+        let needs_escort =
+            matches!(&received, Ok(Some(call)) if call.route() != Route::IfEscorted && exposure.look(call));
+        match received {
+            Ok(Some(call)) if call.route() == Route::IfEscorted && !exposure.is_in_the_way_of(&call) => {
+                // If the caller was killed meanwhile, the answer fails and is not needed.
+                let _ = listener.answer(call.id, Answer::Continue);
             }
-            match received {
-                Ok(Some(call)) if call.route() == Route::IfEscorted && !exposure.is_in_the_way_of(&call) => {
-                    // If the caller was killed meanwhile, the answer fails and is not needed.
-                    let _ = listener.answer(call.id, Answer::Continue);
+            Ok(Some(call)) if call.route() == Route::NoteSemaphores => {
+                users.note(call.tid as i32, Kind::Semaphores);
+                outbox.push_call(&call);
+            }
+            Ok(Some(call)) if call.route() == Route::NoteQueues => {
+                users.note(call.tid as i32, Kind::Queue);
+                outbox.push_call(&call);
+            }
+            Ok(Some(call)) if gate.take(&call, listener) => {}
+            Ok(Some(call)) if call.route() != Route::Steer => outbox.push_call(&call),
+            Ok(Some(call)) if needs_escort => {
+                steering.has_called_again(call.tid as i32);
+                waiting.extend(first_forks.hold(Pid(call.tid as i32), call, Instant::now()));
+            }
+            Ok(Some(call)) => {
+                if waiting.is_empty() && steering.serve(&call, listener) == Served::Yes {
+                    steering
+                        .pending()
+                        .into_iter()
+                        .for_each(|pid| users.inherit(call.tid as i32, pid));
+                    continue;
                 }
-                Ok(Some(call)) if call.route() == Route::NoteSemaphores => {
-                    users.note(call.tid as i32, Kind::Semaphores);
-                    outbox.push_call(&call);
-                }
-                Ok(Some(call)) if call.route() == Route::NoteQueues => {
-                    users.note(call.tid as i32, Kind::Queue);
-                    outbox.push_call(&call);
-                }
-                Ok(Some(call)) if gate.take(&call, listener) => {}
-                Ok(Some(call)) if call.route() != Route::Steer => outbox.push_call(&call),
-                Ok(Some(call)) => {
-                    if waiting.is_empty() {
-                        if steering.serve(&call, listener) == Served::Yes {
-                            steering
-                                .pending()
-                                .into_iter()
-                                .for_each(|pid| users.inherit(call.tid as i32, pid));
-                            continue;
-                        }
-                        looks = 0;
-                    }
-                    steering.has_called_again(call.tid as i32);
-                    waiting.push_back(call);
-                }
-                Ok(None) => {}
-                Err(e) => {
-                    super::complain(format_args!("the seccomp listener is gone: {e}"));
-                    return;
-                }
+                steering.has_called_again(call.tid as i32);
+                waiting.push_back(call);
+            }
+            Ok(None) => {}
+            Err(e) => {
+                super::complain(format_args!("the seccomp listener is gone: {e}"));
+                return;
             }
         }
         while let Some(call) = waiting.front() {

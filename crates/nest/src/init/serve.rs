@@ -29,6 +29,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::Instant;
 use tasks::Postponed;
 
@@ -52,6 +53,8 @@ pub struct Server {
     pub outbox: Arc<Outbox>,
     /// Chooses the PID of each new task.
     pub steering: Arc<Steering>,
+    /// Tells the thread that receives calls of each [`Request::Escorted`].
+    pub escorted: Sender<Pid>,
     /// Which processes use System V semaphores and queues.
     pub users: Arc<Users>,
     /// The seccomp listener. The daemon gets a copy; init itself only checks which calls still wait.

@@ -172,7 +172,7 @@ impl Steering {
     }
 
     /// Wakes the thread whose calls wait.
-    fn wake(&self) {
+    pub fn wake(&self) {
         let _ = rustix::io::write(&self.released, &1u64.to_ne_bytes());
     }
 

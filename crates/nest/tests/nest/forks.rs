@@ -1,9 +1,9 @@
 //! Every PID that the nest gives out belongs to the node's slot, whatever the programs do.
 
 use super::Test;
-use super::fixture::{Fixture, MODULUS, SLOT, assert_ours, exe, read_all};
-use dunlin_nest::SteerGuard;
+use super::fixture::{Fixture, MODULUS, Running, SLOT, assert_ours, exe, read_all};
 use dunlin_nest::store::Store;
+use dunlin_nest::{NestEvent, SteerGuard};
 use dunlin_proto::ids::Pid;
 use std::io::Read;
 use std::process::ExitCode;
@@ -19,6 +19,7 @@ pub const TESTS: &[Test] = &[
         "signals_hardly_ever_interrupt_a_fork",
         signals_hardly_ever_interrupt_a_fork,
     ),
+    ("a_first_fork_waits_for_its_escort", a_first_fork_waits_for_its_escort),
     ("a_full_ring_is_eagain_and_recovers", a_full_ring_is_eagain_and_recovers),
     (
         "ids_of_dead_leaders_are_not_given_out",
@@ -156,6 +157,22 @@ for pid in busy: os.kill(pid, 9)
         interrupted <= 100 && status == 0,
         "{interrupted} of 600, status {status}"
     );
+}
+
+/// Init waits only for a moment, which this test can miss on a busy machine.
+fn a_first_fork_waits_for_its_escort() {
+    let (mut f, mut held) = (Fixture::new(), 0);
+    let shell = |f: &Fixture| f.start(&["dash", "-c", "(echo child); echo parent"]);
+    for _ in 0..20 {
+        let Running { pid, output } = shell(&f);
+        f.wait_for(|event| matches!(event, NestEvent::Exposed(tid) if *tid == pid));
+        std::thread::sleep(Duration::from_millis(10));
+        held += u32::from(rustix::io::ioctl_fionread(&output) == Ok(0));
+        f.nest().escorted_soon(pid).unwrap();
+        assert_eq!(read_all(output), "child\nparent\n");
+    }
+    assert!(held > 10, "{held} of 20 forks have waited");
+    assert_eq!(read_all(shell(&f).output), "child\nparent\n", "without an answer");
 }
 
 fn a_full_ring_is_eagain_and_recovers() {

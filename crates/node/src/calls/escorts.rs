@@ -9,17 +9,18 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::ptrace::escort;
 use dunlin_sys::seccomp::{self, Answerer};
 
-/// Gives a thread of the nest an escort, or makes it stay longer.
+/// Gives a thread of the nest an escort, or makes it stay longer. Init is told when that is settled.
 pub fn order(nest: &Nest, tid: Pid) {
     if let Ok(Some(host)) = nest.host_pid(tid) {
-        escorted::order(tid, host, ESCORT_LASTS);
+        let nest = nest.clone();
+        escorted::order(tid, host, ESCORT_LASTS, Box::new(move || drop(nest.escorted_soon(tid))));
     }
 }
 
 /// Tells the escort of a thread of the nest to end, for init, which tries to attach until it has. This does not wait.
 pub fn give_way(nest: &Nest, tid: Pid) {
     if let Ok(Some(host)) = nest.host_pid(tid) {
-        escort::ask_for_way(host);
+        escort::cancel(host);
     }
 }
 

@@ -25,9 +25,9 @@ const PATH_MAX: usize = 4096;
 
 /// Gives a thread an escort for so long from now. `tid` and `host` are its TIDs in the nest and on this machine. The escort
 /// counts for the share of its real user.
-pub fn order(tid: Pid, host: i32, lasts: Duration) {
+pub fn order(tid: Pid, host: i32, lasts: Duration, settled: escort::Settled) {
     if let Ok(status) = ProcDir::process(host).status() {
-        escort::order(host, tid.0, status.uids[0], lasts, on_stop);
+        escort::order(host, tid.0, status.uids[0], lasts, on_stop, settled);
     }
 }
 

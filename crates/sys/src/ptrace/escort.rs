@@ -40,6 +40,9 @@ const KEEP_OFF_FOR: Duration = Duration::from_secs(1);
 /// only woken, as by SIGCONT.
 pub type OnStop = fn(Stopped, Option<i32>) -> Result<(), TraceError>;
 
+/// Is called when an escort has tried to attach, or when none will try soon. It may be dropped if the thread has ended.
+pub type Settled = Box<dyn FnOnce() + Send>;
+
 struct Table {
     /// The orders, by the TID of the thread that is to have an escort.
     orders: BTreeMap<i32, Order>,
@@ -57,11 +60,14 @@ struct Order {
     until: Instant,
     not_before: Instant,
     escort: Option<Escort>,
+    settled: Option<Settled>,
 }
 
 struct Escort {
     thread: Thread,
     flags: Arc<Flags>,
+    /// Whether it has tried to attach.
+    has_tried: bool,
     leaving: Option<Leaving>,
 }
 
@@ -90,13 +96,14 @@ static START: Once = Once::new();
 
 /// Gives a thread an escort for so long from now, if the share of `user` allows that. Its TIDs are `tid` here, and
 /// `inner_tid` in its own PID namespace.
-pub fn order(tid: i32, inner_tid: i32, user: u32, lasts: Duration, on_stop: OnStop) {
+pub fn order(tid: i32, inner_tid: i32, user: u32, lasts: Duration, on_stop: OnStop, settled: Settled) {
     // Without this thread, there are no escorts.
     START.call_once(|| drop(thread::Builder::new().name("dunlin-escorts".into()).spawn(keep_orders)));
     let mut table = lock(&TABLE);
     let now = Instant::now();
     if !table.make_room(tid, user, now) {
-        return;
+        drop(table);
+        return settled();
     }
     let order = table.orders.entry(tid).or_insert(Order {
         inner_tid,
@@ -105,20 +112,28 @@ pub fn order(tid: i32, inner_tid: i32, user: u32, lasts: Duration, on_stop: OnSt
         until: now,
         not_before: now,
         escort: None,
+        settled: None,
     });
     (order.user, order.until) = (user, now + lasts);
-    order.escort.take_if(|escort| escort.has_ended());
     TABLE_CHANGED.notify_one();
+    let is_there = |escort: &Escort| escort.has_tried && escort.leaving.is_none();
+    if order.not_before > now || order.escort.as_ref().is_some_and(is_there) {
+        drop(table);
+        return settled();
+    }
+    order.settled = Some(settled);
 }
 
 /// Tells the escort of a thread to end, so that another process can attach to it soon. This does not wait.
-pub fn ask_for_way(tid: i32) {
-    lock(&TABLE).keep_off(tid, KEEP_OFF_FOR);
+pub fn cancel(tid: i32) {
+    if let Some(order) = lock(&TABLE).orders.get_mut(&tid) {
+        order.end();
+    }
 }
 
-/// Like [`ask_for_way`], but waits until the escort has ended or has had its time for that.
+/// Ends the escort of a thread for a debugger. Waits until it has ended or has had its time for that.
 pub fn give_way(tid: i32) {
-    without(tid, END_TIMEOUT, || ask_for_way(tid));
+    without(tid, END_TIMEOUT, || lock(&TABLE).keep_off(tid, KEEP_OFF_FOR));
 }
 
 /// Calls `attach` while the thread has no escort, or when its escort has not ended within `patience` of its dismissal.
@@ -218,9 +233,17 @@ impl Table {
 }
 
 impl Order {
+    fn end(&mut self) {
+        self.until = Instant::now();
+        self.dismiss(self.until);
+        TABLE_CHANGED.notify_one();
+    }
+
     /// Tells the escort to end, unless it was told before.
     fn dismiss(&mut self, now: Instant) -> Option<&Leaving> {
-        let Escort { thread, flags, leaving } = self.escort.as_mut()?;
+        let Escort {
+            thread, flags, leaving, ..
+        } = self.escort.as_mut()?;
         Some(leaving.get_or_insert_with(|| {
             flags.is_dismissed.store(true, SeqCst);
             thread.unpark();
@@ -246,6 +269,7 @@ impl Leaving {
     /// Interrupts the escort. Returns `false` if the kernel has let go of its tracee. A signal that comes just before the
     /// escort sleeps has no effect, so this must be repeated.
     fn urge(&self) -> bool {
+        // A thread can be joined before the kernel has let go of its tracees, but it leaves /proc only after that.
         // An escort that has no TID yet looks at the flag before it attaches.
         let tid = self.flags.tid.load(SeqCst);
         let is_there = tid != 0 && is_escort(tid);
@@ -277,12 +301,15 @@ impl Escort {
                 own.tid.store(rustix::thread::gettid().as_raw_nonzero().get(), SeqCst);
                 accompany(tid, inner_tid, on_stop, &own.is_dismissed);
             }
+            // The place of a short-lived thread is free at once.
+            change_own_order(tid, &own.is_dismissed, Order::end);
         };
         let thread = thread::Builder::new().name(NAME.into()).spawn(run).ok()?;
         let thread = thread.thread().clone();
         Some(Escort {
             thread,
             flags,
+            has_tried: false,
             leaving: None,
         })
     }
@@ -295,11 +322,25 @@ impl Escort {
         leaving.look_at = now + leaving.pause().max(RETRY_EVERY);
         !leaving.urge()
     }
+}
 
-    /// A thread can be joined before the kernel has let go of its tracees, but it leaves /proc only after that.
-    fn has_ended(&self) -> bool {
-        let tid = self.flags.tid.load(SeqCst);
-        tid != 0 && !is_escort(tid)
+/// For an escort. Once it is dismissed, the order is that of its successor.
+fn change_own_order<T>(tid: i32, is_dismissed: &AtomicBool, change: impl FnOnce(&mut Order) -> T) -> Option<T> {
+    let mut table = lock(&TABLE);
+    table
+        .orders
+        .get_mut(&tid)
+        .filter(|_| !is_dismissed.load(SeqCst))
+        .map(change)
+}
+
+fn note_attempt(tid: i32, is_dismissed: &AtomicBool) {
+    let settled = change_own_order(tid, is_dismissed, |order| {
+        order.escort.as_mut()?.has_tried = true;
+        order.settled.take()
+    });
+    if let Some(settled) = settled.flatten() {
+        settled();
     }
 }
 
@@ -318,7 +359,9 @@ fn accompany(tid: i32, inner_tid: i32, on_stop: OnStop, is_dismissed: &AtomicBoo
                 if status.ns_pids.last() != Some(&inner_tid) || status.caught == 0 || "TZX".contains(status.state) {
                     return;
                 }
-                if status.tracer != 0 || request(tid, "PTRACE_SEIZE", libc::PTRACE_SEIZE, 0, 0).is_err() {
+                let is_attached = status.tracer == 0 && request(tid, "PTRACE_SEIZE", libc::PTRACE_SEIZE, 0, 0).is_ok();
+                note_attempt(tid, is_dismissed);
+                if !is_attached {
                     thread::park_timeout(RETRY_EVERY);
                 }
                 continue;

@@ -117,6 +117,11 @@ impl Server {
                 self.outbox.confirm_end(pid);
                 Answer::Done.into()
             }
+            Request::Escorted(tid) => {
+                let _ = self.escorted.send(tid);
+                self.steering.wake();
+                Answer::Done.into()
+            }
             Request::Silence(nodes) => Answer::Silences(self.beats.silence(&nodes)).into(),
         };
         Some(outcome)

@@ -34,9 +34,15 @@ impl Escorted {
         command.args(["-c", "trap : USR2; echo; read line; read line"]);
         let mut shell = Escorted(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
         shell.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        order(shell.tid(), shell.tid(), 0, LONG, stall);
-        until("it has an escort", || shell.has_escort());
+        shell.order();
         shell
+    }
+
+    fn order(&self) {
+        let (tid, (tell, told)) = (self.tid(), std::sync::mpsc::channel());
+        order(tid, tid, 0, LONG, stall, Box::new(move || tell.send(()).unwrap()));
+        told.recv().unwrap();
+        assert!(self.has_escort());
     }
 
     fn tid(&self) -> i32 {
@@ -61,6 +67,19 @@ fn can_seize(tid: i32, patience: Duration) -> bool {
 }
 
 #[test]
+fn an_order_is_settled_with_an_escort_also_after_a_cancelled_one() {
+    let shell = Escorted::start();
+    shell.order();
+    for _ in 0..20 {
+        cancel(shell.tid());
+        shell.order();
+    }
+    let tid = shell.tid();
+    drop(shell);
+    until("its place is free", || !lock(&TABLE).orders.contains_key(&tid));
+}
+
+#[test]
 fn a_stalled_escort_holds_up_only_a_tracer_of_its_thread() {
     let stalled = Escorted::start();
     let (tid, gate) = (stalled.tid(), lock(&GATE));
@@ -69,12 +88,12 @@ fn a_stalled_escort_holds_up_only_a_tracer_of_its_thread() {
     let tracer = thread::spawn(move || can_seize(tid, LONG));
     until("the tracer waits", || lock(&TABLE).attaching.contains(&tid));
 
-    ask_for_way(tid);
+    lock(&TABLE).keep_off(tid, KEEP_OFF_FOR);
     assert!(!can_seize(tid, Duration::ZERO));
     let other = Escorted::start();
     assert!(can_seize(other.tid(), LONG));
     until("the other has an escort again", || other.has_escort());
-    ask_for_way(other.tid());
+    lock(&TABLE).keep_off(other.tid(), KEEP_OFF_FOR);
     let escort = || {
         lock(&TABLE).orders[&other.tid()]
             .escort
