@@ -3,10 +3,12 @@
 use crate::support::agent::{Agent, agent_spec};
 use crate::support::commands::{events, must, rows, start};
 use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
-use crate::support::{Workshop, program, until};
+use crate::support::{Workshop, program, until, until_it_says};
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
 #[test]
 fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
@@ -73,6 +75,29 @@ fn a_tree_that_no_node_takes_is_tried_once_for_each_node() {
         let attempt = format!("the tree of {root} does not go to {node}: ");
         assert_eq!(log.matches(&attempt).count(), 1, "{log}");
     }
+}
+
+#[test]
+fn a_drain_that_keeps_trying_says_why() {
+    let lab = Lab::up("drain-tries", &Options::default());
+    // A connection that is not accepted is an obstacle that may pass.
+    let script = "import socket, time; a, b = [socket.socket(socket.AF_UNIX) for _ in 'ab']; a.bind('/var/tmp/s'); \
+        a.listen(); b.connect('/var/tmp/s'); print('waits', flush=True); time.sleep(1000)";
+    let pid = start(&lab, "n1", &["--cwd", "/"], &format!("exec {PYTHON} -c \"{script}\""));
+    until_it_says(&lab, pid, "waits");
+
+    let mut drain = Command::new(binary_under_test());
+    drain.args(["--lab", lab.name(), "drain", "n1"]).stderr(Stdio::piped());
+    let mut drain = drain.spawn().unwrap();
+    let mut lines = BufReader::new(drain.stderr.take().unwrap()).lines();
+    let note = lines.next().unwrap().unwrap();
+    lab.kill(pid, 9);
+    let rest = Vec::from_iter(lines.map(Result::unwrap));
+    drain.wait().unwrap();
+    assert!(
+        note.starts_with(&format!("dunlin: {pid} has not gone to n")),
+        "{note} {rest:?}"
+    );
 }
 
 #[test]

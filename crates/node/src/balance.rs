@@ -17,7 +17,7 @@ mod talks;
 mod units;
 mod verdicts;
 
-pub use emptying::{Leaver, Scope};
+pub use emptying::{Progress, Scope};
 
 use crate::basics::Basics;
 use crate::config::NodeConfig;

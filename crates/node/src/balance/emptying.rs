@@ -16,6 +16,9 @@ const ROUNDS: usize = 4;
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 
+/// After so long without news, the next refusal is told at once. The last ones are told at the end anyway.
+const SILENT_FOR: Duration = Duration::from_secs(3);
+
 /// The loads of the nodes are used for so many times as long as it took to get them, which grows with their processes.
 const SURVEY_SHARE: u32 = 20;
 const SURVEY_LASTS: Duration = Duration::from_secs(1);
@@ -44,6 +47,14 @@ pub struct Leaver {
     pub mode: MoveMode,
 }
 
+/// What the caller of a drain hears before its end.
+pub enum Progress {
+    /// A program has left.
+    Left(Leaver),
+    /// A sentence for people.
+    Note(String),
+}
+
 /// How far a node is emptied.
 #[derive(Clone, Copy, Default)]
 pub struct Scope<'a> {
@@ -64,14 +75,15 @@ impl Balance {
         Ok(())
     }
 
-    /// Sends everybody away from this node, which is closed. `tell` gets each program that has left. Returns the obstacles of
-    /// those that stay; they run on. If nobody stays, it returns when the memory of all programs has left, too.
-    pub fn empty(&self, scope: Scope<'_>, mut tell: impl FnMut(Leaver)) -> Result<Vec<Obstacle>, Failure> {
+    /// Sends everybody away from this node, which is closed. Returns the obstacles of those that stay; they run on. If nobody
+    /// stays, it returns when the memory of all programs has left, too.
+    pub fn empty(&self, scope: Scope<'_>, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {
         // The user may have followed the hints of the last attempt.
         self.forget_refusals();
         let here = || programs(&self.proc, &self.hidden).map_err(nest_failure);
         let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
         let (mut left, is_late) = (Vec::new(), || scope.deadline.is_some_and(|at| at < Instant::now()));
+        let mut told_at = Instant::now();
         for _ in 0..ROUNDS {
             let mut found = here()?;
             self.note_wishes(&found).map_err(nest_failure)?;
@@ -87,8 +99,14 @@ impl Balance {
                 let is_light = self.is_light(pid);
                 survey.take_if(|it: &mut Survey| !is_light || it.good_until < Instant::now());
                 let kept = scope.keeps.and_then(|keeps| keeps(pid));
+                let refused = |to: &str, why: &[Obstacle]| {
+                    if told_at.elapsed() > SILENT_FOR {
+                        told_at = Instant::now();
+                        tell(Progress::Note(format!("{pid} has not gone to {to}: {}", first_of(why))));
+                    }
+                };
                 match kept.map_or_else(
-                    || self.send_somewhere(pid, scope.mode, &mut survey, &mut stayed),
+                    || self.send_somewhere(pid, scope.mode, &mut survey, &mut stayed, refused),
                     |why| Err(vec![why]),
                 ) {
                     Ok(moved) => {
@@ -101,12 +119,13 @@ impl Balance {
                                 here()?.len() as u32
                             }
                         };
-                        tell(Leaver {
+                        told_at = Instant::now();
+                        tell(Progress::Left(Leaver {
                             pid,
                             to: moved.to,
                             remaining,
                             mode: moved.mode,
-                        });
+                        }));
                     }
                     Err(obstacles) => {
                         survey = None;
@@ -179,6 +198,7 @@ impl Balance {
         mode: Option<MoveMode>,
         survey: &mut Option<Survey>,
         stayed: &mut Stayed,
+        mut refused: impl FnMut(&str, &[Obstacle]),
     ) -> Result<MoveReport, Vec<Obstacle>> {
         let survey = survey.get_or_insert_with(|| self.survey());
         let mut obstacles = vec![Obstacle {
@@ -198,6 +218,7 @@ impl Balance {
                 Ok(report) => return Ok(report),
                 Err(theirs) => obstacles = theirs,
             }
+            refused(&row.name, &obstacles);
         }
         Err(obstacles)
     }

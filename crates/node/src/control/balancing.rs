@@ -1,9 +1,9 @@
 //! `dunlin balance`, `dunlin why` and `dunlin drain`.
 
-use super::draining::{self, Progress};
+use super::draining;
 use super::forwarding::pass_on;
 use super::moving::Tell;
-use crate::balance::Scope;
+use crate::balance::{Progress, Scope};
 use crate::directory::Place;
 use crate::failure::{failure, named_node, no_process};
 use crate::node::Node;

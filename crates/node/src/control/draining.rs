@@ -2,7 +2,7 @@
 
 use super::belongings;
 use super::dependencies::{self, Dependent};
-use crate::balance::{Leaver, Scope};
+use crate::balance::{Progress, Scope};
 use crate::events::What;
 use crate::failure::{failure, nest_failure, unreachable};
 use crate::node::Node;
@@ -25,14 +25,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How often the number of logs that are left is told.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 
-/// What the caller of a drain hears before its end.
-pub enum Progress {
-    /// A program has left.
-    Left(Leaver),
-    /// A sentence for people.
-    Note(String),
-}
-
 /// Closes this node and empties it. Returns the obstacles of what stays, or still depends on it.
 pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {
     if let Err(why) = publish_mark(node) {
@@ -42,7 +34,7 @@ pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Resul
             why.message
         )));
     }
-    let mut staying = node.balance.empty(scope, |leaver| tell(Progress::Left(leaver)))?;
+    let mut staying = node.balance.empty(scope, tell)?;
     staying.extend(node.volumes.hand_over(&mut |note| tell(Progress::Note(note))));
     if !staying.is_empty() {
         return Ok(staying);

@@ -5,10 +5,10 @@
 //! need it while they end, too: for their output, their missing pages, and to tell their parents.
 
 use super::{Daemon, DaemonError, Node, io_error};
-use crate::balance::Scope;
+use crate::balance::{Progress, Scope};
 use crate::catalog::AddRuns;
 use crate::config::NodeConfig;
-use crate::control::draining::{self, Progress};
+use crate::control::draining;
 use crate::events::What;
 use crate::peers::LOOK_WITHIN;
 use crate::processes::{program, programs};
