@@ -1,12 +1,11 @@
-//! `dunlin balance`, `dunlin why` and `dunlin drain`.
+//! `dunlin balance` and `dunlin why`.
 
+use crate::Target;
 use crate::exit::{self, Outcome};
-use crate::moving::refused;
 use crate::processes::warn_of_silent;
 use crate::text::plain;
-use crate::{Target, own_files};
 use clap::ValueEnum;
-use dunlin_proto::control::{MoveMode, Reply, Request};
+use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::load::{Balancing, Verdict};
 use serde::Serialize;
 use std::fmt::Write as _;
@@ -110,47 +109,6 @@ fn line(verdict: &Verdict, now: Duration) -> String {
         write!(line, " ({} times)", verdict.times).expect("strings grow");
     }
     line + "\n"
-}
-
-/// Sends the programs of a node to others, or lets it take programs in again.
-pub fn drain(node: &str, undo: bool, mode: Option<MoveMode>, target: &Target) -> Outcome {
-    let request = Request::Drain {
-        node: node.into(),
-        undo,
-        mode,
-        takes_notes: true,
-    };
-    let mut has_warned = false;
-    let last = target.follow(&request, |reply| match reply {
-        Reply::Left {
-            pid,
-            to,
-            remaining,
-            mode,
-        } => {
-            if !std::mem::replace(&mut has_warned, true) {
-                own_files::warn(target);
-            }
-            exit::print(&format!(
-                "process {pid} runs on {to} now ({mode}); {remaining} left on {node}\n"
-            ))
-            .map(drop)
-        }
-        Reply::Note(note) => {
-            exit::say(&note);
-            Ok(())
-        }
-        other => Err(exit::unexpected(other)),
-    })?;
-    match last {
-        Reply::Done if undo => exit::print(&format!("{node} takes programs in again\n")),
-        Reply::Done => exit::print(&format!("{node} is empty, and takes no programs in\n")),
-        Reply::Refused(obstacles) => Err(refused(
-            &format!("{node} takes nobody in, but these stay or depend on it"),
-            &obstacles,
-        )),
-        other => Err(exit::unexpected(other)),
-    }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod cluster;
 mod connect;
 mod dependencies;
 mod doctor;
+mod drain;
 mod ended;
 mod events;
 mod exit;
@@ -23,7 +24,6 @@ mod mode;
 mod moving;
 mod nodes;
 mod output;
-mod own_files;
 mod processes;
 mod progress;
 mod relay;
@@ -400,7 +400,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Stop { process, timeout } => stop::stop(&process, Duration::from_secs(timeout.into()), target),
         Command::Wait { process } => run::wait(&process, target),
         Command::Logs { process, follow, tail } => run::logs(&process, follow, tail, target),
-        Command::Drain { name, undo, mode } => balance::drain(&name, undo, mode.fixed(), target),
+        Command::Drain { name, undo, mode } => drain::drain(&name, undo, mode.fixed(), target),
         Command::Balance { mode } => balance::balance(mode, target),
         Command::Why { about, json } => balance::why(&about, json, target),
         Command::Cluster(command) => membership::cluster(command, target),

@@ -32,6 +32,8 @@ pub enum News {
     Progress(MoveProgress),
     /// The output of a run.
     Log { pid: Pid, text: String },
+    /// What a drain has warned of.
+    Warnings(Vec<String>),
     /// A task has ended, or failed.
     Said(String),
 }
@@ -171,6 +173,7 @@ impl App {
             }
             News::Progress(progress) => drop(self.progress.insert(progress.pid, progress)),
             News::Log { pid, text } => self.dialog = Some(Dialog::log(pid, &text)),
+            News::Warnings(all) => self.dialog = Some(Dialog::Warnings(all)),
             News::Said(text) => {
                 self.progress.clear();
                 self.said = text;

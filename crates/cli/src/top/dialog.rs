@@ -48,6 +48,7 @@ pub enum Dialog {
         lines: Vec<String>,
         first: usize,
     },
+    Warnings(Vec<String>),
     Help,
 }
 
@@ -120,7 +121,7 @@ impl Dialog {
             Dialog::Move { choices, at, .. } => Some((at, choices.len())),
             Dialog::Signal { at, .. } => Some((at, SIGNALS.len())),
             Dialog::Log { lines, first, .. } => Some((first, lines.len())),
-            Dialog::Drain { .. } | Dialog::Help => None,
+            Dialog::Drain { .. } | Dialog::Warnings(_) | Dialog::Help => None,
         }
     }
 
@@ -190,7 +191,7 @@ impl Dialog {
                 node: node.clone(),
                 undo: *undo,
             }),
-            Dialog::Log { .. } | Dialog::Help => None,
+            Dialog::Log { .. } | Dialog::Warnings(_) | Dialog::Help => None,
         };
         task.into_iter().collect()
     }

@@ -2,6 +2,7 @@
 
 use super::app::News;
 use super::task::Task;
+use crate::drain::{self, Step};
 use crate::exit::{self, Failed};
 use crate::{Target, cluster, signals};
 use dunlin_proto::control::{MoveMode, MoveRequest, Reply, Request, WaitFor};
@@ -90,27 +91,18 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
             other => Err(exit::about(pid, other)),
         },
         Task::Drain { node, undo } => {
-            let request = Request::Drain {
-                node: node.clone(),
-                undo,
-                mode: None,
-                takes_notes: false,
-            };
-            let last = target.follow(&request, |reply| {
-                if let Reply::Left {
-                    pid,
-                    to,
-                    remaining,
-                    mode,
-                } = reply
-                {
-                    let _ = news.send(News::Said(format!(
-                        "process {pid} runs on {to} now ({mode}); {remaining} left on {node}"
-                    )));
+            let mut warnings = Vec::new();
+            let last = drain::follow(&node, undo, None, target, |step| {
+                match step {
+                    Step::Left(text) | Step::Note(text) => drop(news.send(News::Said(text))),
+                    Step::Warning(text) => warnings.push(text),
                 }
                 Ok(())
-            })?;
-            Ok(News::Said(match last {
+            });
+            if !warnings.is_empty() {
+                let _ = news.send(News::Warnings(warnings));
+            }
+            Ok(News::Said(match last? {
                 Reply::Done if undo => format!("{node} takes programs in again"),
                 Reply::Done => format!("{node} is empty, and takes no programs in"),
                 Reply::Refused(obstacles) => {

@@ -229,7 +229,13 @@ fn window(dialog: &Dialog, frame: &mut Frame<'_>) -> Rect {
     let (title, keys, lines, selected) = content(dialog);
     let area = frame.area();
     let width = area.width.saturating_sub(4).min(100);
-    let height = (lines.len() as u16 + 2).min(area.height.saturating_sub(2)).max(3);
+    let is_list = selected.is_some();
+    let rows = |line: &String| match is_list {
+        true => 1,
+        false => line.chars().count().div_ceil(usize::from(width.max(3) - 2)).max(1),
+    };
+    let rows = lines.iter().map(rows).sum::<usize>().min(area.height.into()) as u16;
+    let height = rows.saturating_add(2).min(area.height.saturating_sub(2)).max(3);
     let area = Rect {
         x: (area.width - width) / 2,
         y: (area.height - height) / 2,
@@ -238,7 +244,6 @@ fn window(dialog: &Dialog, frame: &mut Frame<'_>) -> Rect {
     };
     let block = Block::bordered().title(title).title_bottom(keys);
     let inner = block.inner(area);
-    let is_list = selected.is_some();
     let lines = lines
         .into_iter()
         .enumerate()
@@ -304,6 +309,10 @@ fn content(dialog: &Dialog) -> (String, &'static str, Vec<String>, Option<usize>
                 shown,
                 None,
             )
+        }
+        Dialog::Warnings(all) => {
+            let lines = all.iter().flat_map(|text| text.lines().chain([""])).map(str::to_owned);
+            (" drain ".into(), " Esc ", lines.collect(), None)
         }
         Dialog::Help => {
             let lines = [
@@ -449,6 +458,21 @@ mod tests {
         app.learn(News::Said("file a\u{1b}[2J\u{9b}b\u{202e}c".into()));
         let shown = screen(&mut app).concat();
         assert!(shown.contains("file a") && !shown.contains(is_active), "{shown:?}");
+    }
+
+    #[test]
+    fn long_warnings_are_shown_to_their_ends_until_a_key_is_pressed() {
+        let mut app = app();
+        let warning = |end| format!("warning: {}\nhint: {} {end}", "so ".repeat(50), "do ".repeat(50));
+        app.learn(News::Warnings(vec![warning("first"), warning("second")]));
+        app.learn(News::Said("n1 is empty".into()));
+        let shown = screen(&mut app).concat();
+        assert!(
+            ["first", "second", "n1 is empty"].iter().all(|it| shown.contains(it)),
+            "{shown}"
+        );
+        assert_eq!(press(&mut app, KeyCode::Enter), []);
+        assert!(!screen(&mut app).concat().contains("warning"));
     }
 
     fn press(app: &mut App, code: KeyCode) -> Vec<Task> {

@@ -5,6 +5,7 @@
 use super::metrics;
 use super::token::Token;
 use crate::cluster::{self, Cluster};
+use crate::drain::{self, Step};
 use crate::events::{self, Story};
 use crate::exit::{self, Failed, NOT_THERE, REFUSED, UNREACHABLE, USAGE};
 use crate::text::plain_lines;
@@ -295,22 +296,24 @@ struct Drained {
     undo: bool,
 }
 
-/// Sends the programs of a node away, or lets it take programs in again. Answers when that is done.
+/// Sends the programs of a node away, or lets it take programs in again. Answers `{node, warnings}` when that is done.
 async fn drain(State(shared): State<Arc<Shared>>, Query(drained): Query<Drained>) -> Result<Json<Value>, Refusal> {
     let Drained { node, undo } = drained;
     let done = shared.ask(move |target| {
-        let request = Request::Drain {
-            node: node.clone(),
-            undo,
-            mode: None,
-            takes_notes: false,
-        };
-        match target.follow(&request, |_| Ok(()))? {
-            Reply::Done => Ok(json!({ "node": node })),
-            Reply::Refused(obstacles) => Err(moving::refused(
-                &format!("{node} takes nobody in, but some stay"),
-                &obstacles,
-            )),
+        let mut warnings = Vec::new();
+        let last = drain::follow(&node, undo, None, target, |step| {
+            if let Step::Warning(text) = step {
+                warnings.push(text);
+            }
+            Ok(())
+        });
+        match last? {
+            Reply::Done => Ok(json!({ "node": node, "warnings": warnings })),
+            Reply::Refused(obstacles) => {
+                let mut failed = moving::refused(&format!("{node} takes nobody in, but some stay"), &obstacles);
+                failed.message.extend(warnings.iter().map(|text| format!("\n{text}")));
+                Err(failed)
+            }
             other => Err(exit::unexpected(other)),
         }
     });

@@ -169,8 +169,9 @@ async function drain(node) {
   const undo = cluster.nodes.find((row) => row.name === node)?.drained === true;
   if (!undo && !confirm(`Send all programs of ${node} to other nodes?`)) return;
   try {
-    await ask('POST', 'api/drains', { node, undo });
+    const { warnings } = await ask('POST', 'api/drains', { node, undo });
     say(undo ? `${node} takes programs in again` : `${node} is empty and takes no programs in`);
+    warnings.forEach((warning) => say(warning, true));
   } catch (error) {
     say(error.message, true);
   }

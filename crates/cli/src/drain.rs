@@ -1,0 +1,94 @@
+//! `dunlin drain`, and the same request for `top` and the web page.
+
+use crate::Target;
+use crate::exit::{self, Failed, Outcome};
+use crate::moving::refused;
+use dunlin_proto::control::{MoveMode, Reply, Request};
+
+/// What happens before a drain ends, in words.
+pub enum Step {
+    /// A program has left.
+    Left(String),
+    /// It is outdated at the end.
+    Note(String),
+    /// It matters to whoever switches the node off.
+    Warning(String),
+}
+
+/// Sends the programs of a node to others, or lets it take programs in again.
+pub fn drain(node: &str, undo: bool, mode: Option<MoveMode>, target: &Target) -> Outcome {
+    let last = follow(node, undo, mode, target, |step| match step {
+        Step::Left(text) => exit::print(&format!("{text}\n")).map(drop),
+        Step::Note(text) | Step::Warning(text) => {
+            exit::say(&text);
+            Ok(())
+        }
+    })?;
+    match last {
+        Reply::Done if undo => exit::print(&format!("{node} takes programs in again\n")),
+        Reply::Done => exit::print(&format!("{node} is empty, and takes no programs in\n")),
+        Reply::Refused(obstacles) => Err(refused(
+            &format!("{node} takes nobody in, but these stay or depend on it"),
+            &obstacles,
+        )),
+        other => Err(exit::unexpected(other)),
+    }
+}
+
+/// Makes the request, and returns its last reply.
+pub fn follow(
+    node: &str,
+    undo: bool,
+    mode: Option<MoveMode>,
+    target: &Target,
+    mut each: impl FnMut(Step) -> Result<(), Failed>,
+) -> Result<Reply, Failed> {
+    let request = Request::Drain {
+        node: node.into(),
+        undo,
+        mode,
+        takes_notes: true,
+    };
+    let mut has_warned = false;
+    target.follow(&request, |reply| match reply {
+        Reply::Left {
+            pid,
+            to,
+            remaining,
+            mode,
+        } => {
+            if !std::mem::replace(&mut has_warned, true)
+                && let Some(warning) = of_own_files(target)
+            {
+                each(Step::Warning(warning))?;
+            }
+            each(Step::Left(format!(
+                "process {pid} runs on {to} now ({mode}); {remaining} left on {node}"
+            )))
+        }
+        Reply::Note(note) if note.starts_with("warning: ") => each(Step::Warning(note)),
+        Reply::Note(note) => each(Step::Note(note)),
+        other => Err(exit::unexpected(other)),
+    })
+}
+
+/// The warning that a drained program finds other files on its new node, if that is so.
+fn of_own_files(target: &Target) -> Option<String> {
+    // A daemon of protocol 7 does not know the request.
+    let Ok(Reply::Shared { directories, .. }) = target.ask(&Request::Shared) else {
+        return None;
+    };
+    if directories.iter().any(|path| path == "/") {
+        return None;
+    }
+    let hint = match &directories[..] {
+        [] => "no directory is shared; keep its data in a volume (`run --volume`), or on NFS".into(),
+        shared => format!(
+            "keep its data in a volume, or in a shared directory: {}",
+            shared.join(", ")
+        ),
+    };
+    Some(format!(
+        "warning: each node has files of its own, and the programs of a drained node get those of their new nodes\nhint: {hint}"
+    ))
+}
