@@ -10,7 +10,7 @@
     sweep   a sequential reader right after a move: faults avoided, and its pace against its own before the move
     nest    fork and wait, arithmetic, system calls, file calls: in a nest and (but forks) after a drained move, against native
     fork    fork and wait in a nest, without a handler for SIGCHLD and with one, against native and an earlier build (--baseline)
-    calls   a POSIX message queue and Python's multiprocessing.Lock() in a nest, against native; the kernel's clock against RDTSC
+    calls   a POSIX message queue, Python's multiprocessing.Lock() and a shell in a nest, against native; the kernel's clock against RDTSC
     lost    operations missing from the first second after the freeze began, against an unmoved second
     crowd   freeze time of a program of 300 mappings, and of one of 200 threads
 
@@ -298,7 +298,7 @@ def calls(lab, quick):
             workload.stop()
 
     turns = range(2 if quick else 5)
-    for kind, name in [("queue", "mq_send and mq_receive"), ("lock", "multiprocessing.Lock()")]:
+    for kind, name in [("queue", "mq_send and mq_receive"), ("lock", "multiprocessing.Lock()"), ("shell", "a shell that forks once")]:
         inside, native = zip(*([measure(start, "calls.py", "LOG", kind) for start in (lab.run, lab.native)] for _ in turns))
         yield row("calls", name, "us", sum(inside, []), against="native", reference=median(sum(native, [])))
     # A sample is a million readings, so its microseconds are thousandths of a nanosecond for each.

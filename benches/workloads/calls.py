@@ -1,4 +1,4 @@
-"""calls.py LOG queue|lock: times a call that dunlin answers. Writes "ready", and "sample MICROSECONDS UNIX_MS" for each batch."""
+"""calls.py LOG queue|lock|shell: times a call that dunlin answers. Writes "ready", and "sample MICROSECONDS UNIX_MS" for each batch."""
 import ctypes
 import multiprocessing
 import os
@@ -22,8 +22,14 @@ def queue() -> Callable[[], object]:
     return both
 
 
+def shell() -> None:
+    """Starts a shell that forks once, and so waits for an escort."""
+    if os.waitpid(os.posix_spawn("/bin/dash", ["dash", "-c", "(:); :"], {}), 0)[1] != 0:
+        sys.exit("calls.py: the shell has failed")
+
+
 def main(path: str, kind: str) -> None:
-    call = queue() if kind == "queue" else multiprocessing.Lock
+    call = queue() if kind == "queue" else shell if kind == "shell" else multiprocessing.Lock
     with open(path, "w", buffering=1) as log:
         print("ready", file=log)
         while True:
