@@ -21,12 +21,12 @@ pub struct SharedMemory {
 
 impl SharedMemory {
     /// Whether it has the whole range.
-    pub(super) fn covers(&self, start: u64, end: u64) -> bool {
+    pub(crate) fn covers(&self, start: u64, end: u64) -> bool {
         self.at <= start && end <= self.at + self.pages * PAGE
     }
 
     /// Which of the `count` pages from `start` on have content. Bit i stands for the page i pages after `start`.
-    pub(super) fn present(&self, start: u64, count: u32) -> io::Result<u64> {
+    pub(crate) fn present(&self, start: u64, count: u32) -> io::Result<u64> {
         let (first, mut page, mut present) = (start - self.at, 0, 0);
         // SEEK_HOLE would walk to the end of the content, however far that is from these pages.
         while page < u64::from(count) {

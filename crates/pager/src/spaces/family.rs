@@ -6,6 +6,7 @@
 //! kept. After the events have been read, it is installed again everywhere, since a child may have been forked just
 //! now.
 
+mod backing;
 mod commands;
 mod recovery;
 mod shared;
@@ -97,6 +98,7 @@ pub(super) struct Family {
     is_parted: bool,
     /// Whether some shared memory was elsewhere when this was last checked.
     is_shared_away: bool,
+    backing: backing::Backing,
 }
 
 impl Family {

@@ -99,8 +99,11 @@ impl Family {
                     }
                     pages
                 }
-                // All programs have unmapped it.
-                None => 1,
+                None => match self.backing.install(at, &content[(done * PAGE) as usize..]) {
+                    Ok(()) => 1,
+                    // A write to memory fails only for a lack of it.
+                    Err(_) => return Outcome::Short,
+                },
             };
             self.spaces[keeper].map.settle(at, pages);
             self.arrived_for(at, pages);

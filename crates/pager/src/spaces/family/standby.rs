@@ -1,6 +1,7 @@
 //! The thread of a new family. It can start and connect before its address spaces exist, so that a freeze need not wait for that.
 
 use super::Family;
+use super::backing::Backing;
 use super::shared::{away, shared_away};
 use super::start::Founders;
 use crate::bell::Bell;
@@ -34,6 +35,7 @@ pub struct Standby {
 }
 
 struct Adoption {
+    backing: Backing,
     /// Each has a journal.
     spaces: Vec<NewSpace>,
     handles: Vec<SpaceHandle>,
@@ -116,6 +118,7 @@ impl Standby {
         let known = handles.iter().map(|handle| (handle.id(), handle.clone()));
         self.registry.spaces().extend(known);
         let adoption = Adoption {
+            backing: Backing::of(spaces.iter().map(|new| (new.pid, &new.map))),
             spaces,
             handles: handles.clone(),
             needs,
@@ -143,6 +146,7 @@ impl Adoption {
             pool,
             drain_at: self.drain_at,
             needs: self.needs,
+            backing: self.backing,
         };
         for (new, handle) in self.spaces.into_iter().zip(self.handles) {
             let mut space = Space::new(new.uffd, new.map, handle.shared, new.journal?);

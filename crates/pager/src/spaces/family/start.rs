@@ -1,5 +1,6 @@
 //! The initial state of a family, and the thread for one that a killed daemon has left.
 
+use super::backing::Backing;
 use super::{Family, Holder};
 use crate::bell::Bell;
 use crate::pace::Pace;
@@ -50,6 +51,7 @@ pub(in crate::spaces) fn resume(
         links: BTreeMap::new(),
         pool: Pool::default(),
         drain_at: Instant::now(),
+        backing: Backing::of(survivors.iter().map(|survivor| (survivor.pid, &survivor.map))),
     };
     super::recovery::settle_all(&mut survivors);
     for survivor in survivors {
@@ -88,6 +90,7 @@ pub(super) struct Founders {
     pub(super) links: BTreeMap<ImageId, Link>,
     pub(super) pool: Pool,
     pub(super) drain_at: Instant,
+    pub(super) backing: Backing,
     /// For each address space, the images that it needs.
     pub(super) needs: Vec<Need>,
 }
@@ -129,6 +132,7 @@ impl Family {
             last_life_check: Instant::now(),
             is_parted: false,
             is_shared_away: true,
+            backing: founders.backing,
         };
         let mut claimed = Vec::new();
         family.spaces.iter_mut().for_each(|space| space.map.forget_asked());
