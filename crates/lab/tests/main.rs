@@ -43,6 +43,7 @@ mod recipes;
 mod recovery;
 mod relays;
 mod removal;
+mod resizing;
 mod runs;
 mod segments;
 mod self_checking;

@@ -20,6 +20,7 @@ mod locks;
 mod mapped;
 mod questions;
 mod reading;
+mod restless;
 mod shared;
 mod stop;
 mod threads;
@@ -183,20 +184,21 @@ impl Source {
         let hole = foothold.range();
         // The program runs, so anything may disappear while we look at it. In that case, the foothold must be removed.
         let look = |met: &mut Met| -> Result<Observed, CaptureError> {
-            let mut obstacles = Vec::new();
-            let listing = space::listing(&dir)?;
-            let layout = dir.stat()?.layout;
-            let space = space::read(
-                pid,
-                &dir,
-                &around.files,
-                &|memory| around.segment(memory),
-                hole,
-                layout,
-                answers.brk,
-                &listing,
-                &mut obstacles,
-            )?;
+            let (listing, (space, mut obstacles)) = restless::read((pid, host), |listing| {
+                let (layout, mut obstacles) = (dir.stat()?.layout, Vec::new());
+                let space = space::read(
+                    pid,
+                    &dir,
+                    &around.files,
+                    &|memory| around.segment(memory),
+                    hole,
+                    layout,
+                    answers.brk,
+                    listing,
+                    &mut obstacles,
+                )?;
+                Ok((space, obstacles))
+            })?;
             let origin = FirstMachine::read(&dir, listing.iter().map(|(mapping, _)| mapping));
             obstacles.extend(origin.is_none().then(|| aim::origin_changed(pid)));
             shared::look(pid, &space, around, &mut obstacles);

@@ -131,6 +131,10 @@ impl Examiner {
                         let message = format!("process {pid} has ended");
                         return Err(MoveOutcome::Failed(failure(FailureKind::NoProcess, message, None)));
                     }
+                    let error = match error {
+                        CaptureError::Gone => CaptureError::Changed("its mappings, files or threads have changed"),
+                        other => other,
+                    };
                     let message = format!("process {pid} cannot be captured: {error}; it runs on here");
                     return Err(MoveOutcome::because(
                         error,

@@ -1,0 +1,50 @@
+//! Reads the address space of a running program, also of one that never stops changing it.
+//!
+//! The link to a mapping's file has the mapping's range as its name. It is gone if the program has resized the mapping since
+//! the listing.
+
+use super::MAX_LISTED_BYTES;
+use super::stop::disturbed;
+use crate::error::CaptureError;
+use crate::memory::space;
+use crate::tracee::pause::Pause;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::PAGE;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::maps::{self, Mapping, VmFlags};
+use std::io;
+
+type Listing = Vec<(Mapping, VmFlags)>;
+
+/// Lists the mappings, and has `read` look at them. If that misses a link twice, the threads that run are paused for it.
+pub(super) fn read<T>(
+    (pid, host): (Pid, i32),
+    read: impl Fn(&Listing) -> io::Result<T>,
+) -> Result<(Listing, T), CaptureError> {
+    let (dir, mut listing) = (ProcDir::process(host), Listing::new());
+    for _ in 0..2 {
+        listing = space::listing(&dir)?;
+        match read(&listing) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !dir.is_ending() => {}
+            found => return Ok((listing, found?)),
+        }
+    }
+    let is_large = dir.stat()?.rss_pages * PAGE > MAX_LISTED_BYTES;
+    let runs = |tid: &i32| {
+        let thread = ProcDir::thread(host, *tid);
+        matches!(thread.state(), Ok(Some('R' | 'D'))) && disturbed(pid, pid.0, &thread, *tid).is_none()
+    };
+    // A thread that cannot be paused may have ended. Otherwise the move is attempted again.
+    let threads = dir.threads()?.into_iter().filter(runs);
+    let pauses = Vec::from_iter(threads.filter_map(|tid| Pause::begin(tid).ok()));
+    let found = (|| {
+        let listing = match is_large {
+            true => space::relisting(maps::parse(&dir.bytes("maps")?)?, &listing),
+            false => space::listing(&dir)?,
+        };
+        read(&listing).map(|found| (listing, found))
+    })();
+    let ends = Vec::from_iter(pauses.into_iter().map(Pause::end));
+    ends.into_iter().collect::<Result<(), _>>()?;
+    Ok(found?)
+}
