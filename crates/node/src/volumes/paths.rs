@@ -14,6 +14,8 @@ use std::path::{Component, Path};
 const HOW: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 /// The register has each path.
 const MAX_PATH: usize = 1024;
+/// A step to `..` fails with EAGAIN if anything on the machine is renamed or mounted just then, see openat2(2).
+const ATTEMPTS: usize = 100;
 
 fn rights(uid: u32, groups: &[u32]) -> Rights {
     Rights {
@@ -28,7 +30,10 @@ fn rights(uid: u32, groups: &[u32]) -> Rights {
 pub(super) fn resolve(nest: &Nest, path: &str, uid: u32, groups: &[u32]) -> io::Result<String> {
     let (path, resolve) = (Path::new(path), ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS);
     for above in path.ancestors().filter(|it| it.is_absolute()) {
-        let found = match rights(uid, groups).lend(|| fs::openat2(nest.root(), above, HOW, Mode::empty(), resolve))? {
+        let open = || fs::openat2(nest.root(), above, HOW, Mode::empty(), resolve);
+        let mut attempts = std::iter::repeat_with(open).take(ATTEMPTS);
+        let settled = || attempts.find(|it| !matches!(it, Err(Errno::AGAIN)));
+        let found = match rights(uid, groups).lend(settled)?.ok_or(Errno::AGAIN)? {
             Err(Errno::NOENT) => continue,
             found => found?,
         };
