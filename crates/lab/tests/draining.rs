@@ -69,7 +69,9 @@ fn a_tree_that_no_node_takes_is_tried_once_for_each_node() {
     let drained = lab.dunlin(&["drain", "n1"]);
     let said = String::from_utf8_lossy(&drained.stderr);
     assert_eq!(drained.status.code(), Some(4), "{said}");
-    assert_eq!(said.matches("file /var/tmp/only-here").count(), 4, "{said}");
+    // A slow drain also tells a refusal on its way.
+    let (_, last) = said.split_once("these stay").expect(&said);
+    assert_eq!(last.matches("file /var/tmp/only-here").count(), 4, "{said}");
     let log = std::fs::read_to_string(lab.layout().daemon_log("n1")).unwrap();
     for node in ["n2", "n3"] {
         let attempt = format!("the tree of {root} does not go to {node}: ");

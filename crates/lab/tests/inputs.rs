@@ -25,6 +25,14 @@ fn type_lines(mut run: Run) -> JoinHandle<Run> {
     })
 }
 
+#[track_caller]
+fn has_all_lines(output: &str) {
+    let wanted = lines();
+    let at = output.bytes().zip(wanted.bytes()).take_while(|(a, b)| a == b).count();
+    let next = output.bytes().skip(at).take(40).map(char::from).collect::<String>();
+    assert!(output == wanted, "{} bytes; from {at} on: {next:?}", output.len());
+}
+
 #[test]
 fn input_is_read_once_after_moves_back_and_forth() {
     let lab = Lab::up("input-moves", &Options::default());
@@ -41,7 +49,7 @@ fn input_is_read_once_after_moves_back_and_forth() {
     workshop.file("go", "");
     let ended = typist.join().unwrap().wait();
     assert_eq!(ended.status, ExitStatus::Code(0));
-    assert!(ended.stdout == lines(), "{} bytes", ended.stdout.len());
+    has_all_lines(&ended.stdout);
 }
 
 #[test]
@@ -83,5 +91,5 @@ fn share_input(name: &str, of_shell: &str, of_children: [&str; 2]) {
     }
     let ended = typist.join().unwrap().wait();
     assert_eq!(ended.status, ExitStatus::Code(0));
-    assert!(ended.stdout == lines(), "{} bytes", ended.stdout.len());
+    has_all_lines(&ended.stdout);
 }
