@@ -3,6 +3,7 @@
 //!
 //! [`Source::prepare`] stops the first thread for a moment, to plant a foothold and to ask the process what /proc does
 //! not tell. Everything else is read while the program runs, or in the [`freeze`].
+//! A program that keeps resizing its mappings has its running threads paused while those are read (`restless.rs`).
 //! - The program can observe none of this.
 //! - After each function, the program runs on. Or it is stopped, and the returned value has all that it needs to run
 //!   on.

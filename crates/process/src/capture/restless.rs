@@ -1,7 +1,6 @@
-//! Reads the address space of a running program, also of one that never stops changing it.
+//! Reads the address space of a running program, even if the program keeps changing it.
 //!
-//! The link to a mapping's file has the mapping's range as its name. It is gone if the program has resized the mapping since
-//! the listing.
+//! Each link in `/proc/PID/map_files` is named by the address range of its mapping. So mremap(2) makes a listed link vanish.
 
 use super::MAX_LISTED_BYTES;
 use super::stop::disturbed;

@@ -1,4 +1,7 @@
-//! Installs the pages of shared memory that no mapping shows. A program sees them again when it enlarges one by mremap(2).
+//! Installs the pages of shared memory that no process has mapped.
+//!
+//! A program can reach such a page again by enlarging its mapping with mremap(2). The page is written to the memory's file,
+//! because UFFDIO_COPY needs a mapping.
 
 use crate::server::SharedMemory;
 use dunlin_cluster::page_map::{PAGE, PageMap};
