@@ -15,6 +15,7 @@ mod dependencies;
 mod draining;
 mod entry_at_home;
 mod escorts;
+mod exits;
 mod failures;
 mod families;
 mod faults;

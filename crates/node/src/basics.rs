@@ -10,6 +10,7 @@ use crate::processes::exits::Exits;
 use crate::processes::load::Meter;
 use crate::processes::quotas::Quotas;
 use crate::processes::{Busy, SegmentsOf};
+use crate::surrogates::child_ends::ChildEnds;
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::job_control::JobControl;
 use crate::surrogates::registry::{Hidden, Residents};
@@ -33,6 +34,7 @@ pub struct Basics {
     pub(crate) exits: Arc<Exits>,
     pub(crate) hidden: Arc<Hidden>,
     pub(crate) residents: Arc<Residents>,
+    pub(crate) child_ends: Arc<ChildEnds>,
     pub(crate) installer: Arc<Installer>,
     pub(crate) surrogates: Arc<Surrogates>,
     pub(crate) job_control: Arc<JobControl>,
@@ -71,6 +73,7 @@ impl Basics {
             )),
             home: Arc::new(Home::recover(nest.clone(), modulus, here)?),
             quotas: Quotas::new(nest.clone(), hidden.clone()),
+            child_ends: Arc::new(ChildEnds::new(&nest)),
             config,
             nest,
             peers,

@@ -65,8 +65,8 @@ use std::io;
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::Receiver;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
@@ -245,12 +245,10 @@ fn assemble(
     let proc = || NestProc::open(nest.root());
     let events = Events::open(&config, &members);
     let peers = Arc::new(Peers::new(&config, members, &identity, dunlin_sys::random()));
-    let workers: Arc<OnceLock<Workers>> = Arc::default();
-    let given = workers.clone();
-    let exits = Exits::start(proc()?, move |pid, ended| {
-        if let Some(workers) = given.get() {
-            workers.ended(pid, ended);
-        }
+    // The ends wait in this channel until the workers start.
+    let (ended, watched_ends) = channel();
+    let exits = Exits::start(proc()?, move |pid, status| {
+        let _ = ended.send((pid, status));
     })?;
     if let Err(why) = machine::furnish(&config, &nest) {
         tracing::warn!("/proc/cpuinfo in the nest shows all features of the CPU: {why}");
@@ -440,16 +438,14 @@ fn assemble(
     node.directory.adopt_runs(&runs)?;
     node.protocol7.migrate(nest)?;
     node.terminals.start()?;
-    let started = Workers::start(&node)?;
-    if workers.set(started.clone()).is_err() {
-        return Err(io::Error::other("the workers are started once"));
-    }
+    let workers = Workers::start(&node, watched_ends)?;
+    let untold = node.signals.child_ends.restore()?;
     node.balance.begin()?;
     node.ipc.start()?;
     settle_ended_runs(&node, runs)?;
     let weak = Arc::downgrade(&node);
     thread::Builder::new().name("nest".into()).spawn(move || {
-        if events::take(&weak, &started, &nest_events) {
+        if events::take(&weak, &workers, untold.into_iter().chain(nest_events)) {
             // The write fails only if the daemon is ending anyway.
             let _ = rustix::io::write(&*nest_gone, &1u64.to_ne_bytes());
         }

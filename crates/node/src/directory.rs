@@ -15,6 +15,7 @@ use crate::processes::load::Meter;
 use crate::processes::quotas::Quotas;
 use crate::processes::{self, FROZEN, LostPorts, NestProc, SegmentsOf};
 use crate::runs::Runs;
+use crate::surrogates::child_ends::ChildEnds;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::ticker;
 use dunlin_cluster::table::Whereabouts;
@@ -85,6 +86,7 @@ pub struct Directory {
     hidden: Arc<Hidden>,
     /// The processes here that came from other nodes.
     residents: Arc<Residents>,
+    child_ends: Arc<ChildEnds>,
     /// The programs here that have lost ports to other nodes.
     lost_ports: Arc<LostPorts>,
     /// The shared memory that programs here have in common with those of other nodes.
@@ -132,6 +134,7 @@ impl Directory {
             quotas: basics.quotas.clone(),
             hidden: basics.hidden.clone(),
             residents: basics.residents.clone(),
+            child_ends: basics.child_ends.clone(),
             segments_of: basics.segments_of.clone(),
             exits: basics.exits.clone(),
             home: basics.home.clone(),
@@ -274,6 +277,8 @@ impl Directory {
             Place::Here(_) => Located::At(self.slot),
             Place::At(slot) => Located::At(slot),
             Place::Ended { status, uid } => Located::Ended { status, uid },
+            // The node of its parent would end its surrogate before its output has come, and without its status.
+            Place::Nowhere if self.child_ends.has(pid) => Located::At(self.slot),
             Place::Nowhere => Located::Nowhere,
         })
     }

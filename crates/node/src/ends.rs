@@ -88,18 +88,16 @@ impl Ends {
         self.end_departed(pid, status_of(ending));
     }
 
-    /// A process that came by a move has ended, possibly before it could be watched.
-    pub(crate) fn vanished(&self, pid: Pid, moves: &impl Moves) {
-        let status = self.exits.ended(pid).map_or(ExitStatus::Unknown, |ended| ended.status);
-        self.ended(pid, status, moves);
-    }
-
     /// A process has ended on this node. If it came by a move, this tells the homes of its IDs, and removes what was
     /// stored for it.
     pub fn ended(&self, pid: Pid, status: ExitStatus, moves: &impl Moves) {
         let Some((resident, arrival)) = self.arrivals.remove(pid) else {
             return;
         };
+        let status = resident
+            .reaped
+            .filter(|_| status == ExitStatus::Unknown)
+            .unwrap_or(status);
         self.catalog.ended(pid, status);
         self.relatives.sweep_soon();
         self.ended_here(pid, &arrival.ids, resident.incarnation, status, moves);

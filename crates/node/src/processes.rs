@@ -469,6 +469,7 @@ mod tests {
                 command: "moved".into(),
                 incarnation: Default::default(),
                 frozen: true,
+                reaped: None,
                 elsewhere: Arc::new(|| [(Slot(1), 5)].into()),
             },
         );

@@ -45,6 +45,9 @@ use std::time::{Duration, Instant};
 const LIMITED: &str = "relayed descriptors";
 /// How long a freeze, or the news of an exit, waits for a relay.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
+/// How long the news of an exit waits for an origin that is slow or silent. Within this time, a daemon is started again or its
+/// node is called dead. All exits share one such wait, because it is not known which of them the relay concerns.
+const SILENT_AT_MOST: Duration = Duration::from_secs(15);
 /// The pause after a request has failed.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// How often a node checks that the other sides of its relays still exist.
@@ -152,14 +155,20 @@ impl Relays {
         is_needed.then_some(move || flushes.iter().all(|(proxy, ticket)| proxy.is_flushed(*ticket)))
     }
 
-    /// Delivers what processes here have written, so that it arrives before the news that one of them has ended.
-    pub fn flush_output(&self) {
-        let deadline = Instant::now() + FLUSH_WITHIN;
+    /// Flushes what processes here have written, before the news that one of them has ended. The result waits for that, and
+    /// tells whether it was done in time. What is late is still delivered. `None` if there is nothing to wait for.
+    pub fn flush_output(&self) -> Option<impl FnOnce() -> bool + Send + use<>> {
+        let soon = Instant::now() + FLUSH_WITHIN;
         // Nothing tells the pump that a listener was closed.
-        for (proxy, ticket) in self.flush(|proxy| proxy.has_output() || proxy.original.role == Role::Listener) {
-            // What is late is still delivered.
-            let _ = proxy.await_flush(ticket, deadline);
-        }
+        let mut flushes = self.flush(|proxy| proxy.has_output() || proxy.original.role == Role::Listener);
+        (!flushes.is_empty()).then_some(move || {
+            flushes.retain(|(proxy, ticket)| {
+                let is_late = |deadline| matches!(proxy.await_flush(*ticket, deadline), Err(FlushError::Late));
+                let later = || proxy.unanswered_since().map_or(soon, |since| since + SILENT_AT_MOST);
+                is_late(soon) && is_late(later())
+            });
+            flushes.is_empty()
+        })
     }
 
     /// The inode number of each proxy, what it stands for, and whether that is a stream of a run.

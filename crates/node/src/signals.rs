@@ -16,7 +16,9 @@ use crate::directory::{Directory, Place};
 use crate::failure::{failure, invalid, nest_failure, no_process, unreachable};
 use crate::peers::{PeerError, Peers, Reached, Request, Services};
 use crate::processes::NestProc;
+use crate::processes::exits::Exits;
 use crate::runs::Runs;
+use crate::surrogates::child_ends::ChildEnds;
 use crate::surrogates::job_control::{self, JobControl};
 use crate::surrogates::registry::Hidden;
 use crate::surrogates::tasks::Surrogates;
@@ -57,6 +59,8 @@ pub struct Signals {
     surrogates: Arc<Surrogates>,
     directory: Arc<Directory>,
     runs: Arc<Runs>,
+    exits: Arc<Exits>,
+    pub(crate) child_ends: Arc<ChildEnds>,
     /// The processes here that have signalled surrogates.
     pub senders: senders::Senders,
 }
@@ -135,6 +139,8 @@ impl Signals {
             surrogates: basics.surrogates.clone(),
             directory,
             runs,
+            exits: basics.exits.clone(),
+            child_ends: basics.child_ends.clone(),
             senders: Default::default(),
         })
     }

@@ -32,6 +32,11 @@ pub fn pid(info: &SigInfo) -> i32 {
     word(info, 16)
 }
 
+/// `si_uid`: the real user of that process.
+pub fn uid(info: &SigInfo) -> u32 {
+    word(info, 20) as u32
+}
+
 /// `si_status` of a child.
 pub fn status(info: &SigInfo) -> i32 {
     word(info, 24)

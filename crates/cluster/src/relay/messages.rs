@@ -35,7 +35,7 @@ pub struct Receipt {
 
 impl Receipt {
     /// Whether the receiver accepts more.
-    pub(super) fn has_room(self) -> bool {
+    pub fn has_room(self) -> bool {
         self.accepted == self.delivered
     }
 }

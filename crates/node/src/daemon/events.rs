@@ -2,14 +2,14 @@
 //!
 //! One thread receives all events and never blocks. Worker threads handle those that may have to wait for another node:
 //! in order for one process, and at the same time for different ones. Other news may overtake two kinds: news of a child
-//! whose parent is being moved, and the end of a process whose signals are still on their way.
+//! whose parent is being moved, and the end of a process whose signals or output are still on their way.
 
 use crate::calls::escorts;
 use crate::events::What;
 use crate::node::Node;
-use crate::processes::exits::Ended;
 use crate::signals::reports::{self, Acted};
 use crate::surrogates::event_queues::{EventQueues, ProcessEvent};
+use crate::ticker;
 use dunlin_nest::NestEvent;
 use dunlin_process::tracee::freezer;
 use dunlin_proto::control::ExitStatus;
@@ -26,7 +26,7 @@ const WORKERS: usize = 16;
 /// memory takes that long.
 const AGAIN_AT_MOST: Duration = Duration::from_secs(60);
 const AGAIN_AFTER: Duration = Duration::from_millis(10);
-/// How long the end of a process waits for its signals.
+/// How long the end of a process waits for its signals, and for the report that has its status.
 const SIGNALS_WITHIN: Duration = Duration::from_secs(3);
 
 /// Hands the events of processes to the worker threads.
@@ -39,7 +39,7 @@ pub struct Workers {
 
 impl Workers {
     /// Starts the workers. They end when the node is dropped.
-    pub fn start(node: &Arc<Node>) -> std::io::Result<Workers> {
+    pub fn start(node: &Arc<Node>, watched_ends: Receiver<(Pid, ExitStatus)>) -> std::io::Result<Workers> {
         let (ready, processes) = channel();
         let (put_off, reports) = channel();
         let processes = Arc::new(Mutex::new(processes));
@@ -54,12 +54,14 @@ impl Workers {
             .name("events put off".into())
             .spawn(move || try_again(&weak, &reports))?;
         let queues = node.event_queues.clone();
-        Ok(Workers { queues, ready })
-    }
-
-    /// Hands over that a watched process has ended.
-    pub fn ended(&self, pid: Pid, ended: Ended) {
-        self.give(pid, ProcessEvent::Ended(ended.status));
+        let workers = Workers { queues, ready };
+        let given = workers.clone();
+        ticker::spawn("watched ends", move || {
+            for (pid, status) in watched_ends {
+                given.give(pid, ProcessEvent::Ended(status));
+            }
+        })?;
+        Ok(workers)
     }
 
     fn give(&self, pid: Pid, event: ProcessEvent) {
@@ -71,7 +73,7 @@ impl Workers {
 }
 
 /// Handles events until the nest's init or the node is gone. Returns `true` if it was init.
-pub fn take(node: &Weak<Node>, workers: &Workers, events: &Receiver<NestEvent>) -> bool {
+pub fn take(node: &Weak<Node>, workers: &Workers, events: impl Iterator<Item = NestEvent>) -> bool {
     for event in events {
         let Some(node) = node.upgrade() else { return false };
         match event {
@@ -94,11 +96,19 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: &Receiver<NestEvent>) 
             }
             NestEvent::Exposed(tid) => escorts::order(&node.nest, tid),
             NestEvent::GiveWay(tid) => escorts::give_way(&node.nest, tid),
+            NestEvent::SurrogateChild { parent, ref siginfo } => {
+                if let Some((child, status)) = reports::ended_child(siginfo)
+                    && node.hidden.kind(child).is_none()
+                {
+                    node.signals.child_ends.keep(parent, siginfo);
+                    node.residents.change(child, |resident| resident.reaped = Some(status));
+                }
+                workers.give(parent, ProcessEvent::Event(event));
+            }
             NestEvent::SurrogateSignal { pid, .. }
             | NestEvent::SurrogateStopped { pid }
             | NestEvent::SurrogateContinued { pid }
-            | NestEvent::SurrogateGone { pid }
-            | NestEvent::SurrogateChild { parent: pid, .. } => workers.give(pid, ProcessEvent::Event(event)),
+            | NestEvent::SurrogateGone { pid } => workers.give(pid, ProcessEvent::Event(event)),
         }
     }
     true
@@ -124,6 +134,7 @@ fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
         return;
     }
     let status = dunlin_nest::status::decode(status);
+    node.residents.change(pid, |resident| resident.reaped = Some(status));
     // The order matters. A run that is just being started is registered first, and then looks for its end here.
     node.exits.reaped(pid, status);
     if let Some(run) = node.runs.of(pid) {
@@ -138,12 +149,8 @@ fn work(node: &Weak<Node>, processes: &Mutex<Receiver<Pid>>, put_off: &Sender<Ne
             return;
         };
         while let Some(next) = node.event_queues.next(pid) {
-            let ended = match &next {
-                ProcessEvent::Ended(_) => Some(pid),
-                ProcessEvent::Event(event) => reports::ended_child(event),
-            };
-            match ended.filter(|ended| !node.signals.senders.signalled_by(*ended).is_empty()) {
-                Some(sender) => handle_after_signals(&node, sender, (pid, next), put_off),
+            match precursors(&node, pid, &next) {
+                Some(wait) => handle_after(&node, wait, (pid, next), put_off),
                 None => handle(&node, pid, next, put_off),
             }
         }
@@ -152,7 +159,7 @@ fn work(node: &Weak<Node>, processes: &Mutex<Receiver<Pid>>, put_off: &Sender<Ne
 
 fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &Sender<NestEvent>) {
     match event {
-        ProcessEvent::Ended(status) => watched_end(node, pid, status),
+        ProcessEvent::Ended(status) => node.ends.ended(pid, status, &*node.router),
         ProcessEvent::Event(event) => match reports::act(&node.signals, &event) {
             Acted::NotYet => drop(put_off.send(event)),
             // If no parent here sees the stop, the surrogate has to continue, so that it passes signals on.
@@ -162,20 +169,57 @@ fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &Sender<Nest
     }
 }
 
-/// Handles the end of `sender` when its signals have arrived. A thread of its own waits, because the workers pass them on.
-fn handle_after_signals(node: &Arc<Node>, sender: Pid, (pid, end): (Pid, ProcessEvent), put_off: &Sender<NestEvent>) {
+/// A wait for what must reach other nodes before this event. On one machine, a parent has its child's last signal and
+/// output before wait(2) returns. `None` if the event is no such end, or nothing is on its way.
+fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce(&Node) + Send + use<>> {
+    let (ended, status) = match event {
+        ProcessEvent::Ended(status) => (pid, *status),
+        ProcessEvent::Event(NestEvent::SurrogateChild { siginfo, .. }) => reports::ended_child(siginfo)?,
+        ProcessEvent::Event(_) => return None,
+    };
+    let is_news = node.residents.get(ended).is_some() || node.signals.child_ends.has(ended);
+    let output = is_news.then(|| {
+        node.terminals.drain();
+        node.relays.flush_output()
+    });
+    let (output, surrogates) = (output.flatten(), node.signals.senders.signalled_by(ended));
+    let lacks_status = is_news && status == ExitStatus::Unknown;
+    (output.is_some() || !surrogates.is_empty() || lacks_status).then_some(move |node: &Node| {
+        // If it has ended while there was no daemon, init has the report of its reaper.
+        if lacks_status && let Err(error) = node.relatives.pass_on(&[], Instant::now() + SIGNALS_WITHIN) {
+            tracing::warn!(%ended, %error, "the exit status of a process may be lost");
+        }
+        if let Err(error) = node.relatives.pass_on_pending(surrogates, SIGNALS_WITHIN) {
+            tracing::debug!(%ended, %error, "the end of a process may overtake its signals");
+        }
+        node.signals.senders.forget(ended);
+        if output.is_some_and(|has_arrived| !has_arrived()) {
+            tracing::warn!(%ended, "the end of a process may overtake its output");
+        }
+    })
+}
+
+/// Handles an end after `wait`. That gets a thread of its own, because the workers pass on what it waits for.
+fn handle_after(
+    node: &Arc<Node>,
+    wait: impl FnOnce(&Node) + Send + 'static,
+    (pid, end): (Pid, ProcessEvent),
+    put_off: &Sender<NestEvent>,
+) {
     let (give, take) = channel();
     let (there, put_off_there) = (node.clone(), put_off.clone());
-    let wait = move || {
-        let surrogates = there.signals.senders.signalled_by(sender);
-        if let Err(error) = there.relatives.pass_on_pending(surrogates, SIGNALS_WITHIN) {
-            tracing::debug!(%sender, %error, "the end of a process may overtake its signals");
-        }
-        there.signals.senders.forget(sender);
-        take.iter().for_each(|end| handle(&there, pid, end, &put_off_there));
-    };
+    let incarnation = move |node: &Node| node.residents.get(pid).map(|resident| resident.incarnation);
+    let before = matches!(end, ProcessEvent::Ended(_)).then(|| incarnation(node));
     // If no thread could be started, the end comes back.
-    let _ = thread::Builder::new().name("end after signals".into()).spawn(wait);
+    let _ = ticker::spawn("waiting end", move || {
+        wait(&there);
+        // A process that had only left under an earlier daemon may be back by now.
+        if let Ok(end) = take.recv()
+            && before.is_none_or(|before| before == incarnation(&there))
+        {
+            handle(&there, pid, end, &put_off_there);
+        }
+    });
     if let Err(SendError(end)) = give.send(end) {
         handle(node, pid, end, put_off);
     }
@@ -201,20 +245,10 @@ fn try_again(node: &Weak<Node>, reports: &Receiver<NestEvent>) {
         let Some(node) = node.upgrade() else { return };
         waiting.retain(|(since, event)| {
             let is_late = since.elapsed() > AGAIN_AT_MOST;
-            if is_late {
-                tracing::warn!(?event, "a parent does not hear of its child: it could not be reached");
+            if is_late && let NestEvent::SurrogateChild { siginfo, .. } = event {
+                reports::give_up(&node.signals, siginfo, "it could not be reached");
             }
             !is_late && reports::act(&node.signals, event) == Acted::NotYet
         });
-    }
-}
-
-/// A watched process has ended on this node.
-fn watched_end(node: &Arc<Node>, pid: Pid, status: ExitStatus) {
-    if node.residents.get(pid).is_some() {
-        // Its output has to arrive before the news of its end.
-        node.terminals.drain();
-        node.relays.flush_output();
-        node.ends.ended(pid, status, &*node.router);
     }
 }

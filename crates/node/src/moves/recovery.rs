@@ -6,7 +6,6 @@
 //! other nodes is served again from its journal.
 
 use crate::basics::Basics;
-use crate::ends::Ends;
 use crate::memory::keepers::{Kept, image_key};
 use crate::memory::{Arrivals, Keepers};
 use crate::moves::Needs;
@@ -17,6 +16,7 @@ use crate::moves::records::{KeptDestination, KeptSource, Unfinished, has_unread_
 use crate::moves::router::Router;
 use crate::moves::source::Mover;
 use crate::moves::upkeep::Upkeep;
+use crate::processes::exits::Exits;
 use crate::surrogates::registry::Hidden;
 use crate::surrogates::tasks::Surrogates;
 use dunlin_cluster::relocation::source::SourceRecord;
@@ -33,7 +33,7 @@ pub struct Recovery {
     surrogates: Arc<Surrogates>,
     keepers: Arc<Keepers>,
     arrivals: Arc<Arrivals>,
-    ends: Arc<Ends>,
+    exits: Arc<Exits>,
     router: Arc<Router>,
     leftovers: Arc<Leftovers>,
     mover: Arc<Mover>,
@@ -57,7 +57,7 @@ impl Recovery {
             surrogates: basics.surrogates.clone(),
             keepers: needs.keepers.clone(),
             arrivals: needs.arrivals.clone(),
-            ends: needs.ends.clone(),
+            exits: basics.exits.clone(),
             router,
             leftovers,
             mover,
@@ -116,7 +116,7 @@ impl Recovery {
         for kept in destinations {
             self.destination.recover(kept, &mut withdrawn)?;
         }
-        ended.into_iter().for_each(|pid| self.ends.vanished(pid, &*self.router));
+        ended.into_iter().for_each(|pid| self.exits.vanished(pid));
         for source in sources {
             let id = source.record.plan.move_id;
             let mut fates = KeptImages::of(&source, images.remove(&id).unwrap_or_default(), &unused);

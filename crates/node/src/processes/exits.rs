@@ -79,7 +79,7 @@ struct State {
     numbers: u64,
 }
 
-type OnEnd = Box<dyn Fn(Pid, Ended) + Send + Sync>;
+type OnEnd = Box<dyn Fn(Pid, ExitStatus) + Send + Sync>;
 
 /// All endings that this daemon remembers or waits for.
 pub struct Exits {
@@ -92,7 +92,7 @@ pub struct Exits {
 
 impl Exits {
     /// Starts the thread that waits. It calls `on_end` for every watched process that ends.
-    pub fn start(proc: NestProc, on_end: impl Fn(Pid, Ended) + Send + Sync + 'static) -> io::Result<Arc<Exits>> {
+    pub fn start(proc: NestProc, on_end: impl Fn(Pid, ExitStatus) + Send + Sync + 'static) -> io::Result<Arc<Exits>> {
         let exits = Arc::new(Exits {
             epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
             proc,
@@ -128,6 +128,11 @@ impl Exits {
         epoll::add(&self.epoll, &watch.pidfd, epoll::EventData::new_u64(token), flags)?;
         state.watches.insert(token, watch.clone());
         Ok(watch)
+    }
+
+    /// Reports the end of a process that was gone before it could be watched.
+    pub fn vanished(&self, pid: Pid) {
+        (self.on_end)(pid, self.ended(pid).map_or(ExitStatus::Unknown, |ended| ended.status));
     }
 
     /// Ends the watches of a process that leaves this node. What happens to its task here is not its end any more.
@@ -223,7 +228,7 @@ impl Exits {
             None => self.record(watch.pid, status, watch.uid),
         };
         watch.tell(Seen::Ended(status));
-        (self.on_end)(watch.pid, ended);
+        (self.on_end)(watch.pid, ended.status);
     }
 
     fn status_of(&self, watch: &Watch) -> ExitStatus {

@@ -74,6 +74,8 @@ pub(super) struct Proxy {
     pub update: Mutex<Option<Update>>,
     /// Whether output may have left the proxy that has not reached the original.
     pub is_sending: AtomicBool,
+    /// Whether the original could not be enlarged for the last exchange.
+    pub is_full: AtomicBool,
     /// Whether its run is spread, so that the output is to be logged on this node.
     pub is_spread: AtomicBool,
     /// This node, once that is so.
@@ -90,6 +92,8 @@ pub(super) struct Proxy {
 struct Flushes {
     asked: u64,
     done: u64,
+    /// Since when flushes have been open without the end of one.
+    open_since: Option<Instant>,
     /// Why the proxy could not be left at the last flush.
     obstacle: Option<FlushError>,
 }
@@ -134,6 +138,7 @@ impl Proxy {
             has_news: AtomicBool::new(false),
             update: Mutex::default(),
             is_sending: AtomicBool::new(true),
+            is_full: AtomicBool::new(false),
             is_spread: AtomicBool::new(false),
             logger: record.logger.map_or_else(OnceLock::new, OnceLock::from),
             segments: Mutex::new(record.segments),
@@ -258,6 +263,7 @@ impl Proxy {
     pub fn begin_flush(&self) -> u64 {
         let mut flushes = lock(&self.flushes);
         flushes.asked += 1;
+        flushes.open_since.get_or_insert_with(Instant::now);
         self.watcher.wake();
         flushes.asked
     }
@@ -271,7 +277,13 @@ impl Proxy {
     pub fn end_flush(&self, ticket: u64, obstacle: Option<FlushError>) {
         let mut flushes = lock(&self.flushes);
         (flushes.done, flushes.obstacle) = (ticket, obstacle);
+        flushes.open_since = (flushes.asked > ticket).then(Instant::now);
         self.flushed.notify_all();
+    }
+
+    /// Since when a flush has waited for the origin. `None` if it waits for a reader there, who may never come.
+    pub fn unanswered_since(&self) -> Option<Instant> {
+        lock(&self.flushes).open_since.filter(|_| !self.is_full.load(SeqCst))
     }
 
     pub fn is_flushed(&self, ticket: u64) -> bool {

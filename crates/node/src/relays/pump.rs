@@ -174,7 +174,12 @@ impl PumpHost for Host<'_> {
 
     fn ask(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>> {
         let (peers, origin) = (&self.relays.peers, self.proxy.far_node());
-        let ask = || peers.ask(origin, request).map_err(io::Error::other);
+        let ask = || {
+            let reply = peers.ask(origin, request).map_err(io::Error::other)?;
+            let is_full = request.is_urgent && reply.as_ref().is_some_and(|reply| !reply.output.has_room());
+            self.proxy.is_full.store(is_full, SeqCst);
+            io::Result::Ok(reply)
+        };
         let Some(stream) = self.proxy.stream else {
             return if peers.is_dead(origin) { Ok(None) } else { ask() };
         };

@@ -40,7 +40,14 @@ pub fn act(signals: &Arc<Signals>, event: &NestEvent) -> Acted {
         // The SIGCONT that continued it is also reported, as a signal.
         NestEvent::SurrogateContinued { .. } => {}
         NestEvent::SurrogateGone { pid } => gone(signals, pid),
-        NestEvent::SurrogateChild { parent, ref siginfo } => return child(signals, parent, siginfo),
+        NestEvent::SurrogateChild { parent, ref siginfo } => {
+            if child(signals, parent, siginfo) == Acted::NotYet {
+                return Acted::NotYet;
+            }
+            if let Some((child, _)) = ended_child(siginfo) {
+                signals.child_ends.forget(child);
+            }
+        }
         NestEvent::Reaped { .. }
         | NestEvent::Notification { .. }
         | NestEvent::Told(_)
@@ -53,15 +60,23 @@ pub fn act(signals: &Arc<Signals>, event: &NestEvent) -> Acted {
 }
 
 /// The child whose end a report tells, if it tells one.
-pub fn ended_child(event: &NestEvent) -> Option<Pid> {
-    let NestEvent::SurrogateChild { siginfo, .. } = event else {
-        return None;
-    };
-    let has_ended = matches!(
-        change(siginfo::code(siginfo), siginfo::status(siginfo)),
-        Some(Change::Ended(_))
+pub fn ended_child(info: &SigInfo) -> Option<(Pid, ExitStatus)> {
+    match change(siginfo::code(info), siginfo::status(info))? {
+        Change::Ended(status) => Some((Pid(siginfo::pid(info)), status)),
+        Change::Stopped | Change::Continued => None,
+    }
+}
+
+/// Gives up a report about a child. The parent's node asks for its relatives by itself, so an end is remembered for it.
+pub fn give_up(signals: &Signals, info: &SigInfo, why: impl std::fmt::Display) {
+    tracing::warn!(
+        "the parent of process {} is not told of it now: {why}",
+        siginfo::pid(info)
     );
-    has_ended.then(|| Pid(siginfo::pid(siginfo)))
+    if let Some((child, status)) = ended_child(info).filter(|(child, _)| signals.child_ends.has(*child)) {
+        signals.exits.record(child, status, siginfo::uid(info));
+        signals.child_ends.forget(child);
+    }
 }
 
 fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
@@ -193,10 +208,7 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
         }
         Ok(Place::Ended { .. } | Place::Nowhere) => return Acted::Done,
         Err(failure) => {
-            tracing::warn!(
-                "process {parent} does not hear of its child {child}: {}",
-                failure.message
-            );
+            give_up(signals, info, failure.message);
             return Acted::Done;
         }
     };
@@ -216,7 +228,7 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
         // If the parent is being moved, it is told after its arrival.
         Ok(Reached::NotYet | Reached::NotHere) => return Acted::NotYet,
         Ok(Reached::Done) => {}
-        Err(e) => tracing::warn!("process {parent} may not hear of its child {child}: {e}"),
+        Err(e) => give_up(signals, info, e),
     }
     Acted::Done
 }

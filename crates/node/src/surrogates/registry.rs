@@ -4,6 +4,7 @@
 //! Moves fill both. An entry of [`Hidden`] is made before its task can be seen. It is removed after the task is
 //! gone, or has become the process whose PID it has.
 
+use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Incarnation, Pid, Slot};
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
@@ -164,6 +165,8 @@ pub struct Resident {
     pub incarnation: Incarnation,
     /// Whether a move has stopped it.
     pub frozen: bool,
+    /// Its exit status, once init or a surrogate has reaped it.
+    pub reaped: Option<ExitStatus>,
     /// Counts the pages that are still on other nodes, by node. Empty when all have arrived.
     pub elsewhere: Arc<dyn Fn() -> BTreeMap<Slot, u64> + Send + Sync>,
 }

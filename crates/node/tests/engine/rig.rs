@@ -104,9 +104,9 @@ impl Node {
         let late: Arc<OnceLock<(Arc<Ends>, Arc<Router>)>> = Arc::default();
         let ended = late.clone();
         let proc = NestProc::open(nest.root()).unwrap();
-        let exits = Exits::start(proc, move |pid, how| {
+        let exits = Exits::start(proc, move |pid, status| {
             if let Some((ends, router)) = ended.get() {
-                ends.ended(pid, how.status, &**router);
+                ends.ended(pid, status, &**router);
             }
         });
         machine::furnish(&config, &nest).ok();

@@ -37,6 +37,7 @@ impl Arrivals {
                 command: record.command,
                 incarnation: record.incarnation,
                 frozen: false,
+                reaped: None,
                 elsewhere: Arc::new(BTreeMap::new),
             },
         );

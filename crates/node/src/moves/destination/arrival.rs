@@ -89,6 +89,7 @@ impl RebuiltProcess {
                 command: record.command,
                 incarnation,
                 frozen: false,
+                reaped: None,
                 elsewhere,
             },
         );
@@ -120,7 +121,7 @@ impl RebuiltProcess {
                 log("watching an arrived process", watched.map(|_| ()));
             }
             // It was killed. The kernel has told its parent here.
-            Ok(None) => destination.ends.vanished(pid, &*destination.router),
+            Ok(None) => destination.exits.vanished(pid),
             Err(error) => tracing::error!(%pid, %error, "an arrived process cannot be watched"),
         }
     }

@@ -41,7 +41,7 @@ impl WaitingArrival {
             let_run_on(pid, host, PATIENCE);
             match arrived {
                 Ok(None) => {}
-                Ok(Some(ended)) => destination.ends.vanished(ended, &*destination.router),
+                Ok(Some(ended)) => destination.exits.vanished(ended),
                 Err(error) => tracing::error!(%pid, %error, "an arrived process cannot be watched"),
             }
         }

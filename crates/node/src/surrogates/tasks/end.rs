@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 
 /// The longest time that the preparation of a move may take.
 const LONGEST_MOVE: Duration = Duration::from_secs(1800);
+/// The exit code of a process whose status is lost. Its parent must not take that for success.
+const UNKNOWN_CODE: i32 = 255;
 
 impl Surrogates {
     /// Ends a surrogate as its process has ended, so that its parent's wait(2) returns the same status. If a move is
@@ -59,7 +61,7 @@ impl Surrogates {
         let at = syscall_instruction(&ProcDir::process(host)).map_err(other)?;
         let code = match status {
             ExitStatus::Code(code) => code,
-            ExitStatus::Unknown => 0,
+            ExitStatus::Unknown => UNKNOWN_CODE,
             ExitStatus::Signal { signal, core } => {
                 let dumps = core && {
                     let arranged = self.arrange_dump(pid, &thread, at, options);

@@ -1,0 +1,103 @@
+//! A parent hears of the end of a child on another node with the right status, and only after the child's output.
+
+use crate::support::agent::Agent;
+use crate::support::{Workshop, until};
+use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::ExitStatus;
+use dunlin_sys::procfs::ProcDir;
+use std::time::Duration;
+
+const SIGKILL: i32 = 9;
+const WAIT: &str = "os.waitstatus_to_exitcode(os.wait()[1])";
+
+/// A program on n1 that has the pipe `r, w`.
+fn with_pipe(name: &str, options: &Options) -> (Lab, Workshop, Agent) {
+    let (lab, workshop) = (Lab::up(name, options), Workshop::new(name));
+    let mut first = Agent::start_detached(&lab, &workshop, "first");
+    first.ask("import fcntl; r, w = os.pipe(); fcntl.fcntl(w, fcntl.F_SETPIPE_SZ, 1 << 20)");
+    (lab, workshop, first)
+}
+
+/// Has a process exit with 7, and waits until it is reaped. That needs no daemon.
+fn exit(agent: &mut Agent) {
+    let nest = agent.ask("os.readlink('/proc/self/ns/pid')");
+    let pids = std::fs::read_dir("/proc").unwrap().flatten();
+    let mut all = pids.flat_map(|entry| entry.file_name().to_string_lossy().parse().map(ProcDir::process));
+    let process = all.find(|dir| {
+        dir.link("ns/pid").is_ok_and(|it| format!("'{}'", it.display()) == nest)
+            && dir.status().is_ok_and(|it| it.ns_pids.last() == Some(&agent.pid.0))
+    });
+    let process = process.unwrap();
+    agent.send("os._exit(7)");
+    until("the process is reaped", || process.stat().is_err());
+}
+
+#[test]
+fn the_output_of_a_child_arrives_before_its_end() {
+    let options = Options {
+        rate_bits: Some(100_000_000),
+        ..Options::default()
+    };
+    let (lab, _workshop, mut parent) = with_pipe("exit-output", &options);
+    for round in 0..3 {
+        let mut child = parent.fork(&format!("child{round}"));
+        lab.move_process(child.pid, "n2");
+        child.ask("fcntl.fcntl(w, fcntl.F_SETPIPE_SZ, 1 << 20)");
+        parent.send(&format!("{WAIT}, len(os.read(r, 1 << 20))"));
+        child.send("os.write(w, bytes(500000)); os._exit(7)");
+        assert_eq!(parent.answer(), "(7, 500000)");
+    }
+}
+
+#[test]
+fn an_end_waits_for_the_daemon_of_the_pipe_and_outlives_its_own() {
+    let (lab, _workshop, mut first) = with_pipe("exit-waits", &Options::default());
+    let mut second = first.fork("second");
+    second.ask("os.close(r)");
+    lab.move_process(second.pid, "n2");
+    let mut parent = second.fork("parent");
+    let mut child = parent.fork("child");
+    lab.move_process(parent.pid, "n3");
+    lab.signal_daemon("n1", SIGKILL);
+    parent.send(&format!("{WAIT}, os.write(w, b'2')"));
+    child.ask("os.write(w, b'1')");
+    exit(&mut child);
+    // Within this time, n3 also asks for the child by itself.
+    assert_eq!(parent.answer_within(Duration::from_secs(4)), None);
+    lab.signal_daemon("n2", SIGKILL);
+    lab.start_daemons(&["n1", "n2"]);
+    assert_eq!(parent.answer(), "(7, 1)");
+    assert_eq!(first.ask("os.read(r, 1) + os.read(r, 1)"), "b'12'");
+}
+
+#[test]
+fn processes_that_end_without_a_daemon_keep_their_status() {
+    let (lab, workshop, mut parent) = with_pipe("exit-unseen", &Options::default());
+    let (mut child, mut run) = (parent.fork("child"), Agent::start_detached(&lab, &workshop, "run"));
+    run.ask("0");
+    lab.move_process(child.pid, "n2");
+    lab.move_process(run.pid, "n2");
+    lab.signal_daemon("n2", SIGKILL);
+    parent.send(&format!("{WAIT}, os.write(w, b'2'), os.read(r, 2)"));
+    child.ask("os.write(w, b'1')");
+    exit(&mut child);
+    exit(&mut run);
+    lab.start_daemon("n2");
+    assert_eq!(
+        (&*parent.answer(), lab.wait(run.pid)),
+        ("(7, 1, b'12')", ExitStatus::Code(7))
+    );
+}
+
+#[test]
+fn a_parent_without_a_daemon_gets_the_status_later() {
+    let (lab, _workshop, mut parent) = with_pipe("exit-later", &Options::default());
+    let mut child = parent.fork("child");
+    lab.move_process(parent.pid, "n2");
+    lab.signal_daemon("n2", SIGKILL);
+    parent.send(WAIT);
+    exit(&mut child);
+    assert_eq!(parent.answer_within(Duration::from_secs(1)), None);
+    lab.start_daemon("n2");
+    assert_eq!(parent.answer(), "7");
+}

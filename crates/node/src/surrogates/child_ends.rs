@@ -1,0 +1,71 @@
+//! Keeps the reports of ended children until their parents on other nodes have been told.
+//!
+//! The parent's surrogate has reaped such a child, so only the report has its exit status. Init keeps a copy for the next
+//! daemon.
+
+use crate::failure::log;
+use dunlin_nest::{Nest, NestEvent, Record, Shelf};
+use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::siginfo::{self, SigInfo};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Mutex;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct KeptChildEnd {
+    parent: Pid,
+    /// The `siginfo_t` of waitid(2).
+    siginfo: Vec<u8>,
+}
+
+impl Record for KeptChildEnd {
+    const KIND: &'static str = "child-end";
+    const VERSION: u16 = 1;
+}
+
+/// The children that have ended here, and whose parents do not know it yet.
+pub struct ChildEnds {
+    shelf: Shelf<KeptChildEnd>,
+    untold: Mutex<BTreeSet<Pid>>,
+}
+
+impl ChildEnds {
+    pub(crate) fn new(nest: &Nest) -> ChildEnds {
+        ChildEnds {
+            shelf: nest.shelf(),
+            untold: Mutex::default(),
+        }
+    }
+
+    /// The reports that an earlier daemon has not passed on.
+    pub(crate) fn restore(&self) -> io::Result<Vec<NestEvent>> {
+        let report = |KeptChildEnd { parent, siginfo }| {
+            let siginfo: SigInfo = siginfo.try_into().ok()?;
+            lock(&self.untold).insert(Pid(siginfo::pid(&siginfo)));
+            Some(NestEvent::SurrogateChild { parent, siginfo })
+        };
+        let records = self.shelf.all()?.into_iter().map(|entry| entry.record);
+        Ok(records.filter_map(report).collect())
+    }
+
+    pub(crate) fn keep(&self, parent: Pid, info: &SigInfo) {
+        let (child, siginfo) = (Pid(siginfo::pid(info)), info.to_vec());
+        let mut untold = lock(&self.untold);
+        untold.insert(child);
+        let kept = self.shelf.keep_soon(child, &KeptChildEnd { parent, siginfo }, &[]);
+        log("keeping the end of a child", kept);
+    }
+
+    pub(crate) fn forget(&self, child: Pid) {
+        let mut untold = lock(&self.untold);
+        if untold.remove(&child) {
+            log("dropping the end of a child", self.shelf.forget_soon(child));
+        }
+    }
+
+    pub(crate) fn has(&self, child: Pid) -> bool {
+        lock(&self.untold).contains(&child)
+    }
+}
