@@ -54,6 +54,7 @@ use dunlin_sys::procfs::fdinfo::parse_timers;
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use dunlin_sys::refuge::Refuge;
 use first_stop::{FirstAnswers, give_up, plant};
+use reading::Readings;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -81,6 +82,7 @@ pub struct Source {
     foothold: Foothold,
     listing: Vec<(Mapping, VmFlags)>,
     glimpses: Vec<Glimpse>,
+    readings: Readings,
     file_pages: BTreeMap<u64, Vec<u8>>,
     /// The open fdinfo files of the first `glimpses`, if any.
     infos: Vec<File>,
@@ -209,9 +211,6 @@ impl Source {
             obstacles.extend(confinement::stays(pid, &answers.settings));
             obstacles.extend(confinement::writable_code(pid, &space, &answers.settings));
             let glimpses = glimpse(&dir)?;
-            // This only records the positions. By the freeze, the program may have finished reading, or the position
-            // may have been the same for long enough.
-            reading::look(pid, host, &glimpses);
             let owner = descriptors::Owner { pid, host, around };
             rights::look(pid, &status, answers.securebits, &mut obstacles);
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
@@ -273,6 +272,7 @@ impl Source {
             pagemap: observed.pagemap,
             foothold,
             listing: observed.listing,
+            readings: Readings::of(host, &observed.glimpses),
             glimpses: observed.glimpses,
             file_pages: BTreeMap::new(),
             infos: Vec::new(),
@@ -299,6 +299,12 @@ impl Source {
             }
         }
         Ok(source)
+    }
+
+    /// Finds the files of /proc and /sys that running processes only keep open. The freeze refuses all others that they have
+    /// begun to read. This takes time only if there are such files.
+    pub fn watch_readings(all: &mut [Source]) {
+        Readings::watch(all.iter_mut().map(|source| &mut source.readings).collect());
     }
 
     /// Makes the freeze send the whole content of files, for a destination that does not understand changes.

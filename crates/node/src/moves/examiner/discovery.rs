@@ -162,6 +162,9 @@ impl Examiner {
         let each = each.flat_map(|(pid, sockets)| sockets.map(move |(_, number, _, socket)| (pid, number, socket)));
         obstacles.extend(dunlin_process::descriptors::internet::parted(each));
         if obstacles.is_empty() {
+            if !matches!(purpose, Purpose::Examine { .. }) {
+                Source::watch_readings(&mut sources);
+            }
             return Ok(sources);
         }
         sources.into_iter().for_each(Source::abandon);

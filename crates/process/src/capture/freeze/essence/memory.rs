@@ -3,7 +3,7 @@
 use super::TIMESPEC_BYTES;
 use crate::capture::descriptors::add_mapped;
 use crate::capture::freeze::Frozen;
-use crate::capture::{MAX_LISTED_BYTES, descriptors, reading};
+use crate::capture::{MAX_LISTED_BYTES, descriptors};
 use crate::descriptors::Files;
 use crate::descriptors::glimpse::glimpse_after;
 use crate::descriptors::met::Met;
@@ -71,7 +71,7 @@ impl Frozen {
     ) -> Result<Option<Files>, CaptureError> {
         let source = &mut self.source;
         let glimpses = glimpse_after(&source.dir, &source.glimpses, &source.infos)?;
-        obstacles.extend(reading::look(source.pid, source.host, &glimpses));
+        obstacles.extend(source.readings.obstacles(source.pid, &glimpses));
         let owner = descriptors::Owner {
             pid: source.pid,
             host: source.host,
