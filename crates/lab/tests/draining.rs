@@ -3,7 +3,7 @@
 use crate::support::agent::{Agent, agent_spec};
 use crate::support::commands::{events, must, rows, start};
 use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
-use crate::support::{Workshop, program, until, until_it_says};
+use crate::support::{Workshop, program, until};
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
@@ -80,25 +80,26 @@ fn a_tree_that_no_node_takes_is_tried_once_for_each_node() {
 }
 
 #[test]
-fn a_drain_that_keeps_trying_says_why() {
-    let lab = Lab::up("drain-tries", &Options::default());
+fn a_drain_that_keeps_trying_says_why_and_ends_when_the_obstacle_has_passed() {
+    let (lab, workshop) = (
+        Lab::up("drain-tries", &Options::with_shared_files()),
+        Workshop::new("drain-tries"),
+    );
+    let mut server = Agent::start_detached(&lab, &workshop, "server");
     // A connection that is not accepted is an obstacle that may pass.
-    let script = "import socket, time; a, b = [socket.socket(socket.AF_UNIX) for _ in 'ab']; a.bind('/var/tmp/s'); \
-        a.listen(); b.connect('/var/tmp/s'); print('waits', flush=True); time.sleep(1000)";
-    let pid = start(&lab, "n1", &["--cwd", "/"], &format!("exec {PYTHON} -c \"{script}\""));
-    until_it_says(&lab, pid, "waits");
+    server.ask("a, b = [socket.socket(socket.AF_UNIX) for _ in 'ab']; a.bind('s'); a.listen(); b.connect('s')");
 
     let mut drain = Command::new(binary_under_test());
     drain.args(["--lab", lab.name(), "drain", "n1"]).stderr(Stdio::piped());
     let mut drain = drain.spawn().unwrap();
     let mut lines = BufReader::new(drain.stderr.take().unwrap()).lines();
     let note = lines.next().unwrap().unwrap();
-    lab.kill(pid, 9);
+    server.ask("a.close(); b.close()");
     let rest = Vec::from_iter(lines.map(Result::unwrap));
-    drain.wait().unwrap();
+    assert!(drain.wait().unwrap().success(), "{note} {rest:?}");
     assert!(
-        note.starts_with(&format!("dunlin: {pid} has not gone to n")),
-        "{note} {rest:?}"
+        note.starts_with(&format!("dunlin: {} has not gone to n", server.pid)),
+        "{note}"
     );
 }
 

@@ -85,6 +85,7 @@ impl Balance {
         let (mut left, is_late) = (Vec::new(), || scope.deadline.is_some_and(|at| at < Instant::now()));
         let mut told_at = Instant::now();
         for _ in 0..ROUNDS {
+            self.forget_passing();
             let mut found = here()?;
             self.note_wishes(&found).map_err(nest_failure)?;
             // Children first. If those of a pipeline cannot leave alone, they take their parent along; without it, they could

@@ -82,6 +82,12 @@ impl Balance {
         lock(&self.units).refused.clear();
     }
 
+    /// Has those processes examined anew whose obstacles may all have passed.
+    pub(super) fn forget_passing(&self) {
+        let may_pass = |unit: &Unit| matches!(unit, Unit::Stuck(all) if all.iter().all(|it| it.is_passing));
+        lock(&self.units).refused.retain(|_, (_, unit)| !may_pass(unit));
+    }
+
     /// Notes that a process was refused. Finds out whether the process cannot leave alone, and whether its tree can.
     pub(super) fn note_refusal(&self, pid: Pid) {
         let examine =
@@ -99,9 +105,10 @@ impl Balance {
             return;
         }
         let root = self.root_of(pid);
-        let unit = match examine(root, true).is_empty() {
-            true => Unit::Tree(root),
-            false => Unit::Stuck(obstacles),
+        let unit = match examine(root, true) {
+            // A move stops a tree that keeps changing, which an examination does not.
+            of_tree if of_tree != obstacles && of_tree.iter().all(|it| it.is_passing) => Unit::Tree(root),
+            _ => Unit::Stuck(obstacles),
         };
         lock(&self.units).refused.insert(pid, (Instant::now(), unit));
     }
