@@ -249,7 +249,7 @@ fn objects_that_no_program_uses_are_named_until_they_are_gone() {
 }
 
 #[test]
-fn the_manager_of_memory_is_needed_while_two_other_nodes_share_it() {
+fn memory_that_two_other_nodes_share_gets_another_manager() {
     let (lab, workshop) = (
         Lab::up("drain-shm", &Options::with_shared_files()),
         Workshop::new("drain-shm"),
@@ -265,8 +265,12 @@ fn the_manager_of_memory_is_needed_while_two_other_nodes_share_it() {
     let named = format!("process {}: memory the shared memory of n1", child.pid);
     assert!(String::from_utf8_lossy(&drained.stderr).contains(&named), "{drained:?}");
     must(&lab, &["--node", "n2", "run", "ipcrm", "-a"]);
-    lab.move_process(child.pid, "n2");
     must(&lab, &["drain", "n1"]);
+    assert_eq!(
+        [parent.pid, child.pid].map(|pid| lab.process(pid).unwrap().node),
+        ["n2", "n3"]
+    );
     must(&lab, &["lab", "off", "n1"]);
-    assert_eq!(child.ask("memory[0]"), "7");
+    child.ask("memory[0] += 1");
+    assert_eq!(parent.ask("memory[0]"), "8");
 }

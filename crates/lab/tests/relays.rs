@@ -2,6 +2,7 @@
 
 use crate::support::Workshop;
 use crate::support::agent::Agent;
+use crate::support::commands::must;
 use crate::upgrade::other_build;
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
@@ -251,6 +252,46 @@ fn a_drain_keeps_a_pipe_on_one_node() {
     let output = lab.dunlin(&["drain", "n1"]);
     assert!(output.status.success(), "{output:?}");
     until_no_relay(&lab);
+    parent.ask("os.write(w, b'x')");
+    assert_eq!(child.ask("os.read(r, 1)"), "b'x'");
+}
+
+#[test]
+fn a_drain_gives_relays_another_origin() {
+    for (name, parent_leaves) in [("relay-one-left", false), ("relay-all-left", true)] {
+        let setup = "a, b = socket.socketpair(); r, w = os.pipe()";
+        let (lab, _workshop, mut parent, mut child) = pair(name, setup);
+        converse(&mut parent, "a", "b");
+        converse(&mut child, "b", "a");
+        parent.ask("os.close(r); t.start(t.produce, w)");
+        child.ask("os.close(w); t.start(t.consume, r)");
+        let mut placed = vec![(child.pid, "n3")];
+        placed.extend(parent_leaves.then_some((parent.pid, "n2")));
+        for (pid, node) in &placed {
+            lab.move_process(*pid, node);
+        }
+        must(&lab, &["drain", "n1"]);
+        for (pid, node) in placed {
+            assert_eq!(lab.process(pid).unwrap().node, node);
+        }
+        must(&lab, &["lab", "off", "n1"]);
+        advances(&mut parent);
+        advances(&mut child);
+        agree(&mut parent, &mut child, 3);
+    }
+}
+
+#[test]
+fn a_drain_sends_a_process_back_whose_family_cannot_leave() {
+    let (lab, _workshop, mut parent, mut child) = pair("relay-stuck", "r, w = os.pipe()");
+    parent.ask("ctypes.CDLL(None).inotify_add_watch(ctypes.CDLL(None).inotify_init(), b'/tmp', 2)");
+    lab.move_process(child.pid, "n3");
+    let drained = lab.dunlin(&["drain", "n1"]);
+    let said = String::from_utf8_lossy(&drained.stderr);
+    assert_eq!(drained.status.code(), Some(4), "{said}");
+    assert!(said.contains("inotify") && said.contains("runs on n3 again"), "{said}");
+    assert_eq!(lab.process(child.pid).unwrap().node, "n3");
+    assert!(format!("{:?}", lab.can_move(child.pid, Some("n1"))).contains("it is drained"));
     parent.ask("os.write(w, b'x')");
     assert_eq!(child.ask("os.read(r, 1)"), "b'x'");
 }

@@ -18,6 +18,7 @@ mod units;
 mod verdicts;
 
 pub use emptying::{Progress, Scope};
+pub(crate) use units::first_of;
 
 use crate::basics::Basics;
 use crate::config::NodeConfig;

@@ -15,6 +15,7 @@ pub mod gateway;
 mod health;
 mod membership;
 pub(crate) mod moving;
+mod recall;
 pub(crate) mod remote_run;
 mod run;
 mod visitors;

@@ -171,6 +171,14 @@ impl Relays {
         })
     }
 
+    /// Whether other nodes have proxies of pipes or sockets here, apart from the streams of runs.
+    pub(crate) fn is_origin(&self) -> bool {
+        self.exports
+            .lock()
+            .all::<RelayExport>()
+            .any(|export| !export.is_stream())
+    }
+
     /// The inode number of each proxy, what it stands for, and whether that is a stream of a run.
     pub(crate) fn originals(&self) -> Vec<(u64, Original, bool)> {
         let all = self.proxies(|_| true).into_iter();

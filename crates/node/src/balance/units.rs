@@ -252,7 +252,7 @@ impl Balance {
 }
 
 /// The first obstacle as a clause.
-pub(super) fn first_of(obstacles: &[Obstacle]) -> String {
+pub(crate) fn first_of(obstacles: &[Obstacle]) -> String {
     obstacles.first().map_or_else(String::new, ToString::to_string)
 }
 

@@ -2,6 +2,7 @@
 
 use super::belongings;
 use super::dependencies::{self, Dependent};
+use super::recall::Recalled;
 use crate::balance::{Progress, Scope};
 use crate::events::What;
 use crate::failure::{failure, nest_failure, unreachable};
@@ -34,13 +35,34 @@ pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Resul
             why.message
         )));
     }
-    let mut staying = node.balance.empty(scope, tell)?;
-    staying.extend(node.volumes.hand_over(&mut |note| tell(Progress::Note(note))));
+    // At its deadline, a shutdown would end the recalled processes, or leave them on the wrong node.
+    let may_recall = scope.deadline.is_none();
+    let recalled = may_recall.then(|| Recalled::for_relays(node, scope.mode, tell));
+    let mut staying = node.balance.empty(scope, tell);
+    if let Ok(staying) = &mut staying {
+        staying.extend(node.volumes.hand_over(&mut |note| tell(Progress::Note(note))));
+    }
+    if let Some(recalled) = recalled {
+        recalled.send_back(node, tell);
+    }
+    let staying = staying?;
     if !staying.is_empty() {
         return Ok(staying);
     }
     hand_over(node, tell)?;
-    let found = settled_needs(node);
+    let mut found = settled_needs(node);
+    // Only the obstacles of segments are passing.
+    if may_recall
+        && found
+            .as_ref()
+            .is_ok_and(|all| !all.is_empty() && all.iter().all(|it| it.is_passing))
+    {
+        let recalled = Recalled::for_segments(node, scope.mode, tell);
+        // The segments end meanwhile.
+        let _ = settled_needs(node);
+        recalled.send_back(node, tell);
+        found = settled_needs(node);
+    }
     let found = found.map_err(|mut failure| {
         failure.hint =
             Some("programs there may still depend on this node; drain it again when that one answers".into());

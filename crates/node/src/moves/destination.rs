@@ -54,7 +54,7 @@ use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_transport::Channel;
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Takes in the processes that other nodes move here.
 pub struct Destination {
@@ -88,6 +88,8 @@ pub struct Destination {
     transfers: Transfers,
     /// Whether this node takes no processes in.
     is_closed: AtomicBool,
+    /// How many calls of [`Destination::admit_during`] are under way.
+    admissions: AtomicUsize,
 }
 
 impl Destination {
@@ -130,6 +132,7 @@ impl Destination {
             ahead: Ahead::default(),
             transfers: Transfers::default(),
             is_closed: AtomicBool::default(),
+            admissions: AtomicUsize::default(),
         });
         let weak = Arc::downgrade(&this);
         this.router.accept_by(Box::new(move |id, home, proposal| {
@@ -188,6 +191,14 @@ impl Destination {
     /// Has this node refuse all processes that want to come, or take them again.
     pub fn close(&self, is_closed: bool) {
         self.is_closed.store(is_closed, Ordering::Relaxed);
+    }
+
+    /// Lets moves come to a closed node during `work`.
+    pub(crate) fn admit_during<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.admissions.fetch_add(1, Ordering::Relaxed);
+        let result = work();
+        self.admissions.fetch_sub(1, Ordering::Relaxed);
+        result
     }
 
     /// Whether this node refuses all processes that want to come.

@@ -137,6 +137,10 @@ impl RelayExport {
         self.record().node
     }
 
+    pub fn is_stream(&self) -> bool {
+        self.record().is_stream
+    }
+
     pub fn inode(&self) -> Inode {
         self.record().inode
     }

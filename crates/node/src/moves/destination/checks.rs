@@ -14,6 +14,7 @@ use dunlin_sys::cpu::Feature;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::memory_available;
 use std::io;
+use std::sync::atomic::Ordering;
 
 impl Destination {
     /// Checks whether these processes could be restored here, and returns what prevents it.
@@ -27,7 +28,7 @@ impl Destination {
         };
         let files = self.files.in_root(Some(&root));
         let mut obstacles = Vec::new();
-        if self.is_closed() {
+        if self.is_closed() && self.admissions.load(Ordering::Relaxed) == 0 {
             obstacles.push(obstacle(
                 first.image.lineage.pid,
                 "node",
