@@ -307,6 +307,11 @@ impl Source {
         Readings::watch(all.iter_mut().map(|source| &mut source.readings).collect());
     }
 
+    /// Gives the processes that were seen reading such files a moment to finish. Call it just before the freeze.
+    pub fn await_readers(all: &[Source]) {
+        Readings::await_gap(all.iter().map(|source| &source.readings).collect());
+    }
+
     /// Makes the freeze send the whole content of files, for a destination that does not understand changes.
     pub fn forget_contents(&mut self) {
         self.plan.image.files = self.plan.image.files.outline();

@@ -18,6 +18,9 @@ const RESTS_FOR: Duration = Duration::from_millis(150);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// After this time, no position rests in a process that has a starved thread.
 const WATCHED_AT_MOST: Duration = Duration::from_secs(3);
+/// How long a freeze waits for a busy reader to finish, and how often it looks.
+const GAP_WITHIN: Duration = Duration::from_millis(300);
+const GAP_LOOK_EVERY: Duration = Duration::from_micros(200);
 
 /// The files of the kernel that a process has begun to read.
 #[derive(Debug)]
@@ -25,6 +28,8 @@ pub(super) struct Readings {
     host: i32,
     /// Those that each look has found at the same position.
     unchanged: Vec<Glimpse>,
+    /// The descriptors of the others.
+    busy: Vec<i32>,
     /// The threads that have not had their time yet.
     threads: Vec<Thread>,
 }
@@ -45,6 +50,7 @@ impl Readings {
         Readings {
             host,
             unchanged,
+            busy: Vec::new(),
             threads: tids
                 .into_iter()
                 .flatten()
@@ -82,8 +88,33 @@ impl Readings {
             thread.had < RESTS_FOR
         });
         let dir = ProcDir::process(self.host);
-        self.unchanged
-            .retain(|then| matches!(Glimpse::of(&dir, then.number()), Ok(Some(now)) if now == *then));
+        let has_changed =
+            |then: &mut Glimpse| !matches!(Glimpse::of(&dir, then.number()), Ok(Some(now)) if now == *then);
+        self.busy
+            .extend(self.unchanged.extract_if(.., has_changed).map(|it| it.number()));
+    }
+
+    /// Waits for a moment in which no busy descriptor is in the middle of a file. Chance seldom finds one in a program
+    /// that reads most of the time.
+    pub(super) fn await_gap(mut all: Vec<&Readings>) {
+        all.retain(|it| !it.busy.is_empty());
+        let deadline = Instant::now() + GAP_WITHIN;
+        // One look could fall between two files that are read in a row.
+        let mut quiet_looks = 0;
+        while !all.is_empty() && quiet_looks < 3 && Instant::now() < deadline {
+            std::thread::sleep(GAP_LOOK_EVERY);
+            quiet_looks = if all.iter().any(|it| it.is_reading()) {
+                0
+            } else {
+                quiet_looks + 1
+            };
+        }
+    }
+
+    fn is_reading(&self) -> bool {
+        let dir = ProcDir::process(self.host);
+        let now = Vec::from_iter(self.busy.iter().filter_map(|number| Glimpse::of(&dir, *number).ok()?));
+        begun(self.host, &now).next().is_some()
     }
 
     /// The obstacles of the stopped process, which has these descriptors now.
@@ -156,7 +187,9 @@ mod tests {
         let again = |file: &mut File, readings: &mut Readings| {
             file.rewind().unwrap();
             readings.look();
+            assert!(!readings.is_reading());
             file.read_exact(&mut [0; 8]).unwrap();
+            assert!(readings.is_reading());
             Readings::watch(vec![readings]);
         };
         assert_eq!(obstacles_after(again), 1);

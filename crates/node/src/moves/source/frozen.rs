@@ -12,6 +12,7 @@ use crate::moves::source::party::Party;
 use crate::moves::source::prepared::{Context, PreparedMove, too_large, unsent};
 use crate::surrogates::registry::HiddenKind;
 use dunlin_process::caches::{Holding, WriteBack};
+use dunlin_process::capture::Source;
 use dunlin_process::capture::demanded;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::confinement::no_keeper;
@@ -81,6 +82,7 @@ impl FrozenMove {
             Purpose::Move { may_split },
         );
         around.look();
+        Source::await_readers(&self.prepared.party.running);
         let mut obstacles = Vec::new();
         for (pid, _) in &self.prepared.party.members {
             obstacles.extend(around.shared_objects(*pid)?);
