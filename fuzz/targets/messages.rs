@@ -28,7 +28,7 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 /// A type of message: its parser, and what makes examples of it.
 type Message = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-const MESSAGES: [Message; 37] = [
+const MESSAGES: [Message; 38] = [
     (parse::<Hello>, examples_of::<Hello>),
     (parse::<Welcome>, examples_of::<Welcome>),
     (parse::<JoinRequest>, || vec![encode(&join_request())]),
@@ -53,6 +53,7 @@ const MESSAGES: [Message; 37] = [
     request::<ipc::AwaitCalls>(),
     request::<ipc::CheckClients>(),
     request::<ipc::FindKey>(),
+    request::<ipc::TakeObjects>(),
     request::<ipc::FindQueue>(),
     request::<ipc::ListObjects>(),
     request::<ipc::CountAttachments>(),
@@ -160,7 +161,10 @@ fn remote_calls() -> Vec<Vec<u8>> {
             operation,
             caller,
         };
-        encode(&ipc::MakeCall { call })
+        encode(&ipc::MakeCall {
+            maker: Some(Slot(1)),
+            call,
+        })
     });
     calls
         .chain(examples_of::<<ipc::MakeCall as peers::Request>::Reply>())

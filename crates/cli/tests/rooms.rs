@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 38] = [
+const ROOMS: [&str; 39] = [
     "ticker",
     "watcher",
     "config",
@@ -21,6 +21,7 @@ const ROOMS: [&str; 38] = [
     "events",
     "failure",
     "exports",
+    "custody",
     "surrogates",
     "home",
     "processes",

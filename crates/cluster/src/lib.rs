@@ -6,6 +6,7 @@
 
 pub mod allotment;
 pub mod balance;
+pub mod custody;
 pub mod lease;
 pub mod page_map;
 pub mod ports;

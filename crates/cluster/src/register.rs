@@ -37,6 +37,8 @@ pub enum Amendment {
     PassVolume(VolumeId, u64, Slot),
     /// A volume ends, unless this epoch is over.
     ReleaseVolume(VolumeId, u64),
+    /// This epoch of a maker's IPC objects ends. That node is their next custodian, if the asker may decide that.
+    PassObjects(Slot, u64, Slot),
 }
 
 /// Why a service or a volume is not added.
@@ -110,6 +112,13 @@ impl Amendment {
                 }
             }
             Amendment::ReleaseVolume(id, epoch) => register.volumes.retain(|_, it| (it.id, it.epoch) != (*id, *epoch)),
+            Amendment::PassObjects(maker, epoch, to) => {
+                if register.custodian(*maker).epoch == *epoch {
+                    let next = crate::custody::successor(table, *maker, from, *to);
+                    register.custodians.retain(|(of, _)| of != maker);
+                    register.custodians.push((*maker, next));
+                }
+            }
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! A node that was drained can be switched off and on, and its programs live on.
 
 use crate::support::agent::{Agent, agent_spec};
-use crate::support::commands::{events, must, rows, start};
+use crate::support::commands::{events, must, rows, shut_down, start};
 use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
 use crate::support::{Workshop, program, until};
 use dunlin_lab::harness::binary_under_test;
@@ -180,24 +180,9 @@ fn a_node_that_shuts_down_drains_first_and_takes_programs_when_it_is_back() {
     let mut sitter = Agent::attach(&workshop, "sitter", pid);
     sitter.ask("ctypes.CDLL(None).inotify_add_watch(ctypes.CDLL(None).inotify_init(), b'/tmp', 2)");
 
-    // As systemd does: the daemon first, then the nest.
-    let daemon = lab.daemon("n2").unwrap();
-    lab.signal_daemon("n2", 15);
-    daemon.until_ended();
-    let (binary, config) = (binary_under_test(), lab.layout().config("n2"));
-    let words = [
-        binary.to_str().unwrap(),
-        "node",
-        "--config",
-        config.to_str().unwrap(),
-        "--shut-down",
-        "10",
-    ];
-    let output = lab.node("n2").exec(&words);
-    assert!(output.status.success(), "{output:?}");
-    must(&lab, &["lab", "off", "n2"]);
+    shut_down(&lab, "n2");
 
-    assert_eq!(rows(&lab, &["nodes"])[2]["state"], "off", "{output:?}");
+    assert_eq!(rows(&lab, &["nodes"])[2]["state"], "off");
     assert_eq!(Vec::from_iter(lab.ps().iter().map(|row| row.pid)), [leaver]);
     assert_eq!(must(&lab, &["logs", "leaver"]), "here\n");
     must(&lab, &["lab", "on", "n2"]);
@@ -213,39 +198,40 @@ fn a_node_that_shuts_down_drains_first_and_takes_programs_when_it_is_back() {
 }
 
 #[test]
-fn objects_that_no_program_uses_are_named_until_they_are_gone() {
+fn objects_that_no_program_uses_leave_or_are_named() {
     let lab = Lab::up("drain-ipc", &Options::with_shared_files());
     let on = |node, script: &str| must(&lab, &["--node", node, "run", "sh", "-ec", script]);
-    let call = |call| {
-        on(
-            "n1",
-            &format!("{PYTHON} -c \"import ctypes; assert ctypes.CDLL(None).{call} >= 0\""),
-        )
+    let python = |node, code| {
+        let setup = "from ctypes import *; c = CDLL(None); c.shmat.restype = POINTER(c_int)";
+        on(node, &format!("{PYTHON} -c \"{setup}; {code}\""))
     };
-    call("mq_open(b'/jobs', 0o102, 0o600, None)");
+    python("n1", "c.mq_send(c.mq_open(b'/jobs', 0o102, 0o600, None), b'job', 3, 0)");
+    python("n1", "c.shmat(c.shmget(5, 4096, 0o1600), None, 0)[9] = 77");
     on("n2", "echo other >/dev/shm/other");
-    on("n1", "ipcmk -S 1 -Q -M 4096; echo own >/dev/shm/own");
+    on(
+        "n1",
+        "ipcmk -S 1 -Q; cd /dev/shm; seq 500000 >own; chown 7:8 own; mkdir tree",
+    );
     until("n1 shows the file of n2", || on("n1", "ls /dev/shm").contains("other"));
+    let state = "ipcs; cd /dev/shm; stat -c '%u %g %a %s' own; cksum own";
+    let before = on("n1", state);
+
     let drained = lab.dunlin(&["drain", "n1"]);
     let said = String::from_utf8_lossy(&drained.stderr);
     assert_eq!(
         (drained.status.code(), said.matches("\nipc ").count()),
-        (Some(4), 5),
+        (Some(4), 1),
         "{said}"
     );
-    for object in [
-        "V semaphore set",
-        "V message queue",
-        "V segment",
-        "/dev/shm/own",
-        "/dev/mqueue/jobs",
-    ] {
-        assert!(said.contains(object), "{said}");
-    }
-    must(&lab, &["drain", "n1", "--undo"]);
-    on("n1", "ipcrm -a; rm /dev/shm/own");
-    call("mq_unlink(b'/jobs')");
-    must(&lab, &["drain", "n1"]);
+    assert!(said.contains("ipc /dev/shm/tree"), "{said}");
+    must(&lab, &["lab", "off", "n1"]);
+    until("n1 is dead", || {
+        must(&lab, &["--node", "n3", "events"]).contains("n1 is dead")
+    });
+    assert_eq!(on("n3", state), before);
+    assert_eq!(python("n3", "print(c.shmat(c.shmget(5, 0, 0), None, 0)[9])"), "77\n");
+    let receive = "print(c.mq_receive(c.mq_open(b'/jobs', 0), create_string_buffer(8192), 8192, None))";
+    assert_eq!(python("n3", receive), "3\n");
 }
 
 #[test]
@@ -256,15 +242,16 @@ fn memory_that_two_other_nodes_share_gets_another_manager() {
     );
     let mut parent = Agent::start_detached(&lab, &workshop, "parent");
     parent.ask("import mmap; memory = mmap.mmap(-1, 4096); memory[0] = 7");
-    // The queue spares the first drain the wait for the segment's end.
-    parent.ask("os.system('ipcmk -Q')");
+    // The directory spares the first drain the wait for the segment's end.
+    parent.ask("os.mkdir('/dev/shm/stays')");
     let mut child = parent.fork("child");
     lab.move_process(child.pid, "n3");
     lab.move_process(parent.pid, "n2");
     let drained = lab.dunlin(&["drain", "n1"]);
     let named = format!("process {}: memory the shared memory of n1", child.pid);
     assert!(String::from_utf8_lossy(&drained.stderr).contains(&named), "{drained:?}");
-    must(&lab, &["--node", "n2", "run", "ipcrm", "-a"]);
+    must(&lab, &["drain", "n1", "--undo"]);
+    must(&lab, &["--node", "n1", "run", "rmdir", "/dev/shm/stays"]);
     must(&lab, &["drain", "n1"]);
     assert_eq!(
         [parent.pid, child.pid].map(|pid| lab.process(pid).unwrap().node),

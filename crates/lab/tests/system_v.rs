@@ -1,5 +1,6 @@
 //! System V semaphores and message queues are found and used from every node.
 
+mod handover;
 mod listing;
 mod posix_queues;
 

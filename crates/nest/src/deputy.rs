@@ -61,5 +61,6 @@ fn answer(table: &Arc<Table>, connection: &OwnedFd) -> io::Result<()> {
     sockopt::set_socket_timeout(connection, Timeout::Recv, Some(PATIENCE))?;
     let mut received = fdpass::receive(connection, true)?;
     let answer = table.answer(wire::decode(&received.bytes)?, received.fds.pop());
+    let answer = answer.unwrap_or_else(|error| messages::FromDeputy::Failed(error.to_string()));
     fdpass::send(connection, &wire::encode(&answer)?, &[], None, false)
 }

@@ -1,6 +1,7 @@
 //! [`Basics`], from which the daemon builds its parts.
 
 use crate::config::NodeConfig;
+use crate::custody::Custody;
 use crate::events::Events;
 use crate::home::Home;
 use crate::home::introductions::Introductions;
@@ -44,6 +45,7 @@ pub struct Basics {
     pub(crate) segments_of: Arc<SegmentsOf>,
     pub(crate) meter: Arc<Meter>,
     pub(crate) quotas: Arc<Quotas>,
+    pub(crate) custody: Arc<Custody>,
     pub(crate) pager: Pager,
     /// The events of processes and surrogates that have not been passed on yet.
     pub event_queues: Arc<EventQueues>,
@@ -74,6 +76,7 @@ impl Basics {
             home: Arc::new(Home::recover(nest.clone(), modulus, here)?),
             quotas: Quotas::new(nest.clone(), hidden.clone()),
             child_ends: Arc::new(ChildEnds::new(&nest)),
+            custody: Arc::new(Custody::restore(&nest, peers.members.clone())?),
             config,
             nest,
             peers,

@@ -192,7 +192,7 @@ impl Daemon {
         enter(&node);
         ticker::every("enter", &node, ENTER_EVERY, |node| enter(node)).map_err(io_error("entering the cluster"))?;
         let publish = |node: &Arc<Node>| {
-            let has_failed = !node.admission.is_away() && draining::publish_mark(node).is_err();
+            let has_failed = !node.admission.is_away() && draining::follow_mark(node).is_err();
             Some(if has_failed { PUBLISH_AGAIN_AFTER } else { ENTER_EVERY })
         };
         ticker::repeat("mark", &node, ENTER_EVERY, publish).map_err(io_error("entering the cluster"))?;
@@ -255,7 +255,7 @@ fn assemble(
     }
     let basics = Basics::new(config.clone(), nest.clone(), peers.clone(), events.clone(), exits)?;
     let exports = Exports::new(nest.clone(), peers.clone());
-    let queues = Queues::start(nest.clone(), exports.clone())?;
+    let queues = Queues::start(&basics, exports.clone())?;
     let relays = Relays::restore(&basics, exports.clone(), queues.clone())?;
     let segments = Sharing::start(&basics, relays.clone())?;
     let arrivals = Arrivals::new(&basics);
@@ -341,8 +341,9 @@ fn assemble(
         &directory,
         exports,
         &queues,
+        admission.clone(),
         Box::new(move |ids| counted.attachments(ids)),
-    )?;
+    );
     let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();
     let balance = Balance::new(
         &basics,
@@ -396,6 +397,7 @@ fn assemble(
         residents: basics.residents,
         event_queues: basics.event_queues,
         images: basics.images,
+        custody: basics.custody,
         segments,
         relays,
         queues,

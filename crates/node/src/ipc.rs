@@ -1,16 +1,18 @@
 //! System V objects and POSIX message queues, for the whole cluster (docs/design/ipc.md).
 //!
-//! A semaphore set or a queue stays in the kernel of the node that made it. Its id or its stand-in names that node.
+//! A semaphore set or a queue stays on the node that made it, unless that is drained. Its id or its stand-in names that node.
 //!
 //! - [`keys`] finds objects by key, and gives new ones their ids.
 //! - [`queue_names`] finds POSIX message queues by name. Both use [`search`].
 //! - [`forward`] sends calls to the node that has the object. [`queue_calls`] reads those on stand-ins.
 //! - [`clients`] passes them to the nest's deputy there, and tells the deputy which callers have ended.
+//! - [`handover`] moves the objects of a drained node.
 //! - [`listing`] lists the objects of all nodes, also for [`proc_lists`], and [`attachments`] counts the users of shared memory.
 
 mod attachments;
 mod clients;
 mod forward;
+mod handover;
 mod keys;
 mod listing;
 mod proc_lists;
@@ -19,6 +21,7 @@ mod queue_names;
 pub mod requests;
 mod search;
 
+use crate::admission::Admission;
 use crate::basics::Basics;
 use crate::calls::Handler;
 use crate::directory::Directory;
@@ -31,6 +34,7 @@ use dunlin_nest::Nest;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::seccomp::Answerer;
 use forward::Forwarder;
+use handover::Handover;
 use keys::Keys;
 use listing::Listing;
 use queue_names::QueueNames;
@@ -47,6 +51,7 @@ pub(crate) struct Ipc {
     queue_names: Arc<QueueNames>,
     forwarder: Arc<Forwarder>,
     clients: Arc<Clients>,
+    pub handover: Arc<Handover>,
 }
 
 impl Ipc {
@@ -56,14 +61,22 @@ impl Ipc {
         directory: &Arc<Directory>,
         exports: Arc<Exports>,
         queues: &Arc<Queues>,
+        admission: Arc<Admission>,
         count_here: CountHere,
-    ) -> io::Result<Ipc> {
-        let search = Search::new(basics)?;
+    ) -> Ipc {
+        let search = Search::new(basics);
         let attachments = Arc::new(Attachments {
             peers: basics.peers.clone(),
             count_here,
         });
-        Ok(Ipc {
+        let clients = Arc::new(Clients {
+            nest: basics.nest.clone(),
+            directory: directory.clone(),
+            exports,
+            custody: basics.custody.clone(),
+            queues: queues.clone(),
+        });
+        Ipc {
             nest: basics.nest.clone(),
             attachments: attachments.clone(),
             keys: Keys::new(search.clone()),
@@ -73,13 +86,9 @@ impl Ipc {
                 queues: queues.clone(),
             }),
             forwarder: Forwarder::new(basics, queues.clone(), search.clone(), attachments),
-            clients: Arc::new(Clients {
-                nest: basics.nest.clone(),
-                directory: directory.clone(),
-                exports,
-                queues: queues.clone(),
-            }),
-        })
+            handover: Handover::new(basics, admission, queues.clone(), clients.clone()),
+            clients,
+        }
     }
 
     /// Starts the threads. The directory must know by now where the processes are.
@@ -118,5 +127,6 @@ impl Ipc {
         self.queue_names.serve(services);
         self.forwarder.serve(services);
         self.clients.serve(services);
+        self.handover.serve(services);
     }
 }

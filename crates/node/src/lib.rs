@@ -10,6 +10,7 @@ mod calls;
 pub mod catalog;
 pub mod config;
 pub mod control;
+mod custody;
 pub mod daemon;
 pub mod directory;
 pub mod ends;

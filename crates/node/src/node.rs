@@ -5,6 +5,7 @@ use crate::balance::Balance;
 use crate::calls::Calls;
 use crate::catalog::Catalog;
 use crate::config::NodeConfig;
+use crate::custody::Custody;
 use crate::directory::Directory;
 use crate::ends::Ends;
 use crate::events::Events;
@@ -59,6 +60,7 @@ pub struct Node {
     pub calls: Arc<Calls>,
     /// Lets programs use the System V objects of all nodes.
     pub(crate) ipc: Ipc,
+    pub(crate) custody: Arc<Custody>,
     /// Steers packets into the nest and out of it.
     pub edge: Edge,
     /// The ports that programs have bound. `None` if the configuration has no network for nests.

@@ -1,6 +1,7 @@
 //! POSIX message queues that processes on several nodes have open. See docs/design/ipc.md.
 //!
-//! A queue stays at its *origin*, where [`exports`] keeps it open for other nodes. Processes there have descriptors of
+//! A queue stays at its *origin* or that node's [custodian](crate::custody),
+//! where [`exports`] keeps it open for other nodes. Processes there have descriptors of
 //! a [`stand_in`]. This module keeps both alive as long as they are needed, and lets poll(2) work. The room `ipc`
 //! answers the calls.
 
@@ -8,7 +9,10 @@ mod exports;
 pub mod messages;
 pub(crate) mod stand_in;
 
+use crate::basics::Basics;
+use crate::custody::Custody;
 use crate::exports::{Exports, check_limit};
+use crate::failure::not_yet;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services};
 use crate::ticker;
 use dunlin_nest::Nest;
@@ -37,6 +41,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 pub struct Queues {
     nest: Nest,
     peers: Arc<Peers>,
+    custody: Arc<Custody>,
     pub(crate) exports: Arc<ExportedQueues>,
     /// The stand-ins by origin and id. Each origin has a thread, which removes the origin's entry when it ends.
     stand_ins: Mutex<BTreeMap<Slot, BTreeMap<u64, Arc<StandIn>>>>,
@@ -45,11 +50,13 @@ pub struct Queues {
 
 impl Queues {
     /// Takes over from an earlier daemon, and starts the threads.
-    pub fn start(nest: Nest, exports: Arc<Exports>) -> io::Result<Arc<Queues>> {
+    pub fn start(basics: &Basics, exports: Arc<Exports>) -> io::Result<Arc<Queues>> {
+        let (nest, custody) = (basics.nest.clone(), basics.custody.clone());
         let (peers, exports) = (exports.peers.clone(), ExportedQueues::start(&nest, exports)?);
         let queues = Arc::new_cyclic(|me| Queues {
             nest,
             peers,
+            custody,
             exports,
             stand_ins: Mutex::default(),
             me: me.clone(),
@@ -63,11 +70,21 @@ impl Queues {
 
     /// Registers the requests of other nodes.
     pub(crate) fn serve(self: &Arc<Self>, services: &mut Services) {
-        services.add(&self.exports, |exports, _, ReadQueue { id }| Ok(exports.read(id)));
-        services.add(&self.exports, |exports, _, watch: WatchQueues| Ok(exports.watch(watch)));
-        services.add(self, |this, from, ListStandIns| {
-            let all = lock(&this.stand_ins);
-            Ok(all.get(&from).into_iter().flat_map(BTreeMap::keys).copied().collect())
+        services.add(self, |this, _, ReadQueue { id, origin }| {
+            this.custody
+                .with(origin.unwrap_or(this.peers.own()), |_| Ok(this.exports.read(id)))
+        });
+        services.add(self, |this, _, watch: WatchQueues| {
+            let origin = watch.origin.unwrap_or(this.peers.own());
+            let custodian = || this.custody.with(origin, |_| Ok(this.custody.custodian(origin)));
+            // A watch must not hold up a handover, which empties and removes queues.
+            let (before, changes) = (custodian()?, this.exports.watch(watch));
+            (custodian()? == before)
+                .then_some(changes)
+                .ok_or_else(|| not_yet("the queues have been handed over"))
+        });
+        services.add(self, |this, _, ListStandIns| {
+            Ok(this.stand_ins().iter().map(|it| it.queue.id).collect())
         });
     }
 
@@ -99,29 +116,34 @@ impl Queues {
     ) -> io::Result<T> {
         let mut all = lock(&self.stand_ins);
         if let Some(this) = self.me.upgrade().filter(|_| !all.contains_key(&origin)) {
-            let mut since_ns = 0;
-            let watch = move |this: &Arc<Queues>| this.watch(origin, &mut since_ns);
+            let mut since = (0, 0);
+            let watch = move |this: &Arc<Queues>| this.watch(origin, &mut since);
             ticker::repeat("queue watch", &this, Duration::ZERO, watch)?;
         }
         change(all.entry(origin).or_default())
     }
 
     /// Waits a while for changes at an origin, and shows them. Returns the pause before the next watch, if one is needed.
-    fn watch(&self, origin: Slot, since_ns: &mut u64) -> Option<Duration> {
+    /// `since` is the epoch and the time of the last answer.
+    fn watch(&self, origin: Slot, since: &mut (u64, u64)) -> Option<Duration> {
+        let (custodian, (epoch, since_ns)) = (self.custody.custodian(origin), std::mem::take(since));
         let request = WatchQueues {
             ids: self.remove_closed(origin)?,
-            since_ns: std::mem::take(since_ns),
+            since_ns: if epoch == custodian.epoch { since_ns } else { 0 },
+            origin: Some(origin),
         };
-        let (lost, pause) = match self.peers.ask(origin, &request) {
+        let (lost, pause) = match self.peers.ask(custodian.node, &request) {
             Ok(changes) => {
                 for (id, reading) in changes.readings {
                     self.stand_in(origin, id)
                         .inspect(|stand_in| stand_in.show_change(reading));
                 }
-                *since_ns = changes.until_ns;
+                *since = (custodian.epoch, changes.until_ns);
                 (changes.lost, WATCH_AFTER)
             }
-            Err(PeerError::Unknown(_) | PeerError::Away(_)) => (request.ids, RETRY_AFTER),
+            Err(PeerError::Unknown(_) | PeerError::Away(_)) if self.custody.custodian(origin) == custodian => {
+                (request.ids, RETRY_AFTER)
+            }
             Err(_) => (Vec::new(), RETRY_AFTER),
         };
         for id in lost {
@@ -150,7 +172,7 @@ impl SharedQueues for Queues {
     fn refer_to(&self, fd: BorrowedFd<'_>) -> io::Result<QueueRef> {
         match self.stand_in_of(fd)? {
             Some(stand_in) => Ok(stand_in.queue),
-            None => self.exports.add(fd),
+            None => self.exports.add(self.peers.own(), fd),
         }
     }
 
@@ -172,9 +194,12 @@ impl SharedQueues for Queues {
     }
 
     fn refresh(&self, queue: &QueueRef) -> io::Result<()> {
-        let reading = self
-            .peers
-            .ask_within(queue.origin, &ReadQueue { id: queue.id }, LOOK_WITHIN);
+        let (id, origin) = (queue.id, Some(queue.origin));
+        let reading = self.peers.ask_within(
+            self.custody.custodian(queue.origin).node,
+            &ReadQueue { id, origin },
+            LOOK_WITHIN,
+        );
         let reading = reading
             .map_err(|error| io::Error::new(io::ErrorKind::NotConnected, error))?
             .ok_or_else(lost)?;

@@ -13,6 +13,7 @@
 
 mod forecast;
 mod gate;
+pub(crate) mod handover;
 mod joining;
 mod lifetime;
 mod names;
@@ -165,6 +166,7 @@ impl Sharing {
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
         self.serve_joins(services);
         self.serve_upkeep(services);
+        handover::serve(self, services);
         services.add(self, |sharing, _, wanted| Ok(sharing.offer(&wanted)));
         self.names.serve_listings(services);
         self.names.serve_changes(services);

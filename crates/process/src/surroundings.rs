@@ -53,6 +53,8 @@ pub trait Namespace {
     fn open_files(&self) -> &OpenFiles;
     /// Whether the processes may leave others behind that use their memory, pipes and sockets.
     fn may_split(&self) -> bool;
+    /// Whether the processes may leave their semaphore sets and message queues.
+    fn may_leave_objects(&self) -> bool;
     /// The PID of a process that any thread with this user and group may inspect, unless Landlock forbids it. See
     /// [`landlock`](crate::confinement::landlock). The process exists as long as this value.
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid>;

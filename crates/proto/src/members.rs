@@ -136,6 +136,7 @@ pub struct JoinRequest {
 
 /// The answer to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a node gets one in its life")]
 pub enum JoinReply {
     /// The node is a member.
     Joined {

@@ -1,4 +1,4 @@
-//! What the voters keep beside the members: the drained nodes, the services and the volumes.
+//! What the voters keep beside the members: the drained nodes, the services, the volumes and the custodians.
 
 use crate::ids::Slot;
 use crate::volumes::Volume;
@@ -23,9 +23,28 @@ pub struct Register {
     /// The directories that move with their programs, by path.
     #[serde(default)]
     pub volumes: BTreeMap<String, Volume>,
+    /// Where the semaphore sets and message queues of a node are, if it has ever handed them over. An entry outlives its node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub custodians: Vec<(Slot, Custodian)>,
+}
+
+/// Who has the semaphore sets and message queues that one node has made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Custodian {
+    /// It answers the calls on them.
+    pub node: Slot,
+    /// How many votes there have been about them.
+    pub epoch: u64,
 }
 
 impl Register {
+    /// Who has the objects of this maker.
+    pub fn custodian(&self, maker: Slot) -> Custodian {
+        let first = Custodian { node: maker, epoch: 0 };
+        let entry = self.custodians.iter().find(|(of, _)| *of == maker);
+        entry.map_or(first, |(_, custodian)| *custodian)
+    }
+
     /// Whether a node of protocol 7 would lose nothing.
     pub fn is_empty(&self) -> bool {
         *self == Register::default()

@@ -8,6 +8,7 @@
 pub mod listing;
 pub mod mqueue;
 pub mod operation;
+pub mod saved;
 pub mod undo;
 
 use crate::mutex::lock;

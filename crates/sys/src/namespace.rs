@@ -102,10 +102,19 @@ pub fn fork() -> io::Result<Fork> {
 
 /// Makes an empty network namespace. It exists as long as the descriptor, a process or a socket refers to it.
 pub fn new_network() -> io::Result<OwnedFd> {
+    new_namespace(libc::CLONE_NEWNET, "net")
+}
+
+/// Makes an empty IPC namespace.
+pub fn new_ipc() -> io::Result<OwnedFd> {
+    new_namespace(libc::CLONE_NEWIPC, "ipc")
+}
+
+fn new_namespace(flag: i32, name: &'static str) -> io::Result<OwnedFd> {
     // A thread of its own enters the new namespace and ends, so the caller stays where it is.
-    let made = std::thread::spawn(|| {
-        unshare(libc::CLONE_NEWNET)?;
-        std::fs::File::open("/proc/thread-self/ns/net").map(OwnedFd::from)
+    let made = std::thread::spawn(move || {
+        unshare(flag)?;
+        std::fs::File::open(format!("/proc/thread-self/ns/{name}")).map(OwnedFd::from)
     });
     made.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -1,6 +1,7 @@
 //! The command line, as a user's script calls it.
 
 use dunlin_lab::Lab;
+use dunlin_lab::harness::binary_under_test;
 use dunlin_proto::ids::Pid;
 use serde_json::Value;
 
@@ -36,4 +37,25 @@ pub fn events(lab: &Lab, kind: &str) -> Vec<String> {
 pub fn start(lab: &Lab, node: &str, flags: &[&str], script: &str) -> Pid {
     let words = [&["--node", node, "run", "-d"], flags, &["--", "sh", "-c", script]].concat();
     Pid(must(lab, &words).trim().parse().expect("a PID"))
+}
+
+/// Shuts a node down in order, and switches it off.
+pub fn shut_down(lab: &Lab, node: &str) {
+    // As systemd does: the daemon first, then the nest.
+    let daemon = lab.daemon(node).unwrap();
+    lab.signal_daemon(node, 15);
+    daemon.until_ended();
+    let (binary, config) = (binary_under_test(), lab.layout().config(node));
+    let words = [
+        binary.to_str().unwrap(),
+        "node",
+        "--config",
+        config.to_str().unwrap(),
+        "--shut-down",
+        "10",
+    ];
+    let output = lab.node(node).exec(&words);
+    assert!(output.status.success(), "{output:?}");
+    println!("{output:?}");
+    must(lab, &["lab", "off", node]);
 }

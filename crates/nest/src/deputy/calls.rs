@@ -3,17 +3,20 @@
 //! Each call has a thread with the caller's rights, which blocks in the kernel like a local caller. The result stays
 //! until the caller's next call, or until the daemon releases it. So any daemon may ask for it again.
 
-use super::lists::{self, UndoList};
+mod handover;
+
+use super::lists::{self, UndoList, Worker};
 use super::messages::{
-    CallProgress, CallerState, DeputyClients, FromDeputy, RemoteCall, RemoteOperation, Ticket, ToDeputy,
+    CallProgress, CallerState, DeputyClients, FromDeputy, IpcSpace, RemoteCall, RemoteOperation, Ticket, ToDeputy,
 };
 use dunlin_proto::ids::{Pid, Slot};
-use dunlin_sys::ipc::mqueue;
+use dunlin_sys::ipc::mqueue::{self, saved::SavedQueue};
 use dunlin_sys::ipc::operation::{Operation, Returned};
 use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::namespace::in_ipc;
 use rustix::io::Errno;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -44,7 +47,10 @@ pub struct Table {
 #[derive(Default)]
 struct State {
     calls: BTreeMap<Key, Made>,
-    lists: BTreeMap<Pid, UndoList>,
+    lists: BTreeMap<(IpcSpace, Pid), UndoList>,
+    /// No call is made in these spaces, and no list is applied.
+    paused: BTreeSet<IpcSpace>,
+    workers: BTreeMap<IpcSpace, Worker>,
     /// The id of each thread's last ticket. A request that comes late must not make its call again.
     last: BTreeMap<(Slot, Pid), u64>,
     /// The keys of `last`, oldest first.
@@ -53,11 +59,13 @@ struct State {
 
 struct Made {
     user: u32,
+    /// `None` for a call on shared memory.
+    space: Option<IpcSpace>,
     stage: Stage,
     /// Whether the caller's node has heard `Blocked`, and nothing since.
     is_awaited: bool,
-    /// Tells the call's thread to give back what it has taken.
-    give_back: Sender<()>,
+    /// Tells the call's thread to give back what it has taken. `None` after a pause.
+    give_back: Option<Sender<()>>,
 }
 
 enum Stage {
@@ -67,6 +75,10 @@ enum Stage {
 }
 
 impl State {
+    fn worker(&mut self, space: IpcSpace) -> Worker {
+        self.workers.entry(space).or_default().clone()
+    }
+
     fn is_running(&self, key: Key) -> bool {
         self.calls
             .get(&key)
@@ -96,31 +108,59 @@ impl State {
 }
 
 impl Table {
-    /// Carries out a request. `queue` is the descriptor that came with it.
-    pub fn answer(self: &Arc<Self>, request: ToDeputy, queue: Option<OwnedFd>) -> FromDeputy {
-        match request {
-            ToDeputy::Call(node, call) => FromDeputy::Progress(self.call(node, *call, queue)),
+    /// Carries out a request. `fd` is the descriptor that came with it.
+    pub fn answer(self: &Arc<Self>, request: ToDeputy, fd: Option<OwnedFd>) -> io::Result<FromDeputy> {
+        let needed = || fd.as_ref().map(AsFd::as_fd).ok_or(Errno::BADF);
+        Ok(match request {
+            ToDeputy::Call(node, call) => FromDeputy::Progress(self.call(IpcSpace::Nest, node, *call, fd)),
+            ToDeputy::CallIn(space, node, call) => FromDeputy::Progress(match call.operation {
+                // The threads that this one starts inherit its namespace.
+                RemoteOperation::SystemV(_) => in_ipc(needed()?, || Ok(self.call(space, node, *call, None)))?,
+                RemoteOperation::Queue(..) => self.call(space, node, *call, fd),
+            }),
             ToDeputy::Await(node) => FromDeputy::Woken(self.woken(node)),
             ToDeputy::Probe(pid) => {
-                let list = lock(&self.state).lists.get(&pid).cloned();
+                let list = lock(&self.state).lists.get(&(IpcSpace::Nest, pid)).cloned();
                 FromDeputy::Adjusted(list.and_then(|list| list.adjusted()))
             }
             ToDeputy::Release(ended) => FromDeputy::Left(self.release(ended)),
-        }
+            ToDeputy::Ping => FromDeputy::Done,
+            ToDeputy::Pause(space) => FromDeputy::Paused(self.pause(space)?),
+            ToDeputy::SaveQueue => {
+                // The daemon may give up and resume. No call must find the queue half empty.
+                let _state = lock(&self.state);
+                FromDeputy::Queue(SavedQueue::of(needed()?)?)
+            }
+            ToDeputy::Adopt(space, saved) => {
+                in_ipc(needed()?, || self.adopt(space, saved))?;
+                FromDeputy::Done
+            }
+            ToDeputy::Resume(space) => {
+                lock(&self.state).paused.remove(&space);
+                FromDeputy::Done
+            }
+            ToDeputy::Discard(space) => {
+                self.discard(space);
+                FromDeputy::Done
+            }
+        })
     }
 
-    fn call(self: &Arc<Self>, node: Slot, call: RemoteCall, queue: Option<OwnedFd>) -> CallProgress {
+    fn call(self: &Arc<Self>, space: IpcSpace, node: Slot, call: RemoteCall, queue: Option<OwnedFd>) -> CallProgress {
         let (key, caller) = ((node, call.ticket), call.caller);
         if let Some(count) = call.operation.system_v().and_then(Operation::missing_values) {
             return CallProgress::NeedsValues(count);
         }
         let mut state = lock(&self.state);
+        if state.paused.contains(&space) && !call.operation.is_on_memory() {
+            return CallProgress::Blocked;
+        }
         let before = state
             .last
             .get(&(node, call.ticket.tid))
             .map(|id| Ticket { id: *id, ..call.ticket });
         if state.admit(key) && caller != CallerState::Killed {
-            let started = self.start(&mut state, key, call, queue);
+            let started = self.start(&mut state, space, key, call, queue);
             if let Some(before) = before {
                 state = self.close(state, (node, before), false);
             }
@@ -152,6 +192,7 @@ impl Table {
     fn start(
         self: &Arc<Self>,
         state: &mut State,
+        space: IpcSpace,
         key: Key,
         call: RemoteCall,
         queue: Option<OwnedFd>,
@@ -171,19 +212,24 @@ impl Table {
             return Err(Errno::NOMEM.into());
         }
         let (table, (give_back, order)) = (self.clone(), channel());
-        let work = move || table.make(key, &call, queue.as_ref(), &order);
-        match (undo_set, state.lists.entry(pid)) {
+        let (worker, of_list, is_on_memory) = (state.worker(space), state.worker(space), call.operation.is_on_memory());
+        let work = move || {
+            table.make(key, &call, queue.as_ref(), &order);
+            lists::retire(worker);
+        };
+        match (undo_set, state.lists.entry((space, pid))) {
             (None, _) => lists::spawn(work)?,
             (Some(set), Entry::Occupied(list)) => list.into_mut().spawn_on(set, work)?,
-            (Some(set), Entry::Vacant(place)) => place.insert(UndoList::new(user)?).spawn_on(set, work)?,
+            (Some(set), Entry::Vacant(place)) => place.insert(UndoList::new(user, of_list)?).spawn_on(set, work)?,
         }
         state.calls.insert(
             key,
             Made {
                 user,
+                space: (!is_on_memory).then_some(space),
                 stage: Stage::Starting,
                 is_awaited: false,
-                give_back,
+                give_back: Some(give_back),
             },
         );
         Ok(())
@@ -251,7 +297,7 @@ impl Table {
             && (is_killed || matches!(made.stage, Stage::Returned { is_fetched: false, .. }))
         {
             // The thread has ended if there is nothing to give back.
-            let _ = made.give_back.send(());
+            let _ = made.give_back.map(|order| order.send(()));
         }
         state
     }
@@ -275,12 +321,11 @@ impl Table {
         for key in ended.calls {
             state = self.close(state, key, false);
         }
-        for pid in ended.processes {
-            state.lists.remove(&pid);
-        }
+        let State { lists, paused, .. } = &mut *state;
+        lists.retain(|(space, pid), _| paused.contains(space) || !ended.processes.contains(pid));
         DeputyClients {
             calls: state.calls.keys().copied().collect(),
-            processes: state.lists.keys().copied().collect(),
+            processes: state.lists.keys().map(|(_, pid)| *pid).collect(),
         }
     }
 

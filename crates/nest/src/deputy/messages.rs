@@ -2,6 +2,7 @@
 
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::mqueue::QueueOperation;
+use dunlin_sys::ipc::mqueue::saved::SavedQueue;
 use dunlin_sys::ipc::operation::{Operation, Returned};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
@@ -44,6 +45,19 @@ pub enum RemoteOperation {
 }
 
 impl RemoteOperation {
+    /// Takes time off the call's timeout.
+    pub fn shorten(&mut self, by: std::time::Duration) {
+        match self {
+            RemoteOperation::SystemV(operation) => operation.shorten(by),
+            RemoteOperation::Queue(_, operation) => operation.shorten(by),
+        }
+    }
+
+    /// Whether the object is shared memory, which has no custodian.
+    pub fn is_on_memory(&self) -> bool {
+        self.system_v().is_some_and(Operation::is_on_memory)
+    }
+
     /// The call, if it is on a System V object.
     pub fn system_v(&self) -> Option<&Operation> {
         match self {
@@ -86,7 +100,58 @@ pub enum ToDeputy {
     Probe(Pid),
     /// Forgets these calls, and applies the adjustments of these processes. The answer is `Left`.
     Release(DeputyClients),
+    /// Like `Call`, in any space. A System V call comes with a descriptor of the namespace.
+    CallIn(IpcSpace, Slot, Box<RemoteCall>),
+    /// Does nothing. A deputy that answers it knows handovers.
+    Ping,
+    /// Stops all changes of the objects. The answer is `Paused`.
+    Pause(IpcSpace),
+    /// Reads the POSIX queue whose descriptor comes along. The answer is `Queue`.
+    SaveQueue,
+    /// Takes over from another deputy, and pauses. A descriptor of the namespace comes along.
+    Adopt(IpcSpace, SavedClients),
+    /// Ends a pause.
+    Resume(IpcSpace),
+    /// Forgets the clients of objects that were removed, and ends a pause.
+    Discard(IpcSpace),
 }
+
+/// An IPC namespace in which the deputy makes calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum IpcSpace {
+    /// That of the nest.
+    Nest,
+    /// That in which this node keeps the objects of another one.
+    Of(Slot),
+}
+
+/// What a deputy keeps for the users of one space.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct SavedClients {
+    pub(crate) results: Vec<SavedResult>,
+    pub(crate) lists: Vec<SavedList>,
+}
+
+/// A call that was made, and whose node may send it again.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedResult {
+    pub node: Slot,
+    pub ticket: Ticket,
+    pub user: u32,
+    pub result: Returned,
+}
+
+/// The adjustments of a process.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedList {
+    pub pid: Pid,
+    pub user: u32,
+    pub sets: Vec<SetAdjustments>,
+}
+
+/// The id of a set, and adjustments by the numbers of their semaphores.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SetAdjustments(pub i32, pub Vec<(u16, i16)>);
 
 /// Those for whom the deputy keeps something.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -108,4 +173,12 @@ pub enum FromDeputy {
     Adjusted(Option<i32>),
     /// The remaining clients.
     Left(DeputyClients),
+    /// What the next deputy needs.
+    Paused(SavedClients),
+    /// The queue.
+    Queue(SavedQueue),
+    /// A request without a result was carried out.
+    Done,
+    /// Why the request was not carried out.
+    Failed(String),
 }

@@ -24,18 +24,30 @@ impl Nest {
         self.ask_deputy_with(request, None)
     }
 
-    /// Like [`Nest::ask_deputy`], with the descriptor of the queue that a call names.
-    pub fn ask_deputy_with(&self, request: &ToDeputy, queue: Option<BorrowedFd<'_>>) -> io::Result<Option<FromDeputy>> {
+    /// Asks the deputy, and starts it first if the nest has none. `fd` goes along.
+    pub fn use_deputy(&self, request: &ToDeputy, fd: Option<BorrowedFd<'_>>) -> io::Result<FromDeputy> {
+        let mut answer = self.ask_deputy_with(request, fd)?;
+        if answer.is_none() {
+            self.start_deputy()?;
+            answer = self.ask_deputy_with(request, fd)?;
+        }
+        match answer.ok_or(io::ErrorKind::ConnectionRefused)? {
+            FromDeputy::Failed(why) => Err(io::Error::other(why)),
+            answer => Ok(answer),
+        }
+    }
+
+    fn ask_deputy_with(&self, request: &ToDeputy, fd: Option<BorrowedFd<'_>>) -> io::Result<Option<FromDeputy>> {
         let Some(socket) = self.connect_deputy()? else {
             return Ok(None);
         };
         sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(PATIENCE))?;
-        fdpass::send(&socket, &wire::encode(request)?, queue.as_slice(), None, false)?;
+        fdpass::send(&socket, &wire::encode(request)?, fd.as_slice(), None, false)?;
         wire::decode(&fdpass::receive(&socket, true)?.bytes).map(Some)
     }
 
     /// Starts the deputy unless it runs. It can be asked at once.
-    pub fn start_deputy(&self) -> io::Result<()> {
+    fn start_deputy(&self) -> io::Result<()> {
         static STARTING: Mutex<()> = Mutex::new(());
         let _turn = lock(&STARTING);
         if self.connect_deputy()?.is_some() {

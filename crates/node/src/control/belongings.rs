@@ -6,14 +6,12 @@ use dunlin_process::memory::shared::Memory;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::ipc::ObjectKind;
 use dunlin_sys::ipc::listing::ListedObject;
+use dunlin_sys::ipc::{ObjectKind, mqueue};
 use dunlin_sys::namespace::in_ipc;
 use dunlin_sys::placeholder;
-use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::{fs, io};
 
@@ -56,6 +54,27 @@ impl Found<'_> {
         });
     }
 
+    fn add_objects(&mut self, namespace: BorrowedFd<'_>) -> io::Result<()> {
+        for (kind, words, option) in [
+            (ObjectKind::Semaphores, "semaphore set", 's'),
+            (ObjectKind::Queue, "message queue", 'q'),
+            (ObjectKind::Memory, "segment", 'm'),
+        ] {
+            for ListedObject { id, .. } in in_ipc(namespace, || ListedObject::all(kind, None))? {
+                let memory = (kind == ObjectKind::Memory).then_some(Memory::SystemV(id));
+                self.add(
+                    format!("System V {words} {id}"),
+                    memory,
+                    &format!("ipcrm -{option} {id}"),
+                );
+            }
+        }
+        for name in in_ipc(namespace, mqueue::saved::names)? {
+            self.add(format!("/dev/mqueue/{}", name.escape_ascii()), None, "rm PATH");
+        }
+        Ok(())
+    }
+
     fn add_files(&mut self, directory: &str, opened: OwnedFd) -> io::Result<()> {
         for entry in fs::read_dir(proc_fd(&opened))? {
             let entry = entry?;
@@ -78,22 +97,9 @@ pub fn obstacles(node: &Node) -> io::Result<Vec<Obstacle>> {
         named: Vec::new(),
         others: 0,
     };
-    let namespace = fs::File::open(ProcDir::process(node.nest.init_pid()).path("ns/ipc"))?;
-    for (kind, words, option) in [
-        (ObjectKind::Semaphores, "semaphore set", 's'),
-        (ObjectKind::Queue, "message queue", 'q'),
-        (ObjectKind::Memory, "segment", 'm'),
-    ] {
-        for ListedObject { id, .. } in in_ipc(namespace.as_fd(), || ListedObject::all(kind, None))? {
-            let memory = (kind == ObjectKind::Memory).then_some(Memory::SystemV(id));
-            found.add(
-                format!("System V {words} {id}"),
-                memory,
-                &format!("ipcrm -{option} {id}"),
-            );
-        }
+    for namespace in node.custody.namespaces() {
+        found.add_objects(namespace.as_fd())?;
     }
-    found.add_files("/dev/mqueue", in_ipc(namespace.as_fd(), mount_queues)?)?;
     let how = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let shm = openat2(node.nest.root(), "/dev/shm", how, Mode::empty(), ResolveFlags::IN_ROOT)?;
     found.add_files("/dev/shm", shm)?;
@@ -109,15 +115,4 @@ pub fn obstacles(node: &Node) -> io::Result<Vec<Obstacle>> {
         ));
     }
     Ok(found.named)
-}
-
-/// The POSIX message queues of the calling thread. A nest has /dev/mqueue only if its machine has.
-fn mount_queues() -> io::Result<OwnedFd> {
-    let context = fsopen("mqueue", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_create(&context)?;
-    Ok(fsmount(
-        &context,
-        FsMountFlags::FSMOUNT_CLOEXEC,
-        MountAttrFlags::empty(),
-    )?)
 }

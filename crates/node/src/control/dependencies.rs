@@ -148,7 +148,8 @@ fn remote_objects(node: &Node, gateway: Option<Slot>) -> Objects {
         all.insert(Object::Terminal(device, number), (run.origin, "streams"));
     }
     for stand_in in node.queues.stand_ins() {
-        all.insert(Object::FileOn(stand_in.device), (stand_in.queue.origin, "queues"));
+        let custodian = node.custody.custodian(stand_in.queue.origin);
+        all.insert(Object::FileOn(stand_in.device), (custodian.node, "queues"));
     }
     for (device, origin) in node.roots.devices() {
         all.insert(Object::FileOn(device), (origin, "files"));

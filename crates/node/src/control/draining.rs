@@ -7,13 +7,14 @@ use crate::balance::{Progress, Scope};
 use crate::events::What;
 use crate::failure::{failure, nest_failure, unreachable};
 use crate::node::Node;
-use crate::ticker;
+use crate::{segments, ticker};
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::is_open;
 use dunlin_cluster::views::voters;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::Slot;
 use std::cell::Cell;
+use std::io;
 use std::time::{Duration, Instant};
 
 /// How long the next gateway may take to get the outside address.
@@ -49,7 +50,7 @@ pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Resul
     if !staying.is_empty() {
         return Ok(staying);
     }
-    hand_over(node, tell)?;
+    hand_over(node, scope.deadline, tell)?;
     let mut found = settled_needs(node);
     // Only the obstacles of segments are passing.
     if may_recall
@@ -78,7 +79,11 @@ pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Resul
 /// What still needs this node, after a wait for what is about to leave.
 fn settled_needs(node: &Node) -> Result<Vec<Obstacle>, Failure> {
     let needs = || {
-        let dependents = dependencies::on_this_node(node).map_err(|error| unreachable(&error))?;
+        let mut dependents = dependencies::on_this_node(node).map_err(|error| unreachable(&error))?;
+        // A node remembers a call for a minute, also if its object has been removed or handed over.
+        if node.ipc.handover.makers().map_err(nest_failure)?.is_empty() {
+            dependents.retain(|(_, it)| it.what != "system-v");
+        }
         let dependents = dependents.iter().map(|dependent| obstacle(node, dependent));
         Ok(dependents
             .chain(belongings::obstacles(node).map_err(nest_failure)?)
@@ -100,18 +105,39 @@ fn settled_needs(node: &Node) -> Result<Vec<Obstacle>, Failure> {
 
 /// Lets this node take programs in again.
 pub fn undo(node: &Node) -> Result<(), Failure> {
-    let was_closed = node.destination.is_closed();
+    let was_closed = node.destination.stays_closed();
     node.balance.close(false)?;
     if was_closed {
         node.events.record(&What::Undrained);
     }
+    take_back(node)?;
     // The daemon tries again.
     let _ = publish_mark(node);
     Ok(())
 }
 
+/// Does what an interrupted drain, its undoing or a reboot has left to do.
+pub fn follow_mark(node: &Node) -> Result<(), Failure> {
+    node.ipc.handover.tidy();
+    let taken = take_back(node).inspect_err(|why| tracing::warn!("{}", why.message));
+    publish_mark(node).and(taken)
+}
+
+fn take_back(node: &Node) -> Result<(), Failure> {
+    let taken = node.ipc.handover.take_back(|| !node.destination.stays_closed());
+    taken.map_err(|why| {
+        let name = &node.config.name;
+        let message = format!("{name} takes no programs until its semaphores and message queues are back: {why}");
+        failure(
+            FailureKind::Other,
+            message,
+            Some("its daemon keeps trying; `dunlin nodes` shows when it is open"),
+        )
+    })
+}
+
 /// Has the register say whether this node is closed. The roles of gateway and arbiter follow that.
-pub fn publish_mark(node: &Node) -> Result<(), Failure> {
+fn publish_mark(node: &Node) -> Result<(), Failure> {
     let (table, is_closed) = (node.peers.members.table(), node.destination.is_closed());
     match table.register.drained.contains(&node.slot()) == is_closed {
         true => Ok(()),
@@ -119,8 +145,9 @@ pub fn publish_mark(node: &Node) -> Result<(), Failure> {
     }
 }
 
-/// Gives other nodes the runs, the logs and the outside address. No program is left here.
-pub fn hand_over(node: &Node, tell: &mut dyn FnMut(Progress)) -> Result<(), Failure> {
+/// Gives other nodes the runs, the logs, the IPC objects and the outside address. No program is left here.
+/// Shared memory has until `deadline`.
+pub fn hand_over(node: &Node, deadline: Option<Instant>, tell: &mut dyn FnMut(Progress)) -> Result<(), Failure> {
     let (table, own) = (node.peers.members.table(), node.slot());
     let mut others = Vec::from_iter(
         table
@@ -132,7 +159,7 @@ pub fn hand_over(node: &Node, tell: &mut dyn FnMut(Progress)) -> Result<(), Fail
     // The heir of this node comes first.
     others.sort_by_key(|slot| (*slot < own, *slot));
     let (mut told_at, mut result) = (Instant::now(), Ok(()));
-    for to in others {
+    for &to in &others {
         result = node.streams.hand_over(to, |left| {
             if told_at.elapsed() > TELL_EVERY {
                 told_at = Instant::now();
@@ -143,12 +170,38 @@ pub fn hand_over(node: &Node, tell: &mut dyn FnMut(Progress)) -> Result<(), Fail
             break;
         }
     }
+    if table.register.drained.contains(&own) {
+        offer(node, &others, "semaphores and message queues", tell, |to| {
+            node.ipc.handover.give_all(to)
+        });
+        offer(node, &others, "unused shared memories", tell, |to| {
+            segments::handover::give_all(&node.segments, to, deadline)
+        });
+    }
     let is_relieved = || node.edge.gateway() == Some(own) || !node.edge.has_outside_address();
     if !ticker::wait_until(GATEWAY_WITHIN, LOOK_EVERY, is_relieved) {
         let message = format!("{} still has the outside address", node.config.name);
         return Err(failure(FailureKind::Other, message, Some("its daemon's log tells why")));
     }
     result
+}
+
+/// Tries these nodes until one has taken the objects. `give` tells whether there were any. The drain names those that stay.
+fn offer(
+    node: &Node,
+    others: &[Slot],
+    objects: &str,
+    tell: &mut dyn FnMut(Progress),
+    give: impl Fn(Slot) -> io::Result<bool>,
+) {
+    for &to in others {
+        let there = node.peers.name(to);
+        match give(to) {
+            Ok(false) => return,
+            Ok(true) => return tell(Progress::Note(format!("{objects} have gone to {there}"))),
+            Err(why) => tell(Progress::Note(format!("{objects} have not gone to {there}: {why}"))),
+        }
+    }
 }
 
 /// What the cluster loses while this node is off, although no program depends on it now.

@@ -32,6 +32,8 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long other nodes may take to collect the exit statuses of the last programs.
 const REAPED_WITHIN: Duration = Duration::from_secs(2);
+/// How long the shared memory may take to leave that the ended programs have left.
+const MEMORY_WITHIN: Duration = Duration::from_secs(10);
 
 /// Sends the programs away. Those that stay get SIGTERM, and the nest is killed once they have ended or `grace` is over.
 /// The node is not marked as drained. No other daemon may be running.
@@ -47,7 +49,8 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
     announce_ends(node, &staying).map_err(io_error("ending the programs"))?;
     if end_programs(node, grace).map_err(io_error("ending the programs"))? {
         // The others find out by themselves that this node is gone.
-        if let Err(why) = draining::hand_over(node, &mut log).and_then(|()| node.admission.retire()) {
+        let deadline = Some(Instant::now() + MEMORY_WITHIN);
+        if let Err(why) = draining::hand_over(node, deadline, &mut log).and_then(|()| node.admission.retire()) {
             tracing::warn!(why = why.message, "this node has not handed over everything");
         }
     }

@@ -1,15 +1,20 @@
 //! Passes the calls of other nodes to the nest's deputy, and tells the deputy which of its clients have ended.
 
 use super::requests::{AwaitCalls, CheckClients, MakeCall};
+use crate::custody::Custody;
 use crate::directory::{Directory, Place};
 use crate::exports::{Export, Exports, Table};
 use crate::failure::nest_failure;
 use crate::peers::Services;
 use crate::queues::Queues;
+use crate::queues::messages::LevelReading;
 use dunlin_nest::Nest;
-use dunlin_nest::deputy::messages::{CallProgress, DeputyClients, FromDeputy, RemoteOperation, ToDeputy};
-use dunlin_proto::ids::Pid;
+use dunlin_nest::deputy::messages::{
+    CallProgress, DeputyClients, FromDeputy, IpcSpace, RemoteCall, RemoteOperation, ToDeputy,
+};
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::mutex::lock;
+use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -27,6 +32,7 @@ pub struct Clients {
     pub nest: Nest,
     pub directory: Arc<Directory>,
     pub exports: Arc<Exports>,
+    pub custody: Arc<Custody>,
     pub queues: Arc<Queues>,
 }
 
@@ -56,16 +62,16 @@ impl Clients {
     }
 
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |this, from, MakeCall { call }| {
-            let export = match call.operation {
-                RemoteOperation::SystemV(_) => None,
-                RemoteOperation::Queue(id, _) => Some(id),
-            };
-            let queue = export.and_then(|id| this.queues.exports.get(id));
-            let fd = queue.as_ref().map(|queue| queue.fd.as_fd());
-            let progress = this.call(&ToDeputy::Call(from, Box::new(call)), fd);
-            let progress = this.export().and(progress).map_err(nest_failure)?;
-            Ok((progress, export.and_then(|id| this.queues.exports.read(id))))
+        services.add(self, |this, from, MakeCall { call, maker }| {
+            let own = this.exports.peers.own();
+            if call.operation.is_on_memory() {
+                return this.call(IpcSpace::Nest, None, from, call).map_err(nest_failure);
+            }
+            let space = maker.filter(|maker| *maker != own).map_or(IpcSpace::Nest, IpcSpace::Of);
+            this.custody.with(maker.unwrap_or(own), |namespace| match namespace {
+                Some(_) => this.call(space, namespace, from, call),
+                None => Ok((CallProgress::Done(Errno::IDRM.into()), None)),
+            })
         });
         services.add(self, |this, from, AwaitCalls| {
             let answer = this.nest.ask_deputy(&ToDeputy::Await(from));
@@ -76,16 +82,31 @@ impl Clients {
         });
     }
 
-    fn call(&self, request: &ToDeputy, queue: Option<BorrowedFd<'_>>) -> io::Result<CallProgress> {
-        let nest = &self.nest;
-        let mut answer = nest.ask_deputy_with(request, queue)?;
-        if answer.is_none() {
-            nest.start_deputy()?;
-            answer = nest.ask_deputy_with(request, queue)?;
-        }
-        match answer {
-            Some(FromDeputy::Progress(progress)) => Ok(progress),
-            Some(_) | None => Err(no_answer()),
+    fn call(
+        &self,
+        space: IpcSpace,
+        namespace: Option<BorrowedFd<'_>>,
+        from: Slot,
+        call: RemoteCall,
+    ) -> io::Result<(CallProgress, Option<LevelReading>)> {
+        let export = match call.operation {
+            RemoteOperation::SystemV(_) => None,
+            RemoteOperation::Queue(id, _) => Some(id),
+        };
+        let queue = export.and_then(|id| self.queues.exports.get(id));
+        let queue = queue.as_ref().map(|queue| queue.fd.as_fd());
+        let (request, fd) = match space {
+            // A deputy of release 0.1.0 knows only this request.
+            IpcSpace::Nest => (ToDeputy::Call(from, Box::new(call)), queue),
+            IpcSpace::Of(_) => (
+                ToDeputy::CallIn(space, from, Box::new(call)),
+                if export.is_some() { queue } else { namespace },
+            ),
+        };
+        let answer = self.nest.use_deputy(&request, fd);
+        match self.export().and(answer)? {
+            FromDeputy::Progress(progress) => Ok((progress, export.and_then(|id| self.queues.exports.read(id)))),
+            _ => Err(no_answer()),
         }
     }
 }

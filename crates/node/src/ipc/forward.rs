@@ -4,7 +4,7 @@
 //! be stored here for the next daemon.
 //!
 //! A call that blocks is *parked* and has no thread. It is sent again when its node reports that it has returned, when
-//! its caller has a signal or was killed, and after some time in any case.
+//! its caller has a signal or was killed, when its object has changed its node, and after some time in any case.
 
 mod errand;
 
@@ -119,7 +119,9 @@ impl Forwarder {
     pub fn origins_of(&self, pid: Pid) -> Vec<Slot> {
         let used = lock(&self.used);
         let of_process = used.range((pid, Slot(0))..=(pid, Slot(u16::MAX)));
-        of_process.map(|((_, node), _)| *node).collect()
+        of_process
+            .map(|((_, node), _)| self.search.custody.custodian(*node).node)
+            .collect()
     }
 
     fn note_use(&self, pid: Pid, node: Slot) {
@@ -150,7 +152,8 @@ impl Forwarder {
         });
     }
 
-    /// The nodes that may have the object of a call. `None` if this node's kernel can answer it.
+    /// The maker of a call's object, or the nodes that may have its shared memory.
+    /// `None` if this node's kernel can answer it.
     fn nodes_for(&self, operation: &Operation) -> Option<Vec<Slot>> {
         let id = operation.id();
         if !operation.is_on_memory() {
@@ -188,7 +191,9 @@ impl Forwarder {
     fn look(&self) {
         let tickets: Vec<Ticket> = lock(&self.parked).keys().copied().collect();
         let is_due = |parked: &Parked| {
-            parked.until <= Instant::now() || state_of(&parked.call) != parked.errand.request.call.caller
+            parked.until <= Instant::now()
+                || parked.errand.is_outdated()
+                || state_of(&parked.call) != parked.errand.request.call.caller
         };
         for ticket in tickets {
             if lock(&self.parked).get(&ticket).is_some_and(is_due) {

@@ -8,6 +8,7 @@ use crate::peers::Services;
 use dunlin_nest::Response;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::{FIRST_CLUSTER_ID, KeyQuery, NextId, ObjectKind, cluster_id};
+use dunlin_sys::namespace::in_ipc;
 use rustix::io::Errno;
 use std::io;
 use std::sync::Arc;
@@ -55,12 +56,14 @@ impl Keys {
         if query.is_private() {
             return self.create(call, query.kind);
         }
-        let find = FindKey {
+        let rights = call.rights()?;
+        let find = |epochs| FindKey {
             query,
-            rights: call.rights()?,
+            rights: rights.clone(),
+            epochs,
         };
         let new = query.may_create().then_some(ObjectName::Key(query.kind, query.key));
-        match self.search.decide(&call, &find, new)? {
+        match self.search.decide(&call, find, new)? {
             Decision::Found(result) => call.answer(Response::Value(result)),
             Decision::Fail(errno) => call.answer(Response::Errno(errno)),
             Decision::Create(_reservation) => self.create(call, query.kind)?,
@@ -68,15 +71,16 @@ impl Keys {
         Ok(())
     }
 
-    fn state(&self, from: Slot, FindKey { query, rights }: &FindKey) -> io::Result<NameState<i64>> {
+    fn state(&self, from: Slot, FindKey { query, rights, epochs }: &FindKey) -> io::Result<NameState<i64>> {
         // A 32-bit program makes ids that would mean other objects on other nodes.
         let is_usable = |id: &i64| from == self.search.peers.own() || !(0..FIRST_CLUSTER_ID.into()).contains(id);
-        self.search.state(&ObjectName::Key(query.kind, query.key), || {
-            self.search.in_nest(|| {
-                rights.assume()?;
-                Ok(query.find().filter(is_usable))
+        self.search
+            .state(&ObjectName::Key(query.kind, query.key), *epochs, |_, namespace| {
+                in_ipc(namespace, || {
+                    rights.assume()?;
+                    Ok(query.find().filter(is_usable))
+                })
             })
-        })
     }
 
     fn create(&self, call: Call, kind: ObjectKind) -> io::Result<()> {

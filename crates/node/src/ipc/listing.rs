@@ -15,9 +15,11 @@ use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::listing::{ListCommand, ListQuery, ListedObject};
 use dunlin_sys::ipc::{FIRST_CLUSTER_ID, ObjectKind, residue};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::namespace::in_ipc;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -119,7 +121,11 @@ impl Listing {
     }
 
     fn own(&self, kind: ObjectKind, only: Option<i32>) -> io::Result<Vec<ListedObject>> {
-        self.search.in_nest(|| ListedObject::all(kind, only))
+        let mut all = Vec::new();
+        for namespace in self.search.custody.namespaces() {
+            all.extend(in_ipc(namespace.as_fd(), || ListedObject::all(kind, only))?);
+        }
+        Ok(all)
     }
 
     /// A list of `/proc/sysvipc` with the objects of all nodes.
@@ -135,13 +141,17 @@ impl Listing {
         Ok(text)
     }
 
-    /// The present status of an object, from the node that has made it or else from this one.
+    /// The present status of an object, from its maker or custodian, or else from this node.
     fn present(&self, kind: ObjectKind, id: i32) -> Option<ListedObject> {
         let (peers, modulus) = (&self.search.peers, self.search.modulus);
         let (maker, only) = (Slot(residue(id, modulus.0)), Some(id));
         let find =
             |objects: Vec<ListedObject>| objects.into_iter().find(|object| object.id == id && object.is_of(kind));
-        let made = peers.ask_within(maker, &ListObjects { kind, only }, LOOK_WITHIN);
+        let node = match kind {
+            ObjectKind::Memory => maker,
+            ObjectKind::Semaphores | ObjectKind::Queue => self.search.custody.custodian(maker).node,
+        };
+        let made = peers.ask_within(node, &ListObjects { kind, only }, LOOK_WITHIN);
         let mut object = made.ok().and_then(find).or_else(|| find(self.own(kind, only).ok()?))?;
         let may_be_segment = || maker != peers.own() || self.attachments.is_segment_here(id);
         if kind == ObjectKind::Memory

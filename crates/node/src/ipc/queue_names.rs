@@ -13,10 +13,11 @@ use dunlin_nest::{Response, shm};
 use dunlin_process::relaying::SharedQueues;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::mqueue;
+use dunlin_sys::namespace::in_ipc;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 const NAME_MAX: usize = 255;
@@ -34,7 +35,9 @@ impl QueueNames {
         services.add(self, |this, from, find: FindQueue| {
             let name = ObjectName::Queue(find.name.clone());
             this.search
-                .state(&name, || this.find(from, &find))
+                .state(&name, find.epochs, |maker, namespace| {
+                    this.find(maker, namespace, from, &find)
+                })
                 .map_err(nest_failure)
         });
     }
@@ -63,16 +66,18 @@ impl QueueNames {
             mqueue::SYS_mq_open => (QueueIntent::Open(flags.bits()), flags.contains(OFlags::CREATE)),
             _ => (QueueIntent::Unlink, false),
         };
-        let find = FindQueue {
-            name,
+        let rights = call.file_rights()?;
+        let find = |epochs| FindQueue {
+            name: name.clone(),
             intent,
-            rights: call.file_rights()?,
+            rights: rights.clone(),
+            epochs,
         };
         for pause in pauses(DECIDE_WITHIN) {
-            let new = may_create.then(|| ObjectName::Queue(find.name.clone()));
-            let response = match self.search.decide(&call, &find, new)? {
+            let new = may_create.then(|| ObjectName::Queue(name.clone()));
+            let response = match self.search.decide(&call, find, new)? {
                 Decision::Create(_reservation) => {
-                    return self.search.in_nest(|| self.search.create(call, || exists(&find.name)));
+                    return self.search.in_nest(|| self.search.create(call, || exists(&name)));
                 }
                 Decision::Fail(errno) | Decision::Found(FoundQueue::Failed(errno)) => Response::Errno(errno.max(1)),
                 Decision::Found(FoundQueue::Local) => Response::Continue,
@@ -91,11 +96,19 @@ impl QueueNames {
         Err(io::ErrorKind::TimedOut.into())
     }
 
-    fn find(&self, from: Slot, FindQueue { name, intent, rights }: &FindQueue) -> io::Result<Option<FoundQueue>> {
-        if from == self.search.peers.own() {
+    fn find(
+        &self,
+        maker: Slot,
+        namespace: BorrowedFd<'_>,
+        from: Slot,
+        FindQueue {
+            name, intent, rights, ..
+        }: &FindQueue,
+    ) -> io::Result<Option<FoundQueue>> {
+        if from == maker && from == self.search.peers.own() {
             return Ok(self.search.in_nest(|| exists(name))?.then_some(FoundQueue::Local));
         }
-        let done = self.search.in_nest(|| {
+        let done = in_ipc(namespace, || {
             let QueueIntent::Open(flags) = intent else {
                 return Ok(rights.lend(|| mqueue::unlink(name))?.map(|()| None));
             };
@@ -108,7 +121,8 @@ impl QueueNames {
         let found = done.and_then(|opened| match opened {
             Some(fd) => self
                 .queues
-                .refer_to(fd.as_fd())
+                .exports
+                .add(maker, fd.as_fd())
                 .map(FoundQueue::Opened)
                 .map_err(|error| {
                     tracing::warn!(%from, %error, "another node cannot open a POSIX message queue");

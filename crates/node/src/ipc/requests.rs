@@ -1,11 +1,13 @@
-//! The requests between the node of a caller and the node of an object. Each may be repeated.
+//! The requests between the node of a caller and the node of an object. Each may be repeated, except [`TakeObjects`].
 
 use crate::peers::{Request, request};
 use crate::queues::messages::LevelReading;
-use dunlin_nest::deputy::messages::{CallProgress, RemoteCall, Ticket};
+use dunlin_nest::deputy::messages::{CallProgress, RemoteCall, SavedClients, Ticket};
 use dunlin_process::relaying::QueueRef;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::listing::ListedObject;
+use dunlin_sys::ipc::mqueue::saved::SavedQueue;
+use dunlin_sys::ipc::saved::{IpcLimits, SavedObject};
 use dunlin_sys::ipc::{KeyQuery, ObjectKind};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
@@ -16,6 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct MakeCall {
     /// It is made once, however often the request is repeated.
     pub call: RemoteCall,
+    /// The node that has made the object. `None` for shared memory, and from a node of protocol 7.
+    #[serde(default)]
+    pub maker: Option<Slot>,
 }
 
 impl Request for MakeCall {
@@ -56,6 +61,8 @@ pub enum NameState<T> {
     Reserved,
     /// It has neither the object nor a reservation.
     Free,
+    /// A handover may hide the object.
+    Unsure,
 }
 
 /// Asks a node for the object with a key. It finds the result of the call: an id, or a negated error number.
@@ -63,6 +70,9 @@ pub enum NameState<T> {
 pub struct FindKey {
     pub(crate) query: KeyQuery,
     pub(crate) rights: Rights,
+    /// See [`crate::custody::Custody::find`].
+    #[serde(default)]
+    pub(crate) epochs: u64,
 }
 
 request!(FindKey, "ipc key", NameState<i64>);
@@ -73,12 +83,15 @@ pub struct FindQueue {
     pub(crate) name: Vec<u8>,
     pub(crate) intent: QueueIntent,
     pub(crate) rights: Rights,
+    /// See [`crate::custody::Custody::find`].
+    #[serde(default)]
+    pub(crate) epochs: u64,
 }
 
 request!(FindQueue, "ipc queue", NameState<FoundQueue>);
 
 /// The call that names a queue.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub enum QueueIntent {
     /// mq_open(3) with these flags.
     Open(u32),
@@ -126,3 +139,44 @@ pub struct Attached {
     /// Whether a copy of a process that arrives or has left has one.
     pub(crate) is_in_move: bool,
 }
+
+/// A step of a handover, for the node that receives the objects.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TakeObjects {
+    pub(crate) maker: Slot,
+    /// The handover ends this epoch.
+    pub(crate) epoch: u64,
+    pub(crate) step: HandoverStep,
+}
+
+request!(TakeObjects, "ipc handover", ());
+
+/// The steps, in their order.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum HandoverStep {
+    Begin(IpcLimits),
+    Add(IpcItem),
+    /// The copy is whole.
+    Finish,
+    /// The epoch has ended.
+    Settle,
+}
+
+/// A part of a copy.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum IpcItem {
+    Object(SavedObject),
+    /// A POSIX message queue. Stand-ins know it as `export`.
+    Queue {
+        name: Option<Vec<u8>>,
+        export: Option<QueueRef>,
+        saved: SavedQueue,
+    },
+    Clients(SavedClients),
+}
+
+/// Asks a custodian to hand the caller's objects back.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReturnObjects {}
+
+request!(ReturnObjects, "ipc return", ());

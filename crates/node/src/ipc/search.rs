@@ -7,6 +7,7 @@ use super::requests::NameState;
 use crate::basics::Basics;
 use crate::calls::Call;
 use crate::calls::search::{Rounds, Searches};
+use crate::custody::{Custody, Lookup};
 use crate::peers::Peers;
 use crate::peers::{LOOK_WITHIN, PeerError, Request};
 use crate::processes::NestProc;
@@ -14,16 +15,14 @@ use dunlin_cluster::search::{Answer, Rules, Verdict};
 use dunlin_nest::Response;
 use dunlin_process::tracee::injection::ERESTARTNOINTR;
 use dunlin_proto::ids::Modulus;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::ObjectKind;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::in_ipc;
-use dunlin_sys::procfs::ProcDir;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -45,7 +44,7 @@ pub struct Search {
     pub peers: Arc<Peers>,
     pub modulus: Modulus,
     proc: Arc<NestProc>,
-    namespace: File,
+    pub custody: Arc<Custody>,
     searches: Searches<ObjectName>,
     /// The threads that are making objects, each with the id of its call, until it calls again.
     creators: Mutex<BTreeMap<Pid, u64>>,
@@ -60,20 +59,20 @@ pub enum Decision<'a, T> {
 }
 
 impl Search {
-    pub fn new(basics: &Basics) -> io::Result<Arc<Search>> {
-        Ok(Arc::new(Search {
-            namespace: File::open(ProcDir::process(basics.nest.init_pid()).path("ns/ipc"))?,
+    pub fn new(basics: &Basics) -> Arc<Search> {
+        Arc::new(Search {
+            custody: basics.custody.clone(),
             searches: Searches::new(basics.peers.own()),
             peers: basics.peers.clone(),
             modulus: Modulus(basics.config.modulus),
             proc: basics.proc.clone(),
             creators: Mutex::default(),
-        }))
+        })
     }
 
     /// Runs `act` in the nest's IPC namespace, on a thread of its own.
     pub fn in_nest<T: Send>(&self, act: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        in_ipc(self.namespace.as_fd(), act)
+        in_ipc(self.custody.nest.as_fd(), act)
     }
 
     /// Notes that the caller has left its last call.
@@ -81,37 +80,49 @@ impl Search {
         lock(&self.creators).remove(&call.tid());
     }
 
-    /// The state of a name on this node. `find` asks the kernel.
+    /// The state of a name on this node. `find` asks the kernel, in the namespace of one maker.
     pub fn state<T>(
         &self,
         name: &ObjectName,
-        find: impl FnOnce() -> io::Result<Option<T>>,
+        epochs: u64,
+        find: impl Fn(Slot, BorrowedFd<'_>) -> io::Result<Option<T>>,
     ) -> io::Result<NameState<T>> {
         let is_reserved = self.searches.is_reserved(name);
-        Ok(match find()? {
-            Some(found) => NameState::Found(found),
-            None if is_reserved => NameState::Reserved,
-            None => NameState::Free,
+        let lookup = match name {
+            ObjectName::Key(ObjectKind::Memory, _) => {
+                find(self.peers.own(), self.custody.nest.as_fd())?.map_or(Lookup::Absent, Lookup::Found)
+            }
+            ObjectName::Key(..) | ObjectName::Queue(_) => self.custody.find(epochs, find)?,
+        };
+        Ok(match lookup {
+            Lookup::Found(found) => NameState::Found(found),
+            Lookup::Unsure => NameState::Unsure,
+            Lookup::Absent if is_reserved => NameState::Reserved,
+            Lookup::Absent => NameState::Free,
         })
     }
 
-    /// Sends `find` to this node and then to all others. `new` is the name, if the call may make it.
-    pub fn decide<T: Send>(
+    /// Sends a request to this node and then to all others. `request` gets [`Custody::epochs`].
+    /// `new` is the name, if the call may make it.
+    pub fn decide<T: Send, R: Request<Reply = NameState<T>> + Sync>(
         &self,
         call: &Call,
-        find: &(impl Request<Reply = NameState<T>> + Sync),
+        request: impl Fn(u64) -> R,
         new: Option<ObjectName>,
     ) -> io::Result<Decision<'_, T>> {
         let (peers, slot) = (&self.peers, &self.peers.own());
         let mut rounds = self.searches.begin(Rules::IPC, new);
         loop {
-            if let NameState::Found(found) = peers.ask(*slot, find).map_err(io::Error::other)? {
-                return Ok(Decision::Found(found));
+            let (find, mut answers) = (&request(self.custody.epochs()), Vec::new());
+            match peers.ask(*slot, find).map_err(io::Error::other)? {
+                NameState::Found(found) => return Ok(Decision::Found(found)),
+                NameState::Unsure => answers.push((*slot, Answer::Busy)),
+                NameState::Reserved | NameState::Free => {}
             }
-            let mut answers = Vec::new();
             for (node, state) in peers.ask_others(find, LOOK_WITHIN) {
                 let answer = match state {
                     Ok(NameState::Found(found)) => return Ok(Decision::Found(found)),
+                    Ok(NameState::Unsure) => Answer::Busy,
                     Ok(NameState::Reserved) => Answer::Reserved,
                     Ok(NameState::Free) | Err(PeerError::NotUnderstood { .. }) => Answer::Free,
                     Err(_) => Answer::Silent,

@@ -7,7 +7,7 @@ use dunlin_proto::peer::Caller;
 use dunlin_sys::procfs::ProcDir;
 
 /// Who has asked for a move, or for its obstacles.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asker {
     /// The caller of `dunlin move` or `dunlin can-move`.
     User {
@@ -26,6 +26,11 @@ impl Asker {
     /// Whether the processes may leave others that share their memory, pipes or sockets.
     pub(crate) fn may_split(self) -> bool {
         matches!(self, Asker::User { .. })
+    }
+
+    /// Whether the processes may leave their semaphore sets and message queues. A drain hands those over afterwards.
+    pub(crate) fn may_leave_objects(self) -> bool {
+        self != Asker::Balancer
     }
 
     /// Whether the files of a node follow the processes. `lasts` tells that this node lives, and is not the source.

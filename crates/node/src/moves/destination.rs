@@ -17,6 +17,7 @@ mod waiting;
 
 use crate::basics::Basics;
 use crate::config::NodeConfig;
+use crate::custody::Custody;
 use crate::ends::Ends;
 use crate::failure::failure;
 use crate::home::Home;
@@ -63,6 +64,7 @@ pub struct Destination {
     nest: Nest,
     peers: Arc<Peers>,
     quotas: Arc<Quotas>,
+    custody: Arc<Custody>,
     exits: Arc<Exits>,
     hidden: Arc<Hidden>,
     residents: Arc<Residents>,
@@ -107,6 +109,7 @@ impl Destination {
             config: basics.config.clone(),
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
+            custody: basics.custody.clone(),
             quotas: basics.quotas.clone(),
             exits: basics.exits.clone(),
             hidden: basics.hidden.clone(),
@@ -203,6 +206,11 @@ impl Destination {
 
     /// Whether this node refuses all processes that want to come.
     pub fn is_closed(&self) -> bool {
+        self.stays_closed() || !self.custody.has_own()
+    }
+
+    /// Whether it would do so even with its IPC objects.
+    pub fn stays_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }
 }

@@ -7,11 +7,12 @@ use crate::ticker;
 use dunlin_nest::{Nest, Record, Shelf};
 use dunlin_process::relaying::QueueRef;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
+use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::MAX_TEXT_BYTES;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use rustix::event::epoll;
-use rustix::fs::{OFlags, fstat};
+use rustix::fs::{OFlags, Stat, fstat};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -54,7 +55,7 @@ pub(crate) struct ExportedQueues {
 type Census = Mutex<Option<(Instant, Answers<Vec<u64>>)>>;
 
 pub(crate) struct QueueExport {
-    queue: QueueRef,
+    pub queue: QueueRef,
     /// The calls of other nodes are made through it. It is open for reading and writing, and blocks.
     pub fd: OwnedFd,
     changed_ns: AtomicU64,
@@ -76,7 +77,9 @@ impl Export for QueueExport {
         let called_at = Instant::now();
         let mut census = lock(&self.census);
         census.take_if(|(asked_at, _)| *asked_at + USED_FOR < called_at);
-        let ask = || (Instant::now(), exports.ask(exports.peers.others(), &ListStandIns));
+        // A custodian has stand-ins of its own exports.
+        let nodes = || [exports.peers.others(), vec![exports.peers.own()]].concat();
+        let ask = || (Instant::now(), exports.ask(nodes(), &ListStandIns));
         let (_, stand_ins) = census.get_or_insert_with(ask);
         stand_ins.need(None, |ids| ids.contains(&self.queue.id))
     }
@@ -87,8 +90,15 @@ impl Export for QueueExport {
 }
 
 impl QueueExport {
+    /// Whether it is the queue with this status.
+    pub fn is(&self, other: &Stat) -> bool {
+        // Inode numbers wrap around, so a user could make a queue with the number of another user's.
+        let identify = |stat: &Stat| (stat.st_dev, stat.st_ino, stat.st_uid);
+        fstat(&self.fd).is_ok_and(|own| identify(&own) == identify(other))
+    }
+
     /// The table must be locked, so that a later time means a later level.
-    fn read(&self) -> Option<LevelReading> {
+    fn read(&self, exports: &Exports) -> Option<LevelReading> {
         let now = mqueue::attributes(self.fd.as_fd()).ok()?;
         let level = match now.messages {
             0 => FillLevel::Empty,
@@ -98,6 +108,13 @@ impl QueueExport {
         Some(LevelReading {
             level,
             at_ns: monotonic_ns(),
+            epoch: exports
+                .peers
+                .members
+                .table()
+                .register
+                .custodian(self.queue.origin)
+                .epoch,
         })
     }
 }
@@ -121,13 +138,11 @@ impl ExportedQueues {
         Ok(this)
     }
 
-    /// Exports a queue of this node, unless that was done before.
-    pub(super) fn add(&self, fd: BorrowedFd<'_>) -> io::Result<QueueRef> {
-        // Inode numbers wrap around, so a user could make a queue with the number of another user's.
-        let identify = |fd: BorrowedFd<'_>| fstat(fd).map(|stat| (stat.st_dev, stat.st_ino, stat.st_uid));
-        let identity @ (_, _, owner) = identify(fd)?;
-        let mut table = self.exports.lock();
-        let is_same = |export: &&QueueExport| identify(export.fd.as_fd()) == Ok(identity);
+    /// Exports a queue that `origin` has made, unless that was done before.
+    pub(crate) fn add(&self, origin: Slot, fd: BorrowedFd<'_>) -> io::Result<QueueRef> {
+        let stat = fstat(fd)?;
+        let (owner, mut table) = (stat.st_uid, self.exports.lock());
+        let is_same = |export: &&QueueExport| export.is(&stat);
         let known = table.all().find(is_same).map(|export| export.queue);
         if let Some(queue) = known {
             table.renew::<QueueExport>(queue.id, CLAIM_WITHIN);
@@ -139,7 +154,7 @@ impl ExportedQueues {
             LIMITED,
         )?;
         let queue = QueueRef {
-            origin: self.exports.peers.own(),
+            origin,
             id: dunlin_sys::random(),
             owner,
             message_bytes: mqueue::attributes(fd)?.message_bytes,
@@ -147,9 +162,31 @@ impl ExportedQueues {
         if queue.message_bytes > MAX_TEXT_BYTES as u64 {
             return Err(io::Error::other(format!("its mq_msgsize is above {MAX_TEXT_BYTES}")));
         }
-        let export = self.export(queue, reopen(&fd, OFlags::RDWR)?)?;
+        self.insert(&mut table, queue, reopen(&fd, OFlags::RDWR)?)
+            .map(|()| queue)
+    }
+
+    /// Continues the export of another node with a copy of its queue.
+    pub(crate) fn adopt(&self, queue: QueueRef, fd: OwnedFd) -> io::Result<()> {
+        self.insert(&mut self.exports.lock(), queue, fd)
+    }
+
+    pub(crate) fn of_maker(&self, maker: Slot) -> Vec<Arc<QueueExport>> {
+        let table = self.exports.lock();
+        let of_maker = table.all::<QueueExport>().filter(|it| it.queue.origin == maker);
+        of_maker.filter_map(|it| table.get(it.queue.id)).collect()
+    }
+
+    pub(crate) fn release_all(&self, maker: Slot) {
+        for export in self.of_maker(maker) {
+            self.exports.lock().release::<QueueExport>(export.queue.id);
+        }
+    }
+
+    fn insert(&self, table: &mut Table, queue: QueueRef, fd: OwnedFd) -> io::Result<()> {
+        let export = self.export(queue, fd)?;
         self.shelf.keep(queue.id, &KeptQueue { queue }, &[export.fd.as_fd()])?;
-        table.add(queue.id, &export, CLAIM_WITHIN).map(|()| queue)
+        table.add(queue.id, &export, CLAIM_WITHIN)
     }
 
     fn export(&self, queue: QueueRef, fd: OwnedFd) -> io::Result<Arc<QueueExport>> {
@@ -172,10 +209,10 @@ impl ExportedQueues {
     /// Reads the level for a node that has a stand-in.
     pub(crate) fn read(&self, id: u64) -> Option<LevelReading> {
         let mut table = self.exports.lock();
-        table.renew::<QueueExport>(id, USED_FOR)?.read()
+        table.renew::<QueueExport>(id, USED_FOR)?.read(&self.exports)
     }
 
-    pub(super) fn watch(&self, WatchQueues { mut ids, since_ns }: WatchQueues) -> QueueChanges {
+    pub(super) fn watch(&self, WatchQueues { mut ids, since_ns, .. }: WatchQueues) -> QueueChanges {
         let is_new = |export: &QueueExport| export.changed_ns.load(SeqCst) >= since_ns;
         let (mut table, _) = self
             .has_changed
@@ -185,7 +222,7 @@ impl ExportedQueues {
         let changed = table.all::<QueueExport>().filter(|export| is_new(export));
         QueueChanges {
             readings: changed
-                .filter_map(|export| Some((export.queue.id, export.read()?)))
+                .filter_map(|export| Some((export.queue.id, export.read(&self.exports)?)))
                 .collect(),
             lost: ids,
             until_ns: monotonic_ns(),

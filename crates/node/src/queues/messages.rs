@@ -1,8 +1,9 @@
 //! The requests between the origin of a queue and the nodes with stand-ins. Each may be repeated.
 //!
-//! Times are those of the origin's monotonic clock, which outlives its daemon.
+//! Times are those of the custodian's monotonic clock, which outlives its daemon.
 
 use crate::peers::request;
+use dunlin_proto::ids::Slot;
 use serde::{Deserialize, Serialize};
 
 /// What poll(2) tells about a queue.
@@ -21,12 +22,18 @@ pub enum FillLevel {
 pub struct LevelReading {
     pub(super) level: FillLevel,
     pub(super) at_ns: u64,
+    /// The custodian's epoch. Times of two epochs may be from two clocks.
+    #[serde(default)]
+    pub(super) epoch: u64,
 }
 
 /// Asks for the level of an export. The reply is `None` if there is no such export.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ReadQueue {
     pub(super) id: u64,
+    /// The maker. `None` from a node of protocol 7, which means the called node.
+    #[serde(default)]
+    pub(super) origin: Option<Slot>,
 }
 
 request!(ReadQueue, "queue read", Option<LevelReading>);
@@ -37,6 +44,9 @@ pub struct WatchQueues {
     /// The exports for which the caller has stand-ins.
     pub(super) ids: Vec<u64>,
     pub(super) since_ns: u64,
+    /// The maker. `None` from a node of protocol 7, which means the called node.
+    #[serde(default)]
+    pub(super) origin: Option<Slot>,
 }
 
 request!(WatchQueues, "queue watch", QueueChanges);
@@ -50,7 +60,7 @@ pub struct QueueChanges {
     pub(super) until_ns: u64,
 }
 
-/// Asks a node for which exports of the caller it has stand-ins.
+/// Asks a node for which exports it has stand-ins.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListStandIns;
 

@@ -101,7 +101,9 @@ impl StandIn {
     /// The caller may now wait for an edge (EPOLLET), so the stand-in passes through that level.
     pub(crate) fn show(&self, before: Option<FillLevel>, reading: LevelReading) {
         let mut newest = lock(&self.newest);
-        let reading = newest.filter(|known| known.at_ns > reading.at_ns).unwrap_or(reading);
+        let reading = newest
+            .filter(|known| (known.epoch, known.at_ns) > (reading.epoch, reading.at_ns))
+            .unwrap_or(reading);
         *newest = Some(reading);
         for level in before.into_iter().chain([reading.level]) {
             self.fill(match level {

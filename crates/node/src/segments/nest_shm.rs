@@ -6,6 +6,8 @@
 use dunlin_nest::{Nest, shm};
 use dunlin_process::files::{FileId, NestFiles, proc_fd};
 use dunlin_process::memory::shared::Memory;
+use dunlin_sys::ipc::{ObjectKind, listing::ListedObject};
+use dunlin_sys::namespace::in_ipc;
 use dunlin_sys::procfs::{ProcDir, status::Ids};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::sysv::{self, Attachment};
@@ -137,6 +139,18 @@ impl NestShm {
         };
         let is_regular = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_dev == self.device;
         is_regular.then_some((Memory::File(FileId(stat.st_dev, stat.st_ino)), name))
+    }
+
+    /// All memory with a name, except placeholders.
+    pub(super) fn all(&self) -> io::Result<Vec<(Memory, Name)>> {
+        let entries = Dir::read_from(&self.directory)?.map_while(Result::ok);
+        let entries = entries.filter(|entry| !self.is_placeholder(entry.file_name().to_bytes()));
+        let files = entries.filter_map(|entry| self.file(entry.file_name().to_bytes()));
+        let objects = in_ipc(self.ipc.as_fd(), || ListedObject::all(ObjectKind::Memory, None))?;
+        let objects = objects.iter().map(|object| Memory::SystemV(object.id));
+        Ok(files
+            .chain(objects.filter_map(|memory| Some((memory, self.name_of(memory)?))))
+            .collect())
     }
 
     /// The name that memory has now.

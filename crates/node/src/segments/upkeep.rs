@@ -1,7 +1,8 @@
 //! Takes the pages of a segment from nodes that do not use it any more, and ends it when at most one node uses it.
 //!
 //! The manager asks all nodes about each segment once a second. It ends a segment in three steps:
-//! 1. The last node that uses it, the *owner*, fetches all pages. Memory with a name and no user goes to the manager.
+//! 1. The last node that uses it, the *owner*, fetches all pages. Memory with a name and no user goes to the manager,
+//!    or to another member if the manager is drained.
 //! 2. The manager pauses, so that no page leaves the owner. The other nodes drop their replicas.
 //! 3. The memory becomes ordinary memory of the owner.
 
@@ -9,6 +10,7 @@ use super::records::Stage;
 use super::{ANSWER_WITHIN, Sharing, ask_all};
 use crate::peers::{Request, Services, request};
 use dunlin_cluster::segment::Manager;
+use dunlin_cluster::services::is_open;
 use dunlin_pager::segments::SegmentState;
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
@@ -275,7 +277,7 @@ impl Sharing {
             .map(|(node, _)| *node);
         let owner = users
             .next()
-            .or((!is_nameless && members.len() > 1).then_some(self.here));
+            .or((!is_nameless && members.len() > 1).then(|| self.heir_among(&members)));
         if let Some(owner) = owner {
             let others = members.iter().filter(|(node, _)| **node != owner);
             let unused: Vec<_> = others
@@ -303,6 +305,14 @@ impl Sharing {
             self.table.with(segment, |row| row.is_closing = false);
         }
         None
+    }
+
+    /// The member that gets memory with a name and no user.
+    fn heir_among(&self, members: &BTreeMap<Slot, SegmentUse>) -> Slot {
+        let table = self.peers.members.table();
+        let named = members.iter().filter(|(_, member)| member.has_name == Some(true));
+        let mut nodes = std::iter::once(self.here).chain(named.map(|(node, _)| *node));
+        nodes.find(|node| is_open(&table, *node)).unwrap_or(self.here)
     }
 
     /// Tries the last two steps of ending a segment. `others` are the members except the owner and this node.

@@ -114,7 +114,7 @@ impl Node {
         let admission = Admission::new(config.clone(), peers.clone(), beats, story.clone()).unwrap();
         let basics = Basics::new(config, nest.clone(), peers.clone(), story, exits.unwrap()).unwrap();
         let exports = Exports::new(nest.clone(), peers.clone());
-        let queues = Queues::start(nest.clone(), exports.clone()).unwrap();
+        let queues = Queues::start(&basics, exports.clone()).unwrap();
         let relays = Relays::restore(&basics, exports, queues).unwrap();
         let arrivals = Arrivals::new(&basics);
         let relatives = Relatives::new(&basics, arrivals.clone());

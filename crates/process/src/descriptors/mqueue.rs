@@ -33,7 +33,7 @@ impl Kind for OpenQueue {
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        if !look.around.may_split() {
+        if !look.around.may_leave_objects() {
             return look.refuse(
                 "it is a POSIX message queue, which stays on the node that made it",
                 "move the process by `dunlin move`",

@@ -24,6 +24,11 @@ impl Surroundings<'_> {
         self.nest.may_split()
     }
 
+    /// Whether the processes may leave their message queues.
+    pub(crate) fn may_leave_objects(&self) -> bool {
+        self.nest.may_leave_objects()
+    }
+
     /// Whether a process was forked since the plan, and stays.
     pub fn has_newcomers(&self) -> bool {
         !self.newcomers.borrow().is_empty()

@@ -1,5 +1,7 @@
 //! POSIX message queues, see mq_overview(7). Names have no leading slash, as in the system calls.
 
+pub mod saved;
+
 use super::operation::{MAX_TEXT_BYTES, Returned, returned};
 use crate::{Errno, check};
 pub use libc::{SYS_mq_getsetattr, SYS_mq_notify, SYS_mq_open, SYS_mq_timedreceive, SYS_mq_timedsend, SYS_mq_unlink};
@@ -70,9 +72,13 @@ pub fn make_private(name: &'static CStr, capacity: u64) -> io::Result<OwnedFd> {
 
 /// Gives the calling thread a real user that nobody has. mq_notify(3) reports the real user of a sender.
 pub fn become_anonymous() -> Result<(), Errno> {
+    set_real_user(u32::MAX - 1)
+}
+
+fn set_real_user(user: u32) -> Result<(), Errno> {
     const UNCHANGED: u32 = u32::MAX;
     // SAFETY: numbers only; as a raw call it changes the calling thread alone.
-    check(unsafe { libc::syscall(libc::SYS_setresuid, UNCHANGED - 1, UNCHANGED, UNCHANGED) }).map(drop)
+    check(unsafe { libc::syscall(libc::SYS_setresuid, user, UNCHANGED, UNCHANGED) }).map(drop)
 }
 
 fn open_with(name: &CStr, flags: OFlags, attributes: &Attributes) -> io::Result<OwnedFd> {
@@ -150,9 +156,23 @@ impl QueueOperation {
 
     /// The call that gives back the message that this one has received. It never blocks.
     pub fn reverse(&self, returned: &Returned) -> Option<QueueOperation> {
-        let (priority, text) = returned.output.split_first_chunk()?;
-        matches!(self, QueueOperation::Receive(_))
-            .then(|| QueueOperation::Send(text.to_vec(), u32::from_le_bytes(*priority), Blocking::Never))
+        Self::resend(&returned.output).filter(|_| matches!(self, QueueOperation::Receive(_)))
+    }
+
+    fn resend(received: &[u8]) -> Option<QueueOperation> {
+        let (priority, text) = received.split_first_chunk()?;
+        Some(QueueOperation::Send(
+            text.to_vec(),
+            u32::from_le_bytes(*priority),
+            Blocking::Never,
+        ))
+    }
+
+    /// Takes time off the call's timeout, if it has one.
+    pub fn shorten(&mut self, by: Duration) {
+        if let QueueOperation::Send(_, _, Blocking::For(left)) | QueueOperation::Receive(Blocking::For(left)) = self {
+            *left = left.saturating_sub(by.as_nanos() as u64);
+        }
     }
 }
 

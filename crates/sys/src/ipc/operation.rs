@@ -7,12 +7,13 @@ use super::undo::{self, SEMBUF_BYTES};
 use crate::{Errno, check};
 use libc::{SYS_msgrcv, SYS_msgsnd, SYS_semop, SYS_semtimedop, SYS_shmctl};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The longest message between nodes. The kernel's default limit is 8 KiB.
 pub const MAX_TEXT_BYTES: usize = 1 << 20;
 /// A message begins with its type.
-const TYPE_BYTES: usize = 8;
-const MSG_COPY: u64 = 0o40_000;
+pub(super) const TYPE_BYTES: usize = 8;
+pub(super) const MSG_COPY: u64 = 0o40_000;
 
 /// A call, with the memory that it reads.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -142,6 +143,16 @@ impl Operation {
         };
         self.input = vec![0; bytes];
         read(self.arguments[pointer], &mut self.input)
+    }
+
+    /// Takes time off the call's timeout, if it has a valid one.
+    pub fn shorten(&mut self, by: Duration) {
+        let Some(timeout) = &mut self.timeout else { return };
+        let both = u128::from_le_bytes(*timeout);
+        if let (seconds @ 0.., nanoseconds @ 0..1_000_000_000) = (both as i64, both >> 64) {
+            let left = Duration::new(seconds as u64, nanoseconds as u32).saturating_sub(by);
+            *timeout = (u128::from(left.subsec_nanos()) << 64 | u128::from(left.as_secs())).to_le_bytes();
+        }
     }
 
     /// The number of values that a SETALL needs, if it does not have them. Only the set's kernel knows the number.

@@ -1,4 +1,4 @@
-//! Finds out whether a task has semaphore adjustments (SEM_UNDO). See semop(2).
+//! Finds, reads and sets a task's semaphore adjustments (SEM_UNDO). See semop(2).
 //!
 //! The kernel shows an adjustment to nobody, but it fails with ERANGE if one leaves the range of 16 bits. A *probe* is
 //! a semop(2) that adds 32767 to an adjustment and then subtracts 65535. Only 0 survives that. The last entry of a
@@ -14,6 +14,14 @@ pub(super) const MAX_VALUES_BYTES: usize = 2 << 16;
 const STEP: i16 = 8192;
 /// Each semaphore takes 24 entries. The kernel's default limit for one call is 500.
 const SEMAPHORES_PER_PROBE: usize = 20;
+const NOWAIT: i16 = libc::IPC_NOWAIT as i16;
+/// The entries that always fail. No semaphore is zero and positive at the same time.
+const REVERT: [Entry; 2] = [[0, 0, NOWAIT], [0, -1, NOWAIT]];
+
+/// A `struct sembuf`.
+type Entry = [i16; 3];
+/// The number of a semaphore in its set, and its value.
+type Semaphore = (usize, i16);
 
 /// The argument of a semop(2) that changes nothing.
 pub struct Probe {
@@ -26,37 +34,18 @@ pub struct Probe {
 impl Probe {
     /// The probes for all semaphores of a set. None if the set is gone.
     pub fn all_of(id: i32) -> Vec<Probe> {
-        let values = all_values(id, None).unwrap_or_default();
-        let values = values
-            .chunks_exact(2)
-            .map(|value| i16::from_le_bytes([value[0], value[1]]));
-        let values: Vec<(usize, i16)> = values.enumerate().collect();
-        values
-            .chunks(SEMAPHORES_PER_PROBE)
+        let all = semaphores(id).unwrap_or_default();
+        all.chunks(SEMAPHORES_PER_PROBE)
             .map(|some| Probe::of(id, some))
             .collect()
     }
 
-    fn of(id: i32, values: &[(usize, i16)]) -> Probe {
-        const NOWAIT: i16 = libc::IPC_NOWAIT as i16;
-        const UNDO: i16 = libc::SEM_UNDO as i16;
-        let mut entries = Vec::new();
-        for &(number, value) in values {
-            let shifts = [STEP; 3].into_iter().chain([STEP - 1, 1 - STEP]).chain([-STEP; 7]);
-            for shift in shifts {
-                let mut pair = [[number as i16, -shift, NOWAIT | UNDO], [number as i16, shift, NOWAIT]];
-                // The value must stay in its range, too. So a high value goes down first, and a low one up.
-                if (shift > 0) != (value > 5 * (STEP / 2)) {
-                    pair.reverse();
-                }
-                entries.extend(pair);
-            }
-        }
-        // No semaphore is zero and positive at the same time.
-        entries.extend([[0, 0, NOWAIT], [0, -1, NOWAIT]]);
+    fn of(id: i32, some: &[Semaphore]) -> Probe {
+        let up_and_down = |one: &Semaphore| [32767, -65535].map(|by| shift(*one, by)).concat();
+        let entries = some.iter().flat_map(up_and_down).chain(REVERT);
         Probe {
             id,
-            entries: entries.into_iter().flatten().flat_map(i16::to_le_bytes).collect(),
+            entries: entries.flatten().flat_map(i16::to_le_bytes).collect(),
         }
     }
 
@@ -76,6 +65,70 @@ impl Probe {
         let result = check(unsafe { libc::syscall(libc::SYS_semop, self.id, self.entries.as_ptr(), self.count()) });
         Probe::has_found(result.unwrap_or_else(|Errno(errno)| -i64::from(errno)))
     }
+}
+
+/// The entries that add to an adjustment, and leave the value as it is.
+fn shift((number, value): Semaphore, mut by: i32) -> Vec<Entry> {
+    const UNDO: i16 = libc::SEM_UNDO as i16;
+    let mut entries = Vec::new();
+    while by != 0 {
+        let step = by.clamp((-STEP).into(), STEP.into()) as i16;
+        let mut pair = [[number as i16, -step, NOWAIT | UNDO], [number as i16, step, NOWAIT]];
+        // The value must stay in its range, too. So a high value goes down first, and a low one up.
+        if (step > 0) != (value > 5 * (STEP / 2)) {
+            pair.reverse();
+        }
+        entries.extend(pair);
+        by -= i32::from(step);
+    }
+    entries
+}
+
+fn semaphores(id: i32) -> Result<Vec<Semaphore>, Errno> {
+    let values = all_values(id, None)?;
+    let values = values.chunks_exact(2).map(|it| i16::from_le_bytes([it[0], it[1]]));
+    Ok(values.enumerate().collect())
+}
+
+fn operate(id: i32, entries: &[Entry]) -> Result<(), Errno> {
+    // SAFETY: the kernel reads as many entries as the slice has.
+    check(unsafe { libc::syscall(libc::SYS_semop, id, entries.as_ptr(), entries.len()) }).map(drop)
+}
+
+/// The calling thread's adjustments in a set that nobody changes, by the number of their semaphore. None is 0.
+pub fn adjustments(id: i32) -> Result<Vec<(u16, i16)>, Errno> {
+    let (all, mut found) = (semaphores(id)?, Vec::new());
+    let adjusted = all
+        .chunks(SEMAPHORES_PER_PROBE)
+        .filter(|some| Probe::of(id, some).finds_own());
+    for one in adjusted.flatten() {
+        // Finds the most that can be added, bit by bit.
+        let mut room = 0;
+        for bit in (0..16).rev() {
+            match operate(id, &[&shift(*one, room | 1 << bit)[..], &REVERT].concat()) {
+                Err(Errno(libc::EAGAIN)) => room |= 1 << bit,
+                Err(Errno(libc::ERANGE)) => {}
+                other => other?,
+            }
+        }
+        found.push((one.0 as u16, (i32::from(i16::MAX) - room) as i16));
+    }
+    found.retain(|(_, by)| *by != 0);
+    Ok(found)
+}
+
+/// Adds to the calling thread's [`adjustments`].
+pub fn adjust(id: i32, adjustments: &[(u16, i16)]) -> Result<(), Errno> {
+    let all = semaphores(id)?;
+    adjustments.iter().try_for_each(|&(number, by)| {
+        let one = all.get(usize::from(number)).ok_or(Errno(libc::EFBIG))?;
+        operate(id, &shift(*one, by.into()))
+    })
+}
+
+/// Sets `sem_otime`, and changes nothing else.
+pub(super) fn touch(id: i32) -> Result<(), Errno> {
+    operate(id, &[[0, 0, NOWAIT]]).or_else(|_| operate(id, &[[0, -1, NOWAIT], [0, 1, NOWAIT]]))
 }
 
 /// Gives the calling thread an empty list of adjustments. Threads that it starts share the list. The kernel applies the
@@ -138,7 +191,11 @@ mod tests {
             all_values(id, Some(&values)).unwrap();
             change(number, by);
             assert!(is_found());
+            assert_eq!(adjustments(id), Ok(vec![(number, -by)]));
             change(number, -by);
+            adjust(id, &[(number, i16::MIN)]).unwrap();
+            assert_eq!(adjustments(id), Ok(vec![(number, i16::MIN)]));
+            adjust(id, &[(number, i16::MAX), (number, 1)]).unwrap();
             assert!(!is_found());
             assert_eq!(all_values(id, None), Ok(values));
         }

@@ -8,6 +8,7 @@ use crate::peers::PeerError;
 use dunlin_nest::Response;
 use dunlin_nest::deputy::messages::{CallProgress, CallerState, RemoteCall, RemoteOperation, Ticket};
 use dunlin_proto::ids::Slot;
+use dunlin_proto::register::Custodian;
 use dunlin_sys::ipc::listing::set_attachments;
 use dunlin_sys::ipc::operation::Returned;
 use dunlin_sys::mutex::lock;
@@ -29,6 +30,10 @@ pub struct Errand {
     pub nodes: Vec<Slot>,
     /// The error if none has it.
     if_absent: Errno,
+    /// The epoch of the object's custodian when the call was last sent.
+    epoch: Option<u64>,
+    /// The call's timeout counts from then.
+    timed_from: Instant,
 }
 
 impl Drop for Errand {
@@ -45,6 +50,7 @@ impl Errand {
         operation: RemoteOperation,
         nodes: Vec<Slot>,
     ) -> io::Result<Errand> {
+        let maker = nodes.last().copied().filter(|_| !operation.is_on_memory());
         let remote = RemoteCall {
             ticket: Ticket {
                 tid: call.tid(),
@@ -58,11 +64,13 @@ impl Errand {
         lock(&forwarder.open).insert(remote.ticket, false);
         Ok(Errand {
             forwarder,
-            request: MakeCall { call: remote },
+            request: MakeCall { call: remote, maker },
             queue: None,
             uid: sender.who.uid,
             nodes,
             if_absent: Errno::INVAL,
+            epoch: None,
+            timed_from: Instant::now(),
         })
     }
 
@@ -87,10 +95,29 @@ impl Errand {
         }
     }
 
+    fn custodian(&self) -> Option<Custodian> {
+        Some(self.forwarder.search.custody.custodian(self.request.maker?))
+    }
+
+    /// Whether a handover may have ended the call without a result.
+    pub fn is_outdated(&self) -> bool {
+        self.custodian().map(|it| it.epoch) != self.epoch
+    }
+
+    /// The node to ask next.
+    fn route(&mut self) -> Option<Slot> {
+        if let Some(custodian) = self.custodian().filter(|it| Some(it.epoch) != self.epoch) {
+            (self.nodes, self.epoch) = (vec![custodian.node], Some(custodian.epoch));
+            let before = std::mem::replace(&mut self.timed_from, Instant::now());
+            self.request.call.operation.shorten(self.timed_from - before);
+        }
+        self.nodes.last().copied()
+    }
+
     /// Asks for the result. Then the call is answered or parked.
     pub fn send(mut self, call: Call) {
         let mut has_values = false;
-        while let Some(&node) = self.nodes.last() {
+        while let Some(node) = self.route() {
             self.request.call.caller = state_of(&call);
             let progress = self.forwarder.peers.ask(node, &self.request);
             if self.request.call.caller == CallerState::Killed {
@@ -98,9 +125,8 @@ impl Errand {
                 return;
             }
             let RemoteCall { pid, operation, .. } = &self.request.call;
-            // Calls on shared memory try all nodes.
-            if progress.is_ok() && operation.system_v().is_some_and(|operation| !operation.is_on_memory()) {
-                self.forwarder.note_use(*pid, node);
+            if let (Ok(_), Some(_), Some(maker)) = (&progress, operation.system_v(), self.request.maker) {
+                self.forwarder.note_use(*pid, maker);
             }
             if let (Some(queue), Ok((CallProgress::Done(result), Some(reading)))) = (&self.queue, &progress) {
                 queue.show(&call, result, *reading);

@@ -28,7 +28,7 @@ impl Destination {
         };
         let files = self.files.in_root(Some(&root));
         let mut obstacles = Vec::new();
-        if self.is_closed() && self.admissions.load(Ordering::Relaxed) == 0 {
+        if self.stays_closed() && self.admissions.load(Ordering::Relaxed) == 0 || !self.custody.has_own() {
             obstacles.push(obstacle(
                 first.image.lineage.pid,
                 "node",

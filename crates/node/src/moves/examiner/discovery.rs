@@ -28,15 +28,15 @@ use dunlin_sys::procfs::ProcDir;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Why processes are looked at. With `may_split`, they may leave others that share their memory, pipes or sockets.
+/// Why processes are looked at, and for whom.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// To find the obstacles of a move.
-    Examine { may_split: bool },
+    Examine(Asker),
     /// To move them.
-    Move { may_split: bool },
+    Move(Asker),
     /// To move them, with a part of the memory ahead of the freeze. Their writes will be tracked.
-    MoveAhead { may_split: bool },
+    MoveAhead(Asker),
 }
 
 /// The nonce that stands for an examination, in place of a real move.
@@ -189,24 +189,24 @@ impl Examiner {
             }
         }
         let mut planned = BTreeSet::new();
-        if let Purpose::Examine { may_split } = purpose {
+        if let Purpose::Examine(asker) = purpose {
             let candidates = self.segments.candidates(party, false).into_iter();
             planned.extend(
                 candidates
-                    .filter(|one| may_split || one.staying.is_empty())
+                    .filter(|one| asker.may_split() || one.staying.is_empty())
                     .map(|one| one.memory),
             );
         }
         let moving = party.iter().map(|(_, host)| *host).collect();
         let files = self.files.in_root(file_root);
-        let (Purpose::Examine { may_split } | Purpose::Move { may_split } | Purpose::MoveAhead { may_split }) = purpose;
+        let (Purpose::Examine(asker) | Purpose::Move(asker) | Purpose::MoveAhead(asker)) = purpose;
         let view = View {
             nest: self.nest.clone(),
             segments: self.segments.clone(),
             planned,
             open_files: self.open_files.clone(),
             relays: self.relays.clone(),
-            may_split,
+            asker,
             outsiders: Default::default(),
         };
         let inside = self.edge.inside();

@@ -99,9 +99,9 @@ impl Examiner {
         asker: Asker,
         notes: &mut Notes,
     ) -> Result<(), MoveOutcome> {
-        let (root, may_split) = (self.files.root_of(party, asker), asker.may_split());
+        let root = self.files.root_of(party, asker);
         let known = (&mut Met::default(), root.as_ref());
-        let mut sources = self.prepare_sources(party, 0, known, Purpose::Examine { may_split })?;
+        let mut sources = self.prepare_sources(party, 0, known, Purpose::Examine(asker))?;
         let plans = sources.iter().map(|source| &source.plan);
         for description in plans.flat_map(|plan| &plan.image.files.descriptions) {
             if let DescriptionKind::Relayed(relayed) = &description.kind {

@@ -5,6 +5,7 @@
 //! the real user and group of the thread in question, has no capabilities, and is dumpable. It ends with its [`View`],
 //! or with the daemon.
 
+use crate::moves::asker::Asker;
 use crate::relays::Relays;
 use crate::segments::Sharing;
 use dunlin_nest::Nest;
@@ -32,8 +33,7 @@ pub struct View {
     pub(super) planned: BTreeSet<Memory>,
     pub(super) open_files: Arc<OpenFiles>,
     pub(super) relays: Arc<Relays>,
-    /// Without this, the use of System V semaphores and queues is an obstacle.
-    pub(super) may_split: bool,
+    pub(super) asker: Asker,
     /// They are made when they are needed.
     pub(super) outsiders: RefCell<BTreeMap<(u32, u32), Outsider>>,
 }
@@ -52,7 +52,11 @@ impl Namespace for View {
     }
 
     fn may_split(&self) -> bool {
-        self.may_split
+        self.asker.may_split()
+    }
+
+    fn may_leave_objects(&self) -> bool {
+        self.asker.may_leave_objects()
     }
 
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid> {
@@ -65,7 +69,7 @@ impl Namespace for View {
     }
 
     fn shared_objects(&self, pid: Pid) -> io::Result<Option<String>> {
-        match self.may_split {
+        match self.may_leave_objects() {
             true => Ok(None),
             false => self.nest.shared_objects(pid),
         }

@@ -73,13 +73,12 @@ impl FrozenMove {
             source.open_infos(&mut budget);
         }
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
-        let may_split = self.prepared.party.asker.may_split();
         let file_root = self.prepared.party.file_root.clone();
         let around = mover.examiner.surroundings(
             &identify,
             &self.prepared.party.members,
             file_root.as_deref(),
-            Purpose::Move { may_split },
+            Purpose::Move(self.prepared.party.asker),
         );
         around.look();
         Source::await_readers(&self.prepared.party.running);

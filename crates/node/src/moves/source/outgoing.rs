@@ -135,8 +135,8 @@ impl<'a> Outgoing<'a> {
             .examiner
             .share_memory(&party.members, self.context.request.tree, may_split)?;
         party.look(match is_ahead {
-            true => Purpose::MoveAhead { may_split },
-            false => Purpose::Move { may_split },
+            true => Purpose::MoveAhead(party.asker),
+            false => Purpose::Move(party.asker),
         })?;
         if is_ahead && self.context.request.is_auto && party.examined().any(|source| source.reads_directly()) {
             self.context.request.mode = MoveMode::Demand;

@@ -105,13 +105,13 @@ impl Party {
             }
             self.asker.permit(&more).map_err(MoveOutcome::Refused)?;
             lock(&self.mover.busy).extend(more.iter().map(|(pid, _)| (*pid, self.by)));
-            let (known, may_split) = (self.members.len(), self.asker.may_split());
+            let known = self.members.len();
             self.members.extend(more);
             self.running = self.mover.examiner.prepare_sources(
                 &mut self.members,
                 known,
                 (&mut self.met, self.file_root.as_deref()),
-                Purpose::Move { may_split },
+                Purpose::Move(self.asker),
             )?;
         }
         Err(self.not_stopped(CaptureError::Forked))
