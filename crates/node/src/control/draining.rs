@@ -131,7 +131,7 @@ fn take_back(node: &Node) -> Result<(), Failure> {
         failure(
             FailureKind::Other,
             message,
-            Some("its daemon keeps trying; `dunlin nodes` shows when it is open"),
+            Some("its daemon keeps trying; start the node that has them, or give them up by `dunlin cluster remove`"),
         )
     })
 }

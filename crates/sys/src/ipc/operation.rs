@@ -256,3 +256,24 @@ pub(super) fn returned(result: Result<(i64, Vec<u8>), Errno>) -> Returned {
     let (value, output) = result.unwrap_or_else(|Errno(errno)| (-i64::from(errno), Vec::new()));
     Returned { value, output }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_valid_timeout_is_shortened() {
+        let bytes = |timespec: [i64; 2]| timespec.map(i64::to_le_bytes).concat().try_into().ok();
+        for (before, after) in [
+            ([3, 7], [1, 500_000_007]),
+            ([1, 0], [0, 0]),
+            ([-1, 0], [-1, 0]),
+            ([9, -1], [9, -1]),
+        ] {
+            let mut operation = Operation::new(SYS_semtimedop, [0; 6]).unwrap();
+            operation.timeout = bytes(before);
+            operation.shorten(Duration::from_millis(1500));
+            assert_eq!(operation.timeout, bytes(after));
+        }
+    }
+}
