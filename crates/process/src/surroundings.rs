@@ -369,6 +369,12 @@ fn since_boot() -> Duration {
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
+/// Whether a process was forked less than [`CLOSES_WITHIN`] ago.
+pub fn is_young(host: i32) -> bool {
+    let stat = ProcDir::process(host).stat();
+    stat.is_ok_and(|stat| Duration::from_millis(TICK_MS * stat.start_time) + CLOSES_WITHIN > since_boot())
+}
+
 /// The PID in the nest; 0 if the process has ended.
 pub(crate) fn nest_pid(host: i32) -> Pid {
     let status = ProcDir::process(host).status();

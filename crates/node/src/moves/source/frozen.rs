@@ -72,6 +72,7 @@ impl FrozenMove {
         for source in &mut self.prepared.party.running {
             source.open_infos(&mut budget);
         }
+        self.prepared.party.await_children();
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
         let file_root = self.prepared.party.file_root.clone();
         let around = mover.examiner.surroundings(

@@ -16,22 +16,27 @@ use crate::moves::source::Mover;
 use crate::processes::fence;
 use crate::roots::Root;
 use crate::surrogates::job_control::LastApplied;
-use dunlin_nest::tasks::has_ended;
+use crate::ticker;
+use dunlin_nest::tasks::{children_of, has_ended};
 use dunlin_process::capture::Source;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_process::surroundings::is_young;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// How often to look for new children while a tree is stopped. A tree that still has new ones is a fork bomb.
 const MAX_ROUNDS: usize = 64;
+/// How long to wait for a moment without young children, and how often to look.
+const CHILDREN_WITHIN: Duration = Duration::from_millis(150);
+const LOOK_EVERY: Duration = Duration::from_millis(1);
 
 /// The processes of one move.
 pub(crate) struct Party {
@@ -44,6 +49,8 @@ pub(crate) struct Party {
     pub(crate) is_stopped_first: bool,
     /// Whether they leave no keepers. Only a move in `precopy` mode may set this.
     pub(crate) is_keeperless: bool,
+    /// Whether the look and the freeze each wait for a moment without young children.
+    pub(crate) avoids_children: bool,
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
     pub(crate) met: Met,
@@ -67,6 +74,7 @@ impl Party {
             asker,
             is_stopped_first: false,
             is_keeperless: false,
+            avoids_children: false,
             members,
             met: Met::default(),
             running: Vec::new(),
@@ -78,6 +86,7 @@ impl Party {
     /// Examines all members while they run.
     pub(crate) fn look(&mut self, purpose: Purpose) -> Result<(), MoveOutcome> {
         self.fence_relatives()?;
+        self.await_children();
         self.running = self.mover.examiner.prepare_sources(
             &mut self.members,
             0,
@@ -85,6 +94,15 @@ impl Party {
             purpose,
         )?;
         Ok(())
+    }
+
+    /// A young child that shares a pipe is an obstacle. A process that keeps forking is seldom found without one by chance.
+    pub(crate) fn await_children(&self) {
+        if self.avoids_children {
+            let children = || self.members.iter().flat_map(|(_, host)| children_of(*host));
+            let is_clear = || children().all(|(_, host)| !is_young(host) || has_ended(host));
+            ticker::wait_until(CHILDREN_WITHIN, LOOK_EVERY, is_clear);
+        }
     }
 
     fn fence_relatives(&self) -> Result<(), MoveOutcome> {
