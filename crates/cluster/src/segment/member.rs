@@ -225,10 +225,14 @@ impl Member {
         match self.held(page).access {
             Some(Access::Write) => self.actions.push_back(MemberAction::AllowWrites(page)),
             Some(has) if has >= access => self.actions.push_back(MemberAction::Wake(page)),
-            _ if self.is_wanted(page, access) => {}
             _ => {
-                let (access, pages) = self.demand.fault(now, page, access);
-                for page in page..self.pages.min(page + pages) {
+                let (access, pages) = if self.is_wanted(page, access) {
+                    (access, self.demand.wait(now, page, access))
+                } else {
+                    let (access, pages) = self.demand.fault(now, page, access);
+                    (access, page..page + pages)
+                };
+                for page in pages.start..self.pages.min(pages.end) {
                     self.fetch(now, page, access);
                 }
             }

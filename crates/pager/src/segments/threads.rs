@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// How often to look for processes that have ended.
 const LIFE_CHECK: Duration = Duration::from_secs(1);
+/// The answers to so many messages are sent together. Their receiver works on them while the next ones are made.
+const ANSWERED_AT_ONCE: usize = 12;
 
 impl Segments {
     /// Serves a connection that another node has opened. Returns when it has ended.
@@ -41,7 +43,7 @@ impl Segments {
 }
 
 impl State {
-    fn deliver(&mut self, now: Now, messages: Vec<(Slot, SegmentMsg)>) {
+    fn deliver(&mut self, now: Now, messages: impl IntoIterator<Item = (Slot, SegmentMsg)>) {
         for (from, message) in messages {
             let id = message.segment;
             match self.segments.get_mut(&id) {
@@ -78,6 +80,11 @@ pub(super) fn run(segments: &Weak<Segments>) {
                 true => confirmations.push((from, message)),
                 false => urgent.push((from, message)),
             });
+        let mut urgent = urgent.into_iter();
+        while urgent.len() > ANSWERED_AT_ONCE {
+            state.deliver(now, urgent.by_ref().take(ANSWERED_AT_ONCE));
+            segments.finish(&mut state);
+        }
         state.deliver(now, urgent);
         state.answer_faults_and_timeouts(now, &ready);
         segments.finish(&mut state);
