@@ -135,25 +135,36 @@ def client(lab, quick):
             goal = dict(against="goal, ms; ratio of the worst", reference=goal_ms, ratio=max(slowest) / goal_ms, at_most=1, goal="≤ 1")
             yield row("client", f"slowest answer, 1 Gbit/s, {mode}", "ms", slowest, note=note, freeze_ms=freezes, late=late, modes=chosen,
                       **(goal if mode == "auto" else {}))
+            if mode == "auto":
+                yield row("client", "slowest answer beyond the freeze", "ms", [one - frozen for one, frozen in zip(slowest, freezes)],
+                          against="goal, ms", reference=3, at_most=1, goal="≤ 1")
+                yield row("client", "the whole move", "ms", [r["drained_ms"] for r in reports], against="the link, ms",
+                          reference=(512 << 20) / 125_000, at_most=1.15, goal="≤ 1.15")
 
 
 # --- fault and drain: the pages behind the program ------------------------------------------------------------------
+
+
+def faults_of_a_move(lab):
+    """The faults that a program with 512 MiB sees during its drain, in us, and the report."""
+    workload = lab.run("faultmeter", 512, "LOG", 120)
+    try:
+        report = lab.move(workload, "n2")
+        resumed = report["asked_unix_ms"] + report["resumed_ms"]
+        until = report["asked_unix_ms"] + report["drained_ms"]
+        # A touch that began before the resume holds the freeze, not a fault.
+        seen = [(float(us), float(at)) for us, at in workload.lines("touch")]
+        took = [us for us, at in seen if resumed < at - us / 1e3 and at <= until]
+    finally:
+        workload.stop()
+    return took, report
 
 
 def fault(lab, quick):
     blocked, spinning = floor(lab, False), floor(lab, True)
     p50s, p99s, reported, counted = [], [], [], 0
     for _ in range(2 if quick else 5):
-        workload = lab.run("faultmeter", 512, "LOG", 120)
-        try:
-            report = lab.move(workload, "n2")
-            resumed = report["asked_unix_ms"] + report["resumed_ms"]
-            until = report["asked_unix_ms"] + report["drained_ms"]
-            # A touch that began before the resume holds the freeze, not a fault.
-            seen = [(float(us), float(at)) for us, at in workload.lines("touch")]
-            took = [us for us, at in seen if resumed < at - us / 1e3 and at <= until]
-        finally:
-            workload.stop()
+        took, report = faults_of_a_move(lab)
         counted += len(took)
         reported.append(report["fault_us"])
         if len(took) >= 20:

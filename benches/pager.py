@@ -1,0 +1,151 @@
+#!/usr/bin/env python3
+"""What pages cost on a link of 1 Gbit/s, and what grows with a tree or a cluster.
+
+    queue    a demand fault during the drain, against a bare fault on the idle link; the drain's time against the link's
+    text     the bytes that a move of redis with text sends, against `lz4 -1` of its memory
+    forks    the memory of a parent and four workers after a move, against that before
+    workers  the freeze of 50 processes that share 800 sockets, against that of one such process
+    nodes    the CPU of an idle node among 32, against one among 3
+
+Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 otherwise.
+"""
+
+import json
+import math
+import random
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parent))
+from drain import cpu_seconds
+from drive.bench import main
+from drive.floor import floor
+from drive.lab import Broken, Lab, Workload
+from drive.report import Row, freeze_row, row
+from move import faults_of_a_move
+
+SLOW = ["--rate", "1gbit"]
+LINK_BYTES_PER_MS = 125_000
+VALUE_BYTES = 16_000
+
+
+def goal(against: str, reference: float, most: float) -> dict[str, Any]:
+    """The arguments of `row` for an upper bound."""
+    return {"against": against, "reference": reference, "at_most": most, "goal": f"≤ {most:.3g}"}
+
+
+def queue(lab: Lab, quick: bool) -> Iterator[Row]:
+    """A program that touches random pages."""
+    with Lab(lab.dunlin, 2, SLOW) as slow:
+        idle_us = floor(slow, False)[0]
+        faults, reports = zip(*(faults_of_a_move(slow) for _ in range(2 if quick else 5)), strict=True)
+    yield row("queue", "demand fault p50, 1 Gbit/s", "us", map(median, faults), **goal("idle link, us", idle_us, 3))
+    drains = [report["drained_ms"] - report["resumed_ms"] for report in reports]
+    yield row("queue", "its drain", "ms", drains, against="the link, ms", reference=(512 << 20) / LINK_BYTES_PER_MS)
+
+
+def tasks(marker: str) -> Iterator[Path]:
+    """The /proc directories of the processes whose command line has this text."""
+    for directory in Path("/proc").glob("[0-9]*"):
+        try:
+            if marker.encode() in (directory / "cmdline").read_bytes():
+                yield directory
+        except OSError:
+            continue
+
+
+def lz4_bytes(process: Path, scratch: Path) -> int:
+    """What `lz4 -1` makes of the writable private memory of a process."""
+    ranges = re.findall(r"^(\w+)-(\w+) rw-p", (process / "maps").read_text(), re.MULTILINE)
+    with subprocess.Popen(["lz4", "-1qf", "-", scratch], stdin=subprocess.PIPE) as lz4, open(process / "mem", "rb", 0) as memory:
+        assert lz4.stdin
+        for start, end in ranges:
+            memory.seek(int(start, 16))
+            while left := int(end, 16) - memory.tell():
+                lz4.stdin.write(memory.read(min(left, 1 << 20)))
+    return scratch.stat().st_size
+
+
+def sent_bytes(lab: Lab) -> int:
+    """What the device of n1 has sent so far."""
+    device = json.loads(lab.inside("n1", "ip", "-json", "-stats", "link", "show", "eth0").communicate()[0])
+    return int(device[0]["stats64"]["tx"]["bytes"])
+
+
+def text(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The values are pieces of Python's library."""
+    sources = b"".join(path.read_bytes() for path in sorted(Path(random.__file__).parent.glob("*.py")))
+    mebibytes, chance = 256 if quick else 1024, random.Random(1)
+    with Lab(lab.dunlin, 2, SLOW) as slow:
+        server = ["redis-server", "--save", "", "--set-proc-title", "no", "--dir", str(slow.work)]
+        redis = Workload(None, int(slow.call("run", "-d", "--", *server, "--enable-debug-command", "yes")), lab=slow)
+        with open(slow.work / "commands", "wb") as commands:
+            for key in range((mebibytes << 20) // VALUE_BYTES):
+                at = chance.randrange(len(sources) - VALUE_BYTES)
+                commands.write(b"*3\r\n$3\r\nSET\r\n$8\r\n%08d\r\n$%d\r\n%s\r\n" % (key, VALUE_BYTES, sources[at : at + VALUE_BYTES]))
+        slow.call("run", "--", "sh", "-c", f"redis-cli --pipe <{slow.work}/commands")
+        digest, before = slow.call("run", "--", "redis-cli", "debug", "digest"), sent_bytes(slow)
+        report = slow.move(redis, "n2")
+        sent = sent_bytes(slow) - before
+        if slow.call("run", "--", "redis-cli", "debug", "digest", node="n2") != digest:
+            raise Broken("redis has other data after its move")
+        peer = lz4_bytes(next(tasks(f"--dir\0{slow.work}")), slow.work / "memory.lz4")
+    yield row("text", f"sent for redis, {mebibytes} MiB", "MiB", [sent / 2**20], **goal("lz4 -1, MiB", peer / 2**20, 1.2))
+    plain_ms = (report["pages_faulted"] + report["pages_pushed"]) * 4096 / LINK_BYTES_PER_MS
+    yield row("text", "its move", "ms", [report["drained_ms"]], against="the link, uncompressed, ms", reference=plain_ms)
+
+
+def move_tree(lab: Lab, tree: Workload, to: str) -> dict[str, Any]:
+    """The report about the tree's root."""
+    reports = json.loads(lab.call("move", str(tree.pid), to, "--tree", "--mode", "demand", "--wait", "drained", "--json"))
+    return dict(reports[0] if isinstance(reports, list) else reports)
+
+
+def forks(lab: Lab, quick: bool) -> Iterator[Row]:
+    """A page that n processes share counts 1/n for each."""
+
+    def mebibytes() -> float:
+        rollups = "".join((task / "smaps_rollup").read_text() for task in tasks(str(tree.log)))
+        return sum(map(int, re.findall(r"Pss_Anon: +(\d+)", rollups))) / 1024
+
+    tree = lab.run("workers.py", "LOG", 5, 0, 64)
+    before = mebibytes()
+    move_tree(lab, tree, "n2")
+    time.sleep(1)  # The keepers end.
+    yield row("forks", "memory of a moved tree", "MiB", [mebibytes()], **goal("before, MiB", before, 1.15))
+
+
+def workers(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The same tree without sockets shows what the processes alone cost."""
+
+    def moves(processes: int, sockets: int) -> list[dict[str, Any]]:
+        with Lab(lab.dunlin, 2) as own:
+            tree = own.run("workers.py", "LOG", processes, sockets, 0)
+            return [move_tree(own, tree, to) for to in ["n2", "n1"] * (1 if quick else 3)]
+
+    one, many = (freeze_row("workers", name, [moves(*shape)], None) for name, shape in [("one process, 800 sockets", (1, 800)), ("50 without sockets", (50, 0))])
+    yield from (one, many)
+    reports = moves(50, 800)
+    freezes, steps = [report["freeze_ms"] for report in reports], freeze_row("", "", [reports], None).note
+    yield row("workers", "50 that share 800 sockets", "ms", freezes, note=steps, **goal("one process, ms", one.value, 3))
+
+
+def nodes(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The goal is the ratio of the logarithms."""
+    seconds = 5 if quick else 20
+    with Lab(lab.dunlin, 32) as large:
+        time.sleep(10)
+        before = [cpu_seconds(one) for one in (large, lab)]
+        time.sleep(seconds)
+        many, few = ((cpu_seconds(one) - then) * 100 / seconds / one.nodes for one, then in zip((large, lab), before, strict=True))
+    yield row("nodes", "an idle node among 32", "% CPU", [many], **goal("among 3, %", few, math.log(32, 3)))
+
+
+if __name__ == "__main__":
+    main("pager", __doc__, (queue, text, forks, workers, nodes))
