@@ -121,6 +121,7 @@ fn page_protocol_examples() -> Vec<Vec<u8>> {
         image: IMAGE,
         client: pages::ClientId(1),
         lane: pages::Lane::Bulk,
+        takes_lz4: true,
     };
     let (tag, start) = (1, 4096);
     let requests = [
@@ -134,7 +135,13 @@ fn page_protocol_examples() -> Vec<Vec<u8>> {
         ranges: 2,
         last: true,
     };
-    let replies = [pages::ReplyHeader::Pages { tag, start, present: 5 }, scan];
+    let compressed = pages::ReplyHeader::Compressed {
+        tag,
+        start,
+        present: 5,
+        bytes: 99,
+    };
+    let replies = [compressed, compressed.plain(), scan];
     let mut examples = vec![
         numbered(0, &hello.encode()),
         numbered(1, &pages::Welcome::UnknownImage.encode()),

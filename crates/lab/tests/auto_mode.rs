@@ -104,3 +104,35 @@ fn a_tree_whose_memory_cannot_be_sent_ahead_moves_on_demand() {
     assert_eq!(report.mode_reason.unwrap(), "its memory could not be sent ahead");
     is_intact(&lab, parent);
 }
+
+#[test]
+fn text_crosses_a_slow_link_compressed_and_intact() {
+    let options = Options {
+        nodes: 2,
+        rate_bits: Some(30_000_000),
+        ..Options::default()
+    };
+    let lab = Lab::up("slow-text", &options);
+    let text = "data = b''.join(b'line %9d of some text .....\\n' % n * 16 for n in range(1 << 16))";
+    let run = program(
+        &lab,
+        &format!("{text}; known = zlib.crc32(data); ready()\nwhile True: signal.pause()"),
+    );
+    said(
+        &lab,
+        &[
+            "move",
+            &run.pid.to_string(),
+            "n2",
+            "--mode",
+            "demand",
+            "--wait",
+            "drained",
+        ],
+    );
+    let device = lab.node("n1").exec(&["ip", "-json", "-stats", "link", "show", "eth0"]);
+    let device: serde_json::Value = serde_json::from_slice(&device.stdout).unwrap();
+    let sent = device[0]["stats64"]["tx"]["bytes"].as_u64().unwrap();
+    assert!(sent < 24 << 20, "{sent} bytes for more than 34 MiB");
+    is_intact(&lab, run);
+}

@@ -12,6 +12,7 @@
 //! This crate does not know moves, process tables or how a connection is made: its user passes in a function that connects.
 
 mod bell;
+mod compression;
 pub mod journal;
 mod lane;
 mod latency;

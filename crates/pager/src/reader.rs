@@ -6,6 +6,7 @@
 //! with its [`Reader`].
 
 use crate::bell::Bell;
+use crate::compression::decompress;
 use crate::pool::Pool;
 use dunlin_proto::pages::{REPLY_BYTES, ReplyHeader};
 use dunlin_transport::Channel;
@@ -41,8 +42,9 @@ impl Reader {
         }
         let (from, counter) = (stream.clone(), ready.clone());
         let work = move || {
+            let mut block = Vec::new();
             while let Ok(buffer) = empty.recv() {
-                let whole = read_one(&from, buffer);
+                let whole = read_one(&from, buffer, &mut block);
                 let failed = whole.is_err();
                 counter.fetch_add(1, Ordering::Release);
                 if send.send(whole).is_err() {
@@ -90,11 +92,21 @@ impl Drop for Reader {
     }
 }
 
-fn read_one(stream: &Channel, mut buffer: Vec<u8>) -> io::Result<RawReply> {
+/// A compressed reply is read into `block`, and returned as a plain one.
+fn read_one(stream: &Channel, mut buffer: Vec<u8>, block: &mut Vec<u8>) -> io::Result<RawReply> {
     let mut header = [0; REPLY_BYTES];
     stream.fill(&mut header)?;
-    let bytes = ReplyHeader::decode(&header)?.payload_bytes();
-    let payload = buffer.get_mut(..bytes).ok_or(io::ErrorKind::InvalidData)?;
-    stream.fill(payload)?;
-    Ok((header, buffer))
+    let sent = ReplyHeader::decode(&header)?;
+    let plain = sent.plain();
+    let payload = buffer
+        .get_mut(..plain.payload_bytes())
+        .ok_or(io::ErrorKind::InvalidData)?;
+    if sent == plain {
+        stream.fill(payload)?;
+    } else {
+        block.resize(sent.payload_bytes(), 0);
+        stream.fill(block)?;
+        decompress(block, payload)?;
+    }
+    Ok((plain.encode(), buffer))
 }

@@ -9,8 +9,10 @@
 //! forgotten all claims. Such images are [in doubt](ImageStore::doubtful), and the daemon asks the other nodes.
 
 mod image;
+mod replies;
 mod session;
 mod shared;
+mod uplink;
 
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
@@ -98,6 +100,8 @@ pub struct ImageStore {
     images: Arc<Mutex<BTreeMap<ImageId, Held>>>,
     /// Images of an earlier daemon that are still to be registered. Their clients must not take them for released.
     coming: Arc<Mutex<BTreeSet<ImageId>>>,
+    /// How many bytes were sent for faults. The bulk of all images gives way to them.
+    urgent_bytes: Arc<AtomicU64>,
 }
 
 struct Held {

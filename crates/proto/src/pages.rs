@@ -71,6 +71,8 @@ pub struct Hello {
     pub client: ClientId,
     /// The purpose of this connection.
     pub lane: Lane,
+    /// Whether replies may be [compressed](ReplyHeader::Compressed). Release 0.1.0 neither sets nor reads it.
+    pub takes_lz4: bool,
 }
 
 impl Hello {
@@ -83,6 +85,7 @@ impl Hello {
             Lane::Faults => 0,
             Lane::Bulk => 1,
         };
+        bytes[7] = self.takes_lz4.into();
         bytes[8..10].copy_from_slice(&self.image.holder.0.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.image.nonce.to_le_bytes());
         bytes[24..].copy_from_slice(&self.client.0.to_le_bytes());
@@ -110,6 +113,7 @@ impl Hello {
             image,
             client: ClientId(u64_at(bytes, 24)),
             lane,
+            takes_lz4: bytes[7] & 1 == 1,
         })
     }
 }
@@ -214,6 +218,17 @@ pub enum ReplyHeader {
         /// Bit i is set if the data contains the page i pages after `start`.
         present: u64,
     },
+    /// Like [`ReplyHeader::Pages`], as one block of LZ4.
+    Compressed {
+        /// The tag of the request.
+        tag: u32,
+        /// The start address of the request.
+        start: u64,
+        /// The pages that the block contains.
+        present: u64,
+        /// The length of the block. It is less than that of the pages.
+        bytes: u32,
+    },
     /// A part of a scan's result. The data are pairs of `u64` in ascending order: the first address of a range and the
     /// address after its last.
     Scan {
@@ -234,10 +249,21 @@ pub enum ReplyHeader {
 }
 
 impl ReplyHeader {
+    /// The header that the reply would have without compression.
+    pub fn plain(self) -> ReplyHeader {
+        match self {
+            ReplyHeader::Compressed {
+                tag, start, present, ..
+            } => ReplyHeader::Pages { tag, start, present },
+            ReplyHeader::Pages { .. } | ReplyHeader::Scan { .. } | ReplyHeader::Released { .. } => self,
+        }
+    }
+
     /// The number of bytes that follow the header.
     pub fn payload_bytes(&self) -> usize {
         match self {
             ReplyHeader::Pages { present, .. } => present.count_ones() as usize * PAGE_BYTES,
+            ReplyHeader::Compressed { bytes, .. } => *bytes as usize,
             ReplyHeader::Scan { ranges, .. } => *ranges as usize * 16,
             ReplyHeader::Released { .. } => 0,
         }
@@ -247,6 +273,16 @@ impl ReplyHeader {
     pub fn encode(&self) -> [u8; REPLY_BYTES] {
         match *self {
             ReplyHeader::Pages { tag, start, present } => header(1, tag, start, present),
+            ReplyHeader::Compressed {
+                tag,
+                start,
+                present,
+                bytes,
+            } => {
+                let mut encoded = header(4, tag, start, present);
+                encoded[1..4].copy_from_slice(&bytes.to_le_bytes()[..3]);
+                encoded
+            }
             ReplyHeader::Scan {
                 tag,
                 scanned_to,
@@ -276,6 +312,15 @@ impl ReplyHeader {
                 last: last >> 32 == 1,
             }),
             3 => Ok(ReplyHeader::Released { tag }),
+            4 => match (last, u32_at(bytes, 0) >> 8) {
+                (present, bytes) if bytes < present.count_ones() * PAGE_BYTES as u32 => Ok(ReplyHeader::Compressed {
+                    tag,
+                    start,
+                    present,
+                    bytes,
+                }),
+                _ => Err(Malformed("compressed pages are longer than plain ones")),
+            },
             _ => Err(Malformed("an unknown reply")),
         }
     }

@@ -5,10 +5,9 @@
 //! wake. It also never stays in the kernel for long, because the program itself, or a thread that answers a fault, may
 //! need this CPU.
 
+use super::replies::Replies;
 use super::{Image, ImageStore, ServeError};
-use dunlin_proto::pages::{
-    HELLO_BYTES, Hello, Lane, MAX_SCAN_RANGES, PAGE_BYTES, REPLY_BYTES, REQUEST_BYTES, ReplyHeader, Request, Welcome,
-};
+use dunlin_proto::pages::{HELLO_BYTES, Hello, Lane, MAX_SCAN_RANGES, REQUEST_BYTES, ReplyHeader, Request, Welcome};
 use dunlin_transport::Channel;
 use rustix::net::sockopt;
 use std::io::{self, Read, Write};
@@ -18,10 +17,6 @@ use std::time::Duration;
 /// The scheduler's slice for the threads of each kind of connection.
 const FAULTS_SLICE: Duration = Duration::from_micros(100);
 const BULK_SLICE: Duration = Duration::from_millis(20);
-/// How many pages are read and sent at once. They are still in the cache when they are sent.
-const PIECE: u32 = 32;
-/// Below this number of pages, copying is faster than waking the keeper.
-const WORTH_LENDING: u32 = 16;
 /// How many requests are read at once.
 const REQUESTS: usize = 64;
 /// How long a client may take to say hello.
@@ -52,7 +47,7 @@ pub(super) fn serve(store: &ImageStore, mut stream: Channel) -> Result<(), Serve
     // This is an optimization. Where the kernel does not support it, faults wait a little longer.
     let _ = dunlin_sys::inspect::set_own_slice(slice);
     let mut requests = Requests::new(&stream);
-    let mut out = vec![0; REPLY_BYTES + PIECE as usize * PAGE_BYTES];
+    let mut replies = Replies::new(&stream, image, hello, &store.urgent_bytes);
     // This comes last, because a freeze may begin as soon as the client is connected.
     (&stream).write_all(&Welcome::Come.encode())?;
     while let Some(request) = requests.next()? {
@@ -62,30 +57,7 @@ pub(super) fn serve(store: &ImageStore, mut stream: Channel) -> Result<(), Serve
                 visit
                     .pages_sent
                     .fetch_add(u64::from(present.count_ones()), Ordering::Relaxed);
-                let header = ReplyHeader::Pages { tag, start, present };
-                // What is encrypted in this process must be copied.
-                if present.count_ones() >= WORTH_LENDING
-                    && stream.is_transparent()
-                    && let Some(loan) = image.borrow(start, present)
-                {
-                    stream.write_with(&header.encode(), true)?;
-                    image.put_back(Some(loan.send(stream.socket(), requests.has_more())?));
-                    continue;
-                }
-                out[..REPLY_BYTES].copy_from_slice(&header.encode());
-                let mut from = REPLY_BYTES;
-                let mut left = present;
-                loop {
-                    let piece = lowest(left, PIECE);
-                    left &= !piece;
-                    let end = from + piece.count_ones() as usize * PAGE_BYTES;
-                    image.read(start, piece, &mut out[from..end])?;
-                    stream.write_with(&out[..end], left != 0)?;
-                    from = 0;
-                    if left == 0 {
-                        break;
-                    }
-                }
+                replies.send(tag, start, present, requests.has_more())?;
             }
             Request::Scan { tag, start, pages } => scan(image, &stream, tag, start, pages)?,
             Request::Release { tag } => {
@@ -124,15 +96,6 @@ fn scan(image: &Image, mut stream: &Channel, tag: u32, start: u64, pages: u64) -
         Ok(stream.write_all(&out)?)
     };
     image.scan(start, pages, send, MAX_SCAN_RANGES)
-}
-
-/// The lowest `count` bits that are set in `bits`.
-fn lowest(bits: u64, count: u32) -> u64 {
-    let mut rest = bits;
-    for _ in 0..count {
-        rest &= rest.wrapping_sub(1);
-    }
-    bits & !rest
 }
 
 /// Reads the requests of one connection.
@@ -185,18 +148,5 @@ impl<'a> Requests<'a> {
                 answer => return answer,
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_lowest_bits_are_taken() {
-        assert_eq!(lowest(0b1011_0100, 2), 0b0001_0100);
-        assert_eq!(lowest(0b1011_0100, 9), 0b1011_0100);
-        assert_eq!(lowest(u64::MAX, 16), 0xffff);
-        assert_eq!(lowest(0, 16), 0);
     }
 }

@@ -358,7 +358,16 @@ fn connect_both(image: ImageId, client: ClientId, connect: &Connect) -> io::Resu
         sockopt::set_tcp_keepcnt(socket, 5)?;
         sockopt::set_tcp_user_timeout(socket, SILENCE.as_millis() as u32)?;
         stream.set_read_timeout(Some(HELLO_TIMEOUT))?;
-        stream.write_all(&Hello { image, client, lane }.encode())?;
+        let takes_lz4 = lane == pages::Lane::Bulk;
+        stream.write_all(
+            &Hello {
+                image,
+                client,
+                lane,
+                takes_lz4,
+            }
+            .encode(),
+        )?;
         let mut welcome = [0; WELCOME_BYTES];
         stream.read_exact(&mut welcome)?;
         match Welcome::decode(&welcome).map_err(io::Error::from)? {

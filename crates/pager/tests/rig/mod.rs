@@ -134,6 +134,7 @@ impl Holder {
     pub fn claim(&self, image: ImageId, client: u64) {
         let mut stream = TcpStream::connect(self.address).unwrap();
         let hello = Hello {
+            takes_lz4: false,
             image,
             client: ClientId(client),
             lane: Lane::Bulk,

@@ -8,6 +8,7 @@ fn messages_are_decoded_as_they_were_encoded() {
     };
     for lane in [Lane::Faults, Lane::Bulk] {
         let hello = Hello {
+            takes_lz4: lane == Lane::Bulk,
             image,
             client: ClientId(99),
             lane,
@@ -33,6 +34,12 @@ fn messages_are_decoded_as_they_were_encoded() {
         assert_eq!(Request::decode(&request.encode()), Ok(request));
     }
     for reply in [
+        ReplyHeader::Compressed {
+            tag: 1,
+            start: 4096,
+            present: u64::MAX,
+            bytes: 262_143,
+        },
         ReplyHeader::Pages {
             tag: 1,
             start: 0x7000,

@@ -86,15 +86,15 @@ pub struct Info {
     pub segments_in: u32,
 }
 
-/// The first 144 bytes of `struct tcp_info`.
+/// The first 232 bytes of `struct tcp_info`.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct RawInfo {
     pub(super) bytes: [u8; 8],
-    pub(super) words: [u32; 34],
+    pub(super) words: [u32; 56],
 }
 
-// SAFETY: 144 bytes of numbers, no padding.
+// SAFETY: 232 bytes of numbers, no padding.
 unsafe impl Numbers for RawInfo {}
 
 /// Reads the state of a TCP socket (TCP_INFO).
@@ -109,6 +109,25 @@ pub fn info(socket: BorrowedFd<'_>) -> io::Result<Info> {
         backlog: raw.words[5],
         // tcpi_segs_in is at byte 140.
         segments_in: raw.words[33],
+    })
+}
+
+/// What a connected socket has not delivered yet.
+#[derive(Debug, Clone, Copy)]
+pub struct Backlog {
+    /// The bytes that were written and are not acknowledged.
+    pub bytes: u32,
+    /// How many of them the peer has room for.
+    pub window_bytes: u32,
+}
+
+/// Reads the backlog of a connected socket.
+pub fn backlog(socket: BorrowedFd<'_>) -> io::Result<Backlog> {
+    let raw: RawInfo = get_numbers(socket, TCP, libc::TCP_INFO)?;
+    Ok(Backlog {
+        bytes: ioctl_number(socket, SIOCOUTQ)?,
+        // tcpi_snd_wnd is at byte 228.
+        window_bytes: raw.words[55],
     })
 }
 

@@ -1,0 +1,141 @@
+//! Sends the pages that a client has asked for: lent or copied on a fast link, compressed and paced on a slow one.
+
+use super::ServeError;
+use super::image::Image;
+use super::uplink::Uplink;
+use crate::compression::Compressor;
+use dunlin_proto::pages::{Hello, Lane, PAGE_BYTES, REPLY_BYTES, ReplyHeader};
+use dunlin_sys::socket::tcp;
+use dunlin_transport::Channel;
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// How many pages are read and sent at once. They are still in the cache when they are sent.
+const PIECE: u32 = 32;
+/// How many bytes are sent at once while the bulk is paced. A fault waits for at most so many.
+const PACED_BYTES: usize = 32 << 10;
+/// Below this number of pages, copying is faster than waking the keeper.
+const WORTH_LENDING: u32 = 16;
+
+/// The sending side of one connection.
+pub(super) struct Replies<'a> {
+    stream: &'a Channel,
+    image: &'a Image,
+    hello: Hello,
+    /// How many bytes this node has sent for faults.
+    urgent: &'a AtomicU64,
+    uplink: Uplink,
+    compressor: Compressor,
+    out: Vec<u8>,
+}
+
+impl<'a> Replies<'a> {
+    pub(super) fn new(stream: &'a Channel, image: &'a Image, hello: Hello, urgent: &'a AtomicU64) -> Self {
+        Replies {
+            stream,
+            image,
+            hello,
+            urgent,
+            uplink: Uplink::new(urgent.load(Ordering::Relaxed)),
+            compressor: Compressor::default(),
+            out: vec![0; REPLY_BYTES + PIECE as usize * PAGE_BYTES],
+        }
+    }
+
+    /// `has_more` tells that another reply follows at once.
+    pub(super) fn send(&mut self, tag: u32, start: u64, present: u64, has_more: bool) -> Result<(), ServeError> {
+        let header = ReplyHeader::Pages { tag, start, present };
+        let (bytes, stream) = (REPLY_BYTES + header.payload_bytes(), self.stream);
+        if self.hello.lane == Lane::Faults {
+            self.urgent.fetch_add(bytes as u64, Ordering::Relaxed);
+        } else if present != 0 {
+            let (now, urgent) = (Instant::now(), self.urgent.load(Ordering::Relaxed));
+            let backlog = tcp::backlog(stream.socket().as_fd())?;
+            self.uplink.observe(now, backlog, urgent);
+            if self.uplink.is_slow() {
+                let plain_takes = self.uplink.time_for(u64::from(backlog.bytes) + bytes as u64);
+                return self.send_slowly(tag, start, present, plain_takes);
+            }
+            self.uplink.admit(now, bytes, urgent);
+        }
+        // What is encrypted in this process must be copied.
+        if present.count_ones() >= WORTH_LENDING
+            && stream.is_transparent()
+            && let Some(loan) = self.image.borrow(start, present)
+        {
+            stream.write_with(&header.encode(), true)?;
+            self.image.put_back(Some(loan.send(stream.socket(), has_more)?));
+            return Ok(());
+        }
+        self.out[..REPLY_BYTES].copy_from_slice(&header.encode());
+        let (mut from, mut left) = (REPLY_BYTES, present);
+        loop {
+            let piece = lowest(left, PIECE);
+            left &= !piece;
+            let end = from + piece.count_ones() as usize * PAGE_BYTES;
+            self.image.read(start, piece, &mut self.out[from..end])?;
+            stream.write_with(&self.out[..end], left != 0)?;
+            from = 0;
+            if left == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// `plain_takes` is the time until the pages would have left without compression.
+    fn send_slowly(&mut self, tag: u32, start: u64, present: u64, plain_takes: Duration) -> Result<(), ServeError> {
+        let mut header = ReplyHeader::Pages { tag, start, present };
+        self.out.resize(self.out.len().max(header.payload_bytes()), 0);
+        self.image
+            .read(start, present, &mut self.out[..header.payload_bytes()])?;
+        let mut payload = &self.out[..header.payload_bytes()];
+        if self.hello.takes_lz4
+            && let Some(block) = self.compressor.compress(payload, plain_takes)
+        {
+            let bytes = block.len() as u32;
+            (header, payload) = (
+                ReplyHeader::Compressed {
+                    tag,
+                    start,
+                    present,
+                    bytes,
+                },
+                block,
+            );
+        }
+        self.stream.write_with(&header.encode(), true)?;
+        for piece in payload.chunks(if self.uplink.is_paced() {
+            PACED_BYTES
+        } else {
+            usize::MAX
+        }) {
+            let urgent = self.urgent.load(Ordering::Relaxed);
+            std::thread::sleep(self.uplink.admit(Instant::now(), piece.len(), urgent));
+            self.stream.write_with(piece, false)?;
+        }
+        Ok(())
+    }
+}
+
+/// The lowest `count` bits that are set in `bits`.
+fn lowest(bits: u64, count: u32) -> u64 {
+    let mut rest = bits;
+    for _ in 0..count {
+        rest &= rest.wrapping_sub(1);
+    }
+    bits & !rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_bits_are_taken() {
+        assert_eq!(lowest(0b1011_0100, 2), 0b0001_0100);
+        assert_eq!(lowest(0b1011_0100, 9), 0b1011_0100);
+        assert_eq!(lowest(u64::MAX, 16), 0xffff);
+        assert_eq!(lowest(0, 16), 0);
+    }
+}
