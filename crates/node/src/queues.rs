@@ -1,9 +1,8 @@
 //! POSIX message queues that processes on several nodes have open. See docs/design/ipc.md.
 //!
-//! A queue stays at its *origin* or that node's [custodian](crate::custody),
-//! where [`exports`] keeps it open for other nodes. Processes there have descriptors of
-//! a [`stand_in`]. This module keeps both alive as long as they are needed, and lets poll(2) work. The room `ipc`
-//! answers the calls.
+//! A queue is at its *origin*, or at that node's [custodian](crate::custody). [`exports`] keeps it open there.
+//! Processes outside the origin have descriptors of a [`stand_in`]. This module keeps both alive as long as they are
+//! needed, and lets poll(2) work. The room `ipc` answers the calls.
 
 mod exports;
 pub mod messages;

@@ -32,7 +32,7 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long other nodes may take to collect the exit statuses of the last programs.
 const REAPED_WITHIN: Duration = Duration::from_secs(2);
-/// How long the shared memory may take to leave that the ended programs have left.
+/// The time limit for handing over shared memory after the last program has ended.
 const MEMORY_WITHIN: Duration = Duration::from_secs(10);
 
 /// Sends the programs away. Those that stay get SIGTERM, and the nest is killed once they have ended or `grace` is over.

@@ -1,4 +1,4 @@
-//! Gives another node the shared memory of a drained one that has a name and no user.
+//! Gives a drained node's unused shared memory to another node.
 //!
 //! The memory becomes a segment, and that node joins. [Upkeep](super::upkeep) then moves the pages, and ends the segment there.
 
