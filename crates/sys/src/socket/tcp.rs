@@ -187,13 +187,12 @@ pub fn capture_as(socket: BorrowedFd<'_>, info: &Info) -> io::Result<Connection>
     set_word(socket, TCP, TCP_REPAIR_QUEUE, SEND_QUEUE)?;
     let fin_in_queue = state.fin_sent() && state != State::FinWait2;
     let written = get_word(socket, TCP, TCP_QUEUE_SEQ)?;
+    let (outstanding, sending) = peek_outstanding(socket, outstanding, fin_in_queue)?;
     let not_sent = match has_nothing_to_send {
         true => 0,
         false => ioctl_number(socket, SIOCOUTQNSD)?,
     };
     let fin_unsent = fin_in_queue && not_sent > 0;
-    let send_bytes = outstanding - u32::from(fin_in_queue && outstanding > 0);
-    let sending = peek(socket, send_bytes as usize)?;
     set_word(socket, TCP, TCP_REPAIR_QUEUE, RECEIVE_QUEUE)?;
     let arrived = get_word(socket, TCP, TCP_QUEUE_SEQ)?;
     let received = peek(socket, ioctl_number(socket, SIOCINQ)? as usize)?;
@@ -294,6 +293,20 @@ fn with_closed_window(mut window: [u32; 5]) -> [u32; 5] {
     window
 }
 
+/// Reads the send queue, which was `counted`, and returns its present count too. An acknowledgement can shorten it at any
+/// time, because packets over loopback are not held.
+fn peek_outstanding(socket: BorrowedFd<'_>, mut counted: u32, has_fin: bool) -> io::Result<(u32, Vec<u8>)> {
+    loop {
+        match peek(socket, counted.saturating_sub(has_fin.into()) as usize) {
+            Ok(bytes) => return Ok((counted, bytes)),
+            Err(error) => match ioctl_number(socket, SIOCOUTQ)? {
+                fewer if fewer < counted => counted = fewer,
+                _ => return Err(error),
+            },
+        }
+    }
+}
+
 /// Reads the selected queue of a socket in repair mode, and leaves it as it is.
 fn peek(socket: BorrowedFd<'_>, length: usize) -> io::Result<Vec<u8>> {
     if length == 0 {
@@ -345,6 +358,16 @@ mod tests {
         let reported = Window([next.wrapping_add(1000), send, largest, 0, next]);
         assert!(set_window(stream.as_fd(), reported.0).is_err());
         set_window(stream.as_fd(), reported.settable().0).unwrap();
+    }
+
+    #[test]
+    fn a_send_queue_that_has_shrunk_since_its_count_is_read() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let socket = stream.as_fd();
+        enter_repair(socket).unwrap();
+        set_word(socket, TCP, TCP_REPAIR_QUEUE, SEND_QUEUE).unwrap();
+        assert_eq!(peek_outstanding(socket, 100, false).unwrap(), (0, Vec::new()));
     }
 
     #[test]
