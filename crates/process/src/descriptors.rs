@@ -145,10 +145,7 @@ impl Look<'_> {
     /// Reports that a process which stays has the same object open. That passes if the process was just forked.
     pub fn refuse_shared<T>(&self, why: &str, hint: &str) -> io::Result<Result<T, Refusal>> {
         let refused = self.refuse(why, hint)?;
-        Ok(refused.map_err(|obstacle| match self.around.has_new_child() {
-            true => Box::new(obstacle::passing(*obstacle)),
-            false => obstacle,
-        }))
+        Ok(refused.map_err(|obstacle| Box::new(self.around.unless_new_child(*obstacle))))
     }
 
     /// The refusal if a process that does not move along uses the pipe or socket with this inode. `what` names it.
@@ -177,6 +174,12 @@ impl Look<'_> {
             ),
             _ => Err(error),
         }
+    }
+
+    /// Reports that the descriptor cannot move at this moment.
+    pub fn not_now<T>(&self, why: &str) -> io::Result<Result<T, Refusal>> {
+        let refused = self.refuse(why, "try again")?;
+        Ok(refused.map_err(|refusal| Box::new(obstacle::passing(*refusal))))
     }
 
     /// Reports that the descriptor cannot move.

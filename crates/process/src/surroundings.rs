@@ -167,18 +167,26 @@ impl<'a> Surroundings<'a> {
         let _ = self.semaphores();
     }
 
-    /// Whether a moving process has just forked a child that stays. Until the child ends or executes a program, it has
-    /// open what its parent has.
-    pub fn has_new_child(&self) -> bool {
+    /// Makes an obstacle pass if a moving process has just forked a child that stays. Until the child ends or executes a
+    /// program, it has open what its parent has. The reason names the child, or a series of children would count as one
+    /// obstacle that lasts.
+    pub fn unless_new_child(&self, found: Obstacle) -> Obstacle {
         let now = since_boot();
         let newcomers = self.newcomers.borrow();
-        let mut staying = self.staying.iter().map(|(host, _)| host).chain(newcomers.keys());
-        staying.any(|host| {
-            ProcDir::process(*host).stat().is_ok_and(|stat| {
-                let age = now.saturating_sub(Duration::from_millis(TICK_MS * stat.start_time));
-                stat.is_only_forked() && age < NEW_FOR && self.moving.contains(&stat.ppid)
-            })
-        })
+        let staying = self.staying.iter().map(|(host, _)| host).chain(newcomers.keys());
+        let children = staying.filter_map(|host| {
+            let stat = ProcDir::process(*host).stat().ok()?;
+            let age = now.saturating_sub(Duration::from_millis(TICK_MS * stat.start_time));
+            (stat.is_only_forked() && age < NEW_FOR && self.moving.contains(&stat.ppid)).then_some((age, *host))
+        });
+        match children.max() {
+            Some((_, oldest)) => Obstacle {
+                why: format!("{}; process {} was just forked", found.why, nest_pid(oldest)),
+                is_passing: true,
+                ..found
+            },
+            None => found,
+        }
     }
 
     /// The namespaces of the nest, but the mount namespace of the processes' file root. See [`confinement`].

@@ -109,7 +109,7 @@ impl Kind for Relayed {
         const HINT: &str = "close it, or keep the process on this node";
         let inode = Inode::of(look.handle()?)?;
         let Some(original) = look.around.relays().original_of(inode.number) else {
-            return not_now(look, "its relay has just ended");
+            return look.not_now("its relay has just ended");
         };
         if !may_relay(look) {
             return look.refuse(
@@ -140,12 +140,12 @@ impl Kind for Relayed {
         if original.origin == relays.here() {
             return match describe(look)? {
                 Ok((_, template)) => Ok(Ok(Captured::State(Relayed { original, template }))),
-                Err(why) => not_now(look, why),
+                Err(why) => look.not_now(why),
             };
         }
         match relays.settle(look.inode()) {
             Ok(()) => Self::capture(look),
-            Err(why) => not_now(look, why),
+            Err(why) => look.not_now(why),
         }
     }
 
@@ -204,9 +204,4 @@ fn not_made(making: &Making<'_, '_>, error: &io::Error) -> Refusal {
     let (pid, hint) = (making.tracee.pid, "try again, or move the whole tree (--tree)");
     let found = obstacle::obstacle(pid, "descriptor", "a relayed pipe or socket", error.to_string(), hint);
     Box::new(obstacle::passing(found))
-}
-
-fn not_now<T>(look: &Look<'_>, why: &str) -> Found<T> {
-    let refused = look.refuse(why, "try again")?;
-    Ok(refused.map_err(|refusal| Box::new(obstacle::passing(*refusal))))
 }

@@ -66,8 +66,9 @@ impl Mover {
                     attempts = Attempts::new(request.tree);
                     continue;
                 }
-errand.was_hindered |= matches!(&outcome, MoveOutcome::Refused(all) if all.iter().all(|it| it.is_passing));
-let next = attempts.next(&outcome);
+                errand.was_hindered |=
+                    matches!(&outcome, MoveOutcome::Refused(all) if all.iter().all(|it| it.is_passing));
+                let next = attempts.next(&outcome);
                 let has_sent = errand.sent_ahead > sent_before;
                 if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
                     if !has_sent || errand.sent_ahead >= AHEAD {
