@@ -30,6 +30,9 @@ pub(crate) trait Frozen {
     /// Whether no other reading end has brought the content of this pipe yet.
     fn is_first_reader(&mut self, pipe: u64) -> bool;
 
+    /// Until when the kernel is known to have counted all expirations of the process's timers, by CLOCK_MONOTONIC.
+    fn counted_until_ns(&mut self) -> &mut i64;
+
     /// The key of a description in flight (SCM_RIGHTS), of which `fd` is our own descriptor.
     fn in_flight(&mut self, fd: OwnedFd) -> Found<u64>;
 }

@@ -22,6 +22,8 @@ pub(crate) struct Recapture<'a> {
     pub met: &'a mut Met,
     /// The pipes whose content a reading end has already brought.
     pub pipes: BTreeSet<u64>,
+    /// See [`Frozen::counted_until_ns`].
+    pub counted_until_ns: i64,
     /// The nameless files of the plan, with their content.
     pub planned: &'a [NamelessFile],
     /// The nameless files that were found. Each is listed once.
@@ -46,6 +48,10 @@ impl Recapture<'_> {
 impl Frozen for Recapture<'_> {
     fn is_first_reader(&mut self, pipe: u64) -> bool {
         self.pipes.insert(pipe)
+    }
+
+    fn counted_until_ns(&mut self) -> &mut i64 {
+        &mut self.counted_until_ns
     }
 
     /// A new description is added to `found`.

@@ -11,7 +11,7 @@ use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::tracee::clocks::clock_offsets;
 use dunlin_sys::fdcalls;
-use dunlin_sys::procfs::{ParseError, ProcDir, special};
+use dunlin_sys::procfs::{ParseError, ProcDir, machine, special};
 use rustix::fs::{OFlags, Timespec};
 use rustix::time::{
     ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, clock_gettime, timerfd_create,
@@ -20,7 +20,6 @@ use rustix::time::{
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::time::{Duration, Instant};
 
 /// The state of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,10 +40,10 @@ pub struct TimerFd {
 const ABSOLUTE: u32 = 1;
 const CANCEL_ON_SET: u32 = 2;
 const NANOS: i64 = 1_000_000_000;
-/// How long the kernel may take to count an expiration that is due.
-const EXPIRES_WITHIN: Duration = Duration::from_micros(300);
-/// The same for a timer with an interval. Such a timer is seldom off, so waiting longer costs few moves anything.
-const TICKS_WITHIN: Duration = Duration::from_millis(50);
+/// How long a freeze waits for the kernel to count the expirations that are due.
+const COUNTED_WITHIN_NS: i64 = NANOS / 4;
+/// How late the kernel is taken to be at most, if `/proc/timer_list` is hidden.
+const USUAL_DELAY_NS: i64 = 5_000_000;
 
 impl Kind for TimerFd {
     const CHANGES_UNSEEN: bool = true;
@@ -54,11 +53,19 @@ impl Kind for TimerFd {
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        Ok(read(look, None)?.map(Captured::State))
+        Ok(read(look)?.map(Captured::State))
     }
 
-    fn recapture(&self, look: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
-        Ok(read(look, Some(self))?.map(Captured::State))
+    fn recapture(&self, look: &Look<'_>, frozen: &mut dyn Frozen) -> Found<Captured<Self>> {
+        let first = read(look)?;
+        if !first.as_ref().is_ok_and(|it| it.expires_ns.is_none() && it.ticks == 0) {
+            return Ok(first.map(Captured::State));
+        }
+        // A timer that is due looks like one that is off, until its CPU has taken the interrupt.
+        match await_counts(frozen.counted_until_ns(), machine::next_timer) {
+            true => Self::capture(look),
+            false => look.not_now("the kernel is late with its timers"),
+        }
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
@@ -94,70 +101,65 @@ impl Kind for TimerFd {
     }
 }
 
-/// Reads the state of a timer. `before` is its state in the plan.
-fn read(look: &Look<'_>, before: Option<&TimerFd>) -> Found<TimerFd> {
-    let fd = look.handle()?;
-    let mut over_since: Option<Instant> = None;
-    loop {
-        // Only a look that begins late is final. This thread may have lost its CPU during an earlier one.
-        let waited = over_since.map_or(Duration::ZERO, |since| since.elapsed());
-        let (info, now) = ask(look, fd)?;
-        let clock = clock_of(info.clock, info.flags)?;
-        let offset = match is_real(info.clock, info.flags) {
-            true => 0,
-            false => clock_offsets(look.dir)[usize::from(clock == ClockId::Boottime)],
-        };
-        let timer = TimerFd {
-            clock: info.clock,
-            flags: info.flags,
-            expires_ns: (info.remaining_ns > 0).then(|| now + info.remaining_ns as i64 + offset),
-            interval_ns: info.interval_ns,
-            ticks: info.ticks,
-        };
-        let is_over = info.remaining_ns == 0;
-        if info.flags & CANCEL_ON_SET != 0 && info.interval_ns == 0 && info.ticks > 0 && !is_over {
-            return look.refuse(
-                "its clock was set, and the program does not know it yet (TFD_TIMER_CANCEL_ON_SET)",
-                "try again when the program has read it",
-            );
-        }
-        // If there is neither a remaining time nor an expiration, the timer is either not armed, or it expires at this
-        // very moment. It is not armed if it was not armed before and has not changed.
-        let same = before.is_some_and(|b| TimerFd { ticks: 0, ..*b } == timer && b.ticks == 0);
-        let settled = !is_over || same || (info.interval_ns == 0 && info.ticks > 0);
-        let idle = is_over && before.is_none();
-        if settled || idle {
-            return Ok(Ok(timer));
-        }
-        // A timer that has an interval and has expired is armed, even if it expires again before each look.
-        let is_ticking = info.interval_ns > 0 && info.ticks > 0;
-        let is_in_doubt = info.interval_ns > 0 && !is_ticking;
-        if waited > if is_in_doubt { TICKS_WITHIN } else { EXPIRES_WITHIN } {
-            let expires_ns = is_ticking.then_some(now + offset);
-            return Ok(Ok(TimerFd { expires_ns, ..timer }));
-        }
-        over_since.get_or_insert_with(Instant::now);
-        std::hint::spin_loop();
+fn read(look: &Look<'_>) -> Found<TimerFd> {
+    let (info, now) = ask(look, look.handle()?)?;
+    let clock = clock_of(info.clock, info.flags)?;
+    let offset = match is_real(info.clock, info.flags) {
+        true => 0,
+        false => clock_offsets(look.dir)[usize::from(clock == ClockId::Boottime)],
+    };
+    if info.flags & CANCEL_ON_SET != 0 && info.interval_ns == 0 && info.ticks > 0 && info.remaining_ns > 0 {
+        return look.refuse(
+            "its clock was set, and the program does not know it yet (TFD_TIMER_CANCEL_ON_SET)",
+            "try again when the program has read it",
+        );
     }
+    let is_armed = info.remaining_ns > 0 || is_between_ticks(&info);
+    Ok(Ok(TimerFd {
+        clock: info.clock,
+        flags: info.flags,
+        expires_ns: is_armed.then(|| now + info.remaining_ns as i64 + offset),
+        interval_ns: info.interval_ns,
+        ticks: info.ticks,
+    }))
+}
+
+/// Whether a timer with an interval is due again. It is armed, but does not show its next expiration.
+fn is_between_ticks(info: &special::Timer) -> bool {
+    info.remaining_ns == 0 && info.interval_ns > 0 && info.ticks > 0
+}
+
+/// Waits until the kernel has counted all expirations that are due now. Returns `false` if that takes too long.
+fn await_counts(counted_until_ns: &mut i64, mut next_timer: impl FnMut() -> Option<i64>) -> bool {
+    let began = now_ns(ClockId::Monotonic);
+    while *counted_until_ns < began {
+        let now = now_ns(ClockId::Monotonic);
+        if now - began > COUNTED_WITHIN_NS {
+            return false;
+        }
+        *counted_until_ns = now.saturating_add(next_timer().unwrap_or(-USUAL_DELAY_NS));
+    }
+    true
 }
 
 /// Reads a timer, and then its clock. The time between the two readings makes the restored timer late. So if it was
-/// long, both are read again.
+/// long, both are read again. So is a timer between two ticks, whose interval may be shorter than a look.
 fn ask(look: &Look<'_>, fd: BorrowedFd<'_>) -> io::Result<(special::Timer, i64)> {
     const NEAR_NS: i64 = 10_000;
     const LOOKS: u32 = 4;
+    const LOOKS_BETWEEN_TICKS: u32 = 32;
     let mut best = None;
-    for _ in 0..LOOKS {
+    for looks in 1..=LOOKS_BETWEEN_TICKS {
         // This call makes the kernel count the expirations of an interval timer.
         timerfd_gettime(fd)?;
         let before = now_ns(ClockId::Monotonic);
         let info = special::timer(&look.info()?)?;
         let now = now_ns(clock_of(info.clock, info.flags)?);
-        let took = now_ns(ClockId::Monotonic) - before;
-        if best.is_none_or(|(_, _, least)| took < least) {
-            best = Some((info, now, took));
+        let doubt = (is_between_ticks(&info), now_ns(ClockId::Monotonic) - before);
+        if best.is_none_or(|(_, _, least)| doubt < least) {
+            best = Some((info, now, doubt));
         }
-        if took < NEAR_NS {
+        if best.is_some_and(|(_, _, (is_between, took))| !is_between && (took < NEAR_NS || looks >= LOOKS)) {
             break;
         }
     }
@@ -312,6 +314,23 @@ mod tests {
             );
             assert!(found.remaining_ns > 3_590 * NANOS as u64 && found.remaining_ns <= 3_600 * NANOS as u64);
         }
+    }
+
+    #[test]
+    fn a_due_timer_has_its_tick_after_the_wait() {
+        for _ in 0..1000 {
+            let fd = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK).unwrap();
+            let (it_interval, it_value) = (timespec(0), timespec(20_000));
+            timerfd_settime(&fd, TimerfdTimerFlags::empty(), &Itimerspec { it_interval, it_value }).unwrap();
+            while timerfd_gettime(&fd).unwrap().it_value.tv_nsec > 0 {}
+            while !await_counts(&mut 0, machine::next_timer) {}
+            assert_eq!(rustix::io::read(&fd, &mut [0; 8]), Ok(8));
+        }
+    }
+
+    #[test]
+    fn a_kernel_that_stays_late_is_not_believed() {
+        assert!(!await_counts(&mut 0, || Some(-NANOS)));
     }
 
     #[test]

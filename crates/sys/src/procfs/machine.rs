@@ -22,6 +22,16 @@ fn parse_memory(text: &str) -> Option<(u64, u64)> {
     field("MemTotal:").zip(field("MemAvailable:"))
 }
 
+/// In how many nanoseconds the next timer of any CPU is due. It is negative while the kernel is late with one.
+pub fn next_timer() -> Option<i64> {
+    parse_next_timer(&read_to_string("/proc/timer_list").ok()?)
+}
+
+fn parse_next_timer(list: &str) -> Option<i64> {
+    let latest = |line: &str| line.strip_suffix(" nsecs]")?.rsplit(' ').next()?.parse().ok();
+    list.lines().filter_map(latest).min()
+}
+
 /// The time that all CPUs together were busy, in nanoseconds, by the text of `/proc/stat`. See proc_stat(5).
 pub fn busy_time(stat: &str) -> Option<u64> {
     let cpus = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
@@ -88,6 +98,15 @@ mod tests {
         let stat = "cpu  1 2 3 1000 2000 4 5 3000 1 2\ncpu0 7 7 7 7 7 7 7 7 7 7\n";
         assert_eq!(busy_time(stat), Some(150_000_000));
         assert_eq!(busy_time("cpu  1 2 3\n"), None);
+    }
+
+    #[test]
+    fn an_overdue_timer_of_any_cpu_is_the_next() {
+        let list = "now at 100 nsecs\ncpu: 0\n # expires at 50-130 nsecs [in -50 to 30 nsecs]\n";
+        assert_eq!(parse_next_timer(list), Some(30));
+        let late = format!("{list}cpu: 1\n # expires at 93-93 nsecs [in -7 to -7 nsecs]\n");
+        assert_eq!(parse_next_timer(&late), Some(-7));
+        assert_eq!(parse_next_timer(""), None);
     }
 
     #[test]

@@ -49,6 +49,7 @@ pub fn refresh(
         around: owner.around,
         met,
         pipes: BTreeSet::new(),
+        counted_until_ns: 0,
         planned,
         nameless: Vec::new(),
         listed: files.descriptions.iter().map(|description| description.key).collect(),
