@@ -25,6 +25,8 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// The attempts at one move so far.
 pub(crate) struct Attempts {
     started: Instant,
+    /// How long after that an outcome was last one that passes. [`LONGEST`] counts from then.
+    passing_until: Duration,
     pause: Duration,
     last: Option<MoveOutcome>,
     same: u32,
@@ -40,6 +42,7 @@ impl Attempts {
     pub(crate) fn new(tree: bool) -> Attempts {
         Attempts {
             started: Instant::now(),
+            passing_until: Duration::ZERO,
             pause: FIRST_PAUSE,
             last: None,
             same: 0,
@@ -84,10 +87,13 @@ impl Attempts {
         let stays = self.last.as_ref() == Some(outcome) && !is_passing;
         self.same = if stays { self.same + 1 } else { 1 };
         self.last = Some(outcome.clone());
+        if is_passing {
+            self.passing_until = self.started.elapsed();
+        }
         // With a large tree, a single attempt may take longer than that. A tree that changes is still stopped first
         // before the move is given up. An obstacle that is found twice is final.
         let is_obstacle = matches!(outcome, MoveOutcome::Refused(_)) && self.same > 1;
-        let longest = if is_passing { self.longest_passing } else { LONGEST };
+        let longest = self.longest_passing.min(self.passing_until + LONGEST);
         let is_late = self.started.elapsed() > longest && (self.made >= self.least || is_obstacle);
         let obstacles = match outcome {
             MoveOutcome::Refused(obstacles) => &obstacles[..],
@@ -184,6 +190,7 @@ mod tests {
         for _ in 0..2 * SAME {
             assert!(attempts.next(&passing).is_some());
         }
+        assert!(attempts.next(&failed(FailureKind::MoveFailed, "once")).is_some());
         attempts.started -= LONGEST_PASSING;
         assert_eq!(attempts.next(&passing), None);
     }
