@@ -5,11 +5,11 @@
 
 use super::{get_word, ioctl_number, set_word};
 use crate::check;
+use rustix::net::{SendFlags, sendto};
 use std::io;
 use std::mem::size_of;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::time::{Duration, Instant};
 
 const SOL: i32 = libc::SOL_SOCKET;
 const SO_PEEK_OFF: i32 = 42;
@@ -31,16 +31,21 @@ pub struct Waiting {
 /// Whether the program has written a part of a datagram (`MSG_MORE`, `UDP_CORK`). The kernel keeps it until the rest
 /// comes.
 pub fn is_begun(socket: BorrowedFd<'_>) -> io::Result<bool> {
-    /// Sent datagrams count as unsent until the device is done with them.
-    const SEND_TIMEOUT: Duration = Duration::from_millis(5);
-    let until = Instant::now() + SEND_TIMEOUT;
-    while ioctl_number(socket, libc::TIOCOUTQ)? != 0 {
-        if Instant::now() > until {
-            return Ok(true);
-        }
-        std::thread::sleep(SEND_TIMEOUT / 20);
+    if ioctl_number(socket, libc::TIOCOUTQ)? == 0 {
+        return Ok(false);
     }
-    Ok(false)
+    // A whole datagram counts too, as while it waits for ARP. Only with a begun one does the kernel ignore an invalid port.
+    let nobody = match super::what(socket)?.family {
+        super::FAMILY_V6 => SocketAddr::from((Ipv6Addr::LOCALHOST, 0)),
+        _ => SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+    };
+    let added = sendto(
+        socket,
+        &[],
+        SendFlags::MORE | SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
+        &nobody,
+    );
+    Ok(added != Err(rustix::io::Errno::INVAL))
 }
 
 /// The memory that the waiting datagrams take, in bytes. It changes when one comes.
@@ -149,4 +154,41 @@ fn destination(header: &libc::msghdr) -> Option<std::net::IpAddr> {
         }
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::UdpSocket;
+    use std::os::fd::AsFd;
+
+    #[test]
+    fn a_begun_datagram_is_found_and_stays_as_it_is() {
+        for address in ["127.0.0.1:0", "[::1]:0", "[::ffff:127.0.0.1]:0"] {
+            let socket = UdpSocket::bind(address).unwrap();
+            socket.connect(socket.local_addr().unwrap()).unwrap();
+            rustix::net::send(&socket, b"a", SendFlags::MORE).unwrap();
+            assert!(is_begun(socket.as_fd()).unwrap(), "{address}");
+            socket.send(b"b").unwrap();
+            assert_eq!(socket.recv(&mut [0; 9]).unwrap(), 2);
+        }
+    }
+
+    #[test]
+    fn a_datagram_that_waits_for_its_neighbour_is_not_begun() {
+        crate::socket::leave_network().unwrap();
+        let link = "ip link add v0 up type veth peer name v1 && ip link set v1 up && ip addr add 192.0.2.1/24 dev v0";
+        assert!(
+            std::process::Command::new("sh")
+                .args(["-c", link])
+                .status()
+                .unwrap()
+                .success()
+        );
+        for address in ["0.0.0.0:0", "[::]:0"] {
+            let socket = UdpSocket::bind(address).unwrap();
+            socket.send_to(b"x", "192.0.2.2:53").unwrap();
+            assert!(!is_begun(socket.as_fd()).unwrap(), "{address}");
+        }
+    }
 }
