@@ -127,6 +127,9 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     // Each surrogate's report takes a place in the queue of a datagram socket, and a surrogate waits when the queue is
     // full. The default is 10 places.
     let _ = std::fs::write("/proc/sys/net/unix/max_dgram_qlen", "1024");
+    // A multipath socket cannot move, and a nest has only one path. Programs fall back to TCP, as on a kernel that lacks
+    // this file.
+    let _ = std::fs::write("/proc/sys/net/mptcp/enabled", "0");
     Ok(())
 }
 
