@@ -59,6 +59,7 @@ pub fn make(layout: &Layout, record: &Record) -> Result<(), LabError> {
             node.address
         );
         ip(Some(&layout.netns(&node.name)), &own)?;
+        allow_ping(&layout.netns_path(&node.name))?;
     }
     match record.single_device {
         true => share_link(layout, record)?,
@@ -80,6 +81,13 @@ pub fn limit(layout: &Layout, record: &Record, bits: u64) -> Result<(), LabError
     }
     let ports: String = record.nodes.iter().map(|node| tbf(&node.name)).collect();
     batch("tc", Some(&layout.netns(LINK)), &ports)
+}
+
+/// Lets all users make ping sockets, as systemd's default settings do.
+fn allow_ping(netns: &Path) -> Result<(), LabError> {
+    let write = || std::fs::write("/proc/sys/net/ipv4/ping_group_range", format!("0 {}", i32::MAX));
+    let allowed = File::open(netns).and_then(|netns| in_network(netns.as_fd(), write));
+    allowed.map_err(LabError::io("allow ping in", netns))
 }
 
 /// Waits until packets pass through the devices of a namespace.

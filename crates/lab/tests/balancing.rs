@@ -1,7 +1,7 @@
 //! A cluster that balances itself, nodes that are drained, and programs that start where they are told.
 
 use crate::support::Workshop;
-use crate::support::agent::Agent;
+use crate::support::agent::{Agent, STICK};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::ids::Pid;
@@ -169,7 +169,7 @@ fn a_drained_node_sends_everybody_away_and_names_those_who_stay() {
     let (free, _run) = Agent::start(&lab, &workshop, "free");
     let tree = lab.node("n1").run_detached(&["sh", "-c", "sleep 1000 | cat"]);
     let (mut stuck, _other) = Agent::start(&lab, &workshop, "stuck");
-    stuck.ask("s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)");
+    stuck.ask(STICK);
     let drained = lab.dunlin(&["drain", "n1"]);
     let complained = String::from_utf8_lossy(&drained.stderr).into_owned();
     assert_eq!(drained.status.code(), Some(4), "{complained}");

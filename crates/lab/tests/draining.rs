@@ -1,6 +1,6 @@
 //! A node that was drained can be switched off and on, and its programs live on.
 
-use crate::support::agent::{Agent, agent_spec};
+use crate::support::agent::{Agent, STICK, agent_spec};
 use crate::support::commands::{events, must, rows, shut_down, start};
 use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
 use crate::support::{Workshop, program, until};
@@ -178,7 +178,7 @@ fn a_node_that_shuts_down_drains_first_and_takes_programs_when_it_is_back() {
     let leaver = start(&lab, "n2", &["--name", "leaver"], "echo here; exec sleep 1000");
     let pid = lab.node("n2").run_detached_as(agent_spec(&workshop, "sitter"));
     let mut sitter = Agent::attach(&workshop, "sitter", pid);
-    sitter.ask("ctypes.CDLL(None).inotify_add_watch(ctypes.CDLL(None).inotify_init(), b'/tmp', 2)");
+    sitter.ask(STICK);
 
     shut_down(&lab, "n2");
 
@@ -191,7 +191,7 @@ fn a_node_that_shuts_down_drains_first_and_takes_programs_when_it_is_back() {
     lab.move_process(leaver, "n2");
     let terminated = events(&lab, "terminated");
     assert!(
-        terminated.len() == 1 && terminated[0].contains("inotify"),
+        terminated.len() == 1 && terminated[0].contains("netlink"),
         "{terminated:?}"
     );
     assert_eq!(events(&lab, "dead"), [""; 0]);

@@ -1,6 +1,6 @@
 //! Moves that are refused, given up or interrupted by a dying daemon. Each time the process is on one node, and runs.
 
-use crate::support::agent::Agent;
+use crate::support::agent::{Agent, STICK};
 use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options, down};
@@ -42,8 +42,17 @@ fn refused(name: &str, order: &str, words: &[&str]) {
 fn a_socket_is_refused_by_its_number() {
     refused(
         "socket",
-        "s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW); os.dup2(s.fileno(), 77)",
+        &format!("{STICK}; os.dup2(s.fileno(), 77)"),
         &["77", "socket"],
+    );
+}
+
+#[test]
+fn a_counter_and_a_timer_that_a_staying_process_shares_are_refused() {
+    refused(
+        "counter",
+        "os.eventfd(0); ctypes.CDLL(None).timerfd_create(1, 0); os.fork() or time.sleep(1000)",
+        &["eventfd", "timerfd", "has it too"],
     );
 }
 
@@ -73,7 +82,7 @@ fn a_file_that_is_there_already_is_refused_by_its_name() {
 #[test]
 fn an_obstacle_that_is_removed_is_none_any_more() {
     let (lab, _workshop, mut program) = one("removed");
-    program.ask("s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)");
+    program.ask(STICK);
     assert!(matches!(
         lab.move_as(request(program.pid, "n2")),
         Err(NotMoved::Refused(_))

@@ -1,7 +1,7 @@
 //! Processes that leave others which share their pipes and sockets.
 
 use crate::support::Workshop;
-use crate::support::agent::Agent;
+use crate::support::agent::{Agent, STICK};
 use crate::support::commands::must;
 use crate::upgrade::other_build;
 use dunlin_lab::harness::binary_under_test;
@@ -284,12 +284,12 @@ fn a_drain_gives_relays_another_origin() {
 #[test]
 fn a_drain_sends_a_process_back_whose_family_cannot_leave() {
     let (lab, _workshop, mut parent, mut child) = pair("relay-stuck", "r, w = os.pipe()");
-    parent.ask("ctypes.CDLL(None).inotify_add_watch(ctypes.CDLL(None).inotify_init(), b'/tmp', 2)");
+    parent.ask(STICK);
     lab.move_process(child.pid, "n3");
     let drained = lab.dunlin(&["drain", "n1"]);
     let said = String::from_utf8_lossy(&drained.stderr);
     assert_eq!(drained.status.code(), Some(4), "{said}");
-    assert!(said.contains("inotify") && said.contains("runs on n3 again"), "{said}");
+    assert!(said.contains("netlink") && said.contains("runs on n3 again"), "{said}");
     assert_eq!(lab.process(child.pid).unwrap().node, "n3");
     assert!(format!("{:?}", lab.can_move(child.pid, Some("n1"))).contains("it is drained"));
     parent.ask("os.write(w, b'x')");

@@ -1,7 +1,7 @@
 //! What a program inherits from the caller of `dunlin run`, and what happens to background programs after its end. The
 //! tests use the command line on the real kernel.
 
-use crate::support::agent::Agent;
+use crate::support::agent::{Agent, STICK};
 use crate::support::{Workshop, spec_in};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
@@ -203,7 +203,7 @@ fn a_user_sees_only_his_own_programs_on_every_node() {
     let workshop = Workshop::new("run-users");
     let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
     let mut child = parent.fork("child");
-    child.ask("s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)");
+    child.ask(STICK);
     parent.send("os.setresuid(65534, 65534, 65534); time.sleep(1000)");
     let is_users = |row: &ProcessRow| row.pid == parent.pid && row.uid == Some(65534);
     lab.until("it is the user's", |rows| rows.iter().any(is_users));

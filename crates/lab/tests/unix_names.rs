@@ -139,3 +139,31 @@ print(socket.socket(socket.AF_UNIX).connect_ex(sys.argv[1]))";
         assert_eq!(client.wait().stdout.trim(), error, "user {user}");
     }
 }
+
+#[test]
+fn a_connection_to_the_logger_leads_to_that_of_the_new_node() {
+    const PATH: &str = "'/run/systemd/journal/socket'";
+    const NEW: &str = "s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)";
+    let (lab, workshop) = (
+        Lab::up("unix-logger", &Options::default()),
+        Workshop::new("unix-logger"),
+    );
+    let mut loggers = ["n1", "n2"].map(|node| Agent::start_on(&lab, node, &workshop, node));
+    for (logger, _) in &mut loggers {
+        // This hides the journal of the machine.
+        let hide = "os.system('mkdir -p /run/systemd/journal && mount -t tmpfs none /run/systemd/journal')";
+        assert_eq!(logger.ask(hide), "0");
+    }
+    let listen = format!("{NEW}; s.bind({PATH})");
+    loggers[0].0.ask(&listen);
+    let (mut program, _run) = Agent::start(&lab, &workshop, "program");
+    assert_eq!(program.ask(&format!("{NEW}; s.connect({PATH})")), "done");
+    let refusal = format!("{:?}", lab.can_move(program.pid, Some("n2")));
+    assert!(refusal.contains("no logger of the destination"), "{refusal}");
+    loggers[1].0.ask(&listen);
+    for (node, at) in [("n2", 1), ("n1", 0)] {
+        lab.move_process(program.pid, node);
+        program.ask(&format!("s.send(b'{node}')"));
+        assert_eq!(loggers[at].0.ask("s.recv(9)"), format!("b'{node}'"));
+    }
+}

@@ -1,6 +1,6 @@
 //! `dunlin web` in a real browser.
 
-use crate::support::agent::{Agent, agent_spec};
+use crate::support::agent::{Agent, STICK, agent_spec};
 use crate::support::commands::start;
 use crate::support::{Workshop, program};
 use dunlin_lab::harness::binary_under_test;
@@ -27,8 +27,7 @@ fn programs_are_moved_in_a_browser() {
     spec.argv.push("<b>bold</b>\u{202e}".into());
     let sits = lab.node("n1").run_as(spec);
     let mut sitter = Agent::attach(&workshop, "sitter", sits.pid);
-    let watched = sitter.ask("ctypes.CDLL(None).inotify_add_watch(ctypes.CDLL(None).inotify_init(), b'/tmp', 2)");
-    assert_eq!(watched, "1", "a program that watches files cannot move");
+    assert_eq!(sitter.ask(STICK), "done", "it cannot move");
 
     let talker = start(&lab, "n1", &["--name", "talker"], "echo '<i>said</i>'; exec sleep 1000");
 

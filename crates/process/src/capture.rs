@@ -228,7 +228,6 @@ impl Source {
                 listing,
                 glimpses,
             };
-            obstacles.extend(rights::of_root_directory(pid, &dir, &status, &observed.traits.root));
             obstacles.extend(tasks::cannot_execute(pid, &observed.traits, stat.flags));
             if obstacles.is_empty() {
                 Ok(observed)
@@ -244,7 +243,10 @@ impl Source {
             host,
             plan: Plan {
                 image: ProcessImage {
-                    lineage,
+                    lineage: Lineage {
+                        is_jailed: rights::is_jailed(&dir, &status, &observed.traits.root),
+                        ..lineage
+                    },
                     traits: observed.traits,
                     space: observed.space,
                     files: observed.files,

@@ -8,6 +8,7 @@ pub mod epoll;
 pub mod event;
 pub mod file;
 pub mod glimpse;
+pub mod inotify;
 pub mod internet;
 pub(crate) mod kind;
 pub mod kinds;
@@ -19,6 +20,7 @@ mod offset;
 pub(crate) mod owner;
 pub mod pipe;
 pub mod process;
+pub mod raw;
 mod recapture;
 pub mod relayed;
 pub mod served;
@@ -36,7 +38,7 @@ pub use table::{Description, Descriptor, FileLock, Files, LockKind};
 pub(crate) use table::{Recipient, unix_sockets};
 
 use crate::error::{During, RestoreError};
-use crate::files::{NestFiles, proc_fd};
+use crate::files::{NestFiles, identify, proc_fd};
 use crate::obstacle;
 use crate::relaying::Relaying;
 use crate::surroundings::Surroundings;
@@ -145,7 +147,28 @@ impl Look<'_> {
     /// Reports that a process which stays has the same object open. That passes if the process was just forked.
     pub fn refuse_shared<T>(&self, why: &str, hint: &str) -> io::Result<Result<T, Refusal>> {
         let refused = self.refuse(why, hint)?;
-        Ok(refused.map_err(|obstacle| Box::new(self.around.unless_new_child(*obstacle))))
+        let inode = identify(self.link()?).map(|(_, inode)| inode);
+        Ok(refused.map_err(|obstacle| Box::new(self.around.unless_new_child(*obstacle, inode))))
+    }
+
+    /// The refusal if a process that stays has the same open file description.
+    pub fn refuse_sharers(&self) -> io::Result<Option<Refusal>> {
+        if self.around.is_alone() || !self.around.shares_description(self.handle()?)? {
+            return Ok(None);
+        }
+        let hint = "move the tree (--tree), or close it in one of the processes";
+        Ok(self
+            .refuse_shared::<()>("a process that stays here has it too", hint)?
+            .err())
+    }
+
+    /// The same in the freeze. The plan has checked the processes that existed then.
+    pub fn refuse_newcomers(&self) -> io::Result<Option<Refusal>> {
+        if self.around.has_newcomers() {
+            self.refuse_sharers()
+        } else {
+            Ok(None)
+        }
     }
 
     /// The refusal if a process that does not move along uses the pipe or socket with this inode. `what` names it.

@@ -16,8 +16,8 @@ mod root;
 
 pub use directories::SharedDirectory;
 pub use identity::{Apart, FileHandle, Provider, is_local};
-pub(crate) use mounts::on_each;
 pub use mounts::{NfsMount, nfs_mounts};
+pub(crate) use mounts::{mount_points, on_each};
 pub(crate) use names::{DELETED, MEMORY, TMPFS_MAGIC, hidden_name, is_in_shm, is_memory, is_silly};
 pub use names::{Name, name_of};
 pub(crate) use open::reopen;

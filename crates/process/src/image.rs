@@ -65,6 +65,9 @@ pub struct Lineage {
     /// How many threads beside the first RLIMIT_NPROC must allow. 0 if the process is exempt, and from protocol 7.
     #[serde(default)]
     pub limited_threads: u32,
+    /// Whether its root directory keeps a task without privilege from executing its program.
+    #[serde(default)]
+    pub is_jailed: bool,
 }
 
 /// A related process that stays on its node.
@@ -265,6 +268,7 @@ impl ProcessImage {
         let others = [&self.space.exe, &self.traits.cwd, &self.traits.root];
         open.chain(&self.space.files)
             .chain(others)
+            .chain(self.files.file_watches().map(|watch| &watch.file))
             .filter_map(|file| file.volume)
     }
 }

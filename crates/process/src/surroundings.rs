@@ -167,17 +167,20 @@ impl<'a> Surroundings<'a> {
         let _ = self.semaphores();
     }
 
-    /// Makes an obstacle pass if a moving process has just forked a child that stays. Until the child ends or executes a
-    /// program, it has open what its parent has. The reason names the child, or a series of children would count as one
-    /// obstacle that lasts.
-    pub fn unless_new_child(&self, found: Obstacle) -> Obstacle {
+    /// Makes an obstacle pass if a moving process has just forked a child that stays. Most children soon end, or close
+    /// what they have inherited. The reason names the child, or a series of children would count as one
+    /// obstacle that lasts. A child that has executed a program counts only if no older process has the file with this
+    /// `inode` open.
+    pub fn unless_new_child(&self, found: Obstacle, inode: Option<u64>) -> Obstacle {
+        let is_theirs = inode.is_some_and(|inode| self.is_open_in_passing(inode));
         let now = since_boot();
         let newcomers = self.newcomers.borrow();
         let staying = self.staying.iter().map(|(host, _)| host).chain(newcomers.keys());
         let children = staying.filter_map(|host| {
             let stat = ProcDir::process(*host).stat().ok()?;
             let age = now.saturating_sub(Duration::from_millis(TICK_MS * stat.start_time));
-            (stat.is_only_forked() && age < NEW_FOR && self.moving.contains(&stat.ppid)).then_some((age, *host))
+            ((is_theirs || stat.is_only_forked()) && age < NEW_FOR && self.moving.contains(&stat.ppid))
+                .then_some((age, *host))
         });
         match children.max() {
             Some((_, oldest)) => Obstacle {

@@ -1,4 +1,4 @@
-//! System calls on files, signalfd, timerfd and O_ASYNC descriptors that libc and rustix do not offer.
+//! System calls on files, inotify, signalfd, timerfd and O_ASYNC descriptors that libc and rustix do not offer.
 
 use crate::nr;
 use crate::{Errno, check};
@@ -30,6 +30,13 @@ pub fn ask_words(fd: BorrowedFd<'_>, request: u32) -> Result<[u64; 3], Errno> {
     // SAFETY: the request says that the kernel writes as many bytes as `words` has.
     check(unsafe { libc::ioctl(fd.as_raw_fd(), request.into(), words.as_mut_ptr()) }.into())?;
     Ok(words)
+}
+
+/// Chooses the number of the next watch of an inotify instance.
+pub fn set_next_watch(fd: BorrowedFd<'_>, number: i32) -> Result<(), Errno> {
+    const INOTIFY_IOC_SETNEXTWD: libc::Ioctl = 0x4004_4900;
+    // SAFETY: the request takes the number itself, and writes nothing.
+    check(unsafe { libc::ioctl(fd.as_raw_fd(), INOTIFY_IOC_SETNEXTWD, i64::from(number)) }.into()).map(drop)
 }
 
 /// A new signalfd, close-on-exec. Signal N is bit N − 1 of the mask. See signalfd(2).

@@ -2,7 +2,7 @@
 //! name_to_handle_at(2).
 
 use crate::{Errno, check};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 /// The handle of a file. Its bytes contain the inode's number and generation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +31,22 @@ pub fn of(file: BorrowedFd<'_>) -> Result<Handle, Errno> {
         Err(Errno(libc::EOPNOTSUPP)) => name_to_handle(file, AT_HANDLE_FID).map_err(|_| Errno(libc::EOPNOTSUPP)),
         answer => answer,
     }
+}
+
+/// Opens the file with this handle (O_PATH), in the mount of another open file. See open_by_handle_at(2).
+pub fn open(mount: BorrowedFd<'_>, handle: &Handle) -> Result<OwnedFd, Errno> {
+    let mut raw = Raw {
+        length: handle.bytes.len() as u32,
+        kind: handle.kind,
+        bytes: [0; MAX_BYTES],
+    };
+    let bytes = raw.bytes.get_mut(..handle.bytes.len());
+    bytes.ok_or(Errno(libc::EINVAL))?.copy_from_slice(&handle.bytes);
+    let how = libc::O_PATH | libc::O_CLOEXEC;
+    // SAFETY: the kernel reads the header and `length` bytes, and returns a descriptor that nobody else has.
+    let fd = check(unsafe { libc::syscall(libc::SYS_open_by_handle_at, mount.as_raw_fd(), &raw const raw, how) })?;
+    // SAFETY: as above.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
 
 fn name_to_handle(file: BorrowedFd<'_>, flags: i32) -> Result<Handle, Errno> {

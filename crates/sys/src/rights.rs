@@ -6,6 +6,7 @@
 
 use crate::{Errno, check};
 use serde::{Deserialize, Serialize};
+use std::io;
 
 const VERSION_3: u32 = 0x2008_0522;
 
@@ -56,6 +57,14 @@ impl Rights {
             check(unsafe { libc::syscall(call, UNCHANGED, id, UNCHANGED) })?;
         }
         set_capabilities([self.capabilities & permitted, permitted, inheritable])
+    }
+
+    /// Runs `act` on a thread of its own, which has [assumed](Rights::assume) these rights.
+    pub fn run<T: Send>(&self, act: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, || self.assume().map(|()| act())?)?;
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     /// Whether this group is among the group IDs.

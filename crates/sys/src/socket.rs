@@ -1,11 +1,14 @@
-//! Sockets of TCP, UDP and the unix family: reading their state, and making them again elsewhere.
+//! Sockets of programs: reading their state, and making them again elsewhere.
 //!
 //! Reading a socket leaves it as it was.
 
 pub mod callers;
+pub mod filter;
 pub mod multicast;
+pub mod netlink;
 pub mod offload;
 pub mod options;
+pub mod packet;
 pub mod seals;
 pub mod tcp;
 pub mod udp;
@@ -37,6 +40,8 @@ pub const FAMILY_V6: i32 = libc::AF_INET6;
 pub const STREAM: i32 = libc::SOCK_STREAM;
 /// `SOCK_DGRAM`, for [`What::kind`].
 pub const DATAGRAM: i32 = libc::SOCK_DGRAM;
+/// `SOCK_RAW`, for [`What::kind`].
+pub const RAW: i32 = libc::SOCK_RAW;
 /// `IPPROTO_TCP`, for [`What::protocol`].
 pub const TCP: i32 = libc::IPPROTO_TCP;
 /// `IPPROTO_UDP`, for [`What::protocol`].
@@ -173,25 +178,14 @@ pub fn take_error(socket: BorrowedFd<'_>) -> io::Result<i32> {
     Ok(get_word(socket, libc::SOL_SOCKET, libc::SO_ERROR)? as i32)
 }
 
-/// Whether a BPF filter is attached to the socket (SO_ATTACH_FILTER, SO_ATTACH_BPF).
-pub fn is_filtered(socket: BorrowedFd<'_>) -> bool {
-    const SO_GET_FILTER: i32 = 26;
-    let mut count: libc::socklen_t = 0;
-    // SAFETY: for a buffer of size 0 the kernel writes only the filter's length.
-    let answer = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            SO_GET_FILTER,
-            std::ptr::null_mut(),
-            &raw mut count,
-        )
-    };
-    // The kernel does not return an eBPF filter but fails with EACCES.
-    match check(i64::from(answer)) {
-        Ok(_) => count > 0,
-        Err(error) => error.0 == libc::EACCES,
+/// Shuts a socket down as sock_diag(7) has shown it: 1 stands for receiving, and 2 for sending.
+pub fn shut_down(socket: BorrowedFd<'_>, directions: u8) -> io::Result<()> {
+    for (bit, how) in [(2, rustix::net::Shutdown::Write), (1, rustix::net::Shutdown::Read)] {
+        if directions & bit != 0 {
+            rustix::net::shutdown(socket, how)?;
+        }
     }
+    Ok(())
 }
 
 /// A plain C structure of numbers.

@@ -70,9 +70,9 @@ try:
 
     # One that cannot move says why, and stays when it is dropped.
     ActionChains(browser).click_and_hold(card(sitter)).move_by_offset(30, 10).perform()
-    until("n2 says why not", lambda: "inotify" in verdict("n2"))
+    until("n2 says why not", lambda: "netlink" in verdict("n2"))
     ActionChains(browser).move_to_element(find('.node[data-node="n2"] h2')).release().perform()
-    until("the page says why", lambda: "inotify" in find("#log li.bad").text)
+    until("the page says why", lambda: "netlink" in find("#log li.bad").text)
     assert card(sitter).is_displayed()
 
     # With the keyboard alone.

@@ -7,6 +7,8 @@ what went wrong.
   knock ADDRESS PORT COUNT     the same, with a new connection for each line
   post ADDRESS PORT COUNT      HTTP requests with a body, to a server that answers with its SHA-256; a new connection now and then
   fetch ADDRESS PORT COUNT     downloads of /big, whose SHA-256 is in /digest
+  names ADDRESS PORT COUNT     DNS queries for localhost by UDP, none of which is repeated
+  stranger ADDRESS PORT COUNT  requests that an HTTP proxy forbids, each on a new connection
 """
 import hashlib
 import http.client
@@ -188,6 +190,33 @@ class Fetch(Post):
             raise ValueError(f"what was downloaded is not what is there: {where(b''.join(parts))}")
 
 
+class Names(Talk):
+    def open(self):
+        self.socket = socket.socket(type=socket.SOCK_DGRAM)
+        self.socket.settimeout(30)
+        self.socket.connect(self.address)
+
+    def round(self, chance):
+        number = chance.randbytes(2)
+        self.socket.send(number + bytes([0, 0, 0, 1, 0, 0, 0, 0, 0, 0]) + b"\x09localhost\0\0\1\0\1")
+        answer = self.socket.recv(512)
+        if answer[:2] != number or bytes([0, 4, 127, 0, 0, 1]) not in answer:
+            raise ValueError(f"the answer is {answer}")
+        time.sleep(0.005)
+
+
+class Stranger(Talk):
+    def round(self, chance):
+        url = f"http://127.0.0.1:1/{chance.random()}"
+        proxy = http.client.HTTPConnection(*self.address, timeout=30)
+        proxy.request("GET", url)
+        answer = proxy.getresponse()
+        if answer.status != 403 or url.encode() not in answer.read():
+            raise ValueError(f"the answer is {answer.status}")
+        proxy.close()
+        time.sleep(0.02)
+
+
 def where(got):
     """The first few places at which a download differs, and where what came instead is to be found."""
     wanted, found, at = random.Random(1).randbytes(20 << 20), [], 0
@@ -204,7 +233,7 @@ def where(got):
     return f"{len(got)} bytes; " + "; ".join(found)
 
 
-KINDS = {"redis": Pipeline, "lines": Lines, "knock": Knock, "post": Post, "fetch": Fetch}
+KINDS = {"redis": Pipeline, "lines": Lines, "knock": Knock, "post": Post, "fetch": Fetch, "names": Names, "stranger": Stranger}
 what, address, port, count = sys.argv[1:]
 address = (address, int(port))
 talks = [KINDS[what](address, number) for number in range(int(count))]

@@ -15,6 +15,9 @@ use std::time::{Duration, Instant};
 /// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// A command that keeps its process from moving: it opens `s`, a generic netlink socket.
+pub const STICK: &str = "s = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 16)";
+
 /// A process that executes the commands of a test.
 #[derive(Debug)]
 pub struct Agent {

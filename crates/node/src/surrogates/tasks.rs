@@ -87,7 +87,7 @@ impl Surrogates {
         let place = match self.find(relative.pid)? {
             Some(host) => match self.hidden.kind(relative.pid) {
                 Some(HiddenKind::Departed | HiddenKind::Relative) => self
-                    .lift_limit(host, (lineage, &relative), relatives)
+                    .replace_if_unfit(host, (lineage, &relative), relatives)
                     .and_then(|host| self.correct_family(host, &relative, relatives))
                     .and_then(|host| match lineage.terminal {
                         Some(_) => self.ensure_terminal(host, &relative, relatives),

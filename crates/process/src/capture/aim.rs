@@ -154,6 +154,14 @@ impl Source {
             ("permission", label.map(String::as_str)),
             ("kernel", bridge),
             (
+                "file",
+                plan.image
+                    .lineage
+                    .is_jailed
+                    .then_some("a root directory without its dynamic linker"),
+            ),
+            ("descriptor", plan.image.files.beyond_protocol_7()),
+            (
                 "socket",
                 is_given.then_some("a socket file with another owner or an ACL"),
             ),

@@ -63,7 +63,7 @@ pub(super) fn look(
             ),
             None => continue,
         };
-        obstacles.push(around.unless_new_child(obstacle::mapping(pid, range, &file.path, why, hint)));
+        obstacles.push(around.unless_new_child(obstacle::mapping(pid, range, &file.path, why, hint), None));
     }
 }
 

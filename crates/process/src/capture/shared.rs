@@ -36,10 +36,13 @@ pub fn look(pid: Pid, space: &Space, around: &Surroundings<'_>, obstacles: &mut 
             None => continue,
         };
         let hint = "try again, or move the whole tree (--tree)";
-        obstacles.push(around.unless_new_child(Obstacle {
-            is_passing: around.may_split() || other.is_none(),
-            ..obstacle::mapping(pid, (mapping.start, mapping.end), name, why, hint)
-        }));
+        obstacles.push(around.unless_new_child(
+            Obstacle {
+                is_passing: around.may_split() || other.is_none(),
+                ..obstacle::mapping(pid, (mapping.start, mapping.end), name, why, hint)
+            },
+            None,
+        ));
     }
 }
 

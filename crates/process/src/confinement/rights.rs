@@ -24,34 +24,19 @@ pub(crate) fn look(pid: Pid, status: &Status, securebits: u32, obstacles: &mut V
     }
 }
 
-/// Reports a root directory (chroot) that lacks the dynamic linker. When an ordinary user's process returns to this
-/// node, its surrogate is still in that root directory and must execute the program there.
-pub(crate) fn of_root_directory(pid: Pid, dir: &ProcDir, status: &Status, root: &FileRef) -> Option<Obstacle> {
+/// Whether a process has a root directory (chroot) that lacks its dynamic linker, and no privilege. The surrogate that it
+/// leaves behind could not execute its program again.
+pub(crate) fn is_jailed(dir: &ProcDir, status: &Status, root: &FileRef) -> bool {
     /// CAP_SYS_ADMIN and CAP_CHECKPOINT_RESTORE. With one of them, the surrogate can change its program without
     /// executing it.
     const MAY_BE_GIVEN: u64 = 1 << 21 | 1 << 40;
     let is_free = status.uids[..3].contains(&0) || status.capabilities[1] & MAY_BE_GIVEN != 0;
-    if is_free || root.path == b"/" {
-        return None;
-    }
-    let interpreter = interpreter(&File::open(dir.path("exe")).ok()?)?;
-    let root_directory = File::open(dir.path("root")).ok()?;
-    let how = OFlags::PATH | OFlags::CLOEXEC;
-    let path = relative(&interpreter);
-    match openat2(&root_directory, path, how, Mode::empty(), ResolveFlags::IN_ROOT) {
-        Ok(_) => None,
-        Err(_) => Some(obstacle(
-            pid,
-            "file",
-            String::from_utf8_lossy(&root.path),
-            format!(
-                "the process's root directory (chroot) lacks {}, without which its program could not start there when it \
-                 comes home",
-                String::from_utf8_lossy(&interpreter)
-            ),
-            "put the dynamic linker there, or link the program statically",
-        )),
-    }
+    let lacks_linker = || {
+        let interpreter = interpreter(&File::open(dir.path("exe")).ok()?)?;
+        let (root, how) = (File::open(dir.path("root")).ok()?, OFlags::PATH | OFlags::CLOEXEC);
+        openat2(root, relative(&interpreter), how, Mode::empty(), ResolveFlags::IN_ROOT).err()
+    };
+    !is_free && root.path != b"/" && lacks_linker().is_some()
 }
 
 /// The program's interpreter, which PT_INTERP names. See elf(5).

@@ -25,7 +25,14 @@ impl Kind for Counter {
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        if let Some(refusal) = look.refuse_sharers()? {
+            return Ok(Err(refusal));
+        }
         Ok(Ok(Captured::State(read(&look.glimpse.steady)?)))
+    }
+
+    fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+        look.refuse_newcomers()
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {

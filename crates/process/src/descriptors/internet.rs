@@ -11,8 +11,10 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::net::{TcpRow, parse_groups, parse_tcp};
 use dunlin_sys::sockdiag::{self, SockDiag};
+use dunlin_sys::socket::filter::Filter;
+use dunlin_sys::socket::multicast::Multicast;
 use dunlin_sys::socket::tcp::{self, State};
-use dunlin_sys::socket::{self, DATAGRAM, FAMILY_V4, FAMILY_V6, STREAM, multicast, options, udp};
+use dunlin_sys::socket::{self, DATAGRAM, FAMILY_V4, FAMILY_V6, STREAM, options, udp};
 use std::collections::HashSet;
 use std::fs::File;
 use std::io;
@@ -20,6 +22,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 const IPPROTO_MPTCP: i32 = 262;
+pub(super) const EXTENDED_FILTER: &str = "it has a packet filter in eBPF, which the kernel does not give out";
 
 /// Whether it is a TCP socket and not a UDP one.
 pub fn is_tcp(socket: &Socket) -> bool {
@@ -61,6 +64,10 @@ impl Kind for Box<Socket> {
 
     fn capture(found: &Look<'_>) -> Found<Captured<Self>> {
         match look(found.host, found.handle()?, found.around.inside)? {
+            Some(Ok(socket)) if !socket.multicast.is_unused() && !found.around.may_leave_objects() => found.refuse(
+                "its multicast groups reach only the programs of this node",
+                "use `dunlin move`",
+            ),
             Some(Ok(socket)) => match Self::refuse_sharing(found)? {
                 Some(refusal) if socket.listening => Ok(Ok(Captured::Shared(refusal))),
                 Some(refusal) => Ok(Err(refusal)),
@@ -112,24 +119,16 @@ pub fn look(host: i32, fd: BorrowedFd<'_>, inside: Option<Inside>) -> io::Result
         let why = format!("the kernel itself speaks {above} on it, with keys that it does not give back");
         return Ok(Some(Err(reason(why, "turn kernel TLS off in the program"))));
     }
-    if socket::is_filtered(fd) {
+    let Ok(filter) = Filter::of(fd) else {
         return Ok(Some(Err(reason(
-            "a packet filter is attached to it",
-            "detach it (SO_DETACH_FILTER) before the move",
+            EXTENDED_FILTER,
+            "detach it (SO_DETACH_BPF) before the move",
         ))));
-    }
+    };
     if what.kind == DATAGRAM && udp::is_begun(fd)? {
         return Ok(Some(Err(reason(
             "a part of a datagram waits in it for the rest (MSG_MORE)",
             "try again when the program has sent it",
-        ))));
-    }
-    if what.kind == DATAGRAM
-        && let Some(group) = group_of(host, fd)
-    {
-        return Ok(Some(Err(reason(
-            format!("it is a member of the multicast group {group}, which reaches it on this node only"),
-            "leave the group before the move, or keep the process on this node",
         ))));
     }
     let state = match what.kind {
@@ -146,12 +145,6 @@ pub fn look(host: i32, fd: BorrowedFd<'_>, inside: Option<Inside>) -> io::Result
             _ => None,
         },
     };
-    if what.kind == DATAGRAM && remote.is_some() && is_shut(host, fd)? {
-        return Ok(Some(Err(reason(
-            "one direction of it was shut (shutdown(2))",
-            "have the program close it",
-        ))));
-    }
     if let Some(reason) = address_refused(local, remote, inside) {
         return Ok(Some(Err(reason)));
     }
@@ -169,6 +162,15 @@ pub fn look(host: i32, fd: BorrowedFd<'_>, inside: Option<Inside>) -> io::Result
         remote,
         listening: state == Some(State::Listening),
         options: portable(&options::read(fd, what, connected)),
+        filter,
+        multicast: match what.kind {
+            DATAGRAM => multicast_of(&ProcDir::process(host), fd)?,
+            _ => Multicast::default(),
+        },
+        shutdown: match (what.kind, remote) {
+            (DATAGRAM, Some(_)) => shutdown_of(host, fd)?,
+            _ => 0,
+        },
     })))
 }
 
@@ -201,7 +203,7 @@ pub fn has_options(fd: BorrowedFd<'_>, seen: &Socket) -> bool {
     let had_no_check = seen.options.iter().any(|o| options::is_no_check(o.level, o.name));
     options::has_no_check(fd) == had_no_check
         && tcp::upper_protocol(fd).is_none()
-        && !socket::is_filtered(fd)
+        && Filter::of(fd).is_ok_and(|filter| filter == seen.filter)
         && are_options_same(fd, seen, false)
 }
 
@@ -214,29 +216,25 @@ fn are_options_same(fd: BorrowedFd<'_>, seen: &Socket, volatile: bool) -> bool {
     options::are(fd, compared.map(|o| (o.level, o.name, o.value)))
 }
 
-/// Whether shutdown(2) was called for a connected UDP socket. Only the kernel's socket diagnosis shows that, see
+/// The directions of a connected UDP socket that were shut down. Only the kernel's socket diagnosis shows that, see
 /// sock_diag(7).
-fn is_shut(host: i32, fd: BorrowedFd<'_>) -> io::Result<bool> {
+fn shutdown_of(host: i32, fd: BorrowedFd<'_>) -> io::Result<u8> {
     let inode = rustix::fs::fstat(fd)?.st_ino;
     let network = File::open(ProcDir::process(host).path("ns/net"))?;
     let mut diag = socket::in_network(network.as_fd(), SockDiag::open)??;
     for six in [false, true] {
         let all = diag.list(socket::UDP as u8, six, &[sockdiag::ESTABLISHED])?;
         if let Some(found) = all.iter().find(|found| u64::from(found.inode) == inode) {
-            return Ok(found.shutdown != 0);
+            return Ok(found.shutdown);
         }
     }
-    Ok(false)
+    Ok(0)
 }
 
-/// A multicast group that the socket has joined.
-fn group_of(host: i32, fd: BorrowedFd<'_>) -> Option<IpAddr> {
-    let dir = ProcDir::process(host);
+/// The multicast groups of a socket in the network namespace of this process.
+pub(super) fn multicast_of(dir: &ProcDir, fd: BorrowedFd<'_>) -> io::Result<Multicast> {
     let [igmp, igmp6] = ["net/igmp", "net/igmp6"].map(|name| dir.text(name).unwrap_or_default());
-    let mut groups = parse_groups(&igmp, &igmp6).into_iter();
-    groups
-        .find(|(device, group)| multicast::is_member(fd, *device, *group))
-        .map(|(_, group)| group)
+    Multicast::of(fd, &parse_groups(&igmp, &igmp6))
 }
 
 fn opening_to(host: i32, fd: BorrowedFd<'_>) -> io::Result<Option<SocketAddr>> {
@@ -272,7 +270,11 @@ fn kind_refused(kind: i32, protocol: i32) -> Option<Reason> {
     }
 }
 
-fn address_refused(local: Option<SocketAddr>, remote: Option<SocketAddr>, inside: Option<Inside>) -> Option<Reason> {
+pub(super) fn address_refused(
+    local: Option<SocketAddr>,
+    remote: Option<SocketAddr>,
+    inside: Option<Inside>,
+) -> Option<Reason> {
     let local = local?.ip().to_canonical();
     if is_loopback(local) {
         return None;
@@ -337,6 +339,9 @@ mod tests {
             local: Some(local.parse().unwrap()),
             remote: Some(remote.parse().unwrap()),
             listening: false,
+            filter: None,
+            multicast: Default::default(),
+            shutdown: 0,
             options: Vec::new(),
         }
     }

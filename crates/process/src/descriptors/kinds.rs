@@ -5,8 +5,8 @@
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::{
-    Look, Refusal, epoll, event, file, mqueue, nameless, pipe, process, relayed, served, signals, socket::Socket,
-    stream, timer, unix::UnixSocket,
+    Look, Refusal, epoll, event, file, inotify::Inotify, mqueue, nameless, pipe, process, raw::RawSocket, relayed,
+    served, signals, socket::Socket, stream, timer, unix::UnixSocket,
 };
 use crate::error::RestoreError;
 use dunlin_sys::procfs::ParseError;
@@ -123,6 +123,8 @@ kinds! {
         Timer(timer::TimerFd),
         /// A source of signals, see signalfd(2).
         Signals(signals::Mask),
+        /// Watches of files, see inotify(7).
+        Inotify(Inotify),
         /// A process, see pidfd_open(2).
         Process(process::Process),
         /// A file or directory of the process's file root, or any file whose offset other nodes use.
@@ -131,6 +133,8 @@ kinds! {
         Relayed(relayed::Relayed),
         /// A unix socket, see unix(7).
         Unix(Box<UnixSocket>),
+        /// A raw, ping, packet or netlink socket.
+        Raw(Box<RawSocket>),
         /// A TCP or UDP socket. Its content travels separately, once for the whole move.
         Socket(Box<Socket>),
         /// A standard stream of a run.

@@ -4,6 +4,8 @@
 
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
+use dunlin_sys::socket::filter::Filter;
+use dunlin_sys::socket::multicast::Multicast;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -28,6 +30,15 @@ pub struct Socket {
     pub listening: bool,
     /// The options, in the order in which they must be set.
     pub options: Vec<SocketOption>,
+    /// Its packet filter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub filter: Option<Filter>,
+    /// Its multicast groups.
+    #[serde(default, skip_serializing_if = "Multicast::is_unused")]
+    pub multicast: Multicast,
+    /// Of a connected UDP socket: the sum of 1 if receiving was shut down, and 2 if sending was.
+    #[serde(default)]
+    pub shutdown: u8,
 }
 
 /// A socket option and its value, see getsockopt(2).

@@ -4,6 +4,7 @@
 //! Descriptions refer to each other by their keys.
 
 use crate::descriptors::DescriptionKind;
+use crate::descriptors::inotify::FileWatch;
 use crate::descriptors::nameless::{Nameless, NamelessFile, Origin};
 use crate::descriptors::unix::SocketFile;
 use crate::descriptors::unix::make::{Open, Sockets};
@@ -71,6 +72,36 @@ impl Files {
     pub fn is_sound(&self) -> bool {
         let listed = |d: &Descriptor| d.number >= 0 && (d.description as usize) < self.descriptions.len();
         self.table.iter().all(listed) && self.table.is_sorted_by(|a, b| a.number < b.number)
+    }
+
+    /// The watches of inotify instances.
+    pub fn file_watches(&self) -> impl Iterator<Item = &FileWatch> {
+        self.descriptions
+            .iter()
+            .flat_map(|description| match &description.kind {
+                DescriptionKind::Inotify(instance) => &instance.watches[..],
+                _ => &[],
+            })
+    }
+
+    /// Something that a node of protocol 7 cannot restore, in words.
+    pub(crate) fn beyond_protocol_7(&self) -> Option<&'static str> {
+        self.descriptions
+            .iter()
+            .find_map(|description| match &description.kind {
+                DescriptionKind::Inotify(_) => Some("an inotify instance"),
+                DescriptionKind::Raw(_) => Some("a raw, ping, packet or netlink socket"),
+                DescriptionKind::Socket(it) if it.filter.is_some() || it.shutdown != 0 || !it.multicast.is_unused() => {
+                    Some("a socket with a filter, a multicast group or a shut direction")
+                }
+                DescriptionKind::Unix(it) if it.logger.is_some() => Some("a connection to the logger"),
+                DescriptionKind::Unix(it)
+                    if it.peer_process.is_some() && it.peer_credentials != (it.owner.0, it.owner.1) =>
+                {
+                    Some("a unix connection between two users")
+                }
+                _ => None,
+            })
     }
 
     /// The files of unix sockets.

@@ -53,6 +53,9 @@ impl Kind for TimerFd {
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        if let Some(refusal) = look.refuse_sharers()? {
+            return Ok(Err(refusal));
+        }
         Ok(read(look)?.map(Captured::State))
     }
 
@@ -63,9 +66,13 @@ impl Kind for TimerFd {
         }
         // A timer that is due looks like one that is off, until its CPU has taken the interrupt.
         match await_counts(frozen.counted_until_ns(), machine::next_timer) {
-            true => Self::capture(look),
+            true => Ok(read(look)?.map(Captured::State)),
             false => look.not_now("the kernel is late with its timers"),
         }
+    }
+
+    fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+        look.refuse_newcomers()
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {

@@ -13,7 +13,9 @@ use crate::tracee::Tracee;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::rights::Rights;
 use dunlin_sys::socket;
+use dunlin_sys::socket::filter::Filter;
 use dunlin_sys::socket::options;
 use dunlin_sys::socket::tcp::{self, Buffers};
 use dunlin_sys::socket::unix::{self, Credentials, Relations, Waiting};
@@ -81,15 +83,20 @@ pub struct UnixSocket {
     /// The name by which others find it.
     #[serde(default)]
     pub name: Option<UnixName>,
+    /// The logger that it sends to. Its state is then `Idle`.
+    #[serde(default)]
+    pub logger: Option<SystemLogger>,
     /// The waiting messages, the oldest first. They are read only during the freeze.
     pub queue: Vec<UnixMessage>,
 }
 
 pub(crate) mod call;
+mod logger;
 pub(crate) mod make;
 mod name;
 mod shared;
 
+pub use logger::SystemLogger;
 pub use name::{SocketFile, UnixName};
 pub(super) use shared::template;
 
@@ -159,10 +166,31 @@ impl Kind for Box<UnixSocket> {
 fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
     let fd = look.handle()?;
     let meta = std::fs::metadata(look.link()?)?;
+    if !matches!(Filter::of(fd), Ok(None)) {
+        return look.refuse(
+            "it is a unix socket with a packet filter",
+            "detach that (SO_DETACH_FILTER) before the move",
+        );
+    }
+    let relations = || unix::relations(look.around.diagnosis()?, meta.ino());
+    if let logger @ Some(_) = SystemLogger::of(fd)
+        && let Relations {
+            peer: Some(peer),
+            shutdown,
+            ..
+        } = relations()?
+        && !look.around.moves(peer)?
+    {
+        return Ok(Ok(UnixSocket {
+            logger,
+            shutdown,
+            ..settings(look)?
+        }));
+    }
     if let Some(refusal) = look.refuse_users(meta.ino(), "the socket", shared::HINT)? {
         return Ok(Err(refusal));
     }
-    let relations = unix::relations(look.around.diagnosis()?, meta.ino())?;
+    let relations = relations()?;
     if !relations.waiting.is_empty() {
         return passing(look.refuse(
             "connections to it wait that the program has not accepted",
@@ -180,12 +208,10 @@ fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
     if is_named {
         let is_abstract = name.as_ref().is_some_and(UnixName::is_abstract)
             || peer_name.is_some_and(|peer| SocketAddrUnix::try_from(peer).is_ok_and(|p| p.abstract_name().is_some()));
-        let status = look.dir.status()?;
-        let is_of_one_user = socket.peer_credentials == (status.uids[1], status.gids[1]);
-        if is_abstract || socket.kind == socket::DATAGRAM || !is_of_one_user {
+        if is_abstract || socket.kind == socket::DATAGRAM {
             // Most such connections are short.
             return passing(look.refuse(
-                "a connection to a unix socket with an abstract name, of datagrams or between two users cannot be moved yet",
+                "a connection to a unix socket with an abstract name or of datagrams cannot be moved yet",
                 "use a socketpair(2) inside a tree that moves as a whole (--tree), or TCP",
             )?);
         }
@@ -241,6 +267,7 @@ fn settings(look: &Look<'_>) -> io::Result<UnixSocket> {
         peer_credentials: peer_credentials.unwrap_or((0, 0)),
         peer_process: None,
         name: None,
+        logger: None,
         queue: Vec::new(),
     })
 }
@@ -334,6 +361,17 @@ fn is_as_sent(look: &Look<'_>, socket: &UnixSocket, all: &[Waiting]) -> io::Resu
 /// The sender of a message, with its PID in the nest.
 fn sender(credentials: Credentials) -> (Pid, u32, u32) {
     (nest_pid(credentials.pid), credentials.uid, credentials.gid)
+}
+
+/// The rights with which the daemon makes a call for a process that cannot. The other end then sees this user and group,
+/// and no PID.
+fn in_place_of((user, group): (u32, u32)) -> Rights {
+    Rights {
+        user,
+        group,
+        groups: Vec::new(),
+        capabilities: 0,
+    }
 }
 
 /// Creates sockets in the process's network namespace, because the next move looks for them there.

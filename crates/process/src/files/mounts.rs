@@ -1,4 +1,4 @@
-//! The NFS mounts of a nest, and work on whole mounts that must not wait for a dead server.
+//! The mounts of a nest, and work on whole mounts that must not wait for a dead server.
 
 use crate::files::relative;
 use dunlin_sys::mutex::lock;
@@ -58,6 +58,18 @@ fn parse(mountinfo: &[u8]) -> Vec<NfsMount> {
         }
     }
     mounts
+}
+
+/// Where the file system with this device number is mounted, by the ids of its mounts.
+pub(crate) fn mount_points(mountinfo: &[u8], device: u64) -> BTreeMap<u64, PathBuf> {
+    let wanted = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+    let one = |line: &[u8]| match Vec::from_iter(line.split(|byte| *byte == b' '))[..] {
+        [id, _, device, _, point, ..] if device == wanted.as_bytes() => {
+            Some((std::str::from_utf8(id).ok()?.parse().ok()?, unescape(point)))
+        }
+        _ => None,
+    };
+    mountinfo.split(|byte| *byte == b'\n').filter_map(one).collect()
 }
 
 /// The kernel writes white space and backslashes as a backslash and three octal digits.

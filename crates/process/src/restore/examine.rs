@@ -111,7 +111,15 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
         {
             obstacles.push(file::missing(pid, &served.file, &FileError::Unserved(error)));
         }
+        if let DescriptionKind::Unix(socket) = &description.kind
+            && let Some(Err(refusal)) = socket.logger.map(|logger| logger.connect(None, pid, &rights, files))
+        {
+            obstacles.push(*refusal);
+        }
     }
+    // A program may watch thousands of files, so only one is named.
+    let mut watches = plan.image.files.file_watches();
+    obstacles.extend(watches.find_map(|watch| Some(*watch.find(pid, &rights, files).err()?)));
     obstacles.extend(
         plan.image
             .files

@@ -1,7 +1,8 @@
-//! Parses the `fdinfo/N` of epoll, eventfd, timerfd and signalfd descriptors. See proc(5) and
+//! Parses the `fdinfo/N` of epoll, inotify, eventfd, timerfd and signalfd descriptors. See proc(5) and
 //! Documentation/filesystems/proc.rst of the kernel.
 
 use super::{ParseError, parse_error};
+use crate::handle::Handle;
 
 /// A `tfd:` line of an epoll descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +40,50 @@ pub fn watches(text: &str) -> Result<Vec<Watch>, ParseError> {
     lines
         .map(|line| of(line).ok_or_else(|| parse_error("fdinfo", line)))
         .collect()
+}
+
+/// A watch of an inotify descriptor.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mark {
+    /// The watch descriptor.
+    pub number: i32,
+    /// The requested events, with IN_ONESHOT and IN_EXCL_UNLINK.
+    pub mask: u32,
+    /// The device of the file system, as in `mountinfo`.
+    pub device: u64,
+    /// The inode of the watched file.
+    pub inode: u64,
+    /// Its handle, if the file system has such.
+    pub handle: Option<Handle>,
+}
+
+/// The watches of an inotify descriptor, by ascending number.
+pub fn marks(text: &str) -> Result<Vec<Mark>, ParseError> {
+    const MINOR_BITS: u32 = 20;
+    let of = |line: &str| {
+        let field = |key: &str| line.split(' ').find_map(|word| word.strip_prefix(key));
+        let hex = |key: &str| u64::from_str_radix(field(key)?, 16).ok();
+        let handle = field("f_handle:").and_then(|digits| {
+            let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+            Some(Handle {
+                kind: hex("fhandle-type:")? as i32,
+                bytes: (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>()?,
+            })
+        });
+        let device = hex("sdev:")? as u32;
+        Some(Mark {
+            number: hex("wd:")? as i32,
+            mask: hex("mask:")? as u32,
+            device: libc::makedev(device >> MINOR_BITS, device % (1 << MINOR_BITS)),
+            inode: hex("ino:")?,
+            handle,
+        })
+    };
+    let lines = text.lines().filter_map(|line| line.strip_prefix("inotify "));
+    let marks = lines.map(|line| of(line).ok_or_else(|| parse_error("fdinfo", line)));
+    let mut marks = marks.collect::<Result<Vec<_>, _>>()?;
+    marks.sort_unstable_by_key(|mark| mark.number);
+    Ok(marks)
 }
 
 /// The count of an eventfd, and whether it is a semaphore (EFD_SEMAPHORE).

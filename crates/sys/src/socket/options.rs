@@ -3,7 +3,7 @@
 //! One table lists them. An option that comes from another node is set only if it is in the table. An option that this
 //! kernel does not know is left out when reading. Setting it is an error, unless it has no effect on that socket.
 
-use super::{FAMILY_V6, STREAM, What, get, set};
+use super::{FAMILY_V4, FAMILY_V6, RAW, STREAM, What, get, set};
 use crate::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -39,6 +39,9 @@ enum Of {
     Udp6,
     V4,
     V6,
+    Raw,
+    Netlink,
+    Packet,
 }
 
 struct Known {
@@ -110,6 +113,7 @@ const IPV6_MINHOPCOUNT: i32 = 73;
 const IPV6_TRANSPARENT: i32 = 75;
 const IPV6_FREEBIND: i32 = 78;
 const IPV6_RECVORIGDSTADDR: i32 = 74;
+const ICMP_FILTER: i32 = 1;
 const UDP_CORK: i32 = 1;
 const UDP_NO_CHECK6_TX: i32 = 101;
 const UDP_NO_CHECK6_RX: i32 = 102;
@@ -203,6 +207,30 @@ static KNOWN: &[Known] = &[
     early(UDP, UDP_NO_CHECK6_RX, 4, Of::Udp),
     early(UDP, UDP_SEGMENT, 4, Of::Udp),
     early(UDP, UDP_GRO, 4, Of::Udp),
+    early(IP, libc::IP_HDRINCL, 4, Of::Raw),
+    early(IP, libc::IP_NODEFRAG, 4, Of::Raw),
+    early(IP6, libc::IPV6_HDRINCL, 4, Of::Raw),
+    early(libc::SOL_RAW, libc::IPV6_CHECKSUM, 4, Of::Raw),
+    early(libc::SOL_RAW, ICMP_FILTER, 4, Of::Raw),
+    early(libc::IPPROTO_ICMPV6, ICMP_FILTER, 32, Of::Raw),
+    early(SOL, libc::SO_PASSCRED, 4, Of::Netlink),
+    early(libc::SOL_NETLINK, libc::NETLINK_PKTINFO, 4, Of::Netlink),
+    early(libc::SOL_NETLINK, libc::NETLINK_BROADCAST_ERROR, 4, Of::Netlink),
+    early(libc::SOL_NETLINK, libc::NETLINK_NO_ENOBUFS, 4, Of::Netlink),
+    early(libc::SOL_NETLINK, libc::NETLINK_LISTEN_ALL_NSID, 4, Of::Netlink),
+    early(libc::SOL_NETLINK, libc::NETLINK_CAP_ACK, 4, Of::Netlink),
+    early(libc::SOL_NETLINK, libc::NETLINK_EXT_ACK, 4, Of::Netlink),
+    early(libc::SOL_NETLINK, libc::NETLINK_GET_STRICT_CHK, 4, Of::Netlink),
+    early(libc::SOL_PACKET, libc::PACKET_AUXDATA, 4, Of::Packet),
+    early(libc::SOL_PACKET, libc::PACKET_ORIGDEV, 4, Of::Packet),
+    early(libc::SOL_PACKET, libc::PACKET_VERSION, 4, Of::Packet),
+    early(libc::SOL_PACKET, libc::PACKET_RESERVE, 4, Of::Packet),
+    early(libc::SOL_PACKET, libc::PACKET_LOSS, 4, Of::Packet),
+    early(libc::SOL_PACKET, libc::PACKET_VNET_HDR, 4, Of::Packet),
+    early(libc::SOL_PACKET, libc::PACKET_TIMESTAMP, 4, Of::Packet),
+    early(libc::SOL_PACKET, libc::PACKET_TX_HAS_OFF, 4, Of::Packet),
+    early(libc::SOL_PACKET, libc::PACKET_QDISC_BYPASS, 4, Of::Packet),
+    early(libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 4, Of::Packet),
     late(UDP, UDP_CORK, 4, Of::Udp),
     late(SOL, libc::SO_REUSEADDR, 4, Of::All),
     late(SOL, libc::SO_PEEK_OFF, 4, Of::All),
@@ -215,10 +243,11 @@ static KNOWN: &[Known] = &[
 ];
 
 fn applies(known: &Known, what: What) -> bool {
-    if what.family == super::unix::FAMILY {
-        return known.level == SOL && known.of == Of::All;
-    }
     match known.of {
+        Of::Netlink => what.family == libc::AF_NETLINK,
+        Of::Packet => what.family == libc::AF_PACKET,
+        of if !matches!(what.family, FAMILY_V4 | FAMILY_V6) => known.level == SOL && of == Of::All,
+        Of::Raw => what.kind == RAW,
         Of::All => true,
         Of::Tcp => what.kind == STREAM,
         Of::Udp => what.kind != STREAM,
@@ -258,6 +287,11 @@ pub fn is_no_check(level: i32, name: i32) -> bool {
 /// Whether SO_NO_CHECK is on.
 pub fn has_no_check(socket: BorrowedFd<'_>) -> bool {
     super::get_word(socket, SOL, SO_NO_CHECK).is_ok_and(|value| value != 0)
+}
+
+/// Whether IP_OPTIONS is set, which is too long for the table.
+pub fn has_ip_options(socket: BorrowedFd<'_>) -> bool {
+    get(socket, IP, libc::IP_OPTIONS, &mut [0; 40]).is_ok_and(|length| length > 0)
 }
 
 /// Whether all options still have the values that [`read`] returned.

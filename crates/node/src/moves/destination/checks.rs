@@ -45,7 +45,7 @@ impl Destination {
             let Some(host) = self.nest.host_pid(pid)? else { continue };
             if self.hidden.kind(pid).is_some() {
                 obstacles.extend(dunlin_process::restore::examine_surrogate(plan, host));
-                obstacles.extend(self.surrogates.examine_limit(&plan.image.lineage, host)?);
+                obstacles.extend(self.surrogates.examine_fitness(&plan.image.lineage, host)?);
             } else {
                 obstacles.push(obstacle(
                     pid,

@@ -158,10 +158,7 @@ impl Site {
         relatives: &mut KnownRelatives,
     ) -> Result<(Target, Option<OwnedFd>, Vec<Pid>), ArrivalError> {
         let (destination, pid) = (&self.destination, lineage.pid);
-        let (is_replaced, last_end) = (
-            destination.surrogates.is_too_limited(lineage)?,
-            destination.exits.latest(),
-        );
+        let (is_replaced, last_end) = (destination.surrogates.is_unfit(lineage)?, destination.exits.latest());
         // What a surrogate has not reported is lost when it is replaced.
         if is_replaced {
             destination.relatives.pass_on_pending(vec![pid], PASSED_ON_WITHIN)?;

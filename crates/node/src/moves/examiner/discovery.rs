@@ -244,6 +244,7 @@ impl Examiner {
             moves: resident.map_or(0, |r| r.moves),
             command,
             limited_threads: limited_threads(&status),
+            is_jailed: false,
         })
     }
 

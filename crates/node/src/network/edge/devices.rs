@@ -226,9 +226,11 @@ pub fn configure_nest(
     let (first, last) = slices.of(slot);
     // Ports of the nest are also reached on the machine's localhost. So the same ports must need the same privilege.
     const UNPRIVILEGED: &str = "ipv4/ip_unprivileged_port_start";
-    let unprivileged = std::fs::read_to_string(format!("/proc/sys/net/{UNPRIVILEGED}"))?;
+    const MAY_PING: &str = "ipv4/ping_group_range";
+    let of_machine = |name| std::fs::read_to_string(format!("/proc/sys/net/{name}"));
     let settings = [
-        (UNPRIVILEGED, unprivileged),
+        (UNPRIVILEGED, of_machine(UNPRIVILEGED)?),
+        (MAY_PING, of_machine(MAY_PING)?),
         // Packets from other nests also have the inside address as their source.
         ("ipv4/conf/all/accept_local", "1".to_owned()),
         ("ipv4/conf/eth0/accept_local", "1".to_owned()),

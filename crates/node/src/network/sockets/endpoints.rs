@@ -61,6 +61,9 @@ mod tests {
             local: Some(local),
             remote: None,
             listening: kind == STREAM,
+            filter: None,
+            multicast: Default::default(),
+            shutdown: 0,
             options: Vec::new(),
         }
     }

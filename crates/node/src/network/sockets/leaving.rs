@@ -188,6 +188,7 @@ impl Leaving {
                     if let SocketState::Listening { callers, .. } = &mut frozen.state {
                         *callers = self.callers.of(frozen.key);
                     }
+                    taken.check_waiting(&frozen.state)?;
                 }
                 return Ok(frozen);
             }

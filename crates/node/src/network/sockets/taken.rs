@@ -40,6 +40,7 @@ pub(crate) struct Taken {
 pub(crate) struct Look {
     tcp: bool,
     v6: bool,
+    is_filtered: bool,
     pub(crate) listening: bool,
     pub(crate) port: u16,
     /// Whether it has SO_REUSEADDR.
@@ -56,6 +57,29 @@ impl Taken {
     /// The error for a socket that cannot move now.
     pub(crate) fn refuse(&self, what: &str, why: &str, hint: &str) -> LeaveError {
         LeaveError::Obstacles(vec![obstacle::descriptor(self.owner.0, self.owner.1, what, why, hint)])
+    }
+
+    /// Fails unless the destination can deliver again what waits in the socket. A filter may drop the new packets, whose
+    /// headers differ. A datagram for a group would reach its other members twice.
+    pub(crate) fn check_waiting(&self, state: &SocketState) -> Result<(), LeaveError> {
+        let is_for_group = |it: &image::Datagram| it.to.is_some_and(|to| to.to_canonical().is_multicast());
+        let is_stuck = match state {
+            SocketState::Datagrams(all) => all.iter().any(|it| self.look.is_filtered || is_for_group(it)),
+            SocketState::Listening { callers, .. } => self.look.is_filtered && !callers.is_empty(),
+            _ => false,
+        };
+        if !is_stuck {
+            return Ok(());
+        }
+        let why = "packets wait in it that came through its filter or for a multicast group";
+        let found = obstacle::descriptor(
+            self.owner.0,
+            self.owner.1,
+            "socket",
+            why,
+            "try again when the program has read them",
+        );
+        Err(LeaveError::Obstacles(vec![obstacle::passing(found)]))
     }
 
     /// `None` for a datagram socket. The state of a TCP socket that does not listen is read when it is in repair.
@@ -195,6 +219,7 @@ pub(crate) fn look_at(
     Ok(Ok(Look {
         tcp: is_tcp(now),
         v6: now.family == FAMILY_V6,
+        is_filtered: now.filter.is_some(),
         listening: now.listening,
         port: now.local.map_or(0, |local| local.port()),
         reuse: now

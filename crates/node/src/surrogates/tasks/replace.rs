@@ -1,5 +1,5 @@
 //! Changes the parent, group and session of a surrogate that already exists, because its process has changed them on
-//! another node. Replaces a surrogate that cannot be changed, or whose limit forbids the threads of its process.
+//! another node. Replaces a surrogate that cannot be changed, or that could not become its process again.
 
 use crate::failure::log;
 use crate::surrogates::job_control::kill;
@@ -32,21 +32,37 @@ impl Record for Replacement {
 }
 
 impl Surrogates {
-    /// Whether a process that arrives could not get its threads in its surrogate here. A surrogate that the process has
-    /// left behind has its RLIMIT_NPROC, and only a new task has a higher one.
-    pub(crate) fn is_too_limited(&self, lineage: &Lineage) -> io::Result<bool> {
-        if lineage.limited_threads == 0 || !self.hidden.is_surrogate(lineage.pid) {
-            return Ok(false);
-        }
-        let host = self.nest.host_pid(lineage.pid)?;
-        Ok(host.is_some_and(|host| !may_get_threads(host, lineage.limited_threads)))
+    /// Whether the surrogate of a process that arrives could not become that process.
+    pub(crate) fn is_unfit(&self, lineage: &Lineage) -> io::Result<bool> {
+        Ok(self.unfitness(lineage)?.is_some())
     }
 
-    /// Reports a surrogate that [is too limited](Self::is_too_limited), and cannot be replaced unnoticed.
-    pub(crate) fn examine_limit(&self, lineage: &Lineage, host: i32) -> io::Result<Option<Obstacle>> {
-        if !self.is_too_limited(lineage)? {
+    /// A surrogate that a process has left behind has its RLIMIT_NPROC and its root directory. Only a new task has others.
+    fn unfitness(&self, lineage: &Lineage) -> io::Result<Option<&'static str>> {
+        if lineage.limited_threads == 0 && !lineage.is_jailed || !self.hidden.is_surrogate(lineage.pid) {
             return Ok(None);
         }
+        let has_own_root = |host| {
+            ProcDir::process(host)
+                .link("root")
+                .is_ok_and(|root| root.parent().is_some())
+        };
+        Ok(match self.nest.host_pid(lineage.pid)? {
+            Some(host) if lineage.limited_threads > 0 && !may_get_threads(host, lineage.limited_threads) => {
+                Some("may make no threads (RLIMIT_NPROC)")
+            }
+            Some(host) if lineage.is_jailed && has_own_root(host) => {
+                Some("has a root directory (chroot) without the dynamic linker")
+            }
+            _ => None,
+        })
+    }
+
+    /// Reports a surrogate that [is unfit](Self::is_unfit), and cannot be replaced unnoticed.
+    pub(crate) fn examine_fitness(&self, lineage: &Lineage, host: i32) -> io::Result<Option<Obstacle>> {
+        let Some(why) = self.unfitness(lineage)? else {
+            return Ok(None);
+        };
         let pid = lineage.pid;
         let is_made_again = match lineage.ppid {
             INIT => true,
@@ -58,25 +74,24 @@ impl Surrogates {
                 pid,
                 "family",
                 format_args!("process {pid}"),
-                "its entry on the destination may make no threads (RLIMIT_NPROC), and relatives there keep the entry from \
-                 being made anew",
+                format!("its entry on the destination {why}, and relatives there keep the entry from being made anew"),
                 "move it to a node that has none of its relatives",
             )
         }))
     }
 
-    /// Replaces a surrogate that [is too limited](Self::is_too_limited). Returns the PID on the machine of the one that
+    /// Replaces a surrogate that [is unfit](Self::is_unfit). Returns the PID on the machine of the one that
     /// stands then.
-    pub(super) fn lift_limit(
+    pub(super) fn replace_if_unfit(
         &self,
         host: i32,
         (lineage, relative): (&Lineage, &Relative),
         relatives: &mut KnownRelatives,
     ) -> io::Result<i32> {
-        if !self.is_too_limited(lineage)? {
+        if !self.is_unfit(lineage)? {
             return Ok(host);
         }
-        if let Some(obstacle) = self.examine_limit(lineage, host)? {
+        if let Some(obstacle) = self.examine_fitness(lineage, host)? {
             return Err(impossible(obstacle.why));
         }
         let comm = ProcDir::process(host).bytes("comm")?;

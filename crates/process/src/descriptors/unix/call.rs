@@ -4,16 +4,18 @@
 //! takes both from the calls, so the blanks of those processes make them. The listener is used only for that.
 
 use crate::descriptors::Kit;
-use crate::descriptors::unix::in_network;
 use crate::descriptors::unix::make::Sockets;
 use crate::descriptors::unix::{UnixSocket, UnixState};
+use crate::descriptors::unix::{in_network, in_place_of};
 use crate::error::{During, RestoreError};
+use crate::files::proc_fd;
 use crate::tracee::Tracee;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::Script;
 use dunlin_sys::socket::unix_name::{APART, bind_without_file};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, accept_with, socket_with};
+use rustix::net::sockopt::socket_acceptconn;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, accept_with, socket_with};
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -21,7 +23,7 @@ const AF_UNIX: u16 = 1;
 
 /// Makes the connections to named sockets that do not exist yet. All processes must have their users.
 ///
-/// A connection that cannot be made in this way, as in a process without /proc, becomes a socket pair later.
+/// The daemon makes a call that no blank can make, as one without /proc or one that has changed its user since.
 pub(crate) fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let mut missing: BTreeMap<u64, (&Tracee, &UnixSocket)> = BTreeMap::new();
     for open in &sockets.open {
@@ -37,19 +39,38 @@ pub(crate) fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<()
             continue;
         };
         // The process that an end names. If that does not move along, the one with the other end stands for it.
-        let named_by = |end: &UnixSocket| {
-            let mut all = sockets.blanks.iter().copied();
-            all.find(|tracee| Some(tracee.pid) == end.peer_process && ids_of(tracee) == Some(end.peer_credentials))
+        let named_by = |end: &UnixSocket, other| {
+            let named = sockets
+                .blanks
+                .iter()
+                .copied()
+                .find(|tracee| Some(tracee.pid) == end.peer_process);
+            let ids = end.peer_credentials;
+            let blank = named
+                .into_iter()
+                .chain([other])
+                .find(|tracee| ids_of(tracee) == Some(ids));
+            Side { blank, ids }
         };
-        let server = named_by(calling).unwrap_or(server);
-        let client = named_by(accepted).unwrap_or(client);
-        let kind = SocketType::from_raw(accepted.kind as u32);
-        if let Some((near, far)) = connect(server, client, kind, &name.address, kit)? {
-            let kept = kit.common.unix.keep([(accepted.inode, near), (peer, far)]);
-            kept.during(server.pid, "dup")?;
-        }
+        let sides = [named_by(calling, *server), named_by(accepted, *client)];
+        let (near, far) = connect(
+            server,
+            sides,
+            SocketType::from_raw(accepted.kind as u32),
+            &name.address,
+            kit,
+        )?;
+        let kept = kit.common.unix.keep([(accepted.inode, near), (peer, far)]);
+        kept.during(server.pid, "dup")?;
     }
     Ok(())
+}
+
+/// Who listens, or who calls.
+struct Side<'a> {
+    blank: Option<&'a Tracee>,
+    /// The effective user and group that the other end must see.
+    ids: (u32, u32),
 }
 
 /// The effective user and group.
@@ -60,12 +81,12 @@ fn ids_of(tracee: &Tracee) -> Option<(u32, u32)> {
 
 /// Returns the accepted end, which has this name, and the end that has called.
 fn connect(
-    server: &Tracee,
-    client: &Tracee,
+    holder: &Tracee,
+    [server, client]: [Side<'_>; 2],
     kind: SocketType,
     name: &[u8],
     kit: &Kit<'_>,
-) -> Result<Option<(OwnedFd, OwnedFd)>, RestoreError> {
+) -> Result<(OwnedFd, OwnedFd), RestoreError> {
     const WHAT: &str = "connecting unix sockets";
     let new = || {
         socket_with(
@@ -75,35 +96,49 @@ fn connect(
             None,
         )
     };
-    let (listener, calling) = in_network(server, || Ok((new()?, new()?))).during(server.pid, WHAT)?;
-    let directory = bind_without_file(listener.as_fd(), name).during(server.pid, WHAT)?;
-    let listens = with_descriptors(server, [&listener], kit, |script, [listener]| {
-        script.attempt("listen", nr::LISTEN, &[listener, 1]);
-    })?;
-    let has_called = listens
-        && with_descriptors(client, [&calling, &directory], kit, |script, [calling, directory]| {
+    let pid = holder.pid;
+    let (listener, calling) = in_network(holder, || Ok((new()?, new()?))).during(pid, WHAT)?;
+    let directory = bind_without_file(listener.as_fd(), name).during(pid, WHAT)?;
+    if let Some(blank) = server.blank {
+        with_descriptors(blank, [&listener], kit, |script, [listener]| {
+            script.attempt("listen", nr::LISTEN, &[listener, 0]);
+        })?;
+    }
+    if !socket_acceptconn(&listener).during(pid, WHAT)? {
+        in_place_of(server.ids)
+            .run(|| Ok(rustix::net::listen(&listener, 0)?))
+            .during(pid, WHAT)?;
+    }
+    if let Some(blank) = client.blank {
+        with_descriptors(blank, [&calling, &directory], kit, |script, [calling, directory]| {
             let path = format!("/proc/self/fd/{directory}/{APART}\0");
             let address = [&AF_UNIX.to_ne_bytes(), path.as_bytes()].concat();
             let place = script.bytes(&address);
             script.attempt("connect", nr::CONNECT, &[calling, place.address, address.len() as u64]);
         })?;
-    if !has_called || rustix::net::getpeername(&calling).is_err() {
-        return Ok(None);
     }
-    let accepted = accept_with(&listener, SocketFlags::CLOEXEC).during(server.pid, WHAT)?;
-    rustix::io::ioctl_fionbio(&calling, false).during(client.pid, WHAT)?;
-    // Another process of the user could have called first, through the blank's descriptor.
-    let caller = rustix::net::sockopt::socket_peercred(&accepted).during(server.pid, WHAT)?;
-    Ok((caller.pid.as_raw_nonzero().get() == client.host).then_some((accepted, calling)))
+    // The queue has room for one caller. So this fails if another process has called first, through the blank's descriptor.
+    if rustix::net::getpeername(&calling).is_err() {
+        let call = || {
+            Ok(rustix::net::connect(
+                &calling,
+                &SocketAddrUnix::new(proc_fd(&directory).join(APART))?,
+            )?)
+        };
+        in_place_of(client.ids).run(call).during(pid, WHAT)?;
+    }
+    let accepted = accept_with(&listener, SocketFlags::CLOEXEC).during(pid, WHAT)?;
+    rustix::io::ioctl_fionbio(&calling, false).during(pid, WHAT)?;
+    Ok((accepted, calling))
 }
 
-/// Has a blank make calls with descriptors of ours, and close them. Returns `false` if its table has no room for them.
+/// Has a blank make calls with descriptors of ours, and close them. It makes none if its table has no room for them.
 fn with_descriptors<const N: usize>(
     tracee: &Tracee,
     descriptors: [&OwnedFd; N],
     kit: &Kit<'_>,
     calls: impl FnOnce(&mut Script<'_>, [u64; N]),
-) -> Result<bool, RestoreError> {
+) -> Result<(), RestoreError> {
     let (at, installer) = (tracee.foothold.syscall_at, kit.installer);
     let install = |fd: &OwnedFd| {
         let number = installer.install_anywhere(&tracee.leader, at, tracee.pid, fd.try_clone().ok()?, tracee.options);
@@ -111,13 +146,11 @@ fn with_descriptors<const N: usize>(
     };
     let numbers: Vec<u64> = descriptors.into_iter().map_while(install).collect();
     let mut script = Script::new(&tracee.foothold.arena);
-    let all = <[u64; N]>::try_from(&numbers[..]).ok();
-    if let Some(all) = all {
+    if let Ok(all) = <[u64; N]>::try_from(&numbers[..]) {
         calls(&mut script, all);
     }
     for number in numbers {
         script.call("close", nr::CLOSE, &[number]);
     }
-    tracee.run(tracee.host, script, "connecting unix sockets")?;
-    Ok(all.is_some())
+    tracee.run(tracee.host, script, "connecting unix sockets")
 }

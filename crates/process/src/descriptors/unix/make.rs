@@ -8,6 +8,7 @@ use crate::descriptors::Kit;
 use crate::descriptors::unix::name;
 use crate::descriptors::unix::{
     REFILL_BYTES, SO_PASSCRED, SO_PASSSEC, SO_SNDBUFFORCE, UnixMessage, UnixName, UnixSocket, UnixState, in_network,
+    in_place_of,
 };
 use crate::error::{During, RestoreError};
 use crate::files::proc_fd;
@@ -29,9 +30,6 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, getsoc
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-
-const RECEIVING_IS_SHUT: u8 = 1;
-const SENDING_IS_SHUT: u8 = 2;
 
 /// The blanks of a move, and the unix sockets in their tables.
 #[derive(Default)]
@@ -117,6 +115,10 @@ pub(super) fn make(
         rustix::fs::fcntl_setfl(&fd, OFlags::NONBLOCK).during(pid, "setting flags")?;
     }
     set(&fd, socket).during(pid, "setting a unix socket's options")?;
+    if let Some(logger) = socket.logger {
+        let connected = logger.connect(Some(fd.as_fd()), pid, rights, &kit.files);
+        connected.map_err(|refusal| RestoreError::Obstacles(vec![*refusal]))?;
+    }
     // An accepted socket has the name of its listener.
     let is_nameless = || getsockname(&fd).is_ok_and(|address| address.addr_len() <= name::NAMELESS);
     if let Some(name) = socket.name.as_ref().filter(|_| is_nameless()) {
@@ -141,8 +143,8 @@ fn pair(tracee: &Tracee, kind: SocketType, (uid, gid): (u32, u32)) -> Result<(Ow
     let (own_uid, own_gid) = (status.uids[1], status.gids[1]);
     let mut script = Script::new(&tracee.foothold.arena);
     let ends = script.bytes(&[0xff; 8]);
-    script.attempt("setresgid", nr::SETRESGID, &[KEEP, u64::from(gid), KEEP]);
-    script.attempt("setresuid", nr::SETRESUID, &[KEEP, u64::from(uid), KEEP]);
+    let as_group = script.attempt("setresgid", nr::SETRESGID, &[KEEP, u64::from(gid), KEEP]);
+    let as_user = script.attempt("setresuid", nr::SETRESUID, &[KEEP, u64::from(uid), KEEP]);
     let kind_flags = u64::from(kind.as_raw()) | OFlags::CLOEXEC.bits() as u64;
     let made = script.attempt("socketpair", nr::SOCKETPAIR, &[AF_UNIX, kind_flags, 0, ends.address]);
     script.attempt("setresuid", nr::SETRESUID, &[KEEP, u64::from(own_uid), KEEP]);
@@ -150,13 +152,16 @@ fn pair(tracee: &Tracee, kind: SocketType, (uid, gid): (u32, u32)) -> Result<(Ow
     let answers = script
         .run(&tracee.leader)
         .during(pid, "making a pair of unix sockets")?;
+    // The process's descriptor table is full, or it cannot become that user.
+    let in_its_place = || {
+        let make = || Ok(socketpair(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)?);
+        let made = in_network(tracee, || Ok(in_place_of((uid, gid)).run(make)));
+        made.and_then(|made| made).during(pid, "making a pair of unix sockets")
+    };
     if answers.of(made) != 0 {
-        // The process's descriptor table is full. Then we create the pair, and SO_PEERCRED names this daemon.
-        return in_network(tracee, || {
-            socketpair(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)
-        })
-        .during(pid, "making a pair of unix sockets");
+        return in_its_place();
     }
+    let was_that_user = answers.of(as_group) == 0 && answers.of(as_user) == 0;
     let bytes = answers.bytes(ends);
     let number = |at: usize| i32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let take = |number| take_descriptor(tracee.host, number).during(pid, "taking a unix socket");
@@ -165,7 +170,7 @@ fn pair(tracee: &Tracee, kind: SocketType, (uid, gid): (u32, u32)) -> Result<(Ow
     script.call("close", nr::CLOSE, &[number(0) as u64]);
     script.call("close", nr::CLOSE, &[number(4) as u64]);
     tracee.run(tracee.host, script, "closing descriptors")?;
-    Ok(both)
+    if was_that_user { Ok(both) } else { in_its_place() }
 }
 
 /// Sets the options and the owner.
@@ -201,7 +206,10 @@ pub(super) fn change(fd: &OwnedFd, before: &UnixSocket, now: &UnixSocket) -> io:
         (UnixState::Idle | UnixState::Listening(_), UnixState::Listening(_)) => true,
         (a, b) => a == b,
     };
-    if !stays || before.name != now.name || (before.inode, before.kind) != (now.inode, now.kind) {
+    if !stays
+        || before.name != now.name
+        || (before.inode, before.kind, before.logger) != (now.inode, now.kind, now.logger)
+    {
         return Ok(false);
     }
     set(fd, now)?;
@@ -280,14 +288,7 @@ pub(crate) fn fill(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), Resto
         else {
             continue;
         };
-        for (bit, how) in [
-            (SENDING_IS_SHUT, rustix::net::Shutdown::Write),
-            (RECEIVING_IS_SHUT, rustix::net::Shutdown::Read),
-        ] {
-            if socket.shutdown & bit != 0 {
-                rustix::net::shutdown(fd, how).during(tracee.pid, "shutting down a unix socket")?;
-            }
-        }
+        socket::shut_down(fd.as_fd(), socket.shutdown).during(tracee.pid, "shutting down a unix socket")?;
     }
     Ok(())
 }

@@ -11,10 +11,11 @@ use crate::obstacle::obstacle;
 use crate::tracee::Tracee;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
-use dunlin_sys::socket::unix_name::{bind_hidden, bind_without_file, file_of};
-use rustix::fs::{Mode, XattrFlags, getxattr, setxattr};
+use dunlin_sys::socket::unix_name::{APART, bind_hidden, bind_without_file, file_of};
+use rustix::fs::{AtFlags, Mode, XattrFlags, getxattr, setxattr, unlinkat};
 use rustix::io::Errno;
-use rustix::net::{SocketAddrUnix, bind, getsockname};
+use rustix::net::sockopt::socket_type;
+use rustix::net::{SocketAddrUnix, SocketType, bind, getsockname};
 use serde::{Deserialize, Serialize};
 use std::os::fd::{AsFd, OwnedFd};
 use std::{fmt, io};
@@ -30,7 +31,7 @@ const MAX_ACL_BYTES: usize = 64 << 10;
 pub struct UnixName {
     /// The name as the program has passed it to bind(2). An abstract name begins with a zero byte.
     pub address: Vec<u8>,
-    /// The socket file. An abstract name has none. The name of a connected socket is that of the socket that has accepted
+    /// The socket file. An abstract or deleted name has none. The name of a connected socket is that of the socket that has accepted
     /// it, which has the file.
     pub file: Option<SocketFile>,
 }
@@ -127,10 +128,15 @@ pub(super) fn read(look: &Look<'_>, is_connected: bool) -> io::Result<Result<Opt
         .into_encoded_bytes();
     let stat = rustix::fs::fstat(&file)?;
     if stat.st_nlink == 0 || is_silly(&path, stat.st_ino) {
-        return look.refuse(
-            "its name was deleted, so that nobody can reach it",
-            "close it before the move",
-        );
+        let address = address.to_vec();
+        return match socket_type(fd)? {
+            // Its datagrams could not be sent again.
+            SocketType::DGRAM => look.refuse(
+                "its name was deleted, so that nobody can reach it",
+                "close it before the move",
+            ),
+            _ => Ok(Ok(Some(UnixName { address, file: None }))),
+        };
     }
     let mut acl = vec![0; MAX_ACL_BYTES];
     let length = match getxattr(proc_fd(&file), ACL, &mut acl[..]) {
@@ -165,9 +171,8 @@ pub(super) fn give(
     };
     let Some(file) = &name.file else {
         if !name.is_abstract() {
-            return bind_without_file(socket.as_fd(), &name.address)
-                .map(drop)
-                .map_err(refused);
+            let directory = bind_without_file(socket.as_fd(), &name.address).map_err(refused)?;
+            return unlinkat(directory, APART, AtFlags::empty()).map_err(|error| refused(error.into()));
         }
         let address = SocketAddrUnix::new_abstract_name(&name.address[1..]).map_err(|e| refused(e.into()))?;
         return super::in_network(tracee, || bind(socket, &address)).map_err(refused);

@@ -1,6 +1,7 @@
 // Files that are watched by inotify(7).
 //
-// expect: refused: inotify
+// expect: moves
+// with: shared files
 #include "state.h"
 #include <sys/inotify.h>
 

@@ -1,6 +1,6 @@
 // A root directory of its own (chroot), as an ordinary user.
 //
-// expect: refused: could not start there when it comes home
+// expect: moves
 // as: root
 #include "state.h"
 #include <grp.h>

@@ -1,15 +1,30 @@
-# Membership in a multicast group.
+# Memberships in multicast groups, also for one source only, and the device for sending.
 #
-# expect: refused: it is a member of the multicast group
-import socket, struct
+# expect: moves
+import socket
+
 from state import same, turn
 
-s = socket.socket(type=socket.SOCK_DGRAM)
+IP_ADD_SOURCE_MEMBERSHIP = 39
+local = socket.inet_aton("127.0.0.1")
+s, sender, stranger = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(3))
 s.bind(("", 0))
 s.settimeout(20)
-s.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton("239.1.2.3") + socket.inet_aton("127.0.0.1"))
-sender = socket.socket(type=socket.SOCK_DGRAM)
-sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
+s.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton("239.1.2.3") + local)
+s.setsockopt(socket.IPPROTO_IP, IP_ADD_SOURCE_MEMBERSHIP, socket.inet_aton("239.1.2.4") + local + local)
+stranger.bind(("127.0.0.2", 0))
+for each in sender, stranger:
+    each.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, local)
+six = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+group = socket.inet_pton(socket.AF_INET6, "ff05::77") + (1).to_bytes(4, "little")
+six.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, group)
+six.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, 1)
+port = s.getsockname()[1]
 while turn():
-    sender.sendto(b"all", ("239.1.2.3", s.getsockname()[1]))
-    same("what comes", s.recv(10), b"all")
+    stranger.sendto(b"unwanted", ("239.1.2.4", port))
+    for address in "239.1.2.3", "239.1.2.4":
+        sender.sendto(b"all", (address, port))
+        same("what comes", s.recv(10), b"all")
+    six.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_LEAVE_GROUP, group)
+    six.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, group)
+    same("the device", six.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF), 1)

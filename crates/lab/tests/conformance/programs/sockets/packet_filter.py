@@ -1,6 +1,6 @@
 # A socket with a packet filter of its own (SO_ATTACH_FILTER).
 #
-# expect: refused: filter
+# expect: moves
 import ctypes, socket, struct
 from state import turn, wrong
 

@@ -1,6 +1,6 @@
 # A UDP socket that was shut for sending (SHUT_WR).
 #
-# expect: refused: one direction of it was shut
+# expect: moves
 import socket
 from state import turn, wrong
 

@@ -103,6 +103,12 @@ impl Made {
         let done = finish(new.buffers, &self.socket.options);
         let flags = OFlags::from_bits_retain(new.flags);
         let unsound = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
+        // No packet may slip past the filter. But the packets that rebuild a connection have passed it already.
+        let attach_filter = || self.socket.filter.iter().try_for_each(|filter| filter.attach(fd));
+        let is_connection = matches!(new.state, SocketState::Connected(_) | SocketState::Over { .. });
+        if !is_connection {
+            attach_filter()?;
+        }
         match (&new.state, is_tcp(&self.socket)) {
             (SocketState::Idle, true) => self.then = Then::Finish(done),
             (SocketState::Over { received, peer }, true) => {
@@ -155,8 +161,13 @@ impl Made {
                 for datagram in waiting {
                     self.redeliver(datagram, ways)?;
                 }
+                self.socket.multicast.set(fd)?;
+                socket::shut_down(fd, self.socket.shutdown)?;
             }
             _ => return Err(unsound("a state of another protocol")),
+        }
+        if is_connection {
+            attach_filter()?;
         }
         rustix::fs::fcntl_setfl(fd, flags & (OFlags::NONBLOCK | OFlags::from_bits_retain(0o20000)))?;
         Ok(())

@@ -1,0 +1,199 @@
+//! Instances of inotify(7). The destination makes a new one, whose watches have the same numbers.
+//!
+//! Nothing can be put back into its queue, so it moves only when the program has read it empty. A kernel sees only the
+//! changes of its own node, so it does not move away from the node that keeps its files.
+
+mod search;
+
+use crate::descriptors::file::missing;
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
+use crate::descriptors::{Look, Refusal};
+use crate::error::RestoreError;
+use crate::files::{FileError, FileRef, NestFiles, identify, proc_fd};
+use crate::obstacle::obstacle;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::fdcalls::set_next_watch;
+use dunlin_sys::procfs::{ParseError, ProcDir, special};
+use dunlin_sys::rights::Rights;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::ioctl_fionread;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+/// What a user should know before a process moves with watches.
+pub const NOTE: &str = "its inotify watches will report only the changes that are made on its new node";
+const UNREAD: &str = "events wait in it, which cannot be made again";
+
+/// One instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inotify {
+    /// The watches, by ascending number.
+    pub watches: Vec<FileWatch>,
+    /// Whether it was read in the freeze. The program has had all events until then.
+    is_final: bool,
+}
+
+/// One watch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileWatch {
+    number: i32,
+    mask: u32,
+    /// The watched file.
+    pub file: FileRef,
+}
+
+impl Kind for Inotify {
+    const CHANGES_UNSEEN: bool = true;
+
+    fn recognizes(look: &Look<'_>) -> io::Result<bool> {
+        Ok(look.target() == b"anon_inode:inotify")
+    }
+
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        let marks = special::marks(&look.glimpse.steady)?;
+        if !look.around.may_leave_objects() {
+            return look.refuse(
+                "it would miss the changes that are made on this node",
+                "use `dunlin move`",
+            );
+        }
+        if let Some(refusal) = look.refuse_sharers()? {
+            return Ok(Err(refusal));
+        }
+        if ioctl_fionread(look.handle()?)? > 0 {
+            return look.not_now(UNREAD);
+        }
+        let (mut watches, mut written) = (Vec::new(), None);
+        let lost = search::each(look.dir, &marks, |mark, found| {
+            let (number, mask, link) = (mark.number, mark.mask, proc_fd(found));
+            let file = look.around.files.describe(&link)?;
+            if let Some(writer) = identify(&link).and_then(|id| look.around.opener(id, true)) {
+                written = Some(format!(
+                    "it watches {}, which process {writer} writes here",
+                    file.as_path().display()
+                ));
+            }
+            watches.push(FileWatch { number, mask, file });
+            Ok(())
+        })?;
+        if let Some(mark) = lost {
+            let why = format!("it watches inode {}, whose name was deleted or not found", mark.inode);
+            return look.refuse(&why, "let the program remove the watch, or keep it on this node");
+        }
+        if let Some(why) = written {
+            return look.refuse(&why, "move both (--tree)");
+        }
+        watches.sort_unstable_by_key(|watch| watch.number);
+        Ok(Ok(Captured::State(Inotify {
+            watches,
+            is_final: false,
+        })))
+    }
+
+    fn recapture(&self, look: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
+        if ioctl_fionread(look.handle()?)? > 0 {
+            return look.not_now(UNREAD);
+        }
+        Ok(Ok(Captured::State(Inotify {
+            is_final: true,
+            ..self.clone()
+        })))
+    }
+
+    fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+        look.refuse_newcomers()
+    }
+
+    fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
+        Ok(self.open(making.tracee.pid, making.flags, making.rights, &making.kit.files))
+    }
+
+    fn change(&self, before: &Inotify, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
+        // The discarded events may have ended a watch.
+        let is_kept = |fd: &OwnedFd| -> io::Result<bool> {
+            let unread = ioctl_fionread(fd)? as usize;
+            if unread == 0 {
+                return Ok(true);
+            }
+            rustix::io::read(fd, &mut vec![0; unread][..])?;
+            Ok(self.is_shown_by(&ProcDir::own().text(&format!("fdinfo/{}", fd.as_raw_fd()))?)?)
+        };
+        Ok(self.watches == before.watches
+            && making.during("emptying an inotify queue", making.made().and_then(is_kept))?)
+    }
+
+    fn is_shown_by(&self, info: &str) -> Result<bool, ParseError> {
+        let shown = special::marks(info)?.into_iter().map(|it| (it.number, it.mask));
+        Ok(shown.eq(self.watches.iter().map(|it| (it.number, it.mask))))
+    }
+}
+
+impl Inotify {
+    /// Makes the instance. It counts for the limits of the user, who must be allowed to read the files.
+    fn open(&self, pid: Pid, flags: OFlags, rights: &Rights, files: &NestFiles<'_>) -> Result<OwnedFd, Refusal> {
+        let refused = |error: io::Error| {
+            let why = format!("the destination cannot make it: {error}");
+            Box::new(obstacle(
+                pid,
+                "descriptor",
+                "inotify",
+                why,
+                "raise the limits in /proc/sys/fs/inotify there",
+            ))
+        };
+        let fd = rights
+            .run(|| Ok(inotify::init(CreateFlags::CLOEXEC)?))
+            .map_err(refused)?;
+        fcntl_setfl(&fd, flags & OFlags::NONBLOCK).map_err(|error| refused(error.into()))?;
+        for watch in &self.watches {
+            let (file, mask) = (
+                watch.find(pid, rights, files)?,
+                WatchFlags::from_bits_retain(watch.mask),
+            );
+            let add = || -> io::Result<i32> {
+                set_next_watch(fd.as_fd(), watch.number)?;
+                Ok(rights.lend(|| inotify::add_watch(&fd, proc_fd(&file), mask))??)
+            };
+            match add() {
+                Ok(number) if number == watch.number => {}
+                Ok(_) => return Err(watch.refuse(pid, &FileError::Differs("it is a link to another watched file"))),
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    return Err(watch.refuse(pid, &FileError::Forbidden(rights.user)));
+                }
+                Err(error) => return Err(refused(error)),
+            }
+        }
+        Ok(fd)
+    }
+}
+
+impl FileWatch {
+    /// Opens the file with O_PATH, if this node sees its changes.
+    pub(crate) fn find(&self, pid: Pid, rights: &Rights, files: &NestFiles<'_>) -> Result<OwnedFd, Refusal> {
+        let found = files.path(&self.file, OFlags::NOFOLLOW, rights);
+        let is_of_root = self.file.served.is_some() && self.file.volume.is_none();
+        // A view also shows the other node's directory where this node lacks a shared one.
+        let device = found.as_ref().ok().and_then(|file| Some(identify(proc_fd(file))?.0));
+        if files
+            .view()
+            .is_some_and(|view| is_of_root || device == Some(view.device))
+        {
+            return Err(Box::new(obstacle(
+                pid,
+                "file",
+                self.file.as_path().display(),
+                "it is watched by inotify, and the destination would not see the changes on the node that has it",
+                "add --leave-files, so that the program watches the destination's file; or keep the file in a volume",
+            )));
+        }
+        found.map_err(|error| self.refuse(pid, &error))
+    }
+
+    fn refuse(&self, pid: Pid, error: &FileError) -> Refusal {
+        let mut refusal = missing(pid, &self.file, error);
+        refusal.why = format!("it is watched by inotify, and {error}");
+        Box::new(refusal)
+    }
+}
