@@ -1,13 +1,13 @@
-"""The least that a page fault over TCP can cost: workloads/floor.c, without encryption, journal or coherence."""
+"""The least that a page fault over TCP can cost: workloads/floor.c, without journal or coherence."""
 from drive.lab import Broken
 
 
-def floor(lab, spin, cpus=None, count=4096):
+def floor(lab, spin, cpus=None, count=4096, tls=False):
     """Quantiles of the bare round trip between two namespaces of the lab, in us: p50 and p99."""
     def on(node):
         return ["taskset", "-c", cpus[node]] if cpus else []
 
-    mode = ["spin"] if spin else []
+    mode = ["spin"] * spin + ["tls"] * tls
     port = 7801 + spin
     server = lab.inside("n2", *on("n2"), lab.work / "floor", "serve", port, count // 256, *mode)
     try:

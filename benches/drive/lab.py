@@ -26,7 +26,7 @@ def build(directory):
         shutil.copytree(built, directory, dirs_exist_ok=True)
         return
     for source in sorted(WORKLOADS.glob("*.c")):
-        command = ["gcc", "-O2", "-pthread", "-o", f"{directory}/{source.stem}", str(source)]
+        command = ["gcc", "-O2", "-pthread", "-o", f"{directory}/{source.stem}", str(source), "-Wl,--as-needed", "-lssl", "-lcrypto"]
         subprocess.run(command, check=True)
     peer = WORKLOADS.parent / "peer" / "gapmeter.c"
     subprocess.run(["gcc", "-O1", "-o", f"{directory}/gapmeter", str(peer)], check=True)

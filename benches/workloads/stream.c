@@ -1,59 +1,45 @@
-/* stream receive PORT | stream send HOST PORT MB: one raw TCP stream, the floor of a drain. The sender prints
- * "MIB_PER_SECOND", timed from its first byte to the receiver's word that it has the last. */
-#include "meter.h"
-#include <arpa/inet.h>
-#include <netinet/tcp.h>
-#include <sys/socket.h>
+/* stream receive PORT [tls] | stream send HOST PORT MB [tls]: one stream, the floor of a drain. Raw TCP arrives in one block,
+ * and TLS in fresh memory. The sender prints "MIB_PER_SECOND", timed from its first byte to the receiver's word that it has the last. */
+#include "line.h"
 
 #define BLOCK (1 << 20)
 
-static int die(const char *what) { return perror(what), 1; }
+static int receive(struct line line)
+{
+	uint64_t bytes;
+	must(get(line, &bytes, 8), "recv");
+	char *mem = mmap(0, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+	must(mem != MAP_FAILED && !madvise(mem, bytes, MADV_NOHUGEPAGE), "mmap");
+	for (uint64_t done = 0; done < bytes; done += BLOCK) {
+		char *block = line.tls ? mem + done : mem;
+		/* A drain takes no fault for each page either. */
+		must(!line.tls || !madvise(block, BLOCK, MADV_POPULATE_WRITE), "madvise");
+		must(get(line, block, BLOCK) && *(uint64_t *)block == (done / 4096 + 1) * GOLDEN, "recv");
+	}
+	put(line, "!", 1);
+	return 0;
+}
+
+static int send_memory(struct line line, uint64_t megabytes)
+{
+	const char *mem = (const char *)filled(megabytes);
+	uint64_t bytes = megabytes << 20;
+	int64_t from = now_ns();
+	char answer;
+	put(line, &bytes, 8);
+	for (uint64_t done = 0; done < bytes; done += BLOCK)
+		put(line, mem + done, BLOCK);
+	must(get(line, &answer, 1), "recv");
+	printf("%.1f\n", megabytes / ((now_ns() - from) / 1e9));
+	return 0;
+}
 
 int main(int argc, char **argv)
 {
-	struct sockaddr_in to = {.sin_family = AF_INET};
-	int fd = socket(AF_INET, SOCK_STREAM, 0), one = 1;
-	static char block[BLOCK];
-	if (argc == 3 && !strcmp(argv[1], "receive")) {
-		to.sin_port = htons(atoi(argv[2]));
-		setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &one, sizeof one);
-		if (bind(fd, (void *)&to, sizeof to) || listen(fd, 1))
-			return die("bind");
-		puts("listening"), fflush(stdout);
-		int from = accept(fd, 0, 0);
-		uint64_t wanted, got = 0;
-		if (recv(from, &wanted, 8, MSG_WAITALL) != 8)
-			return die("recv");
-		while (got < wanted) {
-			ssize_t n = recv(from, block, BLOCK, 0);
-			if (n <= 0)
-				return die("recv");
-			got += n;
-		}
-		return send(from, "!", 1, 0) != 1;
-	}
-	if (argc == 5 && !strcmp(argv[1], "send")) {
-		uint64_t bytes = strtoull(argv[4], 0, 10) << 20;
-		char answer;
-		to.sin_port = htons(atoi(argv[3]));
-		inet_pton(AF_INET, argv[2], &to.sin_addr);
-		const char *mem = (const char *)filled(bytes >> 20);
-		if (connect(fd, (void *)&to, sizeof to))
-			return die("connect");
-		setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
-		int64_t from = now_ns();
-		if (send(fd, &bytes, 8, 0) != 8)
-			return die("send");
-		for (uint64_t done = 0; done < bytes;) {
-			ssize_t n = send(fd, mem + done, bytes - done < BLOCK ? bytes - done : BLOCK, 0);
-			if (n <= 0)
-				return die("send");
-			done += n;
-		}
-		if (recv(fd, &answer, 1, 0) != 1)
-			return die("recv");
-		printf("%.1f\n", (bytes >> 20) / ((now_ns() - from) / 1e9));
-		return 0;
-	}
-	return fprintf(stderr, "usage: stream receive PORT | stream send HOST PORT MB\n"), 2;
+	int has_tls = takes(&argc, argv, "tls");
+	if (argc == 3 && !strcmp(argv[1], "receive"))
+		return receive(open_line(0, atoi(argv[2]), has_tls));
+	if (argc == 5 && !strcmp(argv[1], "send"))
+		return send_memory(open_line(argv[2], atoi(argv[3]), has_tls), strtoull(argv[4], 0, 10));
+	return fprintf(stderr, "usage: stream receive PORT [tls] | stream send HOST PORT MB [tls]\n"), 2;
 }
