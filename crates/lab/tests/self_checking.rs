@@ -257,3 +257,31 @@ fn a_tree_keeps_its_pipes_and_the_child_it_waits_for() {
     journey(&traveller.lab, traveller.run.pid, true, || lives(&traveller.run));
     traveller.end();
 }
+
+mod soak {
+    use super::*;
+    use dunlin_lab::harness::request;
+    use dunlin_proto::control::{MoveMode, MoveRequest};
+
+    #[test]
+    fn source_and_destination_are_equal_in_a_thousand_moves() {
+        let programs: [&[&str]; 5] = [&["memory", "32"], &["threads"], &["signals"], &["files"], &["waits"]];
+        for argv in programs {
+            let traveller = Traveller::start(argv[0], &argv[1..]);
+            let said = Said(&traveller.run);
+            for turn in 0..200 {
+                let asked = MoveRequest {
+                    verify: true,
+                    mode: [MoveMode::Demand, MoveMode::Hybrid, MoveMode::Precopy][turn / 3 % 3],
+                    ..request(traveller.run.pid, ["n2", "n3", "n1"][turn % 3])
+                };
+                let moved = traveller.lab.move_as(asked);
+                let is_verified = moved.as_ref().is_ok_and(|all| all[0].verified_pages > Some(0));
+                assert!(is_verified, "move {turn} of {argv:?}: {moved:#?}");
+            }
+            lives(&traveller.run);
+            drop(said);
+            traveller.end();
+        }
+    }
+}
