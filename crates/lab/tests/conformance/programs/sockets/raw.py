@@ -3,6 +3,7 @@
 # expect: moves
 # as: root
 import os
+import select
 import socket
 
 from state import same, turn
@@ -15,6 +16,9 @@ s.connect((own, 0))
 s.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 7)
 six = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
 six.setsockopt(socket.IPPROTO_ICMPV6, ICMP6_FILTER, b"\xff" * 32)
+# Until now, both sockets have also received the packets of other programs.
+while filled := select.select([s, six], [], [], 0.05)[0]:
+    filled[0].recv(1)
 os.setuid(1234)
 while turn():
     s.send(b"raw")
