@@ -187,7 +187,7 @@ def stream(lab, megabytes, *mode):
         sender = lab.inside("n1", lab.work / "stream", "send", lab.address("n2"), 7810, megabytes, *mode)
         rate = float(sender.stdout.read().strip() or "nan")
         if sender.wait() or receiver.wait():
-            raise Broken("the raw stream failed")
+            raise Broken("the stream failed")
         return rate
     finally:
         receiver.kill()
@@ -209,7 +209,7 @@ def drain(lab, quick):
         finally:
             workload.stop()
     yield row("drain", f"drain of {megabytes} MiB", "MiB/s", rates, against="raw TCP, MiB/s", reference=median(streams), stream_mib_s=streams)
-    yield row("drain", "the same", "MiB/s", rates, against="bare TLS, MiB/s", reference=median(encrypted), at_least=0.85, goal="≥ 0.85",
+    yield row("drain", "drain against TLS", "MiB/s", rates, against="bare TLS, MiB/s", reference=median(encrypted), at_least=0.85, goal="≥ 0.85",
               stream_mib_s=encrypted)
 
 

@@ -20,12 +20,6 @@ struct stream {
 static size_t part, piece;
 static int uffd, is_huge;
 
-static void must(int holds, const char *what)
-{
-	if (!holds)
-		perror(what), exit(1);
-}
-
 static char *aligned(size_t bytes)
 {
 	char *memory = mmap(0, bytes + HUGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);

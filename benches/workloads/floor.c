@@ -24,8 +24,10 @@ static int serve(int port, size_t pages)
 {
 	mem = (char *)filled(pages / 256);
 	meet(0, port);
-	for (uint64_t number; get(line, &number, 8) && number < pages;)
+	for (uint64_t number; get(line, &number, 8);) {
+		must(number < pages, "page number");
 		put(line, mem + number * 4096, 4096);
+	}
 	return 0;
 }
 

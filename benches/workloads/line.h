@@ -13,10 +13,10 @@ struct line {
 	SSL *tls;
 };
 
-static inline void must(int holds, const char *what)
+static inline void print_tls_errors(int status, void *file)
 {
-	if (!holds)
-		perror(what), ERR_print_errors_fp(stderr), exit(1);
+	if (status)
+		ERR_print_errors_fp(file);
 }
 
 /* Removes the last argument if it is this word. */
@@ -58,6 +58,7 @@ static inline struct line open_line(const char *host, int port, int has_tls)
 	if (!has_tls)
 		return line;
 	SSL *tls = line.tls = SSL_new(SSL_CTX_new(TLS_method()));
+	on_exit(print_tls_errors, stderr);
 	must(tls && SSL_set_min_proto_version(tls, TLS1_3_VERSION) && SSL_set_ciphersuites(tls, "TLS_AES_128_GCM_SHA256"), "TLS");
 	SSL_set_psk_server_callback(tls, server_key), SSL_set_psk_client_callback(tls, client_key);
 	/* Without buffers, each record would take system calls of its own. */

@@ -11,6 +11,11 @@
 #include <time.h>
 #include <unistd.h>
 
+static inline void must(int holds, const char *what)
+{
+	if (!holds)
+		perror(what), exit(1);
+}
 static inline int64_t now_ns(void)
 {
 	struct timespec t;

@@ -1,5 +1,6 @@
-/* stream receive PORT [tls] | stream send HOST PORT MB [tls]: one stream, the floor of a drain. Raw TCP arrives in one block,
- * and TLS in fresh memory. The sender prints "MIB_PER_SECOND", timed from its first byte to the receiver's word that it has the last. */
+/* stream receive PORT [tls] | stream send HOST PORT MB [tls]: one stream, the floor of a drain.
+ * The receiver of raw TCP reuses one buffer. The receiver of TLS fills fresh memory.
+ * The sender prints "MIB_PER_SECOND", timed from its first byte to the receiver's word that it has the last. */
 #include "line.h"
 
 #define BLOCK (1 << 20)
@@ -12,7 +13,7 @@ static int receive(struct line line)
 	must(mem != MAP_FAILED && !madvise(mem, bytes, MADV_NOHUGEPAGE), "mmap");
 	for (uint64_t done = 0; done < bytes; done += BLOCK) {
 		char *block = line.tls ? mem + done : mem;
-		/* A drain takes no fault for each page either. */
+		/* Allocate the pages in one call, as a drain does. */
 		must(!line.tls || !madvise(block, BLOCK, MADV_POPULATE_WRITE), "madvise");
 		must(get(line, block, BLOCK) && *(uint64_t *)block == (done / 4096 + 1) * GOLDEN, "recv");
 	}
