@@ -238,6 +238,13 @@ impl Lab {
         self.obstacles(pid, to, false)
     }
 
+    /// Waits until no child of this process counts as new. Until then, the words of its obstacles change with time.
+    #[track_caller]
+    pub fn until_children_are_old(&self, pid: Pid) {
+        let is_new = |obstacle: &Obstacle| obstacle.why.contains("was just forked");
+        self.until("no child is new", |_| !self.can_move(pid, None).iter().any(is_new));
+    }
+
     /// The obstacles to a move of this process with `--leave-files`.
     #[track_caller]
     pub fn can_move_without_files(&self, pid: Pid, to: &str) -> Vec<Obstacle> {

@@ -29,6 +29,7 @@ fn runs_on(lab: &Lab, program: &mut Agent, node: &str) {
 fn refused(name: &str, order: &str, words: &[&str]) {
     let (lab, _workshop, mut program) = one(name);
     program.ask(order);
+    lab.until_children_are_old(program.pid);
     let Err(NotMoved::Refused(obstacles)) = lab.move_as(request(program.pid, "n2")) else {
         panic!("it was not refused")
     };
