@@ -1,10 +1,12 @@
 //! The manager and a member of a segment. The input is a list of messages with their senders.
 
 use super::messages::encode;
-use dunlin_cluster::segment::{Access, Body, Manager, ManagerAction, Member, MemberAction, Now, Origin, PageMsg};
+use dunlin_cluster::segment::{
+    Access, Body, Manager, ManagerAction, Member, MemberAction, Now, Origin, PageMsg, RunMap,
+};
 use dunlin_proto::form;
 use dunlin_proto::ids::Slot;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 const HERE: Slot = Slot(1);
 const PAGES: u64 = 8;
@@ -15,10 +17,18 @@ pub fn run(input: &[u8]) {
         return;
     };
     let mut now = Now::ZERO;
-    let mut manager = Manager::restore(now, Origin::Maker(HERE), BTreeMap::new());
-    let mut member = Member::restore(now, PAGES, managed_by, true, BTreeMap::new(), BTreeMap::new(), |_| true);
+    let mut manager = Manager::restore(now, Origin::Maker(HERE), RunMap::default());
+    let mut member = Member::restore(
+        now,
+        PAGES,
+        managed_by,
+        true,
+        RunMap::default(),
+        RunMap::default(),
+        |_| true,
+    );
     // The engine refuses other pages.
-    for first in messages.into_iter().filter(|(_, message)| message.page < PAGES) {
+    for first in messages.into_iter().filter(|(_, message)| message.fits(PAGES)) {
         now += Now::from_millis(7);
         manager.tick(now);
         member.tick(now);
@@ -67,6 +77,6 @@ pub fn examples() -> Vec<Vec<u8>> {
         (5, Body::Settled(Some(Access::Read))),
         (5, Body::Lost),
     ];
-    let messages = bodies.map(|(turn, body)| (other, PageMsg { page: 3, turn, body }));
+    let messages = bodies.map(|(turn, body)| (other, PageMsg::new((3..6).into(), turn, body)));
     [HERE, other].map(|manager| encode(&(manager, &messages[..]))).into()
 }

@@ -7,17 +7,22 @@
 //! Each decision about a page is a *turn*, and turns have numbers. A message about an older turn than the last one that the
 //! receiver knows is ignored. So messages may be lost, late, doubled and reordered.
 //!
+//! Messages and actions are about a [`PageRun`], and mean the same as one for each of its pages. A state machine splits a run
+//! where the states of its pages differ.
+//!
 //! Daemons may die between any two actions. If the node of the manager dies, another node [takes over](Origin::Heir): it asks
 //! the living members what they have of a page when somebody wants it.
 
 mod manager;
 mod member;
 mod repeat;
+mod runs;
 mod sleepers;
 mod watches;
 
 pub use manager::{Entry, Manager, ManagerAction, Origin};
 pub use member::{Held, Member, MemberAction, Sent};
+pub use runs::{LONGEST_RUN, PageRun, RunMap};
 pub use sleepers::{SleeperAction, Sleepers, WordState};
 pub use watches::{Watches, WordWatch};
 
@@ -37,15 +42,42 @@ pub enum Access {
     Write,
 }
 
-/// A message about one page.
+/// A message about a run of pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageMsg {
-    /// The page's number in the segment.
+    /// The number of the first page in the segment.
     pub page: u64,
+    /// How many pages follow it. Protocol 7 has none.
+    #[serde(default)]
+    pub more: u16,
     /// The turn that the message belongs to.
     pub turn: u64,
     /// What is said.
     pub body: Body,
+}
+
+impl PageMsg {
+    /// A message about a run of 1 to [`LONGEST_RUN`] pages.
+    pub fn new(run: PageRun, turn: u64, body: Body) -> PageMsg {
+        debug_assert!((1..=LONGEST_RUN).contains(&run.count()), "{run:?}");
+        let (page, more) = (run.start, (run.count() - 1) as u16);
+        PageMsg { page, more, turn, body }
+    }
+
+    /// Its pages.
+    pub fn run(&self) -> PageRun {
+        (self.page..self.page.saturating_add(1 + u64::from(self.more))).into()
+    }
+
+    /// The same message about other pages.
+    pub fn about(&self, run: PageRun) -> PageMsg {
+        PageMsg::new(run, self.turn, self.body)
+    }
+
+    /// Whether the state machines of a segment with this many pages may take it.
+    pub fn fits(&self, pages: u64) -> bool {
+        u64::from(self.more) < LONGEST_RUN && self.run().end <= pages
+    }
 }
 
 /// The content of a [`PageMsg`].

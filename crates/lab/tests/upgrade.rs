@@ -1,5 +1,6 @@
 //! Nodes are upgraded one after another, under a program that goes on: docs/design/versions.md.
 
+use crate::segments::{are_exact, sweeps};
 use crate::support::Workshop;
 use crate::support::agent::{Agent, agent_spec};
 use dunlin_lab::harness::binary_under_test;
@@ -186,4 +187,18 @@ fn a_daemon_or_a_nest_of_the_release_refuses_limits() {
         assert!(String::from_utf8_lossy(&output.stderr).contains(part), "{output:?}");
     }
     assert!(lab.ps().is_empty());
+}
+
+/// The release knows only single pages, in its messages and in its journal.
+#[test]
+fn shared_pages_travel_while_the_nodes_are_upgraded_from_the_last_release() {
+    let lab = Lab::up("segment-upgrade", &Options::new(other_build("DUNLIN_RELEASED_BIN")));
+    let workshop = Workshop::new("segment-upgrade");
+    let first = sweeps::start(&lab, &workshop);
+    sweeps::go_on(&lab, first);
+    for node in ["n2", "n1", "n3"] {
+        lab.upgrade_daemon(node, &binary_under_test());
+        sweeps::go_on(&lab, first);
+    }
+    are_exact(&lab, &workshop, first);
 }

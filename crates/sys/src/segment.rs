@@ -5,18 +5,21 @@
 
 use crate::uffd::{Features, Installed, Stop, Uffd, UffdError, Watch};
 use crate::{PAGE, PAGE_BYTES};
+use rustix::buffer::spare_capacity;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
-use rustix::io::ioctl_fionread;
+use rustix::io::{ioctl_fionread, pread};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
-use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, splice};
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
+use std::cell::Cell;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::ptr::NonNull;
 
-/// The content of a page.
-pub type Page = [u8; PAGE_BYTES];
+/// The most pages that can be [gripped](SegmentMemory::grip) at once.
+pub const MOST_GRIPPED: u64 = 32;
 
 /// Shared memory whose pages can be taken out and put in while processes use it.
 #[derive(Debug)]
@@ -29,6 +32,8 @@ pub struct SegmentMemory {
     uffd: Uffd,
     reader: OwnedFd,
     writer: OwnedFd,
+    /// How many bytes the pipe has.
+    gripped: Cell<u64>,
     is_huge: bool,
     is_relaxed: bool,
 }
@@ -46,6 +51,7 @@ impl SegmentMemory {
     pub fn over(file: File, bytes: u64, (reader, writer): (OwnedFd, OwnedFd)) -> io::Result<SegmentMemory> {
         let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::InvalidInput)?;
         let length = length.next_multiple_of(PAGE_BYTES);
+        fcntl_setpipe_size(&writer, length.min(MOST_GRIPPED as usize * PAGE_BYTES))?;
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: new mappings at addresses of the kernel's choice.
@@ -59,6 +65,7 @@ impl SegmentMemory {
             file,
             length,
             uffd: Uffd::create().map_err(io::Error::other)?,
+            gripped: ioctl_fionread(&reader)?.into(),
             reader,
             writer,
             is_huge,
@@ -87,7 +94,7 @@ impl SegmentMemory {
     }
 
     /// Whether the kernel may use huge pages for the memory. If so, no process may be able to write a page that is
-    /// [taken](SegmentMemory::take).
+    /// [gripped](SegmentMemory::grip).
     pub fn may_be_huge(&self) -> bool {
         self.is_huge
     }
@@ -99,13 +106,16 @@ impl SegmentMemory {
 
     /// Whether a page exists. A page that does not exist is a hole.
     pub fn has(&self, page: u64) -> bool {
-        let at = page * PAGE;
-        seek(&self.file, SeekFrom::Data(at)).is_ok_and(|found| found == at)
+        self.has_any(page..page + 1)
     }
 
-    /// Reads a page. A hole reads as zeros, and so does what lies behind the end of the file.
-    pub fn read(&self, page: u64) -> io::Result<Box<Page>> {
-        read_page(&self.file, page * PAGE)
+    fn has_any(&self, pages: Range<u64>) -> bool {
+        seek(&self.file, SeekFrom::Data(pages.start * PAGE)).is_ok_and(|found| found < pages.end * PAGE)
+    }
+
+    /// Reads pages. A hole reads as zeros, and so does what lies behind the end of the file.
+    pub fn read(&self, pages: Range<u64>) -> io::Result<Vec<u8>> {
+        read_pages(&self.file, pages)
     }
 
     /// Reads the 32-bit word at an offset.
@@ -133,82 +143,78 @@ impl SegmentMemory {
         unsafe { libc::syscall(libc::SYS_futex, word, libc::FUTEX_REQUEUE, 0, 1u64, word, 0) > 0 }
     }
 
-    /// Puts a page in. Returns `false` if it exists already, and changes nothing then.
-    pub fn install(&self, page: u64, content: &Page) -> io::Result<bool> {
-        is_installed(self.uffd.copy(self.address(page), content))
+    /// Puts pages in, up to one that exists already. Returns how many; 0 means that the first one exists.
+    pub fn install(&self, first: u64, content: &[u8]) -> io::Result<u64> {
+        assert!(
+            first * PAGE + content.len() as u64 <= self.length as u64,
+            "pages outside of the segment"
+        );
+        installed_pages(self.uffd.copy(self.address(first), content))
     }
 
     /// Makes a page of zeros, unless the page exists.
     pub fn zero(&self, page: u64) -> io::Result<bool> {
-        is_installed(self.uffd.zero(self.address(page), PAGE))
+        Ok(installed_pages(self.uffd.zero(self.address(page), PAGE))? > 0)
     }
 
-    /// Makes a hole of a page. All processes lose it at once.
-    pub fn punch(&self, page: u64) -> io::Result<()> {
-        self.clear(&self.file, page)
+    /// Makes holes of pages. All processes lose them at once.
+    pub fn punch(&self, pages: Range<u64>) -> io::Result<()> {
+        punch_pages(&self.file, pages)
     }
 
-    /// Takes a page out, with the last write of every process, and puts it into `kept` at the same offset. It leaves a
-    /// hole. If this process dies meanwhile, [`SegmentMemory::finish_taking`] tells where the page is.
-    pub fn take(&self, page: u64, kept: &File) -> io::Result<()> {
-        if !self.has(page) {
-            // A page that fallocate(2) has reserved counts as a hole, and still takes memory.
-            self.punch(page)?;
-            return self.clear(kept, page);
+    /// Prepares [`SegmentMemory::take`], and returns the `bytes` for it. The memory stays as it is.
+    pub fn grip(&self, pages: Range<u64>, kept: &File) -> io::Result<u64> {
+        if !self.has_any(pages.clone()) {
+            return punch_pages(kept, pages).map(|()| 0);
         }
+        let (start, end) = (pages.start * PAGE, pages.end * PAGE);
         if self.is_huge {
             // The kernel clears a part of a huge page before it unmaps that.
-            kept.write_all_at(&*self.read(page)?, page * PAGE)?;
-            return self.punch(page);
+            return kept.write_all_at(&self.read(pages)?, start).map(|()| 0);
         }
-        // The pipe gets a reference to the page, not a copy. So it has what processes write until the page is unmapped.
-        let mut at = page * PAGE;
-        let passed = splice(
-            &self.file,
-            Some(&mut at),
-            &self.writer,
-            None,
-            PAGE_BYTES,
-            SpliceFlags::empty(),
-        )?;
-        // The last page of a file may be shorter.
-        if passed == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+        // The pipe can still have pages that were gripped and not taken.
+        while self.gripped() > 0 {
+            let read = rustix::io::read(&self.reader, &mut [0; PAGE_BYTES])?;
+            self.gripped.set(self.gripped() - read as u64);
         }
-        self.punch(page)?;
-        self.empty_pipe(page, kept)
+        // The pipe gets references to the pages, not copies. So it has what processes write until they are unmapped.
+        let mut at = start;
+        while let rest @ 1.. = (end - at) as usize {
+            let passed = splice(
+                &self.file,
+                Some(&mut at),
+                &self.writer,
+                None,
+                rest,
+                SpliceFlags::empty(),
+            )?;
+            self.gripped.set(at - start);
+            if passed == 0 || !at.is_multiple_of(PAGE) {
+                // The file ends here.
+                break;
+            }
+        }
+        Ok(at - start)
     }
 
-    /// Ends what a dead process has begun by [`SegmentMemory::take`]. Returns whether the page is in `kept`. If not, it is
-    /// still in the memory.
-    pub fn finish_taking(&self, page: u64, kept: &File) -> io::Result<bool> {
-        if ioctl_fionread(&self.reader)? > 0 {
-            self.punch(page)?;
-            self.empty_pipe(page, kept)?;
-        }
-        Ok(!self.has(page))
+    /// How many gripped bytes are not taken yet.
+    pub fn gripped(&self) -> u64 {
+        self.gripped.get()
     }
 
-    fn empty_pipe(&self, page: u64, kept: &File) -> io::Result<()> {
-        let mut at = page * PAGE;
-        let passed = splice(
-            &self.reader,
-            None,
-            kept,
-            Some(&mut at),
-            PAGE_BYTES,
-            SpliceFlags::empty(),
-        )?;
-        match passed {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            _ => Ok(()),
+    /// Takes gripped pages out, with the last write of every process, and puts them into `kept` at the same offset. They
+    /// leave holes. If this process dies meanwhile, another one can repeat the call.
+    pub fn take(&self, pages: Range<u64>, bytes: u64, kept: &File) -> io::Result<()> {
+        let end = pages.start * PAGE + bytes;
+        let mut at = end - self.gripped().min(bytes);
+        self.punch(pages)?;
+        while let rest @ 1.. = (end - at) as usize {
+            if splice(&self.reader, None, kept, Some(&mut at), rest, SpliceFlags::empty())? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.gripped.set(end - at);
         }
-    }
-
-    /// Makes a hole in `file` at the place of a page.
-    pub fn clear(&self, file: &File, page: u64) -> io::Result<()> {
-        let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(fallocate(file, how, page * PAGE, PAGE)?)
+        Ok(())
     }
 
     /// The ends of the pipe, for whoever keeps them.
@@ -231,22 +237,38 @@ impl Drop for SegmentMemory {
     }
 }
 
-/// Reads a page at an offset of a file. What lies behind the end reads as zeros.
-///
-/// The page is on the heap, because each move of a value with a page in it would copy 4 KiB.
-pub fn read_page(file: &File, offset: u64) -> io::Result<Box<Page>> {
-    let mut content = Box::new([0; PAGE_BYTES]);
-    file.read_at(&mut *content, offset)?;
+/// Reads pages of a file. What lies behind the end reads as zeros.
+pub fn read_pages(file: &File, pages: Range<u64>) -> io::Result<Vec<u8>> {
+    let (start, bytes) = (pages.start * PAGE, (pages.end - pages.start) as usize * PAGE_BYTES);
+    let mut content = Vec::with_capacity(bytes);
+    while content.len() < bytes {
+        let at = start + content.len() as u64;
+        if pread(file, spare_capacity(&mut content), at)? == 0 {
+            break;
+        }
+    }
+    content.resize(bytes, 0);
     Ok(content)
 }
 
-fn is_installed(installed: Result<Installed, UffdError>) -> io::Result<bool> {
+/// Makes holes of pages of a file.
+pub fn punch_pages(file: &File, pages: Range<u64>) -> io::Result<()> {
+    let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    Ok(fallocate(
+        file,
+        how,
+        pages.start * PAGE,
+        (pages.end - pages.start) * PAGE,
+    )?)
+}
+
+fn installed_pages(installed: Result<Installed, UffdError>) -> io::Result<u64> {
     match installed.map_err(io::Error::other)? {
-        Installed { bytes, .. } if bytes > 0 => Ok(true),
+        Installed { bytes, .. } if bytes > 0 => Ok(bytes / PAGE),
         Installed {
             stopped: Some(Stop::Exists),
             ..
-        } => Ok(false),
+        } => Ok(0),
         Installed {
             stopped: Some(Stop::NoMemory),
             ..

@@ -1,7 +1,7 @@
 //! Decides which member has which page. One page has one turn at a time.
 
 use super::repeat::Repeat;
-use super::{Access, Body, Now, PageMsg};
+use super::{Access, Body, Now, PageMsg, PageRun, RunMap};
 use dunlin_proto::ids::Slot;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// For the caller to carry out, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerAction {
-    /// Store the entry of a page, so that it survives this daemon.
-    Store(u64, Entry),
+    /// Store the entry of pages, so that it survives this daemon.
+    Store(PageRun, Entry),
     /// Send a message. It may be lost.
     Send(Slot, PageMsg),
 }
@@ -65,9 +65,9 @@ pub enum Origin {
 #[derive(Debug)]
 pub struct Manager {
     origin: Origin,
-    pages: BTreeMap<u64, Entry>,
+    pages: RunMap<Entry>,
     /// When to repeat the messages of each page with a turn.
-    repeats: BTreeMap<u64, Repeat>,
+    repeats: RunMap<Repeat>,
     /// See [`Manager::pause`].
     is_paused: bool,
     /// The nodes that have dropped their replicas.
@@ -77,11 +77,11 @@ pub struct Manager {
 
 impl Manager {
     /// Continues from stored entries. A new segment has none.
-    pub fn restore(now: Now, origin: Origin, pages: BTreeMap<u64, Entry>) -> Manager {
+    pub fn restore(now: Now, origin: Origin, pages: RunMap<Entry>) -> Manager {
         let busy = pages.iter().filter(|(_, entry)| entry.step != Step::Idle);
         Manager {
             origin,
-            repeats: busy.map(|(page, _)| (*page, Repeat::at_once(now))).collect(),
+            repeats: busy.map(|(run, _)| (run, Repeat::at_once(now))).collect(),
             pages,
             is_paused: false,
             dismissed: BTreeSet::new(),
@@ -91,7 +91,7 @@ impl Manager {
 
     /// The member that has a page and may write it, or will get it next. `None` if the page is lost.
     pub fn owner(&self, page: u64) -> Option<Slot> {
-        match self.pages.get(&page) {
+        match self.pages.get(page) {
             Some(Entry {
                 step:
                     Step::Passing {
@@ -115,29 +115,33 @@ impl Manager {
 
     /// When to call [`Manager::tick`].
     pub fn next_timeout(&self) -> Option<Now> {
-        self.repeats.values().map(|repeat| repeat.at).min()
+        self.repeats.iter().map(|(_, repeat)| repeat.at).min()
     }
 
     /// Repeats what was not answered in time.
     pub fn tick(&mut self, now: Now) {
-        let due = self.repeats.iter().filter(|(_, repeat)| repeat.at <= now);
-        for (page, repeat) in due.map(|(page, repeat)| (*page, *repeat)).collect::<Vec<_>>() {
-            self.change(now, page, |entry, out| {
+        for (run, repeat) in self.repeats.select(|repeat| repeat.at <= now) {
+            self.change(now, run, |entry, out| {
                 entry.ask(out);
                 if let Step::Passing { to, .. } = entry.step {
                     out.push((to, entry.turn, Body::HasCome));
                 }
             });
-            self.repeats.insert(page, repeat.next(now));
+            self.repeats.set(run, repeat.next(now));
         }
     }
 
     /// Takes a message of a member.
-    pub fn receive(&mut self, now: Now, from: Slot, PageMsg { page, turn, body }: PageMsg) {
+    pub fn receive(&mut self, now: Now, from: Slot, message: PageMsg) {
+        let (run, PageMsg { turn, body, .. }) = (message.run(), message);
         if matches!(body, Body::Want(_)) && (self.is_paused || self.dismissed.contains(&from)) {
             return;
         }
-        self.change(now, page, |entry, out| match body {
+        // Pages that are wanted together get the same next turn. Otherwise a run that was once split would stay so.
+        if matches!(body, Body::Want(_)) && self.pages.alike(run) != run {
+            self.align_turns(run);
+        }
+        self.change(now, run, |entry, out| match body {
             Body::Want(access) => entry.want(from, access, out),
             Body::Dropped if turn == entry.turn => entry.dropped(from, out),
             Body::Arrived if turn == entry.turn => entry.arrived(from, out),
@@ -151,7 +155,7 @@ impl Manager {
     /// Replicas may only be dropped then. A node without processes can still ask for a page, for a sleeper that has left.
     pub fn pause(&mut self) -> bool {
         self.is_paused = true;
-        self.repeats.is_empty()
+        self.repeats.count() == 0
     }
 
     /// Serves requests again, except those of the `dismissed` nodes, which have dropped their replicas.
@@ -171,33 +175,46 @@ impl Manager {
         if let Origin::Heir { members, .. } = &mut self.origin {
             members.remove(&node);
         }
-        let known: Vec<u64> = self.pages.keys().copied().collect();
-        for page in known {
-            self.change(now, page, |entry, out| entry.lose(node, out));
+        for (run, _) in self.pages.select(|_| true) {
+            self.change(now, run, |entry, out| entry.lose(node, out));
         }
     }
 
-    /// Changes an entry, stores it, and only then sends what follows from the change.
-    fn change(&mut self, now: Now, page: u64, change: impl FnOnce(&mut Entry, &mut Outbox)) {
-        let mut out = Vec::new();
-        let is_new = !self.pages.contains_key(&page);
-        let entry = self.pages.entry(page).or_insert_with(|| Entry::new(&self.origin));
-        let (turn, step) = (entry.turn, entry.step.clone());
-        if is_new {
-            entry.ask(&mut out);
-            entry.finish_settling(&mut out);
+    /// Lets the idle pages of a run skip to the last turn among them. No message is about a skipped turn, so this is not stored.
+    fn align_turns(&mut self, run: PageRun) {
+        let turn = self.pages.within(run).map(|entry| entry.turn).max().unwrap_or(0);
+        self.pages.update(run, |known| {
+            let entry = known.cloned().unwrap_or_else(|| Entry::new(&self.origin));
+            match entry.step == Step::Idle && entry.owner.is_some() {
+                true => Some(Entry { turn, ..entry }),
+                false => known.cloned(),
+            }
+        });
+    }
+
+    /// Changes the entries of pages, stores them, and only then sends what follows from the change.
+    fn change(&mut self, now: Now, mut pages: PageRun, change: impl Fn(&mut Entry, &mut Outbox)) {
+        while let Some(run) = pages.take(|rest| self.pages.alike(rest)) {
+            let (mut out, known) = (Vec::new(), self.pages.get(run.start));
+            let mut entry = known.cloned().unwrap_or_else(|| Entry::new(&self.origin));
+            let (turn, step) = (entry.turn, entry.step.clone());
+            if known.is_none() {
+                entry.ask(&mut out);
+                entry.finish_settling(&mut out);
+            }
+            change(&mut entry, &mut out);
+            if (turn, &step) != (entry.turn, &entry.step) {
+                self.actions.push_back(ManagerAction::Store(run, entry.clone()));
+            }
+            match entry.step {
+                Step::Idle => self.repeats.clear(run),
+                _ if !out.is_empty() => self.repeats.set(run, Repeat::first(now)),
+                _ => {}
+            }
+            self.pages.set(run, entry);
+            let send = |(to, turn, body)| ManagerAction::Send(to, PageMsg::new(run, turn, body));
+            self.actions.extend(out.into_iter().map(send));
         }
-        change(entry, &mut out);
-        if (turn, &step) != (entry.turn, &entry.step) {
-            self.actions.push_back(ManagerAction::Store(page, entry.clone()));
-        }
-        match entry.step {
-            Step::Idle => self.repeats.remove(&page),
-            _ if !out.is_empty() => self.repeats.insert(page, Repeat::first(now)),
-            _ => None,
-        };
-        let send = |(to, turn, body)| ManagerAction::Send(to, PageMsg { page, turn, body });
-        self.actions.extend(out.into_iter().map(send));
     }
 }
 

@@ -9,7 +9,7 @@ const LONGEST: Duration = Duration::from_millis(500);
 
 /// When to repeat a message. The pause doubles each time. Otherwise a node that is slow to answer would get more and more
 /// to do.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Repeat {
     pub(super) at: Now,
     pause: Duration,

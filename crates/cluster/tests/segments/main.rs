@@ -19,7 +19,7 @@ const SEEDS: u64 = 100;
 fn simulate(faults: Faults) {
     let seeds = std::env::var("DUNLIN_SEGMENTS").map_or(SEEDS, |seeds| seeds.parse().expect("a number"));
     let first = std::env::var("DUNLIN_FIRST").map_or(0, |first| first.parse().expect("a number"));
-    let (mut passed, mut lost, mut wakes) = (0, 0, 0);
+    let (mut passed, mut lost, mut wakes, mut runs) = (0, 0, 0, 0);
     for seed in first..first + seeds {
         let mut world = World::new(seed, faults, false);
         if let Err(violation) = world.run() {
@@ -28,10 +28,12 @@ fn simulate(faults: Faults) {
             panic!("DUNLIN_FIRST={seed}: {violation}\n{}", again.log.join("\n"));
         }
         passed += world.pages_passed;
+        runs += world.runs_passed;
         lost += world.pages_lost;
         wakes += world.remote_wakes;
     }
-    println!("{seeds} segments: {passed} pages passed, {lost} lost, {wakes} wakes between nodes");
+    println!("{seeds} segments: {passed} pages passed, {runs} runs, {lost} lost, {wakes} wakes between nodes");
+    assert!(runs > seeds * 10, "the pages travel one by one");
     assert!(wakes > seeds, "hardly anybody sleeps");
     assert!(passed > seeds * 10, "the nodes hardly share anything");
     assert_eq!(lost > 0, faults.deaths > 0);

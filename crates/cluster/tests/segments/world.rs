@@ -4,7 +4,8 @@ mod futexes;
 
 use crate::rng::Rng;
 use dunlin_cluster::segment::{
-    Access, Body, Entry, Held, Manager, ManagerAction, Member, MemberAction, Now, Origin, PageMsg, Sent,
+    Access, Body, Entry, Held, Manager, ManagerAction, Member, MemberAction, Now, Origin, PageMsg, PageRun, RunMap,
+    Sent,
 };
 use dunlin_proto::ids::Slot;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,9 +43,9 @@ struct Page {
 struct Node {
     memory: BTreeMap<u64, Page>,
     /// What survives the daemon.
-    held: BTreeMap<u64, Held>,
+    held: RunMap<Held>,
     kept: BTreeMap<u64, (Sent, u64)>,
-    entries: BTreeMap<u64, Entry>,
+    entries: RunMap<Entry>,
     poisoned: BTreeSet<u64>,
     /// The manager, as far as this node knows, and how this node has become that.
     follows: Slot,
@@ -63,9 +64,9 @@ impl Node {
     fn new() -> Node {
         Node {
             memory: BTreeMap::new(),
-            held: BTreeMap::new(),
+            held: RunMap::default(),
             kept: BTreeMap::new(),
-            entries: BTreeMap::new(),
+            entries: RunMap::default(),
             poisoned: BTreeSet::new(),
             follows: MAKER,
             origin: None,
@@ -78,8 +79,11 @@ impl Node {
     }
 }
 
+/// The values of the pages in a message.
+type Content = Option<BTreeMap<u64, u64>>;
+
 enum Event {
-    Message(Slot, Slot, PageMsg, Option<u64>),
+    Message(Slot, Slot, PageMsg, Content),
     Thread(Slot, usize),
     Tick(Slot),
     Futexes(Slot),
@@ -106,6 +110,7 @@ pub struct World {
     /// The page, the turn and the receiver of each page that has reached a node, or may have.
     reached: BTreeSet<(u64, u64, Slot)>,
     pub pages_passed: u64,
+    pub runs_passed: u64,
     pub pages_lost: u64,
     pub remote_wakes: u64,
     is_logged: bool,
@@ -127,6 +132,7 @@ impl World {
             doubtful: BTreeSet::new(),
             reached: BTreeSet::new(),
             pages_passed: 0,
+            runs_passed: 0,
             pages_lost: 0,
             remote_wakes: 0,
             is_logged,
@@ -210,7 +216,9 @@ impl World {
                     return Ok(());
                 }
                 if let Body::Page { .. } = message.body {
-                    self.reached.insert((message.page, message.turn, to));
+                    self.reached
+                        .extend(message.run().pages().map(|page| (page, message.turn, to)));
+                    self.runs_passed += u64::from(message.more > 0);
                 }
                 match message.body {
                     Body::Want(_) | Body::Dropped | Body::Arrived | Body::Settled(_) => {
@@ -267,7 +275,7 @@ impl World {
                                 let (turn, members) = (SECOND, living);
                                 let origin = Origin::Heir { turn, members };
                                 node.origin = Some(origin.clone());
-                                node.manager = Some(Manager::restore(self.now, origin, BTreeMap::new()));
+                                node.manager = Some(Manager::restore(self.now, origin, RunMap::default()));
                             }
                         }
                         member.lose(victim, |page, sent| self.reached.contains(&(page, sent.turn, victim)));
@@ -312,7 +320,11 @@ impl World {
         let Some(node) = self.nodes.get_mut(&slot) else {
             return Ok(());
         };
-        let sent = node.kept.iter().map(|(page, (sent, _))| (*page, *sent)).collect();
+        let sent = node
+            .kept
+            .iter()
+            .map(|(page, (sent, _))| (PageRun::one(*page), *sent))
+            .collect();
         let is_there = |page| node.memory.contains_key(&page);
         let is_maker = slot == MAKER;
         node.member = Some(Member::restore(
@@ -362,6 +374,9 @@ impl World {
                     return Err(format!("{:?} {slot} waits for page {page} for ever", self.now));
                 }
                 if let Some(member) = &mut node.member {
+                    if self.rng.chance(200) {
+                        member.fetch(self.now, (self.rng.below(PAGES)..PAGES).into(), access);
+                    }
                     member.fault(self.now, page, access);
                 }
             }
@@ -372,17 +387,22 @@ impl World {
     }
 
     /// Carries out the actions of a node's daemon. `content` belongs to the message that it has just received.
-    fn act(&mut self, slot: Slot, content: Option<u64>) -> Result<(), String> {
+    fn act(&mut self, slot: Slot, content: Content) -> Result<(), String> {
         while let Some(node) = self.nodes.get_mut(&slot) {
+            let is_killed = self.rng.below(10_000) < self.faults.kills;
             let member = node.member.as_mut().and_then(Member::poll_action);
             let manager = || node.manager.as_mut().and_then(Manager::poll_action);
             match (member, member.is_none().then(manager).flatten()) {
-                (Some(action), _) => self.act_as_member(slot, action, content)?,
-                (None, Some(ManagerAction::Store(page, entry))) => drop(node.entries.insert(page, entry)),
+                (Some(action), _) => {
+                    // A kill can also come in the middle of a run.
+                    let most = if is_killed { 1 + self.rng.below(PAGES) } else { PAGES };
+                    self.act_as_member(slot, action, &content, most as usize)?;
+                }
+                (None, Some(ManagerAction::Store(run, entry))) => node.entries.set(run, entry),
                 (None, Some(ManagerAction::Send(to, message))) => self.send(slot, to, message, None),
                 (None, None) => return Ok(()),
             }
-            if self.rng.below(10_000) < self.faults.kills {
+            if is_killed {
                 self.log(|| format!("{slot}: the daemon is killed"));
                 let node = self.nodes.get_mut(&slot).unwrap();
                 (node.member, node.manager) = (None, None);
@@ -398,65 +418,100 @@ impl World {
         Ok(())
     }
 
-    fn act_as_member(&mut self, slot: Slot, action: MemberAction, content: Option<u64>) -> Result<(), String> {
+    fn act_as_member(
+        &mut self,
+        slot: Slot,
+        action: MemberAction,
+        content: &Content,
+        most: usize,
+    ) -> Result<(), String> {
         self.log(|| format!("{slot}: {action:?}"));
-        let node = self.nodes.get_mut(&slot).unwrap();
         match action {
-            MemberAction::Store(page, held) => drop(node.held.insert(page, held)),
-            MemberAction::Install(page, access) => {
-                let value = content.ok_or("a page without content")?;
-                let is_writable = access == Access::Write;
-                node.memory.insert(page, Page { value, is_writable });
-                self.pages_passed += 1;
-            }
-            MemberAction::AllowWrites(page) | MemberAction::ForbidWrites(page) => {
-                if let Some(found) = node.memory.get_mut(&page) {
-                    found.is_writable = matches!(action, MemberAction::AllowWrites(_));
-                }
-            }
-            MemberAction::Remove(page) => drop(node.memory.remove(&page)),
-            MemberAction::Keep(page, sent) => {
-                let found = node.memory.remove(&page).ok_or("a page is kept that is not there")?;
-                node.kept.insert(page, (sent, found.value));
-            }
-            MemberAction::Forget(page) => drop(node.kept.remove(&page)),
-            MemberAction::PutBack(page) => {
-                let (_, value) = node.kept.remove(&page).ok_or("a page is put back that is not kept")?;
-                let is_writable = false;
-                node.memory.insert(page, Page { value, is_writable });
-            }
             MemberAction::SendPage(to, message) => {
                 let Body::Page { access, has_content } = message.body else {
                     return Err("a page that is none".into());
                 };
-                let value = match access {
-                    Access::Write => node.kept.get(&message.page).map(|(_, value)| *value),
-                    Access::Read => node.memory.get(&message.page).map(|page| page.value),
+                let node = &self.nodes[&slot];
+                let value = |page| match access {
+                    Access::Write => Some((page, node.kept.get(&page)?.1)),
+                    Access::Read => Some((page, node.memory.get(&page)?.value)),
                 };
-                let value = value.ok_or("a page is sent that is not there")?;
-                self.send(slot, to, message, has_content.then_some(value));
+                let values: Content = message.run().pages().map(value).collect();
+                let values = values.ok_or("a page is sent that is not there")?;
+                self.send(slot, to, message, has_content.then_some(values));
             }
             MemberAction::Send(to, message) => self.send(slot, to, message, None),
+            MemberAction::Store(run, _)
+            | MemberAction::Install(run, _)
+            | MemberAction::AllowWrites(run)
+            | MemberAction::ForbidWrites(run)
+            | MemberAction::Remove(run)
+            | MemberAction::Keep(run, _)
+            | MemberAction::Forget(run)
+            | MemberAction::PutBack(run)
+            | MemberAction::Wake(run)
+            | MemberAction::Poison(run) => {
+                for page in run.pages().take(most) {
+                    self.act_on_page(slot, action, page, content)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn act_on_page(&mut self, slot: Slot, action: MemberAction, page: u64, content: &Content) -> Result<(), String> {
+        let node = self.nodes.get_mut(&slot).unwrap();
+        match action {
+            MemberAction::Store(_, held) => node.held.set(PageRun::one(page), held),
+            MemberAction::Install(_, access) => {
+                let value = content.as_ref().ok_or("a page without content")?[&page];
+                let is_writable = access == Access::Write;
+                node.memory.insert(page, Page { value, is_writable });
+                self.pages_passed += 1;
+            }
+            MemberAction::AllowWrites(_) | MemberAction::ForbidWrites(_) => {
+                if let Some(found) = node.memory.get_mut(&page) {
+                    found.is_writable = matches!(action, MemberAction::AllowWrites(_));
+                }
+            }
+            MemberAction::Remove(_) => drop(node.memory.remove(&page)),
+            MemberAction::Keep(_, sent) => {
+                let found = node.memory.remove(&page).ok_or("a page is kept that is not there")?;
+                node.kept.insert(page, (sent, found.value));
+            }
+            MemberAction::Forget(_) => drop(node.kept.remove(&page)),
+            MemberAction::PutBack(_) => {
+                let (_, value) = node.kept.remove(&page).ok_or("a page is put back that is not kept")?;
+                let is_writable = false;
+                node.memory.insert(page, Page { value, is_writable });
+            }
             // Threads look again by themselves.
-            MemberAction::Wake(_) => {}
-            MemberAction::Poison(page) => {
+            MemberAction::Wake(_) | MemberAction::Send(..) | MemberAction::SendPage(..) => {}
+            MemberAction::Poison(_) => {
                 if !self.may_be_lost.contains(&page) && !self.doubtful.contains(&page) {
                     return Err(format!("page {page} is lost, but a living node had it"));
                 }
                 self.pages_lost += u64::from(node.poisoned.insert(page));
             }
         }
-        if let MemberAction::Install(page, _)
-        | MemberAction::AllowWrites(page)
-        | MemberAction::PutBack(page)
-        | MemberAction::Poison(page) = action
+        if let MemberAction::Install(_, _)
+        | MemberAction::AllowWrites(_)
+        | MemberAction::PutBack(_)
+        | MemberAction::Poison(_) = action
         {
             self.nodes.get_mut(&slot).unwrap().wake_sleepers(page);
         }
         self.check()
     }
 
-    fn send(&mut self, from: Slot, to: Slot, message: PageMsg, content: Option<u64>) {
+    fn send(&mut self, from: Slot, to: Slot, message: PageMsg, content: Content) {
+        // Pages of zeros, and those for a node of protocol 7, have messages of their own.
+        if message.more > 0 && self.rng.chance(self.faults.loss) {
+            for page in message.run().pages() {
+                self.send(from, to, message.about(PageRun::one(page)), content.clone());
+            }
+            return;
+        }
         let is_local = from == to;
         let copies = match () {
             () if is_local => 1,
@@ -469,7 +524,7 @@ impl World {
             let micros = 5 + self.rng.below(if late { 30_000 } else { 100 });
             self.push(
                 Duration::from_micros(micros),
-                Event::Message(from, to, message, content),
+                Event::Message(from, to, message, content.clone()),
             );
         }
     }

@@ -4,6 +4,7 @@ mod files;
 mod futexes;
 mod inheritance;
 mod named;
+pub mod sweeps;
 
 use crate::support::agent::Agent;
 use crate::support::{Workshop, spec_in};
@@ -69,7 +70,7 @@ fn pid_after(text: &str, words: &str) -> Option<Pid> {
 }
 
 /// Has the counting processes end, and checks that nothing was lost.
-fn are_exact(lab: &Lab, workshop: &Workshop, first: Pid) {
+pub fn are_exact(lab: &Lab, workshop: &Workshop, first: Pid) {
     workshop.file("stop", "");
     lab.until("the end", |rows| rows.iter().all(|row| row.pid != first));
     let log = lab.node("n1").logs(first);

@@ -42,6 +42,9 @@ impl Sharing {
     }
 
     fn take_up(&self, record: KeptSegment, fds: Vec<OwnedFd>) -> io::Result<()> {
+        // The record tells the version of the journal, which gets entries of this build from now on.
+        let kept: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
+        self.nest.shelf().keep(record.segment, &record, &kept)?;
         let [file, tape, pages, reader, writer] =
             <[OwnedFd; 5]>::try_from(fds).map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?;
         let memory = SegmentMemory::over(File::from(file), record.bytes, (reader, writer))?;
@@ -137,7 +140,7 @@ impl Sharing {
         self.add(record, memory, journal, opened.attachment)
     }
 
-    /// Fails if this node has too many segments for one more. The daemon keeps an entry for each page, and any user can make
+    /// Fails if this node has too many segments for one more. The daemon may keep an entry for each page, and any user can make
     /// sparse memory of any size. So all segments together may be twice as large as the machine's memory.
     fn check_room(&self, bytes: u64) -> io::Result<()> {
         let (states, machine) = (self.engine.states(), rustix::system::sysinfo());

@@ -42,7 +42,7 @@ impl Record for Forwarding {
 
 impl Record for KeptSegment {
     const KIND: &'static str = "segment";
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
 }
 
 /// The address space of a process that uses a segment. Its descriptor is the userfaultfd.

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 /// How often the barriers are checked.
 const CHECK_EVERY: Duration = Duration::from_micros(200);
-/// A message is dropped after this time, or if so many wait. It is repeated like any that is lost.
+/// A message is dropped after this time, or if so many pages wait. It is repeated like any that is lost.
 const MAX_WAIT: Duration = Duration::from_secs(2);
-const MAX_MESSAGES: usize = 1024;
+const MAX_PAGES: u64 = 4096;
 
 /// Tells whether a page may leave now. It must not block.
 pub type Barrier = Box<dyn Fn() -> bool + Send>;
@@ -40,11 +40,15 @@ impl Barriers {
             let has_page = matches!(message.body, SegmentBody::Page { content: Some(_), .. });
             match has_page.then(|| barrier(message.segment)).flatten() {
                 None => free.push((to, message)),
-                Some(barrier) if self.waiting.len() < MAX_MESSAGES => self.waiting.push((now, barrier, (to, message))),
+                Some(barrier) if self.pages() < MAX_PAGES => self.waiting.push((now, barrier, (to, message))),
                 Some(_) => {}
             }
         }
         free
+    }
+
+    fn pages(&self) -> u64 {
+        self.waiting.iter().map(|(.., (_, message))| message.pages()).sum()
     }
 
     pub(super) fn next_timeout(&self) -> Option<Now> {

@@ -10,7 +10,7 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 /// How many bytes are read before the other connections and the page faults get their turn.
-const READ_BYTES: usize = 128 << 10;
+const READ_BYTES: usize = super::message::MAX_BYTES + 4;
 /// How long the other node may take to read anything.
 const WRITE_WITHIN: Duration = Duration::from_secs(5);
 /// How many bytes may wait for room in the socket.

@@ -3,16 +3,16 @@
 //! The journal is a log on a [`Tape`]. The pages that were sent and not confirmed are in a file beside it, each at its own
 //! place. So are twins and their changes. Another process holds both files.
 
-use dunlin_cluster::segment::{Entry, Held, Origin, Sent};
+use dunlin_cluster::segment::{Entry, Held, Origin, PageRun, RunMap, Sent};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::PAGE;
-use dunlin_sys::segment::{Page, read_page};
+use dunlin_sys::segment::{SegmentMemory, punch_pages, read_pages};
 use dunlin_sys::tape::Tape;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create};
+use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -22,41 +22,47 @@ const SHORT_BYTES: usize = 4 << 20;
 const TIMES_LONGER: usize = 4;
 /// The room in the log for the records of one page.
 const BYTES_PER_PAGE: usize = 1024;
-/// Where the twins begin in the file of kept pages. Each twin is followed by its changes.
-const TWINS_AT: u64 = 1 << 56;
+/// The page at which the twins begin in the file of kept pages. Each twin is followed by its changes.
+const TWINS_AT: u64 = 1 << 44;
 
 /// One record of the log.
 #[derive(Debug, Serialize, Deserialize)]
 enum Record {
-    /// The state of a page on this node.
-    Held(u64, Held),
-    /// A page is about to be taken out of the memory.
-    Taking(u64, Sent),
-    /// The page is kept.
-    Kept(u64),
-    /// It is still in the memory.
-    NotTaken,
-    /// A kept page is not needed any more.
-    Forgotten(u64),
-    /// What the manager knows of a page.
-    Entry(u64, Entry),
+    /// The state of pages on this node.
+    HeldRun(PageRun, Held),
+    /// So many bytes of these pages are gripped. A later daemon takes them out of the memory if this one does not.
+    Gripped(PageRun, Sent, u64),
+    /// The pages are kept.
+    KeptRun(PageRun, Sent),
+    /// Kept pages are not needed any more.
+    ForgottenRun(PageRun),
+    /// What the manager knows of pages.
+    EntryRun(PageRun, Entry),
     /// This node manages the segment from now on.
     Manages(Origin),
     /// Another node manages it from now on.
     Follows(Slot),
     /// Whether a page has a twin from now on.
     Twin(u64, bool),
+    // The other records are those of version 1, and are only read.
+    Held(u64, Held),
+    /// The page need not be gripped yet.
+    Taking(u64, Sent),
+    Kept(u64),
+    NotTaken,
+    Forgotten(u64),
+    Entry(u64, Entry),
 }
 
 /// What is known of the pages of a segment.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Known {
-    pub(super) held: BTreeMap<u64, Held>,
-    pub(super) kept: BTreeMap<u64, Sent>,
-    pub(super) entries: BTreeMap<u64, Entry>,
+    pub(super) held: RunMap<Held>,
+    pub(super) kept: RunMap<Sent>,
+    pub(super) entries: RunMap<Entry>,
     pub(super) twins: BTreeSet<u64>,
-    /// A page that was about to be taken out when the daemon died.
-    pub(super) taking: Option<(u64, Sent)>,
+    /// The pages that are being taken out, and how many bytes of them were gripped. Version 1 does not tell the bytes.
+    taking: Option<(PageRun, Sent, Option<u64>)>,
     /// Set if this node manages the segment.
     pub(super) origin: Option<Origin>,
     /// The manager, if it is not the first one any more.
@@ -66,23 +72,31 @@ pub(super) struct Known {
 impl Known {
     fn apply(&mut self, record: Record) {
         match record {
-            Record::Held(page, held) => drop(self.held.insert(page, held)),
-            Record::Taking(page, sent) => self.taking = Some((page, sent)),
-            Record::Kept(page) => {
-                if let Some((_, sent)) = self.taking.take_if(|(taking, _)| *taking == page) {
-                    self.kept.insert(page, sent);
-                }
+            Record::HeldRun(run, held) => self.held.set(run, held),
+            Record::Gripped(run, sent, bytes) => self.taking = Some((run, sent, Some(bytes))),
+            Record::KeptRun(run, sent) => {
+                self.taking = None;
+                self.kept.set(run, sent);
             }
+            Record::ForgottenRun(run) => self.kept.clear(run),
+            Record::EntryRun(run, entry) => self.entries.set(run, entry),
             Record::Twin(page, true) => drop(self.twins.insert(page)),
             Record::Twin(page, false) => drop(self.twins.remove(&page)),
-            Record::NotTaken => self.taking = None,
-            Record::Forgotten(page) => drop(self.kept.remove(&page)),
-            Record::Entry(page, entry) => drop(self.entries.insert(page, entry)),
             Record::Manages(origin) => {
-                self.entries.clear();
+                self.entries = RunMap::default();
                 self.origin = Some(origin);
             }
             Record::Follows(manager) => self.manager = Some(manager),
+            Record::Held(page, held) => self.held.set(PageRun::one(page), held),
+            Record::Taking(page, sent) => self.taking = Some((PageRun::one(page), sent, None)),
+            Record::Kept(page) => {
+                if let Some((run, sent, _)) = self.taking.take_if(|(run, ..)| run.start == page) {
+                    self.kept.set(run, sent);
+                }
+            }
+            Record::NotTaken => self.taking = None,
+            Record::Forgotten(page) => self.kept.clear(PageRun::one(page)),
+            Record::Entry(page, entry) => self.entries.set(PageRun::one(page), entry),
         }
     }
 }
@@ -96,7 +110,7 @@ pub struct Journal {
     /// The length of the log after it was last rewritten.
     base_bytes: usize,
     /// Pages that are not kept any more, and still take memory.
-    forgotten: Vec<u64>,
+    forgotten: RunMap<()>,
 }
 
 impl Journal {
@@ -119,7 +133,7 @@ impl Journal {
             pages: file.into(),
             known: Known::default(),
             base_bytes: 0,
-            forgotten: Vec::new(),
+            forgotten: RunMap::default(),
         })
     }
 
@@ -138,7 +152,7 @@ impl Journal {
             pages: pages.into(),
             known,
             base_bytes: log.len(),
-            forgotten: Vec::new(),
+            forgotten: RunMap::default(),
         })
     }
 
@@ -151,12 +165,12 @@ impl Journal {
         &self.known
     }
 
-    pub(super) fn held(&mut self, page: u64, held: Held) -> io::Result<()> {
-        self.note(Record::Held(page, held))
+    pub(super) fn held(&mut self, run: PageRun, held: Held) -> io::Result<()> {
+        self.note(Record::HeldRun(run, held))
     }
 
-    pub(super) fn entry(&mut self, page: u64, entry: Entry) -> io::Result<()> {
-        self.note(Record::Entry(page, entry))
+    pub(super) fn entry(&mut self, run: PageRun, entry: Entry) -> io::Result<()> {
+        self.note(Record::EntryRun(run, entry))
     }
 
     /// This node manages the segment from now on, and knows no entries yet.
@@ -169,85 +183,86 @@ impl Journal {
         self.note(Record::Follows(manager))
     }
 
-    /// Must be called before a page is taken out of the memory, to be kept.
-    pub(super) fn taking(&mut self, page: u64, sent: Sent) -> io::Result<()> {
-        self.forgotten.retain(|other| *other != page);
-        self.note(Record::Taking(page, sent))
-    }
-
     /// The file for kept pages, where each has the place that it has in the segment.
     pub(super) fn pages(&self) -> &File {
         &self.pages
     }
 
-    /// The page that was taken out is in [`Journal::pages`].
-    pub(super) fn keep(&mut self, page: u64) -> io::Result<()> {
-        self.note(Record::Kept(page))
+    /// Takes pages out of the memory and keeps them. `bytes` is from [`SegmentMemory::grip`]. May be repeated after an error.
+    pub(super) fn keep(&mut self, memory: &SegmentMemory, run: PageRun, sent: Sent, bytes: u64) -> io::Result<()> {
+        self.forgotten.clear(run);
+        self.note(Record::Gripped(run, sent, bytes))?;
+        memory.take(run.pages(), bytes, &self.pages)?;
+        self.note(Record::KeptRun(run, sent))
     }
 
-    /// The page that was about to be taken out is still in the memory.
-    pub(super) fn not_taken(&mut self) -> io::Result<()> {
-        self.note(Record::NotTaken)
-    }
-
-    /// A kept page. `None` if it is not kept.
-    pub(super) fn kept(&self, page: u64) -> io::Result<Option<Box<Page>>> {
-        self.known
-            .kept
-            .contains_key(&page)
-            .then(|| read_page(&self.pages, page * PAGE))
-            .transpose()
-    }
-
-    /// Discards a kept page.
-    pub(super) fn forget(&mut self, page: u64) -> io::Result<()> {
-        if !self.known.kept.contains_key(&page) {
-            return Ok(());
+    /// Ends a [`Journal::keep`] of an earlier daemon.
+    pub(super) fn finish_keeping(&mut self, memory: &SegmentMemory) -> io::Result<()> {
+        let gripped = memory.gripped();
+        match self.known.taking.take() {
+            // The page has stayed, and the log must not name it any more.
+            Some((run, _, None)) if gripped == 0 && memory.has(run.start) => self.rewrite(),
+            Some((run, sent, bytes)) => self.keep(memory, run, sent, bytes.unwrap_or(gripped)),
+            None => Ok(()),
         }
-        self.note(Record::Forgotten(page))?;
-        self.forgotten.push(page);
+    }
+
+    /// The content of kept pages.
+    pub(super) fn kept(&self, run: PageRun) -> io::Result<Vec<u8>> {
+        match self.known.kept.covers(run) {
+            true => read_pages(&self.pages, run.pages()),
+            false => Err(super::message::invalid("a page that is not kept")),
+        }
+    }
+
+    /// Discards kept pages.
+    pub(super) fn forget(&mut self, run: PageRun) -> io::Result<()> {
+        self.note(Record::ForgottenRun(run))?;
+        self.forgotten.set(run, ());
         Ok(())
     }
 
-    /// Frees the memory of the pages that were discarded.
-    pub(super) fn free_forgotten(&mut self) -> io::Result<()> {
-        let pages = std::mem::take(&mut self.forgotten);
-        let mut runs = pages.chunk_by(|page, next| page + 1 == *next);
-        runs.try_for_each(|run| self.punch(run[0] * PAGE, run.len() as u64))
+    /// Frees the memory of the pages that were discarded, if those are more than `spare`.
+    pub(super) fn free_forgotten(&mut self, spare: u64) -> io::Result<()> {
+        if self.forgotten.count() <= spare {
+            return Ok(());
+        }
+        let forgotten = std::mem::take(&mut self.forgotten);
+        forgotten
+            .iter()
+            .try_for_each(|(run, ())| punch_pages(&self.pages, run.pages()))
     }
 
-    pub(super) fn has_twin(&self, page: u64) -> bool {
-        self.known.twins.contains(&page)
+    /// The pages of a run that have a twin.
+    pub(super) fn twinned(&self, run: PageRun) -> Vec<u64> {
+        self.known.twins.range(run.pages()).copied().collect()
     }
 
-    pub(super) fn twin(&self, page: u64) -> io::Result<Option<Box<Page>>> {
-        self.has_twin(page)
-            .then(|| read_page(&self.pages, twin_at(page)))
-            .transpose()
+    pub(super) fn has_twins(&self, run: PageRun) -> bool {
+        self.known.twins.range(run.pages()).next().is_some()
     }
 
-    pub(super) fn set_twin(&mut self, page: u64, content: &Page) -> io::Result<()> {
-        self.pages.write_all_at(content, twin_at(page))?;
+    pub(super) fn twin(&self, page: u64) -> io::Result<Vec<u8>> {
+        read_pages(&self.pages, twin_at(page)..twin_at(page) + 1)
+    }
+
+    pub(super) fn set_twin(&mut self, page: u64, content: &[u8]) -> io::Result<()> {
+        self.pages.write_all_at(content, twin_at(page) * PAGE)?;
         self.note(Record::Twin(page, true))
     }
 
     pub(super) fn drop_twin(&mut self, page: u64) -> io::Result<()> {
         self.note(Record::Twin(page, false))?;
-        self.punch(twin_at(page), 2)
+        punch_pages(&self.pages, twin_at(page)..twin_at(page) + 2)
     }
 
     /// What this node has changed in a twinned page that is elsewhere.
-    pub(super) fn changes(&self, page: u64) -> io::Result<Box<Page>> {
-        read_page(&self.pages, twin_at(page) + PAGE)
+    pub(super) fn changes(&self, page: u64) -> io::Result<Vec<u8>> {
+        read_pages(&self.pages, twin_at(page) + 1..twin_at(page) + 2)
     }
 
-    pub(super) fn set_changes(&self, page: u64, changes: &Page) -> io::Result<()> {
-        self.pages.write_all_at(changes, twin_at(page) + PAGE)
-    }
-
-    fn punch(&self, offset: u64, pages: u64) -> io::Result<()> {
-        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(fallocate(&self.pages, hole, offset, pages * PAGE)?)
+    pub(super) fn set_changes(&self, page: u64, changes: &[u8]) -> io::Result<()> {
+        self.pages.write_all_at(changes, (twin_at(page) + 1) * PAGE)
     }
 
     fn note(&mut self, record: Record) -> io::Result<()> {
@@ -274,12 +289,10 @@ impl Journal {
         let first = origin.into_iter().map(Record::Manages);
         let first = first.chain(manager.into_iter().map(Record::Follows));
         let first = first.chain(twins.into_iter().map(|page| Record::Twin(page, true)));
-        let held = held.into_iter().map(|(page, held)| Record::Held(page, held));
-        let kept = kept
-            .into_iter()
-            .flat_map(|(page, sent)| [Record::Taking(page, sent), Record::Kept(page)]);
-        let entries = entries.into_iter().map(|(page, entry)| Record::Entry(page, entry));
-        let taking = taking.into_iter().map(|(page, sent)| Record::Taking(page, sent));
+        let held = held.iter().map(|(run, held)| Record::HeldRun(run, *held));
+        let kept = kept.iter().map(|(run, sent)| Record::KeptRun(run, *sent));
+        let entries = entries.iter().map(|(run, entry)| Record::EntryRun(run, entry.clone()));
+        let taking = taking.and_then(|(run, sent, bytes)| Some(Record::Gripped(run, sent, bytes?)));
         let mut log = Vec::new();
         for record in first.chain(held).chain(kept).chain(entries).chain(taking) {
             frame::append(&record, &mut log)?;
@@ -290,47 +303,8 @@ impl Journal {
 }
 
 fn twin_at(page: u64) -> u64 {
-    TWINS_AT + 2 * page * PAGE
+    TWINS_AT + 2 * page
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use dunlin_cluster::segment::Access;
-    use dunlin_sys::PAGE_BYTES;
-
-    fn again(journal: &Journal) -> Journal {
-        let [tape, pages] = journal.parts().map(|fd| fd.try_clone_to_owned().unwrap());
-        Journal::take_up(tape, pages).unwrap()
-    }
-
-    #[test]
-    fn pages_are_known_to_the_next_daemon() {
-        let sent = Sent {
-            turn: 3,
-            to: Slot(2),
-            has_content: true,
-        };
-        let held = |turn| Held {
-            turn,
-            access: Some(Access::Read),
-            arriving: None,
-            settled_from: None,
-        };
-        let mut journal = Journal::begin(8, Slot(1), true).unwrap();
-        journal.taking(1, sent).unwrap();
-        assert_eq!(again(&journal).known().taking, Some((1, sent)));
-        journal.pages().write_all_at(&[9; PAGE_BYTES], PAGE).unwrap();
-        journal.keep(1).unwrap();
-        for turn in 0..100_000 {
-            journal.held(turn % 8, held(turn)).unwrap();
-        }
-        assert!(journal.tape.len() <= SHORT_BYTES + 100);
-        let next = again(&journal);
-        assert_eq!(next.known(), journal.known());
-        assert_eq!(next.kept(1).unwrap(), Some(Box::new([9; PAGE_BYTES])));
-        assert_eq!((next.known().held[&7], next.known().taking), (held(99_999), None));
-        journal.forget(1).unwrap();
-        assert_eq!(again(&journal).kept(1).unwrap(), None);
-    }
-}
+mod tests;

@@ -14,11 +14,13 @@ pub(super) use twins::Twins;
 
 use super::Common;
 use super::journal::Journal;
-use super::message::{SegmentBody, SegmentMsg, content_of, invalid};
+use super::message::{Payload, SegmentBody, SegmentMsg, invalid};
 use super::space::{Space, Window};
 use super::traffic::TrafficMeter;
 use actions::Stall;
-use dunlin_cluster::segment::{Access, Body, Manager, Member, Now, Origin, PageMsg, Sleepers, Watches, WordWatch};
+use dunlin_cluster::segment::{
+    Access, Body, Manager, Member, Now, Origin, PageMsg, RunMap, Sleepers, Watches, WordWatch,
+};
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::uffd::{Event, FaultKind, Uffd};
@@ -27,8 +29,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How many messages may wait for the end of a [`Stall`]. Their senders repeat those that are dropped.
-const MAX_POSTPONED: usize = 1024;
+/// Messages about so many pages may wait for the end of a [`Stall`]. Their senders repeat those that are dropped.
+const MAX_POSTPONED: u64 = 2048;
 
 pub(super) struct Local {
     id: SegmentId,
@@ -43,7 +45,7 @@ pub(super) struct Local {
     dead: BTreeSet<Slot>,
     pub(super) spaces: Vec<Space>,
     /// Pages that are certainly write-protected in all address spaces.
-    protected: BTreeSet<u64>,
+    protected: RunMap<()>,
     /// The key of the address space with the last page fault.
     last_faulted: Option<u64>,
     /// The pages that are still to be [fetched](Local::fetch) in the background.
@@ -79,12 +81,7 @@ impl Local {
         common: Arc<Common>,
     ) -> io::Result<Local> {
         let here = common.here;
-        if let Some((page, _)) = journal.known().taking {
-            match memory.finish_taking(page, journal.pages())? {
-                true => journal.keep(page)?,
-                false => journal.not_taken()?,
-            }
-        }
+        journal.finish_keeping(&memory)?;
         let known = journal.known().clone();
         common.twins.restore(known.twins.len());
         let managed_by = known.manager.unwrap_or(id.manager);
@@ -103,7 +100,7 @@ impl Local {
             managed_by,
             dead: BTreeSet::new(),
             spaces: Vec::new(),
-            protected: BTreeSet::new(),
+            protected: RunMap::default(),
             last_faulted: None,
             to_fetch: VecDeque::new(),
             watches: Watches::default(),
@@ -177,19 +174,16 @@ impl Local {
             return Ok(());
         }
         if self.stall.is_some() {
-            if self.postponed.len() < MAX_POSTPONED {
+            if self.postponed.iter().map(|(_, message)| message.pages()).sum::<u64>() < MAX_POSTPONED {
                 self.postponed.push_back((from, message));
             }
             return Ok(());
         }
         match &message.body {
             SegmentBody::Page { message, content } => {
-                if message.page >= self.memory.pages() {
-                    return Err(invalid("a page outside of its segment"));
-                }
-                let content = content_of(message, content.as_ref().map(|content| content.0.as_slice()))?;
+                let content = Payload::check(message, content.as_ref(), self.memory.pages())?;
                 self.deliver(now, from, *message);
-                self.act(now, content)
+                self.act(now, content.as_ref())
             }
             SegmentBody::Watch(watch) => {
                 if !self.has_word(watch.word) {

@@ -1,5 +1,6 @@
 //! The address space of one process that uses a segment.
 
+use dunlin_cluster::segment::PageRun;
 use dunlin_sys::PAGE;
 use dunlin_sys::uffd::{Event, Features, MESSAGES_PER_READ, Stop, Uffd, UffdError, Watch};
 use serde::{Deserialize, Serialize};
@@ -144,15 +145,17 @@ impl Space {
         self.windows.extend(moved);
     }
 
-    /// Makes writes to a page faults.
-    pub(super) fn protect(&self, page: u64) -> Outcome {
-        for address in self.addresses(page) {
-            match self.uffd.write_protect(address, PAGE, true) {
+    /// Makes writes to pages faults.
+    pub(super) fn protect(&self, run: PageRun) -> Outcome {
+        let mut places: Vec<_> = self.places(run).collect();
+        while let Some((address, bytes)) = places.pop() {
+            match self.uffd.write_protect(address, bytes, true) {
                 Ok(()) => {}
                 Err(error) => match error.errno().0 {
                     EAGAIN => return Outcome::Changing,
                     ESRCH => return Outcome::Gone,
-                    // The program has unmapped it.
+                    // The kernel stops at other memory that the program has mapped there. Older ones take one mapping at a time.
+                    _ if bytes > PAGE => places.extend((0..bytes / PAGE).map(|page| (address + page * PAGE, PAGE))),
                     _ => {}
                 },
             }
@@ -160,43 +163,55 @@ impl Space {
         Outcome::Done
     }
 
-    /// Lets the process write a page. If that fails, its first write is a fault.
-    pub(super) fn unprotect(&self, page: u64) {
-        for address in self.addresses(page) {
-            let _ = self.uffd.write_protect(address, PAGE, false);
+    /// Lets the process write pages. If that fails, its first write is a fault.
+    pub(super) fn unprotect(&self, run: PageRun) {
+        for (address, bytes) in self.places(run) {
+            let _ = self.uffd.write_protect(address, bytes, false);
         }
     }
 
-    /// Lets the threads go on that wait for a page, which exists now. With `may_write`, the process may write it.
-    pub(super) fn answer(&mut self, page: u64, may_write: bool) {
-        let bytes = PAGE;
-        while let Some(address) = self.take_waiting(page) {
-            let mapped = match may_write {
-                true => self.uffd.map_existing(address, bytes),
-                false => self.uffd.map_protected(address, bytes),
-            };
-            let is_awake = mapped.is_ok_and(|mapped| mapped.bytes > 0)
-                || may_write && self.uffd.write_protect(address, bytes, false).is_ok();
+    /// Maps pages that have just come, which spares the process a fault for each. If that fails, it has those faults.
+    pub(super) fn map(&self, run: PageRun, may_write: bool) {
+        for (address, bytes) in self.places(run) {
+            self.map_at(address, bytes, may_write);
+        }
+    }
+
+    /// Returns whether the first page is newly mapped.
+    fn map_at(&self, address: u64, bytes: u64, may_write: bool) -> bool {
+        let mapped = match may_write {
+            true => self.uffd.map_existing(address, bytes),
+            false => self.uffd.map_protected(address, bytes),
+        };
+        mapped.is_ok_and(|mapped| mapped.bytes > 0)
+    }
+
+    /// Lets the threads go on that wait for pages, which exist now. With `may_write`, the process may write them.
+    pub(super) fn answer(&mut self, run: PageRun, may_write: bool) {
+        while let Some(address) = self.take_waiting(run) {
+            let is_awake = self.map_at(address, PAGE, may_write)
+                || may_write && self.uffd.write_protect(address, PAGE, false).is_ok();
             // A thread whose page is still missing or protected faults again.
-            if !is_awake && let Err(error) = self.uffd.wake(address, bytes) {
+            if !is_awake && let Err(error) = self.uffd.wake(address, PAGE) {
                 tracing::debug!(%error, "a thread that waits for a page of a segment is not woken");
             }
         }
     }
 
-    pub(super) fn waits_for(&self, page: u64) -> bool {
-        self.waiting.range((page, 0)..=(page, u64::MAX)).next().is_some()
+    /// The pages of a run that threads wait for.
+    pub(super) fn awaited(&self, run: PageRun) -> impl Iterator<Item = u64> {
+        self.waiting.range((run.start, 0)..(run.end, 0)).map(|(page, _)| *page)
     }
 
-    fn take_waiting(&mut self, page: u64) -> Option<u64> {
-        let &(_, address) = self.waiting.range((page, 0)..=(page, u64::MAX)).next()?;
+    fn take_waiting(&mut self, run: PageRun) -> Option<u64> {
+        let &(page, address) = self.waiting.range((run.start, 0)..(run.end, 0)).next()?;
         self.waiting.remove(&(page, address)).then_some(address)
     }
 
     /// Makes every access to a page a SIGBUS. Returns `false` if the address space is changing; its threads fault again.
     pub(super) fn poison(&mut self, page: u64) -> bool {
         let bytes = PAGE;
-        let is_done = self.addresses(page).all(|address| {
+        let is_done = self.places(PageRun::one(page)).all(|(address, _)| {
             // The kernel does not replace the mark of write protection, so that is removed first.
             let is_changing = self
                 .uffd
@@ -208,19 +223,18 @@ impl Space {
                     .poison(address, bytes)
                     .is_ok_and(|done| done.stopped != Some(Stop::Changing))
         });
-        while let Some(address) = self.take_waiting(page) {
+        while let Some(address) = self.take_waiting(PageRun::one(page)) {
             let _ = self.uffd.wake(address, bytes);
         }
         is_done
     }
 
-    fn addresses(&self, page: u64) -> impl Iterator<Item = u64> + '_ {
-        let at = page * PAGE;
-        let shown = self
-            .windows
-            .iter()
-            .filter(move |w| w.offset <= at && at < w.offset + w.bytes);
-        shown.map(move |w| w.start + (at - w.offset))
+    /// Where the process has pages of a run: each address with its length in bytes.
+    fn places(&self, run: PageRun) -> impl Iterator<Item = (u64, u64)> {
+        self.windows.iter().filter_map(move |w| {
+            let (start, end) = (w.offset.max(run.start * PAGE), (w.offset + w.bytes).min(run.end * PAGE));
+            (start < end).then(|| (w.start + (start - w.offset), end - start))
+        })
     }
 }
 

@@ -15,8 +15,10 @@ use std::time::Duration;
 
 /// How often to look for processes that have ended.
 const LIFE_CHECK: Duration = Duration::from_secs(1);
-/// The answers to so many messages are sent together. Their receiver works on them while the next ones are made.
-const ANSWERED_AT_ONCE: usize = 12;
+/// The answers about so many pages are sent together. Their receiver works on them while the next ones are made.
+const ANSWERED_AT_ONCE: u64 = 12;
+/// So many kept pages of a segment keep their memory after their confirmation. The page of a lock soon needs it again.
+const SPARE_PAGES: u64 = 8;
 
 impl Segments {
     /// Serves a connection that another node has opened. Returns when it has ended.
@@ -80,12 +82,15 @@ pub(super) fn run(segments: &Weak<Segments>) {
                 true => confirmations.push((from, message)),
                 false => urgent.push((from, message)),
             });
-        let mut urgent = urgent.into_iter();
-        while urgent.len() > ANSWERED_AT_ONCE {
-            state.deliver(now, urgent.by_ref().take(ANSWERED_AT_ONCE));
-            segments.finish(&mut state);
+        let mut pages = 0;
+        for (from, message) in urgent {
+            if pages >= ANSWERED_AT_ONCE {
+                pages = 0;
+                segments.finish(&mut state);
+            }
+            pages += message.pages();
+            state.deliver(now, [(from, message)]);
         }
-        state.deliver(now, urgent);
         state.answer_faults_and_timeouts(now, &ready);
         segments.finish(&mut state);
         // The rest is done while the answers are on their way.
@@ -93,10 +98,12 @@ pub(super) fn run(segments: &Weak<Segments>) {
             state.deliver(now, confirmations);
             segments.finish(&mut state);
         }
+        let is_check_due = now >= checked_at + LIFE_CHECK;
+        let spare = if is_check_due { 0 } else { SPARE_PAGES };
         for (id, segment) in &mut state.segments {
-            report(*id, segment.journal.free_forgotten());
+            report(*id, segment.journal.free_forgotten(spare));
         }
-        if now >= checked_at + LIFE_CHECK {
+        if is_check_due {
             checked_at = now;
             state.segments.values_mut().for_each(|segment| segment.check_life());
         }

@@ -1,10 +1,9 @@
 //! Counts the pages of a segment that come to this node, and finds those that nodes fight over.
 
-use dunlin_cluster::segment::Now;
+use dunlin_cluster::segment::{Now, PageRun, RunMap};
 use dunlin_proto::control::SegmentTraffic;
 use dunlin_sys::PAGE;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 /// A page is contended if it comes this often in a second.
 const CONTENDED: u32 = 10;
@@ -15,15 +14,15 @@ const MAX_NAMED: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct TrafficMeter {
     second: u64,
-    arrivals: BTreeMap<u64, u32>,
+    arrivals: RunMap<u32>,
     last: SegmentTraffic,
 }
 
 impl TrafficMeter {
-    /// A page has come.
-    pub(super) fn count(&mut self, now: Now, page: u64) {
+    /// Pages have come.
+    pub(super) fn count(&mut self, now: Now, run: PageRun) {
         self.advance(now);
-        *self.arrivals.entry(page).or_default() += 1;
+        self.arrivals.update(run, |times| Some(times.unwrap_or(&0) + 1));
     }
 
     /// The traffic of the last full second.
@@ -38,14 +37,14 @@ impl TrafficMeter {
         }
         let mut arrivals = std::mem::take(&mut self.arrivals);
         if now.as_secs() > self.second + 1 {
-            arrivals.clear();
+            arrivals = RunMap::default();
         }
         self.second = now.as_secs();
-        let pages_per_second = arrivals.values().sum();
-        let mut contended: Vec<_> = arrivals.into_iter().filter(|(_, times)| *times >= CONTENDED).collect();
+        let pages_per_second = arrivals.iter().map(|(run, times)| run.count() as u32 * times).sum();
+        let mut contended = arrivals.select(|times| *times >= CONTENDED);
         contended.sort_by_key(|(_, times)| Reverse(*times));
-        let named = contended.into_iter().take(MAX_NAMED);
-        let contended = named.map(|(page, times)| (page * PAGE, times)).collect();
+        let each = |(run, times): (PageRun, u32)| run.pages().map(move |page| (page * PAGE, times));
+        let contended = contended.into_iter().flat_map(each).take(MAX_NAMED).collect();
         self.last = SegmentTraffic {
             pages_per_second,
             contended,
@@ -60,10 +59,11 @@ mod tests {
     #[test]
     fn only_pages_that_return_often_are_contended_and_only_for_a_second() {
         let mut meter = TrafficMeter::default();
-        (10..40).chain([2; 20]).for_each(|page| meter.count(Now::ZERO, page));
+        meter.count(Now::ZERO, (10..40).into());
+        (0..20).for_each(|_| meter.count(Now::ZERO, PageRun::one(2)));
         let traffic = meter.read(Now::from_secs(1));
         assert_eq!((traffic.pages_per_second, traffic.contended), (50, vec![(0x2000, 20)]));
-        meter.count(Now::from_secs(1), 2);
+        meter.count(Now::from_secs(1), PageRun::one(2));
         assert_eq!(meter.read(Now::from_secs(3)), SegmentTraffic::default());
     }
 }

@@ -6,47 +6,53 @@ fn memory(pages: u64) -> SegmentMemory {
     SegmentMemory::over(file, pages * PAGE, SegmentMemory::pipe().unwrap()).unwrap()
 }
 
+fn take(memory: &SegmentMemory, pages: Range<u64>, kept: &File) -> Vec<u8> {
+    let bytes = memory.grip(pages.clone(), kept).unwrap();
+    memory.take(pages.clone(), bytes, kept).unwrap();
+    read_pages(kept, pages).unwrap()
+}
+
+/// Pages that are filled with these bytes.
+fn filled(bytes: &[u8]) -> Vec<u8> {
+    bytes.iter().flat_map(|byte| [*byte; PAGE_BYTES]).collect()
+}
+
 #[test]
 fn pages_come_and_go() {
-    let memory = memory(4);
-    assert!(!memory.has(1));
-    assert!(memory.install(1, &[7; PAGE_BYTES]).unwrap());
-    assert!(!memory.install(1, &[8; PAGE_BYTES]).unwrap());
-    assert!(memory.has(1) && !memory.has(0) && !memory.has(2));
-    let kept = crate::shared::make(4 * PAGE).unwrap();
-    memory.take(1, &kept).unwrap();
-    assert!(!memory.has(1));
-    assert_eq!(page_of(&kept, 1), [7; PAGE_BYTES]);
+    let (memory, kept) = (memory(4), crate::shared::make(4 * PAGE).unwrap());
+    assert_eq!(memory.install(2, &filled(&[7])).unwrap(), 1);
+    assert_eq!(memory.install(2, &filled(&[8])).unwrap(), 0);
+    assert_eq!(memory.install(1, &filled(&[6, 8, 8])).unwrap(), 1);
+    assert_eq!([0, 1, 2, 3].map(|page| memory.has(page)), [false, true, true, false]);
+    kept.write_all_at(&filled(&[9; 4]), 0).unwrap();
+    assert!(take(&memory, 0..4, &kept) == filled(&[0, 6, 7, 0]));
+    assert!(take(&memory, 0..4, &kept) == filled(&[0; 4]));
     assert!(memory.zero(1).unwrap() && memory.has(1));
-    kept.write_all_at(&[7; PAGE_BYTES], 3 * PAGE).unwrap();
-    memory.take(3, &kept).unwrap();
-    assert_eq!(page_of(&kept, 3), [0; PAGE_BYTES]);
 }
 
 #[test]
-fn a_page_that_was_being_taken_is_somewhere() {
-    let (memory, kept) = (memory(2), crate::shared::make(2 * PAGE).unwrap());
-    memory.install(1, &[7; PAGE_BYTES]).unwrap();
-    assert!(!memory.finish_taking(1, &kept).unwrap());
-    let mut at = PAGE;
-    let spliced = splice(
-        memory.file(),
-        Some(&mut at),
-        &memory.writer,
-        None,
-        PAGE_BYTES,
-        SpliceFlags::empty(),
-    );
-    assert_eq!(spliced, Ok(PAGE_BYTES));
-    assert!(memory.finish_taking(1, &kept).unwrap());
-    assert!(memory.finish_taking(1, &kept).unwrap());
-    assert_eq!(page_of(&kept, 1), [7; PAGE_BYTES]);
-}
-
-fn page_of(file: &File, page: u64) -> Page {
-    let mut content = [0; PAGE_BYTES];
-    file.read_exact_at(&mut content, page * PAGE).unwrap();
-    content
+fn pages_are_taken_whole_wherever_an_earlier_process_has_stopped() {
+    let all = || 0..MOST_GRIPPED;
+    let mut content = filled(&all().map(|page| page as u8 + 1).collect::<Vec<_>>());
+    // The file ends within its last page.
+    let bytes = content.len() - 100;
+    content[bytes..].fill(0);
+    for passed in [0, 3 * PAGE_BYTES, bytes] {
+        let (memory, kept) = (memory(MOST_GRIPPED), crate::shared::make(MOST_GRIPPED * PAGE).unwrap());
+        memory.file().set_len(bytes as u64).unwrap();
+        memory.install(0, &content).unwrap();
+        memory.grip(5..7, &kept).unwrap();
+        let gripped = memory.grip(all(), &kept).unwrap();
+        let passed = passed.min(gripped as usize);
+        assert_eq!(
+            splice(&memory.reader, None, &kept, Some(&mut 0), passed, SpliceFlags::empty()),
+            Ok(passed)
+        );
+        let pipe = memory.ends().map(|end| end.try_clone_to_owned().unwrap()).into();
+        let memory = SegmentMemory::over(memory.file().try_clone().unwrap(), bytes as u64, pipe).unwrap();
+        memory.take(all(), gripped, &kept).unwrap();
+        assert!(!memory.has_any(all()) && read_pages(&kept, all()).unwrap() == content);
+    }
 }
 
 /// Two threads write to a page that is taken out and put back all the time. Each write is counted.
@@ -89,8 +95,7 @@ fn no_write_is_lost_when_a_page_is_taken() {
             })
             .collect();
         for _ in 0..ROUNDS {
-            memory.take(0, &kept).unwrap();
-            assert!(memory.install(0, &page_of(&kept, 0)).unwrap());
+            assert_eq!(memory.install(0, &take(&memory, 0..1, &kept)).unwrap(), 1);
             uffd.wake(at, PAGE).unwrap();
         }
         is_over.store(true, Ordering::Relaxed);
@@ -99,7 +104,7 @@ fn no_write_is_lost_when_a_page_is_taken() {
             .map(|writer| writer.join().unwrap())
             .collect::<Vec<_>>()
     });
-    let content = memory.read(0).unwrap();
+    let content = memory.read(0..1).unwrap();
     let word = |index: usize| u64::from_ne_bytes(content[8 * index..][..8].try_into().unwrap());
     assert_eq!([word(0), word(1)], written[..]);
     // SAFETY: mapped above.

@@ -3,7 +3,7 @@
 //! A reader pins its pages in ascending order. So readers on several nodes never wait for each other in a circle.
 
 use super::Member;
-use crate::segment::{Access, Body, Now, PageMsg};
+use crate::segment::{Access, Body, Now, PageMsg, PageRun};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -20,21 +20,25 @@ impl Member {
         let mut pinned = self.pins.remove(&reader).unwrap_or(pages.start..pages.start);
         let mut missing = pinned.clone().next_back().filter(|last| self.access(*last).is_none());
         // A page that another node waits for leaves first. Otherwise overlapping readers could keep it for ever.
-        while missing.is_none() && pinned.end < end && !self.delayed.contains_key(&pinned.end) {
+        while missing.is_none() && pinned.end < end && self.delayed.get(pinned.end).is_none() {
             missing = Some(pinned.end).filter(|page| self.access(*page).is_none());
             pinned.end += 1;
         }
         let next = missing.unwrap_or(pinned.end);
         self.pins.insert(reader, pinned);
-        for page in next..end.min(next.saturating_add(AHEAD)) {
-            self.fetch(now, page, Access::Read);
-        }
+        self.fetch(now, (next..end.min(next.saturating_add(AHEAD))).into(), Access::Read);
         if next < end { next } else { pages.end }
     }
 
     /// Lets the pages of a reader go.
     pub fn unpin(&mut self, reader: u64) {
         self.pins.remove(&reader);
+    }
+
+    /// The longest beginning of a run whose pages have the same readers.
+    pub(super) fn pinned_alike(&self, run: PageRun) -> PageRun {
+        let borders = self.pins.values().flat_map(|pages| [pages.start, pages.end]);
+        (run.start..borders.filter(|page| *page > run.start).fold(run.end, u64::min)).into()
     }
 
     /// When to look at a message again, if it would take a pinned page away.
@@ -54,19 +58,29 @@ impl Member {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::segment::RunMap;
     use dunlin_proto::ids::Slot;
-    use std::collections::BTreeMap;
+
+    #[test]
+    fn only_the_pinned_pages_of_a_run_stay() {
+        let (now, manager) = (Now::ZERO, Slot(1));
+        let mut member = Member::restore(now, 4, manager, true, RunMap::default(), RunMap::default(), |_| true);
+        member.pin(now, 1, 1..3);
+        member.receive(now, manager, PageMsg::new((0..4).into(), 1, Body::Drop));
+        assert_eq!(member.runs(9, |access| access.is_none()), [0..1, 3..4]);
+    }
 
     #[test]
     fn a_page_stays_for_its_reader_and_not_for_later_ones() {
         let (now, manager) = (Now::ZERO, Slot(1));
-        let mut member = Member::restore(now, 3, manager, true, BTreeMap::new(), BTreeMap::new(), |_| true);
+        let mut member = Member::restore(now, 3, manager, true, RunMap::default(), RunMap::default(), |_| true);
         assert_eq!(member.pin(now, 1, 0..3), 3);
         member.receive(
             now,
             manager,
             PageMsg {
                 page: 1,
+                more: 0,
                 turn: 1,
                 body: Body::Drop,
             },

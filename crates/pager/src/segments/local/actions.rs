@@ -5,17 +5,18 @@
 //! tried again later. A page that waits for a [release](super::twins) stalls its segment, too.
 
 use super::Local;
-use crate::segments::message::{SegmentMsg, invalid};
+use crate::segments::message::{Payload, SegmentMsg, invalid, is_zero, place};
 use crate::segments::space::{Outcome, Space};
-use dunlin_cluster::segment::{Access, Body, Manager, ManagerAction, MemberAction, Now, PageMsg};
+use dunlin_cluster::segment::{Access, Body, LONGEST_RUN, Manager, ManagerAction, MemberAction, Now, PageMsg, PageRun};
 use dunlin_proto::ids::Slot;
-use dunlin_sys::segment::Page;
-use dunlin_sys::{PAGE, PAGE_BYTES};
+use dunlin_sys::PAGE;
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+const _: () = assert!(LONGEST_RUN <= dunlin_sys::segment::MOST_GRIPPED);
 /// How long to try again if the node has no memory for a page.
 const SHORTAGE_TRIES: u32 = 10_000;
 const SHORTAGE_PAUSE: Duration = Duration::from_millis(1);
@@ -25,20 +26,20 @@ const STALL_PAUSE: Duration = Duration::from_micros(200);
 /// An action that could not be carried out yet. All later ones wait, so the state machines are ahead of the memory.
 pub(super) struct Stall {
     action: MemberAction,
-    /// The page that came with the last message.
-    content: Option<Box<Page>>,
+    /// The pages that came with the last message.
+    content: Option<Payload<'static>>,
     pub(super) retry_at: Now,
 }
 
 impl Local {
     /// Carries out all actions. `content` belongs to the message that was just received.
-    pub(super) fn act(&mut self, now: Now, content: Option<&Page>) -> io::Result<()> {
+    pub(super) fn act(&mut self, now: Now, content: Option<&Payload<'_>>) -> io::Result<()> {
         while self.stall.is_none() {
             if let Some(action) = self.member.poll_action() {
                 self.act_as_member(now, action, content)?;
             } else if let Some(action) = self.manager.as_mut().and_then(Manager::poll_action) {
                 match action {
-                    ManagerAction::Store(page, entry) => self.journal.entry(page, entry)?,
+                    ManagerAction::Store(run, entry) => self.journal.entry(run, entry)?,
                     ManagerAction::Send(to, message) => self.send(to, message, None),
                 }
             } else if let Some(message) = self.inbox.pop_front() {
@@ -59,27 +60,23 @@ impl Local {
         let Some(Stall { action, content, .. }) = self.stall.take() else {
             return Ok(());
         };
-        self.act_as_member(now, action, content.as_deref())?;
-        self.act(now, content.as_deref())
+        self.act_as_member(now, action, content.as_ref())?;
+        self.act(now, content.as_ref())
     }
 
-    fn act_as_member(&mut self, now: Now, action: MemberAction, content: Option<&Page>) -> io::Result<()> {
+    fn act_as_member(&mut self, now: Now, action: MemberAction, content: Option<&Payload<'_>>) -> io::Result<()> {
         let is_ready = match action {
             MemberAction::ForbidWrites(_) | MemberAction::Keep(..) if !self.may_publish() => false,
-            MemberAction::Install(page, Access::Read)
-            | MemberAction::ForbidWrites(page)
-            | MemberAction::PutBack(page) => self.protect(page),
-            // After this record, a later daemon removes the page before it can protect it.
-            MemberAction::Store(page, held) if held.access.is_none() && self.journal.has_twin(page) => {
-                self.protect(page)
+            MemberAction::Install(run, Access::Read) | MemberAction::ForbidWrites(run) | MemberAction::PutBack(run) => {
+                self.protect(run)
             }
-            MemberAction::Keep(page, _) if self.memory.may_be_huge() || self.journal.has_twin(page) => {
-                self.protect(page)
-            }
+            // After this record, a later daemon removes the pages before it can protect them.
+            MemberAction::Store(run, held) if held.access.is_none() && self.journal.has_twins(run) => self.protect(run),
+            MemberAction::Keep(run, _) if self.memory.may_be_huge() || self.journal.has_twins(run) => self.protect(run),
             _ => true,
         };
         if !is_ready {
-            let (content, retry_at) = (content.copied().map(Box::new), now + STALL_PAUSE);
+            let (content, retry_at) = (content.map(Payload::copy), now + STALL_PAUSE);
             self.stall = Some(Stall {
                 action,
                 content,
@@ -88,50 +85,44 @@ impl Local {
             return Ok(());
         }
         match action {
-            MemberAction::Store(page, held) => {
-                self.journal.held(page, held)?;
+            MemberAction::Store(run, held) => {
+                self.journal.held(run, held)?;
                 if held.access == Some(Access::Write) {
-                    self.drop_twin(now, page)?;
+                    self.drop_twins(now, run)?;
                 }
             }
-            MemberAction::Install(page, access) => {
-                let content = content.ok_or_else(|| invalid("a page without content"))?;
-                self.install(now, page, access, content)?;
-                self.traffic.count(now, page);
-                self.note_mutexes(page, content);
+            MemberAction::Install(run, access) => {
+                let content = content.filter(|content| content.has(run));
+                let content = content.ok_or_else(|| invalid("a page without content"))?.part(run);
+                self.install(now, run, access, content)?;
+                self.traffic.count(now, run);
+                self.note_mutexes(run.start, content);
             }
-            MemberAction::AllowWrites(page) => {
-                self.allow_writes(page)?;
-                self.wake_sleepers(now, page)?;
+            MemberAction::AllowWrites(run) => {
+                self.allow_writes(run)?;
+                self.wake_sleepers(now, run)?;
             }
-            MemberAction::Wake(page) => {
-                self.make(page)?;
-                self.answer(page, false);
+            MemberAction::Wake(run) => {
+                self.make_awaited(run)?;
+                self.answer(run, false);
             }
             MemberAction::ForbidWrites(_) => {}
-            MemberAction::Remove(page) => {
-                self.page_leaves(now, page, self.managed_by)?;
-                self.save_changes(page)?;
-                self.memory.punch(page)?;
+            MemberAction::Remove(run) => {
+                self.pages_leave(now, run, self.managed_by)?;
+                self.save_changes(run)?;
+                self.memory.punch(run.pages())?;
                 self.common.have_left.store(true, Ordering::Relaxed);
             }
-            MemberAction::Keep(page, sent) => {
-                self.page_leaves(now, page, sent.to)?;
-                // A later daemon would take an older version for the content of a hole.
-                if !self.memory.has(page) {
-                    self.memory.clear(self.journal.pages(), page)?;
-                }
-                self.journal.taking(page, sent)?;
-                self.take(page)?;
-                self.journal.keep(page)?;
+            MemberAction::Keep(run, sent) => {
+                self.pages_leave(now, run, sent.to)?;
+                let bytes = insist(|| self.grip(run))?;
+                insist(|| self.journal.keep(&self.memory, run, sent, bytes))?;
                 self.common.have_left.store(true, Ordering::Relaxed);
             }
-            MemberAction::Forget(page) => self.journal.forget(page)?,
-            MemberAction::PutBack(page) => {
-                let content = self.journal.kept(page)?;
-                let content = content.ok_or_else(|| invalid("a page that is not kept"))?;
-                self.install(now, page, Access::Read, &content)?;
-                self.journal.forget(page)?;
+            MemberAction::Forget(run) => self.journal.forget(run)?,
+            MemberAction::PutBack(run) => {
+                self.install(now, run, Access::Read, &self.journal.kept(run)?)?;
+                self.journal.forget(run)?;
             }
             MemberAction::SendPage(to, message) => {
                 let Body::Page { access, has_content } = message.body else {
@@ -140,14 +131,8 @@ impl Local {
                 // An older version may still be kept, until its receiver has confirmed it.
                 let content = match (has_content, access) {
                     (false, _) => None,
-                    (true, Access::Read) => match self.journal.twin(message.page)? {
-                        None => Some(self.memory.read(message.page)?),
-                        twin => twin,
-                    },
-                    (true, Access::Write) => {
-                        let kept = self.journal.kept(message.page)?;
-                        Some(kept.ok_or_else(|| invalid("a page that is not kept"))?)
-                    }
+                    (true, Access::Read) => Some(self.published(message.run())?),
+                    (true, Access::Write) => Some(self.journal.kept(message.run())?),
                 };
                 self.send(to, message, content);
             }
@@ -155,82 +140,96 @@ impl Local {
                 self.confirmations.push((to, SegmentMsg::page(self.id, message, None)));
             }
             MemberAction::Send(to, message) => self.send(to, message, None),
-            MemberAction::Poison(page) => {
-                for space in &mut self.spaces {
-                    space.poison(page);
+            MemberAction::Poison(run) => {
+                for page in run.pages() {
+                    for space in &mut self.spaces {
+                        space.poison(page);
+                    }
+                    self.drop_twins(now, PageRun::one(page))?;
+                    self.page_is_lost(page)?;
                 }
-                self.drop_twin(now, page)?;
-                self.page_is_lost(page)?;
             }
         }
         Ok(())
     }
 
-    fn install(&mut self, now: Now, page: u64, access: Access, content: &Page) -> io::Result<()> {
-        if access == Access::Write {
-            self.protected.remove(&page);
+    fn install(&mut self, now: Now, run: PageRun, access: Access, content: &[u8]) -> io::Result<()> {
+        let (may_write, content) = (access == Access::Write, self.merge(run, content)?);
+        if may_write {
+            self.protected.clear(run);
         }
-        let merged = self.merge(page, content)?;
-        let content = merged.as_deref().unwrap_or(content);
-        // Memory that was never touched takes no room on the next node either.
-        if access == Access::Write
-            && *content == [0; PAGE_BYTES]
-            && !self.spaces.iter().any(|space| space.waits_for(page))
-            && self.sleepers.words(super::words::offsets(page)).is_empty()
-        {
-            return self.memory.punch(page);
+        if may_write && is_zero(&content) {
+            // Memory that was never touched takes no room on the next node either.
+            self.memory.punch(run.pages())?;
+            self.make_awaited(run)?;
+        } else {
+            let mut rest = run;
+            while rest.count() > 0 {
+                match insist(|| self.memory.install(rest.start, &content[place(run, rest)]))? {
+                    // A killed daemon has left the page, or somebody has filled the hole through the file.
+                    0 => self.memory.punch(rest.pages())?,
+                    pages => rest.start += pages,
+                }
+            }
+            if let Some(space) = self.next_user(run) {
+                space.map(run, may_write);
+            }
         }
-        while !insist(|| self.memory.install(page, content))? {
-            // A killed daemon has left it, or somebody has filled the hole through the file.
-            self.memory.punch(page)?;
-        }
-        self.answer(page, access == Access::Write);
-        self.wake_sleepers(now, page)
+        self.answer(run, may_write);
+        self.wake_sleepers(now, run)
     }
 
-    /// Takes a page out of the memory, and puts what the next node gets among the kept pages.
-    fn take(&mut self, page: u64) -> io::Result<()> {
-        let Some(twin) = self.journal.twin(page)? else {
-            return insist(|| self.memory.take(page, self.journal.pages()));
-        };
-        self.save_changes(page)?;
-        self.journal.pages().write_all_at(&*twin, page * PAGE)?;
-        self.memory.punch(page)
+    /// Prepares pages for [`Journal::keep`](crate::segments::Journal::keep).
+    fn grip(&mut self, run: PageRun) -> io::Result<u64> {
+        if !self.journal.has_twins(run) {
+            return self.memory.grip(run.pages(), self.journal.pages());
+        }
+        self.save_changes(run)?;
+        self.journal
+            .pages()
+            .write_all_at(&self.published(run)?, run.start * PAGE)?;
+        Ok(0)
     }
 
-    pub(super) fn allow_writes(&mut self, page: u64) -> io::Result<()> {
-        self.make(page)?;
-        // A page that nobody waits for was asked for together with the page of the last fault.
-        if self.protected.remove(&page) {
-            let is_next = |space: &&Space| Some(space.key) == self.last_faulted && !space.waits_for(page);
-            self.spaces
-                .iter()
-                .filter(is_next)
-                .for_each(|space| space.unprotect(page));
+    pub(super) fn allow_writes(&mut self, run: PageRun) -> io::Result<()> {
+        self.make_awaited(run)?;
+        if let Some(space) = self.next_user(run).filter(|_| self.protected.covers(run)) {
+            space.unprotect(run);
         }
-        self.answer(page, true);
+        self.protected.clear(run);
+        self.answer(run, true);
         Ok(())
     }
 
-    fn answer(&mut self, page: u64, may_write: bool) {
-        let spaces = self.spaces.iter_mut();
-        spaces.for_each(|space| space.answer(page, may_write));
+    /// The address space of the last fault, unless it waits for the whole run. The other pages were probably fetched for it.
+    fn next_user(&self, run: PageRun) -> Option<&Space> {
+        let last = self.spaces.iter().find(|space| Some(space.key) == self.last_faulted)?;
+        ((last.awaited(run).count() as u64) < run.count()).then_some(last)
     }
 
-    /// Makes a page of zeros if the page is here and was never touched.
-    fn make(&self, page: u64) -> io::Result<()> {
-        insist(|| self.memory.zero(page)).map(drop)
+    fn answer(&mut self, run: PageRun, may_write: bool) {
+        self.spaces.iter_mut().for_each(|space| space.answer(run, may_write));
     }
 
-    /// Makes writes to a page faults in all address spaces. Returns `false` if one of them is changing.
-    fn protect(&mut self, page: u64) -> bool {
+    /// Makes pages of zeros where a thread needs a page that is here and was never touched.
+    fn make_awaited(&self, run: PageRun) -> io::Result<()> {
+        let words = self.sleepers.words(super::words::offsets(run));
+        let faults = self.spaces.iter().flat_map(|space| space.awaited(run));
+        let pages: BTreeSet<u64> = faults.chain(words.into_iter().map(|word| word / PAGE)).collect();
+        pages
+            .into_iter()
+            .try_for_each(|page| insist(|| self.memory.zero(page)).map(drop))
+    }
+
+    /// Makes writes to pages faults in all address spaces. Returns `false` if one of them is changing.
+    fn protect(&mut self, run: PageRun) -> bool {
         if !self.protect_new_spaces() {
             return false;
         }
         let is_done =
-            self.protected.contains(&page) || self.spaces.iter().all(|space| space.protect(page) != Outcome::Changing);
+            self.protected.covers(run) || self.spaces.iter().all(|space| space.protect(run) != Outcome::Changing);
         if is_done {
-            self.protected.insert(page);
+            self.protected.set(run, ());
         }
         is_done
     }
@@ -241,12 +240,12 @@ impl Local {
             space.is_protected = self
                 .protected
                 .iter()
-                .all(|page| space.protect(*page) != Outcome::Changing);
+                .all(|(run, ())| space.protect(run) != Outcome::Changing);
         }
         self.spaces.iter().all(|space| space.is_protected)
     }
 
-    fn send(&mut self, to: Slot, message: PageMsg, content: Option<Box<Page>>) {
+    fn send(&mut self, to: Slot, message: PageMsg, content: Option<Vec<u8>>) {
         match to == self.here {
             true => self.inbox.push_back(message),
             false => self.outbox.push((to, SegmentMsg::page(self.id, message, content))),

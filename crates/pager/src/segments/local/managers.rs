@@ -1,9 +1,9 @@
 //! What becomes of a segment when nodes die or return, and when it is not shared any more.
 
 use super::Local;
-use dunlin_cluster::segment::{Access, Manager, Now, Origin};
+use dunlin_cluster::segment::{Access, LONGEST_RUN, Manager, Now, Origin, RunMap};
 use dunlin_proto::ids::Slot;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
@@ -37,7 +37,7 @@ impl Local {
     pub(in crate::segments) fn take_over(&mut self, now: Now, turn: u64, members: BTreeSet<Slot>) -> io::Result<()> {
         let origin = Origin::Heir { turn, members };
         self.journal.manages(origin.clone())?;
-        self.manager = Some(Manager::restore(now, origin, BTreeMap::new()));
+        self.manager = Some(Manager::restore(now, origin, RunMap::default()));
         self.act(now, None)
     }
 
@@ -50,16 +50,20 @@ impl Local {
 
     /// Asks for the next pages of [`Local::fetch`] if few are on their way. Returns whether it did.
     pub(super) fn fetch_more(&mut self, now: Now) -> bool {
-        /// How many pages are asked for together. A page fault may wait behind twice as many.
-        const BATCH: usize = 32;
-        if self.to_fetch.is_empty() || self.member.unanswered() > BATCH {
+        /// A page fault may wait behind this many pages, and one more run.
+        const UNDER_WAY: u64 = 2 * LONGEST_RUN;
+        let Some(rest) = self
+            .to_fetch
+            .front_mut()
+            .filter(|_| self.member.unanswered() <= UNDER_WAY)
+        else {
             return false;
-        }
-        for _ in 0..BATCH {
-            match self.to_fetch.front_mut().and_then(Iterator::next) {
-                Some(page) => self.member.fetch(now, page, Access::Write),
-                None => drop(self.to_fetch.pop_front()),
-            }
+        };
+        let end = rest.end.min(rest.start.saturating_add(LONGEST_RUN));
+        self.member.fetch(now, (rest.start..end).into(), Access::Write);
+        rest.start = end;
+        if rest.is_empty() {
+            self.to_fetch.pop_front();
         }
         true
     }

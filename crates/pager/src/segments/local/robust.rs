@@ -4,10 +4,9 @@
 //! the mutexes that were held when their page came, and those that threads wait for.
 
 use super::Local;
-use dunlin_cluster::segment::{Access, Now};
+use dunlin_cluster::segment::{Access, Now, PageRun};
 use dunlin_sys::PAGE;
 use dunlin_sys::pthread::{self, HEAD_BYTES, MutexHead, OWNER_DIED};
-use dunlin_sys::segment::Page;
 use std::io;
 use std::os::unix::fs::FileExt;
 
@@ -27,8 +26,8 @@ fn is_listed(mutex: &[u8]) -> bool {
 }
 
 impl Local {
-    /// Remembers the held robust mutexes in a page that has come.
-    pub(super) fn note_mutexes(&mut self, page: u64, content: &Page) {
+    /// Remembers the held robust mutexes in the pages that have come, from `page` on.
+    pub(super) fn note_mutexes(&mut self, page: u64, content: &[u8]) {
         for (at, head) in pthread::candidates(content) {
             if head.robust_holder().is_some() && is_listed(&content[at..]) {
                 self.note_mutex(page * PAGE + at as u64);
@@ -64,7 +63,7 @@ impl Local {
                 self.memory.file().write_all_at(&OWNER_DIED.to_ne_bytes(), mutex)?;
                 return self.memory.wake(mutex);
             }
-            self.member.fetch(now, page, Access::Write);
+            self.member.fetch(now, PageRun::one(page), Access::Write);
         }
         self.act(now, None)
     }
@@ -75,7 +74,7 @@ impl Local {
             return Ok(None);
         }
         if self.member.access(last).is_none() {
-            self.member.fetch(now, last, Access::Read);
+            self.member.fetch(now, PageRun::one(last), Access::Read);
             return Ok(None);
         }
         let mut head = [0; HEAD_BYTES];

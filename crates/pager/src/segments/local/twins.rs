@@ -12,9 +12,10 @@
 //! a node before that node has released.
 
 use super::Local;
-use dunlin_cluster::segment::{Access, Now};
+use crate::segments::message::place;
+use dunlin_cluster::segment::{Access, Now, PageRun};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::segment::Page;
+use std::borrow::Cow;
 use std::io;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -85,16 +86,16 @@ impl Local {
             let is_shared = self.member.turn(page) > 0;
             self.member
                 .fault(now, page, if is_shared { Access::Read } else { Access::Write });
-        } else if self.journal.has_twin(page) || self.make_twin(now, page)? {
-            self.allow_writes(page)?;
+        } else if self.journal.has_twins(PageRun::one(page)) || self.make_twin(now, page)? {
+            self.allow_writes(PageRun::one(page))?;
         } else {
-            self.member.fetch(now, page, Access::Write);
+            self.member.fetch(now, PageRun::one(page), Access::Write);
         }
         Ok(())
     }
 
     fn make_twin(&mut self, now: Now, page: u64) -> io::Result<bool> {
-        let content = self.memory.read(page)?;
+        let content = self.memory.read(page..page + 1)?;
         if !self.common.twins.try_add(now) {
             return Ok(false);
         }
@@ -118,31 +119,49 @@ impl Local {
     pub(super) fn release(&mut self, now: Now) {
         self.is_releasing = true;
         for page in self.journal.known().twins.clone() {
-            self.member.fetch(now, page, Access::Write);
+            self.member.fetch(now, PageRun::one(page), Access::Write);
         }
     }
 
-    /// Saves the changes of a twinned page that is about to leave. No process may be able to write it.
-    pub(super) fn save_changes(&mut self, page: u64) -> io::Result<()> {
-        match self.journal.twin(page)? {
-            // The page is gone already if an earlier daemon has done this.
-            Some(twin) if self.memory.has(page) => self.journal.set_changes(page, &xor(self.memory.read(page)?, &twin)),
-            Some(_) | None => Ok(()),
+    /// What other nodes get of pages that are here.
+    pub(super) fn published(&self, run: PageRun) -> io::Result<Vec<u8>> {
+        let mut content = self.memory.read(run.pages())?;
+        for page in self.journal.twinned(run) {
+            content[place(run, PageRun::one(page))].copy_from_slice(&self.journal.twin(page)?);
         }
+        Ok(content)
     }
 
-    /// A page that has come, with the saved changes. `None` if there are none.
-    pub(super) fn merge(&mut self, page: u64, content: &Page) -> io::Result<Option<Box<Page>>> {
-        if !self.journal.has_twin(page) {
-            return Ok(None);
+    /// Saves the changes of twinned pages that are about to leave. No process may be able to write them.
+    pub(super) fn save_changes(&mut self, run: PageRun) -> io::Result<()> {
+        // A page is gone already if an earlier daemon has done this.
+        for page in self
+            .journal
+            .twinned(run)
+            .into_iter()
+            .filter(|page| self.memory.has(*page))
+        {
+            let mut changes = self.memory.read(page..page + 1)?;
+            xor(&mut changes, &self.journal.twin(page)?);
+            self.journal.set_changes(page, &changes)?;
         }
-        self.journal.set_twin(page, content)?;
-        Ok(Some(xor(self.journal.changes(page)?, content)))
+        Ok(())
     }
 
-    /// Forgets the twin of a page that no other node has, or that is lost.
-    pub(super) fn drop_twin(&mut self, now: Now, page: u64) -> io::Result<()> {
-        if self.journal.has_twin(page) {
+    /// Pages that have come, with the saved changes.
+    pub(super) fn merge<'a>(&mut self, run: PageRun, content: &'a [u8]) -> io::Result<Cow<'a, [u8]>> {
+        let mut merged = Cow::Borrowed(content);
+        for page in self.journal.twinned(run) {
+            let content = &mut merged.to_mut()[place(run, PageRun::one(page))];
+            self.journal.set_twin(page, content)?;
+            xor(content, &self.journal.changes(page)?);
+        }
+        Ok(merged)
+    }
+
+    /// Forgets the twins of pages that no other node has, or that are lost.
+    pub(super) fn drop_twins(&mut self, now: Now, run: PageRun) -> io::Result<()> {
+        for page in self.journal.twinned(run) {
             self.journal.drop_twin(page)?;
             self.common.twins.remove(now);
         }
@@ -160,7 +179,6 @@ impl Drop for Local {
     }
 }
 
-fn xor(mut one: Box<Page>, other: &Page) -> Box<Page> {
+fn xor(one: &mut [u8], other: &[u8]) {
     one.iter_mut().zip(other).for_each(|(one, other)| *one ^= other);
-    one
 }

@@ -2,7 +2,7 @@
 
 use super::Local;
 use crate::segments::message::{SegmentBody, SegmentMsg};
-use dunlin_cluster::segment::{Access, Body, Now, PageMsg, SleeperAction, WordState, WordWatch};
+use dunlin_cluster::segment::{Access, Body, Now, PageMsg, PageRun, SleeperAction, WordState, WordWatch};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::PAGE;
 use dunlin_sys::pthread::OWNER_AT;
@@ -65,12 +65,12 @@ impl Local {
         }
     }
 
-    /// Wakes the threads that have waited for a page, which is here now.
-    pub(super) fn wake_sleepers(&mut self, now: Now, page: u64) -> io::Result<()> {
-        for word in self.sleepers.words(offsets(page)) {
+    /// Wakes the threads that have waited for pages, which are here now.
+    pub(super) fn wake_sleepers(&mut self, now: Now, run: PageRun) -> io::Result<()> {
+        for word in self.sleepers.words(offsets(run)) {
             let state = self.word_state(word)?;
             if self.sleepers.page_came(word, state) {
-                self.member.hand_over(now, page);
+                self.member.hand_over(now, word / PAGE);
                 self.memory.wake(word)?;
             }
         }
@@ -79,12 +79,12 @@ impl Local {
 
     /// Wakes the threads that sleep on a lost page, so that they get their SIGBUS.
     pub(super) fn page_is_lost(&mut self, page: u64) -> io::Result<()> {
-        for word in self.sleepers.words(offsets(page)) {
+        for word in self.sleepers.words(offsets(PageRun::one(page))) {
             let state = self.word_state(word)?;
             // The wake fills the hole with zeros for a moment, and no process may see those.
             if self.sleepers.page_came(word, state) && self.spaces.iter_mut().all(|space| space.poison(page)) {
                 self.memory.wake(word)?;
-                self.memory.punch(page)?;
+                self.memory.punch(page..page + 1)?;
             }
         }
         Ok(())
@@ -111,15 +111,16 @@ impl Local {
             // The sleepers' node would ask for the page next.
             if let Some(manager) = self.manager.as_mut().filter(|_| !self.dead.contains(&watch.sleeper)) {
                 let (page, body) = (watch.word / PAGE, Body::Want(Access::Write));
-                manager.receive(now, watch.sleeper, PageMsg { page, turn: 0, body });
+                manager.receive(now, watch.sleeper, PageMsg::new(PageRun::one(page), 0, body));
             }
         }
         Ok(())
     }
 
-    /// Has the next node watch the words of a page that is about to leave.
-    pub(super) fn page_leaves(&mut self, now: Now, page: u64, to: Slot) -> io::Result<()> {
-        for word in self.sleepers.words(offsets(page)) {
+    /// Has the next node watch the words of pages that are about to leave.
+    pub(super) fn pages_leave(&mut self, now: Now, run: PageRun, to: Slot) -> io::Result<()> {
+        for word in self.sleepers.words(offsets(run)) {
+            let page = word / PAGE;
             if self.memory.has(page) && self.memory.has_sleepers(word) {
                 let away = WordState {
                     turn: self.member.turn(page),
@@ -128,7 +129,7 @@ impl Local {
                 self.sleepers.sleeps(now, word, self.memory.word(word)?, away);
             }
         }
-        for watch in self.watches.take(page * PAGE, (page + 1) * PAGE) {
+        for watch in self.watches.take(run.start * PAGE, run.end * PAGE) {
             if watch.sleeper != to {
                 self.passed_watches.push(watch);
             }
@@ -137,13 +138,12 @@ impl Local {
     }
 
     fn post(&mut self, to: Slot, body: SegmentBody) {
-        let segment = self.id;
         if to != self.here {
-            self.outbox.push((to, SegmentMsg { segment, body }));
+            self.outbox.push((to, SegmentMsg::new(self.id, body)));
         }
     }
 }
 
-pub(super) fn offsets(page: u64) -> Range<u64> {
-    page * PAGE..(page + 1) * PAGE
+pub(super) fn offsets(run: PageRun) -> Range<u64> {
+    run.start * PAGE..run.end * PAGE
 }
