@@ -190,7 +190,7 @@ fn make(common: &mut Common, pipe: &Pipe, flags: OFlags) -> io::Result<OwnedFd> 
     // The ends that pipe(2) makes have no O_LARGEFILE. An end with this flag was opened through /proc/self/fd and is a
     // description of its own.
     let end = if flags.contains(OFlags::LARGEFILE) {
-        let access = if pipe.write { OFlags::WRONLY } else { OFlags::RDONLY };
+        let access = flags & OFlags::ACCMODE;
         rustix::fs::open(crate::files::proc_fd(end), access | OFlags::CLOEXEC, Mode::empty())?
     } else {
         end.try_clone()?
