@@ -22,6 +22,7 @@ mod families;
 mod faults;
 mod file_root;
 mod files;
+mod forks;
 mod huge_pages;
 mod inputs;
 mod keeperless;

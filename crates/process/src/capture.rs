@@ -15,6 +15,7 @@ mod aim;
 pub(crate) mod descriptors;
 mod file_pages;
 mod first_stop;
+pub mod forked;
 pub mod freeze;
 mod handlers;
 mod locks;
@@ -27,7 +28,8 @@ mod stop;
 mod threads;
 mod traits;
 
-pub use ahead::{Run, Watch, demanded};
+pub use crate::memory::runs::Run;
+pub use ahead::{Watch, demanded};
 
 use crate::capture::descriptors::add_mapped;
 use crate::confinement::landlock;
@@ -92,6 +94,7 @@ pub struct Source {
     nest_filters: usize,
     refuge: Option<Refuge>,
     writes: ahead::Writes,
+    inherited: Vec<Run>,
     /// Whether `listing` is newer than the plan.
     looked_again: bool,
     /// The addresses of the code of the kernel's vDSO.
@@ -283,6 +286,7 @@ impl Source {
             nest_filters,
             refuge,
             writes: watched.map_or(ahead::Writes::Unwatched, ahead::Writes::Watchable),
+            inherited: Vec::new(),
             looked_again: false,
             vdso_code,
             first_sp,

@@ -3,7 +3,9 @@
 pub mod aio;
 pub mod contents;
 pub mod dirty;
+pub mod forked;
 pub(crate) mod hugepages;
+pub mod runs;
 pub mod shared;
 pub mod space;
 pub mod system_v;

@@ -23,7 +23,7 @@ mod traits;
 pub use blank::{Blank, ThreadState};
 pub use examine::{examine, examine_surrogate};
 pub use findable::Findable;
-pub use mappings::Remade;
+pub use mappings::{Forked, Remade};
 
 use crate::confinement::tasks;
 use crate::descriptors::Kit;
@@ -72,6 +72,7 @@ impl Blank {
         host: i32,
         expendable: bool,
         plan: &Plan,
+        forked: Forked<'_>,
         clock_offsets_ns: [(i64, i64); 2],
         kit: &mut Kit<'_>,
     ) -> Result<Blank, RestoreError> {
@@ -98,7 +99,8 @@ impl Blank {
                 .map_err(|error| RestoreError::Obstacles(vec![missing(pid, exe, &error)]))?,
         };
         surrogate::secure(&thread, host).during(pid, "securing its entry")?;
-        let exe = start_anew(pid, host, &thread, clock_offsets_ns, exe, kit)?;
+        let exe = start_anew(pid, host, &thread, clock_offsets_ns, exe, !forked.areas.is_empty(), kit)?;
+        let forked = if exe.is_some() { forked } else { Forked::default() };
         surrogate::secure(&thread, host).during(pid, "securing its entry")?;
         let has = labels::of(&ProcDir::process(host)).during(pid, "reading its security labels")?;
         if let Some(changed) = examine::other_labels(plan, &has) {
@@ -118,19 +120,13 @@ impl Blank {
         thread
             .set_registers(&parked(&foothold, &registers))
             .during(pid, "parking the blank")?;
+        let mut missing = plan.image.space.mappings.clone();
+        let inherited = mappings::inherit(pid, &thread, &foothold, &missing, forked)?;
+        missing.retain(|m| !inherited.overlaps(m.start, m.end));
         // Its old registers point into memory that is removed now. So after the script, the thread is parked again.
-        let foothold = mappings::clear(pid, host, &thread, foothold, plan)?;
+        let foothold = mappings::clear(pid, host, &thread, foothold, plan, &inherited)?;
         mappings::map_origin(pid, host, &thread, &foothold, &plan.origin, kit)?;
-        mappings::map(
-            pid,
-            host,
-            &thread,
-            &foothold,
-            &plan.image.space,
-            &plan.image.space.mappings,
-            &rights,
-            kit,
-        )?;
+        mappings::map(pid, host, &thread, &foothold, &plan.image.space, &missing, &rights, kit)?;
         fill_segments(pid, &plan.segments, kit)?;
         let uffd = mappings::demand(pid, &thread, &foothold, &plan.image.space.mappings, kit)?;
         let segments = mappings::userfaultfds(pid, &thread, &foothold, &plan.image.space.mappings, kit)?;
@@ -147,6 +143,7 @@ impl Blank {
             xsave: (plan.xstate_bytes != 0).then(|| plan.xsave.clone()),
             file_pages: BTreeMap::new(),
             memory,
+            inherited,
             clock_offsets: clocks::clock_offsets(&ProcDir::process(host)),
             uffd,
             segments,

@@ -8,7 +8,7 @@ mod program;
 mod secure;
 
 pub use program::program;
-pub use secure::{secure, secure_child, secure_for_clone};
+pub use secure::{begin_anew, secure, secure_child, secure_for_clone};
 
 use crate::fdpass;
 use crate::procfs::ProcDir;

@@ -7,6 +7,7 @@
 
 mod arrival;
 mod checks;
+mod forks;
 mod incoming;
 mod memory;
 mod paging;

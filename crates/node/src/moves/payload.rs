@@ -14,11 +14,24 @@ use std::collections::BTreeSet;
 use std::io;
 
 /// Announces the plans of a move's processes, parents first. They follow on the move's own connection: first the
-/// [`Lineage`](dunlin_process::image::Lineage) of each, then a [`Prepared`] for each.
+/// [`Lineage`](dunlin_process::image::Lineage) of each, then each [`ForkGroup`], the
+/// [parts](dunlin_process::memory::forked::ForkedPart) of their memory, and a [`Prepared`] for each process.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Prepare {
     /// The number of processes.
     pub processes: u32,
+    /// The number of groups with forked memory.
+    #[serde(default)]
+    pub fork_groups: u32,
+}
+
+/// Processes whose forked memory travels once.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ForkGroup {
+    /// The first one is the ancestor of the others.
+    pub pids: Vec<Pid>,
+    /// Its control groups.
+    pub grouping: dunlin_nest::Grouping,
 }
 
 /// The plan of one process.
@@ -38,6 +51,9 @@ pub struct Prepared<P = Plan> {
     /// Its control groups.
     #[serde(default)]
     pub grouping: dunlin_nest::Grouping,
+    /// The ranges (first address, number of pages) of its group's forked memory that it has.
+    #[serde(default)]
+    pub inherited: Vec<(u64, u64)>,
 }
 
 /// Announces what is sent during the freeze, on the same connection: a [`FrozenProcess`] for each process, in the same
@@ -104,6 +120,9 @@ pub struct Acceptance {
     /// Whether it takes the content of large files in parts.
     #[serde(default)]
     pub takes_parts: bool,
+    /// The processes of a tree that have no surrogate there. Only they can get forked memory.
+    #[serde(default)]
+    pub newcomers: BTreeSet<Pid>,
 }
 
 /// The value of [`Proposal::cpu_features`] for these plans.

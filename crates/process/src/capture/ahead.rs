@@ -7,6 +7,7 @@ use crate::capture::Source;
 use crate::error::CaptureError;
 use crate::image::Plan;
 use crate::memory::dirty::{Content, DirtyError, DirtyTracker};
+use crate::memory::runs::{Run, both, without};
 use crate::memory::space;
 use crate::space::MappingKind;
 use dunlin_sys::foothold::{Foothold, take_descriptor};
@@ -32,9 +33,6 @@ pub(crate) enum Writes {
 pub struct Watch {
     _held: Writes,
 }
-
-/// The first address of a run of pages, and their number.
-pub type Run = (u64, u64);
 
 /// Makes a userfaultfd in a stopped process with a foothold, and moves it to the daemon.
 pub(crate) fn userfaultfd_of(thread: &Stopped, host: i32, foothold: &Foothold) -> Result<Uffd, CaptureError> {
@@ -82,21 +80,32 @@ impl Source {
     pub fn written(&mut self) -> Result<Vec<Run>, CaptureError> {
         let regions = demanded(&self.plan);
         let found = self.tracker()?.collect(&regions).map_err(untracked)?;
+        self.inherited = both(&self.inherited, &runs(found.iter().filter(|c| !c.written)));
         Ok(runs(found.iter().filter(|c| c.written)))
     }
 
     /// The parts of `regions` that must be read again: all but the pages with content that were not written since the
     /// last call. `regions` are the present ones. Call this only while the program is stopped.
     pub fn stale(&mut self, regions: &[Run]) -> Result<Vec<Run>, CaptureError> {
-        if self.reads_directly() {
+        if self.reads_directly() && self.inherited.is_empty() {
             return Ok(regions.to_vec());
         }
         let found = self.tracker()?.collect(regions).map_err(untracked)?;
-        Ok(without(regions, &runs(found.iter().filter(|c| !c.written))))
+        let mut clean = runs(found.iter().filter(|c| !c.written));
+        // A shared page is copied before it is pinned for writing, and the tracking sees that.
+        if self.reads_directly() {
+            clean = both(&clean, &self.inherited);
+        }
+        Ok(without(regions, &clean))
+    }
+
+    /// The pages that were sent as [forked memory](super::forked), and are not known to have changed since.
+    pub fn inherited(&self) -> &[Run] {
+        &self.inherited
     }
 
     /// Whether the process can read a file with O_DIRECT, or in a view. The device or the file service then writes to pinned
-    /// pages, which the tracking does not see. So no page that was sent ahead is known to be up to date.
+    /// pages, which the tracking does not see. So only inherited pages are known to be up to date.
     pub fn reads_directly(&self) -> bool {
         let mut all = self.plan.image.files.descriptions.iter();
         self.is_in_view
@@ -159,38 +168,4 @@ pub fn demanded(plan: &Plan) -> Vec<Run> {
 
 fn runs<'a>(content: impl Iterator<Item = &'a Content>) -> Vec<Run> {
     content.map(|c| (c.start, c.pages)).collect()
-}
-
-/// The pages of `all` that are not in `some`. Both lists must be in ascending order and without overlaps.
-fn without(all: &[Run], some: &[Run]) -> Vec<Run> {
-    let mut rest = Vec::new();
-    for &(start, pages) in all {
-        let (mut at, end) = (start, start + pages * PAGE);
-        let first = some.partition_point(|(s, n)| s + n * PAGE <= start);
-        for &(s, n) in some[first..].iter().take_while(|(s, _)| *s < end) {
-            if s > at {
-                rest.push((at, (s - at) / PAGE));
-            }
-            at = at.max(s + n * PAGE);
-        }
-        if at < end {
-            rest.push((at, (end - at) / PAGE));
-        }
-    }
-    rest
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pages_that_are_not_clean_are_stale() {
-        let all = [(0, 10), (20 * PAGE, 10), (40 * PAGE, 1)];
-        assert_eq!(without(&all, &[]), all);
-        let clean = [(0, 2), (5 * PAGE, 1), (19 * PAGE, 2), (28 * PAGE, 20)];
-        let stale = [(2 * PAGE, 3), (6 * PAGE, 4), (21 * PAGE, 7)];
-        assert_eq!(without(&all, &clean), stale);
-        assert_eq!(without(&all, &all), []);
-    }
 }

@@ -45,12 +45,15 @@ pub(crate) fn stop_at_rest(mut running: Running) -> Result<Stopped, TraceError> 
 /// The kernel lets an ordinary user's task change its program only by executing it (see PR_SET_MM_MAP in prctl(2)).
 /// Such a task executes `exe` itself, but is stopped before the first instruction, and `None` is returned. If this
 /// daemon dies at that moment, the task dies too, and the move fails.
+///
+/// With `keeps_memory`, only such a task executes anything. Any other one must be new.
 pub(crate) fn start_anew(
     pid: Pid,
     host: i32,
     thread: &Stopped,
     clock_offsets_ns: [(i64, i64); 2],
     exe: OwnedFd,
+    keeps_memory: bool,
     kit: &mut Kit<'_>,
 ) -> Result<Option<OwnedFd>, RestoreError> {
     /// CAP_SYS_ADMIN and CAP_CHECKPOINT_RESTORE.
@@ -69,6 +72,7 @@ pub(crate) fn start_anew(
     let effective = dir.status().during(pid, "reading its capabilities")?.capabilities[2];
     let (program, exe) = match effective & MAY_BE_GIVEN {
         0 => (exe, None),
+        _ if keeps_memory => return enter_clocks(pid, &dir, thread, at, kit).map(|()| Some(exe)),
         _ => {
             let surrogate = kit.surrogate.try_clone_to_owned();
             (surrogate.during(pid, "executing its program")?, Some(exe))
@@ -176,6 +180,27 @@ fn set_clocks(
     };
     let text = line("monotonic", wanted_ns[0] + own_monotonic) + &line("boottime", wanted_ns[1] + own_boottime);
     std::fs::write(dir.path("timens_offsets"), text).during(pid, "setting its clocks")
+}
+
+/// Has the blank enter the time namespace of [`set_clocks`] without an exec, and leaves it without descriptors as that would.
+fn enter_clocks(pid: Pid, dir: &ProcDir, thread: &Stopped, at: u64, kit: &Kit<'_>) -> Result<(), RestoreError> {
+    const STEP: &str = "entering its time namespace";
+    if dir.link("ns/time").ok() != dir.link("ns/time_for_children").ok() {
+        let wanted = Wanted {
+            fd: std::fs::File::open(dir.path("ns/time_for_children"))
+                .during(pid, STEP)?
+                .into(),
+            number: 3,
+            close_on_exec: true,
+        };
+        kit.install_by(pid, thread, at, vec![wanted])?;
+        let answer = thread.inject(at, nr::SETNS, [3, 0, 0, 0, 0, 0]).during(pid, STEP)?;
+        if answer < 0 {
+            return Err(dunlin_sys::Errno(-answer as i32)).during(pid, STEP);
+        }
+    }
+    let closed = thread.inject(at, nr::CLOSE_RANGE, [0, u64::from(u32::MAX), 0, 0, 0, 0]);
+    closed.during(pid, "closing descriptors").map(drop)
 }
 
 /// Whether a surrogate with these credentials may make a time namespace. That of an ordinary user may not.

@@ -3,6 +3,8 @@
 use crate::error::{During, RestoreError};
 use crate::image::{Pages, ProcessImage, ThreadImage};
 use crate::machine::xsave::{self, Misfit};
+use crate::memory::forked::Inherited;
+use crate::memory::runs::Run;
 use crate::obstacle::{obstacle, passing};
 use crate::tracee::{Tracee, parked};
 use dunlin_proto::ids::{Pid, SegmentId};
@@ -29,6 +31,7 @@ pub struct Blank {
     pub(crate) xsave: Option<Vec<Component>>,
     pub(crate) file_pages: BTreeMap<u64, Vec<u8>>,
     pub(crate) memory: File,
+    pub(crate) inherited: Inherited,
     /// How far its clocks are ahead of this daemon's, in nanoseconds.
     pub(crate) clock_offsets: [i64; 2],
     pub(crate) uffd: Uffd,
@@ -96,6 +99,11 @@ impl Blank {
             .xstate(&mut xstate)
             .during(self.tracee.pid, "reading the extended state")?;
         Ok(Some((to_words(&registers), xstate)))
+    }
+
+    /// The pages that it has kept of its forked memory. They count as sent ahead.
+    pub fn inherited(&self) -> &[Run] {
+        &self.inherited.pages
     }
 
     /// The descriptors that the process has.

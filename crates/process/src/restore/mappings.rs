@@ -7,6 +7,7 @@
 mod clear;
 mod correct;
 mod demand;
+mod forked;
 mod origin;
 mod properties;
 mod segments;
@@ -14,6 +15,7 @@ mod segments;
 pub use clear::clear;
 pub use correct::{Remade, correct, drop_pages, drop_stale};
 pub use demand::{demand, demanded, registered, userfaultfds};
+pub use forked::{Forked, inherit};
 pub use origin::map_origin;
 pub use properties::{describe, guard, lock_later_ones, seal};
 

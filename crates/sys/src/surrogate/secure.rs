@@ -28,12 +28,8 @@ pub fn secure(thread: &Stopped, process: i32) -> io::Result<Option<Registers>> {
         return Ok(None);
     }
     let dir = ProcDir::process(process);
-    let mappings = maps::parse(&dir.bytes("maps")?)?;
-    let text = mappings
-        .iter()
-        .find(|m| m.execute && m.name.starts_with(NAME.as_bytes()));
-    let Some(text) = text else { return Ok(None) };
-    let places = entry_offsets().map(|offset| [text.start + HEADERS + offset; TIMES]);
+    let Some(places) = entries(&dir)? else { return Ok(None) };
+    let places = places.map(|place| [place; TIMES]);
     let words: Vec<u8> = places
         .as_flattened()
         .iter()
@@ -62,4 +58,26 @@ pub fn secure_for_clone(thread: &Stopped) -> io::Result<Registers> {
 /// Does for the child's own calls what [`secure_for_clone`] does for the clone.
 pub fn secure_child(child: &Stopped) -> io::Result<()> {
     secure_for_clone(child).map(drop)
+}
+
+/// Has the stopped child that a surrogate has forked, with memory of its own, go on as a surrogate.
+pub fn begin_anew(child: &Stopped) -> io::Result<()> {
+    let [rip, ..] = entries(&ProcDir::process(child.tid()))?.ok_or(io::ErrorKind::NotFound)?;
+    let (before, orig_rax) = (child.registers().map_err(io::Error::other)?, u64::MAX);
+    child
+        .set_registers(&Registers {
+            rip,
+            orig_rax,
+            ..before
+        })
+        .map_err(io::Error::other)
+}
+
+/// The addresses of the [`entry_offsets`] in a process.
+fn entries(dir: &ProcDir) -> io::Result<Option<[u64; 3]>> {
+    let mappings = maps::parse(&dir.bytes("maps")?)?;
+    let text = mappings
+        .iter()
+        .find(|m| m.execute && m.name.starts_with(NAME.as_bytes()));
+    Ok(text.map(|text| entry_offsets().map(|offset| text.start + HEADERS + offset)))
 }

@@ -165,6 +165,12 @@ impl Destination {
             DestinationEvent::Accepted(payload::encode(&Acceptance {
                 takes_changes: true,
                 takes_parts: true,
+                newcomers: proposal
+                    .pids
+                    .iter()
+                    .copied()
+                    .filter(|pid| !self.hidden.is_surrogate(*pid))
+                    .collect(),
             }))
         } else {
             DestinationEvent::Refused(obstacles)

@@ -21,6 +21,9 @@ pub(super) fn fill_ahead(
     let (uffd, regions) = (blank.userfaultfd().map_err(other)?, blank.regions());
     let mut map = PageMap::new();
     back_all(&mut map, &regions, image).map_err(other)?;
+    for (start, pages) in blank.inherited() {
+        map.settle(*start, *pages);
+    }
     let space = NewSpace {
         id: None,
         pid: Some(blank.tracee.host),

@@ -3,6 +3,7 @@
 //! For each process, the destination makes a blank with the right PID and parent, and gives it everything that the plan
 //! names.
 
+use crate::moves::destination::forks::Forks;
 use crate::moves::destination::memory::fill_ahead;
 use crate::moves::destination::site::{Site, Target, with_kit};
 use crate::moves::error::{ArrivalError, during, family_not_made, other};
@@ -19,7 +20,7 @@ use dunlin_process::descriptors::{Files, Kit};
 use dunlin_process::error::RestoreError;
 use dunlin_process::image::{Lineage, Plan};
 use dunlin_process::obstacle::{obstacle, passing};
-use dunlin_process::restore::{Blank, Findable};
+use dunlin_process::restore::{Blank, Findable, Forked};
 use dunlin_process::tracee::clocks;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
 use dunlin_proto::relocation::MAX_MEMBERS;
@@ -64,9 +65,9 @@ impl PreparedProcess {
 impl PreparedArrival {
     /// Reads the plans of the processes, and prepares a blank for each.
     pub(super) fn prepare(site: &mut Site, payload: &[u8]) -> Result<PreparedArrival, ArrivalError> {
-        let Prepare { processes } = payload::decode(payload)?;
+        let Prepare { processes, fork_groups } = payload::decode(payload)?;
         let count = processes as usize;
-        if count == 0 || count > MAX_MEMBERS {
+        if count == 0 || count > MAX_MEMBERS || fork_groups > processes {
             return Err(ArrivalError::Count(count));
         }
         // Limit what is read to half of the available memory.
@@ -75,7 +76,7 @@ impl PreparedArrival {
         state.set_patience(Limits::of(count).prepare);
         // It keeps the terminals open until everything is prepared.
         let mut relatives = KnownRelatives::default();
-        let processes = site.prepare_all(&mut state, count, &mut relatives)?;
+        let processes = site.prepare_all(&mut state, count, fork_groups as usize, &mut relatives)?;
         match site.connect(&processes) {
             Ok(refresh) => Ok(PreparedArrival {
                 state,
@@ -95,6 +96,7 @@ impl Site {
         &mut self,
         state: &mut StateReader,
         count: usize,
+        fork_groups: usize,
         relatives: &mut KnownRelatives,
     ) -> Result<Vec<PreparedProcess>, ArrivalError> {
         let ahead = clocks_ahead(&self.destination.peers, self.id.source)?;
@@ -102,13 +104,19 @@ impl Site {
         // what is in them.
         let mut lineages: Vec<Lineage> = (0..count).map(|_| state.read()).collect::<Result<_, _>>()?;
         let moving: BTreeSet<Pid> = lineages.iter().map(|lineage| lineage.pid).collect();
-        let mut places = Vec::new();
+        let (mut forks, mut places) = (Forks::read(state, fork_groups)?, Vec::new());
         for lineage in &mut lineages {
             lineage.children.retain(|child| !moving.contains(&child.pid));
             self.parts
                 .iter_mut()
                 .try_for_each(|part| part.place(lineage, relatives))?;
-            places.push(self.make_place(lineage, relatives)?);
+            relatives.fork = forks.parent_of(lineage).zip(Some(lineage.pid));
+            let place = self.make_place(lineage, relatives)?;
+            match relatives.forked.take().filter(|host| *host == place.0.task.host) {
+                Some(host) => forks.add_child(lineage, host),
+                None => forks.fill(self, &place.0, state)?,
+            }
+            places.push(place);
         }
         let (mut findable, mut processes) = (Findable::default(), Vec::new());
         for (target, pidfd, relatives) in places {
@@ -118,7 +126,7 @@ impl Site {
                     "the plans are not of the processes that were announced",
                 ));
             }
-            self.prepare_one(&target, &mut process, &mut findable, &ahead)?;
+            self.prepare_one(&target, &mut process, &forks, &mut findable, &ahead)?;
             let Prepared { plan, image, parts, .. } = process;
             for _ in 0..parts {
                 let written = state
@@ -200,6 +208,7 @@ impl Site {
         &mut self,
         &Target { pid, task, .. }: &Target,
         process: &mut Prepared,
+        forks: &Forks,
         findable: &mut Findable,
         ahead: &[(i64, i64); 2],
     ) -> Result<(), ArrivalError> {
@@ -213,7 +222,7 @@ impl Site {
             kept.map_err(during("its record could not be kept"))?;
         }
         self.common.tag = tag;
-        let waiting = Vec::from_iter(self.targets.iter().skip(self.blanks.len()).map(|it| it.task.host));
+        let waiting = forks.empty_tasks(self);
         let joined = destination.quotas.join(task.host, process.grouping, &waiting);
         joined.map_err(during("putting it into its control groups"))?;
         let offsets = [0, 1].map(|i| {
@@ -224,7 +233,12 @@ impl Site {
         for part in &mut self.parts {
             part.prepare(&process.plan, &mut self.common)?;
         }
-        let prepare = |kit: &mut Kit<'_>| Blank::prepare(task.host, !task.was_surrogate, &process.plan, offsets, kit);
+        let forked = Forked {
+            areas: forks.areas_of(pid),
+            inherited: &process.inherited,
+        };
+        let prepare =
+            |kit: &mut Kit<'_>| Blank::prepare(task.host, !task.was_surrogate, &process.plan, forked, offsets, kit);
         let made = self.blanks.len();
         self.blanks.push(with_kit(
             destination,

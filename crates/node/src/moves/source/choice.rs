@@ -2,7 +2,7 @@
 //!
 //! Demand paging has the shortest freeze and sends each page once. But after the resume, each page that the program uses
 //! costs a round trip, and waits in the link's queue behind the pages of the drain. If that adds up to a stall, the memory
-//! is sent ahead.
+//! is sent ahead. So is forked memory, which only then stays shared.
 
 use super::working_set::{self, WATCHED_FOR};
 use crate::moves::asker::Asker;
@@ -10,7 +10,9 @@ use crate::moves::links::speed::Speed;
 use crate::moves::source::Mover;
 use crate::processes::capacity::Memory;
 use dunlin_cluster::balance::FULL;
+use dunlin_process::memory::forked;
 use dunlin_proto::control::{MoveMode, MoveRequest};
+use dunlin_proto::ids::Modulus;
 use dunlin_sys::procfs::ProcDir;
 use std::time::Duration;
 
@@ -28,12 +30,15 @@ const ARRIVED_WITHIN: Duration = Duration::from_secs(1);
 pub(super) struct Choice {
     pub(super) mode: MoveMode,
     pub(super) reason: String,
+    /// Whether that reason is forked memory.
+    pub(super) is_for_forks: bool,
 }
 
 fn demand(reason: impl Into<String>) -> Choice {
     Choice {
         mode: MoveMode::Demand,
         reason: reason.into(),
+        is_for_forks: false,
     }
 }
 
@@ -59,6 +64,20 @@ impl Mover {
         if Memory::of(&self.config).is_ok_and(is_short) {
             return Some(demand(format!("{} is short of memory", self.config.name)));
         }
+        // At its home, a process takes the place of its surrogate, which no fork has made.
+        let elsewhere = members
+            .iter()
+            .filter(|(pid, _)| Modulus(self.config.modulus).home(*pid) != Some(to));
+        if let Some(saved) = forked::saved_bytes(&Vec::from_iter(elsewhere.map(|(_, host)| ProcDir::process(*host)))) {
+            return Some(Choice {
+                mode: MoveMode::Hybrid,
+                reason: format!(
+                    "its processes save {} MiB by pages that they share since a fork",
+                    saved >> 20
+                ),
+                is_for_forks: true,
+            });
+        }
         let speed = self.speeds.to(&self.peers, to)?;
         Some(choose(bytes, speed, || working_set::pages_used(&processes)))
     }
@@ -80,6 +99,7 @@ fn choose(bytes: u64, speed: Speed, pages_used: impl FnOnce() -> u64) -> Choice 
     }
     let wait = speed.time_for(QUEUED_BYTES).mul_f64(pages as f64).min(drain);
     Choice {
+        is_for_forks: false,
         mode: match wait > TOLERATED {
             true => MoveMode::Hybrid,
             false => MoveMode::Demand,

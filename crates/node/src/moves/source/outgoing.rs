@@ -139,7 +139,8 @@ impl<'a> Outgoing<'a> {
             true => Purpose::MoveAhead(party.asker),
             false => Purpose::Move(party.asker),
         })?;
-        if is_ahead && self.context.request.is_auto && party.examined().any(|source| source.reads_directly()) {
+        let is_for_speed = self.context.request.is_auto && !self.progress.errand.is_for_forks;
+        if is_ahead && is_for_speed && party.examined().any(|source| source.reads_directly()) {
             self.context.request.mode = MoveMode::Demand;
             self.progress.errand.mode_reason = Some("it reads files with O_DIRECT, or from another node".into());
         }

@@ -6,14 +6,15 @@
 use crate::moves::ahead::Rounds;
 use crate::moves::outcome::{Report, Reporter};
 use crate::moves::parts::SourceParts;
-use crate::moves::payload::{self, Prepare, Prepared};
+use crate::moves::payload::{self, ForkGroup, Prepare, Prepared};
 use crate::moves::source::Mover;
 use crate::moves::source::party::Party;
 use crate::moves::transfer::StateWriter;
+use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_nest::Nest;
 use dunlin_pager::server::NewImage;
-use dunlin_process::capture::{Source, demanded};
+use dunlin_process::capture::{Source, demanded, forked};
 use dunlin_process::descriptors::nameless::bulk::Bulk;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::control::{MoveMode, MoveRequest};
@@ -21,7 +22,7 @@ use dunlin_proto::ids::{ImageId, Pid};
 use dunlin_sys::random;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The parts of a move that never change.
 pub(crate) struct Context {
@@ -58,6 +59,8 @@ pub(crate) struct PreparedMove {
     pub(crate) acceptance: payload::Acceptance,
     /// The connection for plans and essences.
     pub(crate) state: Option<StateWriter>,
+    /// The processes whose forked memory travels once.
+    fork_groups: Vec<Vec<Pid>>,
 }
 
 impl PreparedMove {
@@ -68,6 +71,7 @@ impl PreparedMove {
             images: BTreeMap::new(),
             acceptance: payload::Acceptance::default(),
             state: None,
+            fork_groups: Vec::new(),
         }
     }
 
@@ -91,8 +95,12 @@ impl PreparedMove {
             let regions = source.is_sent_ahead().then(|| demanded(&source.plan));
             context.serve(source, self.images[&source.pid], regions.unwrap_or_default())?;
         }
+        let is_new =
+            |source: &&Source| self.party.stopped.is_empty() && self.acceptance.newcomers.contains(&source.pid);
+        self.fork_groups = forked::groups(self.party.running.iter().filter(is_new));
         Ok(payload::encode(&Prepare {
             processes: self.images.len() as u32,
+            fork_groups: self.fork_groups.len() as u32,
         }))
     }
 
@@ -107,6 +115,7 @@ impl PreparedMove {
         for source in self.party.examined() {
             state.write(&source.plan.image.lineage).map_err(unsent)?;
         }
+        self.send_forked(nest, &mut state).map_err(unsent)?;
         let ahead = self.party.stopped.is_empty() && mode != MoveMode::Demand;
         for source in self.party.examined_mut() {
             let bulk = match self.acceptance.takes_parts {
@@ -120,6 +129,7 @@ impl PreparedMove {
                 clock_offsets_ns: source.clock_offsets(),
                 ahead,
                 grouping: nest.grouping_of(source.host)?,
+                inherited: source.inherited().to_vec(),
             };
             state.write(&prepared).map_err(|error| too_large(source.pid, error))?;
             for part in bulk.parts() {
@@ -134,6 +144,21 @@ impl PreparedMove {
         }
         state.flush().map_err(unsent)?;
         self.state = Some(state);
+        Ok(())
+    }
+
+    fn send_forked(&mut self, nest: &Nest, state: &mut StateWriter) -> std::io::Result<()> {
+        let deadline = Instant::now() + Limits::default().prepare / 2;
+        for source in &self.party.running {
+            if let Some(pids) = self.fork_groups.iter().find(|pids| pids[0] == source.pid).cloned() {
+                let grouping = nest.grouping_of(source.host)?;
+                state.write(&ForkGroup { pids, grouping })?;
+            }
+        }
+        for pids in &self.fork_groups {
+            let mut group = Vec::from_iter(self.party.running.iter_mut().filter(|it| pids.contains(&it.pid)));
+            forked::send(&mut group, deadline, |part| state.write(part).map(drop))?;
+        }
         Ok(())
     }
 

@@ -24,6 +24,8 @@ pub(crate) struct Errand {
     pub(super) sent_ahead: u32,
     /// Whether an attempt has found that no keeper can be made. `mode_reason` then says why.
     pub(super) is_keeperless: bool,
+    /// Whether `--mode auto` sends memory ahead so that forked memory stays shared.
+    pub(crate) is_for_forks: bool,
     /// Whether an attempt has met an obstacle that passes.
     pub(crate) was_hindered: bool,
     /// The process, as events name it.
@@ -38,6 +40,7 @@ impl Errand {
             mode_reason: None,
             sent_ahead: 0,
             is_keeperless: false,
+            is_for_forks: false,
             was_hindered: false,
         }
     }

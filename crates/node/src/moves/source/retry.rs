@@ -34,6 +34,7 @@ impl Mover {
             let mut errand = Errand::new(program(&mover.nest, request.pid));
             if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request, asker)).flatten() {
                 (request.mode, errand.mode_reason) = (choice.mode, Some(choice.reason));
+errand.is_for_forks = choice.is_for_forks;
             }
             let mut attempts = Attempts::new(request.tree);
             loop {

@@ -63,6 +63,7 @@ impl Surrogates {
                     let options = ChildOptions {
                         group,
                         is_sibling: false,
+                        is_fork: false,
                     };
                     self.make_child(&Stopped::find(maker)?, (maker, Some(place)), pid, options, &child.comm)
                 };

@@ -2,11 +2,12 @@
 //!
 //! A new surrogate is the child of a stopped task: an injected clone(2), which shares the memory of its maker for a moment,
 //! and then an injected execveat(2). A task that was to become a process, or that a process has left, only executes the
-//! program.
+//! program. One that needs the forked memory of its maker is a plain fork of that surrogate.
 
 use crate::surrogates::job_control::kill;
-use crate::surrogates::tasks::{Surrogates, impossible, other};
+use crate::surrogates::tasks::{Surrogates, impossible, inject, other};
 use dunlin_process::confinement::tasks::may_fork;
+use dunlin_process::memory::forked::ForkedArea;
 use dunlin_process::tracee::install::Wanted;
 use dunlin_process::tracee::pause::Pause;
 use dunlin_process::tracee::{SCRIPT_MASK, privileges};
@@ -38,6 +39,8 @@ pub(crate) struct ChildOptions {
     pub(crate) group: Group,
     /// Its parent is the parent of its maker (CLONE_PARENT), and not the maker.
     pub(crate) is_sibling: bool,
+    /// It keeps a copy of the memory of its maker, which is a surrogate.
+    pub(crate) is_fork: bool,
 }
 
 /// The group and session of a new surrogate.
@@ -145,8 +148,9 @@ impl Surrogates {
             true => (Some(surrogate::secure_for_clone(thread)?), None),
             false => (None, Refuge::stack_for_clone(thread, maker).map_err(other)?),
         };
+        let memory = if options.is_fork { 0 } else { CLONE_VM };
         // With 0, the child has the stack pointer of its maker.
-        let arguments = [CLONE_VM | is_sibling | SIGCHLD, stack.unwrap_or(0), 0, 0, 0, 0];
+        let arguments = [memory | is_sibling | SIGCHLD, stack.unwrap_or(0), 0, 0, 0, 0];
         let made = thread.inject_clone(at, nr::CLONE, arguments);
         if let Some(secured) = secured {
             thread.set_registers(&secured)?;
@@ -166,12 +170,25 @@ impl Surrogates {
         let host = child.tid();
         let below_stack = (thread.registers()?.rsp - 2048) & !15;
         let place = place.unwrap_or(below_stack);
-        let became =
-            separate(&child, pid, at, options.group).and_then(|()| self.execute(child, pid, at, place, &dir, comm));
+        let became = separate(&child, pid, at, options.group).and_then(|()| match options.is_fork {
+            true => self.begin_fork(child, pid),
+            false => self.execute(child, pid, at, place, &dir, comm),
+        });
         if became.is_err() {
             let _ = kill(host, Signal::KILL);
         }
         became.map(|()| host)
+    }
+
+    fn begin_fork(&self, child: Stopped, pid: Pid) -> io::Result<()> {
+        self.nest.register_surrogate(pid)?;
+        surrogate::begin_anew(&child)?;
+        child.detach(0).map_err(other)
+    }
+
+    /// Gives a surrogate empty memory. Returns `false` if it has no room there.
+    pub(crate) fn map(&self, host: i32, area: ForkedArea) -> io::Result<bool> {
+        Ok(self.with_stopped(host, |thread| inject(thread, nr::MMAP, area.mmap()))? >= 0)
     }
 
     /// Makes a stopped task execute the surrogate program, and detaches it. `place` is the address of 64 bytes that may

@@ -29,6 +29,10 @@ pub struct KnownRelatives {
     subreapers: Vec<i32>,
     /// The controlling terminals of sessions.
     pub(super) terminals: BTreeMap<Pid, OwnedFd>,
+    /// If the surrogate with this PID on the machine makes the task for this process, the task gets a copy of its memory.
+    pub fork: Option<(i32, Pid)>,
+    /// The PID on the machine of the last task, if it was made so.
+    pub forked: Option<i32>,
 }
 
 impl KnownRelatives {
@@ -84,7 +88,19 @@ impl Surrogates {
         {
             self.make_leader(group, relative.sid, relatives)?;
         }
-        self.make_by(maker, relative.pid, ChildOptions { group, is_sibling }, comm)
+        let is_fork = relatives.fork == Some((maker, relative.pid));
+        let host = self.make_by(
+            maker,
+            relative.pid,
+            ChildOptions {
+                group,
+                is_sibling,
+                is_fork,
+            },
+            comm,
+        )?;
+        relatives.forked = is_fork.then_some(host);
+        Ok(host)
     }
 
     /// Returns the task of a relative: the relative itself if it is here, or its surrogate. Makes the surrogate if
@@ -213,6 +229,7 @@ impl Surrogates {
         let options = ChildOptions {
             group: Group::Inherited,
             is_sibling: false,
+            is_fork: false,
         };
         for number in (2..=LAST_OWN_PID).rev().map(Pid) {
             if self.nest.host_pid(number)?.is_some() || self.hidden.kind(number).is_some() {

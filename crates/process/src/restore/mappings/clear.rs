@@ -3,6 +3,7 @@
 use super::origin;
 use crate::error::{During, RestoreError};
 use crate::image::Plan;
+use crate::memory::forked::Inherited;
 use crate::obstacle::mapping as obstacle_of;
 use crate::space::{KernelMapping, Mapping, MappingKind};
 use dunlin_proto::ids::Pid;
@@ -14,9 +15,16 @@ use dunlin_sys::script::Script;
 
 const MREMAP_TO: u64 = 3;
 
-/// Removes all mappings of a blank but the loop and those of the kernel. The kernel's are moved to where the process
+/// Removes all mappings of a blank but the loop, the inherited ones and the kernel's. Those are moved to where the process
 /// had them, unless a bridge comes there.
-pub fn clear(pid: Pid, host: i32, thread: &Stopped, foothold: Foothold, plan: &Plan) -> Result<Foothold, RestoreError> {
+pub fn clear(
+    pid: Pid,
+    host: i32,
+    thread: &Stopped,
+    foothold: Foothold,
+    plan: &Plan,
+    inherited: &Inherited,
+) -> Result<Foothold, RestoreError> {
     let space = &plan.image.space;
     let text = ProcDir::process(host)
         .bytes("maps")
@@ -29,7 +37,7 @@ pub fn clear(pid: Pid, host: i32, thread: &Stopped, foothold: Foothold, plan: &P
         .collect();
     let mut script = Script::new(&foothold.arena);
     for m in &old {
-        let ours = m.start >= hole.0 && m.end <= hole.1;
+        let ours = m.start >= hole.0 && m.end <= hole.1 || inherited.overlaps(m.start, m.end);
         if !ours && kernel_kind(&m.name).is_none() && m.name != b"[vsyscall]" {
             script.call("munmap", nr::MUNMAP, &[m.start, m.length()]);
         }

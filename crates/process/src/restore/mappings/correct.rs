@@ -4,6 +4,7 @@
 
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
+use crate::memory::forked::Inherited;
 use crate::restore::Blank;
 use crate::restore::mappings::origin::aside;
 use crate::restore::mappings::{MADV_DONTNEED, demanded, describe, map, registered};
@@ -30,7 +31,7 @@ pub fn correct(blank: &mut Blank, space: &Space, kit: &mut Kit<'_>) -> Result<Re
         return Err(RestoreError::Unsound { pid, why });
     }
     let old_space = blank.image.space.clone();
-    let (gone, come) = differences(&old_space, space);
+    let (gone, come) = differences(&old_space, space, &blank.inherited);
     let ranges = |all: &mut dyn Iterator<Item = &Mapping>| {
         let anonymous = all.filter(|m| m.kind == MappingKind::Anonymous);
         anonymous.map(|m| (m.start, m.end)).collect()
@@ -111,9 +112,10 @@ pub fn correct(blank: &mut Blank, space: &Space, kit: &mut Kit<'_>) -> Result<Re
 
 /// The mappings that are only in `old`, and those that are only in `new`, without the kernel's. Where anonymous memory
 /// has only grown or shrunk, the common part is in neither list.
-fn differences(old: &Space, new: &Space) -> (Vec<Mapping>, Vec<Mapping>) {
-    let old_parts = cut_at(&old.mappings, &new.mappings);
-    let new_parts = cut_at(&new.mappings, &old.mappings);
+fn differences(old: &Space, new: &Space, inherited: &Inherited) -> (Vec<Mapping>, Vec<Mapping>) {
+    let old_parts = cut_at(&old.mappings, &new.mappings, |_| false);
+    // The kernel joins no new part to a mapping that a fork has made, and mremap(2) fails on two. So a grown one is made anew.
+    let new_parts = cut_at(&new.mappings, &old.mappings, |m| inherited.overlaps(m.start, m.end));
     let missing = |parts: &[Mapping], space: &Space, others: &[Mapping], other: &Space| -> Vec<Mapping> {
         // The mappings are in the order of their addresses and do not overlap.
         let has_twin = |m: &Mapping| {
@@ -153,12 +155,12 @@ fn behind<'a>(m: &Mapping, space: &'a Space) -> Option<(&'a [u8], u64, u64)> {
 }
 
 /// Splits anonymous mappings at the borders of the mappings in `other`.
-fn cut_at(mappings: &[Mapping], other: &[Mapping]) -> Vec<Mapping> {
+fn cut_at(mappings: &[Mapping], other: &[Mapping], stays_whole: impl Fn(&Mapping) -> bool) -> Vec<Mapping> {
     let borders: BTreeSet<u64> = other.iter().flat_map(|m| [m.start, m.end]).collect();
     let mut cut = Vec::with_capacity(mappings.len());
     for m in mappings {
         let mut rest = m.clone();
-        if m.kind == MappingKind::Anonymous {
+        if m.kind == MappingKind::Anonymous && !stays_whole(m) {
             for border in borders.range(m.start + 1..m.end) {
                 cut.push(Mapping {
                     end: *border,
@@ -274,6 +276,7 @@ mod tests {
         let (gone, come) = differences(
             &space(&[(0x1000, 0x4000, anonymous), (0x8000, 0xa000, anonymous)]),
             &space(&[(0x2000, 0x5000, anonymous), (0x8000, 0xa000, anonymous)]),
+            &Inherited::default(),
         );
         assert_eq!(ranges(&gone), [(0x1000, 0x2000)]);
         assert_eq!(ranges(&come), [(0x4000, 0x5000)]);
@@ -285,14 +288,14 @@ mod tests {
         let old = space(&[(0x1000, 0x2000, file(0)), (0x4000, 0x5000, file(1))]);
         let mut new = old.clone();
         new.files.swap(0, 1);
-        let (gone, come) = differences(&old, &new);
+        let (gone, come) = differences(&old, &new, &Inherited::default());
         assert_eq!(
             (ranges(&gone), ranges(&come)),
             (vec![(0x1000, 0x2000), (0x4000, 0x5000)], ranges(&new.mappings))
         );
         new.mappings[0].kind = file(1);
         new.mappings[1].kind = file(0);
-        let (gone, come) = differences(&old, &new);
+        let (gone, come) = differences(&old, &new, &Inherited::default());
         assert!(gone.is_empty() && come.is_empty(), "{gone:?} {come:?}");
     }
 }

@@ -1,0 +1,100 @@
+//! Trees whose processes have shared their private memory since a fork. It travels once, and stays shared.
+
+use crate::support::agent::Agent;
+use crate::support::{Workshop, spec_in};
+use dunlin_lab::harness::request;
+use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::{ExitStatus, MoveMode, MoveRequest};
+
+const MIB: u64 = 24;
+const DIGEST: &str = "hashlib.sha256(data).hexdigest()";
+/// The KiB of `data` that another process has, too.
+const SHARED_KIB: &str = "sum(int(n) for m in re.split(r'VmFlags.* dd ', open('/proc/self/smaps').read())[:-1] \
+                          for n in re.findall(r'Shared_[DC]\\w+: +(\\d+)', m)[-2:] if int(n) > 1024)";
+
+/// A parent, its two children and a grandchild, which all have `data`. MADV_DONTDUMP marks its mapping.
+fn family(lab: &Lab, workshop: &Workshop) -> [Agent; 4] {
+    let mut parent = Agent::start_detached(lab, workshop, "parent");
+    let make = format!(
+        "import re; data = mmap.mmap(-1, {MIB} << 20, mmap.MAP_PRIVATE); data.madvise(mmap.MADV_DONTDUMP); \
+         data.madvise(mmap.MADV_NOHUGEPAGE); data[:] = os.urandom(len(data))"
+    );
+    assert_eq!(parent.ask(&make), "done");
+    let (one, mut two) = (parent.fork("one"), parent.fork("two"));
+    let three = two.fork("three");
+    [parent, one, two, three]
+}
+
+#[test]
+fn forked_memory_is_sent_once_and_stays_shared() {
+    let (lab, workshop) = (Lab::up("forks", &Options::default()), Workshop::new("forks"));
+    let mut all = family(&lab, &workshop);
+    all[0].ask("data[0:4] = b'mine'");
+    // A worker that has dropped a secret.
+    all[1].ask("data.madvise(mmap.MADV_DONTNEED, 1 << 20, 1 << 20)");
+    all[2].ask("data[8192:8196] = b'ours'");
+    all[3].ask("data.resize(len(data) - (2 << 20))");
+    let state = |all: &mut [Agent; 4], what: &str| all.each_mut().map(|one| one.ask(what));
+    let (digests, shared) = (state(&mut all, DIGEST), state(&mut all, SHARED_KIB));
+    assert!(
+        shared.iter().all(|kib| kib.parse::<u64>().unwrap() >= (MIB - 2) << 10),
+        "{shared:?}"
+    );
+    state(&mut all, "began = time.time() - time.monotonic()");
+    let pid = all[0].pid.to_string();
+    // On n2, the processes have the files of another node.
+    for to in ["n2", "n3"] {
+        let asked = MoveRequest {
+            tree: true,
+            is_auto: true,
+            ..request(all[0].pid, to)
+        };
+        let reports = lab.move_as(asked).unwrap();
+        assert_eq!(state(&mut all, SHARED_KIB), shared, "on {to}: {reports:#?}");
+        assert_eq!(state(&mut all, DIGEST), digests, "on {to}");
+        assert_eq!(
+            state(&mut all, "abs(time.time() - time.monotonic() - began) < 30"),
+            ["True"; 4]
+        );
+        let fetched: u64 = reports.iter().map(|it| it.pages_faulted + it.pages_pushed).sum();
+        assert!(fetched < MIB << 8, "on {to}: {reports:#?}");
+    }
+    // It is ordinary private memory, in one mapping.
+    assert_eq!(
+        all[2].ask("data.resize(2 * len(data)) or data.madvise(mmap.MADV_DONTNEED) or data[0]"),
+        "0"
+    );
+    all[3].ask("data[0:4] = b'last'");
+    assert!(
+        lab.dunlin(&["move", &pid, "n1", "--tree", "--mode", "hybrid"])
+            .status
+            .success()
+    );
+    assert_eq!(state(&mut all, DIGEST)[..2], digests[..2]);
+}
+
+#[test]
+fn processes_may_change_their_forked_memory_while_it_travels() {
+    let (lab, workshop) = (Lab::up("forks-busy", &Options::default()), Workshop::new("forks-busy"));
+    let program = workshop.compile("forks.c");
+    let run = lab
+        .node("n1")
+        .run_as(spec_in(&workshop.path(""), &[program.to_str().unwrap()]));
+    run.until_says("ready\n");
+    for (to, mode, verify) in [
+        ("n2", MoveMode::Hybrid, true),
+        ("n3", MoveMode::Precopy, false),
+        ("n2", MoveMode::Hybrid, false),
+    ] {
+        lab.move_as(MoveRequest {
+            tree: true,
+            mode,
+            verify,
+            ..request(run.pid, to)
+        })
+        .unwrap();
+    }
+    workshop.file("stop", "");
+    let ended = run.wait();
+    assert_eq!(ended.status, ExitStatus::Code(0), "{} {}", ended.stdout, ended.stderr);
+}
