@@ -63,7 +63,11 @@ impl SegmentMsg {
 
     /// What to send for this message. Pages of zeros go apart from the others. Without `has_runs`, all go one by one.
     pub(super) fn parts(&self, has_runs: bool) -> Vec<Cow<'_, SegmentMsg>> {
-        let SegmentBody::Page { message, content } = &self.body else {
+        let SegmentBody::Page {
+            message: message @ PageMsg { more: 1.., .. },
+            content,
+        } = &self.body
+        else {
             return vec![Cow::Borrowed(self)];
         };
         let content = content.as_ref().map(|content| Payload::of(message.run(), content));
