@@ -11,7 +11,7 @@ use dunlin_proto::load::NodeLoad;
 use std::net::SocketAddr;
 
 const VOTERS: usize = 5;
-const SECONDS: u32 = 60;
+const SECONDS: u32 = 15;
 const IDLE: NodeLoad = NodeLoad {
     capacity: 8000,
     wanted: 0,

@@ -50,8 +50,11 @@ fn move_when_free(lab: &Lab, asked: &MoveRequest) {
 
 /// Kills a daemon at every `stride`-th step of its part in a move, in both directions.
 fn killed_at_every_step(name: &str, role: Role, children: usize, stride: u64) {
+    sweep(Traveller::start(name, 4, children), role, stride);
+}
+
+fn sweep(mut traveller: Traveller, role: Role, stride: u64) {
     let (first, stride) = kill_steps(stride);
-    let mut traveller = Traveller::start(name, 4, children);
     if role == Role::Home {
         traveller.moves_on_to("n2");
         (traveller.between, traveller.asked) = (["n2", "n3"], "n2");
@@ -124,6 +127,16 @@ fn a_source_killed_at_any_step_leaves_one_family() {
 #[test]
 fn a_destination_killed_at_any_step_leaves_one_family() {
     killed_at_every_step("destination-tree", Role::Destination, 1, 79);
+}
+
+mod soak {
+    use super::*;
+
+    /// With so much memory, the parent's blank forks that of its child.
+    #[test]
+    fn a_destination_killed_at_any_step_leaves_one_family_with_forked_memory() {
+        sweep(Traveller::start("destination-forks", 36, 1), Role::Destination, 13);
+    }
 }
 
 /// Kills a daemon at different times during moves there and back, regardless of its steps.
