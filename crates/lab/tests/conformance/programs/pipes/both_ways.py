@@ -2,6 +2,7 @@
 #
 # expect: moves
 import os
+
 from state import same, turn
 
 ends = os.pipe()
