@@ -227,7 +227,7 @@ pub fn obstacles(
                 "memory",
                 format_args!("the limit of {} MiB", most >> 20),
                 format!("the processes of its run would have {} MiB on {name}", sum.div_ceil(1 << 20)),
-                "move fewer of them there; a move gives each process its own copy of the pages that it shares since a fork",
+                "move fewer of them there; a move can give each process its own copy of the pages that it shares since a fork",
             )),
             (Ok(_), _) => {}
         }

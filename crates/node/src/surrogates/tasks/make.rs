@@ -188,7 +188,12 @@ impl Surrogates {
 
     /// Gives a surrogate empty memory. Returns `false` if it has no room there.
     pub(crate) fn map(&self, host: i32, area: ForkedArea) -> io::Result<bool> {
-        Ok(self.with_stopped(host, |thread| inject(thread, nr::MMAP, area.mmap()))? >= 0)
+        const PR_SET_THP_DISABLE: u64 = 41;
+        self.with_stopped(host, |thread| {
+            // Otherwise each scattered page could take a huge one. The restore sets the process's own choice.
+            inject(thread, nr::PRCTL, [PR_SET_THP_DISABLE, 1, 0, 0, 0, 0])?;
+            Ok(inject(thread, nr::MMAP, area.mmap())? >= 0)
+        })
     }
 
     /// Makes a stopped task execute the surrogate program, and detaches it. `place` is the address of 64 bytes that may
