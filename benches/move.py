@@ -194,20 +194,25 @@ def stream(lab, megabytes, *mode):
         receiver.wait()
 
 
+def drain_rate(lab: Lab, megabytes: int) -> float:
+    """The drain of one idle program, MiB/s."""
+    workload = lab.run("hold", megabytes, "LOG", 120)
+    try:
+        report = lab.move(workload, "n2")
+        lab.call("kill", "-s", "TERM", str(workload.pid))
+        workload.until("intact")
+    finally:
+        workload.stop()
+    pages = report["pages_faulted"] + report["pages_pushed"]
+    return float(pages / 256 / ((report["drained_ms"] - report["resumed_ms"]) / 1e3))
+
+
 def drain(lab, quick):
     megabytes, rates, streams, encrypted = 512 if quick else 1024, [], [], []
     for _ in range(2 if quick else 5):
         streams.append(stream(lab, megabytes))
         encrypted.append(stream(lab, megabytes, "tls"))
-        workload = lab.run("hold", megabytes, "LOG", 120)
-        try:
-            report = lab.move(workload, "n2")
-            pages = report["pages_faulted"] + report["pages_pushed"]
-            rates.append(pages / 256 / ((report["drained_ms"] - report["resumed_ms"]) / 1e3))
-            lab.call("kill", "-s", "TERM", str(workload.pid))
-            workload.until("intact")
-        finally:
-            workload.stop()
+        rates.append(drain_rate(lab, megabytes))
     yield row("drain", f"drain of {megabytes} MiB", "MiB/s", rates, against="raw TCP, MiB/s", reference=median(streams), stream_mib_s=streams)
     yield row("drain", "drain against TLS", "MiB/s", rates, against="bare TLS, MiB/s", reference=median(encrypted), at_least=0.85, goal="≥ 0.85",
               stream_mib_s=encrypted)

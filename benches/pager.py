@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """What pages cost on a link of 1 Gbit/s, and what grows with a tree or a cluster.
 
+    alone    a demand fault on a free link while the drain is cut off, against a bare fault over TLS
     queue    a demand fault during the drain, against a bare fault on the idle link; the drain's time against the link's
     text     the bytes that a move of redis with text sends, against `lz4 -1` of its memory
-    forks    the memory of a parent and four workers after a move, against that before
+    forks    the memory of a parent and four workers after a move, and the bytes sent, against the memory before
     workers  the freeze of 50 processes that share 800 sockets, against that of one such process
     nodes    the CPU of an idle node among 32, against one among 3
 
@@ -38,6 +39,34 @@ VALUE_BYTES = 16_000
 def goal(against: str, reference: float, most: float) -> dict[str, Any]:
     """The arguments of `row` for an upper bound."""
     return {"against": against, "reference": reference, "at_most": most, "goal": f"≤ {most:.3g}"}
+
+
+def faults_without_drain(lab: Lab) -> list[float]:
+    """The faults of half a second in us. A routing rule drops the bulk, whose connection has sent the most."""
+    workload = lab.run("faultmeter", 1024, "LOG", 120)
+    lab.move(workload, "n2", wait="resumed")
+    time.sleep(0.3)
+    listed = lab.inside("n1", "ss", "--tcp", "--info", "--numeric", "--oneline").communicate()[0]
+    _, port = max((int(sent), port) for port, sent in re.findall(r":\d+ +\S+:(\d+) .*bytes_sent:(\d+)", listed))
+    lab.inside("n1", "ip", "rule", "add", "ipproto", "tcp", "dport", port, "blackhole").communicate()
+    time.sleep(0.1)
+    since, before = time.time() * 1e3, sent_bytes(lab)
+    time.sleep(0.5)
+    sent, until = sent_bytes(lab) - before, time.time() * 1e3
+    took = [float(us) for us, at in workload.lines("touch") if since < float(at) < until]
+    if len(took) < 100 or sent > 2 * 4096 * len(took):
+        raise Broken(f"the drain was not cut off alone: {sent} bytes for {len(took)} faults")
+    return took
+
+
+def alone(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Both sides of the floor sleep between faults."""
+    faults, floors = [], []
+    for _ in range(2 if quick else 5):
+        floors.append(floor(lab, False, tls=True)[0])
+        with Lab(lab.dunlin, 2) as own:
+            faults.append(median(faults_without_drain(own)))
+    yield row("alone", "demand fault p50, no drain", "us", faults, **goal("bare fault, TLS, us", median(floors), 1.5))
 
 
 def queue(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -101,9 +130,9 @@ def text(lab: Lab, quick: bool) -> Iterator[Row]:
     yield row("text", "its move", "ms", [report["drained_ms"]], against="the link, uncompressed, ms", reference=plain_ms)
 
 
-def move_tree(lab: Lab, tree: Workload, to: str) -> dict[str, Any]:
+def move_tree(lab: Lab, tree: Workload, to: str, mode: str = "demand") -> dict[str, Any]:
     """The report about the tree's root."""
-    reports = json.loads(lab.call("move", str(tree.pid), to, "--tree", "--mode", "demand", "--wait", "drained", "--json"))
+    reports = json.loads(lab.call("move", str(tree.pid), to, "--tree", "--mode", mode, "--wait", "drained", "--json"))
     return dict(reports[0] if isinstance(reports, list) else reports)
 
 
@@ -115,10 +144,11 @@ def forks(lab: Lab, quick: bool) -> Iterator[Row]:
         return sum(map(int, re.findall(r"Pss_Anon: +(\d+)", rollups))) / 1024
 
     tree = lab.run("workers.py", "LOG", 5, 0, 64)
-    before = mebibytes()
-    move_tree(lab, tree, "n2")
+    before, sent = mebibytes(), sent_bytes(lab)
+    move_tree(lab, tree, "n2", "auto")
     time.sleep(1)  # The keepers end.
     yield row("forks", "memory of a moved tree", "MiB", [mebibytes()], **goal("before, MiB", before, 1.15))
+    yield row("forks", "sent for it", "MiB", [(sent_bytes(lab) - sent) / 2**20], against="before, MiB", reference=before)
 
 
 def workers(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -148,4 +178,4 @@ def nodes(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("pager", __doc__, (queue, text, forks, workers, nodes))
+    main("pager", __doc__, (alone, queue, text, forks, workers, nodes))

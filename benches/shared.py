@@ -1,16 +1,17 @@
 #!/usr/bin/env python3
 """What memory costs that processes on two nodes use at the same time.
 
-    faults    the first touch of a page that the other node has, against a bare round trip on the same link: 24 bytes there, a
-              page back. A bare fault is that with a userfaultfd, and nothing else
-    stream    one pass through 50 MiB that the other node has
+    faults    the first touch of a page that the other node has, against a bare fault: a userfaultfd, 24 bytes there and a page
+              back. Also against an earlier build (--baseline)
+    stream    one pass through 50 MiB that the other node has, against the drain of private memory
     count     two processes that increment the same word without a pause
     semaphore two semaphores that two processes post in turn
-    solver    a Jacobi relaxation by two processes on two nodes, against one process
+    wakes     a FUTEX_WAKE without a sleeper, against a notified call, which a wake would be if it counted other nodes
+    solver    a Jacobi relaxation by two processes on two nodes, against the same on one node
     relaxed   two processes that write different bytes of the same pages, with release consistency and without
     large     the freeze of a process with 1 GiB of shared memory, against the same with 16 MiB
 
-Each of the two nodes has one CPU for its daemon and its process, also for the bare round trip. Otherwise the kernel often
+Each of the two nodes has one CPU for its daemon and its process, also for the bare fault. Otherwise the kernel often
 runs both nodes on the CPU of the waker, which cannot happen between machines.
 
 With ARGO_PREFIX, faults and solver are also held against ArgoDSM; see drive/argo.py.
@@ -19,6 +20,7 @@ Exit code: 0 if nothing broke, 1 otherwise.
 """
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 
@@ -26,36 +28,16 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive import argo
 from drive.bench import main
 from drive.floor import floor
-from drive.lab import PYTHON, Lab, Workload
-from drive.report import row
+from drive.lab import Lab, Workload
+from drive.report import Row, row
+from move import drain_rate
 
 CPUS = dict(zip(("n1", "n2"), sorted(os.sched_getaffinity(0)) * 2))
-SERVER = """import socket
-s = socket.create_server(('', 7999)); print('ready', flush=True); c = s.accept()[0]
-c.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1); page = bytes(4096)
-while c.recv(24): c.sendall(page)"""
-CLIENT = """import socket, sys, time
-c = socket.create_connection((sys.argv[1], 7999)); c.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1); took = []
-for _ in range(4000):
-    began = time.perf_counter_ns(); c.sendall(bytes(24)); left = 4096
-    while left: left -= len(c.recv(left))
-    took.append((time.perf_counter_ns() - began) / 1e3)
-print(sorted(took)[2000])"""
-
-
-def round_trip(lab):
-    """The median of bare round trips between two nodes, in microseconds."""
-    server = lab.inside("n2", "taskset", "-c", CPUS["n2"], PYTHON, "-c", SERVER)
-    server.stdout.readline()
-    client = lab.inside("n1", "taskset", "-c", CPUS["n1"], PYTHON, "-c", CLIENT, lab.address("n2"))
-    took = float(client.communicate(timeout=60)[0])
-    server.wait(timeout=10)
-    return took
 
 
 def shared(lab, what, node="n2"):
     """Runs a workload on n1 whose child is on this node."""
-    go = lab.work / f"go-{what}-{node}"
+    go = lab.work / f"go-{lab.runs}"
     workload = lab.run("sharing", "LOG", go, what, *CPUS.values())
     child = Workload(workload.log, int(workload.lines("child")[0][0]), lab=lab)
     if node != "n1":
@@ -72,24 +54,36 @@ def values(workload, word):
     return [float(line[0]) for line in workload.lines(word)]
 
 
+def medians(dunlin: str, what: str, *words: str, node: str = "n2") -> dict[str, float]:
+    """One run of a workload in a new lab."""
+    with Lab(dunlin, 2) as lab:
+        workload = shared(lab, what, node)
+        return {word: median(values(workload, word)) for word in words}
+
+
 def faults(lab, quick):
     """Pages that the other node has."""
-    bare = round_trip(lab)
-    workload = shared(lab, "faults")
-    ours = {kind: (f"{kind} fault, median", median(values(workload, kind))) for kind in ("read", "write")}
-    for figure, took in ours.values():
-        yield row("faults", figure, "µs", [took], against="µs for a bare round trip", reference=bare, at_most=2.5, goal="<= 2.5")
-    yield row("faults", "a bare fault, median", "µs", [floor(lab, False, CPUS)[0]], against="µs for a bare round trip", reference=bare)
+    bare, encrypted, runs = [], [], []
+    for _ in range(2 if quick else 7):
+        bare.append(floor(lab, False, CPUS)[0])
+        encrypted.append(floor(lab, False, CPUS, tls=True)[0])
+        runs.append([medians(dunlin, "faults", "read", "write") for dunlin in (lab.dunlin, lab.baseline) if dunlin])
+    ours = {}
+    for kind in ("read", "write"):
+        figure, (took, *earlier) = f"{kind} fault, median", zip(*([one[kind] for one in run] for run in runs))
+        ours[kind] = (figure, median(took))
+        note = f"a bare fault over TLS: {median(encrypted):.0f} µs" + "".join(f"; baseline: {median(it):.0f} µs" for it in earlier)
+        yield row("faults", figure, "µs", took, against="µs for a bare fault", reference=median(bare), at_most=1.6, goal="<= 1.6", note=note)
     # Without read-ahead, each touch is a fault there, too.
     yield from argo.compared(lab, CPUS, "faults", ours, pages_per_fault=1)
 
 
 def stream(lab, quick):
     """Read-ahead."""
-    bare = 4096 / 2**20 / round_trip(lab) * 1e6
-    workload = shared(lab, "stream")
+    drains, runs = zip(*((drain_rate(lab, 512), medians(lab.dunlin, "stream", "reading", "writing")) for _ in range(2 if quick else 7)))
     for kind in ("reading", "writing"):
-        yield row("stream", kind, "MiB/s", values(workload, kind), against="MiB/s at a page per round trip", reference=bare)
+        yield row("stream", kind, "MiB/s", [run[kind] for run in runs], against="MiB/s for the drain", reference=median(drains),
+                  at_least=0.7, goal=">= 0.7")
 
 
 def count(lab, quick):
@@ -103,16 +97,18 @@ def semaphore(lab, quick):
     yield row("semaphore", "a round, median", "µs", [median(took)], against="µs", reference=500, at_most=1, goal="<= 1")
 
 
+def wakes(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Nothing moves."""
+    workload = shared(lab, "wakes", "n1")
+    yield row("wakes", "a notified call", "µs", values(workload, "notified"), against="µs for FUTEX_WAKE", reference=median(values(workload, "wake")))
+
+
 def solver(lab, quick):
     """A parallel program."""
-    workload = shared(lab, "solver")
-    alone, both = median(values(workload, "alone")), median(values(workload, "both"))
-    yield row("solver", "one iteration by two nodes", "µs", [both], against="µs by one process", reference=alone, ratio=alone / both,
-              at_least=1.7, goal=">= 1.7 times as fast")
-    yield from argo.compared(lab, CPUS, "solver", {"both": ("one iteration by two nodes", both)})
-    workload = shared(lab, "solver", "n1")
-    alone, together = median(values(workload, "alone")), median(values(workload, "both"))
-    yield row("solver", "by two processes on one node", "µs", [together], against="µs by one process", reference=alone, ratio=alone / together)
+    runs = [[medians(lab.dunlin, "solver", "alone", "both", node=node) for node in ("n2", "n1")] for _ in range(1 if quick else 5)]
+    apart, together = zip(*([one["alone"] / one["both"] for one in run] for run in runs))
+    yield row("solver", "speed-up on two nodes", "times", apart, against="times on one node", reference=median(together), at_least=0.85, goal=">= 0.85")
+    yield from argo.compared(lab, CPUS, "solver", {"both": ("one iteration by two nodes", median(run[0]["both"] for run in runs))})
 
 
 def relaxed(lab, quick):
@@ -133,4 +129,4 @@ def large(first, quick):
 
 
 if __name__ == "__main__":
-    main("shared", __doc__, [faults, stream, count, semaphore, solver, relaxed, large])
+    main("shared", __doc__, [faults, stream, count, semaphore, wakes, solver, relaxed, large])

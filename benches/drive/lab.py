@@ -3,6 +3,7 @@
 Owns the dunlin commands and the workloads' logs. Refuses to know what is measured.
 """
 import contextlib
+import functools
 import json
 import os
 import shutil
@@ -20,16 +21,22 @@ class Broken(Exception):
     """A measurement that could not be made, with the reason."""
 
 
-def build(directory):
-    """Compiles all workloads into a directory. On a machine without a compiler, WORKLOADS_BUILT names one that has them."""
-    if built := os.environ.get("WORKLOADS_BUILT"):
-        shutil.copytree(built, directory, dirs_exist_ok=True)
-        return
+@functools.cache
+def compiled() -> tempfile.TemporaryDirectory[str]:
+    """A directory with all workloads, for all labs of this run."""
+    directory = tempfile.TemporaryDirectory(prefix="dunlin-workloads-")
     for source in sorted(WORKLOADS.glob("*.c")):
-        command = ["gcc", "-O2", "-pthread", "-o", f"{directory}/{source.stem}", str(source), "-Wl,--as-needed", "-lssl", "-lcrypto"]
+        command = ["gcc", "-O2", "-pthread", "-o", f"{directory.name}/{source.stem}", str(source), "-Wl,--as-needed", "-lssl", "-lcrypto"]
         subprocess.run(command, check=True)
     peer = WORKLOADS.parent / "peer" / "gapmeter.c"
-    subprocess.run(["gcc", "-O1", "-o", f"{directory}/gapmeter", str(peer)], check=True)
+    subprocess.run(["gcc", "-O1", "-o", f"{directory.name}/gapmeter", str(peer)], check=True)
+    return directory
+
+
+def build(directory):
+    """Puts all workloads into a directory. On a machine without a compiler, WORKLOADS_BUILT names one that has them."""
+    for program in Path(os.environ.get("WORKLOADS_BUILT") or compiled().name).iterdir():
+        shutil.copy(program, directory)
 
 
 class Workload:

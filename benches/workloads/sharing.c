@@ -1,17 +1,19 @@
 // Two processes that use the same memory, for benches/shared.py. One of them moves to another node before "go" appears.
 //
-// sharing LOG GO faults|stream|count|semaphore|solver|strict|relaxed PARENT_CPU CHILD_CPU: writes to LOG
+// sharing LOG GO faults|stream|count|semaphore|wakes|solver|strict|relaxed PARENT_CPU CHILD_CPU: writes to LOG
 //   ready                        the child's PID follows in a line "child PID"
 //   read MICROSECONDS            the first touch of a page that the other process has written
 //   write MICROSECONDS           the same, by a write
 //   reading|writing MIB_PER_S    one pass through 50 MiB that the other process has written
 //   count PER_SECOND             increments of one word by both
 //   round MICROSECONDS           two semaphores, posted in turn
+//   wake|notified MICROSECONDS   a FUTEX_WAKE without a sleeper, and a shmdt(2) that init lets go on and that then fails
 //   alone|both MICROSECONDS      one iteration of a Jacobi relaxation by one process, and by both
 //   sweep MICROSECONDS           both write their halves of the same pages many times, and meet at a barrier
 //   done
 
 #define _GNU_SOURCE
+#include <linux/futex.h>
 #include <pthread.h>
 #include <sched.h>
 #include <semaphore.h>
@@ -20,6 +22,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
@@ -80,6 +83,15 @@ static void semaphore(int own) {
         sem_wait(own ? &s->pong : &s->ping);
         if (!own)
             fprintf(out, "round %.2f\n", now() - start);
+    }
+}
+
+static void wakes(int own) {
+    for (int batch = 0; !own && batch < 20; batch++) {
+        double start = now();
+        for (int i = 0; i < 1000; i++)
+            syscall(batch % 2 ? SYS_shmdt : SYS_futex, &s->word, FUTEX_WAKE, 1);
+        fprintf(out, "%s %.3f\n", batch % 2 ? "notified" : "wake", (now() - start) / 1000);
     }
 }
 
@@ -171,6 +183,8 @@ int main(int argc, char **argv) {
         count(own);
     else if (strcmp(what, "semaphore") == 0)
         semaphore(own);
+    else if (strcmp(what, "wakes") == 0)
+        wakes(own);
     else if (strcmp(what, "solver") == 0)
         solver(own);
     else
