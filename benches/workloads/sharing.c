@@ -30,6 +30,7 @@
 #define SIDE 2560
 #define PAGES 4000
 #define MIXED_PAGES 4
+#define SWEEPS 15
 #define MADV_RELEASE_CONSISTENCY 0x64750001
 
 struct shared {
@@ -134,7 +135,7 @@ static void stream(int own, int writes) {
 }
 
 static void false_sharing(int own, volatile long (*mixed)[2][256]) {
-    for (int round = 0; round < 50; round++) {
+    for (int round = 0; round < SWEEPS; round++) {
         double start = now();
         for (int step = 0; step < 40000; step++)
             for (int page = 0; page < MIXED_PAGES; page++)
@@ -144,7 +145,7 @@ static void false_sharing(int own, volatile long (*mixed)[2][256]) {
         if (!own)
             fprintf(out, "sweep %.0f\n", now() - start);
     }
-    if (mixed[0][!own][64] != 50 * 40000)
+    if (mixed[0][!own][64] != SWEEPS * 40000)
         fprintf(out, "corrupt: writes are lost\n");
 }
 
