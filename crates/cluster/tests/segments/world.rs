@@ -96,6 +96,8 @@ enum Event {
 pub struct World {
     rng: Rng,
     faults: Faults,
+    /// How many of 1,000 faults ask for all pages.
+    sweeping: u64,
     now: Now,
     queue: BTreeMap<(Now, u64), Event>,
     count: u64,
@@ -122,6 +124,7 @@ impl World {
         let mut this = World {
             rng: Rng::new(seed),
             faults,
+            sweeping: [0, 500, 950, 1000][seed as usize % 4],
             now: Now::ZERO,
             queue: BTreeMap::new(),
             count: 0,
@@ -298,7 +301,9 @@ impl World {
             let has_it = |node: &Node| {
                 let kept = node.kept.get(&page);
                 let is_kept = |(sent, value): &(Sent, u64)| {
-                    *value == self.latest[&page] && !self.reached.contains(&(page, sent.turn, victim))
+                    // The page may have gone on to the victim since. Nobody knows then whether it was written there.
+                    let mut since = self.reached.range((page, sent.turn, Slot(0))..(page + 1, 0, Slot(0)));
+                    *value == self.latest[&page] && since.all(|(.., to)| *to != victim)
                 };
                 node.memory.contains_key(&page) || kept.is_some_and(is_kept)
             };
@@ -374,8 +379,8 @@ impl World {
                     return Err(format!("{:?} {slot} waits for page {page} for ever", self.now));
                 }
                 if let Some(member) = &mut node.member {
-                    if self.rng.chance(200) {
-                        member.fetch(self.now, (self.rng.below(PAGES)..PAGES).into(), access);
+                    if self.rng.chance(self.sweeping) {
+                        member.fetch(self.now, (0..PAGES).into(), access);
                     }
                     member.fault(self.now, page, access);
                 }
