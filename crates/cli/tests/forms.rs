@@ -44,7 +44,7 @@ const MESSAGES: [(&str, u32, &[Root]); 4] = [
             ("node/src/moves/payload.rs", "Prepare"),
             ("node/src/moves/payload.rs", "Prepared"),
             ("node/src/moves/payload.rs", "ForkGroup"),
-            ("process/src/memory/forked.rs", "ForkedPart"),
+            ("process/src/image.rs", "ForkedPart"),
             ("node/src/moves/payload.rs", "Frozen"),
             ("node/src/moves/payload.rs", "FrozenProcess"),
             ("process/src/descriptors/socket.rs", "FrozenSocket"),

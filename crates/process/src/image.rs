@@ -11,6 +11,7 @@ use crate::descriptors::Files;
 use crate::machine::origin::FirstMachine;
 use crate::memory::aio::AioContext;
 use crate::memory::contents::Contents;
+use crate::memory::forked::ForkedArea;
 use crate::space::Space;
 use crate::tracee::sleep::Sleep;
 use dunlin_proto::ids::{Pid, RunId, Slot};
@@ -197,6 +198,17 @@ pub struct Pages {
     /// The content, in whole pages.
     #[serde(with = "dunlin_proto::bytes")]
     pub bytes: Vec<u8>,
+}
+
+/// Forked memory travels as a series of these, by ascending addresses.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ForkedPart {
+    /// The next pages lie in this area.
+    Area(ForkedArea),
+    /// Pages that at least two processes have.
+    Pages(Pages),
+    /// No more follows.
+    End,
 }
 
 /// A part of small anonymous shared memory. What is in no such part was never written.

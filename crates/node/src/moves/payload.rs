@@ -15,7 +15,7 @@ use std::io;
 
 /// Announces the plans of a move's processes, parents first. They follow on the move's own connection: first the
 /// [`Lineage`](dunlin_process::image::Lineage) of each, then each [`ForkGroup`], the
-/// [parts](dunlin_process::memory::forked::ForkedPart) of their memory, and a [`Prepared`] for each process.
+/// [parts](dunlin_process::image::ForkedPart) of their memory, and a [`Prepared`] for each process.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Prepare {
     /// The number of processes.

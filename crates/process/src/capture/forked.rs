@@ -4,8 +4,8 @@
 //! only if its own content was compared with what is sent. The page then counts like any that was sent ahead.
 
 use crate::capture::Source;
-use crate::image::Pages;
-use crate::memory::forked::{ForkedArea, ForkedPart, saved_bytes};
+use crate::image::{ForkedPart, Pages};
+use crate::memory::forked::{ForkedArea, saved_bytes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::procfs::ProcDir;

@@ -1,6 +1,5 @@
 //! Forked memory: private pages that the processes of a tree have shared since a fork(2). See docs/design/pager.md.
 
-use crate::image::Pages;
 use crate::memory::runs::{Run, overlaps};
 use crate::space::{Mapping, MappingKind};
 use dunlin_sys::procfs::ProcDir;
@@ -53,17 +52,6 @@ impl ForkedArea {
             0,
         ]
     }
-}
-
-/// Forked memory travels as a series of these, by ascending addresses.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum ForkedPart {
-    /// The next pages lie in this area.
-    Area(ForkedArea),
-    /// Pages that at least two processes have.
-    Pages(Pages),
-    /// No more follows.
-    End,
 }
 
 /// What a blank has kept of its forked memory.
