@@ -56,7 +56,7 @@ impl From<Range<u64>> for PageRun {
 /// A value for some of the pages.
 ///
 /// Each block of [`LONGEST_RUN`] pages has a sorted list of its runs. So a change of one page takes one search of a small
-/// tree. A tree of ranges needs several searches, and made a page fault a fifth slower.
+/// tree. A tree of ranges needs several searches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunMap<T>(BTreeMap<u64, Vec<(PageRun, T)>>);
 

@@ -15,8 +15,8 @@ use dunlin_sys::script::Script;
 
 const MREMAP_TO: u64 = 3;
 
-/// Removes all mappings of a blank but the loop, the inherited ones and the kernel's. Those are moved to where the process
-/// had them, unless a bridge comes there.
+/// Removes all mappings of a blank but the loop, the inherited ones and the kernel's. The kernel's are moved to where
+/// the process had them, unless a bridge comes there.
 pub fn clear(
     pid: Pid,
     host: i32,
