@@ -28,7 +28,7 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 /// A type of message: its parser, and what makes examples of it.
 type Message = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-const MESSAGES: [Message; 38] = [
+const MESSAGES: [Message; 43] = [
     (parse::<Hello>, examples_of::<Hello>),
     (parse::<Welcome>, examples_of::<Welcome>),
     (parse::<JoinRequest>, || vec![encode(&join_request())]),
@@ -70,6 +70,11 @@ const MESSAGES: [Message; 38] = [
     (parse::<CopyStep>, examples_of::<CopyStep>),
     (parse::<Receipt>, examples_of::<Receipt>),
     (parse::<Changes>, examples_of::<Changes>),
+    request::<dunlin_node::segments::ProbeShm>(),
+    request::<dunlin_node::segments::ListShm>(),
+    request::<dunlin_node::segments::ChangeShm>(),
+    request::<dunlin_node::segments::GrowSegment>(),
+    request::<dunlin_node::segments::SetExtent>(),
 ];
 
 /// A request between daemons, and its reply.

@@ -48,6 +48,9 @@ enum LabCommand {
         /// --gateway '' leaves out the outside address
         #[arg(long)]
         single_device: bool,
+        /// Give these nodes a plain tmpfs as /dev/shm, as a kernel before 6.9 does
+        #[arg(long, value_name = "NODES", value_delimiter = ',')]
+        native_shm: Vec<String>,
         /// Let the programs of each node use only so much CPU time together: 0.5 is half a CPU
         #[arg(long, value_name = "N", value_parser = cpu_percent)]
         cpus: Option<u32>,
@@ -135,6 +138,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
             pid_limit,
             gateway,
             single_device,
+            native_shm,
             cpus,
             memory,
             own_files,
@@ -148,6 +152,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
                 pid_limit,
                 gateway,
                 single_device,
+                native_shm,
                 files: if own_files { Files::Own(shared) } else { Files::Shared },
                 cpu_percent: cpus,
                 memory_bytes: memory,

@@ -4,6 +4,7 @@
 //! This crate parses the command line and asks a daemon over its control socket. Data goes to standard output, messages
 //! to standard error. A reader that closes the pipe is no error.
 
+mod attach;
 mod background;
 mod balance;
 mod cluster;
@@ -151,6 +152,12 @@ enum Command {
         #[arg(value_name = "PID|NAME")]
         process: String,
     },
+    /// Use the terminal of a program that was run with -d -t; Ctrl-\ detaches again
+    Attach {
+        /// The process
+        #[arg(value_name = "PID|NAME")]
+        process: String,
+    },
     /// Show the output of a program that was run with -d
     Logs {
         /// The process
@@ -276,7 +283,7 @@ pub struct CanMoveArgs {
     /// The same as NODE
     #[arg(long, value_name = "NODE", hide = true, conflicts_with = "destination")]
     to: Option<String>,
-    /// Check all its descendants too
+    /// Check all that `move --tree` takes along
     #[arg(long)]
     tree: bool,
     /// Check a move with --leave-files, as `dunlin drain` makes it
@@ -296,7 +303,7 @@ pub struct MoveArgs {
     /// The node that it moves to
     #[arg(value_name = "NODE")]
     to: String,
-    /// Move all its descendants too
+    /// Move all its descendants too, the orphans of their sessions, and the daemons that are tied to them
     #[arg(long)]
     tree: bool,
     /// Give it the files of the new node, so that it does not depend on the node that has its files now
@@ -363,10 +370,12 @@ fn main() -> ExitCode {
         }
         return dunlin_nest::init::main(words);
     }
-    if role.as_ref().is_some_and(|role| role == dunlin_files::service::ROLE)
+    if let Some((_, run)) = roles::SERVICES
+        .iter()
+        .find(|(name, _)| role.as_ref().is_some_and(|role| role == name))
         && rustix::net::sockopt::socket_type(std::io::stdin()).is_ok()
     {
-        return exit::finish(roles::files(words.next()));
+        return exit::finish(roles::service(*run, words.next()));
     }
     if role.is_some_and(|role| role == background::ROLE) {
         return background::main();
@@ -399,6 +408,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Volumes(args) => volumes::volumes(args, target),
         Command::Stop { process, timeout } => stop::stop(&process, Duration::from_secs(timeout.into()), target),
         Command::Wait { process } => run::wait(&process, target),
+        Command::Attach { process } => attach::attach(&process, target),
         Command::Logs { process, follow, tail } => run::logs(&process, follow, tail, target),
         Command::Drain { name, undo, mode } => drain::drain(&name, undo, mode.fixed(), target),
         Command::Balance { mode } => balance::balance(mode, target),

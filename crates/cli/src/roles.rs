@@ -69,12 +69,20 @@ pub fn node(args: NodeArgs) -> Outcome {
     Ok(0)
 }
 
-/// Runs the file service that a daemon has started, in this control group.
-pub fn files(cgroup: Option<std::ffi::OsString>) -> Outcome {
+type Service = fn(Option<&std::path::Path>) -> std::io::Result<()>;
+
+/// The services that a daemon starts, by their first argument.
+pub const SERVICES: [(&str, Service); 2] = [
+    (dunlin_files::service::ROLE, dunlin_files::service::run),
+    (dunlin_files::shm::service::ROLE, dunlin_files::shm::service::run),
+];
+
+/// Runs a service in this control group.
+pub fn service(run: Service, cgroup: Option<std::ffi::OsString>) -> Outcome {
     start_log();
     let cgroup = cgroup.map(|nest| dunlin_nest::cgroup::plain(nest.as_ref()));
-    let ran = dunlin_files::service::run(cgroup.as_deref());
-    ran.map_err(|e| Failed::new(FAILED, format!("the file service: {e}")))?;
+    let ran = run(cgroup.as_deref());
+    ran.map_err(|e| Failed::new(FAILED, format!("a file service: {e}")))?;
     Ok(0)
 }
 

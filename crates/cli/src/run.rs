@@ -31,8 +31,9 @@ SIGHUP, as when a window is closed: start it by nohup or setsid, or use -d.
 
 Exit code: the program's; 125 if dunlin failed, 126 if the program cannot be executed, 127 if there is none.")]
 pub struct RunArgs {
-    /// Print the PID and return; output goes to a log (see `dunlin logs`), input is /dev/null
-    #[arg(short, long, conflicts_with_all = ["interactive", "tty"])]
+    /// Print the PID and return; output goes to a log (see `dunlin logs`), input is /dev/null, or with -t comes from
+    /// `dunlin attach`
+    #[arg(short, long)]
     detach: bool,
     /// Pass standard input on, which is the default; with -t, it must be a terminal
     #[arg(short, long)]
@@ -97,6 +98,12 @@ impl RunArgs {
 
 /// Runs a program, and ends as it does unless it is detached.
 pub fn run(args: RunArgs, target: &Target) -> Outcome {
+    if args.detach && args.interactive && !args.tty {
+        return Err(Failed::new(
+            USAGE,
+            "a detached program reads only from a terminal\nhint: add -t, or leave -i out",
+        ));
+    }
     // `session` has restored the terminal and the signals when it returns. Only then may we die of the program's
     // signal.
     match session(args, target).map_err(Failed::into_program_failure)? {
@@ -177,7 +184,7 @@ fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed>
     let detach = args.detach;
     let spec = spec(args, target.names_daemon())?;
     let limits = spec.limits;
-    if limits.is_set() || spec.restart.is_some() || !spec.volumes.is_empty() {
+    if limits.is_set() || spec.restart.is_some() || !spec.volumes.is_empty() || detach && spec.tty.is_some() {
         refuse_older_daemon(target)?;
     }
     // If the terminal is not ours, the program still gets one, but no input from us.
@@ -236,14 +243,14 @@ fn refuse_older_daemon(target: &Target) -> Result<(), Failed> {
     let why = "its dunlin is of an older version\nhint: upgrade it, and restart its daemon";
     Err(Failed::new(
         FAILED,
-        format!("node {name} knows no limits, services or volumes: {why}"),
+        format!("node {name} knows no limits, services or volumes, and no -d with -t: {why}"),
     ))
 }
 
 fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
     let tty = match args.tty {
-        _ if args.detach => None,
-        true if args.interactive && !terminal::is_ours() => {
+        false if args.detach => None,
+        true if args.interactive && !args.detach && !terminal::is_ours() => {
             let message = "standard input is no terminal that -t could share\nhint: leave -t out, or -i";
             return Err(Failed::new(USAGE, message));
         }
@@ -321,7 +328,7 @@ fn disconnected(connection: &Connection, pid: Pid, error: &std::io::Error) -> Fa
 
 /// Ends as the program did. If a signal killed it, we die of the same signal, because only then our parent learns which
 /// one it was.
-fn exit_as(status: ExitStatus) -> Outcome {
+pub fn exit_as(status: ExitStatus) -> Outcome {
     match status {
         ExitStatus::Code(code) => Ok(code as u8),
         ExitStatus::Signal { signal, core: _ } => dunlin_sys::foreground::die_by(signal),

@@ -18,7 +18,7 @@ type Root = (&'static str, &'static str);
 
 /// What is sent, with its version and the types it begins with. Requests between daemons and their replies are found by the
 /// trait that they implement, and belong to the first.
-const MESSAGES: [(&str, u32, &[Root]); 4] = [
+const MESSAGES: [(&str, u32, &[Root]); 5] = [
     (
         "peers",
         dunlin_proto::PROTOCOL,
@@ -74,8 +74,19 @@ const MESSAGES: [(&str, u32, &[Root]); 4] = [
             ("files/src/control.rs", "Order"),
             ("files/src/control.rs", "Fulfilled"),
             ("files/src/control.rs", "Wish"),
+            ("files/src/control.rs", "SocketCall"),
+            ("files/src/control.rs", "SocketVerdict"),
             ("files/src/volumes/steps.rs", "CopyStep"),
             ("files/src/volumes/steps.rs", "Receipt"),
+        ],
+    ),
+    (
+        "shm",
+        dunlin_files::shm::wire::VERSION,
+        &[
+            ("files/src/shm/wire.rs", "ShmRequest"),
+            ("files/src/shm/wire.rs", "ShmAnswer"),
+            ("files/src/shm/wire.rs", "Label"),
         ],
     ),
 ];

@@ -58,6 +58,11 @@ impl Rules {
         longest_pause: Duration::from_millis(200),
         creation: Creation::Within(Duration::from_millis(500)),
     };
+    /// For a claim in /dev/shm. It is held for a few round trips, and may be taken again at once.
+    pub const CLAIM: Rules = Rules {
+        longest_pause: Duration::from_millis(2),
+        ..Rules::IPC
+    };
     /// For shared memory with O_EXCL. Programs must be able to make new memory while another node's daemon is down.
     pub const NEW_MEMORY: Rules = Rules {
         silence: Duration::ZERO,

@@ -4,19 +4,20 @@
 //! the server grants.
 
 mod anchor;
-mod buffers;
+pub(crate) mod buffers;
 mod caches;
-mod callers;
+pub(crate) mod callers;
 mod copies;
 mod holds;
-mod kernel;
+pub(crate) mod kernel;
 mod lanes;
 pub(crate) mod ledger;
 mod locks;
 mod lookups;
 mod offsets;
 mod permits;
-mod replies;
+pub(crate) mod replies;
+mod sockets;
 mod surveys;
 mod transfers;
 mod upkeep;
@@ -38,7 +39,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// How many threads read the kernel's requests. One of them never waits for the server.
 const READERS: usize = 4;
@@ -314,6 +315,13 @@ impl View {
             .entry(handle)
             .and_modify(|it| it.is_uncached = is_uncached);
         how
+    }
+
+    /// Whether this node owns the volume, and its kernel may keep the attributes that it gets next.
+    fn keeps_attributes(&self, node: u64) -> bool {
+        let server = self.lanes.own_volume().and_then(|it| it.server(Duration::ZERO).ok());
+        let cache = server.as_ref().and_then(|it| it.own_cache());
+        cache.is_some_and(|it| it.enter(node, self.caches.invalidation(node)))
     }
 
     /// The opening of a handle. 0, which no opening has, if it is blank.

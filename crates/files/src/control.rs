@@ -159,6 +159,8 @@ pub enum Expectation {
     Name(EntryName, u64),
     /// An open gives a *blank* handle of this node, which has no opening yet.
     Blank(u64),
+    /// A name in the root is an empty directory. A socket file that is made below it is this node.
+    Socket(u64),
 }
 
 /// The result of an [`Order`].
@@ -200,6 +202,54 @@ pub enum Wish {
     Volumes,
     /// The kernel is to drop the unused names of this view, because each costs its server a descriptor.
     Prune(FileSet),
+    /// Comes with a connection that has a [`SocketCall`], and takes its [`SocketVerdict`].
+    Socket,
+}
+
+/// A system call on a socket file in the view of a file root. Its thread waits.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SocketCall {
+    /// The node of the file root.
+    pub root: Slot,
+    /// The caller's PID on this machine.
+    pub process: i32,
+    /// Its TID.
+    pub thread: i32,
+    /// Its descriptor of the socket.
+    pub descriptor: i32,
+    /// Its rights.
+    pub rights: Rights,
+    /// What it does.
+    pub act: SocketAct,
+}
+
+/// See [`SocketCall`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SocketAct {
+    /// connect(2) to this node.
+    Connect(u64),
+    /// bind(2).
+    Bind {
+        /// The name of the new file.
+        at: EntryName,
+        /// Its permissions.
+        mode: u32,
+        /// The path that the program has passed.
+        address: Vec<u8>,
+    },
+}
+
+/// How a [`SocketCall`] goes on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SocketVerdict {
+    /// It concerns only the sockets of this node.
+    Local,
+    /// The node of the file root has made the same call.
+    Relayed,
+    /// The service is to ask again.
+    Again,
+    /// It has failed on the node of the file root, with this error number.
+    Failed(i32),
 }
 
 pub(crate) fn send(socket: impl AsFd, message: &impl Serialize, fds: &[BorrowedFd<'_>]) -> io::Result<()> {

@@ -1,11 +1,13 @@
 //! What the service knows of the daemon of its node.
 
-use crate::control::Wish;
+use crate::control::{self, SocketCall, Wish};
 use dunlin_proto::form;
 use dunlin_sys::fdpass;
 use dunlin_sys::mutex::lock;
 use rustix::net::sockopt::socket_peercred;
-use std::os::fd::OwnedFd;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Mutex;
 
 /// The daemon that listens to the service's wishes, with its PID.
@@ -21,7 +23,19 @@ impl Daemon {
 
     /// Returns whether a daemon has got the wish.
     pub fn wish(&self, wish: Wish) -> bool {
-        let send = |(socket, _): &(OwnedFd, i32)| fdpass::send(socket, &form::encode(&wish)?, &[], None, false);
+        self.wish_with(wish, &[])
+    }
+
+    /// Returns the connection on which the verdict comes. It ends if no daemon has the call.
+    pub fn report(&self, call: &SocketCall) -> io::Result<OwnedFd> {
+        let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        control::send(&ours, call, &[])?;
+        self.wish_with(Wish::Socket, &[theirs.as_fd()]);
+        Ok(ours)
+    }
+
+    fn wish_with(&self, wish: Wish, fds: &[BorrowedFd<'_>]) -> bool {
+        let send = |(socket, _): &(OwnedFd, i32)| fdpass::send(socket, &form::encode(&wish)?, fds, None, false);
         lock(&self.0).as_ref().is_some_and(|daemon| send(daemon).is_ok())
     }
 

@@ -4,7 +4,7 @@
 //! Its `client` shows the files of another node as a FUSE file system, a *view*. The daemon [mounts](mount) views, and
 //! gives [orders](control) over a [link].
 //!
-//! Each of the [volumes] has a server and a view of its own.
+//! Each of the [volumes] has a server and a view of its own. A second process serves [/dev/shm](shm).
 //!
 //! This crate cannot name a move, so no thread that answers the kernel waits for a freeze.
 
@@ -16,8 +16,10 @@ pub mod link;
 mod local;
 pub mod mount;
 mod outlet;
+mod process;
 mod server;
 pub mod service;
+pub mod shm;
 #[cfg(test)]
 mod simulation;
 pub mod volumes;
@@ -39,7 +41,8 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     }
 }
 
-fn errno(error: impl Into<io::Error>) -> Errno {
+/// The error that a program gets.
+pub fn errno(error: impl Into<io::Error>) -> Errno {
     Errno::from_io_error(&error.into()).unwrap_or(Errno::IO)
 }
 

@@ -1,11 +1,12 @@
 //! A connection of the daemon to the file service of its node.
 
-use crate::control::{self, Fulfilled, Order, SOCKET_NAME, ServiceIdentity, Wish};
+use crate::control::{self, Fulfilled, Order, SOCKET_NAME, ServiceIdentity, SocketCall, SocketVerdict, Wish};
 use dunlin_sys::mutex::lock;
+use rustix::event::PollFlags;
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{self, AddressFamily, Shutdown, SocketAddrUnix, SocketFlags, SocketType};
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -60,14 +61,39 @@ impl Link {
     }
 
     /// Makes this the link for the service's wishes. They end when the service does.
-    pub fn listen(self) -> io::Result<(ServiceIdentity, impl Iterator<Item = Wish>)> {
+    pub fn listen(self) -> io::Result<(ServiceIdentity, impl Iterator<Item = (Wish, Option<OwnedFd>)>)> {
         let (Fulfilled::Welcome(identity), _) = self.ask(&Order::Listen, None)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
         sockopt::set_socket_timeout(&*lock(&self.0), Timeout::Recv, None)?;
         Ok((
             identity,
-            std::iter::from_fn(move || Some(control::receive(&*lock(&self.0)).ok()?.0)),
+            std::iter::from_fn(move || control::receive(&*lock(&self.0)).ok()),
         ))
+    }
+}
+
+/// What has come with a [`Wish::Socket`].
+#[derive(Debug)]
+pub struct WaitingCall {
+    /// The call.
+    pub call: SocketCall,
+    line: OwnedFd,
+}
+
+impl WaitingCall {
+    /// Reads the call, which was sent before the wish.
+    pub fn on(line: OwnedFd) -> io::Result<WaitingCall> {
+        control::receive(&line).map(|(call, _)| WaitingCall { call, line })
+    }
+
+    /// If not, the caller's PID may be another process's by now.
+    pub fn still_waits(&self) -> bool {
+        dunlin_sys::socket::readiness(self.line.as_fd()).is_ok_and(|ready| ready as u16 & PollFlags::HUP.bits() == 0)
+    }
+
+    /// Only the first verdict counts.
+    pub fn answer(&self, verdict: SocketVerdict) {
+        let _ = control::send(&self.line, &verdict, &[]);
     }
 }

@@ -1,17 +1,20 @@
 //! What both the server and the client find out about the files and processes of this node.
 
+use crate::wire::{NewTime, NodeAttributes};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, parse_call};
 use rustix::fs::{self, AtFlags, Statx, StatxFlags, StatxTimestamp};
 use rustix::io::{Errno, Result, pread};
 use serde::{Deserialize, Serialize};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::{Duration, SystemTime};
 
 /// The largest file that is compared by its digest.
 pub const MAX_DIGESTED: u64 = 256 << 20;
+/// The size limit of an attribute's value, and of the list of names. See xattr(7).
+pub const MAX_EXTENDED: usize = 64 << 10;
 /// What has changed a moment ago is likely to change again. After this time, a change also gives a new ctime.
 const QUIET_FOR: Duration = Duration::from_secs(1);
 
@@ -34,9 +37,42 @@ pub fn is_reserved(name: &[u8]) -> bool {
 }
 
 /// lstat(2) of a name, or of the descriptor itself without one. No file server is asked.
-pub fn stat_at(directory: &OwnedFd, name: &[u8]) -> Result<Statx> {
+pub fn stat_at(directory: &impl AsFd, name: &[u8]) -> Result<Statx> {
     let how = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
     fs::statx(directory, name, how, StatxFlags::BASIC_STATS)
+}
+
+/// The attributes, with the inode in place of the node's number.
+pub fn attributes_of(stat: &Statx) -> NodeAttributes {
+    NodeAttributes {
+        node: stat.stx_ino,
+        mode: stat.stx_mode.into(),
+        owner: (stat.stx_uid, stat.stx_gid),
+        links: stat.stx_nlink,
+        size: stat.stx_size,
+        blocks: stat.stx_blocks,
+        block_size: stat.stx_blksize,
+        device: fs::makedev(stat.stx_rdev_major, stat.stx_rdev_minor) as u32,
+        times: [stat.stx_atime, stat.stx_mtime, stat.stx_ctime].map(|time| (time.tv_sec, time.tv_nsec)),
+        ..NodeAttributes::default()
+    }
+}
+
+/// Sets the last access and the last modification.
+pub fn set_times(file: &impl AsFd, times: [Option<NewTime>; 2]) -> Result<()> {
+    let [last_access, last_modification] = times.map(|time| {
+        let (tv_sec, tv_nsec) = match time {
+            None => (0, fs::UTIME_OMIT),
+            Some(NewTime::Now) => (0, fs::UTIME_NOW),
+            Some(NewTime::At((seconds, nanoseconds))) => (seconds, nanoseconds.into()),
+        };
+        fs::Timespec { tv_sec, tv_nsec }
+    });
+    let times = fs::Timestamps {
+        last_access,
+        last_modification,
+    };
+    fs::utimensat(fs::CWD, link_of(file), &times, AtFlags::empty())
 }
 
 /// A file system whose changes all pass through this kernel.
@@ -119,6 +155,6 @@ pub fn unless_stalled<T: Send + 'static>(thread: i32, look: impl FnOnce() -> T +
 }
 
 /// The path by which calls without a variant for descriptors reach this very file, also a symbolic link.
-pub fn link_of(file: &OwnedFd) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
+pub fn link_of(file: &impl AsFd) -> String {
+    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd())
 }

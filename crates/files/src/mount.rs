@@ -15,6 +15,7 @@ use dunlin_proto::ids::Slot;
 use dunlin_sys::fdcalls::ask_words;
 use dunlin_sys::namespace::{in_mounts, unshare_mounts};
 use dunlin_sys::rights::Rights;
+use dunlin_sys::socket::unix_name::{bind_below, in_own_thread};
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags};
 use rustix::mount::{
     self, FsMountFlags, FsOpenFlags, FsPickFlags, MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags,
@@ -24,6 +25,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::LazyLock;
 
 /// The device through which the kernel talks to a FUSE server.
 pub const DEVICE: &str = "/dev/fuse";
@@ -58,8 +60,8 @@ fn look_up(root: impl AsFd, path: &Path) -> io::Result<OwnedFd> {
     Ok(fs::openat2(root, path, how, Mode::empty(), resolve)?)
 }
 
-/// A mount of a new view, which is in no directory yet.
-fn new_view(link: &Link, set: FileSet, name: &str, flags: MountAttrFlags) -> io::Result<OwnedFd> {
+/// A new FUSE file system: the descriptor for its server, and the one for fsmount(2).
+pub(crate) fn new_connection(name: &str) -> io::Result<(OwnedFd, OwnedFd)> {
     let device = fs::open(DEVICE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let new = mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
     let number = device.as_raw_fd().to_string();
@@ -77,6 +79,12 @@ fn new_view(link: &Link, set: FileSet, name: &str, flags: MountAttrFlags) -> io:
     mount::fsconfig_set_flag(&new, "allow_other")?;
     mount::fsconfig_set_flag(&new, "default_permissions")?;
     mount::fsconfig_create(&new)?;
+    Ok((device, new))
+}
+
+/// A mount of a new view, which is in no directory yet.
+fn new_view(link: &Link, set: FileSet, name: &str, flags: MountAttrFlags) -> io::Result<OwnedFd> {
+    let (device, new) = new_connection(name)?;
     link.tell(&Order::Serve(set), Some(device.as_fd()))?;
     drop(device);
     // A device number may mean another device here.
@@ -92,7 +100,7 @@ fn new_view(link: &Link, set: FileSet, name: &str, flags: MountAttrFlags) -> io:
     Ok(root)
 }
 
-fn attach(tree: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn attach(tree: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
     let how = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     in_mounts(namespace, || Ok(mount::move_mount(tree, "", place, "", how)?))
 }
@@ -201,6 +209,18 @@ impl Mounted {
         let (directory, _) = self.place_of(fs::readlink(&own, Vec::new())?.as_bytes())?;
         let open = || Ok(fs::openat(&directory, ".", flags | OFlags::CLOEXEC, Mode::empty())?);
         self.expecting(link, Expectation::Blank(number), open)
+    }
+
+    /// Binds a socket to a node that exists. `address` is what getsockname(2) shows. One such call at a time may name a node.
+    pub fn bind_socket(&self, link: &Link, socket: BorrowedFd<'_>, number: u64, address: &[u8]) -> io::Result<()> {
+        // Any lookup of the name drops what is below it: that of the next call, and that of a user who could guess it.
+        static SECRET: LazyLock<u64> = LazyLock::new(dunlin_sys::random);
+        let name = format!(".dunlin-{:x}-{number:x}", *SECRET);
+        let bind = || {
+            let scaffold = self.look_up(Path::new(&name))?;
+            bind_below(&scaffold, socket, Path::new(OsStr::from_bytes(address))).map(|()| scaffold)
+        };
+        in_own_thread(|| self.expecting(link, Expectation::Socket(number), bind)).map(drop)
     }
 
     /// Makes blank descriptions stand for these openings. Writes to each will have the given rights.

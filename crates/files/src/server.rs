@@ -15,6 +15,7 @@ mod movable;
 mod names;
 mod nodes;
 mod offsets;
+mod own_cache;
 mod permits;
 mod table;
 mod tracking;
@@ -161,6 +162,7 @@ impl Server {
                 return Ok(());
             }
             if request.number > last.0 {
+                let _visit = self.own_cache().map(own_cache::OwnCache::visit);
                 let errand = self.errand(&session, request.rights.as_ref());
                 let reply: FileReply = errand.answer(request.call, request.known).map_err(Errno::raw_os_error);
                 *last = (request.number, frame::encode(&reply)?);

@@ -10,27 +10,24 @@ mod volumes;
 
 use crate::barrier::Flag;
 use crate::client::View;
-use crate::control::{self, FileSet, Fulfilled, LOG_NAME, Order, SOCKET_NAME, ServiceIdentity, Traffic};
+use crate::control::{self, FileSet, Fulfilled, Order, SOCKET_NAME, ServiceIdentity, Traffic};
 use crate::daemon::Daemon;
 use crate::errno;
 use crate::server::Server;
 use crate::volumes::Volume;
-use crate::wire::{FileAnswer, FileCall, MAX_DATA, ROOT, VERSION};
+use crate::wire::{FileAnswer, FileCall, ROOT, VERSION};
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::leases;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::namespace::{Fork, fork};
 use dunlin_sys::sigwait::SignalFd;
-use dunlin_sys::{allocator, fdpass, leases, open_files};
 use dunlin_transport::{Endpoint, Identity};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, Result};
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
-use rustix::process::{Resource, Rlimit};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -71,6 +68,17 @@ impl Visit {
     }
 }
 
+/// Listens at a path to which only root can connect.
+pub fn listen_for_root(path: &Path, kind: SocketType) -> io::Result<OwnedFd> {
+    let socket = net::socket_with(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)?;
+    // The name gets the mode of the socket.
+    rustix::fs::fchmod(&socket, rustix::fs::Mode::from_raw_mode(0o600))?;
+    let _ = std::fs::remove_file(path);
+    net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+    net::listen(&socket, i32::MAX)?;
+    Ok(socket)
+}
+
 /// Starts the service of a nest. `root` is the nest's root directory, and `init` a pidfd of its PID 1.
 pub fn start(
     exe: &Path,
@@ -79,54 +87,15 @@ pub fn start(
     root: BorrowedFd<'_>,
     init: BorrowedFd<'_>,
 ) -> io::Result<()> {
-    let (path, kind) = (state_dir.join(SOCKET_NAME), SocketType::SEQPACKET);
-    let socket = net::socket_with(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)?;
-    // The name gets the mode of the socket.
-    rustix::fs::fchmod(&socket, rustix::fs::Mode::from_raw_mode(0o600))?;
-    let _ = std::fs::remove_file(&path);
-    net::bind(&socket, &SocketAddrUnix::new(&path)?)?;
-    net::listen(&socket, i32::MAX)?;
-    let (ours, theirs) = net::socketpair(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)?;
-    fdpass::send(&ours, &[], &[socket.as_fd(), root, init], None, true)?;
-    let log = std::fs::File::options()
-        .create(true)
-        .append(true)
-        .open(state_dir.join(LOG_NAME))?;
-    let mut command = Command::new(exe);
-    command.arg(ROLE).args(cgroup).current_dir("/");
-    command.stdin(theirs).stdout(Stdio::null()).stderr(log);
-    match dunlin_sys::spawn::with_stdio_alone(&mut command).status()?.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(format!(
-            "the file service has not started; see {LOG_NAME}"
-        ))),
-    }
+    let socket = listen_for_root(&state_dir.join(SOCKET_NAME), SocketType::SEQPACKET)?;
+    crate::process::start(exe, ROLE, state_dir, cgroup, &[socket.as_fd(), root, init])
 }
 
 /// The process that [`start`] has made. It returns at once, and leaves a child that serves until init has ended.
 pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
-    let fds = fdpass::receive(io::stdin(), true)?.fds;
-    let [socket, root, init] = <[OwnedFd; 3]>::try_from(fds).map_err(|_| io::ErrorKind::InvalidInput)?;
-    if let Some(cgroup) = cgroup {
-        std::fs::write(cgroup.join("cgroup.procs"), "0")?;
-    }
-    if fork()? != Fork::Child {
+    let Some([socket, root, init]) = crate::process::detach(c"dunlin-files", cgroup)? else {
         return Ok(());
-    }
-    rustix::process::setsid()?;
-    rustix::thread::set_name(c"dunlin-files")?;
-    // Both may be forbidden in a container.
-    let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
-    let _ = rustix::process::setrlimit(
-        Resource::Fsize,
-        Rlimit {
-            current: None,
-            maximum: None,
-        },
-    );
-    open_files::raise_limit();
-    allocator::limit_arenas(4);
-    allocator::reuse_blocks(4 * MAX_DATA as i32, 8 * MAX_DATA as i32);
+    };
     // No thread exists yet, so all will have the signal blocked.
     let breaks = SignalFd::new(&[leases::SIGNAL])?;
     // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).

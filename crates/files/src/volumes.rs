@@ -43,6 +43,8 @@ pub(crate) struct Volume {
     /// This node.
     pub own: Slot,
     disk: Disk,
+    /// Whether this service has made it of a plain directory.
+    was_plain: bool,
     daemon: Arc<Daemon>,
     /// The server of this node's file root.
     root: Arc<Server>,
@@ -124,6 +126,7 @@ impl Volume {
         Ok(Volume {
             own: setup.own,
             disk,
+            was_plain: setup.is_new,
             daemon,
             root,
             state: Mutex::new(State {
@@ -202,7 +205,7 @@ impl Volume {
         let mut state = self.unchanged(seen)?;
         let server = match &state.server {
             Some(server) => server.clone(),
-            None => self.root.for_volume(self.directory()?)?,
+            None => self.root.for_volume(self.directory()?, self.was_plain)?,
         };
         if seen.copy == CopyKind::Whole {
             self.disk.bring_up()?;
@@ -341,7 +344,7 @@ impl Volume {
         state.end_server();
         self.store(&mut state, CopyKind::Old, epoch)?;
         drop(state);
-        let server = self.root.for_volume(self.directory()?)?;
+        let server = self.root.for_volume(self.directory()?, false)?;
         let received = Receiver::new(&self.disk, &server).and_then(|it| it.receive(channel, epoch, taken));
         let mut state = lock(&self.state);
         state.server = Some(server);

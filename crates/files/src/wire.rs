@@ -22,6 +22,8 @@ pub const MAX_LANES: u32 = 64;
 pub const MAX_SURVEYED: u32 = 1000;
 /// The node of the root directory.
 pub const ROOT: u64 = 1;
+/// The numbers from this one on are no nodes. A client uses them for directories of its own.
+pub const FIRST_SCAFFOLD: u64 = u64::MAX << 32;
 /// In place of an offset: that of the description, which the call then advances.
 pub const OWN_OFFSET: u64 = u64::MAX;
 /// How long a client may trust its caches after a message that the server has answered.

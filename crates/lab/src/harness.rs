@@ -55,6 +55,14 @@ impl Options {
     pub fn with_shared_files() -> Options {
         Options::new(binary_under_test())
     }
+
+    /// A lab in which these nodes have no shm service.
+    pub fn with_native_shm(nodes: &[&str]) -> Options {
+        Options {
+            native_shm: nodes.iter().map(|node| node.to_string()).collect(),
+            ..Options::default()
+        }
+    }
 }
 
 /// The `dunlin` binary to test: `DUNLIN_BIN`, or `dunlin` in the target directory of the running test.
@@ -92,6 +100,7 @@ impl Lab {
         let modulus = options.modulus.to_string();
         let mut arguments = vec!["lab", "up", "--nodes", &nodes, "--modulus", &modulus];
         arguments.extend(["--gateway", &options.gateway]);
+        arguments.extend(options.native_shm.iter().flat_map(|node| ["--native-shm", node]));
         if options.single_device {
             arguments.push("--single-device");
         }

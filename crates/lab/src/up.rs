@@ -33,6 +33,8 @@ pub struct Options {
     /// Whether each node has one network device, on a link that the outside host shares. The network is then that of
     /// `dunlin cluster init`: programs also use the addresses of the nodes.
     pub single_device: bool,
+    /// The nodes without the shm service.
+    pub native_shm: Vec<String>,
     /// Whether programs see the files that programs on other nodes write.
     pub files: Files,
     /// The CPU time that the programs of each node may use together, in percent of one CPU.
@@ -65,6 +67,7 @@ impl Options {
             pid_limit: None,
             gateway: node_name(1),
             single_device: false,
+            native_shm: Vec::new(),
             files: Files::Shared,
             cpu_percent: None,
             memory_bytes: None,
@@ -88,6 +91,12 @@ impl Options {
             )));
         }
         let is_node = |name: &str| (1..=self.nodes).any(|slot| node_name(slot) == name);
+        if let Some(name) = self.native_shm.iter().find(|name| !is_node(name)) {
+            return Err(LabError::Options(format!(
+                "--native-shm {name} is no node of this lab\nhint: its nodes are n1 to n{}",
+                self.nodes
+            )));
+        }
         let needs_none = self.single_device && self.gateway.is_empty();
         if !needs_none && !self.gateway.split(',').all(is_node) {
             return Err(LabError::Options(format!(
@@ -248,6 +257,9 @@ pub fn config(layout: &Layout, options: &Options, node: &NodeRecord) -> String {
         // Each node has clocks of its own, like machines that were started at different times.
         i64::from(node.slot - 1) * 1000 + i64::from(node.slot / 3) * 500,
     );
+    if options.native_shm.contains(&node.name) {
+        text.push_str("native_shm = true\n");
+    }
     if let Some(limit) = options.pid_limit {
         writeln!(text, "pid_limit = {limit}").expect("strings grow");
     }

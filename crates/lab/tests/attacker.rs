@@ -61,10 +61,10 @@ fn files_planted_on_another_node_gain_a_user_nothing() {
         &std::fs::read_to_string(crate::support::program("planted.py")).unwrap(),
     );
     let secrets = secrets(&workshop);
-    let lab = Lab::up("attacker", &Options::default());
+    let lab = Lab::up("attacker", &Options::with_native_shm(&["n1", "n2"]));
     let mut broken = Vec::new();
     for (thing, promise) in PROMISES {
-        // A directory in /dev/shm belongs to one node.
+        // A directory in a native /dev/shm belongs to one node.
         let place = ["/dev/shm/attacker", &secrets];
         let planted = as_user(&lab, "n2", &program, &["plant", thing, place[0], place[1]]).wait();
         assert_eq!(planted.status, ExitStatus::Code(0), "{planted:?}");

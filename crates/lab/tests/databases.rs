@@ -1,11 +1,11 @@
 //! Databases, as Debian installs them, go round three nodes while clients outside use them.
 
 use crate::file_root::{Apart, OWN};
-use crate::support::commands::must;
+use crate::support::commands::{must, start};
 use crate::support::disks::{DISK, Disks};
 use crate::support::outside::{Outside, PYTHON, addresses, nothing_was_broken};
 use crate::support::postgres::{self, SUMS};
-use crate::support::{LEAST_MOVES, Workshop, program};
+use crate::support::{LEAST_MOVES, Workshop, program, until};
 use dunlin_lab::harness::{request, spec};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, RunSpec, WaitFor};
@@ -188,6 +188,34 @@ fn postgresql_serves_while_each_node_is_drained_and_switched_off() {
         ""
     );
     nothing_was_broken(&lab);
+}
+
+#[test]
+fn postgresql_is_drained_with_a_busy_client_on_loopback() {
+    let lab = Lab::up("local-client", &Options::default());
+    let _disks = Disks::new(&lab, [512; 3]);
+    start_postgres(&lab, &format!("{DISK}/data"), "16MB");
+    postgres_client(&lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
+    let script = "exec pgbench -h 127.0.0.1 -U postgres -n -c 2 -R 100 -P 1 -T 600 postgres";
+    let client = start(&lab, "n1", &["--cwd", "/"], script).to_string();
+    let advances = || {
+        let log = || must(&lab, &["--node", "n2", "logs", &client]);
+        let seen = log().len();
+        until("it commits", || {
+            log()[seen..]
+                .lines()
+                .skip(1)
+                .any(|it| it.contains(" tps") && !it.contains(" 0.0 tps"))
+        });
+        assert!(!log().contains("error"), "{}", log());
+    };
+    advances();
+    must(&lab, &["drain", "n1"]);
+    must(&lab, &["lab", "off", "n1"]);
+    until("n1 is dead", || {
+        must(&lab, &["--node", "n2", "events"]).contains("n1 is dead")
+    });
+    advances();
 }
 
 #[test]

@@ -210,10 +210,10 @@ fn objects_that_no_program_uses_leave_or_are_named() {
     on("n2", "echo other >/dev/shm/other");
     on(
         "n1",
-        "ipcmk -S 1 -Q; cd /dev/shm; seq 500000 >own; chown 7:8 own; mkdir tree",
+        "ipcmk -S 1 -Q; cd /dev/shm; seq 500000 >own; chown 7:8 own; mkdir -p tree/a tree/b; : >tree/a/empty; ln -s a tree/link; ln own tree/same; mkfifo tree/pipe",
     );
     until("n1 shows the file of n2", || on("n1", "ls /dev/shm").contains("other"));
-    let state = "ipcs; cd /dev/shm; stat -c '%u %g %a %s' own; cksum own";
+    let state = "ipcs; cd /dev/shm; stat -c '%u %g %a %s' own; cksum own tree/same; find tree ! -type p -printf '%p %y %m %l\\n' | sort";
     let before = on("n1", state);
 
     let drained = lab.dunlin(&["drain", "n1"]);
@@ -223,7 +223,7 @@ fn objects_that_no_program_uses_leave_or_are_named() {
         (Some(4), 1),
         "{said}"
     );
-    assert!(said.contains("ipc /dev/shm/tree"), "{said}");
+    assert!(said.contains("ipc /dev/shm/tree/pipe"), "{said}");
     must(&lab, &["lab", "off", "n1"]);
     until("n1 is dead", || {
         must(&lab, &["--node", "n3", "events"]).contains("n1 is dead")
@@ -242,8 +242,8 @@ fn memory_that_two_other_nodes_share_gets_another_manager() {
     );
     let mut parent = Agent::start_detached(&lab, &workshop, "parent");
     parent.ask("import mmap; memory = mmap.mmap(-1, 4096); memory[0] = 7");
-    // The directory spares the first drain the wait for the segment's end.
-    parent.ask("os.mkdir('/dev/shm/stays')");
+    // The pipe spares the first drain the wait for the segment's end.
+    parent.ask("os.mkfifo('/dev/shm/stays')");
     let mut child = parent.fork("child");
     lab.move_process(child.pid, "n3");
     lab.move_process(parent.pid, "n2");
@@ -251,7 +251,7 @@ fn memory_that_two_other_nodes_share_gets_another_manager() {
     let named = format!("process {}: memory the shared memory of n1", child.pid);
     assert!(String::from_utf8_lossy(&drained.stderr).contains(&named), "{drained:?}");
     must(&lab, &["drain", "n1", "--undo"]);
-    must(&lab, &["--node", "n1", "run", "rmdir", "/dev/shm/stays"]);
+    must(&lab, &["--node", "n1", "run", "rm", "/dev/shm/stays"]);
     must(&lab, &["drain", "n1"]);
     assert_eq!(
         [parent.pid, child.pid].map(|pid| lab.process(pid).unwrap().node),

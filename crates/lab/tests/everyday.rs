@@ -10,16 +10,23 @@ use dunlin_lab::{Lab, Options};
 fn goes_round(name: &str, script: &str, (client, port): (&str, &str), flags: &[&str]) {
     let lab = Lab::up(name, &Options::default());
     let pid = start(&lab, "n1", &["--cwd", "/"], script).to_string();
-    let ([address, _], clients) = (addresses(&lab), program("clients.py"));
+    under_use(&lab, (client, port), |node| {
+        drop(must(&lab, &[&["move", &pid, node, "--tree"], flags].concat()))
+    });
+}
+
+#[track_caller]
+fn under_use(lab: &Lab, (client, port): (&str, &str), move_to: impl Fn(&str)) {
+    let ([address, _], clients) = (addresses(lab), program("clients.py"));
     let argv = [PYTHON, clients.to_str().unwrap(), client, &address, port, "2"];
     until("it serves", || {
-        let mut first = Outside::start(&lab, &argv);
+        let mut first = Outside::start(lab, &argv);
         first.say("more");
         first.line().starts_with("heard") && first.last_words().contains(" rounds right")
     });
-    let mut at_work = Outside::start(&lab, &argv);
+    let mut at_work = Outside::start(lab, &argv);
     for node in ["n2", "n3", "n1", "n3", "n2"] {
-        must(&lab, &[&["move", &pid, node, "--tree"], flags].concat());
+        move_to(node);
         hears_more(&mut at_work);
     }
     let said = at_work.last_words();
@@ -47,4 +54,100 @@ fn haproxy_moves_in_its_root_directory() {
     let script = "printf 'frontend f\\n bind :8080\\n http-request return status 403 content-type text/plain lf-string %%[url]\\n' \
                   >/var/tmp/f.cfg; mkdir -p /run/haproxy; exec haproxy -W -db -f /etc/haproxy/haproxy.cfg -f /var/tmp/f.cfg";
     goes_round("haproxy", script, ("stranger", "8080"), &[]);
+}
+
+/// Each request is a new connection to the unix socket of PHP-FPM. The package of nginx configures no PHP.
+const NGINX: &str = "echo '<?php echo hash(\"sha256\", file_get_contents(\"php://input\"));' >/var/tmp/digest.php; \
+                     echo 'server { listen 8080; location / { include fastcgi_params; fastcgi_param SCRIPT_FILENAME /var/tmp/digest.php;' \
+                     \"fastcgi_pass unix:/run/php/php$(ls /etc/php)-fpm.sock; } }\" >/etc/nginx/conf.d/php.conf; \
+                     exec nginx -g 'daemon off;'";
+const PHP: &str = "mkdir -p /run/php; exec php-fpm$(ls /etc/php) --nodaemonize";
+
+#[test]
+fn nginx_and_php_move_together() {
+    goes_round(
+        "php-together",
+        &format!("({PHP}) & ({NGINX}) & wait"),
+        ("post", "8080"),
+        &[],
+    );
+}
+
+#[test]
+fn nginx_and_php_move_apart() {
+    let lab = Lab::up("php-apart", &Options::default());
+    let pids = [PHP, NGINX].map(|script| start(&lab, "n1", &["--cwd", "/"], script).to_string());
+    under_use(&lab, ("post", "8080"), |node| {
+        for pid in &pids {
+            must(&lab, &["move", pid, node, "--tree"]);
+        }
+    });
+}
+
+#[test]
+fn mariadb_moves_away_from_clients_on_its_unix_socket() {
+    let lab = Lab::up("mariadb-socket", &Options::default());
+    let pid = start(
+        &lab,
+        "n1",
+        &["--cwd", "/"],
+        "install -d -o mysql /run/mysqld; exec mariadbd --user=mysql",
+    )
+    .to_string();
+    // The server knows root by SO_PEERCRED.
+    let ask = |query: &str| lab.node("n1").run(&["mariadb", "-Ne", query]).wait().stdout;
+    until("it serves", || {
+        ask("create database d; create table d.t (node text); select 1") == "1\n"
+    });
+    let mut session = lab
+        .node("n1")
+        .run(&["mariadb", "-N", "--unbuffered", "--skip-reconnect", "d"]);
+    for (turn, node) in (1..).zip(["n2", "n3", "n1", "n3", "n2"]) {
+        session.type_in(&format!(
+            "begin; insert into t values ('{node}'); select 'begun {turn}';\n"
+        ));
+        session.until_says(&format!("begun {turn}"));
+        must(&lab, &["move", &pid, node]);
+        session.type_in(&format!("commit; select 'done {turn}';\n"));
+        session.until_says(&format!("done {turn}"));
+        assert_eq!(
+            ask("select count(*), current_user() from d.t"),
+            format!("{turn}\troot@localhost\n")
+        );
+    }
+}
+
+/// The programs that take long to start.
+mod soak {
+    use super::*;
+
+    /// Its helper epmd is a daemon, to which it stays connected over 127.0.0.1.
+    #[test]
+    fn rabbitmq_moves_with_its_daemon() {
+        let lab = Lab::up("rabbitmq", &Options::default());
+        let script = "HOME=/var/lib/rabbitmq exec setpriv --reuid rabbitmq --regid rabbitmq --init-groups /usr/lib/rabbitmq/bin/rabbitmq-server";
+        let pid = start(&lab, "n1", &["--cwd", "/var/lib/rabbitmq"], script).to_string();
+        // The default user may come only from the server's own loopback device.
+        let on = |node, script: &str| lab.node(node).run(&["sh", "-c", script]).wait().stdout;
+        until("it serves", || on("n1", "amqp-declare-queue -d -q jobs") == "jobs\n");
+        assert!(
+            on(
+                "n1",
+                "rabbitmqctl add_user u p && rabbitmqctl set_permissions u '.*' '.*' '.*'"
+            )
+            .contains("Setting")
+        );
+        let url = format!("amqp://u:p@{}", addresses(&lab)[0]);
+        let mut producer = Outside::start(&lab, &["amqp-publish", "-u", &url, "-lpr", "jobs"]);
+        let mut consumer = Outside::start(&lab, &["amqp-consume", "-u", &url, "-q", "jobs", "cat"]);
+        for node in ["n2", "n3", "n1", "n3", "n2"] {
+            let jobs = || (0..200).map(|number| format!("{node} {number}"));
+            jobs().for_each(|job| producer.say(&job));
+            must(&lab, &["move", &pid, node, "--tree"]);
+            jobs().for_each(|job| assert_eq!(consumer.line(), job));
+            producer.say("arrived");
+            assert_eq!(consumer.line(), "arrived");
+            assert!(on(node, "epmd -names").contains("name rabbit"));
+        }
+    }
 }

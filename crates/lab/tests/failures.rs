@@ -68,9 +68,11 @@ fn memory_that_a_staying_process_shares_is_refused_by_its_name() {
 
 #[test]
 fn a_file_that_is_there_already_is_refused_by_its_name() {
-    let (lab, workshop, mut program) = one("taken");
+    let lab = Lab::up("taken", &Options::with_native_shm(&["n1", "n2"]));
+    let workshop = Workshop::new("taken");
+    let mut program = Agent::start_detached(&lab, &workshop, "one");
     program.ask("f = open('/dev/shm/taken', 'w+')");
-    // Other nodes do not see an empty file.
+    // A native nest does not see another's empty file.
     let other = spec_in(&workshop.subdir("other"), &["sh", "-c", "echo other > /dev/shm/taken"]);
     assert_eq!(lab.node("n2").run_as(other).wait().status, ExitStatus::Code(0));
     let Err(NotMoved::Refused(obstacles)) = lab.move_as(request(program.pid, "n2")) else {

@@ -204,3 +204,27 @@ fn memory_that_a_fork_wipes_is_empty_in_a_child_while_pages_are_elsewhere() {
     assert_eq!(child.ask("memory[middle - 1:middle + 1]"), r"b'x\x00'");
     assert_eq!(parent.ask("memory[middle - 1:middle + 1]"), "b'xx'");
 }
+
+/// The surrogate of the job keeps the PID of its session in use, so the leader could not come back.
+#[test]
+fn a_surrogate_that_cannot_end_yet_keeps_its_leader() {
+    let it = crate::file_root::Apart::new("busy-relative");
+    let mut leader = it.agent("leader");
+    let mut job = leader.fork("job");
+    assert_eq!(job.ask("os.setpgid(0, 0)"), "None");
+    // The job cannot reap its own child while it is held.
+    let mut parent = job.fork("between").fork("parent");
+    let child = parent.fork("child");
+    it.lab.move_process(child.pid, "n3");
+    let namespace = std::fs::File::open(format!("/proc/{}/ns/pid", it.init("n3"))).unwrap();
+    let surrogate = |pid: i32| dunlin_sys::namespace::outer_pid(std::os::fd::AsFd::as_fd(&namespace), pid).ok();
+    let traced = dunlin_sys::ptrace::Running::seize(surrogate(job.pid.0).unwrap(), Default::default()).unwrap();
+    let (held, _) = traced
+        .stop(std::time::Instant::now() + std::time::Duration::from_secs(10))
+        .unwrap();
+    it.lab.move_process(child.pid, "n1");
+    it.lab.until("a sweep", |_| surrogate(parent.pid.0).is_none());
+    assert!(surrogate(leader.pid.0).is_some());
+    held.detach(0).unwrap();
+    it.lab.until("the next sweep", |_| surrogate(leader.pid.0).is_none());
+}

@@ -1,6 +1,7 @@
 //! Tests on whole clusters in network namespaces, as root.
 
 mod ahead;
+mod attaching;
 mod attacker;
 mod auto_mode;
 mod balancing;
@@ -35,11 +36,14 @@ mod locks;
 mod logs;
 mod machine;
 mod membership;
+mod named_pipes;
 mod neighbours;
 mod network;
 mod one_device;
 mod operators;
 mod outcomes;
+mod own_terminals;
+mod partners;
 mod ports;
 mod real_programs;
 mod recipes;

@@ -2,7 +2,7 @@
 
 use crate::support::Workshop;
 use crate::support::agent::{Agent, STICK};
-use crate::support::commands::must;
+use crate::support::commands::{must, rows, shut_down};
 use crate::upgrade::other_build;
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
@@ -257,8 +257,12 @@ fn a_drain_keeps_a_pipe_on_one_node() {
 }
 
 #[test]
-fn a_drain_gives_relays_another_origin() {
-    for (name, parent_leaves) in [("relay-one-left", false), ("relay-all-left", true)] {
+fn a_drain_or_a_shutdown_gives_relays_another_origin() {
+    for (name, parent_leaves, is_shutdown) in [
+        ("relay-one-left", false, false),
+        ("relay-all-left", true, false),
+        ("relay-shutdown", true, true),
+    ] {
         let setup = "a, b = socket.socketpair(); r, w = os.pipe()";
         let (lab, _workshop, mut parent, mut child) = pair(name, setup);
         converse(&mut parent, "a", "b");
@@ -270,11 +274,19 @@ fn a_drain_gives_relays_another_origin() {
         for (pid, node) in &placed {
             lab.move_process(*pid, node);
         }
-        must(&lab, &["drain", "n1"]);
-        for (pid, node) in placed {
-            assert_eq!(lab.process(pid).unwrap().node, node);
+        if is_shutdown {
+            shut_down(&lab, "n1");
+        } else {
+            must(&lab, &["drain", "n1"]);
+            must(&lab, &["lab", "off", "n1"]);
         }
-        must(&lab, &["lab", "off", "n1"]);
+        let listed = rows(&lab, &["--node", "n2", "ps"]);
+        for (pid, node) in placed {
+            assert!(
+                listed.iter().any(|row| row["pid"] == pid.0 && row["node"] == node),
+                "{listed:?}"
+            );
+        }
         advances(&mut parent);
         advances(&mut child);
         agree(&mut parent, &mut child, 3);

@@ -6,6 +6,7 @@ mod posix_queues;
 
 use crate::support::Workshop;
 use crate::support::agent::{Agent, agent_spec};
+use crate::support::fuse::kill_in_moves;
 use dunlin_lab::{Lab, Options};
 
 const SIGKILL: i32 = 9;
@@ -173,20 +174,19 @@ fn a_process_moves_while_it_waits() {
 #[test]
 fn an_adjustment_is_applied_when_its_process_ends_and_not_when_it_moves() {
     let (lab, _workshop, [mut holder, mut other, _]) = cluster("sysv-undo");
-    let (pid, set) = (holder.pid, format!("semaphore set {}", holder.ask("s")));
-    let is_kept_from = |node| {
-        lab.can_move(pid, Some(node))
-            .iter()
-            .any(|obstacle| obstacle.object == set)
-    };
+    let pid = holder.pid;
     is(&mut holder, "semop(s, 1), semop(s, -1, UNDO)", "(0, 0)");
-    assert!(is_kept_from("n2"));
-    is(&mut holder, "semop(s, 1, UNDO)", "0");
-    lab.move_process(pid, "n2");
-    is(&mut holder, "semop(s, -1, UNDO)", "0");
-    lab.move_process(pid, "n3");
-    assert!(is_kept_from("n1"));
-    is(&mut other, "semctl(s, 0, GETVAL)", "0");
+    for node in ["n2", "n3", "n1", "n3"] {
+        lab.move_process(pid, node);
+        is(&mut other, "semctl(s, 0, GETVAL)", "0");
+        is(&mut holder, "semop(s, 1, UNDO), semop(s, -1, UNDO)", "(0, 0)");
+    }
+    holder.ask("os.chmod('n1.answers', 0o666); os.setegid(7); os.seteuid(7)");
+    let refused = lab.dunlin(&["move", &pid.to_string(), "n1"]);
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("lost the permission"),
+        "{refused:?}"
+    );
     lab.kill(pid, SIGKILL);
     // This child stays a zombie.
     let mut child = other.fork("child");
@@ -196,7 +196,27 @@ fn an_adjustment_is_applied_when_its_process_ends_and_not_when_it_moves() {
 }
 
 #[test]
-fn a_process_that_locks_all_the_time_moves_between_two_locks() {
+fn adjustments_are_neither_lost_nor_doubled_by_daemons_that_die_in_moves() {
+    // The old copy of this holder ends on the node of the set, because its home is another one.
+    let (lab, _workshop, [_, mut holder, mut other]) = cluster("sysv-undo-kill");
+    is(
+        &mut holder,
+        "[semop(s, 100, 0, n) or semop(s, by, UNDO, n) for n, by in enumerate([-3, 5, -1])]",
+        "[0, 0, 0]",
+    );
+    let values = "fetch('3H', semctl, s, 0, GETALL)";
+    for of_source in [true, false] {
+        kill_in_moves(&lab, holder.pid, of_source, 61, |when, make_move| {
+            make_move();
+            assert_eq!(holder.ask(values), "(97, 105, 99)", "{when}");
+        });
+    }
+    lab.kill(holder.pid, SIGKILL);
+    becomes(&lab, &mut other, values, "(100, 100, 100)");
+}
+
+#[test]
+fn a_process_that_locks_all_the_time_moves() {
     let (lab, workshop, [mut locker, mut other, _]) = cluster("sysv-locker");
     is(&mut locker, "semop(s, 1)", "0");
     locker.send("lock_often(s)");

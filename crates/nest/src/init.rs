@@ -233,6 +233,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         modulus: u32::from(modulus.0),
         residue: u32::from(slot.0),
         ports: blueprint.network,
+        shm_names: !blueprint.has_shm_service,
     };
     let listener = step("installing the seccomp filter", filter.install())?;
     let copy = step("copying the listener", listener.as_fd().try_clone_to_owned())?;

@@ -5,6 +5,9 @@ pub const DIRECTORY: &str = "/dev/shm/";
 /// The longest path of a file there, with its NUL.
 pub const MAX_PATH_BYTES: usize = DIRECTORY.len() + 256;
 
+/// The extended attribute of that directory in a nest that is made for the shm service.
+pub const IS_STORE: &str = "trusted.dunlin.store";
+
 /// While init keeps a record of this kind, it passes all these calls to the daemon. Otherwise it passes only those for
 /// memory that this node does not have.
 pub const FORWARDING: &str = "shm-forwarding";

@@ -33,13 +33,27 @@ pub fn task(host: i32) -> Option<Task> {
 
 /// The children of a process, each by its PID in the nest and on this machine.
 pub fn children_of(host: i32) -> Vec<(Pid, i32)> {
+    children_that(host, |_| true)
+}
+
+/// The members of the session that a process leads whose parents have ended. All PIDs are as in [`children_of`].
+pub fn orphans_of(leader: i32, init: i32) -> Vec<(Pid, i32)> {
+    let is_member = |host| dunlin_sys::inspect::session(host).is_ok_and(|session| session == leader);
+    match is_member(leader) {
+        true => children_that(init, |child| child != leader && is_member(child)),
+        false => Vec::new(),
+    }
+}
+
+fn children_that(host: i32, is_wanted: impl Fn(i32) -> bool) -> Vec<(Pid, i32)> {
     let dir = ProcDir::process(host);
     let mut children = Vec::new();
     for tid in dir.threads().unwrap_or_default() {
         let text = dir.text(&format!("task/{tid}/children")).unwrap_or_default();
         for child in text.split_ascii_whitespace().filter_map(|n| n.parse::<i32>().ok()) {
             // `ns_pids` has the PID on this machine, then the one in the nest, then those in any inner namespaces.
-            if let Ok(status) = ProcDir::process(child).status()
+            if is_wanted(child)
+                && let Ok(status) = ProcDir::process(child).status()
                 && let Some(pid) = status.ns_pids.get(1)
             {
                 children.push((Pid(*pid), child));

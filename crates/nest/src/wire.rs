@@ -62,6 +62,9 @@ pub struct Blueprint {
     /// The file that says from which PID on the next nest of this node may go on. It must survive a reboot.
     #[serde(default)]
     pub pid_file: Option<Vec<u8>>,
+    /// Whether the daemon mounts the shm service over /dev/shm.
+    #[serde(default)]
+    pub has_shm_service: bool,
 }
 
 /// The result of building a nest.

@@ -20,6 +20,7 @@ use dunlin_nest::Nest;
 use dunlin_pager::server::ImageStore;
 use dunlin_pager::spaces::Pager;
 use dunlin_process::tracee::install::Installer;
+use dunlin_proto::ids::Pid;
 use dunlin_proto::ids::{Modulus, Slot};
 use std::io;
 use std::sync::Arc;
@@ -93,6 +94,15 @@ impl Basics {
             pager: Pager::new(),
             event_queues: Arc::default(),
             images: ImageStore::new(),
+        })
+    }
+
+    /// Tells whether a task of the nest is being moved, or runs no program.
+    pub(crate) fn unsettled(&self) -> Box<dyn Fn(Pid) -> bool + Send + Sync> {
+        let (hidden, busy) = (self.hidden.clone(), self.busy.clone());
+        Box::new(move |pid| {
+            let is_moving = dunlin_sys::mutex::lock(&busy).contains_key(&pid);
+            is_moving || hidden.kind(pid).is_some()
         })
     }
 }

@@ -54,6 +54,9 @@ pub struct NodeConfig {
     /// and is lost with the nest. Directories in `shared` are excepted.
     #[serde(default)]
     pub own_files: bool,
+    /// Whether /dev/shm is a plain tmpfs, without the shm service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub native_shm: bool,
     /// PIDs in the nest stay below this number. Without it, the kernel's `pid_max` applies. Small values are for tests.
     #[serde(default)]
     pub pid_limit: Option<i32>,
@@ -144,6 +147,7 @@ impl NodeConfig {
                 .then(|| self.shared.iter().map(|path| bytes(path)).collect()),
             state_dir: bytes(state_dir.as_ref().unwrap_or(&self.state_dir)),
             limits: self.limits,
+            has_shm_service: !self.native_shm,
             pid_file: Some(bytes(&self.disk_dir.join("last-pid"))),
         }
     }
@@ -165,6 +169,7 @@ impl NodeConfig {
             clock_offset_seconds: 0,
             limits: Limits::default(),
             drain_seconds: None,
+            native_shm: false,
             cpu: CpuConfig::default(),
             network: None,
         }

@@ -18,6 +18,7 @@ pub(crate) mod moving;
 mod recall;
 pub(crate) mod remote_run;
 mod run;
+mod typing;
 mod visitors;
 mod volumes;
 

@@ -169,7 +169,14 @@ impl Daemon {
         make_private("disk_dir", &config.disk_dir).map_err(io_error("the node's disk"))?;
         let (members, identity) = Membership::load(&config)?;
         let members = Arc::new(members);
-        let (nest, nest_events) = Nest::open(&config.blueprint(), exe)?;
+        let mut blueprint = config.blueprint();
+        if blueprint.has_shm_service
+            && let Err(error) = dunlin_files::shm::service::probe()
+        {
+            tracing::warn!(%error, "/dev/shm has no shm service");
+            blueprint.has_shm_service = false;
+        }
+        let (nest, nest_events) = Nest::open(&blueprint, exe)?;
         if let Err(error) = applied::note(&config, nest.init_pid()) {
             tracing::warn!(%error, "`dunlin doctor` will not know which settings are in effect");
         }
@@ -256,8 +263,9 @@ fn assemble(
     let basics = Basics::new(config.clone(), nest.clone(), peers.clone(), events.clone(), exits)?;
     let exports = Exports::new(nest.clone(), peers.clone());
     let queues = Queues::start(&basics, exports.clone())?;
-    let relays = Relays::restore(&basics, exports.clone(), queues.clone())?;
-    let segments = Sharing::start(&basics, relays.clone())?;
+    let roots = FileRoots::restore(&basics, exe)?;
+    let relays = Relays::restore(&basics, exports.clone(), queues.clone(), roots.clone())?;
+    let segments = Sharing::start(&basics, exe, relays.clone())?;
     let arrivals = Arrivals::new(&basics);
     let relatives = Relatives::new(&basics, arrivals.clone());
     let catalog = Catalog::open(&basics)?;
@@ -265,7 +273,6 @@ fn assemble(
     let mut services = Services::default();
     catalog.serve_peers(&mut services);
     basics.quotas.serve_peers(&mut services);
-    let roots = FileRoots::restore(&basics, exe)?;
     roots.serve_peers(&mut services);
     let streams::Built {
         logs,
@@ -286,7 +293,20 @@ fn assemble(
         (catalog.clone(), roots.clone()),
         &mut services,
     );
+    let lost_ports = Arc::<LostPorts>::default();
+    let directory = Directory::new(&basics, runs.clone(), catalog.clone(), lost_ports.clone());
+    let counted = segments.clone();
+    let ipc = Ipc::new(
+        &basics,
+        &directory,
+        exports,
+        &queues,
+        admission.clone(),
+        Box::new(move |ids| counted.attachments(ids)),
+    );
+    let clients = ipc.clients.clone();
     let needs = Needs {
+        watch_deputy: Arc::new(move || clients.export()),
         volumes: volumes.clone(),
         roots: roots.clone(),
         catalog: catalog.clone(),
@@ -316,7 +336,6 @@ fn assemble(
         router.clone(),
         commits.clone(),
     );
-    let lost_ports = Arc::<LostPorts>::default();
     let gateways = config.network.as_ref().map(|network| network.gateway.clone());
     let ports = Ports::start(
         peers.clone(),
@@ -324,9 +343,8 @@ fn assemble(
         gateways.unwrap_or_default(),
         events.clone(),
         proc()?,
-        lost_ports.clone(),
+        lost_ports,
     )?;
-    let directory = Directory::new(&basics, runs.clone(), catalog.clone(), lost_ports);
     let signals = Signals::new(&basics, directory.clone(), runs.clone());
     let handlers = [
         Some(signals::notified::handler(signals.clone())),
@@ -335,15 +353,6 @@ fn assemble(
         Some(crate::segments::notified::handler(segments.clone())),
         ports.clone().map(ports::notified::handler),
     ];
-    let counted = segments.clone();
-    let ipc = Ipc::new(
-        &basics,
-        &directory,
-        exports,
-        &queues,
-        admission.clone(),
-        Box::new(move |ids| counted.attachments(ids)),
-    );
     let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();
     let balance = Balance::new(
         &basics,
@@ -458,7 +467,7 @@ fn assemble(
 /// Has the parts restore their records. Only then do their threads start and the home's messages go out, so that
 /// answers find their moves.
 fn recover(node: &Node, home: &Home, moves: &Recovery) -> io::Result<()> {
-    node.segments.restore()?;
+    node.segments.restore(&node.config.state_dir)?;
     moves.recover()?;
     node.segments.follow()?;
     node.relays.resume()?;

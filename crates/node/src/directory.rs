@@ -197,6 +197,14 @@ impl Directory {
         }
     }
 
+    /// Like [`Directory::locate`], for a command that lasts. A home may be off for seconds before it is called dead.
+    pub fn locate_despite_home(&self, pid: Pid) -> Result<Place, Failure> {
+        self.locate(pid).or_else(|why| match self.search(pid) {
+            Place::Nowhere => Err(why),
+            place => Ok(place),
+        })
+    }
+
     /// Like [`Directory::locate`], but the processes of a dead node are nowhere.
     pub fn find(&self, pid: Pid) -> Result<Place, Failure> {
         if let Some(pidfd) = self.here(pid).map_err(nest_failure)? {

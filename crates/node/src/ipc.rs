@@ -50,7 +50,7 @@ pub(crate) struct Ipc {
     listing: Arc<Listing>,
     queue_names: Arc<QueueNames>,
     forwarder: Arc<Forwarder>,
-    clients: Arc<Clients>,
+    pub clients: Arc<Clients>,
     pub handover: Arc<Handover>,
 }
 

@@ -110,7 +110,7 @@ impl Launcher {
             .volumes
             .for_start(&spec.volumes, uid, setting.mounts.as_ref().map(AsFd::as_fd))?;
         let wiring = match (spec.detach, spec.tty) {
-            (true, _) => Wiring::Detached,
+            (true, size) => Wiring::Detached(size),
             (false, Some(size)) => Wiring::Terminal(size),
             (false, None) => Wiring::Pipes,
         };
@@ -136,7 +136,7 @@ impl Launcher {
                 gid,
                 groups,
                 stdio,
-                controlling_tty: matches!(wiring, Wiring::Terminal(_)),
+                controlling_tty: spec.tty.is_some(),
                 bounds: Some(bounds),
                 mounts: setting.mounts,
                 control_groups,

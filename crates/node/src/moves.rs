@@ -96,6 +96,8 @@ pub struct Needs {
     pub relatives: Arc<Relatives>,
     /// Passes on the ends of processes that have moved.
     pub ends: Arc<Ends>,
+    /// Has the deputy's adjustments applied when their processes end.
+    pub watch_deputy: Arc<dyn Fn() -> io::Result<()> + Send + Sync>,
 }
 
 /// What this module adds to a daemon. Each user takes what it needs, and none keeps this struct.
@@ -124,7 +126,7 @@ pub fn build(basics: &Basics, needs: &Needs, services: &mut Services) -> Built {
     let parts = Arc::new(parts::Parts::new(basics, needs, &router));
     let examiner = Examiner::new(basics, needs, files.clone());
     let leftovers = leftovers::Leftovers::new(basics, needs);
-    let upkeep = upkeep::Upkeep::new(basics, needs, router.clone(), commits.clone());
+    let upkeep = upkeep::Upkeep::new(basics, needs, router.clone(), commits.clone(), parts.clone());
     let destination = Destination::new(
         basics,
         needs,

@@ -5,6 +5,7 @@
 //! - A process that came by a move also needs the children that it left behind, so that it can wait for them.
 //! - A process that has ended needs its parent, which waits for it.
 //! - A keeper needs the leaders of its group and session.
+//! - A surrogate that stays needs its ancestors and leaders. It keeps the leaders' PIDs in use, so they could not be made again.
 //!
 //! Nothing is ended while a process arrives, because it is not yet recorded what that process needs.
 
@@ -130,17 +131,20 @@ impl Relatives {
             return;
         }
         let asked = BTreeSet::from_iter(relatives.iter().copied());
-        let needed = self.needed_among(|_, pid| asked.contains(&pid), &BTreeSet::new());
-        for relative in relatives {
-            // A surrogate first has to report the signals that it was sent. It is checked again in the next round.
-            if needed.contains(&relative) || self.arrivals.needs(relative) {
-                continue;
-            }
-            match self.is_quiet(relative) {
-                true => self.surrogates.discard(relative),
-                false => self.sweep_soon(),
-            }
+        let needed_with = |staying| self.needed_among(|_, pid| asked.contains(&pid), &BTreeSet::new(), staying);
+        let unused = Vec::from_iter(asked.difference(&needed_with(Vec::new())).copied());
+        // A surrogate first has to report the signals that it was sent. It is checked again in the next round.
+        let (mut quiet, staying): (Vec<_>, Vec<_>) = unused
+            .iter()
+            .partition(|pid| !self.arrivals.needs(**pid) && self.is_quiet(**pid));
+        if staying.iter().any(|pid| !self.arrivals.needs(*pid)) {
+            self.sweep_soon();
         }
+        if !staying.is_empty() && !quiet.is_empty() {
+            let needed = needed_with(staying);
+            quiet.retain(|pid| !needed.contains(pid));
+        }
+        self.surrogates.discard_all(&quiet);
     }
 
     /// Ends the surrogates of relatives that have ended on their nodes. The kernel then gives their children here to
@@ -271,15 +275,19 @@ impl Relatives {
             return BTreeSet::new();
         }
         let hosts = BTreeSet::from_iter(leaving.iter().map(|(_, host)| *host));
-        self.needed_among(|host, _| hosts.contains(&host), &hosts)
+        self.needed_among(|host, _| hosts.contains(&host), &hosts, Vec::new())
     }
 
     /// The relatives that are needed here: ancestors and leaders of all processes that are here or have their home
     /// here, without those in `leaving`, and the leaders of the keepers that those will have.
-    /// The answer holds only for the processes that `is_asked` picks.
-    fn needed_among(&self, is_asked: impl Fn(i32, Pid) -> bool, leaving: &BTreeSet<i32>) -> BTreeSet<Pid> {
+    /// The answer holds only for the processes that `is_asked` picks. `anchors` are surrogates that stay anyway.
+    fn needed_among(
+        &self,
+        is_asked: impl Fn(i32, Pid) -> bool,
+        leaving: &BTreeSet<i32>,
+        mut anchors: Vec<Pid>,
+    ) -> BTreeSet<Pid> {
         let mut tasks = BTreeMap::new();
-        let mut anchors = Vec::new();
         let mut needed = BTreeSet::new();
         let mut living = BTreeSet::new();
         let mut absent = Vec::new();

@@ -12,17 +12,21 @@ mod buffers;
 mod census;
 mod export;
 pub mod messages;
+mod named;
 mod proxy;
 mod pump;
 mod readers;
 mod streams;
 mod transfer;
 
+pub(crate) use named::acceptor::HeldAcceptors;
+
 use crate::basics::Basics;
 use crate::exports::{Exports, check_limit};
 use crate::failure::failure;
 use crate::peers::{Peers, Services};
 use crate::queues::Queues;
+use crate::roots::FileRoots;
 use dunlin_cluster::relay::{Directions, Exchange};
 use dunlin_nest::Nest;
 use dunlin_process::descriptors::{DescriptionKind, Files};
@@ -32,12 +36,14 @@ use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::{ProcDir, socket_inode};
 use export::RelayExport;
 use messages::{CloseRelay, OpenRelay, WakeRelay};
-use proxy::{FlushError, Proxy};
+use proxy::{FlushError, Intake, Proxy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -57,6 +63,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub struct Relays {
     /// Message queues stay at their origins, too.
     queues: Arc<Queues>,
+    roots: Arc<FileRoots>,
+    openings: named::Openings,
     nest: Nest,
     peers: Arc<Peers>,
     /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
@@ -72,19 +80,22 @@ pub struct Relays {
 
 impl Relays {
     /// Takes over the relays of an earlier daemon. Their proxies stand still until [`Relays::resume`].
-    pub fn restore(basics: &Basics, exports: Arc<Exports>, queues: Arc<Queues>) -> io::Result<Arc<Relays>> {
+    pub fn restore(
+        basics: &Basics,
+        exports: Arc<Exports>,
+        queues: Arc<Queues>,
+        roots: Arc<FileRoots>,
+    ) -> io::Result<Arc<Relays>> {
         RelayExport::restore_all(&basics.nest, &exports)?;
         let proxies = Proxy::restore_all(&basics.nest)?;
-        let (hidden, busy) = (basics.hidden.clone(), basics.busy.clone());
-        let is_unsettled = move |pid| {
-            let is_moving = lock(&busy).contains_key(&pid);
-            is_moving || hidden.kind(pid).is_some()
-        };
+        let openings = named::Openings::new(basics.nest.init_pid())?;
         Ok(Arc::new_cyclic(|me| Relays {
             queues,
+            roots,
+            openings,
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
-            is_unsettled: Box::new(is_unsettled),
+            is_unsettled: basics.unsettled(),
             exports,
             proxies: Mutex::new(proxies),
             connecting: Mutex::default(),
@@ -97,12 +108,15 @@ impl Relays {
     pub fn resume(self: &Arc<Self>) -> io::Result<()> {
         crate::ticker::every("relays", self, CHECK_EVERY, |relays| census::take(relays))?;
         let mut proxies = self.proxies(|_| true).into_iter();
-        proxies.try_for_each(|proxy| pump::start(self, proxy))
+        proxies.try_for_each(|proxy| self.start(proxy))?;
+        named::calls::serve(self);
+        Ok(())
     }
 
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
+        named::origin::serve(self, services);
         services.add(self, move |relays, from, OpenRelay { id, original }| {
             RelayExport::open(relays, id, from, &original).map_err(failed)
         });
@@ -111,21 +125,39 @@ impl Relays {
             let answer = export.map(|export| export.exchange(relays, &request));
             answer.transpose().map_err(failed)
         });
-        services.add(self, |relays, from, CloseRelay { id }| {
-            if relays.export(id, from).is_some() {
+        services.add(self, |relays, from, CloseRelay { id, has_read_all }| {
+            if let Some(export) = relays.export(id, from) {
+                if has_read_all {
+                    export.drop_input();
+                }
                 relays.exports.lock().release::<RelayExport>(id);
             }
             Ok(())
         });
         services.add(self, |relays, from, census::ListRelays| Ok(census::list(relays, from)));
         services.add(self, |relays, from, WakeRelay { id, update }| {
-            let may_come = relays.connecting.try_lock().is_err();
+            let may_come = relays.connecting.try_lock().is_err() || relays.openings.has(id);
             let proxy = lock(&relays.proxies)
                 .get(&id)
                 .filter(|it| it.far_node() == from)
                 .cloned();
             Ok(proxy.inspect(|proxy| proxy.hear(update)).is_some() || may_come)
         });
+    }
+
+    /// A process with these descriptors has arrived, and gets the callers of its unix listeners from now on.
+    pub fn open_acceptors(&self, host: i32, files: &Files) {
+        let dir = ProcDir::process(host);
+        let listeners = files
+            .table
+            .iter()
+            .filter(|it| files.descriptions[it.description as usize].acceptor().is_some());
+        for link in listeners.flat_map(|it| dir.link(&format!("fd/{}", it.number))) {
+            let inode = socket_inode(link.as_os_str().as_encoded_bytes()).map(u64::from);
+            self.proxies(|it| Some(it.near.number) == inode)
+                .iter()
+                .for_each(|it| it.set_intake(Intake::Open));
+        }
     }
 
     /// Notes that a process with these descriptors may order its writes by locks in the segments that it has mapped.
@@ -160,7 +192,8 @@ impl Relays {
     pub fn flush_output(&self) -> Option<impl FnOnce() -> bool + Send + use<>> {
         let soon = Instant::now() + FLUSH_WITHIN;
         // Nothing tells the pump that a listener was closed.
-        let mut flushes = self.flush(|proxy| proxy.has_output() || proxy.original.role == Role::Listener);
+        let mut flushes =
+            self.flush(|proxy| proxy.has_output() || matches!(proxy.original.role, Role::Listener | Role::Acceptor));
         (!flushes.is_empty()).then_some(move || {
             flushes.retain(|(proxy, ticket)| {
                 let is_late = |deadline| matches!(proxy.await_flush(*ticket, deadline), Err(FlushError::Late));
@@ -171,17 +204,18 @@ impl Relays {
         })
     }
 
-    /// Whether other nodes have proxies of pipes or sockets here, apart from the streams of runs.
+    /// Whether other nodes have proxies of pipes or sockets here, apart from the streams of runs and the listeners of its
+    /// file root.
     pub(crate) fn is_origin(&self) -> bool {
         self.exports
             .lock()
             .all::<RelayExport>()
-            .any(|export| !export.is_stream())
+            .any(|export| !export.is_stream() && export.role() != Role::Acceptor)
     }
 
     /// The inode number of each proxy, what it stands for, and whether that is a stream of a run.
     pub(crate) fn originals(&self) -> Vec<(u64, Original, bool)> {
-        let all = self.proxies(|_| true).into_iter();
+        let all = self.proxies(|proxy| proxy.original.role != Role::Acceptor).into_iter();
         let remote = all.filter(|proxy| proxy.far_node() == proxy.original.origin);
         remote
             .map(|proxy| (proxy.near.number, proxy.original, proxy.stream.is_some()))
@@ -190,7 +224,14 @@ impl Relays {
 
     fn add(&self, proxy: Arc<Proxy>) -> io::Result<()> {
         lock(&self.proxies).insert(proxy.id, proxy.clone());
-        pump::start(self, proxy.clone()).inspect_err(|_| proxy.close(self))
+        self.start(proxy.clone()).inspect_err(|_| proxy.close(self))
+    }
+
+    fn start(&self, proxy: Arc<Proxy>) -> io::Result<()> {
+        match proxy.original.role {
+            Role::Acceptor => named::acceptor::start(self, proxy),
+            Role::Reader | Role::Writer | Role::Peer | Role::Listener => pump::start(self, proxy),
+        }
     }
 
     fn flush(&self, which: impl Fn(&Proxy) -> bool) -> Vec<(Arc<Proxy>, u64)> {
@@ -225,12 +266,39 @@ impl Relaying for Relays {
 
     fn is_exported(&self, inode: u64) -> bool {
         let table = self.exports.lock();
-        table.all::<RelayExport>().any(|export| export.inode().number == inode)
+        table
+            .all::<RelayExport>()
+            .any(|export| export.inode().number == inode && export.role() != Role::Acceptor)
     }
 
     fn original_of(&self, inode: u64) -> Option<Original> {
-        let mut found = self.proxies(|proxy| proxy.near.number == inode && proxy.stream.is_none());
-        Some(found.pop()?.original)
+        // A connection that was closed before its relay began has no inode, and neither has a file.
+        let is_it = |proxy: &Proxy| inode != 0 && proxy.near.number == inode && proxy.original.role != Role::Acceptor;
+        Some(
+            self.proxies(|proxy| is_it(proxy) && proxy.stream.is_none())
+                .pop()?
+                .original,
+        )
+    }
+
+    fn is_proxy(&self, inode: Inode) -> bool {
+        !self.proxies(|proxy| proxy.near == inode).is_empty()
+    }
+
+    fn listener_of(&self, acceptor: Inode) -> Option<Original> {
+        Some(
+            self.proxies(|proxy| proxy.near == acceptor && proxy.original.role == Role::Acceptor)
+                .pop()?
+                .original,
+        )
+    }
+
+    fn await_opening(&self, inodes: [u64; 2]) -> bool {
+        self.openings.await_end(inodes)
+    }
+
+    fn accept_for(&self, original: &Original, near: BorrowedFd<'_>, name: (u64, &[u8])) -> io::Result<()> {
+        named::acceptor::make(self, original, near, name)
     }
 
     fn settle(&self, inode: u64) -> Result<(), &'static str> {
@@ -238,6 +306,10 @@ impl Relaying for Relays {
             .flush(|proxy| proxy.near.number == inode)
             .pop()
             .ok_or(FlushError::Ended.in_words())?;
+        proxy.may_have_left.store(true, SeqCst);
+        if proxy.original.role == Role::Acceptor && !matches!(*lock(&proxy.intake), Intake::Held(_)) {
+            return Err("it has just got its name");
+        }
         proxy
             .await_flush(ticket, Instant::now() + FLUSH_WITHIN)
             .map_err(FlushError::in_words)
@@ -253,7 +325,10 @@ impl Relaying for Relays {
             }
         };
         let only_writes = rustix::fs::fcntl_getfl(&fd)?.contains(rustix::fs::OFlags::WRONLY);
-        let is_same = Inode::of(&fd)? == original.inode && only_writes == (original.role == Role::Writer);
+        // A connection that the daemon has accepted belongs to its caller, until its server takes it.
+        let inode = Inode::of(&fd)?;
+        let is_kept = matches!(original.holder, Holder::Relay(_)) && inode.number == original.inode.number;
+        let is_same = (is_kept || inode == original.inode) && only_writes == (original.role == Role::Writer);
         is_same.then_some(fd).ok_or_else(closed)
     }
 
@@ -271,7 +346,7 @@ impl Relaying for Relays {
             }
         }
         let others = self.proxies(|proxy| proxy.stream.is_none());
-        let owners = others.into_iter().map(|proxy| proxy.near.owner);
+        let owners = others.into_iter().map(|proxy| proxy.original.inode.owner);
         check_limit(owners, original.inode.owner, LIMITED)?;
         let (id, original) = (dunlin_sys::random(), *original);
         let opened = self.peers.ask(original.origin, &OpenRelay { id, original });

@@ -5,6 +5,7 @@
 
 mod root;
 mod service;
+mod sockets;
 mod volumes;
 
 pub use root::Root;
@@ -15,6 +16,7 @@ use crate::failure::log;
 use crate::peers::{Peers, Services, request};
 use crate::processes::NestProc;
 use dunlin_files::control::{FileSet, Traffic};
+use dunlin_files::link::WaitingCall;
 use dunlin_files::mount::{DEVICE, Mounted};
 use dunlin_nest::{Nest, Record};
 use dunlin_process::files::{KERNEL_TREES, NestFiles, SharedDirectory, nfs_mounts, proc_fd};
@@ -31,7 +33,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// A process writes to the journal of the node where it runs.
 const JOURNAL: &str = "/run/systemd/journal";
@@ -85,6 +87,7 @@ pub struct FileRoots {
     volumes: Mutex<BTreeMap<VolumeId, Arc<volumes::VolumeMount>>>,
     /// Held while a view is made or changed.
     mounting: Mutex<()>,
+    socket_calls: OnceLock<Box<dyn Fn(WaitingCall) + Send + Sync>>,
 }
 
 impl FileRoots {
@@ -100,6 +103,7 @@ impl FileRoots {
             views: Mutex::default(),
             volumes: Mutex::default(),
             mounting: Mutex::default(),
+            socket_calls: OnceLock::new(),
             config,
             nest,
         });

@@ -13,14 +13,14 @@ mod pipes;
 mod record;
 mod restoring;
 mod revival;
-pub mod terminal;
 #[cfg(test)]
 mod tests;
 
 use crate::failure::log;
-use consoles::Consoles;
+use consoles::{Consoles, idle_pipe};
 use dunlin_nest::Shelf;
 use dunlin_nest::store::Store;
+use dunlin_process::terminal;
 use dunlin_proto::control::{ExitStatus, Reply, WindowSize};
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamRef};
@@ -48,8 +48,8 @@ pub enum Wiring {
     Pipes,
     /// A terminal of this size.
     Terminal(WindowSize),
-    /// `/dev/null` for input, and one pipe for both outputs, which go to a log.
-    Detached,
+    /// One pipe for all output, which goes to a log. The program has a terminal of this size, or `/dev/null` for input.
+    Detached(Option<WindowSize>),
 }
 
 /// The owner of a run.
@@ -95,7 +95,7 @@ impl Run {
         self.owner
     }
 
-    /// Whether the run has a terminal.
+    /// Whether the run has a terminal for its caller.
     pub fn has_terminal(&self) -> bool {
         self.sort == Sort::Terminal
     }
@@ -172,7 +172,7 @@ impl Runs {
             origin: self.own,
             nonce: self.mark.put_on(dunlin_sys::random()),
         };
-        let log = if wiring == Wiring::Detached {
+        let log = if matches!(wiring, Wiring::Detached(_)) {
             Some(self.logs.create(id.nonce, owner.uid, owner.gid)?)
         } else {
             None
@@ -193,7 +193,7 @@ impl Runs {
         let sort = match wiring {
             Wiring::Pipes => Sort::Pipes,
             Wiring::Terminal(_) => Sort::Terminal,
-            Wiring::Detached => Sort::Detached,
+            Wiring::Detached(_) => Sort::Detached,
         };
         let run = Arc::new(Run {
             id,
@@ -215,15 +215,16 @@ impl Runs {
             Ok(pid) => {
                 assert!(run.pid.set(pid).is_ok(), "a run is started once");
                 // The program runs, so an error from now on must not make the start fail.
-                let named = match self.consoles.of(id) {
-                    Some(console) => console.set_first(pid),
-                    None if is_logged => self.logs.name(id.nonce, pid),
-                    None => Ok(()),
+                let named = if is_logged {
+                    self.logs.name(id.nonce, pid)
+                } else {
+                    Ok(())
                 };
+                let named = named.and(self.consoles.of(id).map_or(Ok(()), |console| console.set_first(pid)));
                 if let Err(e) = named.and_then(|()| self.keep(&run)) {
                     tracing::warn!("run {pid} will not survive this daemon: {e}");
                 }
-                let started = (wiring != Wiring::Detached).then_some(Reply::Started { pid });
+                let started = (!is_logged).then_some(Reply::Started { pid });
                 run.pipes.outbox().release(started);
                 Ok(run)
             }
@@ -244,14 +245,23 @@ impl Runs {
                 pipes.add(StreamKind::Stdout)?,
                 pipes.add(StreamKind::Stderr)?,
             ]),
-            Wiring::Detached => {
+            Wiring::Detached(None) => {
                 let out = pipes.add(StreamKind::Stdout)?;
                 Ok([std::fs::File::open("/dev/null")?.into(), out.try_clone()?, out])
             }
-            Wiring::Terminal(size) => {
+            Wiring::Terminal(size) | Wiring::Detached(Some(size)) => {
                 let (master, slave) = self.consoles.new_terminal(run.owner.uid)?;
                 terminal::resize(&master, size)?;
-                self.add_console(run.id, None, pipes, master)?;
+                if run.is_detached() {
+                    self.consoles.add(
+                        run.id,
+                        None,
+                        [master, pipes.add(StreamKind::Stdout)?],
+                        Some(idle_pipe()?),
+                    )?;
+                } else {
+                    self.add_console(run.id, None, pipes, master)?;
+                }
                 Ok([slave.try_clone()?, slave.try_clone()?, slave])
             }
         }

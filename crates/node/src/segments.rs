@@ -5,8 +5,9 @@
 //! with a *replica*: memory of the same size and [name](nest_shm), without pages. [`upkeep`] makes ordinary memory of a segment
 //! again when one node is left.
 //!
-//! [`Sharing`] owns the segments. It uses [`Names`], which finds the memory of other nodes and shows it as placeholders, and
-//! [`Programs`], which attaches processes. Neither uses `Sharing`. Calls on placeholders and segments wait at the [`gate`].
+//! [`Sharing`] owns the segments. It uses [`Names`], which finds the memory of other nodes, and [`Programs`], which attaches
+//! processes. Neither uses `Sharing`. The calls of the shm service are [`served`] from the [`Union`] of all stores. A nest
+//! without that service has placeholders instead, whose calls wait at the [`gate`].
 //!
 //! Init has copies of all descriptors. If this daemon dies, programs wait at the next page that is elsewhere, and the
 //! next daemon goes on.
@@ -21,16 +22,21 @@ mod nest_shm;
 pub mod notified;
 mod programs;
 mod records;
+mod served;
 mod table;
+mod union;
 mod upkeep;
 
 pub use forecast::WriteRate;
 pub use programs::obstacles::Candidate;
+pub use served::{GrowSegment, SetExtent};
+pub use union::{ListShm, ProbeShm, changes::ChangeShm};
 
 use crate::basics::Basics;
 use crate::ipc::requests::Attached;
 use crate::peers::{PeerError, Peers, Request, Services};
 use crate::relays::Relays;
+use dunlin_files::shm::store;
 use dunlin_nest::Nest;
 use dunlin_pager::segments::{Barrier, Outside, SegmentState, Segments, Window};
 use dunlin_process::error::CaptureError;
@@ -50,10 +56,12 @@ use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use table::Table;
+use union::Union;
 
 /// How long a call waits for memory that cannot be shared yet, and for nodes that do not answer. The voters call a silent
 /// node dead before that.
@@ -73,6 +81,8 @@ pub struct Sharing {
     programs: Arc<Programs>,
     gate: Arc<Gate>,
     names: Arc<Names>,
+    /// `None` in a nest without the shm service.
+    union: Option<Arc<Union>>,
     /// Held while the processes of a segment are attached or detached.
     adopting: Mutex<()>,
     upkeep: OnceLock<SyncSender<()>>,
@@ -134,7 +144,7 @@ impl Outside for Daemon {
 
 impl Sharing {
     /// Starts to serve segments. [`Sharing::restore`] must be called before programs run on.
-    pub fn start(basics: &Basics, relays: Arc<Relays>) -> io::Result<Arc<Sharing>> {
+    pub fn start(basics: &Basics, exe: &Path, relays: Arc<Relays>) -> io::Result<Arc<Sharing>> {
         let (nest, peers) = (basics.nest.clone(), basics.peers.clone());
         let (here, alarm) = (peers.own(), Arc::<Alarm>::default());
         let daemon = Daemon {
@@ -144,11 +154,17 @@ impl Sharing {
             alarm: alarm.clone(),
         };
         let engine = Segments::start(here, Arc::new(daemon))?;
-        let (shm, table) = (Arc::new(NestShm::of(&nest)?), Arc::<Table>::default());
+        let (shm, table) = (
+            Arc::new(NestShm::of(&nest, exe, &basics.config.state_dir)?),
+            Arc::<Table>::default(),
+        );
         let programs = Arc::new(Programs::new(basics, engine.clone(), shm.clone(), table.clone(), alarm));
-        let gate = Arc::new(Gate::restore(&nest, programs.clone())?);
+        let gate = Arc::new(Gate::restore(&nest, programs.clone(), !shm.is_served())?);
+        let names = Arc::new(Names::restore(basics, shm.clone(), table.clone(), gate.clone())?);
+        let union = || Union::new(peers.clone(), shm.clone(), names.clone(), table.clone(), engine.clone());
         Ok(Arc::new(Sharing {
-            names: Arc::new(Names::restore(basics, shm.clone(), table.clone(), gate.clone())?),
+            union: shm.is_served().then(union).map(Arc::new),
+            names,
             here,
             nest,
             peers,
@@ -171,6 +187,10 @@ impl Sharing {
         self.names.serve_listings(services);
         self.names.serve_changes(services);
         self.programs.serve_mutexes(services);
+        if let Some(union) = &self.union {
+            union.serve_peers(services);
+            served::serve_peers(self, services);
+        }
     }
 
     /// Starts the threads that look after the segments.
@@ -180,6 +200,7 @@ impl Sharing {
         let (bell, rings) = sync_channel(1);
         let _ = self.upkeep.set(bell);
         self.table.repeat("segment upkeep", self, Some(rings), Sharing::tidy)?;
+        self.union.iter().try_for_each(Union::follow)?;
         self.names.follow()
     }
 
@@ -244,6 +265,33 @@ impl Sharing {
     /// Handles the messages of another node until the connection ends.
     pub fn serve(&self, from: Slot, channel: Channel) -> io::Result<()> {
         self.engine.serve(from, channel)
+    }
+
+    /// Whether memory is a segment, or is becoming one.
+    pub fn has(&self, memory: Memory) -> bool {
+        self.table.of_memory(memory).is_some()
+    }
+
+    /// Gives this node a directory that an arriving process needs, if that is in /dev/shm. The move names one that is missing.
+    pub fn fetch_directory(&self, path: &[u8]) {
+        if let Some((union, path)) = self.union.as_ref().zip(nest_shm::below(path))
+            && let Err(error) = union.fetch(path)
+        {
+            tracing::debug!(path = %path.escape_ascii(), %error, "a directory of /dev/shm is not copied");
+        }
+    }
+
+    /// Shows other nodes a file that is about to arrive in /dev/shm under a hidden path.
+    pub fn expect_file(&self, path: &[u8], hidden: &[u8]) {
+        if let (Some(union), Some(path), Some(hidden)) = (&self.union, nest_shm::below(path), nest_shm::below(hidden)) {
+            union.expect(path.to_vec(), hidden.to_vec());
+        }
+    }
+
+    /// Whether the shm service has a descriptor of a segment.
+    fn is_open(&self, segment: SegmentId) -> bool {
+        self.file_of(segment)
+            .is_ok_and(|file| store::extent_of(&file).is_some() && store::is_open(&file))
     }
 
     fn state_of(&self, segment: SegmentId) -> Option<SegmentState> {

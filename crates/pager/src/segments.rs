@@ -167,6 +167,15 @@ impl Segments {
         Ok(())
     }
 
+    /// Gives a segment more bytes, which its file must have. The node that has made it must grow first.
+    pub fn grow(&self, id: SegmentId, bytes: u64) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        let segment = state.segments.get_mut(&id).ok_or(io::ErrorKind::NotFound)?;
+        segment.memory = segment.memory.grown(bytes)?;
+        segment.member.grow(segment.memory.pages());
+        Ok(())
+    }
+
     /// What this node knows of its segments.
     pub fn states(&self) -> Vec<SegmentState> {
         let (now, mut state) = (self.now(), lock(&self.state));

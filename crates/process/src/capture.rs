@@ -31,7 +31,7 @@ mod traits;
 pub use crate::memory::runs::Run;
 pub use ahead::{Watch, demanded};
 
-use crate::capture::descriptors::add_mapped;
+use crate::capture::descriptors::{add_mapped, find_mapped};
 use crate::confinement::landlock;
 use crate::confinement::{self, filters, keys, rights, tasks};
 use crate::descriptors::Files;
@@ -172,7 +172,7 @@ impl Source {
         let first_sp = pause.own().registers.rsp;
         let asked = filters::read(pid, &pause, nest_filters).and_then(|seccomp| {
             let trap = Trap::look(&dir)?;
-            let check = |thread: &_, foothold: &_| sets.check((pid, status.uids[1]), thread, foothold);
+            let check = |thread: &_, foothold: &_| sets.adjusted((pid, status.uids[1]), thread, foothold).map(drop);
             let asked = plant(&mut pause, (&timers, comparison, &check), trap, watch)?;
             Ok((seccomp, asked))
         });
@@ -190,7 +190,7 @@ impl Source {
         let hole = foothold.range();
         // The program runs, so anything may disappear while we look at it. In that case, the foothold must be removed.
         let look = |met: &mut Met| -> Result<Observed, CaptureError> {
-            let (listing, (space, mut obstacles)) = restless::read((pid, host), |listing| {
+            let (listing, (carried, space, mut obstacles)) = restless::read((pid, host), |listing| {
                 let (layout, mut obstacles) = (dir.stat()?.layout, Vec::new());
                 let space = space::read(
                     pid,
@@ -203,7 +203,7 @@ impl Source {
                     listing,
                     &mut obstacles,
                 )?;
-                Ok((space, obstacles))
+                Ok((find_mapped(&dir, &space)?, space, obstacles))
             })?;
             let origin = FirstMachine::read(&dir, listing.iter().map(|(mapping, _)| mapping));
             obstacles.extend(origin.is_none().then(|| aim::origin_changed(pid)));
@@ -218,7 +218,7 @@ impl Source {
             rights::look(pid, &status, answers.securebits, &mut obstacles);
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
-            add_mapped(&owner, &space, &[], &mut files.nameless, met, &mut obstacles)?;
+            add_mapped(&owner, carried, &[], &mut files.nameless, met, &mut obstacles)?;
             let stat = dir.stat()?;
             let observed = Observed {
                 files,
@@ -247,6 +247,7 @@ impl Source {
             plan: Plan {
                 image: ProcessImage {
                     lineage: Lineage {
+                        own_terminal: around.own_terminal(&dir),
                         is_jailed: rights::is_jailed(&dir, &status, &observed.traits.root),
                         ..lineage
                     },

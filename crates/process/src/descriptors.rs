@@ -6,6 +6,7 @@
 
 pub mod epoll;
 pub mod event;
+pub mod fifo;
 pub mod file;
 pub mod glimpse;
 pub mod inotify;
@@ -20,9 +21,11 @@ mod offset;
 pub(crate) mod owner;
 pub mod pipe;
 pub mod process;
+pub mod pty;
 pub mod raw;
 mod recapture;
 pub mod relayed;
+pub mod segment_file;
 pub mod served;
 pub mod signals;
 pub mod socket;
@@ -40,7 +43,7 @@ pub(crate) use table::{Recipient, unix_sockets};
 use crate::error::{During, RestoreError};
 use crate::files::{NestFiles, identify, proc_fd};
 use crate::obstacle;
-use crate::relaying::Relaying;
+use crate::relaying::{Holder, Inode, Original, Relaying, Role};
 use crate::surroundings::Surroundings;
 use crate::tracee::Tracee;
 use crate::tracee::install::{Installer, Wanted};
@@ -50,7 +53,7 @@ use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Stopped};
 use glimpse::Glimpse;
-use rustix::fs::FileType;
+use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,6 +100,22 @@ impl Look<'_> {
     pub fn is_path(&self) -> bool {
         const O_PATH: u32 = 0o10_000_000;
         self.glimpse.info.flags & O_PATH != 0
+    }
+
+    /// Whether it is on its way through a unix socket (SCM_RIGHTS).
+    pub fn is_in_flight(&self) -> bool {
+        !self.around.moving.contains(&self.host)
+    }
+
+    /// The pipe or socket, as the relay of another node names it.
+    pub fn as_original(&self, role: Role) -> io::Result<Original> {
+        Ok(Original {
+            origin: self.around.relays().here(),
+            inode: Inode::of(self.handle()?)?,
+            role,
+            holder: Holder::Process(self.pid, self.glimpse.number),
+            was_nonblocking: self.glimpse.info.flags & OFlags::NONBLOCK.bits() != 0,
+        })
     }
 
     /// The type of the file. `None` if only its user may see the file system (FUSE).
@@ -247,6 +266,10 @@ pub struct Common {
     pub descriptions: BTreeMap<u64, OwnedFd>,
     /// The reading and the writing end of each pipe, by the pipe's number.
     pub pipes: BTreeMap<u64, (OwnedFd, OwnedFd)>,
+    /// The path of each named pipe, and its file with O_PATH.
+    pub(crate) fifos: BTreeMap<u64, (Option<Vec<u8>>, OwnedFd)>,
+    /// The masters of pseudo-terminals, by number.
+    pub terminals: BTreeMap<u32, OwnedFd>,
     /// The pipes that already have their content. Each process with a reading end brings the same content.
     pub filled: BTreeSet<u64>,
     /// A counter value for each description, by key. If a description is made anew, the value changes, and it must be
@@ -269,6 +292,8 @@ pub struct Common {
     pub renamings: BTreeMap<u64, crate::files::Renaming>,
     /// Whether sockets of the plan had to be made anew during the freeze.
     pub sockets_remade: bool,
+    /// The keys of [tentative](relayed::Relayed::is_tentative) connections that have got no relay.
+    pub(crate) unrelayed: BTreeSet<u64>,
     /// The unix sockets that are being made.
     pub(crate) unix: unix::make::Making,
 }

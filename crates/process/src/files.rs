@@ -18,7 +18,7 @@ pub use directories::SharedDirectory;
 pub use identity::{Apart, FileHandle, Provider, is_local};
 pub use mounts::{NfsMount, nfs_mounts};
 pub(crate) use mounts::{mount_points, on_each};
-pub(crate) use names::{DELETED, MEMORY, TMPFS_MAGIC, hidden_name, is_in_shm, is_memory, is_silly};
+pub(crate) use names::{DELETED, MEMORY, SHM, TMPFS_MAGIC, hidden_name, is_in_shm, is_memory, is_silly};
 pub use names::{Name, name_of};
 pub(crate) use open::reopen;
 pub use open::{FileError, Use};
@@ -214,6 +214,18 @@ impl<'a> NestFiles<'a> {
             && (self.is_of_root(file, &stat, path) || self.volume_of(file, path).is_some()))
     }
 
+    /// The number of a file of any type, if it is of the file root, and that follows the processes.
+    pub(crate) fn number_in_root(&self, file: &OwnedFd, path: &[u8]) -> io::Result<Option<u64>> {
+        let is_of_root = cached_stat(file.as_fd()).is_ok_and(|stat| self.is_of_root(file.as_fd(), &stat, path));
+        match self
+            .file_root
+            .filter(|_| is_of_root && self.volume_of(file.as_fd(), path).is_none())
+        {
+            Some(root) => Ok(NestFiles::lend(root, &proc_fd(file))?.served),
+            None => Ok(None),
+        }
+    }
+
     /// Each node has its own /dev, /proc and /sys, and its own mounts of the shared file systems.
     fn is_of_root(&self, file: BorrowedFd<'_>, stat: &Statx, path: &[u8]) -> bool {
         /// NFS, and the kernel's mounts for POSIX queues, secret memory and huge pages.
@@ -381,7 +393,7 @@ pub(crate) fn cached_type(file: BorrowedFd<'_>) -> io::Result<FileType> {
 }
 
 /// The device and inode of the file behind a magic link of /proc. No file server is asked.
-pub(crate) fn identify(link: impl AsRef<Path>) -> Option<(u64, u64)> {
+pub fn identify(link: impl AsRef<Path>) -> Option<(u64, u64)> {
     let stat = statx(CWD, link.as_ref(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
     Some((makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino))
 }

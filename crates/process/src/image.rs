@@ -13,6 +13,7 @@ use crate::memory::aio::AioContext;
 use crate::memory::contents::Contents;
 use crate::memory::forked::ForkedArea;
 use crate::space::Space;
+use crate::terminal::OwnTerminal;
 use crate::tracee::sleep::Sleep;
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::TtyState;
@@ -69,6 +70,16 @@ pub struct Lineage {
     /// Whether its root directory keeps a task without privilege from executing its program.
     #[serde(default)]
     pub is_jailed: bool,
+    /// In place of `terminal`: one that a program has made.
+    #[serde(default)]
+    pub own_terminal: Option<OwnTerminal>,
+}
+
+impl Lineage {
+    /// Whether the process needs a controlling terminal on its destination.
+    pub fn has_terminal(&self) -> bool {
+        self.terminal.is_some() || self.own_terminal.is_some()
+    }
 }
 
 /// A related process that stays on its node.
@@ -268,6 +279,11 @@ pub struct Plan {
 impl ProcessImage {
     /// The volume of each file and directory that it holds in one.
     pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
+        self.held_files().filter_map(|file| file.volume)
+    }
+
+    /// The files and directories that it has open, mapped or watched, or works in.
+    pub fn held_files(&self) -> impl Iterator<Item = &crate::files::FileRef> {
         let open = self
             .files
             .descriptions
@@ -281,7 +297,6 @@ impl ProcessImage {
         open.chain(&self.space.files)
             .chain(others)
             .chain(self.files.file_watches().map(|watch| &watch.file))
-            .filter_map(|file| file.volume)
     }
 }
 

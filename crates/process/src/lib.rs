@@ -37,6 +37,7 @@ pub mod settings;
 pub mod space;
 pub mod steps;
 pub mod surroundings;
+pub mod terminal;
 pub mod tracee;
 mod traits;
 pub mod verify;

@@ -37,10 +37,12 @@ pub enum Role {
     Reader,
     /// It writes to a pipe.
     Writer,
-    /// It has one end of a pair of unix stream sockets.
+    /// It has one end of a unix stream.
     Peer,
     /// It listens at a TCP socket.
     Listener,
+    /// It listens at a unix socket of its file root, and gets the callers.
+    Acceptor,
 }
 
 impl Role {
@@ -89,6 +91,14 @@ pub trait Relaying {
     fn is_exported(&self, inode: u64) -> bool;
     /// The original of the proxy with this inode number. `None` if it is no proxy.
     fn original_of(&self, proxy: u64) -> Option<Original>;
+    /// Whether this very object is a proxy. See [`Inode`].
+    fn is_proxy(&self, inode: Inode) -> bool;
+    /// Like [`Relaying::original_of`], for [`Role::Acceptor`].
+    fn listener_of(&self, acceptor: Inode) -> Option<Original>;
+    /// Waits while one of these sockets is about to become a proxy. Returns `false` if that takes too long.
+    fn await_opening(&self, inodes: [u64; 2]) -> bool;
+    /// Binds a new socket to the file with this number and address in the origin's view. It gets the original's callers.
+    fn accept_for(&self, original: &Original, near: BorrowedFd<'_>, name: (u64, &[u8])) -> io::Result<()>;
     /// Returns when the origin has all that was written to a proxy, and knows what was read from it. The error tells
     /// the user why the proxy cannot be left now.
     fn settle(&self, proxy: u64) -> Result<(), &'static str>;

@@ -37,6 +37,7 @@ use crate::locks::{self, Holder};
 use crate::machine::vdso::Vdso;
 use crate::memory::aio;
 use crate::memory::contents;
+use crate::semaphores::Adjuster;
 use crate::steps;
 use crate::tracee::install::Wanted;
 use crate::tracee::note::Note;
@@ -304,6 +305,12 @@ impl Blank {
             pid, leader, foothold, ..
         } = &self.tracee;
         Holder::new(*pid, leader, foothold, locks::of(&self.image.files))
+    }
+
+    /// The undo list of the process.
+    pub fn adjuster(&self) -> Adjuster<'_> {
+        let (thread, foothold) = (&self.tracee.leader, &self.tracee.foothold);
+        Adjuster { thread, foothold }
     }
 
     /// Lets the program run. It must have its locks, and the pager must already serve [`Blank::userfaultfd`].

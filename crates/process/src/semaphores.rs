@@ -1,22 +1,22 @@
-//! Keeps a process on its node while it has adjustments (SEM_UNDO) of that node's semaphores.
+//! Finds, reads and sets the adjustments (SEM_UNDO) that a stopped process has in the semaphores of its node.
 //!
 //! The kernel has them in the task, and would apply them when the task ends after the move. The process itself must
 //! [probe](dunlin_sys::ipc::undo) for them.
 
 use crate::error::CaptureError;
-use crate::obstacle::{obstacle, passing};
-use dunlin_proto::control::Obstacle;
+use crate::obstacle::obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
-use dunlin_sys::ipc::undo::Probe;
+use dunlin_sys::ipc::undo::{SemaphoreSet, Semop, SetAdjustments};
 use dunlin_sys::namespace::in_ipc;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Stopped;
-use dunlin_sys::script::Script;
+use dunlin_sys::script::{Call, Script};
+use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Seek};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 
 /// The most semaphores that a process probes while it is stopped.
 const MAX_PROBED: u64 = 4096;
@@ -43,32 +43,26 @@ impl Sets {
         Ok(Sets { namespace, list })
     }
 
-    /// Fails with an obstacle if the process has an adjustment. `user` is its effective user.
-    pub(crate) fn check(
+    /// The ids of the sets in which the process has an adjustment. `user` is its effective user.
+    pub(crate) fn adjusted(
         &self,
         (pid, user): (Pid, u32),
         thread: &Stopped,
         foothold: &Foothold,
-    ) -> Result<(), CaptureError> {
+    ) -> Result<Vec<i32>, CaptureError> {
+        let mut ids = Vec::new();
         for probes in self.probes(pid, user)?.chunks(PROBES_PER_SCRIPT) {
             let mut script = Script::new(&foothold.arena);
-            let mut calls = Vec::new();
-            for probe in probes {
-                let entries = script.bytes(&probe.entries).address;
-                calls.push((
-                    probe.id,
-                    script.attempt("semop", nr::SEMOP, &[probe.id as u64, entries, probe.count()]),
-                ));
-            }
+            let calls = Vec::from_iter(probes.iter().map(|probe| (probe.id, add(&mut script, probe))));
             let answers = script.run(thread)?;
-            if let Some((id, _)) = calls.iter().find(|(_, call)| Probe::has_found(answers.of(*call))) {
-                return Err(CaptureError::Obstacles(vec![adjusted(pid, *id)]));
-            }
+            let found = calls.iter().filter(|(_, call)| Semop::has_found(answers.of(*call)));
+            ids.extend(found.map(|(id, _)| *id));
         }
-        Ok(())
+        ids.dedup();
+        Ok(ids)
     }
 
-    fn probes(&self, pid: Pid, user: u32) -> Result<Vec<Probe>, CaptureError> {
+    fn probes(&self, pid: Pid, user: u32) -> Result<Vec<Semop>, CaptureError> {
         (&self.list).rewind()?;
         let mut sets: Vec<Set> = io::read_to_string(&self.list)?.lines().filter_map(used_set).collect();
         if sets.is_empty() {
@@ -97,9 +91,21 @@ impl Sets {
             }
             None => {}
         }
-        let all = || Ok(probed.iter().flat_map(|set| Probe::all_of(set.id)).collect());
-        Ok(in_ipc(self.namespace.as_fd(), all)?)
+        let sets = read(self.namespace.as_fd(), probed.iter().map(|set| set.id))?;
+        Ok(sets.iter().flat_map(|(_, set)| set.probes()).collect())
     }
+}
+
+/// Leaves out the sets that are gone.
+fn read(namespace: BorrowedFd<'_>, ids: impl Iterator<Item = i32> + Send) -> io::Result<Vec<(i32, SemaphoreSet)>> {
+    in_ipc(namespace, || {
+        Ok(ids.filter_map(|id| Some((id, SemaphoreSet::read(id).ok()?))).collect())
+    })
+}
+
+fn add(script: &mut Script<'_>, semop: &Semop) -> Call {
+    let entries = script.bytes(&semop.entries).address;
+    script.attempt("semop", nr::SEMOP, &[semop.id as u64, entries, semop.count()])
 }
 
 /// Parses a line of the list. `None` for the heading, and for a set that has never seen a semop(2).
@@ -116,13 +122,51 @@ fn used_set(line: &str) -> Option<Set> {
     (last_used != "0").then_some(set)
 }
 
-/// The obstacle for a process that has an adjustment in a set of its source or its destination.
-pub fn adjusted(pid: Pid, set: i32) -> Obstacle {
-    passing(obstacle(
-        pid,
-        "sharing",
-        format_args!("semaphore set {set}"),
-        "the process holds a semaphore with SEM_UNDO, so it cannot leave or enter the node that has the set",
-        "try again when it has released the semaphore",
-    ))
+/// The undo list of a parked process.
+pub struct Adjuster<'a> {
+    pub(crate) thread: &'a Stopped,
+    pub(crate) foothold: &'a Foothold,
+}
+
+impl Adjuster<'_> {
+    /// Its adjustments in these sets. Those without any are left out.
+    pub fn read(&self, ids: &[i32]) -> io::Result<Vec<SetAdjustments>> {
+        let mut all = Vec::new();
+        for (id, set) in self.sets(ids.iter().copied())? {
+            all.push(SetAdjustments(id, set.adjustments(|it| self.call(it))?));
+        }
+        all.retain(|set| !set.1.is_empty());
+        Ok(all)
+    }
+
+    /// Replaces its adjustments in these sets.
+    pub fn write(&self, all: &[SetAdjustments]) -> io::Result<()> {
+        for (id, set) in self.sets(all.iter().map(|it| it.0))? {
+            set.clear(|it| self.call(it))?;
+            let mut wanted = all.iter().filter(|it| it.0 == id);
+            wanted.try_for_each(|wanted| set.add(|it| self.call(it), &wanted.1))?;
+        }
+        Ok(())
+    }
+
+    /// One of these sets that the process may not change.
+    pub fn forbidden(&self, all: &[SetAdjustments]) -> io::Result<Option<i32>> {
+        let mut sets = self.sets(all.iter().map(|it| it.0))?.into_iter();
+        Ok(sets.find(|(_, set)| !set.admits(|it| self.call(it))).map(|(id, _)| id))
+    }
+
+    fn sets(&self, ids: impl Iterator<Item = i32> + Send) -> io::Result<Vec<(i32, SemaphoreSet)>> {
+        read(
+            File::open(ProcDir::process(self.thread.tid()).path("ns/ipc"))?.as_fd(),
+            ids,
+        )
+    }
+
+    fn call(&self, semop: &Semop) -> i64 {
+        let mut script = Script::new(&self.foothold.arena);
+        let call = add(&mut script, semop);
+        script
+            .run(self.thread)
+            .map_or(-i64::from(Errno::SRCH.raw_os_error()), |answers| answers.of(call))
+    }
 }

@@ -3,6 +3,7 @@
 mod descriptors;
 mod open_files;
 
+pub(crate) use descriptors::is_open_on_machine;
 pub use open_files::OpenFiles;
 
 use crate::confinement;
@@ -16,6 +17,8 @@ use crate::memory::shared::{self, Memory};
 use crate::obstacle::obstacle;
 use crate::relaying::Relaying;
 use crate::semaphores::Sets;
+use crate::terminal::PixelSize;
+use crate::terminal::numbers::End;
 use descriptors::numbered_files;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::endpoint::Inside;
@@ -91,6 +94,7 @@ pub struct Surroundings<'a> {
     sockets: OnceCell<HashSet<u64>>,
     mapped: OnceCell<HashMap<(u64, u64), Pid>>,
     pairs: OnceCell<Pairs>,
+    terminals: OnceCell<Vec<(End, PixelSize)>>,
     semaphores: OnceCell<Sets>,
 }
 
@@ -127,6 +131,7 @@ impl<'a> Surroundings<'a> {
             sockets: OnceCell::new(),
             mapped: OnceCell::new(),
             pairs: OnceCell::new(),
+            terminals: OnceCell::new(),
             semaphores: OnceCell::new(),
         }
     }

@@ -17,7 +17,6 @@ pub mod known_sleeps;
 pub(crate) mod note;
 pub mod pause;
 pub(crate) mod pending;
-pub mod pipe_size;
 pub mod privileges;
 pub mod registers;
 pub(crate) mod restart;

@@ -22,7 +22,7 @@ use std::fmt;
 pub use limits::{Limits, Quota};
 pub use moves::{MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, Quantiles, Side, Step, WaitFor};
 pub use network::{OutsideRequest, PathRow};
-pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow};
+pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow, Typing};
 pub use segments::{SegmentRow, SegmentTraffic};
 
 /// A command of a user.
@@ -119,6 +119,8 @@ pub enum Request {
         #[serde(default)]
         tail: Option<u64>,
     },
+    /// Types into the terminal of a detached run. The answer is `Done`.
+    Type(Typing),
     /// Lists the runs that are over: all for root, else those of the caller. The answer is `Ended`.
     Ended,
     /// Has a service not be started again. The answer is `Stopping`, also if no service has the name.
@@ -164,7 +166,7 @@ pub struct RunSpec {
     pub cwd: Vec<u8>,
     /// The file mode creation mask, see umask(2).
     pub umask: u32,
-    /// Write the output to a log, and read the input from `/dev/null`.
+    /// Write the output to a log, and read the input from `/dev/null` unless it has a terminal.
     pub detach: bool,
     /// The size of a new pseudo-terminal, which becomes the program's controlling terminal. `None` for pipes.
     pub tty: Option<WindowSize>,

@@ -94,6 +94,16 @@ pub fn parse_schedstat(text: &[u8]) -> Option<(u64, u64)> {
     two_numbers(str::from_utf8(text).ok()?)
 }
 
+/// The sizes in the lines that begin with `name`, in bytes. meminfo, status and smaps have such lines.
+pub fn sizes(text: &str, name: &str) -> impl Iterator<Item = u64> {
+    text.lines()
+        .filter_map(move |line| Some(kib(line.strip_prefix(name)?)? << 10))
+}
+
+fn kib(value: &str) -> Option<u64> {
+    value.strip_suffix(" kB")?.trim().parse().ok()
+}
+
 /// The inode of the socket that a link in `fd` names. `None` for other files.
 pub fn socket_inode(link: &[u8]) -> Option<u32> {
     let number = link.strip_prefix(b"socket:[")?.strip_suffix(b"]")?;

@@ -172,6 +172,9 @@ pub fn as_tracer<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> io::Re
     })
 }
 
+/// The name for [`as_tracer`] of a tracer that keeps its thread only for a few calls. [`Running::seize`] waits for it.
+pub const BRIEF_TRACER: &str = "attach";
+
 fn request(tid: i32, what: &'static str, op: libc::c_uint, addr: usize, data: usize) -> Result<(), TraceError> {
     request_count(tid, what, op, addr, data).map(|_| ())
 }

@@ -81,6 +81,7 @@ pub fn may_be_notified(number: i64, arguments: [u64; 6]) -> bool {
             modulus: 1,
             residue: 1,
             ports: true,
+            shm_names: true,
         };
         let bytes = |it: libc::sock_filter| [&it.code.to_le_bytes()[..], &[it.jt, it.jf], &it.k.to_le_bytes()].concat();
         filter.program().into_iter().flat_map(bytes).collect()
@@ -101,6 +102,8 @@ pub struct Filter {
     pub residue: u32,
     /// Whether bind(2) and listen(2) are notified: they are if ports belong to the cluster, not to the node.
     pub ports: bool,
+    /// Whether calls that look like those of shm_open(3) and sem_open(3) are notified. The shm service needs none.
+    pub shm_names: bool,
 }
 
 /// The place in the program where a test begins.
@@ -129,7 +132,12 @@ impl Filter {
 
         p.place(Label::Wide);
         p.load(NR);
-        for call in NOTIFIED.iter().filter(|call| self.ports || call.test != Test::Port) {
+        let is_wanted = |test| match test {
+            Test::Port => self.ports,
+            Test::ShmOpen | Test::SemOpen => self.shm_names,
+            _ => true,
+        };
+        for call in NOTIFIED.iter().filter(|call| is_wanted(call.test)) {
             p.jump_if(JUMP_EQ, call.number as u32, label_of(call.test));
         }
         p.jump_if(JUMP_EQ, IO_URING_SETUP, Label::Refused);

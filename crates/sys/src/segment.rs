@@ -10,7 +10,7 @@ use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::{ioctl_fionread, pread};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
-use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
+use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, splice};
 use std::cell::Cell;
 use std::fs::File;
 use std::io;
@@ -51,7 +51,7 @@ impl SegmentMemory {
     pub fn over(file: File, bytes: u64, (reader, writer): (OwnedFd, OwnedFd)) -> io::Result<SegmentMemory> {
         let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::InvalidInput)?;
         let length = length.next_multiple_of(PAGE_BYTES);
-        fcntl_setpipe_size(&writer, length.min(MOST_GRIPPED as usize * PAGE_BYTES))?;
+        crate::pipe_size::resize(&writer, length.min(MOST_GRIPPED as usize * PAGE_BYTES))?;
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: new mappings at addresses of the kernel's choice.
@@ -81,6 +81,15 @@ impl SegmentMemory {
         };
         register().map_err(io::Error::other)?;
         Ok(memory)
+    }
+
+    /// The same memory with more bytes, which its file must have.
+    pub fn grown(&self, bytes: u64) -> io::Result<SegmentMemory> {
+        SegmentMemory::over(
+            self.file.try_clone()?,
+            bytes,
+            (self.reader.try_clone()?, self.writer.try_clone()?),
+        )
     }
 
     /// The number of pages.

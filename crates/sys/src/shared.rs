@@ -9,6 +9,15 @@ use std::os::fd::AsRawFd;
 use std::ptr;
 use std::sync::OnceLock;
 
+/// The flags with which a move reads a file that travels as a copy. They make no sense for a program, so the shm service
+/// takes them as the wish to read past it.
+pub const FOR_COPY: u32 = (libc::O_RDONLY | libc::O_APPEND | libc::O_NOATIME) as u32;
+
+/// Whether open(2) has got [`FOR_COPY`].
+pub fn is_for_copy(flags: u32) -> bool {
+    flags & (libc::O_ACCMODE as u32 | FOR_COPY) == FOR_COPY
+}
+
 /// The name of such memory in /proc, in every process that has it mapped.
 pub const NAME: &[u8] = b"/dev/zero (deleted)";
 

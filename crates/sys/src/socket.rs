@@ -14,6 +14,7 @@ pub mod tcp;
 pub mod udp;
 pub mod unix;
 pub mod unix_name;
+pub mod unix_peer;
 pub mod wire;
 
 use crate::{Errno, check};

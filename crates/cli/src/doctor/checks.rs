@@ -67,7 +67,7 @@ pub fn all() -> Vec<Row> {
     let mut rows = vec![kernel(), machine(), root()];
     rows.extend(capabilities::all());
     rows.extend(features::all());
-    rows.push(fuse());
+    rows.extend([fuse(), passthrough()]);
     rows.extend(surroundings());
     rows.extend(network::all());
     rows
@@ -114,6 +114,20 @@ fn fuse() -> Row {
         .write(true)
         .open(dunlin_files::mount::DEVICE);
     need.row(opened.map(|_| "works".into()).map_err(|e| e.to_string()))
+}
+
+fn passthrough() -> Row {
+    let need = useful(
+        "FUSE passthrough",
+        "/dev/shm is one directory for the cluster",
+        "a file in /dev/shm that several nodes use can lose a write(2)",
+        "Linux 6.9 or later with CONFIG_FUSE_PASSTHROUGH",
+    );
+    need.row(
+        dunlin_files::shm::service::probe()
+            .map(|()| "works".into())
+            .map_err(|e| e.to_string()),
+    )
 }
 
 fn root() -> Row {

@@ -83,8 +83,8 @@ pub struct Member {
     /// What threads wait for, and when to ask again.
     wanted: RunMap<(Access, Repeat)>,
     stays: Stays,
-    /// The pages that must stay, by the number of their reader.
-    pins: BTreeMap<u64, Range<u64>>,
+    /// The pages that must stay, with the access that they must keep, by the number of their reader.
+    pins: BTreeMap<u64, (Range<u64>, Access)>,
     /// The members that have died. The manager may hear of it later, and have a page sent to one of them.
     dead: BTreeSet<Slot>,
     /// Messages that must wait until their pages have stayed long enough: until when, the sender, the turn and the body.
@@ -156,6 +156,11 @@ impl Member {
             });
         }
         this
+    }
+
+    /// The segment has this many pages from now on. The new ones are where it was made.
+    pub fn grow(&mut self, pages: u64) {
+        self.pages = self.pages.max(pages);
     }
 
     /// The next action to carry out.
@@ -272,6 +277,8 @@ impl Member {
     pub fn follow(&mut self, now: Now, manager: Slot) {
         self.manager = manager;
         for (run, (access, _)) in self.wanted.select(|_| true) {
+            // The heir may not have taken over yet, so the request is repeated soon.
+            self.wanted.clear(run);
             self.want(now, run, access);
         }
     }

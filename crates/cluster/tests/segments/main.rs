@@ -15,12 +15,14 @@ use world::{Faults, World};
 
 /// How many segments are simulated. `DUNLIN_SEGMENTS` overrides it.
 const SEEDS: u64 = 100;
+/// In this seed, a request reaches the heir of a manager before it takes over.
+const EARLY_REQUEST: u64 = 1767;
 
 fn simulate(faults: Faults) {
     let seeds = std::env::var("DUNLIN_SEGMENTS").map_or(SEEDS, |seeds| seeds.parse().expect("a number"));
     let first = std::env::var("DUNLIN_FIRST").map_or(0, |first| first.parse().expect("a number"));
     let (mut passed, mut lost, mut wakes, mut runs) = (0, 0, 0, 0);
-    for seed in first..first + seeds {
+    for seed in (first..first + seeds).chain([EARLY_REQUEST]) {
         let mut world = World::new(seed, faults, false);
         if let Err(violation) = world.run() {
             let mut again = World::new(seed, faults, true);

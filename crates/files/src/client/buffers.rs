@@ -12,7 +12,7 @@ use dunlin_sys::{PAGE, nr};
 const MOST_PARTS: u64 = 1024;
 
 /// `bytes` answer a request for `length` bytes at `offset`. A large system call makes several requests.
-pub(super) fn fill(caller: Caller, offset: u64, length: u32, bytes: &[u8]) {
+pub(crate) fn fill(caller: Caller, offset: u64, length: u32, bytes: &[u8]) {
     let thread = caller.thread as i32;
     let Some(pages) = buffer_of(thread, offset, length).and_then(|(parts, done)| pages_of(&parts, done, bytes.len()))
     else {

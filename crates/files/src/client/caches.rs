@@ -48,6 +48,12 @@ impl Caches {
         let _ = self.kernel.notifier.set(notifier);
     }
 
+    /// What has the kernel drop the attributes of a node.
+    pub fn invalidation(&self, node: u64) -> impl FnOnce() + Send + use<> {
+        let kernel = self.kernel.clone();
+        move || kernel.drop_attributes(node)
+    }
+
     /// Hold it until the kernel has got the reply with a grant, so that no invalidation comes before.
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
         lock(&self.kernel.ledger)

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 pub(super) const DAEMON_PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Caller {
+pub(crate) struct Caller {
     /// Its TID on this machine. 0 if the kernel asks for itself.
     pub thread: u32,
     pub user: u32,
@@ -83,10 +83,13 @@ impl Caller {
 
     /// Whether it is being killed, or is the daemon and has waited long enough. The kernel ends neither wait by itself.
     pub fn cannot_wait(self, since: Instant, daemon: &Daemon) -> bool {
+        self.is_killed()
+            || since.elapsed() > DAEMON_PATIENCE && self.dir().status().is_ok_and(|it| it.tgid == daemon.pid())
+    }
+
+    pub fn is_killed(self) -> bool {
         const SIGKILL: u64 = 1 << 8;
         let Ok(status) = self.dir().status() else { return false };
-        (status.pending | status.process_pending) & SIGKILL != 0
-            || self.dir().is_exiting()
-            || status.tgid == daemon.pid() && since.elapsed() > DAEMON_PATIENCE
+        (status.pending | status.process_pending) & SIGKILL != 0 || self.dir().is_exiting()
     }
 }

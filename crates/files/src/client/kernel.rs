@@ -3,14 +3,14 @@
 use super::callers::Caller;
 use super::locks::{Asked, range};
 use super::transfers::Transfer;
-use super::{View, replies};
+use super::{View, replies, sockets};
 use crate::control::{Expectation, HAS_RECORDS, IDENTIFY, IS_UNCACHED, SHARES_OFFSET};
-use crate::wire::{AttributeChange, EntryName, FileAnswer, FileCall, MAX_DATA, NewEntry};
+use crate::wire::{AttributeChange, EntryName, FIRST_SCAFFOLD, FileAnswer, FileCall, MAX_DATA, NewEntry, ROOT};
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
-    TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
+    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
+    RequestId, TimeOrNow, WriteFlags,
 };
 use std::ffi::OsStr;
 use std::io;
@@ -36,7 +36,7 @@ const NEEDED: InitFlags = InitFlags::FUSE_POSIX_LOCKS
 
 pub(super) struct Kernel(pub Arc<View>);
 
-fn at(parent: INodeNo, name: &OsStr) -> EntryName {
+pub(crate) fn at(parent: INodeNo, name: &OsStr) -> EntryName {
     EntryName {
         parent: parent.0,
         name: name.as_bytes().to_vec(),
@@ -71,7 +71,23 @@ impl Kernel {
     }
 
     fn make(&self, request: &Request, at: EntryName, what: NewEntry, umask: u32, reply: ReplyEntry) {
-        self.checked(request, FileCall::Make { at, what, umask }, replies::entry(None, reply));
+        match (self.expected(request), what) {
+            (Some(Expectation::Socket(_)), NewEntry::Directory(_)) => sockets::new_scaffold(replies::FOR_EVER, reply),
+            (Some(Expectation::Socket(node)), _) => {
+                self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply))
+            }
+            (_, what @ NewEntry::Special(mode, _)) if replies::kind(mode) == FileType::Socket => {
+                let caller = Caller::of(request);
+                self.0.run(move |view| {
+                    let call = match view.binds_at_root(caller, &at, mode & 0o7777) {
+                        true => FileCall::Lookup(at),
+                        false => FileCall::Make { at, what, umask },
+                    };
+                    view.call(caller, Some(caller.rights()), call, replies::entry(None, reply));
+                });
+            }
+            (_, what) => self.checked(request, FileCall::Make { at, what, umask }, replies::entry(None, reply)),
+        }
     }
 
     fn remove(&self, request: &Request, at: EntryName, is_directory: bool, reply: ReplyEmpty) {
@@ -147,6 +163,8 @@ impl Filesystem for Kernel {
             Some(Expectation::Name(name, node)) if name == at => {
                 self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply))
             }
+            Some(Expectation::Socket(_)) if at.parent == ROOT => sockets::new_scaffold(Duration::ZERO, reply),
+            Some(Expectation::Socket(_)) => reply.error(Errno::ENOENT),
             _ => self.0.look_up(Caller::of(request), at, reply),
         }
     }
@@ -160,11 +178,19 @@ impl Filesystem for Kernel {
             let call = FileCall::Renew(self.0.opening(handle));
             return self.unchecked(request, call, replies::renewed(handle, reply));
         }
-        self.unchecked(
-            request,
-            FileCall::Attributes(node.0),
-            replies::attributes(node.0, reply),
-        );
+        if handle.is_some() && self.0.keeps_attributes(node.0) {
+            return self.unchecked(request, FileCall::Attributes(node.0), replies::kept_attributes(reply));
+        }
+        if node.0 >= FIRST_SCAFFOLD {
+            return reply.attr(&replies::FOR_EVER, &sockets::scaffold(node.0));
+        }
+        let caller = Caller::of(request);
+        self.unchecked(request, FileCall::Attributes(node.0), move |view, mut result| {
+            if matches!(&result, Ok(FileAnswer::Node(found)) if replies::kind(found.mode) == FileType::Socket) {
+                result = view.before_connect(caller, node.0).and(result);
+            }
+            replies::attributes(node.0, reply)(view, result);
+        });
     }
 
     fn setattr(

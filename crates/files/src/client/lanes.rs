@@ -169,6 +169,14 @@ impl Lanes {
         }
     }
 
+    /// The volume, if this node is its owner.
+    pub(super) fn own_volume(&self) -> Option<Arc<Volume>> {
+        match &lock(&self.pool).route {
+            Route::Here(volume) => Some(volume.clone()),
+            Route::Unknown | Route::To(_) => None,
+        }
+    }
+
     fn wish_connection(&self) {
         if let Route::To(node) = lock(&self.pool).route {
             self.daemon.wish(Wish::Connection(node, self.set));

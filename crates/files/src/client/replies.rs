@@ -96,6 +96,17 @@ pub(super) fn attributes(node: u64, reply: ReplyAttr) -> impl FnOnce(&View, Resu
     }
 }
 
+/// For the owner of a volume. The short time covers writes from outside the nest.
+pub(super) fn kept_attributes(reply: ReplyAttr) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |view, result| match result {
+        Ok(FileAnswer::Node(found)) => {
+            view.note(&mut view.caches.ledger(), &found);
+            reply.attr(&Duration::from_millis(100), &attr(&found));
+        }
+        other => reply.error(error(other)),
+    }
+}
+
 /// Also for a blank file without a name, whose call has held only its node.
 pub(super) fn created(rights: Option<Rights>, reply: ReplyCreate) -> impl FnOnce(&View, Result<FileAnswer>) {
     move |view, result| {
@@ -112,13 +123,19 @@ pub(super) fn created(rights: Option<Rights>, reply: ReplyCreate) -> impl FnOnce
     }
 }
 
-/// With a size of 0, the caller asks for the length.
 pub(super) fn extended(size: u32, reply: ReplyXattr) -> impl FnOnce(&View, Result<FileAnswer>) {
     move |_, result| match result {
-        Ok(FileAnswer::Bytes(bytes)) if size == 0 => reply.size(bytes.len() as u32),
-        Ok(FileAnswer::Bytes(bytes)) if bytes.len() > size as usize => reply.error(fuser::Errno::ERANGE),
-        Ok(FileAnswer::Bytes(bytes)) => reply.data(&bytes),
+        Ok(FileAnswer::Bytes(bytes)) => sized(&bytes, size, reply),
         other => reply.error(error(other)),
+    }
+}
+
+/// With a size of 0, the caller asks for the length.
+pub(crate) fn sized(bytes: &[u8], size: u32, reply: ReplyXattr) {
+    match size as usize {
+        0 => reply.size(bytes.len() as u32),
+        room if room < bytes.len() => reply.error(fuser::Errno::ERANGE),
+        _ => reply.data(bytes),
     }
 }
 
@@ -128,8 +145,10 @@ impl View {
     /// Without a grant, those of a directory last for a tick of its clock, so that a component of a path costs one call and
     /// not two. The server checks each permission again.
     fn note(&self, ledger: &mut Ledger, found: &NodeAttributes) -> Duration {
-        let is_granted =
-            ledger.accept(found.grant).is_some_and(|it| it.attributes) && ledger.add_attributes(found.node);
+        // The kernel must ask for the attributes of a socket file in each connect(2).
+        let is_granted = kind(found.mode) != FileType::Socket
+            && ledger.accept(found.grant).is_some_and(|it| it.attributes)
+            && ledger.add_attributes(found.node);
         let mut state = self.state();
         match found.has_acl {
             true => state.with_acl.insert(found.node),
@@ -154,7 +173,7 @@ pub(super) fn is_directory(found: &NodeAttributes) -> bool {
     kind(found.mode) == FileType::Directory
 }
 
-pub(super) fn kind(mode: u32) -> FileType {
+pub(crate) fn kind(mode: u32) -> FileType {
     use rustix::fs::FileType as Of;
     match Of::from_raw_mode(mode) {
         Of::Directory => FileType::Directory,
@@ -167,7 +186,7 @@ pub(super) fn kind(mode: u32) -> FileType {
     }
 }
 
-pub(super) fn attr(found: &NodeAttributes) -> FileAttr {
+pub(crate) fn attr(found: &NodeAttributes) -> FileAttr {
     let [atime, mtime, ctime] = found.times.map(system_time);
     FileAttr {
         ino: INodeNo(found.node),
@@ -199,7 +218,7 @@ fn system_time((seconds, nanoseconds): FileTime) -> SystemTime {
     time.unwrap_or(epoch)
 }
 
-pub(super) fn new_time(time: TimeOrNow) -> NewTime {
+pub(crate) fn new_time(time: TimeOrNow) -> NewTime {
     const SECOND: i128 = 1_000_000_000;
     let TimeOrNow::SpecificTime(time) = time else {
         return NewTime::Now;

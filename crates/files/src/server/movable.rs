@@ -1,8 +1,9 @@
-//! What the server of a volume has beside that of a file root. Its own node is a client too, and no client caches.
+//! What the server of a volume has beside that of a file root. Its own node is a client too, and no other one caches.
 
 use super::Server;
 use super::listings::Listings;
 use super::offsets::Offsets;
+use super::own_cache::OwnCache;
 use super::table::Table;
 use super::tracking::Tracking;
 use super::turnstile::{Pass, Passage, Turnstile};
@@ -26,8 +27,13 @@ pub(crate) struct Movable {
 }
 
 impl Server {
-    /// A server for a volume in this one's file root. It holds all calls at first.
-    pub fn for_volume(&self, directory: OwnedFd) -> io::Result<Arc<Server>> {
+    /// A server for a volume in this one's file root. It holds all calls at first. Programs may write past it if the
+    /// directory `was_plain` while they ran.
+    pub fn for_volume(&self, directory: OwnedFd, was_plain: bool) -> io::Result<Arc<Server>> {
+        let movable = Movable::default();
+        if !was_plain {
+            movable.turnstile.cache.allow();
+        }
         Ok(Arc::new(Server {
             table: Table::new(directory)?,
             offsets: Offsets::new(Flag::new()?),
@@ -35,8 +41,12 @@ impl Server {
             permits: self.permits.clone(),
             sessions: Default::default(),
             covers: Default::default(),
-            movable: Some(Movable::default()),
+            movable: Some(movable),
         }))
+    }
+
+    pub fn own_cache(&self) -> Option<&OwnCache> {
+        self.movable.as_ref().map(|it| &it.turnstile.cache)
     }
 
     pub fn set_passage(&self, passage: Passage) {

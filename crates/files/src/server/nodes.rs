@@ -2,15 +2,14 @@
 
 use super::table::stat_of;
 use super::{Errand, link_of};
-use crate::wire::{AttributeChange, NewTime, NodeAttributes};
-use rustix::fs::{self, AtFlags, CWD, FileType, Gid, Mode, OFlags, Statx, Timespec, Timestamps, Uid, XattrFlags};
+use crate::local::{MAX_EXTENDED, attributes_of, set_times};
+use crate::wire::{AttributeChange, NodeAttributes};
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Statx, Uid, XattrFlags};
 use rustix::io::Result;
 use std::os::fd::OwnedFd;
 
 /// The name of the attribute with the access ACL.
 const ACL: &str = "system.posix_acl_access";
-/// The size limit of an attribute's value, and of the list of names. See xattr(7).
-const MAX_EXTENDED: usize = 64 << 10;
 
 pub(super) fn path_of(file: &OwnedFd) -> Result<Vec<u8>> {
     Ok(fs::readlink(link_of(file), Vec::new())?.into_bytes())
@@ -35,18 +34,9 @@ impl Errand<'_> {
     pub(super) fn describe(&self, file: &OwnedFd, stat: &Statx) -> NodeAttributes {
         let is_link = FileType::from_raw_mode(stat.stx_mode.into()) == FileType::Symlink;
         NodeAttributes {
-            node: stat.stx_ino,
             generation: self.holder,
-            mode: stat.stx_mode.into(),
-            owner: (stat.stx_uid, stat.stx_gid),
-            links: stat.stx_nlink,
-            size: stat.stx_size,
-            blocks: stat.stx_blocks,
-            block_size: stat.stx_blksize,
-            device: fs::makedev(stat.stx_rdev_major, stat.stx_rdev_minor) as u32,
-            times: [stat.stx_atime, stat.stx_mtime, stat.stx_ctime].map(|time| (time.tv_sec, time.tv_nsec)),
             has_acl: !is_link && has_extended(file, ACL),
-            grant: None,
+            ..attributes_of(stat)
         }
     }
 
@@ -73,12 +63,7 @@ impl Errand<'_> {
             }
             // A truncation has set the time, and its caller need not own the file.
             if change.times != [None, None] && change.size.is_none() {
-                let [last_access, last_modification] = change.times.map(timespec);
-                let times = Timestamps {
-                    last_access,
-                    last_modification,
-                };
-                fs::utimensat(CWD, &link, &times, AtFlags::empty())?;
+                set_times(&held.file, change.times)?;
             }
             Ok(())
         })?;
@@ -124,13 +109,4 @@ impl Errand<'_> {
 
 pub(super) fn has_extended(file: &OwnedFd, name: &str) -> bool {
     fs::getxattr(link_of(file), name, &mut [0u8; 0][..]).is_ok()
-}
-
-fn timespec(time: Option<NewTime>) -> Timespec {
-    let (tv_sec, tv_nsec) = match time {
-        None => (0, fs::UTIME_OMIT),
-        Some(NewTime::Now) => (0, fs::UTIME_NOW),
-        Some(NewTime::At((seconds, nanoseconds))) => (seconds, nanoseconds.into()),
-    };
-    Timespec { tv_sec, tv_nsec }
 }

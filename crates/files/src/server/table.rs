@@ -8,7 +8,7 @@ mod inheritance;
 pub use inheritance::Holds;
 
 use crate::local::Inode;
-use crate::wire::ROOT;
+use crate::wire::{FIRST_SCAFFOLD, ROOT};
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::mutex::lock;
 use rustix::fs::{AtFlags, FileType, OFlags, Statx, StatxFlags, fcntl_getfl, statx};
@@ -183,7 +183,7 @@ impl Table {
         inner.charge(holder, user, self.share)?;
         // Programs compare inode numbers, and SQLite stops writing if that of its file has changed.
         let mut number = inner.numbering.of(node.key.file);
-        while number <= ROOT || inner.nodes.contains_key(&number) {
+        while number <= ROOT || number >= FIRST_SCAFFOLD || inner.nodes.contains_key(&number) {
             number = number.wrapping_add((node.key.mount % 4093 + 1) << 48 | 1 << 62);
         }
         inner.numbers.insert(node.key, number);

@@ -11,6 +11,7 @@ mod permits;
 mod redis;
 mod replaced;
 mod rights;
+mod sockets;
 mod suites;
 
 use crate::support::Workshop;
@@ -60,12 +61,21 @@ impl Apart {
 
     /// The PID of a node's file service.
     pub fn service(&self, node: &str) -> i32 {
+        self.named("dunlin-files\n", node)
+    }
+
+    /// The PID of a node's init.
+    pub fn init(&self, node: &str) -> i32 {
+        self.named("dunlin-init\n", node)
+    }
+
+    pub fn named(&self, name: &str, node: &str) -> i32 {
         let services = dunlin_sys::procfs::pids().unwrap().filter(|pid| {
             let read = |name| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
-            read("comm") == "dunlin-files\n" && read("cgroup").contains(&format!("/{}/{node}", self.lab.name()))
+            read("comm") == name && read("cgroup").contains(&format!("/{}/{node}", self.lab.name()))
         });
         let [service] = Vec::from_iter(services)[..] else {
-            panic!("{node} has not one service")
+            panic!("{node} has not one {name}")
         };
         service
     }

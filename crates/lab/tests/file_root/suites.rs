@@ -39,8 +39,8 @@ entries = [['nobody', 'nogroup'], ['daemon', 'daemon']]
 fn pjdfstest_fails_nowhere_that_the_home_does_not() {
     let it = Apart::new("root-pjdfstest");
     let settings = it.workshop.file("settings.toml", PJDFSTEST);
-    let passed = |node: &str| -> BTreeSet<String> {
-        it.at_home(&format!("mkdir {node}"));
+    let passed = |node: &str, directory: &str| -> BTreeSet<String> {
+        it.at_home(&format!("mkdir {directory}/{node}"));
         let words = [
             "--node",
             "n1",
@@ -53,7 +53,9 @@ fn pjdfstest_fails_nowhere_that_the_home_does_not() {
             "-c",
             settings.to_str().unwrap(),
         ];
-        let output = it.lab.dunlin(&[&words[..], &["-p", &format!("{OWN}/{node}")]].concat());
+        let output = it
+            .lab
+            .dunlin(&[&words[..], &["-p", &format!("{directory}/{node}")]].concat());
         let said = String::from_utf8_lossy(&output.stdout);
         println!(
             "{node}: {}{}",
@@ -66,23 +68,36 @@ fn pjdfstest_fails_nowhere_that_the_home_does_not() {
         let names = said.lines().filter_map(|line| line.strip_suffix(" ok"));
         names.map(|name| name.trim().to_owned()).collect()
     };
-    let (at_home, away) = std::thread::scope(|scope| {
-        let at_home = scope.spawn(|| passed("n1"));
-        let away = passed("n2");
-        (at_home.join().unwrap(), away)
+    let (at_home, away, in_shm) = std::thread::scope(|scope| {
+        let (at_home, in_shm) = (
+            scope.spawn(|| passed("n1", OWN)),
+            scope.spawn(|| passed("n3", "/dev/shm")),
+        );
+        let away = passed("n2", OWN);
+        (at_home.join().unwrap(), away, in_shm.join().unwrap())
     });
+    assert_eq!(Vec::from_iter(at_home.difference(&in_shm)), Vec::<&String>::new());
     assert!(at_home.len() > 300, "only {} tests pass at home", at_home.len());
     assert_eq!(Vec::from_iter(at_home.difference(&away)), Vec::<&String>::new());
 }
 
 /// Runs fsx while it makes so many moves, with a second between two. `between` gets the number of each move.
-fn fsx(name: &str, moves: usize, between: impl Fn(&Apart, usize)) {
+fn fsx(name: &str, file: &str, moves: usize, between: impl Fn(&Apart, usize)) {
     const SIGTERM: i32 = 15;
     let it = Apart::new(name);
     let settings = it.workshop.file("settings.toml", FSX);
-    let argv = ["fsx", "-S", "29", "-f", settings.to_str().unwrap(), "file"];
+    let argv = ["fsx", "-S", "29", "-f", settings.to_str().unwrap(), file];
+    if file.starts_with("/dev/shm") {
+        // These keep the file a segment.
+        let holds = format!("exec sleep 3600 3>>{file}");
+        for node in ["n2", "n3"] {
+            it.lab
+                .node(node)
+                .run_detached_as(spec_in(Path::new("/"), &["sh", "-c", &holds]));
+        }
+    }
     let pid = it.lab.node("n1").run_detached_as(spec_in(Path::new(OWN), &argv));
-    let changed = || it.at_home("stat -c %z file 2>&1 || true");
+    let changed = || it.at_home(&format!("stat -c %z {file} 2>&1 || true"));
     for (step, node) in ["n2", "n3", "n1"].into_iter().cycle().take(moves).enumerate() {
         let moved = it.lab.move_as(dunlin_lab::harness::request(pid, node));
         assert!(moved.is_ok(), "move {step}: {moved:?}\n{}", it.lab.node("n1").logs(pid));
@@ -106,13 +121,18 @@ fn fsx(name: &str, moves: usize, between: impl Fn(&Apart, usize)) {
 
 #[test]
 fn fsx_finds_no_fault_while_it_moves() {
-    fsx("root-fsx", 9, |_, _| {});
+    fsx("root-fsx", "file", 9, |_, _| {});
+}
+
+#[test]
+fn fsx_finds_no_fault_in_a_segment() {
+    fsx("shm-fsx", "/dev/shm/file", 4, |_, _| {});
 }
 
 mod soak {
     #[test]
     fn fsx_finds_no_fault_through_a_hundred_daemon_kills() {
-        super::fsx("root-fsx-kills", 100, |it, step| {
+        super::fsx("root-fsx-kills", "file", 100, |it, step| {
             let node = ["n1", "n2", "n3"][step / 3 % 3];
             it.lab.signal_daemon(node, 9);
             it.lab.start_daemon(node);

@@ -22,7 +22,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(500);
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// What a family shares: memory that is fetched on demand, a file in /dev/shm, a System V segment, and a server's socket.
+/// What a family shares: memory that is fetched on demand, a file in /dev/shm, a System V segment, servers' sockets
+/// in a shared directory and in the file root, and the terminal of the child's session.
 /// `seen` returns what a process sees of a word that another one has written everywhere, and of a call to the server.
 const SHARED: &str = r#"
 import ctypes, socket
@@ -34,17 +35,19 @@ with open('/dev/shm/note', 'w+b') as file:
     note = mmap.mmap(file.fileno(), 8192)
 libc.shmat.restype = ctypes.c_void_p
 segment = (ctypes.c_char * 5000).from_address(libc.shmat(libc.shmget(0x1234, 5000, 0o1600), None, 0))
-door = socket.socket(socket.AF_UNIX)
-door.bind('door')
-door.listen(5)
+doors = {path: socket.create_server(path, family=socket.AF_UNIX) for path in ('door', '/var/tmp/door')}
+master, slave = os.openpty()
+os.register_at_fork(after_in_child=lambda: (os.setsid(), open(os.ttyname(slave)).close()))
 
 def write(word):
     for memory in large, note, segment: memory[:8] = word.to_bytes(8, 'little')
 
 def seen():
-    with socket.socket(socket.AF_UNIX) as client:
-        client.connect('door')
-        door.accept()[0].close()
+    for path, door in doors.items():
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(path)
+            door.accept()[0].close()
+    assert os.tcgetpgrp(master) > 0
     with open('/dev/shm/note', 'rb') as file: by_name = file.read(8)
     return [int.from_bytes(memory[:8], 'little') for memory in (large, note, segment, by_name)]
 "#;

@@ -1,8 +1,9 @@
 """Clients of real servers, which check every answer. They are told when to end by told.py; the last line is "N rounds right", or
-what went wrong.
+what went wrong. With the port 0, the address is the path of a unix socket.
 
   redis ADDRESS PORT COUNT     COUNT connections with pipelines of SET, INCR, APPEND and GET, and one message after the other from
                                a publisher to a subscriber: each must come once, in order
+  visits ADDRESS PORT COUNT    an INCR for redis, each on a new connection
   lines ADDRESS PORT COUNT     lines, to a server that swaps their cases
   knock ADDRESS PORT COUNT     the same, with a new connection for each line
   post ADDRESS PORT COUNT      HTTP requests with a body, to a server that answers with its SHA-256; a new connection now and then
@@ -43,7 +44,12 @@ class Talk(threading.Thread):
             self.bad = f"talk {self.number}, round {self.said}: {error!r}"
 
     def open(self):
-        self.socket = socket.create_connection(self.address, 30)
+        if self.address[1]:
+            self.socket = socket.create_connection(self.address, 30)
+        else:
+            self.socket = socket.socket(socket.AF_UNIX)
+            self.socket.settimeout(30)
+            self.socket.connect(self.address[0])
         self.reader = self.socket.makefile("rb")
 
     def close(self):
@@ -82,6 +88,14 @@ class Pipeline(Talk):
         answers += [b":%d\r\n" % len(self.text), b"$%d\r\n%s\r\n" % (len(self.text), self.text)]
         self.socket.sendall(b"".join(sends))
         self.expect(b"".join(answers))
+
+
+class Visits(Talk):
+    def round(self, dice):
+        self.socket.sendall(command("INCR", f"visits{self.number}"))
+        self.expect(b":%d\r\n" % self.said)
+        self.open()
+        time.sleep(0.002)
 
 
 class Subscriber(Talk):
@@ -233,7 +247,7 @@ def where(got):
     return f"{len(got)} bytes; " + "; ".join(found)
 
 
-KINDS = {"redis": Pipeline, "lines": Lines, "knock": Knock, "post": Post, "fetch": Fetch, "names": Names, "stranger": Stranger}
+KINDS = {"redis": Pipeline, "visits": Visits, "lines": Lines, "knock": Knock, "post": Post, "fetch": Fetch, "names": Names, "stranger": Stranger}
 what, address, port, count = sys.argv[1:]
 address = (address, int(port))
 talks = [KINDS[what](address, number) for number in range(int(count))]

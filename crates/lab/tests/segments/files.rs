@@ -1,11 +1,13 @@
-//! Ordinary calls on files in /dev/shm of other nodes, and the names of semaphores.
+//! The placeholders of nodes without the shm service, files that move as a copy, and the names of semaphores.
 
-use super::{SIGKILL, printed, run, set_up, sharer};
+use super::{SIGKILL, printed, run, set_up, set_up_native, sharer};
 use crate::support::agent::Agent;
 use dunlin_lab::Lab;
 
+const ALL: &[&str] = &["n1", "n2", "n3"];
+
 /// Starts an agent on each node. Its function `sh` runs a shell in /dev/shm.
-fn agents(lab: &Lab, workshop: &crate::support::Workshop) -> [Agent; 3] {
+pub(super) fn agents(lab: &Lab, workshop: &crate::support::Workshop) -> [Agent; 3] {
     ["n1", "n2", "n3"].map(|node| {
         let mut agent = sharer(lab, node, workshop, node);
         run(
@@ -23,7 +25,7 @@ fn lists(lab: &Lab, agent: &mut Agent, names: &str) {
 
 #[test]
 fn a_file_is_listed_renamed_and_removed_on_every_node() {
-    let (lab, workshop) = set_up("files-listed");
+    let (lab, workshop) = set_up_native("files-listed", ALL);
     let [mut one, mut two, mut three] = agents(&lab, &workshop);
     run(&mut one, "sh('echo text | tee a b c; chown 7:8 a; chmod 640 a')");
     lab.until("the attributes", |_| {
@@ -50,7 +52,7 @@ fn a_file_is_listed_renamed_and_removed_on_every_node() {
 
 #[test]
 fn a_file_that_nobody_maps_is_read_and_written_on_every_node() {
-    let (lab, workshop) = set_up("files-written");
+    let (lab, workshop) = set_up_native("files-written", ALL);
     let [mut one, mut two, mut three] = agents(&lab, &workshop);
     run(&mut one, "sh('seq 100000 > a')");
     lists(&lab, &mut two, "['a']");
@@ -68,7 +70,7 @@ fn a_file_that_nobody_maps_is_read_and_written_on_every_node() {
 
 #[test]
 fn a_placeholder_is_never_read_as_zeros() {
-    let (lab, workshop) = set_up("files-waits");
+    let (lab, workshop) = set_up_native("files-waits", ALL);
     let [mut one, mut two, _] = agents(&lab, &workshop);
     run(&mut one, "sh('echo text | tee a b')");
     lists(&lab, &mut two, "['a', 'b']");
@@ -94,7 +96,7 @@ fn a_placeholder_is_never_read_as_zeros() {
 
 #[test]
 fn reads_see_what_another_node_writes_to_its_mapping() {
-    let (lab, workshop) = set_up("files-read");
+    let (lab, workshop) = set_up_native("files-read", ALL);
     let [mut one, mut two, mut three] = agents(&lab, &workshop);
     run(&mut one, "n = 8 << 12; m = shm_create('/a', n); m[:] = b'x' * n");
     lists(&lab, &mut two, "['a']");
@@ -128,7 +130,7 @@ fn reads_see_what_another_node_writes_to_its_mapping() {
 
 #[test]
 fn a_file_that_moves_takes_the_place_of_its_placeholder() {
-    let (lab, workshop) = set_up("files-moved");
+    let (lab, workshop) = set_up_native("files-moved", ALL);
     let [mut one, mut two, mut three] = agents(&lab, &workshop);
     run(&mut one, "f = open('/dev/shm/a', 'wb', 0); f.write(b'one')");
     lists(&lab, &mut two, "['a']");
@@ -141,7 +143,7 @@ fn a_file_that_moves_takes_the_place_of_its_placeholder() {
 
 #[test]
 fn nodes_that_create_a_semaphore_at_once_get_the_same_one() {
-    let (lab, workshop) = set_up("files-semaphores");
+    let (lab, workshop) = set_up_native("files-semaphores", &["n2"]);
     let [mut one, mut two, _] = agents(&lab, &workshop);
     for count in [
         "sum(libc.sem_open(b'/a%d' % n, os.O_CREAT | os.O_EXCL, 0o600, 1) != 0 for n in range(20))",
@@ -175,4 +177,29 @@ fn a_large_file_moves_with_its_descriptor() {
     println!("{report:?}");
     assert!(report.essence_bytes < 4 << 20);
     assert_eq!(program.ask(state), before);
+}
+
+#[test]
+fn nodes_with_and_without_the_service_use_each_others_files() {
+    let (lab, workshop) = set_up_native("files-mixed", &["n2"]);
+    let [mut one, mut two, _] = agents(&lab, &workshop);
+    run(&mut one, "sh('echo served >a')");
+    run(&mut two, "sh('echo native | tee b c d')");
+    lists(&lab, &mut one, "['a', 'b', 'c', 'd']");
+    lists(&lab, &mut two, "['a', 'b', 'c', 'd']");
+    assert_eq!(two.ask("sh('cat a')"), "'served'");
+    assert_eq!(one.ask("sh('rm c; mv d e; echo more >>b; cat b')"), r"'native\nmore'");
+    lists(&lab, &mut two, "['a', 'b', 'e']");
+
+    run(&mut two, "m = shm_create('/m', 9000); m[0] = 1");
+    assert!(one.ask("shm_create('/m', 1)").starts_with("FileExistsError"));
+    run(&mut one, "fd = shm_open('/m'); os.pwrite(fd, b'2', 1)");
+    assert_eq!([one.ask("os.read(fd, 2)"), two.ask("bytes(m[:2])")], [r"b'\x012'"; 2]);
+    assert!(one.ask("os.ftruncate(fd, 9001)").contains("busy"));
+    let refusal = printed(&lab, &["move", &one.pid.to_string(), "n2"]);
+    assert!(refusal.contains("the destination has no shm service"), "{refusal}");
+    run(&mut two, "os.write(shm_open('/m'), b'x')");
+    lab.until("a warning", |_| {
+        printed(&lab, &["events"]).contains("/dev/shm/m through a descriptor")
+    });
 }

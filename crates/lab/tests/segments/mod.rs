@@ -1,5 +1,7 @@
 //! Processes that leave others which share their memory. All go on with the same memory, on any number of nodes.
 
+mod descriptors;
+mod directory;
 mod files;
 mod futexes;
 mod inheritance;
@@ -17,6 +19,11 @@ const SIGKILL: i32 = 9;
 
 fn set_up(name: &str) -> (Lab, Workshop) {
     (Lab::up(name, &Options::default()), Workshop::new(name))
+}
+
+/// A lab in which these nodes have no shm service.
+fn set_up_native(name: &str, nodes: &[&str]) -> (Lab, Workshop) {
+    (Lab::up(name, &Options::with_native_shm(nodes)), Workshop::new(name))
 }
 
 /// Starts an agent that has the functions of `programs/sharing.py`. It outlives the daemons.

@@ -39,7 +39,7 @@ fn a_process_leaves_memory_of_every_kind_and_returns() {
     assert_eq!(child.ask("libc.shmdt(at(ms[2])), attachments()"), "(0, [1])");
     let mut other = sharer(&lab, "n2", &workshop, "other");
     lab.until("an empty node", |_| {
-        other.ask("[file.stat().st_blocks for file in os.scandir('/dev/shm')], attachments()") == "([0], [])"
+        other.ask("__import__('shutil').disk_usage('/dev/shm').used, attachments()") == "(0, [])"
     });
 }
 
@@ -82,9 +82,7 @@ fn new_mappings_and_new_processes_see_the_same_memory() {
     assert_eq!(child.answer(), "done");
 
     run(&mut child, "os.write(shm_open('/one'), b'x')");
-    lab.until("a warning", |_| {
-        printed(&lab, &["events"]).contains("/dev/shm/one through a descriptor")
-    });
+    assert_eq!(parent.ask("chr(ms[0][0])"), "'x'");
 }
 
 #[test]
@@ -159,7 +157,7 @@ fn no_user_gets_more_rights_to_memory_than_on_one_machine() {
 
 #[test]
 fn what_paging_cannot_serve_is_an_obstacle() {
-    let (lab, workshop) = set_up("named-refused");
+    let (lab, workshop) = super::set_up_native("named-refused", &["n1"]);
     let mut parent = sharer(&lab, "n1", &workshop, "parent");
     run(&mut parent, "m = shm_create('/one', 9000)");
     let child = parent.fork("child").pid;

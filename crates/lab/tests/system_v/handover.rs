@@ -48,7 +48,6 @@ fn until_open(lab: &Lab, node: &str) {
 fn objects_waiters_and_adjustments_outlive_a_reboot_of_their_node() {
     let (lab, _workshop, mut agent) = maker("ipc-reboot");
     let [mut holder, mut waiter, mut poller] = ["holder", "waiter", "poller"].map(|name| agent.fork(name));
-    lab.move_process(holder.pid, "n3");
     lab.move_process(waiter.pid, "n2");
     is(
         &mut holder,

@@ -3,6 +3,7 @@
 use super::{DATA, agent, listed, move_with_volume, shell, sleeper, until_on};
 use crate::file_root::does;
 use crate::support::Workshop;
+use crate::support::agent::Agent;
 use crate::support::commands::{events, must};
 use crate::support::disks::Disks;
 use dunlin_lab::{Lab, Options};
@@ -117,4 +118,26 @@ fn old_copies_are_listed_and_removed() {
     crate::support::until("it is a plain directory", || !has("n1", ".dunlin-volume"));
     assert_eq!(shell(&lab, "n1", &everything), "file\nkept\n");
     assert!(!has("n3", ".dunlin-volume/copy"));
+}
+
+/// The owner's kernel keeps sizes while no other node uses the volume.
+#[test]
+fn the_owner_sees_at_once_what_another_node_has_appended() {
+    let (lab, workshop) = (
+        Lab::up("volume-size", &Options::default()),
+        Workshop::new("volume-size"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut program = agent(&lab, "n1", &workshop, &[DATA]);
+    move_with_volume(&lab, program.pid, "n2");
+    let (mut other, _run) = Agent::start_on(&lab, "n3", &workshop, "other");
+    for one in [&mut program, &mut other] {
+        does(one, &[&format!("log = open('{DATA}/log', 'a+b', 0)")]);
+    }
+    for size in 1..=3 {
+        does(&mut program, &["time.sleep(1.1), log.seek(0, os.SEEK_END)"]);
+        does(&mut other, &["log.write(b'x')"]);
+        assert_eq!(program.ask("log.seek(0, os.SEEK_END)"), size.to_string());
+    }
+    assert_eq!(listed(&lab)["node"], "n2");
 }

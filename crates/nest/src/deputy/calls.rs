@@ -3,6 +3,7 @@
 //! Each call has a thread with the caller's rights, which blocks in the kernel like a local caller. The result stays
 //! until the caller's next call, or until the daemon releases it. So any daemon may ask for it again.
 
+mod adjustments;
 mod handover;
 
 use super::lists::{self, UndoList, Worker};
@@ -119,10 +120,10 @@ impl Table {
                 RemoteOperation::Queue(..) => self.call(space, node, *call, fd),
             }),
             ToDeputy::Await(node) => FromDeputy::Woken(self.woken(node)),
-            ToDeputy::Probe(pid) => {
-                let list = lock(&self.state).lists.get(&(IpcSpace::Nest, pid)).cloned();
-                FromDeputy::Adjusted(list.and_then(|list| list.adjusted()))
-            }
+            ToDeputy::Probe(pid) => FromDeputy::Adjusted(self.list_of(pid).and_then(|list| list.adjusted())),
+            ToDeputy::AddList(by, list) => self.add_list(by, list).map(|()| FromDeputy::Done)?,
+            ToDeputy::ReadList(pid) => FromDeputy::List(self.read_list(pid)?),
+            ToDeputy::ClearList(pid) => self.clear_list(pid).map(|()| FromDeputy::Done)?,
             ToDeputy::Release(ended) => FromDeputy::Left(self.release(ended)),
             ToDeputy::Ping => FromDeputy::Done,
             ToDeputy::Pause(space) => FromDeputy::Paused(self.pause(space)?),

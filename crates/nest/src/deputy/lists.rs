@@ -3,9 +3,10 @@
 //! The kernel does the bookkeeping. A thread owns a list of adjustments, and starts a thread for each call of the
 //! process. The kernel applies the list when these threads have ended.
 
-use super::messages::SetAdjustments;
-use dunlin_sys::ipc::undo::{self, Probe};
-use std::collections::BTreeSet;
+use dunlin_proto::ids::MoveId;
+use dunlin_sys::Errno;
+use dunlin_sys::ipc::undo::{self, SemaphoreSet, Semop, SetAdjustments};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
@@ -34,6 +35,8 @@ pub struct UndoList {
     owner: Sender<(Work, Sender<io::Result<()>>)>,
     /// The ids of the sets that it may name.
     sets: BTreeSet<i32>,
+    /// The last move that has added to it.
+    pub(super) added_by: Option<MoveId>,
 }
 
 impl UndoList {
@@ -52,6 +55,7 @@ impl UndoList {
             user,
             owner,
             sets: BTreeSet::new(),
+            added_by: None,
         })
     }
 
@@ -66,25 +70,42 @@ impl UndoList {
     /// A set in which this list may have an adjustment.
     pub fn adjusted(&self) -> Option<i32> {
         let sets = self.sets.clone();
-        let is_adjusted = |id: &i32| Probe::all_of(*id).iter().any(Probe::finds_own);
+        let finds = |probe: &Semop| Semop::has_found(probe.call());
+        let is_adjusted = move |id: &i32| SemaphoreSet::read(*id).is_ok_and(|set| set.probes().iter().any(finds));
         let probed = self.run(move || sets.into_iter().find(is_adjusted));
         probed.unwrap_or(self.sets.first().copied())
     }
 
-    /// Reads the adjustments. Nobody may change the sets meanwhile.
+    /// Reads the adjustments.
     pub(super) fn save(&self) -> io::Result<Vec<SetAdjustments>> {
-        let sets = self
-            .sets
-            .clone()
-            .into_iter()
-            .filter(|id| undo::size_of_set(*id).is_some());
-        self.run(|| sets.map(|id| Ok(SetAdjustments(id, undo::adjustments(id)?))).collect())?
+        let mut all = self.on_sets(|id, set| Ok(SetAdjustments(id, set.adjustments(Semop::call)?)))?;
+        all.retain(|set| !set.1.is_empty());
+        Ok(all)
     }
 
     /// Adds adjustments, and leaves the values as they are.
     pub(super) fn restore(&mut self, sets: Vec<SetAdjustments>) -> io::Result<()> {
-        self.sets.extend(sets.iter().map(|set| set.0));
-        Ok(self.run(move || sets.iter().try_for_each(|set| undo::adjust(set.0, &set.1)))??)
+        let sets = BTreeMap::from_iter(sets.into_iter().map(|set| (set.0, set.1)));
+        self.sets.extend(sets.keys());
+        self.on_sets(move |id, set| sets.get(&id).map_or(Ok(()), |more| set.add(Semop::call, more)))
+            .map(drop)
+    }
+
+    /// Makes all adjustments 0.
+    pub(super) fn clear(&self) -> io::Result<()> {
+        self.on_sets(|_, set| set.clear(Semop::call)).map(drop)
+    }
+
+    /// Leaves out the sets that are gone.
+    fn on_sets<T: Send + 'static>(
+        &self,
+        work: impl Fn(i32, SemaphoreSet) -> Result<T, Errno> + Send + 'static,
+    ) -> io::Result<Vec<T>> {
+        let sets = self.sets.clone().into_iter();
+        self.run(move || {
+            sets.filter_map(|id| Some(work(id, SemaphoreSet::read(id).ok()?).map_err(io::Error::from)))
+                .collect()
+        })?
     }
 
     fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {

@@ -1,9 +1,10 @@
 //! The messages between a daemon and the deputy. They have the [version](crate::wire::VERSION) of init's messages.
 
-use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_sys::ipc::mqueue::QueueOperation;
 use dunlin_sys::ipc::mqueue::saved::SavedQueue;
 use dunlin_sys::ipc::operation::{Operation, Returned};
+use dunlin_sys::ipc::undo::SetAdjustments;
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 
@@ -114,6 +115,12 @@ pub enum ToDeputy {
     Resume(IpcSpace),
     /// Forgets the clients of objects that were removed, and ends a pause.
     Discard(IpcSpace),
+    /// Adds the adjustments with which a process has left this node, once for each move.
+    AddList(MoveId, SavedList),
+    /// Asks for the adjustments of a process that comes to this node. The answer is `List`.
+    ReadList(Pid),
+    /// Forgets them without applying them.
+    ClearList(Pid),
 }
 
 /// An IPC namespace in which the deputy makes calls.
@@ -143,15 +150,14 @@ pub(crate) struct SavedResult {
 
 /// The adjustments of a process.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SavedList {
+pub struct SavedList {
+    /// The process.
     pub pid: Pid,
+    /// The user for whom the list counts.
     pub user: u32,
+    /// Its adjustments.
     pub sets: Vec<SetAdjustments>,
 }
-
-/// The id of a set, and adjustments by the numbers of their semaphores.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SetAdjustments(pub i32, pub Vec<(u16, i16)>);
 
 /// Those for whom the deputy keeps something.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -175,6 +181,8 @@ pub enum FromDeputy {
     Left(DeputyClients),
     /// What the next deputy needs.
     Paused(SavedClients),
+    /// The adjustments.
+    List(Vec<SetAdjustments>),
     /// The queue.
     Queue(SavedQueue),
     /// A request without a result was carried out.

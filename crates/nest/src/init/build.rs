@@ -108,6 +108,10 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     mount("proc", "/proc", noexec, "")?;
     move_ipc_lists(noexec)?;
     mount("tmpfs", "/dev/shm", nodev, "mode=1777")?;
+    if blueprint.has_shm_service {
+        let marked = rustix::fs::setxattr("/dev/shm", crate::shm::IS_STORE, &[], rustix::fs::XattrFlags::empty());
+        step("marking /dev/shm", marked)?;
+    }
     let ptys = "newinstance,ptmxmode=0666,mode=0620,gid=5";
     mount("devpts", "/dev/pts", MountFlags::NOSUID | MountFlags::NOEXEC, ptys)?;
     // If /dev/ptmx is a link to pts/ptmx, it already leads to the new devpts.

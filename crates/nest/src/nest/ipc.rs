@@ -37,6 +37,11 @@ impl Nest {
         }
     }
 
+    /// Whether the deputy answers, and is later than release 0.1.0. This starts it.
+    pub fn has_current_deputy(&self) -> bool {
+        self.use_deputy(&ToDeputy::Ping, None).is_ok()
+    }
+
     fn ask_deputy_with(&self, request: &ToDeputy, fd: Option<BorrowedFd<'_>>) -> io::Result<Option<FromDeputy>> {
         let Some(socket) = self.connect_deputy()? else {
             return Ok(None);

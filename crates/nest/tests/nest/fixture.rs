@@ -45,6 +45,7 @@ impl Fixture {
         let state_dir = std::env::temp_dir().join(format!("dunlin-nest-{name}"));
         std::fs::create_dir_all(&state_dir).unwrap();
         let mut blueprint = Blueprint {
+            has_shm_service: false,
             version: wire::VERSION,
             cluster: "nest-test".into(),
             node: name,

@@ -4,6 +4,7 @@ use super::units::{Unit, first_of};
 use super::{Balance, mark};
 use crate::failure::{failure, nest_failure};
 use crate::processes::programs;
+use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, FailureKind, MoveMode, MoveReport, Obstacle};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::NodeRow;
@@ -84,6 +85,10 @@ impl Balance {
         let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
         let (mut left, is_late) = (Vec::new(), || scope.deadline.is_some_and(|at| at < Instant::now()));
         let mut told_at = Instant::now();
+        let (server, mut meeting) = (
+            self.examiner.partners.local_server().map_err(nest_failure)?,
+            None::<String>,
+        );
         for _ in 0..ROUNDS {
             self.forget_passing();
             let mut found = here()?;
@@ -107,7 +112,7 @@ impl Balance {
                     }
                 };
                 match kept.map_or_else(
-                    || self.send_somewhere(pid, scope.mode, &mut survey, &mut stayed, refused),
+                    || self.send_somewhere((pid, meeting.as_deref()), scope, &mut survey, &mut stayed, refused),
                     |why| Err(vec![why]),
                 ) {
                     Ok(moved) => {
@@ -120,6 +125,12 @@ impl Balance {
                                 here()?.len() as u32
                             }
                         };
+                        if let Some(server) = server.filter(|_| remaining > 0 && meeting.is_none()) {
+                            let to = meeting.insert(moved.to.clone());
+                            tell(Progress::Note(format!(
+                                "all programs go to {to}, because {server} may have clients on its own node"
+                            )));
+                        }
                         told_at = Instant::now();
                         tell(Progress::Left(Leaver {
                             pid,
@@ -192,11 +203,12 @@ impl Balance {
         Survey { rows, good_until }
     }
 
-    /// Moves a process to the least loaded node that takes it. Returns the report, or the obstacles at the last node.
+    /// Moves a process to the `preferred` node, or to the least loaded one that takes it. Returns the report, or the obstacles
+    /// at the last node.
     fn send_somewhere(
         &self,
-        pid: Pid,
-        mode: Option<MoveMode>,
+        (pid, preferred): (Pid, Option<&str>),
+        scope: Scope<'_>,
         survey: &mut Option<Survey>,
         stayed: &mut Stayed,
         mut refused: impl FnMut(&str, &[Obstacle]),
@@ -210,10 +222,11 @@ impl Balance {
             hint: "`dunlin nodes` shows them".into(),
             is_passing: false,
         }];
+        survey.rows.sort_by_key(|row| Some(&*row.name) != preferred);
         for row in &survey.rows {
-            let mut moved = self.send_to(pid, &row.name, mode, stayed);
+            let mut moved = self.send_to(pid, &row.name, scope, stayed);
             if moved.is_err() && matches!(self.unit_of(pid), Unit::Tree(_)) {
-                moved = self.send_to(pid, &row.name, mode, stayed);
+                moved = self.send_to(pid, &row.name, scope, stayed);
             }
             match moved {
                 Ok(report) => return Ok(report),
@@ -226,22 +239,34 @@ impl Balance {
 
     /// Moves the unit of a process to one node. A tree is tried only once for all its processes, because an attempt can take
     /// seconds.
-    fn send_to(
-        &self,
-        pid: Pid,
-        to: &str,
-        mode: Option<MoveMode>,
-        stayed: &mut Stayed,
-    ) -> Result<MoveReport, Vec<Obstacle>> {
+    fn send_to(&self, pid: Pid, to: &str, scope: Scope<'_>, stayed: &mut Stayed) -> Result<MoveReport, Vec<Obstacle>> {
         let Unit::Tree(root) = self.unit_of(pid) else {
             let tell = |why: &Vec<Obstacle>| tracing::info!("{pid} does not go to {to} alone: {}", first_of(why));
-            return self.move_unit(pid, to, mode).inspect_err(tell);
+            return self.move_unit(pid, to, scope.mode).inspect_err(tell);
         };
         let attempt = (root, to.to_owned());
         if let Some(why) = stayed.get(&attempt) {
             return Err(why.clone());
         }
-        self.move_unit(pid, to, mode).inspect_err(|why| {
+        let mut members = self
+            .examiner
+            .party(root, true, self.asker())
+            .unwrap_or_default()
+            .into_iter();
+        // Only the first process of a run is known to have its volumes.
+        let kept = |member| scope.keeps.filter(|_| self.depth(member) == 1)?(member);
+        if let Some(why) = members.find_map(|(member, _)| self.wish_of(member).or_else(|| kept(member))) {
+            let tied = obstacle(
+                root,
+                "sharing",
+                format_args!("process {}", why.pid),
+                "it cannot leave without that process, which stays",
+                why.hint.clone(),
+            );
+            let all = Vec::from_iter((why.pid != root).then_some(tied).into_iter().chain([why]));
+            return Err(stayed.entry(attempt).or_insert(all).clone());
+        }
+        self.move_unit(pid, to, scope.mode).inspect_err(|why| {
             tracing::info!("the tree of {root} does not go to {to}: {}", first_of(why));
             stayed.insert(attempt, why.clone());
         })

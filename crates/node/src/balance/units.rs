@@ -21,6 +21,8 @@ pub(super) const KNOWN_FOR: Duration = Duration::from_secs(60);
 /// A process that wants less CPU than this, in thousandths of one, does not help by leaving.
 const LEAST_WANTED: u32 = 20;
 
+/// The kind of the obstacle of `--stay`.
+const WISH: &str = "wish";
 /// How many ancestors are followed. Each process is older than its children, but a PID may be used again meanwhile.
 const MAX_DEPTH: usize = 1000;
 
@@ -75,6 +77,14 @@ impl Balance {
     pub(super) fn unit_of(&self, pid: Pid) -> Unit {
         let known = lock(&self.units).refused.get(&pid).map(|(_, unit)| unit.clone());
         known.unwrap_or(Unit::Alone)
+    }
+
+    /// The obstacle that the user wants a process to stay, as of the last [`Balance::note_wishes`].
+    pub(super) fn wish_of(&self, pid: Pid) -> Option<Obstacle> {
+        match self.unit_of(pid) {
+            Unit::Stuck(all) => all.into_iter().find(|it| it.kind == WISH),
+            Unit::Alone | Unit::Tree(_) => None,
+        }
     }
 
     /// Has each process examined anew.
@@ -133,7 +143,7 @@ impl Balance {
             if self.lineage(*pid).any(|above| labels.contains_key(&above)) {
                 let wish = Obstacle {
                     pid: *pid,
-                    kind: "wish".into(),
+                    kind: WISH.into(),
                     object: "--stay".into(),
                     why: "its user wants it to stay".into(),
                     hint: format!("dunlin move {pid} NODE"),

@@ -1,7 +1,7 @@
 //! Lists the IPC objects that would end with this node, although it has no programs.
 
 use crate::node::Node;
-use dunlin_process::files::proc_fd;
+use crate::segments::handover;
 use dunlin_process::memory::shared::Memory;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
@@ -9,11 +9,8 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::ipc::listing::ListedObject;
 use dunlin_sys::ipc::{ObjectKind, mqueue};
 use dunlin_sys::namespace::in_ipc;
-use dunlin_sys::placeholder;
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::{fs, io};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 
 /// How many objects are named. The others are counted.
 const MOST_NAMED: usize = 100;
@@ -74,20 +71,6 @@ impl Found<'_> {
         }
         Ok(())
     }
-
-    fn add_files(&mut self, directory: &str, opened: OwnedFd) -> io::Result<()> {
-        for entry in fs::read_dir(proc_fd(&opened))? {
-            let entry = entry?;
-            // A file that was removed meanwhile has no metadata.
-            if !placeholder::is_at(&entry.path())
-                && let Ok(meta) = entry.metadata()
-            {
-                let path = format!("{directory}/{}", entry.file_name().as_bytes().escape_ascii());
-                self.add(path, Some(Memory::of_file(&meta)), "rm -r PATH");
-            }
-        }
-        Ok(())
-    }
 }
 
 /// An obstacle for each System V object, POSIX message queue and entry of /dev/shm that belongs to this node.
@@ -100,9 +83,9 @@ pub fn obstacles(node: &Node) -> io::Result<Vec<Obstacle>> {
     for namespace in node.custody.namespaces() {
         found.add_objects(namespace.as_fd())?;
     }
-    let how = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let shm = openat2(node.nest.root(), "/dev/shm", how, Mode::empty(), ResolveFlags::IN_ROOT)?;
-    found.add_files("/dev/shm", shm)?;
+    for (path, memory) in handover::belongings(&node.segments) {
+        found.add(format!("/dev/shm/{}", path.escape_ascii()), Some(memory), "rm -r PATH");
+    }
     if found.others > 0 {
         let why = format!("{} has them, too", node.config.name);
         let hint = "`dunlin run ipcs` and `dunlin run ls /dev/shm /dev/mqueue` list them";

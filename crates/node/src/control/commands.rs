@@ -7,7 +7,7 @@ use crate::control::balancing;
 use crate::control::forwarding::pass_on;
 use crate::control::membership;
 use crate::control::moving::{self, Tell};
-use crate::control::{dependencies, gateway, health};
+use crate::control::{dependencies, gateway, health, typing};
 use crate::directory::Place;
 use crate::failure::{failure, named_node, nest_failure, no_process, unreachable};
 use crate::moves::{Asker, of_another_user};
@@ -81,6 +81,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         }
         Request::Wait { pid } => wait(node, *pid, caller, stream).map(Reply::Exited),
         Request::Logs { .. } => logs(node, caller, request, tell),
+        Request::Type(keys) => typing::anywhere(node, caller, keys.clone(), || is_gone(stream)).map(|()| Reply::Done),
         Request::Ended => {
             let (rows, silent) = node.catalog.gather_ended(caller);
             Ok(Reply::Ended { rows, silent })
@@ -119,6 +120,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         }
         Request::Balance { .. }
         | Request::Ended
+        | Request::Type(_)
         | Request::Stop { .. }
         | Request::Health
         | Request::Volumes(_)
@@ -252,12 +254,13 @@ enum Waited {
 pub fn serve_peers(node: &Arc<Node>, services: &mut Services) {
     services.add(node, |node, _, Wait { pid, by }| wait_here(node, pid, by));
     dependencies::serve_peers(node, services);
+    typing::serve_peers(node, services);
 }
 
 fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Result<ExitStatus, Failure> {
     let mut looks = 0;
     while !is_gone(stream) {
-        let place = node.directory.locate(pid);
+        let place = node.directory.locate_despite_home(pid);
         // The daemon that has seen its end may be gone.
         if matches!(place, Ok(Place::Nowhere) | Err(_))
             && let Some(end) = node

@@ -140,12 +140,14 @@ fn remote_objects(node: &Node, gateway: Option<Slot>) -> Objects {
         let what = match original.role {
             _ if is_stream => "streams",
             Role::Reader | Role::Writer => "pipes",
-            Role::Peer | Role::Listener => "sockets",
+            Role::Peer | Role::Listener | Role::Acceptor => "sockets",
         };
         all.insert(Object::Inode(inode), (original.origin, what));
     }
     for ((device, number), run) in node.terminals.devices() {
-        all.insert(Object::Terminal(device, number), (run.origin, "streams"));
+        if !node.catalog.get(run).is_some_and(|row| row.is_spread) {
+            all.insert(Object::Terminal(device, number), (run.origin, "streams"));
+        }
     }
     for stand_in in node.queues.stand_ins() {
         let custodian = node.custody.custodian(stand_in.queue.origin);

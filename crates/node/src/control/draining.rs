@@ -36,24 +36,25 @@ pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Resul
             why.message
         )));
     }
-    // At its deadline, a shutdown would end the recalled processes, or leave them on the wrong node.
-    let may_recall = scope.deadline.is_none();
-    let recalled = may_recall.then(|| Recalled::for_relays(node, scope.mode, tell));
-    let mut staying = node.balance.empty(scope, tell);
-    if let Ok(staying) = &mut staying {
-        staying.extend(node.volumes.hand_over(&mut |note| tell(Progress::Note(note))));
+    let left = || scope.deadline.map(|at| at.saturating_duration_since(Instant::now()));
+    // A shutdown would end the recalled processes at its deadline. So they leave in the first half of its time.
+    let halfway = left().map(|left| Instant::now() + left / 2);
+    let recalled = Recalled::for_relays(node, scope.mode, left().map(|left| left / 8), tell);
+    let deadline = if recalled.is_empty() { scope.deadline } else { halfway };
+    let staying = node.balance.empty(Scope { deadline, ..scope }, tell);
+    recalled.send_back(node, tell);
+    let mut staying = staying?;
+    if !staying.is_empty() && deadline != scope.deadline {
+        staying = node.balance.empty(scope, tell)?;
     }
-    if let Some(recalled) = recalled {
-        recalled.send_back(node, tell);
-    }
-    let staying = staying?;
+    staying.extend(node.volumes.hand_over(&mut |note| tell(Progress::Note(note))));
     if !staying.is_empty() {
         return Ok(staying);
     }
     hand_over(node, scope.deadline, tell)?;
     let mut found = settled_needs(node);
     // Only the obstacles of segments are passing.
-    if may_recall
+    if left().is_none_or(|left| left > 2 * SEGMENT_LINGERS)
         && found
             .as_ref()
             .is_ok_and(|all| !all.is_empty() && all.iter().all(|it| it.is_passing))

@@ -15,11 +15,13 @@ use dunlin_proto::control::{MoveMode, MoveRequest, Reply, Request, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Caller;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long a relay may outlive the return of its process, and how often to check.
 const RELAY_LINGERS: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// What a link of 1 Gbit/s carries.
+const BYTES_PER_SECOND: u64 = 100 << 20;
 
 /// The processes that a drain has taken from their nodes, parents first.
 #[must_use]
@@ -36,13 +38,27 @@ struct Trip {
 
 impl Recalled {
     /// Brings the processes here that have proxies of this node's objects, so that they can leave with those.
-    pub(super) fn for_relays(node: &Node, mode: Option<MoveMode>, tell: &mut dyn FnMut(Progress)) -> Recalled {
+    /// It leaves out those that are not expected to be here `within` that time.
+    pub(super) fn for_relays(
+        node: &Node,
+        mode: Option<MoveMode>,
+        within: Option<Duration>,
+        tell: &mut dyn FnMut(Progress),
+    ) -> Recalled {
         let mut recalled = Recalled {
             returns: Vec::new(),
             mode,
         };
         if node.relays.is_origin() {
-            for (pid, from) in users(node, &["pipes", "sockets"], tell) {
+            let (began, users) = (Instant::now(), users(node, &["pipes", "sockets"], tell));
+            for (pid, from, bytes) in users {
+                let expected = began.elapsed() + Duration::from_secs(bytes / BYTES_PER_SECOND);
+                if within.is_some_and(|within| expected >= within) {
+                    tell(Progress::Note(format!(
+                        "no time is left for the pipes and sockets of {pid}"
+                    )));
+                    continue;
+                }
                 let (to, tree) = (node.slot(), true);
                 let fetch = || recalled.fetch(node, Trip { pid, to, tree }, from, "pipes and sockets", tell);
                 node.destination.admit_during(fetch);
@@ -60,13 +76,17 @@ impl Recalled {
             mode,
         };
         let users = users(node, &["segments"], tell);
-        let nodes = || users.iter().map(|(_, at)| *at);
+        let nodes = || users.iter().map(|(_, at, _)| *at);
         if let Some(to) = nodes().max_by_key(|one| nodes().filter(|other| other == one).count()) {
-            for (pid, from) in users {
+            for (pid, from, _) in users {
                 recalled.fetch(node, Trip { pid, to, tree: false }, from, "shared memory", tell);
             }
         }
         recalled
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.returns.is_empty()
     }
 
     /// A process that cannot come goes on depending on this node, and the drain names it.
@@ -102,9 +122,9 @@ impl Recalled {
     }
 }
 
-/// The processes that depend on this node for one of these words, and their nodes, parents first. Those of a run with
-/// `--stay` are left out.
-fn users(node: &Node, words: &[&str], tell: &mut dyn FnMut(Progress)) -> Vec<(Pid, Slot)> {
+/// The processes that depend on this node for one of these words, parents first, with their nodes and the bytes of their
+/// trees. Those of a run with `--stay` are left out.
+fn users(node: &Node, words: &[&str], tell: &mut dyn FnMut(Progress)) -> Vec<(Pid, Slot, u64)> {
     let dependents = dependencies::on_this_node(node).map_err(|error| unreachable(&error));
     let (dependents, rows) = match (dependents, node.directory.all_rows(false).map_err(nest_failure)) {
         (Ok(dependents), Ok((rows, _))) => (dependents, rows),
@@ -125,7 +145,13 @@ fn users(node: &Node, words: &[&str], tell: &mut dyn FnMut(Progress)) -> Vec<(Pi
         .into_iter()
         .filter(|(_, it)| words.contains(&&*it.what) && !stays(it.pid));
     let by_depth = BTreeSet::from_iter(users.map(|(at, it)| (lineage(it.pid).count(), it.pid, at)));
-    by_depth.into_iter().map(|(_, pid, at)| (pid, at)).collect()
+    let bytes = |pid| {
+        rows.iter()
+            .filter(|row| lineage(row.pid).any(|it| it == pid))
+            .map(|row| row.rss_bytes)
+            .sum()
+    };
+    by_depth.into_iter().map(|(_, pid, at)| (pid, at, bytes(pid))).collect()
 }
 
 impl Trip {

@@ -28,12 +28,17 @@ pub fn start(node: &Node, starter: Starter, mut spec: RunSpec, stream: &UnixStre
     let bounds = bounds::of_caller(stream, starter.uid).map_err(|e| bounds::unreadable(&e))?;
     let peers = &node.peers;
     spec.takes_files &= !node.roots.shares_all();
-    if spec.takes_files
-        && matches!(
+    let is_older = || {
+        matches!(
             peers.ask(to, &GetSharedDirectories),
             Err(PeerError::NotUnderstood { .. })
         )
-    {
+    };
+    if spec.detach && spec.tty.is_some() && is_older() {
+        let message = format!("node {} gives a detached program no terminal", peers.name(to));
+        return Err(failure(FailureKind::Other, message, Some("upgrade dunlin there")));
+    }
+    if spec.takes_files && is_older() {
         // If the caller has gone, the program gets a hang-up.
         let _ = frame::write(&mut &*stream, &other_files(&peers.name(to), "upgrade dunlin there"));
     }

@@ -19,7 +19,7 @@ use copy::Copy;
 use dunlin_cluster::custody::{Fate, Holding, fate};
 use dunlin_cluster::register::Amendment;
 use dunlin_nest::Nest;
-use dunlin_nest::deputy::messages::{IpcSpace, ToDeputy};
+use dunlin_nest::deputy::messages::IpcSpace;
 use dunlin_nest::tasks::has_ended;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
@@ -80,7 +80,9 @@ impl Handover {
 
     pub(super) fn serve(self: &Arc<Self>, services: &mut Services) {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
-        services.add(self, move |this, _, request| this.receive(request).map_err(failed));
+        services.add(self, move |this, from, request| {
+            this.receive(from, request).map_err(failed)
+        });
         services.add(self, move |this, from, ReturnObjects {}| {
             this.send(from, from).map_err(failed)
         });
@@ -182,10 +184,18 @@ impl Handover {
         )
     }
 
-    fn receive(&self, TakeObjects { maker, epoch, step }: TakeObjects) -> io::Result<()> {
+    fn receive(&self, from: Slot, TakeObjects { maker, epoch, step }: TakeObjects) -> io::Result<()> {
         const OVER: &str = "the handover is over";
         let turn = self.turn(maker);
         let mut stepped_at = lock(&turn);
+        // A settlement only carries out what the register says.
+        if !matches!(step, HandoverStep::Settle) {
+            self.learn(maker, epoch)?;
+            ensure(
+                self.custody.custodian(maker).node == from,
+                "the sender is not their custodian",
+            )?;
+        }
         *stepped_at = Some(Instant::now());
         let partial = || {
             let held = self.custody.held().remove(&maker);
@@ -194,7 +204,6 @@ impl Handover {
         };
         match step {
             HandoverStep::Begin(limits) => {
-                self.learn(maker, epoch)?;
                 let (undecided, custodian) = (self.settle(maker)?, self.custody.custodian(maker));
                 ensure(
                     undecided.is_none() && custodian.epoch == epoch && custodian.node != self.peers.own(),
@@ -283,8 +292,10 @@ impl Handover {
     }
 
     fn check_deputy(&self) -> io::Result<()> {
-        let answers = self.nest.use_deputy(&ToDeputy::Ping, None).is_ok();
-        ensure(answers, "the deputy does not answer, or is of release 0.1.0")
+        ensure(
+            self.nest.has_current_deputy(),
+            "the deputy does not answer, or is of release 0.1.0",
+        )
     }
 
     fn namespace_for(&self, maker: Slot) -> io::Result<Arc<OwnedFd>> {

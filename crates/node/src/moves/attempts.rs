@@ -74,6 +74,11 @@ impl Attempts {
         request.tree && request.mode == MoveMode::Demand && self.made >= RUNNING
     }
 
+    /// Whether the time has run out while obstacles came and went.
+    pub(crate) fn found_no_gap(&self) -> bool {
+        self.passing_until > self.longest_passing && self.found.longest_run() < self.made
+    }
+
     /// How long to wait before the next attempt. `None` if this outcome is final.
     pub(crate) fn next(&mut self, outcome: &MoveOutcome) -> Option<Duration> {
         self.made += 1;
@@ -193,6 +198,21 @@ mod tests {
         assert!(attempts.next(&failed(FailureKind::MoveFailed, "once")).is_some());
         attempts.started -= LONGEST_PASSING;
         assert_eq!(attempts.next(&passing), None);
+    }
+
+    #[test]
+    fn only_obstacles_that_come_and_go_leave_no_gap() {
+        use dunlin_process::obstacle::{obstacle, passing};
+        let pid = dunlin_proto::ids::Pid(129);
+        let refused = |fd| MoveOutcome::Refused(vec![passing(obstacle(pid, "descriptor", fd, "busy", "wait"))]);
+        for (last, no_gap) in [("fd 3", false), ("fd 4", true)] {
+            let mut attempts = Attempts::new(true);
+            assert!(attempts.next(&refused("fd 3")).is_some());
+            assert!(!attempts.found_no_gap());
+            attempts.started -= LONGEST_PASSING;
+            attempts.next(&refused(last));
+            assert_eq!(attempts.found_no_gap(), no_gap);
+        }
     }
 
     #[test]

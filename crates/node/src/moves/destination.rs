@@ -43,6 +43,7 @@ use crate::processes::quotas::Quotas;
 use crate::relatives::Relatives;
 use crate::relays::Relays;
 use crate::roots::FileRoots;
+use crate::segments::Sharing;
 use crate::surrogates::job_control::JobControl;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::surrogates::tasks::Surrogates;
@@ -79,6 +80,7 @@ pub struct Destination {
     streams: StreamsPart,
     relays: Arc<Relays>,
     roots: Arc<FileRoots>,
+    segments: Arc<Sharing>,
     arrivals: Arc<Arrivals>,
     relatives: Arc<Relatives>,
     ends: Arc<Ends>,
@@ -125,6 +127,7 @@ impl Destination {
             streams: StreamsPart::new(needs),
             relays: needs.relays.clone(),
             roots: needs.roots.clone(),
+            segments: needs.segments.clone(),
             arrivals: needs.arrivals.clone(),
             relatives: needs.relatives.clone(),
             ends: needs.ends.clone(),

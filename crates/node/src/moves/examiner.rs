@@ -3,6 +3,7 @@
 mod discovery;
 mod examination;
 mod outsider;
+mod partners;
 mod sessions;
 mod sharing;
 
@@ -43,10 +44,12 @@ pub struct Examiner {
     files: Arc<SharedFiles>,
     open_files: Arc<OpenFiles>,
     volumes: Arc<Volumes>,
+    pub(crate) partners: partners::Partners,
 }
 
 impl Examiner {
     pub(super) fn new(basics: &Basics, needs: &Needs, files: Arc<SharedFiles>) -> Arc<Examiner> {
+        let open_files = Arc::<OpenFiles>::default();
         Arc::new(Examiner {
             here: Slot(basics.config.slot),
             config: basics.config.clone(),
@@ -61,8 +64,9 @@ impl Examiner {
             relays: needs.relays.clone(),
             volumes: needs.volumes.clone(),
             arrivals: needs.arrivals.clone(),
+            partners: partners::Partners::new(basics, needs, open_files.clone()),
             files,
-            open_files: Arc::default(),
+            open_files,
         })
     }
 }

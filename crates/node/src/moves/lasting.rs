@@ -52,6 +52,11 @@ fn stalled(resource: &str) -> Option<Duration> {
 pub(super) struct Found(BTreeMap<(Pid, String, String), (Moment, u32)>);
 
 impl Found {
+    /// How many attempts in a row have found the oldest of the obstacles.
+    pub(super) fn longest_run(&self) -> u32 {
+        self.0.values().map(|(_, times)| *times).max().unwrap_or(0)
+    }
+
     /// Records the obstacles of an attempt. Returns whether one of them lasts. That takes at least `attempts`.
     pub(super) fn lasts(&mut self, obstacles: &[Obstacle], now: Moment, attempts: u32) -> bool {
         let before = std::mem::take(&mut self.0);

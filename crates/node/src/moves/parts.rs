@@ -3,6 +3,7 @@
 //! A [`Part`] makes one object for each side of a move, which holds its state. The stages call these objects in the order
 //! of [`Parts::new`], and name none of them. Each method does nothing by default.
 
+mod adjustments;
 mod caches;
 mod catalog;
 mod locks;
@@ -10,6 +11,7 @@ mod relays;
 mod segments;
 pub(super) mod sockets;
 pub(super) mod streams;
+mod terminals;
 
 use crate::basics::Basics;
 use crate::moves::Needs;
@@ -44,8 +46,10 @@ impl Parts {
             Box::new(caches::CachesPart::new(basics)),
             Box::new(catalog::CatalogPart::new(basics, needs)),
             Box::new(streams::StreamsPart::new(needs)),
+            Box::new(terminals::TerminalsPart::new(basics)),
             Box::new(relays::RelaysPart::new(needs)),
             Box::new(sockets::SocketsPart::new(basics, needs)),
+            Box::new(adjustments::AdjustmentsPart::new(basics, needs)),
             Box::new(locks::LocksPart::new(basics, router)),
             Box::new(segments::SegmentsPart::new(needs)),
         ])
@@ -53,6 +57,10 @@ impl Parts {
 
     pub(super) fn serve_peers(&self, services: &mut Services) {
         self.0.iter().for_each(|part| part.serve_peers(services));
+    }
+
+    pub(super) fn tidy(&self) {
+        self.0.iter().for_each(|part| part.tidy());
     }
 
     pub(super) fn at_source(&self, plan: &Plan) -> SourceParts {
@@ -72,6 +80,9 @@ trait Part: Send + Sync {
 
     /// Registers the requests that its two sides send each other.
     fn serve_peers(&self, _: &mut Services) {}
+
+    /// Removes what earlier moves have left. It is called about once a second, while no process arrives.
+    fn tidy(&self) {}
 }
 
 pub(super) type SourceParts = Vec<Box<dyn SourcePart>>;

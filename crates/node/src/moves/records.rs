@@ -83,6 +83,9 @@ pub(crate) struct Left {
     /// The file locks that it must hand over. With `None`, all that /proc lists.
     #[serde(default)]
     pub(crate) locks: Option<dunlin_process::locks::Locks>,
+    /// The ids of the semaphore sets in which it has adjustments.
+    #[serde(default)]
+    pub(crate) adjusted: Vec<i32>,
     /// Always empty. Release 0.1.0 cannot read the record without it.
     pub(crate) streams: Vec<(RunId, u8)>,
     /// Whether it leaves no keeper. The destination then has all its pages before the commit.
@@ -105,6 +108,7 @@ impl Left {
             segments: Vec::new(),
             pending: Vec::new(),
             locks: None,
+            adjusted: Vec::new(),
             streams: Vec::new(),
             is_keeperless: false,
         }

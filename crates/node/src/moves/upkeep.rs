@@ -5,6 +5,7 @@ use crate::home::Home;
 use crate::memory::Keepers;
 use crate::moves::Needs;
 use crate::moves::commits::Commits;
+use crate::moves::parts::Parts;
 use crate::moves::router::Router;
 use crate::relatives::Relatives;
 use crate::ticker;
@@ -31,10 +32,17 @@ pub(super) struct Upkeep {
     keepers: Arc<Keepers>,
     router: Arc<Router>,
     commits: Arc<Commits>,
+    parts: Arc<Parts>,
 }
 
 impl Upkeep {
-    pub(super) fn new(basics: &Basics, needs: &Needs, router: Arc<Router>, commits: Arc<Commits>) -> Arc<Upkeep> {
+    pub(super) fn new(
+        basics: &Basics,
+        needs: &Needs,
+        router: Arc<Router>,
+        commits: Arc<Commits>,
+        parts: Arc<Parts>,
+    ) -> Arc<Upkeep> {
         Arc::new(Upkeep {
             home: basics.home.clone(),
             pager: basics.pager.clone(),
@@ -42,6 +50,7 @@ impl Upkeep {
             keepers: needs.keepers.clone(),
             router,
             commits,
+            parts,
         })
     }
 
@@ -58,6 +67,7 @@ impl Upkeep {
             let began = Instant::now();
             if upkeep.relatives.take_sweep_request() || began >= next_sweep {
                 upkeep.sweep();
+                upkeep.tidy();
                 next_sweep = Instant::now() + SWEEP_AFTER.max(began.elapsed() * SWEEP_SHARE);
             }
             Some(TICK)
@@ -77,6 +87,14 @@ impl Upkeep {
         match arriving.is_empty() {
             true => self.relatives.sweep(),
             false => self.relatives.sweep_soon(),
+        }
+    }
+
+    fn tidy(&self) {
+        // Keep the lock, so that no process can begin to arrive.
+        let arriving = self.router.destinations();
+        if arriving.is_empty() {
+            self.parts.tidy();
         }
     }
 

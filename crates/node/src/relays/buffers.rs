@@ -4,8 +4,8 @@ use super::transfer::{self, ALL_BYTES, Inspector, WIDE_BYTES, WINDOW_BYTES, or_n
 use crate::watcher::{readiness, reopen};
 use dunlin_cluster::relay::{Buffer, Chunk, Side, Sizes};
 use dunlin_process::relaying::Inode;
-use dunlin_process::tracee::pipe_size::resize;
 use dunlin_sys::fuse;
+use dunlin_sys::pipe_size::resize;
 use rustix::event::PollFlags;
 use rustix::fs::{FlockOperation, MemfdFlags, OFlags, fcntl_lock, memfd_create};
 use rustix::io::ioctl_fionread;

@@ -3,20 +3,22 @@
 use super::buffers::{Buffers, Turn};
 use super::messages::{OpenStream, WakeRelay};
 use super::readers::Readers;
-use super::transfer::Inspector;
+use super::transfer::{Inspector, WIDE_BYTES};
 use super::{CHECK_EVERY, LIMITED, RETRY_AFTER, Relays, directions};
 use crate::exports::{Export, Exports, Table, check_limit};
 use crate::watcher::Watcher;
 use dunlin_cluster::relay::{Access, Exchange, Exchanged, News, Origin, OriginHost, Side};
 use dunlin_nest::{Entry, Nest, Record};
-use dunlin_process::relaying::{Inode, Original, Relaying, Role};
+use dunlin_process::relaying::{Holder, Inode, Original, Relaying, Role};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
+use rustix::buffer::spare_capacity;
+use rustix::net::{RecvFlags, recv};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// What init keeps of an export. The descriptors are those of [`Buffers::parts`].
@@ -32,6 +34,19 @@ struct KeptExport {
     /// Whether it is a pipe of a run. The limit of runs bounds these.
     #[serde(default)]
     is_stream: bool,
+}
+
+impl KeptExport {
+    fn new(id: u64, node: Slot, role: Role, fd: &OwnedFd) -> io::Result<KeptExport> {
+        Ok(KeptExport {
+            id,
+            node,
+            inode: Inode::of(fd)?,
+            role,
+            is_exclusive: false,
+            is_stream: false,
+        })
+    }
 }
 
 impl Record for KeptExport {
@@ -61,32 +76,34 @@ struct State {
 impl RelayExport {
     /// Keeps a description for a proxy on another node.
     pub fn open(relays: &Relays, id: u64, node: Slot, original: &Original) -> io::Result<()> {
-        let Original { inode, role, .. } = *original;
+        let fd = relays.reclaim(original)?;
+        RelayExport::add(
+            relays,
+            KeptExport::new(id, node, original.role, &fd)?,
+            (Buffers::new()?, fd),
+        )
+        .map(drop)
+    }
+
+    /// The same for a socket that the daemon has made. No process can read it.
+    pub fn keep_for(relays: &Relays, id: u64, node: Slot, role: Role, fd: OwnedFd) -> io::Result<Arc<RelayExport>> {
         let record = KeptExport {
-            id,
-            node,
-            inode,
-            role,
-            is_exclusive: false,
-            is_stream: false,
+            is_exclusive: role.reads(),
+            ..KeptExport::new(id, node, role, &fd)?
         };
-        RelayExport::add(relays, record, (Buffers::new()?, relays.reclaim(original)?))
+        RelayExport::add(relays, record, (Buffers::new()?, fd))
     }
 
     /// Keeps an end of a run's pipe for a proxy on another node.
     pub fn open_stream(relays: &Relays, node: Slot, request: &OpenStream, fd: OwnedFd) -> io::Result<()> {
         let record = KeptExport {
-            id: request.id,
-            node,
-            inode: Inode::of(&fd)?,
-            role: request.role,
-            is_exclusive: false,
             is_stream: true,
+            ..KeptExport::new(request.id, node, request.role, &fd)?
         };
-        RelayExport::add(relays, record, (Buffers::receiving_at(request.position)?, fd))
+        RelayExport::add(relays, record, (Buffers::receiving_at(request.position)?, fd)).map(drop)
     }
 
-    fn add(relays: &Relays, record: KeptExport, parts: (Buffers, OwnedFd)) -> io::Result<()> {
+    fn add(relays: &Relays, record: KeptExport, parts: (Buffers, OwnedFd)) -> io::Result<Arc<RelayExport>> {
         let (id, export) = (record.id, RelayExport::new(record, parts)?);
         let mut table = relays.exports.lock();
         if !record.is_stream {
@@ -98,7 +115,7 @@ impl RelayExport {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         export.keep(&relays.nest)?;
-        table.add(id, &export, Duration::ZERO)
+        table.add(id, &export, Duration::ZERO).map(|()| export)
     }
 
     pub fn restore_all(nest: &Nest, exports: &Exports) -> io::Result<()> {
@@ -145,6 +162,29 @@ impl RelayExport {
         self.record().inode
     }
 
+    pub fn role(&self) -> Role {
+        self.record().role
+    }
+
+    /// How a proxy names a description that the daemon has made.
+    pub fn original(&self, relays: &Relays) -> Original {
+        let KeptExport { id, inode, role, .. } = self.record();
+        Original {
+            origin: relays.here(),
+            inode,
+            role,
+            holder: Holder::Relay(id),
+            was_nonblocking: false,
+        }
+    }
+
+    /// A program can hold the lock of its pipe for any time. That may stop one thread, but no more.
+    pub fn answer_alone(&self) -> io::Result<MutexGuard<'_, ()>> {
+        self.answering
+            .try_lock()
+            .map_err(|_| io::Error::other("two requests of a relay have crossed"))
+    }
+
     /// The table must be locked, so that no record is stored after the release.
     fn keep(&self, nest: &Nest) -> io::Result<()> {
         let record = self.record();
@@ -152,9 +192,7 @@ impl RelayExport {
     }
 
     pub fn exchange(&self, relays: &Relays, request: &Exchange) -> io::Result<Exchanged> {
-        // A program can hold the lock of its pipe for any time. That may stop one thread, but no more.
-        let crossed = |_| io::Error::other("two requests of a relay have crossed");
-        let _answering = self.answering.try_lock().map_err(crossed)?;
+        let _answering = self.answer_alone()?;
         let state = &mut *lock(&self.state);
         if let Some(make_room) = relays.make_room.get().filter(|_| request.is_urgent) {
             make_room(self.inode().number);
@@ -168,7 +206,18 @@ impl RelayExport {
         state.origin.exchange(&mut host, request)
     }
 
+    /// Removes the bytes whose copies were read just before the close. They would reset the peer of a socket.
+    pub fn drop_input(&self) {
+        if self.record().is_exclusive && self.role() == Role::Peer {
+            let mut bytes = Vec::with_capacity(WIDE_BYTES);
+            let _ = recv(&self.fd, spare_capacity(&mut bytes), RecvFlags::DONTWAIT);
+        }
+    }
+
     fn look(&self) -> io::Result<Option<News>> {
+        if self.role() == Role::Acceptor {
+            return Ok(Some(News::Wake));
+        }
         let State { origin, inspector, .. } = &mut *lock(&self.state);
         origin.look(&mut self.buffers.turn(&self.fd, self.inode(), inspector)?)
     }

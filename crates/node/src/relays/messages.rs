@@ -33,6 +33,9 @@ request!(OpenStream, "relay-open-stream", bool);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CloseRelay {
     pub(super) id: u64,
+    /// A program has closed the socket with nothing unread, and has not taken it to another node.
+    #[serde(default)]
+    pub(super) has_read_all: bool,
 }
 
 request!(CloseRelay, "relay-close", ());

@@ -28,6 +28,7 @@ use std::time::Instant;
 pub(super) enum FlushError {
     Ended,
     OwnsInput,
+    OwnsCaller,
     Late,
 }
 
@@ -36,9 +37,21 @@ impl FlushError {
         match self {
             FlushError::Ended => "its relay has just ended",
             FlushError::OwnsInput => "it is relayed, and the process has not read the bytes that it has waited for",
+            FlushError::OwnsCaller => "a connection from another node waits that the program has not accepted",
             FlushError::Late => "it is relayed, and the other node does not answer or nobody reads there",
         }
     }
+}
+
+/// Whether an acceptor fetches callers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Intake {
+    /// Not before a program is seen to have it. It may belong to a blank, or to a process that has left.
+    Unknown,
+    Open,
+    /// The processes with these PIDs on this machine are about to leave with it.
+    Held(Vec<i32>),
+    Left,
 }
 
 /// What init keeps of a proxy. The descriptors are those of [`Buffers::parts`].
@@ -76,10 +89,13 @@ pub(super) struct Proxy {
     pub is_sending: AtomicBool,
     /// Whether the original could not be enlarged for the last exchange.
     pub is_full: AtomicBool,
+    /// Whether a freeze may have captured it.
+    pub may_have_left: AtomicBool,
     /// Whether its run is spread, so that the output is to be logged on this node.
     pub is_spread: AtomicBool,
     /// This node, once that is so.
     logger: OnceLock<Slot>,
+    pub intake: Mutex<Intake>,
     /// The segments whose pages wait for the output.
     segments: Mutex<BTreeSet<SegmentId>>,
     flushes: Mutex<Flushes>,
@@ -116,6 +132,7 @@ impl Proxy {
             logger: None,
         };
         let proxy = Proxy::of(record, (Buffers::new()?, far))?;
+        proxy.may_have_left.store(false, SeqCst);
         proxy.keep(nest)?;
         Ok(proxy)
     }
@@ -132,13 +149,15 @@ impl Proxy {
             original: record.original,
             stream: record.stream,
             near: record.near,
-            watcher: Watcher::new([&far])?,
+            watcher: Watcher::new((record.original.role != Role::Acceptor).then_some(&far))?,
+            intake: Mutex::new(Intake::Unknown),
             far,
             buffers,
             has_news: AtomicBool::new(false),
             update: Mutex::default(),
             is_sending: AtomicBool::new(true),
             is_full: AtomicBool::new(false),
+            may_have_left: AtomicBool::new(true),
             is_spread: AtomicBool::new(false),
             logger: record.logger.map_or_else(OnceLock::new, OnceLock::from),
             segments: Mutex::new(record.segments),
@@ -181,7 +200,18 @@ impl Proxy {
     /// If this is lost, the node finds out by its next check.
     fn tell_closed(&self, relays: &Relays, node: Slot) {
         if !relays.peers.is_dead(node) {
-            let _ = relays.peers.ask(node, &CloseRelay { id: self.id });
+            // The close of a socket with unread bytes gives its peer an error.
+            let is_clean = |ready: PollFlags| ready & (PollFlags::HUP | PollFlags::ERR) == PollFlags::HUP;
+            let has_read_all = self.original.role == Role::Peer
+                && !self.may_have_left.load(SeqCst)
+                && readiness(&self.far).is_ok_and(is_clean);
+            let _ = relays.peers.ask(
+                node,
+                &CloseRelay {
+                    id: self.id,
+                    has_read_all,
+                },
+            );
         }
     }
 
@@ -237,7 +267,7 @@ impl Proxy {
     /// Whether something may have been written that has not reached the original. This never blocks.
     pub fn has_output(&self) -> bool {
         let is_empty = match self.original.role {
-            Role::Reader | Role::Listener => return false,
+            Role::Reader | Role::Listener | Role::Acceptor => return false,
             Role::Writer => readiness(&self.far).is_ok_and(|ready| !ready.contains(PollFlags::IN)),
             Role::Peer => rustix::io::ioctl_fionread(&self.far) == Ok(0),
         };
@@ -248,6 +278,11 @@ impl Proxy {
     /// Makes the pump ask the origin.
     pub fn wake(&self) {
         self.has_news.store(true, SeqCst);
+        self.watcher.wake();
+    }
+
+    pub fn set_intake(&self, intake: Intake) {
+        *lock(&self.intake) = intake;
         self.watcher.wake();
     }
 

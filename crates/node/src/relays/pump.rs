@@ -153,6 +153,7 @@ impl PumpHost for Host<'_> {
                 // A socket that is being closed looks shut down, and then empty. It is not found a second time.
                 near.shutdown != (true, true) || self.near_socket()?.is_some()
             }
+            Role::Acceptor => return Err(io::ErrorKind::Unsupported.into()),
             Role::Listener => ProcDir::own()
                 .text(&format!("fdinfo/{}", far.as_raw_fd()))?
                 .contains("tfd:"),

@@ -45,6 +45,14 @@ impl Readers {
         !has_one && self.search(relays, MAX_PASSES) && self.known.is_empty()
     }
 
+    /// Whether a search has just found a program that has the object, and is not being moved.
+    pub fn has_program(&mut self, relays: &Relays) -> bool {
+        self.search(relays, 1);
+        self.known
+            .iter()
+            .any(|(pid, host, fd)| !(relays.is_unsettled)(*pid) && self.flags(*host, *fd).is_some())
+    }
+
     /// For how many bytes a program waits. The object must be empty.
     pub fn demand(&mut self, relays: &Relays) -> u64 {
         if let bytes @ 1.. = self.known_demand(relays) {

@@ -2,7 +2,7 @@
 
 use crate::watcher::readiness;
 use dunlin_cluster::relay::Chunk;
-use dunlin_process::tracee::pipe_size::{MAX_PIPE_BYTES, resize};
+use dunlin_sys::pipe_size::{MAX_PIPE_BYTES, resize};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::{self, tcp};
 use rustix::buffer::spare_capacity;

@@ -9,7 +9,7 @@ use crate::failure::{failure, log};
 use crate::peers::{Services, request};
 use crate::ticker;
 use dunlin_files::control::{FileSet, Order, ServiceIdentity, Traffic, Wish};
-use dunlin_files::link::Link;
+use dunlin_files::link::{Link, WaitingCall};
 use dunlin_files::wire::VERSION;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
@@ -88,9 +88,12 @@ impl FileRoots {
         self.peers.barrier.arm(state_dir)?;
         let weak = Arc::downgrade(self);
         ticker::spawn("wishes", move || {
-            for wish in wishes {
+            for (wish, line) in wishes {
                 let Some(this) = weak.upgrade() else { return };
-                this.begin(wish);
+                match (line.map(WaitingCall::on), this.socket_calls.get()) {
+                    (Some(Ok(call)), Some(take)) => take(call),
+                    _ => this.begin(wish),
+                }
             }
             if let Some(this) = weak.upgrade() {
                 tracing::error!(
@@ -148,6 +151,7 @@ impl FileRoots {
         let work = move || {
             let done = match wish {
                 Wish::Connection(node, set) => this.connect(node, Traffic::Calls(set)),
+                Wish::Socket => Err(io::Error::other("the relays do not run yet")),
                 Wish::Volumes => {
                     this.announce_volumes();
                     Ok(())

@@ -4,20 +4,20 @@
 //! has a *console*: a pseudo-terminal, and a thread that splices between its master and these pipes. Only the console of
 //! the run's first process reads the keys.
 
-use super::terminal;
 use crate::processes::NestProc;
 use crate::ticker;
-use crate::watcher::{Watcher, readiness};
+use crate::watcher::{Watcher, readiness, reopen};
 use dunlin_nest::store::Store;
 use dunlin_nest::{Entry, Record, Shelf};
-use dunlin_process::tracee::pipe_size::{MAX_PIPE_BYTES, resize};
+use dunlin_process::terminal;
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::stream::TtyState;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::pipe_size::{MAX_PIPE_BYTES, resize};
 use rustix::event::PollFlags;
-use rustix::fs::{OFlags, fcntl_setfl, fstat};
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
 use rustix::io::Errno;
-use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, splice};
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, pipe_with, splice};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -51,7 +51,6 @@ pub(crate) struct Console {
     pub master: OwnedFd,
     /// The device numbers of the devpts file system, and of the terminal.
     pub device: (u64, u64),
-    screen: OwnedFd,
     /// Locked while bytes are spliced, and while the record is changed.
     state: Mutex<State>,
     /// Locked while the keys are fetched or given up.
@@ -61,6 +60,7 @@ pub(crate) struct Console {
 }
 
 struct State {
+    screen: OwnedFd,
     first: Option<Pid>,
     keys: Option<OwnedFd>,
     has_ended: bool,
@@ -120,8 +120,8 @@ impl Consoles {
             device: (slave.st_dev, slave.st_rdev),
             watcher: Watcher::new([&master, &screen].into_iter().chain(&keys))?,
             master,
-            screen,
             state: Mutex::new(State {
+                screen,
                 first,
                 keys,
                 has_ended: false,
@@ -178,10 +178,10 @@ impl Consoles {
     fn copy(&self, console: &Console) -> io::Result<()> {
         let pauses = || ticker::backoff(SESSION_PAUSES.0, SESSION_PAUSES.1);
         let mut idle = pauses();
-        while !readiness(&console.screen)?.contains(PollFlags::ERR) {
+        while !readiness(&lock(&console.state).screen)?.contains(PollFlags::ERR) {
             let mut state = lock(&console.state);
             let typed = state.keys.as_ref().map_or(Ok(0), |keys| pass(keys, &console.master))?;
-            let pause = match pass(&console.master, &console.screen) {
+            let pause = match pass(&console.master, &state.screen) {
                 Ok(shown) => {
                     idle = pauses();
                     if shown + typed > 0 {
@@ -213,7 +213,7 @@ impl Console {
 
     fn keep(&self, state: &State) -> io::Result<()> {
         let (run, first) = (self.run, state.first);
-        let fds = [&self.master, &self.screen].into_iter().chain(&state.keys);
+        let fds = [&self.master, &state.screen].into_iter().chain(&state.keys);
         let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).collect();
         match state.has_ended {
             true => Ok(()),
@@ -251,16 +251,38 @@ impl Console {
         self.keep(&state).map(|()| before)
     }
 
+    /// Lets go of the screen, if no process has the terminal open and all that was written has gone there.
+    pub fn release_screen(&self, may: impl FnOnce() -> bool) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        let is_unused = readiness(&self.master)? & (PollFlags::HUP | PollFlags::IN) == PollFlags::HUP;
+        if is_unused && !is_idle(&state.screen)? && may() {
+            state.screen = idle_pipe()?;
+            self.keep(&state)?;
+        }
+        Ok(())
+    }
+
+    /// Takes a screen again, if the last one was released. The caller has the terminal open.
+    pub fn renew_screen(&self, open: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<()> {
+        if !is_idle(&lock(&self.state).screen)? {
+            return Ok(());
+        }
+        let (screen, mut state) = (open()?, lock(&self.state));
+        self.watcher.add(&screen)?;
+        state.screen = screen;
+        self.keep(&state)
+    }
+
     /// Moves all that programs have written to the screen's pipe, which is enlarged if it is full.
     pub fn drain(&self) -> io::Result<()> {
-        let (_state, mut drained) = (lock(&self.state), 0);
+        let (state, mut drained) = (lock(&self.state), 0);
         while drained < MAX_DRAIN_BYTES {
-            let has_room = readiness(&self.screen)?.intersects(PollFlags::OUT | PollFlags::ERR);
+            let has_room = readiness(&state.screen)?.intersects(PollFlags::OUT | PollFlags::ERR);
             if !has_room && readiness(&self.master)?.contains(PollFlags::IN) {
-                let larger = (2 * fcntl_getpipe_size(&self.screen)?).min(MAX_PIPE_BYTES as usize);
-                resize(&self.screen, larger)?;
+                let larger = (2 * fcntl_getpipe_size(&state.screen)?).min(MAX_PIPE_BYTES as usize);
+                resize(&state.screen, larger)?;
             }
-            match pass(&self.master, &self.screen) {
+            match pass(&self.master, &state.screen) {
                 Ok(0) if has_room || !readiness(&self.master)?.contains(PollFlags::IN) => break,
                 Ok(0) => return Err(io::Error::other("nobody reads what it writes to its terminal")),
                 Ok(bytes) => drained += bytes,
@@ -272,6 +294,15 @@ impl Console {
         self.watcher.wake();
         Ok(())
     }
+}
+
+/// A pipe that nobody else has. It stands for the keys of a detached run, and for a released screen.
+pub(crate) fn idle_pipe() -> io::Result<OwnedFd> {
+    reopen(&pipe_with(PipeFlags::CLOEXEC)?.0, OFlags::RDWR)
+}
+
+fn is_idle(pipe: &OwnedFd) -> io::Result<bool> {
+    Ok(fcntl_getfl(pipe)?.contains(OFlags::RDWR))
 }
 
 /// Moves bytes in one call, so that a killed daemon loses none. Returns 0 if that would block.

@@ -137,7 +137,7 @@ fn a_detached_run_writes_its_log_and_survives_the_daemon() {
     let node = Node::new("detached");
     let runs = node.daemon();
     let script = "echo one; kill -STOP $$; echo two";
-    let (run, mut child, _) = start(&runs, Wiring::Detached, &["sh", "-c", script]);
+    let (run, mut child, _) = start(&runs, Wiring::Detached(None), &["sh", "-c", script]);
     let pid = run.pid().unwrap();
     let child_pid = rustix::process::Pid::from_raw(pid.0);
     rustix::process::waitpid(child_pid, rustix::process::WaitOptions::UNTRACED).unwrap();

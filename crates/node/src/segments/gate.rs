@@ -31,7 +31,7 @@ const READ_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) struct Gate {
     programs: Arc<Programs>,
-    /// `None` on a kernel without fanotify.
+    /// `None` on a kernel without fanotify, and in a nest with the shm service.
     group: Option<Arc<AccessWatch>>,
     /// Whether the kernel lets threads wait. If not, the gate only reports, and the node has no placeholders.
     pub(super) blocks: bool,
@@ -84,12 +84,12 @@ struct Servers {
 }
 
 impl Gate {
-    pub(super) fn restore(nest: &Nest, programs: Arc<Programs>) -> io::Result<Gate> {
+    pub(super) fn restore(nest: &Nest, programs: Arc<Programs>, is_needed: bool) -> io::Result<Gate> {
         let shelf = nest.shelf::<KeptGate>();
         let group = match shelf.get("group")?.and_then(|mut entry| entry.fds.pop()) {
             Some(kept) => Some(AccessWatch::take_up(kept)),
             None => {
-                let group = AccessWatch::new().ok();
+                let group = is_needed.then(AccessWatch::new).and_then(Result::ok);
                 if let Some(group) = &group {
                     shelf.keep("group", &KeptGate {}, &[group.as_fd()])?;
                 }
@@ -98,7 +98,7 @@ impl Gate {
         };
         let any = File::open("/")?;
         let blocks = group.as_ref().is_some_and(|group| group.can_block(any));
-        if !blocks {
+        if is_needed && !blocks {
             tracing::warn!("fanotify cannot make programs wait, so /dev/shm does not list the files of other nodes");
         }
         Ok(Gate {

@@ -9,6 +9,9 @@ use super::table::FOR_CALL;
 use super::upkeep::SegmentUsers;
 use crate::failure::failure;
 use crate::peers::{Services, request};
+use dunlin_files::shm::store::StoreEntry;
+use dunlin_nest::shm;
+use dunlin_process::memory::shared::Memory;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::procfs::memory_available;
@@ -36,7 +39,7 @@ request!(InheritSegment, "inherit segment", ());
 
 pub(super) fn serve(sharing: &Arc<Sharing>, services: &mut Services) {
     services.add(sharing, |sharing, from, InheritSegment { segment, bytes }| {
-        let joined = check_room(sharing, bytes).and_then(|()| sharing.join(segment, from, FOR_CALL));
+        let joined = check_room(sharing, bytes).and_then(|()| sharing.join(segment, from, FOR_CALL, None));
         joined.map_err(|error| failure(FailureKind::Other, error.to_string(), None))
     });
 }
@@ -52,14 +55,17 @@ fn check_room(sharing: &Sharing, bytes: u64) -> io::Result<()> {
 }
 
 /// Returns whether any memory has gone. Memory that cannot be a segment stays, and is no error.
-pub fn give_all(sharing: &Sharing, to: Slot, deadline: Option<Instant>) -> io::Result<bool> {
+pub fn give_all(sharing: &Arc<Sharing>, to: Slot, deadline: Option<Instant>) -> io::Result<bool> {
     let is_unused = |segment| sharing.users_elsewhere(segment) == Some(SegmentUsers::Nobody);
     let mut all = sharing.shm.all()?;
     all.retain(|(memory, name)| {
         let segment = sharing.segment_of(*memory);
         name.lasts() && segment.is_none_or(|(segment, manager, _)| manager == sharing.here && is_unused(segment))
     });
-    let mut result = Ok(false);
+    let mut result = Ok(sharing
+        .union
+        .as_ref()
+        .map_or(Ok(false), |union| union.give_copies(to, deadline))?);
     for batch in all.chunks(BATCH) {
         let (mut leaving, mut promised) = (Vec::new(), 0);
         for (memory, name) in batch {
@@ -81,6 +87,21 @@ pub fn give_all(sharing: &Sharing, to: Slot, deadline: Option<Instant>) -> io::R
     result
 }
 
+/// The entries of /dev/shm that this node has, except placeholders and what other nodes have copied.
+pub fn belongings(sharing: &Sharing) -> Vec<(Vec<u8>, Memory)> {
+    let is_own = |entry: &StoreEntry| match &sharing.union {
+        Some(union) => !union.is_copied(entry),
+        None => shm::is_name(&entry.name) && !sharing.shm.is_placeholder(&entry.name),
+    };
+    sharing
+        .shm
+        .store
+        .walk()
+        .filter(is_own)
+        .map(|it| (it.name, sharing.shm.memory(it.inode)))
+        .collect()
+}
+
 /// The lookup that a program of root would cause.
 fn lookup_of(name: &Name) -> FindMemory {
     FindMemory {
@@ -88,6 +109,7 @@ fn lookup_of(name: &Name) -> FindMemory {
             Name::File { name, .. } => MemoryKey::File(name.clone()),
             Name::SystemV(segment) => MemoryKey::SystemV(segment.id),
         },
+        is_checked: false,
         rights: Some(Rights {
             user: 0,
             group: 0,

@@ -4,18 +4,25 @@
 //! A node tells the manager each time that it is about to use a segment. So the manager never ends a segment because of
 //! answers that a move has overtaken.
 
-use super::nest_shm::{Name, describe};
+use super::nest_shm::{Name, describe, plain_facts};
 use super::records::Stage;
 use super::table::{FOR_MOVE, Row};
+use super::union::{Claim, Silence, Subject};
 use super::upkeep::TidySegments;
 use super::{ANSWER_WITHIN, Sharing};
+use crate::failure::failure;
 use crate::peers::{Request, Services, request};
 use dunlin_cluster::succession::Succession;
+use dunlin_files::shm::store;
+use dunlin_files::shm::wire::{EntryFacts, Label};
+use dunlin_nest::shm;
+use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{SegmentId, Slot};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// How often to look for nodes that have died.
@@ -27,6 +34,9 @@ const TURNS: u32 = 40;
 #[derive(Debug, Serialize, Deserialize)]
 struct JoinSegment {
     segment: SegmentId,
+    /// Whether the sender has the shm service.
+    #[serde(default)]
+    is_served: bool,
 }
 
 impl Request for JoinSegment {
@@ -50,23 +60,67 @@ struct Shape {
     bytes: u64,
     name: Option<Name>,
     is_relaxed: bool,
+    /// What a file of the shm service has, with all its paths.
+    #[serde(default)]
+    file: Option<(EntryFacts, Vec<Vec<u8>>)>,
+}
+
+impl Shape {
+    fn paths(&self) -> Vec<&[u8]> {
+        match &self.file {
+            Some((_, paths)) => paths.iter().map(Vec::as_slice).collect(),
+            None => self.name.iter().filter_map(Name::path).collect(),
+        }
+    }
+
+    /// `None` unless it is a file in /dev/shm.
+    fn facts(&self) -> Option<EntryFacts> {
+        match (&self.file, &self.name) {
+            (Some((facts, _)), _) => Some(facts.clone()),
+            (None, Some(Name::File { owner, mode, .. })) => Some(plain_facts(*owner, *mode, self.bytes, store::now())),
+            (None, _) => None,
+        }
+    }
+
+    /// Whether a node without the shm service would show another file.
+    fn needs_service(&self) -> bool {
+        self.file.as_ref().is_some_and(|(facts, paths)| {
+            let has_acl = facts.access.extended.keys().any(|name| name.starts_with(b"system."));
+            has_acl
+                || facts.extent.length != self.bytes
+                || paths.len() > 1
+                || !paths.iter().all(|path| shm::is_name(path))
+        })
+    }
+}
+
+fn ended() -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, "it has just become ordinary memory")
 }
 
 impl Sharing {
     pub(super) fn serve_joins(self: &std::sync::Arc<Self>, services: &mut Services) {
-        services.add(self, |sharing, from, JoinSegment { segment }| {
+        services.add(self, |sharing, from, JoinSegment { segment, is_served }| {
             sharing.table.with(segment, |row| row.joined_at = Instant::now());
-            let is_shared = sharing.table.pin(segment, Duration::ZERO) == Some(Stage::Shared);
+            let is_shared = matches!(
+                sharing.table.pin(segment, Duration::ZERO),
+                Some(Stage::Adopting | Stage::Shared)
+            );
             if is_shared {
                 sharing.engine.with_manager(segment, |manager| manager.admit(from));
             }
-            Ok(sharing.shape_of(segment).filter(|_| is_shared))
+            match sharing.shape_of(segment).filter(|_| is_shared) {
+                Some(shape) if !is_served && shape.needs_service() => {
+                    let why = format!("{} needs a node with the shm service", describe(shape.name.as_ref()));
+                    Err(failure(FailureKind::Other, why, Some("see `dunlin doctor`")))
+                }
+                shape => Ok(shape),
+            }
         });
         services.add(self, |sharing, _, ManageSegment { segment, shape }| {
             if sharing.table.get(segment).is_none()
-                && let Err(error) = sharing
-                    .make_replica(segment, sharing.here, shape)
-                    .and_then(|()| sharing.publish(segment))
+                && (sharing.shm.is_served() || !shape.needs_service())
+                && let Err(error) = sharing.become_member(segment, sharing.here, || Ok(shape.clone()), None)
             {
                 tracing::error!(%segment, %error, "shared memory cannot be managed here");
             }
@@ -81,7 +135,12 @@ impl Sharing {
             Some(Name::SystemV(segment)) => Some(Name::SystemV(segment.removed())),
             Some(Name::File { .. }) | None => None,
         };
+        let file = self.file_of(segment).ok()?;
         Some(Shape {
+            file: match self.shm.serves(record.memory) {
+                true => Some((EntryFacts::of(&file).ok()?, self.shm.paths_of(&file).ok()?)),
+                false => None,
+            },
             bytes: record.bytes,
             is_relaxed: self.engine.with_memory(segment, |memory| memory.is_relaxed())?,
             name: self.shm.name_of(record.memory).or_else(removed),
@@ -90,53 +149,88 @@ impl Sharing {
 
     /// The memory of a segment, for a process that arrives. Fails with `NotFound` if the segment has just ended.
     pub fn open(&self, segment: SegmentId, manager: Slot) -> io::Result<File> {
-        self.join(segment, manager, FOR_MOVE)?;
-        // /proc shows the name by which a mapped file was opened.
-        let record = self.table.get(segment).ok_or(io::ErrorKind::NotFound)?;
-        let name = record.name.filter(|name| matches!(name, Name::File { .. }));
-        match name.and_then(|name| self.shm.open(record.memory, &name).ok()) {
-            Some(opened) => Ok(opened.file),
-            None => self.file_of(segment),
-        }
+        self.join(segment, manager, FOR_MOVE, None)?;
+        let record = self.table.get(segment).ok_or_else(ended)?;
+        self.shm.open_for_program(record.memory, self.file_of(segment)?)
     }
 
-    /// Makes this node a member of a segment, at least for `time`.
-    pub(super) fn join(&self, segment: SegmentId, manager: Slot, time: Duration) -> io::Result<()> {
-        let ended = || io::Error::new(io::ErrorKind::NotFound, "it has just become ordinary memory");
+    /// Makes this node a member of a segment, at least for `time`. A stub with the same rights becomes the replica.
+    pub(super) fn join(
+        &self,
+        segment: SegmentId,
+        manager: Slot,
+        time: Duration,
+        stub: Option<&OwnedFd>,
+    ) -> io::Result<()> {
+        let request = JoinSegment {
+            segment,
+            is_served: self.shm.is_served(),
+        };
         let announce = || {
             self.peers
-                .ask(manager, &JoinSegment { segment })
+                .ask(manager, &request)
                 .map_err(io::Error::other)?
                 .ok_or_else(ended)
         };
-        if self.table.pin(segment, time).is_none() {
-            self.make_replica(segment, manager, announce()?)?;
-        }
+        let stage = self.table.pin(segment, time);
         if self.table.with(segment, |row| row.is_isolated) == Some(true) {
             return Err(io::Error::other(
                 "this node was called dead while processes here used it; hint: end them first",
             ));
         }
-        let stage = self.table.pin(segment, time);
-        // The manager must hear this after the replica exists.
-        announce()?;
         match stage {
-            Some(Stage::Shared) => Ok(()),
-            Some(Stage::Joining) => self.publish(segment),
-            Some(Stage::Adopting | Stage::Ending) | None => Err(ended()),
-        }
+            Some(Stage::Shared) => announce().map(drop),
+            Some(Stage::Joining) | None => self.become_member(segment, manager, announce, stub),
+            Some(Stage::Adopting | Stage::Ending) => Err(ended()),
+        }?;
+        (self.table.pin(segment, time) == Some(Stage::Shared))
+            .then_some(())
+            .ok_or_else(ended)
     }
 
-    fn make_replica(&self, segment: SegmentId, manager: Slot, shape: Shape) -> io::Result<()> {
+    fn become_member(
+        &self,
+        segment: SegmentId,
+        manager: Slot,
+        announce: impl Fn() -> io::Result<Shape>,
+        stub: Option<&OwnedFd>,
+    ) -> io::Result<()> {
+        let (first, mut _claim) = (announce()?, Claim::new());
+        let shape = match self.union.as_ref().filter(|_| first.file.is_some()) {
+            None => first,
+            // The file must not change until this node hears of changes.
+            Some(union) => {
+                let paths = first.paths().into_iter().map(|path| Subject::Path(path.to_vec()));
+                _claim = union.claim_all(paths.chain([Subject::Segment(segment)]), Silence::Ignored)?;
+                first
+                    .paths()
+                    .iter()
+                    .try_for_each(|path| union.copy(store::split(path).0))?;
+                Some(announce()?)
+                    .filter(|now| now.paths() == first.paths())
+                    .ok_or_else(ended)?
+            }
+        };
+        self.make_replica(segment, manager, &shape, stub)?;
+        // The manager must hear this after the replica exists.
+        announce()?;
+        self.publish(segment, &shape)
+    }
+
+    fn make_replica(&self, segment: SegmentId, manager: Slot, shape: &Shape, stub: Option<&OwnedFd>) -> io::Result<()> {
         let _changing = self.names.changing();
         if self.table.get(segment).is_some() {
             return Ok(());
         }
-        let name = shape.name;
-        if name.is_some() {
+        let (name, facts) = (shape.name.clone(), shape.facts().filter(|_| self.shm.is_served()));
+        if name.is_some() || facts.is_some() {
             self.begin_forwarding()?;
         }
-        let made = self.names.memory_for(name.as_ref(), shape.bytes);
+        let is_unused = |stub: &&OwnedFd| self.shm.memory_of(stub).is_ok_and(|memory| !self.has(memory));
+        let made = match facts {
+            Some(facts) => self.shm.make_served(&facts.access, shape.bytes, stub.filter(is_unused)),
+            None => self.names.memory_for(name.as_ref(), shape.bytes),
+        };
         let made = made.map_err(|error| not_made(name.as_ref(), &error));
         let begun = made.and_then(|opened| {
             if shape.is_relaxed && name.is_none() {
@@ -153,15 +247,27 @@ impl Sharing {
     }
 
     /// Lets the programs of this node find a replica.
-    fn publish(&self, segment: SegmentId) -> io::Result<()> {
-        let _changing = self.names.changing();
-        if let Some(name) = self.table.get(segment).and_then(|record| record.name) {
-            if let Name::File { name, .. } = &name {
-                self.names.free_name(name)?;
+    fn publish(&self, segment: SegmentId, shape: &Shape) -> io::Result<()> {
+        let (_changing, file) = (self.names.changing(), self.file_of(segment)?);
+        if self
+            .table
+            .get(segment)
+            .is_none_or(|record| record.stage != Stage::Joining)
+        {
+            return Ok(());
+        }
+        if let Some(facts) = shape.facts().filter(|_| self.shm.is_served()) {
+            store::set_label(&file, &Label::Segment(facts.extent))?;
+        }
+        // A placeholder has its name.
+        let is_named = !self.shm.is_served() && rustix::fs::fstat(&file)?.st_nlink > 0;
+        for path in shape.paths().into_iter().filter(|_| !is_named) {
+            if !self.shm.is_served() {
+                self.names.free_name(path)?;
             }
             self.shm
-                .publish(&name, &self.file_of(segment)?)
-                .map_err(|error| not_made(Some(&name), &error))?;
+                .publish(path, &file)
+                .map_err(|error| not_made(shape.name.as_ref(), &error))?;
         }
         self.enter(segment, Stage::Shared)
     }

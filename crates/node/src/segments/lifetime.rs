@@ -2,8 +2,11 @@
 
 use super::nest_shm::{Name, Opened};
 use super::records::{Forwarding, KeptSegment, Stage};
-use super::table::FOR_MOVE;
+use super::table::{FOR_CALL, FOR_MOVE, Row};
 use super::{Candidate, Sharing};
+use crate::ticker;
+use dunlin_cluster::segment::Manager;
+use dunlin_files::shm::store;
 use dunlin_nest::Entry;
 use dunlin_pager::segments::Journal;
 use dunlin_process::error::CaptureError;
@@ -13,21 +16,28 @@ use dunlin_sys::PAGE;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::sysv::Attachment;
+use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The most segments of a node. Each takes six descriptors of the daemon.
 const MAX_SEGMENTS: usize = 1024;
+/// The journal of a file that can grow has room for so many more pages, even if each has a state of its own.
+const SPARE_PAGES: u64 = 1 << 20;
+/// How long another node waits for an adoption before it joins.
+const ADOPTED_WITHIN: Duration = Duration::from_millis(200);
 
 impl Sharing {
     /// Serves again what an earlier daemon has served. Until then, its programs wait for pages.
-    pub fn restore(self: &Arc<Self>) -> io::Result<()> {
+    pub fn restore(self: &Arc<Self>, state_dir: &Path) -> io::Result<()> {
         for Entry { record, fds, .. } in self.nest.shelf::<KeptSegment>().all()? {
-            let segment = record.segment;
+            let (segment, memory) = (record.segment, record.memory);
             if let Err(error) = self.take_up(record, fds) {
+                self.shm.note_unrestored(memory);
                 tracing::error!(%segment, %error, "shared memory cannot be served again: its programs wait");
             }
         }
@@ -38,10 +48,14 @@ impl Sharing {
                 sharing.serve_waiter(waiter);
             }
         })?;
+        if self.shm.is_served() {
+            super::served::listen(self, state_dir)?;
+        }
         self.end_forwarding()
     }
 
-    fn take_up(&self, record: KeptSegment, fds: Vec<OwnedFd>) -> io::Result<()> {
+    fn take_up(&self, mut record: KeptSegment, fds: Vec<OwnedFd>) -> io::Result<()> {
+        record.memory = self.shm.uncover(record.memory);
         // The record tells the version of the journal, which gets entries of this build from now on.
         let kept: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
         self.nest.shelf().keep(record.segment, &record, &kept)?;
@@ -63,7 +77,7 @@ impl Sharing {
             Some(name) => self.gate.watch(self.shm.open(memory, name)?),
             None => Ok(Opened {
                 memory,
-                file: place.open(host)?,
+                file: self.shm.open_mapped(host, &place)?,
                 attachment: None,
             }),
         };
@@ -86,6 +100,9 @@ impl Sharing {
             Some(segment) => segment,
             None => self.begin_adoption(open()?)?,
         };
+        if self.table.shared(memory).is_some() && self.table.pin(segment, time) == Some(Stage::Shared) {
+            return Ok(segment);
+        }
         let record = self.table.get(segment).filter(|record| record.stage == Stage::Adopting);
         let record = record.ok_or(CaptureError::Changed("its shared memory has changed"))?;
         self.programs.attach_all(&record)?;
@@ -96,11 +113,69 @@ impl Sharing {
         }
         self.table.pin(segment, time);
         self.enter(segment, Stage::Shared)?;
+        self.engine.with_manager(segment, |manager| manager.resume([]));
         Ok(segment)
+    }
+
+    /// Makes a segment of a file of the shm service. Other nodes may join before its processes are attached: those cannot be
+    /// stopped while they are in a call of the service, and that call may wait for the same on another node.
+    pub(super) fn adopt_soon(self: &Arc<Self>, opened: Opened, name: &Name) -> io::Result<SegmentId> {
+        let memory = opened.memory;
+        self.programs.may_offer(&opened, name).map_err(io::Error::other)?;
+        let (segment, this) = (self.begin_adoption(opened)?, self.clone());
+        let (tell, finished) = std::sync::mpsc::channel();
+        ticker::spawn("adoption", move || {
+            this.finish_adoption(memory);
+            let _ = tell.send(());
+        })?;
+        let _ = finished.recv_timeout(ADOPTED_WITHIN);
+        // A move that has missed the segment would take a copy of the file along.
+        match self.programs.is_traced_with(memory) {
+            true => Err(io::Error::other("a process that has it is being moved or debugged")),
+            false => Ok(segment),
+        }
+    }
+
+    pub(super) fn finish_adoption(&self, memory: Memory) {
+        if let Err(error) = self.adopt(memory, || Err(io::ErrorKind::NotFound.into()), FOR_CALL) {
+            tracing::info!(%error, "the pages of a file in /dev/shm cannot leave yet");
+        }
+    }
+
+    /// Gives a file of the shm service room for more bytes. Fails with EAGAIN if its segment may be ending.
+    pub(super) fn grow(&self, segment: SegmentId, bytes: u64) -> io::Result<()> {
+        let (_changing, shelf) = (self.names.changing(), self.nest.shelf::<KeptSegment>());
+        let (Some(Entry { fds, .. }), Ok(file)) = (shelf.get(segment)?, self.file_of(segment)) else {
+            return Err(Errno::AGAIN.into());
+        };
+        let grow = |row: &mut Row| match bytes.saturating_sub(row.record.bytes) {
+            _ if !row.is_member() || row.is_closing => Err(Errno::AGAIN.into()),
+            0 => Ok(()),
+            more if !self.shm.serves(row.record.memory) || self.check_room(0, more).is_err() => {
+                Err(Errno::NOSPC.into())
+            }
+            _ => {
+                let record = KeptSegment {
+                    bytes,
+                    ..row.record.clone()
+                };
+                file.set_len(bytes)?;
+                shelf.keep_soon(segment, &record, &Vec::from_iter(fds.iter().map(AsFd::as_fd)))?;
+                self.engine.grow(segment, bytes).map(|()| row.record = record)
+            }
+        };
+        self.table.with(segment, grow).ok_or(Errno::AGAIN)?
     }
 
     fn begin_adoption(&self, opened: Opened) -> io::Result<SegmentId> {
         let _changing = self.names.changing();
+        if let Some(known) = self.table.of_memory(opened.memory) {
+            return Ok(known.segment);
+        }
+        if self.shm.serves(opened.memory) {
+            self.check_room(1, opened.file.metadata()?.len())?;
+            self.shm.take_over(&opened.file)?;
+        }
         if !matches!(opened.memory, Memory::Anonymous(_)) {
             self.begin_forwarding()?;
         }
@@ -123,7 +198,7 @@ impl Sharing {
         stage: Stage,
     ) -> io::Result<()> {
         let bytes = opened.file.metadata()?.len();
-        self.check_room(bytes)?;
+        self.check_room(1, bytes)?;
         let record = KeptSegment {
             segment,
             memory: opened.memory,
@@ -132,7 +207,8 @@ impl Sharing {
             stage,
         };
         let memory = SegmentMemory::over(opened.file, bytes, SegmentMemory::pipe()?)?;
-        let journal = Journal::begin(memory.pages(), manager, stage == Stage::Adopting)?;
+        let spare = if self.shm.serves(record.memory) { SPARE_PAGES } else { 0 };
+        let journal = Journal::begin(memory.pages() + spare, manager, stage == Stage::Adopting)?;
         let ([tape, pages], [reader, writer]) = (journal.parts(), memory.ends());
         self.nest
             .shelf()
@@ -140,13 +216,13 @@ impl Sharing {
         self.add(record, memory, journal, opened.attachment)
     }
 
-    /// Fails if this node has too many segments for one more. The daemon may keep an entry for each page, and any user can make
+    /// Fails if this node has no room for more segments or bytes. The daemon may keep an entry for each page, and any user can make
     /// sparse memory of any size. So all segments together may be twice as large as the machine's memory.
-    fn check_room(&self, bytes: u64) -> io::Result<()> {
+    fn check_room(&self, segments: usize, bytes: u64) -> io::Result<()> {
         let (states, machine) = (self.engine.states(), rustix::system::sysinfo());
         let most = 2 * machine.totalram * u64::from(machine.mem_unit);
         let used: u64 = states.iter().map(|state| state.pages * PAGE).sum();
-        if states.len() < MAX_SEGMENTS && bytes <= most.saturating_sub(used) {
+        if states.len() + segments <= MAX_SEGMENTS && bytes <= most.saturating_sub(used) {
             return Ok(());
         }
         Err(io::Error::other(format!(
@@ -164,6 +240,9 @@ impl Sharing {
     ) -> io::Result<()> {
         self.names.release_placeholder(record.memory, memory.file())?;
         self.engine.add(record.segment, memory, journal)?;
+        if record.stage == Stage::Adopting {
+            self.engine.with_manager(record.segment, Manager::pause);
+        }
         self.table.insert(record, attachment);
         Ok(())
     }
@@ -177,14 +256,14 @@ impl Sharing {
     /// Enters the next stage, so that a later daemon knows it. `Ending` is never left.
     pub(super) fn enter(&self, segment: SegmentId, stage: Stage) -> io::Result<()> {
         let shelf = self.nest.shelf::<KeptSegment>();
-        let Entry { record, fds, .. } = shelf.get(segment)?.ok_or(io::ErrorKind::NotFound)?;
+        let Entry { fds, .. } = shelf.get(segment)?.ok_or(io::ErrorKind::NotFound)?;
         let fds: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
         let entered = self.table.with(segment, |row| {
             if row.record.stage == Stage::Ending && stage != Stage::Ending {
                 return Err(io::ErrorKind::NotFound.into());
             }
             row.record.stage = stage;
-            shelf.keep_soon(segment, &KeptSegment { stage, ..record }, &fds)
+            shelf.keep_soon(segment, &row.record, &fds)
         });
         entered.ok_or(io::ErrorKind::NotFound)?
     }
@@ -198,12 +277,24 @@ impl Sharing {
             return Ok(());
         };
         self.enter(segment, Stage::Ending)?;
-        let is_whole = self.engine.held(segment).first() == Some(&(0..state.pages));
+        let is_idle = || self.table.with(segment, |row| Arc::strong_count(&row.calls)) == Some(1);
+        if !ticker::wait_until(ADOPTED_WITHIN, Duration::from_millis(1), is_idle) {
+            return Err(io::Error::other("a program is still reading or writing it"));
+        }
+        // The room after the end of a file may have been lost with another node.
+        let needed = store::extent_of(&self.file_of(segment)?).map_or(state.pages, |it| it.length.div_ceil(PAGE));
+        let is_whole = self
+            .engine
+            .held(segment)
+            .first()
+            .is_some_and(|run| run.start == 0 && run.end >= needed);
         if is_whole {
             self.programs.detach_all(&record).map_err(io::Error::other)?;
         }
         let _changing = self.names.changing();
         match is_whole {
+            true if self.shm.serves(record.memory) => store::make_private(&self.file_of(segment)?)?,
+            false if self.shm.serves(record.memory) => self.shm.drop_replica(&self.file_of(segment)?)?,
             true => self.gate.unwatch(&self.file_of(segment)?),
             false => self.names.leave_placeholder(record.memory, self.file_of(segment)?)?,
         }

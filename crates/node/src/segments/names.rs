@@ -63,7 +63,7 @@ pub(super) struct Names {
     shm: Arc<NestShm>,
     table: Arc<Table>,
     gate: Arc<Gate>,
-    searches: Searches<Vec<u8>>,
+    pub(super) searches: Searches<Vec<u8>>,
     listings: Mutex<Listings>,
     placeholders: Mutex<BTreeMap<Memory, Placeholder>>,
     /// An inotify instance that tells early when a placeholder may have lost its name.
@@ -208,12 +208,18 @@ impl Names {
         if is_here || listings.is_in_doubt(name, &[]) || self.shm.path(name).symlink_metadata().is_ok() {
             return Ok(());
         }
-        let (shown, name) = (listed.named(name), name.to_vec());
+        let shown = listed.named(name);
         let file = Arc::new(self.gate.watch(self.shm.make(Some(&shown), listed.bytes)?)?.file);
         imitate(&file, &listed)?;
         placeholder::set(&file, State::Void)?;
-        self.keep(&file, KeptPlaceholder { name, originals })?;
-        self.shm.publish(&shown, &file)?;
+        self.keep(
+            &file,
+            KeptPlaceholder {
+                name: name.to_vec(),
+                originals,
+            },
+        )?;
+        self.shm.publish(name, &file)?;
         placeholder::set(&file, State::Valid)
     }
 

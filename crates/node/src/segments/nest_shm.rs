@@ -3,29 +3,41 @@
 //! Each node that uses a segment has it under the same name, with the same owner and permissions. So each kernel checks
 //! the rights of its own programs.
 
+mod mounting;
+mod service;
+
+use dunlin_files::shm::store::{self, Store, StoreEntry};
+use dunlin_files::shm::wire::{EntryAccess, EntryFacts, FileExtent};
+use dunlin_files::wire::FileTime;
 use dunlin_nest::{Nest, shm};
 use dunlin_process::files::{FileId, NestFiles, proc_fd};
 use dunlin_process::memory::shared::Memory;
 use dunlin_sys::ipc::{ObjectKind, listing::ListedObject};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::in_ipc;
 use dunlin_sys::procfs::{ProcDir, status::Ids};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::sysv::{self, Attachment};
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, linkat, openat, openat2, statat};
+use mounting::Service;
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, linkat, openat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::{fmt, io};
+
+const MAX_LAST_PATHS: usize = 4096;
 
 /// A name, with the rights that belong to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Name {
-    /// A file directly in /dev/shm. `owner` is its user and group.
+    /// A file below /dev/shm. Only the shm service has them in directories. `owner` is its user and group.
     File {
         name: Vec<u8>,
         owner: (u32, u32),
@@ -49,6 +61,14 @@ impl Name {
             () => 0,
         };
         mode >> shift & 6 == 6 || rights.capabilities >> capability & 1 == 1
+    }
+
+    /// The path of a file below /dev/shm.
+    pub(super) fn path(&self) -> Option<&[u8]> {
+        match self {
+            Name::File { name, .. } => Some(name),
+            Name::SystemV(_) => None,
+        }
     }
 
     /// Whether the memory stays when no process has it mapped.
@@ -75,6 +95,26 @@ pub(super) fn path_of(name: &[u8]) -> Vec<u8> {
     [shm::DIRECTORY.as_bytes(), name].concat()
 }
 
+/// Undoes [`path_of`].
+pub(super) fn below(path: &[u8]) -> Option<&[u8]> {
+    path.strip_prefix(shm::DIRECTORY.as_bytes())
+}
+
+/// The facts of a native node's file.
+pub(super) fn plain_facts(owner: (u32, u32), mode: u32, length: u64, modified: FileTime) -> EntryFacts {
+    let (mode, extended) = (FileType::RegularFile.as_raw_mode() | mode & 0o777, BTreeMap::new());
+    EntryFacts {
+        access: EntryAccess { mode, owner, extended },
+        links: 1,
+        extent: FileExtent {
+            length,
+            modified,
+            ..FileExtent::default()
+        },
+        target: Vec::new(),
+    }
+}
+
 fn rights_of((user, group): (u32, u32)) -> Rights {
     Rights {
         user,
@@ -94,27 +134,56 @@ pub(super) struct Opened {
 /// The nest's /dev/shm and its IPC namespace.
 pub(super) struct NestShm {
     nest: Nest,
-    directory: OwnedFd,
-    /// The device of /dev/shm.
+    pub(super) store: Store,
+    service: Option<Service>,
+    /// The device of /dev/shm, as programs see it.
     pub(super) device: u64,
     ipc: File,
+    /// The segments of an earlier daemon that this one cannot serve.
+    unrestored: Mutex<Vec<Memory>>,
+    /// Where inodes were last seen.
+    last_paths: Mutex<BTreeMap<u64, Vec<u8>>>,
 }
 
 impl NestShm {
-    pub(super) fn of(nest: &Nest) -> io::Result<NestShm> {
-        let how = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let directory = openat2(nest.root(), shm::DIRECTORY, how, Mode::empty(), ResolveFlags::IN_ROOT)?;
+    pub(super) fn of(nest: &Nest, exe: &Path, state_dir: &Path) -> io::Result<NestShm> {
+        let (store, service) = mounting::open(nest, exe, state_dir)?;
         Ok(NestShm {
             nest: nest.clone(),
-            device: rustix::fs::fstat(&directory)?.st_dev,
-            directory,
+            device: match &service {
+                Some(service) => service.mount.device()?,
+                None => rustix::fs::fstat(&store.0)?.st_dev,
+            },
+            store,
+            service,
             ipc: File::open(ProcDir::process(nest.init_pid()).path("ns/ipc"))?,
+            unrestored: Mutex::default(),
+            last_paths: Mutex::default(),
         })
+    }
+
+    /// Whether the nest has the shm service.
+    pub(super) fn is_served(&self) -> bool {
+        self.service.is_some()
+    }
+
+    /// Whether memory is a file of the shm service.
+    pub(super) fn serves(&self, memory: Memory) -> bool {
+        self.is_served() && matches!(memory, Memory::File(FileId(device, _)) if device == self.device)
+    }
+
+    /// The memory that an inode of the store is.
+    pub(super) fn memory(&self, inode: u64) -> Memory {
+        Memory::File(FileId(self.device, inode))
+    }
+
+    pub(super) fn memory_of(&self, file: &impl AsFd) -> io::Result<Memory> {
+        Ok(self.memory(rustix::fs::fstat(file)?.st_ino))
     }
 
     /// The path by which this daemon reaches a name in /dev/shm.
     pub(super) fn path(&self, name: &[u8]) -> PathBuf {
-        proc_fd(&self.directory).join(OsStr::from_bytes(name))
+        proc_fd(&self.store.0).join(OsStr::from_bytes(name))
     }
 
     /// Whether the file with this name is a placeholder.
@@ -124,28 +193,32 @@ impl NestShm {
 
     /// Renames a file with the rights of its owner.
     pub(super) fn rename(&self, from: &[u8], to: &[u8], owner: (u32, u32)) -> io::Result<()> {
-        let rename = || rustix::fs::renameat(&self.directory, from, &self.directory, to);
+        let rename = || rustix::fs::renameat(&self.store.0, from, &self.store.0, to);
         Ok(rights_of(owner).lend(rename)??)
     }
 
     /// The regular file with this name in /dev/shm.
     pub(super) fn file(&self, name: &[u8]) -> Option<(Memory, Name)> {
-        let name = Some(name).filter(|name| shm::is_name(name))?;
-        let stat = statat(&self.directory, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        let name = Some(name).filter(|name| self.is_served() || shm::is_name(name))?;
+        let stat = self.store.open(name).and_then(rustix::fs::fstat).ok()?;
+        let mut last_paths = lock(&self.last_paths);
+        if last_paths.len() >= MAX_LAST_PATHS {
+            last_paths.pop_first();
+        }
+        last_paths.insert(stat.st_ino, name.to_vec());
         let name = Name::File {
             name: name.to_vec(),
             owner: (stat.st_uid, stat.st_gid),
             mode: stat.st_mode & 0o777,
         };
-        let is_regular = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_dev == self.device;
-        is_regular.then_some((Memory::File(FileId(stat.st_dev, stat.st_ino)), name))
+        let is_regular = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+        is_regular.then_some((self.memory(stat.st_ino), name))
     }
 
     /// All memory with a name, except placeholders.
     pub(super) fn all(&self) -> io::Result<Vec<(Memory, Name)>> {
-        let entries = Dir::read_from(&self.directory)?.map_while(Result::ok);
-        let entries = entries.filter(|entry| !self.is_placeholder(entry.file_name().to_bytes()));
-        let files = entries.filter_map(|entry| self.file(entry.file_name().to_bytes()));
+        let entries = self.entries().filter(|entry| !self.is_placeholder(&entry.name));
+        let files = entries.filter_map(|entry| self.file(&entry.name));
         let objects = in_ipc(self.ipc.as_fd(), || ListedObject::all(ObjectKind::Memory, None))?;
         let objects = objects.iter().map(|object| Memory::SystemV(object.id));
         Ok(files
@@ -159,14 +232,46 @@ impl NestShm {
             Memory::SystemV(id) => Some(Name::SystemV(sysv::stat(self.ipc.as_fd(), id).ok()?.0)),
             // /proc does not tell the name: sem_open(3) maps a file before it links it to its name.
             Memory::File(FileId(device, inode)) if device == self.device => {
-                let mut entries = Dir::read_from(&self.directory).ok()?.map_while(Result::ok);
-                let entry = entries.find(|entry| entry.ino() == inode)?;
-                self.file(entry.file_name().to_bytes())
-                    .filter(|(found, _)| *found == memory)
-                    .map(|(_, name)| name)
+                let at = |path: Vec<u8>| {
+                    self.file(&path)
+                        .filter(|(found, _)| *found == memory)
+                        .map(|(_, name)| name)
+                };
+                let last = lock(&self.last_paths).get(&inode).cloned();
+                last.and_then(at)
+                    .or_else(|| match self.in_use(inode).map(|file| self.store.path_of(&file)) {
+                        Ok(Err(Errno::NOENT)) => None,
+                        shown => shown.into_iter().flatten().chain(self.search(inode)).find_map(at),
+                    })
             }
             Memory::File(_) | Memory::Anonymous(_) => None,
         }
+    }
+
+    fn entries(&self) -> impl Iterator<Item = StoreEntry> {
+        self.store
+            .walk()
+            .take_while(|entry| self.is_served() || shm::is_name(&entry.name))
+    }
+
+    fn search(&self, inode: u64) -> impl Iterator<Item = Vec<u8>> {
+        self.entries()
+            .filter(move |entry| entry.inode == inode)
+            .map(|entry| entry.name)
+    }
+
+    /// All paths of a file of the store.
+    pub(super) fn paths_of(&self, file: &File) -> io::Result<Vec<Vec<u8>>> {
+        let meta = file.metadata()?;
+        Ok(match meta.nlink() {
+            1 => self
+                .name_of(self.memory(meta.ino()))
+                .iter()
+                .filter_map(Name::path)
+                .map(Vec::from)
+                .collect(),
+            links => self.search(meta.ino()).take(links as usize).collect(),
+        })
     }
 
     /// Opens memory by its name. Fails if the name means other memory by now.
@@ -177,12 +282,11 @@ impl NestShm {
                 (Some(attachment), file)
             }
             Name::File { name, .. } => {
-                let how = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-                let file = File::from(openat(&self.directory, name.as_slice(), how, Mode::empty())?);
-                if Memory::of_file(&file.metadata()?) != memory {
+                let found = self.store.open(name)?;
+                if self.memory_of(&found)? != memory {
                     return Err(io::ErrorKind::NotFound.into());
                 }
-                (None, file)
+                (None, store::open_content(&found)?.into())
             }
         };
         Ok(Opened {
@@ -201,7 +305,7 @@ impl NestShm {
             }
             Some(Name::File { owner, mode, .. }) => {
                 let how = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-                let file = File::from(openat(&self.directory, ".", how, Mode::empty())?);
+                let file = File::from(openat(&self.store.0, ".", how, Mode::empty())?);
                 file.set_len(bytes)?;
                 std::os::unix::fs::fchown(&file, Some(owner.0), Some(owner.1))?;
                 rustix::fs::fchmod(&file, Mode::from_raw_mode(mode & 0o777))?;
@@ -223,25 +327,30 @@ impl NestShm {
         })
     }
 
-    /// Gives a replica its name, unless it has it. Fails with `AlreadyExists` if another file has the name.
-    pub(super) fn publish(&self, name: &Name, file: &File) -> io::Result<()> {
-        match name {
-            Name::File { name, .. } if !shm::is_name(name) => Err(io::ErrorKind::InvalidData.into()),
-            Name::File { name, .. } if file.metadata()?.nlink() == 0 => {
-                match linkat(file, "", &self.directory, name.as_slice(), AtFlags::EMPTY_PATH) {
-                    // It has had its name, and a program has removed that.
-                    Ok(()) | Err(Errno::NOENT) => Ok(()),
-                    Err(error) => Err(error.into()),
-                }
-            }
-            Name::File { .. } | Name::SystemV(_) => Ok(()),
+    /// Gives a replica a name, unless it has it. Fails with `AlreadyExists` if another file has the name.
+    pub(super) fn publish(&self, path: &[u8], file: &File) -> io::Result<()> {
+        let ((directory, name), memory) = (self.store.place(path)?, self.memory_of(file)?);
+        let linked = store::keeping_time(&directory, || linkat(file, "", &directory, name, AtFlags::EMPTY_PATH));
+        match linked {
+            _ if self.file(path).is_some_and(|(found, _)| found == memory) => Ok(()),
+            // It has had its name, and a program has removed that.
+            Ok(()) | Err(Errno::NOENT) => Ok(()),
+            Err(error) => Err(error.into()),
         }
+    }
+
+    fn unlink(&self, path: &[u8]) -> io::Result<()> {
+        let (directory, name) = self.store.place(path)?;
+        Ok(store::keeping_time(&directory, || {
+            rustix::fs::unlinkat(&directory, name, AtFlags::empty())
+        })?)
     }
 
     /// Removes the name of memory on this node, if it has one. Its processes keep the memory.
     pub(super) fn remove(&self, memory: Memory) -> io::Result<()> {
         match (self.name_of(memory), memory) {
             (Some(Name::SystemV(segment)), _) => sysv::remove(self.ipc.as_fd(), segment.id),
+            (Some(Name::File { name, .. }), _) if self.is_served() => self.unlink(&name),
             (Some(Name::File { name, owner, .. }), Memory::File(FileId(device, inode))) => {
                 NestFiles::new(self.nest.root(), &[]).remove(&path_of(&name), (device, inode), &rights_of(owner))
             }

@@ -11,6 +11,7 @@ use super::table::FOR_CALL;
 use super::upkeep::{SegmentUsers, TidySegments};
 use super::{ANSWER_WITHIN, PATIENCE, Sharing};
 use crate::calls::{Call, Handler};
+use dunlin_cluster::segment::Access;
 use dunlin_nest::{Response, shm};
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::SegmentId;
@@ -92,14 +93,19 @@ impl Sharing {
     }
 
     fn look_up(&self, key: MemoryKey, rights: Option<Rights>, creates: bool) -> Result<Option<SegmentId>, Errno> {
-        let wanted = FindMemory { key, rights };
-        let find_here = || Ok(self.find_here(&wanted.key)?.map(|(memory, _)| memory));
-        let join = |segment, manager| self.join(segment, manager, FOR_CALL);
+        let wanted = FindMemory {
+            key,
+            rights,
+            is_checked: false,
+        };
+        let find_here = || Ok(self.find_here(&wanted.key, false)?.map(|(memory, _)| memory));
+        let join = |segment, manager| self.join(segment, manager, FOR_CALL, None);
         self.names.look_up(&wanted, creates, find_here, join)
     }
 
-    /// The memory with this name on this node, unless a program has removed the name on another one.
-    fn find_here(&self, key: &MemoryKey) -> Result<Option<(Memory, Name)>, FoundMemory> {
+    /// The memory with this name on this node, unless a program has removed the name on another one. `is_settled` if such
+    /// a removal has reached all nodes at once.
+    fn find_here(&self, key: &MemoryKey, is_settled: bool) -> Result<Option<(Memory, Name)>, FoundMemory> {
         let find = || match key {
             MemoryKey::File(name) => self.shm.file(name).filter(|_| !self.shm.is_placeholder(name)),
             MemoryKey::SystemV(id) => Some(Memory::SystemV(*id)).zip(self.shm.name_of(Memory::SystemV(*id))),
@@ -119,23 +125,34 @@ impl Sharing {
             let is_whole = self.engine.is_whole(record.segment);
             return is_whole.then_some(found).ok_or(FoundMemory::Busy);
         }
-        if let Some(members) = self.poll(record.segment) {
+        if !is_settled && let Some(members) = self.poll(record.segment) {
             self.spread_removal(record.segment, &members);
         }
         Ok(find())
     }
 
     /// Answers the lookup of another node.
-    pub(super) fn offer(&self, wanted: &FindMemory) -> FoundMemory {
-        let is_coming = self.names.is_reserved(&wanted.key);
-        let (memory, name) = match self.find_here(&wanted.key) {
+    pub(super) fn offer(self: &Arc<Self>, wanted: &FindMemory) -> FoundMemory {
+        // A node with a stub has seen the claims itself.
+        let is_coming = !wanted.is_checked && self.names.is_reserved(&wanted.key);
+        let (memory, name) = match self.find_here(&wanted.key, wanted.is_checked && self.shm.is_served()) {
             Ok(Some(found)) => found,
             Ok(None) if is_coming => return FoundMemory::Busy,
             Ok(None) => return FoundMemory::Nothing,
             Err(busy) => return busy,
         };
-        if !wanted.rights.as_ref().is_some_and(|rights| name.admits(rights)) {
+        // Only a user who may write the memory can have its processes stopped.
+        let is_harmless = || wanted.is_checked && self.shm.is_served() && !self.programs.have_mapped(memory);
+        if !wanted.rights.as_ref().is_some_and(|rights| name.admits(rights)) && !is_harmless() {
             return FoundMemory::Denied;
+        }
+        if self.shm.serves(memory) && self.segment_of(memory).is_none() {
+            let adopted = self
+                .shm
+                .open(memory, &name)
+                .and_then(|opened| self.adopt_soon(opened, &name));
+            let adopted = adopted.inspect_err(|why| tracing::info!(%name, %why, "another node cannot use this file"));
+            return adopted.map_or(FoundMemory::Busy, |segment| FoundMemory::Segment(segment, self.here));
         }
         // The file is watched first, so that nobody opens it unseen after the check.
         let open = || {
@@ -259,7 +276,7 @@ impl Sharing {
                 let pages = bytes.start / PAGE..bytes.end.min(record.bytes).div_ceil(PAGE);
                 let read = self
                     .engine
-                    .with_pages(segment, pages, PATIENCE, || self.gate.let_read(waiter));
+                    .with_pages(segment, pages, Access::Read, PATIENCE, || self.gate.let_read(waiter));
                 return Ok(read.is_some());
             }
             Intent::OpenToRead => self.fetch_copy(waiter, record)?,
@@ -283,7 +300,7 @@ impl Sharing {
         let firsts = (0..record.bytes.div_ceil(PAGE)).step_by(BATCH as usize);
         let fetch = |first| {
             self.engine
-                .with_pages(record.segment, first..first + BATCH, PATIENCE, || ())
+                .with_pages(record.segment, first..first + BATCH, Access::Read, PATIENCE, || ())
         };
         self.gate.want(waiter, true);
         firsts.take_while(goes_on).try_for_each(fetch).ok_or(NO_PAGES)

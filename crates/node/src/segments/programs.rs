@@ -22,7 +22,8 @@ use dunlin_process::tracee::install::Installer;
 use dunlin_proto::control::SegmentRow;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, fdinfo::FdInfo};
+use dunlin_sys::ptrace::escort::other_tracer;
 use futexes::Alarm;
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,6 +131,9 @@ impl Programs {
     /// Where a task has memory mapped that is a segment or can become one. Empty if it has ended.
     pub fn places(&self, host: i32) -> Vec<Place> {
         let mut places = shared::places(host);
+        places
+            .iter_mut()
+            .for_each(|place| place.memory = self.shm.uncover(place.memory));
         places.retain(|place| match place.memory {
             Memory::Anonymous(_) => true,
             Memory::SystemV(_) => self.shm.has_namespace(host, "ipc"),
@@ -201,6 +205,33 @@ impl Programs {
         self.all().into_iter().any(has_it)
     }
 
+    pub fn have_mapped(&self, memory: Memory) -> bool {
+        self.all()
+            .into_iter()
+            .any(|(_, host)| !self.places_of(host, memory).is_empty())
+    }
+
+    pub fn have_lock(&self, memory: Memory) -> bool {
+        self.all().into_iter().any(|(_, host)| has_lock(host, memory))
+    }
+
+    /// Whether a move or a debugger traces a process that has a file open or mapped.
+    pub fn is_traced_with(&self, memory: Memory) -> bool {
+        let is_traced = |host: &i32| {
+            !lock(&self.injected).contains_key(host)
+                && ProcDir::process(*host)
+                    .status()
+                    .is_ok_and(|it| other_tracer(&it).is_some())
+        };
+        let has_it =
+            |host| !self.places_of(host, memory).is_empty() || open_files(host).any(|(_, file)| file == memory);
+        self.all()
+            .into_iter()
+            .map(|(_, host)| host)
+            .filter(is_traced)
+            .any(has_it)
+    }
+
     /// Records that a task has read or written a segment past the gate, once for each segment.
     pub fn report_access(&self, host: i32, memory: Memory) {
         let Some(record) = self.table.of_memory(memory) else {
@@ -235,6 +266,12 @@ fn file_at(host: i32, number: i32) -> Option<Memory> {
         makedev(stat.stx_dev_major, stat.stx_dev_minor),
         stat.stx_ino,
     )))
+}
+
+/// Whether a task has a lock on a file.
+pub(super) fn has_lock(host: i32, memory: Memory) -> bool {
+    let info = |number| FdInfo::parse(&ProcDir::process(host).text(&format!("fdinfo/{number}")).ok()?).ok();
+    open_files(host).any(|(number, file)| file == memory && info(number).is_some_and(|it| !it.locks.is_empty()))
 }
 
 /// The descriptors of a process, each with its file.

@@ -34,6 +34,8 @@ pub(super) struct Row {
     pub(super) is_isolated: bool,
     /// An event has told of a call through a descriptor.
     pub(super) is_reported: bool,
+    /// Each read or write of the shm service has a reference.
+    pub(super) calls: Arc<()>,
 }
 
 impl Row {
@@ -64,6 +66,7 @@ impl Table {
             is_closing: false,
             is_isolated: false,
             is_reported: false,
+            calls: Arc::default(),
         };
         lock(&self.0).insert(row.record.segment, row);
     }

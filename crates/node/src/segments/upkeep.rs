@@ -111,6 +111,11 @@ impl Sharing {
         self.is_pinned(state.id) || self.users(state) != SegmentUsers::Nobody
     }
 
+    /// Whether no process has mapped or opened a segment since it was found unused.
+    fn is_free(&self, segment: SegmentId) -> bool {
+        !self.is_open(segment) && self.state_of(segment).is_some_and(|state| state.processes == 0)
+    }
+
     fn is_pinned(&self, segment: SegmentId) -> bool {
         self.table.with(segment, |row| row.is_pinned()) == Some(true)
     }
@@ -119,10 +124,15 @@ impl Sharing {
         if state.processes > 0 || state.has_twins {
             return SegmentUsers::Mappings;
         }
-        let Some(memory @ Memory::File(_)) = self.table.with(state.id, |row| row.record.memory) else {
+        let Some((memory @ Memory::File(_), stage)) =
+            self.table.with(state.id, |row| (row.record.memory, row.record.stage))
+        else {
             return SegmentUsers::Nobody;
         };
-        match self.gate.is_wanted(memory) || self.programs.have_file(memory) {
+        if stage == Stage::Adopting && self.programs.have_mapped(memory) {
+            return SegmentUsers::Mappings;
+        }
+        match self.gate.is_wanted(memory) || self.is_open(state.id) || self.programs.have_file(memory) {
             true => SegmentUsers::Descriptors,
             false => SegmentUsers::Nobody,
         }
@@ -199,7 +209,10 @@ impl Sharing {
             return false;
         };
         match order {
-            SegmentOrder::RemoveName => self.shm.remove(record.memory).is_ok(),
+            SegmentOrder::RemoveName => {
+                let _changing = self.names.changing();
+                self.shm.remove(record.memory).is_ok()
+            }
             SegmentOrder::Fetch(runs) => {
                 self.engine.fetch(segment, runs);
                 true
@@ -208,10 +221,7 @@ impl Sharing {
                 self.engine.fetch(segment, self.engine.lacking(segment));
                 self.engine.is_whole(segment)
             }
-            SegmentOrder::Forget => {
-                !self.is_used(&state)
-                    && self.retire(segment, || self.state_of(segment).is_some_and(|now| now.processes == 0))
-            }
+            SegmentOrder::Forget => !self.is_used(&state) && self.retire(segment, || self.is_free(segment)),
             SegmentOrder::Own => {
                 // System V memory that has lost its id cannot be attached again. It stays a segment while it is used.
                 let has_id = self.table.with(segment, |row| row.attachment.is_some()) == Some(true);
@@ -270,6 +280,13 @@ impl Sharing {
     fn manage(&self, segment: SegmentId) -> Option<Duration> {
         let polled_at = Instant::now();
         let members = self.poll(segment)?;
+        if let Some(record) = self
+            .table
+            .get(segment)
+            .filter(|it| it.stage == Stage::Adopting && members.len() > 1)
+        {
+            self.finish_adoption(record.memory);
+        }
         let is_nameless = self.spread_removal(segment, &members);
         let mut users = members
             .iter()
@@ -279,7 +296,12 @@ impl Sharing {
             .next()
             .or((!is_nameless && members.len() > 1).then(|| self.heir_among(&members)));
         if let Some(owner) = owner {
-            let others = members.iter().filter(|(node, _)| **node != owner);
+            // A fetch takes the copies of all other nodes away, and their private mappings would show holes.
+            let (is_shared, table) = (users.next().is_some(), self.peers.members.table());
+            let has_readers = is_shared && members.values().all(|it| it.users != SegmentUsers::Mappings);
+            let others = members
+                .iter()
+                .filter(|(node, _)| **node != owner && !(has_readers && is_open(&table, **node)));
             let unused: Vec<_> = others
                 .filter_map(|(_, member)| member.unused.clone())
                 .flatten()
@@ -289,7 +311,7 @@ impl Sharing {
                     .order(owner, segment, SegmentOrder::Fetch(unused))
                     .then_some(WHILE_FETCHING);
             }
-            if users.next().is_some() || !self.order(owner, segment, SegmentOrder::FetchAll) {
+            if is_shared || !self.order(owner, segment, SegmentOrder::FetchAll) {
                 return None;
             }
         }
@@ -318,7 +340,7 @@ impl Sharing {
     /// Tries the last two steps of ending a segment. `others` are the members except the owner and this node.
     fn close(&self, segment: SegmentId, owner: Option<Slot>, others: Vec<Slot>) {
         let is_at_rest = self.engine.with_manager(segment, Manager::pause) == Some(true);
-        let is_free = owner == Some(self.here) || self.state_of(segment).is_some_and(|state| state.processes == 0);
+        let is_free = owner == Some(self.here) || self.is_free(segment);
         // A page may have left the owner before the pause.
         let may_end =
             is_free && owner.is_none_or(|owner| is_at_rest && self.order(owner, segment, SegmentOrder::FetchAll));
@@ -327,7 +349,7 @@ impl Sharing {
         if may_end && dismissed == others && owner.is_none_or(|owner| self.order(owner, segment, SegmentOrder::Own)) {
             self.table.with(segment, |row| row.record.stage = Stage::Ending);
             self.tidy_soon();
-        } else {
+        } else if self.table.get(segment).is_some_and(|it| it.stage != Stage::Adopting) {
             self.engine.with_manager(segment, |manager| manager.resume(dismissed));
         }
     }

@@ -167,25 +167,34 @@ impl Streams {
         }
         let mut waits = false;
         loop {
-            let mut may_grow = false;
-            for &(node, PieceRow { piece, .. }) in &log.pieces {
-                let from = positions.entry(piece).or_default();
-                may_grow |= self.read_on(
-                    node,
-                    ReadPiece {
+            let may_grow = log
+                .pieces
+                .iter()
+                .try_fold(false, |may_grow, &(node, PieceRow { piece, .. })| {
+                    let from = positions.entry(piece).or_default();
+                    let asked = ReadPiece {
                         piece,
                         from: *from,
                         waits,
-                    },
-                    follows,
-                    (from, tell),
-                )?;
-            }
+                    };
+                    self.read_on(node, asked, follows, (from, tell))
+                        .map(|grows| grows || may_grow)
+                });
             let (pid, home) = log.place;
             let now = self
                 .find_log(pid, home)?
                 .filter(|now| now.pieces[0].1.piece.nonce == log.pieces[0].1.piece.nonce);
             let places = |log: &FoundLog| Vec::from_iter(log.pieces.iter().map(|(node, row)| (*node, row.piece)));
+            // A node may have handed its pieces over, and be off by now.
+            let has_all = |now: &FoundLog| {
+                log.pieces
+                    .iter()
+                    .all(|old| now.pieces.iter().any(|new| new.1.piece == old.1.piece))
+            };
+            let has_moved = now
+                .as_ref()
+                .is_some_and(|now| has_all(now) && places(now) != places(&log));
+            let may_grow = has_moved || may_grow?;
             match now {
                 Some(now) if places(&now) != places(&log) => (log, waits) = (now, false),
                 Some(_) if follows && may_grow => waits = true,

@@ -1,7 +1,7 @@
 //! The requests between the origin of a run and the other nodes of its processes.
 
 use crate::peers::request;
-use dunlin_proto::control::WindowSize;
+use dunlin_proto::control::{RunRow, WindowSize};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::stream::TtyState;
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,7 @@ pub struct TerminalIs {
 
 request!(TerminalIs, "terminal is", ());
 
-/// Asks the origin what a new console needs. The reply is `None` if the run is over.
+/// Asks the origin, or any node of a detached run, what a new console needs. The reply is `None` if the run is over.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetConsole {
     pub(super) run: RunId,
@@ -41,6 +41,9 @@ pub struct ConsoleSetup {
     pub(super) owner: u32,
     /// The settings on the node that has used the terminal last.
     pub(super) state: Option<TtyState>,
+    /// The row of a detached run.
+    #[serde(default)]
+    pub(super) detached: Option<RunRow>,
 }
 
 /// Takes the keys that [`TerminalIs`] has left at the origin.

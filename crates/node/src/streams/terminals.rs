@@ -1,7 +1,9 @@
 //! Brings the terminal of a run to the nodes of its processes, and its keys to the node of its first process.
 //!
 //! The console of the first process gives the keys up before the freeze. Whichever node has that process afterwards
-//! takes them. The settings, and the keys that were typed ahead, wait at the origin meanwhile.
+//! takes them. The settings, and the keys that were typed ahead, wait at the origin meanwhile. A [`detached`] run differs.
+
+mod detached;
 
 use super::Streams;
 use super::requests::{ConsoleSetup, GetConsole, Resize, TakeTyped, TerminalIs};
@@ -9,12 +11,14 @@ use crate::basics::Basics;
 use crate::failure::log;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request, Services};
 use crate::relays::Relays;
-use crate::runs::consoles::{Console, Consoles};
-use crate::runs::{Runs, terminal};
+use crate::runs::Runs;
+use crate::runs::consoles::{Console, Consoles, idle_pipe};
+use crate::surrogates::registry::Hidden;
 use crate::ticker;
 use dunlin_process::relaying::Role;
+use dunlin_process::terminal;
 use dunlin_proto::control::WindowSize;
-use dunlin_proto::ids::{Pid, RunId};
+use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamRef, TtyState};
 use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +41,7 @@ pub struct Terminals {
     consoles: Arc<Consoles>,
     /// Whether a process runs its program on this node, and no move has it.
     is_settled_here: Box<dyn Fn(Pid) -> bool + Send + Sync>,
+    hidden: Arc<Hidden>,
     /// Held while a console is added. Two moves may bring processes of one run.
     adding: Mutex<()>,
     /// What [`TerminalIs`] has told of the runs of this node.
@@ -69,6 +74,7 @@ impl Terminals {
             relays,
             consoles,
             is_settled_here: Box::new(is_settled_here),
+            hidden: basics.hidden.clone(),
             adding: Mutex::default(),
             left: Mutex::default(),
         })
@@ -77,8 +83,12 @@ impl Terminals {
     /// Starts the checks. The moves and the consoles must have been restored.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
         ticker::every("terminals", self, CHECK_EVERY, |terminals| {
-            terminals.take_keys_if(&terminals.is_settled_here);
-            lock(&terminals.left).retain(|run, _| terminals.runs.run(*run).is_some());
+            terminals.take_keys_if(&terminals.is_settled_here, None);
+            terminals.release_screens();
+            lock(&terminals.left).retain(|run, (_, keys)| match terminals.detached(*run) {
+                Some(row) => row.end.is_none() && !keys.is_empty(),
+                None => terminals.runs.run(*run).is_some(),
+            });
         })
     }
 
@@ -102,10 +112,19 @@ impl Terminals {
         services.add(self, |terminals, _, GetConsole { run }| {
             let left = lock(&terminals.left).get(&run).map(|(state, _)| *state);
             let here = || terminal::state(&terminals.consoles.of(run)?.master).ok();
+            if let Some(row) = terminals.detached(run) {
+                return Ok(Some(ConsoleSetup {
+                    first: Some(row.pid),
+                    owner: row.uid,
+                    state: here(),
+                    detached: Some(row),
+                }));
+            }
             Ok(terminals.runs.run(run).map(|run| ConsoleSetup {
                 first: run.pid(),
                 owner: run.owner().uid,
                 state: left.or_else(here),
+                detached: None,
             }))
         });
         services.add(self, |terminals, _, Resize { run, size }| {
@@ -116,9 +135,10 @@ impl Terminals {
         });
     }
 
-    /// Asks the origin of a run. Nothing waits for one that is dead.
+    /// Asks the origin of a run. Nothing waits for one that is dead. Each node answers itself for a detached run.
     fn ask<R: Request<Reply: Default>>(&self, run: RunId, request: &R) -> io::Result<R::Reply> {
-        match self.peers.ask_within(run.origin, request, LOOK_WITHIN) {
+        let node = self.detached(run).map_or(run.origin, |_| self.peers.own());
+        match self.peers.ask_within(node, request, LOOK_WITHIN) {
             Err(PeerError::Away(_) | PeerError::Unknown(_)) => Ok(R::Reply::default()),
             reply => reply.map_err(io::Error::other),
         }
@@ -138,13 +158,22 @@ impl Terminals {
     }
 
     /// Opens the terminal of a run for a process that arrives. If the run is over, the terminal hangs up.
-    pub fn open(&self, run: RunId) -> io::Result<OwnedFd> {
-        let existing = || self.consoles.of(run).map_or(Ok(None), |console| console.open());
+    /// `state` is how the process knows the terminal.
+    pub fn open(&self, run: RunId, state: Option<TtyState>) -> io::Result<OwnedFd> {
+        let screen = || self.streams.open(self.screen_of(run), Role::Writer);
+        let existing = || {
+            let Some(console) = self.consoles.of(run) else {
+                return Ok(None);
+            };
+            let slave = console.open()?;
+            console.renew_screen(screen).map(|()| slave)
+        };
         if let Some(slave) = existing()? {
             return Ok(slave);
         }
-        let setup = self.ask(run, &GetConsole { run })?.unwrap_or_default();
-        let screen = self.streams.open(stream_of(run), Role::Writer)?;
+        let mut setup = self.find_setup(run)?;
+        setup.state = state.filter(|_| setup.detached.is_some()).or(setup.state);
+        let screen = screen()?;
         let (master, slave) = self.consoles.new_terminal(setup.owner)?;
         // A process that has the terminal already would get SIGWINCH.
         setup
@@ -197,7 +226,7 @@ impl Terminals {
             let _turn = lock(&console.turn);
             let _keys = console.set_keys(None)?;
             self.drain_one(console)?;
-            self.streams.settle(&BTreeSet::from([stream_of(console.run)]))?;
+            self.streams.settle(&BTreeSet::from([self.screen_of(console.run)]))?;
             terminal::settle_keys(console.master.as_fd())?;
         }
         Ok(())
@@ -210,8 +239,8 @@ impl Terminals {
             return Ok(());
         };
         self.drain_one(&console)?;
-        self.relays
-            .settle_streams(|its, role| its == stream_of(run) && role.writes())?;
+        let screen = self.screen_of(run);
+        self.relays.settle_streams(|its, role| its == screen && role.writes())?;
         let state = terminal::state(&console.master)?;
         let typed = match console.first().is_some_and(|first| frozen.contains(&first)) {
             true => terminal::take_unread(console.master.as_fd())?,
@@ -234,24 +263,28 @@ impl Terminals {
         console.drain()
     }
 
-    /// Lets the consoles of a first process read the keys, because it has arrived or was not moved.
-    pub fn take_keys(&self, pid: Pid) {
-        self.take_keys_if(|first| first == pid);
+    /// Lets the consoles of a first process read the keys, because its move `from` a node has ended here.
+    pub fn take_keys(&self, pid: Pid, from: Option<Slot>) {
+        self.take_keys_if(|first| first == pid, from);
     }
 
-    fn take_keys_if(&self, is_here: impl Fn(Pid) -> bool) {
+    fn take_keys_if(&self, is_here: impl Fn(Pid) -> bool, from: Option<Slot>) {
         for console in self.consoles.all() {
             let is_due = || !console.has_keys() && console.first().is_some_and(&is_here);
             if let Some(_turn) = is_due().then(|| lock(&console.turn)).filter(|_| is_due())
-                && let Err(error) = self.fetch_keys(&console)
+                && let Err(error) = self.fetch_keys(&console, from)
             {
                 tracing::info!(%error, "the keys of a terminal wait at the origin of its run");
             }
         }
     }
 
-    fn fetch_keys(&self, console: &Console) -> io::Result<()> {
+    fn fetch_keys(&self, console: &Console, from: Option<Slot>) -> io::Result<()> {
         let run = console.run;
+        if self.detached(run).is_some() {
+            retype(console, &self.typed_ahead(run, from));
+            return console.set_keys(Some(idle_pipe()?)).map(drop);
+        }
         retype(console, &self.ask(run, &TakeTyped { run })?);
         let keys = self.streams.open(stream_of(run), Role::Reader)?;
         console.set_keys(Some(keys)).map(drop)

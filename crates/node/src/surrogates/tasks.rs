@@ -89,9 +89,9 @@ impl Surrogates {
                 Some(HiddenKind::Departed | HiddenKind::Relative) => self
                     .replace_if_unfit(host, (lineage, &relative), relatives)
                     .and_then(|host| self.correct_family(host, &relative, relatives))
-                    .and_then(|host| match lineage.terminal {
-                        Some(_) => self.ensure_terminal(host, &relative, relatives),
-                        None => Ok(host),
+                    .and_then(|host| match lineage.has_terminal() {
+                        true => self.ensure_terminal(host, &relative, relatives),
+                        false => Ok(host),
                     })
                     .map(|host| (host, true)),
                 kind @ (Some(HiddenKind::Blank | HiddenKind::Keeper | HiddenKind::Leaving) | None) => {
@@ -110,7 +110,7 @@ impl Surrogates {
         };
         self.end_temporary(relatives);
         let (host, was_surrogate) = place?;
-        if lineage.terminal.is_some() && ProcDir::process(host).stat()?.tty_nr == 0 {
+        if lineage.has_terminal() && ProcDir::process(host).stat()?.tty_nr == 0 {
             return Err(io::Error::other(format!(
                 "process {} would lose its controlling terminal: its entry was made when its session had none here",
                 relative.pid

@@ -16,6 +16,7 @@ use dunlin_node::processes::exits::Exits;
 use dunlin_node::queues::Queues;
 use dunlin_node::relatives::Relatives;
 use dunlin_node::relays::Relays;
+use dunlin_node::roots::FileRoots;
 use dunlin_node::segments::Sharing;
 use dunlin_node::volumes::Volumes;
 use dunlin_pager::server::ImageStore;
@@ -64,6 +65,7 @@ impl Rig {
             limits: Default::default(),
             network: None,
             drain_seconds: None,
+            native_shm: true,
         });
         let configs: Vec<NodeConfig> = configs.collect();
         dunlin_node::members::introduce(&configs).unwrap();
@@ -115,7 +117,9 @@ impl Node {
         let basics = Basics::new(config, nest.clone(), peers.clone(), story, exits.unwrap()).unwrap();
         let exports = Exports::new(nest.clone(), peers.clone());
         let queues = Queues::start(&basics, exports.clone()).unwrap();
-        let relays = Relays::restore(&basics, exports, queues).unwrap();
+        // No test here starts a file service.
+        let roots = FileRoots::restore(&basics, "/bin/false".as_ref()).unwrap();
+        let relays = Relays::restore(&basics, exports, queues, roots).unwrap();
         let arrivals = Arrivals::new(&basics);
         let relatives = Relatives::new(&basics, arrivals.clone());
         let catalog = dunlin_node::catalog::Catalog::open(&basics).unwrap();
@@ -125,13 +129,14 @@ impl Node {
         catalog.serve_peers(&mut services);
         let roots = dunlin_node::roots::FileRoots::restore(&basics, &std::env::current_exe().unwrap()).unwrap();
         let needs = Needs {
+            watch_deputy: Arc::new(|| Ok(())),
             volumes: Volumes::new(&basics, admission, (catalog.clone(), roots.clone()), &mut services),
             catalog,
             roots,
             streams: runs.streams,
             terminals: runs.terminals,
             edge: dunlin_node::network::edge::Edge::none(),
-            segments: Sharing::start(&basics, relays.clone()).unwrap(),
+            segments: Sharing::start(&basics, "/bin/false".as_ref(), relays.clone()).unwrap(),
             relays,
             arrivals: arrivals.clone(),
             keepers: Arc::new(Keepers::new(&basics, arrivals.clone())),

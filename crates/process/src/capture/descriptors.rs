@@ -6,7 +6,7 @@
 mod mapped;
 mod refresh;
 
-pub(crate) use mapped::add_mapped;
+pub(crate) use mapped::{add_mapped, find_mapped};
 pub use refresh::{is_volatile, refresh};
 
 use crate::descriptors::epoll::{self, Watch, Watches};
@@ -197,7 +197,7 @@ fn watched(
     met: &mut Met,
     obstacles: &mut Vec<Obstacle>,
 ) -> io::Result<Vec<Watch>> {
-    let mut watches = Vec::new();
+    let (mut watches, mut has_changed) = (Vec::new(), None);
     for found in epoll::look(look)? {
         let number = found.watch.number;
         let by_number = glimpses.binary_search_by_key(&number, |g| g.number);
@@ -219,7 +219,15 @@ fn watched(
             None => match watched_elsewhere(look, &found, met)? {
                 Some(key) => key,
                 None => {
-                    obstacles.push(*epoll::unknown(look, &found));
+                    // A running program may have opened or closed the target while its table was read.
+                    let is_passing = match has_changed {
+                        Some(known) => known,
+                        None => *has_changed.insert(glimpse(look.dir)? != glimpses),
+                    };
+                    obstacles.push(Obstacle {
+                        is_passing,
+                        ..*epoll::unknown(look, &found)
+                    });
                     continue;
                 }
             },

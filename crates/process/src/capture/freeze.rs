@@ -43,6 +43,8 @@ pub struct Frozen {
     pub source: Source,
     /// When the first thread was asked to stop.
     pub since: Instant,
+    /// The ids of the semaphore sets in which it has adjustments (SEM_UNDO), once it is captured.
+    pub adjusted: Vec<i32>,
     threads: Vec<FrozenThread>,
     stopped_by: Option<i32>,
     trap: Trap,
@@ -71,6 +73,7 @@ impl Source {
                 _claim: claim,
                 source: self,
                 since: stopped.since,
+                adjusted: Vec::new(),
                 threads: stopped.threads,
                 stopped_by: stopped.stopped_by,
                 trap: stopped.trap,

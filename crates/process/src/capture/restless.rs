@@ -11,17 +11,23 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::PAGE;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{self, Mapping, VmFlags};
+use std::collections::BTreeSet;
 use std::io;
 
 type Listing = Vec<(Mapping, VmFlags)>;
 
-/// Lists the mappings, and has `read` look at them. If that misses a link twice, the threads that run are paused for it.
+/// Lists the mappings, and has `read` look at them. If that misses a link twice, the threads that have run are paused for it.
 pub(super) fn read<T>(
     (pid, host): (Pid, i32),
     read: impl Fn(&Listing) -> io::Result<T>,
 ) -> Result<(Listing, T), CaptureError> {
     let (dir, mut listing) = (ProcDir::process(host), Listing::new());
-    for _ in 0..2 {
+    let activity = |tid: i32| (tid, ProcDir::thread(host, tid).text("schedstat").ok());
+    let mut before = BTreeSet::new();
+    for is_repeated in [false, true] {
+        if is_repeated {
+            before.extend(dir.threads()?.into_iter().map(activity));
+        }
         listing = space::listing(&dir)?;
         match read(&listing) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !dir.is_ending() => {}
@@ -31,7 +37,8 @@ pub(super) fn read<T>(
     let is_large = dir.stat()?.rss_pages * PAGE > MAX_LISTED_BYTES;
     let runs = |tid: &i32| {
         let thread = ProcDir::thread(host, *tid);
-        matches!(thread.state(), Ok(Some('R' | 'D'))) && disturbed(pid, pid.0, &thread, *tid).is_none()
+        let has_run = matches!(thread.state(), Ok(Some('R' | 'D'))) || !before.contains(&activity(*tid));
+        has_run && disturbed(pid, pid.0, &thread, *tid).is_none()
     };
     // A thread that cannot be paused may have ended. Otherwise the move is attempted again.
     let threads = dir.threads()?.into_iter().filter(runs);

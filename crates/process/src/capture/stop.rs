@@ -36,13 +36,22 @@ pub(crate) fn refuse_at_once(
     }
     if let Some(tracer) = escort::other_tracer(status) {
         let name = ProcDir::process(tracer).text("comm").unwrap_or_default();
-        obstacles.push(obstacle(
+        let traced = obstacle(
             pid,
             "thread",
             format_args!("process {pid}"),
             format!("it is traced by process {tracer} ({})", name.trim()),
             "end the debugger or strace session first",
-        ));
+        );
+        // The daemon stops a thread for each mmap(2) of a segment.
+        let is_ours = ProcDir::process(tracer)
+            .status()
+            .map_or(true, |it| it.tgid as u32 == std::process::id());
+        obstacles.push(if is_ours {
+            crate::obstacle::passing(traced)
+        } else {
+            traced
+        });
     }
     if special::value(&dir.text("status")?, "Seccomp:") == Some("1") {
         obstacles.push(obstacle(

@@ -136,7 +136,7 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
             true => Ok(Ok(named(file, NamedKind::Device))),
             false => look.refuse(
                 "a device or a foreign terminal cannot be moved",
-                "close it before the move; only the terminal that dunlin gave the program moves with it",
+                "close it before the move; only the terminals of the nest move, until they hang up",
             ),
         };
     }
@@ -169,7 +169,9 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
     }
     let is_hidden = |name: &io::Result<Name>| file.is_cached() && matches!(name, Ok(Name::Unknown));
     let file = match nameless::with_access(look.around, || name_of(&look.around.files, &link, target), is_hidden)? {
-        Name::Is(_) if file.kind() == S_IFREG && flags & O_PATH == 0 && is_in_shm(&link, target)? => {
+        Name::Is(_)
+            if file.kind() == S_IFREG && flags & O_PATH == 0 && is_in_shm(&look.around.files, &link, target)? =>
+        {
             return Ok(Ok(Captured::Nameless));
         }
         Name::Is(path) => FileRef { path, ..file },

@@ -5,8 +5,9 @@
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::{
-    Look, Refusal, epoll, event, file, inotify::Inotify, mqueue, nameless, pipe, process, raw::RawSocket, relayed,
-    served, signals, socket::Socket, stream, timer, unix::UnixSocket,
+    Look, Refusal, epoll, event, fifo::Fifo, file, inotify::Inotify, mqueue, nameless, pipe, process, pty,
+    raw::RawSocket, relayed, segment_file::SegmentFile, served, signals, socket::Socket, stream, timer,
+    unix::UnixSocket,
 };
 use crate::error::RestoreError;
 use dunlin_sys::procfs::ParseError;
@@ -139,10 +140,16 @@ kinds! {
         Socket(Box<Socket>),
         /// A standard stream of a run.
         Stream(stream::Stream),
+        /// An end of a pseudo-terminal that a program has made, see pty(7).
+        Pty(pty::PtyEnd),
         /// An end of a pipe. All ends of the pipe move together.
         Pipe(pipe::Pipe),
+        /// An end of a named pipe. All its users move together.
+        Fifo(Fifo),
         /// A POSIX message queue, see mq_overview(7).
         Queue(mqueue::OpenQueue),
+        /// A file in /dev/shm that other nodes use.
+        Segment(SegmentFile),
         /// A deleted file or a memfd. The file itself is in [`Files::nameless`](crate::descriptors::Files::nameless).
         Nameless(Nameless),
         /// A file that the other node finds by its name.

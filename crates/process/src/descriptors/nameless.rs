@@ -205,15 +205,21 @@ fn read(
     with_contents: bool,
 ) -> io::Result<Result<NamelessFile, Refusal>> {
     // Open a description of our own, so that the program's offset does not change.
-    let how = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK;
+    let how = OFlags::from_bits_retain(dunlin_sys::shared::FOR_COPY) | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let file = rustix::fs::open(look.link()?, how, Mode::empty())?;
     let stat = fstat(&file)?;
     let target = look.target();
     let named = target.strip_suffix(DELETED).unwrap_or(target);
-    let in_shm = match stat.st_nlink > 0 && is_in_shm(&look.link()?, named)? {
+    let in_shm = match stat.st_nlink > 0 && is_in_shm(&look.around.files, &look.link()?, named)? {
         true => match name_of(&look.around.files, &look.link()?, target)? {
             Name::Is(path) => Some(path),
-            Name::Was(_) | Name::Unknown => None,
+            Name::Was(_) => None,
+            Name::Unknown => {
+                return look.refuse(
+                    "it was given another name, which was not found",
+                    "give it its old name again",
+                );
+            }
         },
         false => None,
     };

@@ -7,8 +7,8 @@ use crate::descriptors::file::FileType;
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Common, Look, Refusal};
 use crate::error::RestoreError;
-use crate::tracee::pipe_size::resize;
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::pipe_size::resize;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Gid, Uid};
 use rustix::fs::{Mode, OFlags, fchmod, fchown, fcntl_getfl, fcntl_setfl, fstat};
@@ -17,7 +17,7 @@ use rustix::pipe::{PIPE_BUF, PipeFlags, SpliceFlags, fcntl_getpipe_size, pipe_wi
 use serde::{Deserialize, Serialize};
 use std::collections::btree_map::Entry;
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
 /// The content of a pipe.
@@ -53,19 +53,13 @@ impl Kind for Pipe {
     const CHANGES_UNSEEN: bool = true;
 
     fn recognizes(look: &Look<'_>) -> io::Result<bool> {
-        Ok(!look.is_path() && look.file_type()? == Some(FileType::Fifo))
+        Ok(!look.is_path() && look.target().starts_with(b"pipe:") && look.file_type()? == Some(FileType::Fifo))
     }
 
     /// The capacity and the content are read during the freeze. Both need the pipe's lock, which a running thread holds
     /// for as long as its splice(2) waits for a socket.
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         let pipe = std::fs::metadata(look.link()?)?;
-        if !look.target().starts_with(b"pipe:") {
-            return look.refuse(
-                "a named pipe (FIFO) cannot be moved yet",
-                "use an unnamed pipe inside a tree that moves as a whole (--tree)",
-            );
-        }
         if let Some(refusal) = Pipe::refuse_sharing(look)? {
             return Ok(Ok(Captured::Shared(refusal)));
         }
@@ -114,7 +108,7 @@ impl Kind for Pipe {
     }
 
     fn make_readable(&self, making: &mut Making<'_, '_>) -> io::Result<bool> {
-        let lacks = !self.write && !is_ready(making.made()?)?;
+        let lacks = !self.write && readiness(making.made()?)?.is_empty();
         match making.common().pipes.get(&self.pipe) {
             Some((_, writing)) if lacks => Ok(rustix::io::write(writing, &[0])? == 1),
             _ => Ok(false),
@@ -129,15 +123,15 @@ impl Kind for Pipe {
     }
 }
 
-fn is_ready(fd: &OwnedFd) -> io::Result<bool> {
-    let interest = PollFlags::IN | PollFlags::OUT | PollFlags::PRI;
-    let mut polled = [PollFd::new(fd, interest)];
-    let no_time = Timespec { tv_sec: 0, tv_nsec: 0 };
-    Ok(poll(&mut polled, Some(&no_time))? > 0)
+/// What poll(2) reports now.
+pub(super) fn readiness(fd: impl AsFd) -> io::Result<PollFlags> {
+    let mut polled = [PollFd::new(&fd, PollFlags::IN | PollFlags::OUT | PollFlags::PRI)];
+    poll(&mut polled, Some(&Timespec::default()))?;
+    Ok(polled[0].revents())
 }
 
 /// Reads the capacity and the content of a pipe through a reading end, without removing anything.
-fn peek(host: i32, number: i32) -> io::Result<(u32, PipeContents)> {
+pub(super) fn peek(host: i32, number: i32) -> io::Result<(u32, PipeContents)> {
     let original = take_descriptor(host, number)?;
     let capacity = fcntl_getpipe_size(&original)?;
     let mut copy = copy(&original, capacity)?;
@@ -222,33 +216,43 @@ fn fill(common: &mut Common, pipe: &Pipe) -> io::Result<bool> {
     if common.filled.contains(&pipe.pipe) {
         return Ok(true);
     }
-    // Spliced content may need more pages than the capacity has. If it did not fit, the write below would block for ever.
-    let PipeContents { bytes, packets } = &pipe.contents;
-    let in_packets = packets
-        .iter()
-        .map(|length| (*length as usize).next_multiple_of(PIPE_BUF));
-    let wanted = (pipe.capacity as usize).max(bytes.len()).max(in_packets.sum());
-    if fcntl_getpipe_size(writing)? != wanted {
-        resize(writing, wanted)?;
-    }
-    if !bytes.is_empty() {
+    make_room(writing, pipe.capacity, &pipe.contents)?;
+    if !pipe.contents.bytes.is_empty() {
         common.filled.insert(pipe.pipe);
-        // The program may already have this description, so restore its flags afterwards.
-        let flags = fcntl_getfl(writing)?;
-        let mut end = std::fs::File::from(writing.try_clone()?);
-        if packets.is_empty() {
-            fcntl_setfl(writing, OFlags::empty())?;
-            end.write_all(bytes)?;
-        } else {
-            fcntl_setfl(writing, OFlags::DIRECT)?;
-            let mut rest = bytes.as_slice();
-            for length in packets {
-                let (packet, after) = rest.split_at((*length as usize).min(rest.len()));
-                end.write_all(packet)?;
-                rest = after;
-            }
-        }
-        fcntl_setfl(writing, flags)?;
+        put(writing, &pipe.contents)?;
     }
     Ok(true)
+}
+
+/// Spliced content may need more pages than the capacity has.
+pub(super) fn make_room(end: &OwnedFd, capacity: u32, contents: &PipeContents) -> io::Result<()> {
+    let in_packets = contents
+        .packets
+        .iter()
+        .map(|length| (*length as usize).next_multiple_of(PIPE_BUF));
+    let wanted = (capacity as usize).max(contents.bytes.len()).max(in_packets.sum());
+    if fcntl_getpipe_size(end)? != wanted {
+        resize(end, wanted)?;
+    }
+    Ok(())
+}
+
+/// Writes the content into an empty pipe.
+pub(super) fn put(writing: &OwnedFd, PipeContents { bytes, packets }: &PipeContents) -> io::Result<()> {
+    // The program may already have this description, so restore its flags afterwards.
+    let flags = fcntl_getfl(writing)?;
+    let mut end = std::fs::File::from(writing.try_clone()?);
+    if packets.is_empty() {
+        fcntl_setfl(writing, OFlags::NONBLOCK)?;
+        end.write_all(bytes)?;
+    } else {
+        fcntl_setfl(writing, OFlags::NONBLOCK | OFlags::DIRECT)?;
+        let mut rest = bytes.as_slice();
+        for length in packets {
+            let (packet, after) = rest.split_at((*length as usize).min(rest.len()));
+            end.write_all(packet)?;
+            rest = after;
+        }
+    }
+    Ok(fcntl_setfl(writing, flags)?)
 }

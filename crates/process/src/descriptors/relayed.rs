@@ -8,7 +8,7 @@ use crate::descriptors::unix::{self, UnixSocket};
 use crate::descriptors::{Look, Refusal, listener, pipe};
 use crate::error::RestoreError;
 use crate::obstacle;
-use crate::relaying::{Holder, Inode, Original, Role};
+use crate::relaying::{Inode, Original, Role};
 use rustix::fs::{FileType, OFlags, fcntl_getfl, fcntl_setfl, fstat};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -26,6 +26,13 @@ pub enum Template {
     Listener(SocketAddr),
 }
 
+impl Template {
+    /// Whether it is an end of a connection to a named unix socket.
+    pub(super) fn is_named(&self) -> bool {
+        matches!(self, Template::Unix(socket) if socket.name.is_some() || socket.peer_path.is_some())
+    }
+}
+
 /// A description whose object stays at its origin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relayed {
@@ -33,9 +40,29 @@ pub struct Relayed {
     pub original: Original,
     /// What its proxy is made like.
     pub template: Template,
+    /// It is a connection to a named socket, and its program still runs. Most of those are closed before the freeze, so the
+    /// plan may do without its relay.
+    #[serde(default)]
+    pub is_tentative: bool,
 }
 
 impl Relayed {
+    fn new(original: Original, template: Template) -> Relayed {
+        let is_tentative = template.is_named();
+        Relayed {
+            original,
+            template,
+            is_tentative,
+        }
+    }
+
+    fn in_freeze(self) -> Captured<Relayed> {
+        Captured::State(Relayed {
+            is_tentative: false,
+            ..self
+        })
+    }
+
     /// Captures a description of this node that others use, too. `refusal` says who they are. It is the result if the
     /// description cannot be relayed.
     pub(super) fn instead_of(look: &Look<'_>, refusal: Refusal) -> Found<Relayed> {
@@ -47,26 +74,31 @@ impl Relayed {
             Ok(described) => described,
             Err(why) => return look.refuse(&format!("{}, and {why}", refusal.why), &refusal.hint),
         };
-        let original = Original {
-            origin: look.around.relays().here(),
-            inode: Inode::of(look.handle()?)?,
-            role,
-            holder: Holder::Process(look.pid, look.glimpse.number),
-            was_nonblocking: look.glimpse.info.flags & OFlags::NONBLOCK.bits() != 0,
-        };
-        Ok(Ok(Relayed { original, template }))
+        Ok(Ok(Relayed::new(look.as_original(role)?, template)))
     }
 
     /// What a user should know before a process moves with this description.
     pub fn note(&self) -> &'static str {
         match self.original.role {
             Role::Reader | Role::Writer => "its shared pipes are relayed: they end if the node that has them goes down",
-            Role::Peer => {
-                "its shared socket pairs are relayed: they carry no descriptors (SCM_RIGHTS), and end if the node that \
+            Role::Peer | Role::Acceptor => {
+                "its shared unix sockets are relayed: they carry no descriptors (SCM_RIGHTS), and end if the node that \
                  has them goes down"
             }
             Role::Listener => "it gets no new connections while it is away from its shared listening socket",
         }
+    }
+
+    fn open(&self, making: &Making<'_, '_>) -> Result<io::Result<OwnedFd>, RestoreError> {
+        if self.original.origin == making.kit.relays.here() {
+            return Ok(self.reclaim(making));
+        }
+        let ends = match &self.template {
+            Template::Pipe(owner) => pipe::proxy(*owner, self.original.role == Role::Writer),
+            Template::Unix(socket) => Ok(unix::make::proxy(making.tracee, socket)?),
+            Template::Listener(address) => listener::proxy(*address, self.original.inode.owner),
+        };
+        Ok(ends.and_then(|ends| self.connect(making, ends)))
     }
 
     fn reclaim(&self, making: &Making<'_, '_>) -> io::Result<OwnedFd> {
@@ -111,7 +143,11 @@ impl Kind for Relayed {
         let Some(original) = look.around.relays().original_of(inode.number) else {
             return look.not_now("its relay has just ended");
         };
-        if !may_relay(look) {
+        let described = describe(look)?;
+        // A process needs the node of its file root anyway, and gets such connections without a user's decision.
+        let is_of_root = look.around.files.follows() == Some(original.origin)
+            && described.as_ref().is_ok_and(|(_, template)| template.is_named());
+        if !(may_relay(look) || is_of_root && !look.is_in_flight()) {
             return look.refuse(
                 "it is relayed to another node",
                 "move the process by `dunlin move`, when the descriptor is not in flight",
@@ -126,9 +162,12 @@ impl Kind for Relayed {
                 "move both (--tree)",
             );
         }
-        match describe(look)? {
-            Ok((role, template)) if (role, inode.owner) == (original.role, original.inode.owner) => {
-                Ok(Ok(Captured::State(Relayed { original, template })))
+        match described {
+            Ok((role, template)) if role == original.role && look.around.relays().is_proxy(inode) => {
+                Ok(Ok(Captured::State(Relayed::new(original, template))))
+            }
+            Ok(_) if look.around.relays().original_of(inode.number).is_none() => {
+                look.not_now("its relay has just ended")
             }
             Ok(_) => look.refuse("it is relayed, and its owner or direction has changed", HINT),
             Err(why) => look.refuse(why, HINT),
@@ -139,32 +178,32 @@ impl Kind for Relayed {
         let (relays, original) = (look.around.relays(), self.original);
         if original.origin == relays.here() {
             return match describe(look)? {
-                Ok((_, template)) => Ok(Ok(Captured::State(Relayed { original, template }))),
+                Ok((_, template)) => Ok(Ok(Relayed::new(original, template).in_freeze())),
                 Err(why) => look.not_now(why),
             };
         }
         match relays.settle(look.inode()) {
-            Ok(()) => Self::capture(look),
+            Ok(()) => Ok(Self::capture(look)?.map(|found| match found {
+                Captured::State(relayed) => relayed.in_freeze(),
+                other => other,
+            })),
             Err(why) => look.not_now(why),
         }
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
-        if self.original.origin == making.kit.relays.here() {
-            return Ok(self.reclaim(making).map_err(|error| not_made(making, &error)));
+        match (self.open(making)?, &self.template) {
+            (Err(_), Template::Unix(socket)) if self.is_tentative => {
+                making.kit.common.unrelayed.insert(making.key);
+                Ok(Ok(unix::make::proxy(making.tracee, socket)?.0))
+            }
+            (opened, _) => Ok(opened.map_err(|error| not_made(making, &error))),
         }
-        let ends = match &self.template {
-            Template::Pipe(owner) => pipe::proxy(*owner, self.original.role == Role::Writer),
-            Template::Unix(socket) => Ok(unix::make::proxy(making.tracee, socket)?),
-            Template::Listener(address) => listener::proxy(*address, self.original.inode.owner),
-        };
-        let connected = ends.and_then(|ends| self.connect(making, ends));
-        Ok(connected.map_err(|error| not_made(making, &error)))
     }
 
     fn change(&self, before: &Relayed, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
         let object = |original: &Original| (original.origin, original.inode, original.role);
-        if object(&self.original) != object(&before.original) {
+        if making.kit.common.unrelayed.remove(&making.key) || object(&self.original) != object(&before.original) {
             return Ok(false);
         }
         let set = making.made().and_then(|fd| self.set_options(fd));
@@ -174,7 +213,7 @@ impl Kind for Relayed {
 
 /// A description in flight (SCM_RIGHTS) is not relayed, because no process has it open.
 fn may_relay(look: &Look<'_>) -> bool {
-    look.around.may_split() && look.around.moving.contains(&look.host)
+    look.around.may_split() && !look.is_in_flight()
 }
 
 /// What the proxy of a description must be like, or why it can have none.

@@ -80,7 +80,9 @@ impl Kind for Served {
         else {
             return Ok(false);
         };
-        Ok(files.serves(look.handle()?, target)? || root.offset_place(look.handle()?)?.is_shared)
+        let is_pipe = |fd| crate::files::cached_type(fd).is_ok_and(|kind| kind == FileType::Fifo);
+        Ok(files.serves(look.handle()?, target)?
+            || !is_pipe(look.handle()?) && root.offset_place(look.handle()?)?.is_shared)
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {

@@ -4,6 +4,7 @@
 //! Descriptions refer to each other by their keys.
 
 use crate::descriptors::DescriptionKind;
+use crate::descriptors::fifo::Fifo;
 use crate::descriptors::inotify::FileWatch;
 use crate::descriptors::nameless::{Nameless, NamelessFile, Origin};
 use crate::descriptors::unix::SocketFile;
@@ -74,6 +75,16 @@ impl Files {
         self.table.iter().all(listed) && self.table.is_sorted_by(|a, b| a.number < b.number)
     }
 
+    /// The descriptions of named pipes.
+    pub(crate) fn fifos(&self) -> impl Iterator<Item = &Fifo> {
+        self.descriptions
+            .iter()
+            .filter_map(|description| match &description.kind {
+                DescriptionKind::Fifo(fifo) => Some(fifo),
+                _ => None,
+            })
+    }
+
     /// The watches of inotify instances.
     pub fn file_watches(&self) -> impl Iterator<Item = &FileWatch> {
         self.descriptions
@@ -90,9 +101,15 @@ impl Files {
             .iter()
             .find_map(|description| match &description.kind {
                 DescriptionKind::Inotify(_) => Some("an inotify instance"),
+                DescriptionKind::Fifo(_) => Some("a named pipe"),
+                DescriptionKind::Segment(_) => Some("a descriptor of memory that other nodes share"),
+                DescriptionKind::Pty(_) => Some("a terminal of its own"),
                 DescriptionKind::Raw(_) => Some("a raw, ping, packet or netlink socket"),
                 DescriptionKind::Socket(it) if it.filter.is_some() || it.shutdown != 0 || !it.multicast.is_unused() => {
                     Some("a socket with a filter, a multicast group or a shut direction")
+                }
+                DescriptionKind::Relayed(it) if it.template.is_named() => {
+                    Some("a connection to a unix socket that stays")
                 }
                 DescriptionKind::Unix(it) if it.logger.is_some() => Some("a connection to the logger"),
                 DescriptionKind::Unix(it)
@@ -158,6 +175,16 @@ pub(crate) fn unix_sockets<'a>(blanks: impl Iterator<Item = (&'a Tracee, &'a Fil
         }
     }
     sockets
+}
+
+impl Description {
+    /// Its inode on the source, if it is a unix listener that has an original on the node of its file root.
+    pub fn acceptor(&self) -> Option<u64> {
+        match &self.kind {
+            DescriptionKind::Unix(socket) => socket.name.as_ref()?.original.map(|_| socket.inode),
+            _ => None,
+        }
+    }
 }
 
 /// An entry of the table.

@@ -8,6 +8,7 @@ use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle;
+use crate::relaying::Inode;
 use crate::surroundings::nest_pid;
 use crate::tracee::Tracee;
 use dunlin_proto::ids::Pid;
@@ -83,6 +84,9 @@ pub struct UnixSocket {
     /// The name by which others find it.
     #[serde(default)]
     pub name: Option<UnixName>,
+    /// For a proxy: the name of its other end.
+    #[serde(default)]
+    pub peer_path: Option<Vec<u8>>,
     /// The logger that it sends to. Its state is then `Idle`.
     #[serde(default)]
     pub logger: Option<SystemLogger>,
@@ -103,7 +107,6 @@ pub(super) use shared::template;
 const SO_PASSCRED: i32 = 16;
 const SO_SNDBUFFORCE: i32 = 32;
 const SO_PASSSEC: i32 = 34;
-const LISTENING: u8 = 10;
 /// The buffer size while a queue is filled again. The messages may need more memory than they did before.
 const REFILL_BYTES: u32 = 256 << 20;
 
@@ -115,14 +118,29 @@ impl Kind for Box<UnixSocket> {
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        if let Some(refusal) = shared::refuse_pair(look)? {
-            return Ok(Ok(Captured::Shared(refusal)));
+        if let Some(shared) = shared::capture(look)?.transpose() {
+            return Ok(shared);
         }
-        Ok(read(look)?.map(|socket| Captured::State(Box::new(socket))))
+        Ok(read(look, false)?.map(|socket| Captured::State(Box::new(socket))))
     }
 
     fn recapture(&self, look: &Look<'_>, frozen: &mut dyn Frozen) -> Found<Captured<Self>> {
-        let mut socket = match read(look)? {
+        let relays = look.around.relays();
+        // It may have been bound or connected since the plan.
+        if self.state == UnixState::Idle {
+            if !matches!(shared::capture::<Self>(look)?, Ok(None)) {
+                return look.not_now("it has just been connected");
+            }
+            if !relays.await_opening([self.inode; 2]) {
+                return look.not_now("its relay is being opened");
+            }
+        }
+        if relays.listener_of(Inode::of(look.handle()?)?).is_some()
+            && let Err(why) = relays.settle(self.inode)
+        {
+            return look.not_now(why);
+        }
+        let mut socket = match read(look, true)? {
             Ok(socket) => socket,
             Err(refusal) => return Ok(Err(refusal)),
         };
@@ -163,7 +181,7 @@ impl Kind for Box<UnixSocket> {
 }
 
 /// Reads the properties of a unix socket, or tells why it cannot move. The waiting messages are not read yet.
-fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
+fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refusal>> {
     let fd = look.handle()?;
     let meta = std::fs::metadata(look.link()?)?;
     if !matches!(Filter::of(fd), Ok(None)) {
@@ -191,16 +209,23 @@ fn read(look: &Look<'_>) -> io::Result<Result<UnixSocket, Refusal>> {
         return Ok(Err(refusal));
     }
     let relations = relations()?;
-    if !relations.waiting.is_empty() {
-        return passing(look.refuse(
-            "connections to it wait that the program has not accepted",
-            "try again when the program has accepted them",
-        )?);
-    }
-    let name = match name::read(look, relations.peer.is_some())? {
+    let name = match name::read(look, &relations)? {
         Ok(name) => name,
         Err(refusal) => return Ok(Err(refusal)),
     };
+    // The callers of a listener that stays go on waiting there, unless they move.
+    let stays = name
+        .as_ref()
+        .and_then(UnixName::kept)
+        .is_some_and(|(it, _)| it.origin == look.around.relays().here());
+    for caller in &relations.waiting {
+        if is_frozen && !stays || look.around.moves(*caller)? || name.as_ref().is_none_or(|it| it.original.is_none()) {
+            return passing(look.refuse(
+                "connections to it wait that the program has not accepted",
+                "try again when the program has accepted them",
+            )?);
+        }
+    }
     let socket = settings(look)?;
     let peer_name = rustix::net::getpeername(fd).ok().flatten();
     let peer_name = peer_name.filter(|peer| peer.addr_len() > name::NAMELESS);
@@ -267,6 +292,7 @@ fn settings(look: &Look<'_>) -> io::Result<UnixSocket> {
         peer_credentials: peer_credentials.unwrap_or((0, 0)),
         peer_process: None,
         name: None,
+        peer_path: None,
         logger: None,
         queue: Vec::new(),
     })
@@ -275,7 +301,7 @@ fn settings(look: &Look<'_>) -> io::Result<UnixSocket> {
 /// Finds out with which socket this one is connected, or why that one cannot move along.
 fn state(look: &Look<'_>, inode: u64, relations: &Relations) -> io::Result<Result<UnixState, Refusal>> {
     Ok(Ok(match relations.peer {
-        _ if relations.state == LISTENING => UnixState::Listening(relations.backlog),
+        _ if relations.is_listening() => UnixState::Listening(relations.backlog),
         None => UnixState::Idle,
         Some(0) => UnixState::Alone,
         Some(peer) => {

@@ -28,12 +28,17 @@ pub(crate) const DELETED: &[u8] = b" (deleted)";
 /// The most directory entries that are searched. In larger directories, the file may not be found.
 const MAX_ENTRIES: usize = 50_000;
 /// Where each nest has a file system of its own.
-const SHM: &[u8] = b"/dev/shm/";
+pub(crate) const SHM: &[u8] = b"/dev/shm/";
 pub(crate) const TMPFS_MAGIC: i64 = 0x0102_1994;
 
 /// Whether a file is in the nest's /dev/shm. `link` is a magic link of /proc.
-pub(crate) fn is_in_shm(link: &Path, path: &[u8]) -> io::Result<bool> {
-    Ok(path.starts_with(SHM) && rustix::fs::statfs(link)?.f_type == TMPFS_MAGIC)
+pub(crate) fn is_in_shm(files: &NestFiles<'_>, link: &Path, path: &[u8]) -> io::Result<bool> {
+    let device = || {
+        files
+            .identity(Path::new(OsStr::from_bytes(SHM)))
+            .map(|(device, _)| device)
+    };
+    Ok(path.starts_with(SHM) && Some(std::fs::metadata(link)?.dev()) == device())
 }
 
 /// Whether a link in /proc leads to a memfd.
@@ -81,12 +86,14 @@ pub enum Name {
 /// Finds the name of the file behind a magic link of /proc. `target` is the link's target.
 pub fn name_of(files: &NestFiles<'_>, link: &Path, target: &[u8]) -> io::Result<Name> {
     let last = target.strip_suffix(DELETED).unwrap_or(target);
-    if last == target && !target.windows(5).any(|part| part == b"/.nfs") {
+    // /proc keeps a name in /dev/shm that another node has changed.
+    let is_current = last == target && !target.starts_with(SHM);
+    if is_current && !target.windows(5).any(|part| part == b"/.nfs") {
         return Ok(Name::Is(target.to_vec()));
     }
     let meta = std::fs::metadata(link)?;
     let has_silly_name = is_silly(last, meta.ino()) && rustix::fs::statfs(link)?.f_type == NFS;
-    if last == target && !has_silly_name {
+    if is_current && !has_silly_name {
         return Ok(Name::Is(target.to_vec()));
     }
     if meta.nlink() <= u64::from(has_silly_name) {

@@ -2,7 +2,7 @@
 
 use crate::memory::runs::{Run, overlaps};
 use crate::space::{Mapping, MappingKind};
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, sizes};
 use serde::{Deserialize, Serialize};
 
 /// PROT_READ and PROT_WRITE.
@@ -80,10 +80,7 @@ pub fn saved_bytes(processes: &[ProcDir]) -> Option<u64> {
         .iter()
         .flat_map(|process| process.text("smaps_rollup"))
         .collect();
-    let sum = |name: &str| {
-        let kib = |line: &str| line.strip_prefix(name)?.strip_suffix("kB")?.trim().parse::<u64>().ok();
-        text.lines().filter_map(kib).sum::<u64>() << 10
-    };
+    let sum = |name: &str| sizes(&text, name).sum::<u64>();
     let apart = sum("Anonymous:");
     apart
         .checked_sub(sum("Pss_Anon:"))

@@ -217,7 +217,7 @@ fn classify(
         )),
         _ if system_v::is(mapping) => system_v::classify(dir, mapping)?,
         _ if files.is_served(dir, mapping)? => files.mapping(dir, mapping, has(b"mw"))?,
-        _ if mapping.shared && is_carried_file(dir, mapping)? => Ok(MappingKind::CarriedFile {
+        _ if mapping.shared && is_carried_file(files.nest, dir, mapping)? => Ok(MappingKind::CarriedFile {
             file: file_id(mapping),
             offset: mapping.offset,
             writable: has(b"mw"),
@@ -242,10 +242,10 @@ fn file_id(mapping: &maps::Mapping) -> FileId {
 }
 
 /// Whether the mapped file travels with the process: it has no name, or is in the nest's /dev/shm.
-fn is_carried_file(dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<bool> {
+fn is_carried_file(nest: &NestFiles<'_>, dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<bool> {
     let link = link_of(dir, mapping);
     let name = &mapping.name;
-    if is_memory(name) || is_in_shm(&link, name)? {
+    if is_memory(name) || is_in_shm(nest, &link, name)? {
         return Ok(true);
     }
     // On NFS, a deleted file has a name while it is open.

@@ -10,7 +10,7 @@ use crate::descriptors::kind::Making;
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::stream::Stream;
 use crate::descriptors::{
-    Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, owner, unix, unix_sockets, watches,
+    Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, fifo, owner, unix, unix_sockets, watches,
 };
 use crate::error::{During, RestoreError};
 use crate::restore::blank::{Blank, Installed};
@@ -128,6 +128,15 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
     let listed: BTreeSet<u64> = all.map(|description| description.key).collect();
     kit.common.descriptions.retain(|key, _| listed.contains(key));
     kit.common.made.retain(|key, _| listed.contains(key));
+    let is_closed = |id: &u64| {
+        blanks
+            .iter()
+            .flat_map(|blank| blank.files().fifos())
+            .all(|fifo| fifo.id != *id)
+    };
+    for id in Vec::from_iter(kit.common.fifos.keys().copied().filter(is_closed)) {
+        fifo::forget(id, kit).during(blanks[0].tracee.pid, "removing a named pipe")?;
+    }
     let rights = rights(blanks);
     let all = recipients(blanks, &rights);
     bind_served(&all, kit)?;
@@ -290,21 +299,18 @@ impl Blank {
         Holding::of(self.tracee.host, &self.image)
     }
 
-    /// Makes a process group the foreground group of the session's terminal. This process must lead the session.
+    /// Makes a process group the foreground group of the session's terminal. Nothing happens unless this process has that open.
     pub fn set_foreground(&self, group: Option<i32>) -> Result<(), RestoreError> {
         const TIOCSPGRP: u64 = 0x5410;
         let files = &self.image.files;
-        let of_run = |kind: &DescriptionKind| {
-            matches!(
-                kind,
-                DescriptionKind::Stream(Stream {
-                    stream: Stream::TERMINAL,
-                    ..
-                })
-            )
+        let own = self.image.lineage.own_terminal.map(|it| it.number);
+        let is_it = |kind: &DescriptionKind| match kind {
+            DescriptionKind::Stream(it) => own.is_none() && it.stream == Stream::TERMINAL,
+            DescriptionKind::Pty(it) => own == Some(it.number),
+            _ => false,
         };
         let mut table = files.table.iter();
-        let terminal = table.find(|d| of_run(&files.descriptions[d.description as usize].kind));
+        let terminal = table.find(|d| is_it(&files.descriptions[d.description as usize].kind));
         let (Some(terminal), Some(group)) = (terminal, group) else {
             return Ok(());
         };

@@ -31,6 +31,8 @@ impl Findable {
         let names = plan.image.files.names().into_iter();
         self.files
             .extend(names.map(|(path, id)| beside(&path, &hidden_name(tag, id.1))));
+        self.files
+            .extend(plan.image.files.fifos().filter_map(|fifo| fifo.hidden_path(tag)));
         let segments = attached(&plan.image.space.mappings).map(|(.., segment)| *segment);
         let new: Vec<Segment> = segments.filter(|segment| !self.segments.contains(segment)).collect();
         self.segments.extend(new);

@@ -3,11 +3,13 @@
 use super::{CLOSES_WITHIN, Surroundings, TICK_MS, nest_pid};
 use crate::files::{identify, proc_fd};
 use crate::relaying::Relaying;
+use crate::terminal::numbers::{End, number_of};
+use crate::terminal::{OwnTerminal, PixelSize};
 use crate::waiting;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::procfs::fdinfo::FdInfo;
-use dunlin_sys::procfs::{ProcDir, descriptor_numbers};
+use dunlin_sys::procfs::{ProcDir, descriptor_numbers, pids};
 use rustix::fs::OFlags;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -27,6 +29,35 @@ impl Surroundings<'_> {
     /// Whether the processes may leave their message queues.
     pub(crate) fn may_leave_objects(&self) -> bool {
         self.nest.may_leave_objects()
+    }
+
+    /// The size of a terminal, if a moving process has this end of it open.
+    pub(crate) fn terminal_size(&self, end: End) -> Option<PixelSize> {
+        let all = self.terminals.get_or_init(|| {
+            let ends = self.moving.iter().flat_map(|host| End::all(*host, self.files.root()));
+            ends.filter_map(|(end, fd)| Some((end, PixelSize::of(fd).ok()?)))
+                .collect()
+        });
+        all.iter().find(|(other, _)| *other == end).map(|(_, size)| *size)
+    }
+
+    /// The controlling terminal of a process, if its master moves along.
+    pub(crate) fn own_terminal(&self, dir: &ProcDir) -> Option<OwnTerminal> {
+        let number = number_of(dir.stat().ok()?.terminal())?;
+        let size = self.terminal_size(End {
+            number,
+            is_master: true,
+        })?;
+        Some(OwnTerminal {
+            number,
+            size,
+            foreground: None,
+        })
+    }
+
+    /// Like [`Surroundings::opener`], for all processes of the machine.
+    pub(crate) fn is_open_by_anybody(&self, file: (u64, u64)) -> io::Result<bool> {
+        is_open_on_machine(file, |host| !self.moving.contains(&host))
     }
 
     /// Whether a process was forked since the plan, and stays.
@@ -131,6 +162,16 @@ impl Surroundings<'_> {
         let all = self.holders();
         &all[all.partition_point(|it| it.0 < inode)..all.partition_point(|it| it.0 <= inode)]
     }
+}
+
+/// Whether another process that `counts` has the file with this device and inode open, in a nest or outside. This is slow.
+pub(crate) fn is_open_on_machine(file: (u64, u64), counts: impl Fn(i32) -> bool) -> io::Result<bool> {
+    let has_it = |host| {
+        numbered_files(host)
+            .into_iter()
+            .any(|it| it.0 == file && !has_flag((host, it.1), OFlags::PATH))
+    };
+    Ok(pids()?.any(|host| host != std::process::id() as i32 && counts(host) && has_it(host)))
 }
 
 /// Whether a descriptor of a process has one of these flags.

@@ -37,7 +37,7 @@ pub struct OpenFiles(Mutex<HashMap<i32, Seen>>);
 
 impl OpenFiles {
     /// Tells the open files of each process that stays, after its PIDs on this machine and in the nest.
-    pub(super) fn each(&self, staying: &[(i32, Pid)], moving: &[i32], mut tell: impl FnMut(i32, Pid, &[OpenFile])) {
+    pub fn each(&self, staying: &[(i32, Pid)], moving: &[i32], mut tell: impl FnMut(i32, Pid, &[OpenFile])) {
         // Another move reads all by itself meanwhile, and does not wait.
         let mut before = std::mem::take(&mut *lock(&self.0));
         let mut now = HashMap::with_capacity(staying.len());

@@ -1,6 +1,6 @@
 //! What commands tell of runs, of services, and of the health of the cluster.
 
-use super::{ExitStatus, Labels, Quota};
+use super::{ExitStatus, Labels, Quota, WindowSize};
 use crate::ids::{Pid, RunId};
 use crate::register::Instance;
 use crate::volumes::VolumeId;
@@ -117,4 +117,21 @@ pub struct HealthRow {
     pub text: String,
     /// What to do. `None` if all is well.
     pub hint: Option<String>,
+}
+
+/// What a user of `dunlin attach` does to the terminal of a detached run.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Typing {
+    /// The first process of the run.
+    pub pid: Pid,
+    /// At most [`Typing::MAX_KEYS`].
+    #[serde(with = "crate::bytes")]
+    pub keys: Vec<u8>,
+    /// The new size of the terminal.
+    pub size: Option<WindowSize>,
+}
+
+impl Typing {
+    /// The size limit of [`Typing::keys`].
+    pub const MAX_KEYS: usize = 4096;
 }

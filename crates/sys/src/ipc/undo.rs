@@ -5,6 +5,7 @@
 //! probe always fails with EAGAIN, so the kernel reverts all entries before anybody sees them.
 
 use crate::{Errno, check};
+use serde::{Deserialize, Serialize};
 
 /// The size of `struct sembuf`: number, change and flags, 16 bits each.
 pub(super) const SEMBUF_BYTES: usize = 6;
@@ -23,30 +24,28 @@ type Entry = [i16; 3];
 /// The number of a semaphore in its set, and its value.
 type Semaphore = (usize, i16);
 
-/// The argument of a semop(2) that changes nothing.
-pub struct Probe {
+/// The id of a set, and adjustments by the numbers of their semaphores.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SetAdjustments(pub i32, pub Vec<(u16, i16)>);
+
+/// The arguments of a semop(2) that changes no value.
+pub struct Semop {
     /// The id of the set.
     pub id: i32,
     /// An array of `struct sembuf`.
     pub entries: Vec<u8>,
 }
 
-impl Probe {
-    /// The probes for all semaphores of a set. None if the set is gone.
-    pub fn all_of(id: i32) -> Vec<Probe> {
-        let all = semaphores(id).unwrap_or_default();
-        all.chunks(SEMAPHORES_PER_PROBE)
-            .map(|some| Probe::of(id, some))
-            .collect()
-    }
-
-    fn of(id: i32, some: &[Semaphore]) -> Probe {
+impl Semop {
+    fn probe(id: i32, some: &[Semaphore]) -> Semop {
         let up_and_down = |one: &Semaphore| [32767, -65535].map(|by| shift(*one, by)).concat();
         let entries = some.iter().flat_map(up_and_down).chain(REVERT);
-        Probe {
-            id,
-            entries: entries.flatten().flat_map(i16::to_le_bytes).collect(),
-        }
+        Semop::new(id, entries)
+    }
+
+    fn new(id: i32, entries: impl IntoIterator<Item = Entry>) -> Semop {
+        let entries = entries.into_iter().flatten().flat_map(i16::to_le_bytes).collect();
+        Semop { id, entries }
     }
 
     /// The number of entries.
@@ -59,12 +58,16 @@ impl Probe {
         !matches!(-result as i32, libc::EAGAIN | libc::EACCES | libc::EINVAL | libc::EIDRM)
     }
 
-    /// Whether the calling thread may have an adjustment.
-    pub fn finds_own(&self) -> bool {
+    /// Makes the call in this thread, and returns its raw result.
+    pub fn call(&self) -> i64 {
         // SAFETY: the kernel reads `count` entries, which the vector has.
         let result = check(unsafe { libc::syscall(libc::SYS_semop, self.id, self.entries.as_ptr(), self.count()) });
-        Probe::has_found(result.unwrap_or_else(|Errno(errno)| -i64::from(errno)))
+        result.unwrap_or_else(|Errno(errno)| -i64::from(errno))
     }
+}
+
+fn result_of(raw: i64) -> Result<(), Errno> {
+    if raw < 0 { Err(Errno(-raw as i32)) } else { Ok(()) }
 }
 
 /// The entries that add to an adjustment, and leave the value as it is.
@@ -84,51 +87,80 @@ fn shift((number, value): Semaphore, mut by: i32) -> Vec<Entry> {
     entries
 }
 
-fn semaphores(id: i32) -> Result<Vec<Semaphore>, Errno> {
-    let values = all_values(id, None)?;
-    let values = values.chunks_exact(2).map(|it| i16::from_le_bytes([it[0], it[1]]));
-    Ok(values.enumerate().collect())
+/// A set whose values are known to within 4,095. Each `task` below makes a call, and returns its raw result.
+pub struct SemaphoreSet {
+    id: i32,
+    all: Vec<Semaphore>,
 }
 
-fn operate(id: i32, entries: &[Entry]) -> Result<(), Errno> {
-    // SAFETY: the kernel reads as many entries as the slice has.
-    check(unsafe { libc::syscall(libc::SYS_semop, id, entries.as_ptr(), entries.len()) }).map(drop)
-}
-
-/// The calling thread's adjustments in a set that nobody changes, by the number of their semaphore. None is 0.
-pub fn adjustments(id: i32) -> Result<Vec<(u16, i16)>, Errno> {
-    let (all, mut found) = (semaphores(id)?, Vec::new());
-    let adjusted = all
-        .chunks(SEMAPHORES_PER_PROBE)
-        .filter(|some| Probe::of(id, some).finds_own());
-    for one in adjusted.flatten() {
-        // Finds the most that can be added, bit by bit.
-        let mut room = 0;
-        for bit in (0..16).rev() {
-            match operate(id, &[&shift(*one, room | 1 << bit)[..], &REVERT].concat()) {
-                Err(Errno(libc::EAGAIN)) => room |= 1 << bit,
-                Err(Errno(libc::ERANGE)) => {}
-                other => other?,
-            }
-        }
-        found.push((one.0 as u16, (i32::from(i16::MAX) - room) as i16));
+impl SemaphoreSet {
+    /// Reads a set of the calling thread's IPC namespace.
+    pub fn read(id: i32) -> Result<SemaphoreSet, Errno> {
+        let values = all_values(id, None)?;
+        let values = values.chunks_exact(2).map(|it| i16::from_le_bytes([it[0], it[1]]));
+        let all = values.enumerate().collect();
+        Ok(SemaphoreSet { id, all })
     }
-    found.retain(|(_, by)| *by != 0);
-    Ok(found)
-}
 
-/// Adds to the calling thread's [`adjustments`].
-pub fn adjust(id: i32, adjustments: &[(u16, i16)]) -> Result<(), Errno> {
-    let all = semaphores(id)?;
-    adjustments.iter().try_for_each(|&(number, by)| {
-        let one = all.get(usize::from(number)).ok_or(Errno(libc::EFBIG))?;
-        operate(id, &shift(*one, by.into()))
-    })
+    /// The probes for all its semaphores.
+    pub fn probes(&self) -> Vec<Semop> {
+        Vec::from_iter(
+            self.all
+                .chunks(SEMAPHORES_PER_PROBE)
+                .map(|some| Semop::probe(self.id, some)),
+        )
+    }
+
+    /// Whether a task has the permission to change the set.
+    pub fn admits(&self, task: impl Fn(&Semop) -> i64) -> bool {
+        result_of(task(&Semop::new(self.id, REVERT))) != Err(Errno(libc::EACCES))
+    }
+
+    /// A task's adjustments, by the number of their semaphore. None is 0.
+    pub fn adjustments(&self, task: impl Fn(&Semop) -> i64) -> Result<Vec<(u16, i16)>, Errno> {
+        let finds = |some: &[Semaphore]| Semop::has_found(task(&Semop::probe(self.id, some)));
+        let adjusted = self.all.chunks(SEMAPHORES_PER_PROBE).filter(|some| finds(some));
+        let mut found = Vec::new();
+        for one in adjusted.flatten().filter(|one| finds(&[**one])) {
+            // Finds the most that can be added, bit by bit.
+            let mut room = 0;
+            for bit in (0..16).rev() {
+                let entries = shift(*one, room | 1 << bit).into_iter().chain(REVERT);
+                match result_of(task(&Semop::new(self.id, entries))) {
+                    Err(Errno(libc::EAGAIN)) => room |= 1 << bit,
+                    Err(Errno(libc::ERANGE)) => {}
+                    other => other?,
+                }
+            }
+            found.push((one.0 as u16, (i32::from(i16::MAX) - room) as i16));
+        }
+        found.retain(|(_, by)| *by != 0);
+        Ok(found)
+    }
+
+    /// Adds to a task's adjustments.
+    pub fn add(&self, task: impl Fn(&Semop) -> i64, adjustments: &[(u16, i16)]) -> Result<(), Errno> {
+        adjustments
+            .iter()
+            .try_for_each(|&(number, by)| self.add_one(&task, number, by.into()))
+    }
+
+    /// Makes all of a task's adjustments 0.
+    pub fn clear(&self, task: impl Fn(&Semop) -> i64) -> Result<(), Errno> {
+        let mut all = self.adjustments(&task)?.into_iter();
+        all.try_for_each(|(number, by)| self.add_one(&task, number, -i32::from(by)))
+    }
+
+    fn add_one(&self, task: impl Fn(&Semop) -> i64, number: u16, by: i32) -> Result<(), Errno> {
+        let one = self.all.get(usize::from(number)).ok_or(Errno(libc::EFBIG))?;
+        result_of(task(&Semop::new(self.id, shift(*one, by))))
+    }
 }
 
 /// Sets `sem_otime`, and changes nothing else.
 pub(super) fn touch(id: i32) -> Result<(), Errno> {
-    operate(id, &[[0, 0, NOWAIT]]).or_else(|_| operate(id, &[[0, -1, NOWAIT], [0, 1, NOWAIT]]))
+    let operate = |entries: &[Entry]| result_of(Semop::new(id, entries.iter().copied()).call());
+    operate(&[[0, 0, NOWAIT]]).or_else(|_| operate(&[[0, -1, NOWAIT], [0, 1, NOWAIT]]))
 }
 
 /// Gives the calling thread an empty list of adjustments. Threads that it starts share the list. The kernel applies the
@@ -185,17 +217,18 @@ mod tests {
             // SAFETY: the kernel reads one entry.
             assert_eq!(unsafe { libc::semop(id, &raw mut entry, 1) }, 0);
         };
-        let is_found = || Probe::all_of(id).iter().any(Probe::finds_own);
+        let set = || SemaphoreSet::read(id).unwrap();
+        let is_found = || set().probes().iter().any(|probe| Semop::has_found(probe.call()));
         for (value, number, by) in [(0i16, 0, 1), (1, 44, -1), (32767, 20, -1), (20480, 19, 9000)] {
             let values = value.to_le_bytes().repeat(45);
             all_values(id, Some(&values)).unwrap();
             change(number, by);
             assert!(is_found());
-            assert_eq!(adjustments(id), Ok(vec![(number, -by)]));
+            assert_eq!(set().adjustments(Semop::call), Ok(vec![(number, -by)]));
             change(number, -by);
-            adjust(id, &[(number, i16::MIN)]).unwrap();
-            assert_eq!(adjustments(id), Ok(vec![(number, i16::MIN)]));
-            adjust(id, &[(number, i16::MAX), (number, 1)]).unwrap();
+            set().add(Semop::call, &[(number, i16::MIN)]).unwrap();
+            assert_eq!(set().adjustments(Semop::call), Ok(vec![(number, i16::MIN)]));
+            set().clear(Semop::call).unwrap();
             assert!(!is_found());
             assert_eq!(all_values(id, None), Ok(values));
         }

@@ -1,6 +1,6 @@
 //! Reads and parses the files of /proc about the whole machine.
 
-use super::{ParseError, parse_error};
+use super::{ParseError, parse_error, sizes};
 use std::fs::read_to_string;
 use std::io;
 
@@ -15,11 +15,7 @@ pub fn memory() -> io::Result<(u64, u64)> {
 
 /// See proc_meminfo(5).
 fn parse_memory(text: &str) -> Option<(u64, u64)> {
-    let field = |name: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(name))?;
-        Some(value.strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1024)
-    };
-    field("MemTotal:").zip(field("MemAvailable:"))
+    sizes(text, "MemTotal:").zip(sizes(text, "MemAvailable:")).next()
 }
 
 /// In how many nanoseconds the next timer of any CPU is due. It is negative while the kernel is late with one.

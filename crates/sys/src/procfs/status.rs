@@ -1,6 +1,6 @@
 //! Parses `status`: credentials, signals, and the PIDs in each PID namespace.
 
-use super::{ParseError, parse_error};
+use super::{ParseError, kib, parse_error};
 use crate::rights::Rights;
 
 /// The fields of `status` that dunlin needs.
@@ -140,10 +140,6 @@ impl Status {
 
 fn list<T: std::str::FromStr>(value: &str) -> Option<Vec<T>> {
     value.split_ascii_whitespace().map(|n| n.parse().ok()).collect()
-}
-
-fn kib(value: &str) -> Option<u64> {
-    value.strip_suffix(" kB")?.trim().parse().ok()
 }
 
 fn hex(value: &str) -> Option<u64> {

@@ -155,8 +155,12 @@ pub fn other_tracer(status: &Status) -> Option<i32> {
 }
 
 fn is_escort(tid: i32) -> bool {
+    is_own_thread(tid, NAME)
+}
+
+pub(super) fn is_own_thread(tid: i32, wanted: &str) -> bool {
     let name = ProcDir::thread(std::process::id() as i32, tid).text("comm");
-    name.is_ok_and(|name| name.trim_end() == NAME)
+    name.is_ok_and(|name| name.trim_end() == wanted)
 }
 
 /// Starts and ends escorts when their orders say so.

@@ -5,6 +5,29 @@ use crate::{Errno, check};
 use std::marker::PhantomData;
 use std::time::{Duration, Instant};
 
+/// Repeats a refused `attach` while a [brief tracer](super::BRIEF_TRACER) has the thread, at most for `patience`.
+fn after_brief_tracer(
+    tid: i32,
+    patience: Duration,
+    attach: impl Fn() -> Result<(), TraceError>,
+) -> Result<(), TraceError> {
+    let deadline = Instant::now() + patience;
+    let is_held = || {
+        crate::procfs::ProcDir::process(tid)
+            .status()
+            .is_ok_and(|it| escort::is_own_thread(it.tracer, super::BRIEF_TRACER))
+    };
+    loop {
+        let was_held = is_held();
+        match attach() {
+            Err(TraceError::Refused { .. }) if (was_held || is_held()) && Instant::now() < deadline => {
+                std::thread::sleep(Duration::from_micros(100))
+            }
+            attached => return attached,
+        }
+    }
+}
+
 impl Running {
     /// Attaches to a thread without stopping it. An [escort] of the thread gives way.
     pub fn seize(tid: i32, options: Options) -> Result<Running, TraceError> {
@@ -16,7 +39,9 @@ impl Running {
     pub fn seize_within(tid: i32, options: Options, patience: Duration) -> Result<Running, TraceError> {
         let attach = || request(tid, "PTRACE_SEIZE", libc::PTRACE_SEIZE, 0, options.bits() as usize);
         match attach() {
-            Err(TraceError::Refused { .. }) => escort::without(tid, patience, attach)?,
+            Err(TraceError::Refused { .. }) => {
+                escort::without(tid, patience, || after_brief_tracer(tid, patience, attach))?
+            }
             attached => attached?,
         }
         Ok(Running {

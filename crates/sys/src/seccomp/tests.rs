@@ -10,6 +10,7 @@ const FILTER: Filter = Filter {
     modulus: 64,
     residue: 3,
     ports: true,
+    shm_names: true,
 };
 
 /// Interprets the program as the kernel does. The `bool` tells whether it read anything but the call's number and

@@ -269,6 +269,15 @@ pub struct Relations {
     pub unread: u32,
     /// How many bytes of kernel memory the messages take that this socket sent and nobody has received.
     pub charged: u32,
+    /// The user who owns it.
+    pub owner: u32,
+}
+
+impl Relations {
+    /// Whether the socket listens.
+    pub fn is_listening(&self) -> bool {
+        self.state == 10
+    }
 }
 
 /// A netlink socket for [`relations`]. It sees the unix sockets of the calling thread's network namespace.
@@ -286,8 +295,11 @@ pub fn diagnosis() -> io::Result<OwnedFd> {
 /// Reads the relations of the socket with this inode. Errors: ENOENT if the network namespace has no such socket.
 pub fn relations(diagnosis: BorrowedFd<'_>, inode: u64) -> io::Result<Relations> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
-    /// UDIAG_SHOW_PEER | ICONS | RQLEN | MEMINFO.
-    const SHOW: u32 = 0x4 | 0x8 | 0x10 | 0x20;
+    /// UDIAG_SHOW_PEER | ICONS | RQLEN | MEMINFO | UID.
+    const SHOW: u32 = 0x4 | 0x8 | 0x10 | 0x20 | 0x40;
+    if inode == 0 {
+        return Err(io::ErrorKind::NotFound.into());
+    }
     let mut request = [0u8; 40];
     request[0..4].copy_from_slice(&40u32.to_ne_bytes());
     request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
@@ -345,6 +357,8 @@ fn parse_relations(answer: &[u8]) -> io::Result<Relations> {
             5 => relations.charged = word(at + 12)?,
             // UNIX_DIAG_SHUTDOWN
             6 => relations.shutdown = answer[at + 4],
+            // UNIX_DIAG_UID
+            7 => relations.owner = word(at + 4)?,
             _ => {}
         }
         at += length.next_multiple_of(4);

@@ -9,7 +9,7 @@ use crate::namespace::unshare_directories;
 use crate::rights::Rights;
 use rustix::fs::{AtFlags, Mode, OFlags, chmodat, mkdirat, openat, renameat, unlinkat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
-use rustix::net::{SocketAddrUnix, bind};
+use rustix::net::{SocketAddrAny, SocketAddrUnix, bind};
 use rustix::process::{chdir, chroot};
 use std::ffi::OsStr;
 use std::io;
@@ -64,24 +64,35 @@ pub const APART: &str = ".dunlin-socket";
 pub fn bind_without_file(socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
     let name = Path::new(OsStr::from_bytes(name));
     in_own_thread(|| {
-        unshare_directories()?;
         // The file is in a file system that is mounted nowhere.
         let new = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_create(&new)?;
         let root = fsmount(&new, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-        rustix::process::fchdir(&root)?;
-        chroot(".")?;
-        chdir("/")?;
-        std::fs::create_dir_all(name.parent().unwrap_or(Path::new("")))?;
-        bind(socket, &SocketAddrUnix::new(name)?)?;
+        bind_below(&root, socket, name)?;
         rustix::fs::rename(name, APART)?;
         rustix::fs::chmod(APART, Mode::from_raw_mode(0o666))?;
         Ok(std::fs::File::open("/")?.into())
     })
 }
 
+/// Makes `root` the root directory of the calling thread, and binds a socket to a path whose directories are missing there.
+pub fn bind_below(root: &OwnedFd, socket: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
+    unshare_directories()?;
+    rustix::process::fchdir(root)?;
+    chroot(".")?;
+    chdir("/")?;
+    std::fs::create_dir_all(name.parent().unwrap_or(Path::new("")))?;
+    Ok(bind(socket, &SocketAddrUnix::new(name)?)?)
+}
+
+/// The path in the address of a socket. `None` if that is empty or abstract.
+pub fn path_of(address: SocketAddrAny) -> Option<Vec<u8>> {
+    let address = Some(address).filter(|it| it.addr_len() as usize > size_of::<libc::sa_family_t>())?;
+    SocketAddrUnix::try_from(address).ok()?.path_bytes().map(<[u8]>::to_vec)
+}
+
 /// Runs a function in a thread that may end with another root directory.
-fn in_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub fn in_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let worker = std::thread::Builder::new().name("bind".into());
         let worker = worker.spawn_scoped(scope, work)?;

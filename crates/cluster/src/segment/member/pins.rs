@@ -1,4 +1,4 @@
-//! Keeps pages on this node while the kernel reads them without page faults, as it does for read(2).
+//! Keeps pages on this node while the kernel uses them without page faults, as it does for read(2) and write(2).
 //!
 //! A reader pins its pages in ascending order. So readers on several nodes never wait for each other in a circle.
 
@@ -15,18 +15,24 @@ const AHEAD: u64 = 64;
 impl Member {
     /// Pins these pages up to the first one that is not here, and asks for that. Returns the first page that the reader
     /// still waits for, or the end of the range. Must be repeated with the same pages until it returns the end.
-    pub fn pin(&mut self, now: Now, reader: u64, pages: Range<u64>) -> u64 {
+    pub fn pin(&mut self, now: Now, reader: u64, pages: Range<u64>, access: Access) -> u64 {
         let end = pages.end.min(self.pages);
-        let mut pinned = self.pins.remove(&reader).unwrap_or(pages.start..pages.start);
-        let mut missing = pinned.clone().next_back().filter(|last| self.access(*last).is_none());
+        let mut pinned = self
+            .pins
+            .remove(&reader)
+            .map_or(pages.start..pages.start, |(pinned, _)| pinned);
+        let mut missing = pinned
+            .clone()
+            .next_back()
+            .filter(|last| self.access(*last) < Some(access));
         // A page that another node waits for leaves first. Otherwise overlapping readers could keep it for ever.
         while missing.is_none() && pinned.end < end && self.delayed.get(pinned.end).is_none() {
-            missing = Some(pinned.end).filter(|page| self.access(*page).is_none());
+            missing = Some(pinned.end).filter(|page| self.access(*page) < Some(access));
             pinned.end += 1;
         }
         let next = missing.unwrap_or(pinned.end);
-        self.pins.insert(reader, pinned);
-        self.fetch(now, (next..end.min(next.saturating_add(AHEAD))).into(), Access::Read);
+        self.pins.insert(reader, (pinned, access));
+        self.fetch(now, (next..end.min(next.saturating_add(AHEAD))).into(), access);
         if next < end { next } else { pages.end }
     }
 
@@ -37,7 +43,7 @@ impl Member {
 
     /// The longest beginning of a run whose pages have the same readers.
     pub(super) fn pinned_alike(&self, run: PageRun) -> PageRun {
-        let borders = self.pins.values().flat_map(|pages| [pages.start, pages.end]);
+        let borders = self.pins.values().flat_map(|(pages, _)| [pages.start, pages.end]);
         (run.start..borders.filter(|page| *page > run.start).fold(run.end, u64::min)).into()
     }
 
@@ -50,8 +56,14 @@ impl Member {
                 ..
             }
         );
-        let is_pinned = self.pins.values().any(|pages| pages.contains(&page)) && self.access(page).is_some();
-        (is_pinned && !is_copied).then_some(now + RETRY)
+        let needs = self
+            .pins
+            .values()
+            .filter(|(pages, _)| pages.contains(&page))
+            .map(|(_, access)| *access);
+        // A writer that waits to write a copy does not keep it. Another node's turn may come first.
+        let kept = needs.filter(|access| Some(*access) <= self.access(page)).max()?;
+        (kept == Access::Write || !is_copied).then_some(now + RETRY)
     }
 }
 
@@ -65,16 +77,37 @@ mod tests {
     fn only_the_pinned_pages_of_a_run_stay() {
         let (now, manager) = (Now::ZERO, Slot(1));
         let mut member = Member::restore(now, 4, manager, true, RunMap::default(), RunMap::default(), |_| true);
-        member.pin(now, 1, 1..3);
+        member.pin(now, 1, 1..3, Access::Read);
         member.receive(now, manager, PageMsg::new((0..4).into(), 1, Body::Drop));
         assert_eq!(member.runs(9, |access| access.is_none()), [0..1, 3..4]);
+    }
+
+    #[test]
+    fn no_copy_leaves_while_a_page_is_written() {
+        let (now, manager) = (Now::ZERO, Slot(1));
+        let mut member = Member::restore(now, 1, manager, true, RunMap::default(), RunMap::default(), |_| true);
+        member.grow(2);
+        assert_eq!(member.pin(now, 1, 1..2, Access::Write), 2);
+        let copy = Body::Pass {
+            to: Slot(2),
+            access: Access::Read,
+            has_copy: false,
+        };
+        member.receive(now, manager, PageMsg::new((0..2).into(), 1, copy));
+        assert_eq!(
+            [0, 1].map(|page| member.access(page)),
+            [Some(Access::Read), Some(Access::Write)]
+        );
+        assert_eq!(member.pin(now, 2, 0..1, Access::Write), 0);
+        member.receive(now, manager, PageMsg::new((0..1).into(), 2, Body::Drop));
+        assert_eq!(member.access(0), None);
     }
 
     #[test]
     fn a_page_stays_for_its_reader_and_not_for_later_ones() {
         let (now, manager) = (Now::ZERO, Slot(1));
         let mut member = Member::restore(now, 3, manager, true, RunMap::default(), RunMap::default(), |_| true);
-        assert_eq!(member.pin(now, 1, 0..3), 3);
+        assert_eq!(member.pin(now, 1, 0..3, Access::Read), 3);
         member.receive(
             now,
             manager,
@@ -87,9 +120,12 @@ mod tests {
         );
         member.tick(RETRY);
         assert!(member.access(1).is_some());
-        assert_eq!(member.pin(RETRY, 2, 0..3), 1);
+        assert_eq!(member.pin(RETRY, 2, 0..3, Access::Read), 1);
         member.unpin(1);
         member.tick(2 * RETRY);
-        assert_eq!((member.access(1), member.pin(2 * RETRY, 2, 0..3)), (None, 1));
+        assert_eq!(
+            (member.access(1), member.pin(2 * RETRY, 2, 0..3, Access::Read)),
+            (None, 1)
+        );
     }
 }

@@ -4,10 +4,9 @@ use crate::moves::FILES_PER_PROCESS;
 use crate::moves::destination::Destination;
 use crate::moves::payload::{self, Acceptance, Proposal};
 use dunlin_cluster::relocation::destination::DestinationEvent;
-use dunlin_nest::deputy::messages::{FromDeputy, ToDeputy};
 use dunlin_process::image::Plan;
+use dunlin_process::machine;
 use dunlin_process::obstacle::{obstacle, passing};
-use dunlin_process::{machine, semaphores};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_sys::cpu::Feature;
@@ -38,10 +37,12 @@ impl Destination {
             ));
         }
         for plan in plans {
+            plan.image
+                .held_files()
+                .for_each(|file| self.segments.fetch_directory(&file.path));
             obstacles.extend(dunlin_process::restore::examine(plan, &files));
             obstacles.extend(dunlin_process::locks::kept_by_mapping(plan));
             let pid = plan.image.lineage.pid;
-            obstacles.extend(self.adjusted_here(pid)?);
             let Some(host) = self.nest.host_pid(pid)? else { continue };
             if self.hidden.kind(pid).is_some() {
                 obstacles.extend(dunlin_process::restore::examine_surrogate(plan, host));
@@ -69,15 +70,6 @@ impl Destination {
             format!("the destination cannot show them: {error}"),
             "see `dunlin doctor` there; `dunlin move --leave-files` gives the program the files of its destination",
         )
-    }
-
-    /// Reports adjustments (SEM_UNDO) that this node's deputy has for a process. Its native calls would not find them.
-    pub(super) fn adjusted_here(&self, pid: Pid) -> io::Result<Option<Obstacle>> {
-        match self.nest.ask_deputy(&ToDeputy::Probe(pid))? {
-            Some(FromDeputy::Adjusted(set)) => Ok(set.map(|set| semaphores::adjusted(pid, set))),
-            Some(_) => Err(io::ErrorKind::InvalidData.into()),
-            None => Ok(None),
-        }
     }
 
     /// Checks a proposal before anything is sent of its processes.

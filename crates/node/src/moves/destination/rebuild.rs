@@ -16,7 +16,6 @@ use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::descriptors::socket::FrozenSocket;
-use dunlin_process::error::RestoreError;
 use dunlin_process::restore::Blank;
 use dunlin_process::{steps, verify};
 use dunlin_proto::ids::{ImageId, MoveId};
@@ -115,11 +114,6 @@ const UNPREPARED: ArrivalError = ArrivalError::Pages("its memory was not prepare
 impl Site {
     /// Gives the blanks their descriptors, memory, threads and children.
     fn load(&mut self, all: &mut [Loading], sockets: Vec<FrozenSocket>) -> Result<(), ArrivalError> {
-        for blank in &self.blanks {
-            if let Some(held) = self.destination.adjusted_here(blank.tracee.pid)? {
-                return Err(RestoreError::Obstacles(vec![held]).into());
-            }
-        }
         let processes = all.iter().map(|(process, frozen)| (&process.plan, &frozen.essence));
         let mut sent = Sent {
             processes: processes.collect(),

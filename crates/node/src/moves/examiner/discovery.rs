@@ -2,7 +2,7 @@
 //!
 //! Also reserves the processes for the move, so that no other move touches them.
 
-use crate::failure::failure;
+use crate::failure::{failure, nest_failure};
 use crate::moves::asker::Asker;
 use crate::moves::examiner::Examiner;
 use crate::moves::examiner::outsider::View;
@@ -11,7 +11,7 @@ use crate::moves::parts::sockets::owner;
 use crate::moves::{FILES_PER_PROCESS, NEST_FILTERS};
 use crate::processes::census;
 use crate::roots::Root;
-use dunlin_nest::tasks::{children_of, has_ended, task};
+use dunlin_nest::tasks::{has_ended, task};
 use dunlin_process::capture::Source;
 use dunlin_process::confinement::tasks::limited_threads;
 use dunlin_process::descriptors::met::Met;
@@ -43,15 +43,22 @@ pub(crate) enum Purpose {
 pub(crate) const EXAMINATION: u64 = 0;
 
 impl Examiner {
-    /// The [processes that a move covers](Examiner::family), if the asker may move all of them.
+    /// The processes that a move covers, if the asker may move all of them. They come with their PIDs on the machine,
+    /// parents first.
     pub(crate) fn party(&self, pid: Pid, tree: bool, asker: Asker) -> Result<Vec<(Pid, i32)>, MoveOutcome> {
-        let party = self.family(pid, tree)?;
+        let mut party = vec![self.find(pid)?];
+        if tree {
+            party = self
+                .partners
+                .add_to(self.partners.families(party), asker)
+                .map_err(nest_failure)?;
+        }
         asker.permit(&party).map_err(MoveOutcome::Refused)?;
         Ok(party)
     }
 
-    /// A process, and with `tree` its descendants, with their PIDs on the machine, parents first.
-    pub(crate) fn family(&self, pid: Pid, tree: bool) -> Result<Vec<(Pid, i32)>, Failure> {
+    /// A program of this node, with its PID on the machine.
+    pub(crate) fn find(&self, pid: Pid) -> Result<(Pid, i32), Failure> {
         let nobody = || {
             failure(
                 FailureKind::NoProcess,
@@ -63,18 +70,7 @@ impl Examiner {
             return Err(nobody());
         }
         let host = self.nest.host_pid(pid).ok().flatten().ok_or_else(nobody)?;
-        let mut party = vec![(pid, host)];
-        let mut next = 0;
-        while tree && next < party.len() {
-            let children = children_of(party[next].1);
-            // A zombie stays behind. Its parent gets the status at the destination, too.
-            let news = children
-                .into_iter()
-                .filter(|(child, host)| self.hidden.kind(*child).is_none() && !has_ended(*host));
-            party.extend(news.collect::<Vec<_>>());
-            next += 1;
-        }
-        Ok(party)
+        Ok((pid, host))
     }
 
     /// Fails if there are too many processes for one move. The limit of open files is checked before any process is
@@ -245,6 +241,7 @@ impl Examiner {
             command,
             limited_threads: limited_threads(&status),
             is_jailed: false,
+            own_terminal: None,
         })
     }
 

@@ -108,6 +108,8 @@ impl Examiner {
                 notes.insert(relayed.note());
             } else if let DescriptionKind::Queue(_) = description.kind {
                 notes.insert(dunlin_process::descriptors::mqueue::NOTE);
+            } else if let DescriptionKind::Fifo(_) = description.kind {
+                notes.insert(dunlin_process::descriptors::fifo::NOTE);
             } else if let DescriptionKind::Inotify(_) = description.kind {
                 notes.insert(dunlin_process::descriptors::inotify::NOTE);
             }

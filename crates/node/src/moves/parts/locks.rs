@@ -206,9 +206,13 @@ fn give_locks(peers: &Peers, by: MoveId, to: Slot, originals: &[Holder<'_>]) {
 /// Stops a process that an earlier daemon has parked, if `choose` returns locks for it.
 fn locker(pid: Pid, host: i32, choose: impl FnOnce(&Abandoned) -> std::io::Result<Locks>) -> Option<Locker> {
     let found = Abandoned::find(pid, host).ok()??;
-    let stopped = choose(&found)
-        .map_err(CaptureError::from)
-        .and_then(|locks| found.into_locker(locks));
+    let stopped = choose(&found).map_err(CaptureError::from).and_then(|locks| {
+        if locks.is_empty() {
+            Ok(None)
+        } else {
+            found.into_locker(locks)
+        }
+    });
     stopped
         .inspect_err(|error| tracing::warn!(%pid, %error, "locks of files cannot be handed over"))
         .ok()?

@@ -1,14 +1,17 @@
-//! Relayed descriptors in a move: on both nodes, their bytes keep their order with the writes to segments.
+//! Relayed descriptors in a move: on both nodes, their bytes keep their order with the writes to segments. The callers
+//! of unix listeners wait at their origins during the freeze.
 
 use crate::moves::Needs;
 use crate::moves::error::{ArrivalError, during};
 use crate::moves::parts::{Capture, DestinationPart, Part, Rebuilt, SourcePart};
 use crate::moves::payload::FrozenProcess;
 use crate::moves::records::WaitingProcess;
-use crate::relays::Relays;
+use crate::relays::{HeldAcceptors, Relays};
 use dunlin_cluster::relocation::source::Plan;
+use dunlin_process::capture::Source;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::error::CaptureError;
+use dunlin_process::restore::Blank;
 use dunlin_proto::ids::MoveId;
 use std::sync::Arc;
 
@@ -23,7 +26,7 @@ impl RelaysPart {
 
 impl Part for RelaysPart {
     fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
-        Box::new(self.clone())
+        Box::new(Leaving(self.0.clone(), HeldAcceptors::default()))
     }
 
     fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
@@ -31,7 +34,20 @@ impl Part for RelaysPart {
     }
 }
 
-impl SourcePart for RelaysPart {
+struct Leaving(Arc<Relays>, HeldAcceptors);
+
+impl SourcePart for Leaving {
+    fn hold(&mut self, running: &[Source]) -> Result<(), CaptureError> {
+        let descriptions = running.iter().flat_map(|source| &source.plan.image.files.descriptions);
+        let listeners = Vec::from_iter(descriptions.filter_map(|it| it.acceptor()));
+        self.1.add(
+            &self.0,
+            &listeners,
+            &Vec::from_iter(running.iter().map(|source| source.host)),
+        );
+        Ok(())
+    }
+
     fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
         let processes = rest(stopped)?;
         // Processes that stay may share their proxies, and their memory may just have become a segment.
@@ -40,11 +56,25 @@ impl SourcePart for RelaysPart {
         }
         Ok(processes)
     }
+
+    fn abort(&mut self) {
+        self.1 = HeldAcceptors::default();
+    }
+
+    fn commit(&mut self, _: &[Frozen]) {
+        self.1.leave();
+    }
 }
 
 impl DestinationPart for RelaysPart {
     fn complete(&mut self, process: &Rebuilt<'_>, _: &mut WaitingProcess) -> Result<(), ArrivalError> {
         let ordered = self.0.order_by_segments(process.blank.files(), process.blank.space());
         ordered.map_err(during("its relayed descriptors"))
+    }
+
+    fn commit(&mut self, blanks: &[Blank]) {
+        for blank in blanks {
+            self.0.open_acceptors(blank.tracee.host, blank.files());
+        }
     }
 }

@@ -5,14 +5,16 @@ use crate::moves::error::{ArrivalError, during};
 use crate::moves::parts::{DestinationPart, Part, Sent, SourcePart};
 use crate::segments::Sharing;
 use dunlin_cluster::relocation::source::Plan;
+use dunlin_files::shm::store;
 use dunlin_pager::segments::Window;
 use dunlin_process::capture::freeze::Frozen;
-use dunlin_process::descriptors::Common;
+use dunlin_process::descriptors::{Common, DescriptionKind, Files};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::image::space::{Mapping, MappingKind, Space};
+use dunlin_process::memory::shared::Memory;
 use dunlin_process::restore::Blank;
-use dunlin_proto::ids::{MoveId, SegmentId};
+use dunlin_proto::ids::{MoveId, SegmentId, Slot};
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
@@ -22,6 +24,27 @@ pub(super) struct SegmentsPart(Arc<Sharing>);
 impl SegmentsPart {
     pub(super) fn new(needs: &Needs) -> SegmentsPart {
         SegmentsPart(needs.segments.clone())
+    }
+
+    fn open(&self, segment: SegmentId, manager: Slot, common: &mut Common) -> Result<(), ArrivalError> {
+        if let Entry::Vacant(place) = common.memories.entry(segment) {
+            place.insert(self.0.open(segment, manager).map_err(ArrivalError::OpenSegment)?);
+        }
+        Ok(())
+    }
+
+    /// Gets the segments and the directories that the files of a process need.
+    fn furnish(&self, files: &Files, common: &mut Common) -> Result<(), ArrivalError> {
+        for (path, _) in files.nameless.iter().filter_map(|file| file.paths_in_shm(&common.tag)) {
+            self.0.fetch_directory(store::split(path).0);
+        }
+        files
+            .descriptions
+            .iter()
+            .try_for_each(|description| match description.kind {
+                DescriptionKind::Segment(file) => self.open(file.segment, file.manager, common),
+                _ => Ok(()),
+            })
     }
 }
 
@@ -37,6 +60,14 @@ impl Part for SegmentsPart {
 
 impl SourcePart for SegmentsPart {
     fn freeze(&mut self, stopped: &[Frozen]) -> Result<(), CaptureError> {
+        let mut copied = stopped
+            .iter()
+            .flat_map(|frozen| &frozen.source.plan.image.files.nameless);
+        if copied.any(|file| self.0.has(Memory::File(file.id))) {
+            return Err(CaptureError::Changed(
+                "another node has just opened its file in /dev/shm",
+            ));
+        }
         let mut mappings = stopped
             .iter()
             .flat_map(|frozen| mapped(&frozen.source.plan.image.space));
@@ -51,14 +82,11 @@ impl SourcePart for SegmentsPart {
 impl DestinationPart for SegmentsPart {
     fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
         for mapping in &plan.image.space.mappings {
-            if let MappingKind::Segment { segment, manager, .. } = mapping.kind
-                && let Entry::Vacant(place) = common.memories.entry(segment)
-            {
-                let opened = self.0.open(segment, manager);
-                place.insert(opened.map_err(ArrivalError::OpenSegment)?);
+            if let MappingKind::Segment { segment, manager, .. } = mapping.kind {
+                self.open(segment, manager, common)?;
             }
         }
-        Ok(())
+        self.furnish(&plan.image.files, common)
     }
 
     /// The process does not run yet, but may need pages of its segments while it is restored.
@@ -71,7 +99,7 @@ impl DestinationPart for SegmentsPart {
     }
 
     /// Fails if a process has changed a mapping of a segment since the plan was made.
-    fn freeze(&mut self, sent: &mut Sent<'_>, _: &mut Common) -> Result<(), ArrivalError> {
+    fn freeze(&mut self, sent: &mut Sent<'_>, common: &mut Common) -> Result<(), ArrivalError> {
         for (plan, essence) in &sent.processes {
             if essence
                 .space
@@ -79,6 +107,12 @@ impl DestinationPart for SegmentsPart {
                 .is_some_and(|now| !mapped(now).eq(mapped(&plan.image.space)))
             {
                 return Err(ArrivalError::SegmentsChanged);
+            }
+            let files = essence.files.as_ref().unwrap_or(&plan.image.files);
+            self.furnish(files, common)?;
+            self.0.fetch_directory(&essence.traits.cwd.path);
+            for (path, hidden) in files.nameless.iter().filter_map(|file| file.paths_in_shm(&common.tag)) {
+                self.0.expect_file(path, &hidden);
             }
         }
         Ok(())

@@ -16,7 +16,7 @@ use dunlin_process::image::Lineage;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::steps;
 use dunlin_proto::control::Obstacle;
-use dunlin_proto::ids::{MoveId, Pid, RunId};
+use dunlin_proto::ids::{MoveId, Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamRef, TtyState};
 use std::collections::BTreeSet;
 use std::io;
@@ -30,6 +30,8 @@ pub(crate) struct StreamsPart {
     terminals: Arc<Terminals>,
     /// The processes of one move that may be the first of a run with a terminal.
     with_terminals: BTreeSet<Pid>,
+    /// The source of that move.
+    source: Option<Slot>,
 }
 
 impl StreamsPart {
@@ -38,6 +40,7 @@ impl StreamsPart {
             streams: needs.streams.clone(),
             terminals: needs.terminals.clone(),
             with_terminals: BTreeSet::new(),
+            source: None,
         }
     }
 
@@ -55,7 +58,7 @@ impl StreamsPart {
     /// Opens a stream on this node for a process that arrives.
     pub(crate) fn open(&self, run: RunId, number: u8) -> io::Result<OwnedFd> {
         match StreamKind::from_number(number).ok_or(io::ErrorKind::InvalidData)? {
-            StreamKind::Tty => self.terminals.open(run),
+            StreamKind::Tty => self.terminals.open(run, None),
             stream => self.streams.open(StreamRef { run, stream }, role_of(stream)),
         }
     }
@@ -76,7 +79,7 @@ impl StreamsPart {
     fn take_keys(&self) {
         self.with_terminals
             .iter()
-            .for_each(|pid| self.terminals.take_keys(*pid));
+            .for_each(|pid| self.terminals.take_keys(*pid, self.source));
     }
 
     /// The obstacles of terminals. Keys reach only one node, so the leader of a session and the foreground processes of
@@ -122,12 +125,14 @@ fn is_terminal(stream: &StreamRef) -> bool {
 }
 
 impl Part for StreamsPart {
-    fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
-        Box::new(self.clone())
+    fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
+        let source = Some(plan.move_id.source);
+        Box::new(StreamsPart { source, ..self.clone() })
     }
 
-    fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
-        Box::new(self.clone())
+    fn at_destination(&self, id: MoveId) -> Box<dyn DestinationPart> {
+        let source = Some(id.source);
+        Box::new(StreamsPart { source, ..self.clone() })
     }
 }
 
@@ -177,10 +182,10 @@ impl SourcePart for StreamsPart {
 
 impl DestinationPart for StreamsPart {
     fn place(&mut self, lineage: &Lineage, relatives: &mut KnownRelatives) -> Result<(), ArrivalError> {
-        if let Some((run, _)) = lineage.terminal
+        if let Some((run, state)) = lineage.terminal
             && !relatives.has_terminal(lineage.sid)
         {
-            let terminal = self.terminals.open(run);
+            let terminal = self.terminals.open(run, Some(state));
             relatives.add_terminal(lineage.sid, terminal.map_err(during("its terminal"))?);
         }
         Ok(())

@@ -289,6 +289,7 @@ impl FrozenMove {
                 .collect(),
             pending: frozen.pending().to_vec(),
             locks: Some(dunlin_process::locks::of(&frozen.source.plan.image.files)),
+            adjusted: frozen.adjusted.clone(),
             streams: Vec::new(),
             is_keeperless: self.prepared.party.is_keeperless,
         }

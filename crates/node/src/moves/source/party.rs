@@ -237,9 +237,12 @@ impl Party {
 
     /// The processes of the tree that are not in the party yet.
     fn newcomers(&self) -> Result<Vec<(Pid, i32)>, Failure> {
-        let mut now = self.mover.examiner.family(self.root, true)?;
-        now.retain(|member| !self.members.contains(member));
-        Ok(now)
+        let examiner = &self.mover.examiner;
+        examiner.find(self.root)?;
+        Ok(examiner
+            .partners
+            .families(self.members.clone())
+            .split_off(self.members.len()))
     }
 
     fn not_stopped(&self, error: CaptureError) -> MoveOutcome {

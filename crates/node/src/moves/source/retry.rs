@@ -81,7 +81,7 @@ errand.is_for_forks = choice.is_for_forks;
                     attempts = Attempts::new(request.tree);
                     continue;
                 }
-                let is_restless = next.is_none() && is_restless(&request, &outcome, has_sent);
+                let is_restless = next.is_none() && is_restless(&request, &outcome, has_sent || attempts.found_no_gap());
                 if is_restless && !errand.is_keeperless {
                     tracing::info!(pid = %request.pid, "a tree that changes all the time is held still: its pages follow it");
                     request.mode = MoveMode::Demand;
@@ -121,11 +121,10 @@ fn may_succeed_on_demand(request: &MoveRequest, outcome: &MoveOutcome, has_sent:
 
 /// Whether the memory of a tree could not be sent ahead because its processes change all the time. To send memory
 /// ahead, the tree must run.
-fn is_restless(request: &MoveRequest, outcome: &MoveOutcome, has_sent: bool) -> bool {
+fn is_restless(request: &MoveRequest, outcome: &MoveOutcome, is_obstacle_new: bool) -> bool {
     let has_changed = match outcome {
         MoveOutcome::Moved(_) => false,
-        // The obstacle was not there when the attempt began.
-        MoveOutcome::Refused(_) => has_sent,
+        MoveOutcome::Refused(_) => is_obstacle_new,
         MoveOutcome::Failed(failure) => failure.kind == FailureKind::MoveFailed,
     };
     request.tree && request.mode != MoveMode::Demand && has_changed

@@ -3,7 +3,7 @@
 //! The kernel marks a page as referenced when it is read or written. The marks are cleared, and counted a moment later;
 //! see proc_pid_clear_refs(5). The processes are not stopped for that.
 
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, sizes};
 use std::time::Duration;
 
 /// How long the processes are watched.
@@ -11,18 +11,14 @@ pub(super) const WATCHED_FOR: Duration = Duration::from_millis(50);
 /// What a process that has run is taken to have used, at least. Clearing the marks does not flush the TLB, so the hottest
 /// pages may get no new ones.
 const LEAST_PAGES: u64 = 16;
-const PAGE_KIB: u64 = dunlin_sys::PAGE / 1024;
 
 /// The anonymous memory of processes, in bytes. Only such memory can be sent ahead.
 pub(super) fn private_bytes(processes: &[ProcDir]) -> u64 {
     let of = |process: &ProcDir| -> u64 {
         let status = text(process, "status");
-        let sizes = status
-            .lines()
-            .filter_map(|line| kib(line, "RssAnon:").or(kib(line, "VmSwap:")));
-        sizes.sum()
+        sizes(&status, "RssAnon:").chain(sizes(&status, "VmSwap:")).sum()
     };
-    processes.iter().map(of).sum::<u64>() << 10
+    processes.iter().map(of).sum()
 }
 
 /// How many anonymous pages processes read or write within [`WATCHED_FOR`]. A process that ends has none.
@@ -67,14 +63,10 @@ fn referenced_pages(smaps: &str) -> u64 {
         if words.next().is_some_and(|first| !first.ends_with(':')) {
             is_anonymous = words.nth(3) == Some("0");
         } else if is_anonymous {
-            sum += kib(line, "Referenced:").unwrap_or(0);
+            sum += sizes(line, "Referenced:").sum::<u64>();
         }
     }
-    sum / PAGE_KIB
-}
-
-fn kib(line: &str, name: &str) -> Option<u64> {
-    line.strip_prefix(name)?.strip_suffix("kB")?.trim().parse().ok()
+    sum / dunlin_sys::PAGE
 }
 
 fn text(process: &ProcDir, name: &str) -> String {

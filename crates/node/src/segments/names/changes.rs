@@ -5,7 +5,9 @@ use super::{KeptPlaceholder, Names, Placeholder, report};
 use crate::peers::{PeerError, Services, request};
 use crate::segments::ANSWER_WITHIN;
 use crate::segments::nest_shm::Name;
+use crate::ticker;
 use dunlin_process::memory::shared::Memory;
+use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::placeholder::{self, State};
 use serde::{Deserialize, Serialize};
@@ -34,13 +36,30 @@ impl Names {
                 && FileStamp::of(&meta) == stamp
                 && let Err(error) = match to {
                     Some(to) => names.shm.rename(&name, &to, (meta.uid(), meta.gid())),
-                    None => names.shm.remove(Memory::of_file(&meta)),
+                    None => names.shm.remove(names.shm.memory(meta.ino())),
                 }
             {
                 tracing::warn!(name = %name.escape_ascii(), %error, "a file keeps a name that another node has changed");
             }
             Ok(())
         });
+    }
+
+    /// Removes or renames a file that native nodes have listed. Returns whether one of them has done so.
+    pub fn change_listed(&self, natives: &[Slot], name: &[u8], to: Option<&[u8]>) -> bool {
+        let find = || lock(&self.listings).find(name);
+        let originals = ticker::retry(ANSWER_WITHIN, ANSWER_WITHIN / 50, find, Option::is_none).map(|it| it.1);
+        let mut is_done = false;
+        for original in originals.iter().flatten().filter(|it| natives.contains(&it.node)) {
+            let change = ChangeShmName {
+                name: name.to_vec(),
+                stamp: original.stamp,
+                to: to.map(Vec::from),
+            };
+            is_done |= self.peers.ask_within(original.node, &change, ANSWER_WITHIN).is_ok();
+        }
+        lock(&self.listings).overrule(name);
+        is_done
     }
 
     /// Does to the originals what programs have done to the names of placeholders. With `only`, other names are left.

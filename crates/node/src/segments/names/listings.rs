@@ -1,19 +1,19 @@
 //! Tells the other nodes which files this node has in /dev/shm, and remembers which files they have.
 //!
 //! The directory is read regularly and not watched, so no call of a program pays for it. A node sends its whole listing when
-//! that changes, and repeats it. A node without files sends nothing.
+//! that changes, and repeats it. A node without files sends nothing. Nor does one that has met no native node.
 
 use super::Names;
-use crate::peers::{Services, request};
-use crate::segments::nest_shm::Name;
+use crate::peers::{PeerError, Services, request};
+use crate::segments::nest_shm::{Name, plain_facts};
 use crate::segments::{ANSWER_WITHIN, PATIENCE};
 use crate::ticker;
+use dunlin_files::shm::{store, wire::EntryFacts};
 use dunlin_nest::shm;
-use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
@@ -86,6 +86,12 @@ struct ShmListing {
 
 request!(ShmListing, "shm listing", ());
 
+/// Only a node with the shm service knows this request.
+#[derive(Debug, Serialize, Deserialize)]
+struct HasShmService {}
+
+request!(HasShmService, "has shm service", ());
+
 /// The files of the other nodes.
 pub(super) struct Listings {
     started: Instant,
@@ -150,6 +156,9 @@ impl Listings {
 
 impl Names {
     pub fn serve_listings(self: &Arc<Self>, services: &mut Services) {
+        if self.shm.is_served() {
+            services.add(self, |_, _, HasShmService {}| Ok(()));
+        }
         services.add(self, |names, from, ShmListing { files }| {
             let files = files
                 .into_iter()
@@ -163,12 +172,40 @@ impl Names {
         });
     }
 
+    /// The files of these nodes.
+    pub fn listed_by(&self, nodes: &BTreeSet<Slot>) -> impl Iterator<Item = (Vec<u8>, EntryFacts)> + use<> {
+        let listings = lock(&self.listings);
+        let files = nodes
+            .iter()
+            .filter_map(|node| listings.received.get(node))
+            .flat_map(|(listing, _)| &listing.files);
+        let facts = |file: &ListedFile| plain_facts(file.owner, file.mode, file.bytes, (file.modified_s, 0));
+        Vec::from_iter(files.map(|(name, file)| (name.clone(), facts(file)))).into_iter()
+    }
+
+    /// Whether this node has something to list for a node that needs it.
+    fn has_audience(&self) -> bool {
+        let is_native = |(_, reply): &(_, _)| matches!(reply, Err(PeerError::NotUnderstood { .. }));
+        !self.shm.is_served()
+            || store::has_entries(&self.shm.store.0) == Ok(true)
+                && self
+                    .peers
+                    .ask_others(&HasShmService {}, ANSWER_WITHIN)
+                    .iter()
+                    .any(is_native)
+    }
+
     /// Starts the thread that sends listings and keeps the placeholders up to date.
     pub fn follow(self: &Arc<Self>) -> io::Result<()> {
         let (mut sent, mut sent_at) = (ShmListing::default(), Instant::now());
+        let mut is_heard = false;
         ticker::repeat("shm names", self, Duration::ZERO, move |names| {
             names.pass_on_changes(None);
             lock(&names.listings).expire();
+            is_heard = is_heard || names.has_audience();
+            if !is_heard {
+                return Some(REPEAT_EVERY);
+            }
             names.update_placeholders();
             let (listing, entries) = names.list();
             if listing != sent || !listing.files.is_empty() && sent_at.elapsed() > REPEAT_EVERY {
@@ -196,7 +233,7 @@ impl Names {
                 .created()
                 .is_ok_and(|at| at.elapsed().is_ok_and(|age| age < MOMENT));
             // An empty file cannot become a segment.
-            let is_fit = meta.is_file() && meta.len() > 0 && meta.dev() == self.shm.device && is_listed(&name);
+            let is_fit = meta.is_file() && meta.len() > 0 && is_listed(&name);
             let of_user = of_users.entry(meta.uid()).or_insert(0);
             let has_room = *of_user < MAX_FILES_OF_USER && files.len() < MAX_FILES;
             if is_fit && !is_new && has_room && !self.shm.is_placeholder(&name) {
@@ -209,7 +246,7 @@ impl Names {
                     modified_s: meta.mtime(),
                     segment: self
                         .table
-                        .of_memory(Memory::of_file(&meta))
+                        .of_memory(self.shm.memory(meta.ino()))
                         .map(|record| record.segment),
                 };
                 files.insert(name, file);

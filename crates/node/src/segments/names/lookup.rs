@@ -21,11 +21,14 @@ pub struct FindMemory {
     pub key: MemoryKey,
     /// The rights of the process that wants to use the memory. `None` if it only must not exist.
     pub rights: Option<Rights>,
+    /// Whether the sender's kernel has checked the permissions of a stub.
+    #[serde(default)]
+    pub is_checked: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum MemoryKey {
-    /// A name in /dev/shm.
+    /// A path below /dev/shm.
     File(Vec<u8>),
     /// An id of System V shared memory.
     SystemV(i32),

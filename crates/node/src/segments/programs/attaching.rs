@@ -168,7 +168,8 @@ impl Programs {
             done
         };
         let run = || Injection::run(Pause::begin_with(host, release)?, tid, &self.installer, work);
-        let done = dunlin_sys::ptrace::as_tracer("attach", run).unwrap_or_else(|error| Err(refused(error)));
+        let done = dunlin_sys::ptrace::as_tracer(dunlin_sys::ptrace::BRIEF_TRACER, run)
+            .unwrap_or_else(|error| Err(refused(error)));
         lock(&self.injected).remove(&status.tgid);
         done
     }
@@ -186,7 +187,7 @@ impl Programs {
         let mut windows = Vec::new();
         for place in places {
             if !place.may_write(thread.host) {
-                make_writable(thread, record, place)?;
+                make_writable(thread, record, self.shm.name_of(record.memory), place)?;
             }
             if let Memory::SystemV(_) = record.memory
                 && !is_attached(thread.host, place)?
@@ -253,8 +254,13 @@ fn is_attached(host: i32, place: &Place) -> io::Result<bool> {
 }
 
 /// Maps the memory again, with the right to write. The kernel checks that the process has it.
-fn make_writable(thread: &Injection<'_>, record: &KeptSegment, place: &Place) -> Result<(), CaptureError> {
-    let Some(Name::File { name, .. }) = &record.name else {
+fn make_writable(
+    thread: &Injection<'_>,
+    record: &KeptSegment,
+    name: Option<Name>,
+    place: &Place,
+) -> Result<(), CaptureError> {
+    let Some(Name::File { name, .. }) = &name else {
         return attach_natively(thread, record, place);
     };
     let number = thread.open(&path_of(name))?;

@@ -69,9 +69,12 @@ impl Programs {
             });
             match done {
                 Ok(()) => return Ok(()),
-                Err(CaptureError::Changed(_)) if !is_answered && Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(1))
+                // A move is waiting for the thread to stop.
+                Err(_) if !is_answered && call.is_interrupted().map_err(|_| Errno::SRCH)? => {
+                    call.respond(Response::Errno(ERESTARTNOINTR));
+                    return Ok(());
                 }
+                Err(_) if !is_answered && Instant::now() < deadline => std::thread::sleep(Duration::from_millis(1)),
                 Err(error) => {
                     tracing::warn!(tid = %call.tid(), %error, "a program cannot map memory that other nodes share");
                     return Err(Errno::ACCESS);

@@ -115,13 +115,14 @@ impl Programs {
             }
         }
         let candidate = |(memory, (pid, host, place)): (Memory, (Pid, i32, Place))| {
-            let staying = all
-                .iter()
-                .filter(|other| !moving.contains(&other.host) && other.maps(memory));
+            let is_served = self.shm.serves(memory);
+            let uses =
+                |other: &Holdings| other.maps(memory) || is_served && other.files().iter().any(|it| it.1 == memory);
+            let staying = all.iter().filter(|other| !moving.contains(&other.host) && uses(other));
             let staying: BTreeSet<Pid> = staying.map(|other| other.pid).collect();
             let (name, mut obstacles) = (self.shm.name_of(memory), Vec::new());
             if self.table.shared(memory).is_none() {
-                let file = place.open(host).ok()?;
+                let file = self.shm.open_mapped(host, &place).ok()?;
                 let is_large =
                     !matches!(memory, Memory::Anonymous(_)) && file.metadata().ok()?.blocks() * 512 > LARGE_BYTES;
                 if staying.is_empty()
@@ -132,12 +133,16 @@ impl Programs {
                     return None;
                 }
                 let what = describe(name.as_ref());
+                // A copy keeps locks and shared offsets, and needs no service at the destination.
+                let is_needed = !staying.is_empty() || self.table.of_memory(memory).is_some();
+                let descriptor = |one: &Holdings| one.descriptor(memory).filter(|_| !(is_served && is_needed));
                 obstacles.extend(
                     all.iter()
-                        .filter_map(|one| one.descriptor(memory).or_else(|| one.mapping(memory, name.as_ref()))),
+                        .filter_map(|one| descriptor(one).or_else(|| one.mapping(memory, name.as_ref()))),
                 );
-                let why =
-                    unfit(&file, name.as_ref()).or_else(|| staying.first().and_then(|_| unknown_library(&all, memory)));
+                let why = unfit(&file, name.as_ref())
+                    .filter(|_| !is_served)
+                    .or_else(|| staying.first().and_then(|_| unknown_library(&all, memory)));
                 obstacles.extend(why.map(|why| obstacle(pid, "sharing", what, why, TOGETHER)));
             }
             // Memory that nobody leaves behind can also travel as a copy.
@@ -153,16 +158,18 @@ impl Programs {
     }
 
     /// Checks that memory can become a segment for a program of another node that opens it. Most programs never close the
-    /// descriptor of shm_open(3). So a descriptor is in the way only if its process has not mapped the memory.
+    /// descriptor of shm_open(3). So a descriptor is in the way only if its process has not mapped the memory, and only
+    /// without the shm service.
     pub fn may_offer(&self, opened: &Opened, name: &Name) -> Result<(), String> {
         let (memory, file) = (opened.memory, &opened.file);
         let all = self.holdings();
         let find = |one: &Holdings| match one.maps(memory) {
             true => one.mapping(memory, Some(name)),
+            false if self.shm.serves(memory) => None,
             false => one.descriptor(memory),
         };
         let why = all.iter().find_map(find).map(|found| summary(&[found]));
-        why.or_else(|| unfit(file, Some(name)))
+        why.or_else(|| unfit(file, Some(name)).filter(|_| !self.shm.serves(memory)))
             .or_else(|| unknown_library(&all, memory))
             .map_or(Ok(()), Err)
     }

@@ -84,12 +84,23 @@ impl Surrogates {
 
     /// Kills the surrogate of a relative that nobody here needs any more.
     pub fn discard(&self, pid: Pid) {
-        if self.hidden.kind(pid) == Some(HiddenKind::Relative)
-            && let Ok(Some(host)) = self.nest.host_pid(pid)
-        {
-            // Keep it hidden until it is gone, because the surrogate of its parent may report its end.
-            self.hidden.insert(pid, HiddenKind::Leaving);
-            let _ = self.nest.unregister_surrogate(pid);
+        self.discard_all(&[pid]);
+    }
+
+    /// The same for several. None reports the signal that the end of another causes.
+    pub fn discard_all(&self, pids: &[Pid]) {
+        let mut hosts = Vec::new();
+        for &pid in pids {
+            if self.hidden.kind(pid) == Some(HiddenKind::Relative)
+                && let Ok(Some(host)) = self.nest.host_pid(pid)
+            {
+                // Keep it hidden until it is gone, because the surrogate of its parent may report its end.
+                self.hidden.insert(pid, HiddenKind::Leaving);
+                let _ = self.nest.unregister_surrogate(pid);
+                hosts.push(host);
+            }
+        }
+        for host in hosts {
             let _ = kill(host, Signal::KILL);
         }
     }

@@ -5,6 +5,7 @@
 //! program. One that needs the forked memory of its maker is a plain fork of that surrogate.
 
 use crate::surrogates::job_control::kill;
+use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::{Surrogates, impossible, inject, other};
 use dunlin_process::confinement::tasks::may_fork;
 use dunlin_process::memory::forked::ForkedArea;
@@ -162,12 +163,16 @@ impl Surrogates {
                 "the relative that must make the entry of {pid} is at its limit of processes (RLIMIT_NPROC)"
             )));
         }
-        let Some(child) = child.filter(|_| answer == i64::from(pid.0)) else {
-            return Err(io::Error::other(format!(
-                "the surrogate for {pid} came out as {answer}"
-            )));
-        };
+        let child = child.ok_or_else(|| io::Error::other(format!("the surrogate for {pid} came out as {answer}")))?;
         let host = child.tid();
+        if answer != i64::from(pid.0) {
+            // Init does not see that a PID is only the number of a session. This task would keep its group's in use.
+            self.hidden.insert(Pid(answer as i32), HiddenKind::Leaving);
+            kill(host, Signal::KILL)?;
+            return Err(io::Error::other(format!(
+                "PID {pid} is still in use as the number of a session; try again"
+            )));
+        }
         let below_stack = (thread.registers()?.rsp - 2048) & !15;
         let place = place.unwrap_or(below_stack);
         let became = separate(&child, pid, at, options.group).and_then(|()| match options.is_fork {

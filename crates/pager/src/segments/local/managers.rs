@@ -69,8 +69,14 @@ impl Local {
     }
 
     /// See [`Member::pin`](dunlin_cluster::segment::Member::pin). `None` while the memory lags behind the state machine.
-    pub(in crate::segments) fn pin(&mut self, now: Now, reader: u64, pages: Range<u64>) -> io::Result<Option<u64>> {
-        let missing = self.member.pin(now, reader, pages);
+    pub(in crate::segments) fn pin(
+        &mut self,
+        now: Now,
+        reader: u64,
+        pages: Range<u64>,
+        access: Access,
+    ) -> io::Result<Option<u64>> {
+        let missing = self.member.pin(now, reader, pages, access);
         self.act(now, None)?;
         Ok(self.stall.is_none().then_some(missing))
     }

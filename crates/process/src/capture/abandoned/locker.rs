@@ -1,10 +1,11 @@
-//! Lets a process that a dead daemon has parked take part in the handover of its file locks.
+//! Lets a process that a dead daemon has parked take part in the handover of its file locks and semaphores.
 
 use super::{Abandoned, PATIENCE, stop_all_within};
 use crate::capture::descriptors::locks;
 use crate::descriptors::glimpse::glimpse;
 use crate::error::CaptureError;
 use crate::locks::{Holder, Locks};
+use crate::semaphores::Adjuster;
 use crate::tracee::borrowed::Borrowed;
 use crate::tracee::parked;
 use dunlin_sys::procfs::ProcDir;
@@ -17,6 +18,12 @@ pub struct Locker {
 }
 
 impl Locker {
+    /// The undo list of the process.
+    pub fn adjuster(&self) -> Adjuster<'_> {
+        let (thread, foothold) = (&self.leader, &self.process.foothold);
+        Adjuster { thread, foothold }
+    }
+
     /// The process as the holder of its locks.
     pub fn holder(&self) -> Option<Holder<'_>> {
         Holder::new(
@@ -38,9 +45,9 @@ impl Abandoned {
         Ok(all)
     }
 
-    /// Stops the process, so that it can give or take these locks. `None` if there are none, or if it is not parked.
+    /// Stops the process, so that it can give or take these locks. `None` if it is not parked.
     pub fn into_locker(self, locks: Locks) -> Result<Option<Locker>, CaptureError> {
-        if locks.is_empty() || !self.is_in_loop() {
+        if !self.is_in_loop() {
             return Ok(None);
         }
         let mut threads = stop_all_within(self.host, PATIENCE)?.into_iter();

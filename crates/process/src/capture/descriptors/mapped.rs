@@ -4,33 +4,48 @@ use crate::capture::descriptors::Owner;
 use crate::descriptors::Look;
 use crate::descriptors::glimpse::Glimpse;
 use crate::descriptors::met::Met;
-use crate::descriptors::nameless::{Nameless, NamelessFile, add_file, identify, is_denied, with_access};
-use crate::files::proc_fd;
+use crate::descriptors::nameless::{NamelessFile, add_file, identify, is_denied, with_access};
+use crate::files::{self, FileId, proc_fd};
 use crate::space::Space;
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{Mode, OFlags};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
-/// Adds the files that travel with an address space to `files`. `planned` has those of the plan, with their content.
+/// Opens the files that travel with an address space, with O_PATH. Fails with `NotFound` if a mapping has changed.
+pub(crate) fn find_mapped(dir: &ProcDir, space: &Space) -> io::Result<BTreeMap<FileId, OwnedFd>> {
+    let mut found = BTreeMap::new();
+    for (id, mapping) in space.carried() {
+        if let Entry::Vacant(place) = found.entry(id) {
+            let link = dir.path(&mapping.map_or("exe".into(), |it| format!("map_files/{:x}-{:x}", it.start, it.end)));
+            // Only root may follow this link.
+            let file = place.insert(rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
+            if files::identify(proc_fd(file)) != Some((id.0, id.1)) {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Adds the files of [`find_mapped`] to `files`. `planned` has those of the plan, with their content.
 pub(crate) fn add_mapped(
     owner: &Owner<'_>,
-    space: &Space,
+    found: BTreeMap<FileId, OwnedFd>,
     planned: &[NamelessFile],
     files: &mut Vec<NamelessFile>,
     met: &mut Met,
     obstacles: &mut Vec<Obstacle>,
 ) -> io::Result<()> {
-    let (dir, own_dir) = (ProcDir::process(owner.host), ProcDir::own());
-    for (id, mapping) in space.carried() {
+    let own_dir = ProcDir::own();
+    for (id, path) in found {
         if files.iter().any(|file| file.id == id) {
             continue;
         }
-        let link = dir.path(&mapping.map_or("exe".into(), |it| format!("map_files/{:x}-{:x}", it.start, it.end)));
         let how = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK;
-        // Only root may follow this link.
-        let path = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let open = || Ok(rustix::fs::open(proc_fd(&path), how, Mode::empty())?);
         let fd = with_access(owner.around, open, is_denied)?;
         let glimpse = Glimpse::of(&own_dir, fd.as_raw_fd())?.ok_or(io::ErrorKind::NotFound)?;
@@ -39,8 +54,6 @@ pub(crate) fn add_mapped(
             ..owner.look(&own_dir, &glimpse)
         };
         let added = match identify(&look)? {
-            // The running program has mapped another file there. The freeze will see the final state.
-            Ok(Nameless(now)) if now != id => Ok(()),
             Ok(file) => add_file(&look, file, planned, files, met)?,
             Err(refusal) => Err(refusal),
         };

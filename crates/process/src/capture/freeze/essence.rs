@@ -54,7 +54,9 @@ impl Frozen {
         along: &BTreeMap<Pid, bool>,
     ) -> Result<Essence, CaptureError> {
         let who = (self.source.pid, self.status.uids[1]);
-        around.semaphores()?.check(who, self.leader()?, &self.source.foothold)?;
+        self.adjusted = around
+            .semaphores()?
+            .adjusted(who, self.leader()?, &self.source.foothold)?;
         // A request that completes writes to memory and signals an eventfd. Both are read later.
         let aio = self.aio_contexts()?;
         let timers = parse_timers(&self.source.dir.text("timers")?).map_err(io::Error::from)?;

@@ -7,6 +7,7 @@
 use crate::capture::freeze::Frozen;
 use crate::error::CaptureError;
 use crate::locks::{self, Holder};
+use crate::semaphores::Adjuster;
 use crate::space::MappingKind;
 use crate::tracee::{SCRIPT_MASK, add_take};
 use dunlin_proto::ids::Pid;
@@ -27,6 +28,12 @@ impl Frozen {
             &source.foothold,
             locks::of(&source.plan.image.files),
         )
+    }
+
+    /// The undo list of the parked process.
+    pub fn adjuster(&self) -> Result<Adjuster<'_>, CaptureError> {
+        let (thread, foothold) = (self.leader()?, &self.source.foothold);
+        Ok(Adjuster { thread, foothold })
     }
 
     /// Turns off O_ASYNC for all descriptors, and unmaps System V memory and segments. Call this after the commit and before a

@@ -4,14 +4,20 @@
 //! filled, and an aborted move leaves nothing.
 
 use super::make::{Made, refusal};
-use super::{NamelessFile, Origin};
-use crate::files::{NestFiles, Renaming};
+use super::{NamelessFile, Origin, beside};
+use crate::files::{NestFiles, Renaming, hidden_name};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::rights::Rights;
 use std::io;
 
 impl NamelessFile {
+    /// The path of a file in /dev/shm, and the one that it has until the commit of the move with this tag.
+    pub fn paths_in_shm(&self, tag: &str) -> Option<(&[u8], Vec<u8>)> {
+        let Origin::Shm(path) = &self.origin else { return None };
+        Some((path, beside(path, &hidden_name(tag, self.id.1))))
+    }
+
     /// The obstacle that the node already has a file of this name.
     pub(crate) fn taken(&self, pid: Pid, nest: &NestFiles<'_>) -> Option<Obstacle> {
         let is_taken = matches!(&self.origin, Origin::Shm(path) if nest.is_taken(path, self.owner.0));

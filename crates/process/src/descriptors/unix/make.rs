@@ -93,6 +93,16 @@ pub(super) fn make(
             });
         }
     };
+    if let Some(name) = &socket.name
+        && let Some((original, _)) = name.kept().filter(|(it, _)| it.origin == kit.relays.here())
+    {
+        let reclaim = || {
+            let fd = kit.relays.reclaim(&original)?;
+            rustix::fs::fcntl_setfl(&fd, flags & OFlags::NONBLOCK)?;
+            set(&fd, socket).map(|()| fd)
+        };
+        return reclaim().map_err(|error| name::not_kept(pid, name, &error));
+    }
     let making = &mut kit.common.unix;
     let fd = match (socket.state, making.ready.remove(&socket.inode)) {
         (UnixState::Connected(_), Some(fd)) => fd,
@@ -129,7 +139,14 @@ pub(super) fn make(
 
 /// Makes the proxy of a relayed socket. Returns the end for the process, and the other one.
 pub(crate) fn proxy(tracee: &Tracee, socket: &UnixSocket) -> Result<(OwnedFd, OwnedFd), RestoreError> {
-    pair(tracee, SocketType::STREAM, socket.peer_credentials)
+    let (near, far) = pair(tracee, SocketType::STREAM, socket.peer_credentials)?;
+    let own_path = socket.name.as_ref().map(|name| &name.address);
+    for (end, path) in [(&near, own_path), (&far, socket.peer_path.as_ref())] {
+        if let Some(path) = path {
+            bind_without_file(end.as_fd(), path).during(tracee.pid, "naming a unix socket")?;
+        }
+    }
+    Ok((near, far))
 }
 
 /// Makes the process create the pair, so that SO_PEERCRED names this process on both ends.

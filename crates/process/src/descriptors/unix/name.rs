@@ -2,15 +2,20 @@
 //!
 //! A name in the file system is a socket file. The destination makes it under a hidden name, because on a shared file system
 //! the old socket still needs the path. It is renamed after the commit, see [`Renaming`].
+//!
+//! The file of a stream listener in the file root stays as it is, with the listener itself. See docs/design/unix-names.md.
 
 use crate::descriptors::nameless::beside;
 use crate::descriptors::{Kit, Look, Refusal};
 use crate::error::{During, RestoreError};
-use crate::files::{FileId, Renaming, hidden_name, is_silly, proc_fd};
-use crate::obstacle::obstacle;
+use crate::files::{FileId, Renaming, hidden_name, identify, is_silly, proc_fd};
+use crate::obstacle::{obstacle, passing};
+use crate::relaying::{Inode, Original, Role};
 use crate::tracee::Tracee;
+use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
+use dunlin_sys::socket::unix::Relations;
 use dunlin_sys::socket::unix_name::{APART, bind_hidden, bind_without_file, file_of};
 use rustix::fs::{AtFlags, Mode, XattrFlags, getxattr, setxattr, unlinkat};
 use rustix::io::Errno;
@@ -34,9 +39,29 @@ pub struct UnixName {
     /// The socket file. An abstract or deleted name has none. The name of a connected socket is that of the socket that has accepted
     /// it, which has the file.
     pub file: Option<SocketFile>,
+    /// The listener that has this name on the node of the file root.
+    #[serde(default)]
+    pub original: Option<Original>,
+    /// In place of `file`: its number in the file root, if that listener stays.
+    #[serde(default)]
+    pub served: Option<u64>,
 }
 
 impl UnixName {
+    pub(super) fn without_file(address: Vec<u8>) -> UnixName {
+        UnixName {
+            address,
+            file: None,
+            original: None,
+            served: None,
+        }
+    }
+
+    /// The listener that stays, and the number of its file.
+    pub(super) fn kept(&self) -> Option<(Original, u64)> {
+        self.original.zip(self.served)
+    }
+
     /// Whether it is an abstract name, see unix(7).
     pub(super) fn is_abstract(&self) -> bool {
         self.address.first() == Some(&0)
@@ -104,7 +129,7 @@ impl SocketFile {
 }
 
 /// Reads the name of a socket. `None` if it has none.
-pub(super) fn read(look: &Look<'_>, is_connected: bool) -> io::Result<Result<Option<UnixName>, Refusal>> {
+pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<Option<UnixName>, Refusal>> {
     let fd = look.handle()?;
     let address = getsockname(fd)?;
     if address.addr_len() <= NAMELESS {
@@ -113,19 +138,37 @@ pub(super) fn read(look: &Look<'_>, is_connected: bool) -> io::Result<Result<Opt
     let address = SocketAddrUnix::try_from(address)?;
     if let Some(name) = address.abstract_name() {
         let address = [&[0], name].concat();
-        return Ok(Ok(Some(UnixName { address, file: None })));
+        return Ok(Ok(Some(UnixName::without_file(address))));
     }
     let Some(address) = address.path_bytes() else {
         return Ok(Ok(None));
     };
-    if is_connected {
+    if relations.peer.is_some() {
         let address = address.to_vec();
-        return Ok(Ok(Some(UnixName { address, file: None })));
+        return Ok(Ok(Some(UnixName::without_file(address))));
     }
-    let file = file_of(fd)?;
-    let path = std::fs::read_link(proc_fd(&file))?
-        .into_os_string()
-        .into_encoded_bytes();
+    let (mut file, files) = (file_of(fd)?, &look.around.files);
+    let original = look.around.relays().listener_of(Inode::of(fd)?);
+    let is_server = relations.is_listening() && relations.shutdown == 0 && socket_type(fd)? == SocketType::STREAM;
+    let is_at_root = files.view().is_none() && rustix::fs::fstat(&file)?.st_nlink > 0;
+    if is_server
+        && !look.is_in_flight()
+        && (is_at_root || original.is_some())
+        && let served @ Some(_) = files.number_in_root(&file, &path_to(&file)?)?
+    {
+        return Ok(Ok(Some(UnixName {
+            original: Some(original.map_or_else(|| look.as_original(Role::Acceptor), Ok)?),
+            served,
+            ..UnixName::without_file(address.to_vec())
+        })));
+    }
+    // An acceptor was bound by a path that only the daemon could use.
+    if let (Some(root), Some((device, number))) = (files.file_root(), identify(proc_fd(&file)))
+        && root.view().is_some_and(|view| view.device == device)
+    {
+        file = root.find(number, &path_to(&file)?)?;
+    }
+    let path = path_to(&file)?;
     let stat = rustix::fs::fstat(&file)?;
     if stat.st_nlink == 0 || is_silly(&path, stat.st_ino) {
         let address = address.to_vec();
@@ -135,7 +178,7 @@ pub(super) fn read(look: &Look<'_>, is_connected: bool) -> io::Result<Result<Opt
                 "its name was deleted, so that nobody can reach it",
                 "close it before the move",
             ),
-            _ => Ok(Ok(Some(UnixName { address, file: None }))),
+            _ => Ok(Ok(Some(UnixName::without_file(address)))),
         };
     }
     let mut acl = vec![0; MAX_ACL_BYTES];
@@ -152,7 +195,25 @@ pub(super) fn read(look: &Look<'_>, is_connected: bool) -> io::Result<Result<Opt
             owner: Some((stat.st_uid, stat.st_gid)),
             acl: acl[..length].to_vec(),
         }),
+        original,
+        served: None,
     })))
+}
+
+fn path_to(file: &OwnedFd) -> io::Result<Vec<u8>> {
+    Ok(std::fs::read_link(proc_fd(file))?.into_os_string().into_encoded_bytes())
+}
+
+/// The program may just have closed its listener, or the daemon of the file root may be starting.
+pub(super) fn not_kept(pid: Pid, name: &UnixName, error: &io::Error) -> RestoreError {
+    let why = format!("its callers cannot be relayed: {error}");
+    RestoreError::Obstacles(vec![passing(obstacle(
+        pid,
+        "socket",
+        name,
+        why,
+        "try again, or add --leave-files",
+    ))])
 }
 
 /// Gives a new socket its name.
@@ -169,6 +230,12 @@ pub(super) fn give(
         let hint = "the directory must exist there, and no other program may listen at this name";
         RestoreError::Obstacles(vec![obstacle(tracee.pid, "socket", name, why, hint)])
     };
+    if let Some((original, number)) = name.kept() {
+        let made = kit
+            .relays
+            .accept_for(&original, socket.as_fd(), (number, &name.address));
+        return made.map_err(|error| not_kept(tracee.pid, name, &error));
+    }
     let Some(file) = &name.file else {
         if !name.is_abstract() {
             let directory = bind_without_file(socket.as_fd(), &name.address).map_err(refused)?;
@@ -180,9 +247,13 @@ pub(super) fn give(
     let listed = ProcDir::process(tracee.host)
         .bytes("net/unix")
         .during(tracee.pid, "listing unix sockets")?;
+    let own = name
+        .original
+        .filter(|it| it.origin == kit.relays.here())
+        .map(|it| it.inode.number);
     if listed
         .split(|byte| *byte == b'\n')
-        .any(|line| is_taken(line, &file.path))
+        .any(|line| is_taken(line, &file.path, own))
     {
         return Err(refused(io::ErrorKind::AddrInUse.into()));
     }
@@ -220,12 +291,14 @@ pub(super) fn give(
 }
 
 /// Whether a line of `/proc/net/unix` shows a socket to which one can connect at this path. A connected socket only shows the name
-/// of the one that has accepted it.
-fn is_taken(line: &[u8], path: &[u8]) -> bool {
+/// of the one that has accepted it. The socket with the inode `own` does not count.
+fn is_taken(line: &[u8], path: &[u8], own: Option<u64>) -> bool {
     const STATE: usize = 5;
     const CONNECTED: &[u8] = b"03";
     let mut fields = line.split(|byte| *byte == b' ').filter(|field| !field.is_empty());
-    line.ends_with(&[b" ", path].concat()) && fields.nth(STATE) != Some(CONNECTED)
+    line.ends_with(&[b" ", path].concat())
+        && fields.nth(STATE) != Some(CONNECTED)
+        && own.is_none_or(|own| fields.next() != Some(own.to_string().as_bytes()))
 }
 
 #[cfg(test)]
@@ -236,8 +309,9 @@ mod tests {
     fn a_connected_socket_does_not_take_its_name() {
         let line =
             |state| format!("0000000000000000: 00000003 00000000 00000000 0001 {state} 27142 /run/a server/socket");
-        assert!(is_taken(line("01").as_bytes(), b"/run/a server/socket"));
-        assert!(!is_taken(line("03").as_bytes(), b"/run/a server/socket"));
-        assert!(!is_taken(line("01").as_bytes(), b"/run/another/socket"));
+        assert!(is_taken(line("01").as_bytes(), b"/run/a server/socket", None));
+        assert!(!is_taken(line("01").as_bytes(), b"/run/a server/socket", Some(27142)));
+        assert!(!is_taken(line("03").as_bytes(), b"/run/a server/socket", None));
+        assert!(!is_taken(line("01").as_bytes(), b"/run/another/socket", None));
     }
 }

@@ -1,25 +1,74 @@
-//! Decides whether a socket pair that other processes use can be relayed.
+//! Decides whether a connection that other processes use can be relayed.
 
-use crate::descriptors::unix::{UnixSocket, name, settings};
+use crate::descriptors::kind::{Captured, Found};
+use crate::descriptors::unix::{UnixName, UnixSocket, name, passing, settings};
 use crate::descriptors::{Look, Refusal};
+use dunlin_sys::socket::unix_name::path_of;
 use dunlin_sys::socket::{self, unix};
+use rustix::net::sockopt::socket_peercred;
 use rustix::net::{getpeername, getsockname};
 use std::io;
 
 pub(super) const HINT: &str = "move the whole tree (--tree), or close the connection";
 const SO_PEEK_OFF: i32 = 42;
 
-/// The refusal if a socket is of a socketpair(2) that a process which does not move along uses.
-pub(super) fn refuse_pair(look: &Look<'_>) -> io::Result<Option<Refusal>> {
-    let (fd, inode) = (look.handle()?, look.inode());
-    let names = [getsockname(fd).ok(), getpeername(fd).ok().flatten()];
-    if names.iter().flatten().any(|name| name.addr_len() > name::NAMELESS) {
-        return Ok(None);
-    }
-    let Some(peer) = unix::relations(look.around.diagnosis()?, inode)?.peer else {
-        return Ok(None);
+/// What becomes of a connection that a process uses which does not move along. `None` for any other socket.
+pub(super) fn capture<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
+    let fd = look.handle()?;
+    let Ok(peer_name) = getpeername(fd) else {
+        return Ok(Ok(None));
     };
-    match look.refuse_users(inode, "the socket", HINT)? {
+    let mut names = Vec::from_iter(peer_name.into_iter().chain([getsockname(fd)?]));
+    names.retain(|name| name.addr_len() > name::NAMELESS);
+    if names.is_empty() {
+        let peer = unix::relations(look.around.diagnosis()?, look.inode())?.peer;
+        return Ok(Ok(refuse_users(look, peer.unwrap_or(0))?.map(Captured::Shared)));
+    }
+    // Only one socket can have an abstract name, so no proxy could.
+    match socket::what(fd)?.kind == socket::STREAM && names.into_iter().all(|name| path_of(name).is_some()) {
+        true => capture_named(look),
+        false => Ok(Ok(None)),
+    }
+}
+
+fn capture_named<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
+    let (relays, inode) = (look.around.relays(), look.inode());
+    let relations = match unix::relations(look.around.diagnosis()?, inode) {
+        // An accepted socket is in the network namespace of its caller.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => unix::Relations::default(),
+        found => found?,
+    };
+    let peer = relations.peer.unwrap_or(0);
+    if !relays.await_opening([inode, peer]) {
+        return look.not_now("its relay is being opened");
+    }
+    if relays.original_of(inode).is_some() {
+        return Ok(Ok(Some(Captured::Unknown)));
+    }
+    // A peer has no inode before it is accepted, and after it is closed.
+    let is_elsewhere = if peer == 0 {
+        relations.shutdown != 3
+    } else {
+        !look.around.moves(peer)?
+    };
+    // The list of the sockets that move may be older than a connection within the tree.
+    let is_of_tree =
+        socket_peercred(look.handle()?).is_ok_and(|it| look.around.moving.contains(&it.pid.as_raw_nonzero().get()));
+    let refusal = match refuse_users(look, peer)? {
+        None if is_elsewhere && !is_of_tree => look
+            .refuse::<()>("it is connected with a socket that does not move along", HINT)?
+            .err(),
+        refusal => refusal,
+    };
+    match refusal {
+        // Most such connections are short.
+        Some(refusal) if !look.around.may_split() => passing(Err(refusal)),
+        refusal => Ok(Ok(refusal.map(Captured::Shared))),
+    }
+}
+
+fn refuse_users(look: &Look<'_>, peer: u64) -> io::Result<Option<Refusal>> {
+    match look.refuse_users(look.inode(), "the socket", HINT)? {
         None if peer != 0 => look.refuse_users(peer, "its other end", HINT),
         refusal => Ok(refusal),
     }
@@ -37,6 +86,10 @@ pub(crate) fn template(look: &Look<'_>) -> io::Result<Result<UnixSocket, &'stati
     } else if unix::has_descriptors(&look.info()?) {
         Err("the descriptors that wait in it (SCM_RIGHTS) cannot be relayed")
     } else {
-        Ok(socket)
+        Ok(UnixSocket {
+            name: path_of(getsockname(look.handle()?)?).map(UnixName::without_file),
+            peer_path: getpeername(look.handle()?)?.and_then(path_of),
+            ..socket
+        })
     })
 }

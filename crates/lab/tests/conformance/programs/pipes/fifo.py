@@ -1,6 +1,7 @@
 # A named pipe with bytes in it (fifo(7)).
 #
-# expect: refused: a named pipe (FIFO) cannot be moved yet
+# expect: moves
+# with: shared files
 import os
 from state import same, turn
 

@@ -1,6 +1,6 @@
 # A pseudo-terminal whose two sides the program has itself.
 #
-# expect: refused: terminal
+# expect: moves
 import os, termios, fcntl, struct
 from state import same, turn
 

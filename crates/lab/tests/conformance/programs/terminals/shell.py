@@ -1,6 +1,6 @@
 # A shell in a pseudo-terminal of the program, as terminal multiplexers have it.
 #
-# expect: refused: terminal
+# expect: moves
 # with: tree
 import os, pty
 from state import same, turn

@@ -1,7 +1,7 @@
 //! The state of the address space, the files and the pages that are sent with the essence.
 
 use super::TIMESPEC_BYTES;
-use crate::capture::descriptors::add_mapped;
+use crate::capture::descriptors::{add_mapped, find_mapped};
 use crate::capture::freeze::Frozen;
 use crate::capture::{MAX_LISTED_BYTES, descriptors};
 use crate::descriptors::Files;
@@ -108,7 +108,8 @@ impl Frozen {
             descriptors::read(&owner, &glimpses, before, met, obstacles)?
         };
         descriptors::refresh(&owner, &glimpses, &nameless, &mut files, met, obstacles)?;
-        add_mapped(&owner, space, &nameless, &mut files.nameless, met, obstacles)?;
+        let carried = find_mapped(&source.dir, space)?;
+        add_mapped(&owner, carried, &nameless, &mut files.nameless, met, obstacles)?;
         descriptors::shared_since(&owner, &glimpses, &files, obstacles)?;
         source.glimpses = glimpses;
         if files == source.plan.image.files {

@@ -1,6 +1,6 @@
 //! Changes the capacity of pipes. See F_SETPIPE_SZ in fcntl(2).
 
-use dunlin_sys::mutex::lock;
+use crate::mutex::lock;
 use rustix::fs::{FlockOperation, flock};
 use rustix::pipe::fcntl_setpipe_size;
 use std::io;
@@ -24,9 +24,8 @@ pub fn resize(pipe: &OwnedFd, size: usize) -> io::Result<usize> {
     let before = std::fs::read_to_string(LIMIT)?;
     std::fs::write(LIMIT, MAX_PIPE_BYTES.to_string())?;
     let answer = fcntl_setpipe_size(pipe, size);
-    if let Err(error) = std::fs::write(LIMIT, before.trim()) {
-        tracing::warn!(%error, "{LIMIT} stays at {MAX_PIPE_BYTES}");
-    }
+    let stays = |error| io::Error::other(format!("{LIMIT} stays at {MAX_PIPE_BYTES}: {error}"));
+    std::fs::write(LIMIT, before.trim()).map_err(stays)?;
     Ok(answer?)
 }
 
@@ -73,10 +72,7 @@ mod tests {
         // Set the default limit. With a higher one, nobody would have to change it.
         let _raised = Lowered::to("1048576\n");
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args([
-            "--exact",
-            "tracee::pipe_size::tests::daemons_enlarge_pipes_at_the_same_time",
-        ]);
+        command.args(["--exact", "pipe_size::tests::daemons_enlarge_pipes_at_the_same_time"]);
         command.env(ROLE, "1");
         let others = [(); 4].map(|()| command.spawn().unwrap());
         for mut other in others {

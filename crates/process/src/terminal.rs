@@ -1,5 +1,8 @@
 //! Makes pseudo-terminals in the nest (pty(7)), and reads and sets their settings, which travel as a [`TtyState`].
 
+pub mod numbers;
+pub mod queues;
+
 use dunlin_proto::control::WindowSize;
 use dunlin_proto::stream::TtyState;
 use rustix::event::{PollFd, PollFlags};
@@ -8,6 +11,7 @@ use rustix::pty::OpenptFlags;
 use rustix::termios::{
     ControlModes, InputModes, LocalModes, OptionalActions, OutputModes, SpecialCodeIndex, Termios, Winsize,
 };
+use serde::{Deserialize, Serialize};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
@@ -43,25 +47,60 @@ pub fn open_master(root: impl AsFd) -> io::Result<OwnedFd> {
 
 /// Opens the slave of a master. It does not become a controlling terminal.
 pub fn slave(master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    slave_for(master, OFlags::RDWR)
+}
+
+/// The same, with this access mode.
+pub(crate) fn slave_for(master: BorrowedFd<'_>, access: OFlags) -> io::Result<OwnedFd> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let peer = rustix::pty::ioctl_tiocgptpeer(master, flags)?;
     // TIOCGPTPEER stores O_CLOEXEC in the open file description. So /proc shows it for every descriptor that shares the
     // description, and after a move an exec would close them all. A slave that is opened by name does not have this
     // fault.
     let name = format!("/proc/self/fd/{}", peer.as_raw_fd());
-    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let flags = access | OFlags::NOCTTY | OFlags::CLOEXEC;
     Ok(rustix::fs::open(name, flags, Mode::empty())?)
 }
 
 /// Sets the size of the terminal. If it changes, the kernel sends SIGWINCH to the foreground process group.
 pub fn resize(master: impl AsFd, size: WindowSize) -> io::Result<()> {
-    let size = Winsize {
-        ws_row: size.rows,
-        ws_col: size.cols,
-        ws_xpixel: 0,
-        ws_ypixel: 0,
-    };
-    Ok(rustix::termios::tcsetwinsize(master, size)?)
+    PixelSize([size.rows, size.cols, 0, 0]).set(master)
+}
+
+/// The rows, the columns, and the width and height in pixels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PixelSize([u16; 4]);
+
+impl PixelSize {
+    pub(crate) fn of(master: impl AsFd) -> io::Result<PixelSize> {
+        let size = rustix::termios::tcgetwinsize(master)?;
+        Ok(PixelSize([size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel]))
+    }
+
+    /// See [`resize`].
+    pub fn set(self, master: impl AsFd) -> io::Result<()> {
+        let [ws_row, ws_col, ws_xpixel, ws_ypixel] = self.0;
+        Ok(rustix::termios::tcsetwinsize(
+            master,
+            Winsize {
+                ws_row,
+                ws_col,
+                ws_xpixel,
+                ws_ypixel,
+            },
+        )?)
+    }
+}
+
+/// A controlling terminal whose master moves along.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnTerminal {
+    /// Its name in /dev/pts.
+    pub number: u32,
+    /// Its size at the time of the plan.
+    pub size: PixelSize,
+    /// Its foreground process group. Only the freeze tells it.
+    pub foreground: Option<i32>,
 }
 
 /// Reads the settings of the terminal behind a master. The foreground process group is left out, because the master
@@ -94,6 +133,12 @@ pub fn state(master: impl AsFd) -> io::Result<TtyState> {
 /// Sets the settings of the terminal behind a master. The foreground process group must be set by a process of its
 /// session.
 pub fn set_state(master: impl AsFd, state: &TtyState) -> io::Result<()> {
+    set_settings(&master, state)?;
+    resize(master, state.size)
+}
+
+/// The same without the size.
+pub(crate) fn set_settings(master: impl AsFd, state: &TtyState) -> io::Result<()> {
     let mut t = rustix::termios::tcgetattr(&master)?;
     let [input, output, control, local] = state.modes;
     t.input_modes = InputModes::from_bits_retain(input);
@@ -109,8 +154,7 @@ pub fn set_state(master: impl AsFd, state: &TtyState) -> io::Result<()> {
         t.set_input_speed(state.speeds[0])?;
         t.set_output_speed(state.speeds[1])?;
     }
-    rustix::termios::tcsetattr(&master, OptionalActions::Now, &t)?;
-    resize(master, state.size)
+    Ok(rustix::termios::tcsetattr(&master, OptionalActions::Now, &t)?)
 }
 
 /// Whether the speeds are not standard ones, and so are stored outside of c_cflag (BOTHER).

@@ -1,0 +1,114 @@
+//! The socket files of a file root. See docs/design/unix-names.md.
+//!
+//! The kernel asks for the attributes of such a file in each connect(2), and for a new one in each bind(2). The daemon
+//! hears of both calls while their threads wait.
+//!
+//! bind(2) wants to make its file. So the daemon binds a socket to a file that exists in a *scaffold*: directories that
+//! only this view has, in which a new socket file turns out to be that one.
+
+use super::callers::Caller;
+use super::{View, replies};
+use crate::control::{self, FileSet, SocketAct, SocketCall, SocketVerdict};
+use crate::local::{awaited_call, unless_stalled};
+use crate::wire::{EntryName, FIRST_SCAFFOLD, NodeAttributes};
+use dunlin_sys::nr;
+use dunlin_sys::vmcopy::{self, Span};
+use fuser::{FileAttr, Generation, ReplyEntry};
+use rustix::event::PollFlags;
+use rustix::fs::FileType;
+use rustix::io::{Errno, Result};
+use std::io;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+/// The pause before the daemon is asked again, and between looks whether the caller is being killed.
+const PAUSE: Duration = Duration::from_millis(20);
+/// The place and the size of `sun_path`.
+const PATH_AT: u64 = 2;
+const PATH_BYTES: usize = 108;
+
+pub(super) fn scaffold(node: u64) -> FileAttr {
+    let mode = FileType::Directory.as_raw_mode() | 0o700;
+    replies::attr(&NodeAttributes {
+        node,
+        mode,
+        links: 1,
+        ..NodeAttributes::default()
+    })
+}
+
+/// Answers with a new directory of a scaffold, whose name `lasts` so long.
+pub(super) fn new_scaffold(lasts: Duration, reply: ReplyEntry) {
+    static MADE: AtomicU32 = AtomicU32::new(0);
+    let node = FIRST_SCAFFOLD + u64::from(MADE.fetch_add(1, Ordering::Relaxed));
+    reply.entry_with_ttls(&replies::FOR_EVER, &lasts, &scaffold(node), Generation(0));
+}
+
+impl View {
+    /// If the caller is in connect(2), returns when a socket of this node takes its call. An error is that of the call.
+    pub(super) fn before_connect(&self, caller: Caller, node: u64) -> Result<()> {
+        let Some(call) = self.socket_call(caller, nr::CONNECT, |_| Some(SocketAct::Connect(node))) else {
+            return Ok(());
+        };
+        while !caller.cannot_wait(Instant::now(), &self.daemon) {
+            match self.consult(caller, &call) {
+                Ok(SocketVerdict::Local | SocketVerdict::Relayed) => return Ok(()),
+                Ok(SocketVerdict::Failed(number)) => return Err(Errno::from_raw_os_error(number)),
+                Ok(SocketVerdict::Again) | Err(_) => std::thread::sleep(PAUSE),
+            }
+        }
+        Err(Errno::INTR)
+    }
+
+    /// Whether the caller is in bind(2), and the file root's node has made the file with a socket of its own. This does not
+    /// wait for a daemon that is away, because the directory is locked.
+    pub(super) fn binds_at_root(&self, caller: Caller, at: &EntryName, mode: u32) -> bool {
+        let thread = caller.thread as i32;
+        let call = self.socket_call(caller, nr::BIND, |[_, address, length, ..]| {
+            let address = unless_stalled(thread, move || path_at(thread, address, length as u32))??;
+            Some(SocketAct::Bind {
+                at: at.clone(),
+                mode,
+                address,
+            })
+        });
+        call.is_some_and(|call| matches!(self.consult(caller, &call), Ok(SocketVerdict::Relayed)))
+    }
+
+    fn socket_call(
+        &self,
+        caller: Caller,
+        number: i64,
+        act: impl FnOnce([u64; 6]) -> Option<SocketAct>,
+    ) -> Option<SocketCall> {
+        let FileSet::Root(root) = self.set else { return None };
+        let thread = caller.thread as i32;
+        let (_, arguments) = awaited_call(thread).filter(|call| call.0 == number)?;
+        Some(SocketCall {
+            root,
+            process: Some(caller.process()).filter(|process| *process != self.daemon.pid())?,
+            thread,
+            descriptor: arguments[0] as i32,
+            rights: caller.rights(),
+            act: act(arguments)?,
+        })
+    }
+
+    fn consult(&self, caller: Caller, call: &SocketCall) -> io::Result<SocketVerdict> {
+        let line = self.daemon.report(call)?;
+        while !dunlin_sys::poll::until(&line, PollFlags::IN, Instant::now() + PAUSE)? {
+            if caller.cannot_wait(Instant::now(), &self.daemon) {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+        }
+        Ok(control::receive(&line)?.0)
+    }
+}
+
+/// The path in a thread's `sockaddr_un`.
+fn path_at(thread: i32, address: u64, length: u32) -> Option<Vec<u8>> {
+    let len = PATH_BYTES.min(u64::from(length).checked_sub(PATH_AT)? as usize);
+    let (mut bytes, address) = (vec![0; len], address.checked_add(PATH_AT)?);
+    vmcopy::gather(thread, &[Span { address, len }], &mut bytes).ok()?;
+    bytes.split(|byte| *byte == 0).next().map(<[u8]>::to_vec)
+}

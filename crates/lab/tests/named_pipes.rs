@@ -1,0 +1,148 @@
+//! A named pipe moves with all its users.
+
+use crate::file_root::{Apart, OWN, does};
+use crate::support::agent::Agent;
+use crate::support::commands::must;
+use crate::support::fuse::kill_in_moves;
+use crate::support::outside::Outside;
+
+/// `r` has had no writer, `ended` has lost its writer, and `both` has bytes and a larger capacity.
+fn open_pipes(agent: &mut Agent) {
+    does(
+        agent,
+        &[
+            "import select; [os.mkfifo(name, 0o640) for name in ('r', 'ended', 'both')]",
+            "r, ended = [os.open(name, os.O_RDONLY | os.O_NONBLOCK) for name in ('r', 'ended')]",
+            "open('ended', 'w').close(); both = os.open('both', os.O_RDWR); w = os.open('both', os.O_WRONLY)",
+            "fcntl.fcntl(w, fcntl.F_SETPIPE_SZ, 1 << 17); os.write(w, bytes(100000))",
+        ],
+    );
+}
+
+#[track_caller]
+fn check_pipes(agent: &mut Agent) {
+    let state = "select.select([r, ended], [], [], 0)[0] == [ended], open('both', 'wb', 0).write(b'x'), \
+                 len(os.read(both, 1 << 20)), os.write(w, bytes(100000)), oct(os.stat('r').st_mode), \
+                 os.stat('r').st_uid == os.getuid()";
+    assert_eq!(agent.ask(state), "(True, 1, 100001, 100000, '0o10640', True)");
+}
+
+#[track_caller]
+fn is_refused(it: &Apart, agent: &Agent, flags: &[&str], words: &str) {
+    let moved = it
+        .lab
+        .dunlin(&[&["move", &agent.pid.to_string(), "n2"], flags].concat());
+    let said = String::from_utf8_lossy(&moved.stderr);
+    assert!(moved.status.code() == Some(4) && said.contains(words), "{said}");
+}
+
+#[test]
+fn a_drain_makes_the_pipes_of_a_family_anew() {
+    let it = Apart::new("fifo-drain");
+    let mut agent = it.agent("parent");
+    it.workshop.file("child.answers", "");
+    does(
+        &mut agent,
+        &["os.chdir('/var/tmp'); os.chmod(sys.argv[1] + '/child.answers', 0o666); os.setgid(7); os.setuid(7)"],
+    );
+    open_pipes(&mut agent);
+    let mut child = agent.fork("child");
+    for node in ["n2", "n1"] {
+        must(
+            &it.lab,
+            &[
+                "move",
+                &agent.pid.to_string(),
+                node,
+                "--tree",
+                "--leave-files",
+                "--verify",
+            ],
+        );
+        check_pipes(&mut child);
+    }
+    must(&it.lab, &["drain", "n1"]);
+    must(&it.lab, &["lab", "off", "n1"]);
+    check_pipes(&mut agent);
+    does(&mut child, &["open('r', 'wb', 0).write(b'by name')"]);
+    assert_eq!(agent.ask("os.read(r, 99), os.read(r, 99)"), "(b'by name', b'')");
+}
+
+#[test]
+fn pipes_that_were_opened_away_from_home_or_in_a_volume_keep_their_files() {
+    let it = Apart::new("fifo-served");
+    let mut agent = it.agent("away");
+    it.lab.move_process(agent.pid, "n2");
+    open_pipes(&mut agent);
+    let files = agent.ask("os.stat('both').st_ino");
+    for node in ["n3", "n2", "n1"] {
+        it.lab.move_process(agent.pid, node);
+        check_pipes(&mut agent);
+    }
+    is_refused(&it, &agent, &[], "--leave-files");
+    must(&it.lab, &["volumes", "add", &agent.pid.to_string(), OWN]);
+    for node in ["n2", "n3", "n1"] {
+        it.lab.move_process(agent.pid, node);
+        check_pipes(&mut agent);
+    }
+    assert_eq!(agent.ask("os.stat('both').st_ino"), files);
+}
+
+#[test]
+fn no_pipe_is_taken_from_others() {
+    let it = Apart::new("fifo-others");
+    let (mut agent, leaves) = (it.agent("mover"), &["--leave-files"]);
+    does(&mut agent, &["os.chdir('/var/tmp')"]);
+    open_pipes(&mut agent);
+    let outside = |node, script: &str| {
+        let mut process = Outside::on(
+            &it.lab,
+            node,
+            &[
+                "sh",
+                "-c",
+                &format!(
+                    "cd /proc/{}/root/var/tmp || exit; {script}; echo; read x; exec 3>&-; echo",
+                    it.init(node)
+                ),
+            ],
+        );
+        process.line();
+        process
+    };
+    let mut other = it.agent("other");
+    does(&mut other, &["f = open('/var/tmp/both', 'wb')"]);
+    is_refused(&it, &agent, leaves, &format!("process {}, which stays", other.pid));
+    does(&mut other, &["f.close()"]);
+    for (node, script, words) in [
+        ("n1", "exec 3>both", "does not move"),
+        ("n2", "mkfifo both; exec 3<>both", "another process has it open"),
+        ("n2", "rm both; echo data >both", "File exists"),
+    ] {
+        let mut process = outside(node, script);
+        is_refused(&it, &agent, leaves, words);
+        process.last_words();
+    }
+    check_pipes(&mut agent);
+    assert_eq!(
+        must(&it.lab, &["--node", "n2", "run", "cat", "/var/tmp/both"]),
+        "data\n"
+    );
+}
+
+#[test]
+fn pipes_in_a_shared_directory_outlive_killed_daemons() {
+    let it = Apart::new("fifo-kills");
+    let mut agent = it.agent("holder");
+    does(&mut agent, &["os.chdir(sys.argv[1])"]);
+    open_pipes(&mut agent);
+    for of_source in [true, false] {
+        kill_in_moves(&it.lab, agent.pid, of_source, 89, |_, make_move| {
+            make_move();
+            check_pipes(&mut agent);
+        });
+    }
+    crate::support::until("no hidden file is left", || {
+        agent.ask("[it for it in os.listdir() if '.dunlin' in it]") == "[]"
+    });
+}

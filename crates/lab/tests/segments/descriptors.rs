@@ -1,0 +1,178 @@
+//! read(2), write(2) and the size of a file in /dev/shm that several nodes use.
+
+use super::directory::at_once;
+use super::files::agents;
+use super::{SIGKILL, is_served, printed, run, set_up, sharer};
+
+#[test]
+fn descriptors_and_mappings_of_all_nodes_agree_while_the_size_changes() {
+    let (lab, workshop) = set_up("shm-agree");
+    let mut all = agents(&lab, &workshop);
+    for agent in &mut all {
+        run(
+            agent,
+            "fd = shm_open('/f', os.O_RDWR | os.O_CREAT); m = view(libc.mmap(None, 1 << 23, 3, 1, fd, 0), 1 << 23)",
+        );
+        run(
+            agent,
+            &format!("plain = os.open({:?}, os.O_RDWR | os.O_CREAT)", workshop.path("plain")),
+        );
+    }
+    let changes = [
+        "os.ftruncate(it, 5000)",
+        "os.pwrite(it, b'a' * 9000, 100)",
+        "mmap.mmap(it, 0)[4000:4200] = b'b' * 200",
+        "os.pwrite(it, bytes(range(255)) * 9000, 70000)",
+        "os.ftruncate(it, 4100)",
+        "os.posix_fallocate(it, 0, 80000)",
+        "g = mmap.mmap(it, 0); g.resize(6 << 20); g[-1] = 9; g.close()",
+        "checked(libc.fallocate(it, 3, c_long(200), c_long(3850)))",
+        "os.ftruncate(it, 0); os.pwrite(it, b'end', 4098)",
+    ];
+    let agrees = "os.pread(fd, 1 << 23, 0) == os.pread(plain, 1 << 23, 0) == m[:os.fstat(fd).st_size].tobytes()";
+    for (turn, change) in changes.into_iter().enumerate() {
+        run(&mut all[turn % 3], &format!("for it in fd, plain: {change}"));
+        if turn == 3 {
+            lab.signal_daemon("n1", SIGKILL);
+            lab.start_daemon("n1");
+        }
+        assert_eq!(at_once(&mut all, agrees), ["True"; 3], "{change}");
+    }
+    let [one, two, mut three] = all;
+    let modified = three.ask("os.fstat(fd).st_mtime_ns");
+    [one, two].iter().for_each(|agent| lab.kill(agent.pid, SIGKILL));
+    lab.until("an end", |_| !is_served(&workshop));
+    assert_eq!(
+        three.ask(&format!("{agrees}, os.fstat(fd).st_mtime_ns")),
+        format!("(True, {modified})")
+    );
+}
+
+#[test]
+fn appends_of_all_nodes_survive_the_deaths_of_daemons() {
+    let (lab, workshop) = set_up("shm-appends");
+    let (mut all, stop) = (agents(&lab, &workshop), workshop.path("stop"));
+    assert_eq!(
+        at_once(&mut all, "log = open('/dev/shm/log', 'ab', 0); n = 0"),
+        ["done"; 3]
+    );
+    let mut reader = sharer(&lab, "n3", &workshop, "reader");
+    run(&mut reader, "log = open('/dev/shm/log', 'rb', 0); text = b''");
+    for agent in &mut all {
+        agent.send(&format!(
+            "while not os.path.exists({stop:?}): log.write(b'%d %500d\\n' % (os.getpid(), n)); n += 1"
+        ));
+    }
+    for node in ["n1", "n2", "n3"] {
+        run(&mut reader, "had = len(text)");
+        run(
+            &mut reader,
+            "while len({line.split()[0] for line in text[had:].splitlines()}) < 3: text += log.read(1 << 20)",
+        );
+        lab.signal_daemon(node, SIGKILL);
+        lab.start_daemon(node);
+    }
+    workshop.file("stop", "");
+    assert_eq!(all.each_ref().map(|agent| agent.answer()), ["done"; 3]);
+    run(
+        &mut reader,
+        "lines = [list(map(int, line.split())) for line in (text + log.read()).splitlines()]",
+    );
+    for agent in &mut all {
+        let (count, pid) = (agent.ask("n"), agent.pid);
+        assert_eq!(
+            reader.ask(&format!(
+                "[n for pid, n in lines if pid == {pid}] == list(range({count}))"
+            )),
+            "True"
+        );
+    }
+}
+
+/// Each node has to stop a process that is waiting for the same on the next node. MPI starts like this.
+#[test]
+fn processes_open_each_others_memory_at_the_same_time() {
+    let (lab, workshop) = set_up("shm-crossed");
+    let mut all = agents(&lab, &workshop);
+    for (rank, agent) in all.iter_mut().enumerate() {
+        run(
+            agent,
+            &format!(
+                "m = shm_create('/{rank}', 1); m[0] = {rank}; next = '/dev/shm/{}'",
+                (rank + 1) % 3
+            ),
+        );
+    }
+    assert_eq!(
+        at_once(&mut all, "mapped(os.open(next, os.O_RDWR))[0]"),
+        ["1", "2", "0"]
+    );
+}
+
+#[test]
+fn pythons_shared_memory_and_array_move() {
+    let (lab, workshop) = set_up("shm-python");
+    let mut parent = sharer(&lab, "n1", &workshop, "parent");
+    run(&mut parent, "from multiprocessing import Array, shared_memory");
+    run(
+        &mut parent,
+        "array = Array('i', 9); memory = shared_memory.SharedMemory(create=True, size=9000)",
+    );
+    let mut child = parent.fork("child");
+    let count = "for _ in range(25): array.acquire(); array[3] += 1; memory.buf[8999] += 1; array.release()";
+    for node in ["n2", "n3", "n1", "n3"] {
+        lab.move_process(child.pid, node);
+        child.send(count);
+        run(&mut parent, count);
+        assert_eq!(child.answer(), "done");
+    }
+    assert_eq!(child.ask("array[3], os.pread(memory._fd, 1, 8999)[0]"), "(200, 200)");
+}
+
+#[test]
+fn locks_and_offsets_are_not_split_silently() {
+    let (lab, workshop) = set_up("shm-locks");
+    let [mut one, mut two, _] = agents(&lab, &workshop);
+    let (open, lock) = (
+        "import fcntl; fd = shm_open('/f', os.O_RDWR | os.O_CREAT)",
+        "fcntl.flock(fd, fcntl.LOCK_EX)",
+    );
+    run(&mut one, &format!("{open}; {lock}"));
+    two.send(open);
+    assert_eq!(two.answer_within(std::time::Duration::from_millis(500)), None);
+    run(&mut one, "os.write(fd, b'a'); fcntl.flock(fd, fcntl.LOCK_UN)");
+    assert_eq!(two.answer(), "done");
+
+    let child = two.fork("child").pid;
+    let refusal = printed(&lab, &["move", &child.to_string(), "n3"]);
+    assert!(
+        refusal.contains("/dev/shm/f") && refusal.contains("has it too"),
+        "{refusal}"
+    );
+    run(&mut one, lock);
+    assert!(
+        two.ask(&format!("{lock}; os.write(fd, b'b')"))
+            .contains("No locks available")
+    );
+    let refusal = printed(&lab, &["move", &one.pid.to_string(), "n3"]);
+    assert!(refusal.contains("it is locked"), "{refusal}");
+}
+
+#[test]
+fn private_mappings_on_two_other_nodes_keep_their_content() {
+    let (lab, workshop) = set_up("shm-private");
+    let [mut one, mut two, mut three] = agents(&lab, &workshop);
+    run(
+        &mut one,
+        "open('/dev/shm/weights', 'w').write('w' * 9000); open('/dev/shm/later', 'w').write('l' * 2**20)",
+    );
+    for agent in [&mut two, &mut three] {
+        run(agent, "m = mapped(os.open('/dev/shm/weights', os.O_RDONLY), flags=2)");
+    }
+    run(&mut two, "later = open('/dev/shm/later')");
+    run(&mut one, "from shutil import disk_usage");
+    lab.until("upkeep has moved the later file", |_| {
+        one.ask("disk_usage('/dev/shm').used < 2**20") == "True"
+    });
+    assert_eq!([two.ask("set(m)"), three.ask("set(m)")], ["{119}"; 2]);
+}

@@ -1,0 +1,12 @@
+//! Unix stream sockets with a name in a file root. See docs/design/unix-names.md.
+//!
+//! The listener at such a name stays on the node of the file root, its [`origin`]. A server on another node has an
+//! [`acceptor`], which fetches the callers. The [`calls`] of programs in a view go the other way. Each connection is an
+//! ordinary relay.
+
+pub(super) mod acceptor;
+pub(super) mod calls;
+mod opening;
+pub(super) mod origin;
+
+pub(super) use opening::Openings;

@@ -1,0 +1,153 @@
+//! Prepares the connect(2) and bind(2) of programs in a view. The file service holds each call until it has a verdict.
+
+use super::acceptor;
+use super::opening::Opening;
+use super::origin::{ConnectByName, ListenByName};
+use crate::calls::Crew;
+use crate::relays::Relays;
+use crate::relays::proxy::Intake;
+use crate::relays::transfer::check_socket_counts;
+use crate::ticker;
+use dunlin_files::control::{SocketAct, SocketCall, SocketVerdict};
+use dunlin_files::link::WaitingCall;
+use dunlin_process::relaying::Inode;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::{ProcDir, parse_call};
+use dunlin_sys::socket::unix_name::file_of;
+use dunlin_sys::{nr, poll, socket};
+use rustix::event::PollFlags;
+use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::io::Errno;
+use rustix::net::sockopt::socket_peercred;
+use rustix::net::{SocketFlags, accept_with, listen};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a call may take after its verdict.
+const RETURNS_WITHIN: Duration = Duration::from_secs(5);
+/// The pause between looks whether it has returned.
+const PAUSE: Duration = Duration::from_micros(200);
+
+pub(in crate::relays) fn serve(relays: &Arc<Relays>) {
+    let (weak, crew) = (Arc::downgrade(relays), Arc::<Crew>::default());
+    relays.roots.on_socket_calls(move |waiting| {
+        if let Some(relays) = weak.upgrade() {
+            // Without a thread, the call is dropped, and the service asks again.
+            let _ = crew.take(waiting.call.rights.user, move || decide(&relays, &waiting));
+        }
+    });
+}
+
+fn decide(relays: &Relays, waiting: &WaitingCall) {
+    let call = &waiting.call;
+    let verdict = match (unconnected_stream(relays, waiting), call.act.clone()) {
+        (None, _) => Ok(SocketVerdict::Local),
+        (Some(socket), SocketAct::Connect(file)) => connect(relays, waiting, socket, file),
+        (Some(socket), SocketAct::Bind { at, mode, address }) => {
+            let rights = call.rights.clone();
+            bind(relays, waiting, socket, |id| ListenByName {
+                id,
+                at,
+                mode,
+                address,
+                rights,
+            })
+        }
+    };
+    waiting.answer(verdict.unwrap_or_else(|error| {
+        tracing::info!(%error, act = ?call.act, "a unix socket does not reach the node of its file");
+        SocketVerdict::Failed(Errno::IO.raw_os_error())
+    }));
+}
+
+/// The socket of a call, if it can become a proxy.
+fn unconnected_stream(relays: &Relays, waiting: &WaitingCall) -> Option<OwnedFd> {
+    let socket = take_descriptor(waiting.call.process, waiting.call.descriptor).ok()?;
+    let is_stream = socket::what(socket.as_fd()).ok()?.kind == socket::STREAM;
+    let found = relays.openings.relations(Inode::of(&socket).ok()?.number).ok()??;
+    (is_stream && found.peer.is_none() && !found.is_listening() && waiting.still_waits()).then_some(socket)
+}
+
+/// The origin connects first, so the program gets the true error. Then the program's own call reaches a listener of the daemon.
+fn connect(relays: &Relays, waiting: &WaitingCall, socket: OwnedFd, file: u64) -> io::Result<SocketVerdict> {
+    let (call, near) = (&waiting.call, Inode::of(&socket)?);
+    let blocks = !fcntl_getfl(socket)?.contains(OFlags::NONBLOCK);
+    let Ok(turn) = relays.openings.turn((call.root, file)) else {
+        return Ok(SocketVerdict::Again);
+    };
+    if acceptor::takes_caller(relays, (call.root, file), call.process) {
+        return Ok(SocketVerdict::Local);
+    }
+    let mut opening = Opening::new(relays, near);
+    let (id, rights) = (opening.id, call.rights.clone());
+    let connection = match relays.peers.ask(call.root, &ConnectByName { id, file, rights }) {
+        Ok(Ok(connection)) => connection,
+        // This node may have a listener of which the origin does not know.
+        Ok(Err(number)) if number == Errno::CONNREFUSED.raw_os_error() => return Ok(SocketVerdict::Local),
+        Ok(Err(number)) if number == Errno::AGAIN.raw_os_error() && blocks => return Ok(SocketVerdict::Again),
+        Ok(Err(number)) => return Ok(SocketVerdict::Failed(number)),
+        Err(error) if relays.peers.is_dead(call.root) => return Err(io::Error::other(error)),
+        Err(_) => return Ok(SocketVerdict::Again),
+    };
+    opening.original = Some(connection.original);
+    check_socket_counts()?;
+    let (listener, address) = (relays.openings.socket()?, connection.peer_path.unwrap_or_default());
+    relays
+        .roots
+        .bind_socket(listener.as_fd(), (call.root, file), &address)?;
+    connection.peer.run(|| Ok(listen(&listener, 1)?))?;
+    waiting.answer(SocketVerdict::Relayed);
+    let far = after(call, nr::CONNECT, || {
+        poll::until(&listener, PollFlags::IN, Instant::now() + PAUSE)?;
+        let far = accept_with(&listener, SocketFlags::CLOEXEC)?;
+        let is_caller = socket_peercred(&far)?.pid.as_raw_nonzero().get() == call.process;
+        is_caller.then_some(far).ok_or(io::ErrorKind::PermissionDenied.into())
+    })?;
+    drop((listener, turn));
+    relays.add(opening.proxy(near, far)?).map(|()| SocketVerdict::Relayed)
+}
+
+/// The origin makes the file, and listens there. The program's socket becomes an acceptor.
+fn bind(
+    relays: &Relays,
+    waiting: &WaitingCall,
+    socket: OwnedFd,
+    request: impl FnOnce(u64) -> ListenByName,
+) -> io::Result<SocketVerdict> {
+    let (call, near) = (&waiting.call, Inode::of(&socket)?);
+    // A second bind(2) of a socket fails.
+    if file_of(socket.as_fd()).is_ok() {
+        return Ok(SocketVerdict::Local);
+    }
+    check_socket_counts()?;
+    let mut opening = Opening::new(relays, near);
+    let (original, number) = relays
+        .peers
+        .ask(call.root, &request(opening.id))
+        .map_err(io::Error::other)?;
+    opening.original = Some(original);
+    // The program's first caller must find the acceptor.
+    let _turn = relays.openings.turn((call.root, number));
+    waiting.answer(SocketVerdict::Relayed);
+    let file = after(call, nr::BIND, move || {
+        file_of(socket.as_fd()).inspect_err(|_| std::thread::sleep(PAUSE))
+    })?;
+    let proxy = opening.proxy(near, file)?;
+    *lock(&proxy.intake) = Intake::Open;
+    relays.add(proxy).map(|()| SocketVerdict::Relayed)
+}
+
+/// Looks for the effect of a call, until its thread has left it. `look` must pause if it finds none.
+fn after<T>(call: &SocketCall, number: i64, look: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    let may_be_in_it = || {
+        let text = ProcDir::process(call.thread).text("syscall");
+        text.is_ok_and(|text| text.starts_with("running") || parse_call(&text).is_some_and(|it| it.0 == number))
+    };
+    ticker::retry(RETURNS_WITHIN, Duration::ZERO, &look, |found| {
+        found.is_err() && may_be_in_it()
+    })
+    .or_else(|_| look())
+}

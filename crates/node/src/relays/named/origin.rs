@@ -1,0 +1,176 @@
+//! Connects, binds and accepts on the node of a file root, for the programs of other nodes. Each new socket is exported.
+
+use crate::failure::failure;
+use crate::peers::{Request, Services, request};
+use crate::relays::Relays;
+use crate::relays::export::RelayExport;
+use crate::watcher::readiness;
+use dunlin_files::wire::EntryName;
+use dunlin_process::files::proc_fd;
+use dunlin_process::relaying::{Original, Role};
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::Slot;
+use dunlin_sys::rights::Rights;
+use dunlin_sys::socket::give_to;
+use dunlin_sys::socket::unix_name::{bind_hidden, file_of, path_of};
+use dunlin_sys::socket::unix_peer::{connect_as, listen_as, peer_of};
+use rustix::event::PollFlags;
+use rustix::fs::{AtFlags, RenameFlags, renameat_with, unlinkat};
+use rustix::io::{Errno, ioctl_fionbio};
+use rustix::net::{SocketAddrUnix, SocketFlags, accept_with, getpeername};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+
+/// Connects to the socket file with this number. The reply can be the error number of connect(2).
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ConnectByName {
+    pub id: u64,
+    pub file: u64,
+    pub rights: Rights,
+}
+
+impl Request for ConnectByName {
+    const NAME: &'static str = "relay-connect";
+    const IS_OF_PROGRAMS: bool = true;
+    type Reply = Result<NamedConnection, i32>;
+}
+
+/// Makes a socket file with a listener. The reply has the number of the file.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ListenByName {
+    pub id: u64,
+    pub at: EntryName,
+    pub mode: u32,
+    pub address: Vec<u8>,
+    pub rights: Rights,
+}
+
+request!(ListenByName, "relay-listen", (Original, u64));
+
+/// Accepts a caller at the listener of an acceptor. A repeated request gets the same one.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct FetchCaller {
+    pub acceptor: u64,
+    pub id: u64,
+}
+
+impl Request for FetchCaller {
+    const NAME: &'static str = "relay-accept";
+    const IS_OF_PROGRAMS: bool = true;
+    type Reply = FetchedCaller;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum FetchedCaller {
+    One(NamedConnection),
+    Nobody,
+    /// The listener is gone.
+    Never,
+}
+
+/// One end of a connection, and what it shows of the other.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct NamedConnection {
+    pub original: Original,
+    pub peer: Rights,
+    pub peer_path: Option<Vec<u8>>,
+}
+
+pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
+    let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
+    services.add(relays, |relays, from, request| {
+        Ok(connect(relays, from, &request).map_err(|error| {
+            error.raw_os_error().unwrap_or_else(|| {
+                tracing::warn!(%error, "a program of another node cannot connect to a unix socket");
+                Errno::NOBUFS.raw_os_error()
+            })
+        }))
+    });
+    services.add(relays, move |relays, from, request| {
+        listen(relays, from, &request).map_err(failed)
+    });
+    services.add(relays, move |relays, from, request| {
+        accept(relays, from, &request).map_err(failed)
+    });
+}
+
+fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<NamedConnection> {
+    let (file, socket) = (relays.roots.own_file(request.file)?, relays.openings.socket()?);
+    connect_as(&request.rights, &socket, &SocketAddrUnix::new(proc_fd(&file))?)?;
+    describe(
+        relays,
+        &*export(relays, (request.id, from), Role::Peer, socket, &request.rights)?,
+    )
+}
+
+fn listen(relays: &Relays, from: Slot, request: &ListenByName) -> io::Result<(Original, u64)> {
+    let ListenByName {
+        id,
+        at,
+        mode,
+        address,
+        rights,
+    } = request;
+    if at.name.contains(&b'/') {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    let (directory, socket) = (relays.roots.own_file(at.parent)?, relays.openings.socket()?);
+    let hidden = format!(".dunlin-socket-{:x}", dunlin_sys::random());
+    bind_hidden(socket.as_fd(), address, directory.as_fd(), &hidden, *mode, rights)?;
+    let publish = || {
+        listen_as(rights, &socket)?;
+        let number = relays.roots.number_of(file_of(socket.as_fd())?.as_fd())?;
+        let export = export(relays, (*id, from), Role::Acceptor, socket, rights)?;
+        rights.lend(|| renameat_with(&directory, &hidden, &directory, &at.name[..], RenameFlags::NOREPLACE))??;
+        Ok((export.original(relays), number))
+    };
+    publish().inspect_err(|_| {
+        let _ = rights.lend(|| unlinkat(&directory, &hidden, AtFlags::empty()));
+    })
+}
+
+fn accept(relays: &Relays, from: Slot, request: &FetchCaller) -> io::Result<FetchedCaller> {
+    let Some(listener) = relays
+        .export(request.acceptor, from)
+        .filter(|it| it.role() == Role::Acceptor)
+    else {
+        return Ok(FetchedCaller::Never);
+    };
+    let _answering = listener.answer_alone()?;
+    let connection = match relays.export(request.id, from) {
+        Some(earlier) => earlier,
+        // The listener may block, but nobody else takes its callers.
+        None if readiness(&listener.fd)?.contains(PollFlags::IN) => {
+            let socket = accept_with(&listener.fd, SocketFlags::CLOEXEC)?;
+            let caller = peer_of(&socket)?;
+            export(relays, (request.id, from), Role::Peer, socket, &caller).inspect_err(
+                |error| tracing::warn!(%error, user = caller.user, "a caller of a moved server is dropped"),
+            )?
+        }
+        None => return Ok(FetchedCaller::Nobody),
+    };
+    describe(relays, &connection).map(FetchedCaller::One)
+}
+
+/// The export counts for the limit of `user`.
+fn export(
+    relays: &Relays,
+    (id, node): (u64, Slot),
+    role: Role,
+    socket: OwnedFd,
+    user: &Rights,
+) -> io::Result<Arc<RelayExport>> {
+    ioctl_fionbio(&socket, false)?;
+    give_to(socket.as_fd(), user.user, user.group)?;
+    RelayExport::keep_for(relays, id, node, role, socket)
+}
+
+fn describe(relays: &Relays, export: &RelayExport) -> io::Result<NamedConnection> {
+    Ok(NamedConnection {
+        original: export.original(relays),
+        peer: peer_of(&export.fd)?,
+        peer_path: getpeername(&export.fd)?.and_then(path_of),
+    })
+}

@@ -1,0 +1,286 @@
+//! Named pipes whose users all move together, see fifo(7).
+//!
+//! A kernel has a pipe of its own for each file. So the destination opens the same file if a file service has it. Otherwise it
+//! makes a new one, which replaces the name after the commit.
+
+use crate::descriptors::file::{FileType, missing};
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
+use crate::descriptors::nameless::beside;
+use crate::descriptors::pipe::{PipeContents, make_room, peek, put, readiness};
+use crate::descriptors::{Kit, Look, Refusal};
+use crate::error::RestoreError;
+use crate::files::{FileRef, Renaming, hidden_name, identify, is_silly, proc_fd};
+use crate::obstacle::obstacle;
+use crate::surroundings::is_open_on_machine;
+use dunlin_sys::procfs::ProcDir;
+use rustix::event::PollFlags;
+use rustix::fs::{self, AtFlags, Mode, OFlags, fstat};
+use rustix::io::{Errno, ioctl_fionread};
+use rustix::pipe::fcntl_getpipe_size;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::OwnedFd;
+
+/// What a user should know before a process moves with a named pipe.
+pub const NOTE: &str = "its named pipes will connect only the processes of its new node";
+const AS_PATH: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+
+/// One description of a named pipe.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fifo {
+    /// Tells it from the other pipes and from the sockets of the move.
+    pub(crate) id: u64,
+    /// `None` if it is deleted.
+    file: Option<FileRef>,
+    owner: (u32, u32),
+    /// Only the freeze reads it.
+    state: Option<FifoState>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct FifoState {
+    capacity: u32,
+    /// Only one reader of each process has it.
+    contents: PipeContents,
+    /// A reader gets POLLHUP only when a writer has come and gone.
+    is_hung_up: bool,
+}
+
+impl Kind for Fifo {
+    const CHANGES_UNSEEN: bool = true;
+
+    fn recognizes(look: &Look<'_>) -> io::Result<bool> {
+        Ok(!look.is_path() && look.file_type()? == Some(FileType::Fifo))
+    }
+
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        let (link, stat, files) = (proc_fd(&look.handle()?), fstat(look.handle()?)?, &look.around.files);
+        // The destination may open the file as root. So the listed access mode must be that of this very description.
+        let differing = fs::fcntl_getfl(look.handle()?)? ^ OFlags::from_bits_retain(look.glimpse.info.flags);
+        if differing.intersects(OFlags::ACCMODE | OFlags::PATH) {
+            return look.not_now("the descriptor was just replaced");
+        }
+        if let Some(refusal) = Fifo::refuse_sharing(look)? {
+            return Ok(Err(refusal));
+        }
+        if look.around.is_open_by_anybody((stat.st_dev, stat.st_ino))? {
+            return look.not_now("a process that does not move has the named pipe open");
+        }
+        let has_name = stat.st_nlink > 0 && !is_silly(look.target(), stat.st_ino);
+        let file = has_name.then(|| files.describe(&link)).transpose()?;
+        if let Some(file) = &file {
+            let stays_here = file.served.is_some() && file.volume.is_none() && files.view().is_none();
+            if stays_here || !look.around.may_leave_objects() {
+                return look.refuse(
+                    "the processes of this node could not reach the named pipe any more",
+                    "if none needs to, add --leave-files; or keep the pipe in a volume",
+                );
+            }
+            let has_acl = || fs::getxattr(&link, "system.posix_acl_access", &mut [0; 0]).is_ok();
+            let has_one_name = stat.st_nlink == 1 && !look.target().ends_with(b" (deleted)");
+            if file.served.is_none() && (!has_one_name || has_acl()) {
+                return look.refuse("the named pipe has another name or an ACL", "keep it in a volume");
+            }
+        }
+        Ok(Ok(Captured::State(Fifo {
+            id: (stat.st_ino ^ stat.st_dev.rotate_left(32)) | 1 << 63,
+            file,
+            owner: (stat.st_uid, stat.st_gid),
+            state: None,
+        })))
+    }
+
+    fn recapture(&self, look: &Look<'_>, frozen: &mut dyn Frozen) -> Found<Captured<Self>> {
+        let (fd, ready) = (look.handle()?, readiness(look.handle()?)?);
+        let path = std::fs::read_link(proc_fd(&fd))?;
+        if self.file.as_ref().is_some_and(|file| file.as_path() != path) {
+            return look.not_now("the named pipe was just renamed or deleted");
+        }
+        if ready.contains(PollFlags::ERR) && ioctl_fionread(fd)? > 0 {
+            return look.not_now("bytes wait in the named pipe for its next reader");
+        }
+        let reads = look.glimpse.info.flags & OFlags::WRONLY.bits() == 0;
+        let (capacity, contents) = match reads && frozen.is_first_reader(self.id) {
+            true => peek(look.host, look.glimpse.number)?,
+            false => (fcntl_getpipe_size(fd)? as u32, PipeContents::default()),
+        };
+        let is_hung_up = ready.contains(PollFlags::HUP);
+        let state = Some(FifoState {
+            capacity,
+            contents,
+            is_hung_up,
+        });
+        Ok(Ok(Captured::State(Fifo { state, ..self.clone() })))
+    }
+
+    fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+        let Some(other) = identify(look.link()?).and_then(|file| look.around.opener(file, false)) else {
+            return Ok(None);
+        };
+        let why = format!("process {other}, which stays here, has the named pipe open");
+        Ok(look.refuse_shared::<()>(&why, "move both (--tree)")?.err())
+    }
+
+    fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
+        let mut found = None;
+        if let Some(file) = self.file.as_ref().filter(|file| file.served.is_some()) {
+            match making.kit.files.path(file, OFlags::NOFOLLOW, making.rights) {
+                Ok(path) => found = Some(path),
+                Err(error) => return Ok(Err(Box::new(missing(making.tracee.pid, file, &error)))),
+            }
+        }
+        Ok(self.open(found, making).map_err(|error| {
+            let path = self
+                .file
+                .as_ref()
+                .map_or("a deleted named pipe".into(), |it| it.as_path().to_string_lossy());
+            let why = format!("the destination cannot make the named pipe: {error}");
+            let hint =
+                "its user must be able to make it there, and no other program may use the name; or keep it in a volume";
+            Box::new(obstacle(making.tracee.pid, "file", path, why, hint))
+        }))
+    }
+
+    fn change(&self, before: &Fifo, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
+        if (self.id, self.path()) != (before.id, before.path()) {
+            return Ok(false);
+        }
+        let filled = making
+            .made()
+            .and_then(OwnedFd::try_clone)
+            .and_then(|fd| self.fill(&fd, making));
+        making.during("filling a named pipe", filled).map(|()| true)
+    }
+}
+
+impl Fifo {
+    fn path(&self) -> Option<&[u8]> {
+        self.file.as_ref().map(|file| &file.path[..])
+    }
+
+    /// The path of its new file until the commit, if the destination makes one.
+    pub(crate) fn hidden_path(&self, tag: &str) -> Option<Vec<u8>> {
+        let file = self.file.as_ref().filter(|file| file.served.is_none())?;
+        Some(beside(&file.path, &hidden_name(tag, self.id)))
+    }
+
+    /// `served` is its file with O_PATH, if a file service has that.
+    fn open(&self, served: Option<OwnedFd>, making: &mut Making<'_, '_>) -> io::Result<OwnedFd> {
+        if making
+            .common()
+            .fifos
+            .get(&self.id)
+            .is_none_or(|(path, _)| path.as_deref() != self.path())
+        {
+            forget(self.id, making.kit)?;
+            let file = match (served, &self.file) {
+                (Some(file), _) => check_unused(&fstat(&file)?, |_| true).map(|()| file)?,
+                (None, Some(file)) => self.make_hidden(file, making)?,
+                (None, None) => fs::open(proc_fd(&making.rights.run(io::pipe)?.0), AS_PATH, Mode::empty())?,
+            };
+            making
+                .common()
+                .fifos
+                .insert(self.id, (self.path().map(Vec::from), file));
+        }
+        let access = making.flags & OFlags::ACCMODE;
+        // Without a reader, a writer would wait.
+        let _reader = (access == OFlags::WRONLY)
+            .then(|| self.open_end(OFlags::RDONLY, making))
+            .transpose()?;
+        let fd = self.open_end(access, making)?;
+        fs::fcntl_setfl(&fd, making.flags & (OFlags::NONBLOCK | OFlags::DIRECT | OFlags::APPEND))?;
+        self.fill(&fd, making).map(|()| fd)
+    }
+
+    fn open_end(&self, access: OFlags, making: &Making<'_, '_>) -> io::Result<OwnedFd> {
+        let (_, file) = making.kit.common.fifos.get(&self.id).ok_or(io::ErrorKind::NotFound)?;
+        let open = || {
+            fs::open(
+                proc_fd(file),
+                access | OFlags::NONBLOCK | OFlags::CLOEXEC,
+                Mode::empty(),
+            )
+        };
+        Ok(match making.rights.lend(open)? {
+            // The user could have put another pipe in the place of a hidden one.
+            Err(Errno::ACCESS) if self.file.as_ref().is_none_or(|file| file.served.is_some()) => open()?,
+            opened => opened?,
+        })
+    }
+
+    fn make_hidden(&self, file: &FileRef, making: &mut Making<'_, '_>) -> io::Result<OwnedFd> {
+        let (rights, hidden) = (making.rights, hidden_name(&making.kit.common.tag, self.id));
+        let (directory, name) = rights.lend(|| making.kit.files.place(&file.path))??;
+        match rights.lend(|| fs::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW))? {
+            Err(Errno::NOENT) => {}
+            Ok(old) if old.st_uid != self.owner.0 => return Err(Errno::EXIST.into()),
+            old => {
+                // The source has a shared file open, and may be on this machine.
+                let nest = |host| ProcDir::process(host).link("ns/pid").ok();
+                check_unused(&old?, |host| {
+                    file.handle.is_none() || nest(host) == nest(making.tracee.host)
+                })?;
+            }
+        }
+        rights.lend(|| fs::mknodat(&directory, &hidden, fs::FileType::Fifo, Mode::empty(), 0))??;
+        let renaming = Renaming {
+            from: beside(&file.path, &hidden),
+            to: file.path.clone(),
+            rights: rights.clone(),
+            replaces: true,
+        };
+        making.common().renamings.insert(self.id, renaming);
+        rights.lend(|| {
+            let made = fs::openat(&directory, &hidden, AS_PATH | OFlags::NOFOLLOW, Mode::empty())?;
+            check_type(&fstat(&made)?)?;
+            fs::chmod(proc_fd(&made), Mode::from_raw_mode(file.mode & 0o777))?;
+            std::os::unix::fs::chown(proc_fd(&made), Some(self.owner.0), Some(self.owner.1)).map(|()| made)
+        })?
+    }
+
+    fn fill(&self, fd: &OwnedFd, making: &mut Making<'_, '_>) -> io::Result<()> {
+        let Some(FifoState {
+            capacity,
+            contents,
+            is_hung_up,
+        }) = &self.state
+        else {
+            return Ok(());
+        };
+        if !making.common().filled.contains(&self.id) {
+            make_room(fd, *capacity, contents)?;
+            if !contents.bytes.is_empty() {
+                making.common().filled.insert(self.id);
+                put(&self.open_end(OFlags::WRONLY, making)?, contents)?;
+            }
+        }
+        is_hung_up
+            .then(|| self.open_end(OFlags::WRONLY, making))
+            .transpose()
+            .map(drop)
+    }
+}
+
+/// Removes what was made for a pipe that the program has closed or renamed since the plan.
+pub(crate) fn forget(id: u64, kit: &mut Kit<'_>) -> io::Result<()> {
+    kit.common.fifos.remove(&id);
+    kit.common
+        .renamings
+        .remove(&id)
+        .map_or(Ok(()), |renaming| kit.files.remove_hidden(&renaming))
+}
+
+fn check_type(file: &fs::Stat) -> io::Result<()> {
+    let is_pipe = fs::FileType::from_raw_mode(file.st_mode) == fs::FileType::Fifo;
+    is_pipe.then_some(()).ok_or_else(|| Errno::EXIST.into())
+}
+
+/// Fails unless the file is a pipe that no process which `counts` has open.
+fn check_unused(file: &fs::Stat, counts: impl Fn(i32) -> bool) -> io::Result<()> {
+    check_type(file)?;
+    match is_open_on_machine((file.st_dev, file.st_ino), counts)? {
+        true => Err(io::Error::other("another process has it open")),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,93 @@
+//! A file in /dev/shm that is a segment. The destination opens its own replica.
+
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
+use crate::descriptors::{Look, Refusal};
+use crate::error::RestoreError;
+use crate::files::{FileId, SHM, TMPFS_MAGIC, identify, reopen};
+use crate::memory::shared::{self, Memory};
+use crate::obstacle::{obstacle, passing};
+use dunlin_proto::ids::{SegmentId, Slot};
+use rustix::fs::{OFlags, SeekFrom, fstatfs, seek};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+/// A description of such a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SegmentFile {
+    /// The segment.
+    pub segment: SegmentId,
+    /// The node that manages it.
+    pub manager: Slot,
+}
+
+/// Whether read(2) and write(2) on the memory of a segment pass the shm service, and so reach the pages of other nodes.
+fn is_served(file: impl AsFd) -> bool {
+    fstatfs(file).is_ok_and(|it| it.f_type != TMPFS_MAGIC)
+}
+
+fn memory_of(look: &Look<'_>) -> io::Result<Memory> {
+    let (device, inode) = identify(look.link()?).unwrap_or_default();
+    Ok(Memory::File(FileId(device, inode)))
+}
+
+impl Kind for SegmentFile {
+    const CHANGES_UNSEEN: bool = true;
+
+    fn recognizes(look: &Look<'_>) -> io::Result<bool> {
+        Ok(look.target().starts_with(SHM)
+            && !look.is_path()
+            && look.around.segment(memory_of(look)?).is_some()
+            && is_served(look.handle()?))
+    }
+
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        let (memory, info) = (memory_of(look)?, &look.glimpse.info);
+        let Some((segment, manager, _)) = look.around.segment(memory) else {
+            return Ok(Ok(Captured::Unknown));
+        };
+        if !info.locks.is_empty() {
+            return look.refuse(
+                "it is locked, and a lock in /dev/shm does not exclude the processes of other nodes",
+                "move all its processes together (--tree), or unlock it",
+            );
+        }
+        // Each node has an offset of its own. Appends do not use it, nor does a descriptor that is kept for its mapping.
+        let appends = OFlags::from_bits_retain(info.flags).contains(OFlags::WRONLY | OFlags::APPEND);
+        let is_for_mapping = || info.position == 0 && shared::places(look.host).iter().any(|it| it.memory == memory);
+        let refusal = if appends || is_for_mapping() {
+            None
+        } else {
+            look.refuse_sharers()?
+        };
+        Ok(refusal.map_or(Ok(Captured::State(SegmentFile { segment, manager })), Err))
+    }
+
+    /// The segment may have ended.
+    fn recapture(&self, _: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
+        Ok(Ok(Captured::Unknown))
+    }
+
+    fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
+        let refusal = |why, hint| obstacle(making.tracee.pid, "sharing", "a descriptor in /dev/shm", why, hint);
+        match making.kit.common.memories.get(&self.segment) {
+            None => Ok(Err(Box::new(passing(refusal(
+                "another node has just begun to use its file",
+                "try again",
+            ))))),
+            Some(file) if !is_served(file) => Ok(Err(Box::new(refusal(
+                "other nodes share its file, and the destination has no shm service",
+                "close the descriptor after mmap(2), or move all its processes together (--tree)",
+            )))),
+            Some(file) => {
+                let opened = reopen(file, making.flags - OFlags::LARGEFILE).map_err(io::Error::from);
+                making.during("opening a file in /dev/shm", opened).map(Ok)
+            }
+        }
+    }
+
+    fn set_offset(&self, fd: &OwnedFd, offset: u64) -> io::Result<()> {
+        seek(fd, SeekFrom::Start(offset))?;
+        Ok(())
+    }
+}

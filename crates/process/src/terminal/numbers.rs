@@ -1,0 +1,89 @@
+//! Finds and makes pseudo-terminals by their numbers in the nest's /dev/pts.
+
+use super::open_master;
+use crate::obstacle::{obstacle, passing};
+use dunlin_proto::control::Obstacle;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::tty::{self, Query};
+use rustix::fs::{AtFlags, fstat, major, minor, statat};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+/// The major number of slaves, and the device numbers of `/dev/tty` and `/dev/ptmx`.
+const SLAVES: u32 = 136;
+const CONTROLLING: (u32, u32) = (5, 0);
+const MASTERS: (u32, u32) = (5, 2);
+
+/// One end of a pseudo-terminal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct End {
+    /// The name of the slave.
+    pub number: u32,
+    /// Whether it is the master.
+    pub is_master: bool,
+}
+
+impl End {
+    /// `None` for a device that is no terminal of the devpts below `root`, or has hung up.
+    pub fn of(device: BorrowedFd<'_>, root: BorrowedFd<'_>) -> Option<End> {
+        let stat = fstat(device).ok()?;
+        let kind = (major(stat.st_rdev), minor(stat.st_rdev));
+        let is_of_nest = || statat(root, "dev/pts", AtFlags::empty()).is_ok_and(|it| it.st_dev == stat.st_dev);
+        (kind == CONTROLLING || (kind == MASTERS || kind.0 == SLAVES) && is_of_nest()).then_some(())?;
+        let number = number_of(tty::ask(device, Query::Device).ok()?.into())?;
+        Some(End {
+            number,
+            is_master: kind == MASTERS,
+        })
+    }
+
+    /// The ends that a process has open, each with a descriptor of our own.
+    pub fn all(host: i32, root: BorrowedFd<'_>) -> impl Iterator<Item = (End, OwnedFd)> {
+        let dir = ProcDir::process(host);
+        dir.numbers("fd")
+            .unwrap_or_default()
+            .into_iter()
+            .filter_map(move |number| {
+                dir.link(&format!("fd/{number}"))
+                    .ok()
+                    .filter(|link| link.starts_with("/dev") && !link.starts_with("/dev/shm"))?;
+                let fd = take_descriptor(host, number).ok()?;
+                Some((End::of(fd.as_fd(), root)?, fd))
+            })
+    }
+}
+
+/// The name of the slave with this device number.
+pub fn number_of(device: u64) -> Option<u32> {
+    (major(device) == SLAVES).then(|| minor(device))
+}
+
+/// Makes the terminal with this number for a process, and returns its master. The kernel gives out the lowest free number.
+pub fn open_numbered(root: BorrowedFd<'_>, number: u32, pid: Pid) -> Result<OwnedFd, Box<Obstacle>> {
+    let open = || {
+        let mut lower = Vec::new();
+        loop {
+            let master = open_master(root)?;
+            match End::of(master.as_fd(), root).map(|end| end.number) {
+                Some(got) if got == number => return Ok(master),
+                Some(got) if got < number => lower.push(master),
+                _ => return Err(io::Error::other("another terminal has that name there")),
+            }
+        }
+    };
+    open().map_err(|error| {
+        let (name, why) = (
+            format!("/dev/pts/{number}"),
+            format!("the destination cannot make it: {error}"),
+        );
+        Box::new(passing(obstacle(
+            pid,
+            "terminal",
+            name,
+            why,
+            "choose another node, or close that terminal",
+        )))
+    })
+}
