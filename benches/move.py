@@ -114,7 +114,8 @@ def answers(lab, mode):
     workload = lab.run("answers", 512, "LOG", 120)
     try:
         workload.until("answers", 15)
-        report = lab.move(workload, "n2", mode=mode)
+        sent = lab.sent_bytes()
+        report = lab.move(workload, "n2", mode=mode) | {"sent_bytes": lab.sent_bytes() - sent}
         # A server that has fallen behind logs nothing until it has answered.
         lines = workload.until("answers", len(workload.lines("answers")) + 10)
     finally:
@@ -140,6 +141,7 @@ def client(lab, quick):
                           against="goal, ms", reference=3, at_most=1, goal="≤ 1")
                 yield row("client", "the whole move", "ms", [r["drained_ms"] for r in reports], against="the link, ms",
                           reference=(512 << 20) / 125_000, at_most=1.15, goal="≤ 1.15")
+                yield row("client", "sent for it", "MiB", [r["sent_bytes"] / 2**20 for r in reports], against="its memory, MiB", reference=512)
 
 
 # --- fault and drain: the pages behind the program ------------------------------------------------------------------

@@ -3,7 +3,8 @@
 
     alone    a demand fault on a free link while the drain is cut off, against a bare fault over TLS
     queue    a demand fault during the drain, against a bare fault on the idle link; the drain's time against the link's
-    text     the bytes that a move of redis with text sends, against `lz4 -1` of its memory
+    text     the bytes that a move of redis with text sends, against `lz4 -1` of its memory, and against CRIU
+    memory   the peak memory of a daemon in the drain of a large program, against that of a small one
     forks    the memory of a parent and four workers after a move, and the bytes sent, against the memory before
     workers  the freeze of 50 processes that share 800 sockets, against that of one such process
     nodes    the CPU of an idle node among 32, against one among 3
@@ -29,7 +30,8 @@ from drive.bench import main
 from drive.floor import floor
 from drive.lab import Broken, Lab, Workload
 from drive.report import Row, freeze_row, row
-from move import faults_of_a_move
+from move import PEER, drain_rate, faults_of_a_move
+from relay import daemons
 
 SLOW = ["--rate", "1gbit"]
 LINK_BYTES_PER_MS = 125_000
@@ -43,16 +45,17 @@ def goal(against: str, reference: float, most: float) -> dict[str, Any]:
 
 def faults_without_drain(lab: Lab) -> list[float]:
     """The faults of half a second in us. A routing rule drops the bulk, whose connection has sent the most."""
-    workload = lab.run("faultmeter", 1024, "LOG", 120)
+    workload = lab.run("faultmeter", 2048, "LOG", 120)
     lab.move(workload, "n2", wait="resumed")
-    time.sleep(0.3)
+    # Once half of the memory is there, the remaining faults look sequential, and read ahead.
+    time.sleep(0.1)
     listed = lab.inside("n1", "ss", "--tcp", "--info", "--numeric", "--oneline").communicate()[0]
     _, port = max((int(sent), port) for port, sent in re.findall(r":\d+ +\S+:(\d+) .*bytes_sent:(\d+)", listed))
     lab.inside("n1", "ip", "rule", "add", "ipproto", "tcp", "dport", port, "blackhole").communicate()
     time.sleep(0.1)
-    since, before = time.time() * 1e3, sent_bytes(lab)
+    since, before = time.time() * 1e3, lab.sent_bytes()
     time.sleep(0.5)
-    sent, until = sent_bytes(lab) - before, time.time() * 1e3
+    sent, until = lab.sent_bytes() - before, time.time() * 1e3
     took = [float(us) for us, at in workload.lines("touch") if since < float(at) < until]
     if len(took) < 100 or sent > 2 * 4096 * len(took):
         raise Broken(f"the drain was not cut off alone: {sent} bytes for {len(took)} faults")
@@ -101,10 +104,14 @@ def lz4_bytes(process: Path, scratch: Path) -> int:
     return scratch.stat().st_size
 
 
-def sent_bytes(lab: Lab) -> int:
-    """What the device of n1 has sent so far."""
-    device = json.loads(lab.inside("n1", "ip", "-json", "-stats", "link", "show", "eth0").communicate()[0])
-    return int(device[0]["stats64"]["tx"]["bytes"])
+def criu(mode: str, commands: Path, sent: int, took_ms: float) -> Iterator[Row]:
+    """dunlin's figures against those of CRIU for the same data."""
+    done = subprocess.run([PEER / "criu-redis", mode, commands], capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise Broken(f"CRIU, {mode}: {done.stderr.strip()[-400:]}")
+    its_bytes, its_ms = map(int, done.stdout.split())
+    yield row("text", "sent for redis", "MiB", [sent / 2**20], against=f"CRIU {mode}, MiB", reference=its_bytes / 2**20)
+    yield row("text", "its move", "ms", [took_ms], against=f"CRIU {mode}, ms", reference=its_ms)
 
 
 def text(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -114,20 +121,35 @@ def text(lab: Lab, quick: bool) -> Iterator[Row]:
     with Lab(lab.dunlin, 2, SLOW) as slow:
         server = ["redis-server", "--save", "", "--set-proc-title", "no", "--dir", str(slow.work)]
         redis = Workload(None, int(slow.call("run", "-d", "--", *server, "--enable-debug-command", "yes")), lab=slow)
-        with open(slow.work / "commands", "wb") as commands:
+        with open(lab.work / "commands", "wb") as commands:
             for key in range((mebibytes << 20) // VALUE_BYTES):
                 at = chance.randrange(len(sources) - VALUE_BYTES)
                 commands.write(b"*3\r\n$3\r\nSET\r\n$8\r\n%08d\r\n$%d\r\n%s\r\n" % (key, VALUE_BYTES, sources[at : at + VALUE_BYTES]))
-        slow.call("run", "--", "sh", "-c", f"redis-cli --pipe <{slow.work}/commands")
-        digest, before = slow.call("run", "--", "redis-cli", "debug", "digest"), sent_bytes(slow)
+        slow.call("run", "--", "sh", "-c", f"redis-cli --pipe <{lab.work}/commands")
+        digest, before = slow.call("run", "--", "redis-cli", "debug", "digest"), slow.sent_bytes()
         report = slow.move(redis, "n2")
-        sent = sent_bytes(slow) - before
+        sent = slow.sent_bytes() - before
         if slow.call("run", "--", "redis-cli", "debug", "digest", node="n2") != digest:
             raise Broken("redis has other data after its move")
         peer = lz4_bytes(next(tasks(f"--dir\0{slow.work}")), slow.work / "memory.lz4")
     yield row("text", f"sent for redis, {mebibytes} MiB", "MiB", [sent / 2**20], **goal("lz4 -1, MiB", peer / 2**20, 1.2))
     plain_ms = (report["pages_faulted"] + report["pages_pushed"]) * 4096 / LINK_BYTES_PER_MS
     yield row("text", "its move", "ms", [report["drained_ms"]], against="the link, uncompressed, ms", reference=plain_ms)
+    for mode in ("lazy", "copy"):
+        yield from criu(mode, lab.work / "commands", sent, report["drained_ms"])
+
+
+def memory(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Each size has new daemons."""
+
+    def peak_mib(mebibytes: int) -> float:
+        with Lab(lab.dunlin, 2) as own:
+            drain_rate(own, mebibytes)
+            statuses = "".join(Path(f"/proc/{pid}/status").read_text() for pid in daemons(own))
+        return max(map(int, re.findall(r"VmHWM:\s+(\d+)", statuses))) / 1024
+
+    large = 2048 if quick else 8192
+    yield row("memory", f"a daemon's peak, {large} MiB", "MiB", [peak_mib(large)], against="with 128 MiB", reference=peak_mib(128))
 
 
 def move_tree(lab: Lab, tree: Workload, to: str, mode: str = "demand") -> dict[str, Any]:
@@ -144,11 +166,11 @@ def forks(lab: Lab, quick: bool) -> Iterator[Row]:
         return sum(map(int, re.findall(r"Pss_Anon: +(\d+)", rollups))) / 1024
 
     tree = lab.run("workers.py", "LOG", 5, 0, 64)
-    before, sent = mebibytes(), sent_bytes(lab)
+    before, sent = mebibytes(), lab.sent_bytes()
     move_tree(lab, tree, "n2", "auto")
     time.sleep(1)  # The keepers end.
     yield row("forks", "memory of a moved tree", "MiB", [mebibytes()], **goal("before, MiB", before, 1.15))
-    yield row("forks", "sent for it", "MiB", [(sent_bytes(lab) - sent) / 2**20], against="before, MiB", reference=before)
+    yield row("forks", "sent for it", "MiB", [(lab.sent_bytes() - sent) / 2**20], against="before, MiB", reference=before)
 
 
 def workers(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -178,4 +200,4 @@ def nodes(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("pager", __doc__, (alone, queue, text, forks, workers, nodes))
+    main("pager", __doc__, (alone, queue, text, memory, forks, workers, nodes))

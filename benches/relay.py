@@ -3,6 +3,7 @@
 
     unlimited  the link of a lab as it is, which is as fast as the CPUs
     gigabit    a link of 1 Gbit/s
+    names      a client and a server at a unix socket, of which one is away from their file root, against both there
     terminal   the echo of a key by the terminal of a program that never moves, against --baseline
     log        the output of a detached program that never moves, against --baseline
     idle       the CPU time of both daemons while moved programs sleep, against --baseline
@@ -27,17 +28,18 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive.bench import main
-from drive.lab import Broken, Lab, Workload
+from drive.lab import PYTHON, WORKLOADS, Broken, Lab, Workload
 from drive.report import Row, row
 
 CPUS = dict(zip(("n1", "n2"), sorted(os.sched_getaffinity(0)) * 2, strict=False))
 KINDS = {"pipe": "pipe", "socket": "socket pair"}
+FLOORS = {"bare-": "floor", "bare-tls-": "floor with TLS"}
 LEAST_SHARE = 0.5
 MOST_EXTRA_US = 50
 
 
 def over_tcp(lab: Lab, sizes: tuple[int, int], prefix: str = "") -> Workload:
-    """Measures one connection between the nodes themselves, or with the prefix "bare-" a bare relay over it."""
+    """Measures one connection between the nodes themselves, or with a prefix of FLOORS a bare relay over it."""
     address = lab.address("n2")
     _, listen = lab.argv("relayed", "LOG", *sizes, CPUS["n2"], f"{prefix}listen", address)
     path, connect = lab.argv("relayed", "LOG", *sizes, CPUS["n1"], f"{prefix}connect", address)
@@ -67,17 +69,18 @@ def over_relay(lab: Lab, sizes: tuple[int, int], kind: str) -> Workload:
 def compare(point: str, lab: Lab, megabytes: int, quick: bool) -> Iterator[Row]:
     """The rows of one link."""
     sizes = (megabytes // 4, 1000) if quick else (megabytes, 5000)
-    runs: dict[str, list[Workload]] = {kind: [] for kind in ("tcp", "bare", *KINDS)}
+    runs: dict[str, list[Workload]] = {kind: [] for kind in ("tcp", *FLOORS, *KINDS)}
     for _ in range(1 if quick else 5):
         runs["tcp"].append(over_tcp(lab, sizes))
-        runs["bare"].append(over_tcp(lab, sizes, "bare-"))
+        for floor in FLOORS:
+            runs[floor].append(over_tcp(lab, sizes, floor))
         for kind in KINDS:
             runs[kind].append(over_relay(lab, sizes, kind))
 
     def values(kind: str, word: str) -> list[float]:
         return [float(run.lines(word)[0][0]) for run in runs[kind]]
 
-    for kind, name in (KINDS | {"bare": "floor"}).items():
+    for kind, name in (KINDS | FLOORS).items():
         for way in ("to", "from"):
             yield row(
                 point,
@@ -111,6 +114,25 @@ def gigabit(lab: Lab, quick: bool) -> Iterator[Row]:
     """A shaped link."""
     with Lab(lab.dunlin, 2, ["--rate", "1gbit"]) as shaped:
         yield from compare("gigabit", shaped, 128, quick)
+
+
+def names(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Both programs are in Python."""
+    program, path = [PYTHON, "-c", (WORKLOADS / "by_name.py").read_text()], "/var/tmp/door"
+    with Lab(lab.dunlin, 2, ["--own-files"]) as own:
+
+        def call(node: str) -> list[float]:
+            said = own.call("run", "--cwd", "/", "--on", node, "--", *program, "call", path, "200" if quick else "2000")
+            return [float(us) for us in said.split()]
+
+        server = own.call("run", "-d", "--cwd", "/", "--", *program, "serve", path).strip()
+        own.call("run", "--cwd", "/", "--", "timeout", "20", "sh", "-c", f"until [ -S {path} ]; do sleep 0.1; done")
+        native, moved = call("n1"), {"client": call("n2")}
+        own.call("move", server, "n2")
+        moved |= {"server": call("n1"), "both": call("n2")}
+    for who, took in moved.items():
+        for figure, value, reference in zip(("new connection", "round trip"), took, native, strict=True):
+            yield row("names", f"{figure}, {who} away", "µs", [value], against="both at home, µs", reference=reference)
 
 
 def echoes(lab: Lab, count: int) -> float:
@@ -192,4 +214,4 @@ def idle(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("relay", __doc__, [unlimited, gigabit, terminal, log, idle])
+    main("relay", __doc__, [unlimited, gigabit, names, terminal, log, idle])

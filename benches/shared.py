@@ -10,6 +10,7 @@
     solver    a Jacobi relaxation by two processes on two nodes, against the same on one node
     relaxed   two processes that write different bytes of the same pages, with release consistency and without
     large     the freeze of a process with 1 GiB of shared memory, against the same with 16 MiB
+    calls     what the shm service costs a program that never moves, against a lab with --native-shm
 
 Each of the two nodes has one CPU for its daemon and its process, also for the bare fault. Otherwise the kernel often
 runs both nodes on the CPU of the waker, which cannot happen between machines.
@@ -128,5 +129,19 @@ def large(first, quick):
         yield row("large", f"freeze, {name}", "ms", much, against="ms with 16 MiB", reference=median(little))
 
 
+def calls(first: Lab, quick: bool) -> Iterator[Row]:
+    """Calls on /dev/shm in a lab of three nodes."""
+    names = "write-4k read-4k write-1m read-1m open make-private make-public python-lock".split()
+
+    def measure(*options: str) -> list[list[float]]:
+        with Lab(first.dunlin, 3, options) as lab:
+            workload = lab.run("shm_calls.py", "LOG")
+            workload.until("done")
+            return [values(workload, name) for name in names]
+
+    for name, served, native in zip(names, measure(), measure("--native-shm", "n1,n2,n3")):
+        yield row("calls", name, "µs", served, against="µs on a tmpfs", reference=median(native))
+
+
 if __name__ == "__main__":
-    main("shared", __doc__, [faults, stream, count, semaphore, wakes, solver, relaxed, large])
+    main("shared", __doc__, [faults, stream, count, semaphore, wakes, solver, relaxed, large, calls])

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -84,11 +85,31 @@ def client(lab: Lab, port: str, *argv: str) -> str:
     return output
 
 
+def mount_disk(lab: Lab, node: str) -> None:
+    """Gives a node ext4 at /srv. Its loop device passes fsync(2) on to the machine's disk, and ends with the lab."""
+    with tempfile.NamedTemporaryFile(dir="/var/tmp") as image:
+        image.truncate(4 << 30)
+        subprocess.run(["mkfs.ext4", "-q", image.name], check=True)
+        device = subprocess.check_output(["losetup", "--find", "--show", "--direct-io=on", image.name], text=True).strip()
+    try:
+        lab.call("run", "--cwd", "/", "--", "mount", device, "/srv", node=node)
+    finally:
+        subprocess.run(["losetup", "--detach", device], check=True)
+
+
 def database(lab: Lab, quick: bool) -> Iterator[Row]:
+    """A lab's own files are in memory, where fsync(2) takes no time."""
+    for is_on_disk in (True, False):
+        yield from transactions(lab, quick, is_on_disk)
+
+
+def transactions(lab: Lab, quick: bool, is_on_disk: bool) -> Iterator[Row]:
     """Two servers on n2 take turns. One has a plain directory, and the other has arrived with its volume."""
     plain, arrived = "5001", "5002"
     rates: dict[str, list[float]] = {plain: [], arrived: []}
     with Lab(lab.dunlin, 3, ["--own-files", "--gateway", "n2"]) as apart:
+        if is_on_disk:
+            mount_disk(apart, "n2")
         start_postgres(apart, "n1", VOLUME, arrived, "--volume", VOLUME)
         drain_to_n2(apart)
         start_postgres(apart, "n2", "/srv/plain", plain)
@@ -98,4 +119,5 @@ def database(lab: Lab, quick: bool) -> Iterator[Row]:
                 said = client(apart, port, "pgbench", "-n", "-c", "4", "-T", "3" if quick else "10")
                 values.extend(map(float, re.findall(r"^tps = ([\d.]+)", said, re.MULTILINE)))
     goal = {"at_least": LEAST_OF_NATIVE, "goal": f"≥ {LEAST_OF_NATIVE}"}
-    yield row("database", "pgbench in a volume", "1/s", rates[arrived], against="in a plain directory", reference=median(rates[plain]), **goal)
+    figure = "pgbench in a volume, " + ("on a disk" if is_on_disk else "in memory")
+    yield row("database", figure, "1/s", rates[arrived], against="in a plain directory", reference=median(rates[plain]), **goal)

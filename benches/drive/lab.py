@@ -166,3 +166,8 @@ class Lab:
         """A node's address on the lab's link."""
         show = self.command("lab", "exec", "--name", self.name, node, "--", "ip", "-4", "-br", "addr", "show", "scope", "global")
         return show.split()[2].split("/")[0]
+
+    def sent_bytes(self) -> int:
+        """What the device of n1 has sent so far."""
+        device = json.loads(self.inside("n1", "ip", "-json", "-stats", "link", "show", "eth0").communicate()[0])
+        return int(device[0]["stats64"]["tx"]["bytes"])

@@ -5,11 +5,10 @@
  *   relayed LOG MB COUNT CPU listen ADDRESS       the child's part; prints "listening"
  *
  * With "bare-" before connect and listen, each part has two pipes, and processes copy between those and the connection.
+ * With "bare-tls-", they also encrypt.
  * The parent logs "child PID", "ready", "trip MICROSECONDS" (the median), "to MIB_PER_SECOND", "from MIB_PER_SECOND"
  * and "done". */
-#include "meter.h"
-#include <arpa/inet.h>
-#include <netinet/tcp.h>
+#include "line.h"
 #include <sched.h>
 #include <signal.h>
 #include <sys/prctl.h>
@@ -33,7 +32,7 @@ static void need(int holds, const char *what)
 	exit(1);
 }
 
-static void put(size_t bytes)
+static void give(size_t bytes)
 {
 	for (size_t done = 0; done < bytes;) {
 		ssize_t n = write(out, pattern + done % PERIOD, bytes - done < BLOCK ? bytes - done : BLOCK);
@@ -42,7 +41,7 @@ static void put(size_t bytes)
 	}
 }
 
-static void get(size_t bytes)
+static void take(size_t bytes)
 {
 	static unsigned char block[BLOCK];
 	for (size_t done = 0; done < bytes;) {
@@ -64,14 +63,14 @@ static void measure(size_t megabytes, long count)
 	int64_t *took = malloc(count * sizeof *took);
 	for (long i = 0; i < count; i++) {
 		int64_t began = now_ns();
-		put(1), get(1);
+		give(1), take(1);
 		took[i] = now_ns() - began;
 	}
 	qsort(took, count, sizeof *took, compare);
 	int64_t began = now_ns();
-	put(megabytes << 20), get(1);
+	give(megabytes << 20), take(1);
 	int64_t turned = now_ns();
-	put(1), get(megabytes << 20);
+	give(1), take(megabytes << 20);
 	double to = megabytes / ((turned - began) / 1e9), from = megabytes / ((now_ns() - turned) / 1e9);
 	fprintf(log_file, "trip %.2f\nto %.2f\nfrom %.2f\ndone\n", took[count / 2] / 1e3, to, from);
 }
@@ -79,9 +78,9 @@ static void measure(size_t megabytes, long count)
 static void answer(size_t megabytes, long count)
 {
 	for (long i = 0; i < count; i++)
-		get(1), put(1);
-	get(megabytes << 20), put(1);
-	get(1), put(megabytes << 20);
+		take(1), give(1);
+	take(megabytes << 20), give(1);
+	take(1), give(megabytes << 20);
 }
 
 static void run_on(const char *cpu)
@@ -92,42 +91,27 @@ static void run_on(const char *cpu)
 	need(!sched_setaffinity(0, sizeof set, &set), "no such CPU");
 }
 
-static int over_tcp(const char *address, int listens)
-{
-	struct sockaddr_in at = {.sin_family = AF_INET, .sin_port = htons(PORT)};
-	int fd = socket(AF_INET, SOCK_STREAM, 0), on = 1;
-	inet_pton(AF_INET, address, &at.sin_addr);
-	if (listens) {
-		setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
-		need(!bind(fd, (void *)&at, sizeof at) && !listen(fd, 1), "cannot listen");
-		/* Nothing stays behind if the other part never comes. */
-		alarm(300);
-		puts("listening"), fflush(stdout);
-		fd = accept(fd, 0, 0);
-	} else {
-		need(!connect(fd, (void *)&at, sizeof at), "cannot connect");
-	}
-	setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
-	return fd;
-}
-
 /* The least that a relay does in one direction. It ends with its parent. */
-static void copy(int from, int to)
+static void copy(struct line from, struct line to)
 {
 	static char block[BLOCK];
 	if (fork())
 		return;
 	prctl(PR_SET_PDEATHSIG, SIGKILL);
-	for (ssize_t n; (n = read(from, block, BLOCK)) > 0 && write(to, block, n) == n;)
-		;
+	for (int n; (n = from.tls ? SSL_read(from.tls, block, BLOCK) : read(from.fd, block, BLOCK)) > 0;) {
+		if (to.tls)
+			put(to, block, n);
+		else if (write(to.fd, block, n) != n)
+			break;
+	}
 	_exit(0);
 }
 
-static void put_pipes_before(int connection)
+static void put_pipes_before(struct line connection)
 {
 	int down[2], up[2];
 	need(!pipe(down) && !pipe(up), "no pipes");
-	copy(connection, down[1]), copy(up[0], connection);
+	copy(connection, (struct line){down[1], 0}), copy((struct line){up[0], 0}, connection);
 	in = down[0], out = up[1];
 }
 
@@ -162,19 +146,24 @@ int main(int argc, char **argv)
 		log_file = open_log(argv[1]);
 		fprintf(log_file, "child %d\nready\n", child);
 	}
-	if (is_tcp)
-		in = out = over_tcp(argv[6], !measures);
+	struct line line = {0};
+	if (is_tcp) {
+		/* Nothing stays behind if the other part never comes. */
+		alarm(300);
+		line = open_line(measures ? argv[6] : 0, PORT, !!strstr(argv[5], "tls-"));
+		in = out = line.fd;
+	}
 	while (!is_tcp && access(argv[6], F_OK))
 		usleep(10000);
 	run_on(argv[is_tcp || measures ? 4 : 7]);
 	if (strstr(argv[5], "bare-"))
-		put_pipes_before(in);
+		put_pipes_before(line);
 	(measures ? measure : answer)(atol(argv[2]), atol(argv[3]));
 	/* The last bytes of the answer may still be in a pipe. */
 	if (is_tcp && !measures)
 		need(read(in, pattern, 1) >= 0, "no last byte");
 	else if (is_tcp)
-		put(1), usleep(100000);
+		give(1), usleep(100000);
 	else
 		wait(0);
 }
