@@ -210,3 +210,21 @@ fn locks_survive_the_death_of_the_sources_daemon() {
 fn locks_survive_the_death_of_the_destinations_daemon() {
     killed("locks-dest", false, 71);
 }
+
+/// The next daemon of the source repeats the handover before it serves pages. The destination may have finished it.
+#[test]
+fn a_copy_that_has_its_locks_gets_its_pages_from_the_next_daemon() {
+    let workshop = Workshop::new("locks-pages");
+    let binary = workshop.compile("low_stack.c");
+    let lab = Lab::up("locks-pages", &Options::default());
+    let pid = lab
+        .node("n1")
+        .run_detached_as(spec_in(&workshop.path(""), &[binary.to_str().unwrap()]));
+    let rounds = || lab.node("n1").logs(pid).lines().count();
+    lab.until("it has its lock", |_| rounds() > 0);
+    kill_in_moves(&lab, pid, true, 23, |when, make_move| {
+        make_move();
+        let before = rounds();
+        lab.until(when, |_| rounds() > before + 1);
+    });
+}

@@ -65,10 +65,11 @@ request!(HandOverLocks, "locks", Reached);
 /// A step, and where to confirm it.
 type Told = (LockStep, Sender<()>);
 
-/// The moves to this node whose copies wait for locks.
+/// The committed moves to this node.
 struct Takers {
     router: Arc<Router>,
-    waiting: Mutex<BTreeMap<MoveId, Sender<Told>>>,
+    /// The receiver of a move is gone when its copies need no more steps.
+    committed: Mutex<BTreeMap<MoveId, Sender<Told>>>,
 }
 
 pub(super) struct LocksPart {
@@ -78,10 +79,10 @@ pub(super) struct LocksPart {
 
 impl LocksPart {
     pub(super) fn new(basics: &Basics, router: &Arc<Router>) -> LocksPart {
-        let (router, waiting) = (router.clone(), Mutex::default());
+        let (router, committed) = (router.clone(), Mutex::default());
         LocksPart {
             peers: basics.peers.clone(),
-            takers: Arc::new(Takers { router, waiting }),
+            takers: Arc::new(Takers { router, committed }),
         }
     }
 }
@@ -180,6 +181,12 @@ impl DestinationPart for AtDestination {
     }
 }
 
+impl Drop for AtDestination {
+    fn drop(&mut self) {
+        lock(&self.takers.committed).remove(&self.id);
+    }
+}
+
 /// The source's part. Afterwards the originals hold no locks.
 fn give_locks(peers: &Peers, by: MoveId, to: Slot, originals: &[Holder<'_>]) {
     if originals.is_empty() {
@@ -221,11 +228,11 @@ fn locker(pid: Pid, host: i32, choose: impl FnOnce(&Abandoned) -> std::io::Resul
 impl Takers {
     /// The destination's part. Returns when only the copies have the locks, or at the deadlines.
     fn take(&self, by: MoveId, mut copies: Vec<Holder<'_>>, mut release_patience: Duration) {
+        let (sender, steps) = channel();
+        lock(&self.committed).insert(by, sender);
         if copies.is_empty() {
             return;
         }
-        let (sender, steps) = channel();
-        lock(&self.waiting).insert(by, sender);
         let began = Instant::now();
         let (mut deadline, mut wait) = (began + PEER_PATIENCE, SHORTEST_PAUSE);
         while !copies.is_empty() && Instant::now() < deadline || began.elapsed() < release_patience {
@@ -252,7 +259,6 @@ impl Takers {
             });
             wait = pause(began);
         }
-        lock(&self.waiting).remove(&by);
         for holder in copies {
             tracing::error!(pid = %holder.pid(), descriptors = ?holder.missing(),
                 "another process keeps a lock that a moved process had; it runs on with a shared lock at most");
@@ -260,14 +266,17 @@ impl Takers {
     }
 
     /// Passes a step of the source to the thread of the move, and waits until the copies have followed.
+    ///
+    /// The next daemon of the source repeats its steps before it serves any page. The move may wait for a page by then,
+    /// so the answer must not wait for its end.
     fn follow(&self, from: Slot, HandOverLocks { by, step }: HandOverLocks) -> Reached {
         if from != by.source {
             return Reached::NotHere;
         }
         let (done, followed) = channel();
-        let taker = lock(&self.waiting).get(&by).cloned();
-        let is_told = taker.is_some_and(|taker| taker.send((step, done)).is_ok());
-        let has_followed = is_told && followed.recv_timeout(ANSWER_PATIENCE).is_ok();
+        let taker = lock(&self.committed).get(&by).cloned();
+        let has_followed = taker
+            .is_some_and(|taker| taker.send((step, done)).is_err() || followed.recv_timeout(ANSWER_PATIENCE).is_ok());
         match has_followed || !self.router.destinations().contains_key(&by) {
             true => Reached::Done,
             false => Reached::NotYet,
