@@ -69,17 +69,27 @@ impl Store {
         (fs::fstat(file)?.st_nlink > 0).then_some(below).ok_or(Errno::NOENT)
     }
 
-    /// All entries, each after its directory.
-    pub fn walk(&self) -> impl Iterator<Item = StoreEntry> {
+    /// The entries of the directory at a path. It has none if it is gone.
+    pub fn entries(&self, path: &[u8]) -> Result<Vec<StoreEntry>> {
+        match self.open(path).and_then(|it| list(&it)) {
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(Vec::new()),
+            all => all,
+        }
+    }
+
+    /// All entries, each after its directory. An error is the path of a directory that cannot be read.
+    pub fn walk(&self) -> impl Iterator<Item = std::result::Result<StoreEntry, Vec<u8>>> {
         let mut directories = vec![Vec::new()];
         std::iter::from_fn(move || {
             let path = directories.pop()?;
-            let mut all = self.open(&path).and_then(|it| list(&it)).unwrap_or_default();
+            let Ok(mut all) = self.entries(&path) else {
+                return Some(vec![Err(path)]);
+            };
             for entry in &mut all {
                 entry.name = join(&path, &entry.name);
                 directories.extend((entry.kind == FileType::Directory).then(|| entry.name.clone()));
             }
-            Some(all)
+            Some(all.into_iter().map(Ok).collect())
         })
         .flatten()
     }
@@ -346,5 +356,27 @@ fn imitate(file: &OwnedFd, access: &EntryAccess) -> Result<()> {
     match FileType::from_raw_mode(access.mode) {
         FileType::Symlink => Ok(()),
         _ => fs::chmod(link_of(file), Mode::from_raw_mode(access.mode)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_walk_reports_the_directory_that_it_cannot_read() {
+        let top = std::env::temp_dir().join(format!("dunlin-walk-{}", std::process::id()));
+        std::fs::create_dir(&top).unwrap();
+        let (name, how) = ("d".repeat(255), OFlags::DIRECTORY | OFlags::CLOEXEC);
+        let store = Store(fs::open(&top, how, Mode::empty()).unwrap());
+        // The path of the 17th is longer than PATH_MAX.
+        (0..20).fold(store.open(b"").unwrap(), |above, _| {
+            fs::mkdirat(&above, &name, Mode::RWXU).unwrap();
+            fs::openat(&above, &name, how, Mode::empty()).unwrap()
+        });
+        let (found, unread): (Vec<_>, Vec<_>) = store.walk().partition(|it| it.is_ok());
+        std::fs::remove_dir_all(top).unwrap();
+        assert_eq!((found.len(), unread.len()), (17, 1));
+        assert_eq!(unread[0].as_ref().unwrap_err(), &found[16].as_ref().unwrap().name);
     }
 }

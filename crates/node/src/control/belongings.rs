@@ -84,7 +84,7 @@ pub fn obstacles(node: &Node) -> io::Result<Vec<Obstacle>> {
         found.add_objects(namespace.as_fd())?;
     }
     for (path, memory) in handover::belongings(&node.segments) {
-        found.add(format!("/dev/shm/{}", path.escape_ascii()), Some(memory), "rm -r PATH");
+        found.add(format!("/dev/shm/{}", path.escape_ascii()), memory, "rm -r PATH");
     }
     if found.others > 0 {
         let why = format!("{} has them, too", node.config.name);

@@ -87,19 +87,18 @@ pub fn give_all(sharing: &Arc<Sharing>, to: Slot, deadline: Option<Instant>) -> 
     result
 }
 
-/// The entries of /dev/shm that this node has, except placeholders and what other nodes have copied.
-pub fn belongings(sharing: &Sharing) -> Vec<(Vec<u8>, Memory)> {
+/// The entries of /dev/shm that this node has, except placeholders and what other nodes have copied. A directory that
+/// cannot be read counts too, without a memory.
+pub fn belongings(sharing: &Sharing) -> Vec<(Vec<u8>, Option<Memory>)> {
     let is_own = |entry: &StoreEntry| match &sharing.union {
         Some(union) => !union.is_copied(entry),
         None => shm::is_name(&entry.name) && !sharing.shm.is_placeholder(&entry.name),
     };
-    sharing
-        .shm
-        .store
-        .walk()
-        .filter(is_own)
-        .map(|it| (it.name, sharing.shm.memory(it.inode)))
-        .collect()
+    let each = |found| match found {
+        Ok(entry) => is_own(&entry).then(|| (entry.name, Some(sharing.shm.memory(entry.inode)))),
+        Err(unread) => Some((unread, None)),
+    };
+    sharing.shm.store.walk().filter_map(each).collect()
 }
 
 /// The lookup that a program of root would cause.

@@ -251,6 +251,7 @@ impl NestShm {
     fn entries(&self) -> impl Iterator<Item = StoreEntry> {
         self.store
             .walk()
+            .flatten()
             .take_while(|entry| self.is_served() || shm::is_name(&entry.name))
     }
 

@@ -65,6 +65,7 @@ impl Union {
             .shm
             .store
             .walk()
+            .flatten()
             .filter(|it| can_be_copied(it) && !self.is_copied(it))
         {
             if deadline.is_some_and(|at| at < Instant::now()) {

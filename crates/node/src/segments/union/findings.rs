@@ -173,10 +173,7 @@ impl Union {
     }
 
     pub(super) fn entries(&self, path: &[u8], is_for_others: bool) -> Result<BTreeMap<Vec<u8>, u32>> {
-        let all = match self.shm.store.open(path).and_then(|it| store::list(&it)) {
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Vec::new(),
-            all => all?,
-        };
+        let all = self.shm.store.entries(path)?;
         let shown = all
             .into_iter()
             .filter(|it| !is_for_others || is_shown(&it.name, it.kind));
