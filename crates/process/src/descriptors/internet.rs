@@ -162,6 +162,7 @@ pub fn look(host: i32, fd: BorrowedFd<'_>, inside: Option<Inside>) -> io::Result
         remote,
         listening: state == Some(State::Listening),
         options: portable(&options::read(fd, what, connected)),
+        ip_options: options::ip_options(fd),
         filter,
         multicast: match what.kind {
             DATAGRAM => multicast_of(&ProcDir::process(host), fd)?,
@@ -202,6 +203,7 @@ pub fn look_again(
 pub fn has_options(fd: BorrowedFd<'_>, seen: &Socket) -> bool {
     let had_no_check = seen.options.iter().any(|o| options::is_no_check(o.level, o.name));
     options::has_no_check(fd) == had_no_check
+        && options::ip_options(fd) == seen.ip_options
         && tcp::upper_protocol(fd).is_none()
         && Filter::of(fd).is_ok_and(|filter| filter == seen.filter)
         && are_options_same(fd, seen, false)
@@ -339,6 +341,7 @@ mod tests {
             local: Some(local.parse().unwrap()),
             remote: Some(remote.parse().unwrap()),
             listening: false,
+            ip_options: Vec::new(),
             filter: None,
             multicast: Default::default(),
             shutdown: 0,

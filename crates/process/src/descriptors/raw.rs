@@ -191,7 +191,7 @@ fn binding(look: &Look<'_>, what: What) -> io::Result<RawBinding> {
         packet::FAMILY => PacketBinding::of(fd, look.around.diagnosis()?)?
             .map(RawBinding::Packet)
             .ok_or_else(|| refused("it is a packet socket with a ring or a fanout")),
-        _ if options::has_ip_options(fd) => Err(refused("it adds options to its packets (IP_OPTIONS)")),
+        _ if !options::ip_options(fd).is_empty() => Err(refused("it adds options to its packets (IP_OPTIONS)")),
         _ => {
             // getpeername(2) fails without a port. A ping socket is listed once it has its identifier.
             let mover = ProcDir::process(look.around.moving.first().copied().unwrap_or(look.host));

@@ -30,6 +30,9 @@ pub struct Socket {
     pub listening: bool,
     /// The options, in the order in which they must be set.
     pub options: Vec<SocketOption>,
+    /// The options that it adds to its IPv4 packets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ip_options: Vec<u8>,
     /// Its packet filter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<Filter>,

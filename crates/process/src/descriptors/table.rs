@@ -108,6 +108,7 @@ impl Files {
                 DescriptionKind::Socket(it) if it.filter.is_some() || it.shutdown != 0 || !it.multicast.is_unused() => {
                     Some("a socket with a filter, a multicast group or a shut direction")
                 }
+                DescriptionKind::Socket(it) if !it.ip_options.is_empty() => Some("a socket with IP_OPTIONS"),
                 DescriptionKind::Relayed(it) if it.template.is_named() => {
                     Some("a connection to a unix socket that stays")
                 }

@@ -289,9 +289,16 @@ pub fn has_no_check(socket: BorrowedFd<'_>) -> bool {
     super::get_word(socket, SOL, SO_NO_CHECK).is_ok_and(|value| value != 0)
 }
 
-/// Whether IP_OPTIONS is set, which is too long for the table.
-pub fn has_ip_options(socket: BorrowedFd<'_>) -> bool {
-    get(socket, IP, libc::IP_OPTIONS, &mut [0; 40]).is_ok_and(|length| length > 0)
+/// The value of IP_OPTIONS, which is too long for the table. It is empty unless that is set.
+pub fn ip_options(socket: BorrowedFd<'_>) -> Vec<u8> {
+    let mut value = [0; 40];
+    let length = get(socket, IP, libc::IP_OPTIONS, &mut value).unwrap_or(0);
+    value[..length].to_vec()
+}
+
+/// Sets IP_OPTIONS. The kernel checks the value.
+pub fn set_ip_options(socket: BorrowedFd<'_>, value: &[u8]) -> io::Result<()> {
+    set(socket, IP, libc::IP_OPTIONS, value).map_err(|error| io::Error::other(format!("setting IP_OPTIONS: {error}")))
 }
 
 /// Whether all options still have the values that [`read`] returned.
@@ -412,10 +419,13 @@ fn is_only_six(option: &SocketOption) -> bool {
     option.level == IP6 && option.name == libc::IPV6_V6ONLY
 }
 
-/// Whether this is the kernel's default for the segment size. It must not be set, as that would make it the limit.
+/// Whether this is the kernel's default for the segment size. It must not be set, as that would make it the limit. After
+/// IP_OPTIONS, a socket without a peer shows a size below the least that a program can set.
 fn is_default_segment(option: &SocketOption) -> bool {
     const TCP_MSS_DEFAULT: i32 = 536;
-    option.level == TCP && option.name == libc::TCP_MAXSEG && option.value == TCP_MSS_DEFAULT.to_ne_bytes()
+    const TCP_MIN_MSS: i32 = 88;
+    let size = option.value.first_chunk().map(|bytes| i32::from_ne_bytes(*bytes));
+    (option.level, option.name) == (TCP, libc::TCP_MAXSEG) && matches!(size, Some(TCP_MSS_DEFAULT | 1..TCP_MIN_MSS))
 }
 
 /// Whether the program cannot see that this option was not set. A window clamp of zero is the kernel's own choice and

@@ -61,6 +61,7 @@ mod tests {
             local: Some(local),
             remote: None,
             listening: kind == STREAM,
+            ip_options: Vec::new(),
             filter: None,
             multicast: Default::default(),
             shutdown: 0,

@@ -103,6 +103,9 @@ impl Made {
         let done = finish(new.buffers, &self.socket.options);
         let flags = OFlags::from_bits_retain(new.flags);
         let unsound = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
+        if !self.socket.ip_options.is_empty() {
+            options::set_ip_options(fd, &self.socket.ip_options)?;
+        }
         // No packet may slip past the filter. But the packets that rebuild a connection have passed it already.
         let attach_filter = || self.socket.filter.iter().try_for_each(|filter| filter.attach(fd));
         let is_connection = matches!(new.state, SocketState::Connected(_) | SocketState::Over { .. });
