@@ -14,6 +14,7 @@ mod examine;
 mod findable;
 mod mappings;
 mod paths;
+mod rehearsal;
 mod signals;
 mod sleeper;
 mod stops;

@@ -6,6 +6,7 @@ use crate::machine::xsave::{self, Misfit};
 use crate::memory::forked::Inherited;
 use crate::memory::runs::Run;
 use crate::obstacle::{obstacle, passing};
+use crate::restore::rehearsal::Rehearsal;
 use crate::tracee::{Tracee, parked};
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::cpu::Component;
@@ -38,8 +39,8 @@ pub struct Blank {
     pub(crate) segments: BTreeMap<SegmentId, Uffd>,
     /// The threads by TID, with their TIDs on this machine. All are stopped and traced by this OS thread.
     pub(crate) threads: BTreeMap<Pid, i32>,
-    /// The results of sleeps that ended before the thread could fall asleep again, by TID on this machine.
-    pub(crate) slept: BTreeMap<i32, i64>,
+    /// What has become of the sleeps of its threads, by TID on this machine.
+    pub(crate) slept: BTreeMap<i32, Rehearsal>,
     /// The timeouts that select(2) and similar calls read from memory: the address, the call's number, and the end in
     /// CLOCK_MONOTONIC.
     pub(crate) limits: Vec<(u64, i64, u64)>,

@@ -7,6 +7,7 @@
 
 use crate::error::{During, RestoreError};
 use crate::restore::Blank;
+use crate::restore::rehearsal::Rehearsal;
 use crate::tracee::sleep::Sleep;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
@@ -20,12 +21,12 @@ const FUTEX_WAIT_BITSET: u64 = 9;
 /// would look as if the call had ended.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Lets the thread fall asleep and stops it again. If the sleep is over before that, returns the result of the call.
-pub fn fall_asleep(blank: &Blank, host: i32, sleep: &Sleep) -> Result<Option<i64>, RestoreError> {
+/// Lets the thread fall asleep and stops it again.
+pub fn fall_asleep(blank: &Blank, host: i32, sleep: &Sleep) -> Result<Rehearsal, RestoreError> {
     let pid = blank.tracee.pid;
     let mut script = Script::new(&blank.tracee.foothold.arena);
     let Some(arguments) = arguments(&mut script, sleep) else {
-        return Ok(None);
+        return Ok(Rehearsal::Asleep);
     };
     script.attempt("sleep", sleep.number, &arguments);
     let thread = Stopped::find(host).during(pid, "falling asleep")?;
@@ -47,11 +48,11 @@ pub fn fall_asleep(blank: &Blank, host: i32, sleep: &Sleep) -> Result<Option<i64
         let thread = Stopped::find(host).during(pid, "falling asleep")?;
         let registers = thread.registers().during(pid, "reading registers")?;
         if registers.rax as i64 == ERESTART_RESTARTBLOCK {
-            return Ok(None);
+            return Ok(Rehearsal::Asleep);
         }
         // The sleep may be over. Its result is known when the loop has stored it.
         if let Some(answer) = Script::first_answer(&blank.tracee.foothold.arena) {
-            return Ok(Some(answer));
+            return Ok(Rehearsal::of(sleep.number, answer));
         }
         if is_late {
             return Err(RestoreError::Unsound {

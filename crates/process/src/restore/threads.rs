@@ -7,6 +7,7 @@ mod attributes;
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
 use crate::image::{Essence, ThreadImage};
+use crate::restore::rehearsal::Rehearsal;
 use crate::restore::{Blank, mappings, signals, sleeper};
 use crate::tracee::borrowed::Borrowed;
 use crate::tracee::known_sleeps::{monotonic_ns, remember};
@@ -136,9 +137,12 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
                 blank.limits.push((address, sleep.number, ends_ns));
                 continue;
             }
-            if let Some(answer) = sleeper::fall_asleep(blank, host, sleep)? {
-                blank.slept.insert(host, answer);
-            } else if let Some(registers) = from_words(&thread.registers) {
+            let rehearsal = sleeper::fall_asleep(blank, host, sleep)?;
+            blank.slept.insert(host, rehearsal);
+            if let Some(mut registers) = from_words(&thread.registers)
+                && !matches!(rehearsal, Rehearsal::Ended(_))
+            {
+                rehearsal.apply(&mut registers);
                 let registers = restart::again(&registers).unwrap_or(registers);
                 remember(host, &registers, sleep.number, ends_ns);
             }
@@ -153,8 +157,8 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
             why: "registers are missing",
         })?;
         let stopped = Stopped::find(host_of(blank, thread)?).during(pid, "loading threads")?;
-        if let Some(answer) = blank.slept.get(&stopped.tid()) {
-            (registers.rax, registers.orig_rax) = (*answer as u64, u64::MAX);
+        if let Some(rehearsal) = blank.slept.get(&stopped.tid()) {
+            rehearsal.apply(&mut registers);
         }
         // The registers are set when the thread may run. Until then, it waits in the loop, even if this daemon dies.
         let held = Held {
