@@ -188,7 +188,9 @@ fn nodes_with_and_without_the_service_use_each_others_files() {
     lists(&lab, &mut one, "['a', 'b', 'c', 'd']");
     lists(&lab, &mut two, "['a', 'b', 'c', 'd']");
     assert_eq!(two.ask("sh('cat a')"), "'served'");
-    assert_eq!(one.ask("sh('rm c; mv d e; echo more >>b; cat b')"), r"'native\nmore'");
+    // The shell would not tell the error of a write.
+    let append = r"sh('rm c; mv d e'), open('/dev/shm/b', 'ab', 0).write(b'more\n'), sh('cat b')";
+    assert_eq!(one.ask(append), r"('', 5, 'native\nmore')");
     lists(&lab, &mut two, "['a', 'b', 'e']");
 
     run(&mut two, "m = shm_create('/m', 9000); m[0] = 1");
@@ -202,4 +204,23 @@ fn nodes_with_and_without_the_service_use_each_others_files() {
     lab.until("a warning", |_| {
         printed(&lab, &["events"]).contains("/dev/shm/m through a descriptor")
     });
+}
+
+/// A copy in another directory could not become a segment.
+#[test]
+fn a_deleted_file_is_in_dev_shm_after_each_move() {
+    let (lab, workshop) = set_up("files-deleted");
+    let mut program = sharer(&lab, "n1", &workshop, "one");
+    run(
+        &mut program,
+        "fd = shm_open('/a', os.O_RDWR | os.O_CREAT); os.unlink('/dev/shm/a')",
+    );
+    for node in ["n2", "n3", "n1"] {
+        lab.move_process(program.pid, node);
+        assert_eq!(
+            program.ask("os.fstat(fd).st_dev == os.stat('/dev/shm').st_dev"),
+            "True",
+            "{node}"
+        );
+    }
 }

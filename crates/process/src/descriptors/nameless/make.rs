@@ -185,7 +185,11 @@ fn deleted(
     }
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
     let mut refused = io::Error::from(io::ErrorKind::NotFound);
-    let own = relative(path).parent().unwrap_or(Path::new("."));
+    // A file of FUSE that was made with O_TMPFILE has the name "/".
+    let own = match path.strip_suffix(b"//") {
+        Some(directory) => relative(directory),
+        None => relative(path).parent().unwrap_or(Path::new(".")),
+    };
     for directory in [own, Path::new("var/tmp"), Path::new("tmp"), Path::new("dev/shm")] {
         let directory = relative(directory.as_os_str().as_bytes());
         let make = || openat2(nest.root(), directory, how, Mode::from_raw_mode(0o600), resolve);
