@@ -129,6 +129,28 @@ fn a_tree_takes_its_own_daemons_along_and_no_others() {
 }
 
 #[test]
+fn a_tree_takes_along_a_daemon_that_has_only_its_terminal() {
+    let (lab, workshop) = (
+        Lab::up("terminal-tie", &Options::default()),
+        Workshop::new("terminal-tie"),
+    );
+    let mut agent = Agent::start_detached(&lab, &workshop, "agent");
+    does(
+        &mut agent,
+        &[
+            "import tty; master, slave = os.openpty(); tty.setraw(slave)",
+            "os.system('setsid -f cat <>%s >&0 2>&0' % os.ttyname(slave))",
+        ],
+    );
+    lab.until("it runs", |rows| rows.iter().any(|row| row.command == "cat"));
+    for node in ["n2", "n3", "n1"] {
+        lab.move_tree(agent.pid, node);
+        assert_eq!(agent.ask("os.write(master, b'x'), os.read(master, 9)"), "(1, b'x')");
+        assert!(lab.ps().iter().all(|row| row.node == node));
+    }
+}
+
+#[test]
 fn a_run_that_is_just_starting_is_nobodys_daemon() {
     let lab = Lab::up("starting", &Options::default());
     let pid = lab.node("n1").run_detached(&["sleep", "600"]);

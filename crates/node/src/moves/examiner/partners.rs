@@ -1,6 +1,6 @@
 //! Finds what moves along with a tree: its descendants, the orphans of its sessions, and its *partners*.
 //!
-//! A partner is another tree of this node that is tied to it by a connection, a pipe or memory. See docs/moving.md.
+//! A partner is another tree of this node that is tied to it by a connection, a pipe, a terminal or memory. See docs/moving.md.
 
 use crate::basics::Basics;
 use crate::catalog::Catalog;
@@ -14,6 +14,7 @@ use dunlin_nest::Nest;
 use dunlin_nest::tasks::{children_of, has_ended, orphans_of, task};
 use dunlin_process::files::identify;
 use dunlin_process::surroundings::OpenFiles;
+use dunlin_process::terminal::numbers::End;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::procfs::ProcDir;
@@ -101,8 +102,12 @@ impl Partners {
         let (ties, is_run) = (self.ties()?, self.catalog.bound(party[0].0).is_some());
         let (mut known, mut done) = (BTreeSet::from_iter(party.iter().copied()), 0);
         while done < party.len() {
-            let tied = match daemons {
-                Some(_) => tied_to_user(&ties, &party[done..], is_run),
+            let tied = match &daemons {
+                Some(daemons) => {
+                    let mut tied = tied_to_user(&ties, &party[done..], is_run);
+                    tied.extend(self.at_terminals_of(&party[done..], daemons));
+                    tied
+                }
                 None => self.tied_in_drain(&ties, &party[done..]),
             };
             done = party.len();
@@ -209,6 +214,15 @@ impl Partners {
             internet,
             diagnosis,
         })
+    }
+
+    /// The daemons that use a terminal whose master one of the members has. tmux(1) gets those of its clients.
+    fn at_terminals_of(&self, members: &[Member], daemons: &[Member]) -> Vec<Member> {
+        let ends = |(_, host): &Member| End::all(*host, self.nest.root()).map(|(end, _)| end);
+        let masters = members.iter().flat_map(ends).filter(|end| end.is_master);
+        let numbers = BTreeSet::from_iter(masters.map(|end| end.number));
+        let is_tied = |daemon: &Member| !numbers.is_empty() && ends(daemon).any(|end| numbers.contains(&end.number));
+        daemons.iter().copied().filter(is_tied).collect()
     }
 
     fn tied_in_drain(&self, ties: &Ties, members: &[Member]) -> BTreeSet<Member> {
