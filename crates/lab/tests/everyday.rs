@@ -2,7 +2,7 @@
 
 use crate::support::commands::{must, start};
 use crate::support::outside::{Outside, PYTHON, addresses, hears_more};
-use crate::support::{program, until};
+use crate::support::{Workshop, lives, program, until, until_it_says};
 use dunlin_lab::{Lab, Options};
 
 /// `client` is a kind of `clients.py`. `flags` go to `dunlin move`.
@@ -117,9 +117,70 @@ fn mariadb_moves_away_from_clients_on_its_unix_socket() {
     }
 }
 
-/// The programs that take long to start.
+/// The programs that take long to install or to start.
 mod soak {
     use super::*;
+
+    /// The workers pass each batch as a file in /dev/shm: by its descriptor, or by its name and a helper.
+    #[test]
+    fn pytorch_moves_with_the_workers_of_its_data_loader() {
+        let lab = Lab::up("pytorch", &Options::default());
+        for strategy in ["file_descriptor", "file_system"] {
+            let loader = program("data_loader.py");
+            let run = lab.node("n1").run(&[PYTHON, loader.to_str().unwrap(), strategy]);
+            lives(&run);
+            for node in ["n2", "n3", "n1", "n3", "n2"] {
+                must(&lab, &["move", &run.pid.to_string(), node, "--tree"]);
+                lives(&run);
+            }
+            must(&lab, &["stop", &run.pid.to_string()]);
+        }
+    }
+
+    /// The ranks exchange their messages in /dev/shm, and talk with mpirun over 127.0.0.1.
+    #[test]
+    fn open_mpi_moves_with_its_ranks() {
+        let (lab, workshop) = (Lab::up("mpi", &Options::default()), Workshop::new("mpi"));
+        let (source, ring) = (program("mpi_ring.c"), workshop.path("ring"));
+        let script =
+            format!("mpicc -o {ring:?} {source:?} && exec mpirun --allow-run-as-root --oversubscribe -n 2 {ring:?}");
+        let run = lab.node("n1").run(&["sh", "-c", &script]);
+        lives(&run);
+        for node in ["n2", "n3", "n1", "n3", "n2"] {
+            must(&lab, &["move", &run.pid.to_string(), node, "--tree"]);
+            lives(&run);
+        }
+    }
+
+    /// The server of tmux is a daemon, which has got the terminal of the login from its client.
+    #[test]
+    fn sshd_moves_with_tmux_and_vim_while_a_client_is_attached() {
+        let (lab, workshop) = (Lab::up("sshd", &Options::default()), Workshop::new("sshd"));
+        let (key, text) = (workshop.path("key"), workshop.path("text"));
+        let script = format!(
+            "mkdir -p /run/sshd /root/.ssh; ssh-keygen -qN '' -t ed25519 -f {key:?}; \
+             ssh-keygen -yf {key:?} >/root/.ssh/authorized_keys; exec /usr/sbin/sshd -De"
+        );
+        let pid = start(&lab, "n1", &["--cwd", "/"], &script);
+        until_it_says(&lab, pid, "Server listening");
+        let login = format!(
+            "TERM=xterm exec ssh -F none -tti {key:?} -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null root@{} \
+             tmux -S /var/tmp/tmux new vim.tiny {text:?} >/dev/null 2>&1",
+            addresses(&lab)[0]
+        );
+        let (mut user, mut lines) = (Outside::start(&lab, &["sh", "-c", &login]), String::new());
+        until("vim has its file", || workshop.path(".text.swp").exists());
+        for node in ["n2", "n3", "n1", "n3", "n2"] {
+            user.say(&format!("oto {node}\x1b"));
+            must(&lab, &["move", &pid.to_string(), node, "--tree"]);
+            assert!(lab.ps().iter().all(|row| row.node == node), "{:#?}", lab.ps());
+            user.say(":w");
+            lines += &format!("\nto {node}");
+            until(&lines, || {
+                std::fs::read_to_string(&text).is_ok_and(|it| it.trim_end() == lines)
+            });
+        }
+    }
 
     /// Its helper epmd is a daemon, to which it stays connected over 127.0.0.1.
     #[test]
