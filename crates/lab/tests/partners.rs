@@ -151,6 +151,21 @@ fn a_tree_takes_along_a_daemon_that_has_only_its_terminal() {
 }
 
 #[test]
+fn an_obstacle_of_one_process_makes_none_of_its_connections_in_the_tree() {
+    let (lab, workshop) = (
+        Lab::up("one-obstacle", &Options::default()),
+        Workshop::new("one-obstacle"),
+    );
+    let mut server = Agent::start_detached(&lab, &workshop, "server");
+    let mut client = server.fork("client");
+    does(&mut server, &[LISTEN, "own = open('/proc/self/ns/uts')"]);
+    connect(&mut client, CALL, &mut server);
+    let moved = lab.dunlin(&["move", &server.pid.to_string(), "n2", "--tree"]);
+    let said = String::from_utf8_lossy(&moved.stderr);
+    assert!(said.contains("uts:[") && !said.contains("loopback"), "{said}");
+}
+
+#[test]
 fn a_run_that_is_just_starting_is_nobodys_daemon() {
     let lab = Lab::up("starting", &Options::default());
     let pid = lab.node("n1").run_detached(&["sleep", "600"]);

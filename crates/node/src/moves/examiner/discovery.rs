@@ -140,6 +140,8 @@ impl Examiner {
             }
         }
         party.retain(|member| !ended.contains(member));
+        // The sockets of a process with an obstacle are not known. Their other ends would seem to be left behind.
+        let knows_all_sockets = obstacles.is_empty();
         obstacles.extend(self.torn_sessions(party));
         obstacles.extend(self.streams.torn_terminals(&sources, party, &self.hidden));
         for source in &sources {
@@ -154,9 +156,11 @@ impl Examiner {
                 ));
             }
         }
-        let each = sources.iter().map(|source| (source.pid, owner(source).sockets()));
-        let each = each.flat_map(|(pid, sockets)| sockets.map(move |(_, number, _, socket)| (pid, number, socket)));
-        obstacles.extend(dunlin_process::descriptors::internet::parted(each));
+        if knows_all_sockets {
+            let each = sources.iter().map(|source| (source.pid, owner(source).sockets()));
+            let each = each.flat_map(|(pid, sockets)| sockets.map(move |(_, number, _, socket)| (pid, number, socket)));
+            obstacles.extend(dunlin_process::descriptors::internet::parted(each));
+        }
         if obstacles.is_empty() {
             if !matches!(purpose, Purpose::Examine { .. }) {
                 Source::watch_readings(&mut sources);
