@@ -102,7 +102,11 @@ impl<'a> Served<'a> {
             ShmCall::Link(file, to) => self.link(&self.file(&file)?, &to),
             ShmCall::Edit(file, edit) => self.edit(&self.file(&file)?, edit),
             ShmCall::Open(file, flags) => self.open(&self.file(&file)?, flags),
-            ShmCall::Change(file, change) => self.change(self.file(&file)?, &change),
+            ShmCall::Change(file, change) => self.change(self.file(&file)?, &change).inspect_err(|error| {
+                if *error != Errno::AGAIN {
+                    tracing::info!(%error, thread = self.thread, "a program cannot change a shared file in /dev/shm");
+                }
+            }),
         }
         .map(|()| ShmAnswer::Done)
     }
