@@ -1,7 +1,7 @@
 //! Programs run while their pages arrive from elsewhere, on the real kernel.
 
 use crate::rig::*;
-use dunlin_pager::spaces::{Finish, NewSpace, Pager};
+use dunlin_pager::spaces::{Finish, Pager};
 use dunlin_proto::pages::ClientId;
 use dunlin_sys::puppet::pattern;
 use std::time::Instant;
@@ -90,31 +90,14 @@ fn a_pager_on_standby_connects_early_and_drains_when_it_is_told() {
     let (regions, holder) = ([(BASE, 4096)], Holder::new(1));
     let (source, connect) = (filled(&regions, 3), connector(&[&holder]));
     let (image, unused) = holder.register(&source, &regions);
-    let standby = Pager::new()
-        .stand_by(ClientId(7), vec![image], connect.clone())
-        .unwrap();
+    let standby = Pager::new().stand_by(ClientId(7), vec![image], connect).unwrap();
     let deadline = Instant::now() + LONG;
     while holder.store.status()[0].clients != [ClientId(7)] {
         assert!(Instant::now() < deadline, "the image is not claimed");
         std::thread::yield_now();
     }
     let (program, uffd) = watched(&regions);
-    let new = NewSpace {
-        id: None,
-        pid: Some(program.pid()),
-        uffd,
-        map: map_of(&regions, image),
-        connect,
-        observer: std::sync::Arc::new(()),
-        claims: None,
-        journal: None,
-        ahead: None,
-    };
-    let space = standby
-        .adopt(vec![new], deadline + 10 * LONG)
-        .map_err(|(error, _)| error)
-        .unwrap()
-        .remove(0);
+    let space = adopt_undrained(standby, &program, uffd, map_of(&regions, image), &holder);
     for page in [3000, 2000, 1000] {
         program.hand(0).peek(BASE + page * PAGE).unwrap();
     }

@@ -3,9 +3,10 @@
 use crate::rig::*;
 use dunlin_cluster::page_map::PageMap;
 use dunlin_pager::spaces::{Finish, Pager};
+use dunlin_proto::pages::ClientId;
 use dunlin_sys::puppet::{Puppet, pattern};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const PAGES: u64 = 6000;
 const REGION: [(u64, u64); 1] = [(BASE, PAGES)];
@@ -218,6 +219,7 @@ fn nothing_is_installed_after_a_withdrawal() {
     assert!(space.withdraw().is_err());
 }
 
+/// With a drain, the share would depend on which thread gets a processor. `scripts/bench move --only sweep` measures that.
 #[test]
 fn a_sweep_finds_its_pages_there() {
     let pages = 40_000;
@@ -226,8 +228,10 @@ fn a_sweep_finds_its_pages_there() {
     let holder = Holder::new(1);
     let (image, _unused) = holder.register(&source, &region);
     let (program, uffd) = watched(&region);
-    let space = adopt(&Pager::new(), &program, uffd, map_of(&region, image), &[&holder]);
+    let standby = Pager::new().stand_by(ClientId(7), vec![image], connector(&[&holder]));
+    let space = adopt_undrained(standby.unwrap(), &program, uffd, map_of(&region, image), &holder);
     assert_eq!(program.hand(0).verify(BASE, pages * PAGE, 5, 0).unwrap(), None);
+    space.drain_from(Instant::now());
     assert_eq!(space.wait_finished(LONG), Some(Finish::Drained));
     let progress = space.progress();
     let avoided = 1.0 - progress.pages_faulted as f64 / pages as f64;

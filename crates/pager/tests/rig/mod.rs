@@ -2,7 +2,7 @@
 
 use dunlin_cluster::page_map::PageMap;
 use dunlin_pager::server::{ImageStore, NewImage};
-use dunlin_pager::spaces::{Claims, Connections, NewSpace, Observer, Pager, SpaceHandle};
+use dunlin_pager::spaces::{Claims, Connections, NewSpace, Observer, Pager, SpaceHandle, Standby};
 use dunlin_proto::ids::{ImageId, Slot};
 use dunlin_proto::members::NodeKey;
 use dunlin_proto::pages::{ClientId, Hello, Lane, WELCOME_BYTES, Welcome};
@@ -274,6 +274,23 @@ pub fn map_of(regions: &[(u64, u64)], image: ImageId) -> PageMap {
 
 pub fn adopt(pager: &Pager, puppet: &Puppet, uffd: Uffd, map: PageMap, holders: &[&Holder]) -> SpaceHandle {
     adopt_with(pager, puppet, uffd, map, holders, Arc::new(()), None)
+}
+
+/// Has a pager on standby serve only the page faults, until [`SpaceHandle::drain_from`].
+pub fn adopt_undrained(standby: Standby, puppet: &Puppet, uffd: Uffd, map: PageMap, holder: &Holder) -> SpaceHandle {
+    let new = NewSpace {
+        id: None,
+        pid: Some(puppet.pid()),
+        uffd,
+        map,
+        connect: connector(&[holder]),
+        observer: Arc::new(()),
+        claims: None,
+        journal: None,
+        ahead: None,
+    };
+    let adopted = standby.adopt(vec![new], std::time::Instant::now() + 10 * LONG);
+    adopted.map_err(|(error, _)| error).unwrap().remove(0)
 }
 
 pub fn adopt_with(
