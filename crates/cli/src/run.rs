@@ -208,17 +208,22 @@ fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed>
         exit::print(&format!("{pid}\n"))?;
         return Ok(None);
     }
-    let relay = Relay::start(&connection, input)?;
+    let (relay, mut is_reader_gone) = (Relay::start(&connection, input)?, false);
     loop {
         match connection.receive().map_err(|e| disconnected(&connection, pid, &e))? {
             Reply::Output { stream, bytes } => {
                 if output::write(stream, &bytes)? == output::Reader::Closed {
                     // Let the program get SIGPIPE, as if it had written to a closed pipe itself.
                     relay.signal(rustix::process::Signal::PIPE.as_raw());
+                    is_reader_gone = true;
                 }
             }
             Reply::InputTaken { bytes } => relay.input_taken(bytes),
             Reply::Exited(status) => {
+                // The first signal went only to the program. This one closes the output of what it has left behind.
+                if is_reader_gone {
+                    relay.signal(rustix::process::Signal::PIPE.as_raw());
+                }
                 drop(relay);
                 if limits.memory_bytes.is_some() {
                     ended::explain(pid, status, target);

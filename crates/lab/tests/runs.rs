@@ -49,16 +49,18 @@ fn background_programs_write_to_the_output_of_their_run() {
     );
 
     // If the reader is gone, the program gets SIGPIPE as in any pipeline.
-    let endless = "\"$0\" --lab \"$1\" --node n1 run -- sh -c 'yes &' | head -1";
-    let binary = dunlin_lab::harness::binary_under_test();
-    let output = Command::new("sh")
-        .args(["-c", endless])
-        .arg(binary)
-        .arg(lab.name())
-        .output()
-        .unwrap();
-    assert_eq!(text(&output.stdout), "y\n");
-    lab.until("the end of `yes`", |rows| rows.iter().all(|row| row.command != "yes"));
+    // The second shell ends after the reader, by that signal.
+    let endless = "\"$0\" --lab \"$1\" --node n1 run -- sh -c \"$2\" | head -1";
+    for script in ["yes &", "yes & wait"] {
+        let output = Command::new("sh")
+            .args(["-c", endless])
+            .arg(dunlin_lab::harness::binary_under_test())
+            .args([lab.name(), script])
+            .output()
+            .unwrap();
+        assert_eq!(text(&output.stdout), "y\n");
+        lab.until("the end of `yes`", |rows| rows.iter().all(|row| row.command != "yes"));
+    }
 }
 
 #[test]
