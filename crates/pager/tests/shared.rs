@@ -1,14 +1,13 @@
 //! Shared memory that several address spaces show while its pages are on another node.
 
-use crate::rig::{BASE, Holder, LONG, PAGE, connector};
+use crate::rig::{BASE, Holder, LONG, PAGE, new_space};
 use dunlin_cluster::page_map::{PageMap, SHARED};
 use dunlin_pager::server::SharedMemory;
-use dunlin_pager::spaces::{Finish, NewSpace, Pager, SpaceHandle};
+use dunlin_pager::spaces::{Finish, Pager, SpaceHandle};
 use dunlin_proto::ids::ImageId;
 use dunlin_sys::puppet::Puppet;
 use dunlin_sys::uffd::{Event, Features, Uffd, Watch};
 use std::fs::File;
-use std::sync::Arc;
 
 const PAGES: u64 = 3000;
 const SEED: u64 = 5;
@@ -61,17 +60,7 @@ fn adopt(pager: &Pager, holder: &Holder, image: ImageId, uffds: [Uffd; 2]) -> Ve
     let maps = [keeper, PageMap::new()];
     let new = uffds.into_iter().zip(maps).map(|(uffd, mut map)| {
         map.add_window(BASE, PAGES, SHARED).unwrap();
-        NewSpace {
-            id: None,
-            pid: None,
-            uffd,
-            map,
-            connect: connector(&[holder]),
-            observer: Arc::new(()),
-            claims: None,
-            journal: None,
-            ahead: None,
-        }
+        new_space(None, uffd, map, &[holder])
     });
     pager.adopt_all(new.collect()).map_err(|(error, _)| error).unwrap()
 }

@@ -272,23 +272,28 @@ pub fn map_of(regions: &[(u64, u64)], image: ImageId) -> PageMap {
     map
 }
 
+/// An address space without an observer, claims or a journal.
+pub fn new_space(puppet: Option<&Puppet>, uffd: Uffd, map: PageMap, holders: &[&Holder]) -> NewSpace {
+    NewSpace {
+        id: None,
+        pid: puppet.map(Puppet::pid),
+        uffd,
+        map,
+        connect: connector(holders),
+        observer: Arc::new(()),
+        claims: None,
+        journal: None,
+        ahead: None,
+    }
+}
+
 pub fn adopt(pager: &Pager, puppet: &Puppet, uffd: Uffd, map: PageMap, holders: &[&Holder]) -> SpaceHandle {
     adopt_with(pager, puppet, uffd, map, holders, Arc::new(()), None)
 }
 
 /// Has a pager on standby serve only the page faults, until [`SpaceHandle::drain_from`].
 pub fn adopt_undrained(standby: Standby, puppet: &Puppet, uffd: Uffd, map: PageMap, holder: &Holder) -> SpaceHandle {
-    let new = NewSpace {
-        id: None,
-        pid: Some(puppet.pid()),
-        uffd,
-        map,
-        connect: connector(&[holder]),
-        observer: Arc::new(()),
-        claims: None,
-        journal: None,
-        ahead: None,
-    };
+    let new = new_space(Some(puppet), uffd, map, &[holder]);
     let adopted = standby.adopt(vec![new], std::time::Instant::now() + 10 * LONG);
     adopted.map_err(|(error, _)| error).unwrap().remove(0)
 }
@@ -302,17 +307,10 @@ pub fn adopt_with(
     observer: Arc<dyn Observer>,
     claims: Option<Claims>,
 ) -> SpaceHandle {
-    let connect = connector(holders);
     let new = NewSpace {
-        id: None,
-        pid: Some(puppet.pid()),
-        uffd,
-        map,
-        connect,
         observer,
         claims,
-        journal: None,
-        ahead: None,
+        ..new_space(Some(puppet), uffd, map, holders)
     };
     pager.adopt(new).map_err(|(e, _)| e).unwrap()
 }
