@@ -7,6 +7,7 @@
     home       the same commands on n1 while n2 caches their files, against a lab in which no program has left
     names      the memory of both file services after a program has looked at a million names
     freeze     the freeze of a program with an open log, against that in a lab whose nodes share all files
+    mapped     commits to SQLite in WAL mode in a volume, by one node and by two; and the freeze of such a program
 
 Exit code: 0 if nothing broke (a missed goal is a figure, not a failure), 1 otherwise.
 """
@@ -18,6 +19,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
 
@@ -54,6 +56,10 @@ NAMES = """import os, sys
 for directory in range(int(sys.argv[2]) // 500):
     if sys.argv[1] == 'make': os.mkdir(str(directory))
     for name in range(500): (os.mknod if sys.argv[1] == 'make' else os.stat)(f'{directory}/{name}')"""
+OPENS = "import sqlite3, time; base = sqlite3.connect('base', timeout=60, isolation_level=None); base.execute('pragma synchronous=off')\n"
+COMMITS = """count, began = 0, time.perf_counter()
+while time.perf_counter() < began + 2: count += base.execute('update counter set n = n + 1').rowcount
+print(count / (time.perf_counter() - began))"""
 
 
 def on(lab: Lab, node: str, *argv: str) -> str:
@@ -174,5 +180,27 @@ def freeze(lab: Lab, quick: bool) -> Iterator[Row]:
         yield freeze_row("freeze", "python3 with a log", [some[2:] for some in reports], 1.1)
 
 
+def mapped(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Two processes write to one database."""
+    with Lab(lab.dunlin, 3, OWN_FILES) as apart, ThreadPoolExecutor() as pool:
+
+        def rates(*nodes: str) -> list[float]:
+            return [sum(pool.map(lambda node: float(on(apart, node, PYTHON, "-c", OPENS + COMMITS)), nodes)) for _ in range(1 if quick else 5)]
+
+        furnish(apart, "sqlite3 base 'pragma journal_mode=wal; create table counter as select 0 as n'")
+        native = median(rates("n1", "n1"))
+        apart.call("run", "-d", "--volume", WORK, "--cwd", "/", "--", "sleep", "1000")
+        for nodes in (("n1", "n1"), ("n2", "n2"), ("n2", "n3")):
+            yield row("mapped", " and ".join(nodes), "commits/s", rates(*nodes), against="a plain directory", reference=native)
+        freezes = []
+        for ending in ("", "base.close(); "):
+            program = f"{OPENS}base.execute('update counter set n = 0'); {ending}time.sleep(1000)"
+            pid = apart.call("run", "-d", "--cwd", WORK, "--", PYTHON, "-c", program).strip()
+            time.sleep(QUIET_SECONDS)
+            moves = [apart.call("move", pid, node, "--mode", "demand", "--json") for node in ["n2", "n1"] * (2 if quick else 10)]
+            freezes.append([json.loads(one)["freeze_ms"] for one in moves])
+        yield row("mapped", "freeze with an open database", "ms", freezes[0], against="closed, ms", reference=median(freezes[1]))
+
+
 if __name__ == "__main__":
-    main("files", __doc__, [unlimited, gigabit, tools, home, names, freeze])
+    main("files", __doc__, [unlimited, gigabit, tools, home, names, freeze, mapped])

@@ -9,12 +9,14 @@ mod caches;
 pub(crate) mod callers;
 mod copies;
 mod holds;
+mod inbox;
 pub(crate) mod kernel;
 mod lanes;
 pub(crate) mod ledger;
 mod locks;
 mod lookups;
 mod offsets;
+mod pages;
 mod permits;
 pub(crate) mod replies;
 mod sockets;
@@ -57,6 +59,8 @@ pub(crate) struct View {
     /// Wakes the threads of [`upkeep`].
     has_upkeep: Condvar,
     locks: locks::Locks,
+    files: Mutex<permits::OpenFiles>,
+    inbox: inbox::Inbox,
 }
 
 #[derive(Default)]
@@ -87,9 +91,9 @@ struct Handle {
     rights: Option<Rights>,
     /// Whether the kernel has been told to pass on each read and write.
     is_uncached: bool,
-    /// Whether the server has let this node map the file for writing.
-    is_permitted: bool,
-    /// Whether an exclusive lock needs the permit. `None` until the first one.
+    /// Whether it has O_RDWR. `None` for a directory.
+    is_writer: Option<bool>,
+    /// Whether an exclusive lock needs a claim. `None` until the first one.
     is_lock_table: Option<bool>,
     offset: Option<Arc<offsets::SharedOffset>>,
 }
@@ -107,6 +111,8 @@ impl View {
             copies: copies::LocalCopies::new(root),
             has_upkeep: Condvar::new(),
             locks: locks::Locks::default(),
+            files: Mutex::default(),
+            inbox: inbox::Inbox::new(device.try_clone()?),
         });
         let mut config = fuser::Config::default();
         config.n_threads = Some(READERS);
@@ -307,13 +313,15 @@ impl View {
     }
 
     /// Returns how the kernel is to read a regular file through a new handle.
-    fn choose_caching(&self, node: u64, handle: u64, grant: Option<Grant>) -> FopenFlags {
+    fn choose_caching(&self, node: u64, (handle, flags): (u64, u32), grant: Option<Grant>) -> FopenFlags {
+        let is_writer = flags & rustix::fs::OFlags::RDWR.bits() != 0;
+        self.count_open(node, is_writer);
         let how = self.caches.open(node, handle, grant);
         let is_uncached = how.contains(FopenFlags::FOPEN_DIRECT_IO);
         self.state()
             .handles
             .entry(handle)
-            .and_modify(|it| it.is_uncached = is_uncached);
+            .and_modify(|it| (it.is_uncached, it.is_writer) = (is_uncached, Some(is_writer)));
         how
     }
 

@@ -95,6 +95,11 @@ pub enum Order {
     /// A handle uses the offset of its opening from now on. A process has the handle as a descriptor. With `true`, the opening
     /// first gets the handle's offset.
     ShareOffset(FileSet, u64, (i32, i32), bool),
+    /// A process has come from another node, and has mapped this node of our own files. The answer comes when that node has no
+    /// pages of it. It is EBUSY if a third one maps the file for writing.
+    TakeHome(u64, Slot),
+    /// The answer is [`Fulfilled::Recalls`].
+    Recalls(FileSet),
 }
 
 /// What the daemon asks about a volume. An order with a [`Standing`] fails if that has changed.
@@ -182,6 +187,8 @@ pub enum Fulfilled {
     Path(Vec<u8>),
     /// Locks.
     Locks(Vec<RangeLock>),
+    /// The mapped nodes of a view that it has given back for other clients, each with how often.
+    Recalls(Vec<(u64, u64)>),
 }
 
 /// Identifies a service process.
@@ -204,6 +211,8 @@ pub enum Wish {
     Prune(FileSet),
     /// Comes with a connection that has a [`SocketCall`], and takes its [`SocketVerdict`].
     Socket,
+    /// A mapped file was recalled, so another node may change the word of a futex. This wish comes at most once a second.
+    Recalls,
 }
 
 /// A system call on a socket file in the view of a file root. Its thread waits.

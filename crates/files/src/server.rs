@@ -3,6 +3,7 @@
 //! Each connection has a thread. A call names one component of a path, and follows no link. So it cannot leave the nest's
 //! root directory.
 
+mod claims;
 mod covers;
 mod data;
 pub(crate) mod followers;
@@ -19,6 +20,7 @@ mod own_cache;
 mod permits;
 mod table;
 mod tracking;
+mod turns;
 mod turnstile;
 mod watches;
 
@@ -136,6 +138,15 @@ impl Server {
         BTreeMap::into_values(dead).for_each(|session| self.end(&session));
     }
 
+    /// See [`Order::TakeHome`](crate::control::Order::TakeHome).
+    pub fn take_home(&self, node: u64, from: Slot) -> Result<()> {
+        self.permits.take_home(&self.table, node, self.holder_of(from))
+    }
+
+    fn holder_of(&self, node: Slot) -> Option<u64> {
+        lock(&self.sessions).get(&node).map(|it| it.holder)
+    }
+
     /// Answers a client until the connection ends.
     pub fn serve(&self, from: Slot, mut channel: Channel) -> io::Result<()> {
         // The umask of this thread is that of the caller.
@@ -154,7 +165,7 @@ impl Server {
                 rustix::io::retry_on_intr(|| rustix::event::poll(&mut socket, None))?;
             }
             let request: FileRequest = frame::read_within(&mut channel, MAX_FRAME)?;
-            let pass = self.admit(&request.call, PATIENCE)?;
+            let pass = self.admit(from, &request.call, PATIENCE)?;
             let lane = session.lanes.get(request.lane as usize);
             let mut last = lock(lane.ok_or(io::ErrorKind::InvalidData)?);
             // An older request comes from a connection that the client has given up.
@@ -195,7 +206,7 @@ impl Server {
         self.watches().inspect(|it| it.forget(session.holder));
         self.table.remove_holder(session.holder);
         self.offsets.prune(&self.table);
-        self.errand(session, None).release_permits();
+        self.permits.give_back(|party| party.0 == session.holder, true);
     }
 
     fn errand<'a>(&'a self, session: &Session, rights: Option<&'a Rights>) -> Errand<'a> {
@@ -222,6 +233,9 @@ impl Errand<'_> {
     /// Carries out a call, and keeps the caches of the clients in step with it.
     fn answer(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
         use FileCall::{Allocate, Locate, Lock, Write};
+        let Ok(_turn) = self.permits.admit(self.table, self.holder, &call) else {
+            return Ok(FileAnswer::Deferred(Box::new(call)));
+        };
         if let Some(movable) = self.movable {
             return self.carry_out_tracked(&movable.tracking, call);
         }
@@ -287,16 +301,19 @@ impl Errand<'_> {
             FileCall::Close(opening) => {
                 table.close(holder, opening);
                 self.offsets.prune(table);
-                self.release_permits();
                 Ok(Done)
             }
-            FileCall::Permit(opening) => {
+            FileCall::Permit { opening, writes } => {
                 let opening = table.held_opening(holder, opening)?;
-                let taken = self.permits.take(holder, opening.node, &opening.file);
-                // The opening may have been closed meanwhile.
-                self.release_permits();
-                taken.map(done)
+                self.permits
+                    .take(table, (holder, opening.node), &opening.file, writes)?;
+                Ok(Number(table::stat_of(&opening.file).map_or(0, |it| it.stx_size)))
             }
+            FileCall::GiveBack { node, leaves } => {
+                self.permits.give_back(|party| party == (holder, node), leaves);
+                Ok(Done)
+            }
+            FileCall::AwaitRecalls => Ok(FileAnswer::Recalled(self.permits.tell(holder))),
             FileCall::Read {
                 opening,
                 offset,
@@ -338,11 +355,6 @@ impl Errand<'_> {
                 Ok(Done)
             }
         }
-    }
-
-    fn release_permits(&self) {
-        self.permits
-            .release(self.holder, |node| self.table.can_map(self.holder, node));
     }
 
     /// Runs `act` with the rights of the calling process.

@@ -257,6 +257,8 @@ impl Service {
             Order::Records(set, handle, process) => {
                 return self.view(set)?.records(handle, process).map(Fulfilled::Locks);
             }
+            Order::TakeHome(node, from) => self.server.take_home(node, from)?,
+            Order::Recalls(set) => return Ok(Fulfilled::Recalls(self.view(set)?.recalls())),
             Order::NewChanges => *returned = copy(watches.map(|it| &it.inotify))?,
             Order::UnconfirmedChanges => *returned = copy(watches.map(|it| &it.unconfirmed))?,
             Order::SharedOffsets => *returned = copy(Some(&self.offsets.0))?,

@@ -203,9 +203,13 @@ pub enum FileCall {
     Records { node: u64, process: u64 },
     /// Releases them.
     ReleaseRecords { node: u64, process: u64 },
-    /// Keeps other nodes from mapping an opening's file for writing, while the client has any opening of it with O_RDWR.
-    /// The answer is EAGAIN if another node can map it now.
-    Permit(u64),
+    /// Lets the client keep pages of an opening's file until it gives them back. The answer is the size of the file. It is
+    /// EAGAIN while other clients have their turns, and EBUSY while a process on the server's node can map it for writing.
+    Permit { opening: u64, writes: bool },
+    /// Ends a permit. With `leaves`, the client cannot map the file for writing any more.
+    GiveBack { node: u64, leaves: bool },
+    /// Waits a moment for permits that the client is to give back.
+    AwaitRecalls,
     /// The offset of an opening, after an lseek(2) if there is one. The client has a copy of it from now on.
     Offset { opening: u64, seek: Option<u64> },
     /// Confirms that the client's copies of offsets are as new as this round, and waits a moment for the next.
@@ -264,6 +268,10 @@ pub enum FileAnswer {
     Space([u64; 8]),
     /// A round, and openings with their offsets.
     Offsets(u64, Vec<(u64, u64)>),
+    /// Nodes whose permits are wanted back.
+    Recalled(Vec<u64>),
+    /// Another client has pages of the file. This call was not carried out, and is to be made again.
+    Deferred(Box<FileCall>),
 }
 
 /// A time in seconds since 1970, and nanoseconds.

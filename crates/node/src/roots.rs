@@ -5,6 +5,7 @@
 
 mod root;
 mod service;
+mod sleepers;
 mod sockets;
 mod volumes;
 

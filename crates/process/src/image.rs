@@ -370,6 +370,12 @@ pub struct Essence {
     /// The state of each AIO ring in the address space.
     #[serde(default)]
     pub aio: Vec<AioContext>,
+    /// The descriptors whose files are to keep their device and inode numbers, with those of the source's kernel.
+    #[serde(default)]
+    pub identities: Vec<(i32, crate::files::FileId)>,
+    /// The numbers of the mapped files of its file root that a process which stays uses too.
+    #[serde(default)]
+    pub used_by_others: Vec<u64>,
     /// CLOCK_MONOTONIC and CLOCK_BOOTTIME of the process in nanoseconds, during the freeze.
     pub clocks_ns: [i64; 2],
 }

@@ -23,6 +23,7 @@ pub mod descriptors;
 pub mod digest;
 pub mod error;
 pub mod files;
+mod identities;
 pub mod image;
 pub mod labels;
 pub mod locks;

@@ -4,6 +4,10 @@ use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use std::fmt::Display;
 
+/// The hint for a mapped file that a process would share with one on the node of the file.
+pub(crate) const SHARE_BY_VOLUME: &str =
+    "move all its users together (--tree), or start them with its directory as a volume (--volume)";
+
 /// An obstacle about any object of the process.
 pub fn obstacle(
     pid: Pid,

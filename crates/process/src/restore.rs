@@ -12,6 +12,7 @@ mod blank;
 mod descriptors;
 mod examine;
 mod findable;
+mod homecoming;
 mod mappings;
 mod paths;
 mod rehearsal;
@@ -24,6 +25,7 @@ mod traits;
 pub use blank::{Blank, ThreadState};
 pub use examine::{examine, examine_surrogate};
 pub use findable::Findable;
+pub use homecoming::take_files_home;
 pub use mappings::{Forked, Remade};
 
 use crate::confinement::tasks;
@@ -32,6 +34,7 @@ use crate::descriptors::file::missing;
 use crate::digest::{self, Digest, kernel_areas};
 use crate::error::{During, RestoreError};
 use crate::files::Use;
+use crate::identities::Subject;
 use crate::image::{Essence, Plan, SegmentContents};
 use crate::labels;
 use crate::locks::{self, Holder};
@@ -282,6 +285,17 @@ impl Blank {
         traits::limit_tasks(self, &essence.traits)?;
         threads::register_rest(self, essence)?;
         threads::wait_for_clocks(self, essence)
+    }
+
+    /// Lets its open files keep their device and inode numbers. Its memory differs from the original's afterwards.
+    pub fn keep_identities(&self, essence: &Essence) -> Result<(), RestoreError> {
+        let subject = Subject {
+            host: self.tracee.host,
+            space: self.space(),
+            files: self.files(),
+            file_pages: &self.file_pages,
+        };
+        subject.keep(&self.tracee, &self.memory, &essence.identities)
     }
 
     /// Lets the process outlive this daemon. It then waits for a decision. Call this before the home is asked for the

@@ -6,6 +6,7 @@
 
 pub mod borrowed;
 pub mod clocks;
+pub(crate) mod code;
 pub mod continued;
 pub mod ended;
 pub mod escorted;

@@ -1,8 +1,8 @@
-//! Finds out from /proc whether a process waits for input from a descriptor, or for a file lock. The process is not stopped.
+//! Finds out from /proc whether a process waits for input from a descriptor, a file lock or a futex. The process is not stopped.
 
-use dunlin_sys::nr;
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, Waiter};
 use dunlin_sys::procfs::{ProcDir, parse_call, special};
+use dunlin_sys::{nr, vmcopy};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
@@ -18,6 +18,31 @@ pub enum Wait {
     Ready,
     /// It is blocked in a read of so many bytes.
     Read(u64),
+}
+
+/// The addresses of the shared words on which a thread sleeps, and the values that it expects.
+pub fn for_futexes(process: i32, tid: i32) -> Option<Vec<(u64, u32)>> {
+    /// FUTEX_WAIT and FUTEX_WAIT_BITSET, without FUTEX_PRIVATE_FLAG.
+    const WAITS: [u8; 2] = [0, 9];
+    let (number, [address, second, third, ..]) = ProcDir::thread(process, tid).call()?;
+    match number {
+        // A wait with a timeout goes on as restart_syscall(2) after a stop. Its arguments stay in the registers.
+        nr::FUTEX | nr::RESTART_SYSCALL if WAITS.contains(&(second as u8)) => Some(vec![(address, third as u32)]),
+        nr::FUTEX_WAIT => Some(vec![(address, second as u32)]),
+        nr::FUTEX_WAITV => {
+            // Up to 128 of `struct futex_waitv`: the value, the address, and flags.
+            let mut list = vec![0; 24 * (second as u32).min(128) as usize];
+            vmcopy::read(&vmcopy::open_mem(process).ok()?, address, &mut list).ok()?;
+            let wait = |entry: &[u8]| {
+                Some((
+                    u64::from_ne_bytes(*entry[8..].first_chunk()?),
+                    u32::from_ne_bytes(*entry.first_chunk()?),
+                ))
+            };
+            list.chunks_exact(24).map(wait).collect()
+        }
+        _ => None,
+    }
 }
 
 /// How a process waits for its descriptor `number`, whose file has this inode. `None` if it does not.

@@ -84,6 +84,23 @@ pub fn signal_owner(fd: BorrowedFd<'_>) -> Result<(i32, i32, i32), Errno> {
     Ok((owner[0], owner[1], signal as i32))
 }
 
+/// Raises the size that the kernel has of a file of FUSE. This then waits while the file's last page is locked.
+///
+/// Only FUSE_NOTIFY_STORE of at least one byte does that. The byte has no valid address, so no page changes.
+pub fn raise_fuse_size(device: BorrowedFd<'_>, node: u64, size: u64) {
+    const NOTIFY_STORE: u64 = 4;
+    let Some(last) = size.checked_sub(1) else { return };
+    // `fuse_out_header` with the whole length, and `fuse_notify_store_out`.
+    let mut message: [u64; 5] = [41 | NOTIFY_STORE << 32, 0, node, last, 1];
+    let parts = [
+        (message.as_mut_ptr().cast(), size_of_val(&message)),
+        (std::ptr::null_mut(), 1),
+    ];
+    let parts = parts.map(|(iov_base, iov_len)| libc::iovec { iov_base, iov_len });
+    // SAFETY: the kernel only reads the parts. The first is valid, and the second makes the call end with EFAULT.
+    unsafe { libc::writev(device.as_raw_fd(), parts.as_ptr(), 2) };
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -57,6 +57,7 @@ pub mod sigwait;
 pub mod sockdiag;
 pub mod socket;
 pub mod spawn;
+pub mod stat_shim;
 pub mod steer;
 pub mod surrogate;
 pub mod sysv;

@@ -87,6 +87,12 @@ impl Caches {
         }
     }
 
+    /// Has the kernel write back and drop the pages of a range. A length of 0 means the rest. It waits for locked pages.
+    pub fn drop_pages(&self, node: u64, offset: u64, length: u64) {
+        self.kernel
+            .notify(|it| it.inval_inode(INodeNo(node), offset as i64, length as i64));
+    }
+
     /// Has the kernel look a name up at its next use. The caller must not be a request that holds the directory.
     pub fn expire(&self, at: &EntryName) {
         self.kernel.expire(at.parent, &at.name);

@@ -97,11 +97,11 @@ impl Kernel {
     fn open_as(&self, request: &Request, node: u64, flags: OpenFlags, is_directory: bool, reply: ReplyOpen) {
         let opened = move |view: &View, opening, rights, grant, reply: ReplyOpen| {
             let handle = view.add_handle(opening, rights);
-            let how = (!is_directory).then(|| view.choose_caching(node, handle, grant));
+            let how = (!is_directory).then(|| view.choose_caching(node, (handle, flags.0 as u32), grant));
             reply.opened(FileHandle(handle), how.unwrap_or(FopenFlags::empty()));
         };
         if self.expected(request) == Some(Expectation::Blank(node)) {
-            return opened(&self.0, None, None, None, reply);
+            return self.0.run(move |view| opened(view, None, None, None, reply));
         }
         let (caller, flags) = (Caller::of(request), flags.0 as u32);
         self.0.run(move |view| {
@@ -121,7 +121,7 @@ impl Kernel {
                 caller,
                 rights.clone(),
                 FileCall::Create { at, flags, mode, umask },
-                replies::created(rights, reply),
+                replies::created(rights, flags, reply),
             );
         });
     }
@@ -136,6 +136,8 @@ impl Filesystem for Kernel {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let lacks = |missing| io::Error::other(format!("the kernel's FUSE lacks {missing:?}"));
         config.add_capabilities(NEEDED).map_err(lacks)?;
+        // Reads that wait for a permit must leave room for the writes that end one.
+        let _ = config.set_max_background(64).and(config.set_congestion_threshold(12));
         config
             .set_max_write(MAX_DATA as u32)
             .map_err(|_| io::ErrorKind::Unsupported)?;
@@ -328,9 +330,11 @@ impl Filesystem for Kernel {
         reply: ReplyCreate,
     ) {
         match self.expected(request) {
-            Some(Expectation::Blank(node)) => {
-                self.unchecked(request, FileCall::Hold(node), replies::created(None, reply))
-            }
+            Some(Expectation::Blank(node)) => self.unchecked(
+                request,
+                FileCall::Hold(node),
+                replies::created(None, flags as u32, reply),
+            ),
             _ => self.create_as(request, at(parent, OsStr::new("")), (flags, mode, umask), reply),
         }
     }
@@ -354,7 +358,7 @@ impl Filesystem for Kernel {
     fn write(
         &self,
         request: &Request,
-        _: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         offset: u64,
         bytes: &[u8],
@@ -364,7 +368,7 @@ impl Filesystem for Kernel {
         reply: ReplyWrite,
     ) {
         self.0
-            .write(Transfer::new(request, handle, offset, flags), bytes, how, reply);
+            .write(Transfer::new(request, handle, offset, flags), node.0, bytes, how, reply);
     }
 
     fn flush(&self, request: &Request, node: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {

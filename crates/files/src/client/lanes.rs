@@ -206,6 +206,23 @@ impl Lanes {
         call: FileCall,
         waiting: Waiting<'_>,
     ) -> Result<FileAnswer> {
+        let mut answer = self.ask_once(known, rights.clone(), call, waiting)?;
+        while let FileAnswer::Deferred(call) = answer {
+            if waiting() {
+                return Err(Errno::INTR);
+            }
+            answer = self.ask_once(known, rights.clone(), *call, waiting)?;
+        }
+        Ok(answer)
+    }
+
+    fn ask_once(
+        &self,
+        known: Option<Stamp>,
+        rights: Option<Rights>,
+        call: FileCall,
+        waiting: Waiting<'_>,
+    ) -> Result<FileAnswer> {
         if !matches!(call, FileCall::Write { .. } | FileCall::SetExtended { .. }) {
             tracing::trace!(?call);
         }

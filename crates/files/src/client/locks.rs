@@ -101,7 +101,7 @@ impl View {
             // The lock may guard an offset.
             shared.settle_offsets();
             let mut reply = Some(reply);
-            let result = view.take_lock(&asked, waits, &mut reply);
+            let result = shared.take_lock(&asked, waits, &mut reply);
             waits.map(|request| lock(&view.locks.state).waiting.remove(&request));
             if let Some(reply) = reply {
                 replies::empty(reply)(view, result);
@@ -114,7 +114,12 @@ impl View {
     }
 
     /// Uses `reply` only for a caller that is killed while the server is silent.
-    fn take_lock(&self, asked: &Asked, waits: Option<u64>, reply: &mut Option<ReplyEmpty>) -> Result<FileAnswer> {
+    fn take_lock(
+        self: &Arc<Self>,
+        asked: &Asked,
+        waits: Option<u64>,
+        reply: &mut Option<ReplyEmpty>,
+    ) -> Result<FileAnswer> {
         let (locks, locker, opening) = (&self.locks, asked.locker()?, self.opening(asked.handle));
         let rights = self.state().handles.get(&asked.handle).and_then(|it| it.rights.clone());
         if let (Locker::Process(owner), None) = (locker, asked.lock.write)
@@ -123,7 +128,7 @@ impl View {
             return Ok(FileAnswer::Done);
         }
         if asked.owner.is_some() && asked.lock.write == Some(true) {
-            self.await_permit_to_lock(asked.caller, asked.node, asked.handle)?;
+            self.await_claim(asked.caller, asked.node, asked.handle)?;
         }
         let (began, mut pause, mut is_last) = (Instant::now(), SHORTEST_PAUSE, false);
         loop {
@@ -222,11 +227,13 @@ impl View {
         self.caches.close(node, handle);
         self.prune_later();
         self.state().shared_offsets.remove(&handle);
-        let Some(opening) = self.state().handles.remove(&handle).and_then(|it| it.opening) else {
-            return reply.ok();
-        };
+        let closed = self.state().handles.remove(&handle).unwrap_or_default();
         lock(&self.locks.state).closing += 1;
-        self.send(Caller::NOBODY, None, FileCall::Close(opening), |view, _| {
+        self.run(move |view| {
+            closed.is_writer.inspect(|is_writer| view.count_close(node, *is_writer));
+            if let Some(opening) = closed.opening {
+                view.call(Caller::NOBODY, None, FileCall::Close(opening), |_, _| {});
+            }
             lock(&view.locks.state).closing -= 1;
             view.locks.changed.notify_all();
             reply.ok();

@@ -108,7 +108,11 @@ pub(super) fn kept_attributes(reply: ReplyAttr) -> impl FnOnce(&View, Result<Fil
 }
 
 /// Also for a blank file without a name, whose call has held only its node.
-pub(super) fn created(rights: Option<Rights>, reply: ReplyCreate) -> impl FnOnce(&View, Result<FileAnswer>) {
+pub(super) fn created(
+    rights: Option<Rights>,
+    flags: u32,
+    reply: ReplyCreate,
+) -> impl FnOnce(&View, Result<FileAnswer>) {
     move |view, result| {
         let (found, opening) = match result {
             Ok(FileAnswer::Created(found, opening)) => (found, Some(opening)),
@@ -117,7 +121,7 @@ pub(super) fn created(rights: Option<Rights>, reply: ReplyCreate) -> impl FnOnce
         };
         view.count_lookup(&found);
         let (handle, generation) = (view.add_handle(opening, rights), Generation(found.generation));
-        let flags = view.choose_caching(found.node, handle, None);
+        let flags = view.choose_caching(found.node, (handle, flags), None);
         let lasts = view.note(&mut view.caches.ledger(), &found);
         reply.created(&lasts, &attr(&found), generation, FileHandle(handle), flags);
     }

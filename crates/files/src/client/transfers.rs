@@ -35,9 +35,9 @@ impl View {
             offset,
             length,
         };
-        let may_be_mapped = !is_uncached && asked.flags.contains(OFlags::RDWR);
         self.run(move |view| {
-            if may_be_mapped && let Err(error) = view.await_permit(caller, node, handle, length) {
+            let permit = (!is_uncached).then(|| shared.await_permit(caller, (node, handle), (offset, length)));
+            if let Some(Err(error)) = permit {
                 return reply.error(replies::error(Err(error)));
             }
             let done = |view: &View, result| {
@@ -56,8 +56,17 @@ impl View {
         });
     }
 
-    pub(super) fn write(self: &Arc<Self>, asked: Transfer, bytes: &[u8], how: WriteFlags, reply: ReplyWrite) {
+    pub(super) fn write(
+        self: &Arc<Self>,
+        asked: Transfer,
+        node: u64,
+        bytes: &[u8],
+        how: WriteFlags,
+        reply: ReplyWrite,
+    ) {
         const CAP_FSETID: u64 = 1 << 4;
+        let is_of_mapping = how.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let of_pages = is_of_mapping.then(|| self.begin_page_write(node));
         let Some(Handle {
             opening: Some(opening),
             rights: Some(mut rights),
@@ -66,7 +75,6 @@ impl View {
         else {
             return reply.error(Errno::EBADF);
         };
-        let is_of_mapping = how.contains(WriteFlags::FUSE_WRITE_CACHE);
         let caller = if is_of_mapping { Caller::NOBODY } else { asked.caller };
         if !is_of_mapping && caller.user != rights.user {
             rights = caller.least_rights();
@@ -77,8 +85,13 @@ impl View {
         let appends = !is_of_mapping && asked.flags.contains(OFlags::APPEND);
         let (offset, bytes) = ((!appends).then_some(asked.offset), bytes.to_vec());
         let call = FileCall::Write { opening, offset, bytes };
-        let done = |_: &View, result| match result {
-            Ok(FileAnswer::Number(length)) => reply.written(length as u32),
+        let done = move |view: &View, result| match result {
+            Ok(FileAnswer::Number(length)) => {
+                if of_pages.is_none() {
+                    view.drop_overwritten(node, asked.offset, length);
+                }
+                reply.written(length as u32);
+            }
             other => reply.error(replies::error(other)),
         };
         self.run(move |view| {

@@ -41,6 +41,8 @@ impl Errand<'_> {
         };
         let opening = self.table.add_opening(self.holder, self.user(), node, file?)?;
         let may_cache = !OFlags::from_bits_retain(flags).intersects(OFlags::ACCMODE | OFlags::TRUNC | OFlags::DIRECT);
+        // A mapping of a cached handle takes no permit. LMDB maps its data for reading, beside its lock table.
+        let may_cache = may_cache && !self.permits.claims.has_one_beside(&held.file);
         let grant = may_cache.then(|| self.grant_content(opening)).flatten();
         Ok(FileAnswer::Opened(opening, grant))
     }

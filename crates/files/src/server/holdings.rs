@@ -50,7 +50,9 @@ pub enum Holding {
     /// A record lock.
     Record { of: (u64, u64, u64), lock: RangeLock },
     /// A client may map the selected file for writing.
-    Permit { holder: u64, node: u64 },
+    Claim { holder: u64, node: u64 },
+    /// It has pages of the selected file.
+    Permit { holder: u64, node: u64, writes: bool },
 }
 
 impl Server {
@@ -114,11 +116,12 @@ impl Server {
             all.extend(each.map(|(_, lock)| (None, Holding::Record { of, lock })));
         }
         for holder in sessions.values().map(|it| it.holder) {
-            for node in self.permits.nodes_of(holder) {
-                all.push((
-                    Some(self.table.any_node(node)?.key.inode()),
-                    Holding::Permit { holder, node },
-                ));
+            let file = |node| self.table.any_node(node).map(|it| Some(it.key.inode()));
+            for node in self.permits.claims.nodes_of(holder) {
+                all.push((file(node)?, Holding::Claim { holder, node }));
+            }
+            for (node, writes) in self.permits.nodes_of(holder) {
+                all.push((file(node)?, Holding::Permit { holder, node, writes }));
             }
         }
         Ok(all)
@@ -169,7 +172,10 @@ impl Server {
             } => locks::set_whole(&self.table.opening(opening)?.file, lock)?,
             Holding::Lock { opening, lock, .. } => locks::set(&self.table.opening(opening)?.file, lock)?,
             Holding::Record { of, lock } => locks::set(&*self.table.records(of).ok_or(Errno::INVAL)?, lock)?,
-            Holding::Permit { holder, node } => self.permits.take(holder, node, &open(0)?)?,
+            Holding::Claim { holder, node } => self.permits.claims.join((holder, node), &open(0)?)?,
+            Holding::Permit { holder, node, writes } => {
+                self.permits.take(&self.table, (holder, node), &open(0)?, writes)?
+            }
         }
         Ok(())
     }

@@ -54,7 +54,12 @@ impl Server {
     }
 
     /// Waits until a call may be carried out. After EAGAIN, its client asks again.
-    pub(super) fn admit(&self, call: &FileCall, within: Duration) -> Result<Option<Pass<'_>>> {
+    pub(super) fn admit(&self, from: Slot, call: &FileCall, within: Duration) -> Result<Option<Pass<'_>>> {
+        if *call == FileCall::AwaitRecalls
+            && let Some(holder) = self.holder_of(from)
+        {
+            self.permits.await_recall(&self.table, holder);
+        }
         let Some(movable) = &self.movable else { return Ok(None) };
         movable.tracking.await_credit(call);
         movable.turnstile.enter(within).map(Some).ok_or(Errno::AGAIN)
@@ -72,7 +77,7 @@ impl Server {
             static APART: Result<()> = dunlin_sys::namespace::unshare_directories().map_err(errno);
         }
         APART.with(|apart| *apart)?;
-        let _pass = self.admit(&request.as_ref().ok_or(Errno::IO)?.call, within)?;
+        let _pass = self.admit(own, &request.as_ref().ok_or(Errno::IO)?.call, within)?;
         let (request, session) = (request.take().ok_or(Errno::IO)?, self.session(own, greeting));
         let mut last = lock(session.lanes.get(request.lane as usize).ok_or(Errno::IO)?);
         // The last owner has carried it out.

@@ -11,7 +11,7 @@ use crate::local::Inode;
 use crate::wire::{FIRST_SCAFFOLD, ROOT};
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::mutex::lock;
-use rustix::fs::{AtFlags, FileType, OFlags, Statx, StatxFlags, fcntl_getfl, statx};
+use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
 use rustix::io::{Errno, Result};
 use rustix::process::{Resource, getrlimit};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -301,14 +301,6 @@ impl Table {
             .get(&number)
             .filter(|entry| entry.holds.contains_key(&holder));
         entry.map(|entry| entry.value.clone()).ok_or(Errno::IO)
-    }
-
-    /// Whether a holder has an opening of a node with O_RDWR.
-    pub(super) fn can_map(&self, holder: u64, node: u64) -> bool {
-        let is_for_both = |it: &Opening| fcntl_getfl(&it.file).is_ok_and(|flags| flags.contains(OFlags::RDWR));
-        let inner = lock(&self.inner);
-        let mut held = inner.openings.values().filter(|it| it.holds.contains_key(&holder));
-        held.any(|it| it.value.node == node && is_for_both(&it.value))
     }
 
     pub(super) fn records(&self, of: RecordsOf) -> Option<Arc<OwnedFd>> {

@@ -3,8 +3,10 @@
 mod buffers;
 mod caches;
 mod deaths;
+mod identities;
 mod labs;
 mod locks;
+mod mapped;
 mod offsets;
 mod open_files;
 mod permits;

@@ -99,35 +99,6 @@ fn written_pages_follow_and_a_mapping_leaves_no_user_behind() {
     );
 }
 
-/// SQLite tells files apart by their device, so a second connection after a move would delete the log of the first.
-#[test]
-fn sqlite_in_wal_mode_is_refused_at_home_and_elsewhere() {
-    let it = Apart::new("root-wal");
-    let mut agent = it.agent("agent");
-    for to in ["n2", "n3", "n1"] {
-        let open = format!("import sqlite3; base = sqlite3.connect('{to}', isolation_level=None)");
-        does(
-            &mut agent,
-            &[
-                &open,
-                "base.execute('pragma journal_mode=wal').fetchall(), base.execute('create table numbers (n)')",
-            ],
-        );
-        let refused = format!("{:?}", it.lab.move_as(request(agent.pid, to)).unwrap_err());
-        assert!(
-            refused.contains(&format!("{to}-shm")) && refused.contains("WAL mode"),
-            "{refused}"
-        );
-        does(&mut agent, &["base.execute('pragma journal_mode=delete').fetchall()"]);
-        it.lab.move_process(agent.pid, to);
-        does(
-            &mut agent,
-            &["base.execute('insert into numbers values (7)'), base.close()"],
-        );
-        assert_eq!(it.at_home(&format!("sqlite3 {to} 'select n from numbers'")), "7\n");
-    }
-}
-
 #[test]
 fn a_program_that_only_its_node_has_moves_also_after_it_was_replaced() {
     let it = Apart::new("root-replaced");

@@ -1,4 +1,4 @@
-//! One node at a time maps a file for writing.
+//! The node of a file does not map it for writing while other nodes do.
 
 use super::{Apart, OWN, does};
 use crate::support::agent::Agent;
@@ -30,10 +30,10 @@ fn waits(agent: &mut Agent) {
 }
 
 #[test]
-fn a_second_node_waits_until_the_first_has_let_go() {
+fn the_node_of_a_file_and_the_others_wait_for_each_other() {
     let (it, mut agents) = with_agents("root-permits", ["n1", "n2", "n3"]);
     does(&mut agents[0], &[MAPS]);
-    for (step, (from, to)) in [(0, 1), (1, 2), (2, 0), (0, 2)].into_iter().enumerate() {
+    for (step, (from, to)) in [(0, 1), (1, 0), (0, 2), (2, 0)].into_iter().enumerate() {
         waits(&mut agents[to]);
         // A reader and a plain writer are not held up.
         assert_eq!(it.at_home(": >>pages; wc -c <pages"), "1048576\n");
@@ -47,15 +47,17 @@ fn a_second_node_waits_until_the_first_has_let_go() {
 fn a_wait_ends_with_its_process_and_a_permit_with_its_node() {
     const SIGKILL: i32 = 9;
     let (it, [mut home, mut first, mut second]) = with_agents("root-permits-end", ["n1", "n2", "n3"]);
-    does(&mut first, &[MAPS, "pages.flush()"]);
+    does(&mut home, &[MAPS]);
     waits(&mut second);
     it.lab.kill(second.pid, SIGKILL);
     it.lab
         .until("it has ended", |rows| rows.iter().all(|row| row.pid != second.pid));
+    does(&mut home, &[UNMAPS]);
+    does(&mut first, &[MAPS, "pages.flush()"]);
     waits(&mut home);
     assert!(it.lab.dunlin(&["lab", "off", "n2"]).status.success());
     assert!(!home.answer().contains("Error"));
-    assert_eq!(home.ask("pages[0]"), "2");
+    assert_eq!(home.ask("pages[0]"), "3");
 }
 
 #[test]

@@ -29,8 +29,6 @@ fn a_program_keeps_its_open_files_when_its_first_node_is_switched_off() {
     let inodes = "[os.stat(name).st_ino for name in ('.', 'log', 'record', 'many', gone.fileno())]";
     let before = program.ask(inodes);
 
-    // A drain leaves a program alone that can write to a mapped file.
-    must(&lab, &["move", &program.pid.to_string(), "n2", "--leave-files"]);
     must(&lab, &["drain", "n1"]);
     disks.cut_power("n1");
 

@@ -172,6 +172,13 @@ impl FileRoot for Root {
         self.link()?.reclaim(&Order::ReclaimOpening(number))
     }
 
+    fn take_home(&self, number: u64, from: Slot) -> io::Result<bool> {
+        match self.link()?.tell(&Order::TakeHome(number, from), None) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(false),
+            told => told.map(|()| true),
+        }
+    }
+
     fn offset_place(&self, description: BorrowedFd<'_>) -> io::Result<OffsetPlace> {
         let (peers, has_volumes) = (&self.roots.peers, self.has_volumes());
         let device = (has_volumes || !lock(&self.roots.views).is_empty())

@@ -4,11 +4,11 @@
 //! services' keys and a *ticket*. The calling daemon then opens a TCP connection that begins with the ticket, and both
 //! daemons hand it to their services, which encrypt it.
 
-use super::FileRoots;
+use super::{FileRoots, sleepers};
 use crate::failure::{failure, log};
 use crate::peers::{Services, request};
 use crate::ticker;
-use dunlin_files::control::{FileSet, Order, ServiceIdentity, Traffic, Wish};
+use dunlin_files::control::{FileSet, Fulfilled, Order, ServiceIdentity, Traffic, Wish};
 use dunlin_files::link::{Link, WaitingCall};
 use dunlin_files::wire::VERSION;
 use dunlin_proto::control::FailureKind;
@@ -86,12 +86,13 @@ impl FileRoots {
         let (identity, wishes) = link?.listen()?;
         check_version(identity)?;
         self.peers.barrier.arm(state_dir)?;
-        let weak = Arc::downgrade(self);
+        let (weak, recalls) = (Arc::downgrade(self), self.follow_recalls()?);
         ticker::spawn("wishes", move || {
             for (wish, line) in wishes {
                 let Some(this) = weak.upgrade() else { return };
                 match (line.map(WaitingCall::on), this.socket_calls.get()) {
                     (Some(Ok(call)), Some(take)) => take(call),
+                    _ if wish == Wish::Recalls => drop(recalls.try_send(())),
                     _ => this.begin(wish),
                 }
             }
@@ -107,6 +108,37 @@ impl FileRoots {
         drop(known);
         self.follow_members();
         Ok(identity)
+    }
+
+    /// Looks after the [sleepers] now, and after each message. An earlier daemon may have left some.
+    fn follow_recalls(self: &Arc<Self>) -> io::Result<SyncSender<()>> {
+        let (weak, (tell, news)) = (Arc::downgrade(self), sync_channel(1));
+        ticker::spawn("file sleepers", move || {
+            for this in [()].into_iter().chain(news).map_while(|()| weak.upgrade()) {
+                let link = Link::connect(&this.config.state_dir);
+                let followed = link.map(|link| sleepers::follow(this.nest.init_pid(), || this.recalls(&link)));
+                log("asking the file service for mapped files", followed);
+            }
+        })?;
+        Ok(tell)
+    }
+
+    fn recalls(&self, link: &Link) -> sleepers::Recalls {
+        let roots = self
+            .devices()
+            .into_iter()
+            .map(|(device, node)| (FileSet::Root(node), device));
+        let volumes = self
+            .mounted_volumes()
+            .into_iter()
+            .map(|(id, device)| (FileSet::Volume(id), device));
+        let mut all = sleepers::Recalls::new();
+        for (set, device) in roots.chain(volumes) {
+            if let Ok((Fulfilled::Recalls(nodes), _)) = link.ask(&Order::Recalls(set), None) {
+                all.extend(nodes.into_iter().map(|(node, count)| ((device, node), count)));
+            }
+        }
+        all
     }
 
     /// A new connection to the service.
@@ -152,6 +184,7 @@ impl FileRoots {
             let done = match wish {
                 Wish::Connection(node, set) => this.connect(node, Traffic::Calls(set)),
                 Wish::Socket => Err(io::Error::other("the relays do not run yet")),
+                Wish::Recalls => Ok(()),
                 Wish::Volumes => {
                     this.announce_volumes();
                     Ok(())

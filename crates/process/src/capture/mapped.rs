@@ -1,33 +1,29 @@
 //! Finds mapped files of the file root that cannot be used from another node.
 //!
-//! Each node has its own copy of a mapped page. So a mapping must not leave behind a process that writes to the file, or
-//! that is to see what is written through the mapping. A mapped file with a record lock may be that of SQLite, which tells files
-//! apart by their device number. A move changes that.
+//! Only a view can give its pages to another node. So a mapping outside a view must not leave behind a process that writes to
+//! the file, or that is to see what is written through the mapping.
 
-use crate::files::identify;
+use crate::files::{FileRef, identify};
 use crate::obstacle;
 use crate::space::{MappingKind, Space};
 use crate::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::description_locks::{self, Range};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
-use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeSet;
-use std::os::fd::AsFd;
-use std::path::Path;
 
-/// `listing` has the mappings of which `space` was made.
+/// `listing` has the mappings of which `space` was made. Returns the numbers of the files in the view of the file root that
+/// such a process uses.
 pub(super) fn look(
     (pid, dir): (Pid, &ProcDir),
     space: &Space,
     listing: &[(Mapping, VmFlags)],
     around: &Surroundings<'_>,
     obstacles: &mut Vec<Obstacle>,
-) {
+) -> Vec<u64> {
     // A look costs round trips, and a file may have thousands of mappings.
-    let mut seen = BTreeSet::new();
+    let (mut seen, mut used_by_others) = (BTreeSet::new(), Vec::new());
     for mapping in &space.mappings {
         let MappingKind::SharedFile { file, writable, .. } = mapping.kind else {
             continue;
@@ -38,26 +34,31 @@ pub(super) fn look(
         }
         // If it is gone, the freeze sees the final state.
         let link = dir.path(&format!("map_files/{:x}-{:x}", range.0, range.1));
-        let opener = identify(&link).and_then(|file| around.opener(file, !writable));
+        let identity = identify(&link);
+        let opener = identity.and_then(|file| around.opener(file, !writable));
         let mapper = || {
             let (listed, _) = listing
                 .iter()
                 .find(|(listed, _)| writable && listed.start == mapping.start)?;
             around.maps_outside(rustix::fs::makedev(listed.device.0, listed.device.1), listed.inode)
         };
+        let is_in_view = || identity.is_some_and(|(device, _)| is_view(around, file, device));
         let (why, hint) = match opener.or_else(mapper) {
-            Some(other) => (
+            Some(other) if !is_in_view() => (
                 format!(
-                    "process {other}, which stays here, uses the file too, and mapped pages are not kept equal between nodes"
+                    "process {other}, which stays here, uses the file too, and this node cannot share the mapped pages of its own files"
                 ),
-                "move the whole tree (--tree), or end that process",
+                obstacle::SHARE_BY_VOLUME,
             ),
-            None if writable && has_record_lock(&link) => (
-                "it is mapped for writing and locked, as by SQLite in WAL mode, which would take it for another file after a move"
-                    .into(),
-                "keep the program on this node, or use a mode without a mapped file (SQLite: journal_mode=DELETE)",
+            Some(other) if !(around.may_split() || file.volume.is_some() && around.may_leave_objects()) => (
+                format!("process {other}, which stays here, uses the file too, and the two nodes would take turns"),
+                "use `dunlin move`",
             ),
-            None if writable && !around.may_split() => (
+            Some(_) => {
+                used_by_others.extend(file.served.filter(|_| file.volume.is_none()));
+                continue;
+            }
+            None if writable && file.volume.is_none() && !around.may_split() => (
                 "it is mapped for writing, and a program that is to map it here later would have to wait".into(),
                 "use `dunlin move`",
             ),
@@ -65,14 +66,15 @@ pub(super) fn look(
         };
         obstacles.push(around.unless_new_child(obstacle::mapping(pid, range, &file.path, why, hint), None));
     }
+    used_by_others
 }
 
-fn has_record_lock(link: &Path) -> bool {
-    let whole = Range {
-        write: Some(true),
-        start: 0,
-        length: 0,
-    };
-    let opened = rustix::fs::open(link, OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty());
-    opened.is_ok_and(|file| description_locks::test(file.as_fd(), whole).is_ok_and(|found| found.write.is_some()))
+/// A file of a volume has another device if it was opened before the volume was made.
+fn is_view(around: &Surroundings<'_>, file: &FileRef, device: u64) -> bool {
+    around.files.file_root().is_some_and(|root| match file.volume {
+        Some(volume) => root
+            .of_volume(volume)
+            .is_ok_and(|it| it.view().is_some_and(|view| view.device == device)),
+        None => root.is_view(device),
+    })
 }

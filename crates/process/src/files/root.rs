@@ -61,6 +61,9 @@ pub trait FileRoot: std::fmt::Debug {
     fn bind(&self, all: &[(BorrowedFd<'_>, u64, &Rights)]) -> io::Result<()>;
     /// Outside a view: the description with this number.
     fn reclaim(&self, number: u64) -> io::Result<OwnedFd>;
+    /// Outside a view: has the node `from` give back its pages of the file with this number. `false` if a third node maps the
+    /// file for writing.
+    fn take_home(&self, number: u64, from: Slot) -> io::Result<bool>;
     /// Where the offset of a description is. Its file need not be of this root.
     fn offset_place(&self, description: BorrowedFd<'_>) -> io::Result<OffsetPlace>;
     /// The files of any node, for a description that it keeps.

@@ -136,6 +136,11 @@ pub fn map(
         } else {
             how
         };
+        // A mapping of a cached handle takes no permit. LMDB maps its data for reading, beside its lock table.
+        let writes = |m: &Mapping| matches!(m.kind, MappingKind::SharedFile { writable: true, .. });
+        let is_uncached =
+            is_served && how == Use::Identity && kit.files.view().is_some() && space.mappings.iter().any(writes);
+        let flags = if is_uncached { flags | OFlags::DIRECT } else { flags };
         match kit.files.open(&space.files[file as usize], flags, how, rights) {
             Ok(fd) => drop(numbers.insert(key, want(fd))),
             Err(error) => {

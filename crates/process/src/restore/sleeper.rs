@@ -8,6 +8,7 @@
 use crate::error::{During, RestoreError};
 use crate::restore::Blank;
 use crate::restore::rehearsal::Rehearsal;
+use crate::space::MappingKind;
 use crate::tracee::sleep::Sleep;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
@@ -24,6 +25,10 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Lets the thread fall asleep and stops it again.
 pub fn fall_asleep(blank: &Blank, host: i32, sleep: &Sleep) -> Result<Rehearsal, RestoreError> {
     let pid = blank.tracee.pid;
+    // The source may keep the page until the commit. futex(2) allows a wake without a cause.
+    if sleep.number == nr::FUTEX && is_of_served_file(blank, sleep.arguments[0]) {
+        return Ok(Rehearsal::Ended(0));
+    }
     let mut script = Script::new(&blank.tracee.foothold.arena);
     let Some(arguments) = arguments(&mut script, sleep) else {
         return Ok(Rehearsal::Asleep);
@@ -63,6 +68,12 @@ pub fn fall_asleep(blank: &Blank, host: i32, sleep: &Sleep) -> Result<Rehearsal,
         // It slept for another reason, such as a missing page, or it was stopped right after the call.
         running = thread.resume(0).during(pid, "falling asleep")?;
     }
+}
+
+fn is_of_served_file(blank: &Blank, address: u64) -> bool {
+    let space = blank.space();
+    let mut all = space.mappings.iter().filter(|it| (it.start..it.end).contains(&address));
+    all.any(|it| matches!(it.kind, MappingKind::SharedFile { file, .. } if space.files[file as usize].served.is_some()))
 }
 
 /// The call's arguments with the remaining time. `None` for a call that cannot be repeated.

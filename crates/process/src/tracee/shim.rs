@@ -3,6 +3,7 @@
 //! The shim and the jumps to it are private memory of the process. So they move with it, children inherit them, and they need
 //! no daemon. The program works after each single write, and the next daemon completes what a killed one has begun.
 
+use super::code::{content, free_places, is_c_library, mmap_arguments, search_c_library};
 use super::injection::{Injection, refused};
 use super::pause::Pause;
 use super::stop::STOP_PATIENCE;
@@ -17,15 +18,7 @@ use std::fs::File;
 use std::io;
 use std::time::{Duration, Instant};
 
-const PROT_READ_EXEC: u64 = 5;
-/// MAP_PRIVATE, MAP_ANONYMOUS and MAP_FIXED_NOREPLACE.
-const MAP_FLAGS: u64 = 0x10_0022;
 const MADV_POPULATE_READ: u64 = 22;
-/// How many bytes of a mapping are searched for call sites, and in how many mappings.
-const MAX_CODE_BYTES: u64 = 16 << 20;
-const MAX_SEARCHED: usize = 4;
-/// How far the shim may be from the first call site.
-const REACH: u64 = (1 << 31) - 2 * MAX_CODE_BYTES;
 
 /// The address space of a process, and the PI calls in it.
 struct Code {
@@ -39,11 +32,7 @@ impl Code {
     fn read(host: i32) -> io::Result<Code> {
         let memory = vmcopy::open_mem_writable(host)?;
         let mappings = maps::parse(&ProcDir::process(host).bytes("maps")?)?;
-        // A program without a C library may be linked statically.
-        let is_static = !mappings.iter().any(is_c_library);
-        let is_searched = |m: &&Mapping| m.execute && !m.shared && m.has_file() && (is_static || is_c_library(m));
-        let mut searched = mappings.iter().filter(is_searched).take(MAX_SEARCHED);
-        let sites = searched.find_map(|m| sites::find(&content(&memory, m, MAX_CODE_BYTES)?, m.start));
+        let sites = search_c_library(&memory, &mappings, sites::find);
         Ok(Code {
             sites: sites.unwrap_or_default(),
             memory,
@@ -68,8 +57,8 @@ impl Code {
     fn add_shim(&self, thread: &Injection<'_>, near: u64) -> Result<u64, CaptureError> {
         /// Another thread may take a free page first.
         const TRIES: usize = 8;
-        for shim in free_pages(&self.mappings, near).into_iter().take(TRIES) {
-            if thread.attempt(nr::MMAP, &[shim, PAGE, PROT_READ_EXEC, MAP_FLAGS, u64::MAX, 0])? == shim as i64 {
+        for shim in free_places(&self.mappings, near, PAGE).into_iter().take(TRIES) {
+            if thread.attempt(nr::MMAP, &mmap_arguments(shim, PAGE))? == shim as i64 {
                 vmcopy::write(&self.memory, shim, &shim::page(shim, &self.sites))?;
                 return Ok(shim);
             }
@@ -168,36 +157,4 @@ fn may_be_in_call(thread: &ProcDir) -> bool {
         Some((number, [_, operation, ..])) => number == nr::FUTEX && sites::is_pi_operation(operation as i32),
         None => text.starts_with("running"),
     }
-}
-
-fn is_c_library(mapping: &Mapping) -> bool {
-    let file = mapping.name.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    let names = ["libc.so", "libc-2.", "libpthread", "ld-musl"];
-    names.iter().any(|name| file.starts_with(name.as_bytes()))
-}
-
-fn content(memory: &File, mapping: &Mapping, max_bytes: u64) -> Option<Vec<u8>> {
-    let mut bytes = vec![0; mapping.length().min(max_bytes) as usize];
-    vmcopy::read(memory, mapping.start, &mut bytes).ok().map(|()| bytes)
-}
-
-/// Free pages within reach of an address, the best first. None is in the way of the heap or right below the stack.
-///
-/// A program may count on a hole that it has made. It is least likely to have made a large gap above its libraries.
-fn free_pages(mappings: &[Mapping], near: u64) -> Vec<u64> {
-    const LARGE_GAP: u64 = 16 << 20;
-    let lowest = mappings.first().and_then(|first| first.start.checked_sub(PAGE));
-    let mut pages = Vec::from_iter(lowest.map(|page| (false, page)));
-    for (below, above) in mappings.iter().zip(mappings.iter().skip(1)) {
-        let gap = above.start.saturating_sub(below.end);
-        let is_large = gap >= LARGE_GAP;
-        if is_large && below.end > near && below.name != b"[heap]" {
-            pages.push((false, below.end));
-        } else if gap > 0 && above.name != b"[stack]" {
-            pages.push((true, above.start - PAGE));
-        }
-    }
-    pages.retain(|(_, page)| page.abs_diff(near) < REACH);
-    pages.sort_by_key(|(is_hole, page)| (*is_hole, page.abs_diff(near)));
-    pages.into_iter().map(|(_, page)| page).collect()
 }

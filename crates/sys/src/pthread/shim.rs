@@ -25,6 +25,11 @@ const ENTRY_BYTES: usize = 32;
 /// The timeout of a sleep doubles from the first value to the second.
 const MIN_SLEEP_NS: u32 = 500_000;
 const MAX_SLEEP_NS: u32 = 64_000_000;
+pub(crate) const CALL: u8 = 0xe8;
+pub(crate) const INT3: u8 = 0xcc;
+/// `lea rsp, [rsp - 128]` and `lea rsp, [rsp + 128]`. The caller may have data in the red zone.
+pub(crate) const SKIP_RED_ZONE: [u8; 5] = [0x48, 0x8d, 0x64, 0x24, 0x80];
+pub(crate) const RESTORE_STACK: [u8; 8] = [0x48, 0x8d, 0xa4, 0x24, 0x80, 0, 0, 0];
 
 std::arch::global_asm!(
     ".pushsection .text.dunlin_shim, \"ax\"",
@@ -190,11 +195,6 @@ unsafe extern "C" {
 
 /// The content of a shim that is off. `shim` is its address, which must be within 2 GiB of all sites.
 pub fn page(shim: u64, sites: &[Site]) -> Vec<u8> {
-    const CALL: u8 = 0xe8;
-    const INT3: u8 = 0xcc;
-    /// `lea rsp, [rsp - 128]` and `lea rsp, [rsp + 128]`. The caller may have data in the red zone.
-    const SKIP_RED_ZONE: [u8; 5] = [0x48, 0x8d, 0x64, 0x24, 0x80];
-    const RESTORE_STACK: [u8; 8] = [0x48, 0x8d, 0xa4, 0x24, 0x80, 0, 0, 0];
     // SAFETY: the two symbols bound one run of instructions in this program's own text.
     let mut page = unsafe {
         let begin = &raw const dunlin_shim_begin;
@@ -220,7 +220,7 @@ fn entry_at(index: usize) -> usize {
     ENTRIES_AT + index * ENTRY_BYTES
 }
 
-fn branch(opcode: u8, from: u64, to: u64) -> [u8; 5] {
+pub(crate) fn branch(opcode: u8, from: u64, to: u64) -> [u8; 5] {
     let [a, b, c, d, ..] = to.wrapping_sub(from + 5).to_le_bytes();
     [opcode, a, b, c, d]
 }

@@ -51,3 +51,31 @@ fn a_program_writes_to_the_disk_of_its_first_machine() {
     assert_eq!(n1.does("cat /var/tmp/last").said, "farewell\n", "{}", n2.console());
     n1.must("cd /var/tmp; for file in by-name by-descriptor; do seq $(wc -l <$file) | cmp - $file || exit; done");
 }
+
+/// Debian's kernel writes back copies of pages, and its glibc is another build than that of the labs.
+#[test]
+fn two_machines_map_the_files_of_a_volume() {
+    const SESSION: &str = "pragma journal_mode=wal; create table t (n); begin; insert into t values (7);
+.shell echo ready; until test -e moved; do sleep 1; done
+.connection 1
+.open base
+insert into t values (8);
+.connection 0
+commit; select 'sum', sum(n) from t;
+";
+    let site = Site::installed("mapped", ALIKE);
+    site.form_cluster("");
+    site.install_program("mapped_words.c");
+    let n1 = &site.n1;
+    n1.must("mkdir /srv/data; cd /srv/data; dunlin run -d --name first --volume /srv/data -- mapped_words 0");
+    n1.must("dunlin run -d --name second --on n2 --cwd /srv/data -- mapped_words 1");
+    n1.until("dunlin logs first | grep 'turn 40\\|Assert' || dunlin logs second | grep Assert");
+    n1.must("dunlin run -- touch /srv/data/stop && dunlin wait first && dunlin wait second");
+
+    n1.write("/var/tmp/session", SESSION);
+    n1.must("dunlin run -d --name base --cwd /var/tmp -- sh -c 'exec sqlite3 base <session 2>&1'");
+    n1.until("dunlin logs base | grep ready");
+    n1.must("dunlin move --tree base n2 && touch /var/tmp/moved");
+    let said = n1.until("dunlin logs base | grep -B9 '^sum'");
+    assert!(said.contains("database is locked") && said.contains("sum|7"), "{said}");
+}

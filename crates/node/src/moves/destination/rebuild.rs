@@ -16,7 +16,7 @@ use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::descriptors::socket::FrozenSocket;
-use dunlin_process::restore::Blank;
+use dunlin_process::restore::{Blank, take_files_home};
 use dunlin_process::{steps, verify};
 use dunlin_proto::ids::{ImageId, MoveId};
 use dunlin_proto::relocation::Member;
@@ -87,6 +87,11 @@ impl RebuiltArrival {
             let verified_pages = verify(blank, &frozen, &space, || {
                 site.parts.iter().try_for_each(|part| part.verify())
             })?;
+            if let Some(root) = &site.file_root {
+                take_files_home(blank, &frozen.essence, root, site.id.source)?;
+            }
+            blank.keep_identities(&frozen.essence)?;
+            steps::mark("mapped files and the numbers of files");
             let record = WaitingProcess {
                 pid: prepared.target.pid,
                 host: prepared.target.task.host,

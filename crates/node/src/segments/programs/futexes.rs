@@ -7,11 +7,11 @@
 use super::{Programs, Sharer};
 use crate::peers::{Services, request};
 use crate::segments::ask_all;
+use dunlin_process::waiting;
 use dunlin_proto::ids::{Pid, SegmentId};
+use dunlin_sys::PAGE;
 use dunlin_sys::inspect::thread_time;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::vmcopy;
-use dunlin_sys::{PAGE, nr};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -199,7 +199,7 @@ fn sleepers_of(sharer: &Sharer) -> Vec<(SegmentId, u64, u32)> {
     let threads = ProcDir::process(sharer.host).threads().unwrap_or_default();
     let waits = threads
         .into_iter()
-        .filter_map(|tid| waits_of(sharer.host, tid))
+        .filter_map(|tid| waiting::for_futexes(sharer.host, tid))
         .flatten();
     let word = |(address, value)| {
         sharer
@@ -208,29 +208,4 @@ fn sleepers_of(sharer: &Sharer) -> Vec<(SegmentId, u64, u32)> {
             .find_map(|(segment, window)| Some((*segment, window.offset_of(address)?, value)))
     };
     waits.filter_map(word).collect()
-}
-
-/// The addresses of the shared words on which a thread sleeps, and the values that it expects.
-fn waits_of(process: i32, tid: i32) -> Option<Vec<(u64, u32)>> {
-    /// FUTEX_WAIT and FUTEX_WAIT_BITSET, without FUTEX_PRIVATE_FLAG.
-    const WAITS: [u8; 2] = [0, 9];
-    let (number, [address, second, third, ..]) = ProcDir::thread(process, tid).call()?;
-    match number {
-        // A wait with a timeout goes on as restart_syscall(2) after a stop. Its arguments stay in the registers.
-        nr::FUTEX | nr::RESTART_SYSCALL if WAITS.contains(&(second as u8)) => Some(vec![(address, third as u32)]),
-        nr::FUTEX_WAIT => Some(vec![(address, second as u32)]),
-        nr::FUTEX_WAITV => {
-            // Up to 128 of `struct futex_waitv`: the value, the address, and flags.
-            let mut list = vec![0; 24 * (second as u32).min(128) as usize];
-            vmcopy::read(&vmcopy::open_mem(process).ok()?, address, &mut list).ok()?;
-            let wait = |entry: &[u8]| {
-                Some((
-                    u64::from_ne_bytes(*entry[8..].first_chunk()?),
-                    u32::from_ne_bytes(*entry.first_chunk()?),
-                ))
-            };
-            list.chunks_exact(24).map(wait).collect()
-        }
-        _ => None,
-    }
 }

@@ -14,6 +14,7 @@ use crate::capture::{mapped, read_traits, shared, threads};
 use crate::confinement::{filters, landlock, own_namespaces};
 use crate::descriptors::met::Met;
 use crate::error::CaptureError;
+use crate::identities::Subject;
 use crate::image::{Essence, Lineage, ThreadImage};
 use crate::memory::aio::rings;
 use crate::steps;
@@ -167,7 +168,7 @@ impl Frozen {
         obstacles.extend(around.labelled(self.source.pid, host, self.threads.iter().map(|t| t.thread.tid()))?);
         let (source, now) = (&self.source, space.as_ref().unwrap_or(&self.source.plan.image.space));
         shared::look(source.pid, now, around, &mut obstacles);
-        mapped::look((source.pid, &source.dir), now, &source.listing, around, &mut obstacles);
+        let used_by_others = mapped::look((source.pid, &source.dir), now, &source.listing, around, &mut obstacles);
         // The process may have entered a sandbox since the plan.
         let what = format_args!("process {}", self.source.pid);
         obstacles.extend(own_namespaces(
@@ -201,7 +202,15 @@ impl Frozen {
         let shared = shared::read(dir, &plan.image.space, met)?;
         let segments = shared::read_segments(dir, &plan.image.space, &plan.segments, met)?;
         steps::mark("shared memory");
+        let subject = Subject {
+            host,
+            space: &plan.image.space,
+            files: files.as_ref().unwrap_or(&plan.image.files),
+            file_pages: &self.source.file_pages,
+        };
         Ok(Essence {
+            identities: subject.read(),
+            used_by_others,
             lineage,
             traits,
             space,
