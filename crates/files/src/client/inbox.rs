@@ -65,7 +65,7 @@ impl Inbox {
         // A reader that sleeps has no request, or is in its handler.
         let this = rustix::thread::gettid().as_raw_nonzero().get();
         for reader in readers.iter().filter(|tid| **tid != this) {
-            pause_while(|| matches!(ProcDir::thread(own, *reader).state(), Ok(Some('R' | 'D'))));
+            pause_while(|| matches!(ProcDir::thread(own, *reader).state(), Ok(Some('R'))));
         }
         pause_while(|| self.arriving.load(Ordering::SeqCst) > 0);
     }

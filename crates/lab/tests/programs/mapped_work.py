@@ -96,7 +96,7 @@ class Worker(threading.Thread):
             while not self.ends.wait(self.pause):
                 self.work.step()
                 self.steps += 1
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 - the test fails with it
             self.error = error
 
     def advance(self, steps):

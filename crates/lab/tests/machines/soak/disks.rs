@@ -67,10 +67,12 @@ commit; select 'sum', sum(n) from t;
     site.form_cluster("");
     site.install_program("mapped_words.c");
     let n1 = &site.n1;
-    n1.must("mkdir /srv/data; cd /srv/data; dunlin run -d --name first --volume /srv/data -- mapped_words 0");
-    n1.must("dunlin run -d --name second --on n2 --cwd /srv/data -- mapped_words 1");
+    n1.must(
+        "mkdir /var/lib/data; cd /var/lib/data; dunlin run -d --name first --volume /var/lib/data -- mapped_words 0",
+    );
+    n1.must("dunlin run -d --name second --on n2 --cwd /var/lib/data -- mapped_words 1");
     n1.until("dunlin logs first | grep 'turn 40\\|Assert' || dunlin logs second | grep Assert");
-    n1.must("dunlin run -- touch /srv/data/stop && dunlin wait first && dunlin wait second");
+    n1.must("dunlin run -- touch /var/lib/data/stop && dunlin wait first && dunlin wait second");
 
     n1.write("/var/tmp/session", SESSION);
     n1.must("dunlin run -d --name base --cwd /var/tmp -- sh -c 'exec sqlite3 base <session 2>&1'");

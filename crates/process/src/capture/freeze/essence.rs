@@ -202,11 +202,14 @@ impl Frozen {
         let shared = shared::read(dir, &plan.image.space, met)?;
         let segments = shared::read_segments(dir, &plan.image.space, &plan.segments, met)?;
         steps::mark("shared memory");
+        // The plan has no pages if a mapping was removed while they were read.
+        let changed = || BTreeMap::from_iter(pages.changed.iter().map(|it| (it.address, it.bytes.clone())));
+        let unplanned = self.source.file_pages.is_empty().then(changed);
         let subject = Subject {
             host,
             space: &plan.image.space,
             files: files.as_ref().unwrap_or(&plan.image.files),
-            file_pages: &self.source.file_pages,
+            file_pages: unplanned.as_ref().unwrap_or(&self.source.file_pages),
         };
         Ok(Essence {
             identities: subject.read(),
