@@ -84,6 +84,12 @@ pub struct Target {
 enum Command {
     /// Run a program on a node
     Run(run::RunArgs),
+    /// Start your shell ($SHELL), so that all its jobs can move
+    Shell {
+        /// Give it a name, which commands take in place of its PID
+        #[arg(long, value_name = "NAME")]
+        name: Option<String>,
+    },
     /// List the processes of the whole cluster
     ///
     /// Root sees all, and other users their own. The other nodes that a process depends on are named on standard error.
@@ -408,6 +414,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Volumes(args) => volumes::volumes(args, target),
         Command::Stop { process, timeout } => stop::stop(&process, Duration::from_secs(timeout.into()), target),
         Command::Wait { process } => run::wait(&process, target),
+        Command::Shell { name } => run::shell(name, target),
         Command::Attach { process } => attach::attach(&process, target),
         Command::Logs { process, follow, tail } => run::logs(&process, follow, tail, target),
         Command::Drain { name, undo, mode } => drain::drain(&name, undo, mode.fixed(), target),

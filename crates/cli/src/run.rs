@@ -18,7 +18,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
 /// `dunlin run`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(after_help = "\
 Without -d, standard input, output and error, signals and the exit status pass through, wherever the program is by
 then. On a terminal the program gets a terminal of its own. Standard input is read ahead of the program, as ssh does:
@@ -110,6 +110,23 @@ pub fn run(args: RunArgs, target: &Target) -> Outcome {
         Some(status) => exit_as(status),
         None => Ok(0),
     }
+}
+
+/// Runs the caller's shell.
+pub fn shell(name: Option<String>, target: &Target) -> Outcome {
+    let command = vec![
+        std::env::var_os("SHELL")
+            .filter(|it| !it.is_empty())
+            .unwrap_or_else(|| "/bin/sh".into()),
+    ];
+    run(
+        RunArgs {
+            name,
+            command,
+            ..RunArgs::default()
+        },
+        target,
+    )
 }
 
 /// Waits for a process and ends as it did.

@@ -130,3 +130,15 @@ fn only_a_detached_terminal_takes_keys_and_only_those_of_its_user() {
         "{refused:?}"
     );
 }
+
+#[test]
+fn dunlin_shell_moves_with_its_jobs_and_ends_with_their_code() {
+    let (lab, dunlin) = (Lab::up("shell", &Options::default()), binary_under_test());
+    let script = "exec timeout 100 script -qec \"SHELL=/bin/dash $0 --lab $1 --node n1 shell --name work; echo code \\$?\" /dev/null";
+    let mut user = Outside::start(&lab, &["sh", "-c", script, dunlin.to_str().unwrap(), lab.name()]);
+    user.say("sleep 600 & echo in $0");
+    sees(&mut user, "in /bin/dash");
+    must(&lab, &["move", "work", "n2", "--tree"]);
+    user.say("kill %1; wait $!; exit $?");
+    sees(&mut user, "code 143");
+}

@@ -5,10 +5,11 @@ use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::obstacle::obstacle;
+use crate::terminal::numbers::End;
 use dunlin_proto::ids::RunId;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 /// A standard stream of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,11 +28,11 @@ impl Stream {
 impl Kind for Stream {
     fn recognizes(look: &Look<'_>) -> io::Result<bool> {
         let may_be = !look.is_path() && matches!(look.file_type()?, Some(FileType::CharacterDevice | FileType::Fifo));
-        Ok(may_be && (look.around.identify)(look.handle()?).is_some())
+        Ok(may_be && identify(look)?.is_some())
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        let (run, stream) = (look.around.identify)(look.handle()?).ok_or(io::ErrorKind::NotFound)?;
+        let (run, stream) = identify(look)?.ok_or(io::ErrorKind::NotFound)?;
         Ok(Ok(Captured::State(Stream { run, stream })))
     }
 
@@ -46,4 +47,16 @@ impl Kind for Stream {
             ))
         }))
     }
+}
+
+/// `/dev/tty` shows only the number of its terminal, which another devpts can have too. So it counts only if the process has
+/// the run's terminal open anyway.
+fn identify(look: &Look<'_>) -> io::Result<Option<(RunId, u8)>> {
+    let (fd, root, identify) = (look.handle()?, look.around.files.root(), look.around.identify);
+    if look.target() != b"/dev/tty" {
+        return Ok(identify(fd));
+    }
+    let own = End::of(fd, root);
+    let mut same = End::all(look.host, root).filter(|(end, _)| Some(*end) == own);
+    Ok(same.find_map(|(_, other)| identify(other.as_fd())))
 }
