@@ -1,4 +1,4 @@
-"""calls.py LOG queue|lock|shell: times a call that dunlin answers. Writes "ready", and "sample MICROSECONDS UNIX_MS" for each batch."""
+"""calls.py LOG queue|lock|shell|group: times a call that dunlin answers. Writes "ready", and "sample MICROSECONDS UNIX_MS" for each batch."""
 import ctypes
 import multiprocessing
 import os
@@ -29,7 +29,8 @@ def shell() -> None:
 
 
 def main(path: str, kind: str) -> None:
-    call = queue() if kind == "queue" else shell if kind == "shell" else multiprocessing.Lock
+    others: dict[str, Callable[[], object]] = {"shell": shell, "lock": multiprocessing.Lock, "group": lambda: os.kill(0, 0)}
+    call = queue() if kind == "queue" else others[kind]
     with open(path, "w", buffering=1) as log:
         print("ready", file=log)
         while True:

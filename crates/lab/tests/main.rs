@@ -24,6 +24,7 @@ mod faults;
 mod file_root;
 mod files;
 mod forks;
+mod group_signals;
 mod huge_pages;
 mod inputs;
 mod keeperless;

@@ -17,6 +17,7 @@ pub mod beats;
 mod build;
 mod exposure;
 mod first_forks;
+mod groups;
 mod ipc;
 mod lasting;
 mod launch;
@@ -188,7 +189,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
     let notify_steering = steering.clone();
     let users = Arc::new(ipc::Users::default());
     let noted_users = users.clone();
-    let gate = Arc::new(shm::Gate::default());
+    let gate = Arc::new(shm::Gate::new(groups::SpreadGroups::new(modulus, slot)));
     for _ in 0..shm::READERS {
         let (gate, outbox) = (gate.clone(), outbox.clone());
         step(
@@ -252,7 +253,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         users,
         listener,
         program,
-        surrogates: surrogates::Surrogates::new(reports),
+        surrogates: surrogates::Surrogates::new(reports, gate.groups.clone()),
         launch: launch::Defaults {
             oom_score_adj,
             open_files,

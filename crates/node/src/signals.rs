@@ -7,6 +7,7 @@
 //! signal in place of its process. [`job_control`] keeps the stops and continuations of a process and
 //! of its surrogates consistent.
 
+mod groups;
 pub mod notified;
 pub mod reports;
 pub mod senders;
@@ -147,6 +148,7 @@ impl Signals {
 
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
+        groups::serve(self, services);
         services.add(self, |signals, from, request: SendSignal| {
             signals.deliver(from, &request)
         });

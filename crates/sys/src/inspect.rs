@@ -163,6 +163,12 @@ pub fn session(pid: i32) -> Result<i32, Errno> {
     check(unsafe { libc::getsid(pid) }.into()).map(|session| session as i32)
 }
 
+/// The process group of a thread. 0 if it has no number in the caller's PID namespace.
+pub fn process_group(tid: i32) -> Result<i32, Errno> {
+    // SAFETY: the call takes and returns a number.
+    check(unsafe { libc::getpgid(tid) }.into()).map(|group| group as i32)
+}
+
 /// The processor time that the calling thread has used.
 pub fn thread_time() -> std::time::Duration {
     rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime)

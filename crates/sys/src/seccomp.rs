@@ -112,6 +112,7 @@ fn label_of(test: Test) -> Label {
         Test::Always => Label::Notify,
         Test::NoCookie | Test::Port => Label::NotifyUnlessCookie,
         Test::ForeignPid => Label::PidCall,
+        Test::ForeignPidOrGroup => Label::KillCall,
         Test::ForeignId => Label::ObjectId,
         Test::Control(kind) => Label::Control(kind),
         Test::SharedFile => Label::Mmap,
@@ -183,6 +184,10 @@ impl Filter {
         p.jump_if(JUMP_EQ, MADV_REMOVE, Label::NotifyUnlessCookie);
         p.jump_if(JUMP_EQ, crate::shared::MADV_RELEASE_CONSISTENCY, Label::Notify);
         p.ret(RET_ALLOW);
+        p.place(Label::KillCall);
+        p.load(ARG0_LOW);
+        p.jump_if(JUMP_GE, 0x8000_0000, Label::NotifyUnlessCookie);
+        p.jump_unless(JUMP_EQ, 0, Label::PidCall);
         p.place(Label::NotifyUnlessCookie);
         self.test_cookie(&mut p, Label::Notify);
         p.place(Label::PidCall);
@@ -198,7 +203,7 @@ impl Filter {
         for call in NOTIFIED {
             match (call.narrow, call.test) {
                 (Some(nr), Test::NoCookie) => p.jump_if(JUMP_EQ, nr, Label::Notify),
-                (Some(nr), Test::ForeignPid) => p.jump_if(JUMP_EQ, nr, Label::Pid),
+                (Some(nr), Test::ForeignPid | Test::ForeignPidOrGroup) => p.jump_if(JUMP_EQ, nr, Label::Pid),
                 (Some(_), test) => unreachable!("{test:?} has no 32-bit form"),
                 (None, _) => {}
             }

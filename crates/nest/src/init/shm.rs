@@ -1,9 +1,10 @@
 //! Lets calls that open or map shared memory go on at once, unless they may concern another node. The same holds for
-//! calls on descriptors of POSIX message queues.
+//! calls on descriptors of POSIX message queues, and for signals to process groups.
 //!
 //! Reading the path of a call can take any time: its page may be on another node, or in a user's FUSE file system. So other
 //! threads do that. If all of them are busy, the daemon gets the call; it has threads for each user.
 
+use super::groups::SpreadGroups;
 use super::outbox::Outbox;
 use crate::mqueue::may_be_stand_in;
 use crate::shm;
@@ -23,8 +24,9 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock};
 pub const READERS: usize = 2;
 
 /// Decides which calls the daemon gets.
-#[derive(Default)]
 pub struct Gate {
+    /// The process groups whose signals the daemon gets.
+    pub groups: Arc<SpreadGroups>,
     /// Whether init keeps a record of the kind [`shm::FORWARDING`].
     pub is_open: Arc<AtomicBool>,
     /// Whether init keeps a stand-in for a queue of another node.
@@ -44,6 +46,17 @@ struct Readers {
 }
 
 impl Gate {
+    pub fn new(groups: SpreadGroups) -> Gate {
+        Gate {
+            groups: Arc::new(groups),
+            is_open: Arc::default(),
+            has_stand_ins: Arc::default(),
+            listener: OnceLock::new(),
+            readers: Mutex::default(),
+            has_work: Condvar::new(),
+        }
+    }
+
     /// Takes a call that the daemon may not need to see. Returns `false` for all others.
     pub fn take(&self, call: &Notification, listener: &Listener) -> bool {
         let is_open = self.is_open.load(Ordering::SeqCst);
@@ -61,6 +74,7 @@ impl Gate {
             Route::IfStandIn => {
                 !(self.has_stand_ins.load(Ordering::SeqCst) && may_be_stand_in(call.tid, call.args[0] as i32))
             }
+            Route::IfSpread => self.groups.is_local(call.tid as i32, call.args[0] as i32),
             Route::Steer | Route::Pass | Route::NoteSemaphores | Route::NoteQueues | Route::IfEscorted => false,
         };
         if goes_on {

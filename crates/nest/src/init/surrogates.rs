@@ -8,6 +8,7 @@
 //! stopped again. It has then also reported a SIGCONT. After such a report, we report the stop anew, so the last event
 //! for each surrogate is always the right one.
 
+use super::groups::SpreadGroups;
 use crate::wire::Event;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
@@ -15,6 +16,7 @@ use dunlin_sys::surrogate::{self, Report};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The most reports received at once, so that requests are answered in between. The socket holds fewer
@@ -26,6 +28,7 @@ const SIGCONT: i32 = 18;
 #[derive(Debug)]
 pub struct Surrogates {
     reports: OwnedFd,
+    groups: Arc<SpreadGroups>,
     registered: BTreeMap<Pid, Known>,
 }
 
@@ -39,15 +42,17 @@ struct Known {
 
 impl Surrogates {
     /// `reports` is the socket that [`surrogate::reports`] bound.
-    pub fn new(reports: OwnedFd) -> Surrogates {
+    pub fn new(reports: OwnedFd, groups: Arc<SpreadGroups>) -> Surrogates {
         Surrogates {
             reports,
+            groups,
             registered: BTreeMap::new(),
         }
     }
 
     /// Accepts reports from this process from now on.
     pub fn register(&mut self, pid: Pid) {
+        self.groups.add(pid);
         self.registered.entry(pid).or_default();
     }
 

@@ -54,6 +54,11 @@ fn take(signals: &Arc<Signals>, call: Call) {
     let Ok(Some(target)) = call.process(0) else {
         return call.answer(Response::Continue);
     };
+    if call.nr == nr::KILL && target.0 <= 0 {
+        let signals = signals.clone();
+        let answer = move |call: &Call| super::groups::answer(&signals, call, target).unwrap_or(Response::Continue);
+        return call.answer_by(Response::Continue, answer);
+    }
     let wanted = wanted(call.nr, target, |index| call.number(index));
     if signals.nest.host_pid(target).is_ok_and(|found| found.is_some()) {
         let is_to_surrogate = signals.hidden.kind(call.tid()).is_none() && signals.hidden.is_surrogate(target);

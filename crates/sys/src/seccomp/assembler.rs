@@ -24,6 +24,7 @@ pub(super) enum Label {
     ObjectId,
     MemoryId,
     AllowId,
+    KillCall,
     PidCall,
     Pid,
     AllowPid,

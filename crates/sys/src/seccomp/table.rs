@@ -31,6 +31,8 @@ pub(super) enum Test {
     Port,
     /// Its first argument is a PID of another residue.
     ForeignPid,
+    /// The same, or at the 64-bit entry a process group.
+    ForeignPidOrGroup,
     /// Its first argument is the id of a System V object of another node.
     ForeignId,
     /// It controls a System V object that may be on another node, or lists objects.
@@ -70,6 +72,8 @@ pub enum Route {
     IfStandIn,
     /// Passes it on if the thread may have an escort.
     IfEscorted,
+    /// Passes it on, unless it names a process group that has never left this node.
+    IfSpread,
 }
 
 /// Who answers a call. All but init are handlers in the daemon.
@@ -108,7 +112,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_clone3,            Some(435), T::NoCookie,            R::Steer,             A::Init),
         row(libc::SYS_fork,              Some(2),   T::NoCookie,            R::Steer,             A::Init),
         row(libc::SYS_vfork,             Some(190), T::NoCookie,            R::Steer,             A::Init),
-        row(libc::SYS_kill,              Some(37),  T::ForeignPid,          R::Pass,              A::Signals),
+        row(libc::SYS_kill,              Some(37),  T::ForeignPidOrGroup,   R::IfSpread,          A::Signals),
         row(libc::SYS_tkill,             Some(238), T::ForeignPid,          R::Pass,              A::Signals),
         row(libc::SYS_tgkill,            Some(270), T::ForeignPid,          R::Pass,              A::Signals),
         row(libc::SYS_rt_sigqueueinfo,   Some(178), T::ForeignPid,          R::Pass,              A::Signals),

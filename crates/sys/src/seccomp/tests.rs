@@ -78,7 +78,7 @@ fn port_calls_are_notified_if_ports_belong_to_the_cluster() {
 }
 
 #[test]
-fn only_calls_for_pids_of_other_nodes_are_notified() {
+fn only_calls_for_groups_and_for_pids_of_other_nodes_are_notified() {
     for (nr, narrow) in [(62, 37), (200, 238), (234, 270), (129, 178), (297, 335), (434, 434)] {
         for (pid, action) in [
             (0i32, RET_ALLOW),
@@ -96,7 +96,12 @@ fn only_calls_for_pids_of_other_nodes_are_notified() {
         ] {
             // The kernel reads only the low half of a PID argument, and so does the filter.
             for arg in [pid as u32 as u64, pid as i64 as u64, pid as u32 as u64 | 7 << 32] {
-                assert_eq!(wide(nr, arg, 0), action, "call {nr} pid {pid}");
+                let of_wide = if nr == libc::SYS_kill && pid <= 0 {
+                    RET_NOTIFY
+                } else {
+                    action
+                };
+                assert_eq!(wide(nr, arg, 0), of_wide, "call {nr} pid {pid}");
                 assert_eq!(wide(nr, arg, FILTER.cookie), RET_ALLOW);
                 assert_eq!(run(ARCH_I386, narrow, [arg, 0, 0, 0, 0, 0]).0, action);
             }

@@ -1,0 +1,73 @@
+//! A signal to a process group reaches each member once, on whichever node it was made.
+
+use crate::file_root::does;
+use crate::support::agent::Agent;
+use crate::support::{Workshop, until};
+use dunlin_lab::{Lab, Options};
+
+/// Real-time signals queue up, so a second one would show.
+const BLOCKS: &str = "signal.pthread_sigmask(signal.SIG_BLOCK, [40]); senders = []";
+const SENDERS: &str = "senders.extend(it.si_pid for it in iter(lambda: signal.sigtimedwait([40], 0), None)) or senders";
+
+/// A leader on n1, its child and grandchild on n2, and another child on n3.
+fn spread_group(lab: &Lab, workshop: &Workshop) -> [Agent; 4] {
+    let mut leader = Agent::start_detached(lab, workshop, "leader");
+    does(&mut leader, &[BLOCKS]);
+    let [mut child, sibling] = ["n2", "n3"].map(|node| {
+        let child = leader.fork(node);
+        lab.move_process(child.pid, node);
+        child
+    });
+    let grandchild = child.fork("grandchild");
+    [leader, child, grandchild, sibling]
+}
+
+#[test]
+fn each_member_gets_each_signal_once_and_a_stranger_only_that_to_all() {
+    let (lab, workshop) = (Lab::up("group-once", &Options::default()), Workshop::new("group-once"));
+    let (mut all, mut senders) = (spread_group(&lab, &workshop), Vec::new());
+    let mut stranger = all[2].fork("stranger");
+    does(&mut stranger, &["os.setsid()"]);
+    for index in 0..all.len() {
+        does(&mut all[index], &["os.kill(0, 40)"]);
+        senders.push(all[index].pid.0);
+        for member in &mut all {
+            until("the signal has come", || member.ask(SENDERS) == format!("{senders:?}"));
+        }
+    }
+    assert_eq!(stranger.ask(SENDERS), "[]");
+    does(&mut all[3], &["os.kill(-1, 40)"]);
+    assert_eq!(stranger.ask(SENDERS), format!("[{}]", all[3].pid));
+    assert_eq!(all[3].ask(SENDERS), format!("{senders:?}"));
+}
+
+#[test]
+fn only_its_user_ends_a_group_that_has_no_member_left_on_its_node() {
+    let (lab, workshop) = (Lab::up("group-end", &Options::default()), Workshop::new("group-end"));
+    let [leader, child, mut grandchild, sibling] = spread_group(&lab, &workshop);
+    for member in [&sibling, &child, &leader] {
+        lab.kill(member.pid, 9);
+    }
+    lab.until("one member is left", |rows| rows.len() == 1);
+    let kills = |user| {
+        let script = format!("import os; os.setuid({user}); os.killpg({}, 9)", leader.pid);
+        lab.node("n1").run(&["/usr/bin/python3", "-c", &script]).wait().stderr
+    };
+    assert!(kills(65534).contains("PermissionError"));
+    assert_eq!(grandchild.ask("1 + 1"), "2");
+    assert_eq!(kills(0), "");
+    lab.until("the group has ended", <[_]>::is_empty);
+    until("its number is unknown", || kills(0).contains("ProcessLookupError"));
+}
+
+#[test]
+fn a_group_that_has_never_left_its_node_needs_no_daemon() {
+    let (lab, workshop) = (
+        Lab::up("group-local", &Options::default()),
+        Workshop::new("group-local"),
+    );
+    let mut alone = Agent::start_detached(&lab, &workshop, "alone");
+    lab.signal_daemon("n1", 9);
+    does(&mut alone, &[BLOCKS, "os.kill(0, 40), os.killpg(os.getpid(), 40)"]);
+    assert_eq!(alone.ask(SENDERS), format!("{:?}", [alone.pid.0; 2]));
+}

@@ -1,0 +1,42 @@
+//! Knows which process groups may have members on other nodes. A signal to any other group needs no daemon.
+
+use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
+use dunlin_sys::inspect::process_group;
+use dunlin_sys::mutex::lock;
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+
+#[derive(Debug)]
+pub struct SpreadGroups {
+    modulus: Modulus,
+    own: Slot,
+    /// The groups of this node that have had a surrogate. A number that is used again only costs a question.
+    known: Mutex<BTreeSet<i32>>,
+}
+
+impl SpreadGroups {
+    pub fn new(modulus: Modulus, own: Slot) -> SpreadGroups {
+        let known = Mutex::default();
+        SpreadGroups { modulus, own, known }
+    }
+
+    /// The process of a surrogate may also begin a group of its own.
+    pub fn add(&self, surrogate: Pid) {
+        let groups = process_group(surrogate.0).into_iter().chain([surrogate.0]);
+        lock(&self.known).extend(groups.filter(|group| self.is_own(*group)));
+    }
+
+    /// Whether the kernel can reach all that a thread names by this first argument of kill(2).
+    pub fn is_local(&self, caller: i32, target: i32) -> bool {
+        let group = match target {
+            -1 | 1.. => return false,
+            0 => process_group(caller).unwrap_or(0),
+            _ => target.wrapping_neg(),
+        };
+        group <= LAST_OWN_PID || self.is_own(group) && !lock(&self.known).contains(&group)
+    }
+
+    fn is_own(&self, group: i32) -> bool {
+        self.modulus.home(Pid(group)) == Some(self.own)
+    }
+}

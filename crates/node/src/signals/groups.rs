@@ -1,0 +1,123 @@
+//! Answers kill(2) for a process group, and for all processes.
+//!
+//! The kernel carries the call out if this node has each member or its surrogate. Otherwise the daemon signals the members one
+//! after the other. Parents are first, so that none sees the end of its child before it has the signal itself.
+
+use super::{LAST_SIGNAL, Sent, Signals, number, send};
+use crate::calls::{Call, fail};
+use crate::peers::{Services, request};
+use crate::processes::census;
+use crate::surrogates::registry::HiddenKind;
+use dunlin_nest::Response;
+use dunlin_nest::tasks::{Task, task};
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_sys::siginfo;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// How often SIGKILL looks for members that were forked meanwhile.
+const MAX_ROUNDS: usize = 16;
+
+/// Asks a node for its members of a group, or for all its processes. Each comes with its parent.
+#[derive(Debug, Serialize, Deserialize)]
+struct ListGroup {
+    group: Option<Pid>,
+}
+
+request!(ListGroup, "list-group", Vec<(Pid, Pid)>);
+
+pub(super) fn serve(signals: &Arc<Signals>, services: &mut Services) {
+    services.add(signals, |signals, _, ListGroup { group }| {
+        Ok(members_here(signals, group))
+    });
+}
+
+/// `target` is the call's first argument, which is 0 or less.
+pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Response> {
+    const SI_USER: i32 = 0;
+    let (sender, signal) = (call.sender().ok()?, call.number(1) as i32);
+    let group = match target.0 {
+        _ if !(0..=LAST_SIGNAL).contains(&signal) => return None,
+        0 => Some(task(signals.nest.host_pid(sender.process).ok()??)?.group),
+        -1 => None,
+        other => Some(Pid(other.checked_neg()?)),
+    };
+    let (mut members, here) = (members_elsewhere(signals, group), tasks(signals, group));
+    if members.keys().all(|pid| here.contains_key(pid)) {
+        return None;
+    }
+    let info = siginfo::new(signal, SI_USER, sender.process.0, sender.who.uid, 0);
+    let sent = Sent {
+        info: Some(&info),
+        ..Sent::bare(signal, sender.who)
+    };
+    // kill(-1) spares its caller, and is content with processes that it may not signal.
+    let mut done = BTreeSet::from_iter(group.is_none().then_some(sender.process));
+    let mut result = group.map_or(Ok(()), |_| Err(Errno::SRCH));
+    for _ in 0..MAX_ROUNDS {
+        members.extend(members_here(signals, group));
+        members.retain(|pid, _| done.insert(*pid));
+        for pid in parents_first(&members) {
+            match send(signals, pid, sent) {
+                Ok(()) => result = Ok(()),
+                Err(failure) if failure.kind == FailureKind::Forbidden => result = result.or(Err(Errno::PERM)),
+                Err(failure) if failure.kind == FailureKind::NoProcess => {}
+                Err(failure) => tracing::warn!("signal {signal} to process {pid} is lost: {}", failure.message),
+            }
+        }
+        // After another signal, a new member may be the work of a handler.
+        if members.is_empty() || signal != number::KILL {
+            break;
+        }
+        members = members_elsewhere(signals, group);
+    }
+    Some(result.map_or_else(fail, |()| Response::Value(0)))
+}
+
+/// Surrogates are among them.
+fn tasks(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Task> {
+    let all = census::all(&signals.nest)
+        .into_iter()
+        .filter(|(_, pid)| pid.0 > LAST_OWN_PID);
+    let all = all.filter_map(|(host, pid)| Some((pid, task(host)?)));
+    all.filter(|(_, task)| group.is_none_or(|group| group == task.group))
+        .collect()
+}
+
+/// A blank counts, so that some node names a process at each step of its move.
+fn members_here(signals: &Signals, group: Option<Pid>) -> Vec<(Pid, Pid)> {
+    let all = tasks(signals, group).into_iter().map(|(pid, task)| (pid, task.parent));
+    all.filter(|(pid, _)| matches!(signals.hidden.kind(*pid), None | Some(HiddenKind::Blank)))
+        .collect()
+}
+
+/// Only the surrogates here tell of the members on a node that does not answer.
+fn members_elsewhere(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Pid> {
+    let replies = signals.peers.ask_others(&ListGroup { group }, ANSWER_WITHIN);
+    let mut known = BTreeMap::new();
+    if replies.iter().any(|(_, reply)| reply.is_err()) {
+        let surrogates = tasks(signals, group)
+            .into_iter()
+            .filter(|(pid, _)| signals.hidden.is_surrogate(*pid));
+        known.extend(surrogates.map(|(pid, task)| (pid, task.parent)));
+    }
+    known.extend(replies.into_iter().flat_map(|(_, reply)| reply.unwrap_or_default()));
+    known
+}
+
+fn parents_first(members: &BTreeMap<Pid, Pid>) -> Vec<Pid> {
+    /// A peer may name a circle.
+    const MAX_DEPTH: usize = 256;
+    let mut all = Vec::from_iter(members.keys().copied());
+    all.sort_by_cached_key(|pid| {
+        std::iter::successors(Some(pid), |it| members.get(it))
+            .take(MAX_DEPTH)
+            .count()
+    });
+    all
+}
