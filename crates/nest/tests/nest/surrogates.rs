@@ -71,7 +71,7 @@ fn a_surrogate_tells_what_it_is_sent() {
     f.nest().make_surrogate(spec(FOREIGN)).unwrap();
     let script = format!(
         "import os, signal, ctypes\n\
-         os.killpg({FOREIGN}, 15)\n\
+         signal.pidfd_send_signal(os.open('/proc/{FOREIGN}', 0), 15)\n\
          os.kill({FOREIGN}, 20)\n\
          ctypes.CDLL(None).sigqueue({FOREIGN}, 34, ctypes.c_void_p(77))\n\
          print(os.getpid(), open('/proc/{FOREIGN}/comm').read(), end='')"
@@ -87,7 +87,7 @@ fn a_surrogate_tells_what_it_is_sent() {
     assert_eq!(next_signal(&mut f, FOREIGN), (20, 0, from, 0));
     assert_eq!(next_signal(&mut f, FOREIGN), (34, -1, from, 77));
     f.nest().unregister_surrogate(FOREIGN).unwrap();
-    f.sh(&format!("kill -TERM -{FOREIGN}"));
+    f.sh(&sends("TERM"));
     f.sh("true");
     f.assert_quiet();
 }
@@ -95,21 +95,22 @@ fn a_surrogate_tells_what_it_is_sent() {
 fn stops_and_deaths_of_surrogates_are_noticed() {
     let mut f = Fixture::new();
     f.nest().make_surrogate(spec(FOREIGN)).unwrap();
-    f.sh(&format!("kill -STOP -{FOREIGN}"));
+    f.sh(&sends("STOP"));
     f.wait_for(|e| *e == NestEvent::SurrogateStopped { pid: FOREIGN });
-    f.sh(&format!("kill -CONT -{FOREIGN}"));
+    f.sh(&sends("CONT"));
     f.wait_for(|e| *e == NestEvent::SurrogateContinued { pid: FOREIGN });
     assert_eq!(next_signal(&mut f, FOREIGN).0, 18);
     // `tell` reports the stop at once, and `Told` follows it.
     f.sh(&format!(
-        "kill -STOP -{FOREIGN}; until grep -q stopped /proc/{FOREIGN}/status; do :; done"
+        "{}; until grep -q stopped /proc/{FOREIGN}/status; do :; done",
+        sends("STOP")
     ));
     f.nest().tell(vec![FOREIGN], 7).unwrap();
     for next in [NestEvent::SurrogateStopped { pid: FOREIGN }, NestEvent::Told(7)] {
         let told = f.wait_for(|e| matches!(e, NestEvent::SurrogateStopped { .. } | NestEvent::Told(_)));
         assert_eq!(told, next);
     }
-    f.sh(&format!("kill -KILL -{FOREIGN}"));
+    f.sh(&sends("KILL"));
     f.wait_for(|e| *e == NestEvent::SurrogateGone { pid: FOREIGN });
     assert_eq!(f.ended(FOREIGN), 9);
     // The PID can be used again.
@@ -251,7 +252,7 @@ fn a_flood_of_reports_holds_nobody_up() {
     rustix::io::read(&flood.output, &mut said).unwrap();
     assert_eq!(&said, b"flooding");
     f.nest().make_surrogate(spec(FOREIGN)).unwrap();
-    f.sh(&format!("kill -TERM -{FOREIGN}"));
+    f.sh(&sends("TERM"));
     assert_eq!(next_signal(&mut f, FOREIGN).0, 15);
     f.sh(&format!("kill -9 -{}", flood.pid));
     f.ended(flood.pid);
@@ -265,9 +266,15 @@ fn only_registered_ones_are_believed() {
         "kill -USR2 {pid}; n=0; until grep -q turned /proc/{pid}/comm; do sleep 0.01; n=$((n+1)); [ $n -lt 500 ] || exit 1; done; kill -TERM {pid}"
     ));
     f.nest().make_surrogate(spec(FOREIGN)).unwrap();
-    f.sh(&format!("kill -TERM -{FOREIGN}"));
+    f.sh(&sends("TERM"));
     assert_eq!(next_signal(&mut f, FOREIGN).0, 15);
     f.assert_quiet();
     f.sh(&format!("kill -9 {pid}"));
     f.ended(pid);
+}
+
+/// A command that signals the surrogate by a pidfd. kill(2) would wait for a daemon.
+fn sends(signal: &str) -> String {
+    let call = format!("signal.pidfd_send_signal(os.open('/proc/{FOREIGN}', 0), signal.SIG{signal})");
+    format!("python3 -c \"import os, signal; {call}\"")
 }
