@@ -176,7 +176,7 @@ fn a_number_is_not_given_out_while_a_group_has_it() {
 fn reports_wait_for_a_daemon() {
     let mut f = Fixture::new();
     f.nest().make_surrogate(spec(FOREIGN)).unwrap();
-    let script = format!("read; for i in 1 2 3 4 5; do kill -$((34 + i)) -{FOREIGN}; done; exit 3");
+    let script = format!("read; for i in 1 2 3 4 5; do {}; done; exit 3", sends("RTMIN + $i"));
     let (input, daemon_is_gone) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).unwrap();
     let sender = f.try_start(&["bash", "-c", &script], |spec| spec.stdio[0] = input);
     let sender = sender.unwrap();
