@@ -19,7 +19,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(128);
 /// The pause between two scans is this many times as long as a scan, within the same limits.
 const PAUSE_FACTOR: u32 = 20;
 const LIST_EVERY: Duration = Duration::from_millis(250);
-/// This is longer than the time in which the file service tells of no further recall.
+/// The file service reports at most one recall a second. So the scans must go on for longer than that.
 const CALM_AFTER: Duration = Duration::from_secs(2);
 
 /// The device and the inode of a file.

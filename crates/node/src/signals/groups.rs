@@ -79,7 +79,7 @@ pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Resp
     Some(result.map_or_else(fail, |()| Response::Value(0)))
 }
 
-/// Surrogates are among them.
+/// This node's tasks in a group, surrogates included.
 fn tasks(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Task> {
     let all = census::all(&signals.nest)
         .into_iter()

@@ -13,8 +13,8 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use std::collections::BTreeSet;
 
-/// `listing` has the mappings of which `space` was made. Returns the numbers of the files in the view of the file root that
-/// such a process uses.
+/// `listing` has the mappings of which `space` was made. Returns the numbers of the file root's mapped files that a staying
+/// process uses too.
 pub(super) fn look(
     (pid, dir): (Pid, &ProcDir),
     space: &Space,
