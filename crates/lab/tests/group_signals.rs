@@ -71,3 +71,25 @@ fn a_group_that_has_never_left_its_node_needs_no_daemon() {
     does(&mut alone, &[BLOCKS, "os.kill(0, 40), os.killpg(os.getpid(), 40)"]);
     assert_eq!(alone.ask(SENDERS), format!("{:?}", [alone.pid.0; 2]));
 }
+
+#[test]
+fn no_signal_leaves_a_scope_of_landlock() {
+    let (lab, workshop) = (
+        Lab::up("group-scope", &Options::default()),
+        Workshop::new("group-scope"),
+    );
+    let [mut leader, _, mut grandchild, _] = spread_group(&lab, &workshop);
+    does(
+        &mut leader,
+        &["c = ctypes.CDLL(None); rules = c.syscall(444, (ctypes.c_uint64 * 3)(0, 0, 2), 24, 0)"],
+    );
+    let mut confined = leader.fork("confined");
+    assert_eq!(confined.ask("c.syscall(446, rules, 0)"), "0");
+    let mut inner = confined.fork("inner");
+    does(&mut inner, &["os.kill(0, 40), os.kill(-1, 40)"]);
+    assert!(inner.ask(&format!("os.kill({}, 40)", grandchild.pid)).contains("Error"));
+    assert_eq!(confined.ask(SENDERS), format!("{:?}", [inner.pid.0; 2]));
+    does(&mut leader, &["os.kill(0, 40)"]);
+    let only_free = format!("[{}]", leader.pid);
+    assert_eq!([leader.ask(SENDERS), grandchild.ask(SENDERS)], [&only_free[..]; 2]);
+}

@@ -17,8 +17,8 @@ pub mod beats;
 mod build;
 mod exposure;
 mod first_forks;
+mod gate;
 mod groups;
-mod ipc;
 mod lasting;
 mod launch;
 mod notify;
@@ -26,10 +26,10 @@ mod nudger;
 mod outbox;
 mod scan;
 mod serve;
-mod shm;
 mod steer;
 mod store;
 mod surrogates;
+mod users;
 
 use crate::deputy;
 use crate::wire::{self, Blueprint, Built};
@@ -187,10 +187,10 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
     let (hand_over, receive_listener) = std::sync::mpsc::channel::<Listener>();
     let (for_notify, for_nudger) = (outbox.clone(), outbox.clone());
     let notify_steering = steering.clone();
-    let users = Arc::new(ipc::Users::default());
+    let users = Arc::new(users::Users::default());
     let noted_users = users.clone();
-    let gate = Arc::new(shm::Gate::new(groups::SpreadGroups::new(modulus, slot)));
-    for _ in 0..shm::READERS {
+    let gate = Arc::new(gate::Gate::new(groups::SpreadGroups::new(modulus, slot), users.clone()));
+    for _ in 0..gate::READERS {
         let (gate, outbox) = (gate.clone(), outbox.clone());
         step(
             "starting a thread",
@@ -258,7 +258,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
             oom_score_adj,
             open_files,
         },
-        store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone()),
+        store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone(), gate.views.clone()),
         beats,
         daemon: None,
         launches: Vec::new(),

@@ -7,6 +7,9 @@ use std::net::SocketAddr;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Mutex;
 
+/// The first descriptor of a record of this kind is a mount namespace with the files of another node.
+pub const VIEW_KIND: &str = "view";
+
 /// What a label has.
 #[derive(Debug, Default)]
 pub struct Kept {

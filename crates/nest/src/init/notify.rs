@@ -14,10 +14,10 @@
 
 use super::exposure::Exposure;
 use super::first_forks::FirstForks;
-use super::ipc::{Kind, Users};
+use super::gate::Gate;
 use super::outbox::Outbox;
-use super::shm::Gate;
 use super::steer::{Served, Steering};
+use super::users::Users;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
 use dunlin_sys::seccomp::{Answer, Listener, Notification, Route};
@@ -75,14 +75,6 @@ pub fn run(
             Ok(Some(call)) if call.route() == Route::IfEscorted && !exposure.is_in_the_way_of(&call) => {
                 // If the caller was killed meanwhile, the answer fails and is not needed.
                 let _ = listener.answer(call.id, Answer::Continue);
-            }
-            Ok(Some(call)) if call.route() == Route::NoteSemaphores => {
-                users.note(call.tid as i32, Kind::Semaphores);
-                outbox.push_call(&call);
-            }
-            Ok(Some(call)) if call.route() == Route::NoteQueues => {
-                users.note(call.tid as i32, Kind::Queue);
-                outbox.push_call(&call);
             }
             Ok(Some(call)) if gate.take(&call, listener) => {}
             Ok(Some(call)) if call.route() != Route::Steer => outbox.push_call(&call),

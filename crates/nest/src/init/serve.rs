@@ -10,12 +10,12 @@ mod answers;
 mod tasks;
 
 use super::beats::Beats;
-use super::ipc::Users;
 use super::launch::{self, Launch};
 use super::outbox::Outbox;
 use super::steer::Steering;
 use super::store::Store;
 use super::surrogates::Surrogates;
+use super::users::Users;
 use crate::wire::{self, Answer, Event, FromInit, Request, ToInit};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::fdpass;

@@ -3,12 +3,16 @@
 
 use crate::mqueue::STAND_IN_KIND;
 use crate::shm::FORWARDING;
+use crate::store::VIEW_KIND;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 /// The most labels.
 const MAX_LABELS: usize = 64 << 10;
@@ -28,6 +32,32 @@ pub struct Kept {
     pub callers: Vec<SocketAddr>,
 }
 
+/// The mount namespace of each record of the kind [`VIEW_KIND`], as /proc names it.
+#[derive(Debug, Default)]
+pub struct Views(Mutex<BTreeMap<String, PathBuf>>);
+
+impl Views {
+    /// Whether a thread is in one of them.
+    pub fn has(&self, tid: i32) -> bool {
+        let all = lock(&self.0);
+        !all.is_empty()
+            && ProcDir::process(tid)
+                .link("ns/mnt")
+                .is_ok_and(|own| all.values().any(|it| *it == own))
+    }
+
+    fn note(&self, label: &str, kept: &Kept) {
+        if label.split('/').next() == Some(VIEW_KIND)
+            && let Some(Ok(name)) = kept
+                .fds
+                .first()
+                .map(|fd| ProcDir::own().link(&format!("fd/{}", fd.as_raw_fd())))
+        {
+            lock(&self.0).insert(label.into(), name);
+        }
+    }
+}
+
 /// All labels, and the sums that the limits apply to.
 #[derive(Debug, Default)]
 pub struct Store {
@@ -38,12 +68,14 @@ pub struct Store {
     is_forwarding: Arc<AtomicBool>,
     /// Set while there is a record of the kind [`STAND_IN_KIND`].
     has_stand_ins: Arc<AtomicBool>,
+    views: Arc<Views>,
 }
 
 impl Store {
     /// An empty store, which keeps these flags up to date.
-    pub fn new(is_forwarding: Arc<AtomicBool>, has_stand_ins: Arc<AtomicBool>) -> Store {
+    pub fn new(is_forwarding: Arc<AtomicBool>, has_stand_ins: Arc<AtomicBool>, views: Arc<Views>) -> Store {
         Store {
+            views,
             is_forwarding,
             has_stand_ins,
             ..Store::default()
@@ -67,6 +99,7 @@ impl Store {
             .fetch_or(label.starts_with(FORWARDING), Ordering::SeqCst);
         self.has_stand_ins
             .fetch_or(label.starts_with(STAND_IN_KIND), Ordering::SeqCst);
+        self.views.note(&label, &kept);
         self.kept.insert(label, kept);
         Ok(())
     }
@@ -82,6 +115,7 @@ impl Store {
             .fetch_and(!label.starts_with(FORWARDING), Ordering::SeqCst);
         match self.kept.remove(label) {
             Some(kept) => {
+                lock(&self.views.0).remove(label);
                 self.fds -= kept.fds.len();
                 self.bytes -= kept.blob.len();
                 if label.starts_with(STAND_IN_KIND) {

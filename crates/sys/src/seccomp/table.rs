@@ -74,6 +74,14 @@ pub enum Route {
     IfEscorted,
     /// Passes it on, unless it names a process group that has never left this node.
     IfSpread,
+    /// Passes it on if the caller has the files of another node.
+    IfInView,
+    /// The same, if its descriptor may also be a proxy.
+    IfProxy,
+    /// Notes whether the new rules of Landlock confine signals.
+    NoteRules,
+    /// Notes that the caller enforces rules of Landlock.
+    NoteDomain,
 }
 
 /// Who answers a call. All but init are handlers in the daemon.
@@ -99,6 +107,8 @@ pub enum Answerer {
     Advice,
     /// For debuggers.
     Escorts,
+    /// For calls of inotify(7).
+    Watches,
 }
 
 /// The filter compares the numbers in this order, so the two frequent calls come first.
@@ -141,6 +151,12 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_ptrace,            None,      T::Attaches,            R::IfEscorted,        A::Escorts),
         row(libc::SYS_shmat,             None,      T::Always,              R::IfSharingOrAbsent, A::Segments),
         row(libc::SYS_shmdt,             None,      T::Always,              R::IfSharing,         A::Segments),
+        row(libc::SYS_inotify_init,      None,      T::Always,              R::IfInView,          A::Watches),
+        row(libc::SYS_inotify_init1,     None,      T::Always,              R::IfInView,          A::Watches),
+        row(libc::SYS_inotify_add_watch, None,      T::Always,              R::IfProxy,           A::Watches),
+        row(libc::SYS_inotify_rm_watch,  None,      T::Always,              R::IfProxy,           A::Watches),
+        row(libc::SYS_landlock_create_ruleset, Some(444), T::NoCookie,      R::NoteRules,         A::Init),
+        row(libc::SYS_landlock_restrict_self,  Some(446), T::NoCookie,      R::NoteDomain,        A::Init),
     ]
 };
 

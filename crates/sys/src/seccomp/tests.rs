@@ -191,9 +191,12 @@ fn call_numbers_of_both_entries_are_known() {
 }
 
 #[test]
-fn each_call_has_one_row_and_only_clones_stay_with_init() {
+fn each_call_has_one_row_and_only_clones_and_notes_stay_with_init() {
     for call in NOTIFIED {
         assert_eq!(NOTIFIED.iter().filter(|other| other.number == call.number).count(), 1);
-        assert_eq!(call.route == Route::Steer, call.answerer == Answerer::Init);
+        assert_eq!(
+            matches!(call.route, Route::Steer | Route::NoteRules | Route::NoteDomain),
+            call.answerer == Answerer::Init
+        );
     }
 }

@@ -1,18 +1,21 @@
-//! Lets calls that open or map shared memory go on at once, unless they may concern another node. The same holds for
-//! calls on descriptors of POSIX message queues, and for signals to process groups.
+//! Lets notified calls go on at once, unless they may concern another node.
 //!
 //! Reading the path of a call can take any time: its page may be on another node, or in a user's FUSE file system. So other
 //! threads do that. If all of them are busy, the daemon gets the call; it has threads for each user.
 
 use super::groups::SpreadGroups;
 use super::outbox::Outbox;
+use super::store::Views;
+use super::users::{Kind, Users};
 use crate::mqueue::may_be_stand_in;
 use crate::shm;
 use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::nr;
-use dunlin_sys::seccomp::{Answer, Listener, Notification, Route};
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::seccomp::{Answer, Answerer, Listener, Notification, Notified, Route};
+use dunlin_sys::vmcopy::{Span, gather};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -22,6 +25,8 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock};
 
 /// How many threads read paths.
 pub const READERS: usize = 2;
+/// The place of `scoped` in a `landlock_ruleset_attr`.
+const SCOPES_AT: u64 = 16;
 
 /// Decides which calls the daemon gets.
 pub struct Gate {
@@ -31,6 +36,9 @@ pub struct Gate {
     pub is_open: Arc<AtomicBool>,
     /// Whether init keeps a stand-in for a queue of another node.
     pub has_stand_ins: Arc<AtomicBool>,
+    /// The mount namespaces that show the files of other nodes.
+    pub views: Arc<Views>,
+    users: Arc<Users>,
     /// A copy of the listener for the readers.
     pub listener: OnceLock<Listener>,
     readers: Mutex<Readers>,
@@ -46,8 +54,10 @@ struct Readers {
 }
 
 impl Gate {
-    pub fn new(groups: SpreadGroups) -> Gate {
+    pub fn new(groups: SpreadGroups, users: Arc<Users>) -> Gate {
         Gate {
+            users,
+            views: Arc::default(),
             groups: Arc::new(groups),
             is_open: Arc::default(),
             has_stand_ins: Arc::default(),
@@ -60,7 +70,9 @@ impl Gate {
     /// Takes a call that the daemon may not need to see. Returns `false` for all others.
     pub fn take(&self, call: &Notification, listener: &Listener) -> bool {
         let is_open = self.is_open.load(Ordering::SeqCst);
+        let tid = call.tid as i32;
         let goes_on = match call.route() {
+            _ if is_signal(call) && self.users.is_scoped(tid) => true,
             Route::IfSharing => !is_open,
             Route::IfSharingOrAbsent => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
             Route::IfNotLocal if ListQuery::of(nr::SHMCTL, call.args).is_some() => false,
@@ -75,13 +87,27 @@ impl Gate {
                 !(self.has_stand_ins.load(Ordering::SeqCst) && may_be_stand_in(call.tid, call.args[0] as i32))
             }
             Route::IfSpread => self.groups.is_local(call.tid as i32, call.args[0] as i32),
-            Route::Steer | Route::Pass | Route::NoteSemaphores | Route::NoteQueues | Route::IfEscorted => false,
+            Route::IfInView => !self.views.has(tid),
+            Route::IfProxy => !(self.views.has(tid) && is_pipe(tid, call.args[0] as i32)),
+            Route::NoteRules if call.args[1] <= SCOPES_AT => true,
+            Route::NoteRules if self.queue(call) => return true,
+            Route::NoteRules => self.note(tid, Kind::ScopedRules),
+            Route::NoteDomain => self.note(tid, Kind::Domain),
+            Route::NoteSemaphores => self.note(tid, Kind::Semaphores),
+            Route::NoteQueues => self.note(tid, Kind::Queue),
+            Route::Steer | Route::Pass | Route::IfEscorted => false,
         };
         if goes_on {
             // If the caller was killed meanwhile, the answer fails and is not needed.
             let _ = listener.answer(call.id, Answer::Continue);
         }
         goes_on
+    }
+
+    /// Returns whether the call goes on without the daemon.
+    fn note(&self, tid: i32, kind: Kind) -> bool {
+        self.users.note(tid, kind);
+        matches!(kind, Kind::ScopedRules | Kind::Domain)
     }
 
     fn queue(&self, call: &Notification) -> bool {
@@ -95,6 +121,18 @@ impl Gate {
         has_reader
     }
 
+    fn may_name_shared_memory(&self, call: &Notification) -> bool {
+        // The new path of link(2) is its second argument, like the path of openat(2).
+        let path = shm::read_path(call.tid as i32, call.args[1]);
+        let is_missing = |name| {
+            let path = Path::new(shm::DIRECTORY).join(OsStr::from_bytes(name));
+            path.symlink_metadata().is_err() || dunlin_sys::placeholder::is_at(&path)
+        };
+        shm::name_in(&path)
+            .filter(|name| i64::from(call.nr) != nr::LINK || !shm::is_random(name))
+            .is_some_and(|name| self.is_open.load(Ordering::SeqCst) || is_missing(name))
+    }
+
     /// The work of a thread that reads paths. It never returns.
     pub fn read_paths(&self, outbox: &Outbox) {
         loop {
@@ -104,15 +142,10 @@ impl Gate {
             let Some(call) = readers.ignore_poison().calls.pop_front() else {
                 continue;
             };
-            // The new path of link(2) is its second argument, like the path of openat(2).
-            let path = shm::read_path(call.tid as i32, call.args[1]);
-            let is_missing = |name| {
-                let path = Path::new(shm::DIRECTORY).join(OsStr::from_bytes(name));
-                path.symlink_metadata().is_err() || dunlin_sys::placeholder::is_at(&path)
+            let needs_daemon = match call.route() {
+                Route::NoteRules => confines_signals(&call) && !self.note(call.tid as i32, Kind::ScopedRules),
+                _ => self.may_name_shared_memory(&call),
             };
-            let needs_daemon = shm::name_in(&path)
-                .filter(|name| i64::from(call.nr) != nr::LINK || !shm::is_random(name))
-                .is_some_and(|name| self.is_open.load(Ordering::SeqCst) || is_missing(name));
             lock(&self.readers).busy -= 1;
             match self.listener.get() {
                 Some(listener) if !needs_daemon => drop(listener.answer(call.id, Answer::Continue)),
@@ -120,4 +153,20 @@ impl Gate {
             }
         }
     }
+}
+
+fn is_signal(call: &Notification) -> bool {
+    Notified::at(call.arch, call.nr)
+        .is_some_and(|row| row.answerer == Answerer::Signals && row.number != nr::PIDFD_OPEN)
+}
+
+fn is_pipe(tid: i32, number: i32) -> bool {
+    let link = ProcDir::process(tid).link(&format!("fd/{number}"));
+    link.is_ok_and(|link| link.as_os_str().as_bytes().starts_with(b"pipe:"))
+}
+
+fn confines_signals(call: &Notification) -> bool {
+    const SCOPE_SIGNAL: u8 = 2;
+    let (address, mut scopes) = (call.args[0].wrapping_add(SCOPES_AT), [0]);
+    gather(call.tid as i32, &[Span { address, len: 1 }], &mut scopes).is_err() || scopes[0] & SCOPE_SIGNAL != 0
 }

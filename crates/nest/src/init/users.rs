@@ -1,8 +1,8 @@
-//! Records which processes may use System V semaphores and message queues. The balancer leaves them alone.
+//! Records what a process uses and /proc does not show. Its later children inherit the record.
 //!
-//! The kernel does not know the users of a semaphore set or a queue, only the owner. So the nest's filter notifies
-//! semget(2) and msgget(2), and we record their callers and the children that those fork later. A process that got an
-//! id in another way and never called either function is not found.
+//! - The balancer leaves the users of System V semaphores and queues alone. A process that has got an id without semget(2)
+//!   or msgget(2) is not found.
+//! - The daemon sends no signal for a process whose signals Landlock confines. No member of its domain can leave the node.
 
 use super::build::LOCAL_LISTS;
 use dunlin_proto::ids::Pid;
@@ -10,17 +10,24 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 /// Above this number of records, those of ended processes are removed.
 const PRUNE_AT: usize = 4096;
+/// A younger record may be that of a child which is still being made.
+const KEPT_FOR: Duration = Duration::from_secs(10);
 
-/// A kind of System V object.
+/// What a process asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Asked for by semget(2).
     Semaphores,
     /// Asked for by msgget(2).
     Queue,
+    /// A set of rules with LANDLOCK_SCOPE_SIGNAL.
+    ScopedRules,
+    /// A domain of Landlock, with any rules.
+    Domain,
 }
 
 /// The kinds of objects that a process has asked for.
@@ -28,6 +35,9 @@ pub enum Kind {
 struct Asked {
     semaphores: bool,
     queue: bool,
+    has_scoped_rules: bool,
+    is_scoped: bool,
+    inherited_at: Option<Instant>,
 }
 
 /// The records by PID.
@@ -39,17 +49,28 @@ impl Users {
         lock(&self.0)
     }
 
-    /// Records that a thread is about to call semget(2) or msgget(2).
+    /// Records that a thread is about to make such a call.
     pub fn note(&self, tid: i32, kind: Kind) {
         let mut all = self.all();
         if all.len() >= PRUNE_AT {
-            all.retain(|pid, _| ProcDir::process(*pid).path("stat").exists());
+            all.retain(|pid, asked| {
+                asked.inherited_at.is_some_and(|at| at.elapsed() < KEPT_FOR)
+                    || ProcDir::process(*pid).path("stat").exists()
+            });
         }
         let asked = all.entry(process_of(tid)).or_default();
         match kind {
             Kind::Semaphores => asked.semaphores = true,
             Kind::Queue => asked.queue = true,
+            Kind::ScopedRules => asked.has_scoped_rules = true,
+            Kind::Domain => asked.is_scoped |= asked.has_scoped_rules,
         }
+    }
+
+    /// Whether Landlock may confine the signals of a thread.
+    pub fn is_scoped(&self, tid: i32) -> bool {
+        let all = self.all();
+        !all.is_empty() && all.get(&process_of(tid)).is_some_and(|asked| asked.is_scoped)
     }
 
     /// Copies the record of a thread's process to the child that the thread is making.
@@ -59,7 +80,13 @@ impl Users {
             return;
         }
         match all.get(&process_of(tid)).copied() {
-            Some(asked) => all.insert(child.0, asked),
+            Some(asked) => all.insert(
+                child.0,
+                Asked {
+                    inherited_at: Some(Instant::now()),
+                    ..asked
+                },
+            ),
             // An ended process may have had this PID before.
             None => all.remove(&child.0),
         };
