@@ -90,15 +90,15 @@ fn no_move_takes_another_run_along_against_its_users_will() {
     let mut client = Agent::start_detached(&lab, &workshop, "client");
     does(&mut server, &[LISTEN]);
     connect(&mut client, CALL, &mut server);
-    for (command, words) in [
-        (&["move", &client.pid.to_string(), "n2", "--tree"][..], "loopback"),
-        (&["drain", "n1"], "cannot leave without that process"),
-    ] {
-        let refused = lab.dunlin(command);
-        let said = String::from_utf8_lossy(&refused.stderr);
-        assert!(refused.status.code() == Some(4) && said.contains(words), "{said}");
-    }
+    let refused = lab.dunlin(&["drain", "n1"]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(
+        refused.status.code() == Some(4) && said.contains("cannot leave without that process"),
+        "{said}"
+    );
     assert!(lab.ps().iter().all(|row| row.node == "n1"));
+    lab.move_tree(client.pid, "n2");
+    assert!(lab.ps().iter().all(|row| (row.node == "n1") == (row.pid == server.pid)));
     talk(&mut client, &mut server);
 }
 

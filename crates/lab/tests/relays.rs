@@ -1,5 +1,7 @@
 //! Processes that leave others which share their pipes and sockets.
 
+mod loopback;
+
 use crate::support::Workshop;
 use crate::support::agent::{Agent, STICK};
 use crate::support::commands::{must, rows, shut_down};

@@ -103,13 +103,9 @@ fn both_ends_in_a_tree() {
         assert_eq!(parent.ask("there.recv(100)"), "b'thanks'", "on {node}");
     }
     child.ask("door.close()");
-    match lab.move_as(request(child.pid, "n3")) {
-        Err(NotMoved::Refused(obstacles)) => {
-            let words = format!("{obstacles:?}");
-            assert!(words.contains("loopback device"), "{words}");
-        }
-        other => panic!("one end of a loopback connection went away: {other:?}"),
-    }
+    lab.move_process(child.pid, "n3");
+    child.ask("here.send(b'apart')");
+    assert_eq!(parent.ask("there.recv(100)"), "b'apart'");
 }
 
 #[test]

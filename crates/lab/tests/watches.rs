@@ -27,14 +27,13 @@ fn is_refused(lab: &Lab, agent: &Agent, words: &str) {
 }
 
 #[test]
-fn watches_of_a_nodes_own_files_move_only_to_the_files_of_the_destination() {
+fn a_program_that_leaves_its_files_watches_those_of_the_destination() {
     let (lab, _workshop, mut agent) = watcher("watch-own");
     agent.ask("c.inotify_rm_watch(n, c.inotify_add_watch(n, b'/usr', 2)); event()");
     agent.ask("os.makedirs('/opt/site'); open('/opt/site/file', 'w').close()");
     agent.ask(&format!(
         "c.inotify_add_watch(n, b'/opt/site', {CREATE}), c.inotify_add_watch(n, b'/opt/site/file', {MODIFY})"
     ));
-    is_refused(&lab, &agent, "--leave-files");
     let missing = format!("{:?}", lab.can_move_without_files(agent.pid, "n2"));
     assert!(
         missing.contains("/opt/site") && missing.contains("inotify"),

@@ -10,6 +10,7 @@
 
 mod crew;
 pub(crate) mod escorts;
+mod paths;
 pub(crate) mod search;
 
 use crate::basics::Basics;
@@ -229,9 +230,9 @@ impl Call {
         taken
     }
 
-    /// Gives the caller a copy of a descriptor, with FD_CLOEXEC. The result is the answer that returns its number.
-    pub fn install(&self, fd: BorrowedFd<'_>) -> Response {
-        match dunlin_sys::addfd::install_anywhere(self.calls.nest.listener().as_fd(), self.id, fd) {
+    /// Gives the caller a copy of a descriptor. The result is the answer that returns its number.
+    pub fn install(&self, fd: BorrowedFd<'_>, close_on_exec: bool) -> Response {
+        match dunlin_sys::addfd::install_anywhere(self.calls.nest.listener().as_fd(), self.id, fd, close_on_exec) {
             Ok(number) => Response::Value(number.into()),
             Err(errno) => Response::Errno(errno.0),
         }

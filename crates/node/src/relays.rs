@@ -10,14 +10,18 @@
 
 mod buffers;
 mod census;
+mod events;
 mod export;
+mod loopback;
 pub mod messages;
 mod named;
+mod opening;
 mod proxy;
 mod pump;
 mod readers;
 mod streams;
 mod transfer;
+mod watches;
 
 pub(crate) use named::acceptor::HeldAcceptors;
 
@@ -64,7 +68,7 @@ pub struct Relays {
     /// Message queues stay at their origins, too.
     queues: Arc<Queues>,
     roots: Arc<FileRoots>,
-    openings: named::Openings,
+    openings: opening::Openings,
     nest: Nest,
     peers: Arc<Peers>,
     /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
@@ -88,7 +92,7 @@ impl Relays {
     ) -> io::Result<Arc<Relays>> {
         RelayExport::restore_all(&basics.nest, &exports)?;
         let proxies = Proxy::restore_all(&basics.nest)?;
-        let openings = named::Openings::new(basics.nest.init_pid())?;
+        let openings = opening::Openings::new(basics.nest.init_pid())?;
         Ok(Arc::new_cyclic(|me| Relays {
             queues,
             roots,
@@ -117,6 +121,7 @@ impl Relays {
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         named::origin::serve(self, services);
+        watches::origin::serve(self, services);
         services.add(self, move |relays, from, OpenRelay { id, original }| {
             RelayExport::open(relays, id, from, &original).map_err(failed)
         });
@@ -204,18 +209,18 @@ impl Relays {
         })
     }
 
-    /// Whether other nodes have proxies of pipes or sockets here, apart from the streams of runs and the listeners of its
+    /// Whether other nodes have proxies of pipes or sockets here, apart from the streams of runs and what belongs to its
     /// file root.
     pub(crate) fn is_origin(&self) -> bool {
         self.exports
             .lock()
             .all::<RelayExport>()
-            .any(|export| !export.is_stream() && export.role() != Role::Acceptor)
+            .any(|export| !export.is_stream() && !is_of_file_root(export.role()))
     }
 
     /// The inode number of each proxy, what it stands for, and whether that is a stream of a run.
     pub(crate) fn originals(&self) -> Vec<(u64, Original, bool)> {
-        let all = self.proxies(|proxy| proxy.original.role != Role::Acceptor).into_iter();
+        let all = self.proxies(|proxy| !is_of_file_root(proxy.original.role)).into_iter();
         let remote = all.filter(|proxy| proxy.far_node() == proxy.original.origin);
         remote
             .map(|proxy| (proxy.near.number, proxy.original, proxy.stream.is_some()))
@@ -230,7 +235,7 @@ impl Relays {
     fn start(&self, proxy: Arc<Proxy>) -> io::Result<()> {
         match proxy.original.role {
             Role::Acceptor => named::acceptor::start(self, proxy),
-            Role::Reader | Role::Writer | Role::Peer | Role::Listener => pump::start(self, proxy),
+            _ => pump::start(self, proxy),
         }
     }
 
@@ -248,6 +253,10 @@ impl Relays {
         let export = self.exports.lock().get::<RelayExport>(id);
         export.filter(|export| export.node() == node)
     }
+}
+
+fn is_of_file_root(role: Role) -> bool {
+    matches!(role, Role::Acceptor | Role::Watcher)
 }
 
 fn directions(role: Role) -> Directions {
@@ -268,7 +277,7 @@ impl Relaying for Relays {
         let table = self.exports.lock();
         table
             .all::<RelayExport>()
-            .any(|export| export.inode().number == inode && export.role() != Role::Acceptor)
+            .any(|export| export.inode().number == inode && !is_of_file_root(export.role()))
     }
 
     fn original_of(&self, inode: u64) -> Option<Original> {
@@ -324,6 +333,9 @@ impl Relaying for Relays {
                 export.ok_or_else(closed)?.fd.try_clone()?
             }
         };
+        if original.role == Role::Watcher {
+            return watches::is_instance(&fd).then_some(fd).ok_or_else(closed);
+        }
         let only_writes = rustix::fs::fcntl_getfl(&fd)?.contains(rustix::fs::OFlags::WRONLY);
         // A connection that the daemon has accepted belongs to its caller, until its server takes it.
         let inode = Inode::of(&fd)?;
@@ -353,5 +365,27 @@ impl Relaying for Relays {
         opened.map_err(io::Error::other)?;
         self.add(Proxy::new(&self.nest, id, (original, None), Inode::of(&near)?, far)?)?;
         Ok(near)
+    }
+
+    fn connect_watcher(&self, original: &Original, local: Option<OwnedFd>) -> io::Result<OwnedFd> {
+        watches::connect(self, original, local)
+    }
+
+    fn local_watches(&self, inode: u64) -> io::Result<Option<OwnedFd>> {
+        let proxy = self.proxies(|proxy| proxy.near.number == inode).pop();
+        proxy
+            .and_then(|proxy| proxy.local_watches.get().map(OwnedFd::try_clone))
+            .transpose()
+    }
+
+    fn has_watches(&self, original: &Original) -> io::Result<bool> {
+        let Holder::Relay(id) = original.holder else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        Ok(self
+            .peers
+            .ask(original.origin, &watches::origin::LastWatch { id })
+            .map_err(io::Error::other)?
+            > 0)
     }
 }

@@ -55,7 +55,7 @@ struct KeptView {
 }
 
 impl Record for KeptView {
-    const KIND: &'static str = "view";
+    const KIND: &'static str = dunlin_nest::store::VIEW_KIND;
     const VERSION: u16 = 1;
 }
 

@@ -14,6 +14,7 @@ pub mod internet;
 pub(crate) mod kind;
 pub mod kinds;
 mod listener;
+pub mod loopback;
 pub mod met;
 pub mod mqueue;
 pub mod nameless;

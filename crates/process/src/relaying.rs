@@ -43,17 +43,21 @@ pub enum Role {
     Listener,
     /// It listens at a unix socket of its file root, and gets the callers.
     Acceptor,
+    /// It has one end of a TCP connection over loopback.
+    Loopback,
+    /// It reads the events of an inotify instance that watches its file root.
+    Watcher,
 }
 
 impl Role {
     /// Whether bytes go to the process.
     pub fn reads(self) -> bool {
-        matches!(self, Role::Reader | Role::Peer)
+        matches!(self, Role::Reader | Role::Peer | Role::Loopback | Role::Watcher)
     }
 
     /// Whether bytes come from the process.
     pub fn writes(self) -> bool {
-        matches!(self, Role::Writer | Role::Peer)
+        matches!(self, Role::Writer | Role::Peer | Role::Loopback)
     }
 }
 
@@ -107,6 +111,12 @@ pub trait Relaying {
     /// Starts a relay, and returns the description for the process. `near` is the process's end of a new proxy, and
     /// `far` is the daemon's.
     fn connect(&self, original: &Original, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd>;
+    /// Like [`Relaying::connect`], for [`Role::Watcher`]. The proxy also gets the events of the instance `local`.
+    fn connect_watcher(&self, original: &Original, local: Option<OwnedFd>) -> io::Result<OwnedFd>;
+    /// That instance of the proxy with this inode number.
+    fn local_watches(&self, proxy: u64) -> io::Result<Option<OwnedFd>>;
+    /// Whether the original of a proxy has any watch.
+    fn has_watches(&self, original: &Original) -> io::Result<bool>;
 }
 
 /// Identifies a POSIX message queue in the cluster.

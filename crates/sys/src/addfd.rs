@@ -32,10 +32,14 @@ pub fn install(
     add(listener, id, fd, Some(number), close_on_exec).map(drop)
 }
 
-/// Like [`install`], as the lowest free number, which is returned. The descriptor is closed when the thread's process
-/// executes another program.
-pub fn install_anywhere(listener: BorrowedFd<'_>, id: u64, fd: BorrowedFd<'_>) -> Result<i32, Errno> {
-    add(listener, id, fd, None, true)
+/// Like [`install`], as the lowest free number, which is returned.
+pub fn install_anywhere(
+    listener: BorrowedFd<'_>,
+    id: u64,
+    fd: BorrowedFd<'_>,
+    close_on_exec: bool,
+) -> Result<i32, Errno> {
+    add(listener, id, fd, None, close_on_exec)
 }
 
 fn add(

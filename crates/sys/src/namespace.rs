@@ -22,13 +22,18 @@ impl From<rustix::fs::Stat> for Identity {
 
 /// The network namespace of a socket. Needs CAP_NET_ADMIN in that namespace.
 pub fn of_socket(socket: BorrowedFd<'_>) -> io::Result<Identity> {
+    Ok(rustix::fs::fstat(open_of_socket(socket)?)?.into())
+}
+
+/// Opens that namespace.
+pub fn open_of_socket(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     const SIOCGSKNS: libc::c_ulong = 0x894c;
     // SAFETY: the ioctl takes no argument and returns a new descriptor.
     let namespace = unsafe {
         let fd = crate::check(libc::ioctl(socket.as_raw_fd(), SIOCGSKNS).into())?;
         OwnedFd::from_raw_fd(fd as i32)
     };
-    Ok(rustix::fs::fstat(&namespace)?.into())
+    Ok(namespace)
 }
 
 /// The caller's number for the process that has this PID in a PID namespace. Fails with ENOTTY before Linux 6.11.

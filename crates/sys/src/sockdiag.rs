@@ -1,5 +1,9 @@
 //! Lists the TCP and UDP sockets of a network namespace, see sock_diag(7).
 
+mod connection;
+
+pub use connection::{TcpEnd, TcpTotals};
+
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -76,31 +80,7 @@ impl SockDiag {
 
     /// Removes a TCP socket from the kernel. Errors: EOPNOTSUPP without CONFIG_INET_DIAG_DESTROY.
     pub fn destroy(&mut self, socket: &InetSocket) -> io::Result<()> {
-        let mut request = Vec::with_capacity(HEADER_BYTES + 56);
-        request.extend(((HEADER_BYTES + 56) as u32).to_ne_bytes());
-        request.extend(SOCK_DESTROY.to_ne_bytes());
-        request.extend(REQUEST_ACK.to_ne_bytes());
-        request.extend([0u8; 8]);
-        let family = if socket.local.is_ipv6() {
-            libc::AF_INET6
-        } else {
-            libc::AF_INET
-        };
-        request.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
-        request.extend((1u32 << socket.state).to_ne_bytes());
-        request.extend(socket.local.port().to_be_bytes());
-        request.extend(socket.remote.port().to_be_bytes());
-        for address in [socket.local.ip(), socket.remote.ip()] {
-            let mut bytes = [0; 16];
-            match address {
-                IpAddr::V4(address) => bytes[..4].copy_from_slice(&address.octets()),
-                IpAddr::V6(address) => bytes = address.octets(),
-            }
-            request.extend(bytes);
-        }
-        // On any device, with any cookie.
-        request.extend([0; 4]);
-        request.extend([0xff; 8]);
+        let request = request_for_one((SOCK_DESTROY, REQUEST_ACK), socket.local, socket.remote);
         rustix::net::send(&self.0, &request, rustix::net::SendFlags::empty())?;
         let mut buffer = [0u8; 256];
         let (got, _) = rustix::net::recv(&self.0, &mut buffer[..], rustix::net::RecvFlags::empty())?;
@@ -157,6 +137,46 @@ impl SockDiag {
     }
 }
 
+/// A request of this type and with these flags for one TCP socket.
+fn request_for_one((kind, flags): (u16, u16), local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+    let mut request = Vec::with_capacity(HEADER_BYTES + 56);
+    request.extend(((HEADER_BYTES + 56) as u32).to_ne_bytes());
+    request.extend(kind.to_ne_bytes());
+    request.extend(flags.to_ne_bytes());
+    request.extend([0u8; 8]);
+    let family = if local.is_ipv6() { libc::AF_INET6 } else { libc::AF_INET };
+    request.extend([family as u8, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), 0]);
+    // In any state.
+    request.extend([0xff; 4]);
+    request.extend(local.port().to_be_bytes());
+    request.extend(remote.port().to_be_bytes());
+    for address in [local.ip(), remote.ip()] {
+        let mut bytes = [0; 16];
+        match address {
+            IpAddr::V4(address) => bytes[..4].copy_from_slice(&address.octets()),
+            IpAddr::V6(address) => bytes = address.octets(),
+        }
+        request.extend(bytes);
+    }
+    // On any device, with any cookie.
+    request.extend([0; 4]);
+    request.extend([0xff; 8]);
+    request
+}
+
+/// The value of an attribute that follows an `inet_diag_msg`.
+fn attribute(body: &[u8], kind: u16) -> Option<&[u8]> {
+    let mut rest = body.get(MESSAGE_BYTES..)?;
+    loop {
+        let length = usize::from(u16_at(rest.get(..4)?, 0));
+        let value = rest.get(4..length)?;
+        if u16_at(rest, 2) == kind {
+            return Some(value);
+        }
+        rest = rest.get(length.next_multiple_of(4)..)?;
+    }
+}
+
 /// Reads the messages of one packet. Returns `true` after the last message of the list.
 fn parse_packet(mut packet: &[u8], sockets: &mut Vec<InetSocket>) -> io::Result<bool> {
     let invalid = || io::Error::from(io::ErrorKind::InvalidData);
@@ -190,34 +210,18 @@ fn parse_socket(body: &[u8]) -> Option<InetSocket> {
         )),
     };
     let port = |at: usize| u16::from_be_bytes([message[at], message[at + 1]]);
-    let mut socket = InetSocket {
+    let byte = |kind| attribute(body, kind).and_then(<[u8]>::first).copied().unwrap_or(0);
+    let segments = attribute(body, INFO).and_then(|info| info.get(SEGMENTS_OUT..SEGMENTS_OUT + 4));
+    Some(InetSocket {
         local: SocketAddr::new(address(8), port(4)),
         remote: SocketAddr::new(address(24), port(6)),
         state: message[1],
-        v6_only: false,
+        v6_only: byte(SKV6ONLY) != 0,
         uid: u32_at(message, 64),
         inode: u32_at(message, 68),
-        shutdown: 0,
-        segments: 0,
-    };
-    let mut rest = &body[MESSAGE_BYTES..];
-    while rest.len() >= 4 {
-        let (length, kind) = (usize::from(u16_at(rest, 0)), u16_at(rest, 2));
-        let value = rest.get(4..length)?;
-        if kind == SKV6ONLY {
-            socket.v6_only = value.first().is_some_and(|v| *v != 0);
-        }
-        if kind == INFO {
-            socket.segments = value
-                .get(SEGMENTS_OUT..SEGMENTS_OUT + 4)
-                .map_or(0, |value| u32_at(value, 0));
-        }
-        if kind == SHUTDOWN {
-            socket.shutdown = value.first().copied().unwrap_or(0);
-        }
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-    }
-    Some(socket)
+        shutdown: byte(SHUTDOWN),
+        segments: segments.map_or(0, |value| u32_at(value, 0)),
+    })
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> u16 {

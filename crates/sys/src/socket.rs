@@ -93,6 +93,14 @@ pub fn leave_network() -> io::Result<()> {
     crate::namespace::loopback_up()
 }
 
+/// Runs `work` on another thread, in such a namespace. That lasts as long as the sockets which are made there.
+pub fn in_new_network<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, || leave_network().and_then(|()| work()))?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
 /// Reads an option into `into` and returns its length in bytes.
 fn get(socket: BorrowedFd<'_>, level: i32, name: i32, into: &mut [u8]) -> Result<usize, Errno> {
     let mut length = into.len() as libc::socklen_t;

@@ -25,6 +25,10 @@ pub trait PumpHost {
     fn side(&mut self) -> &mut impl Side;
     /// `None` if no process has the programs' end open.
     fn near(&mut self) -> io::Result<Option<Near>>;
+    /// A position that programs have written at least. A TCP socket has output that the daemon's end does not show yet.
+    fn written_at_least(&mut self) -> io::Result<u64> {
+        Ok(0)
+    }
     /// For how many bytes a program waits that is not being moved. The proxy is empty.
     fn demand(&mut self) -> u64;
     /// Whether the origin has announced a change since the last call.
@@ -212,6 +216,11 @@ impl Pump {
         self.conclude(host, &send, near, has_moved)
     }
 
+    /// Whether the output has no reader any more.
+    pub fn is_broken(&self) -> bool {
+        self.origin.is_broken
+    }
+
     /// Tells the origin that the copies are withdrawn. That ends a flush.
     fn give_back(&mut self, host: &mut impl PumpHost, withdrawal: Withdrawal, sent: Duration) -> io::Result<Next> {
         let read = withdrawal.read;
@@ -338,7 +347,7 @@ impl Pump {
     /// The position after the last byte that programs have written.
     fn written(&self, host: &mut impl PumpHost, send: &SendBuffer) -> io::Result<u64> {
         match self.directions.writes {
-            true => Ok(send.taken() + host.side().waiting()?),
+            true => Ok(host.written_at_least()?.max(send.taken() + host.side().waiting()?)),
             false => Ok(0),
         }
     }

@@ -15,6 +15,7 @@ mod replaced;
 mod rights;
 mod sockets;
 mod suites;
+mod watches;
 
 use crate::support::Workshop;
 use crate::support::agent::Agent;

@@ -140,7 +140,8 @@ fn remote_objects(node: &Node, gateway: Option<Slot>) -> Objects {
         let what = match original.role {
             _ if is_stream => "streams",
             Role::Reader | Role::Writer => "pipes",
-            Role::Peer | Role::Listener | Role::Acceptor => "sockets",
+            Role::Peer | Role::Loopback | Role::Listener | Role::Acceptor => "sockets",
+            Role::Watcher => "files",
         };
         all.insert(Object::Inode(inode), (original.origin, what));
     }

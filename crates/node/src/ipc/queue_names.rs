@@ -87,7 +87,7 @@ impl QueueNames {
                         std::thread::sleep(pause);
                         continue;
                     }
-                    opened => call.install(opened?.as_fd()),
+                    opened => call.install(opened?.as_fd(), true),
                 },
             };
             call.answer(response);

@@ -1,13 +1,15 @@
 //! The pipes and files that are the [`Side`] of a relay. Init has copies of them.
 
+use super::events::{self, EventMark};
 use super::transfer::{self, ALL_BYTES, Inspector, WIDE_BYTES, WINDOW_BYTES, or_nothing};
 use crate::watcher::{readiness, reopen};
 use dunlin_cluster::relay::{Buffer, Chunk, Side, Sizes};
-use dunlin_process::relaying::Inode;
+use dunlin_process::relaying::{Inode, Role};
 use dunlin_sys::fuse;
 use dunlin_sys::pipe_size::resize;
 use rustix::event::PollFlags;
 use rustix::fs::{FlockOperation, MemfdFlags, OFlags, fcntl_lock, memfd_create};
+use rustix::io::Errno;
 use rustix::io::ioctl_fionread;
 use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, splice};
 use std::fs::File;
@@ -43,6 +45,9 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
+    /// The number of [`Buffers::parts`].
+    pub const PARTS: usize = 7;
+
     pub fn new() -> io::Result<Buffers> {
         Buffers::receiving_at(0)
     }
@@ -57,13 +62,19 @@ impl Buffers {
     /// threads have ended, and a splice(2) that waits for the lock of a pipe still moves its bytes afterwards.
     ///
     /// A lock of fcntl(2) belongs to the process. It lasts until the last thread has left the kernel.
-    pub fn turn<'a>(&'a self, end: &'a OwnedFd, inode: Inode, inspector: &'a mut Inspector) -> io::Result<Turn<'a>> {
+    pub fn turn<'a>(
+        &'a self,
+        end: &'a OwnedFd,
+        (inode, role): (Inode, Role),
+        inspector: &'a mut Inspector,
+    ) -> io::Result<Turn<'a>> {
         let locked = fcntl_lock(&self.send.position, FlockOperation::NonBlockingLockExclusive);
         locked.map_err(|error| io::Error::other(format!("an earlier daemon still uses the relay: {error}")))?;
         Ok(Turn {
             buffers: self,
             end: end.as_fd(),
             inode,
+            role,
             inspector,
         })
     }
@@ -105,7 +116,21 @@ pub(super) struct Turn<'a> {
     end: BorrowedFd<'a>,
     /// The programs' pipe or socket.
     inode: Inode,
+    role: Role,
     inspector: &'a mut Inspector,
+}
+
+impl Turn<'_> {
+    pub fn event_mark(&self) -> EventMark<'_> {
+        EventMark(&self.buffers.send.position)
+    }
+
+    /// The position after the last byte that has reached the end.
+    pub fn delivered(&mut self) -> io::Result<u64> {
+        Ok(self
+            .load(Buffer::Receive)?
+            .saturating_sub(self.length(Buffer::Receive)?))
+    }
 }
 
 impl Drop for Turn<'_> {
@@ -157,8 +182,12 @@ impl Side for Turn<'_> {
     }
 
     fn take(&mut self, most: u64) -> io::Result<()> {
-        if self.inode.is_socket {
-            self.inspector.report_descriptors(self.end, self.inode.number);
+        match self.role {
+            Role::Peer => self.inspector.report_descriptors(self.end, self.inode.number),
+            Role::Watcher => return events::take(self.end, &self.buffers.send.writer, &self.event_mark()),
+            // SPLICE_F_NONBLOCK does not apply to a TCP socket.
+            Role::Loopback if ioctl_fionread(self.end)? == 0 => return Ok(()),
+            _ => {}
         }
         fuse::step();
         let (to, most) = (&self.buffers.send.writer, most.min(ALL_BYTES as u64) as usize);
@@ -182,7 +211,11 @@ impl Side for Turn<'_> {
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        or_nothing(rustix::io::write(&self.buffers.receive.writer, bytes))
+        let to = &self.buffers.receive.writer;
+        match self.role {
+            Role::Watcher => events::write_apart(to, bytes),
+            _ => or_nothing(rustix::io::write(to, bytes)),
+        }
     }
 
     fn deliver(&mut self, is_urgent: bool) -> io::Result<bool> {
@@ -199,7 +232,8 @@ impl Side for Turn<'_> {
     }
 
     fn waiting(&mut self) -> io::Result<u64> {
-        Ok(ioctl_fionread(self.end)?)
+        let has_loss = self.role == Role::Watcher && self.event_mark().is_set()?;
+        Ok(ioctl_fionread(self.end)? + u64::from(has_loss))
     }
 
     fn peek(&mut self, skip: u64) -> io::Result<Vec<Chunk>> {
@@ -207,7 +241,9 @@ impl Side for Turn<'_> {
         if !self.inode.is_socket {
             return self.inspector.peek_pipe(self.end, skip as usize, window);
         }
-        self.inspector.report_descriptors(self.end, self.inode.number);
+        if self.role == Role::Peer {
+            self.inspector.report_descriptors(self.end, self.inode.number);
+        }
         transfer::peek_socket(self.end, skip as usize, window)
     }
 
@@ -221,11 +257,17 @@ impl Side for Turn<'_> {
 
     fn shut_down(&mut self, how: Shutdown) -> io::Result<()> {
         let how = match how {
+            // TCP does not tell the peer of that.
+            Shutdown::Read if self.role == Role::Loopback => return Ok(()),
             Shutdown::Read => rustix::net::Shutdown::Read,
             Shutdown::Write => rustix::net::Shutdown::Write,
             Shutdown::Both => rustix::net::Shutdown::Both,
         };
-        Ok(rustix::net::shutdown(self.end, how)?)
+        match rustix::net::shutdown(self.end, how) {
+            // The TCP connection has ended.
+            Err(Errno::NOTCONN) => Ok(()),
+            done => Ok(done?),
+        }
     }
 }
 
@@ -249,7 +291,11 @@ mod tests {
         earlier.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         let (end, _) = transfer::pipe().unwrap();
         let inode = Inode::of(&end).unwrap();
-        let has_turn = || buffers.turn(&end, inode, &mut Inspector::default()).is_ok();
+        let has_turn = || {
+            buffers
+                .turn(&end, (inode, Role::Reader), &mut Inspector::default())
+                .is_ok()
+        };
         assert!(!has_turn());
         // This closes its input.
         earlier.wait().unwrap();

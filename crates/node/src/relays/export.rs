@@ -77,12 +77,27 @@ impl RelayExport {
     /// Keeps a description for a proxy on another node.
     pub fn open(relays: &Relays, id: u64, node: Slot, original: &Original) -> io::Result<()> {
         let fd = relays.reclaim(original)?;
+        if original.role == Role::Watcher {
+            return RelayExport::keep_instance(relays, (id, node), original.inode.owner, fd).map(drop);
+        }
         RelayExport::add(
             relays,
             KeptExport::new(id, node, original.role, &fd)?,
             (Buffers::new()?, fd),
         )
         .map(drop)
+    }
+
+    /// The same for an inotify instance, which counts for the limit of `user`.
+    pub fn keep_instance(
+        relays: &Relays,
+        (id, node): (u64, Slot),
+        user: u32,
+        fd: OwnedFd,
+    ) -> io::Result<Arc<RelayExport>> {
+        let mut record = KeptExport::new(id, node, Role::Watcher, &fd)?;
+        record.inode.owner = user;
+        RelayExport::add(relays, record, (Buffers::new()?, fd))
     }
 
     /// The same for a socket that the daemon has made. No process can read it.
@@ -198,7 +213,9 @@ impl RelayExport {
             make_room(self.inode().number);
         }
         let mut host = Host {
-            turn: self.buffers.turn(&self.fd, self.inode(), &mut state.inspector)?,
+            turn: self
+                .buffers
+                .turn(&self.fd, (self.inode(), self.role()), &mut state.inspector)?,
             export: self,
             relays,
             readers: &mut state.readers,
@@ -219,12 +236,16 @@ impl RelayExport {
             return Ok(Some(News::Wake));
         }
         let State { origin, inspector, .. } = &mut *lock(&self.state);
-        origin.look(&mut self.buffers.turn(&self.fd, self.inode(), inspector)?)
+        origin.look(&mut self.buffers.turn(&self.fd, (self.inode(), self.role()), inspector)?)
     }
 
     /// Begins to send copies if nobody else can read. A process that moves has a relay before it closes its descriptor
     /// here, and the other way round. So the relays are checked before and after the processes.
     fn try_exclusive(&self, relays: &Relays, readers: &mut Readers) -> io::Result<()> {
+        // No call copies the events of inotify.
+        if self.role() == Role::Watcher {
+            return Ok(());
+        }
         let has_rivals = self.rivals(&relays.exports.lock()).next().is_some();
         if self.record().is_exclusive || has_rivals || !readers.are_gone(relays) {
             return Ok(());

@@ -6,7 +6,4 @@
 
 pub(super) mod acceptor;
 pub(super) mod calls;
-mod opening;
 pub(super) mod origin;
-
-pub(super) use opening::Openings;

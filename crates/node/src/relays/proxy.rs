@@ -18,7 +18,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Instant;
@@ -54,7 +54,7 @@ pub(super) enum Intake {
     Left,
 }
 
-/// What init keeps of a proxy. The descriptors are those of [`Buffers::parts`].
+/// What init keeps of a proxy. The descriptors are those of [`Buffers::parts`], and then [`Proxy::local_watches`].
 #[derive(Debug, Serialize, Deserialize)]
 struct KeptProxy {
     id: u64,
@@ -96,6 +96,10 @@ pub(super) struct Proxy {
     /// This node, once that is so.
     logger: OnceLock<Slot>,
     pub intake: Mutex<Intake>,
+    /// An inotify instance of this node, whose events join those of the original.
+    pub local_watches: OnceLock<OwnedFd>,
+    /// The highest number of a watch so far, once that is known. It is locked while a watch is added.
+    pub last_watch: Mutex<Option<i32>>,
     /// The segments whose pages wait for the output.
     segments: Mutex<BTreeSet<SegmentId>>,
     flushes: Mutex<Flushes>,
@@ -139,8 +143,18 @@ impl Proxy {
 
     pub fn restore_all(nest: &Nest) -> io::Result<BTreeMap<u64, Arc<Proxy>>> {
         let all = nest.shelf::<KeptProxy>().all()?.into_iter();
-        all.map(|Entry { record, fds, .. }| Ok((record.id, Proxy::of(record, Buffers::from_parts(fds)?)?)))
-            .collect()
+        all.map(|Entry { record, mut fds, .. }| {
+            let local = fds.split_off(Buffers::PARTS.min(fds.len())).pop();
+            let proxy = Proxy::of(record, Buffers::from_parts(fds)?)?;
+            local.map_or(Ok(()), |local| proxy.set_local_watches(nest, local))?;
+            Ok((proxy.id, proxy))
+        })
+        .collect()
+    }
+
+    pub fn set_local_watches(&self, nest: &Nest, instance: OwnedFd) -> io::Result<()> {
+        self.watcher.add(self.local_watches.get_or_init(|| instance))?;
+        self.keep(nest)
     }
 
     fn of(record: KeptProxy, (buffers, far): (Buffers, OwnedFd)) -> io::Result<Arc<Proxy>> {
@@ -151,6 +165,8 @@ impl Proxy {
             near: record.near,
             watcher: Watcher::new((record.original.role != Role::Acceptor).then_some(&far))?,
             intake: Mutex::new(Intake::Unknown),
+            local_watches: OnceLock::new(),
+            last_watch: Mutex::default(),
             far,
             buffers,
             has_news: AtomicBool::new(false),
@@ -177,9 +193,11 @@ impl Proxy {
             stream: self.stream,
             logger: self.logger.get().copied(),
         };
+        let mut fds = self.buffers.parts(&self.far);
+        fds.extend(self.local_watches.get().map(AsFd::as_fd));
         match *is_closed {
             true => Ok(()),
-            false => nest.shelf().keep(self.id, &record, &self.buffers.parts(&self.far)),
+            false => nest.shelf().keep(self.id, &record, &fds),
         }
     }
 
@@ -267,9 +285,9 @@ impl Proxy {
     /// Whether something may have been written that has not reached the original. This never blocks.
     pub fn has_output(&self) -> bool {
         let is_empty = match self.original.role {
-            Role::Reader | Role::Listener | Role::Acceptor => return false,
+            Role::Reader | Role::Watcher | Role::Listener | Role::Acceptor => return false,
             Role::Writer => readiness(&self.far).is_ok_and(|ready| !ready.contains(PollFlags::IN)),
-            Role::Peer => rustix::io::ioctl_fionread(&self.far) == Ok(0),
+            Role::Peer | Role::Loopback => rustix::io::ioctl_fionread(&self.far) == Ok(0),
         };
         // The pump sets the flag before it takes bytes out.
         !is_empty || self.is_sending.load(SeqCst)

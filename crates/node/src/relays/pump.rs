@@ -1,12 +1,13 @@
 //! The thread that moves bytes between a proxy and its origin. It carries out the steps of a [`Pump`].
 
 use super::buffers::Turn;
+use super::loopback::{self, NearEnd};
 use super::messages::OpenStream;
 use super::proxy::{FlushError, Proxy};
 use super::readers::Readers;
-use super::streams;
 use super::transfer::Inspector;
 use super::{CHECK_EVERY, RETRY_AFTER, Relays, directions};
+use super::{events, streams};
 use crate::watcher::readiness;
 use dunlin_cluster::relay::{Buffer, End, Exchange, Exchanged, Near, Next, Pump, PumpHost, Side, Update};
 use dunlin_process::relaying::Role;
@@ -30,6 +31,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(20);
 struct Programs {
     /// For a unix socket: the nest's socket diagnosis, see sock_diag(7).
     diagnosis: Option<OwnedFd>,
+    connection: Option<NearEnd>,
     readers: Readers,
     flushed_at: Instant,
 }
@@ -49,6 +51,9 @@ pub(super) fn start(relays: &Relays, proxy: Arc<Proxy>) -> io::Result<()> {
     };
     let programs = Programs {
         diagnosis: (proxy.original.role == Role::Peer).then(diagnosis).transpose()?,
+        connection: (proxy.original.role == Role::Loopback)
+            .then(|| NearEnd::of(&proxy.far))
+            .transpose()?,
         readers: Readers::of(proxy.near),
         flushed_at: Instant::now(),
     };
@@ -75,15 +80,22 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
             pump = new_pump();
             continue;
         }
-        let turn = proxy.buffers.turn(&proxy.far, proxy.near, &mut inspector);
+        let turn = proxy.buffers.turn(&proxy.far, (proxy.near, role), &mut inspector);
         let next = turn.and_then(|turn| {
+            if let Some(local) = proxy.local_watches.get() {
+                events::pass_on(local, &proxy.far, &turn.event_mark())?;
+            }
             let mut host = Host {
                 turn,
                 proxy,
                 relays: &relays,
                 programs: &mut programs,
             };
-            pump.step(&mut host, Duration::from_nanos(monotonic_ns() as u64))
+            let next = pump.step(&mut host, Duration::from_nanos(monotonic_ns() as u64))?;
+            if role == Role::Loopback && pump.is_broken() {
+                loopback::pass_reset_on(&proxy.far, &mut host.turn, next)?;
+            }
+            Ok(next)
         });
         let had_failed = std::mem::replace(&mut has_failed, next.is_err());
         // Nothing announces that a move has closed a listener.
@@ -119,6 +131,7 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
 fn report_loss(relays: &Relays, proxy: &Proxy, end: End) {
     match end {
         End::Done => {}
+        End::Unread if proxy.original.role == Role::Watcher => {}
         End::Lost if proxy.stream.is_some() => {}
         End::Unread => tracing::warn!(
             inode = proxy.near.number,
@@ -140,7 +153,7 @@ impl PumpHost for Host<'_> {
     fn near(&mut self) -> io::Result<Option<Near>> {
         let (far, mut near) = (&self.proxy.far, Near::default());
         let is_open = match self.proxy.original.role {
-            Role::Reader => {
+            Role::Reader | Role::Watcher => {
                 near.unread = ioctl_fionread(far)?;
                 !readiness(far)?.contains(PollFlags::ERR)
             }
@@ -153,6 +166,13 @@ impl PumpHost for Host<'_> {
                 // A socket that is being closed looks shut down, and then empty. It is not found a second time.
                 near.shutdown != (true, true) || self.near_socket()?.is_some()
             }
+            Role::Loopback => {
+                let Programs {
+                    connection, readers, ..
+                } = self.programs;
+                let end = connection.as_mut().ok_or(io::ErrorKind::Unsupported)?;
+                return end.look(self.proxy, self.turn.delivered()?, || readers.are_gone_now(self.relays));
+            }
             Role::Acceptor => return Err(io::ErrorKind::Unsupported.into()),
             Role::Listener => ProcDir::own()
                 .text(&format!("fdinfo/{}", far.as_raw_fd()))?
@@ -161,8 +181,16 @@ impl PumpHost for Host<'_> {
         Ok(is_open.then_some(near))
     }
 
+    fn written_at_least(&mut self) -> io::Result<u64> {
+        self.programs.connection.as_ref().map_or(Ok(0), NearEnd::written)
+    }
+
     fn demand(&mut self) -> u64 {
-        self.programs.readers.demand(self.relays)
+        match self.proxy.original.role {
+            // No process on another node has the instance.
+            Role::Watcher => self.programs.readers.has_program(self.relays).into(),
+            _ => self.programs.readers.demand(self.relays),
+        }
     }
 
     fn take_news(&mut self) -> bool {

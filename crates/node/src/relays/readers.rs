@@ -45,12 +45,23 @@ impl Readers {
         !has_one && self.search(relays, MAX_PASSES) && self.known.is_empty()
     }
 
-    /// Whether a search has just found a program that has the object, and is not being moved.
+    /// Whether a program is seen to have the object, and is not being moved.
     pub fn has_program(&mut self, relays: &Relays) -> bool {
-        self.search(relays, 1);
-        self.known
-            .iter()
-            .any(|(pid, host, fd)| !(relays.is_unsettled)(*pid) && self.flags(*host, *fd).is_some())
+        let is_known = |this: &Readers| {
+            this.known
+                .iter()
+                .any(|(pid, host, fd)| !(relays.is_unsettled)(*pid) && this.flags(*host, *fd).is_some())
+        };
+        is_known(self) || {
+            self.search(relays, 1);
+            is_known(self)
+        }
+    }
+
+    /// Like [`Readers::are_gone`], but a search is always due.
+    pub fn are_gone_now(&mut self, relays: &Relays) -> bool {
+        self.next_search = Instant::now();
+        self.are_gone(relays)
     }
 
     /// For how many bytes a program waits. The object must be empty.

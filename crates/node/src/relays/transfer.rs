@@ -188,11 +188,11 @@ pub(super) fn to_socket(from: BorrowedFd<'_>, to: BorrowedFd<'_>, is_urgent: boo
         return Ok(());
     }
     let send = |most| or_nothing(splice(from, None, to, None, most, SpliceFlags::NONBLOCK));
-    // SPLICE_F_NONBLOCK does not apply to the socket. But three quarters of a writable socket's buffer are free.
+    // SPLICE_F_NONBLOCK does not apply to the socket. But a third of a writable socket's buffer is free.
     let before = tcp::buffers(to)?;
     if has_room {
         return anonymously(|| {
-            while send(before.send as usize / 3)? > 0 && readiness(to)?.contains(PollFlags::OUT) {}
+            while send(before.send as usize / 4)? > 0 && readiness(to)?.contains(PollFlags::OUT) {}
             Ok(())
         });
     }

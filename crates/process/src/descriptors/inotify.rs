@@ -1,8 +1,9 @@
 //! Instances of inotify(7). The destination makes a new one, whose watches have the same numbers.
 //!
 //! Nothing can be put back into its queue, so it moves only when the program has read it empty. A kernel sees only the
-//! changes of its own node, so it does not move away from the node that keeps its files.
+//! changes of its own node, so an instance that watches the file root stays there, and is [relayed].
 
+mod relayed;
 mod search;
 
 use crate::descriptors::file::missing;
@@ -11,8 +12,10 @@ use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{FileError, FileRef, NestFiles, identify, proc_fd};
 use crate::obstacle::obstacle;
+use crate::relaying::Original;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::fdcalls::set_next_watch;
+use dunlin_sys::procfs::special::Mark;
 use dunlin_sys::procfs::{ParseError, ProcDir, special};
 use dunlin_sys::rights::Rights;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
@@ -22,15 +25,15 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
-/// What a user should know before a process moves with watches.
-pub const NOTE: &str = "its inotify watches will report only the changes that are made on its new node";
 const UNREAD: &str = "events wait in it, which cannot be made again";
 
 /// One instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inotify {
-    /// The watches, by ascending number.
+    /// The watches that the destination makes, by ascending number.
     pub watches: Vec<FileWatch>,
+    /// The instance that has the others, on the node of the file root.
+    original: Option<Original>,
     /// Whether it was read in the freeze. The program has had all events until then.
     is_final: bool,
 }
@@ -48,58 +51,34 @@ impl Kind for Inotify {
     const CHANGES_UNSEEN: bool = true;
 
     fn recognizes(look: &Look<'_>) -> io::Result<bool> {
-        Ok(look.target() == b"anon_inode:inotify")
+        Ok(look.target() == b"anon_inode:inotify" || relayed::original_of(look).is_some())
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        let marks = special::marks(&look.glimpse.steady)?;
-        if !look.around.may_leave_objects() {
-            return look.refuse(
-                "it would miss the changes that are made on this node",
-                "use `dunlin move`",
-            );
+        if let Some(original) = relayed::original_of(look) {
+            return Ok(relayed::capture_proxy(look, original)?.map(Captured::State));
         }
         if let Some(refusal) = look.refuse_sharers()? {
             return Ok(Err(refusal));
         }
-        if ioctl_fionread(look.handle()?)? > 0 {
-            return look.not_now(UNREAD);
-        }
-        let (mut watches, mut written) = (Vec::new(), None);
-        let lost = search::each(look.dir, &marks, |mark, found| {
-            let (number, mask, link) = (mark.number, mark.mask, proc_fd(found));
-            let file = look.around.files.describe(&link)?;
-            if let Some(writer) = identify(&link).and_then(|id| look.around.opener(id, true)) {
-                written = Some(format!(
-                    "it watches {}, which process {writer} writes here",
-                    file.as_path().display()
-                ));
-            }
-            watches.push(FileWatch { number, mask, file });
-            Ok(())
-        })?;
-        if let Some(mark) = lost {
-            let why = format!("it watches inode {}, whose name was deleted or not found", mark.inode);
-            return look.refuse(&why, "let the program remove the watch, or keep it on this node");
-        }
-        if let Some(why) = written {
-            return look.refuse(&why, "move both (--tree)");
-        }
-        watches.sort_unstable_by_key(|watch| watch.number);
-        Ok(Ok(Captured::State(Inotify {
-            watches,
-            is_final: false,
-        })))
+        let found = match find_watches(look, &special::marks(&look.glimpse.steady)?)? {
+            Ok(found) if relayed::stays(look, &found.watches) => Ok(relayed::capture_original(look)?),
+            Ok(_) if ioctl_fionread(look.handle()?)? > 0 => look.not_now(UNREAD)?,
+            Ok(found) => found.made_anew(look)?,
+            Err(refusal) => Err(refusal),
+        };
+        Ok(found.map(Captured::State))
     }
 
     fn recapture(&self, look: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
-        if ioctl_fionread(look.handle()?)? > 0 {
-            return look.not_now(UNREAD);
-        }
-        Ok(Ok(Captured::State(Inotify {
-            is_final: true,
-            ..self.clone()
-        })))
+        let now = match relayed::original_of(look) {
+            Some(original) => relayed::recapture_proxy(look, original)?,
+            None if look.inode() != 0 => look.not_now("its relay has just ended")?,
+            None if self.original.is_some() => Ok(relayed::capture_original(look)?),
+            None if ioctl_fionread(look.handle()?)? > 0 => look.not_now(UNREAD)?,
+            None => Ok(self.clone()),
+        };
+        Ok(now.map(|now| Captured::State(Inotify { is_final: true, ..now })))
     }
 
     fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
@@ -107,7 +86,12 @@ impl Kind for Inotify {
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
-        Ok(self.open(making.tracee.pid, making.flags, making.rights, &making.kit.files))
+        let fd = match &self.original {
+            Some(original) => relayed::make(self, original, making),
+            None => self.open(making),
+        };
+        let set_flags = |fd| fcntl_setfl(&fd, making.flags & OFlags::NONBLOCK).map(|()| fd);
+        Ok(fd.and_then(|fd| set_flags(fd).map_err(|error| not_made(making, &error.into()))))
     }
 
     fn change(&self, before: &Inotify, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
@@ -120,33 +104,90 @@ impl Kind for Inotify {
             rustix::io::read(fd, &mut vec![0; unread][..])?;
             Ok(self.is_shown_by(&ProcDir::own().text(&format!("fdinfo/{}", fd.as_raw_fd()))?)?)
         };
-        Ok(self.watches == before.watches
+        Ok(self.original.or(before.original).is_none()
+            && self.watches == before.watches
             && making.during("emptying an inotify queue", making.made().and_then(is_kept))?)
     }
 
     fn is_shown_by(&self, info: &str) -> Result<bool, ParseError> {
         let shown = special::marks(info)?.into_iter().map(|it| (it.number, it.mask));
-        Ok(shown.eq(self.watches.iter().map(|it| (it.number, it.mask))))
+        Ok(self.original.is_some() || shown.eq(self.watches.iter().map(|it| (it.number, it.mask))))
     }
 }
 
+/// The watches of an instance.
+struct FoundWatches {
+    watches: Vec<FileWatch>,
+    /// Names a watched file that a process which stays has open for writing.
+    written: Option<String>,
+}
+
+fn find_watches(look: &Look<'_>, marks: &[Mark]) -> Found<FoundWatches> {
+    let (mut watches, mut written) = (Vec::new(), None);
+    let lost = search::each(look.dir, marks, |mark, found| {
+        let (number, mask, link) = (mark.number, mark.mask, proc_fd(found));
+        let file = look.around.files.describe(&link)?;
+        if let Some(writer) = identify(&link).and_then(|id| look.around.opener(id, true)) {
+            written = Some(format!(
+                "it watches {}, which process {writer} writes here",
+                file.as_path().display()
+            ));
+        }
+        watches.push(FileWatch { number, mask, file });
+        Ok(())
+    })?;
+    if let Some(mark) = lost {
+        let why = format!("it watches inode {}, whose name was deleted or not found", mark.inode);
+        return look.refuse(&why, "let the program remove the watch, or keep it on this node");
+    }
+    watches.sort_unstable_by_key(|watch| watch.number);
+    Ok(Ok(FoundWatches { watches, written }))
+}
+
+impl FoundWatches {
+    /// An instance that has them in the kernel of the destination.
+    fn made_anew(self, look: &Look<'_>) -> Found<Inotify> {
+        if !self.watches.is_empty() && !look.around.may_leave_objects() {
+            return look.refuse(
+                "it would miss the changes that are made on this node",
+                "use `dunlin move`",
+            );
+        }
+        match self.written {
+            Some(why) => look.refuse(&why, "move both (--tree)"),
+            None => Ok(Ok(Inotify {
+                watches: self.watches,
+                original: None,
+                is_final: false,
+            })),
+        }
+    }
+}
+
+fn not_made(making: &Making<'_, '_>, error: &io::Error) -> Refusal {
+    let (why, hint) = (
+        format!("the destination cannot make it: {error}"),
+        "raise the limits in /proc/sys/fs/inotify there",
+    );
+    Box::new(obstacle(making.tracee.pid, "descriptor", "inotify", why, hint))
+}
+
 impl Inotify {
-    /// Makes the instance. It counts for the limits of the user, who must be allowed to read the files.
-    fn open(&self, pid: Pid, flags: OFlags, rights: &Rights, files: &NestFiles<'_>) -> Result<OwnedFd, Refusal> {
-        let refused = |error: io::Error| {
-            let why = format!("the destination cannot make it: {error}");
-            Box::new(obstacle(
-                pid,
-                "descriptor",
-                "inotify",
-                why,
-                "raise the limits in /proc/sys/fs/inotify there",
-            ))
-        };
-        let fd = rights
-            .run(|| Ok(inotify::init(CreateFlags::CLOEXEC)?))
-            .map_err(refused)?;
-        fcntl_setfl(&fd, flags & OFlags::NONBLOCK).map_err(|error| refused(error.into()))?;
+    /// What a user should know before a process moves with it.
+    pub fn note(&self) -> Option<&'static str> {
+        (!self.watches.is_empty())
+            .then_some("its inotify watches will report only the changes that are made on its new node")
+    }
+
+    /// Makes the instance. It counts for the limits of the user.
+    fn open(&self, making: &Making<'_, '_>) -> Result<OwnedFd, Refusal> {
+        let made = making.rights.run(|| Ok(inotify::init(CreateFlags::CLOEXEC)?));
+        self.add_to(made.map_err(|error| not_made(making, &error))?, making)
+    }
+
+    /// The user must be allowed to read the files.
+    fn add_to(&self, fd: OwnedFd, making: &Making<'_, '_>) -> Result<OwnedFd, Refusal> {
+        let (pid, rights, files) = (making.tracee.pid, making.rights, &making.kit.files);
         for watch in &self.watches {
             let (file, mask) = (
                 watch.find(pid, rights, files)?,
@@ -162,7 +203,7 @@ impl Inotify {
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                     return Err(watch.refuse(pid, &FileError::Forbidden(rights.user)));
                 }
-                Err(error) => return Err(refused(error)),
+                Err(error) => return Err(not_made(making, &error)),
             }
         }
         Ok(fd)
@@ -170,21 +211,24 @@ impl Inotify {
 }
 
 impl FileWatch {
+    fn is_of_root(&self) -> bool {
+        self.file.served.is_some() && self.file.volume.is_none()
+    }
+
     /// Opens the file with O_PATH, if this node sees its changes.
     pub(crate) fn find(&self, pid: Pid, rights: &Rights, files: &NestFiles<'_>) -> Result<OwnedFd, Refusal> {
         let found = files.path(&self.file, OFlags::NOFOLLOW, rights);
-        let is_of_root = self.file.served.is_some() && self.file.volume.is_none();
         // A view also shows the other node's directory where this node lacks a shared one.
         let device = found.as_ref().ok().and_then(|file| Some(identify(proc_fd(file))?.0));
         if files
             .view()
-            .is_some_and(|view| is_of_root || device == Some(view.device))
+            .is_some_and(|view| self.is_of_root() || device == Some(view.device))
         {
             return Err(Box::new(obstacle(
                 pid,
                 "file",
                 self.file.as_path().display(),
-                "it is watched by inotify, and the destination would not see the changes on the node that has it",
+                "its inotify instance is made anew, and would not see the changes on the node that has the file",
                 "add --leave-files, so that the program watches the destination's file; or keep the file in a volume",
             )));
         }

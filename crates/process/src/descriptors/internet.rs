@@ -1,8 +1,8 @@
 //! Captures TCP and UDP sockets, or tells why one cannot move. The socket does not change.
 
 use crate::descriptors::kind::{Captured, Found, Kind, Making};
-use crate::descriptors::socket::{OptionValue, Socket, SocketOption};
-use crate::descriptors::{Look, Refusal};
+use crate::descriptors::socket::{Socket, portable};
+use crate::descriptors::{Look, Refusal, loopback};
 use crate::error::RestoreError;
 use crate::obstacle;
 use dunlin_proto::control::Obstacle;
@@ -34,16 +34,6 @@ pub fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }
 
-/// Converts socket options to the form in which they travel.
-pub fn portable(options: &[options::SocketOption]) -> Vec<SocketOption> {
-    let one = |option: &options::SocketOption| SocketOption {
-        level: option.level,
-        name: option.name,
-        value: OptionValue::new(&option.value).expect("no option that is read is longer"),
-    };
-    options.iter().map(one).collect()
-}
-
 /// The reason why a socket cannot move.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
@@ -68,10 +58,14 @@ impl Kind for Box<Socket> {
                 "its multicast groups reach only the programs of this node",
                 "use `dunlin move`",
             ),
-            Some(Ok(socket)) => match Self::refuse_sharing(found)? {
-                Some(refusal) if socket.listening => Ok(Ok(Captured::Shared(refusal))),
-                Some(refusal) => Ok(Err(refusal)),
-                None => Ok(Ok(Captured::State(Box::new(socket)))),
+            Some(Ok(socket)) => match (
+                loopback::refuse_other_end(found, &socket)?,
+                Self::refuse_sharing(found)?,
+            ) {
+                (Some(refusal), _) => Ok(Ok(Captured::Shared(refusal))),
+                (None, Some(refusal)) if socket.listening => Ok(Ok(Captured::Shared(refusal))),
+                (None, Some(refusal)) => Ok(Err(refusal)),
+                (None, None) => Ok(Ok(Captured::State(Box::new(socket)))),
             },
             Some(Err(reason)) => found.refuse(&reason.why, reason.hint),
             None => found.refuse(

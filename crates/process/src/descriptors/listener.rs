@@ -14,9 +14,6 @@ use std::os::fd::{AsFd, OwnedFd};
 /// The address of a shared socket, or the reason why the process cannot leave the socket behind.
 pub(super) fn address(look: &Look<'_>) -> io::Result<Result<SocketAddr, &'static str>> {
     let fd = look.handle()?;
-    if !sockopt::socket_acceptconn(fd)? {
-        return Ok(Err("only a listening socket can be left behind"));
-    }
     let stat = rustix::fs::fstat(fd)?;
     let is_proxy = look.around.relays().original_of(stat.st_ino).is_some();
     if !is_proxy && !look.around.is_awaited_outside(stat.st_dev, stat.st_ino) {
@@ -29,7 +26,6 @@ pub(super) fn address(look: &Look<'_>) -> io::Result<Result<SocketAddr, &'static
 /// the socket open, and becomes empty when the socket is closed.
 pub(super) fn proxy(address: SocketAddr, owner: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     let listen = move || -> io::Result<OwnedFd> {
-        socket::leave_network()?;
         let family = match address {
             SocketAddr::V4(_) => AddressFamily::INET,
             SocketAddr::V6(_) => AddressFamily::INET6,
@@ -40,8 +36,7 @@ pub(super) fn proxy(address: SocketAddr, owner: u32) -> io::Result<(OwnedFd, Own
         net::listen(&fd, 1)?;
         Ok(fd)
     };
-    let made = std::thread::Builder::new().spawn(listen)?.join();
-    let near = made.map_err(|_| io::Error::other("the thread has panicked"))??;
+    let near = socket::in_new_network(listen)?;
     socket::give_to(near.as_fd(), owner, 0)?;
     let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     epoll::add(&set, &near, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;

@@ -4,12 +4,14 @@
 //! daemons relay between the two. A process that returns to the origin gets its old description back.
 
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
+use crate::descriptors::loopback::LoopbackEnd;
 use crate::descriptors::unix::{self, UnixSocket};
 use crate::descriptors::{Look, Refusal, listener, pipe};
 use crate::error::RestoreError;
 use crate::obstacle;
 use crate::relaying::{Inode, Original, Role};
 use rustix::fs::{FileType, OFlags, fcntl_getfl, fcntl_setfl, fstat};
+use rustix::net::sockopt::socket_acceptconn;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
@@ -24,6 +26,8 @@ pub enum Template {
     Unix(Box<UnixSocket>),
     /// A TCP socket that listens at this address.
     Listener(SocketAddr),
+    /// A TCP connection over loopback.
+    Loopback(Box<LoopbackEnd>),
 }
 
 impl Template {
@@ -40,15 +44,15 @@ pub struct Relayed {
     pub original: Original,
     /// What its proxy is made like.
     pub template: Template,
-    /// It is a connection to a named socket, and its program still runs. Most of those are closed before the freeze, so the
-    /// plan may do without its relay.
+    /// It is a connection to a server, and its program still runs. Most of those are closed before the freeze, so the plan may
+    /// do without its relay.
     #[serde(default)]
     pub is_tentative: bool,
 }
 
 impl Relayed {
     fn new(original: Original, template: Template) -> Relayed {
-        let is_tentative = template.is_named();
+        let is_tentative = template.is_named() || original.role == Role::Loopback;
         Relayed {
             original,
             template,
@@ -79,13 +83,16 @@ impl Relayed {
 
     /// What a user should know before a process moves with this description.
     pub fn note(&self) -> &'static str {
-        match self.original.role {
-            Role::Reader | Role::Writer => "its shared pipes are relayed: they end if the node that has them goes down",
-            Role::Peer | Role::Acceptor => {
+        match self.template {
+            Template::Pipe(_) => "its shared pipes are relayed: they end if the node that has them goes down",
+            Template::Unix(_) => {
                 "its shared unix sockets are relayed: they carry no descriptors (SCM_RIGHTS), and end if the node that \
                  has them goes down"
             }
-            Role::Listener => "it gets no new connections while it is away from its shared listening socket",
+            Template::Listener(_) => "it gets no new connections while it is away from its shared listening socket",
+            Template::Loopback(_) => {
+                "its connections over loopback are relayed, but new ones join only the programs of one node"
+            }
         }
     }
 
@@ -93,12 +100,16 @@ impl Relayed {
         if self.original.origin == making.kit.relays.here() {
             return Ok(self.reclaim(making));
         }
-        let ends = match &self.template {
+        Ok(self.proxy(making)?.and_then(|ends| self.connect(making, ends)))
+    }
+
+    fn proxy(&self, making: &Making<'_, '_>) -> Result<io::Result<(OwnedFd, OwnedFd)>, RestoreError> {
+        Ok(match &self.template {
             Template::Pipe(owner) => pipe::proxy(*owner, self.original.role == Role::Writer),
             Template::Unix(socket) => Ok(unix::make::proxy(making.tracee, socket)?),
             Template::Listener(address) => listener::proxy(*address, self.original.inode.owner),
-        };
-        Ok(ends.and_then(|ends| self.connect(making, ends)))
+            Template::Loopback(end) => end.proxy(!self.is_tentative),
+        })
     }
 
     fn reclaim(&self, making: &Making<'_, '_>) -> io::Result<OwnedFd> {
@@ -124,6 +135,7 @@ impl Relayed {
     fn set_options(&self, fd: &OwnedFd) -> io::Result<()> {
         match &self.template {
             Template::Unix(socket) => unix::make::set(fd, socket),
+            Template::Loopback(end) => end.set_options(fd),
             Template::Pipe(_) | Template::Listener(_) => Ok(()),
         }
     }
@@ -192,22 +204,25 @@ impl Kind for Relayed {
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
-        match (self.open(making)?, &self.template) {
-            (Err(_), Template::Unix(socket)) if self.is_tentative => {
-                making.kit.common.unrelayed.insert(making.key);
-                Ok(Ok(unix::make::proxy(making.tracee, socket)?.0))
-            }
-            (opened, _) => Ok(opened.map_err(|error| not_made(making, &error))),
+        let mut opened = self.open(making)?;
+        if opened.is_err() && self.is_tentative {
+            making.kit.common.unrelayed.insert(making.key);
+            opened = self.proxy(making)?.map(|(near, _)| near);
         }
+        Ok(opened.map_err(|error| not_made(making, &error)))
     }
 
     fn change(&self, before: &Relayed, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
         let object = |original: &Original| (original.origin, original.inode, original.role);
-        if making.kit.common.unrelayed.remove(&making.key) || object(&self.original) != object(&before.original) {
+        let is_shut = matches!(&self.template, Template::Loopback(end) if end.is_shut);
+        if making.kit.common.unrelayed.remove(&making.key)
+            || is_shut
+            || object(&self.original) != object(&before.original)
+        {
             return Ok(false);
         }
         let set = making.made().and_then(|fd| self.set_options(fd));
-        making.during("setting a unix socket", set).map(|()| true)
+        making.during("setting a relayed socket", set).map(|()| true)
     }
 }
 
@@ -222,6 +237,9 @@ fn describe(look: &Look<'_>) -> io::Result<Result<(Role, Template), &'static str
     if FileType::from_raw_mode(stat.st_mode) == FileType::Socket {
         return Ok(match <Box<UnixSocket>>::recognizes(look)? {
             true => unix::template(look)?.map(|socket| (Role::Peer, Template::Unix(Box::new(socket)))),
+            false if !socket_acceptconn(look.handle()?)? => {
+                LoopbackEnd::of(look)?.map(|end| (Role::Loopback, Template::Loopback(Box::new(end))))
+            }
             false => listener::address(look)?.map(|address| (Role::Listener, Template::Listener(address))),
         });
     }

@@ -6,6 +6,7 @@ use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::socket::filter::Filter;
 use dunlin_sys::socket::multicast::Multicast;
+use dunlin_sys::socket::options;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -53,6 +54,16 @@ pub struct SocketOption {
     pub name: i32,
     /// The value as bytes.
     pub value: OptionValue,
+}
+
+/// Converts socket options to the form in which they travel.
+pub fn portable(options: &[options::SocketOption]) -> Vec<SocketOption> {
+    let one = |option: &options::SocketOption| SocketOption {
+        level: option.level,
+        name: option.name,
+        value: OptionValue::new(&option.value).expect("no option that is read is longer"),
+    };
+    options.iter().map(one).collect()
 }
 
 /// The value of an option. It is stored in place, because each socket has dozens of them.

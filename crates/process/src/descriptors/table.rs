@@ -10,6 +10,7 @@ use crate::descriptors::nameless::{Nameless, NamelessFile, Origin};
 use crate::descriptors::unix::SocketFile;
 use crate::descriptors::unix::make::{Open, Sockets};
 use crate::files::FileId;
+use crate::relaying::Role;
 use crate::tracee::Tracee;
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_sys::rights::Rights;
@@ -111,6 +112,9 @@ impl Files {
                 DescriptionKind::Socket(it) if !it.ip_options.is_empty() => Some("a socket with IP_OPTIONS"),
                 DescriptionKind::Relayed(it) if it.template.is_named() => {
                     Some("a connection to a unix socket that stays")
+                }
+                DescriptionKind::Relayed(it) if it.original.role == Role::Loopback => {
+                    Some("a connection over loopback whose other end stays")
                 }
                 DescriptionKind::Unix(it) if it.logger.is_some() => Some("a connection to the logger"),
                 DescriptionKind::Unix(it)

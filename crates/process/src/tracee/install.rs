@@ -84,7 +84,7 @@ impl Parcel {
                 .iter()
                 .try_for_each(|w| addfd::install(listener, id, w.fd.as_fd(), w.number, w.close_on_exec))
                 .map(|()| 0),
-            Parcel::Anywhere(fd) => addfd::install_anywhere(listener, id, fd.as_fd()),
+            Parcel::Anywhere(fd) => addfd::install_anywhere(listener, id, fd.as_fd(), true),
         };
         installed.map_err(|errno| Errno::from_raw_os_error(errno.0))
     }

@@ -330,6 +330,25 @@ pub fn set_late(socket: BorrowedFd<'_>, options: &[SocketOption]) -> io::Result<
     set_all(socket, options, When::Late)
 }
 
+/// The options that the proxy of a TCP connection needs. `None` if one is set that changes when or how bytes pass.
+pub fn of_proxy(socket: BorrowedFd<'_>, what: What) -> Option<Vec<SocketOption>> {
+    let mut kept = Vec::new();
+    for option in read(socket, what, true) {
+        let is = |usual: i32| (option.value == usual.to_ne_bytes()).then_some(());
+        match (option.level, option.name) {
+            (TCP, libc::TCP_CORK) | (SOL, libc::SO_ZEROCOPY | SO_TIMESTAMPING_OLD) => is(0)?,
+            (SOL, libc::SO_RCVLOWAT) => is(1)?,
+            (SOL, libc::SO_PEEK_OFF) => is(-1)?,
+            (SOL, libc::SO_KEEPALIVE | libc::SO_LINGER | SO_RCVTIMEO_NEW | SO_SNDTIMEO_NEW)
+            | (TCP, libc::TCP_KEEPIDLE | libc::TCP_KEEPINTVL | libc::TCP_KEEPCNT | libc::TCP_NODELAY | TCP_INQ) => {
+                kept.push(option)
+            }
+            _ => {}
+        }
+    }
+    Some(kept)
+}
+
 fn set_all(socket: BorrowedFd<'_>, options: &[SocketOption], when: When) -> io::Result<()> {
     let mut in_order = KNOWN.iter();
     for option in options {

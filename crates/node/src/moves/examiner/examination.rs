@@ -110,8 +110,8 @@ impl Examiner {
                 notes.insert(dunlin_process::descriptors::mqueue::NOTE);
             } else if let DescriptionKind::Fifo(_) = description.kind {
                 notes.insert(dunlin_process::descriptors::fifo::NOTE);
-            } else if let DescriptionKind::Inotify(_) = description.kind {
-                notes.insert(dunlin_process::descriptors::inotify::NOTE);
+            } else if let DescriptionKind::Inotify(instance) = &description.kind {
+                notes.extend(instance.note());
             }
         }
         let obstacles = to.map_or(Ok(Vec::new()), |to| {

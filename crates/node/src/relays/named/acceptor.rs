@@ -3,9 +3,9 @@
 //! Its thread fetches one caller at a time from the origin, and calls the program in that user's name. The relay begins when
 //! the program has accepted. All other callers wait at the origin, so they are no obstacle to a move.
 
-use super::opening::{Opening, SocketFile};
 use super::origin::{FetchCaller, FetchedCaller};
 use crate::relays::messages::OpenRelay;
+use crate::relays::opening::{Opening, SocketFile};
 use crate::relays::proxy::{FlushError, Intake, Proxy};
 use crate::relays::readers::Readers;
 use crate::relays::transfer::check_socket_counts;

@@ -1,10 +1,10 @@
 //! Prepares the connect(2) and bind(2) of programs in a view. The file service holds each call until it has a verdict.
 
 use super::acceptor;
-use super::opening::Opening;
 use super::origin::{ConnectByName, ListenByName};
 use crate::calls::Crew;
 use crate::relays::Relays;
+use crate::relays::opening::Opening;
 use crate::relays::proxy::Intake;
 use crate::relays::transfer::check_socket_counts;
 use crate::ticker;

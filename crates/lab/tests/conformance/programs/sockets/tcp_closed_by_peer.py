@@ -1,6 +1,6 @@
 # A TCP connection that the peer has closed, with data that was not read yet.
 #
-# expect: refused: its other end is on this machine
+# expect: moves
 import socket
 from state import same, turn
 

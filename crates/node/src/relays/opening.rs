@@ -26,7 +26,7 @@ const OPENED_WITHIN: Duration = Duration::from_millis(200);
 /// The node of a socket file, and its number there.
 pub(super) type SocketFile = (Slot, u64);
 
-pub(in crate::relays) struct Openings {
+pub(super) struct Openings {
     /// The nest's network namespace, and its socket diagnosis.
     network: File,
     diagnosis: Mutex<Option<OwnedFd>>,

@@ -1,0 +1,82 @@
+//! The inotify instances of programs in a view. See docs/design/relays.md.
+//!
+//! The instance is on the node of the file root, its [`origin`], and its events are relayed. The daemon answers the program's
+//! [`calls`] on the proxy.
+
+mod calls;
+pub(super) mod origin;
+
+use super::{Relays, events};
+use dunlin_process::files::proc_fd;
+use dunlin_process::relaying::{Inode, Original, Relaying};
+use dunlin_sys::fdcalls::set_next_watch;
+use dunlin_sys::procfs::{ProcDir, special};
+use dunlin_sys::rights::Rights;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+/// An inotify_add_watch(2) whose file is found.
+#[derive(Debug, Serialize, Deserialize)]
+struct NewWatch {
+    mask: u32,
+    /// The number that it gets, unless the file has a watch.
+    number: i32,
+    rights: Rights,
+}
+
+impl NewWatch {
+    fn add(&self, instance: &OwnedFd, file: &OwnedFd) -> io::Result<i32> {
+        set_next_watch(instance.as_fd(), self.number)?;
+        let mask = WatchFlags::from_bits_retain(self.mask) - WatchFlags::DONT_FOLLOW;
+        Ok(self
+            .rights
+            .lend(|| inotify::add_watch(instance, proc_fd(file), mask))??)
+    }
+}
+
+/// See [`Relaying::connect_watcher`].
+pub(super) fn connect(relays: &Relays, original: &Original, local: Option<OwnedFd>) -> io::Result<OwnedFd> {
+    if !relays.nest.passes_watches() {
+        return Err(io::Error::other(
+            "the destination has a nest of release 0.1.0 until its next reboot",
+        ));
+    }
+    let (near, far) = new_proxy()?;
+    let (inode, near) = (Inode::of(&near)?, relays.connect(original, near, far)?);
+    if let Some((proxy, local)) = relays.proxies(|it| it.near == inode).pop().zip(local) {
+        proxy.set_local_watches(&relays.nest, local)?;
+    }
+    Ok(near)
+}
+
+pub(super) fn is_instance(fd: &OwnedFd) -> bool {
+    std::fs::read_link(proc_fd(fd)).is_ok_and(|link| link.as_os_str() == "anon_inode:inotify")
+}
+
+/// The pipe is root's, so that its user cannot open it for writing.
+fn new_proxy() -> io::Result<(OwnedFd, OwnedFd)> {
+    let (near, far) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    events::write_packets(&far).map(|()| (near, far))
+}
+
+/// It counts for the kernel's limits of that user.
+fn new_instance(rights: &Rights) -> io::Result<OwnedFd> {
+    rights.run(|| Ok(inotify::init(CreateFlags::CLOEXEC)?))
+}
+
+/// The highest number of a watch, or 0.
+fn last_watch(instance: &OwnedFd) -> io::Result<i32> {
+    let marks = special::marks(&ProcDir::own().text(&format!("fdinfo/{}", instance.as_raw_fd()))?)?;
+    Ok(marks.iter().map(|mark| mark.number).max().unwrap_or(0))
+}
+
+/// What a program gets for an error.
+fn error_number(error: io::Error) -> i32 {
+    error.raw_os_error().unwrap_or_else(|| {
+        tracing::warn!(%error, "a relayed call of inotify fails");
+        Errno::NOMEM.raw_os_error()
+    })
+}

@@ -1,0 +1,100 @@
+//! An instance that stays on the node of the file root. The process has a proxy. See docs/design/relays.md.
+
+use super::{FileWatch, Inotify, UNREAD, find_watches, not_made};
+use crate::descriptors::kind::{Found, Making};
+use crate::descriptors::{Look, Refusal};
+use crate::obstacle::{obstacle, passing};
+use crate::relaying::{Inode, Original, Role};
+use dunlin_sys::procfs::{ProcDir, special};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::io::ioctl_fionread;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+/// `None` unless the descriptor is such a proxy.
+pub(super) fn original_of(look: &Look<'_>) -> Option<Original> {
+    let relays = look.around.relays();
+    let original = relays
+        .original_of(look.inode())
+        .filter(|it| it.role == Role::Watcher && !look.is_path())?;
+    relays
+        .is_proxy(Inode::of(look.handle().ok()?).ok()?)
+        .then_some(original)
+}
+
+/// Whether an instance with these watches stays here.
+pub(super) fn stays(look: &Look<'_>, watches: &[FileWatch]) -> bool {
+    look.around.files.follows() == Some(look.around.relays().here())
+        && !look.is_in_flight()
+        && watches.iter().all(FileWatch::is_of_root)
+}
+
+pub(super) fn capture_original(look: &Look<'_>) -> io::Result<Inotify> {
+    let mut original = look.as_original(Role::Watcher)?;
+    // All instances have one inode, which is root's.
+    original.inode.owner = look.dir.status()?.uids[1];
+    Ok(Inotify {
+        watches: Vec::new(),
+        original: Some(original),
+        is_final: false,
+    })
+}
+
+pub(super) fn capture_proxy(look: &Look<'_>, original: Original) -> Found<Inotify> {
+    let relays = look.around.relays();
+    if let Some(refusal) = look.refuse_users(look.inode(), "its inotify instance", "move both (--tree)")? {
+        return Ok(Err(refusal));
+    }
+    let keeps_root = look.around.files.follows() == Some(original.origin);
+    if !keeps_root && relays.has_watches(&original)? {
+        return look.refuse(
+            "it watches the files of another node",
+            "move the program to that node first, without --leave-files",
+        );
+    }
+    let marks = match relays.local_watches(look.inode())? {
+        Some(local) => special::marks(&ProcDir::own().text(&format!("fdinfo/{}", local.as_raw_fd()))?)?,
+        None => Vec::new(),
+    };
+    let original = keeps_root.then_some(original);
+    match find_watches(look, &marks)? {
+        Ok(found) => Ok(found.made_anew(look)?.map(|it| Inotify { original, ..it })),
+        Err(refusal) => Ok(Err(refusal)),
+    }
+}
+
+/// The queues are looked at in the order in which events pass them.
+pub(super) fn recapture_proxy(look: &Look<'_>, original: Original) -> Found<Inotify> {
+    let relays = look.around.relays();
+    let has_local_events = relays.local_watches(look.inode())?.map_or(Ok(0), ioctl_fionread)? > 0;
+    let settled = relays.settle(look.inode());
+    if has_local_events || ioctl_fionread(look.handle()?)? > 0 {
+        return look.not_now(UNREAD);
+    }
+    settled.map_or_else(|why| look.not_now(why), |()| capture_proxy(look, original))
+}
+
+/// No inode tells one instance from another. So the original is fetched only while its process is frozen.
+pub(super) fn make(instance: &Inotify, original: &Original, making: &Making<'_, '_>) -> Result<OwnedFd, Refusal> {
+    if !instance.is_final {
+        return eventfd(0, EventfdFlags::CLOEXEC).map_err(|error| not_made(making, &error.into()));
+    }
+    let relays = making.kit.relays;
+    let refused = |error: io::Error| {
+        let why = format!("it cannot be relayed: {error}");
+        Box::new(passing(obstacle(
+            making.tracee.pid,
+            "descriptor",
+            "inotify",
+            why,
+            "try again, or choose another node",
+        )))
+    };
+    if original.origin == relays.here() {
+        return instance.add_to(relays.reclaim(original).map_err(refused)?, making);
+    }
+    let local = (!instance.watches.is_empty())
+        .then(|| instance.open(making))
+        .transpose()?;
+    relays.connect_watcher(original, local).map_err(refused)
+}
