@@ -93,3 +93,23 @@ fn no_signal_leaves_a_scope_of_landlock() {
     let only_free = format!("[{}]", leader.pid);
     assert_eq!([leader.ask(SENDERS), grandchild.ask(SENDERS)], [&only_free[..]; 2]);
 }
+
+#[test]
+fn ps_and_pkill_find_a_moved_program_by_its_name_and_arguments() {
+    let lab = Lab::up("by-title", &Options::default());
+    let run = lab.node("n1").run(&["/usr/bin/sleep", "600", "17"]);
+    let look = || {
+        lab.node("n1")
+            .run(&["sh", "-c", &format!("cd /proc/{}; cat comm cmdline", run.pid)])
+            .wait()
+            .stdout
+    };
+    for node in ["n2", "n1", "n3"] {
+        lab.move_process(run.pid, node);
+        until("it has its title", || {
+            look() == ["sleep\n/usr/bin/sleep", "600", "17", ""].join("\0")
+        });
+    }
+    lab.node("n1").run(&["pkill", "-f", "sleep 600 17"]).wait();
+    lab.until("it has ended", <[_]>::is_empty);
+}

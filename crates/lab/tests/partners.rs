@@ -110,7 +110,12 @@ fn a_tree_takes_its_own_daemons_along_and_no_others() {
     let echo = "os.system('setsid -f socat TCP:127.0.0.1:7000 PIPE >/dev/null 2>&1')";
     does(
         &mut agent,
-        &["os.system('setsid -f sleep 602')", LISTEN, echo, "a = s.accept()[0]"],
+        &[
+            "os.system('setsid -f setsid -f sleep 602 <&- >&- 2>&-')",
+            LISTEN,
+            echo,
+            "a = s.accept()[0]",
+        ],
     );
     lab.until("all run", |rows| {
         rows.len() == 4 && rows.iter().filter(|it| it.command.starts_with("sleep")).count() == 2

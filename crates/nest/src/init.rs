@@ -26,6 +26,7 @@ mod nudger;
 mod outbox;
 mod scan;
 mod serve;
+mod sessions;
 mod steer;
 mod store;
 mod surrogates;
@@ -258,6 +259,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
             oom_score_adj,
             open_files,
         },
+        founders: gate.founders.clone(),
         store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone(), gate.views.clone()),
         beats,
         daemon: None,

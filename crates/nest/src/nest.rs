@@ -16,6 +16,7 @@ mod groups;
 mod ipc;
 mod lease;
 mod services;
+mod sessions;
 mod start;
 mod steer;
 mod store;

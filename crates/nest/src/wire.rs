@@ -194,6 +194,15 @@ pub enum Request {
     ConfirmEnd(Pid),
     /// Answers an [`Event::Exposed`]: the thread has its escort, or gets none. The answer is `Done`.
     Escorted(Pid),
+    /// Asks from which run a session stems. The answer is `Founder`.
+    Founder(Pid),
+    /// Tells that for a session that arrives. The answer is `Done`.
+    SetFounder {
+        /// Its number.
+        session: Pid,
+        /// The first process of the run.
+        founder: Pid,
+    },
 }
 
 /// A program to start.
@@ -301,6 +310,8 @@ pub enum Answer {
         /// The errno of the system call.
         errno: i32,
     },
+    /// The first process of a run.
+    Founder(Pid),
 }
 
 /// An event in the nest.

@@ -73,6 +73,9 @@ pub struct Lineage {
     /// In place of `terminal`: one that a program has made.
     #[serde(default)]
     pub own_terminal: Option<OwnTerminal>,
+    /// The first process of its run, if it has left the session of that.
+    #[serde(default)]
+    pub founder: Option<Pid>,
 }
 
 impl Lineage {

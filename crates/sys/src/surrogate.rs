@@ -6,6 +6,7 @@
 
 mod program;
 mod secure;
+pub mod title;
 
 pub use program::program;
 pub use secure::{begin_anew, secure, secure_child, secure_for_clone};

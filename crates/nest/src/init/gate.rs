@@ -5,6 +5,7 @@
 
 use super::groups::SpreadGroups;
 use super::outbox::Outbox;
+use super::sessions::Founders;
 use super::store::Views;
 use super::users::{Kind, Users};
 use crate::mqueue::may_be_stand_in;
@@ -38,6 +39,7 @@ pub struct Gate {
     pub has_stand_ins: Arc<AtomicBool>,
     /// The mount namespaces that show the files of other nodes.
     pub views: Arc<Views>,
+    pub founders: Arc<Founders>,
     users: Arc<Users>,
     /// A copy of the listener for the readers.
     pub listener: OnceLock<Listener>,
@@ -58,6 +60,7 @@ impl Gate {
         Gate {
             users,
             views: Arc::default(),
+            founders: Arc::default(),
             groups: Arc::new(groups),
             is_open: Arc::default(),
             has_stand_ins: Arc::default(),
@@ -92,6 +95,10 @@ impl Gate {
             Route::NoteRules if call.args[1] <= SCOPES_AT => true,
             Route::NoteRules if self.queue(call) => return true,
             Route::NoteRules => self.note(tid, Kind::ScopedRules),
+            Route::NoteSession => {
+                self.founders.note(tid, |pid| self.groups.is_own(pid));
+                true
+            }
             Route::NoteDomain => self.note(tid, Kind::Domain),
             Route::NoteSemaphores => self.note(tid, Kind::Semaphores),
             Route::NoteQueues => self.note(tid, Kind::Queue),

@@ -36,7 +36,7 @@ impl SpreadGroups {
         group <= LAST_OWN_PID || self.is_own(group) && !lock(&self.known).contains(&group)
     }
 
-    fn is_own(&self, group: i32) -> bool {
+    pub fn is_own(&self, group: i32) -> bool {
         self.modulus.home(Pid(group)) == Some(self.own)
     }
 }

@@ -67,6 +67,8 @@ pub struct Server {
     pub launch: launch::Defaults,
     /// Descriptors and records for the next daemon.
     pub store: Store,
+    /// From which run each session stems.
+    pub founders: Arc<super::sessions::Founders>,
     /// The leases of this node.
     pub beats: Beats,
     /// The connected daemon, if there is one.

@@ -110,6 +110,9 @@ impl Surrogates {
         };
         self.end_temporary(relatives);
         let (host, was_surrogate) = place?;
+        lineage
+            .founder
+            .map_or(Ok(()), |founder| self.nest.set_founder(lineage.sid, founder))?;
         if lineage.has_terminal() && ProcDir::process(host).stat()?.tty_nr == 0 {
             return Err(io::Error::other(format!(
                 "process {} would lose its controlling terminal: its entry was made when its session had none here",

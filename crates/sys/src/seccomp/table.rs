@@ -82,6 +82,8 @@ pub enum Route {
     NoteRules,
     /// Notes that the caller enforces rules of Landlock.
     NoteDomain,
+    /// Notes from which run the new session stems.
+    NoteSession,
 }
 
 /// Who answers a call. All but init are handlers in the daemon.
@@ -155,6 +157,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_inotify_init1,     None,      T::Always,              R::IfInView,          A::Watches),
         row(libc::SYS_inotify_add_watch, None,      T::Always,              R::IfProxy,           A::Watches),
         row(libc::SYS_inotify_rm_watch,  None,      T::Always,              R::IfProxy,           A::Watches),
+        row(libc::SYS_setsid,            Some(66),  T::NoCookie,            R::NoteSession,       A::Init),
         row(libc::SYS_landlock_create_ruleset, Some(444), T::NoCookie,      R::NoteRules,         A::Init),
         row(libc::SYS_landlock_restrict_self,  Some(446), T::NoCookie,      R::NoteDomain,        A::Init),
     ]

@@ -122,6 +122,11 @@ impl Server {
                 self.steering.wake();
                 Answer::Done.into()
             }
+            Request::Founder(session) => Answer::Founder(self.founders.of(session)).into(),
+            Request::SetFounder { session, founder } => {
+                self.founders.set(session, founder);
+                Answer::Done.into()
+            }
             Request::Silence(nodes) => Answer::Silences(self.beats.silence(&nodes)).into(),
         };
         Some(outcome)

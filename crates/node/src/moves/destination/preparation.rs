@@ -192,8 +192,7 @@ impl Site {
             .entangle(task.host)
             .map_err(during("putting it behind the fence"))?;
         let pidfd = destination.nest.pidfd(pid).ok().flatten();
-        let comm = ProcDir::process(task.host).bytes("comm").unwrap_or_default();
-        let comm = comm.trim_ascii_end().to_vec();
+        let comm = dunlin_sys::surrogate::title::of(&ProcDir::process(task.host)).unwrap_or_default();
         let target = Target { pid, task, comm };
         self.targets.push(target.clone());
         let mut relatives: Vec<Pid> = [lineage.ppid, lineage.pgid, lineage.sid].into();

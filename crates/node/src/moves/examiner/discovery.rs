@@ -246,6 +246,7 @@ impl Examiner {
             limited_threads: limited_threads(&status),
             is_jailed: false,
             own_terminal: None,
+            founder: self.nest.founder_of(sid)?,
         })
     }
 

@@ -1,6 +1,6 @@
 //! Finds what moves along with a tree: its descendants, the orphans of its sessions, and its *partners*.
 //!
-//! A partner is another tree of this node that is tied to it by a connection, a pipe, a terminal or memory. See docs/moving.md.
+//! A partner is another tree of this node that is tied to it by its run, a connection, a pipe, a terminal or memory. See docs/moving.md.
 
 use crate::basics::Basics;
 use crate::catalog::Catalog;
@@ -106,6 +106,11 @@ impl Partners {
                 Some(daemons) => {
                     let mut tied = tied_to_user(&ties, &party[done..], is_run);
                     tied.extend(self.at_terminals_of(&party[done..], daemons));
+                    tied.extend(
+                        daemons
+                            .iter()
+                            .filter(|it| done == 0 && self.founder_of(it.1) == Some(party[0].0)),
+                    );
                     tied
                 }
                 None => self.tied_in_drain(&ties, &party[done..]),
@@ -170,6 +175,10 @@ impl Partners {
         all.retain(|it| self.is_program(it.0) && self.catalog.bound(it.0).is_none() && !party.contains(it));
         all.retain(|it| self.has_started(it.1));
         all
+    }
+
+    fn founder_of(&self, host: i32) -> Option<Pid> {
+        self.nest.founder_of(task(host)?.session).ok()?
     }
 
     /// The first process here whose family includes this one.

@@ -129,7 +129,7 @@ impl Mover {
         needed: &BTreeSet<Pid>,
         remember: impl FnOnce(Pid),
     ) -> io::Result<Option<i32>> {
-        let comm = ProcDir::process(host).bytes("comm")?;
+        let title = dunlin_sys::surrogate::title::of(&ProcDir::process(host))?;
         let left = into_image().map_err(io::Error::other)?;
         let mut keeper = None;
         if let Some(number) = left.keeper {
@@ -152,8 +152,7 @@ impl Mover {
         match kind {
             HiddenKind::Leaving => left.exit().map_err(io::Error::other)?,
             _ => {
-                self.surrogates
-                    .replace_departed(left, pid, host, comm.trim_ascii_end())?;
+                self.surrogates.replace_departed(left, pid, host, &title)?;
                 self.look_for_ended_children(host);
             }
         }

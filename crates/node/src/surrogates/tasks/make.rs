@@ -19,7 +19,7 @@ use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::{Options, Stopped};
 use dunlin_sys::refuge::Refuge;
-use dunlin_sys::surrogate;
+use dunlin_sys::surrogate::{self, title};
 use rustix::process::Signal;
 use std::fs::OpenOptions;
 use std::io;
@@ -126,7 +126,7 @@ impl Surrogates {
         clear_async(&thread, at, &dir)?;
         thread.inject(at, nr::CLOSE_RANGE, ALL_DESCRIPTORS)?;
         detach_others()?;
-        let place = writable.end - 64;
+        let place = writable.end - title::room(comm).max(64);
         privileges::regain(&thread, at, place)?;
         self.execute(thread, pid, at, place, &dir, comm)
     }
@@ -177,7 +177,7 @@ impl Surrogates {
         let place = place.unwrap_or(below_stack);
         let became = separate(&child, pid, at, options.group).and_then(|()| match options.is_fork {
             true => self.begin_fork(child, pid),
-            false => self.execute(child, pid, at, place, &dir, comm),
+            false => self.execute(child, pid, at, place, &dir, title::name(comm)),
         });
         if became.is_err() {
             let _ = kill(host, Signal::KILL);
@@ -201,8 +201,8 @@ impl Surrogates {
         })
     }
 
-    /// Makes a stopped task execute the surrogate program, and detaches it. `place` is the address of 64 bytes that may
-    /// be overwritten, in the memory of the process whose directory is `memory`.
+    /// Makes a stopped task execute the surrogate program, and detaches it. `comm` is its [title]. `place` has the
+    /// [room](title::room) for that, in the memory of the process whose directory is `memory`.
     pub fn execute(
         &self,
         thread: Stopped,
@@ -227,19 +227,16 @@ impl Surrogates {
         self.installer
             .install(&thread, at, pid, wanted, options)
             .map_err(other)?;
-        // An empty string, a name, and an argument vector of that name.
-        let mut words = [0u8; 64];
-        words[..8].copy_from_slice(&(place + 32).to_le_bytes());
-        let name = &comm[..comm.len().min(15)];
-        words[32..32 + name.len()].copy_from_slice(name);
+        let (words, [path, vector, environment]) = title::block(comm, place);
         OpenOptions::new()
             .write(true)
             .open(memory.path("mem"))?
             .write_all_at(&words, place)?;
-        let arguments = [3, place + 16, place, 0, AT_EMPTY_PATH, 0];
+        let arguments = [3, path, vector, environment, AT_EMPTY_PATH, 0];
         let executed = thread.inject_exec(at, nr::EXECVEAT, arguments)?;
         executed?;
         thread.set_signal_mask(u64::MAX)?;
+        crate::failure::log("naming a surrogate", title::complete(&thread, comm));
         thread.detach(0).map_err(other)
     }
 }
