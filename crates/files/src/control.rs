@@ -215,7 +215,7 @@ pub enum Wish {
     Recalls,
 }
 
-/// A system call on a socket file in the view of a file root. Its thread waits.
+/// A system call on a socket file or a named pipe in the view of a file root. Its thread waits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketCall {
     /// The node of the file root.
@@ -246,6 +246,8 @@ pub enum SocketAct {
         /// The path that the program has passed.
         address: Vec<u8>,
     },
+    /// open(2) of the named pipe with this node, with these flags. The call has no descriptor.
+    Open(u64, u32),
 }
 
 /// How a [`SocketCall`] goes on.

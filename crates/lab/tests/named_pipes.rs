@@ -75,11 +75,20 @@ fn pipes_that_were_opened_away_from_home_or_in_a_volume_keep_their_files() {
     it.lab.move_process(agent.pid, "n2");
     open_pipes(&mut agent);
     let files = agent.ask("os.stat('both').st_ino");
-    for node in ["n3", "n2", "n1"] {
+    for node in ["n3", "n2"] {
         it.lab.move_process(agent.pid, node);
         check_pipes(&mut agent);
     }
-    is_refused(&it, &agent, &[], "--leave-files");
+    let refused = format!("{:?}", it.lab.dunlin(&["move", &agent.pid.to_string(), "n1"]));
+    assert!(
+        refused.contains("does not move") && refused.contains("bytes"),
+        "{refused}"
+    );
+    does(&mut agent, &["content = os.read(both, 1 << 20)"]);
+    it.lab.move_process(agent.pid, "n1");
+    does(&mut agent, &["os.write(w, content)"]);
+    check_pipes(&mut agent);
+    is_refused(&it, &agent, &[], "would overtake");
     must(&it.lab, &["volumes", "add", &agent.pid.to_string(), OWN]);
     for node in ["n2", "n3", "n1"] {
         it.lab.move_process(agent.pid, node);

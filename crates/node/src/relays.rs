@@ -12,9 +12,11 @@ mod buffers;
 mod census;
 mod events;
 mod export;
+mod fifos;
 mod loopback;
 pub mod messages;
 mod named;
+mod openers;
 mod opening;
 mod proxy;
 mod pump;
@@ -122,6 +124,7 @@ impl Relays {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         named::origin::serve(self, services);
         watches::origin::serve(self, services);
+        fifos::origin::serve(self, services);
         services.add(self, move |relays, from, OpenRelay { id, original }| {
             RelayExport::open(relays, id, from, &original).map_err(failed)
         });
@@ -135,7 +138,7 @@ impl Relays {
                 if has_read_all {
                     export.drop_input();
                 }
-                relays.exports.lock().release::<RelayExport>(id);
+                export.close(relays);
             }
             Ok(())
         });
@@ -197,8 +200,9 @@ impl Relays {
     pub fn flush_output(&self) -> Option<impl FnOnce() -> bool + Send + use<>> {
         let soon = Instant::now() + FLUSH_WITHIN;
         // Nothing tells the pump that a listener was closed.
-        let mut flushes =
-            self.flush(|proxy| proxy.has_output() || matches!(proxy.original.role, Role::Listener | Role::Acceptor));
+        let mut flushes = self.flush(|proxy| {
+            proxy.has_output() || matches!(proxy.original.role, Role::Listener | Role::Acceptor | Role::Door)
+        });
         (!flushes.is_empty()).then_some(move || {
             flushes.retain(|(proxy, ticket)| {
                 let is_late = |deadline| matches!(proxy.await_flush(*ticket, deadline), Err(FlushError::Late));
@@ -235,6 +239,7 @@ impl Relays {
     fn start(&self, proxy: Arc<Proxy>) -> io::Result<()> {
         match proxy.original.role {
             Role::Acceptor => named::acceptor::start(self, proxy),
+            Role::Door => fifos::door::start(self, proxy),
             _ => pump::start(self, proxy),
         }
     }
@@ -249,6 +254,14 @@ impl Relays {
         all.values().filter(|proxy| which(proxy)).cloned().collect()
     }
 
+    /// The door of the named pipe with this device and inode.
+    fn door(&self, fifo: Option<(u64, u64)>) -> Option<Arc<Proxy>> {
+        fifo.and_then(|_| {
+            self.proxies(|it| it.fifo == fifo && it.original.role == Role::Door)
+                .pop()
+        })
+    }
+
     fn export(&self, id: u64, node: Slot) -> Option<Arc<RelayExport>> {
         let export = self.exports.lock().get::<RelayExport>(id);
         export.filter(|export| export.node() == node)
@@ -256,7 +269,7 @@ impl Relays {
 }
 
 fn is_of_file_root(role: Role) -> bool {
-    matches!(role, Role::Acceptor | Role::Watcher)
+    matches!(role, Role::Acceptor | Role::Watcher) || role.is_of_fifo()
 }
 
 fn directions(role: Role) -> Directions {
@@ -322,6 +335,10 @@ impl Relaying for Relays {
         proxy
             .await_flush(ticket, Instant::now() + FLUSH_WITHIN)
             .map_err(FlushError::in_words)
+    }
+
+    fn settle_fifo(&self, file: (u64, u64)) -> Result<(), &'static str> {
+        fifos::flush(self, |proxy| proxy.fifo == Some(file)).map_err(FlushError::in_words)
     }
 
     fn reclaim(&self, original: &Original) -> io::Result<OwnedFd> {

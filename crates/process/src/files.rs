@@ -85,6 +85,11 @@ pub struct FileRef {
 }
 
 impl FileRef {
+    /// Whether it stays in the file root.
+    pub(crate) fn is_of_root(&self) -> bool {
+        self.served.is_some() && self.volume.is_none()
+    }
+
     /// Tells the files with numbers apart.
     pub(crate) fn numbered(&self) -> Option<(Option<VolumeId>, u64)> {
         Some((self.volume, self.served?))

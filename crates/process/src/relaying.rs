@@ -47,17 +47,31 @@ pub enum Role {
     Loopback,
     /// It reads the events of an inotify instance that watches its file root.
     Watcher,
+    /// It uses a named pipe of its file root, and gets one of the next two relays for each partner there.
+    Door,
+    /// It reads from such a pipe.
+    FifoReader,
+    /// It writes to one.
+    FifoWriter,
 }
 
 impl Role {
     /// Whether bytes go to the process.
     pub fn reads(self) -> bool {
-        matches!(self, Role::Reader | Role::Peer | Role::Loopback | Role::Watcher)
+        matches!(
+            self,
+            Role::Reader | Role::Peer | Role::Loopback | Role::Watcher | Role::FifoReader
+        )
     }
 
     /// Whether bytes come from the process.
     pub fn writes(self) -> bool {
-        matches!(self, Role::Writer | Role::Peer | Role::Loopback)
+        matches!(self, Role::Writer | Role::Peer | Role::Loopback | Role::FifoWriter)
+    }
+
+    /// Whether the object is a named pipe.
+    pub fn is_of_fifo(self) -> bool {
+        matches!(self, Role::Door | Role::FifoReader | Role::FifoWriter)
     }
 }
 
@@ -106,6 +120,8 @@ pub trait Relaying {
     /// Returns when the origin has all that was written to a proxy, and knows what was read from it. The error tells
     /// the user why the proxy cannot be left now.
     fn settle(&self, proxy: u64) -> Result<(), &'static str>;
+    /// The same for the named pipe with this device and inode, if it has a relay.
+    fn settle_fifo(&self, file: (u64, u64)) -> Result<(), &'static str>;
     /// The description itself. This node must be its origin.
     fn reclaim(&self, original: &Original) -> io::Result<OwnedFd>;
     /// Starts a relay, and returns the description for the process. `near` is the process's end of a new proxy, and

@@ -43,3 +43,13 @@ pub use libc::{
 pub const CACHESTAT: i64 = 451;
 /// futex_wait(2), which the `libc` crate does not have.
 pub const FUTEX_WAIT: i64 = 455;
+
+/// The flags of a call that opens a file by its path. Those of openat2(2) are in no register.
+pub fn open_flags(number: i64, arguments: [u64; 6]) -> Option<u32> {
+    match number {
+        CREAT => Some((libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC) as u32),
+        OPEN => Some(arguments[1] as u32),
+        OPENAT => Some(arguments[2] as u32),
+        _ => None,
+    }
+}

@@ -221,6 +221,11 @@ impl Pump {
         self.origin.is_broken
     }
 
+    /// Whether the original still has bytes or a writer.
+    pub fn leaves_input(&self) -> bool {
+        self.directions.reads && self.origin.supply != Supply::End
+    }
+
     /// Tells the origin that the copies are withdrawn. That ends a flush.
     fn give_back(&mut self, host: &mut impl PumpHost, withdrawal: Withdrawal, sent: Duration) -> io::Result<Next> {
         let read = withdrawal.read;

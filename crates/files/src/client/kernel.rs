@@ -188,8 +188,8 @@ impl Filesystem for Kernel {
         }
         let caller = Caller::of(request);
         self.unchecked(request, FileCall::Attributes(node.0), move |view, mut result| {
-            if matches!(&result, Ok(FileAnswer::Node(found)) if replies::kind(found.mode) == FileType::Socket) {
-                result = view.before_connect(caller, node.0).and(result);
+            if let Ok(FileAnswer::Node(found)) = &result {
+                result = view.before_use(caller, node.0, found.mode).and(result);
             }
             replies::attributes(node.0, reply)(view, result);
         });

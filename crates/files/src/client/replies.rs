@@ -149,8 +149,8 @@ impl View {
     /// Without a grant, those of a directory last for a tick of its clock, so that a component of a path costs one call and
     /// not two. The server checks each permission again.
     fn note(&self, ledger: &mut Ledger, found: &NodeAttributes) -> Duration {
-        // The kernel must ask for the attributes of a socket file in each connect(2).
-        let is_granted = kind(found.mode) != FileType::Socket
+        // The kernel must ask for the attributes of a socket file in each connect(2), and of a named pipe in each open(2).
+        let is_granted = !matches!(kind(found.mode), FileType::Socket | FileType::NamedPipe)
             && ledger.accept(found.grant).is_some_and(|it| it.attributes)
             && ledger.add_attributes(found.node);
         let mut state = self.state();

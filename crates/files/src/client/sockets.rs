@@ -1,7 +1,7 @@
 //! The socket files of a file root. See docs/design/unix-names.md.
 //!
 //! The kernel asks for the attributes of such a file in each connect(2), and for a new one in each bind(2). The daemon
-//! hears of both calls while their threads wait.
+//! hears of both calls while their threads wait, and likewise of the open(2) of a named pipe.
 //!
 //! bind(2) wants to make its file. So the daemon binds a socket to a file that exists in a *scaffold*: directories that
 //! only this view has, in which a new socket file turns out to be that one.
@@ -11,7 +11,7 @@ use super::{View, replies};
 use crate::control::{self, FileSet, SocketAct, SocketCall, SocketVerdict};
 use crate::local::{awaited_call, unless_stalled};
 use crate::wire::{EntryName, FIRST_SCAFFOLD, NodeAttributes};
-use dunlin_sys::nr;
+use dunlin_sys::nr::{self, open_flags};
 use dunlin_sys::vmcopy::{self, Span};
 use fuser::{FileAttr, Generation, ReplyEntry};
 use rustix::event::PollFlags;
@@ -45,11 +45,19 @@ pub(super) fn new_scaffold(lasts: Duration, reply: ReplyEntry) {
 }
 
 impl View {
-    /// If the caller is in connect(2), returns when a socket of this node takes its call. An error is that of the call.
-    pub(super) fn before_connect(&self, caller: Caller, node: u64) -> Result<()> {
-        let Some(call) = self.socket_call(caller, nr::CONNECT, |_| Some(SocketAct::Connect(node))) else {
-            return Ok(());
+    /// If the caller connects to this file or opens it as a pipe, returns when the daemon has prepared that. An error is that of
+    /// the call.
+    pub(super) fn before_use(&self, caller: Caller, node: u64, mode: u32) -> Result<()> {
+        let call = match FileType::from_raw_mode(mode) {
+            FileType::Socket => self.socket_call(caller, |number, _| {
+                (number == nr::CONNECT).then_some(SocketAct::Connect(node))
+            }),
+            FileType::Fifo => self.socket_call(caller, |number, arguments| {
+                Some(SocketAct::Open(node, open_flags(number, arguments)?))
+            }),
+            _ => None,
         };
+        let Some(call) = call else { return Ok(()) };
         while !caller.cannot_wait(Instant::now(), &self.daemon) {
             match self.consult(caller, &call) {
                 Ok(SocketVerdict::Local | SocketVerdict::Relayed) => return Ok(()),
@@ -64,7 +72,8 @@ impl View {
     /// wait for a daemon that is away, because the directory is locked.
     pub(super) fn binds_at_root(&self, caller: Caller, at: &EntryName, mode: u32) -> bool {
         let thread = caller.thread as i32;
-        let call = self.socket_call(caller, nr::BIND, |[_, address, length, ..]| {
+        let call = self.socket_call(caller, |number, [_, address, length, ..]| {
+            (number == nr::BIND).then_some(())?;
             let address = unless_stalled(thread, move || path_at(thread, address, length as u32))??;
             Some(SocketAct::Bind {
                 at: at.clone(),
@@ -75,22 +84,19 @@ impl View {
         call.is_some_and(|call| matches!(self.consult(caller, &call), Ok(SocketVerdict::Relayed)))
     }
 
-    fn socket_call(
-        &self,
-        caller: Caller,
-        number: i64,
-        act: impl FnOnce([u64; 6]) -> Option<SocketAct>,
-    ) -> Option<SocketCall> {
+    fn socket_call(&self, caller: Caller, act: impl FnOnce(i64, [u64; 6]) -> Option<SocketAct>) -> Option<SocketCall> {
         let FileSet::Root(root) = self.set else { return None };
         let thread = caller.thread as i32;
-        let (_, arguments) = awaited_call(thread).filter(|call| call.0 == number)?;
+        let (number, arguments) = awaited_call(thread)?;
+        let process = Some(caller.process()).filter(|process| *process != self.daemon.pid())?;
+        let act = act(number, arguments)?;
         Some(SocketCall {
             root,
-            process: Some(caller.process()).filter(|process| *process != self.daemon.pid())?,
+            process,
             thread,
             descriptor: arguments[0] as i32,
             rights: caller.rights(),
-            act: act(arguments)?,
+            act,
         })
     }
 

@@ -3,6 +3,7 @@
 mod buffers;
 mod caches;
 mod deaths;
+mod fifos;
 mod identities;
 mod labs;
 mod locks;

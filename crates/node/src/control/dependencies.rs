@@ -141,7 +141,7 @@ fn remote_objects(node: &Node, gateway: Option<Slot>) -> Objects {
             _ if is_stream => "streams",
             Role::Reader | Role::Writer => "pipes",
             Role::Peer | Role::Loopback | Role::Listener | Role::Acceptor => "sockets",
-            Role::Watcher => "files",
+            Role::Watcher | Role::Door | Role::FifoReader | Role::FifoWriter => "files",
         };
         all.insert(Object::Inode(inode), (original.origin, what));
     }

@@ -252,7 +252,10 @@ impl Side for Turn<'_> {
     }
 
     fn has_no_writer(&mut self) -> io::Result<bool> {
-        Ok(readiness(self.end)?.intersects(PollFlags::HUP | PollFlags::RDHUP))
+        match self.role {
+            Role::FifoReader => transfer::is_at_end(self.end),
+            _ => Ok(readiness(self.end)?.intersects(PollFlags::HUP | PollFlags::RDHUP)),
+        }
     }
 
     fn shut_down(&mut self, how: Shutdown) -> io::Result<()> {

@@ -78,7 +78,7 @@ impl RelayExport {
     pub fn open(relays: &Relays, id: u64, node: Slot, original: &Original) -> io::Result<()> {
         let fd = relays.reclaim(original)?;
         if original.role == Role::Watcher {
-            return RelayExport::keep_instance(relays, (id, node), original.inode.owner, fd).map(drop);
+            return RelayExport::keep_shared(relays, (id, node), (Role::Watcher, original.inode.owner), fd).map(drop);
         }
         RelayExport::add(
             relays,
@@ -88,14 +88,14 @@ impl RelayExport {
         .map(drop)
     }
 
-    /// The same for an inotify instance, which counts for the limit of `user`.
-    pub fn keep_instance(
+    /// The same for an inotify instance or a named pipe. It counts for the limit of `user`.
+    pub fn keep_shared(
         relays: &Relays,
         (id, node): (u64, Slot),
-        user: u32,
+        (role, user): (Role, u32),
         fd: OwnedFd,
     ) -> io::Result<Arc<RelayExport>> {
-        let mut record = KeptExport::new(id, node, Role::Watcher, &fd)?;
+        let mut record = KeptExport::new(id, node, role, &fd)?;
         record.inode.owner = user;
         RelayExport::add(relays, record, (Buffers::new()?, fd))
     }
@@ -223,6 +223,15 @@ impl RelayExport {
         state.origin.exchange(&mut host, request)
     }
 
+    /// Ends the export. The end of a named pipe is closed on return, because the next opener would take it for a partner.
+    pub fn close(self: Arc<Self>, relays: &Relays) {
+        let KeptExport { id, role, .. } = self.record();
+        relays.exports.lock().release::<RelayExport>(id);
+        if role.is_of_fifo() {
+            crate::ticker::wait_until(CHECK_EVERY, Duration::from_micros(50), || Arc::strong_count(&self) == 1);
+        }
+    }
+
     /// Removes the bytes whose copies were read just before the close. They would reset the peer of a socket.
     pub fn drop_input(&self) {
         if self.record().is_exclusive && self.role() == Role::Peer {
@@ -232,7 +241,7 @@ impl RelayExport {
     }
 
     fn look(&self) -> io::Result<Option<News>> {
-        if self.role() == Role::Acceptor {
+        if matches!(self.role(), Role::Acceptor | Role::Door) {
             return Ok(Some(News::Wake));
         }
         let State { origin, inspector, .. } = &mut *lock(&self.state);
@@ -242,8 +251,8 @@ impl RelayExport {
     /// Begins to send copies if nobody else can read. A process that moves has a relay before it closes its descriptor
     /// here, and the other way round. So the relays are checked before and after the processes.
     fn try_exclusive(&self, relays: &Relays, readers: &mut Readers) -> io::Result<()> {
-        // No call copies the events of inotify.
-        if self.role() == Role::Watcher {
+        // No call copies the events of inotify, and a named pipe can get a reader at any time.
+        if matches!(self.role(), Role::Watcher | Role::FifoReader) {
             return Ok(());
         }
         let has_rivals = self.rivals(&relays.exports.lock()).next().is_some();

@@ -6,9 +6,11 @@
 use super::Relays;
 use super::buffers::Buffers;
 use super::messages::CloseRelay;
+use super::openers::Opener;
 use crate::watcher::{Watcher, readiness, reopen};
 use dunlin_cluster::relay::Update;
 use dunlin_nest::{Entry, Nest, Record};
+use dunlin_process::files::{identify, proc_fd};
 use dunlin_process::relaying::{Holder, Inode, Original, Role};
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_proto::stream::StreamRef;
@@ -66,6 +68,8 @@ struct KeptProxy {
     /// See [`Proxy::far_node`].
     #[serde(default)]
     logger: Option<Slot>,
+    #[serde(default)]
+    openers: Vec<Opener>,
 }
 
 impl Record for KeptProxy {
@@ -96,6 +100,14 @@ pub(super) struct Proxy {
     /// This node, once that is so.
     logger: OnceLock<Slot>,
     pub intake: Mutex<Intake>,
+    /// The device and the inode of its named pipe. `near` then names nothing.
+    pub fifo: Option<(u64, u64)>,
+    /// Of a door: the threads that may be in an open(2) of the pipe.
+    pub openers: Mutex<Vec<Opener>>,
+    /// Of a door: whether the last readers have closed the pipe before the end of its input.
+    pub is_abandoned: AtomicBool,
+    /// Of a door: whether the pipe may have a user that no search has seen.
+    pub has_newcomer: AtomicBool,
     /// An inotify instance of this node, whose events join those of the original.
     pub local_watches: OnceLock<OwnedFd>,
     /// The highest number of a watch so far, once that is known. It is locked while a watch is added.
@@ -134,6 +146,7 @@ impl Proxy {
             segments: BTreeSet::new(),
             stream,
             logger: None,
+            openers: Vec::new(),
         };
         let proxy = Proxy::of(record, (Buffers::new()?, far))?;
         proxy.may_have_left.store(false, SeqCst);
@@ -163,7 +176,16 @@ impl Proxy {
             original: record.original,
             stream: record.stream,
             near: record.near,
-            watcher: Watcher::new((record.original.role != Role::Acceptor).then_some(&far))?,
+            watcher: Watcher::new((!matches!(record.original.role, Role::Acceptor | Role::Door)).then_some(&far))?,
+            fifo: record
+                .original
+                .role
+                .is_of_fifo()
+                .then(|| identify(proc_fd(&far)))
+                .flatten(),
+            openers: Mutex::new(record.openers),
+            is_abandoned: AtomicBool::new(false),
+            has_newcomer: AtomicBool::new(true),
             intake: Mutex::new(Intake::Unknown),
             local_watches: OnceLock::new(),
             last_watch: Mutex::default(),
@@ -183,7 +205,7 @@ impl Proxy {
         }))
     }
 
-    fn keep(&self, nest: &Nest) -> io::Result<()> {
+    pub fn keep(&self, nest: &Nest) -> io::Result<()> {
         let is_closed = lock(&self.is_closed);
         let record = KeptProxy {
             id: self.id,
@@ -192,6 +214,7 @@ impl Proxy {
             segments: lock(&self.segments).clone(),
             stream: self.stream,
             logger: self.logger.get().copied(),
+            openers: lock(&self.openers).clone(),
         };
         let mut fds = self.buffers.parts(&self.far);
         fds.extend(self.local_watches.get().map(AsFd::as_fd));
@@ -256,11 +279,19 @@ impl Proxy {
     }
 
     /// Whether a pipe has no user, and no output. If so, no user is added any more.
-    pub fn retire(&self) -> io::Result<bool> {
+    pub fn retire(&self, door: Option<&Proxy>) -> io::Result<bool> {
         let mut is_closed = lock(&self.is_closed);
+        let may_join = |it: &Opener| it.access()[usize::from(self.original.role.writes())] && it.may_be_opening();
+        if door.is_some_and(|door| lock(&door.openers).iter().any(may_join)) {
+            return Ok(false);
+        }
         let ready = readiness(&self.far)?;
         *is_closed = ready == PollFlags::HUP || ready.contains(PollFlags::ERR);
         Ok(*is_closed)
+    }
+
+    pub fn is_closed(&self) -> bool {
+        *lock(&self.is_closed)
     }
 
     pub fn writes_to(&self, other: &Original) -> bool {
@@ -285,8 +316,10 @@ impl Proxy {
     /// Whether something may have been written that has not reached the original. This never blocks.
     pub fn has_output(&self) -> bool {
         let is_empty = match self.original.role {
-            Role::Reader | Role::Watcher | Role::Listener | Role::Acceptor => return false,
-            Role::Writer => readiness(&self.far).is_ok_and(|ready| !ready.contains(PollFlags::IN)),
+            Role::Reader | Role::Watcher | Role::Listener | Role::Acceptor | Role::Door | Role::FifoReader => {
+                return false;
+            }
+            Role::Writer | Role::FifoWriter => readiness(&self.far).is_ok_and(|ready| !ready.contains(PollFlags::IN)),
             Role::Peer | Role::Loopback => rustix::io::ioctl_fionread(&self.far) == Ok(0),
         };
         // The pump sets the flag before it takes bytes out.

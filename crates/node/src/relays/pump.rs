@@ -54,7 +54,9 @@ pub(super) fn start(relays: &Relays, proxy: Arc<Proxy>) -> io::Result<()> {
         connection: (proxy.original.role == Role::Loopback)
             .then(|| NearEnd::of(&proxy.far))
             .transpose()?,
-        readers: Readers::of(proxy.near),
+        readers: proxy
+            .fifo
+            .map_or(Readers::of(proxy.near), |file| Readers::of_fifo(file, false)),
         flushed_at: Instant::now(),
     };
     let (relays, thread) = (relays.me.clone(), std::thread::Builder::new().name("proxy".into()));
@@ -116,7 +118,11 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
             }
             Ok(Next::Never(end)) => {
                 report_loss(&relays, proxy, end);
-                return proxy.close(&relays);
+                let door = relays
+                    .door(proxy.fifo)
+                    .inspect(|door| door.is_abandoned.store(pump.leaves_input(), SeqCst));
+                proxy.close(&relays);
+                return door.iter().for_each(|door| door.wake());
             }
             Err(error) => {
                 if !had_failed {
@@ -153,11 +159,11 @@ impl PumpHost for Host<'_> {
     fn near(&mut self) -> io::Result<Option<Near>> {
         let (far, mut near) = (&self.proxy.far, Near::default());
         let is_open = match self.proxy.original.role {
-            Role::Reader | Role::Watcher => {
+            Role::Reader | Role::Watcher | Role::FifoReader => {
                 near.unread = ioctl_fionread(far)?;
                 !readiness(far)?.contains(PollFlags::ERR)
             }
-            Role::Writer => !readiness(far)?.contains(PollFlags::HUP),
+            Role::Writer | Role::FifoWriter => !readiness(far)?.contains(PollFlags::HUP),
             Role::Peer => {
                 let Some(found) = self.near_socket()? else {
                     return Ok(None);
@@ -173,7 +179,7 @@ impl PumpHost for Host<'_> {
                 let end = connection.as_mut().ok_or(io::ErrorKind::Unsupported)?;
                 return end.look(self.proxy, self.turn.delivered()?, || readers.are_gone_now(self.relays));
             }
-            Role::Acceptor => return Err(io::ErrorKind::Unsupported.into()),
+            Role::Acceptor | Role::Door => return Err(io::ErrorKind::Unsupported.into()),
             Role::Listener => ProcDir::own()
                 .text(&format!("fdinfo/{}", far.as_raw_fd()))?
                 .contains("tfd:"),
@@ -246,7 +252,9 @@ impl PumpHost for Host<'_> {
     }
 
     fn retire(&mut self) -> io::Result<bool> {
-        Ok(self.proxy.near.is_socket || self.proxy.original.role == Role::Listener || self.proxy.retire()?)
+        Ok(self.proxy.near.is_socket
+            || self.proxy.original.role == Role::Listener
+            || self.proxy.retire(self.relays.door(self.proxy.fifo).as_deref())?)
     }
 }
 

@@ -3,6 +3,7 @@
 use super::Relays;
 use super::transfer::WINDOW_BYTES;
 use dunlin_nest::tasks::descendants_of;
+use dunlin_process::files::identify;
 use dunlin_process::relaying::Inode;
 use dunlin_process::waiting::{self, Wait};
 use dunlin_proto::ids::Pid;
@@ -22,9 +23,16 @@ const MAX_PASSES: usize = 128;
 /// No further pass begins when so many descriptors of one process have been read.
 const MAX_LINKS: usize = 4096;
 
+#[derive(Clone, Copy)]
+enum Object {
+    Unnamed(Inode),
+    /// The device and the inode of a named pipe, and whether its writers are meant.
+    Fifo((u64, u64), bool),
+}
+
 /// The readers of one object.
 pub(super) struct Readers {
-    inode: Inode,
+    object: Object,
     /// The PID in the nest, a thread's id on this machine, and the number of the descriptor.
     known: Vec<(Pid, i32, i32)>,
     next_search: Instant,
@@ -32,8 +40,17 @@ pub(super) struct Readers {
 
 impl Readers {
     pub fn of(inode: Inode) -> Readers {
+        Readers::new(Object::Unnamed(inode))
+    }
+
+    /// With `writes`, it finds the writers instead.
+    pub fn of_fifo(file: (u64, u64), writes: bool) -> Readers {
+        Readers::new(Object::Fifo(file, writes))
+    }
+
+    fn new(object: Object) -> Readers {
         Readers {
-            inode,
+            object,
             known: Vec::new(),
             next_search: Instant::now(),
         }
@@ -64,6 +81,11 @@ impl Readers {
         self.are_gone(relays)
     }
 
+    /// Whether the last search has found one.
+    pub fn knows_one(&self) -> bool {
+        !self.known.is_empty()
+    }
+
     /// For how many bytes a program waits. The object must be empty.
     pub fn demand(&mut self, relays: &Relays) -> u64 {
         if let bytes @ 1.. = self.known_demand(relays) {
@@ -78,12 +100,15 @@ impl Readers {
     }
 
     fn known_demand(&self, relays: &Relays) -> u64 {
+        let (Object::Unnamed(Inode { number, .. }) | Object::Fifo((_, number), _)) = self.object;
         let programs = self.known.iter().filter(|(pid, ..)| !(relays.is_unsettled)(*pid));
         let demands = programs.filter_map(|(_, host, fd)| {
-            let wait = waiting::for_input(*host, *fd, self.inode.number)?;
+            let wait = waiting::for_input(*host, *fd, number);
             // The flags come second, because the program may change them just before it waits.
             let flags = self.flags(*host, *fd)?;
-            Some(match wait {
+            // Servers often try their named pipe now and then, without any wait.
+            let tries = matches!(self.object, Object::Fifo(..)) && flags.contains(OFlags::NONBLOCK);
+            Some(match wait.or(tries.then_some(Wait::Ready))? {
                 Wait::Read(bytes) => bytes,
                 // An event loop reads until nothing is left.
                 Wait::Ready if flags.contains(OFlags::NONBLOCK) => WINDOW_BYTES as u64,
@@ -136,12 +161,21 @@ impl Readers {
     /// The flags of a descriptor. `None` if it does not read the object.
     fn flags(&self, host: i32, fd: i32) -> Option<OFlags> {
         let dir = ProcDir::process(host);
-        let kind = if self.inode.is_socket { "socket" } else { "pipe" };
-        if dir.link(&format!("fd/{fd}")).ok()?.to_str()? != format!("{kind}:[{}]", self.inode.number) {
-            return None;
-        }
-        let info = FdInfo::parse(&dir.text(&format!("fdinfo/{fd}")).ok()?).ok()?;
-        Some(OFlags::from_bits_retain(info.flags)).filter(|flags| !flags.contains(OFlags::WRONLY))
+        let (is_it, writes) = match self.object {
+            Object::Unnamed(Inode { number, is_socket, .. }) => {
+                let kind = if is_socket { "socket" } else { "pipe" };
+                (
+                    dir.link(&format!("fd/{fd}")).ok()?.to_str()? == format!("{kind}:[{number}]"),
+                    false,
+                )
+            }
+            Object::Fifo(file, writes) => (identify(dir.path(&format!("fd/{fd}")))? == file, writes),
+        };
+        let info = is_it.then(|| dir.text(&format!("fdinfo/{fd}")))?.ok()?;
+        Some(OFlags::from_bits_retain(FdInfo::parse(&info).ok()?.flags)).filter(|flags| match writes {
+            true => flags.intersects(OFlags::ACCMODE),
+            false => !flags.intersects(OFlags::WRONLY | OFlags::PATH),
+        })
     }
 }
 

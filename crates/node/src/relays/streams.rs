@@ -151,7 +151,7 @@ pub(super) fn outlive_origin(relays: &Relays, proxy: &Proxy) -> bool {
         .all()
         .any(|node| node.slot == proxy.original.origin);
     let has_output = proxy.original.role.writes() && proxy.is_sending.load(SeqCst);
-    if is_unused && (!may_return || !has_output && proxy.retire().unwrap_or(true)) {
+    if is_unused && (!may_return || !has_output && proxy.retire(None).unwrap_or(true)) {
         return false;
     }
     if proxy.original.role.writes() {

@@ -51,6 +51,12 @@ pub(super) fn discard(pipe: &OwnedFd, most: usize) -> io::Result<usize> {
     or_nothing(splice(pipe, None, null, None, most, SpliceFlags::NONBLOCK))
 }
 
+/// Whether a pipe is empty and has no writer. A named one shows POLLHUP only to the readers that have seen a writer.
+pub(super) fn is_at_end(reader: BorrowedFd<'_>) -> io::Result<bool> {
+    let (_kept, to) = pipe()?;
+    Ok(tee(reader, to, 1, SpliceFlags::NONBLOCK) == Ok(0))
+}
+
 /// Moves as many whole slots as fit from one pipe to another.
 fn pour(from: &OwnedFd, to: &OwnedFd) -> io::Result<usize> {
     or_nothing(splice(from, None, to, None, ALL_BYTES, SpliceFlags::NONBLOCK))

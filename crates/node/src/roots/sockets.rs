@@ -1,4 +1,4 @@
-//! What the relays need for the socket files of file roots.
+//! What the relays need for the socket files and named pipes of file roots.
 
 use super::FileRoots;
 use dunlin_files::control::{FileSet, Order};
@@ -24,6 +24,11 @@ impl FileRoots {
         self.view_of(node)?
             .mounted
             .bind_socket(&self.link()?, socket, number, address)
+    }
+
+    /// Opens the file with this number in the view of a node (O_PATH).
+    pub(crate) fn file_in_view(self: &Arc<Self>, node: Slot, number: u64) -> io::Result<OwnedFd> {
+        self.view_of(node)?.mounted.find(&self.link()?, number, b"/")
     }
 
     /// Opens a file of this node that a view has (O_PATH).

@@ -1,7 +1,9 @@
-//! Named pipes whose users all move together, see fifo(7).
+//! Named pipes, see fifo(7).
 //!
 //! A kernel has a pipe of its own for each file. So the destination opens the same file if a file service has it. Otherwise it
-//! makes a new one, which replaces the name after the commit.
+//! makes a new one, which replaces the name after the commit. All users must move together, unless the pipe is [rooted].
+
+mod rooted;
 
 use crate::descriptors::file::{FileType, missing};
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
@@ -10,7 +12,7 @@ use crate::descriptors::pipe::{PipeContents, make_room, peek, put, readiness};
 use crate::descriptors::{Kit, Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{FileRef, Renaming, hidden_name, identify, is_silly, proc_fd};
-use crate::obstacle::obstacle;
+use crate::obstacle::{obstacle, passing};
 use crate::surroundings::is_open_on_machine;
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
@@ -21,8 +23,6 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
 
-/// What a user should know before a process moves with a named pipe.
-pub const NOTE: &str = "its named pipes will connect only the processes of its new node";
 const AS_PATH: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// One description of a named pipe.
@@ -60,21 +60,21 @@ impl Kind for Fifo {
         if differing.intersects(OFlags::ACCMODE | OFlags::PATH) {
             return look.not_now("the descriptor was just replaced");
         }
-        if let Some(refusal) = Fifo::refuse_sharing(look)? {
-            return Ok(Err(refusal));
-        }
-        if look.around.is_open_by_anybody((stat.st_dev, stat.st_ino))? {
-            return look.not_now("a process that does not move has the named pipe open");
-        }
         let has_name = stat.st_nlink > 0 && !is_silly(look.target(), stat.st_ino);
         let file = has_name.then(|| files.describe(&link)).transpose()?;
+        let (identity, is_rooted) = (
+            (stat.st_dev, stat.st_ino),
+            file.as_ref().is_some_and(FileRef::is_of_root),
+        );
+        if let Some(refusal) = refuse_others(look, identity, is_rooted)? {
+            return Ok(Err(refusal));
+        }
+        if !is_rooted && look.around.is_open_by_anybody(identity)? {
+            return look.not_now("a process that does not move has the named pipe open");
+        }
         if let Some(file) = &file {
-            let stays_here = file.served.is_some() && file.volume.is_none() && files.view().is_none();
-            if stays_here || !look.around.may_leave_objects() {
-                return look.refuse(
-                    "the processes of this node could not reach the named pipe any more",
-                    "if none needs to, add --leave-files; or keep the pipe in a volume",
-                );
+            if !look.around.may_leave_objects() {
+                return look.refuse("processes of this node may open the named pipe", "use `dunlin move`");
             }
             let has_acl = || fs::getxattr(&link, "system.posix_acl_access", &mut [0; 0]).is_ok();
             let has_one_name = stat.st_nlink == 1 && !look.target().ends_with(b" (deleted)");
@@ -96,11 +96,19 @@ impl Kind for Fifo {
         if self.file.as_ref().is_some_and(|file| file.as_path() != path) {
             return look.not_now("the named pipe was just renamed or deleted");
         }
+        let identity = identify(look.link()?).ok_or(io::ErrorKind::NotFound)?;
+        if let Some(refusal) = refuse_others(look, identity, self.is_rooted())? {
+            return Ok(Err(refusal));
+        }
+        if let Some(Err(why)) = self.is_rooted().then(|| rooted::settle(look, identity)).transpose()? {
+            return look.not_now(why);
+        }
+        let content_stays = self.is_rooted() && look.around.files.view().is_none();
         if ready.contains(PollFlags::ERR) && ioctl_fionread(fd)? > 0 {
             return look.not_now("bytes wait in the named pipe for its next reader");
         }
         let reads = look.glimpse.info.flags & OFlags::WRONLY.bits() == 0;
-        let (capacity, contents) = match reads && frozen.is_first_reader(self.id) {
+        let (capacity, contents) = match reads && !content_stays && frozen.is_first_reader(self.id) {
             true => peek(look.host, look.glimpse.number)?,
             false => (fcntl_getpipe_size(fd)? as u32, PipeContents::default()),
         };
@@ -113,15 +121,13 @@ impl Kind for Fifo {
         Ok(Ok(Captured::State(Fifo { state, ..self.clone() })))
     }
 
-    fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
-        let Some(other) = identify(look.link()?).and_then(|file| look.around.opener(file, false)) else {
-            return Ok(None);
-        };
-        let why = format!("process {other}, which stays here, has the named pipe open");
-        Ok(look.refuse_shared::<()>(&why, "move both (--tree)")?.err())
-    }
-
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
+        if self.brings_bytes_home(making) {
+            return Ok(Err(self.refuse(
+                making,
+                "bytes wait in the named pipe, which cannot return to the node of its file".into(),
+            )));
+        }
         let mut found = None;
         if let Some(file) = self.file.as_ref().filter(|file| file.served.is_some()) {
             match making.kit.files.path(file, OFlags::NOFOLLOW, making.rights) {
@@ -129,20 +135,13 @@ impl Kind for Fifo {
                 Err(error) => return Ok(Err(Box::new(missing(making.tracee.pid, file, &error)))),
             }
         }
-        Ok(self.open(found, making).map_err(|error| {
-            let path = self
-                .file
-                .as_ref()
-                .map_or("a deleted named pipe".into(), |it| it.as_path().to_string_lossy());
-            let why = format!("the destination cannot make the named pipe: {error}");
-            let hint =
-                "its user must be able to make it there, and no other program may use the name; or keep it in a volume";
-            Box::new(obstacle(making.tracee.pid, "file", path, why, hint))
-        }))
+        Ok(self
+            .open(found, making)
+            .map_err(|error| self.refuse(making, format!("the destination cannot make the named pipe: {error}"))))
     }
 
     fn change(&self, before: &Fifo, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
-        if (self.id, self.path()) != (before.id, before.path()) {
+        if (self.id, self.path()) != (before.id, before.path()) || self.brings_bytes_home(making) {
             return Ok(false);
         }
         let filled = making
@@ -153,7 +152,36 @@ impl Kind for Fifo {
     }
 }
 
+/// The refusal if a process that stays could not go on with the pipe.
+fn refuse_others(look: &Look<'_>, file: (u64, u64), is_rooted: bool) -> io::Result<Option<Refusal>> {
+    let other = match is_rooted && look.around.files.view().is_none() {
+        true => rooted::starved_reader(look, file),
+        false => look.around.opener(file, false),
+    };
+    let Some(other) = other else { return Ok(None) };
+    let why = format!("process {other}, which stays here, has the named pipe open");
+    Ok(look.refuse_shared::<()>(&why, "move both (--tree)")?.err())
+}
+
 impl Fifo {
+    /// What a user should know before a process moves with it.
+    pub fn note(&self) -> Option<&'static str> {
+        (!self.is_rooted()).then_some("its named pipes will connect only the processes of its new node")
+    }
+
+    fn refuse(&self, making: &Making<'_, '_>, why: String) -> Refusal {
+        let path = self
+            .path()
+            .map_or("a deleted named pipe".into(), String::from_utf8_lossy);
+        let found = |hint| obstacle(making.tracee.pid, "file", path, why, hint);
+        Box::new(match self.is_rooted() {
+            true => passing(found("try again, or choose another node")),
+            false => found(
+                "its user must be able to make it there, and no other program may use the name; or keep it in a volume",
+            ),
+        })
+    }
+
     fn path(&self) -> Option<&[u8]> {
         self.file.as_ref().map(|file| &file.path[..])
     }
@@ -174,6 +202,7 @@ impl Fifo {
         {
             forget(self.id, making.kit)?;
             let file = match (served, &self.file) {
+                (Some(file), _) if self.goes_home(making) => check_type(&fstat(&file)?).map(|()| file)?,
                 (Some(file), _) => check_unused(&fstat(&file)?, |_| true).map(|()| file)?,
                 (None, Some(file)) => self.make_hidden(file, making)?,
                 (None, None) => fs::open(proc_fd(&making.rights.run(io::pipe)?.0), AS_PATH, Mode::empty())?,
@@ -184,11 +213,13 @@ impl Fifo {
                 .insert(self.id, (self.path().map(Vec::from), file));
         }
         let access = making.flags & OFlags::ACCMODE;
-        // Without a reader, a writer would wait.
-        let _reader = (access == OFlags::WRONLY)
-            .then(|| self.open_end(OFlags::RDONLY, making))
-            .transpose()?;
-        let fd = self.open_end(access, making)?;
+        let fd = match self.open_end(access, making) {
+            // A writer needs a reader.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => self
+                .open_end(OFlags::RDONLY, making)
+                .and_then(|_reader| self.open_end(access, making))?,
+            opened => opened?,
+        };
         fs::fcntl_setfl(&fd, making.flags & (OFlags::NONBLOCK | OFlags::DIRECT | OFlags::APPEND))?;
         self.fill(&fd, making).map(|()| fd)
     }
@@ -248,7 +279,8 @@ impl Fifo {
         else {
             return Ok(());
         };
-        if !making.common().filled.contains(&self.id) {
+        // At home, the pipe may hold the bytes of others.
+        if !making.common().filled.contains(&self.id) && ioctl_fionread(fd)? == 0 {
             make_room(fd, *capacity, contents)?;
             if !contents.bytes.is_empty() {
                 making.common().filled.insert(self.id);

@@ -211,10 +211,6 @@ impl Inotify {
 }
 
 impl FileWatch {
-    fn is_of_root(&self) -> bool {
-        self.file.served.is_some() && self.file.volume.is_none()
-    }
-
     /// Opens the file with O_PATH, if this node sees its changes.
     pub(crate) fn find(&self, pid: Pid, rights: &Rights, files: &NestFiles<'_>) -> Result<OwnedFd, Refusal> {
         let found = files.path(&self.file, OFlags::NOFOLLOW, rights);
@@ -222,7 +218,7 @@ impl FileWatch {
         let device = found.as_ref().ok().and_then(|file| Some(identify(proc_fd(file))?.0));
         if files
             .view()
-            .is_some_and(|view| self.is_of_root() || device == Some(view.device))
+            .is_some_and(|view| self.file.is_of_root() || device == Some(view.device))
         {
             return Err(Box::new(obstacle(
                 pid,

@@ -137,6 +137,30 @@ impl Surroundings<'_> {
             .map(nest_pid)
     }
 
+    /// Whether the moving processes have a file open for reading, and whether for writing.
+    pub(crate) fn moving_access(&self, file: (u64, u64)) -> (bool, bool) {
+        let of = |host: &i32| {
+            std::iter::repeat(*host).zip(
+                numbered_files(*host)
+                    .into_iter()
+                    .filter(move |it| it.0 == file)
+                    .map(|it| it.1),
+            )
+        };
+        let all = Vec::from_iter(self.moving.iter().flat_map(of));
+        (
+            all.iter().copied().any(reads),
+            all.iter().any(|it| has_flag(*it, OFlags::ACCMODE)),
+        )
+    }
+
+    /// A process that stays and has a file open for reading.
+    pub(crate) fn reader(&self, file: (u64, u64)) -> Option<Pid> {
+        self.descriptors_of(file)
+            .find(|it| reads(*it))
+            .map(|(host, _)| nest_pid(host))
+    }
+
     /// Whether a process that stays waits for connections at a socket.
     pub fn is_awaited_outside(&self, device: u64, inode: u64) -> bool {
         let mut all = self.descriptors_of((device, inode));
@@ -172,6 +196,10 @@ pub(crate) fn is_open_on_machine(file: (u64, u64), counts: impl Fn(i32) -> bool)
             .any(|it| it.0 == file && !has_flag((host, it.1), OFlags::PATH))
     };
     Ok(pids()?.any(|host| host != std::process::id() as i32 && counts(host) && has_it(host)))
+}
+
+fn reads(descriptor: (i32, i32)) -> bool {
+    !has_flag(descriptor, OFlags::WRONLY | OFlags::PATH)
 }
 
 /// Whether a descriptor of a process has one of these flags.

@@ -108,8 +108,8 @@ impl Examiner {
                 notes.insert(relayed.note());
             } else if let DescriptionKind::Queue(_) = description.kind {
                 notes.insert(dunlin_process::descriptors::mqueue::NOTE);
-            } else if let DescriptionKind::Fifo(_) = description.kind {
-                notes.insert(dunlin_process::descriptors::fifo::NOTE);
+            } else if let DescriptionKind::Fifo(pipe) = &description.kind {
+                notes.extend(pipe.note());
             } else if let DescriptionKind::Inotify(instance) = &description.kind {
                 notes.extend(instance.note());
             }

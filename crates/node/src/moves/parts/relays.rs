@@ -68,6 +68,9 @@ impl SourcePart for Leaving {
 
 impl DestinationPart for RelaysPart {
     fn complete(&mut self, process: &Rebuilt<'_>, _: &mut WaitingProcess) -> Result<(), ArrivalError> {
+        self.0
+            .join_fifos(process.blank.tracee.host, process.blank.files())
+            .map_err(during("its named pipes"))?;
         let ordered = self.0.order_by_segments(process.blank.files(), process.blank.space());
         ordered.map_err(during("its relayed descriptors"))
     }

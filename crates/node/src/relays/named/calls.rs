@@ -3,10 +3,10 @@
 use super::acceptor;
 use super::origin::{ConnectByName, ListenByName};
 use crate::calls::Crew;
-use crate::relays::Relays;
 use crate::relays::opening::Opening;
 use crate::relays::proxy::Intake;
 use crate::relays::transfer::check_socket_counts;
+use crate::relays::{Relays, fifos};
 use crate::ticker;
 use dunlin_files::control::{SocketAct, SocketCall, SocketVerdict};
 use dunlin_files::link::WaitingCall;
@@ -43,8 +43,11 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>) {
 
 fn decide(relays: &Relays, waiting: &WaitingCall) {
     let call = &waiting.call;
+    if let SocketAct::Open(file, flags) = call.act {
+        return waiting.answer(fifos::before_open(relays, call, file, OFlags::from_bits_retain(flags)));
+    }
     let verdict = match (unconnected_stream(relays, waiting), call.act.clone()) {
-        (None, _) => Ok(SocketVerdict::Local),
+        (None, _) | (_, SocketAct::Open(..)) => Ok(SocketVerdict::Local),
         (Some(socket), SocketAct::Connect(file)) => connect(relays, waiting, socket, file),
         (Some(socket), SocketAct::Bind { at, mode, address }) => {
             let rights = call.rights.clone();

@@ -52,7 +52,8 @@ request!(LastWatch, "watcher-last", i32);
 
 pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
     services.add(relays, |relays, from, OpenWatcher { id, rights }| {
-        let make = |_| RelayExport::keep_instance(relays, (id, from), rights.user, new_instance(&rights)?);
+        let make =
+            |_| RelayExport::keep_shared(relays, (id, from), (Role::Watcher, rights.user), new_instance(&rights)?);
         Ok(instance(relays, id, from)
             .or_else(make)
             .map(|it| it.original(relays))

@@ -26,7 +26,7 @@ pub(super) fn original_of(look: &Look<'_>) -> Option<Original> {
 pub(super) fn stays(look: &Look<'_>, watches: &[FileWatch]) -> bool {
     look.around.files.follows() == Some(look.around.relays().here())
         && !look.is_in_flight()
-        && watches.iter().all(FileWatch::is_of_root)
+        && watches.iter().all(|watch| watch.file.is_of_root())
 }
 
 pub(super) fn capture_original(look: &Look<'_>) -> io::Result<Inotify> {

@@ -1,0 +1,128 @@
+//! A named pipe of the file root joins the programs of all nodes.
+
+use super::{Apart, does};
+use crate::support::agent::Agent;
+use crate::support::until;
+
+/// Two agents on these nodes, and the pipes `a` and `b`.
+fn pair(name: &str, nodes: [&str; 2]) -> (Apart, [Agent; 2]) {
+    let it = Apart::new(name);
+    it.at_home("mkfifo -m 644 a b");
+    let agents = [("one", nodes[0]), ("other", nodes[1])].map(|(name, node)| {
+        let mut agent = it.agent(name);
+        does(
+            &mut agent,
+            &["sys.dont_write_bytecode = True; import select, traffic as t; sh = subprocess.getoutput"],
+        );
+        if node != "n1" {
+            it.lab.move_process(agent.pid, node);
+        }
+        agent
+    });
+    (it, agents)
+}
+
+#[test]
+fn shells_take_turns_by_opening_two_pipes() {
+    let (it, [mut asker, mut answerer]) = pair("fifo-turns", ["n1", "n2"]);
+    for node in ["n1", "n3", "n2"] {
+        if node != "n1" {
+            it.lab.move_process(asker.pid, node);
+        }
+        answerer.send("sh('for i in $(seq 20); do read x <a; echo $((x + 1)) >b; done; : >a; seq 99999 >b')");
+        assert_eq!(
+            asker.ask("sh('x=0; for i in $(seq 20); do echo $x >a; x=$(cat b); done; echo $x $(cat a) $(wc -l <b)')"),
+            "'20 99999'",
+            "from {node}"
+        );
+        assert_eq!(answerer.answer(), "''");
+    }
+}
+
+#[test]
+fn a_stream_keeps_its_bytes_while_its_ends_move_and_daemons_die() {
+    let (it, mut agents) = pair("fifo-stream", ["n1", "n1"]);
+    agents[0].send("t.start(t.produce, os.open('a', os.O_WRONLY))");
+    does(&mut agents[1], &["t.start(t.consume, os.open('a', os.O_RDONLY))"]);
+    for (who, to) in [
+        (1, "n2"),
+        (1, "n3"),
+        (0, "n2"),
+        (1, "n1"),
+        (0, "n3"),
+        (0, "n1"),
+        (1, "n2"),
+        (0, "n3"),
+    ] {
+        it.lab.move_process(agents[who].pid, to);
+        assert_eq!(agents[1].ask("t.advances()"), "True");
+    }
+    for node in ["n1", "n2", "n3"] {
+        it.lab.signal_daemon(node, 9);
+        it.lab.start_daemon(node);
+        assert_eq!(agents[1].ask("t.advances()"), "True");
+    }
+    let [written, read] = agents.map(|mut agent| agent.ask("t.finish()"));
+    assert_eq!(written, read);
+    assert!(read.trim_matches(['[', ']']).parse::<u64>().is_ok(), "{read}");
+}
+
+#[test]
+fn a_moved_server_gets_each_line_of_many_writers() {
+    let (it, [mut server, mut clients]) = pair("fifo-server", ["n1", "n3"]);
+    does(&mut server, &["f = open(os.open('a', os.O_RDWR))"]);
+    server.send("sorted(int(f.readline()) for _ in range(240)) == sorted([*range(1, 21)] * 12)");
+    let script = "for w in 1 2 3; do for i in $(seq 20); do echo $i >a; done & done; wait";
+    for node in ["n2", "n1"] {
+        it.lab.move_process(server.pid, node);
+        clients.send(&format!("sh('{script}')"));
+        it.at_home(script);
+        assert_eq!(clients.answer(), "''");
+    }
+    assert_eq!(server.answer(), "True");
+}
+
+#[test]
+fn openers_wait_and_fail_as_on_one_node() {
+    let (it, [mut home, mut away]) = pair("fifo-openers", ["n1", "n2"]);
+    let at_once = "w = os.open('a', os.O_WRONLY | os.O_NONBLOCK)";
+    assert!(away.ask(at_once).contains("No such device"));
+    does(&mut home, &["r = os.open('a', os.O_RDONLY | os.O_NONBLOCK)"]);
+    assert!(
+        away.ask("sh('setpriv --reuid 1234 sh -c \": >a\"')")
+            .contains("Permission denied")
+    );
+    assert_eq!(home.ask("select.select([r], [], [], 0)[0]"), "[]");
+    does(&mut away, &[at_once]);
+    does(&mut home, &["os.close(r)"]);
+    until("the pipe is broken", || {
+        away.ask("os.write(w, b'x')").starts_with("BrokenPipeError")
+    });
+
+    does(&mut away, &["os.close(w)"]);
+    does(&mut home, &["both = os.open('a', os.O_RDWR)"]);
+    assert_eq!(
+        away.ask("(r := open(os.open('a', os.O_RDONLY | os.O_NONBLOCK), 'rb', 0)).read(1)"),
+        "None"
+    );
+    does(&mut home, &["os.write(both, b'tried')"]);
+    until("a mere attempt gets them", || away.ask("r.read(9)") == "b'tried'");
+
+    away.send("sh('head -n 1 b')");
+    assert_eq!(home.ask("sh('yes >b; echo $?')"), "'141'");
+    assert_eq!(away.answer(), "'y'");
+
+    away.send("open('b', 'w', 1).write('late')");
+    it.lab.move_process(away.pid, "n3");
+    until("it waits", || {
+        it.lab
+            .node("n3")
+            .run(&["cat", &format!("/proc/{}/wchan", away.pid)])
+            .wait()
+            .stdout
+            .contains("partner")
+    });
+    it.lab.signal_daemon("n3", 9);
+    it.lab.start_daemon("n3");
+    assert_eq!(home.ask("open('b').read()"), "'late'");
+}
