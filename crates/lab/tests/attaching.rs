@@ -138,7 +138,32 @@ fn dunlin_shell_moves_with_its_jobs_and_ends_with_their_code() {
     let mut user = Outside::start(&lab, &["sh", "-c", script, dunlin.to_str().unwrap(), lab.name()]);
     user.say("sleep 600 & echo in $0");
     sees(&mut user, "in /bin/dash");
+    // The job forks on another node than that of its terminal.
+    user.say("sh -c 'sleep 601; sleep 602; :' &");
+    let job = |command: &str| {
+        let mut found = None;
+        crate::support::until(command, || {
+            found = lab.ps().into_iter().find(|row| row.command == command);
+            found.is_some()
+        });
+        found.unwrap()
+    };
+    let first = job("sleep 601");
+    lab.move_tree(first.ppid, "n3");
+    lab.kill(first.pid, 15);
+    assert_eq!(job("sleep 602").node, "n3");
+    user.say("fg");
+    let in_front = || {
+        lab.node("n1")
+            .run(&["ps", "-o", "stat=", &first.ppid.to_string()])
+            .wait()
+            .stdout
+            .contains('+')
+    };
+    crate::support::until("the job is in the foreground", in_front);
+    user.say("\x03");
+    lab.until("Ctrl-C has ended the whole job", |rows| rows.len() == 2);
     must(&lab, &["move", "work", "n2", "--tree"]);
-    user.say("kill %1; wait $!; exit $?");
+    user.say("kill %1; wait %1; exit $?");
     sees(&mut user, "code 143");
 }

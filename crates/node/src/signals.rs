@@ -64,6 +64,7 @@ pub struct Signals {
     pub(crate) child_ends: Arc<ChildEnds>,
     /// The processes here that have signalled surrogates.
     pub senders: senders::Senders,
+    key_reports: groups::KeyReports,
 }
 
 /// Asks the node of a process to send it a signal.
@@ -143,6 +144,7 @@ impl Signals {
             exits: basics.exits.clone(),
             child_ends: basics.child_ends.clone(),
             senders: Default::default(),
+            key_reports: Default::default(),
         })
     }
 
@@ -343,6 +345,8 @@ mod number {
     pub const KILL: i32 = Signal::KILL.as_raw();
     pub const CHLD: i32 = Signal::CHILD.as_raw();
     pub const HUP: i32 = Signal::HUP.as_raw();
+    /// Those of Ctrl-C, Ctrl-\ and Ctrl-Z.
+    pub const OF_KEYS: [i32; 3] = [Signal::INT.as_raw(), Signal::QUIT.as_raw(), Signal::TSTP.as_raw()];
     pub const WINCH: i32 = Signal::WINCH.as_raw();
 }
 

@@ -1,4 +1,4 @@
-//! Answers kill(2) for a process group, and for all processes.
+//! Answers kill(2) for a process group, and for all processes. Also brings the signals of terminals to all members.
 //!
 //! The kernel carries the call out if this node has each member or its surrogate. Otherwise the daemon signals the members one
 //! after the other. Parents are first, so that none sees the end of its child before it has the signal itself.
@@ -12,12 +12,13 @@ use dunlin_nest::Response;
 use dunlin_nest::tasks::{Task, task};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::siginfo;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// How often SIGKILL looks for members that were forked meanwhile.
@@ -77,6 +78,51 @@ pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Resp
         members = members_elsewhere(signals, group);
     }
     Some(result.map_or_else(fail, |()| Response::Value(0)))
+}
+
+/// Which surrogates have reported the last key of a terminal, by group and signal. Each reports each key once.
+#[derive(Default)]
+pub(super) struct KeyReports(Mutex<BTreeMap<(Pid, i32), KeyReport>>);
+
+struct KeyReport {
+    at: Instant,
+    by: BTreeSet<Pid>,
+}
+
+impl KeyReports {
+    fn is_first(&self, key: (Pid, i32), surrogate: Pid) -> bool {
+        let mut all = lock(&self.0);
+        all.retain(|_, it| it.at.elapsed() < ANSWER_WITHIN);
+        let is_first = all.get_mut(&key).is_none_or(|it| !it.by.insert(surrogate));
+        if is_first {
+            all.insert(
+                key,
+                KeyReport {
+                    at: Instant::now(),
+                    by: [surrogate].into(),
+                },
+            );
+        }
+        is_first
+    }
+}
+
+/// A terminal has signalled the group of a surrogate. Returns the members that it has missed, to the first surrogate only.
+pub(super) fn missed_by_terminal(signals: &Signals, surrogate: Pid, signal: i32) -> Vec<Pid> {
+    let group = signals
+        .nest
+        .host_pid(surrogate)
+        .ok()
+        .flatten()
+        .and_then(task)
+        .map(|it| it.group);
+    if group.is_none_or(|group| !signals.key_reports.is_first((group, signal), surrogate)) {
+        return Vec::new();
+    }
+    let here = tasks(signals, group);
+    let mut missed = parents_first(&members_elsewhere(signals, group));
+    missed.retain(|pid| !here.contains_key(pid));
+    missed
 }
 
 /// This node's tasks in a group, surrogates included.

@@ -9,7 +9,7 @@
 
 use crate::directory::Place;
 use crate::peers::Reached;
-use crate::signals::{ChildChanged, Sent, Signals, job_control, number, send};
+use crate::signals::{ChildChanged, Sent, Signals, groups, job_control, number, send};
 use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::NestEvent;
 use dunlin_nest::tasks::task;
@@ -101,7 +101,10 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
         return;
     }
     if signal != number::CONT {
-        return pass_on(signals, pid, signal, Some(info), None);
+        let is_key = code == SI_KERNEL && number::OF_KEYS.contains(&signal);
+        let missed = is_key.then(|| groups::missed_by_terminal(signals, pid, signal));
+        let all = std::iter::once(pid).chain(missed.into_iter().flatten());
+        return all.for_each(|pid| pass_on(signals, pid, signal, Some(info), None));
     }
     if info[..32] == job_control::own_sigcont(signals.peers.boot())[..32] {
         return;
