@@ -4,11 +4,12 @@
     unlimited  the link of a lab as it is, which is as fast as the CPUs
     gigabit    a link of 1 Gbit/s
     names      a client and a server at a unix socket, of which one is away from their file root, against both there
+    watches    inotify and the open of a named pipe away from the file root, against the same there
     terminal   the echo of a key by the terminal of a program that never moves, against --baseline
     log        the output of a detached program that never moves, against --baseline
     idle       the CPU time of both daemons while moved programs sleep, against --baseline
 
-A parent on n1 shares two pipes or a socket pair with its child, which has moved to n2. Each is the only reader of its
+A parent on n1 shares two pipes or a connection with its child, which has moved to n2. Each is the only reader of its
 end. They measure the round trip of one byte, and a stream to and from the child in writes of 64 KiB. The relay is
 encrypted, and the TCP connection is not. Each node has one CPU for its daemon and its process.
 The floor is a bare relay: a process for each direction and node that copies between a pipe and TCP, and does no more.
@@ -21,6 +22,7 @@ import os
 import pty
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -32,8 +34,10 @@ from drive.lab import PYTHON, WORKLOADS, Broken, Lab, Workload
 from drive.report import Row, row
 
 CPUS = dict(zip(("n1", "n2"), sorted(os.sched_getaffinity(0)) * 2, strict=False))
-KINDS = {"pipe": "pipe", "socket": "socket pair"}
+KINDS = {"pipe": "pipe", "socket": "socket pair", "loopback": "TCP over loopback", "fifo": "named pipe"}
 FLOORS = {"bare-": "floor", "bare-tls-": "floor with TLS"}
+# Only a named pipe of a file root is relayed. The logs are in the temporary directory.
+APART = ["--own-files", "--shared", tempfile.gettempdir()]
 LEAST_SHARE = 0.5
 MOST_EXTRA_US = 50
 
@@ -107,12 +111,13 @@ def compare(point: str, lab: Lab, megabytes: int, quick: bool) -> Iterator[Row]:
 
 def unlimited(lab: Lab, quick: bool) -> Iterator[Row]:
     """The link as it is."""
-    yield from compare("unlimited", lab, 512, quick)
+    with Lab(lab.dunlin, 2, APART) as own:
+        yield from compare("unlimited", own, 512, quick)
 
 
 def gigabit(lab: Lab, quick: bool) -> Iterator[Row]:
     """A shaped link."""
-    with Lab(lab.dunlin, 2, ["--rate", "1gbit"]) as shaped:
+    with Lab(lab.dunlin, 2, [*APART, "--rate", "1gbit"]) as shaped:
         yield from compare("gigabit", shaped, 128, quick)
 
 
@@ -133,6 +138,15 @@ def names(lab: Lab, quick: bool) -> Iterator[Row]:
     for who, took in moved.items():
         for figure, value, reference in zip(("new connection", "round trip"), took, native, strict=True):
             yield row("names", f"{figure}, {who} away", "µs", [value], against="both at home, µs", reference=reference)
+
+
+def watches(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The program is in Python."""
+    program = [PYTHON, "-c", (WORKLOADS / "watched.py").read_text(), "200" if quick else "2000"]
+    with Lab(lab.dunlin, 2, ["--own-files"]) as own:
+        home, away = (own.call("run", "--cwd", "/", "--on", node, "--", *program).split() for node in CPUS)
+    for figure, value, reference in zip(("a write and its event", "a watch and its removal", "open of a named pipe"), away, home, strict=True):
+        yield row("watches", figure, "µs", [float(value)], against="at home, µs", reference=float(reference))
 
 
 def echoes(lab: Lab, count: int) -> float:
@@ -214,4 +228,4 @@ def idle(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("relay", __doc__, [unlimited, gigabit, names, terminal, log, idle])
+    main("relay", __doc__, [unlimited, gigabit, names, watches, terminal, log, idle])

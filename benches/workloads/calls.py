@@ -1,4 +1,4 @@
-"""calls.py LOG queue|lock|shell|group: times a call that dunlin answers. Writes "ready", and "sample MICROSECONDS UNIX_MS" for each batch."""
+"""calls.py LOG KIND: times a call that dunlin answers. Writes "ready", and "sample MICROSECONDS UNIX_MS" for each batch."""
 import ctypes
 import multiprocessing
 import os
@@ -28,9 +28,18 @@ def shell() -> None:
         sys.exit("calls.py: the shell has failed")
 
 
+def watch() -> Callable[[], object]:
+    """Sets the mask of a watch of inotify."""
+    libc = ctypes.CDLL(None)
+    instance = libc.inotify_init()
+    return lambda: libc.inotify_add_watch(instance, b"/", 2)
+
+
 def main(path: str, kind: str) -> None:
     others: dict[str, Callable[[], object]] = {"shell": shell, "lock": multiprocessing.Lock, "group": lambda: os.kill(0, 0)}
-    call = queue() if kind == "queue" else others[kind]
+    # The first setsid(2) makes the later ones fail, after their way through init.
+    others["session"] = ctypes.CDLL(None).setsid
+    call = others[kind] if kind in others else {"queue": queue, "watch": watch}[kind]()
     with open(path, "w", buffering=1) as log:
         print("ready", file=log)
         while True:

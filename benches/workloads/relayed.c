@@ -1,18 +1,21 @@
 /* Two processes measure what connects them: COUNT round trips of one byte, then MB megabytes in each direction.
  *
- *   relayed LOG MB COUNT CPU pipe|socket GO CPU   a parent and its child, on the second CPU; both wait for the file GO
+ *   relayed LOG MB COUNT CPU KIND GO CPU          a parent and its child, on the second CPU; both wait for the file GO
  *   relayed LOG MB COUNT CPU connect ADDRESS      the parent's part, over TCP
  *   relayed LOG MB COUNT CPU listen ADDRESS       the child's part; prints "listening"
  *
+ * KIND is pipe, socket, loopback, or fifo for named pipes in /var/tmp.
  * With "bare-" before connect and listen, each part has two pipes, and processes copy between those and the connection.
  * With "bare-tls-", they also encrypt.
  * The parent logs "child PID", "ready", "trip MICROSECONDS" (the median), "to MIB_PER_SECOND", "from MIB_PER_SECOND"
  * and "done". */
 #include "line.h"
+#include <fcntl.h>
 #include <sched.h>
 #include <signal.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/wait.h>
 
 #define BLOCK (64 << 10)
@@ -115,15 +118,35 @@ static void put_pipes_before(struct line connection)
 	in = down[0], out = up[1];
 }
 
-/* Forks. Each process keeps only its own ends, so that it is the only reader. */
-static pid_t split(int is_socket)
+static int named_pipe(int ends[2])
 {
-	int down[2], up[2];
+	char path[64];
+	snprintf(path, sizeof path, "/var/tmp/relayed-%lld", (long long)now_ns());
+	return mkfifo(path, 0600) || (ends[0] = open(path, O_RDONLY | O_NONBLOCK)) < 0 || (ends[1] = open(path, O_WRONLY)) < 0 ||
+	       fcntl(ends[0], F_SETFL, 0);
+}
+
+static int loopback_pair(int ends[2])
+{
+	struct sockaddr_in at = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+	socklen_t length = sizeof at;
+	int listener = socket(AF_INET, SOCK_STREAM, 0), on = 1;
+	ends[0] = socket(AF_INET, SOCK_STREAM, 0);
+	return setsockopt(listener, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on) || setsockopt(ends[0], IPPROTO_TCP, TCP_NODELAY, &on, sizeof on) ||
+	       bind(listener, (void *)&at, length) || listen(listener, 1) || getsockname(listener, (void *)&at, &length) ||
+	       connect(ends[0], (void *)&at, length) || (ends[1] = accept(listener, 0, 0)) < 0 || close(listener);
+}
+
+/* Forks. Each process keeps only its own ends, so that it is the only reader. */
+static pid_t split(const char *kind)
+{
+	int down[2], up[2], is_loopback = !strcmp(kind, "loopback"), is_socket = is_loopback || !strcmp(kind, "socket");
 	if (is_socket) {
-		need(!socketpair(AF_UNIX, SOCK_STREAM, 0, down), "no socket pair");
+		need(!(is_loopback ? loopback_pair(down) : socketpair(AF_UNIX, SOCK_STREAM, 0, down)), "no socket pair");
 		up[0] = down[1], up[1] = down[0];
 	} else {
-		need(!pipe(down) && !pipe(up), "no pipes");
+		int (*make)(int[2]) = strcmp(kind, "fifo") ? pipe : named_pipe;
+		need(!make(down) && !make(up), "no pipes");
 	}
 	pid_t child = fork();
 	need(child >= 0, "no child");
@@ -136,11 +159,11 @@ static pid_t split(int is_socket)
 
 int main(int argc, char **argv)
 {
-	need(argc == 7 || argc == 8, "usage: relayed LOG MB COUNT CPU (pipe|socket GO CPU | connect|listen ADDRESS)");
+	need(argc == 7 || argc == 8, "usage: relayed LOG MB COUNT CPU (KIND GO CPU | connect|listen ADDRESS)");
 	for (size_t i = 0; i < sizeof pattern; i++)
 		pattern[i] = i % PERIOD;
 	int is_tcp = argc == 7;
-	pid_t child = is_tcp ? 0 : split(!strcmp(argv[5], "socket"));
+	pid_t child = is_tcp ? 0 : split(argv[5]);
 	int measures = child || strstr(argv[5], "connect");
 	if (measures) {
 		log_file = open_log(argv[1]);

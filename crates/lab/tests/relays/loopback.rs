@@ -1,6 +1,6 @@
 //! TCP connections over loopback whose ends are on different nodes.
 
-use super::{SIGKILL, advances, agree, converse, pair, travel, until_no_relay};
+use super::{SIGKILL, advances, agree, converse, pair, travel};
 use crate::file_root::does;
 use crate::support::commands::must;
 
@@ -28,7 +28,6 @@ fn bytes_and_addresses_outlast_moves_killed_daemons_and_a_drain() {
         advances(&mut child);
     }
     must(&lab, &["drain", "n1"]);
-    until_no_relay(&lab);
     must(&lab, &["lab", "off", "n1"]);
     advances(&mut child);
     agree(&mut parent, &mut child, 2);

@@ -81,3 +81,27 @@ commit; select 'sum', sum(n) from t;
     let said = n1.until("dunlin logs base | grep -B9 '^sum'");
     assert!(said.contains("database is locked") && said.contains("sum|7"), "{said}");
 }
+
+/// tail(1) watches a log. Its lines pass a named pipe and a connection over loopback, whose ends change their machines.
+#[test]
+fn a_watch_a_named_pipe_and_loopback_join_two_kernels() {
+    let site = Site::installed("joined", ALIKE);
+    site.form_cluster("");
+    let n1 = &site.n1;
+    n1.must("cd /var/tmp; mkfifo pipe; echo 0 >log");
+    for (name, command) in [
+        ("sink", "socat -u TCP-LISTEN:7000,bind=127.0.0.1 CREATE:copy"),
+        ("middle", "socat -u OPEN:pipe TCP:127.0.0.1:7000,retry=60"),
+        ("tail", "tail -f -s 9999 log >pipe"),
+    ] {
+        n1.must(&format!(
+            "dunlin run -d --name {name} --cwd /var/tmp -- sh -c 'exec {command}'"
+        ));
+    }
+    n1.until("cmp /var/tmp/log /var/tmp/copy");
+    for trip in ["tail n2", "sink n2", "tail n1", "middle n2", "sink n1"] {
+        n1.must(&format!("dunlin move {trip} && seq 20000 >>/var/tmp/log"));
+        n1.until("cmp /var/tmp/log /var/tmp/copy");
+    }
+    n1.must("cd /var/tmp; mkfifo new; dunlin run -d --on n2 -- sh -c 'echo word >new'; timeout 100 grep word new");
+}

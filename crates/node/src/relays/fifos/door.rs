@@ -110,7 +110,7 @@ impl Door {
         match self.presence {
             _ if relays.peers.is_dead(self.proxy.far_node()) => return Ok(false),
             [Presence::There | Presence::Hasty, _] => self.join(relays, READERS)?,
-            [Presence::Coming, _] => drop(self.meet(relays, READERS, None)?),
+            [Presence::Coming, _] => _ = self.meet(relays, READERS, None)?,
             [Presence::Gone, Presence::Coming | Presence::Hasty | Presence::There] => self.join(relays, WRITERS)?,
             [Presence::Possible, _] | [_, Presence::Possible] => {}
             [Presence::Gone, Presence::Gone] => {
