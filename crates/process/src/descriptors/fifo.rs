@@ -280,7 +280,7 @@ impl Fifo {
             return Ok(());
         };
         // At home, the pipe may hold the bytes of others.
-        if !making.common().filled.contains(&self.id) && ioctl_fionread(fd)? == 0 {
+        if !making.common().filled.contains(&self.id) && (!self.goes_home(making) || ioctl_fionread(fd)? == 0) {
             make_room(fd, *capacity, contents)?;
             if !contents.bytes.is_empty() {
                 making.common().filled.insert(self.id);
