@@ -42,6 +42,7 @@ mod neighbours;
 mod network;
 mod one_device;
 mod operators;
+mod orphans;
 mod outcomes;
 mod own_terminals;
 mod partners;

@@ -24,6 +24,7 @@ mod launch;
 mod notify;
 mod nudger;
 mod outbox;
+mod reapers;
 mod scan;
 mod serve;
 mod sessions;
@@ -259,6 +260,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
             oom_score_adj,
             open_files,
         },
+        reapers: gate.reapers.clone(),
         founders: gate.founders.clone(),
         store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone(), gate.views.clone()),
         beats,

@@ -203,6 +203,10 @@ pub enum Request {
         /// The first process of the run.
         founder: Pid,
     },
+    /// Asks which tasks adopt orphans. The answer is `Reapers`.
+    Reapers,
+    /// Tells whether a task does, which the daemon has set. The answer is `Done`.
+    SetReaper(Pid, bool),
 }
 
 /// A program to start.
@@ -312,6 +316,8 @@ pub enum Answer {
     },
     /// The first process of a run.
     Founder(Pid),
+    /// The tasks that adopt orphans.
+    Reapers(Vec<Pid>),
 }
 
 /// An event in the nest.

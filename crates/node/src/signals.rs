@@ -9,6 +9,7 @@
 
 mod groups;
 pub mod notified;
+pub mod orphans;
 pub mod reports;
 pub mod senders;
 
@@ -151,6 +152,7 @@ impl Signals {
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
         groups::serve(self, services);
+        orphans::serve(self, services);
         services.add(self, |signals, from, request: SendSignal| {
             signals.deliver(from, &request)
         });

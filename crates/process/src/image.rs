@@ -76,6 +76,9 @@ pub struct Lineage {
     /// The first process of its run, if it has left the session of that.
     #[serde(default)]
     pub founder: Option<Pid>,
+    /// Those of its `relatives` that adopt orphans.
+    #[serde(default)]
+    pub reapers: Vec<Pid>,
 }
 
 impl Lineage {

@@ -120,6 +120,7 @@ fn label_of(test: Test) -> Label {
         Test::SemOpen => Label::Link,
         Test::Advice => Label::Madvise,
         Test::Attaches => Label::Ptrace,
+        Test::Reaps => Label::Prctl,
     }
 }
 
@@ -178,6 +179,10 @@ impl Filter {
         for request in ATTACHING {
             p.jump_if(JUMP_EQ, request, Label::Notify);
         }
+        p.ret(RET_ALLOW);
+        p.place(Label::Prctl);
+        p.load(ARG0_LOW);
+        p.jump_if(JUMP_EQ, libc::PR_SET_CHILD_SUBREAPER as u32, Label::Notify);
         p.ret(RET_ALLOW);
         p.place(Label::Madvise);
         p.load(ARG2_LOW);

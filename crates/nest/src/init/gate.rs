@@ -5,6 +5,7 @@
 
 use super::groups::SpreadGroups;
 use super::outbox::Outbox;
+use super::reapers::Reapers;
 use super::sessions::Founders;
 use super::store::Views;
 use super::users::{Kind, Users};
@@ -40,6 +41,7 @@ pub struct Gate {
     /// The mount namespaces that show the files of other nodes.
     pub views: Arc<Views>,
     pub founders: Arc<Founders>,
+    pub reapers: Arc<Reapers>,
     users: Arc<Users>,
     /// A copy of the listener for the readers.
     pub listener: OnceLock<Listener>,
@@ -60,6 +62,7 @@ impl Gate {
         Gate {
             users,
             views: Arc::default(),
+            reapers: Arc::default(),
             founders: Arc::default(),
             groups: Arc::new(groups),
             is_open: Arc::default(),
@@ -97,6 +100,10 @@ impl Gate {
             Route::NoteRules => self.note(tid, Kind::ScopedRules),
             Route::NoteSession => {
                 self.founders.note(tid, |pid| self.groups.is_own(pid));
+                true
+            }
+            Route::NoteReaper => {
+                self.reapers.set(tid, call.args[1] != 0);
                 true
             }
             Route::NoteDomain => self.note(tid, Kind::Domain),

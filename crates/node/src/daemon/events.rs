@@ -7,6 +7,7 @@
 use crate::calls::escorts;
 use crate::events::What;
 use crate::node::Node;
+use crate::signals::orphans;
 use crate::signals::reports::{self, Acted};
 use crate::surrogates::event_queues::{EventQueues, ProcessEvent};
 use crate::ticker;
@@ -169,8 +170,8 @@ fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &Sender<Nest
     }
 }
 
-/// A wait for what must reach other nodes before this event. On one machine, a parent has its child's last signal and
-/// output before wait(2) returns. `None` if the event is no such end, or nothing is on its way.
+/// A wait for what must reach other nodes before this event. On one machine, a parent has its child's last signal,
+/// output and orphans before wait(2) returns. `None` if the event is no such end, or nothing is on its way.
 fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce(&Node) + Send + use<>> {
     let (ended, status) = match event {
         ProcessEvent::Ended(status) => (pid, *status),
@@ -184,7 +185,12 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
     });
     let (output, surrogates) = (output.flatten(), node.signals.senders.signalled_by(ended));
     let lacks_status = is_news && status == ExitStatus::Unknown;
-    (output.is_some() || !surrogates.is_empty() || lacks_status).then_some(move |node: &Node| {
+    let reapers = if is_news {
+        orphans::absent_reapers(&node.signals)
+    } else {
+        Vec::new()
+    };
+    (output.is_some() || !surrogates.is_empty() || lacks_status || !reapers.is_empty()).then_some(move |node: &Node| {
         // If it has ended while there was no daemon, init has the report of its reaper.
         if lacks_status && let Err(error) = node.relatives.pass_on(&[], Instant::now() + SIGNALS_WITHIN) {
             tracing::warn!(%ended, %error, "the exit status of a process may be lost");
@@ -193,6 +199,9 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
             tracing::debug!(%ended, %error, "the end of a process may overtake its signals");
         }
         node.signals.senders.forget(ended);
+        reapers
+            .into_iter()
+            .for_each(|reaper| orphans::announce(&node.signals, reaper));
         if output.is_some_and(|has_arrived| !has_arrived()) {
             tracing::warn!(%ended, "the end of a process may overtake its output");
         }

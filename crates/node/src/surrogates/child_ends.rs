@@ -9,7 +9,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::siginfo::{self, SigInfo};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Mutex;
 
@@ -28,7 +28,8 @@ impl Record for KeptChildEnd {
 /// The children that have ended here, and whose parents do not know it yet.
 pub struct ChildEnds {
     shelf: Shelf<KeptChildEnd>,
-    untold: Mutex<BTreeSet<Pid>>,
+    /// The parent of each.
+    untold: Mutex<BTreeMap<Pid, Pid>>,
 }
 
 impl ChildEnds {
@@ -43,7 +44,7 @@ impl ChildEnds {
     pub(crate) fn restore(&self) -> io::Result<Vec<NestEvent>> {
         let report = |KeptChildEnd { parent, siginfo }| {
             let siginfo: SigInfo = siginfo.try_into().ok()?;
-            lock(&self.untold).insert(Pid(siginfo::pid(&siginfo)));
+            lock(&self.untold).insert(Pid(siginfo::pid(&siginfo)), parent);
             Some(NestEvent::SurrogateChild { parent, siginfo })
         };
         let records = self.shelf.all()?.into_iter().map(|entry| entry.record);
@@ -53,19 +54,27 @@ impl ChildEnds {
     pub(crate) fn keep(&self, parent: Pid, info: &SigInfo) {
         let (child, siginfo) = (Pid(siginfo::pid(info)), info.to_vec());
         let mut untold = lock(&self.untold);
-        untold.insert(child);
+        untold.insert(child, parent);
         let kept = self.shelf.keep_soon(child, &KeptChildEnd { parent, siginfo }, &[]);
         log("keeping the end of a child", kept);
     }
 
     pub(crate) fn forget(&self, child: Pid) {
         let mut untold = lock(&self.untold);
-        if untold.remove(&child) {
+        if untold.remove(&child).is_some() {
             log("dropping the end of a child", self.shelf.forget_soon(child));
         }
     }
 
     pub(crate) fn has(&self, child: Pid) -> bool {
-        lock(&self.untold).contains(&child)
+        lock(&self.untold).contains_key(&child)
+    }
+
+    pub(crate) fn of(&self, parent: Pid) -> Vec<Pid> {
+        lock(&self.untold)
+            .iter()
+            .filter(|it| *it.1 == parent)
+            .map(|it| *it.0)
+            .collect()
     }
 }

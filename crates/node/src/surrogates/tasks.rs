@@ -6,16 +6,19 @@
 //! - [`make`] lets a task execute the surrogate program.
 //! - [`relatives`] first makes the surrogates of parents and leaders that a new surrogate needs.
 //! - [`children`] makes the surrogates of an arriving process's children.
+//! - [`orphans`] gives a subreaper the children that it has got on other nodes.
 //! - [`replace`], [`terminal`] and [`end`] change and end existing surrogates.
 
 mod children;
 mod core_flag;
 mod end;
 mod make;
+mod orphans;
 mod relatives;
 mod replace;
 mod terminal;
 
+pub use orphans::Orphan;
 pub use relatives::KnownRelatives;
 
 use crate::surrogates::registry::{Hidden, HiddenKind};
@@ -110,6 +113,7 @@ impl Surrogates {
         };
         self.end_temporary(relatives);
         let (host, was_surrogate) = place?;
+        lineage.reapers.iter().try_for_each(|reaper| self.let_adopt(*reaper))?;
         lineage
             .founder
             .map_or(Ok(()), |founder| self.nest.set_founder(lineage.sid, founder))?;

@@ -38,6 +38,7 @@ pub(super) enum Label {
     Openat,
     Link,
     Ptrace,
+    Prctl,
     InvalidArgument,
 }
 

@@ -47,6 +47,8 @@ pub(super) enum Test {
     Advice,
     /// It attaches to a thread, whose escort must give way first.
     Attaches,
+    /// It is PR_SET_CHILD_SUBREAPER.
+    Reaps,
 }
 
 /// What init does with a call. If it neither steers the call nor passes it to the daemon, the kernel carries it out.
@@ -84,6 +86,8 @@ pub enum Route {
     NoteDomain,
     /// Notes from which run the new session stems.
     NoteSession,
+    /// Notes whether the caller adopts orphans.
+    NoteReaper,
 }
 
 /// Who answers a call. All but init are handlers in the daemon.
@@ -158,6 +162,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_inotify_add_watch, None,      T::Always,              R::IfProxy,           A::Watches),
         row(libc::SYS_inotify_rm_watch,  None,      T::Always,              R::IfProxy,           A::Watches),
         row(libc::SYS_setsid,            Some(66),  T::NoCookie,            R::NoteSession,       A::Init),
+        row(libc::SYS_prctl,             None,      T::Reaps,               R::NoteReaper,        A::Init),
         row(libc::SYS_landlock_create_ruleset, Some(444), T::NoCookie,      R::NoteRules,         A::Init),
         row(libc::SYS_landlock_restrict_self,  Some(446), T::NoCookie,      R::NoteDomain,        A::Init),
     ]

@@ -197,7 +197,7 @@ fn each_call_has_one_row_and_only_clones_and_notes_stay_with_init() {
         assert_eq!(
             matches!(
                 call.route,
-                Route::Steer | Route::NoteRules | Route::NoteDomain | Route::NoteSession
+                Route::Steer | Route::NoteRules | Route::NoteDomain | Route::NoteSession | Route::NoteReaper
             ),
             call.answerer == Answerer::Init
         );

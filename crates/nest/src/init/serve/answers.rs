@@ -127,6 +127,11 @@ impl Server {
                 self.founders.set(session, founder);
                 Answer::Done.into()
             }
+            Request::Reapers => Answer::Reapers(self.reapers.all()).into(),
+            Request::SetReaper(pid, reaps) => {
+                self.reapers.set(pid.0, reaps);
+                Answer::Done.into()
+            }
             Request::Silence(nodes) => Answer::Silences(self.beats.silence(&nodes)).into(),
         };
         Some(outcome)

@@ -224,6 +224,7 @@ impl Site {
         let waiting = forks.empty_tasks(self);
         let joined = destination.quotas.join(task.host, process.grouping, &waiting);
         joined.map_err(during("putting it into its control groups"))?;
+        destination.nest.set_reaper(pid, process.plan.image.traits.subreaper)?;
         let offsets = [0, 1].map(|i| {
             let (least, most) = ahead[i];
             let own = process.clock_offsets_ns[i];

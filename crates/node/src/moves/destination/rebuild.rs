@@ -222,6 +222,9 @@ fn make_children(
     frozen: &FrozenProcess,
 ) -> Result<(), ArrivalError> {
     let (pid, host) = (blank.tracee.pid, blank.tracee.host);
+    if frozen.essence.traits.subreaper != process.plan.image.traits.subreaper {
+        destination.nest.set_reaper(pid, frozen.essence.traits.subreaper)?;
+    }
     let mut children = frozen.essence.lineage.children.clone();
     children.retain(|child| !child.along);
     if !children.is_empty() {

@@ -233,6 +233,13 @@ impl Examiner {
         };
         named.insert(pid);
         let (pgid, sid) = (last(&status.ns_pgids), last(&status.ns_sids));
+        let relatives = self.relatives([parent, pgid, sid], sid, named)?;
+        let mut reapers = if relatives.is_empty() {
+            Vec::new()
+        } else {
+            self.nest.reapers()?
+        };
+        reapers.retain(|reaper| relatives.iter().any(|it| it.pid == *reaper && !it.ended));
         Ok(Lineage {
             pid,
             ppid: parent,
@@ -240,7 +247,8 @@ impl Examiner {
             sid,
             terminal: self.streams.terminal(pid)?,
             children: Vec::new(),
-            relatives: self.relatives([parent, pgid, sid], sid, named)?,
+            relatives,
+            reapers,
             moves: resident.map_or(0, |r| r.moves),
             command,
             limited_threads: limited_threads(&status),

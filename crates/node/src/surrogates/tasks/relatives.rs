@@ -183,7 +183,9 @@ impl Surrogates {
         }
         if parent != INIT {
             self.set_subreaper(parent_host, true)?;
-            relatives.subreapers.push(parent_host);
+            if !self.nest.reapers()?.contains(&parent) {
+                relatives.subreapers.push(parent_host);
+            }
         }
         if !tasks.values().any(|task| task.session == sid) {
             let ended = Relative {
@@ -212,7 +214,7 @@ impl Surrogates {
     }
 
     /// Makes a surrogate a subreaper, or ends that. See PR_SET_CHILD_SUBREAPER in prctl(2).
-    fn set_subreaper(&self, host: i32, reaps: bool) -> io::Result<()> {
+    pub(super) fn set_subreaper(&self, host: i32, reaps: bool) -> io::Result<()> {
         const PR_SET_CHILD_SUBREAPER: u64 = 36;
         if !surrogate::is_one(host) {
             return Err(impossible(

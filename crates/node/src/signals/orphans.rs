@@ -1,0 +1,101 @@
+//! Tells a subreaper on another node of the orphans that its surrogate has adopted here.
+//!
+//! That happens before the news of each end. So the subreaper has a child for as long as it has a descendant, and gets the
+//! exit status of each orphan.
+
+use super::{ATTEMPT_AFTER, Signals, WAITS_AT_MOST};
+use crate::directory::Place;
+use crate::failure::{log, nest_failure};
+use crate::peers::{PeerError, Reached, Services, request};
+use crate::surrogates::tasks::Orphan;
+use crate::ticker;
+use dunlin_nest::tasks::{children_of, task};
+use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_sys::ptrace;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Gives a subreaper those of these children that it lacks.
+#[derive(Debug, Serialize, Deserialize)]
+struct Adopt {
+    reaper: Pid,
+    orphans: Vec<Orphan>,
+}
+
+request!(Adopt, "adopt", Reached);
+
+pub(super) fn serve(signals: &Arc<Signals>, services: &mut Services) {
+    services.add(signals, |signals, _, request: Adopt| {
+        let adopted = signals
+            .job_control
+            .while_not_captured(request.reaper, Duration::ZERO, |_| adopt(signals, &request));
+        adopted.unwrap_or(Ok(Reached::NotYet)).map_err(nest_failure)
+    });
+}
+
+/// The subreapers that have surrogates here.
+pub fn absent_reapers(signals: &Signals) -> Vec<Pid> {
+    let all = signals.nest.reapers().unwrap_or_default();
+    all.into_iter()
+        .filter(|pid| signals.hidden.is_surrogate(*pid))
+        .collect()
+}
+
+/// Tells one of those.
+pub fn announce(signals: &Signals, reaper: Pid) {
+    let is_process =
+        |pid: &Pid| pid.0 > LAST_OWN_PID && (signals.hidden.kind(*pid).is_none() || signals.hidden.is_surrogate(*pid));
+    let children = signals
+        .nest
+        .host_pid(reaper)
+        .ok()
+        .flatten()
+        .into_iter()
+        .flat_map(children_of);
+    let listed = children.filter(|(pid, _)| is_process(pid)).map(|(pid, host)| Orphan {
+        pid,
+        place: task(host).map(|it| (it.group, it.session)),
+        is_surrogate: signals.hidden.is_surrogate(pid),
+    });
+    let mut orphans = Vec::from_iter(listed);
+    orphans.extend(signals.child_ends.of(reaper).into_iter().map(|pid| Orphan {
+        pid,
+        place: None,
+        is_surrogate: false,
+    }));
+    let request = Adopt { reaper, orphans };
+    let tell = || match signals.directory.locate(reaper) {
+        Ok(Place::At(node)) => match signals.peers.ask(node, &request) {
+            Err(PeerError::NotUnderstood { .. }) => true,
+            reply => matches!(reply, Ok(Reached::Done)),
+        },
+        place => place.is_ok(),
+    };
+    if !request.orphans.is_empty() && !ticker::retry(WAITS_AT_MOST, ATTEMPT_AFTER, tell, |is_told| !is_told) {
+        tracing::warn!(%reaper, "a subreaper may miss an orphan");
+    }
+}
+
+fn adopt(signals: &Signals, request: &Adopt) -> io::Result<Reached> {
+    let (Some(_), Some(host)) = (
+        signals.directory.here(request.reaper)?,
+        signals.nest.host_pid(request.reaper)?,
+    ) else {
+        return Ok(Reached::NotHere);
+    };
+    for &orphan in &request.orphans {
+        let pid = orphan.pid;
+        // The subreaper may have waited for it already.
+        let lives = || matches!(signals.directory.find(pid), Ok(Place::At(node)) if node != signals.peers.own());
+        let is_new = || signals.exits.ended(pid).is_none() && !orphan.is_surrogate || lives();
+        if signals.hidden.kind(pid).is_none() && signals.nest.host_pid(pid)?.is_none() && is_new() {
+            log(
+                "giving a subreaper an orphan",
+                ptrace::as_tracer("adopt", || signals.surrogates.adopt(host, orphan))?,
+            );
+        }
+    }
+    Ok(Reached::Done)
+}
