@@ -10,8 +10,8 @@ mod messages;
 mod origin;
 mod pump;
 
-pub use buffers::{Buffer, Side, Sizes};
-pub use messages::{Chunk, Exchange, Exchanged, Receipt, Span, Supply, Update};
+pub use buffers::{Buffer, Side, Sizes, receipt, taken};
+pub use messages::{Chunk, Enclosure, Enclosures, Exchange, Exchanged, Receipt, Span, Supply, Update};
 pub use origin::{Access, News, Origin, OriginHost};
 pub use pump::{End, Near, Next, Pump, PumpHost};
 

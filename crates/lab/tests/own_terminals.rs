@@ -135,8 +135,7 @@ fn tmux_moves_with_a_shell_and_vim() {
         tmux("send 'clear; fg' Enter");
         shows("~");
     }
-    let attach =
-        "TERM=xterm exec script -qec \"$0 --lab $1 --node n1 run -it --cwd / --on n2 -- tmux attach\" /dev/null";
+    let attach = "TERM=xterm exec script -qec \"$0 --lab $1 --node n1 run -it --cwd / -- tmux attach\" /dev/null";
     let mut user = Outside::on(
         &it.lab,
         "n1",

@@ -1,6 +1,8 @@
 //! Processes that leave others which share their pipes and sockets.
 
 mod loopback;
+mod messages;
+mod terminals;
 
 use crate::support::Workshop;
 use crate::support::agent::{Agent, STICK};
@@ -323,10 +325,10 @@ fn relayed_bytes_do_not_seem_to_come_from_root() {
 
 #[test]
 fn what_cannot_be_relayed_is_refused_by_name() {
-    let setup = "d = socket.socketpair(type=socket.SOCK_DGRAM); p = os.pipe2(os.O_DIRECT); s = socket.create_server(('', 9000))";
+    let setup = "d = socket.socketpair(); d[0].setsockopt(1, 42, 0); p = os.pipe2(os.O_DIRECT); s = socket.create_server(('', 9000))";
     let (lab, _workshop, _parent, child) = pair("relay-refused", setup);
     let obstacles = format!("{:?}", lab.can_move(child.pid, None));
-    for words in ["datagrams", "O_DIRECT", "waits for its connections"] {
+    for words in ["SO_PEEK_OFF", "O_DIRECT", "waits for its connections"] {
         assert!(obstacles.contains(words), "{obstacles}");
     }
 }

@@ -9,6 +9,7 @@
 //! the daemon holds, so programs only wait while there is no daemon.
 
 mod buffers;
+mod carriers;
 mod census;
 mod events;
 mod export;
@@ -18,6 +19,8 @@ pub mod messages;
 mod named;
 mod openers;
 mod opening;
+mod parcels;
+mod passing;
 mod proxy;
 mod pump;
 mod readers;
@@ -71,6 +74,7 @@ pub struct Relays {
     queues: Arc<Queues>,
     roots: Arc<FileRoots>,
     openings: opening::Openings,
+    parcels: parcels::Parcels,
     nest: Nest,
     peers: Arc<Peers>,
     /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
@@ -95,10 +99,12 @@ impl Relays {
         RelayExport::restore_all(&basics.nest, &exports)?;
         let proxies = Proxy::restore_all(&basics.nest)?;
         let openings = opening::Openings::new(basics.nest.init_pid())?;
+        let parcels = parcels::Parcels::restore(&basics.nest)?;
         Ok(Arc::new_cyclic(|me| Relays {
             queues,
             roots,
             openings,
+            parcels,
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
             is_unsettled: basics.unsettled(),
@@ -125,6 +131,7 @@ impl Relays {
         named::origin::serve(self, services);
         watches::origin::serve(self, services);
         fifos::origin::serve(self, services);
+        passing::serve(self, services);
         services.add(self, move |relays, from, OpenRelay { id, original }| {
             RelayExport::open(relays, id, from, &original).map_err(failed)
         });
@@ -231,6 +238,12 @@ impl Relays {
             .collect()
     }
 
+    /// Fails if a user may have no more proxies.
+    fn check_room(&self, owner: u32) -> io::Result<()> {
+        let others = self.proxies(|proxy| proxy.stream.is_none());
+        check_limit(others.iter().map(|proxy| proxy.original.inode.owner), owner, LIMITED)
+    }
+
     fn add(&self, proxy: Arc<Proxy>) -> io::Result<()> {
         lock(&self.proxies).insert(proxy.id, proxy.clone());
         self.start(proxy.clone()).inspect_err(|_| proxy.close(self))
@@ -329,6 +342,9 @@ impl Relaying for Relays {
             .pop()
             .ok_or(FlushError::Ended.in_words())?;
         proxy.may_have_left.store(true, SeqCst);
+        for passed in self.proxies(|it| it.passed_by.get() == Some(&proxy.id)) {
+            passed.may_have_left.store(true, SeqCst);
+        }
         if proxy.original.role == Role::Acceptor && !matches!(*lock(&proxy.intake), Intake::Held(_)) {
             return Err("it has just got its name");
         }
@@ -374,9 +390,7 @@ impl Relaying for Relays {
                 }
             }
         }
-        let others = self.proxies(|proxy| proxy.stream.is_none());
-        let owners = others.into_iter().map(|proxy| proxy.original.inode.owner);
-        check_limit(owners, original.inode.owner, LIMITED)?;
+        self.check_room(original.inode.owner)?;
         let (id, original) = (dunlin_sys::random(), *original);
         let opened = self.peers.ask(original.origin, &OpenRelay { id, original });
         opened.map_err(io::Error::other)?;

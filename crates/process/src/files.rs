@@ -392,6 +392,10 @@ fn cached_stat(file: BorrowedFd<'_>) -> rustix::io::Result<Statx> {
     statx(file, "", cached, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID)
 }
 
+pub(crate) fn is_on_nfs(file: BorrowedFd<'_>) -> bool {
+    fstatfs(file).is_ok_and(|found| found.f_type == identity::NFS)
+}
+
 /// The type of a file. No file server is asked.
 pub(crate) fn cached_type(file: BorrowedFd<'_>) -> io::Result<FileType> {
     Ok(FileType::from_raw_mode(cached_stat(file)?.stx_mode.into()))

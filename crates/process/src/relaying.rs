@@ -2,11 +2,12 @@
 
 use dunlin_proto::ids::{Pid, Slot};
 use rustix::fs::{FileType, OFlags, fstat};
+use rustix::net::SocketType;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-/// Identifies a pipe or a socket on its node. Inode numbers wrap around, so a user could make an object with the
+/// Identifies a pipe, a socket or a terminal on its node. Inode numbers wrap around, so a user could make an object with the
 /// number of another user's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inode {
@@ -19,14 +20,44 @@ pub struct Inode {
 }
 
 impl Inode {
-    /// The inode of an open pipe or socket.
+    const TERMINAL: u64 = 1 << 62;
+    const DEVICE_SHIFT: u32 = 24;
+
+    /// The inode of such an object.
     pub fn of(fd: impl AsFd) -> io::Result<Inode> {
         let stat = fstat(fd)?;
+        let kind = FileType::from_raw_mode(stat.st_mode);
         Ok(Inode {
-            number: stat.st_ino,
+            number: match kind {
+                FileType::CharacterDevice => Inode::number_of_terminal((stat.st_dev, stat.st_ino)),
+                _ => stat.st_ino,
+            },
             owner: stat.st_uid,
-            is_socket: FileType::from_raw_mode(stat.st_mode) == FileType::Socket,
+            is_socket: kind == FileType::Socket,
         })
+    }
+
+    /// One that no object has. It counts for the limit of `owner`.
+    pub fn none(owner: u32) -> Inode {
+        Inode {
+            number: u64::MAX,
+            owner,
+            is_socket: false,
+        }
+    }
+
+    /// Each devpts has the same inode numbers. So the number of a terminal includes the device.
+    pub fn number_of_terminal((device, inode): (u64, u64)) -> u64 {
+        Inode::TERMINAL | device << Inode::DEVICE_SHIFT | inode
+    }
+
+    /// The reverse. `None` for any other number.
+    pub fn terminal(number: u64) -> Option<(u64, u64)> {
+        let (device, inode) = (
+            (number % Inode::TERMINAL) >> Inode::DEVICE_SHIFT,
+            number % (1 << Inode::DEVICE_SHIFT),
+        );
+        (number / Inode::TERMINAL == 1).then_some((device, inode))
     }
 }
 
@@ -43,7 +74,7 @@ pub enum Role {
     Listener,
     /// It listens at a unix socket of its file root, and gets the callers.
     Acceptor,
-    /// It has one end of a TCP connection over loopback.
+    /// It has one end of a TCP connection: over loopback, or one that was passed to it.
     Loopback,
     /// It reads the events of an inotify instance that watches its file root.
     Watcher,
@@ -53,20 +84,41 @@ pub enum Role {
     FifoReader,
     /// It writes to one.
     FifoWriter,
+    /// It has a connected unix socket of the type SOCK_DGRAM.
+    Datagrams,
+    /// The same for SOCK_SEQPACKET.
+    Packets,
+    /// It has the slave of a pseudo-terminal.
+    Terminal,
 }
 
 impl Role {
+    /// The role of a connected unix socket.
+    pub fn of_unix(kind: SocketType) -> Role {
+        match kind {
+            SocketType::DGRAM => Role::Datagrams,
+            SocketType::SEQPACKET => Role::Packets,
+            _ => Role::Peer,
+        }
+    }
+
+    /// Whether it is one of those.
+    pub fn is_unix(self) -> bool {
+        matches!(self, Role::Peer | Role::Datagrams | Role::Packets)
+    }
+
+    fn is_two_way(self) -> bool {
+        self.is_unix() || matches!(self, Role::Loopback | Role::Terminal)
+    }
+
     /// Whether bytes go to the process.
     pub fn reads(self) -> bool {
-        matches!(
-            self,
-            Role::Reader | Role::Peer | Role::Loopback | Role::Watcher | Role::FifoReader
-        )
+        self.is_two_way() || matches!(self, Role::Reader | Role::Watcher | Role::FifoReader)
     }
 
     /// Whether bytes come from the process.
     pub fn writes(self) -> bool {
-        matches!(self, Role::Writer | Role::Peer | Role::Loopback | Role::FifoWriter)
+        self.is_two_way() || matches!(self, Role::Writer | Role::FifoWriter)
     }
 
     /// Whether the object is a named pipe.

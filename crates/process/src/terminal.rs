@@ -1,6 +1,7 @@
 //! Makes pseudo-terminals in the nest (pty(7)), and reads and sets their settings, which travel as a [`TtyState`].
 
 pub mod numbers;
+pub mod proxy;
 pub mod queues;
 
 use dunlin_proto::control::WindowSize;
@@ -138,7 +139,7 @@ pub fn set_state(master: impl AsFd, state: &TtyState) -> io::Result<()> {
 }
 
 /// The same without the size.
-pub(crate) fn set_settings(master: impl AsFd, state: &TtyState) -> io::Result<()> {
+pub fn set_settings(master: impl AsFd, state: &TtyState) -> io::Result<()> {
     let mut t = rustix::termios::tcgetattr(&master)?;
     let [input, output, control, local] = state.modes;
     t.input_modes = InputModes::from_bits_retain(input);

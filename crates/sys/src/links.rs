@@ -6,7 +6,7 @@ mod routes;
 
 pub use announcement::announce;
 pub use changes::Changes;
-pub use routes::{MAX_ROUTES, Route, routes6};
+pub use routes::{MAX_ROUTES, Route, make_local, routes6};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CStr;

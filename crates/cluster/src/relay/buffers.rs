@@ -73,6 +73,16 @@ pub trait Side {
     fn shut_down(&mut self, how: Shutdown) -> io::Result<()>;
 }
 
+/// The position after the last byte that was taken from the end.
+pub fn taken(side: &mut impl Side) -> io::Result<u64> {
+    Ok(SendBuffer::open(side)?.taken())
+}
+
+/// How far a side is with the bytes of the other.
+pub fn receipt(side: &mut impl Side) -> io::Result<Receipt> {
+    Ok(ReceiveBuffer::open(side)?.receipt())
+}
+
 /// The stored position and the number of bytes. Content that does not count is discarded first.
 fn open(side: &mut impl Side, buffer: Buffer) -> io::Result<(u64, u64)> {
     let word = side.load(buffer)?;

@@ -2,6 +2,8 @@
 //!
 //! A position counts the bytes of one direction since the relay began. So bytes that are sent again do no harm.
 
+use dunlin_proto::ids::Pid;
+use dunlin_proto::stream::TtyState;
 use serde::{Deserialize, Serialize};
 
 /// Bytes that are written at once. No write of up to PIPE_BUF bytes lies in two chunks.
@@ -40,6 +42,33 @@ impl Receipt {
     }
 }
 
+/// What was sent through a unix socket and is no plain byte. A datagram or a packet counts as one byte of its relay.
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+pub struct Enclosure {
+    /// The position of the first byte that it belongs to.
+    pub position: u64,
+    /// The number of those bytes.
+    pub length: u64,
+    /// The datagram or the packet.
+    #[serde(with = "dunlin_proto::bytes")]
+    pub message: Vec<u8>,
+    /// How many descriptors came with it. The receiver fetches them.
+    pub descriptors: u8,
+    /// The sender's PID, user and group, if its socket has recorded them.
+    pub sender: Option<(Pid, u32, u32)>,
+}
+
+/// What the two [sides](super::Side) of a relay tell each other beside its bytes.
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+pub struct Enclosures {
+    /// They are repeated until their bytes are delivered, so the receiver stores none.
+    pub list: Vec<Enclosure>,
+    /// The messages before this position need not be repeated to the present daemon.
+    pub known: u64,
+    /// The settings of a terminal. A proxy sends them only if a program has changed them.
+    pub settings: Option<TtyState>,
+}
+
 /// Brings the output of a proxy to the origin, and asks for input.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub struct Exchange {
@@ -68,6 +97,9 @@ pub struct Exchange {
     /// Whether so many bytes have passed that the relay should get larger pipes.
     #[serde(default)]
     pub is_fast: bool,
+    /// The host adds them.
+    #[serde(default)]
+    pub enclosures: Option<Enclosures>,
 }
 
 /// The reply to an [`Exchange`].
@@ -89,6 +121,9 @@ pub struct Exchanged {
     /// Whether the origin has enlarged its pipes, so that the proxy may follow.
     #[serde(default)]
     pub is_wide: bool,
+    /// The host adds them.
+    #[serde(default)]
+    pub enclosures: Option<Enclosures>,
 }
 
 /// What the origin adds to its last reply without being asked. It takes nothing out of the original for that, so the next

@@ -87,12 +87,17 @@ impl Origin {
         }
     }
 
+    /// Fails for a request that is late. Its reader may have left since, and what is taken for it then would be lost.
+    pub fn check_order(&self, request: &Exchange) -> io::Result<()> {
+        match request.sent_ns > self.last_sent_ns {
+            true => Ok(()),
+            false => Err(io::Error::other("a later request of the relay has overtaken this one")),
+        }
+    }
+
     /// Carries out a request. After an error, any part of it may have been done.
     pub fn exchange(&mut self, host: &mut impl OriginHost, request: &Exchange) -> io::Result<Exchanged> {
-        // The reader may have left since, and what is taken for it then would be lost.
-        if request.sent_ns <= self.last_sent_ns {
-            return Err(io::Error::other("a later request of the relay has overtaken this one"));
-        }
+        self.check_order(request)?;
         (self.last_sent_ns, self.peer) = (request.sent_ns, Peer::Asleep);
         if request.is_fast && !std::mem::replace(&mut self.is_wide, true) {
             host.side().widen();

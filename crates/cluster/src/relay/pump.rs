@@ -188,6 +188,7 @@ impl Pump {
             // A flush must hear of each delivery, also of a partial one.
             takes_updates: self.flush.is_none(),
             is_fast: self.is_fast,
+            enclosures: None,
         };
         let is_due = self.origin.supply == Supply::OnDemand && now > self.asked_at + ASK_AFTER;
         let has_news = host.take_news() || self.is_in_doubt || is_due;

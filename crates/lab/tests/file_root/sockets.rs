@@ -45,13 +45,16 @@ fn talk(client: &mut Agent, server: &mut Agent) {
     assert_eq!(client.ask("c.recv(9), c.getpeername() == door"), "(b'back', True)");
 }
 
-/// No relay carries descriptors.
+/// No relay carries an eventfd.
 #[track_caller]
 fn is_direct(client: &mut Agent, server: &mut Agent) {
-    does(client, &["socket.send_fds(c, [b'x'], [0])"]);
+    does(
+        client,
+        &["e = os.eventfd(7); socket.send_fds(c, [b'x'], [e]); os.close(e)"],
+    );
     assert_eq!(
-        server.ask("[os.close(fd) for fd in socket.recv_fds(a, 1, 1)[1]]"),
-        "[None]"
+        server.ask("[(os.eventfd_read(fd), os.close(fd)) for fd in socket.recv_fds(a, 1, 1)[1]]"),
+        "[(7, None)]"
     );
 }
 
@@ -268,4 +271,57 @@ fn a_close_resets_the_peer_only_if_bytes_are_unread() {
     server.send("serve()");
     assert_eq!(client.ask("call().recv(1)"), "b'x'");
     assert!(server.answer().starts_with("ConnectionResetError"));
+}
+
+#[test]
+fn a_server_of_packets_is_reached_from_each_node() {
+    let it = Apart::new("door-packets");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(
+        &mut server,
+        &["s = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET); s.bind(door); s.listen()"],
+    );
+    does(
+        &mut client,
+        &["def call(): c = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET); c.connect(door); return c"],
+    );
+    connect(&mut client, &mut server);
+    for (pid, node) in [(server.pid, "n2"), (client.pid, "n3"), (server.pid, "n1")] {
+        does(&mut client, &["c.send(b'one'), c.send(b'two')"]);
+        it.lab.move_process(pid, node);
+        assert_eq!(server.ask("a.recv(9), a.recv(9)"), "(b'one', b'two')");
+        assert_eq!(client.ask(TRY), "'EPROTOTYPE'");
+        connect(&mut client, &mut server);
+    }
+}
+
+#[test]
+fn the_datagrams_of_a_moved_client_name_their_sender() {
+    let it = Apart::new("door-datagrams");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(
+        &mut server,
+        &[
+            "s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); s.bind(door); s.setsockopt(1, socket.SO_PASSCRED, 1)",
+            "def hear(): text, [(_, _, who)], *_ = s.recvmsg(9, 99); return text, *memoryview(who).cast('i')",
+        ],
+    );
+    does(
+        &mut client,
+        &[
+            "def call(): c = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); c.connect(door); return c",
+            "become(2000); c = call()",
+        ],
+    );
+    for node in ["n2", "n3", "n1"] {
+        it.lab.move_process(client.pid, node);
+        for send in ["c.send(b'x')", "call().send(b'x')", "c = call(); c.send(b'x')"] {
+            does(&mut client, &[send]);
+            assert_eq!(
+                server.ask("hear()"),
+                format!("(b'x', {}, 2000, 2001)", client.pid),
+                "{send} on {node}"
+            );
+        }
+    }
 }

@@ -1,5 +1,5 @@
 """Traffic through pipes and sockets that checks itself. Agents (agent.py) import this."""
-import ctypes, itertools, mmap, os, random, struct, threading, time
+import ctypes, itertools, mmap, os, random, socket, struct, threading, time
 
 PATTERN = random.Random(1).randbytes(100_003) * 2
 is_stopped = False
@@ -108,3 +108,41 @@ class Queue:
     def start_reader(self):
         os.close(self.writing)
         start(self.in_turn, 4096, self.get)
+
+
+def message(number):
+    """The bytes of a numbered message, and whether a pipe goes along."""
+    return pattern(number, [1, 0, 30, 5000, 90_000, 7, 2][number % 7]), number % 21 in (2, 3)
+
+
+def send_messages(to):
+    for number in rounds():
+        if is_stopped and number % 7 == 2:
+            to.send(b"end")
+            return number
+        data, has_pipe = message(number)
+        if not has_pipe:
+            to.sendall(data) if data else to.send(data)
+            continue
+        reading, writing = os.pipe()
+        os.write(writing, b"%d" % number)
+        os.close(writing)
+        socket.send_fds(to, [data], [reading])
+        os.close(reading)
+
+
+def receive_messages(source):
+    """In a stream, descriptors must come with the first byte that they were sent with."""
+    is_stream = source.type == socket.SOCK_STREAM
+    for number in rounds():
+        wanted, has_pipe = message(number)
+        if is_stream and not wanted:
+            continue
+        data, pipes, *_ = socket.recv_fds(source, 1 if is_stream else 1 << 17, 2)
+        while is_stream and data and data != b"end" and len(data) < len(wanted):
+            data += source.recv(len(wanted) - len(data))
+        if data == b"end":
+            return number
+        contents = [open(pipe, "rb").read() for pipe in pipes]
+        if (data, contents) != (wanted, [b"%d" % number] * has_pipe):
+            return f"wrong message {number} of {source.type!r}: {len(data)} bytes and {contents}"

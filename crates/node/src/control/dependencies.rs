@@ -5,7 +5,8 @@ use crate::node::Node;
 use crate::peers::{PeerError, Services, request};
 use crate::processes::programs;
 use dunlin_process::memory::shared;
-use dunlin_process::relaying::Role;
+use dunlin_process::relaying::{Inode, Role};
+use dunlin_process::terminal::proxy::proxy_device;
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_proto::ids::{Pid, Slot};
@@ -139,11 +140,14 @@ fn remote_objects(node: &Node, gateway: Option<Slot>) -> Objects {
     for (inode, original, is_stream) in node.relays.originals() {
         let what = match original.role {
             _ if is_stream => "streams",
-            Role::Reader | Role::Writer => "pipes",
-            Role::Peer | Role::Loopback | Role::Listener | Role::Acceptor => "sockets",
+            Role::Reader | Role::Writer | Role::Terminal => "pipes",
+            Role::Peer | Role::Datagrams | Role::Packets | Role::Loopback | Role::Listener | Role::Acceptor => {
+                "sockets"
+            }
             Role::Watcher | Role::Door | Role::FifoReader | Role::FifoWriter => "files",
         };
-        all.insert(Object::Inode(inode), (original.origin, what));
+        let terminal = Inode::terminal(inode).map(|(device, _)| Object::Terminal(device, proxy_device()));
+        all.insert(terminal.unwrap_or(Object::Inode(inode)), (original.origin, what));
     }
     for ((device, number), run) in node.terminals.devices() {
         if !node.catalog.get(run).is_some_and(|row| row.is_spread) {

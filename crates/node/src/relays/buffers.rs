@@ -79,6 +79,11 @@ impl Buffers {
         })
     }
 
+    /// A file that outlives the daemon. Its first word is taken.
+    pub fn notes(&self) -> &File {
+        &self.receive.position
+    }
+
     fn pipe(&self, buffer: Buffer) -> &Pipe {
         match buffer {
             Buffer::Send => &self.send,
@@ -113,23 +118,60 @@ impl Buffers {
 /// The use of the buffers for one step. It keeps other daemons from them. See [`Buffers::turn`].
 pub(super) struct Turn<'a> {
     buffers: &'a Buffers,
-    end: BorrowedFd<'a>,
+    pub end: BorrowedFd<'a>,
     /// The programs' pipe or socket.
-    inode: Inode,
-    role: Role,
+    pub inode: Inode,
+    pub role: Role,
     inspector: &'a mut Inspector,
 }
 
-impl Turn<'_> {
+impl<'a> Turn<'a> {
     pub fn event_mark(&self) -> EventMark<'_> {
         EventMark(&self.buffers.send.position)
     }
 
-    /// The position after the last byte that has reached the end.
-    pub fn delivered(&mut self) -> io::Result<u64> {
-        Ok(self
-            .load(Buffer::Receive)?
-            .saturating_sub(self.length(Buffer::Receive)?))
+    pub fn notes(&self) -> &'a File {
+        self.buffers.notes()
+    }
+
+    /// Where bytes enter the send buffer.
+    pub fn inlet(&self) -> &'a OwnedFd {
+        &self.buffers.send.writer
+    }
+
+    /// Where bytes leave the receive buffer.
+    pub fn outlet(&self) -> &'a OwnedFd {
+        &self.buffers.receive.reader
+    }
+
+    /// Copies the content of the receive buffer.
+    pub fn undelivered(&mut self) -> io::Result<Vec<u8>> {
+        let from = self.outlet().as_fd();
+        let chunks = self.inspector.peek_pipe(from, 0, fcntl_getpipe_size(from)?)?;
+        Ok(Vec::from_iter(chunks.into_iter().map(|chunk| chunk.0)).concat())
+    }
+
+    /// Like [`Side::deliver`]. A socket gets at most `most` bytes.
+    pub fn deliver_up_to(&mut self, most: usize, is_urgent: bool) -> io::Result<bool> {
+        fuse::step();
+        let moved = match self.inode.is_socket {
+            true => transfer::to_socket(self.outlet().as_fd(), self.end, most, is_urgent),
+            false => transfer::to_pipe(self.outlet().as_fd(), self.end, is_urgent),
+        };
+        match moved {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+            moved => moved.map(|()| true),
+        }
+    }
+
+    /// Like [`Side::peek`] for a socket, within its first `most` bytes.
+    pub fn peek_up_to(&mut self, most: usize, skip: u64) -> io::Result<Vec<Chunk>> {
+        transfer::peek_socket(self.end, skip as usize, most.min(self.window()?))
+    }
+
+    /// How many bytes an exchange may carry.
+    pub fn window(&self) -> io::Result<usize> {
+        Ok(fcntl_getpipe_size(&self.buffers.send.reader)?)
     }
 }
 
@@ -143,7 +185,12 @@ impl Drop for Turn<'_> {
 impl Side for Turn<'_> {
     fn sizes(&self) -> Sizes {
         Sizes {
-            short_bytes: 1 << 10,
+            // The next message waits for the receipt of the last.
+            short_bytes: if matches!(self.role, Role::Datagrams | Role::Packets) {
+                0
+            } else {
+                1 << 10
+            },
             fast_bytes: 1 << 20,
         }
     }
@@ -183,7 +230,6 @@ impl Side for Turn<'_> {
 
     fn take(&mut self, most: u64) -> io::Result<()> {
         match self.role {
-            Role::Peer => self.inspector.report_descriptors(self.end, self.inode.number),
             Role::Watcher => return events::take(self.end, &self.buffers.send.writer, &self.event_mark()),
             // SPLICE_F_NONBLOCK does not apply to a TCP socket.
             Role::Loopback if ioctl_fionread(self.end)? == 0 => return Ok(()),
@@ -219,16 +265,7 @@ impl Side for Turn<'_> {
     }
 
     fn deliver(&mut self, is_urgent: bool) -> io::Result<bool> {
-        fuse::step();
-        let from = self.buffers.receive.reader.as_fd();
-        let moved = match self.inode.is_socket {
-            true => transfer::to_socket(from, self.end, is_urgent),
-            false => transfer::to_pipe(from, self.end, is_urgent),
-        };
-        match moved {
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-            moved => moved.map(|()| true),
-        }
+        self.deliver_up_to(ALL_BYTES, is_urgent)
     }
 
     fn waiting(&mut self) -> io::Result<u64> {
@@ -237,14 +274,10 @@ impl Side for Turn<'_> {
     }
 
     fn peek(&mut self, skip: u64) -> io::Result<Vec<Chunk>> {
-        let window = fcntl_getpipe_size(&self.buffers.send.reader)?;
-        if !self.inode.is_socket {
-            return self.inspector.peek_pipe(self.end, skip as usize, window);
+        match self.inode.is_socket {
+            true => self.peek_up_to(ALL_BYTES, skip),
+            false => self.inspector.peek_pipe(self.end, skip as usize, self.window()?),
         }
-        if self.role == Role::Peer {
-            self.inspector.report_descriptors(self.end, self.inode.number);
-        }
-        transfer::peek_socket(self.end, skip as usize, window)
     }
 
     fn has_no_reader(&mut self) -> io::Result<bool> {
@@ -260,6 +293,11 @@ impl Side for Turn<'_> {
 
     fn shut_down(&mut self, how: Shutdown) -> io::Result<()> {
         let how = match how {
+            _ if self.role == Role::Terminal => return Ok(()),
+            // The peer of a datagram socket does not show it, so the pump asks again.
+            Shutdown::Read if self.role == Role::Datagrams && readiness(self.end)?.contains(PollFlags::RDHUP) => {
+                return Ok(());
+            }
             // TCP does not tell the peer of that.
             Shutdown::Read if self.role == Role::Loopback => return Ok(()),
             Shutdown::Read => rustix::net::Shutdown::Read,

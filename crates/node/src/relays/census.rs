@@ -5,6 +5,8 @@
 use super::Relays;
 use super::export::RelayExport;
 use crate::peers::request;
+use crate::{failure, ticker};
+use dunlin_process::relaying::Role;
 use dunlin_proto::ids::Slot;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -34,6 +36,8 @@ pub(super) fn list(relays: &Relays, node: Slot) -> RelayList {
 
 /// A dead node lists nothing, and neither does one of protocol 7.
 pub(super) fn take(relays: &Relays) {
+    look_for_silent_changes(relays);
+    release_parcels(relays);
     let mut nodes = BTreeSet::from_iter(relays.users_of(|_| true));
     // No proxy is held during the request, because that would keep its pipe open.
     nodes.extend(relays.proxies(|_| true).iter().map(|proxy| proxy.far_node()));
@@ -51,5 +55,28 @@ pub(super) fn take(relays: &Relays) {
         }) {
             export.announce();
         }
+    }
+}
+
+/// The kernel announces neither the close of a datagram socket, nor the new size of a terminal.
+fn look_for_silent_changes(relays: &Relays) {
+    for export in relays.exports.lock().all::<RelayExport>() {
+        match export.role() {
+            Role::Datagrams if relays.openings.has_lost_peer(export.inode().number) => export.announce(),
+            Role::Terminal => export.look_soon(),
+            _ => {}
+        }
+    }
+}
+
+/// Closes the descriptors in flight whose relays have ended with another node, or without a daemon.
+fn release_parcels(relays: &Relays) {
+    let has_ended = |id: &u64| {
+        relays.proxies(|it| it.id == *id).is_empty() && relays.exports.lock().get::<RelayExport>(*id).is_none()
+    };
+    for id in relays.parcels.relays().into_iter().filter(has_ended) {
+        let relays = relays.me.upgrade();
+        let release = move || relays.iter().for_each(|it| it.parcels.release_all(id));
+        failure::log("closing descriptors in flight", ticker::spawn("parcels", release));
     }
 }

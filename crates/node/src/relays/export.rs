@@ -1,6 +1,7 @@
 //! The origin's side of a relay. It keeps the description of a moved process, and reads and writes for that process.
 
-use super::buffers::{Buffers, Turn};
+use super::buffers::Buffers;
+use super::carriers::{self, Carried, Carrier, Step};
 use super::messages::{OpenStream, WakeRelay};
 use super::readers::Readers;
 use super::transfer::{Inspector, WIDE_BYTES};
@@ -71,6 +72,7 @@ struct State {
     origin: Origin,
     readers: Readers,
     inspector: Inspector,
+    carrier: Box<dyn Carrier>,
 }
 
 impl RelayExport {
@@ -88,7 +90,7 @@ impl RelayExport {
         .map(drop)
     }
 
-    /// The same for an inotify instance or a named pipe. It counts for the limit of `user`.
+    /// The same for a description that no moving process has. It counts for the limit of `user`.
     pub fn keep_shared(
         relays: &Relays,
         (id, node): (u64, Slot),
@@ -151,6 +153,7 @@ impl RelayExport {
                 origin: Origin::new(directions(record.role)),
                 readers: Readers::of(record.inode),
                 inspector: Inspector::default(),
+                carrier: carriers::of(record.role),
             }),
             answering: Mutex::default(),
             must_wake: AtomicBool::new(true),
@@ -213,20 +216,43 @@ impl RelayExport {
             make_room(self.inode().number);
         }
         let mut host = Host {
-            turn: self
-                .buffers
-                .turn(&self.fd, (self.inode(), self.role()), &mut state.inspector)?,
+            side: Carried::begin(self.step(Some(relays), &mut state.inspector)?, &mut *state.carrier)?,
             export: self,
             relays,
             readers: &mut state.readers,
         };
-        state.origin.exchange(&mut host, request)
+        state.origin.check_order(request)?;
+        host.side.hear(request.enclosures.as_ref(), request.input.delivered)?;
+        let reply = state.origin.exchange(&mut host, request)?;
+        Ok(Exchanged {
+            enclosures: host.side.tell()?,
+            ..reply
+        })
+    }
+
+    fn step<'a>(&'a self, relays: Option<&'a Relays>, inspector: &'a mut Inspector) -> io::Result<Step<'a>> {
+        let KeptExport {
+            id, node, inode, role, ..
+        } = self.record();
+        Ok(Step {
+            turn: self.buffers.turn(&self.fd, (inode, role), inspector)?,
+            id,
+            node,
+            is_origin: true,
+            relays,
+        })
+    }
+
+    /// Has the export look for a change of its original.
+    pub fn look_soon(&self) {
+        self.watcher.wake();
     }
 
     /// Ends the export. The end of a named pipe is closed on return, because the next opener would take it for a partner.
     pub fn close(self: Arc<Self>, relays: &Relays) {
         let KeptExport { id, role, .. } = self.record();
         relays.exports.lock().release::<RelayExport>(id);
+        relays.parcels.release_all(id);
         if role.is_of_fifo() {
             crate::ticker::wait_until(CHECK_EVERY, Duration::from_micros(50), || Arc::strong_count(&self) == 1);
         }
@@ -234,7 +260,7 @@ impl RelayExport {
 
     /// Removes the bytes whose copies were read just before the close. They would reset the peer of a socket.
     pub fn drop_input(&self) {
-        if self.record().is_exclusive && self.role() == Role::Peer {
+        if self.record().is_exclusive && self.role().is_unix() {
             let mut bytes = Vec::with_capacity(WIDE_BYTES);
             let _ = recv(&self.fd, spare_capacity(&mut bytes), RecvFlags::DONTWAIT);
         }
@@ -244,15 +270,25 @@ impl RelayExport {
         if matches!(self.role(), Role::Acceptor | Role::Door) {
             return Ok(Some(News::Wake));
         }
-        let State { origin, inspector, .. } = &mut *lock(&self.state);
-        origin.look(&mut self.buffers.turn(&self.fd, (self.inode(), self.role()), inspector)?)
+        let State {
+            origin,
+            inspector,
+            carrier,
+            ..
+        } = &mut *lock(&self.state);
+        let mut side = Carried::begin(self.step(None, inspector)?, &mut **carrier)?;
+        if side.has_news()? {
+            Ok(Some(News::Wake))
+        } else {
+            origin.look(&mut side)
+        }
     }
 
     /// Begins to send copies if nobody else can read. A process that moves has a relay before it closes its descriptor
     /// here, and the other way round. So the relays are checked before and after the processes.
     fn try_exclusive(&self, relays: &Relays, readers: &mut Readers) -> io::Result<()> {
-        // No call copies the events of inotify, and a named pipe can get a reader at any time.
-        if matches!(self.role(), Role::Watcher | Role::FifoReader) {
+        // No call copies the events of inotify or the input of a terminal, and a named pipe can get a reader at any time.
+        if matches!(self.role(), Role::Watcher | Role::Terminal | Role::FifoReader) {
             return Ok(());
         }
         let has_rivals = self.rivals(&relays.exports.lock()).next().is_some();
@@ -296,7 +332,7 @@ impl RelayExport {
 
 /// An export during an exchange.
 struct Host<'a> {
-    turn: Turn<'a>,
+    side: Carried<'a>,
     export: &'a RelayExport,
     relays: &'a Relays,
     readers: &'a mut Readers,
@@ -304,7 +340,7 @@ struct Host<'a> {
 
 impl OriginHost for Host<'_> {
     fn side(&mut self) -> &mut impl Side {
-        &mut self.turn
+        &mut self.side
     }
 
     fn try_exclusive(&mut self) -> io::Result<()> {

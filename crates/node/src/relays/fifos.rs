@@ -8,8 +8,7 @@ pub(super) mod origin;
 
 use super::openers::Opener;
 use super::proxy::{FlushError, Proxy};
-use super::{FLUSH_WITHIN, LIMITED, Relays};
-use crate::exports::check_limit;
+use super::{FLUSH_WITHIN, Relays};
 use crate::watcher::{readiness, reopen};
 use dunlin_files::control::{SocketCall, SocketVerdict};
 use dunlin_process::descriptors::{DescriptionKind, Files};
@@ -101,16 +100,8 @@ fn knock(
     let door = match relays.door(Some(fifo)) {
         Some(door) => door,
         None => {
-            let others = relays.proxies(|it| it.stream.is_none()).into_iter();
-            check_limit(others.map(|it| it.original.inode.owner), owner, LIMITED)?;
-            let (id, inode) = (
-                dunlin_sys::random(),
-                Inode {
-                    number: u64::MAX,
-                    owner,
-                    is_socket: false,
-                },
-            );
+            relays.check_room(owner)?;
+            let (id, inode) = (dunlin_sys::random(), Inode::none(owner));
             let original = Original {
                 origin,
                 inode,

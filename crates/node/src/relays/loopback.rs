@@ -2,7 +2,6 @@
 
 use super::proxy::Proxy;
 use dunlin_cluster::relay::{Buffer, End, Near, Next, Side};
-use dunlin_sys::namespace::{in_network, open_of_socket};
 use dunlin_sys::sockdiag::{InetSocket, TcpEnd, TcpTotals};
 use dunlin_sys::socket::{tcp, unix};
 use rustix::net::{connect_unspec, getpeername, getsockname};
@@ -29,7 +28,7 @@ impl NearEnd {
             ))
         };
         Ok(NearEnd {
-            diagnosis: in_network(open_of_socket(far.as_fd())?.as_fd(), unix::diagnosis)?,
+            diagnosis: unix::diagnosis_beside(far.as_fd())?,
             addresses: addresses(),
             shutdown: (false, false),
             is_closed: false,

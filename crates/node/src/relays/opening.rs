@@ -28,7 +28,7 @@ pub(super) type SocketFile = (Slot, u64);
 
 pub(super) struct Openings {
     /// The nest's network namespace, and its socket diagnosis.
-    network: File,
+    pub network: File,
     diagnosis: Mutex<Option<OwnedFd>>,
     state: Mutex<State>,
     changed: Condvar,
@@ -62,10 +62,10 @@ impl Openings {
     }
 
     /// A new socket of the nest that does not block.
-    pub(super) fn socket(&self) -> io::Result<OwnedFd> {
+    pub(super) fn socket(&self, kind: SocketType) -> io::Result<OwnedFd> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         Ok(in_network(self.network.as_fd(), || {
-            socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
+            socket_with(AddressFamily::UNIX, kind, flags, None)
         })??)
     }
 
@@ -79,6 +79,17 @@ impl Openings {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             found => found.map(Some),
         }
+    }
+
+    /// Whether the peer of a datagram socket is closed. Nothing announces that.
+    pub(super) fn has_lost_peer(&self, inode: u64) -> bool {
+        matches!(
+            self.relations(inode),
+            Ok(Some(Relations {
+                peer: None | Some(0),
+                ..
+            }))
+        )
     }
 
     /// A caller reaches the socket that was bound to its file last. So the daemon's threads take turns with a file.

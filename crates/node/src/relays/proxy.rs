@@ -95,6 +95,8 @@ pub(super) struct Proxy {
     pub is_full: AtomicBool,
     /// Whether a freeze may have captured it.
     pub may_have_left: AtomicBool,
+    /// The relay through which a program has got it (SCM_RIGHTS).
+    pub passed_by: OnceLock<u64>,
     /// Whether its run is spread, so that the output is to be logged on this node.
     pub is_spread: AtomicBool,
     /// This node, once that is so.
@@ -150,6 +152,9 @@ impl Proxy {
         };
         let proxy = Proxy::of(record, (Buffers::new()?, far))?;
         proxy.may_have_left.store(false, SeqCst);
+        if original.role == Role::Terminal {
+            super::carriers::terminal::prepare(proxy.far.as_fd(), proxy.buffers.notes())?;
+        }
         proxy.keep(nest)?;
         Ok(proxy)
     }
@@ -196,6 +201,7 @@ impl Proxy {
             is_sending: AtomicBool::new(true),
             is_full: AtomicBool::new(false),
             may_have_left: AtomicBool::new(true),
+            passed_by: OnceLock::new(),
             is_spread: AtomicBool::new(false),
             logger: record.logger.map_or_else(OnceLock::new, OnceLock::from),
             segments: Mutex::new(record.segments),
@@ -243,7 +249,7 @@ impl Proxy {
         if !relays.peers.is_dead(node) {
             // The close of a socket with unread bytes gives its peer an error.
             let is_clean = |ready: PollFlags| ready & (PollFlags::HUP | PollFlags::ERR) == PollFlags::HUP;
-            let has_read_all = self.original.role == Role::Peer
+            let has_read_all = matches!(self.original.role, Role::Peer | Role::Packets)
                 && !self.may_have_left.load(SeqCst)
                 && readiness(&self.far).is_ok_and(is_clean);
             let _ = relays.peers.ask(
@@ -265,6 +271,7 @@ impl Proxy {
         self.tell_closed(relays, self.far_node());
         lock(&relays.proxies).remove(&self.id);
         self.end_flush(u64::MAX, Some(FlushError::Ended));
+        relays.parcels.release_all(self.id);
     }
 
     /// Opens another near end of a pipe. `None` if the relay is ending.
@@ -319,7 +326,11 @@ impl Proxy {
             Role::Reader | Role::Watcher | Role::Listener | Role::Acceptor | Role::Door | Role::FifoReader => {
                 return false;
             }
-            Role::Writer | Role::FifoWriter => readiness(&self.far).is_ok_and(|ready| !ready.contains(PollFlags::IN)),
+            // Its settings may have changed.
+            Role::Terminal => false,
+            Role::Writer | Role::FifoWriter | Role::Datagrams | Role::Packets => {
+                readiness(&self.far).is_ok_and(|ready| !ready.contains(PollFlags::IN))
+            }
             Role::Peer | Role::Loopback => rustix::io::ioctl_fionread(&self.far) == Ok(0),
         };
         // The pump sets the flag before it takes bytes out.

@@ -1,23 +1,26 @@
 //! The thread that moves bytes between a proxy and its origin. It carries out the steps of a [`Pump`].
 
-use super::buffers::Turn;
+use super::carriers::{self, Carried, Step, terminal};
 use super::loopback::{self, NearEnd};
 use super::messages::OpenStream;
 use super::proxy::{FlushError, Proxy};
 use super::readers::Readers;
-use super::transfer::Inspector;
+use super::transfer::{Inspector, WINDOW_BYTES};
 use super::{CHECK_EVERY, RETRY_AFTER, Relays, directions};
 use super::{events, streams};
 use crate::watcher::readiness;
-use dunlin_cluster::relay::{Buffer, End, Exchange, Exchanged, Near, Next, Pump, PumpHost, Side, Update};
-use dunlin_process::relaying::Role;
+use dunlin_cluster::relay::{
+    Buffer, End, Exchange, Exchanged, Near, Next, Pump, PumpHost, Side, Span, Update, receipt, taken,
+};
+use dunlin_process::relaying::{Inode, Relaying, Role};
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::socket::{in_network, unix};
+use dunlin_sys::socket::{tcp, unix};
 use rustix::event::PollFlags;
 use rustix::io::ioctl_fionread;
 use std::io;
+use std::net::Shutdown;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
@@ -26,31 +29,40 @@ use std::time::{Duration, Instant};
 /// The pauses between looks for what the kernel does not announce: that a program has read, or waits for input.
 const MIN_PAUSE: Duration = Duration::from_micros(50);
 const MAX_PAUSE: Duration = Duration::from_millis(20);
+/// The same for a change of a terminal's settings.
+const SETTINGS_PAUSE: Duration = Duration::from_millis(100);
+/// How long the bytes of a socket wait for the terminals of its user.
+const TERMINALS_WITHIN: Duration = Duration::from_millis(200);
 
 /// What the thread knows of the programs that have the near end.
 struct Programs {
-    /// For a unix socket: the nest's socket diagnosis, see sock_diag(7).
+    /// For a unix socket: the diagnosis of its network namespace, see sock_diag(7).
     diagnosis: Option<OwnedFd>,
     connection: Option<NearEnd>,
     readers: Readers,
     flushed_at: Instant,
+    /// While a flush goes on for output that the kernel does not count: the position at which it gives up.
+    flush_limit: Option<u64>,
+    /// Whether their output has no reader any more.
+    is_broken: bool,
 }
 
 /// A proxy during a step.
 struct Host<'a> {
-    turn: Turn<'a>,
+    side: Carried<'a>,
     proxy: &'a Proxy,
     relays: &'a Relays,
     programs: &'a mut Programs,
 }
 
 pub(super) fn start(relays: &Relays, proxy: Arc<Proxy>) -> io::Result<()> {
-    let diagnosis = || {
-        let network = std::fs::File::open(ProcDir::process(relays.nest.init_pid()).path("ns/net"))?;
-        in_network(network.as_fd(), unix::diagnosis)?
-    };
     let programs = Programs {
-        diagnosis: (proxy.original.role == Role::Peer).then(diagnosis).transpose()?,
+        diagnosis: proxy
+            .original
+            .role
+            .is_unix()
+            .then(|| unix::diagnosis_beside(proxy.far.as_fd()))
+            .transpose()?,
         connection: (proxy.original.role == Role::Loopback)
             .then(|| NearEnd::of(&proxy.far))
             .transpose()?,
@@ -58,6 +70,8 @@ pub(super) fn start(relays: &Relays, proxy: Arc<Proxy>) -> io::Result<()> {
             .fifo
             .map_or(Readers::of(proxy.near), |file| Readers::of_fifo(file, false)),
         flushed_at: Instant::now(),
+        flush_limit: None,
+        is_broken: false,
     };
     let (relays, thread) = (relays.me.clone(), std::thread::Builder::new().name("proxy".into()));
     thread.spawn(move || run(&relays, &proxy, programs)).map(drop)
@@ -66,7 +80,7 @@ pub(super) fn start(relays: &Relays, proxy: Arc<Proxy>) -> io::Result<()> {
 fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
     let role = proxy.original.role;
     let new_pump = || Pump::new(proxy.id, directions(role), proxy.stream.is_some());
-    let (mut pump, mut inspector) = (new_pump(), Inspector::default());
+    let (mut pump, mut inspector, mut carrier) = (new_pump(), Inspector::default(), carriers::of(role));
     let (mut pause, mut has_failed) = (MIN_PAUSE, false);
     while let Some(relays) = relays.upgrade() {
         let is_dead = relays.peers.is_dead(proxy.far_node());
@@ -87,25 +101,40 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
             if let Some(local) = proxy.local_watches.get() {
                 events::pass_on(local, &proxy.far, &turn.event_mark())?;
             }
-            let mut host = Host {
+            let step = Step {
                 turn,
+                id: proxy.id,
+                node: proxy.far_node(),
+                is_origin: false,
+                relays: Some(&relays),
+            };
+            let mut host = Host {
+                side: Carried::begin(step, &mut *carrier)?,
                 proxy,
                 relays: &relays,
                 programs: &mut programs,
             };
+            if host.side.has_news()? {
+                proxy.has_news.store(true, SeqCst);
+            }
             let next = pump.step(&mut host, Duration::from_nanos(monotonic_ns() as u64))?;
             if role == Role::Loopback && pump.is_broken() {
-                loopback::pass_reset_on(&proxy.far, &mut host.turn, next)?;
+                loopback::pass_reset_on(&proxy.far, &mut host.side, next)?;
             }
             Ok(next)
         });
         let had_failed = std::mem::replace(&mut has_failed, next.is_err());
-        // Nothing announces that a move has closed a listener.
-        let may_close = role == Role::Listener && programs.flushed_at.elapsed() < CHECK_EVERY;
+        // Nothing announces that a move has closed a listener or a datagram socket.
+        let closes_silently = matches!(role, Role::Listener | Role::Datagrams);
+        let may_close = closes_silently && programs.flushed_at.elapsed() < CHECK_EVERY;
         match next {
             Ok(Next::Now) => pause = MIN_PAUSE,
             Ok(Next::OnChange) if !may_close && !proxy.is_spread.load(SeqCst) => {
-                proxy.watcher.wait((role == Role::Listener).then_some(CHECK_EVERY));
+                proxy.watcher.wait(
+                    closes_silently
+                        .then_some(CHECK_EVERY)
+                        .or((role == Role::Terminal).then_some(SETTINGS_PAUSE)),
+                );
                 pause = MIN_PAUSE;
             }
             Ok(Next::Within(time)) => {
@@ -153,7 +182,7 @@ fn report_loss(relays: &Relays, proxy: &Proxy, end: End) {
 
 impl PumpHost for Host<'_> {
     fn side(&mut self) -> &mut impl Side {
-        &mut self.turn
+        &mut self.side
     }
 
     fn near(&mut self) -> io::Result<Option<Near>> {
@@ -164,7 +193,8 @@ impl PumpHost for Host<'_> {
                 !readiness(far)?.contains(PollFlags::ERR)
             }
             Role::Writer | Role::FifoWriter => !readiness(far)?.contains(PollFlags::HUP),
-            Role::Peer => {
+            Role::Terminal => return Ok(terminal::unread(far.as_fd())?.map(|unread| Near { unread, ..near })),
+            Role::Peer | Role::Datagrams | Role::Packets => {
                 let Some(found) = self.near_socket()? else {
                     return Ok(None);
                 };
@@ -177,7 +207,9 @@ impl PumpHost for Host<'_> {
                     connection, readers, ..
                 } = self.programs;
                 let end = connection.as_mut().ok_or(io::ErrorKind::Unsupported)?;
-                return end.look(self.proxy, self.turn.delivered()?, || readers.are_gone_now(self.relays));
+                return end.look(self.proxy, receipt(&mut self.side)?.delivered, || {
+                    readers.are_gone_now(self.relays)
+                });
             }
             Role::Acceptor | Role::Door => return Err(io::ErrorKind::Unsupported.into()),
             Role::Listener => ProcDir::own()
@@ -195,6 +227,8 @@ impl PumpHost for Host<'_> {
         match self.proxy.original.role {
             // No process on another node has the instance.
             Role::Watcher => self.programs.readers.has_program(self.relays).into(),
+            // Its reader is on a third node, and waits for bytes that only a demand brings here.
+            _ if self.relays.is_exported(self.proxy.near.number) => WINDOW_BYTES as u64,
             _ => self.programs.readers.demand(self.relays),
         }
     }
@@ -204,26 +238,25 @@ impl PumpHost for Host<'_> {
     }
 
     fn take_update(&mut self) -> Option<Update> {
-        lock(&self.proxy.update).take()
+        let update = lock(&self.proxy.update).take();
+        update.inspect(|update| self.await_terminals(&update.input))
     }
 
     fn ask(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>> {
         let (peers, origin) = (&self.relays.peers, self.proxy.far_node());
-        let ask = || {
-            let reply = peers.ask(origin, request).map_err(io::Error::other)?;
-            let is_full = request.is_urgent && reply.as_ref().is_some_and(|reply| !reply.output.has_room());
-            self.proxy.is_full.store(is_full, SeqCst);
-            io::Result::Ok(reply)
-        };
         let Some(stream) = self.proxy.stream else {
-            return if peers.is_dead(origin) { Ok(None) } else { ask() };
+            return if peers.is_dead(origin) {
+                Ok(None)
+            } else {
+                self.exchange(request)
+            };
         };
-        if let Some(reply) = ask()? {
+        if let Some(reply) = self.exchange(request)? {
             return Ok(Some(reply));
         }
         // The origin has rebooted, or has not heard of this relay yet. Only output can go on in the middle.
         let role = self.proxy.original.role;
-        let position = self.turn.load(Buffer::Send)?;
+        let position = self.side.load(Buffer::Send)?;
         let may_open = role.writes() || (position, request.input.accepted) == (0, 0);
         let request = OpenStream {
             id: request.id,
@@ -246,24 +279,87 @@ impl PumpHost for Host<'_> {
     }
 
     fn end_flush(&mut self, ticket: u64, owns_input: bool) {
-        self.proxy
-            .end_flush(ticket, owns_input.then_some(FlushError::OwnsInput));
+        let mut obstacle = owns_input.then_some(FlushError::OwnsInput);
+        if let Some(most) = self.side.carrier.hidden_output()
+            && !matches!(self.side.waiting(), Ok(0))
+            && !self.programs.is_broken
+        {
+            // The pump begins another flush for the same ticket.
+            if taken(&mut self.side).is_ok_and(|taken| taken < *self.programs.flush_limit.get_or_insert(taken + most)) {
+                return;
+            }
+            obstacle = Some(FlushError::Late);
+        }
+        self.proxy.end_flush(ticket, obstacle);
+        self.programs.flush_limit = None;
         self.programs.flushed_at = Instant::now();
     }
 
     fn retire(&mut self) -> io::Result<bool> {
+        // Other programs can reach the far end by its name.
+        if self.proxy.original.role == Role::Datagrams {
+            self.side.shut_down(Shutdown::Read)?;
+            return Ok(self.programs.is_broken || self.side.waiting()? == 0);
+        }
         Ok(self.proxy.near.is_socket
-            || self.proxy.original.role == Role::Listener
+            || matches!(self.proxy.original.role, Role::Listener | Role::Terminal)
             || self.proxy.retire(self.relays.door(self.proxy.fifo).as_deref())?)
     }
 }
 
 impl Host<'_> {
+    fn exchange(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>> {
+        self.await_terminals(&request.output);
+        let enclosing = self.side.tell()?.map(|it| Exchange {
+            enclosures: Some(it),
+            ..request.clone()
+        });
+        let reply = self
+            .relays
+            .peers
+            .ask(self.proxy.far_node(), enclosing.as_ref().unwrap_or(request))
+            .map_err(io::Error::other)?;
+        let is_full = request.is_urgent && reply.as_ref().is_some_and(|reply| !reply.output.has_room());
+        self.proxy.is_full.store(is_full, SeqCst);
+        if let Some(reply) = &reply {
+            self.programs.is_broken = reply.is_broken;
+            if self.side.hear(reply.enclosures.as_ref(), reply.output.delivered)? {
+                self.proxy.wake();
+            }
+            self.await_terminals(&reply.input);
+        }
+        Ok(reply)
+    }
+
+    /// Programs such as tmux(1) tell each other by a socket that their terminal has changed. So it is brought up to date first.
+    fn await_terminals(&self, bytes: &Span) {
+        let own = self.proxy;
+        if own.original.role.is_unix() && !bytes.chunks.is_empty() {
+            let is_beside = |it: &Proxy| {
+                (it.original.role, it.far_node(), it.near.owner) == (Role::Terminal, own.far_node(), own.near.owner)
+            };
+            let (terminals, deadline) = (self.relays.proxies(is_beside), Instant::now() + TERMINALS_WITHIN);
+            terminals.iter().for_each(|terminal| terminal.wake());
+            for terminal in terminals {
+                let _ = terminal.await_flush(terminal.begin_flush(), deadline);
+            }
+        }
+    }
+
     fn near_socket(&self) -> io::Result<Option<Near>> {
+        let (far, role) = (self.proxy.far.as_fd(), self.proxy.original.role);
+        // A close also frees an unread message, so this comes first. The count is 1 while the kernel frees one.
+        let has_message = role != Role::Peer && tcp::unacknowledged(far)? > 1;
         let diagnosis = self.programs.diagnosis.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         match unix::relations(diagnosis.as_fd(), self.proxy.near.number) {
+            // The program has connected it anew.
+            Ok(found) if role == Role::Datagrams && found.peer != Some(Inode::of(far)?.number) => Ok(None),
             Ok(found) => Ok(Some(Near {
-                unread: found.unread.into(),
+                unread: if role == Role::Peer {
+                    found.unread.into()
+                } else {
+                    has_message.into()
+                },
                 shutdown: (found.shutdown & 1 != 0, found.shutdown & 2 != 0),
             })),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -100,7 +100,10 @@ impl Readers {
     }
 
     fn known_demand(&self, relays: &Relays) -> u64 {
-        let (Object::Unnamed(Inode { number, .. }) | Object::Fifo((_, number), _)) = self.object;
+        let number = match self.object {
+            Object::Unnamed(Inode { number, .. }) => Inode::terminal(number).map_or(number, |(_, inode)| inode),
+            Object::Fifo((_, number), _) => number,
+        };
         let programs = self.known.iter().filter(|(pid, ..)| !(relays.is_unsettled)(*pid));
         let demands = programs.filter_map(|(_, host, fd)| {
             let wait = waiting::for_input(*host, *fd, number);
@@ -162,6 +165,10 @@ impl Readers {
     fn flags(&self, host: i32, fd: i32) -> Option<OFlags> {
         let dir = ProcDir::process(host);
         let (is_it, writes) = match self.object {
+            Object::Unnamed(Inode { number, .. }) if Inode::terminal(number).is_some() => (
+                identify(dir.path(&format!("fd/{fd}"))) == Inode::terminal(number),
+                false,
+            ),
             Object::Unnamed(Inode { number, is_socket, .. }) => {
                 let kind = if is_socket { "socket" } else { "pipe" };
                 (

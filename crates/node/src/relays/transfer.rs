@@ -3,8 +3,7 @@
 use crate::watcher::readiness;
 use dunlin_cluster::relay::Chunk;
 use dunlin_sys::pipe_size::{MAX_PIPE_BYTES, resize};
-use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::socket::{self, tcp};
+use dunlin_sys::socket::tcp;
 use rustix::buffer::spare_capacity;
 use rustix::event::PollFlags;
 use rustix::io::{Errno, ioctl_fionread};
@@ -14,8 +13,7 @@ use rustix::process::{Gid, Uid, getegid, geteuid, getgid, getuid};
 use rustix::thread::{set_thread_res_gid, set_thread_res_uid};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::FileExt;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::OnceLock;
 
@@ -25,6 +23,8 @@ pub(super) const WINDOW_BYTES: usize = 64 << 10;
 pub(super) const WIDE_BYTES: usize = 256 << 10;
 /// More than a pipe holds.
 pub(super) const ALL_BYTES: usize = i32::MAX as usize;
+/// A user and a group that nobody has.
+pub(super) const UNUSED: u32 = u32::MAX - 1;
 
 pub(super) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?)
@@ -71,14 +71,11 @@ fn read_chunk(pipe: &OwnedFd, length: usize) -> io::Result<Chunk> {
     Ok(Chunk(bytes))
 }
 
-/// Looks into the pipes or the socket of one relay. It keeps what it has opened, because that costs more than a look.
+/// Looks into the pipes of one relay. It keeps what it has opened, because that costs more than a look.
 #[derive(Default)]
 pub(super) struct Inspector {
     /// Three empty pipes: for the whole copy, with 16 slots, and with one slot.
     pipes: Option<[(OwnedFd, OwnedFd); 3]>,
-    /// The socket's file in /proc/self/fdinfo.
-    info: Option<File>,
-    has_reported_descriptors: bool,
 }
 
 impl Inspector {
@@ -128,25 +125,6 @@ impl Inspector {
         self.pipes = Some([copy, batch, slot]);
         Ok(chunks)
     }
-
-    /// Logs it once if descriptors wait in a socket that is about to be read.
-    pub fn report_descriptors(&mut self, socket: BorrowedFd<'_>, inode: u64) {
-        if self.has_reported_descriptors {
-            return;
-        }
-        let open = || File::open(ProcDir::own().path(&format!("fdinfo/{}", socket.as_raw_fd()))).ok();
-        self.info = self.info.take().or_else(open);
-        let mut text = [0; 256];
-        let length = self.info.as_ref().and_then(|info| info.read_at(&mut text, 0).ok());
-        if socket::unix::has_descriptors(&String::from_utf8_lossy(&text[..length.unwrap_or(0)])) {
-            self.has_reported_descriptors = true;
-            tracing::error!(
-                inode,
-                "descriptors that are sent through a relayed socket (SCM_RIGHTS) do not arrive; hint: move its \
-                 processes back to the node where it was made"
-            );
-        }
-    }
 }
 
 /// Copies the first bytes that wait in a stream socket, without `skip` of them.
@@ -187,31 +165,45 @@ pub(super) fn to_pipe(from: BorrowedFd<'_>, to: BorrowedFd<'_>, is_urgent: bool)
     }
 }
 
-/// Moves the content of a pipe to a socket. If that `is_urgent`, it may exceed the socket's buffer.
-pub(super) fn to_socket(from: BorrowedFd<'_>, to: BorrowedFd<'_>, is_urgent: bool) -> io::Result<()> {
-    let has_room = readiness(to)?.intersects(PollFlags::OUT | PollFlags::HUP);
-    if !(has_room || is_urgent && u64::from(tcp::unacknowledged(to)?) < MAX_PIPE_BYTES) {
-        return Ok(());
-    }
-    let send = |most| or_nothing(splice(from, None, to, None, most, SpliceFlags::NONBLOCK));
-    // SPLICE_F_NONBLOCK does not apply to the socket. But a third of a writable socket's buffer is free.
-    let before = tcp::buffers(to)?;
-    if has_room {
-        return anonymously(|| {
-            while send(before.send as usize / 4)? > 0 && readiness(to)?.contains(PollFlags::OUT) {}
+/// Whether a socket takes more. If that `is_urgent`, it may exceed its buffer.
+pub(super) fn has_room(socket: BorrowedFd<'_>, is_urgent: bool) -> io::Result<bool> {
+    Ok(readiness(socket)?.intersects(PollFlags::OUT | PollFlags::HUP)
+        || is_urgent && u64::from(tcp::unacknowledged(socket)?) < MAX_PIPE_BYTES)
+}
+
+/// Runs `send` while a socket has room for so many more bytes.
+pub(super) fn with_room<T>(
+    socket: BorrowedFd<'_>,
+    bytes: usize,
+    send: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    let before = tcp::buffers(socket)?;
+    tcp::make_send_room(socket, bytes as u32)?;
+    let sent = send();
+    tcp::set_buffers(socket, before).and(sent)
+}
+
+/// Moves up to `left` bytes from a pipe to a socket, if that [has room](has_room).
+pub(super) fn to_socket(from: BorrowedFd<'_>, to: BorrowedFd<'_>, mut left: usize, is_urgent: bool) -> io::Result<()> {
+    let mut send = |most: usize| {
+        or_nothing(splice(from, None, to, None, most.min(left), SpliceFlags::NONBLOCK)).inspect(|sent| left -= sent)
+    };
+    if has_room(to, false)? {
+        // SPLICE_F_NONBLOCK does not apply to the socket. But a third of a writable socket's buffer is free.
+        let most = tcp::buffers(to)?.send as usize / 4;
+        anonymously(|| {
+            while send(most)? > 0 && readiness(to)?.contains(PollFlags::OUT) {}
             Ok(())
-        });
+        })?;
+    } else if is_urgent && has_room(to, true)? {
+        with_room(to, WINDOW_BYTES, || anonymously(|| send(WINDOW_BYTES)))?;
     }
-    tcp::make_send_room(to, WINDOW_BYTES as u32)?;
-    let sent = anonymously(|| send(WINDOW_BYTES));
-    tcp::set_buffers(to, before)?;
-    sent.map(drop)
+    Ok(())
 }
 
 /// Runs `send` with a real user and group that nobody has. A receiver with SO_PASSCRED sees those, and must not take
 /// the bytes of a user for root's. With the user's own id, the user could signal the daemon.
-fn anonymously<T>(send: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    const UNUSED: u32 = u32::MAX - 1;
+pub(super) fn anonymously<T>(send: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let set_real = |user: Uid, group: Gid| -> io::Result<()> {
         set_thread_res_gid(group, getegid(), getegid())?;
         Ok(set_thread_res_uid(user, geteuid(), geteuid())?)

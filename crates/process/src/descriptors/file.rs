@@ -220,7 +220,7 @@ fn named(file: FileRef, kind: NamedKind) -> Captured<Named> {
 }
 
 /// Whether this device is null, zero, full, random or urandom.
-fn is_everywhere(device: u64) -> bool {
+pub(super) fn is_everywhere(device: u64) -> bool {
     [3, 5, 7, 8, 9].iter().any(|minor| device == makedev(1, *minor))
 }
 

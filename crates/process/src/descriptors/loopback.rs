@@ -1,4 +1,5 @@
-//! TCP connections over loopback whose other end stays. They are [relayed](super::relayed).
+//! TCP connections over loopback whose other end stays. They are [relayed](super::relayed), as is any
+//! connection that is [passed](super::passed) to another node.
 //!
 //! The proxy is a connection with the same addresses, in a network namespace of its own. So it takes no port of the nest.
 
@@ -11,7 +12,7 @@ use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType, sockop
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// A freeze has to send what the buffers of a proxy hold, so they do not grow.
 const BUFFER_BYTES: usize = 192 << 10;
@@ -50,8 +51,7 @@ pub(super) fn refuse_other_end(look: &Look<'_>, socket: &Socket) -> io::Result<O
 
 impl LoopbackEnd {
     /// Reads a connection or its proxy. The error says why it cannot be relayed.
-    pub(super) fn of(look: &Look<'_>) -> io::Result<Result<LoopbackEnd, &'static str>> {
-        let fd = look.handle()?;
+    pub(super) fn of(fd: BorrowedFd<'_>) -> io::Result<Result<LoopbackEnd, &'static str>> {
         let (state, Ok(Some(remote))) = (tcp::info(fd)?.state, net::getpeername(fd)) else {
             return Ok(Err("the connection has just ended"));
         };
@@ -81,6 +81,10 @@ impl LoopbackEnd {
             let fd = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
             sockopt::set_socket_send_buffer_size(&fd, BUFFER_BYTES)?;
             sockopt::set_socket_recv_buffer_size(&fd, BUFFER_BYTES)?;
+            if !address.ip().to_canonical().is_loopback() {
+                dunlin_sys::links::make_local(address.ip())?;
+                sockopt::set_ip_freebind(&fd, true)?;
+            }
             Ok(net::bind(&fd, &address).map(|()| fd)?)
         };
         let (listener, far) = socket::in_new_network(|| Ok((bound(self.local)?, bound(self.remote)?)))?;

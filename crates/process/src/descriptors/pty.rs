@@ -1,4 +1,5 @@
-//! Pseudo-terminals that programs have made, as tmux and sshd do. One moves with all processes that use it.
+//! Pseudo-terminals that programs have made, as tmux and sshd do. A master moves with all processes that use its slave.
+//! A slave that leaves alone is [relayed](super::relayed).
 //!
 //! It keeps its number, because programs remember its name. The master's description has the state of both ends.
 
@@ -6,6 +7,7 @@ use crate::descriptors::file::FileType;
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
+use crate::relaying::Inode;
 use crate::surroundings::nest_pid;
 use crate::terminal::numbers::{End, open_numbered};
 use crate::terminal::queues::{BUFFER_BYTES, Ends, TerminalQueues};
@@ -56,7 +58,11 @@ impl Kind for PtyEnd {
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        Ok(examine(look)?.map(Captured::State))
+        let is_slave = End::of(look.handle()?, look.around.files.root()).is_some_and(|end| !end.is_master);
+        Ok(match examine(look)? {
+            Err(refusal) if is_slave => Ok(Captured::Shared(refusal)),
+            examined => examined.map(Captured::State),
+        })
     }
 
     fn recapture(&self, look: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
@@ -141,6 +147,15 @@ fn examine(look: &Look<'_>) -> Found<PtyEnd> {
         };
         if let Some(other) = around.opener((slave.st_dev, slave.st_ino), false).or_else(member) {
             return look.refuse_shared(&format!("process {other}, which stays here, uses its terminal"), HINT);
+        }
+        if around
+            .relays()
+            .is_exported(Inode::number_of_terminal((slave.st_dev, slave.st_ino)))
+        {
+            return look.refuse(
+                "a process on another node uses its terminal",
+                "move that process back first",
+            );
         }
         // A look at a slave that was never opened would leave the master hung up.
         if !has_other_end && !is_ready(fd, PollFlags::HUP)? {

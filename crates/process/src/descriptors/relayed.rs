@@ -1,41 +1,23 @@
-//! Pipes and sockets that a moving process shares with processes that stay.
+//! Pipes, sockets and terminals that a moving process shares with processes that stay.
 //!
 //! The kernel object stays on its node, the *origin*. The process gets a *proxy*: a new object of the same kind. The
 //! daemons relay between the two. A process that returns to the origin gets its old description back.
 
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
-use crate::descriptors::loopback::LoopbackEnd;
-use crate::descriptors::unix::{self, UnixSocket};
-use crate::descriptors::{Look, Refusal, listener, pipe};
+use crate::descriptors::template::Template;
+use crate::descriptors::{Look, Refusal, listener};
 use crate::error::RestoreError;
 use crate::obstacle;
 use crate::relaying::{Inode, Original, Role};
-use rustix::fs::{FileType, OFlags, fcntl_getfl, fcntl_setfl, fstat};
-use rustix::net::sockopt::socket_acceptconn;
+use crate::terminal::proxy::PROXY_PATH;
+use dunlin_sys::procfs::ProcDir;
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
+use rustix::net::AddressFamily;
+use rustix::net::sockopt::{socket_acceptconn, socket_domain};
 use serde::{Deserialize, Serialize};
+use std::fs::File;
 use std::io;
-use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
-
-/// What a proxy is made like.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Template {
-    /// A pipe with this user id, group id and permissions.
-    Pipe((u32, u32, u32)),
-    /// A unix socket. Its state and its queue are not used.
-    Unix(Box<UnixSocket>),
-    /// A TCP socket that listens at this address.
-    Listener(SocketAddr),
-    /// A TCP connection over loopback.
-    Loopback(Box<LoopbackEnd>),
-}
-
-impl Template {
-    /// Whether it is an end of a connection to a named unix socket.
-    pub(super) fn is_named(&self) -> bool {
-        matches!(self, Template::Unix(socket) if socket.name.is_some() || socket.peer_path.is_some())
-    }
-}
+use std::os::fd::{AsFd, OwnedFd};
 
 /// A description whose object stays at its origin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,10 +67,8 @@ impl Relayed {
     pub fn note(&self) -> &'static str {
         match self.template {
             Template::Pipe(_) => "its shared pipes are relayed: they end if the node that has them goes down",
-            Template::Unix(_) => {
-                "its shared unix sockets are relayed: they carry no descriptors (SCM_RIGHTS), and end if the node that \
-                 has them goes down"
-            }
+            Template::Unix(_) => "its shared unix sockets are relayed: they end if the node that has them goes down",
+            Template::Terminal(_) => "its terminal is relayed: it hangs up if the node that has it goes down",
             Template::Listener(_) => "it gets no new connections while it is away from its shared listening socket",
             Template::Loopback(_) => {
                 "its connections over loopback are relayed, but new ones join only the programs of one node"
@@ -105,10 +85,9 @@ impl Relayed {
 
     fn proxy(&self, making: &Making<'_, '_>) -> Result<io::Result<(OwnedFd, OwnedFd)>, RestoreError> {
         Ok(match &self.template {
-            Template::Pipe(owner) => pipe::proxy(*owner, self.original.role == Role::Writer),
-            Template::Unix(socket) => Ok(unix::make::proxy(making.tracee, socket)?),
-            Template::Listener(address) => listener::proxy(*address, self.original.inode.owner),
-            Template::Loopback(end) => end.proxy(!self.is_tentative),
+            Template::Unix(socket) if !socket.has_abstract_name() => Ok(socket.proxy_by(making.tracee)?),
+            template => File::open(ProcDir::process(making.tracee.host).path("ns/net"))
+                .and_then(|network| template.proxy(&self.original, network.as_fd(), !self.is_tentative)),
         })
     }
 
@@ -121,23 +100,15 @@ impl Relayed {
             flags.set(OFlags::NONBLOCK, is_nonblocking);
             fcntl_setfl(&fd, flags)?;
         }
-        self.set_options(&fd)?;
+        self.template.set_options(&fd)?;
         Ok(fd)
     }
 
     fn connect(&self, making: &Making<'_, '_>, (near, far): (OwnedFd, OwnedFd)) -> io::Result<OwnedFd> {
-        self.set_options(&near)?;
+        self.template.set_options(&near)?;
         let fd = making.kit.relays.connect(&self.original, near, far)?;
         fcntl_setfl(&fd, making.flags & (OFlags::NONBLOCK | OFlags::APPEND))?;
         Ok(fd)
-    }
-
-    fn set_options(&self, fd: &OwnedFd) -> io::Result<()> {
-        match &self.template {
-            Template::Unix(socket) => unix::make::set(fd, socket),
-            Template::Loopback(end) => end.set_options(fd),
-            Template::Pipe(_) | Template::Listener(_) => Ok(()),
-        }
     }
 }
 
@@ -146,7 +117,7 @@ impl Kind for Relayed {
 
     /// Recognizes proxies. The other kinds hand their descriptions over by [`Captured::Shared`].
     fn recognizes(look: &Look<'_>) -> io::Result<bool> {
-        Ok(!look.is_path() && look.around.relays().original_of(look.inode()).is_some())
+        Ok(!look.is_path() && look.around.relays().original_of(number_of(look)?).is_some())
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
@@ -174,6 +145,9 @@ impl Kind for Relayed {
                 "move both (--tree)",
             );
         }
+        if original.role.reads() && look.around.relays().is_exported(inode.number) {
+            return look.refuse("it is relayed, and a process on another node may read it too", HINT);
+        }
         match described {
             Ok((role, template)) if role == original.role && look.around.relays().is_proxy(inode) => {
                 Ok(Ok(Captured::State(Relayed::new(original, template))))
@@ -194,7 +168,7 @@ impl Kind for Relayed {
                 Err(why) => look.not_now(why),
             };
         }
-        match relays.settle(look.inode()) {
+        match relays.settle(number_of(look)?) {
             Ok(()) => Ok(Self::capture(look)?.map(|found| match found {
                 Captured::State(relayed) => relayed.in_freeze(),
                 other => other,
@@ -221,7 +195,7 @@ impl Kind for Relayed {
         {
             return Ok(false);
         }
-        let set = making.made().and_then(|fd| self.set_options(fd));
+        let set = making.made().and_then(|fd| self.template.set_options(fd));
         making.during("setting a relayed socket", set).map(|()| true)
     }
 }
@@ -231,28 +205,26 @@ fn may_relay(look: &Look<'_>) -> bool {
     look.around.may_split() && !look.is_in_flight()
 }
 
-/// What the proxy of a description must be like, or why it can have none.
-fn describe(look: &Look<'_>) -> io::Result<Result<(Role, Template), &'static str>> {
-    let stat = fstat(look.handle()?)?;
-    if FileType::from_raw_mode(stat.st_mode) == FileType::Socket {
-        return Ok(match <Box<UnixSocket>>::recognizes(look)? {
-            true => unix::template(look)?.map(|socket| (Role::Peer, Template::Unix(Box::new(socket)))),
-            false if !socket_acceptconn(look.handle()?)? => {
-                LoopbackEnd::of(look)?.map(|end| (Role::Loopback, Template::Loopback(Box::new(end))))
-            }
-            false => listener::address(look)?.map(|address| (Role::Listener, Template::Listener(address))),
-        });
+/// The [`Inode::number`] of what may be a proxy.
+fn number_of(look: &Look<'_>) -> io::Result<u64> {
+    match look.target() == PROXY_PATH {
+        true => Ok(Inode::of(look.handle()?)?.number),
+        false => Ok(look.inode()),
     }
-    let flags = OFlags::from_bits_retain(look.glimpse.info.flags);
-    let template = Template::Pipe((stat.st_uid, stat.st_gid, stat.st_mode & 0o7777));
-    Ok(if flags.contains(OFlags::RDWR) {
-        Err("a pipe that is open for reading and writing cannot be relayed")
-    } else if flags.contains(OFlags::DIRECT) || look.around.has_packet_writer(stat.st_dev, stat.st_ino) {
-        Err("a pipe of packets (O_DIRECT) cannot be relayed")
-    } else if flags.contains(OFlags::WRONLY) {
-        Ok((Role::Writer, template))
-    } else {
-        Ok((Role::Reader, template))
+}
+
+/// Like [`Template::of`], with the reasons that depend on the processes.
+fn describe(look: &Look<'_>) -> io::Result<Result<(Role, Template), &'static str>> {
+    let (fd, stat) = (look.handle()?, fstat(look.handle()?)?);
+    if socket_acceptconn(fd) == Ok(true) && socket_domain(fd)? != AddressFamily::UNIX {
+        return Ok(listener::address(look)?.map(|address| (Role::Listener, Template::Listener(address))));
+    }
+    Ok(match Template::of(fd)? {
+        Ok((_, Template::Pipe(_))) if look.around.has_packet_writer(stat.st_dev, stat.st_ino) => Err(Template::PACKETS),
+        Ok((Role::Terminal, _)) if look.target() != PROXY_PATH && look.dir.stat()?.terminal() == stat.st_rdev => {
+            Err(Template::CONTROLLING)
+        }
+        described => described,
     })
 }
 

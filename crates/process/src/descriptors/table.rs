@@ -113,6 +113,11 @@ impl Files {
                 DescriptionKind::Relayed(it) if it.template.is_named() => {
                     Some("a connection to a unix socket that stays")
                 }
+                DescriptionKind::Relayed(it)
+                    if matches!(it.original.role, Role::Datagrams | Role::Packets | Role::Terminal) =>
+                {
+                    Some("a terminal, or a socket of datagrams or packets, whose other end stays")
+                }
                 DescriptionKind::Relayed(it) if it.original.role == Role::Loopback => {
                     Some("a connection over loopback whose other end stays")
                 }

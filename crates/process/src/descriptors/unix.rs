@@ -21,11 +21,11 @@ use dunlin_sys::socket::options;
 use dunlin_sys::socket::tcp::{self, Buffers};
 use dunlin_sys::socket::unix::{self, Credentials, Relations, Waiting};
 use rustix::event::{PollFd, PollFlags};
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socketpair};
+use rustix::net::SocketAddrUnix;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Mutex;
 
@@ -98,6 +98,7 @@ pub(crate) mod call;
 mod logger;
 pub(crate) mod make;
 mod name;
+mod proxy;
 mod shared;
 
 pub use logger::SystemLogger;
@@ -190,7 +191,7 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
             "detach that (SO_DETACH_FILTER) before the move",
         );
     }
-    let relations = || unix::relations(look.around.diagnosis()?, meta.ino());
+    let relations = || relations_of(look);
     if let logger @ Some(_) = SystemLogger::of(fd)
         && let Relations {
             peer: Some(peer),
@@ -202,7 +203,7 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
         return Ok(Ok(UnixSocket {
             logger,
             shutdown,
-            ..settings(look)?
+            ..settings(fd)?
         }));
     }
     if let Some(refusal) = look.refuse_users(meta.ino(), "the socket", shared::HINT)? {
@@ -226,7 +227,7 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
             )?);
         }
     }
-    let socket = settings(look)?;
+    let socket = settings(fd)?;
     let peer_name = rustix::net::getpeername(fd).ok().flatten();
     let peer_name = peer_name.filter(|peer| peer.addr_len() > name::NAMELESS);
     let is_named = relations.peer.is_some() && (name.is_some() || peer_name.is_some());
@@ -236,8 +237,8 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
         if is_abstract || socket.kind == socket::DATAGRAM {
             // Most such connections are short.
             return passing(look.refuse(
-                "a connection to a unix socket with an abstract name or of datagrams cannot be moved yet",
-                "use a socketpair(2) inside a tree that moves as a whole (--tree), or TCP",
+                "a connection to a unix socket with an abstract name or of datagrams cannot be made again",
+                "move the process without the other end, so that it is relayed; or close the connection",
             )?);
         }
     }
@@ -269,11 +270,20 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
     }))
 }
 
+/// An accepted socket is in the network namespace of its caller, and a former proxy may have one of its own.
+fn relations_of(look: &Look<'_>) -> io::Result<Relations> {
+    match unix::relations(look.around.diagnosis()?, look.inode()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            unix::relations(unix::diagnosis_beside(look.handle()?)?.as_fd(), look.inode())
+        }
+        found => found,
+    }
+}
+
 /// Reads the properties of a socket that do not depend on its name and its connection.
-fn settings(look: &Look<'_>) -> io::Result<UnixSocket> {
-    let fd = look.handle()?;
+fn settings(fd: BorrowedFd<'_>) -> io::Result<UnixSocket> {
     let what = socket::what(fd.as_fd())?;
-    let meta = std::fs::metadata(look.link()?)?;
+    let meta = std::fs::metadata(crate::files::proc_fd(&fd))?;
     let peer_credentials = rustix::net::sockopt::socket_peercred(fd).map(|c| (c.uid.as_raw(), c.gid.as_raw()));
     let number = |name| unix::option(fd.as_fd(), name);
     let Buffers { send, receive, locked } = tcp::buffers(fd)?;
@@ -339,15 +349,7 @@ fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>
     let fd = look.handle()?;
     let is_stream = socket.kind == socket::STREAM;
     if is_stream {
-        let all = unix::queue(fd.as_fd(), true)?;
-        let unclear = all.iter().any(|w| !w.descriptors.is_empty() && w.bytes.len() > 1);
-        if unclear && !is_as_sent(look, socket, &all)? {
-            return look.refuse(
-                "descriptors are on their way through it (SCM_RIGHTS), with bytes before or after that were sent apart",
-                "try again when the program has received them",
-            );
-        }
-        return Ok(Ok(all));
+        return unix::queue(fd.as_fd(), true).map(Ok);
     }
     let waits = socket::readiness(fd.as_fd())? & PollFlags::IN.bits() as i16 != 0;
     let mut seen = lock(&SEEN_EMPTY);
@@ -363,25 +365,6 @@ fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>
         seen.insert(socket.inode);
     }
     Ok(Ok(all))
-}
-
-/// Whether the parts of a stream that we see are the messages that were sent. Descriptors belong to the bytes with
-/// which they were sent, but a peek may also return earlier bytes with them. To find out, we send the same parts
-/// through a pair of our own, and compare how much memory the kernel charges for both.
-fn is_as_sent(look: &Look<'_>, socket: &UnixSocket, all: &[Waiting]) -> io::Result<bool> {
-    let UnixState::Connected(peer) = socket.state else {
-        return Ok(false);
-    };
-    let (near, _far) = socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    unix::set_option(near.as_fd(), SO_SNDBUFFORCE, REFILL_BYTES)?;
-    for waiting in all {
-        let fds: Vec<_> = waiting.descriptors.iter().map(AsFd::as_fd).collect();
-        unix::send(near.as_fd(), &waiting.bytes, &fds, None)?;
-    }
-    // The new pair is in our network namespace, which may not be that of the socket.
-    let inode = rustix::fs::fstat(&near)?.st_ino;
-    let same = unix::relations(unix::diagnosis()?.as_fd(), inode)?.charged;
-    Ok(unix::relations(look.around.diagnosis()?, peer)?.charged == same)
 }
 
 /// The sender of a message, with its PID in the nest.

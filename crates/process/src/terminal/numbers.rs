@@ -12,7 +12,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// The major number of slaves, and the device numbers of `/dev/tty` and `/dev/ptmx`.
-const SLAVES: u32 = 136;
+pub(super) const SLAVES: u32 = 136;
 const CONTROLLING: (u32, u32) = (5, 0);
 const MASTERS: (u32, u32) = (5, 2);
 

@@ -3,14 +3,17 @@
 //! Reading removes nothing from a queue. Descriptors in flight are copied. Queue, peek offset and SO_PASSCRED stay as
 //! they were. One exception: an empty datagram can be seen only once, because the kernel marks it.
 
+mod control;
+pub mod slots;
 #[cfg(test)]
 mod tests;
 
 use super::{get_word, set_word};
 use crate::{Errno, check};
+use control::{CONTROL_BYTES, Control};
 use std::io;
 use std::mem::size_of;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 /// `SOCK_SEQPACKET`, for [`What::kind`](super::What::kind).
 pub const SEQUENCED: i32 = libc::SOCK_SEQPACKET;
@@ -21,8 +24,6 @@ const SO_PEEK_OFF: i32 = 42;
 /// The longest queue that is accepted. By default, no ordinary user can have so large a buffer.
 const MAX_BYTES: usize = 64 << 20;
 const MAX_MESSAGES: usize = 1 << 16;
-/// The most descriptors in one message: the kernel's SCM_MAX_FD.
-const MAX_FDS: usize = 253;
 
 /// The sender of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,8 +51,7 @@ pub struct Waiting {
 
 /// Reads what waits in a socket, oldest first. Nobody else may read from it meanwhile.
 ///
-/// In a stream, a part with descriptors ends with the bytes that were sent with them. It may begin with earlier bytes.
-/// The kernel does not show where those end.
+/// In a stream, a part with descriptors has just the bytes that were sent with them.
 pub fn queue(socket: BorrowedFd<'_>, is_stream: bool) -> io::Result<Vec<Waiting>> {
     let before = get_word(socket, SOL, SO_PEEK_OFF)?;
     let passes = get_word(socket, SOL, libc::SO_PASSCRED)?;
@@ -68,7 +68,7 @@ fn read_all(socket: BorrowedFd<'_>, is_stream: bool) -> io::Result<Vec<Waiting>>
     let mut buffer = vec![0u8; 64 << 10];
     loop {
         set_word(socket, SOL, SO_PEEK_OFF, offset as u32)?;
-        let Some((length, waiting)) = peek_one(socket, &mut buffer)? else {
+        let Some((length, mut waiting)) = peek_one(socket, &mut buffer)? else {
             return Ok(all);
         };
         if length > buffer.len() {
@@ -80,6 +80,20 @@ fn read_all(socket: BorrowedFd<'_>, is_stream: bool) -> io::Result<Vec<Waiting>>
             // The other end has closed its side, or is gone.
             return Ok(all);
         }
+        if is_stream && !waiting.descriptors.is_empty() {
+            set_word(socket, SOL, SO_PEEK_OFF, offset as u32)?;
+            match last_boundary(socket, &mut buffer[..length])? {
+                0 if length == buffer.len() => {
+                    buffer.resize(2 * length, 0);
+                    continue;
+                }
+                0 => {}
+                start => {
+                    waiting.bytes.truncate(start);
+                    waiting.descriptors.clear();
+                }
+            }
+        }
         offset += waiting.bytes.len();
         all.push(waiting);
         if offset > MAX_BYTES || all.len() > MAX_MESSAGES {
@@ -90,11 +104,49 @@ fn read_all(socket: BorrowedFd<'_>, is_stream: bool) -> io::Result<Vec<Waiting>>
     }
 }
 
+/// Copies the bytes of a stream, up to the end of the first that were sent with descriptors. The number tells where those
+/// begin. `None` if nothing waits.
+pub fn peek_stream(socket: BorrowedFd<'_>) -> io::Result<Option<(usize, Waiting)>> {
+    // A peek that fills its buffer also brings the descriptors of later bytes.
+    let mut buffer = vec![0; MAX_BYTES.min(rustix::io::ioctl_fionread(socket)? as usize + 1)];
+    let Some((length @ 1.., mut waiting)) = peek_one(socket, &mut buffer)? else {
+        return Ok(None);
+    };
+    if waiting.descriptors.is_empty() {
+        return Ok(Some((length, waiting)));
+    }
+    let start = last_boundary(socket, &mut buffer[..length])?;
+    if length == buffer.len() {
+        waiting.bytes.truncate(start);
+        waiting.descriptors.clear();
+    }
+    Ok(Some((start, waiting)))
+}
+
+/// Where the last message begins that a peek into `buffer` touches. The last byte goes to a bad address, and the kernel
+/// then counts only the messages that it has copied whole.
+fn last_boundary(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut parts = [
+        (buffer.as_mut_ptr().cast(), buffer.len().saturating_sub(1)),
+        (std::ptr::null_mut(), 1),
+    ]
+    .map(|(iov_base, iov_len)| libc::iovec { iov_base, iov_len });
+    // SAFETY: all-zero is a valid msghdr.
+    let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
+    (header.msg_iov, header.msg_iovlen) = (parts.as_mut_ptr(), parts.len());
+    let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
+    // SAFETY: the first part lies in `buffer`, and nothing is mapped at the second.
+    match check(unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut header, flags) as i64 }) {
+        Err(Errno(libc::EFAULT)) => Ok(0),
+        copied => Ok(copied? as usize),
+    }
+}
+
 /// Reads once at the peek offset. Returns the message's length, and as much of it as fits the buffer.
 fn peek_one(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<Option<(usize, Waiting)>> {
     // SAFETY: all-zero is valid for these.
     let (mut from, mut header): (libc::sockaddr_un, libc::msghdr) = unsafe { std::mem::zeroed() };
-    let mut control = [0u64; (MAX_FDS * 4 + 256) / 8];
+    let mut control = [0; CONTROL_BYTES];
     let mut part = libc::iovec {
         iov_base: buffer.as_mut_ptr().cast(),
         iov_len: buffer.len(),
@@ -117,42 +169,14 @@ fn peek_one(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<Option<(usi
     if got == 0 && header.msg_controllen == 0 {
         return Ok(None);
     }
-    let mut waiting = Waiting {
+    let control = Control::parse(&control[..header.msg_controllen]);
+    let waiting = Waiting {
         bytes: buffer[..got.min(buffer.len())].to_vec(),
-        descriptors: Vec::new(),
-        credentials: None,
+        credentials: control.credentials,
+        // SAFETY: the call has just made them.
+        descriptors: unsafe { control.into_descriptors() },
         from: name_of(&from, header.msg_namelen),
     };
-    // SAFETY: the header is as recvmsg left it: the macros walk over messages that lie within its control buffer, and
-    // each descriptor in it is new and ours.
-    unsafe {
-        let mut message = libc::CMSG_FIRSTHDR(&header);
-        while !message.is_null() {
-            let data = libc::CMSG_DATA(message);
-            let length = (*message).cmsg_len - libc::CMSG_LEN(0) as usize;
-            match ((*message).cmsg_level, (*message).cmsg_type) {
-                (SOL, libc::SCM_RIGHTS) => {
-                    for i in 0..length / 4 {
-                        let fd = data.cast::<i32>().add(i).read_unaligned();
-                        waiting.descriptors.push(OwnedFd::from_raw_fd(fd));
-                    }
-                }
-                (SOL, libc::SCM_CREDENTIALS) => {
-                    let sent = data.cast::<libc::ucred>().read_unaligned();
-                    // The user ID that the kernel reports if it recorded no sender.
-                    const NOBODY: u32 = 65534;
-                    let noted = sent.pid != 0 || sent.uid != NOBODY;
-                    waiting.credentials = noted.then_some(Credentials {
-                        pid: sent.pid,
-                        uid: sent.uid,
-                        gid: sent.gid,
-                    });
-                }
-                _ => {}
-            }
-            message = libc::CMSG_NXTHDR(&header, message);
-        }
-    }
     if header.msg_flags & libc::MSG_CTRUNC != 0 {
         return Err(io::Error::other(
             "descriptors in flight could not all be received (RLIMIT_NOFILE of the daemon)",
@@ -187,7 +211,7 @@ pub fn send_to(
     credentials: Option<Credentials>,
 ) -> io::Result<usize> {
     let address = to.map(|name| [&(FAMILY as u16).to_ne_bytes(), name].concat());
-    let mut control = [0u64; (MAX_FDS * 4 + 256) / 8];
+    let mut control = control::encode(descriptors, credentials);
     let mut part = libc::iovec {
         iov_base: bytes.as_ptr().cast_mut().cast(),
         iov_len: bytes.len(),
@@ -200,36 +224,7 @@ pub fn send_to(
         header.msg_name = address.as_ptr().cast_mut().cast();
         header.msg_namelen = address.len() as libc::socklen_t;
     }
-    let raw: Vec<u8> = descriptors.iter().flat_map(|fd| fd.as_raw_fd().to_ne_bytes()).collect();
-    let sender = credentials.map(|c| [c.pid as u32, c.uid, c.gid].map(u32::to_ne_bytes).concat());
-    let parts = [
-        (libc::SCM_RIGHTS, raw),
-        (libc::SCM_CREDENTIALS, sender.unwrap_or_default()),
-    ];
-    let mut used = 0;
-    for (kind, payload) in parts.iter().filter(|(_, payload)| !payload.is_empty()) {
-        // SAFETY: pure arithmetic.
-        let (space, length) = unsafe {
-            let length = payload.len() as u32;
-            (libc::CMSG_SPACE(length) as usize, libc::CMSG_LEN(length) as usize)
-        };
-        if used + space > size_of_val(&control) {
-            return Err(io::ErrorKind::InvalidInput.into());
-        }
-        // SAFETY: `used` is a multiple of the header's alignment, and header and payload fit (checked).
-        unsafe {
-            let at = control.as_mut_ptr().cast::<u8>().add(used).cast::<libc::cmsghdr>();
-            (*at).cmsg_len = length;
-            (*at).cmsg_level = SOL;
-            (*at).cmsg_type = *kind;
-            std::ptr::copy_nonoverlapping(payload.as_ptr(), libc::CMSG_DATA(at), payload.len());
-        }
-        used += space;
-    }
-    if used > 0 {
-        header.msg_control = control.as_mut_ptr().cast();
-        header.msg_controllen = used;
-    }
+    (header.msg_control, header.msg_controllen) = (control.as_mut_ptr().cast(), control.len());
     let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
     // SAFETY: the header points to buffers that outlive the call, with their true lengths.
     let sent = check(unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const header, flags) as i64 })?;
@@ -255,6 +250,8 @@ pub fn has_descriptors(fdinfo: &str) -> bool {
 /// What unix_diag reports about a socket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Relations {
+    /// SOCK_STREAM, SOCK_DGRAM or SOCK_SEQPACKET.
+    pub kind: u8,
     /// The state, with TCP's numbers: 1 established, 7 closed, 10 listening.
     pub state: u8,
     /// The inode of the other end. 0 if that is closed; `None` if the socket was never connected.
@@ -290,6 +287,11 @@ pub fn diagnosis() -> io::Result<OwnedFd> {
     }))?;
     // SAFETY: as above.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
+}
+
+/// The same for the network namespace of a socket.
+pub fn diagnosis_beside(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    crate::namespace::in_network(crate::namespace::open_of_socket(socket)?.as_fd(), diagnosis)
 }
 
 /// Reads the relations of the socket with this inode. Errors: ENOENT if the network namespace has no such socket.
@@ -333,6 +335,7 @@ fn parse_relations(answer: &[u8]) -> io::Result<Relations> {
     }
     let end = (word(0)? as usize).min(answer.len());
     let mut relations = Relations {
+        kind: *answer.get(HEADER + 1).ok_or_else(bad)?,
         state: *answer.get(HEADER + 2).ok_or_else(bad)?,
         ..Relations::default()
     };

@@ -85,10 +85,19 @@ pub fn bind_below(root: &OwnedFd, socket: BorrowedFd<'_>, name: &Path) -> io::Re
     Ok(bind(socket, &SocketAddrUnix::new(name)?)?)
 }
 
-/// The path in the address of a socket. `None` if that is empty or abstract.
-pub fn path_of(address: SocketAddrAny) -> Option<Vec<u8>> {
+/// The name in the address of a socket. An abstract one begins with a zero byte.
+pub fn name_of(address: SocketAddrAny) -> Option<Vec<u8>> {
     let address = Some(address).filter(|it| it.addr_len() as usize > size_of::<libc::sa_family_t>())?;
-    SocketAddrUnix::try_from(address).ok()?.path_bytes().map(<[u8]>::to_vec)
+    let address = SocketAddrUnix::try_from(address).ok()?;
+    address
+        .abstract_name()
+        .map(|name| [&[0], name].concat())
+        .or(address.path_bytes().map(<[u8]>::to_vec))
+}
+
+/// The same, unless it is abstract.
+pub fn path_of(address: SocketAddrAny) -> Option<Vec<u8>> {
+    name_of(address).filter(|name| !name.starts_with(&[0]))
 }
 
 /// Runs a function in a thread that may end with another root directory.

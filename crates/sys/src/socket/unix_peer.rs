@@ -44,7 +44,7 @@ struct Errand<'a> {
 }
 
 /// `call` is one system call. It may neither allocate nor take a lock.
-fn in_own_process(call: &dyn Fn() -> Result<(), Errno>) -> io::Result<()> {
+pub(super) fn in_own_process(call: &dyn Fn() -> Result<(), Errno>) -> io::Result<()> {
     extern "C" fn begin(errand: *mut c_void) -> i32 {
         // SAFETY: it is the errand below, whose thread sleeps until this process has ended.
         let errand = unsafe { &mut *errand.cast::<Errand<'_>>() };

@@ -50,6 +50,8 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
 }
 
 fn meet(relays: &Relays, from: Slot, request: &MeetAtFifo) -> io::Result<FifoPartner> {
+    // A user can hold the lock of the pipe for any time. That may stop one request, but no more.
+    let _turn = relays.openings.turn((relays.peers.own(), request.file))?;
     let keep = |id, role, fd| RelayExport::keep_shared(relays, (id, from), (role, request.user), fd);
     let door = relays.export(request.door, from).filter(|it| it.role() == Role::Door);
     let (role, fd) = if request.writes {

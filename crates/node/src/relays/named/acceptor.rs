@@ -16,7 +16,7 @@ use dunlin_process::relaying::{Inode, Original, Role};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::{bind_without_file, file_of};
-use rustix::net::{SocketAddrUnix, connect};
+use rustix::net::{SocketAddrUnix, SocketType, connect};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -169,7 +169,11 @@ impl Acceptor<'_> {
     /// Passes the next caller on, if there is one. Returns `false` if the origin has no listener.
     fn pass_caller(&self) -> io::Result<bool> {
         let Acceptor { relays, proxy } = *self;
-        let far = relays.openings.socket()?;
+        let listener = relays
+            .openings
+            .relations(proxy.near.number)?
+            .ok_or(io::ErrorKind::NotFound)?;
+        let far = relays.openings.socket(SocketType::from_raw(listener.kind.into()))?;
         let inode = Inode::of(&far)?;
         let mut opening = Opening::new(relays, inode);
         let request = FetchCaller {
@@ -188,7 +192,7 @@ impl Acceptor<'_> {
         }
         let rights = Rights {
             capabilities: CAP_DAC_OVERRIDE,
-            ..caller.peer
+            ..caller.peer.ok_or(io::ErrorKind::InvalidData)?
         };
         self.until(|| self.call(&far, &rights))?;
         let near = self.until(|| self.accepted(inode))?;

@@ -14,13 +14,14 @@ use dunlin_process::relaying::Inode;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, parse_call};
-use dunlin_sys::socket::unix_name::file_of;
-use dunlin_sys::{nr, poll, socket};
+use dunlin_sys::rights::Rights;
+use dunlin_sys::socket::unix_name::{file_of, name_of};
+use dunlin_sys::{nr, poll};
 use rustix::event::PollFlags;
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::io::Errno;
-use rustix::net::sockopt::socket_peercred;
-use rustix::net::{SocketFlags, accept_with, listen};
+use rustix::net::sockopt::{set_socket_passcred, socket_peercred};
+use rustix::net::{SocketFlags, SocketType, accept_with, getsockname, listen};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -46,13 +47,16 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
     if let SocketAct::Open(file, flags) = call.act {
         return waiting.answer(fifos::before_open(relays, call, file, OFlags::from_bits_retain(flags)));
     }
-    let verdict = match (unconnected_stream(relays, waiting), call.act.clone()) {
-        (None, _) | (_, SocketAct::Open(..)) => Ok(SocketVerdict::Local),
+    let verdict = match (unconnected(relays, waiting), call.act.clone()) {
+        (None, _) | (_, SocketAct::Open(..)) | (Some((_, SocketType::DGRAM)), SocketAct::Bind { .. }) => {
+            Ok(SocketVerdict::Local)
+        }
         (Some(socket), SocketAct::Connect(file)) => connect(relays, waiting, socket, file),
-        (Some(socket), SocketAct::Bind { at, mode, address }) => {
+        (Some((socket, kind)), SocketAct::Bind { at, mode, address }) => {
             let rights = call.rights.clone();
             bind(relays, waiting, socket, |id| ListenByName {
                 id,
+                kind: kind.as_raw(),
                 at,
                 mode,
                 address,
@@ -66,16 +70,22 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
     }));
 }
 
-/// The socket of a call, if it can become a proxy.
-fn unconnected_stream(relays: &Relays, waiting: &WaitingCall) -> Option<OwnedFd> {
+/// The socket of a call and its type, if it can become a proxy. The answers to a datagram socket with a name would miss it.
+fn unconnected(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, SocketType)> {
     let socket = take_descriptor(waiting.call.process, waiting.call.descriptor).ok()?;
-    let is_stream = socket::what(socket.as_fd()).ok()?.kind == socket::STREAM;
     let found = relays.openings.relations(Inode::of(&socket).ok()?.number).ok()??;
-    (is_stream && found.peer.is_none() && !found.is_listening() && waiting.still_waits()).then_some(socket)
+    let kind = SocketType::from_raw(found.kind.into());
+    let is_fit = kind != SocketType::DGRAM || name_of(getsockname(&socket).ok()?).is_none();
+    (is_fit && found.peer.is_none() && !found.is_listening() && waiting.still_waits()).then_some((socket, kind))
 }
 
 /// The origin connects first, so the program gets the true error. Then the program's own call reaches a listener of the daemon.
-fn connect(relays: &Relays, waiting: &WaitingCall, socket: OwnedFd, file: u64) -> io::Result<SocketVerdict> {
+fn connect(
+    relays: &Relays,
+    waiting: &WaitingCall,
+    (socket, kind): (OwnedFd, SocketType),
+    file: u64,
+) -> io::Result<SocketVerdict> {
     let (call, near) = (&waiting.call, Inode::of(&socket)?);
     let blocks = !fcntl_getfl(socket)?.contains(OFlags::NONBLOCK);
     let Ok(turn) = relays.openings.turn((call.root, file)) else {
@@ -86,7 +96,15 @@ fn connect(relays: &Relays, waiting: &WaitingCall, socket: OwnedFd, file: u64) -
     }
     let mut opening = Opening::new(relays, near);
     let (id, rights) = (opening.id, call.rights.clone());
-    let connection = match relays.peers.ask(call.root, &ConnectByName { id, file, rights }) {
+    let connection = match relays.peers.ask(
+        call.root,
+        &ConnectByName {
+            id,
+            file,
+            kind: kind.as_raw(),
+            rights,
+        },
+    ) {
         Ok(Ok(connection)) => connection,
         // This node may have a listener of which the origin does not know.
         Ok(Err(number)) if number == Errno::CONNREFUSED.raw_os_error() => return Ok(SocketVerdict::Local),
@@ -96,21 +114,42 @@ fn connect(relays: &Relays, waiting: &WaitingCall, socket: OwnedFd, file: u64) -
         Err(_) => return Ok(SocketVerdict::Again),
     };
     opening.original = Some(connection.original);
-    check_socket_counts()?;
-    let (listener, address) = (relays.openings.socket()?, connection.peer_path.unwrap_or_default());
+    if kind == SocketType::STREAM {
+        check_socket_counts()?;
+    }
+    let (listener, address) = (relays.openings.socket(kind)?, connection.peer_path.unwrap_or_default());
     relays
         .roots
         .bind_socket(listener.as_fd(), (call.root, file), &address)?;
-    connection.peer.run(|| Ok(listen(&listener, 1)?))?;
+    set_socket_passcred(&listener, kind != SocketType::STREAM)?;
+    let far = match connection.peer {
+        Some(server) => accept_caller(waiting, listener, &server)?,
+        None => {
+            waiting.answer(SocketVerdict::Relayed);
+            let own = Some(Inode::of(&listener)?.number);
+            after(call, nr::CONNECT, || {
+                std::thread::sleep(PAUSE);
+                // The program may have sent its message and closed the socket.
+                let has_called = relays.openings.relations(near.number)?.is_none_or(|it| it.peer == own);
+                has_called.then_some(()).ok_or(io::ErrorKind::NotConnected.into())
+            })?;
+            listener
+        }
+    };
+    drop(turn);
+    relays.add(opening.proxy(near, far)?).map(|()| SocketVerdict::Relayed)
+}
+
+/// Listens as the server's user, and lets the call go on.
+fn accept_caller(waiting: &WaitingCall, listener: OwnedFd, server: &Rights) -> io::Result<OwnedFd> {
+    server.run(|| Ok(listen(&listener, 1)?))?;
     waiting.answer(SocketVerdict::Relayed);
-    let far = after(call, nr::CONNECT, || {
+    after(&waiting.call, nr::CONNECT, || {
         poll::until(&listener, PollFlags::IN, Instant::now() + PAUSE)?;
         let far = accept_with(&listener, SocketFlags::CLOEXEC)?;
-        let is_caller = socket_peercred(&far)?.pid.as_raw_nonzero().get() == call.process;
+        let is_caller = socket_peercred(&far)?.pid.as_raw_nonzero().get() == waiting.call.process;
         is_caller.then_some(far).ok_or(io::ErrorKind::PermissionDenied.into())
-    })?;
-    drop((listener, turn));
-    relays.add(opening.proxy(near, far)?).map(|()| SocketVerdict::Relayed)
+    })
 }
 
 /// The origin makes the file, and listens there. The program's socket becomes an acceptor.

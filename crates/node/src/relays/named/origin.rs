@@ -17,7 +17,8 @@ use dunlin_sys::socket::unix_peer::{connect_as, listen_as, peer_of};
 use rustix::event::PollFlags;
 use rustix::fs::{AtFlags, RenameFlags, renameat_with, unlinkat};
 use rustix::io::{Errno, ioctl_fionbio};
-use rustix::net::{SocketAddrUnix, SocketFlags, accept_with, getpeername};
+use rustix::net::sockopt::socket_type;
+use rustix::net::{SocketAddrUnix, SocketFlags, SocketType, accept_with, getpeername};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -28,6 +29,8 @@ use std::sync::Arc;
 pub(super) struct ConnectByName {
     pub id: u64,
     pub file: u64,
+    /// The type of the socket.
+    pub kind: u32,
     pub rights: Rights,
 }
 
@@ -41,6 +44,7 @@ impl Request for ConnectByName {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ListenByName {
     pub id: u64,
+    pub kind: u32,
     pub at: EntryName,
     pub mode: u32,
     pub address: Vec<u8>,
@@ -74,7 +78,8 @@ pub(super) enum FetchedCaller {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct NamedConnection {
     pub original: Original,
-    pub peer: Rights,
+    /// A datagram socket shows none.
+    pub peer: Option<Rights>,
     pub peer_path: Option<Vec<u8>>,
 }
 
@@ -97,17 +102,19 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
 }
 
 fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<NamedConnection> {
-    let (file, socket) = (relays.roots.own_file(request.file)?, relays.openings.socket()?);
+    let kind = SocketType::from_raw(request.kind);
+    let (file, socket) = (relays.roots.own_file(request.file)?, relays.openings.socket(kind)?);
     connect_as(&request.rights, &socket, &SocketAddrUnix::new(proc_fd(&file))?)?;
     describe(
         relays,
-        &*export(relays, (request.id, from), Role::Peer, socket, &request.rights)?,
+        &*export(relays, (request.id, from), Role::of_unix(kind), socket, &request.rights)?,
     )
 }
 
 fn listen(relays: &Relays, from: Slot, request: &ListenByName) -> io::Result<(Original, u64)> {
     let ListenByName {
         id,
+        kind,
         at,
         mode,
         address,
@@ -116,7 +123,10 @@ fn listen(relays: &Relays, from: Slot, request: &ListenByName) -> io::Result<(Or
     if at.name.contains(&b'/') {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    let (directory, socket) = (relays.roots.own_file(at.parent)?, relays.openings.socket()?);
+    let (directory, socket) = (
+        relays.roots.own_file(at.parent)?,
+        relays.openings.socket(SocketType::from_raw(*kind))?,
+    );
     let hidden = format!(".dunlin-socket-{:x}", dunlin_sys::random());
     bind_hidden(socket.as_fd(), address, directory.as_fd(), &hidden, *mode, rights)?;
     let publish = || {
@@ -145,9 +155,14 @@ fn accept(relays: &Relays, from: Slot, request: &FetchCaller) -> io::Result<Fetc
         None if readiness(&listener.fd)?.contains(PollFlags::IN) => {
             let socket = accept_with(&listener.fd, SocketFlags::CLOEXEC)?;
             let caller = peer_of(&socket)?;
-            export(relays, (request.id, from), Role::Peer, socket, &caller).inspect_err(
-                |error| tracing::warn!(%error, user = caller.user, "a caller of a moved server is dropped"),
-            )?
+            export(
+                relays,
+                (request.id, from),
+                Role::of_unix(socket_type(&socket)?),
+                socket,
+                &caller,
+            )
+            .inspect_err(|error| tracing::warn!(%error, user = caller.user, "a caller of a moved server is dropped"))?
         }
         None => return Ok(FetchedCaller::Nobody),
     };
@@ -170,7 +185,9 @@ fn export(
 fn describe(relays: &Relays, export: &RelayExport) -> io::Result<NamedConnection> {
     Ok(NamedConnection {
         original: export.original(relays),
-        peer: peer_of(&export.fd)?,
+        peer: (export.role() != Role::Datagrams)
+            .then(|| peer_of(&export.fd))
+            .transpose()?,
         peer_path: getpeername(&export.fd)?.and_then(path_of),
     })
 }

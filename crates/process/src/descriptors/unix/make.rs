@@ -137,20 +137,12 @@ pub(super) fn make(
     Ok(fd)
 }
 
-/// Makes the proxy of a relayed socket. Returns the end for the process, and the other one.
-pub(crate) fn proxy(tracee: &Tracee, socket: &UnixSocket) -> Result<(OwnedFd, OwnedFd), RestoreError> {
-    let (near, far) = pair(tracee, SocketType::STREAM, socket.peer_credentials)?;
-    let own_path = socket.name.as_ref().map(|name| &name.address);
-    for (end, path) in [(&near, own_path), (&far, socket.peer_path.as_ref())] {
-        if let Some(path) = path {
-            bind_without_file(end.as_fd(), path).during(tracee.pid, "naming a unix socket")?;
-        }
-    }
-    Ok((near, far))
-}
-
 /// Makes the process create the pair, so that SO_PEERCRED names this process on both ends.
-fn pair(tracee: &Tracee, kind: SocketType, (uid, gid): (u32, u32)) -> Result<(OwnedFd, OwnedFd), RestoreError> {
+pub(super) fn pair(
+    tracee: &Tracee,
+    kind: SocketType,
+    (uid, gid): (u32, u32),
+) -> Result<(OwnedFd, OwnedFd), RestoreError> {
     const AF_UNIX: u64 = 1;
     const KEEP: u64 = u32::MAX as u64;
     let pid = tracee.pid;

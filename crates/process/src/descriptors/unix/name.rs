@@ -3,7 +3,7 @@
 //! A name in the file system is a socket file. The destination makes it under a hidden name, because on a shared file system
 //! the old socket still needs the path. It is renamed after the commit, see [`Renaming`].
 //!
-//! The file of a stream listener in the file root stays as it is, with the listener itself. See docs/design/unix-names.md.
+//! The file of a listener in the file root stays as it is, with the listener itself. See docs/design/unix-names.md.
 
 use crate::descriptors::nameless::beside;
 use crate::descriptors::{Kit, Look, Refusal};
@@ -149,7 +149,7 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
     }
     let (mut file, files) = (file_of(fd)?, &look.around.files);
     let original = look.around.relays().listener_of(Inode::of(fd)?);
-    let is_server = relations.is_listening() && relations.shutdown == 0 && socket_type(fd)? == SocketType::STREAM;
+    let is_server = relations.is_listening() && relations.shutdown == 0;
     let is_at_root = files.view().is_none() && rustix::fs::fstat(&file)?.st_nlink > 0;
     if is_server
         && !look.is_in_flight()

@@ -1,13 +1,14 @@
 //! Decides whether a connection that other processes use can be relayed.
 
 use crate::descriptors::kind::{Captured, Found};
-use crate::descriptors::unix::{UnixName, UnixSocket, name, passing, settings};
+use crate::descriptors::unix::{SystemLogger, UnixName, UnixSocket, name, passing, relations_of, settings};
 use crate::descriptors::{Look, Refusal};
-use dunlin_sys::socket::unix_name::path_of;
+use dunlin_sys::socket::unix_name::name_of;
 use dunlin_sys::socket::{self, unix};
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{getpeername, getsockname};
 use std::io;
+use std::os::fd::BorrowedFd;
 
 pub(super) const HINT: &str = "move the whole tree (--tree), or close the connection";
 const SO_PEEK_OFF: i32 = 42;
@@ -21,23 +22,18 @@ pub(super) fn capture<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
     let mut names = Vec::from_iter(peer_name.into_iter().chain([getsockname(fd)?]));
     names.retain(|name| name.addr_len() > name::NAMELESS);
     if names.is_empty() {
-        let peer = unix::relations(look.around.diagnosis()?, look.inode())?.peer;
+        let peer = relations_of(look)?.peer;
         return Ok(Ok(refuse_users(look, peer.unwrap_or(0))?.map(Captured::Shared)));
     }
-    // Only one socket can have an abstract name, so no proxy could.
-    match socket::what(fd)?.kind == socket::STREAM && names.into_iter().all(|name| path_of(name).is_some()) {
-        true => capture_named(look),
-        false => Ok(Ok(None)),
+    match SystemLogger::of(fd) {
+        Some(_) => Ok(Ok(None)),
+        None => capture_named(look),
     }
 }
 
 fn capture_named<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
     let (relays, inode) = (look.around.relays(), look.inode());
-    let relations = match unix::relations(look.around.diagnosis()?, inode) {
-        // An accepted socket is in the network namespace of its caller.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => unix::Relations::default(),
-        found => found?,
-    };
+    let relations = relations_of(look)?;
     let peer = relations.peer.unwrap_or(0);
     if !relays.await_opening([inode, peer]) {
         return look.not_now("its relay is being opened");
@@ -74,22 +70,22 @@ fn refuse_users(look: &Look<'_>, peer: u64) -> io::Result<Option<Refusal>> {
     }
 }
 
-/// The settings for the proxy of a socket, or the reason why it can have none. A relay carries nothing but bytes.
-pub(crate) fn template(look: &Look<'_>) -> io::Result<Result<UnixSocket, &'static str>> {
-    let socket = settings(look)?;
-    Ok(if socket.kind != socket::STREAM {
-        Err("a socket of datagrams or packets cannot be relayed")
-    } else if socket.passes.contains(&true) {
-        Err("credentials (SO_PASSCRED, SO_PASSSEC) cannot be relayed")
-    } else if unix::option(look.handle()?, SO_PEEK_OFF)? as i32 >= 0 {
+/// The settings for the proxy of a connected socket, or the reason why it can have none.
+pub(crate) fn template(fd: BorrowedFd<'_>) -> io::Result<Result<UnixSocket, &'static str>> {
+    let Ok(peer) = getpeername(fd) else {
+        return Ok(Err("a unix socket that is not connected cannot be relayed"));
+    };
+    let socket = UnixSocket {
+        name: name_of(getsockname(fd)?).map(UnixName::without_file),
+        peer_path: peer.and_then(name_of),
+        ..settings(fd)?
+    };
+    let [credentials, labels] = socket.passes;
+    Ok(if labels || credentials && socket.kind == socket::STREAM {
+        Err("security labels (SO_PASSSEC) and the credentials in a stream (SO_PASSCRED) cannot be relayed")
+    } else if unix::option(fd, SO_PEEK_OFF)? as i32 >= 0 {
         Err("a socket with a peek offset (SO_PEEK_OFF) cannot be relayed")
-    } else if unix::has_descriptors(&look.info()?) {
-        Err("the descriptors that wait in it (SCM_RIGHTS) cannot be relayed")
     } else {
-        Ok(UnixSocket {
-            name: path_of(getsockname(look.handle()?)?).map(UnixName::without_file),
-            peer_path: getpeername(look.handle()?)?.and_then(path_of),
-            ..socket
-        })
+        Ok(socket)
     })
 }

@@ -25,10 +25,11 @@ fn reading_a_queue_leaves_it_as_it_was() {
         assert_eq!(bytes.len(), 10 + 100_000);
         assert!(bytes.starts_with(b"onetwowith\x07"));
         let with = all.iter().find(|w| !w.descriptors.is_empty()).unwrap();
-        assert!(
-            with.bytes.ends_with(b"with"),
-            "{:?}",
-            String::from_utf8_lossy(&with.bytes)
+        assert_eq!(with.bytes, b"with");
+        let (start, first) = peek_stream(b.as_fd()).unwrap().unwrap();
+        assert_eq!(
+            (start, &*first.bytes, first.descriptors.len()),
+            (6, &b"onetwowith"[..], 2)
         );
         assert_eq!(with.descriptors.len(), 2);
         assert_eq!(inode(&with.descriptors[1]), inode(&a));
@@ -88,4 +89,45 @@ fn relations_show_peers_shutdowns_and_waiting_connections() {
         relations(ask.as_fd(), 1).unwrap_err().raw_os_error(),
         Some(libc::ENOENT)
     );
+}
+
+#[test]
+fn descriptors_stay_with_their_bytes_behind_many_others() {
+    let (a, b) = pair(SocketType::STREAM);
+    send(a.as_fd(), &vec![7; 100_000], &[], None).unwrap();
+    send(a.as_fd(), b"with", &[a.as_fd()], None).unwrap();
+    let all = queue(b.as_fd(), true).unwrap();
+    assert_eq!(all.iter().map(|it| it.bytes.len()).sum::<usize>(), 100_004);
+    assert_eq!(
+        Vec::from_iter(all.iter().filter(|it| !it.descriptors.is_empty()).map(|it| &it.bytes)),
+        [b"with"]
+    );
+}
+
+#[test]
+fn a_later_mapping_of_the_slots_shows_what_was_sent_and_received() {
+    let file = rustix::fs::memfd_create("slots", rustix::fs::MemfdFlags::CLOEXEC)
+        .unwrap()
+        .into();
+    let (mut earlier, (a, b)) = (slots::Slots::map(&file, 3).unwrap(), pair(SocketType::DGRAM));
+    set_option(b.as_fd(), libc::SO_PASSCRED, 1).unwrap();
+    let sender = Credentials {
+        pid: 0,
+        uid: 1234,
+        gid: 77,
+    };
+    earlier
+        .send((0, 7), a.as_fd(), b"text", &[a.as_fd()], Some(sender))
+        .unwrap();
+    assert_eq!(earlier.receive((1, 8), b.as_fd(), false).unwrap().unwrap().len(), 1);
+    assert!(earlier.receive((2, 9), b.as_fd(), false).unwrap().is_none());
+    drop(earlier);
+    let later = slots::Slots::map(&file, 3).unwrap();
+    assert_eq!(
+        [0, 1, 2].map(|slot| later.outcome(slot)),
+        [Some((7, 4)), Some((8, 4)), None]
+    );
+    let (bytes, descriptors, from) = later.message(1);
+    assert_eq!((&*bytes, descriptors, from.unwrap().uid), (&b"text"[..], 1, 1234));
+    assert_ne!(from.unwrap().pid, std::process::id() as i32);
 }

@@ -1,0 +1,68 @@
+//! The slave of a terminal whose master stays.
+
+use super::{SIGKILL, pair, until_no_relay};
+use crate::file_root::does;
+use crate::support::commands::must;
+use crate::support::until;
+
+const SETUP: &str = "import termios, tty; m, s = os.openpty(); screen = open(m, 'rb', closefd=False).read";
+
+#[test]
+fn lines_settings_and_output_are_as_on_one_node() {
+    let (lab, _workshop, mut parent, mut child) = pair("relay-tty", SETUP);
+    does(&mut child, &["os.close(m); cooked = termios.tcgetattr(s)"]);
+    for (rows, node) in (30..).zip(["n2", "n3", "n1", "n2"]) {
+        does(&mut parent, &[r"os.write(m, b'onX\x7fe\rtwo\r\x04')"]);
+        assert_eq!(parent.ask("screen(14)"), r"b'onX\x08 \x08e\r\ntwo\r\n'");
+        lab.move_process(child.pid, node);
+        assert_eq!(
+            child.ask("[os.read(s, 99) for _ in range(3)]"),
+            r"[b'one\n', b'two\n', b'']"
+        );
+
+        child.send(r"open(s, 'wb', closefd=False).write(b'a\nbc\r\n' * 20000)");
+        assert_eq!(parent.ask(r"screen(160000) == b'a\r\nbc\r\r\n' * 20000"), "True");
+        assert_eq!(child.answer(), "120000");
+
+        lab.signal_daemon(node, SIGKILL);
+        does(&mut child, &["tty.setraw(s)"]);
+        lab.start_daemon(node);
+        until("it is raw", || {
+            parent.ask("termios.tcgetattr(s)[3] & termios.ICANON") == "0"
+        });
+        does(
+            &mut parent,
+            &[
+                r"os.write(m, b'\x04\r')",
+                &format!("termios.tcsetwinsize(m, ({rows}, 80))"),
+            ],
+        );
+        does(&mut child, &[r"os.write(s, os.read(s, 9) + b'\n')"]);
+        assert_eq!(parent.ask("screen(3)"), r"b'\x04\r\n'");
+        until("it has the size", || {
+            child.ask("termios.tcgetwinsize(s)[0]") == rows.to_string()
+        });
+        does(&mut child, &["termios.tcsetattr(s, termios.TCSANOW, cooked)"]);
+        until("it is restored", || {
+            parent.ask("termios.tcgetattr(s)") == child.ask("cooked")
+        });
+    }
+    let refusal = format!("{:?}", lab.can_move(parent.pid, None));
+    assert!(refusal.contains("on another node uses its terminal"), "{refusal}");
+    does(&mut parent, &["os.close(m)"]);
+    until_no_relay(&lab);
+    assert!(child.ask("os.write(s, b'x')").contains("Input/output error"));
+}
+
+#[test]
+fn a_drain_takes_the_master_and_an_exit_waits_for_the_output() {
+    let (lab, _workshop, mut parent, mut child) = pair("relay-tty-drain", SETUP);
+    does(&mut child, &["os.close(m)"]);
+    lab.move_process(child.pid, "n3");
+    must(&lab, &["drain", "n1"]);
+    child.send("os.write(s, b'last'), os._exit(0)");
+    assert_eq!(
+        parent.ask("os.wait()[1], os.set_blocking(m, False), os.read(m, 9)"),
+        "(0, None, b'last')"
+    );
+}

@@ -1,0 +1,137 @@
+//! A *parcel* is the descriptors of one message (SCM_RIGHTS). Its node holds it until the other side of the relay has delivered
+//! that message.
+
+use crate::exports::check_limit;
+use crate::roots::Root;
+use dunlin_cluster::relay::Enclosure;
+use dunlin_nest::{Entry, Nest, Record, Shelf};
+use dunlin_proto::ids::Slot;
+use dunlin_sys::fdpass::MAX_FDS;
+use dunlin_sys::mutex::lock;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+
+/// Init keeps the descriptors with this record.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct KeptParcel {
+    pub relay: u64,
+    /// The node that may fetch it.
+    pub node: Slot,
+    /// For whose limit it counts.
+    pub owner: u32,
+    /// The bytes that it belongs to.
+    pub position: u64,
+    pub length: u64,
+    /// How many descriptors were sent.
+    pub count: u8,
+}
+
+impl Record for KeptParcel {
+    const KIND: &'static str = "relay-parcel";
+    const VERSION: u16 = 1;
+}
+
+impl KeptParcel {
+    fn label(&self) -> String {
+        format!("{}-{}", self.relay, self.position)
+    }
+}
+
+pub(super) struct Parcel {
+    pub record: KeptParcel,
+    pub descriptors: Vec<OwnedFd>,
+    /// Keeps the files that it has lent. It is locked during a request.
+    pub lender: Mutex<Option<Root>>,
+}
+
+/// The parcels by relay and position. No descriptor is closed under the lock, because that can block.
+pub(super) struct Parcels {
+    shelf: Shelf<KeptParcel>,
+    all: Mutex<BTreeMap<(u64, u64), Arc<Parcel>>>,
+}
+
+impl Parcels {
+    pub fn restore(nest: &Nest) -> io::Result<Parcels> {
+        let parcels = Parcels {
+            shelf: nest.shelf(),
+            all: Mutex::default(),
+        };
+        for Entry { record, fds, .. } in parcels.shelf.all()? {
+            parcels.add(record, fds);
+        }
+        Ok(parcels)
+    }
+
+    fn add(&self, record: KeptParcel, descriptors: Vec<OwnedFd>) {
+        let parcel = Arc::new(Parcel {
+            record,
+            descriptors,
+            lender: Mutex::default(),
+        });
+        let _replaced = lock(&self.all).insert((record.relay, record.position), parcel);
+    }
+
+    /// Adds or replaces a parcel. Only a new one can exceed the limit.
+    pub fn hold(&self, record: KeptParcel, mut descriptors: Vec<OwnedFd>) -> io::Result<()> {
+        if self.get(record.relay, record.position).is_none() {
+            let all = lock(&self.all);
+            let owners = all
+                .values()
+                .flat_map(|it| it.descriptors.iter().map(|_| it.record.owner));
+            check_limit(owners, record.owner, "descriptors in flight")?;
+        }
+        descriptors.truncate(MAX_FDS);
+        self.shelf.keep(
+            record.label(),
+            &record,
+            &Vec::from_iter(descriptors.iter().map(AsFd::as_fd)),
+        )?;
+        self.add(record, descriptors);
+        Ok(())
+    }
+
+    pub fn get(&self, relay: u64, position: u64) -> Option<Arc<Parcel>> {
+        lock(&self.all).get(&(relay, position)).cloned()
+    }
+
+    fn within(&self, relay: u64, positions: Range<u64>) -> Vec<KeptParcel> {
+        lock(&self.all)
+            .range((relay, positions.start)..(relay, positions.end))
+            .map(|(_, it)| it.record)
+            .collect()
+    }
+
+    /// What the other side of a stream must know of them.
+    pub fn of(&self, relay: u64) -> Vec<Enclosure> {
+        let enclose = |it: KeptParcel| Enclosure {
+            position: it.position,
+            length: it.length,
+            descriptors: it.count,
+            ..Enclosure::default()
+        };
+        self.within(relay, 0..u64::MAX).into_iter().map(enclose).collect()
+    }
+
+    /// The relays that have any.
+    pub fn relays(&self) -> BTreeSet<u64> {
+        lock(&self.all).keys().map(|(relay, _)| *relay).collect()
+    }
+
+    /// Init closes its copies first, so that the last close is not its own.
+    pub fn release(&self, relay: u64, positions: Range<u64>) -> io::Result<()> {
+        for record in self.within(relay, positions) {
+            self.shelf.forget(record.label())?;
+            let _removed = lock(&self.all).remove(&(relay, record.position));
+        }
+        Ok(())
+    }
+
+    /// The same for a relay that has ended.
+    pub fn release_all(&self, relay: u64) {
+        crate::failure::log("closing descriptors in flight", self.release(relay, 0..u64::MAX));
+    }
+}

@@ -1,0 +1,114 @@
+//! Open files that a program sends to another node (SCM_RIGHTS). The description stays, and is [served](super::served).
+
+use crate::descriptors::file::is_everywhere;
+use crate::files::{FileRef, FileRoot, NestFiles, cached_type, identify, is_on_nfs, proc_fd};
+use dunlin_proto::ids::Slot;
+use dunlin_sys::rights::Rights;
+use rustix::fs::{FileType, Mode, OFlags, SeekFrom, fstat, seek, stat, tell};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+
+const DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
+
+/// How another node gets such a file.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum PassedFile {
+    /// A device that is the same on every node.
+    Device(u64),
+    /// A regular file or a directory.
+    Served {
+        /// The node that has the description, unless the file is in a volume.
+        node: Slot,
+        /// The file.
+        file: Box<FileRef>,
+        /// The number of the description.
+        opening: u64,
+        /// A copy of the offset, if that cannot be shared.
+        offset: Option<u64>,
+    },
+}
+
+impl PassedFile {
+    /// `None` for a file of any other kind. `root` keeps it open, and `nest` is the nest's root directory.
+    pub fn of(fd: BorrowedFd<'_>, root: &dyn FileRoot, nest: BorrowedFd<'_>) -> io::Result<Option<PassedFile>> {
+        let kind = cached_type(fd)?;
+        match kind {
+            FileType::CharacterDevice => {
+                return Ok(Some(fstat(fd)?.st_rdev)
+                    .filter(|it| is_everywhere(*it))
+                    .map(PassedFile::Device));
+            }
+            FileType::RegularFile | FileType::Directory => {}
+            _ => return Ok(None),
+        }
+        let (link, node) = (proc_fd(&fd), root.offset_place(fd)?.node);
+        let (path, of_node) = (
+            std::fs::read_link(&link)?.into_os_string().into_encoded_bytes(),
+            root.of_node(node)?,
+        );
+        if !NestFiles::new(nest, &[]).with_root(Some(&*of_node)).serves(fd, &path)? && !is_on_nfs(fd) {
+            return Ok(None);
+        }
+        let is_shared = kind == FileType::RegularFile && of_node.offset_place(fd)?.can_stay;
+        let volume = identify(&link).and_then(|(device, _)| root.volume_of(device, &path));
+        let files = volume.map_or(Ok(of_node), |volume| root.of_volume(volume))?;
+        let file = Box::new(FileRef {
+            volume,
+            ..NestFiles::lend(&*files, &link)?
+        });
+        if is_shared && files.view().is_some() {
+            files.share_offset(fd, true)?;
+        }
+        let (opening, _) = files.lend_description(file.served.unwrap_or_default(), fd, 0)?;
+        Ok(Some(PassedFile::Served {
+            node,
+            file,
+            opening,
+            offset: (!is_shared).then(|| tell(fd)).transpose()?,
+        }))
+    }
+
+    /// Its description on this node. Writes to it have these rights.
+    pub fn open(&self, flags: OFlags, root: &dyn FileRoot, rights: &Rights) -> io::Result<OwnedFd> {
+        let (node, file, opening, offset) = match self {
+            PassedFile::Served {
+                node,
+                file,
+                opening,
+                offset,
+            } => (*node, file, *opening, *offset),
+            PassedFile::Device(device) => {
+                let path = DEVICES
+                    .into_iter()
+                    .find(|path| stat(*path).is_ok_and(|it| it.st_rdev == *device));
+                let flags = flags & (OFlags::ACCMODE | OFlags::NONBLOCK | OFlags::APPEND) | OFlags::CLOEXEC;
+                return Ok(rustix::fs::open(
+                    path.ok_or(io::ErrorKind::NotFound)?,
+                    flags,
+                    Mode::empty(),
+                )?);
+            }
+        };
+        let files: Arc<dyn FileRoot> = file
+            .volume
+            .map_or_else(|| root.of_node(node), |volume| root.of_volume(volume))?;
+        let fd = match files.view() {
+            None => files.reclaim(opening)?,
+            Some(_) => {
+                let found = files.find(file.served.ok_or(io::ErrorKind::InvalidData)?, &file.path)?;
+                let fd = files.open_blank(&found, flags - OFlags::LARGEFILE)?;
+                files.bind(&[(fd.as_fd(), opening, rights)])?;
+                if offset.is_none() {
+                    files.share_offset(fd.as_fd(), false)?;
+                }
+                fd
+            }
+        };
+        if let Some(offset) = offset {
+            seek(&fd, SeekFrom::Start(offset))?;
+        }
+        Ok(fd)
+    }
+}
