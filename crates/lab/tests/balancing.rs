@@ -286,3 +286,21 @@ fn a_program_is_moved_on_the_screen_of_top() {
     screen.tmux(&["send-keys", "q"]);
     screen.until("the end", |shown| !shown.contains("sleep 1000"));
 }
+
+/// Only the first job has the input of make. Each job works until all nodes have one.
+#[test]
+fn the_jobs_of_make_spread() {
+    let options = Options {
+        cpu_percent: Some(30),
+        ..Options::default()
+    };
+    let lab = Lab::up("make-spread", &options);
+    let script = r#"cd /var/tmp; echo 'while [ ! -e go ]; do i=0; while [ $((i += 1)) != 30000 ]; do :; done; done; cat; echo $1 >$1' >job
+                    printf 'all: a b c d\n\tcat $^\na b c d:\n\tsh job $@\n' >Makefile; exec make -sj4 </dev/null"#;
+    let make = lab.node("n1").run(&["sh", "-c", script]);
+    said(&lab.dunlin(&["balance", "on"]));
+    let jobs = || Vec::from_iter(lab.ps().into_iter().filter(|row| row.pid != make.pid));
+    until("spread", jobs, |rows| spread(rows) == [1, 1, 2]);
+    lab.node("n1").run(&["touch", "/var/tmp/go"]).wait();
+    assert_eq!(make.wait().stdout, "a\nb\nc\nd\n");
+}

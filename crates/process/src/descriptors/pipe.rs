@@ -89,6 +89,10 @@ impl Kind for Pipe {
     }
 
     fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+        // An empty pipe without writers has nothing to share. make(1) gives one to its parallel jobs as their input.
+        if readiness(look.handle()?)? == PollFlags::HUP {
+            return Ok(None);
+        }
         let inode = std::fs::metadata(look.link()?)?.ino();
         look.refuse_users(inode, "the pipe", "move the whole pipeline (--tree on its shell)")
     }
