@@ -139,7 +139,7 @@ mod soak {
 
     /// The ranks exchange their messages in /dev/shm, and talk with mpirun over 127.0.0.1.
     #[test]
-    fn open_mpi_moves_with_its_ranks() {
+    fn open_mpi_moves_together_and_over_two_nodes() {
         let (lab, workshop) = (Lab::up("mpi", &Options::default()), Workshop::new("mpi"));
         let (source, ring) = (program("mpi_ring.c"), workshop.path("ring"));
         let script =
@@ -148,6 +148,17 @@ mod soak {
         lives(&run);
         for node in ["n2", "n3", "n1", "n3", "n2"] {
             must(&lab, &["move", &run.pid.to_string(), node, "--tree"]);
+            lives(&run);
+        }
+        let rank = lab
+            .ps()
+            .into_iter()
+            .find(|row| row.pid != run.pid)
+            .unwrap()
+            .pid
+            .to_string();
+        for node in ["n3", "n1", "n2", "n1", "n3"] {
+            must(&lab, &["move", &rank, node]);
             lives(&run);
         }
     }

@@ -21,6 +21,7 @@ mod gate;
 mod groups;
 mod lasting;
 mod launch;
+mod movers;
 mod notify;
 mod nudger;
 mod outbox;
@@ -255,7 +256,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         users,
         listener,
         program,
-        surrogates: surrogates::Surrogates::new(reports, gate.groups.clone()),
+        surrogates: surrogates::Surrogates::new(reports, gate.groups.clone(), gate.movers.clone()),
         launch: launch::Defaults {
             oom_score_adj,
             open_files,

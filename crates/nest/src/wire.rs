@@ -207,6 +207,8 @@ pub enum Request {
     Reapers,
     /// Tells whether a task does, which the daemon has set. The answer is `Done`.
     SetReaper(Pid, bool),
+    /// Tells that these processes are about to move. The answer is `Done`.
+    Leaving(Vec<Pid>),
 }
 
 /// A program to start.

@@ -351,6 +351,7 @@ fn assemble(
         Some(crate::calls::escorts::handler(nest.clone())),
         Some(advice::handler(&basics, segments.clone())),
         Some(crate::segments::notified::handler(segments.clone())),
+        Some(crate::memory::copies::handler(&basics)),
         Some(relays.watch_handler()),
         ports.clone().map(ports::notified::handler),
     ];

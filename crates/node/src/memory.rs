@@ -7,6 +7,7 @@
 
 pub(crate) mod advice;
 pub(crate) mod arrivals;
+pub(crate) mod copies;
 pub(crate) mod keepers;
 pub(crate) mod shared;
 pub(crate) mod userfaultfds;

@@ -46,6 +46,7 @@ use crate::space::Space;
 use crate::surroundings::Surroundings;
 use crate::tracee::clocks::{clock_offsets, clocks};
 use crate::tracee::pause::Pause;
+use crate::tracee::privileges;
 use crate::tracee::sleep::Sleeps;
 use crate::tracee::trap::Trap;
 use dunlin_proto::ids::{Pid, RunId};
@@ -90,6 +91,8 @@ pub struct Source {
     infos: Vec<File>,
     /// The threads' TIDs in the nest, by their TIDs on this machine.
     tids: BTreeMap<i32, Pid>,
+    /// Whether the plan has found a thread with rights of its own.
+    has_unequal_threads: bool,
     sleeps: Sleeps,
     nest_filters: usize,
     refuge: Option<Refuge>,
@@ -114,7 +117,7 @@ struct Observed {
     files: Files,
     listing: Vec<(Mapping, VmFlags)>,
     glimpses: Vec<Glimpse>,
-    tids: BTreeMap<i32, Pid>,
+    threads: (BTreeMap<i32, Pid>, bool),
     traits: Traits,
     resident_bytes: u64,
     pagemap: File,
@@ -165,7 +168,7 @@ impl Source {
 
         let (time_namespace, clock_offsets) = (dir.link("ns/time")?, clock_offsets(&dir));
         let labels = around.labels()?.to_vec();
-        let comparison = around.comparison(pid, &status)?;
+        let comparison = around.comparison(pid, (status.uids[0], status.gids[0]))?;
         let sets = around.semaphores()?;
         let mut pause = Pause::begin(host)?;
         let (memory, refuge) = (pause.memory().try_clone()?, pause.refuge().cloned());
@@ -212,10 +215,8 @@ impl Source {
             obstacles.extend(key.iter().map(|key| keys::refused(pid, key)));
             obstacles.extend(is_confined.then(|| landlock::refused(pid, pid)));
             obstacles.extend(confinement::stays(pid, &answers.settings));
-            obstacles.extend(confinement::writable_code(pid, &space, &answers.settings));
             let glimpses = glimpse(&dir)?;
             let owner = descriptors::Owner { pid, host, around };
-            rights::look(pid, &status, answers.securebits, &mut obstacles);
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
             add_mapped(&owner, carried, &[], &mut files.nameless, met, &mut obstacles)?;
@@ -223,7 +224,7 @@ impl Source {
             let observed = Observed {
                 files,
                 origin: origin.unwrap_or_default(),
-                tids: read_tids(pid, host, &dir, &status, around, &mut obstacles)?,
+                threads: read_tids(pid, host, &dir, &status, around, &mut obstacles)?,
                 traits: read_traits(pid, &dir, &status, &answers, &around.files, &mut obstacles)?,
                 resident_bytes: stat.rss_pages * PAGE,
                 pagemap: File::open(dir.path("pagemap"))?,
@@ -249,6 +250,8 @@ impl Source {
                     lineage: Lineage {
                         own_terminal: around.own_terminal(&dir),
                         is_jailed: rights::is_jailed(&dir, &status, &observed.traits.root),
+                        needs_new_task: !privileges::are_regained(&status, answers.securebits)
+                            || confinement::has_forbidden_code(&observed.space, &answers.settings),
                         ..lineage
                     },
                     traits: observed.traits,
@@ -282,7 +285,8 @@ impl Source {
             glimpses: observed.glimpses,
             file_pages: BTreeMap::new(),
             infos: Vec::new(),
-            tids: observed.tids,
+            tids: observed.threads.0,
+            has_unequal_threads: observed.threads.1,
             sleeps: Sleeps::default(),
             nest_filters,
             refuge,

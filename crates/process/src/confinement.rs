@@ -85,22 +85,11 @@ pub(crate) fn stays(pid: Pid, settings: &[i64]) -> Option<Obstacle> {
     Some(obstacle(pid, "memory", process, why, "keep the process on this node"))
 }
 
-/// Reports a mapping that is both writable and executable, if the process has forbidden itself to make such mappings
-/// since (PR_SET_MDWE). The surrogate that stays here keeps this restriction, so the mapping could not be restored
-/// there later.
-pub(crate) fn writable_code(pid: Pid, space: &Space, settings: &[i64]) -> Option<Obstacle> {
+/// Whether a mapping is both writable and executable, and the process has forbidden itself that since (PR_SET_MDWE).
+pub(crate) fn has_forbidden_code(space: &Space, settings: &[i64]) -> bool {
     const WRITE_AND_EXECUTE: u32 = 2 | 4;
-    let is_both = |m: &&Mapping| m.protection & WRITE_AND_EXECUTE == WRITE_AND_EXECUTE;
-    let mapping = space.mappings.iter().find(is_both)?;
-    settings::PROCESS.refuses_writable_code(settings).then(|| {
-        crate::obstacle::mapping(
-            pid,
-            (mapping.start, mapping.end),
-            mapping.name.as_deref().unwrap_or_default(),
-            "it is writable and executable, which the process has forbidden itself since (PR_SET_MDWE): it could move away, but not come home",
-            "keep the process on this node",
-        )
-    })
+    let is_both = |m: &Mapping| m.protection & WRITE_AND_EXECUTE == WRITE_AND_EXECUTE;
+    settings::PROCESS.refuses_writable_code(settings) && space.mappings.iter().any(is_both)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 //! `docs/design/files.md`.
 
 pub mod content;
+mod deleted;
 mod directories;
 mod identity;
 mod mounts;
@@ -79,7 +80,8 @@ pub struct FileRef {
     /// That volume.
     #[serde(default)]
     pub volume: Option<VolumeId>,
-    /// It is a deleted file that a process executes or has mapped privately, and it travels as a copy.
+    /// It is a deleted file that a process executes or has mapped privately, and it travels as a copy. Or it is a
+    /// deleted directory.
     #[serde(default)]
     pub carried: Option<FileId>,
 }
@@ -88,6 +90,11 @@ impl FileRef {
     /// Whether it stays in the file root.
     pub(crate) fn is_of_root(&self) -> bool {
         self.served.is_some() && self.volume.is_none()
+    }
+
+    /// Whether it is a directory that the other node makes and deletes.
+    pub(crate) fn is_deleted_directory(&self) -> bool {
+        self.carried.is_some() && self.kind() == S_IFDIR
     }
 
     /// Tells the files with numbers apart.
@@ -304,7 +311,7 @@ impl<'a> NestFiles<'a> {
             served: root
                 .map(|root| root.lend(file, [stat.stx_mnt_id, id.0, id.1]))
                 .transpose()?,
-            carried: None,
+            carried: (is_directory && root.is_none() && stat.stx_nlink == 0).then_some(FileId(id.0, id.1)),
             volume: None,
             path,
             size: if is_directory { 0 } else { stat.stx_size },

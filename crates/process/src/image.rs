@@ -15,6 +15,7 @@ use crate::memory::forked::ForkedArea;
 use crate::space::Space;
 use crate::terminal::OwnTerminal;
 use crate::tracee::sleep::Sleep;
+use crate::traits::ThreadRights;
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::TtyState;
 use dunlin_proto::volumes::VolumeId;
@@ -70,6 +71,9 @@ pub struct Lineage {
     /// Whether its root directory keeps a task without privilege from executing its program.
     #[serde(default)]
     pub is_jailed: bool,
+    /// Whether it has rights or mappings that a surrogate which it has left behind could not get back.
+    #[serde(default)]
+    pub needs_new_task: bool,
     /// In place of `terminal`: one that a program has made.
     #[serde(default)]
     pub own_terminal: Option<OwnTerminal>,
@@ -205,6 +209,12 @@ pub struct ThreadImage {
     pub parent_death_signal: i32,
     /// The kernel's answers for [`settings::THREAD`](crate::settings::THREAD), in the same order.
     pub settings: Vec<i64>,
+    /// Its rights and its secure bits, if those rights are not the first thread's.
+    #[serde(default)]
+    pub rights: Option<(Box<ThreadRights>, u32)>,
+    /// With SCHED_DEADLINE: its run time, deadline and period in nanoseconds.
+    #[serde(default)]
+    pub reservation: Option<[u64; 3]>,
 }
 
 /// Consecutive pages with their content.
@@ -382,6 +392,9 @@ pub struct Essence {
     /// The numbers of the mapped files of its file root that a process which stays uses too.
     #[serde(default)]
     pub used_by_others: Vec<u64>,
+    /// The mappings that have protection keys.
+    #[serde(default)]
+    pub keyed: Vec<crate::memory::protection::KeyedRange>,
     /// CLOCK_MONOTONIC and CLOCK_BOOTTIME of the process in nanoseconds, during the freeze.
     pub clocks_ns: [i64; 2],
 }

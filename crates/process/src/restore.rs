@@ -40,7 +40,7 @@ use crate::labels;
 use crate::locks::{self, Holder};
 use crate::machine::vdso::Vdso;
 use crate::memory::aio;
-use crate::memory::contents;
+use crate::memory::{contents, protection};
 use crate::semaphores::Adjuster;
 use crate::steps;
 use crate::tracee::install::Wanted;
@@ -130,6 +130,7 @@ impl Blank {
         missing.retain(|m| !inherited.overlaps(m.start, m.end));
         // Its old registers point into memory that is removed now. So after the script, the thread is parked again.
         let foothold = mappings::clear(pid, host, &thread, foothold, plan, &inherited)?;
+        protection::allocate(pid, &thread, &foothold, plan.image.traits.protection_keys)?;
         mappings::map_origin(pid, host, &thread, &foothold, &plan.origin, kit)?;
         mappings::map(pid, host, &thread, &foothold, &plan.image.space, &missing, &rights, kit)?;
         fill_segments(pid, &plan.segments, kit)?;
@@ -275,6 +276,8 @@ impl Blank {
         threads::make(self, essence.threads.iter().map(|t| t.tid), kit)?;
         threads::end_others(self, &essence.threads)?;
         steps::mark("threads that came or went");
+        traits::thread::set_all(self, essence, kit)?;
+        protection::apply(&self.tracee, &essence.keyed)?;
         threads::load(self, essence)?;
         Ok(remade)
     }
@@ -284,6 +287,7 @@ impl Blank {
     pub fn complete(&self, essence: &Essence) -> Result<(), RestoreError> {
         traits::limit_tasks(self, &essence.traits)?;
         threads::register_rest(self, essence)?;
+        threads::reserve_time(self, essence)?;
         threads::wait_for_clocks(self, essence)
     }
 

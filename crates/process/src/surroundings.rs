@@ -25,7 +25,6 @@ use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::{Pid, RunId, SegmentId, Slot};
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::procfs::status::Status;
 use dunlin_sys::socket::{in_network, unix};
 use std::cell::{OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -165,7 +164,7 @@ impl<'a> Surroundings<'a> {
         let _ = self.labels();
         for host in &self.moving {
             let status = ProcDir::process(*host).status();
-            let _ = status.map(|status| self.comparison(Pid(0), &status));
+            let _ = status.map(|status| self.comparison(Pid(0), (status.uids[0], status.gids[0])));
         }
         // On an error, the first use tries again and reports it.
         let _ = self.diagnosis();
@@ -230,11 +229,10 @@ impl<'a> Surroundings<'a> {
 
     /// The comparison by which a process shows whether Landlock confines it, see [`crate::confinement::landlock`].
     /// `None` if the kernel has no Landlock.
-    pub fn comparison(&self, process: Pid, status: &Status) -> Result<Option<Comparison>, CaptureError> {
+    pub fn comparison(&self, process: Pid, (uid, gid): (u32, u32)) -> Result<Option<Comparison>, CaptureError> {
         if !inspect::has_landlock() {
             return Ok(None);
         }
-        let (uid, gid) = (status.uids[0], status.gids[0]);
         let outsider = self.nest.outsider(uid, gid).map_err(|error| CaptureError::Kernel {
             what: "making the outsider by which Landlock is recognised",
             source: error.into(),

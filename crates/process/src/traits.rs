@@ -47,6 +47,21 @@ pub struct Traits {
     pub login_uid: Option<u32>,
     /// The kernel's answers for [`settings::PROCESS`](crate::settings::PROCESS), in the same order.
     pub settings: Vec<i64>,
+    /// The keys of pkey_alloc(2), as bits.
+    #[serde(default)]
+    pub protection_keys: u16,
+}
+
+/// What a thread has in place of the rights of its process.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ThreadRights {
+    pub(crate) uids: [u32; 4],
+    pub(crate) gids: [u32; 4],
+    pub(crate) groups: Vec<u32>,
+    pub(crate) capabilities: [u64; 5],
+    pub(crate) no_new_privs: bool,
+    /// All its filters. Those of the process come first.
+    pub(crate) seccomp: Vec<Vec<u8>>,
 }
 
 impl Traits {

@@ -96,22 +96,42 @@ pub fn robust_list(tid: i32) -> Result<[u64; 2], Errno> {
 
 /// The scheduling of a thread: policy, flags, nice value, real-time priority. See sched_getattr(2).
 pub fn schedule(tid: i32) -> Result<[i64; 4], Errno> {
+    Ok(scheduling(tid)?.0)
+}
+
+/// The same, with the run time, the deadline and the period of SCHED_DEADLINE.
+pub fn scheduling(tid: i32) -> Result<([i64; 4], Option<[u64; 3]>), Errno> {
     // SAFETY: an all-zero sched_attr is valid.
     let mut attr: libc::sched_attr = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::sched_attr>();
     // SAFETY: `attr` outlives the call and is as long as said.
     check(unsafe { libc::syscall(libc::SYS_sched_getattr, tid, &raw mut attr, size, 0) })?;
-    Ok([
+    let schedule = [
         i64::from(attr.sched_policy),
         attr.sched_flags as i64,
         i64::from(attr.sched_nice),
         i64::from(attr.sched_priority),
-    ])
+    ];
+    let reservation = [attr.sched_runtime, attr.sched_deadline, attr.sched_period];
+    Ok((
+        schedule,
+        (attr.sched_policy == libc::SCHED_DEADLINE as u32).then_some(reservation),
+    ))
+}
+
+/// Takes a thread out of SCHED_DEADLINE, in which it could not make a task.
+pub fn end_reservation(tid: i32) -> Result<(), Errno> {
+    scheduling(tid)?.1.map_or(Ok(()), |_| set_schedule(tid, [0; 4]))
 }
 
 /// Sets the scheduling of a thread. Errors: EPERM if the caller may not give it so high a priority. See
 /// sched_setattr(2).
 pub fn set_schedule(tid: i32, schedule: [i64; 4]) -> Result<(), Errno> {
+    reserve(tid, schedule, [0; 3])
+}
+
+/// The same for SCHED_DEADLINE. Errors: EBUSY if the machine has not so much time left.
+pub fn reserve(tid: i32, schedule: [i64; 4], reservation: [u64; 3]) -> Result<(), Errno> {
     // SAFETY: an all-zero sched_attr is valid.
     let mut attr: libc::sched_attr = unsafe { std::mem::zeroed() };
     attr.size = size_of::<libc::sched_attr>() as u32;
@@ -119,6 +139,7 @@ pub fn set_schedule(tid: i32, schedule: [i64; 4]) -> Result<(), Errno> {
     attr.sched_flags = schedule[1] as u64;
     attr.sched_nice = schedule[2] as i32;
     attr.sched_priority = schedule[3] as u32;
+    [attr.sched_runtime, attr.sched_deadline, attr.sched_period] = reservation;
     // SAFETY: `attr` outlives the call.
     check(unsafe { libc::syscall(libc::SYS_sched_setattr, tid, &raw const attr, 0) }).map(|_| ())
 }

@@ -120,6 +120,7 @@ fn label_of(test: Test) -> Label {
         Test::SemOpen => Label::Link,
         Test::Advice => Label::Madvise,
         Test::Attaches => Label::Ptrace,
+        Test::Unmarked => Label::Copy,
         Test::Reaps => Label::Prctl,
     }
 }
@@ -179,6 +180,10 @@ impl Filter {
         for request in ATTACHING {
             p.jump_if(JUMP_EQ, request, Label::Notify);
         }
+        p.ret(RET_ALLOW);
+        p.place(Label::Copy);
+        p.load(ARG0_LOW + 4);
+        p.jump_unless(JUMP_EQ, crate::vmcopy::OWN_CALL, Label::Notify);
         p.ret(RET_ALLOW);
         p.place(Label::Prctl);
         p.load(ARG0_LOW);

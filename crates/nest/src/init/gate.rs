@@ -4,6 +4,7 @@
 //! threads do that. If all of them are busy, the daemon gets the call; it has threads for each user.
 
 use super::groups::SpreadGroups;
+use super::movers::Movers;
 use super::outbox::Outbox;
 use super::reapers::Reapers;
 use super::sessions::Founders;
@@ -42,6 +43,7 @@ pub struct Gate {
     pub views: Arc<Views>,
     pub founders: Arc<Founders>,
     pub reapers: Arc<Reapers>,
+    pub movers: Arc<Movers>,
     users: Arc<Users>,
     /// A copy of the listener for the readers.
     pub listener: OnceLock<Listener>,
@@ -63,6 +65,7 @@ impl Gate {
             users,
             views: Arc::default(),
             reapers: Arc::default(),
+            movers: Arc::default(),
             founders: Arc::default(),
             groups: Arc::new(groups),
             is_open: Arc::default(),
@@ -93,6 +96,7 @@ impl Gate {
                 !(self.has_stand_ins.load(Ordering::SeqCst) && may_be_stand_in(call.tid, call.args[0] as i32))
             }
             Route::IfSpread => self.groups.is_local(call.tid as i32, call.args[0] as i32),
+            Route::IfOtherMayMove => !self.movers.has(tid, call.args[0] as i32),
             Route::IfInView => !self.views.has(tid),
             Route::IfProxy => !(self.views.has(tid) && is_pipe(tid, call.args[0] as i32)),
             Route::NoteRules if call.args[1] <= SCOPES_AT => true,

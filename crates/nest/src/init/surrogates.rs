@@ -9,6 +9,7 @@
 //! for each surrogate is always the right one.
 
 use super::groups::SpreadGroups;
+use super::movers::Movers;
 use crate::wire::Event;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
@@ -29,6 +30,7 @@ const SIGCONT: i32 = 18;
 pub struct Surrogates {
     reports: OwnedFd,
     groups: Arc<SpreadGroups>,
+    pub movers: Arc<Movers>,
     registered: BTreeMap<Pid, Known>,
 }
 
@@ -42,10 +44,11 @@ struct Known {
 
 impl Surrogates {
     /// `reports` is the socket that [`surrogate::reports`] bound.
-    pub fn new(reports: OwnedFd, groups: Arc<SpreadGroups>) -> Surrogates {
+    pub fn new(reports: OwnedFd, groups: Arc<SpreadGroups>, movers: Arc<Movers>) -> Surrogates {
         Surrogates {
             reports,
             groups,
+            movers,
             registered: BTreeMap::new(),
         }
     }
@@ -53,11 +56,13 @@ impl Surrogates {
     /// Accepts reports from this process from now on.
     pub fn register(&mut self, pid: Pid) {
         self.groups.add(pid);
+        self.movers.add(pid);
         self.registered.entry(pid).or_default();
     }
 
     /// Ignores reports from this process from now on.
     pub fn unregister(&mut self, pid: Pid) {
+        self.movers.remove(pid);
         self.registered.remove(&pid);
     }
 

@@ -1,4 +1,4 @@
-//! Asks init from which run a session stems, and who adopts orphans. An init of release 0.1.0 does not know.
+//! What init knows of processes and /proc does not show. An init of release 0.1.0 knows none of it.
 
 use super::Nest;
 use super::failure::unexpected;
@@ -9,7 +9,7 @@ use std::io;
 const SINCE_VERSION: u32 = 9;
 
 impl Nest {
-    /// The first process of that run. `None` for the run's own session.
+    /// The first process of the run from which a session stems. `None` for the run's own session.
     pub fn founder_of(&self, session: Pid) -> io::Result<Option<Pid>> {
         if self.0.version < SINCE_VERSION {
             return Ok(None);
@@ -22,10 +22,7 @@ impl Nest {
 
     /// Records it for a session that arrives.
     pub fn set_founder(&self, session: Pid, founder: Pid) -> io::Result<()> {
-        if self.0.version >= SINCE_VERSION {
-            self.0.connection.ask(Request::SetFounder { session, founder }, &[])?;
-        }
-        Ok(())
+        self.note(Request::SetFounder { session, founder })
     }
 
     /// The processes and surrogates that have PR_SET_CHILD_SUBREAPER.
@@ -41,8 +38,17 @@ impl Nest {
 
     /// Records that for a task in which the daemon makes the call.
     pub fn set_reaper(&self, pid: Pid, reaps: bool) -> io::Result<()> {
+        self.note(Request::SetReaper(pid, reaps))
+    }
+
+    /// The daemon gets the calls that copy the memory of these processes from now on.
+    pub fn set_leaving(&self, pids: Vec<Pid>) -> io::Result<()> {
+        self.note(Request::Leaving(pids))
+    }
+
+    fn note(&self, request: Request) -> io::Result<()> {
         if self.0.version >= SINCE_VERSION {
-            self.0.connection.ask(Request::SetReaper(pid, reaps), &[])?;
+            self.0.connection.ask(request, &[])?;
         }
         Ok(())
     }

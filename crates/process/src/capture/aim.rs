@@ -8,10 +8,12 @@ use crate::machine::hiding::Hidden;
 use crate::machine::origin::{Seen, code_of};
 use crate::machine::vdso::{NoBridge, Vdso};
 use crate::machine::{self, Machine, resolver, xsave};
+use crate::memory::protection;
 use crate::obstacle::obstacle;
 use crate::settings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeSet;
 
@@ -149,7 +151,31 @@ impl Source {
         let is_awaited = super::locks::is_awaited(&self.glimpses);
         let rights = plan.image.traits.rights();
         let is_given = plan.image.files.socket_files().any(|file| file.is_given_away(&rights));
+        let has_keys = self
+            .listing
+            .iter()
+            .any(|(mapping, flags)| protection::key_of(mapping, flags).is_some());
+        let has_deadline = self
+            .tids
+            .keys()
+            .any(|tid| matches!(inspect::scheduling(*tid), Ok((_, Some(_)))));
         let all = [
+            ("mapping", has_keys.then_some("memory with a protection key")),
+            (
+                "thread",
+                has_deadline.then_some("reserved processor time (SCHED_DEADLINE)"),
+            ),
+            (
+                "thread",
+                self.has_unequal_threads.then_some("a thread with rights of its own"),
+            ),
+            (
+                "permission",
+                plan.image
+                    .lineage
+                    .needs_new_task
+                    .then_some("saved IDs, capabilities or code from before a restriction"),
+            ),
             ("permission", has_logged_in.then_some("a login user (loginuid)")),
             ("permission", label.map(String::as_str)),
             ("kernel", bridge),

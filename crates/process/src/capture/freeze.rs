@@ -26,6 +26,7 @@ use crate::tracee::registers::abort_sequence;
 use crate::tracee::stop::{STOP_PATIENCE, await_stop};
 use crate::tracee::trap::Trap;
 use crate::tracee::{SIGTRAP, STEP_MASK, ended, parked, restart, sleep, waker, writes};
+use crate::traits::ThreadRights;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
@@ -33,7 +34,7 @@ use dunlin_sys::ptrace::{Options, Registers, Running, Stop, Stopped};
 use dunlin_sys::refuge::Others;
 use dunlin_sys::restart::{ERESTART_RESTARTBLOCK, ERESTARTSYS};
 use dunlin_sys::script::Held;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Instant;
 
@@ -106,16 +107,7 @@ impl Source {
         }
         steps::mark("stopping");
         let status = self.dir.status()?;
-        // Only a process with capabilities can give a thread another user.
-        let mut others = caught
-            .iter()
-            .filter(|t| t.tid() != self.host && status.capabilities[1] != 0);
-        if others.any(|t| {
-            let own = ProcDir::thread(self.host, t.tid()).status();
-            own.is_ok_and(|own| own.state != 'X' && rights::of_its_own(&own, &status).is_some())
-        }) {
-            return Err(CaptureError::Changed("one of its threads has taken rights of its own"));
-        }
+        let mut unequal = self.unequal_threads(caught, &status)?;
         let trap = Trap::seen(&status);
         steps::mark("status");
         Note::source(trap, &self.plan.image.signals.actions).leave(&self.foothold);
@@ -124,7 +116,10 @@ impl Source {
         let mut slot = 0;
         while let Some(thread) = unsettled.next() {
             match self.settle(slot, thread) {
-                Ok(thread) => threads.push(thread),
+                Ok(thread) => threads.push(FrozenThread {
+                    rights: unequal.remove(&thread.thread.tid()),
+                    ..thread
+                }),
                 // The thread was killed. Either the whole process was, or the thread no longer matters.
                 Err(CaptureError::Gone) => {}
                 Err(error) => {
@@ -146,6 +141,28 @@ impl Source {
             trap,
             status,
         })
+    }
+
+    /// The threads that have rights of their own, by TID on this machine. The plan must have known of one.
+    fn unequal_threads(&self, all: &[Borrowed], leader: &Status) -> Result<BTreeMap<i32, ThreadRights>, CaptureError> {
+        // Only a process with capabilities can give a thread another user.
+        let (may_differ, mut found) = (self.has_unequal_threads || leader.capabilities[1] != 0, BTreeMap::new());
+        for tid in all
+            .iter()
+            .map(|it| it.tid())
+            .filter(|tid| may_differ && *tid != self.host)
+        {
+            let status = ProcDir::thread(self.host, tid)
+                .status()
+                .ok()
+                .filter(|it| it.state != 'X');
+            match status.map_or(Ok(None), |it| rights::of_its_own(&it, leader)) {
+                Ok(None) => {}
+                Ok(Some(own)) if self.has_unequal_threads => drop(found.insert(tid, own)),
+                _ => return Err(CaptureError::Changed("one of its threads has taken rights of its own")),
+            }
+        }
+        Ok(found)
     }
 
     /// Stops all threads, and those that they make meanwhile. Returns when the first one was asked to stop, and the signal
@@ -247,6 +264,7 @@ impl Source {
             sleep,
             settled_ns: monotonic_ns(),
             is_ended: again.is_some(),
+            rights: None,
         })
     }
 

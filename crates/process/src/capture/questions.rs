@@ -3,6 +3,7 @@
 use crate::confinement::landlock;
 use crate::confinement::landlock::Comparison;
 use crate::image::{Signals, Timer};
+use crate::memory::protection::KeyQuestions;
 use crate::settings;
 use crate::settings::Asked;
 use dunlin_sys::nr;
@@ -26,6 +27,7 @@ pub struct ProcessQuestions {
     securebits: Call,
     thp: Call,
     subreaper: Buffer,
+    keys: KeyQuestions,
     settings: Asked,
 }
 
@@ -47,6 +49,8 @@ pub struct ProcessAnswers {
     pub thp_disable: bool,
     /// The result of PR_GET_CHILD_SUBREAPER.
     pub subreaper: bool,
+    /// The keys of pkey_alloc(2), as bits.
+    pub protection_keys: u16,
     /// The values of [`settings::PROCESS`].
     pub settings: Vec<i64>,
 }
@@ -88,6 +92,7 @@ impl ProcessQuestions {
             securebits: script.attempt("prctl", nr::PRCTL, &[PR_GET_SECUREBITS, 0, 0, 0, 0]),
             thp: script.attempt("prctl", nr::PRCTL, &[PR_GET_THP_DISABLE, 0, 0, 0, 0]),
             subreaper,
+            keys: KeyQuestions::ask(script),
             settings: settings::PROCESS.ask(script),
         }
     }
@@ -129,6 +134,7 @@ impl ProcessQuestions {
             securebits: answers.of(self.securebits).max(0) as u32,
             thp_disable: answers.of(self.thp) == 1,
             subreaper: answers.bytes(self.subreaper)[0] != 0,
+            protection_keys: self.keys.read(answers),
             settings: self.settings.read(answers),
         }
     }
@@ -139,6 +145,7 @@ pub struct ThreadQuestions {
     alt_stack: Buffer,
     clear_tid: Buffer,
     death: Buffer,
+    securebits: Call,
     settings: Asked,
     comparison: Option<Call>,
 }
@@ -152,6 +159,8 @@ pub struct ThreadAnswers {
     pub clear_tid: u64,
     /// The result of PR_GET_PDEATHSIG.
     pub parent_death_signal: i32,
+    /// The result of PR_GET_SECUREBITS.
+    pub securebits: u32,
     /// The values of [`settings::THREAD`].
     pub settings: Vec<i64>,
     /// Whether the thread is in a Landlock domain.
@@ -171,6 +180,7 @@ impl ThreadQuestions {
             alt_stack,
             clear_tid,
             death,
+            securebits: script.attempt("prctl", nr::PRCTL, &[PR_GET_SECUREBITS, 0, 0, 0, 0]),
             settings: settings::THREAD.ask(script),
             comparison: landlock::ask(script, comparison),
         }
@@ -186,6 +196,7 @@ impl ThreadQuestions {
             clear_tid: words(&answers.bytes(self.clear_tid))[0],
             parent_death_signal: i32::from_le_bytes([death[0], death[1], death[2], death[3]]),
             settings: self.settings.read(answers),
+            securebits: answers.of(self.securebits).max(0) as u32,
             is_confined: landlock::is_confined(answers, self.comparison),
         }
     }

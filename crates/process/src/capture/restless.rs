@@ -38,7 +38,7 @@ pub(super) fn read<T>(
     let runs = |tid: &i32| {
         let thread = ProcDir::thread(host, *tid);
         let has_run = matches!(thread.state(), Ok(Some('R' | 'D'))) || !before.contains(&activity(*tid));
-        has_run && disturbed(pid, pid.0, &thread, *tid).is_none()
+        has_run && disturbed(pid, pid.0, &thread).is_none()
     };
     // A thread that cannot be paused may have ended. Otherwise the move is attempted again.
     let threads = dir.threads()?.into_iter().filter(runs);

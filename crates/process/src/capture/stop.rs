@@ -6,10 +6,10 @@ use crate::obstacle::obstacle;
 use crate::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::procfs::{ProcDir, parse_call, special};
 use dunlin_sys::ptrace::escort;
-use dunlin_sys::{inspect, nr};
 use std::time::Duration;
 
 /// Reports the obstacles that can be seen without touching the process.
@@ -62,7 +62,7 @@ pub(crate) fn refuse_at_once(
             "use seccomp filters instead of strict mode",
         ));
     }
-    obstacles.extend(disturbed(pid, pid.0, dir, host));
+    obstacles.extend(disturbed(pid, pid.0, dir));
     let what = format_args!("process {pid}");
     obstacles.extend(own_namespaces(pid, what, dir, around.namespaces()?)?);
     obstacles.extend(around.labelled(pid, host, dir.threads()?)?);
@@ -75,23 +75,18 @@ pub(crate) fn refuse_at_once(
     }
 }
 
-/// Reports why a thread must not be stopped, or not run on another machine. Call this before the thread is stopped.
-pub(crate) fn disturbed(pid: Pid, number: i32, thread: &ProcDir, host: i32) -> Option<Obstacle> {
-    const SCHED_DEADLINE: i64 = 6;
-    let (why, hint) = if receives_all(thread) {
-        (
-            "it waits for the whole of a message (MSG_WAITALL), and a stop would cut that short",
+/// Reports why a thread must not be stopped. Call this before the thread is stopped.
+pub(crate) fn disturbed(pid: Pid, number: i32, thread: &ProcDir) -> Option<Obstacle> {
+    let why = "it waits for the whole of a message (MSG_WAITALL), and a stop would cut that short";
+    receives_all(thread).then(|| {
+        obstacle(
+            pid,
+            "thread",
+            format_args!("thread {number}"),
+            why,
             "try again when the message has come",
         )
-    } else if inspect::schedule(host).is_ok_and(|schedule| schedule[0] == SCHED_DEADLINE) {
-        (
-            "its processor time is reserved on this machine (SCHED_DEADLINE)",
-            "give it another scheduling policy (chrt) before the move",
-        )
-    } else {
-        return None;
-    };
-    Some(obstacle(pid, "thread", format_args!("thread {number}"), why, hint))
+    })
 }
 
 /// Whether a thread waits in recv(2) with `MSG_WAITALL`. A stop would end the call early, with the bytes received so

@@ -3,6 +3,7 @@
 use crate::image::ThreadImage;
 use crate::tracee::borrowed::Borrowed;
 use crate::tracee::sleep::Sleep;
+use crate::traits::ThreadRights;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
@@ -24,12 +25,15 @@ pub struct FrozenThread {
     pub settled_ns: u64,
     /// Whether the stop made a call fail with EINTR, so that the thread must repeat it.
     pub is_ended: bool,
+    /// Its rights, unless they are the first thread's.
+    pub rights: Option<ThreadRights>,
 }
 
 /// The parts of a thread's state that any other thread can change at any time. So they are read during the freeze.
 pub struct ThreadAttributes {
     comm: Vec<u8>,
     schedule: [i64; 4],
+    reservation: Option<[u64; 3]>,
     affinity: Option<Vec<u8>>,
     io_priority: i32,
     timer_slack_ns: u64,
@@ -42,9 +46,11 @@ pub fn read_attributes(process: i32, tid: i32, all_cpus: &[u8]) -> io::Result<Th
     comm.pop();
     let affinity = inspect::affinity(tid)?;
     let slack = ProcDir::process(tid).text("timerslack_ns");
+    let (schedule, reservation) = inspect::scheduling(tid)?;
     Ok(ThreadAttributes {
         comm,
-        schedule: inspect::schedule(tid)?,
+        schedule,
+        reservation,
         affinity: (affinity != all_cpus).then_some(affinity),
         io_priority: inspect::io_priority(tid)?,
         timer_slack_ns: slack.ok().and_then(|s| s.trim().parse().ok()).unwrap_or(50_000),
@@ -81,5 +87,7 @@ pub fn image(
         timer_slack_ns: attributes.timer_slack_ns,
         parent_death_signal: answers.parent_death_signal,
         settings: answers.settings,
+        rights: frozen.rights.clone().map(|it| (Box::new(it), answers.securebits)),
+        reservation: attributes.reservation,
     })
 }

@@ -19,6 +19,7 @@ use std::io;
 /// The value for a process without a filter of its own. See core(5).
 const DEFAULT_CORE_FILTER: u32 = 0x33;
 
+/// Also returns whether a thread has rights of its own.
 pub(super) fn read_tids(
     pid: Pid,
     host: i32,
@@ -26,8 +27,8 @@ pub(super) fn read_tids(
     leader: &Status,
     around: &Surroundings<'_>,
     obstacles: &mut Vec<Obstacle>,
-) -> Result<BTreeMap<i32, Pid>, CaptureError> {
-    let mut tids = BTreeMap::new();
+) -> Result<(BTreeMap<i32, Pid>, bool), CaptureError> {
+    let (mut tids, mut are_unequal) = (BTreeMap::new(), false);
     for tid in dir.threads()? {
         let thread = ProcDir::thread(host, tid);
         // A thread that has ended meanwhile is left out.
@@ -35,20 +36,15 @@ pub(super) fn read_tids(
         let Some(number) = status.ns_pids.last().copied() else {
             continue;
         };
-        obstacles.extend(stop::disturbed(pid, number, &thread, tid));
+        obstacles.extend(stop::disturbed(pid, number, &thread));
         if tid != host {
             let what = format_args!("thread {number}");
             // If the thread ends now, reading its namespaces fails, and it is no obstacle.
             let own = confinement::own_namespaces(pid, what, &thread, around.namespaces()?);
             obstacles.extend(own.unwrap_or_default());
-            if let Some(words) = rights::of_its_own(&status, leader) {
-                obstacles.push(obstacle(
-                    pid,
-                    "thread",
-                    format_args!("thread {number}"),
-                    format!("it has {words} of its own"),
-                    "such a thread cannot be moved yet; keep the process on this node",
-                ));
+            match rights::of_its_own(&status, leader) {
+                Ok(own) => are_unequal |= own.is_some(),
+                Err(why) => obstacles.push(obstacle(pid, "thread", what, why, "keep the process on this node")),
             }
             for (what, words) in [
                 (inspect::Sharing::Files, "a descriptor table of its own"),
@@ -67,7 +63,7 @@ pub(super) fn read_tids(
         }
         tids.insert(tid, Pid(number));
     }
-    Ok(tids)
+    Ok((tids, are_unequal))
 }
 
 pub(super) fn read_traits(
@@ -80,7 +76,7 @@ pub(super) fn read_traits(
 ) -> Result<Traits, CaptureError> {
     let mut directory = |name: &str, what: &str| -> Result<FileRef, CaptureError> {
         let directory = files.describe(&dir.path(name))?;
-        if directory.path.ends_with(b" (deleted)") && directory.served.is_none() {
+        if directory.path.ends_with(b" (deleted)") && directory.served.is_none() && !directory.is_deleted_directory() {
             obstacles.push(obstacle(
                 pid,
                 "file",
@@ -112,6 +108,7 @@ pub(super) fn read_traits(
         autogroup_nice: dir.autogroup_nice(),
         login_uid: dir.login_uid(),
         settings: answers.settings.clone(),
+        protection_keys: answers.protection_keys,
     })
 }
 
@@ -134,5 +131,7 @@ pub(super) fn placeholder(tid: Pid) -> ThreadImage {
         timer_slack_ns: 0,
         parent_death_signal: 0,
         settings: Vec::new(),
+        rights: None,
+        reservation: None,
     }
 }

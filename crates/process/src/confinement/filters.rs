@@ -84,15 +84,22 @@ pub(crate) fn refuse_dispatch(pid: Pid, thread: &Stopped) -> Result<(), CaptureE
     }
 }
 
-/// Reads the filters of a stopped process. Fails if its threads have different ones.
+/// Reads the filters of a stopped process. A thread that comes with a place for its own may have further ones.
 pub(crate) fn of_all<'t>(
     pid: Pid,
-    mut threads: impl Iterator<Item = &'t Stopped>,
+    mut threads: impl Iterator<Item = (&'t Stopped, Option<&'t mut Vec<Vec<u8>>>)>,
     nest: usize,
 ) -> Result<Vec<Vec<u8>>, CaptureError> {
-    let filters = read(pid, threads.next().ok_or(CaptureError::Gone)?, nest)?;
-    for thread in threads {
-        if of(pid, thread, nest)? != filters {
+    let filters = read(pid, threads.next().ok_or(CaptureError::Gone)?.0, nest)?;
+    for (thread, own) in threads {
+        let fits = match own {
+            Some(own) => {
+                *own = read(pid, thread, nest)?;
+                own.starts_with(&filters)
+            }
+            None => of(pid, thread, nest)? == filters,
+        };
+        if !fits {
             return Err(refused(
                 pid,
                 "its threads have different seccomp filters",

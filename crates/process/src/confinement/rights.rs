@@ -1,28 +1,12 @@
 //! Finds rights that a process or a thread would lose by a move.
 
 use crate::files::{FileRef, relative};
-use crate::obstacle::obstacle;
-use crate::tracee::privileges;
-use dunlin_proto::control::Obstacle;
-use dunlin_proto::ids::Pid;
+use crate::traits::ThreadRights;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-
-/// Reports privileges that the process could not regain when it returns to this node.
-pub(crate) fn look(pid: Pid, status: &Status, securebits: u32, obstacles: &mut Vec<Obstacle>) {
-    if let Some(lost) = privileges::lost(status, securebits) {
-        obstacles.push(obstacle(
-            pid,
-            "permission",
-            format_args!("process {pid}"),
-            format!("it could not get back {lost}, when it comes home"),
-            "keep the process on this node",
-        ));
-    }
-}
 
 /// Whether a process has a root directory (chroot) that lacks its dynamic linker, and no privilege. The surrogate that it
 /// leaves behind could not execute its program again.
@@ -72,17 +56,30 @@ fn interpreter(program: &File) -> Option<Vec<u8>> {
     None
 }
 
-/// What a thread has that differs from the first thread. The kernel keeps credentials and filters for each thread, but
-/// a restore gives all threads those of the first.
-pub(crate) fn of_its_own(thread: &Status, leader: &Status) -> Option<&'static str> {
-    if (thread.uids, thread.gids) != (leader.uids, leader.gids) || thread.groups != leader.groups {
-        Some("users or groups")
-    } else if thread.capabilities != leader.capabilities {
-        Some("capabilities")
-    } else if thread.seccomp_filters != leader.seccomp_filters || thread.no_new_privs != leader.no_new_privs {
-        Some("seccomp filters")
+/// The rights of a thread, without its filters. `None` if they are those of the first thread. A restore begins with those,
+/// so the error names what the thread has beyond them.
+pub(crate) fn of_its_own(thread: &Status, leader: &Status) -> Result<Option<ThreadRights>, &'static str> {
+    /// CAP_SETGID and CAP_SETUID.
+    const SET_IDS: u64 = 1 << 6 | 1 << 7;
+    let of = |it: &Status| ThreadRights {
+        uids: it.uids,
+        gids: it.gids,
+        groups: it.groups.clone(),
+        capabilities: it.capabilities,
+        no_new_privs: it.no_new_privs,
+        seccomp: Vec::new(),
+    };
+    let ([_, permitted, _, bounding, _], [_, may, does, bound, _]) = (thread.capabilities, leader.capabilities);
+    if (thread.uids, thread.gids, &thread.groups) != (leader.uids, leader.gids, &leader.groups)
+        && does & SET_IDS != SET_IDS
+    {
+        Err("it has users or groups of its own, which the first thread may not take")
+    } else if permitted & !may != 0 || bounding & !bound != 0 {
+        Err("it has capabilities that the first thread lacks")
+    } else if thread.seccomp_filters < leader.seccomp_filters || leader.no_new_privs && !thread.no_new_privs {
+        Err("it lacks seccomp filters or no_new_privs, which the first thread has")
     } else {
-        None
+        Ok(Some(of(thread)).filter(|own| *own != of(leader) || thread.seccomp_filters != leader.seccomp_filters))
     }
 }
 

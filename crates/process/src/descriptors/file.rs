@@ -175,6 +175,7 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
             return Ok(Ok(Captured::Nameless));
         }
         Name::Is(path) => FileRef { path, ..file },
+        _ if file.is_deleted_directory() && flags & O_PATH == 0 => file,
         Name::Was(_) | Name::Unknown if file.kind() == S_IFDIR => {
             return look.refuse("the directory was deleted", "close it before the move");
         }

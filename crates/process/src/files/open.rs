@@ -50,6 +50,9 @@ pub enum FileError {
     /// The node that has the file does not give it out.
     #[error("cannot be had from the node that has it: {0}")]
     Unserved(io::Error),
+    /// A deleted directory cannot be made again.
+    #[error("was deleted, and its user cannot make a directory there on the destination: {0}")]
+    NotRemade(io::Error),
 }
 
 impl FileError {
@@ -67,6 +70,7 @@ impl FileError {
             FileError::NotShared => {
                 "keep the file on NFS, or on another shared file system whose mount point `shared` of both nodes names"
             }
+            FileError::NotRemade(_) => "let the program close it, or change to another directory",
             FileError::Apart(apart) => apart.hint(),
             FileError::OldSource => "upgrade dunlin on the source; its programs run on meanwhile",
             FileError::Unserved(_) => {
@@ -110,6 +114,11 @@ impl NestFiles<'_> {
     /// Opens the file that a peer has described, with the given rights. If they do not suffice, root's rights are used,
     /// but only for a file that is proven to be the one that the process had open.
     pub fn open(&self, file: &FileRef, flags: OFlags, wanted: Use, rights: &Rights) -> Result<OwnedFd, FileError> {
+        if file.is_deleted_directory() {
+            return self
+                .deleted_directory(file, flags, rights)
+                .map_err(FileError::NotRemade);
+        }
         let is_served = file.served.is_some() && file.kind() == S_IFREG;
         // An equal file of this node is quicker, and outlives the other node. A directory must be the view's: its `..` is.
         let is_local = file.kind() != S_IFDIR && file.volume.is_none() && (!is_served || wanted == Use::Content);
@@ -189,6 +198,7 @@ impl NestFiles<'_> {
     pub fn enter(&self, directory: &FileRef, rights: &Rights) -> Result<OwnedFd, FileError> {
         let found = match directory.served {
             Some(_) => self.find_served(directory)?,
+            None if directory.is_deleted_directory() => return self.open(directory, OFlags::RDONLY, Use::Name, rights),
             None => {
                 // A view shows the other node's directory where this node lacks a shared one.
                 self.local

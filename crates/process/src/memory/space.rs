@@ -172,7 +172,8 @@ fn classify(
     files: &mut FileTable<'_>,
 ) -> io::Result<Result<MappingKind, Refusal>> {
     let has = |flag: &[u8; 2]| flags.contains(flag);
-    let memory = shared::Memory::of(mapping).filter(|_| mapping.shared && !has(b"pk"));
+    let has_key = super::protection::key_of(mapping, flags).is_some();
+    let memory = shared::Memory::of(mapping).filter(|_| mapping.shared && !has_key);
     if let Some((segment, manager, length)) = memory.and_then(segment_of) {
         return Ok(Ok(MappingKind::Segment {
             segment,
@@ -200,9 +201,8 @@ fn classify(
             "it is memory of a device",
             "close the device; processes that drive hardware stay where it is",
         )),
-        // The kernel itself uses a protection key for execute-only code, and will do so again.
-        _ if has(b"pk") && (mapping.read || mapping.write) => Err((
-            "it is guarded by a protection key (pkey_mprotect)",
+        _ if has_key && mapping.shared => Err((
+            "it is shared, and guarded by a protection key (pkey_mprotect)",
             "keep the process on this node",
         )),
         _ if has(b"dp") => Ok(MappingKind::Droppable),

@@ -26,7 +26,7 @@ use dunlin_sys::script::Held;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-pub use attributes::register_rest;
+pub use attributes::{register_rest, reserve_time};
 
 const PR_SET_PDEATHSIG: u64 = 1;
 const PR_SET_NAME: u64 = 15;

@@ -5,6 +5,7 @@
 
 mod access;
 mod login;
+pub(super) mod thread;
 
 use crate::confinement::tasks::RLIMIT_NPROC;
 use crate::descriptors::Kit;
@@ -81,7 +82,7 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
         )]));
     }
     set_from_outside(blank, traits)?;
-    verify(blank, traits)
+    verify(blank, blank.tracee.host, traits)
 }
 
 /// Sets what can be written in /proc.
@@ -318,8 +319,8 @@ fn add_filters(blank: &Blank, script: &mut Script<'_>, seccomp: &[Vec<u8>], kit:
     Ok(())
 }
 
-fn verify(blank: &Blank, traits: &Traits) -> Result<(), RestoreError> {
-    let status = ProcDir::process(blank.tracee.host)
+fn verify(blank: &Blank, thread: i32, traits: &Traits) -> Result<(), RestoreError> {
+    let status = ProcDir::process(thread)
         .status()
         .during(blank.tracee.pid, "reading its status")?;
     let mut groups = (status.groups.clone(), traits.groups.clone());

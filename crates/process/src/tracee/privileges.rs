@@ -2,7 +2,7 @@
 //!
 //! A task becomes a surrogate by execve(2), which may drop capabilities and the saved user and group. If the process
 //! returns into this task, it needs them again. The task regains no more than its own credentials permit. If a process
-//! would lose something nevertheless, it is not moved at all ([`lost`]).
+//! would lose something nevertheless, it returns into a new task ([`are_regained`]).
 
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
@@ -23,14 +23,13 @@ const CAP_SETUID: u64 = 1 << 7;
 const SECBIT_NOROOT: u64 = 1;
 const SECBIT_NO_CAP_AMBIENT_RAISE: u64 = 1 << 6;
 
-/// What a process would lose if it left a surrogate behind and returned into it, in words. `None` if it would lose
-/// nothing.
+/// Whether a process would get all its privileges back if it left a surrogate behind and returned into it.
 ///
 /// The computation follows [`regain`] and then "Transformation of capabilities during execve()" in capabilities(7).
-pub fn lost(status: &Status, securebits: u32) -> Option<String> {
+pub fn are_regained(status: &Status, securebits: u32) -> bool {
     let [inheritable, permitted, _, bounding, _] = status.capabilities;
     let bits = u64::from(securebits);
-    let [_, effective_user, saved_user, _] = status.uids;
+    let [_, effective_user, ..] = status.uids;
     let becomes_root = status.uids[..3].contains(&0) || permitted & CAP_SETUID != 0;
     let regained = if becomes_root && bits & SECBIT_NOROOT == 0 {
         inheritable | bounding
@@ -39,21 +38,11 @@ pub fn lost(status: &Status, securebits: u32) -> Option<String> {
     } else {
         0
     };
-    if permitted & !regained != 0 {
-        return Some(format!(
-            "the capabilities {:#x}, which its bounding set lacks",
-            permitted & !regained
-        ));
-    }
     let real_or = |ids: &[u32; 4], effective| [ids[0], effective].contains(&ids[2]);
     let user = if becomes_root { 0 } else { effective_user };
-    if regained & CAP_SETUID == 0 && !real_or(&status.uids, user) {
-        return Some(format!("its saved user, {saved_user}"));
-    }
-    if regained & CAP_SETGID == 0 && !real_or(&status.gids, status.gids[1]) {
-        return Some(format!("its saved group, {}", status.gids[2]));
-    }
-    None
+    permitted & !regained == 0
+        && (regained & CAP_SETUID != 0 || real_or(&status.uids, user))
+        && (regained & CAP_SETGID != 0 || real_or(&status.gids, status.gids[1]))
 }
 
 /// Gives a stopped task, which is about to execute the surrogate program, all privileges that its credentials permit.
@@ -117,22 +106,19 @@ mod tests {
 
     #[test]
     fn a_process_regains_its_credentials_on_return() {
-        assert_eq!(lost(&status([0; 4], [0, ALL, ALL]), 0), None);
-        assert_eq!(lost(&status([1000; 4], [0, 0, ALL]), 0), None);
+        assert!(are_regained(&status([0; 4], [0, ALL, ALL]), 0));
+        assert!(are_regained(&status([1000; 4], [0, 0, ALL]), 0));
         // Root has taken on an ordinary user for a while, as sshd does.
-        assert_eq!(lost(&status([0, 33, 0, 33], [0, ALL, ALL]), 0), None);
+        assert!(are_regained(&status([0, 33, 0, 33], [0, ALL, ALL]), 0));
         // A set-user-ID program that has switched to its real user.
-        assert_eq!(
-            lost(&status([1000, 1000, 33, 1000], [0, 0, ALL]), 0),
-            Some("its saved user, 33".into())
-        );
-        assert_eq!(lost(&status([0; 4], [0, ALL, ALL]), 1), None);
+        assert!(!are_regained(&status([1000, 1000, 33, 1000], [0, 0, ALL]), 0));
+        assert!(are_regained(&status([0; 4], [0, ALL, ALL]), 1));
     }
 
     #[test]
     fn a_capability_beyond_the_bounding_set_would_be_lost() {
         let raw = 1 << 13;
-        assert!(lost(&status([0; 4], [0, ALL, ALL & !raw]), 0).is_some_and(|words| words.contains("0x2000")));
-        assert_eq!(lost(&status([0; 4], [raw, ALL, ALL & !raw]), 0), None);
+        assert!(!are_regained(&status([0; 4], [0, ALL, ALL & !raw]), 0));
+        assert!(are_regained(&status([0; 4], [raw, ALL, ALL & !raw]), 0));
     }
 }

@@ -28,9 +28,11 @@ pub struct Mapping {
     pub name: Vec<u8>,
 }
 
-/// The two-letter flags of `VmFlags` in proc(5). We add `pk` for a mapping with a protection key, and see [`POLICY`].
+/// The two-letter flags of `VmFlags` in proc(5). We add [`KEY`] and [`POLICY`].
 pub type VmFlags = Vec<[u8; 2]>;
 
+/// First byte of a flag that we add for a mapping with a protection key. The second byte is the key.
+pub const KEY: u8 = b'K';
 /// First byte of a flag that we add for a mapping with a memory policy of its own (mbind(2)). The second byte is the
 /// policy's mode.
 pub const POLICY: u8 = b'P';
@@ -87,10 +89,10 @@ pub fn parse_with_flags(text: &[u8]) -> Result<Vec<(Mapping, VmFlags)>, ParseErr
             {
                 last.extend(flags.split(|b| *b == b' ').filter_map(|f| <[u8; 2]>::try_from(f).ok()));
             } else if let Some(key) = line.strip_prefix(b"ProtectionKey:")
-                && key.trim_ascii() != b"0"
+                && let Ok(key @ 1..) = String::from_utf8_lossy(key).trim().parse::<u8>()
                 && let Some((_, last)) = all.last_mut()
             {
-                last.push(*b"pk");
+                last.push([KEY, key]);
             }
         } else {
             all.push((parse_line(line)?, Vec::new()));
@@ -226,7 +228,7 @@ mod tests {
 3000-4000 r--p 00000000 00:00 0 \nProtectionKey:         3\nVmFlags: rd mr dd\n";
         let all = parse_with_flags(text).unwrap();
         assert!(all[0].1.contains(b"ac"));
-        assert_eq!(all[1].1, vec![*b"pk", *b"rd", *b"mr", *b"dd"]);
+        assert_eq!(all[1].1, vec![[KEY, 3], *b"rd", *b"mr", *b"dd"]);
     }
 
     #[test]

@@ -39,6 +39,7 @@ pub(super) enum Label {
     Link,
     Ptrace,
     Prctl,
+    Copy,
     InvalidArgument,
 }
 

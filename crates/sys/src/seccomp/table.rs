@@ -49,6 +49,8 @@ pub(super) enum Test {
     Attaches,
     /// It is PR_SET_CHILD_SUBREAPER.
     Reaps,
+    /// Unless it has the [mark](crate::vmcopy::OWN_CALL) of dunlin's own copies.
+    Unmarked,
 }
 
 /// What init does with a call. If it neither steers the call nor passes it to the daemon, the kernel carries it out.
@@ -88,6 +90,8 @@ pub enum Route {
     NoteSession,
     /// Notes whether the caller adopts orphans.
     NoteReaper,
+    /// Passes it on if it names another process, which may be moving or elsewhere.
+    IfOtherMayMove,
 }
 
 /// Who answers a call. All but init are handlers in the daemon.
@@ -115,6 +119,8 @@ pub enum Answerer {
     Escorts,
     /// For calls of inotify(7).
     Watches,
+    /// For calls that copy the memory of another process.
+    Copies,
 }
 
 /// The filter compares the numbers in this order, so the two frequent calls come first.
@@ -163,6 +169,8 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_inotify_rm_watch,  None,      T::Always,              R::IfProxy,           A::Watches),
         row(libc::SYS_setsid,            Some(66),  T::NoCookie,            R::NoteSession,       A::Init),
         row(libc::SYS_prctl,             None,      T::Reaps,               R::NoteReaper,        A::Init),
+        row(libc::SYS_process_vm_readv,  None,      T::Unmarked,            R::IfOtherMayMove,    A::Copies),
+        row(libc::SYS_process_vm_writev, None,      T::Unmarked,            R::IfOtherMayMove,    A::Copies),
         row(libc::SYS_landlock_create_ruleset, Some(444), T::NoCookie,      R::NoteRules,         A::Init),
         row(libc::SYS_landlock_restrict_self,  Some(446), T::NoCookie,      R::NoteDomain,        A::Init),
     ]

@@ -127,6 +127,10 @@ impl Server {
                 self.founders.set(session, founder);
                 Answer::Done.into()
             }
+            Request::Leaving(pids) => {
+                pids.into_iter().for_each(|pid| self.surrogates.movers.add(pid));
+                Answer::Done.into()
+            }
             Request::Reapers => Answer::Reapers(self.reapers.all()).into(),
             Request::SetReaper(pid, reaps) => {
                 self.reapers.set(pid.0, reaps);

@@ -103,6 +103,11 @@ impl Examiner {
         (met, file_root): (&mut Met, Option<&Root>),
         purpose: Purpose,
     ) -> Result<Vec<Source>, MoveOutcome> {
+        if !matches!(purpose, Purpose::Examine { .. }) {
+            self.nest
+                .set_leaving(party[from..].iter().map(|(pid, _)| *pid).collect())
+                .map_err(nest_failure)?;
+        }
         let identify = |fd: std::os::fd::BorrowedFd<'_>| self.streams.identify(fd);
         let around = self.surroundings(&identify, party, file_root, purpose);
         let watch = matches!(purpose, Purpose::MoveAhead { .. });
@@ -253,6 +258,7 @@ impl Examiner {
             command,
             limited_threads: limited_threads(&status),
             is_jailed: false,
+            needs_new_task: false,
             own_terminal: None,
             founder: self.nest.founder_of(sid)?,
         })

@@ -124,6 +124,7 @@ impl Surrogates {
             surrogate::secure(&thread, host)?;
         }
         clear_async(&thread, at, &dir)?;
+        dunlin_sys::inspect::end_reservation(host)?;
         thread.inject(at, nr::CLOSE_RANGE, ALL_DESCRIPTORS)?;
         detach_others()?;
         let place = writable.end - title::room(comm).max(64);

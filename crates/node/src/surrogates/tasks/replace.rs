@@ -37,9 +37,11 @@ impl Surrogates {
         Ok(self.unfitness(lineage)?.is_some())
     }
 
-    /// A surrogate that a process has left behind has its RLIMIT_NPROC and its root directory. Only a new task has others.
+    /// A surrogate that a process has left behind has its limits, rights and root directory. Only a new task has others.
     fn unfitness(&self, lineage: &Lineage) -> io::Result<Option<&'static str>> {
-        if lineage.limited_threads == 0 && !lineage.is_jailed || !self.hidden.is_surrogate(lineage.pid) {
+        if lineage.limited_threads == 0 && !lineage.is_jailed && !lineage.needs_new_task
+            || !self.hidden.is_surrogate(lineage.pid)
+        {
             return Ok(None);
         }
         let has_own_root = |host| {
@@ -54,6 +56,7 @@ impl Surrogates {
             Some(host) if lineage.is_jailed && has_own_root(host) => {
                 Some("has a root directory (chroot) without the dynamic linker")
             }
+            Some(_) if lineage.needs_new_task => Some("cannot get back its saved IDs, capabilities or writable code"),
             _ => None,
         })
     }

@@ -17,6 +17,7 @@ use crate::error::CaptureError;
 use crate::identities::Subject;
 use crate::image::{Essence, Lineage, ThreadImage};
 use crate::memory::aio::rings;
+use crate::memory::protection;
 use crate::steps;
 use crate::surroundings::Surroundings;
 use crate::tracee::known_sleeps::monotonic_ns;
@@ -68,7 +69,7 @@ impl Frozen {
         // The first thread answers alone, because the remaining times of timers count from its answer.
         let first = self.threads.first().ok_or(CaptureError::Gone)?;
         let mut script = Script::new(&self.source.foothold.arena);
-        let comparison = around.comparison(self.source.pid, &self.status)?;
+        let comparison = around.comparison(self.source.pid, (self.status.uids[0], self.status.gids[0]))?;
         let questions = ThreadQuestions::ask(&mut script, comparison);
         let more = ProcessQuestions::ask(&mut script, &timers);
         let of_children = self.ask_for_children(&mut script);
@@ -93,6 +94,11 @@ impl Frozen {
                 if !batch.has_room() {
                     break;
                 }
+                let own = frozen
+                    .rights
+                    .as_ref()
+                    .map(|it| around.comparison(self.source.pid, (it.uids[0], it.gids[0])));
+                let comparison = own.unwrap_or(Ok(comparison))?;
                 asked.push(ThreadQuestions::ask(batch.lane(frozen.thread.tid()), comparison));
             }
             let some = &self.threads[images.len()..][..asked.len()];
@@ -123,7 +129,10 @@ impl Frozen {
             .signals
             .actions
             .clone_from(&process.signals.actions);
-        let threads = self.threads.iter().map(|thread| &*thread.thread);
+        let own = images
+            .iter_mut()
+            .map(|it| it.rights.as_mut().map(|(it, _)| &mut it.seccomp));
+        let threads = self.threads.iter().map(|thread| &*thread.thread).zip(own);
         let seccomp = filters::of_all(self.source.pid, threads, self.source.nest_filters)?;
         let last = |numbers: &[i32]| numbers.last().copied().map_or(Pid(0), Pid);
         let mut lineage = Lineage {
@@ -187,6 +196,10 @@ impl Frozen {
         steps::mark("descriptors");
         let (pid, dir) = (self.source.pid, &self.source.dir);
         let traits = read_traits(pid, dir, &self.status, &process, &around.files, &mut obstacles)?;
+        if traits.protection_keys != self.source.plan.image.traits.protection_keys {
+            return Err(CaptureError::Changed("it has taken or freed a protection key"));
+        }
+        let keyed = protection::read(pid, dir, traits.protection_keys, &self.source.listing, &mut obstacles)?;
         steps::mark("traits");
         if !obstacles.is_empty() {
             return Err(CaptureError::Obstacles(obstacles));
@@ -214,6 +227,7 @@ impl Frozen {
         Ok(Essence {
             identities: subject.read(),
             used_by_others,
+            keyed,
             lineage,
             traits,
             space,

@@ -93,6 +93,8 @@ impl Frozen {
         let lends = status
             .seccomp_filters
             .is_none_or(|count| count as usize <= source.nest_filters);
+        // Its protection keys could keep it from reading the pages.
+        let lends = lends && source.plan.image.traits.protection_keys == 0;
         let keeper = (!is_keeperless).then_some(if lends { Keeper::Lends } else { Keeper::Parks });
         leave_image(source.foothold, threads, pending, keeper)
     }
@@ -136,6 +138,7 @@ pub(in crate::capture) fn leave_image(
     let mut threads = threads.into_iter();
     let leader = threads.next().ok_or(CaptureError::Gone)?;
     threads.try_for_each(|thread| thread.detach(0))?;
+    dunlin_sys::inspect::end_reservation(leader.tid()).map_err(std::io::Error::from)?;
     let mut script = Script::new(&foothold.arena);
     // Stop the timers of setitimer(2). They would survive an exec, and a surrogate passes on every signal.
     let off = script.bytes(&[0; 32]);

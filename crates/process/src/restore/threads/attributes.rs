@@ -89,7 +89,8 @@ fn add_rseq(script: &mut Script<'_>, thread: &ThreadImage) {
 /// Restores scheduling, affinity and similar attributes from outside.
 pub(super) fn set_attributes(blank: &Blank, host: i32, thread: &ThreadImage) -> Result<(), RestoreError> {
     let pid = blank.tracee.pid;
-    if inspect::schedule(host).during(pid, "reading its scheduling")? != thread.schedule {
+    if thread.reservation.is_none() && inspect::schedule(host).during(pid, "reading its scheduling")? != thread.schedule
+    {
         inspect::set_schedule(host, thread.schedule).during(pid, "setting its scheduling")?;
     }
     if let Some(mask) = &thread.affinity {
@@ -101,6 +102,24 @@ pub(super) fn set_attributes(blank: &Blank, host: i32, thread: &ThreadImage) -> 
     }
     if thread.timer_slack_ns != 50_000 {
         let _ = std::fs::write(format!("/proc/{host}/timerslack_ns"), thread.timer_slack_ns.to_string());
+    }
+    Ok(())
+}
+
+/// Sets SCHED_DEADLINE. Such a thread can make no task afterwards.
+pub fn reserve_time(blank: &Blank, essence: &Essence) -> Result<(), RestoreError> {
+    for (thread, reservation) in essence.threads.iter().filter_map(|it| Some((it, it.reservation?))) {
+        if let Err(error) = inspect::reserve(host_of(blank, thread)?, thread.schedule, reservation) {
+            let why = format!("the destination does not reserve its processor time (SCHED_DEADLINE): {error}");
+            let hint = "choose another node, or give it another scheduling policy (chrt)";
+            return Err(RestoreError::Obstacles(vec![obstacle(
+                blank.tracee.pid,
+                "thread",
+                format_args!("thread {}", thread.tid),
+                why,
+                hint,
+            )]));
+        }
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 // A capability that is permitted, but no longer in the bounding set.
 //
-// expect: refused: which its bounding set lacks
+// expect: moves
 // as: root
 #include "state.h"
 #include <linux/capability.h>

@@ -1,6 +1,6 @@
 // A thread that has given up its capabilities, while the others keep them.
 //
-// expect: refused: it has capabilities of its own
+// expect: moves
 // as: root
 #include "state.h"
 #include <linux/capability.h>

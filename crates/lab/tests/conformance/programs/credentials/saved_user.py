@@ -1,6 +1,6 @@
 # A saved user that is neither the real nor the effective one, and no rights to become it again.
 #
-# expect: refused: its saved user
+# expect: moves
 # as: root
 import os
 from state import same, turn

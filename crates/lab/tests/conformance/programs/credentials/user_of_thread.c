@@ -1,6 +1,6 @@
 // Threads with users of their own, as file servers have them.
 //
-// expect: refused: of its own
+// expect: moves
 // as: root
 #include "state.h"
 

@@ -1,14 +1,19 @@
-# A working directory that was deleted.
+# A directory that was deleted with its parent, open and as the working directory.
 #
-# expect: refused: deleted
+# expect: moves
 # with: shared files
 import os
-from state import turn, wrong
+from state import same, turn, wrong
 
-os.mkdir("gone")
-os.chdir("gone")
-os.rmdir("../gone")
+top = os.getcwd()
+os.makedirs("gone/too")
+os.chdir("gone/too")
+directory = os.open(".", os.O_RDONLY)
+os.rmdir("../too")
+os.rmdir(f"{top}/gone")
 while turn():
+    same("its entries and links", (os.listdir(directory), os.fstat(directory).st_nlink), ([], 0))
+    same("the way up", os.path.samefile("../..", top), True)
     try:
         wrong(f"there is a working directory: {os.getcwd()}")
     except FileNotFoundError:

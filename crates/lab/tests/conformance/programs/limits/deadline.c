@@ -1,6 +1,6 @@
 // Deadline scheduling (SCHED_DEADLINE).
 //
-// expect: refused: SCHED_DEADLINE
+// expect: moves
 // as: root
 #include "state.h"
 

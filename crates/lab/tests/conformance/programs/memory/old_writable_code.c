@@ -1,6 +1,6 @@
-// Writable code from before PR_SET_MDWE: the process could not map it again at home.
+// Writable code from before PR_SET_MDWE.
 //
-// expect: refused: PR_SET_MDWE
+// expect: moves
 #include "state.h"
 
 int main(void)

@@ -1,6 +1,6 @@
 // A seccomp filter that one thread has and the others have not.
 //
-// expect: refused: it has seccomp filters of its own
+// expect: moves
 #include "state.h"
 #include <linux/filter.h>
 #include <linux/seccomp.h>

@@ -1,0 +1,26 @@
+//! Knows the tasks whose memory may not be that of their process: surrogates, blanks, and those that have begun to leave.
+
+use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+
+/// A PID that stays here after an aborted move only costs questions to the daemon.
+#[derive(Debug, Default)]
+pub struct Movers(Mutex<BTreeSet<Pid>>);
+
+impl Movers {
+    pub fn add(&self, pid: Pid) {
+        lock(&self.0).insert(pid);
+    }
+
+    pub fn remove(&self, pid: Pid) {
+        lock(&self.0).remove(&pid);
+    }
+
+    /// Whether a thread names one of them, and not its own process.
+    pub fn has(&self, caller: i32, other: i32) -> bool {
+        lock(&self.0).contains(&Pid(other)) && !ProcDir::thread(other, caller).path("stat").exists()
+    }
+}
