@@ -248,6 +248,8 @@ pub enum SocketAct {
     },
     /// open(2) of the named pipe with this node, with these flags. The call has no descriptor.
     Open(u64, u32),
+    /// sendto(2) or a similar call to this node. It has the number of the call, and its flags.
+    Send(u64, i64, u32),
 }
 
 /// How a [`SocketCall`] goes on.

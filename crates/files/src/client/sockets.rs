@@ -45,12 +45,16 @@ pub(super) fn new_scaffold(lasts: Duration, reply: ReplyEntry) {
 }
 
 impl View {
-    /// If the caller connects to this file or opens it as a pipe, returns when the daemon has prepared that. An error is that of
+    /// If the caller connects or sends to this file or opens it as a pipe, returns when the daemon has prepared that. An error is that of
     /// the call.
     pub(super) fn before_use(&self, caller: Caller, node: u64, mode: u32) -> Result<()> {
         let call = match FileType::from_raw_mode(mode) {
-            FileType::Socket => self.socket_call(caller, |number, _| {
-                (number == nr::CONNECT).then_some(SocketAct::Connect(node))
+            FileType::Socket => self.socket_call(caller, |number, arguments| match (number, arguments) {
+                (nr::CONNECT, _) => Some(SocketAct::Connect(node)),
+                (nr::SENDMSG, [_, _, flags, ..]) | (nr::SENDTO | nr::SENDMMSG, [_, _, _, flags, ..]) => {
+                    Some(SocketAct::Send(node, number, flags as u32))
+                }
+                _ => None,
             }),
             FileType::Fifo => self.socket_call(caller, |number, arguments| {
                 Some(SocketAct::Open(node, open_flags(number, arguments)?))

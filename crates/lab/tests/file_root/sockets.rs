@@ -310,12 +310,17 @@ fn the_datagrams_of_a_moved_client_name_their_sender() {
         &mut client,
         &[
             "def call(): c = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); c.connect(door); return c",
-            "become(2000); c = call()",
+            "become(2000); c = call(); u = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)",
         ],
     );
     for node in ["n2", "n3", "n1"] {
         it.lab.move_process(client.pid, node);
-        for send in ["c.send(b'x')", "call().send(b'x')", "c = call(); c.send(b'x')"] {
+        for send in [
+            "c.send(b'x')",
+            "call().send(b'x')",
+            "c = call(); c.send(b'x')",
+            "u.sendmsg([b'x'], [], 0, door)",
+        ] {
             does(&mut client, &[send]);
             assert_eq!(
                 server.ask("hear()"),
@@ -324,4 +329,12 @@ fn the_datagrams_of_a_moved_client_name_their_sender() {
             );
         }
     }
+    it.lab.move_process(client.pid, "n2");
+    client.send("sum(u.sendto(bytes([n]), door) for n in range(40))");
+    assert_eq!(
+        server.ask("b''.join(s.recv(9) for _ in range(40)) == bytes(range(40)), s.close()"),
+        "(True, None)"
+    );
+    assert_eq!(client.answer(), "40");
+    assert!(client.ask("u.sendto(b'x', door)").starts_with("ConnectionRefusedError"));
 }

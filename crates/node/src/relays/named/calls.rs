@@ -1,16 +1,17 @@
-//! Prepares the connect(2) and bind(2) of programs in a view. The file service holds each call until it has a verdict.
+//! Prepares the connect(2), sendto(2) and bind(2) of programs in a view. The file service holds each call until it has a verdict.
 
 use super::acceptor;
 use super::origin::{ConnectByName, ListenByName};
 use crate::calls::Crew;
-use crate::relays::opening::Opening;
-use crate::relays::proxy::Intake;
+use crate::relays::opening::{Opening, SocketFile};
+use crate::relays::proxy::{Intake, Proxy};
 use crate::relays::transfer::check_socket_counts;
 use crate::relays::{Relays, fifos};
 use crate::ticker;
 use dunlin_files::control::{SocketAct, SocketCall, SocketVerdict};
 use dunlin_files::link::WaitingCall;
-use dunlin_process::relaying::Inode;
+use dunlin_process::files::{identify, proc_fd};
+use dunlin_process::relaying::{Inode, Role};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, parse_call};
@@ -21,7 +22,7 @@ use rustix::event::PollFlags;
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::io::Errno;
 use rustix::net::sockopt::{set_socket_passcred, socket_peercred};
-use rustix::net::{SocketFlags, SocketType, accept_with, getsockname, listen};
+use rustix::net::{SendFlags, SocketFlags, SocketType, accept_with, getsockname, listen};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -51,7 +52,7 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
         (None, _) | (_, SocketAct::Open(..)) | (Some((_, SocketType::DGRAM)), SocketAct::Bind { .. }) => {
             Ok(SocketVerdict::Local)
         }
-        (Some(socket), SocketAct::Connect(file)) => connect(relays, waiting, socket, file),
+        (Some(socket), SocketAct::Connect(file) | SocketAct::Send(file, ..)) => connect(relays, waiting, socket, file),
         (Some((socket, kind)), SocketAct::Bind { at, mode, address }) => {
             let rights = call.rights.clone();
             bind(relays, waiting, socket, |id| ListenByName {
@@ -76,7 +77,8 @@ fn unconnected(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, Socke
     let found = relays.openings.relations(Inode::of(&socket).ok()?.number).ok()??;
     let kind = SocketType::from_raw(found.kind.into());
     let is_fit = kind != SocketType::DGRAM || name_of(getsockname(&socket).ok()?).is_none();
-    (is_fit && found.peer.is_none() && !found.is_listening() && waiting.still_waits()).then_some((socket, kind))
+    let is_free = found.peer.is_none() || matches!(waiting.call.act, SocketAct::Send(..));
+    (is_fit && is_free && !found.is_listening() && waiting.still_waits()).then_some((socket, kind))
 }
 
 /// The origin connects first, so the program gets the true error. Then the program's own call reaches a listener of the daemon.
@@ -87,12 +89,21 @@ fn connect(
     file: u64,
 ) -> io::Result<SocketVerdict> {
     let (call, near) = (&waiting.call, Inode::of(&socket)?);
-    let blocks = !fcntl_getfl(socket)?.contains(OFlags::NONBLOCK);
-    let Ok(turn) = relays.openings.turn((call.root, file)) else {
+    let is_hasty = matches!(call.act, SocketAct::Send(.., flags) if SendFlags::from_bits_retain(flags).contains(SendFlags::DONTWAIT));
+    let blocks = !fcntl_getfl(socket)?.contains(OFlags::NONBLOCK) && !is_hasty;
+    let Ok(_turn) = relays.openings.turn((call.root, file)) else {
         return Ok(SocketVerdict::Again);
     };
     if acceptor::takes_caller(relays, (call.root, file), call.process) {
         return Ok(SocketVerdict::Local);
+    }
+    if kind == SocketType::DGRAM && !flush_datagrams(relays, (call.root, file)) && call.act != SocketAct::Connect(file)
+    {
+        return Ok(if blocks {
+            SocketVerdict::Again
+        } else {
+            SocketVerdict::Failed(Errno::AGAIN.raw_os_error())
+        });
     }
     let mut opening = Opening::new(relays, near);
     let (id, rights) = (opening.id, call.rights.clone());
@@ -122,22 +133,49 @@ fn connect(
         .roots
         .bind_socket(listener.as_fd(), (call.root, file), &address)?;
     set_socket_passcred(&listener, kind != SocketType::STREAM)?;
-    let far = match connection.peer {
-        Some(server) => accept_caller(waiting, listener, &server)?,
+    let proxy = match connection.peer {
+        Some(server) => opening.proxy(near, accept_caller(waiting, listener, &server)?)?,
         None => {
+            // Init keeps the socket before it can have a datagram. Without a near end, the relay ends after that one.
+            let number = if call.act == SocketAct::Connect(file) {
+                near.number
+            } else {
+                0
+            };
+            let proxy = opening.proxy(Inode { number, ..near }, listener)?;
             waiting.answer(SocketVerdict::Relayed);
-            let own = Some(Inode::of(&listener)?.number);
-            after(call, nr::CONNECT, || {
-                std::thread::sleep(PAUSE);
-                // The program may have sent its message and closed the socket.
-                let has_called = relays.openings.relations(near.number)?.is_none_or(|it| it.peer == own);
-                has_called.then_some(()).ok_or(io::ErrorKind::NotConnected.into())
-            })?;
-            listener
+            await_sender(relays, call, &proxy);
+            proxy
         }
     };
-    drop(turn);
-    relays.add(opening.proxy(near, far)?).map(|()| SocketVerdict::Relayed)
+    relays.add(proxy).map(|()| SocketVerdict::Relayed)
+}
+
+/// Whether the origin has all earlier datagrams for a file.
+fn flush_datagrams(relays: &Relays, file: SocketFile) -> bool {
+    let number = |it: &Proxy| Some(identify(proc_fd(&file_of(it.far.as_fd()).ok()?))?.1);
+    let is_earlier = |it: &Proxy| {
+        (it.original.role, it.far_node()) == (Role::Datagrams, file.0) && it.has_output() && number(it) == Some(file.1)
+    };
+    fifos::flush(relays, is_earlier).is_ok()
+}
+
+/// Waits until a datagram socket has reached the far end. If its call fails, the relay ends at once.
+fn await_sender(relays: &Relays, call: &SocketCall, proxy: &Proxy) {
+    let number = if let SocketAct::Send(_, number, _) = call.act {
+        number
+    } else {
+        nr::CONNECT
+    };
+    let _ = after(call, number, || {
+        let far = Some(Inode::of(&proxy.far)?.number);
+        let has_come = poll::until(&proxy.far, PollFlags::IN, Instant::now() + PAUSE)?
+            || relays
+                .openings
+                .relations(proxy.near.number)?
+                .is_some_and(|it| it.peer == far);
+        has_come.then_some(()).ok_or(io::ErrorKind::NotConnected.into())
+    });
 }
 
 /// Listens as the server's user, and lets the call go on.
