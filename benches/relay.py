@@ -35,6 +35,7 @@ from drive.report import Row, row
 
 CPUS = dict(zip(("n1", "n2"), sorted(os.sched_getaffinity(0)) * 2, strict=False))
 KINDS = {"pipe": "pipe", "socket": "socket pair", "loopback": "TCP over loopback", "fifo": "named pipe"}
+KINDS |= {kind: kind for kind in ("datagrams", "packets", "terminal")}
 FLOORS = {"bare-": "floor", "bare-tls-": "floor with TLS"}
 # Only a named pipe of a file root is relayed. The logs are in the temporary directory.
 APART = ["--own-files", "--shared", tempfile.gettempdir()]
@@ -79,7 +80,8 @@ def compare(point: str, lab: Lab, megabytes: int, quick: bool) -> Iterator[Row]:
         for floor in FLOORS:
             runs[floor].append(over_tcp(lab, sizes, floor))
         for kind in KINDS:
-            runs[kind].append(over_relay(lab, sizes, kind))
+            # A terminal takes 4 KiB at a time.
+            runs[kind].append(over_relay(lab, (sizes[0] // 16, sizes[1]) if kind == "terminal" else sizes, kind))
 
     def values(kind: str, word: str) -> list[float]:
         return [float(run.lines(word)[0][0]) for run in runs[kind]]

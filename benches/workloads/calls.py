@@ -1,5 +1,6 @@
 """calls.py LOG KIND: times a call that dunlin answers. Writes "ready", and "sample MICROSECONDS UNIX_MS" for each batch."""
 import ctypes
+import functools
 import multiprocessing
 import os
 import sys
@@ -35,11 +36,19 @@ def watch() -> Callable[[], object]:
     return lambda: libc.inotify_add_watch(instance, b"/", 2)
 
 
+def copy() -> Callable[[], object]:
+    """Reads a word of this process by process_vm_readv(2)."""
+    call, span, pid = ctypes.CDLL(None).process_vm_readv, (ctypes.c_long * 2)(0, 8), os.getpid()
+    span[0] = ctypes.addressof(span)
+    return lambda: call(pid, span, 1, span, 1, 0)
+
+
 def main(path: str, kind: str) -> None:
     others: dict[str, Callable[[], object]] = {"shell": shell, "lock": multiprocessing.Lock, "group": lambda: os.kill(0, 0)}
     # The first setsid(2) makes the later ones fail, after their way through init.
     others["session"] = ctypes.CDLL(None).setsid
-    call = others[kind] if kind in others else {"queue": queue, "watch": watch}[kind]()
+    others["reaper"] = functools.partial(ctypes.CDLL(None).prctl, 36, 1, 0, 0, 0)
+    call = others[kind] if kind in others else {"queue": queue, "watch": watch, "copy": copy}[kind]()
     with open(path, "w", buffering=1) as log:
         print("ready", file=log)
         while True:

@@ -4,13 +4,14 @@
  *   relayed LOG MB COUNT CPU connect ADDRESS      the parent's part, over TCP
  *   relayed LOG MB COUNT CPU listen ADDRESS       the child's part; prints "listening"
  *
- * KIND is pipe, socket, loopback, or fifo for named pipes in /var/tmp.
+ * KIND is pipe, socket, datagrams, packets, loopback, terminal, or fifo for named pipes in /var/tmp.
  * With "bare-" before connect and listen, each part has two pipes, and processes copy between those and the connection.
  * With "bare-tls-", they also encrypt.
  * The parent logs "child PID", "ready", "trip MICROSECONDS" (the median), "to MIB_PER_SECOND", "from MIB_PER_SECOND"
  * and "done". */
 #include "line.h"
 #include <fcntl.h>
+#include <pty.h>
 #include <sched.h>
 #include <signal.h>
 #include <sys/prctl.h>
@@ -137,12 +138,23 @@ static int loopback_pair(int ends[2])
 	       connect(ends[0], (void *)&at, length) || (ends[1] = accept(listener, 0, 0)) < 0 || close(listener);
 }
 
+/* The first end is the child's. */
+static int two_ends(const char *kind, int ends[2])
+{
+	struct termios raw = {.c_cflag = CS8 | CREAD | B38400, .c_cc[VMIN] = 1};
+	if (!strcmp(kind, "terminal"))
+		return openpty(&ends[1], &ends[0], 0, &raw, 0);
+	if (!strcmp(kind, "loopback"))
+		return loopback_pair(ends);
+	return socketpair(AF_UNIX, !strcmp(kind, "datagrams") ? SOCK_DGRAM : !strcmp(kind, "packets") ? SOCK_SEQPACKET : SOCK_STREAM, 0, ends);
+}
+
 /* Forks. Each process keeps only its own ends, so that it is the only reader. */
 static pid_t split(const char *kind)
 {
-	int down[2], up[2], is_loopback = !strcmp(kind, "loopback"), is_socket = is_loopback || !strcmp(kind, "socket");
-	if (is_socket) {
-		need(!(is_loopback ? loopback_pair(down) : socketpair(AF_UNIX, SOCK_STREAM, 0, down)), "no socket pair");
+	int down[2], up[2], is_two_way = strcmp(kind, "pipe") && strcmp(kind, "fifo");
+	if (is_two_way) {
+		need(!two_ends(kind, down), "no pair");
 		up[0] = down[1], up[1] = down[0];
 	} else {
 		int (*make)(int[2]) = strcmp(kind, "fifo") ? pipe : named_pipe;
@@ -152,7 +164,7 @@ static pid_t split(const char *kind)
 	need(child >= 0, "no child");
 	in = child ? up[0] : down[0], out = child ? down[1] : up[1];
 	close(child ? down[0] : up[0]);
-	if (!is_socket)
+	if (!is_two_way)
 		close(child ? up[1] : down[1]);
 	return child;
 }

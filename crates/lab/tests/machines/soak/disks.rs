@@ -105,3 +105,23 @@ fn a_watch_a_named_pipe_and_loopback_join_two_kernels() {
     }
     n1.must("cd /var/tmp; mkfifo new; dunlin run -d --on n2 -- sh -c 'echo word >new'; timeout 100 grep word new");
 }
+
+/// Debian's kernels show the boundaries in a stream as well.
+#[test]
+fn descriptors_and_messages_pass_between_two_kernels() {
+    let site = Site::installed("passing", ALIKE);
+    site.form_cluster("");
+    site.install_program("passing.c");
+    site.n1.must("dunlin run -d --name pair --cwd /var/tmp -- passing");
+    let child = site.n1.until("dunlin logs pair | head -1 | grep .");
+    for node in ["n2", "n1", "n2"] {
+        site.n1.must(&format!(
+            "dunlin move {} {node}; dunlin logs pair | wc -l >/tmp/before",
+            child.trim()
+        ));
+        site.n1
+            .until("[ $(dunlin logs pair | wc -l) -gt $(($(cat /tmp/before) + 5)) ] || dunlin logs pair | grep Assert");
+    }
+    let said = site.n1.must("dunlin logs pair");
+    assert!(!said.contains("Assert"), "{said}");
+}
