@@ -28,7 +28,7 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 /// A type of message: its parser, and what makes examples of it.
 type Message = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-const MESSAGES: [Message; 43] = [
+const MESSAGES: [Message; 44] = [
     (parse::<Hello>, examples_of::<Hello>),
     (parse::<Welcome>, examples_of::<Welcome>),
     (parse::<JoinRequest>, || vec![encode(&join_request())]),
@@ -64,6 +64,7 @@ const MESSAGES: [Message; 43] = [
     request::<relays::CloseRelay>(),
     request::<relays::WakeRelay>(),
     request::<relays::Exchange>(),
+    request::<relays::FetchDescriptor>(),
     (parse::<Greeting>, examples_of::<Greeting>),
     (parse::<FileRequest>, examples_of::<FileRequest>),
     (parse::<FileAnswer>, examples_of::<FileAnswer>),

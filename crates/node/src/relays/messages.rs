@@ -2,6 +2,8 @@
 
 use crate::peers::{Request, request};
 use dunlin_cluster::relay::Update;
+use dunlin_process::descriptors::passed::PassedFile;
+use dunlin_process::descriptors::template::Template;
 use dunlin_process::relaying::{Original, Role};
 use dunlin_proto::stream::StreamRef;
 use serde::{Deserialize, Serialize};
@@ -56,4 +58,29 @@ impl Request for Exchange {
     const NAME: &'static str = "relay-exchange";
     const IS_OF_PROGRAMS: bool = true;
     type Reply = Option<Exchanged>;
+}
+
+/// Asks for one descriptor of a parcel. The reply has its open flags, or the reason why it cannot cross.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FetchDescriptor {
+    pub(super) relay: u64,
+    pub(super) position: u64,
+    pub(super) index: u8,
+    /// The id of its own relay, if it needs one.
+    pub(super) id: u64,
+}
+
+impl Request for FetchDescriptor {
+    const NAME: &'static str = "relay-descriptor";
+    const IS_OF_PROGRAMS: bool = true;
+    type Reply = Result<(PassedObject, u32), String>;
+}
+
+/// How the other node gets it.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum PassedObject {
+    /// The export exists.
+    Relayed(Original, Template),
+    /// It needs no relay.
+    File(PassedFile),
 }

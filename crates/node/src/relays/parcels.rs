@@ -6,16 +6,17 @@ use crate::roots::Root;
 use dunlin_cluster::relay::Enclosure;
 use dunlin_nest::{Entry, Nest, Record, Shelf};
 use dunlin_proto::ids::Slot;
-use dunlin_sys::fdpass::MAX_FDS;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::socket::unix;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 
-/// Init keeps the descriptors with this record.
+/// Init keeps a socket with this record, in which the descriptors wait. Its own close(2) of one could wait for a user's FUSE server.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct KeptParcel {
     pub relay: u64,
@@ -26,8 +27,6 @@ pub(super) struct KeptParcel {
     /// The bytes that it belongs to.
     pub position: u64,
     pub length: u64,
-    /// How many descriptors were sent.
-    pub count: u8,
 }
 
 impl Record for KeptParcel {
@@ -61,7 +60,12 @@ impl Parcels {
             all: Mutex::default(),
         };
         for Entry { record, fds, .. } in parcels.shelf.all()? {
-            parcels.add(record, fds);
+            let kept = fds
+                .first()
+                .map(|socket| unix::peek_stream(socket.as_fd()))
+                .transpose()?
+                .flatten();
+            parcels.add(record, kept.map_or(Vec::new(), |(_, message)| message.descriptors));
         }
         Ok(parcels)
     }
@@ -76,7 +80,7 @@ impl Parcels {
     }
 
     /// Adds or replaces a parcel. Only a new one can exceed the limit.
-    pub fn hold(&self, record: KeptParcel, mut descriptors: Vec<OwnedFd>) -> io::Result<()> {
+    pub fn hold(&self, record: KeptParcel, descriptors: Vec<OwnedFd>) -> io::Result<()> {
         if self.get(record.relay, record.position).is_none() {
             let all = lock(&self.all);
             let owners = all
@@ -84,12 +88,14 @@ impl Parcels {
                 .flat_map(|it| it.descriptors.iter().map(|_| it.record.owner));
             check_limit(owners, record.owner, "descriptors in flight")?;
         }
-        descriptors.truncate(MAX_FDS);
-        self.shelf.keep(
-            record.label(),
-            &record,
+        let (sending, keeping) = UnixStream::pair()?;
+        unix::send(
+            sending.as_fd(),
+            &[0],
             &Vec::from_iter(descriptors.iter().map(AsFd::as_fd)),
+            None,
         )?;
+        self.shelf.keep(record.label(), &record, &[keeping.as_fd()])?;
         self.add(record, descriptors);
         Ok(())
     }
@@ -98,19 +104,19 @@ impl Parcels {
         lock(&self.all).get(&(relay, position)).cloned()
     }
 
-    fn within(&self, relay: u64, positions: Range<u64>) -> Vec<KeptParcel> {
+    fn within(&self, relay: u64, positions: Range<u64>) -> Vec<Arc<Parcel>> {
         lock(&self.all)
             .range((relay, positions.start)..(relay, positions.end))
-            .map(|(_, it)| it.record)
+            .map(|(_, it)| it.clone())
             .collect()
     }
 
     /// What the other side of a stream must know of them.
     pub fn of(&self, relay: u64) -> Vec<Enclosure> {
-        let enclose = |it: KeptParcel| Enclosure {
-            position: it.position,
-            length: it.length,
-            descriptors: it.count,
+        let enclose = |it: Arc<Parcel>| Enclosure {
+            position: it.record.position,
+            length: it.record.length,
+            descriptors: it.descriptors.len() as u8,
             ..Enclosure::default()
         };
         self.within(relay, 0..u64::MAX).into_iter().map(enclose).collect()
@@ -123,9 +129,9 @@ impl Parcels {
 
     /// Init closes its copies first, so that the last close is not its own.
     pub fn release(&self, relay: u64, positions: Range<u64>) -> io::Result<()> {
-        for record in self.within(relay, positions) {
-            self.shelf.forget(record.label())?;
-            let _removed = lock(&self.all).remove(&(relay, record.position));
+        for parcel in self.within(relay, positions) {
+            self.shelf.forget(parcel.record.label())?;
+            lock(&self.all).remove(&(relay, parcel.record.position));
         }
         Ok(())
     }

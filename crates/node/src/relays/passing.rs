@@ -2,12 +2,13 @@
 //! and is relayed or served. An attempt that is repeated does no harm, because an unused relay ends.
 
 use super::export::RelayExport;
+use super::messages::{FetchDescriptor, PassedObject};
 use super::opening::Opening;
 use super::proxy::Proxy;
 use super::transfer::{UNUSED, check_socket_counts};
 use super::{Relays, is_of_file_root};
 use crate::failure::failure;
-use crate::peers::{Request, Services};
+use crate::peers::Services;
 use crate::roots::Root;
 use crate::watcher::reopen;
 use dunlin_cluster::relay::Enclosure;
@@ -19,33 +20,10 @@ use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{MemfdFlags, OFlags, fcntl_getfl, fcntl_setfl, memfd_create};
-use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-
-/// Asks for one descriptor of a parcel. The reply has its open flags, or the reason why it cannot cross.
-#[derive(Debug, Serialize, Deserialize)]
-struct FetchDescriptor {
-    relay: u64,
-    position: u64,
-    index: u8,
-    /// The id of its own relay, if it needs one.
-    id: u64,
-}
-
-impl Request for FetchDescriptor {
-    const NAME: &'static str = "relay-descriptor";
-    const IS_OF_PROGRAMS: bool = true;
-    type Reply = Result<(PassedObject, u32), String>;
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-enum PassedObject {
-    Relayed(Original, Template),
-    File(PassedFile),
-}
 
 /// A descriptor that is about to be sent to a program.
 pub(super) struct Passed {
@@ -78,7 +56,7 @@ pub(super) fn serve(relays: &Arc<Relays>, services: &mut Services) {
             return Ok(Err("its relay has ended".into()));
         };
         let Some(fd) = parcel.descriptors.get(usize::from(request.index)) else {
-            return Ok(Err("its message has too many descriptors".into()));
+            return Ok(Err("its parcel lacks it".into()));
         };
         // A user's file system can hold up one request, but no more.
         let mut lender = parcel

@@ -114,9 +114,6 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
                 relays: &relays,
                 programs: &mut programs,
             };
-            if host.side.has_news()? {
-                proxy.has_news.store(true, SeqCst);
-            }
             let next = pump.step(&mut host, Duration::from_nanos(monotonic_ns() as u64))?;
             if role == Role::Loopback && pump.is_broken() {
                 loopback::pass_reset_on(&proxy.far, &mut host.side, next)?;
@@ -234,7 +231,7 @@ impl PumpHost for Host<'_> {
     }
 
     fn take_news(&mut self) -> bool {
-        self.proxy.has_news.swap(false, SeqCst)
+        self.proxy.has_news.swap(false, SeqCst) || self.side.has_news().unwrap_or(true)
     }
 
     fn take_update(&mut self) -> Option<Update> {

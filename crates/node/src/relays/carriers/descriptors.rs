@@ -72,7 +72,7 @@ impl Courier {
         if descriptors.is_empty() || Some(position) < self.confirmed {
             return Ok(());
         }
-        let (relay, node, owner, count) = (step.id, step.node, step.turn.inode.owner, descriptors.len() as u8);
+        let (relay, node, owner) = (step.id, step.node, step.turn.inode.owner);
         fuse::step();
         step.in_exchange()?.parcels.hold(
             KeptParcel {
@@ -81,7 +81,6 @@ impl Courier {
                 owner,
                 position,
                 length,
-                count,
             },
             descriptors,
         )
