@@ -8,6 +8,7 @@
 //! ends, because the copy of a process that does not run closes its descriptors. Init has copies of everything that
 //! the daemon holds, so programs only wait while there is no daemon.
 
+mod appetite;
 mod buffers;
 mod carriers;
 mod census;

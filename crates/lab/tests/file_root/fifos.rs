@@ -126,3 +126,18 @@ fn openers_wait_and_fail_as_on_one_node() {
     it.lab.start_daemon("n3");
     assert_eq!(home.ask("open('b').read()"), "'late'");
 }
+
+/// socat(1) reads so.
+#[test]
+fn a_reader_that_polls_before_each_read_gets_large_portions() {
+    let it = Apart::new("fifo-portions");
+    let [mut reader, mut writer] = ["reader", "writer"].map(|name| it.agent(name));
+    does(&mut reader, &["import select; os.mkfifo('pipe')"]);
+    it.lab.move_process(reader.pid, "n2");
+    writer.send("open('pipe', 'wb').write(bytes(1 << 20))");
+    does(
+        &mut reader,
+        &["r = os.open('pipe', 0); got = list(iter(lambda: select.select([r], [], []) and len(os.read(r, 8192)), 0))"],
+    );
+    assert_eq!(reader.ask("sum(got), max(got)"), "(1048576, 8192)");
+}

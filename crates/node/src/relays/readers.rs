@@ -1,6 +1,7 @@
 //! Finds the processes of the nest that can read a pipe or socket, and how many bytes they wait for.
 
 use super::Relays;
+use super::appetite::Appetite;
 use super::transfer::WINDOW_BYTES;
 use dunlin_nest::tasks::descendants_of;
 use dunlin_process::files::identify;
@@ -11,6 +12,7 @@ use dunlin_sys::inspect::thread_time;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, descriptor_numbers};
 use rustix::fs::OFlags;
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -36,6 +38,7 @@ pub(super) struct Readers {
     /// The PID in the nest, a thread's id on this machine, and the number of the descriptor.
     known: Vec<(Pid, i32, i32)>,
     next_search: Instant,
+    appetite: RefCell<Appetite>,
 }
 
 impl Readers {
@@ -53,6 +56,7 @@ impl Readers {
             object,
             known: Vec::new(),
             next_search: Instant::now(),
+            appetite: RefCell::default(),
         }
     }
 
@@ -115,8 +119,12 @@ impl Readers {
                 Wait::Read(bytes) => bytes,
                 // An event loop reads until nothing is left.
                 Wait::Ready if flags.contains(OFlags::NONBLOCK) => WINDOW_BYTES as u64,
-                // Its next read will show how much more it wants.
-                Wait::Ready => 1,
+                Wait::Ready => match self.object {
+                    // One key can be several bytes.
+                    Object::Unnamed(inode) if Inode::terminal(inode.number).is_some() => WINDOW_BYTES as u64,
+                    Object::Unnamed(_) => 1,
+                    Object::Fifo(..) => self.appetite.borrow_mut().of(*host),
+                },
             })
         });
         demands.max().unwrap_or(0)
