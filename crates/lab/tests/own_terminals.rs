@@ -142,6 +142,11 @@ fn tmux_moves_with_a_shell_and_vim() {
         &["sh", "-c", attach, binary_under_test().to_str().unwrap(), it.lab.name()],
     );
     until("a client is attached", || tmux("list-clients").contains("/dev/pts/"));
+    for node in ["n3", "n1", "n2"] {
+        must(&it.lab, &["move", server.trim(), node, "--tree"]);
+        user.say(&format!(":set key_{node}"));
+        shows(&format!("key_{node}"));
+    }
     user.say(":wq");
     let lines: String = (0..)
         .zip(ROUTE)

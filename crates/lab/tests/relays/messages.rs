@@ -135,7 +135,7 @@ fn a_worker_serves_a_connection_that_was_passed_to_it() {
         lab.move_process(child.pid, "n3");
         does(
             &mut child,
-            &["c = socket.socket(fileno=take(b)[0]); c.send(c.recv(99))"],
+            &["c = socket.socket(fileno=take(b)[0]); c.send(c.makefile('rb', 0).readline())"],
         );
         assert_eq!(
             (client.line(), child.ask("c.getpeername()")),
@@ -144,7 +144,7 @@ fn a_worker_serves_a_connection_that_was_passed_to_it() {
         for node in ["n2", "n1"] {
             lab.move_process(child.pid, node);
             client.say(node);
-            does(&mut child, &["c.send(c.recv(99))"]);
+            does(&mut child, &["c.send(c.makefile('rb', 0).readline())"]);
             assert_eq!(client.line(), node);
         }
         does(&mut child, &["c.close()"]);

@@ -7,9 +7,13 @@ use crate::error::RestoreError;
 use crate::obstacle::obstacle;
 use crate::terminal::numbers::End;
 use dunlin_proto::ids::RunId;
+use dunlin_sys::procfs::ProcDir;
+use rustix::fs::{OFlags, fstat};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+
+const STDERR: i32 = 2;
 
 /// A standard stream of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +37,13 @@ impl Kind for Stream {
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         let (run, stream) = identify(look)?.ok_or(io::ErrorKind::NotFound)?;
+        if stream == Stream::TERMINAL
+            && is_borrowed(look)?
+            && let Err(refusal) =
+                look.refuse::<()>("it is the terminal of a run that stays here", "detach that client")?
+        {
+            return Ok(Ok(Captured::Shared(refusal)));
+        }
         Ok(Ok(Captured::State(Stream { run, stream })))
     }
 
@@ -47,6 +58,16 @@ impl Kind for Stream {
             ))
         }))
     }
+}
+
+/// Whether it is the terminal of a client that stays, as the server of tmux has it. The keys come only to the client's node.
+fn is_borrowed(look: &Look<'_>) -> io::Result<bool> {
+    let (around, device) = (look.around, fstat(look.handle()?)?.st_rdev);
+    let is_in_it = |host: &i32| ProcDir::process(*host).stat().is_ok_and(|it| it.terminal() == device);
+    Ok(look.glimpse.number > STDERR
+        && OFlags::from_bits_retain(look.glimpse.info.flags).contains(OFlags::RDWR)
+        && !around.moving.iter().any(is_in_it)
+        && around.staying.iter().any(|(host, _)| is_in_it(host)))
 }
 
 /// `/dev/tty` shows only the number of its terminal, which another devpts can have too. So it counts only if the process has
