@@ -39,6 +39,7 @@ mod logs;
 mod machine;
 mod membership;
 mod named_pipes;
+mod namespaces;
 mod neighbours;
 mod network;
 mod one_device;

@@ -224,8 +224,8 @@ impl Source {
             let observed = Observed {
                 files,
                 origin: origin.unwrap_or_default(),
-                threads: read_tids(pid, host, &dir, &status, around, &mut obstacles)?,
-                traits: read_traits(pid, &dir, &status, &answers, &around.files, &mut obstacles)?,
+                threads: read_tids(pid, host, &dir, &status, &mut obstacles)?,
+                traits: read_traits(pid, &dir, &status, &answers, around, &mut obstacles)?,
                 resident_bytes: stat.rss_pages * PAGE,
                 pagemap: File::open(dir.path("pagemap"))?,
                 space,
@@ -251,6 +251,7 @@ impl Source {
                         own_terminal: around.own_terminal(&dir),
                         is_jailed: rights::is_jailed(&dir, &status, &observed.traits.root),
                         needs_new_task: !privileges::are_regained(&status, answers.securebits)
+                            || !observed.traits.namespaces.is_empty() && !privileges::may_unshare(&status)
                             || confinement::has_forbidden_code(&observed.space, &answers.settings),
                         ..lineage
                     },

@@ -4,6 +4,7 @@
 //! Capturing changes nothing that the program can see. A description that cannot be restored exactly is an obstacle,
 //! with a hint for the user. Restored descriptions belong to the daemon, which then installs them in the process.
 
+pub mod ended;
 pub mod epoll;
 pub mod event;
 pub mod fifo;
@@ -18,6 +19,7 @@ pub mod loopback;
 pub mod met;
 pub mod mqueue;
 pub mod nameless;
+pub mod namespace;
 mod offset;
 pub(crate) mod owner;
 pub mod passed;
@@ -285,6 +287,8 @@ pub struct Common {
     pub(crate) given: BTreeMap<u64, epoll::Given>,
     /// Deleted files and memfds.
     pub(crate) nameless: nameless::make::Made,
+    /// The namespaces that were made, by their ids.
+    pub(crate) namespaces: BTreeMap<u64, File>,
     /// Anonymous shared memory by number.
     pub(crate) shared: BTreeMap<u64, File>,
     /// The memory of segments that processes on other nodes use as well.

@@ -71,7 +71,7 @@ pub struct Lineage {
     /// Whether its root directory keeps a task without privilege from executing its program.
     #[serde(default)]
     pub is_jailed: bool,
-    /// Whether it has rights or mappings that a surrogate which it has left behind could not get back.
+    /// Whether it has rights, namespaces or mappings that a surrogate which it has left behind could not get back.
     #[serde(default)]
     pub needs_new_task: bool,
     /// In place of `terminal`: one that a program has made.

@@ -30,6 +30,7 @@ pub mod locks;
 pub mod loss;
 pub mod machine;
 pub mod memory;
+pub mod namespaces;
 pub mod obstacle;
 pub mod relaying;
 pub mod restore;

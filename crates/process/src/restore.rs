@@ -14,6 +14,7 @@ mod examine;
 mod findable;
 mod homecoming;
 mod mappings;
+mod namespaces;
 mod paths;
 mod rehearsal;
 mod signals;
@@ -130,21 +131,24 @@ impl Blank {
         missing.retain(|m| !inherited.overlaps(m.start, m.end));
         // Its old registers point into memory that is removed now. So after the script, the thread is parked again.
         let foothold = mappings::clear(pid, host, &thread, foothold, plan, &inherited)?;
-        protection::allocate(pid, &thread, &foothold, plan.image.traits.protection_keys)?;
-        mappings::map_origin(pid, host, &thread, &foothold, &plan.origin, kit)?;
-        mappings::map(pid, host, &thread, &foothold, &plan.image.space, &missing, &rights, kit)?;
+        let tracee = Tracee {
+            pid,
+            host,
+            leader: thread,
+            foothold,
+            options,
+            stopped: Cell::new(None),
+        };
+        namespaces::enter_all(&tracee, &plan.image.traits.namespaces, kit)?;
+        let (thread, foothold) = (&tracee.leader, &tracee.foothold);
+        protection::allocate(pid, thread, foothold, plan.image.traits.protection_keys)?;
+        mappings::map_origin(pid, host, thread, foothold, &plan.origin, kit)?;
+        mappings::map(pid, host, thread, foothold, &plan.image.space, &missing, &rights, kit)?;
         fill_segments(pid, &plan.segments, kit)?;
-        let uffd = mappings::demand(pid, &thread, &foothold, &plan.image.space.mappings, kit)?;
-        let segments = mappings::userfaultfds(pid, &thread, &foothold, &plan.image.space.mappings, kit)?;
+        let uffd = mappings::demand(pid, thread, foothold, &plan.image.space.mappings, kit)?;
+        let segments = mappings::userfaultfds(pid, thread, foothold, &plan.image.space.mappings, kit)?;
         let mut blank = Blank {
-            tracee: Tracee {
-                pid,
-                host,
-                leader: thread,
-                foothold,
-                options,
-                stopped: Cell::new(None),
-            },
+            tracee,
             image: plan.image.clone(),
             xsave: (plan.xstate_bytes != 0).then(|| plan.xsave.clone()),
             file_pages: BTreeMap::new(),

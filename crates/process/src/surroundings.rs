@@ -6,7 +6,6 @@ mod open_files;
 pub(crate) use descriptors::is_open_on_machine;
 pub use open_files::OpenFiles;
 
-use crate::confinement;
 use crate::confinement::landlock::Comparison;
 use crate::confinement::sharing;
 use crate::confinement::sharing::Pairs;
@@ -28,11 +27,11 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::{in_network, unix};
 use std::cell::{OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
-use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// For how long after a fork a child is new.
@@ -82,7 +81,7 @@ pub struct Surroundings<'a> {
     /// The addresses of the nest.
     pub inside: Option<Inside>,
     nest: Box<dyn Namespace>,
-    namespaces: OnceCell<Vec<OsString>>,
+    namespaces: OnceCell<Vec<PathBuf>>,
     labels: OnceCell<Vec<String>>,
     /// The files of the nest.
     pub files: NestFiles<'a>,
@@ -196,14 +195,14 @@ impl<'a> Surroundings<'a> {
         }
     }
 
-    /// The namespaces of the nest, but the mount namespace of the processes' file root. See [`confinement`].
-    pub fn namespaces(&self) -> io::Result<&[OsString]> {
+    /// The namespaces of the nest, but the mount namespace of the processes' file root. See [`crate::namespaces`].
+    pub fn namespaces(&self) -> io::Result<&[PathBuf]> {
         if let Some(namespaces) = self.namespaces.get() {
             return Ok(namespaces);
         }
-        let mut found = confinement::namespaces(&ProcDir::process(self.nest.init()))?;
+        let mut found = crate::namespaces::of(&ProcDir::process(self.nest.init()))?;
         if let Some(root) = self.files.file_root() {
-            found[confinement::MOUNTS] = std::fs::read_link(proc_fd(&root.namespace()))?.into();
+            found[crate::namespaces::MOUNTS] = std::fs::read_link(proc_fd(&root.namespace()))?;
         }
         Ok(self.namespaces.get_or_init(|| found))
     }

@@ -1,6 +1,7 @@
 //! The form in which the credentials, limits and directories of a process travel.
 
 use crate::files::FileRef;
+use crate::namespaces::OwnNamespace;
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +51,9 @@ pub struct Traits {
     /// The keys of pkey_alloc(2), as bits.
     #[serde(default)]
     pub protection_keys: u16,
+    /// The namespaces that it has in place of the nest's.
+    #[serde(default)]
+    pub namespaces: Vec<OwnNamespace>,
 }
 
 /// What a thread has in place of the rights of its process.

@@ -153,7 +153,8 @@ pub fn in_ipc<T: Send>(namespace: BorrowedFd<'_>, act: impl FnOnce() -> io::Resu
     in_namespace(namespace, LinkNameSpaceType::InterProcessCommunication, act)
 }
 
-fn in_namespace<T: Send>(
+/// The same for any kind.
+pub fn in_namespace<T: Send>(
     namespace: BorrowedFd<'_>,
     kind: LinkNameSpaceType,
     act: impl FnOnce() -> io::Result<T> + Send,

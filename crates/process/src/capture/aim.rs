@@ -160,6 +160,10 @@ impl Source {
             .keys()
             .any(|tid| matches!(inspect::scheduling(*tid), Ok((_, Some(_)))));
         let all = [
+            (
+                "permission",
+                plan.image.traits.namespaces.first().map(|_| "a namespace of its own"),
+            ),
             ("mapping", has_keys.then_some("memory with a protection key")),
             (
                 "thread",

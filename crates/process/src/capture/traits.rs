@@ -2,10 +2,11 @@
 
 use super::questions::ProcessAnswers;
 use super::stop;
-use crate::confinement::{self, rights};
+use crate::confinement::rights;
 use crate::error::CaptureError;
-use crate::files::{FileRef, NestFiles};
+use crate::files::FileRef;
 use crate::image::{ThreadImage, Traits};
+use crate::namespaces;
 use crate::obstacle::obstacle;
 use crate::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
@@ -25,10 +26,10 @@ pub(super) fn read_tids(
     host: i32,
     dir: &ProcDir,
     leader: &Status,
-    around: &Surroundings<'_>,
     obstacles: &mut Vec<Obstacle>,
 ) -> Result<(BTreeMap<i32, Pid>, bool), CaptureError> {
     let (mut tids, mut are_unequal) = (BTreeMap::new(), false);
+    let of_process = namespaces::of(dir)?;
     for tid in dir.threads()? {
         let thread = ProcDir::thread(host, tid);
         // A thread that has ended meanwhile is left out.
@@ -40,7 +41,7 @@ pub(super) fn read_tids(
         if tid != host {
             let what = format_args!("thread {number}");
             // If the thread ends now, reading its namespaces fails, and it is no obstacle.
-            let own = confinement::own_namespaces(pid, what, &thread, around.namespaces()?);
+            let own = namespaces::of_thread(pid, what, &thread, &of_process);
             obstacles.extend(own.unwrap_or_default());
             match rights::of_its_own(&status, leader) {
                 Ok(own) => are_unequal |= own.is_some(),
@@ -71,11 +72,11 @@ pub(super) fn read_traits(
     dir: &ProcDir,
     status: &Status,
     answers: &ProcessAnswers,
-    files: &NestFiles<'_>,
+    around: &Surroundings<'_>,
     obstacles: &mut Vec<Obstacle>,
 ) -> Result<Traits, CaptureError> {
     let mut directory = |name: &str, what: &str| -> Result<FileRef, CaptureError> {
-        let directory = files.describe(&dir.path(name))?;
+        let directory = around.files.describe(&dir.path(name))?;
         if directory.path.ends_with(b" (deleted)") && directory.served.is_none() && !directory.is_deleted_directory() {
             obstacles.push(obstacle(
                 pid,
@@ -109,6 +110,7 @@ pub(super) fn read_traits(
         login_uid: dir.login_uid(),
         settings: answers.settings.clone(),
         protection_keys: answers.protection_keys,
+        namespaces: namespaces::read((pid, dir), around.namespaces()?, &around.staying, obstacles)?,
     })
 }
 

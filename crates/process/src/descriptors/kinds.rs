@@ -5,9 +5,9 @@
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::nameless::Nameless;
 use crate::descriptors::{
-    Look, Refusal, epoll, event, fifo::Fifo, file, inotify::Inotify, mqueue, nameless, pipe, process, pty,
-    raw::RawSocket, relayed, segment_file::SegmentFile, served, signals, socket::Socket, stream, timer,
-    unix::UnixSocket,
+    Look, Refusal, ended::EndedStatus, epoll, event, fifo::Fifo, file, inotify::Inotify, mqueue, nameless,
+    namespace::NamespaceFile, pipe, process, pty, raw::RawSocket, relayed, segment_file::SegmentFile, served, signals,
+    socket::Socket, stream, timer, unix::UnixSocket,
 };
 use crate::error::RestoreError;
 use dunlin_sys::procfs::ParseError;
@@ -128,6 +128,10 @@ kinds! {
         Inotify(Inotify),
         /// A process, see pidfd_open(2).
         Process(process::Process),
+        /// A file in /proc of a process that has ended.
+        Ended(EndedStatus),
+        /// A namespace, see namespaces(7).
+        Namespace(NamespaceFile),
         /// A file or directory of the process's file root, or any file whose offset other nodes use.
         Served(served::Served),
         /// A pipe or socket that stays on its node, because other processes use it.

@@ -102,6 +102,8 @@ impl Files {
             .iter()
             .find_map(|description| match &description.kind {
                 DescriptionKind::Inotify(_) => Some("an inotify instance"),
+                DescriptionKind::Ended(_) => Some("a file in /proc of a process that has ended"),
+                DescriptionKind::Namespace(_) => Some("a descriptor of a namespace"),
                 DescriptionKind::Fifo(_) => Some("a named pipe"),
                 DescriptionKind::Segment(_) => Some("a descriptor of memory that other nodes share"),
                 DescriptionKind::Pty(_) => Some("a terminal of its own"),

@@ -45,6 +45,12 @@ pub fn are_regained(status: &Status, securebits: u32) -> bool {
         && (regained & CAP_SETGID != 0 || real_or(&status.gids, status.gids[1]))
 }
 
+/// Whether the surrogate of a process could make namespaces.
+pub fn may_unshare(status: &Status) -> bool {
+    const CAP_SYS_ADMIN: u64 = 1 << 21;
+    status.capabilities[1] & CAP_SYS_ADMIN != 0
+}
+
 /// Gives a stopped task, which is about to execute the surrogate program, all privileges that its credentials permit.
 /// `at` is the address of a `syscall` instruction in the task. `place` is the address of 64 bytes that may be
 /// overwritten.

@@ -56,7 +56,9 @@ impl Surrogates {
             Some(host) if lineage.is_jailed && has_own_root(host) => {
                 Some("has a root directory (chroot) without the dynamic linker")
             }
-            Some(_) if lineage.needs_new_task => Some("cannot get back its saved IDs, capabilities or writable code"),
+            Some(_) if lineage.needs_new_task => {
+                Some("cannot get back its saved IDs, capabilities, namespaces or writable code")
+            }
             _ => None,
         })
     }

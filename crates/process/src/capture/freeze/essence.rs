@@ -11,13 +11,14 @@ use crate::capture::freeze::children::{children, note_late_end};
 use crate::capture::questions::{ProcessQuestions, ThreadAnswers, ThreadQuestions};
 use crate::capture::threads::{FrozenThread, ThreadAttributes};
 use crate::capture::{mapped, read_traits, shared, threads};
-use crate::confinement::{filters, landlock, own_namespaces};
+use crate::confinement::{filters, landlock};
 use crate::descriptors::met::Met;
 use crate::error::CaptureError;
 use crate::identities::Subject;
 use crate::image::{Essence, Lineage, ThreadImage};
 use crate::memory::aio::rings;
 use crate::memory::protection;
+use crate::namespaces;
 use crate::steps;
 use crate::surroundings::Surroundings;
 use crate::tracee::known_sleeps::monotonic_ns;
@@ -179,10 +180,8 @@ impl Frozen {
         shared::look(source.pid, now, around, &mut obstacles);
         let used_by_others = mapped::look((source.pid, &source.dir), now, &source.listing, around, &mut obstacles);
         // The process may have entered a sandbox since the plan.
-        let what = format_args!("process {}", self.source.pid);
-        obstacles.extend(own_namespaces(
+        obstacles.extend(namespaces::of_process(
             self.source.pid,
-            what,
             &self.source.dir,
             around.namespaces()?,
         )?);
@@ -195,7 +194,10 @@ impl Frozen {
         self.source.look_at_locks(around, &mut obstacles)?;
         steps::mark("descriptors");
         let (pid, dir) = (self.source.pid, &self.source.dir);
-        let traits = read_traits(pid, dir, &self.status, &process, &around.files, &mut obstacles)?;
+        let traits = read_traits(pid, dir, &self.status, &process, around, &mut obstacles)?;
+        if traits.namespaces != self.source.plan.image.traits.namespaces {
+            return Err(CaptureError::Changed("its namespaces have changed"));
+        }
         if traits.protection_keys != self.source.plan.image.traits.protection_keys {
             return Err(CaptureError::Changed("it has taken or freed a protection key"));
         }

@@ -1,6 +1,6 @@
-# A file in /proc of a process that has ended.
+# The `stat`, `statm` or `status` in /proc of a process that has ended, at its start.
 #
-# expect: refused: has ended
+# expect: moves
 import os
 from state import same, turn
 

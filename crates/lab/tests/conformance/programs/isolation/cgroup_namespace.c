@@ -1,17 +1,17 @@
 // A cgroup namespace of its own.
 //
-// expect: refused: namespace
+// expect: moves
 // as: root
 #include "state.h"
 #include <sched.h>
 
 int main(void)
 {
-	struct stat before, now;
+	struct stat nest, own;
 	must(unshare(CLONE_NEWCGROUP));
-	must(stat("/proc/self/ns/cgroup", &before));
 	while (turn()) {
-		must(stat("/proc/self/ns/cgroup", &now));
-		same("the namespace", now.st_ino, before.st_ino);
+		must(stat("/proc/1/ns/cgroup", &nest));
+		must(stat("/proc/self/ns/cgroup", &own));
+		same("being in the namespace of the nest", own.st_ino == nest.st_ino, 0);
 	}
 }

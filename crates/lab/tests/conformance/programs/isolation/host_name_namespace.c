@@ -1,17 +1,21 @@
 // A namespace of its own for the host name.
 //
-// expect: refused: namespace
+// expect: moves
 // as: root
 #include "state.h"
 #include <sched.h>
 
 int main(void)
 {
-	struct stat before, now;
+	struct stat nest, own;
 	must(unshare(CLONE_NEWUTS));
-	must(stat("/proc/self/ns/uts", &before));
+	must(sethostname("inside", 6));
 	while (turn()) {
-		must(stat("/proc/self/ns/uts", &now));
-		same("the namespace", now.st_ino, before.st_ino);
+		must(stat("/proc/1/ns/uts", &nest));
+		must(stat("/proc/self/ns/uts", &own));
+		same("being in the namespace of the nest", own.st_ino == nest.st_ino, 0);
+		char name[9];
+		must(gethostname(name, sizeof name));
+		same("the host name", strcmp(name, "inside"), 0);
 	}
 }

@@ -1,6 +1,6 @@
-# A descriptor of a namespace.
+# A descriptor of a namespace that its process is in.
 #
-# expect: refused: a descriptor of this kind cannot be moved
+# expect: moves
 import os
 from state import same, turn
 
