@@ -163,11 +163,11 @@ fn an_obstacle_of_one_process_makes_none_of_its_connections_in_the_tree() {
     );
     let mut server = Agent::start_detached(&lab, &workshop, "server");
     let mut client = server.fork("client");
-    does(&mut server, &[LISTEN, "own = open('/proc/self/ns/uts')"]);
+    does(&mut server, &[LISTEN, "own = open('/proc/self/ns/time')"]);
     connect(&mut client, CALL, &mut server);
     let moved = lab.dunlin(&["move", &server.pid.to_string(), "n2", "--tree"]);
     let said = String::from_utf8_lossy(&moved.stderr);
-    assert!(said.contains("uts:[") && !said.contains("loopback"), "{said}");
+    assert!(said.contains("time:[") && !said.contains("loopback"), "{said}");
 }
 
 #[test]
