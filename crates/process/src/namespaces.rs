@@ -3,9 +3,9 @@
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::ipc::{ObjectKind, mqueue};
 use dunlin_sys::namespace::{in_ipc, in_namespace};
 use dunlin_sys::procfs::ProcDir;
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use rustix::thread::LinkNameSpaceType;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
@@ -180,15 +180,12 @@ pub(crate) fn read(
 /// Memory counts too that the process has attached in another namespace.
 fn has_objects(dir: &ProcDir, namespace: &File) -> io::Result<bool> {
     in_ipc(namespace.as_fd(), || {
-        for list in ["shm", "sem", "msg"] {
-            if fs::read_to_string(format!("/proc/sysvipc/{list}"))?.lines().count() > 1 {
+        for kind in ObjectKind::ALL {
+            if kind.kernel_list()?.lines().count() > 1 {
                 return Ok(true);
             }
         }
-        let context = fsopen("mqueue", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        fsconfig_create(&context)?;
-        let queues = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-        Ok(fs::read_dir(crate::files::proc_fd(&queues))?.next().is_some() || dir.text("maps")?.contains(" /SYSV"))
+        Ok(!mqueue::saved::names()?.is_empty() || dir.text("maps")?.contains(" /SYSV"))
     })
 }
 

@@ -389,7 +389,7 @@ pub fn is_young(host: i32) -> bool {
 }
 
 /// The PID in the nest; 0 if the process has ended.
-pub(crate) fn nest_pid(host: i32) -> Pid {
+pub fn nest_pid(host: i32) -> Pid {
     let status = ProcDir::process(host).status();
     let pid = status.ok().and_then(|status| status.ns_pids.last().copied());
     Pid(pid.unwrap_or(0))

@@ -1,8 +1,20 @@
 //! Creates and enters namespaces, and tells them apart. See namespaces(7).
 
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use rustix::thread::LinkNameSpaceType;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+
+/// Mounts a file system of this type without options, and attaches it to no mount namespace.
+pub fn detached_mount(kind: &str) -> io::Result<OwnedFd> {
+    let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    Ok(fsmount(
+        &context,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::empty(),
+    )?)
+}
 
 /// Identifies a namespace while it exists, by device and inode of its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Finds rights that a process or a thread would lose by a move.
 
 use crate::files::{FileRef, relative};
+use crate::tracee::privileges::{CAP_SETGID, CAP_SETUID};
 use crate::traits::ThreadRights;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
@@ -59,8 +60,7 @@ fn interpreter(program: &File) -> Option<Vec<u8>> {
 /// The rights of a thread, without its filters. `None` if they are those of the first thread. A restore begins with those,
 /// so the error names what the thread has beyond them.
 pub(crate) fn of_its_own(thread: &Status, leader: &Status) -> Result<Option<ThreadRights>, &'static str> {
-    /// CAP_SETGID and CAP_SETUID.
-    const SET_IDS: u64 = 1 << 6 | 1 << 7;
+    const SET_IDS: u64 = CAP_SETGID | CAP_SETUID;
     let of = |it: &Status| ThreadRights {
         uids: it.uids,
         gids: it.gids,

@@ -9,7 +9,7 @@
 //! its last close. So such a name does not count.
 
 use crate::files::identity::NFS;
-use crate::files::{NestFiles, Renaming, proc_fd, relative};
+use crate::files::{NestFiles, Renaming, is_on_nfs, proc_fd, relative};
 use dunlin_sys::placeholder;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags, linkat, openat2, renameat_with, unlinkat};
@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -199,9 +199,8 @@ impl NestFiles<'_> {
 
     /// Whether the directory of a path exists, and is on NFS.
     pub(super) fn is_in_nfs(&self, path: &[u8], rights: &Rights) -> bool {
-        let is_nfs = |directory| rustix::fs::fstatfs(directory).is_ok_and(|found| found.f_type == NFS);
         self.place_for(path, rights)
-            .is_ok_and(|(directory, _)| is_nfs(directory))
+            .is_ok_and(|(directory, _)| is_on_nfs(directory.as_fd()))
     }
 
     /// On a shared file system, the destination may give the name to its new file at the same time. So this first takes the

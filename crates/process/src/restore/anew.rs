@@ -9,6 +9,7 @@ use crate::files::{FileRoot, proc_fd};
 use crate::obstacle::obstacle;
 use crate::tracee::SCRIPT_MASK;
 use crate::tracee::install::Wanted;
+use crate::tracee::privileges::CAP_SYS_ADMIN;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
@@ -205,7 +206,6 @@ fn enter_clocks(pid: Pid, dir: &ProcDir, thread: &Stopped, at: u64, kit: &Kit<'_
 
 /// Whether a surrogate with these credentials may make a time namespace. That of an ordinary user may not.
 pub(super) fn may_set_clocks(status: &Status) -> bool {
-    const CAP_SYS_ADMIN: u64 = 1 << 21;
     status.uids[..3].contains(&0) || status.capabilities[2] & CAP_SYS_ADMIN != 0
 }
 

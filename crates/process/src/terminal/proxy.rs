@@ -1,8 +1,8 @@
 //! Makes the proxy of a relayed terminal. It has a devpts of its own, so it takes no name that a moving terminal needs.
 
 use dunlin_proto::stream::TtyState;
+use dunlin_sys::namespace::detached_mount;
 use rustix::fs::{Gid, Mode, OFlags, Uid, fchmod, fchown, makedev, openat};
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -30,9 +30,7 @@ impl SlaveTemplate {
 
     /// Returns the slave and the master.
     pub(crate) fn proxy(&self) -> io::Result<(OwnedFd, OwnedFd)> {
-        let new = fsopen("devpts", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        fsconfig_create(&new)?;
-        let root = fsmount(&new, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+        let root = detached_mount("devpts")?;
         let master = openat(
             &root,
             "ptmx",

@@ -17,8 +17,9 @@ const PR_CAP_AMBIENT_RAISE: u64 = 2;
 const VERSION: u32 = 0x2008_0522;
 const PR_GET_SECUREBITS: u64 = 27;
 const KEEP: u64 = u32::MAX as u64;
-const CAP_SETGID: u64 = 1 << 6;
-const CAP_SETUID: u64 = 1 << 7;
+pub(crate) const CAP_SETGID: u64 = 1 << 6;
+pub(crate) const CAP_SETUID: u64 = 1 << 7;
+pub(crate) const CAP_SYS_ADMIN: u64 = 1 << 21;
 /// Root's programs get no capabilities by execve(2). See "The securebits flags" in capabilities(7).
 const SECBIT_NOROOT: u64 = 1;
 const SECBIT_NO_CAP_AMBIENT_RAISE: u64 = 1 << 6;
@@ -47,7 +48,6 @@ pub fn are_regained(status: &Status, securebits: u32) -> bool {
 
 /// Whether the surrogate of a process could make namespaces.
 pub fn may_unshare(status: &Status) -> bool {
-    const CAP_SYS_ADMIN: u64 = 1 << 21;
     status.capabilities[1] & CAP_SYS_ADMIN != 0
 }
 

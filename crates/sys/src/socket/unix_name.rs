@@ -5,10 +5,10 @@
 //! a new directory, which counts as the root directory meanwhile, and then moves the socket file to where it is wanted.
 
 use crate::check;
+use crate::namespace::detached_mount;
 use crate::namespace::unshare_directories;
 use crate::rights::Rights;
 use rustix::fs::{AtFlags, Mode, OFlags, chmodat, mkdirat, openat, renameat, unlinkat};
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use rustix::net::{SocketAddrAny, SocketAddrUnix, bind};
 use rustix::process::{chdir, chroot};
 use std::ffi::OsStr;
@@ -65,9 +65,7 @@ pub fn bind_without_file(socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<Owne
     let name = Path::new(OsStr::from_bytes(name));
     in_own_thread(|| {
         // The file is in a file system that is mounted nowhere.
-        let new = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        fsconfig_create(&new)?;
-        let root = fsmount(&new, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+        let root = detached_mount("tmpfs")?;
         bind_below(&root, socket, name)?;
         rustix::fs::rename(name, APART)?;
         rustix::fs::chmod(APART, Mode::from_raw_mode(0o666))?;

@@ -7,9 +7,9 @@ use crate::relays::transfer::WIDE_BYTES;
 use crate::watcher::readiness;
 use dunlin_cluster::relay::{Chunk, Enclosure, Enclosures, receipt, taken};
 use dunlin_process::relaying::Role;
+use dunlin_process::surroundings::nest_pid;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::fuse;
-use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::{RecvFlags, recv};
@@ -211,10 +211,7 @@ impl Carrier for Messages {
 
 /// 0 for a process that is outside the nest, or has ended.
 fn in_nest(relays: &Relays, host: i32) -> Pid {
-    let pid = ProcDir::process(host)
-        .status()
-        .ok()
-        .and_then(|status| status.ns_pids.last().copied().map(Pid));
-    pid.filter(|pid| relays.nest.host_pid(*pid).is_ok_and(|found| found == Some(host)))
+    Some(nest_pid(host))
+        .filter(|pid| pid.0 != 0 && relays.nest.host_pid(*pid).is_ok_and(|found| found == Some(host)))
         .unwrap_or(Pid(0))
 }

@@ -7,11 +7,11 @@
 use crate::surrogates::tasks::{Surrogates, other, succeeded};
 use dunlin_process::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::namespace::detached_mount;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, limits};
 use dunlin_sys::ptrace::{Options, Stopped};
 use rustix::fs::{Mode, OFlags, openat};
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -31,10 +31,8 @@ impl Surrogates {
         let call = |number, [first, second]: [u64; 2]| -> io::Result<()> {
             Ok(succeeded(thread.inject(at, number, [first, second, 0, 0, 0, 0])?)?)
         };
-        let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        fsconfig_create(&context)?;
         // The descriptor of a mount has O_PATH, and the kernel installs no such descriptor.
-        let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+        let mount = detached_mount("tmpfs")?;
         let directory = Wanted {
             fd: openat(&mount, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?,
             number: DIRECTORY_FD,

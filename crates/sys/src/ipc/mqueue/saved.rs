@@ -2,8 +2,8 @@
 
 use super::{Attributes, Blocking, QueueOperation, attributes, open_with, set_real_user, unlink};
 use crate::ipc::operation::MAX_TEXT_BYTES;
+use crate::namespace::detached_mount;
 use rustix::fs::{Mode, OFlags, fchmod, fstat};
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::ffi::CString;
@@ -28,9 +28,7 @@ pub struct SavedQueue {
 
 /// The names of the calling thread's queues. A nest has /dev/mqueue only if its machine has.
 pub fn names() -> io::Result<Vec<Vec<u8>>> {
-    let context = fsopen("mqueue", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_create(&context)?;
-    let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+    let mount = detached_mount("mqueue")?;
     let entries = std::fs::read_dir(format!("/proc/self/fd/{}", mount.as_raw_fd()))?;
     entries.map(|entry| Ok(entry?.file_name().into_vec())).collect()
 }
