@@ -2,8 +2,10 @@
 
 use crate::site::{Host, Machine, Site, UNLIKE};
 use crate::support::manual::steps;
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
@@ -100,7 +102,16 @@ impl Client {
     /// `server` is the command line, which has the port and the password.
     fn connect(host: &Host, to: &Machine, server: &str) -> Client {
         let address = format!("{}:{}", to.address(), option(server, "--port"));
-        let stream = host.within(|| TcpStream::connect(&address));
+        // Each connection has a port of its own. Two from one port to two nodes are a known fault.
+        static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
+        let stream = host.within(|| {
+            let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+            net::bind(
+                &socket,
+                &SocketAddr::from(([0; 4], NEXT_PORT.fetch_add(1, Ordering::Relaxed))),
+            )?;
+            net::connect(&socket, &address.parse::<SocketAddr>().expect("an address")).map(|()| TcpStream::from(socket))
+        });
         let stream = stream.unwrap_or_else(|error| panic!("connecting to {address}: {error}"));
         stream.set_read_timeout(Some(PATIENCE)).expect("a time limit");
         let mut client = Client(BufReader::new(stream));
