@@ -16,6 +16,7 @@ mod ended;
 mod events;
 mod exit;
 mod gateway;
+mod images;
 mod kernel;
 mod lab;
 mod limits;
@@ -178,6 +179,12 @@ enum Command {
     },
     /// List the directories that move with their programs, or change them
     Volumes(volumes::VolumesArgs),
+    /// List the images of this node, fetch or remove one, or remove ended containers
+    Images(images::ImagesArgs),
+    /// Run a program in a container, wherever that is
+    ///
+    /// The container does not move until the program has ended. The streams and the exit code are as with `dunlin run`.
+    Exec(run::ExecArgs),
     /// Send the programs of a node to the others, so that it can be stopped or repaired
     ///
     /// Ends with 0 only when nothing depends on the node any more: its memory, names, logs and the gateway have left too. What
@@ -411,6 +418,8 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Move(args) => moving::main(args, target),
         Command::CanMove(args) => moving::can_move(args, target),
         Command::Kill { signal, processes } => processes::kill(&processes, signal.unwrap_or(signals::TERM), target),
+        Command::Images(args) => images::images(args, target),
+        Command::Exec(args) => run::exec(args, target),
         Command::Volumes(args) => volumes::volumes(args, target),
         Command::Stop { process, timeout } => stop::stop(&process, Duration::from_secs(timeout.into()), target),
         Command::Wait { process } => run::wait(&process, target),

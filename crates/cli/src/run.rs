@@ -7,9 +7,10 @@ use crate::connect::lost;
 use crate::ended::{self, Named};
 use crate::exit::{self, FAILED, Failed, NOT_THERE, OWN_FAILURE, Outcome, USAGE};
 use crate::relay::{Input, Relay};
-use crate::{Target, limits, output, terminal};
+use crate::{Target, images, limits, output, terminal};
 use clap::{Args, ValueEnum};
 use dunlin_lab::control::Connection;
+use dunlin_proto::containers::{Container, ContainerId};
 use dunlin_proto::control::{ExitStatus, Labels, Limits, Placement, Reply, Request, RunSpec};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::register::Restart;
@@ -54,9 +55,19 @@ pub struct RunArgs {
     /// Give it the files of the node on which it starts [default: those of the node that is asked]
     #[arg(long)]
     leave_files: bool,
-    /// Have this directory move with it, from disk to disk; it is made if it is missing (repeatable)
-    #[arg(long, value_name = "DIR", value_parser = crate::volumes::directory)]
-    volume: Vec<String>,
+    /// Have this directory move with it, from disk to disk; it is made if it is missing. A container has it at PATH (repeatable)
+    #[arg(long, value_name = "DIR[:PATH]", value_parser = crate::volumes::with_point)]
+    volume: Vec<(String, Option<String>)>,
+    /// Run it in a container of this image: a registry's, oci:DIR:TAG, oci-archive:FILE or docker-archive:FILE. The image gives
+    /// the command, the environment, the user and the directory
+    #[arg(long, value_name = "REF", conflicts_with = "leave_files", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    image: Option<String>,
+    /// Remove the container's files when it ends [default: at `dunlin images prune`]
+    #[arg(long, requires = "image", conflicts_with = "detach")]
+    rm: bool,
+    /// The first process of the container for `dunlin exec`.
+    #[arg(skip)]
+    container_of: Option<Pid>,
     /// Give it a name, which commands take in place of its PID
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -75,6 +86,29 @@ pub struct RunArgs {
     /// Make it a service: start it again when it ends or its node dies, until `dunlin stop`
     #[arg(long, value_enum, value_name = "WHEN", requires = "detach")]
     restart: Option<When>,
+    /// The program and its arguments
+    #[arg(trailing_var_arg = true, required_unless_present = "image", value_name = "CMD")]
+    command: Vec<OsString>,
+}
+
+/// `dunlin exec`.
+#[derive(Debug, Args)]
+pub struct ExecArgs {
+    /// Pass standard input on, which is the default; with -t, it must be a terminal
+    #[arg(short, long)]
+    interactive: bool,
+    /// Give the program a terminal of its own [default: if standard input and output are terminals]
+    #[arg(short, long)]
+    tty: bool,
+    /// Start in this directory [default: that of the container]
+    #[arg(long, value_name = "D")]
+    cwd: Option<PathBuf>,
+    /// Set an environment variable, in addition to those of the container
+    #[arg(long, value_name = "K=V")]
+    env: Vec<OsString>,
+    /// The container
+    #[arg(value_name = "PID|NAME", value_parser = crate::process)]
+    process: String,
     /// The program and its arguments
     #[arg(trailing_var_arg = true, required = true, value_name = "CMD")]
     command: Vec<OsString>,
@@ -110,6 +144,34 @@ pub fn run(args: RunArgs, target: &Target) -> Outcome {
         Some(status) => exit_as(status),
         None => Ok(0),
     }
+}
+
+/// Runs a program in a container that runs already.
+pub fn exec(
+    ExecArgs {
+        interactive,
+        tty,
+        cwd,
+        env,
+        process,
+        command,
+    }: ExecArgs,
+    target: &Target,
+) -> Outcome {
+    let container_of = Some(target.pid(&process).map_err(Failed::into_program_failure)?);
+    run(
+        RunArgs {
+            interactive,
+            tty,
+            cwd,
+            env,
+            command,
+            container_of,
+            leave_files: true,
+            ..RunArgs::default()
+        },
+        target,
+    )
 }
 
 /// Runs the caller's shell.
@@ -198,10 +260,26 @@ pub fn end_of_log(pid: Pid, tail: Option<u64>, most: usize, target: &Target) -> 
 }
 
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
-    let detach = args.detach;
-    let spec = spec(args, target.names_daemon())?;
-    let limits = spec.limits;
-    if limits.is_set() || spec.restart.is_some() || !spec.volumes.is_empty() || detach && spec.tty.is_some() {
+    let (removes, mut spec) = (args.rm, spec(args, target.names_daemon())?);
+    let (mut made, mut has_started) = (None, false);
+    if let Some(Container::New { id, image, .. }) = &mut spec.container {
+        (*image, made) = (images::get(image, target)?, Some(*id));
+    }
+    let ended = converse(spec, target, &mut has_started);
+    if let Some(id) = made.filter(|_| !has_started || removes && ended.is_ok()) {
+        images::remove_container(id, target);
+    }
+    ended
+}
+
+fn converse(spec: RunSpec, target: &Target, has_started: &mut bool) -> Result<Option<ExitStatus>, Failed> {
+    let (detach, limits) = (spec.detach, spec.limits);
+    if limits.is_set()
+        || spec.container.is_some()
+        || spec.restart.is_some()
+        || !spec.volumes.is_empty()
+        || detach && spec.tty.is_some()
+    {
         refuse_older_daemon(target)?;
     }
     // If the terminal is not ours, the program still gets one, but no input from us.
@@ -221,6 +299,7 @@ fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed>
             other => return Err(exit::unexpected(other)),
         }
     };
+    *has_started = true;
     if detach {
         exit::print(&format!("{pid}\n"))?;
         return Ok(None);
@@ -289,8 +368,29 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             format!("--env {} is not KEY=VALUE", bad.to_string_lossy()),
         ));
     }
+    let points = args
+        .volume
+        .iter()
+        .map(|(path, point)| point.as_ref().unwrap_or(path).clone())
+        .collect();
+    let container = match args.image {
+        Some(image) => Some(Container::New {
+            id: ContainerId(dunlin_sys::random()),
+            image,
+            points,
+        }),
+        None if args.volume.iter().any(|it| it.1.is_some()) => {
+            return Err(Failed::new(
+                USAGE,
+                "a volume has the same path everywhere, but in a container\nhint: name one directory, or add --image",
+            ));
+        }
+        None => args.container_of.map(Container::Of),
+    };
     let mut environment: Vec<Vec<u8>> = Vec::new();
-    let own = std::env::vars_os().map(|(key, value)| [key.into_vec(), b"=".to_vec(), value.into_vec()].concat());
+    let own = std::env::vars_os()
+        .filter(|(key, _)| container.is_none() || key == "TERM" && tty.is_some())
+        .map(|(key, value)| [key.into_vec(), b"=".to_vec(), value.into_vec()].concat());
     for entry in own.chain(args.env.into_iter().map(OsString::into_vec)) {
         let key = |e: &[u8]| e.split(|b| *b == b'=').next().map(<[u8]>::to_vec);
         environment.retain(|e| key(e) != key(&entry));
@@ -299,6 +399,8 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
     let here = || std::env::current_dir().map_err(|e| Failed::new(FAILED, format!("the current directory: {e}")));
     let cwd = match args.cwd {
         Some(path) if path.is_absolute() => path,
+        Some(_) if container.is_some() => return Err(Failed::new(USAGE, "--cwd of a container must begin with /")),
+        None if container.is_some() => PathBuf::new(),
         Some(path) => here()?.join(path),
         None => here()?,
     };
@@ -321,7 +423,8 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             _ => Placement::Best(args.on),
         },
         takes_files: !args.leave_files,
-        volumes: args.volume,
+        volumes: args.volume.into_iter().map(|it| it.0).collect(),
+        container,
         restart: args.restart.map(|when| match when {
             When::OnFailure => Restart::OnFailure,
             When::Always => Restart::Always,

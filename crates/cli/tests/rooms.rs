@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 39] = [
+const ROOMS: [&str; 40] = [
     "ticker",
     "watcher",
     "config",
@@ -46,6 +46,7 @@ const ROOMS: [&str; 39] = [
     "moves",
     "heirs",
     "balance",
+    "containers",
     "launcher",
     "supervisor",
     "node",

@@ -13,13 +13,11 @@ use crate::link::Link;
 use crate::wire::{EntryName, RangeLock};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::fdcalls::ask_words;
-use dunlin_sys::namespace::{in_mounts, unshare_mounts};
+use dunlin_sys::namespace::{attach_mount, in_copy_of_mounts, in_mounts};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::{bind_below, in_own_thread};
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags};
-use rustix::mount::{
-    self, FsMountFlags, FsOpenFlags, FsPickFlags, MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags,
-};
+use rustix::mount::{self, FsMountFlags, FsOpenFlags, FsPickFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags};
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -101,22 +99,22 @@ fn new_view(link: &Link, set: FileSet, name: &str, flags: MountAttrFlags) -> io:
 }
 
 pub(crate) fn attach(tree: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
-    let how = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    in_mounts(namespace, || Ok(mount::move_mount(tree, "", place, "", how)?))
+    in_mounts(namespace, || attach_mount(tree, place))
 }
 
 impl Mounted {
     /// Mounts a new view of a node's files, in a copy of the nest's mount namespace. `name` is the source in its mountinfo.
     pub fn make(link: &Link, node: Slot, name: &str, nest: BorrowedFd<'_>) -> io::Result<Mounted> {
         let root = new_view(link, FileSet::Root(node), name, MountAttrFlags::empty())?;
-        // The nest's /proc does not show the daemon.
-        let proc = fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        let namespace = in_mounts(nest, || {
-            unshare_mounts()?;
-            mount::mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
-            // setns(2) gives a process the topmost mount as its root.
-            mount::move_mount(&root, "", CWD, "/", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-            Ok(fs::openat(&proc, "thread-self/ns/mnt", OFlags::CLOEXEC, Mode::empty())?)
+        // setns(2) gives a process the topmost mount as its root.
+        let (namespace, ()) = in_copy_of_mounts(nest, || {
+            Ok(mount::move_mount(
+                &root,
+                "",
+                CWD,
+                "/",
+                MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+            )?)
         })?;
         Mounted::of(FileSet::Root(node), namespace, root)
     }
@@ -156,10 +154,7 @@ impl Mounted {
 
     /// Opens a node with O_PATH, under its true name. `path` is where its process has last seen it.
     pub fn find(&self, link: &Link, number: u64, path: &[u8]) -> io::Result<OwnedFd> {
-        let is_it =
-            |file: &OwnedFd| identify(file).is_ok_and(|(device, inode, _)| (device, inode) == (self.device, number));
-        let at = |path: &[u8]| self.look_up(Path::new(OsStr::from_bytes(path))).ok().filter(is_it);
-        if let Some(file) = at(path) {
+        if let Some(file) = self.found(number, path) {
             return Ok(file);
         }
         let (Fulfilled::Path(now), _) = link.ask(&Order::Locate(self.set, number), None)? else {
@@ -168,13 +163,21 @@ impl Mounted {
         let hidden = || {
             self.look_below_mounts(Path::new(OsStr::from_bytes(&now)))
                 .ok()
-                .filter(is_it)
+                .filter(|file| self.is_node(file, number))
         };
-        if let Some(file) = at(&now).or_else(hidden) {
+        if let Some(file) = self.found(number, &now).or_else(hidden) {
+            return Ok(file);
+        }
+        self.find_at(link, number, &now)
+    }
+
+    /// Like [`Mounted::find`], but the node has the given path in any case. The server knows no paths of a sandbox.
+    pub fn find_at(&self, link: &Link, number: u64, path: &[u8]) -> io::Result<OwnedFd> {
+        if let Some(file) = self.found(number, path) {
             return Ok(file);
         }
         // The view answers that the last name leads to the node. The next lookup takes the name away again.
-        let (directory, mut name) = self.place_of(now.strip_suffix(DELETED).unwrap_or(&now))?;
+        let (directory, mut name) = self.place_of(path.strip_suffix(DELETED).unwrap_or(path))?;
         let open = |name: &[u8]| {
             fs::openat(
                 &directory,
@@ -193,7 +196,9 @@ impl Mounted {
         };
         let file = self.expecting(link, Expectation::Name(at, number), || Ok(open(&name)?))?;
         drop(open(&name));
-        Some(file).filter(is_it).ok_or(rustix::io::Errno::STALE.into())
+        Some(file)
+            .filter(|file| self.is_node(file, number))
+            .ok_or(rustix::io::Errno::STALE.into())
     }
 
     /// Opens a node that [`Mounted::find`] has found, without asking its server. [`Mounted::bind_openings`] must follow.
@@ -256,6 +261,16 @@ impl Mounted {
             (std::process::id() as i32, file.as_raw_fd()),
         );
         link.tell(&Order::ShareOffset(self.set, handle, user, is_newer), None)
+    }
+
+    fn is_node(&self, file: &OwnedFd, number: u64) -> bool {
+        identify(file).is_ok_and(|(device, inode, _)| (device, inode) == (self.device, number))
+    }
+
+    fn found(&self, number: u64, path: &[u8]) -> Option<OwnedFd> {
+        self.look_up(Path::new(OsStr::from_bytes(path)))
+            .ok()
+            .filter(|file| self.is_node(file, number))
     }
 
     fn look_up(&self, path: &Path) -> io::Result<OwnedFd> {

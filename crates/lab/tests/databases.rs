@@ -45,7 +45,7 @@ fn move_during(lab: &Lab, server: Pid, clients: impl FnOnce() -> String + Send) 
 }
 
 /// Runs a client of PostgreSQL on the outside host.
-fn postgres_client(lab: &Lab, program: &str, arguments: &[&str]) -> String {
+pub fn postgres_client(lab: &Lab, program: &str, arguments: &[&str]) -> String {
     let [outside, _] = addresses(lab);
     client(lab, &[&[program, "-h", &outside, "-U", "postgres"], arguments].concat())
 }

@@ -10,6 +10,7 @@ mod callers;
 mod configuration;
 mod conformance;
 mod connections;
+mod containers;
 mod copies;
 mod databases;
 mod deaths;

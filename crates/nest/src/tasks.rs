@@ -13,20 +13,23 @@ pub struct Task {
     pub group: Pid,
     /// The session.
     pub session: Pid,
+    /// Its PID in a namespace within the nest.
+    pub inner: Option<Pid>,
     /// Whether it is a zombie.
     pub ended: bool,
 }
 
 /// Looks up a task by its PID on this machine. `None` if it has ended.
 pub fn task(host: i32) -> Option<Task> {
-    let last = |numbers: &[i32]| numbers.last().copied().map_or(Pid(0), Pid);
     let status = ProcDir::process(host).status().ok()?;
     let parent = ProcDir::process(status.ppid).status().ok()?;
+    let [_, group, session] = status.nest_ids().map(Pid);
     Some(Task {
-        parent: last(&parent.ns_pids),
+        parent: Pid(parent.nest_pid()),
         parent_host: status.ppid,
-        group: last(&status.ns_pgids),
-        session: last(&status.ns_sids),
+        group,
+        session,
+        inner: status.inner_ids().map(|[pid, ..]| Pid(pid)),
         ended: status.state == 'Z',
     })
 }
@@ -78,4 +81,17 @@ pub fn descendants_of(host: i32) -> Vec<(Pid, i32)> {
 /// Whether a process has ended or is ending, see [`ProcDir::is_ending`].
 pub fn has_ended(host: i32) -> bool {
     ProcDir::process(host).is_ending()
+}
+
+/// Whether a process is PID 1 of a namespace within the nest.
+pub fn is_inner_init(host: i32) -> bool {
+    ProcDir::process(host).status().is_ok_and(|it| it.is_inner_init())
+}
+
+/// The ancestor that is PID 1 of a process's namespace within the nest, by its PID in the nest.
+pub fn inner_init_of(host: i32) -> Option<Pid> {
+    let line = std::iter::successors(task(host), |it| task(it.parent_host));
+    line.take_while(|it| it.inner.is_some())
+        .find(|it| is_inner_init(it.parent_host))
+        .map(|it| it.parent)
 }

@@ -209,6 +209,8 @@ pub enum Request {
     SetReaper(Pid, bool),
     /// Tells that these processes are about to move. The answer is `Done`.
     Leaving(Vec<Pid>),
+    /// Asks which processes Landlock may confine. The answer is `Confined`.
+    Confined,
 }
 
 /// A program to start.
@@ -320,6 +322,8 @@ pub enum Answer {
     Founder(Pid),
     /// The tasks that adopt orphans.
     Reapers(Vec<Pid>),
+    /// The processes that Landlock may confine.
+    Confined(Vec<Pid>),
 }
 
 /// An event in the nest.

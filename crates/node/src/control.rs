@@ -27,6 +27,7 @@ pub use visitors::{Visit, Visitors};
 
 use crate::launcher::Launch;
 use crate::node::Node;
+use dunlin_proto::containers::Container;
 use dunlin_proto::control::{Failure, Reply, Request, RunSpec};
 use dunlin_proto::frame;
 use dunlin_proto::peer::{Caller, Starter};
@@ -51,6 +52,9 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
             Err(failure) => Reply::Error(failure),
         },
         Ok(Request::Volumes(request)) => volumes::serve(node, &identity, &request).unwrap_or_else(Reply::Error),
+        Ok(Request::Containers(request)) => {
+            volumes::of_containers(node, &identity, request).map_or_else(Reply::Error, Reply::Directories)
+        }
         Ok(other) => commands::local(node, Caller::user(identity.uid), &other, stream),
     };
     frame::write(&mut &*stream, &last)
@@ -61,9 +65,16 @@ fn begin(node: &Arc<Node>, identity: Starter, mut spec: RunSpec, stream: &UnixSt
     if spec.restart.is_some() {
         node.admission.check_protocols()?;
     }
-    let place = node.balance.place(&spec)?;
+    if spec.container.is_some() {
+        crate::containers::permit(&identity)?;
+    }
+    let place = match spec.container {
+        Some(Container::Of(first)) => volumes::node_of(node, first)?,
+        _ => node.balance.place(&spec)?,
+    };
     crate::processes::quotas::check_start(&node.peers, place, spec.limits)?;
     spec.volumes = node.volumes.define(&spec.volumes, &identity)?;
+    node.containers.make(&mut spec, &identity)?;
     if place != node.slot() {
         return remote_run::start(node, identity, spec, stream, place);
     }

@@ -23,6 +23,7 @@ use crate::basics::Basics;
 use crate::calls::Calls;
 use crate::catalog::Catalog;
 use crate::config::NodeConfig;
+use crate::containers::Containers;
 use crate::control::draining;
 use crate::directory::Directory;
 use crate::ends::Ends;
@@ -365,11 +366,18 @@ fn assemble(
         destination.clone(),
         roots.clone(),
     )?;
+    let containers = Containers::new(
+        &basics,
+        (catalog.clone(), roots.clone()),
+        volumes.clone(),
+        &mut services,
+    );
     let launcher = Launcher::new(
         &basics,
         runs.clone(),
         catalog.clone(),
         volumes.clone(),
+        containers.clone(),
         destination.clone(),
     );
     let supervisor = Supervisor::new(
@@ -423,6 +431,7 @@ fn assemble(
         files,
         roots,
         volumes,
+        containers,
         balance,
         events,
     });

@@ -3,6 +3,7 @@
 use crate::basics::Basics;
 use crate::catalog::Catalog;
 use crate::config::NodeConfig;
+use crate::containers::Containers;
 use crate::failure::failure;
 use crate::moves::Destination;
 use crate::moves::machine::hidden_features;
@@ -63,6 +64,7 @@ pub struct Launcher {
     runs: Arc<Runs>,
     catalog: Arc<Catalog>,
     volumes: Arc<Volumes>,
+    containers: Arc<Containers>,
     destination: Arc<Destination>,
 }
 
@@ -73,6 +75,7 @@ impl Launcher {
         runs: Arc<Runs>,
         catalog: Arc<Catalog>,
         volumes: Arc<Volumes>,
+        containers: Arc<Containers>,
         destination: Arc<Destination>,
     ) -> Arc<Launcher> {
         Arc::new(Launcher {
@@ -83,6 +86,7 @@ impl Launcher {
             runs,
             catalog,
             volumes,
+            containers,
             destination,
         })
     }
@@ -109,6 +113,7 @@ impl Launcher {
         let volumes = self
             .volumes
             .for_start(&spec.volumes, uid, setting.mounts.as_ref().map(AsFd::as_fd))?;
+        let container = self.containers.entrance(&spec)?;
         let wiring = match (spec.detach, spec.tty) {
             (true, size) => Wiring::Detached(size),
             (false, Some(size)) => Wiring::Terminal(size),
@@ -122,6 +127,14 @@ impl Launcher {
         let grouping = Grouping {
             quota,
             service: instance,
+        };
+        let grouping = match container {
+            Some((_, Some(first))) => self
+                .nest
+                .host_pid(first)
+                .and_then(|host| self.nest.grouping_of(host.ok_or(io::ErrorKind::NotFound)?))
+                .map_err(|error| start_failure(&error))?,
+            _ => grouping,
         };
         let (before, mut env) = (self.exits.latest(), spec.env);
         hidden_features(&self.config).add_to(&mut env);
@@ -141,9 +154,12 @@ impl Launcher {
                 mounts: setting.mounts,
                 control_groups,
             };
-            self.quotas.start_in(grouping, |groups| self.nest.spawn(spec(groups)))?
+            self.quotas.start_in(grouping, |groups| match &container {
+                Some(entrance) => self.containers.start(entrance, spec(groups)),
+                None => self.nest.spawn(spec(groups)),
+            })?
         });
-        let run = run.map_err(|error| not_started(&error))?;
+        let run = run.map_err(|error| not_started(&error, container.is_some()))?;
         if let Some(pid) = run.pid() {
             let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
             self.catalog.add(
@@ -171,12 +187,16 @@ impl Launcher {
     }
 }
 
-fn not_started(error: &SpawnError) -> Failure {
+fn not_started(error: &SpawnError, is_of_image: bool) -> Failure {
     match error {
         SpawnError::Exec { program, source } if source.kind() == io::ErrorKind::NotFound => failure(
             FailureKind::NotFound,
             format!("{program}: not found"),
-            Some("is it installed on that node?"),
+            Some(if is_of_image && program != "crun" {
+                "does the image have it?"
+            } else {
+                "is it installed on that node?"
+            }),
         ),
         SpawnError::Exec { program, source } => {
             failure(FailureKind::NotExecutable, format!("{program}: {source}"), None)

@@ -9,6 +9,7 @@ pub mod basics;
 mod calls;
 pub mod catalog;
 pub mod config;
+mod containers;
 pub mod control;
 mod custody;
 pub mod daemon;

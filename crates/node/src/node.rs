@@ -5,6 +5,7 @@ use crate::balance::Balance;
 use crate::calls::Calls;
 use crate::catalog::Catalog;
 use crate::config::NodeConfig;
+use crate::containers::Containers;
 use crate::custody::Custody;
 use crate::directory::Directory;
 use crate::ends::Ends;
@@ -72,6 +73,7 @@ pub struct Node {
     pub(crate) roots: Arc<FileRoots>,
     /// The directories that follow programs.
     pub(crate) volumes: Arc<Volumes>,
+    pub(crate) containers: Arc<Containers>,
     pub(crate) runs: Arc<Runs>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) launcher: Arc<Launcher>,

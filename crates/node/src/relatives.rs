@@ -4,7 +4,7 @@
 //!   session.
 //! - A process that came by a move also needs the children that it left behind, so that it can wait for them.
 //! - A process that has ended needs its parent, which waits for it.
-//! - A keeper needs the leaders of its group and session.
+//! - A keeper needs the leaders of its group and session. In an inner PID namespace it needs its ancestors, because it dies with PID 1.
 //! - A surrogate that stays needs its ancestors and leaders. It keeps the leaders' PIDs in use, so they could not be made again.
 //!
 //! Nothing is ended while a process arrives, because it is not yet recorded what that process needs.
@@ -316,6 +316,12 @@ impl Relatives {
                         anchors.push(leader);
                     }
                 }
+            }
+            if task.inner.is_some() && self.hidden.kind(pid) == Some(HiddenKind::Keeper) {
+                anchors.push(pid);
+            }
+            if leaves && task.inner == Some(Pid(1)) && needed.insert(pid) {
+                anchors.push(pid);
             }
             tasks.insert(pid, task);
         }

@@ -10,6 +10,7 @@ use crate::members::{KEY, MEMBERS, NEXT_KEY, PROMISES, REFUSED};
 use crate::moves::machine;
 use crate::network::edge;
 use crate::runs::logs;
+use dunlin_images::store;
 use dunlin_nest::{cgroup, deputy, wire};
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
@@ -93,6 +94,7 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
     }
     logs::remove_all(&config.log_dir).map_err(failed("removing the logs"))?;
     crate::catalog::remove_all(&config.disk_dir).map_err(failed("removing the records of runs"))?;
+    store::remove_all(&config.disk_dir.join(store::STORE)).map_err(failed("removing the images"))?;
     remove_from_disk(config, &LASTING_FILES)?;
     // The directory stays if it is a mount point or has files of the user's in it.
     match std::fs::remove_dir(state) {

@@ -4,6 +4,7 @@
 //! mounts its views. [`Root`] is the file root of the processes of one move.
 
 mod root;
+mod sandboxes;
 mod service;
 mod sleepers;
 mod sockets;

@@ -136,7 +136,7 @@ impl Supervisor {
             },
             node: self.peers.own(),
             files,
-            is_portable: self.files.shared_paths().contains(cwd),
+            is_portable: launch.spec.container.is_some() || self.files.shared_paths().contains(cwd),
             restart,
             failures: 0,
             uid: launch.starter.uid,
@@ -177,6 +177,17 @@ impl Supervisor {
         )
     }
 
+    /// The paths of the volumes that services start with.
+    pub fn volumes(&self) -> io::Result<Vec<String>> {
+        let table = self.peers.members.table();
+        let all = table
+            .register
+            .services
+            .values()
+            .map(|it| Ok(decode(&it.launch)?.spec.volumes));
+        Ok(all.collect::<io::Result<Vec<_>>>()?.concat())
+    }
+
     /// Asks all living nodes about an instance. `None` if one has another table.
     pub fn inquire(&self, instance: Instance, table: &Members) -> Result<Option<Fate>, Failure> {
         let living = table.nodes.iter().filter(|node| !node.is_away).map(|node| node.slot);
@@ -199,8 +210,10 @@ impl Supervisor {
         if !table.register.services.values().any(is_it) {
             return invalid("the service was stopped just now", "start it again");
         }
+        let launch = decode(&service.launch).map_err(|error| start_failure(&error))?;
         let setting = || -> io::Result<Setting> {
-            let root = (service.files != self.peers.own()).then(|| self.roots.open_anew(Some(service.files)));
+            let root = (service.files != self.peers.own() && launch.spec.container.is_none())
+                .then(|| self.roots.open_anew(Some(service.files)));
             let mounts = root.map(|root| root?.namespace().try_clone_to_owned()).transpose()?;
             self.nest.end_instances(service.instance)?;
             Ok(Setting {
@@ -209,10 +222,7 @@ impl Supervisor {
                 caller: None,
             })
         };
-        let (launch, setting) = (decode(&service.launch), setting());
-        let (launch, setting) = launch
-            .and_then(|it| Ok((it, setting?)))
-            .map_err(|error| start_failure(&error))?;
+        let setting = setting().map_err(|error| start_failure(&error))?;
         let run = self.launcher.start(launch, setting)?;
         run.pid().ok_or_else(|| start_failure(&io::ErrorKind::NotFound.into()))
     }

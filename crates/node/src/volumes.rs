@@ -153,7 +153,7 @@ impl Volumes {
     }
 
     /// Gives the nest the volumes of the register, and no others.
-    fn mount_all(&self) {
+    pub fn mount_all(&self) {
         let (mut unmounted, table) = (lock(&self.unmounted), self.peers.members.table());
         let all = &table.register.volumes;
         for (id, _) in self.roots.mounted_volumes() {
@@ -255,7 +255,8 @@ impl Volumes {
                 .into_iter()
                 .filter_map(|(run, _)| self.catalog.get(run));
             let of_runs = rows.chain(self.catalog.bound(source.pid)).flat_map(|row| row.volumes);
-            for id in of_runs.chain(source.plan.image.volumes()) {
+            let mounted = source.plan.mounts.iter().flat_map(|it| it.volumes());
+            for id in of_runs.chain(source.plan.image.volumes()).chain(mounted) {
                 used.entry(id).or_insert((source.pid, source.plan.file_root));
             }
         }

@@ -38,10 +38,12 @@ use crate::descriptors::Files;
 use crate::descriptors::glimpse::{Glimpse, glimpse};
 use crate::descriptors::met::Met;
 use crate::error::CaptureError;
+use crate::files::sandbox::Sandbox;
 use crate::image::{Lineage, Plan, ProcessImage, Traits};
 use crate::machine::origin::FirstMachine;
 use crate::machine::{Machine, xsave};
 use crate::memory::space;
+use crate::namespaces::InnerPids;
 use crate::space::Space;
 use crate::surroundings::Surroundings;
 use crate::tracee::clocks::{clock_offsets, clocks};
@@ -168,7 +170,7 @@ impl Source {
 
         let (time_namespace, clock_offsets) = (dir.link("ns/time")?, clock_offsets(&dir));
         let labels = around.labels()?.to_vec();
-        let comparison = around.comparison(pid, (status.uids[0], status.gids[0]))?;
+        let comparison = around.comparison(&status, (status.uids[0], status.gids[0]))?;
         let sets = around.semaphores()?;
         let mut pause = Pause::begin(host)?;
         let (memory, refuge) = (pause.memory().try_clone()?, pause.refuge().cloned());
@@ -242,6 +244,7 @@ impl Source {
         let observed = look(met).map_err(|error| give_up(host, &foothold, error))?;
         let vdso = observed.listing.iter().find(|(mapping, _)| mapping.name == b"[vdso]");
         let vdso_code = vdso.map(|(mapping, _)| (mapping.start, mapping.end));
+        let mounts = around.files.sandbox().and_then(Sandbox::table);
         let mut source = Source {
             pid,
             host,
@@ -251,8 +254,11 @@ impl Source {
                         own_terminal: around.own_terminal(&dir),
                         is_jailed: rights::is_jailed(&dir, &status, &observed.traits.root),
                         needs_new_task: !privileges::are_regained(&status, answers.securebits)
-                            || !observed.traits.namespaces.is_empty() && !privileges::may_unshare(&status)
+                            || status.inner_ids().is_some()
+                            || (!observed.traits.namespaces.is_empty() || mounts.is_some())
+                                && !privileges::may_unshare(&status)
                             || confinement::has_forbidden_code(&observed.space, &answers.settings),
+                        inner: InnerPids::read(&dir, &status),
                         ..lineage
                     },
                     traits: observed.traits,
@@ -274,6 +280,7 @@ impl Source {
                 origin: observed.origin,
                 labels: Some(labels),
                 file_root: around.files.follows(),
+                mounts,
             },
             dir,
             time_namespace,
@@ -299,7 +306,11 @@ impl Source {
             unlike: None,
             is_in_view: around.files.view().is_some() || around.files.has_volumes(),
         };
-        source.plan.image.threads = source.tids.values().copied().map(placeholder).collect();
+        let living = source
+            .tids
+            .values()
+            .filter(|tid| source.plan.image.lineage.inner.seen(**tid).is_some());
+        source.plan.image.threads = living.copied().map(placeholder).collect();
         source.plan.image.threads.sort_by_key(|t| (t.tid != pid, t.tid));
         // If a mapping is removed meanwhile, the freeze will notice it.
         source.plan.file_pages = source.read_file_pages().unwrap_or_default();

@@ -248,8 +248,8 @@ pub struct Kit<'a> {
     /// The number of seccomp filters that every process of the nest has.
     pub nest_filters: usize,
     /// Reserves the next new task of the nest, with this PID. The returned function ends that, and fails if the PID was
-    /// not taken.
-    pub steer: &'a dyn Fn(Pid) -> io::Result<Box<dyn FnOnce() -> io::Result<()> + 'a>>,
+    /// not taken. A thread in an inner PID namespace also has its process's PID on this machine, and its inner TID.
+    pub steer: &'a dyn Fn(Pid, Option<(i32, Pid)>) -> io::Result<SteeringEnd<'a>>,
     /// Opens the local end of a run's standard stream.
     pub open_stream: &'a dyn Fn(RunId, u8) -> io::Result<OwnedFd>,
     /// Relays descriptions whose objects are on other nodes.
@@ -304,6 +304,9 @@ pub struct Common {
     /// The unix sockets that are being made.
     pub(crate) unix: unix::make::Making,
 }
+
+/// See [`Kit::steer`].
+pub type SteeringEnd<'a> = Box<dyn FnOnce() -> io::Result<()> + 'a>;
 
 impl Kit<'_> {
     /// Installs descriptors in a blank.

@@ -14,6 +14,7 @@ mod mounts;
 mod names;
 mod open;
 mod root;
+pub mod sandbox;
 
 pub use directories::SharedDirectory;
 pub use identity::{Apart, FileHandle, Provider, is_local};
@@ -32,6 +33,7 @@ use dunlin_sys::rights::Rights;
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, fstatfs, makedev, openat2, statx,
 };
+use sandbox::Sandbox;
 use serde::{Deserialize, Serialize};
 use std::cell::OnceCell;
 use std::ffi::OsStr;
@@ -131,6 +133,7 @@ pub const KERNEL_TREES: [&str; 3] = ["/proc", "/sys", "/dev"];
 #[derive(Debug)]
 pub struct NestFiles<'a> {
     root: BorrowedFd<'a>,
+    nests_root: BorrowedFd<'a>,
     shared: Vec<Shared>,
     nfs: OnceCell<Vec<NfsMount>>,
     file_root: Option<&'a dyn FileRoot>,
@@ -160,6 +163,7 @@ impl<'a> NestFiles<'a> {
         let shared = shared.iter().filter_map(open).collect();
         NestFiles {
             root,
+            nests_root: root,
             shared,
             nfs: OnceCell::new(),
             file_root: None,
@@ -169,6 +173,13 @@ impl<'a> NestFiles<'a> {
 
     /// The files as processes with this file root see them.
     pub fn with_root(self, file_root: Option<&'a dyn FileRoot>) -> NestFiles<'a> {
+        if let Some(sandbox) = file_root.and_then(FileRoot::sandbox) {
+            return NestFiles {
+                file_root,
+                nests_root: self.root,
+                ..NestFiles::new(sandbox.root.as_fd(), &[])
+            };
+        }
         let Some(view) = file_root.and_then(FileRoot::view) else {
             return NestFiles { file_root, ..self };
         };
@@ -187,6 +198,18 @@ impl<'a> NestFiles<'a> {
 
     pub(crate) fn view(&self) -> Option<RootView<'a>> {
         self.file_root?.view()
+    }
+
+    pub(crate) fn sandbox(&self) -> Option<&'a Sandbox> {
+        self.file_root?.sandbox()
+    }
+
+    /// Whether the path of a file leads to another one, because it was opened before its process has entered a sandbox.
+    pub(crate) fn is_outside_sandbox(&self, file: &FileRef, link: &Path) -> bool {
+        let device = |identity: Option<(u64, u64)>| identity.map(|it| it.0);
+        self.sandbox().is_some()
+            && file.served.is_none()
+            && device(self.identity(file.as_path())) != device(identify(link))
     }
 
     /// The node whose files follow the processes.
@@ -266,7 +289,12 @@ impl<'a> NestFiles<'a> {
         is_local || self.shared.iter().any(|shared| shared.mount == stat.stx_mnt_id)
     }
 
-    /// The nest's root directory.
+    /// A root directory with the nest's /dev. A sandbox has another.
+    pub(crate) fn nests_root(&self) -> BorrowedFd<'a> {
+        self.nests_root
+    }
+
+    /// The root directory of the processes' mount namespace.
     pub fn root(&self) -> BorrowedFd<'a> {
         self.root
     }
@@ -432,4 +460,9 @@ pub fn relative(path: &[u8]) -> &Path {
 /// The path by which this process can open one of its own descriptors again.
 pub fn proc_fd(fd: &impl AsRawFd) -> PathBuf {
     format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
+}
+
+/// Whether this device is null, zero, full, random or urandom.
+pub(crate) fn is_everywhere(device: u64) -> bool {
+    [3, 5, 7, 8, 9].iter().any(|minor| device == makedev(1, *minor))
 }

@@ -8,10 +8,12 @@ pub use crate::traits::Traits;
 
 use crate::descriptors::DescriptionKind;
 use crate::descriptors::Files;
+use crate::files::sandbox::MountTable;
 use crate::machine::origin::FirstMachine;
 use crate::memory::aio::AioContext;
 use crate::memory::contents::Contents;
 use crate::memory::forked::ForkedArea;
+use crate::namespaces::{CarriedKind, InnerPids};
 use crate::space::Space;
 use crate::terminal::OwnTerminal;
 use crate::tracee::sleep::Sleep;
@@ -21,6 +23,7 @@ use dunlin_proto::stream::TtyState;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::cpu::Component;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The state of one process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +86,9 @@ pub struct Lineage {
     /// Those of its `relatives` that adopt orphans.
     #[serde(default)]
     pub reapers: Vec<Pid>,
+    /// What it calls itself and its relatives, in a PID namespace of its own.
+    #[serde(default)]
+    pub inner: InnerPids,
 }
 
 impl Lineage {
@@ -161,7 +167,7 @@ pub struct Timer {
     pub signal: i32,
     /// The value that comes with the signal.
     pub value: u64,
-    /// The thread that gets the signal, with SIGEV_THREAD_ID.
+    /// The thread that gets the signal, with SIGEV_THREAD_ID, as the process knows it.
     pub thread: Option<Pid>,
     /// The time between expirations in nanoseconds. 0 if it expires only once.
     pub interval_ns: u64,
@@ -290,9 +296,20 @@ pub struct Plan {
     /// The node whose files it sees. With `None`, it gets those of the destination.
     #[serde(default)]
     pub file_root: Option<Slot>,
+    /// In place of that: a mount namespace of its own.
+    #[serde(default)]
+    pub mounts: Option<Arc<MountTable>>,
 }
 
 impl ProcessImage {
+    /// The System V memory that it has attached in the nest's IPC namespace.
+    pub fn segments_of_nest(&self) -> impl Iterator<Item = &dunlin_sys::sysv::Segment> {
+        let is_in_nests = self.traits.namespaces.iter().all(|it| it.kind != CarriedKind::Ipc);
+        crate::memory::system_v::attached(&self.space.mappings)
+            .filter(move |_| is_in_nests)
+            .map(|(.., segment)| segment)
+    }
+
     /// The volume of each file and directory that it holds in one.
     pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
         self.held_files().filter_map(|file| file.volume)
@@ -347,6 +364,7 @@ impl Plan {
             origin: self.origin.clone(),
             labels: self.labels.clone(),
             file_root: self.file_root,
+            mounts: self.mounts.clone(),
         }
     }
 }

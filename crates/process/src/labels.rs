@@ -83,7 +83,7 @@ pub(crate) fn of_their_own(
             labels => labels?,
         };
         if labels != nest {
-            let number = dir.status()?.ns_pids.last().copied().unwrap_or_default();
+            let number = dir.status()?.nest_pid();
             let what = if tid == host { "process" } else { "thread" };
             return Ok(Some(obstacle(
                 pid,

@@ -1,10 +1,13 @@
 //! Finds the namespaces that a process has in place of the nest's. Some kinds are made again, if all their members move.
 
+mod pids;
+
+pub use pids::InnerPids;
+
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::ipc::{ObjectKind, mqueue};
-use dunlin_sys::namespace::{in_ipc, in_namespace};
+use dunlin_sys::namespace::in_namespace;
 use dunlin_sys::procfs::ProcDir;
 use rustix::thread::LinkNameSpaceType;
 use serde::{Deserialize, Serialize};
@@ -28,8 +31,9 @@ pub(crate) const ALL: [(&str, &str); 8] = [
 ];
 /// The place of the mount namespace in [`ALL`].
 pub(crate) const MOUNTS: usize = 4;
-const HINT: &str =
-    "sandboxes and containers cannot be moved yet; run the program without unshare(2), or keep it on this node";
+/// The place of the first PID namespace.
+pub(crate) const PIDS: usize = 6;
+const HINT: &str = "run the program without these namespaces, or keep it on this node";
 
 /// The kinds that move. They are the first of [`ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +89,7 @@ pub struct OwnNamespace {
 }
 
 impl OwnNamespace {
-    fn read(kind: CarriedKind, file: &File) -> io::Result<OwnNamespace> {
+    pub(crate) fn read(kind: CarriedKind, file: &File) -> io::Result<OwnNamespace> {
         let settings = in_namespace(file.as_fd(), kind.flag(), || kind.settings().map(fs::read).collect())?;
         Ok(OwnNamespace {
             kind,
@@ -116,7 +120,9 @@ pub(crate) fn of(dir: &ProcDir) -> io::Result<Vec<PathBuf>> {
 
 /// Reports the namespaces of a process that cannot move.
 pub(crate) fn of_process(pid: Pid, dir: &ProcDir, nest: &[PathBuf]) -> io::Result<Option<Obstacle>> {
-    refuse(pid, format_args!("process {pid}"), dir, nest, CarriedKind::ALL.len())
+    let mut usual = nest.to_vec();
+    usual[PIDS..].fill(dir.link("ns/pid")?);
+    refuse(pid, format_args!("process {pid}"), dir, &usual, CarriedKind::ALL.len())
 }
 
 /// Reports the namespaces of a thread that its process lacks.
@@ -139,54 +145,6 @@ fn refuse(pid: Pid, what: impl Display, dir: &ProcDir, usual: &[PathBuf], from: 
     }
     let why = || format!("it is in namespaces of its own: {}", own.join(", "));
     Ok((!own.is_empty()).then(|| obstacle(pid, "permission", what, why(), HINT)))
-}
-
-/// Reads the namespaces that move with a process. `staying` has the other processes, by their PIDs on this machine first.
-pub(crate) fn read(
-    (pid, dir): (Pid, &ProcDir),
-    nest: &[PathBuf],
-    staying: &[(i32, Pid)],
-    obstacles: &mut Vec<Obstacle>,
-) -> io::Result<Vec<OwnNamespace>> {
-    let mut all = Vec::new();
-    for (kind, usual) in CarriedKind::ALL.into_iter().zip(nest) {
-        let link = fs::read_link(kind.path(dir))?;
-        if link == *usual {
-            continue;
-        }
-        let (file, what) = (
-            File::open(kind.path(dir))?,
-            format!("the {} namespace of process {pid}", kind.name()),
-        );
-        let is_member = |host: i32| fs::read_link(kind.path(&ProcDir::process(host))).is_ok_and(|it| it == link);
-        if let Some((_, other)) = staying.iter().find(|(host, _)| is_member(*host)) {
-            let why = format!("process {other}, which stays here, is in it too");
-            obstacles.push(obstacle(pid, "sharing", what, why, "move all its processes (--tree)"));
-        } else if kind == CarriedKind::Ipc && has_objects(dir, &file)? {
-            let why = "it has System V objects or message queues";
-            obstacles.push(obstacle(
-                pid,
-                "permission",
-                what,
-                why,
-                "run the program in the IPC namespace of the nest",
-            ));
-        }
-        all.push(OwnNamespace::read(kind, &file)?);
-    }
-    Ok(all)
-}
-
-/// Memory counts too that the process has attached in another namespace.
-fn has_objects(dir: &ProcDir, namespace: &File) -> io::Result<bool> {
-    in_ipc(namespace.as_fd(), || {
-        for kind in ObjectKind::ALL {
-            if kind.kernel_list()?.lines().count() > 1 {
-                return Ok(true);
-            }
-        }
-        Ok(!mqueue::saved::names()?.is_empty() || dir.text("maps")?.contains(" /SYSV"))
-    })
 }
 
 #[cfg(test)]

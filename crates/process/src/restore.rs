@@ -28,6 +28,7 @@ pub use examine::{examine, examine_surrogate};
 pub use findable::Findable;
 pub use homecoming::take_files_home;
 pub use mappings::{Forked, Remade};
+pub use namespaces::open_file_systems;
 
 use crate::confinement::tasks;
 use crate::descriptors::Kit;
@@ -234,6 +235,7 @@ impl Blank {
     /// number of pages) that were sent before the freeze and then written again.
     pub fn load(&mut self, essence: &Essence, stale: &[(u64, u64)], kit: &mut Kit<'_>) -> Result<Remade, RestoreError> {
         kit.options = self.tracee.options;
+        self.image.lineage.inner.clone_from(&essence.lineage.inner);
         let mut remade = Remade::default();
         if let Some(space) = &essence.space {
             remade = mappings::correct(self, space, kit)?;
@@ -258,6 +260,7 @@ impl Blank {
         fill_segments(self.tracee.pid, &essence.segments, kit)?;
         let target = aio::Target {
             pid: self.tracee.pid,
+
             host: self.tracee.host,
             thread: &self.tracee.leader,
             foothold: &self.tracee.foothold,
@@ -368,7 +371,11 @@ impl Blank {
             any |= has_past || child.stop.is_some() || child.continued;
             let waitable = child.stop.as_ref().map_or(child.continued, |stop| stop.waitable);
             if !waitable && (has_past || child.stop.is_some()) {
-                script.attempt("waitid", nr::WAITID, &[P_PID, child.pid.0 as u64, 0, HEAR, 0]);
+                script.attempt(
+                    "waitid",
+                    nr::WAITID,
+                    &[P_PID, essence.lineage.inner.own(child.pid).0 as u64, 0, HEAR, 0],
+                );
             }
         }
         any |= essence.lineage.children.iter().any(|child| child.ended.is_some());
@@ -377,7 +384,7 @@ impl Blank {
             // Only one SIGCHLD can be pending. The one of this task would hide the one that the process had.
             add_take(&mut script, SIGCHLD);
             let told: Vec<Vec<u8>> = essence.signals.pending.iter().filter(tells).cloned().collect();
-            add_pending(&mut script, self.tracee.pid, None, &told);
+            add_pending(&mut script, essence.lineage.inner.own(self.tracee.pid), None, &told);
         }
         self.tracee.run(self.tracee.host, script, "waiting for children")
     }

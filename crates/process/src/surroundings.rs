@@ -1,6 +1,7 @@
 //! Finds out what the moving processes share with processes that stay.
 
 mod descriptors;
+mod namespaces;
 mod open_files;
 
 pub(crate) use descriptors::is_open_on_machine;
@@ -24,6 +25,7 @@ use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::{Pid, RunId, SegmentId, Slot};
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::status::Status;
 use dunlin_sys::socket::{in_network, unix};
 use std::cell::{OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -59,6 +61,9 @@ pub trait Namespace {
     /// The PID of a process that any thread with this user and group may inspect, unless Landlock forbids it. See
     /// [`landlock`](crate::confinement::landlock). The process exists as long as this value.
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid>;
+    /// The processes that Landlock may confine. `None` if the nest does not know.
+    fn confined(&self) -> io::Result<Option<Vec<Pid>>>;
+
     /// The System V semaphores or message queues that keep a process here, in words. `None` if there are none.
     fn shared_objects(&self, pid: Pid) -> io::Result<Option<String>>;
     /// The segment that this memory is, or becomes before the processes move: its id, the node that manages it, and its
@@ -94,6 +99,7 @@ pub struct Surroundings<'a> {
     pairs: OnceCell<Pairs>,
     terminals: OnceCell<Vec<(End, PixelSize)>>,
     semaphores: OnceCell<Sets>,
+    findings: namespaces::Findings,
 }
 
 impl<'a> Surroundings<'a> {
@@ -131,6 +137,7 @@ impl<'a> Surroundings<'a> {
             pairs: OnceCell::new(),
             terminals: OnceCell::new(),
             semaphores: OnceCell::new(),
+            findings: Default::default(),
         }
     }
 
@@ -163,7 +170,7 @@ impl<'a> Surroundings<'a> {
         let _ = self.labels();
         for host in &self.moving {
             let status = ProcDir::process(*host).status();
-            let _ = status.map(|status| self.comparison(Pid(0), (status.uids[0], status.gids[0])));
+            let _ = status.map(|status| self.comparison(&status, (status.uids[0], status.gids[0])));
         }
         // On an error, the first use tries again and reports it.
         let _ = self.diagnosis();
@@ -227,16 +234,19 @@ impl<'a> Surroundings<'a> {
     }
 
     /// The comparison by which a process shows whether Landlock confines it, see [`crate::confinement::landlock`].
-    /// `None` if the kernel has no Landlock.
-    pub fn comparison(&self, process: Pid, (uid, gid): (u32, u32)) -> Result<Option<Comparison>, CaptureError> {
-        if !inspect::has_landlock() {
+    /// `None` if the kernel has no Landlock, or if the process could not see the outsider.
+    pub fn comparison(&self, process: &Status, (uid, gid): (u32, u32)) -> Result<Option<Comparison>, CaptureError> {
+        if !inspect::has_landlock() || process.inner_ids().is_some() {
             return Ok(None);
         }
         let outsider = self.nest.outsider(uid, gid).map_err(|error| CaptureError::Kernel {
             what: "making the outsider by which Landlock is recognised",
             source: error.into(),
         })?;
-        Ok(Some(Comparison { process, outsider }))
+        Ok(Some(Comparison {
+            process: Pid(process.nest_pid()),
+            outsider,
+        }))
     }
 
     /// The semaphore sets of the nest.
@@ -280,7 +290,9 @@ impl<'a> Surroundings<'a> {
 
     /// See [`Namespace::segment`].
     pub fn segment(&self, memory: Memory) -> Option<(SegmentId, Slot, u64)> {
-        self.nest.segment(memory)
+        self.nest
+            .segment(memory)
+            .filter(|_| !matches!(memory, Memory::SystemV(_)) || self.shares_ipc(self.nest.init()))
     }
 
     /// Whether no process stays that could share anything.
@@ -324,6 +336,17 @@ impl<'a> Surroundings<'a> {
         self.moving.iter().any(|host| nest_pid(*host) == pid)
     }
 
+    /// The same for a PID that their own /proc shows.
+    pub(crate) fn is_moving_in_proc(&self, pid: Pid) -> bool {
+        match self.files.sandbox() {
+            Some(_) => self
+                .moving
+                .iter()
+                .any(|host| ProcDir::process(*host).status().is_ok_and(|it| it.own_pid() == pid.0)),
+            None => self.is_moving(pid),
+        }
+    }
+
     /// Whether a process that stays has the file behind this link open. It may be through another description, so the
     /// answer may be `true` without need.
     pub fn shared_outside(&self, _host: i32, link: &Path) -> io::Result<bool> {
@@ -346,7 +369,9 @@ impl<'a> Surroundings<'a> {
         }
         let mapped = self.mapped.get_or_init(|| {
             let all = self.staying.iter();
-            all.flat_map(|(host, pid)| shared::of(*host).into_iter().map(|file| (file, *pid)))
+            let all = all.flat_map(|process| shared::of(process.0).into_iter().map(move |file| (file, process)));
+            all.filter(|(file, (host, _))| file.0 != shared::SYSTEM_V || self.shares_ipc(*host))
+                .map(|(file, (_, pid))| (file, *pid))
                 .collect()
         });
         mapped.get(&file).copied()
@@ -390,9 +415,7 @@ pub fn is_young(host: i32) -> bool {
 
 /// The PID in the nest; 0 if the process has ended.
 pub fn nest_pid(host: i32) -> Pid {
-    let status = ProcDir::process(host).status();
-    let pid = status.ok().and_then(|status| status.ns_pids.last().copied());
-    Pid(pid.unwrap_or(0))
+    Pid(ProcDir::process(host).status().map_or(0, |status| status.nest_pid()))
 }
 
 /// The device and inode of each open file of a process. Empty if it has ended.

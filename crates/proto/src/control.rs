@@ -130,6 +130,8 @@ pub enum Request {
     },
     /// Lists or changes volumes.
     Volumes(VolumeRequest),
+    /// Asks about images and containers.
+    Containers(crate::containers::ContainerRequest),
     /// Asks whether all is well. The answer is `Health`.
     Health,
     /// Asks for the state of this node and its peers. The answer is `Status`.
@@ -188,6 +190,9 @@ pub struct RunSpec {
     /// Makes it a service.
     #[serde(default)]
     pub restart: Option<Restart>,
+    /// Where it has its files and namespaces, in place of the nest.
+    #[serde(default)]
+    pub container: Option<crate::containers::Container>,
 }
 
 /// Where a new program starts.
@@ -336,6 +341,8 @@ pub enum Reply {
     },
     /// Whether there was such a service, and its process that still runs.
     Stopping(bool, Option<Pid>),
+    /// Paths on the nodes.
+    Directories(Vec<String>),
     /// Volumes, ordered by path.
     Volumes {
         /// One row for each.
@@ -430,6 +437,7 @@ impl Reply {
             | Reply::Stopping(..)
             | Reply::Health(_)
             | Reply::Volumes { .. }
+            | Reply::Directories(_)
             | Reply::Voting { .. }
             | Reply::Unwatched(_)
             | Reply::Shared { .. }

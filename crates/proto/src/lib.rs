@@ -4,6 +4,7 @@
 //! limit ([`frame::MAX_FRAME_BYTES`]), and received bytes are parsed, never trusted.
 
 pub mod bytes;
+pub mod containers;
 pub mod control;
 pub mod endpoint;
 pub mod events;

@@ -1,9 +1,9 @@
 //! Creates and enters namespaces, and tells them apart. See namespaces(7).
 
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsmount, fsopen};
 use rustix::thread::LinkNameSpaceType;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 /// Mounts a file system of this type without options, and attaches it to no mount namespace.
 pub fn detached_mount(kind: &str) -> io::Result<OwnedFd> {
@@ -14,6 +14,12 @@ pub fn detached_mount(kind: &str) -> io::Result<OwnedFd> {
         FsMountFlags::FSMOUNT_CLOEXEC,
         MountAttrFlags::empty(),
     )?)
+}
+
+/// Puts such a mount on a file of the calling thread's mount namespace.
+pub fn attach_mount(tree: impl AsFd, place: impl AsFd) -> io::Result<()> {
+    let how = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(rustix::mount::move_mount(tree, "", place, "", how)?)
 }
 
 /// Identifies a namespace while it exists, by device and inode of its file.
@@ -54,6 +60,41 @@ pub fn outer_pid(namespace: BorrowedFd<'_>, pid: i32) -> Result<i32, crate::Errn
     // SAFETY: the argument is a number, and the ioctl touches no memory.
     let outer = unsafe { libc::ioctl(namespace.as_raw_fd(), NS_GET_TGID_FROM_PIDNS, libc::c_long::from(pid)) };
     crate::check(outer.into()).map(|outer| outer as i32)
+}
+
+/// Has the next task of a PID namespace get this PID there. Only a member can ask for that, so a child is made for a moment.
+/// It takes a PID in each outer namespace too.
+pub fn set_next_pid(namespace: BorrowedFd<'_>, pid: i32) -> io::Result<()> {
+    type Order = (std::fs::File, String, rustix::io::Result<usize>);
+    extern "C" fn write(order: *mut libc::c_void) -> libc::c_int {
+        // SAFETY: the parent has passed its order, and sleeps until this child has ended.
+        let (file, text, result) = unsafe { &mut *order.cast::<Order>() };
+        *result = rustix::io::write(file, text.as_bytes());
+        0
+    }
+    let file = std::fs::File::options()
+        .write(true)
+        .open("/proc/sys/kernel/ns_last_pid")?;
+    let mut order: Order = (file, pid.saturating_sub(1).to_string(), Err(rustix::io::Errno::SRCH));
+    in_namespace(namespace, LinkNameSpaceType::ProcessID, || {
+        let (mut stack, flags) = (
+            vec![0u128; 4096],
+            libc::CLONE_VM | libc::CLONE_FILES | libc::CLONE_VFORK,
+        );
+        // SAFETY: the child has a stack of its own, takes no lock, and has ended when the call returns.
+        let child = unsafe {
+            libc::clone(
+                write,
+                stack.as_mut_ptr_range().end.cast(),
+                flags,
+                (&raw mut order).cast(),
+            )
+        };
+        crate::check(child.into())?;
+        let any_kind = rustix::process::WaitOptions::from_bits_retain(libc::__WALL as u32);
+        rustix::io::retry_on_intr(|| rustix::process::waitpid(rustix::process::Pid::from_raw(child), any_kind))?;
+        Ok(order.2.map(drop)?)
+    })
 }
 
 /// Tells the two processes apart after [`fork`].
@@ -158,6 +199,25 @@ pub fn in_network<T: Send>(namespace: BorrowedFd<'_>, act: impl FnOnce() -> io::
 /// that namespace.
 pub fn in_mounts<T: Send>(namespace: BorrowedFd<'_>, act: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     in_namespace(namespace, LinkNameSpaceType::Mount, act)
+}
+
+/// Like [`in_mounts`], in a new copy of the namespace, which it also returns. No mount there reaches the original.
+pub fn in_copy_of_mounts<T: Send>(
+    namespace: BorrowedFd<'_>,
+    act: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<(OwnedFd, T)> {
+    use rustix::fs::{Mode, OFlags, openat};
+    use rustix::mount::{MountPropagationFlags, mount_change};
+    // The /proc of a nest does not show the caller.
+    let proc = std::fs::File::open("/proc")?;
+    in_mounts(namespace, || {
+        unshare_mounts()?;
+        mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+        Ok((
+            openat(&proc, "thread-self/ns/mnt", OFlags::CLOEXEC, Mode::empty())?,
+            act()?,
+        ))
+    })
 }
 
 /// Runs `act` in an IPC namespace, on a thread of its own.

@@ -7,6 +7,7 @@ pub mod fdinfo;
 pub mod limits;
 pub mod machine;
 pub mod maps;
+pub mod mounts;
 pub mod net;
 pub mod special;
 pub mod stat;
@@ -214,6 +215,16 @@ impl ProcDir {
     /// The TIDs of a process's threads, in the reader's PID namespace.
     pub fn threads(&self) -> io::Result<Vec<i32>> {
         self.numbers("task")
+    }
+
+    /// The PIDs of the children of all its threads.
+    pub fn children(&self) -> io::Result<Vec<i32>> {
+        let mut all = Vec::new();
+        for tid in self.threads()? {
+            let text = self.text(&format!("task/{tid}/children"))?;
+            all.extend(text.split_ascii_whitespace().filter_map(|n| n.parse::<i32>().ok()));
+        }
+        Ok(all)
     }
 
     /// The number and the arguments of the system call in which a task sleeps. `None` if it runs, or is in no call.

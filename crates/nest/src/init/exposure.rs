@@ -35,7 +35,7 @@ pub struct Exposure {
     requested: Mutex<Requested>,
 }
 
-/// The threads that may have an escort. A full table refuses nobody, or one user's threads would keep escorts from all others.
+/// The threads that may have an escort. Only the daemon finds a thread by its inner PID. A full table refuses nobody, or one user's threads would keep escorts from all others.
 #[derive(Debug, Default)]
 struct Requested {
     /// When an escort was last requested for a thread.
@@ -102,6 +102,9 @@ impl Exposure {
     /// Whether a ptrace(2) call wants to attach to a thread that may have an escort.
     pub fn is_in_the_way_of(&self, call: &Notification) -> bool {
         self.may_have_escort(seccomp::tracee_of(call.args).unwrap_or(call.tid as i32))
+            || ProcDir::process(call.tid as i32)
+                .status()
+                .is_ok_and(|it| it.ns_pids.len() > 1)
     }
 
     /// Asks the daemon to end the escort of a thread. Its next call gets a new one. Returns `false` if it has none.
@@ -118,9 +121,8 @@ impl Exposure {
     }
 }
 
-/// A thread in a PID namespace of its own gets no escort, because init could not tell when a debugger wants it.
 fn is_exposed(status: &Status) -> bool {
-    status.caught & !status.blocked & FREQUENT != 0 && status.tracer == 0 && status.ns_pids.len() == 1
+    status.caught & !status.blocked & FREQUENT != 0 && status.tracer == 0
 }
 
 #[cfg(test)]
@@ -146,7 +148,7 @@ mod tests {
             is_exposed(&Status {
                 caught: mask(caught),
                 blocked: mask(blocked),
-                ns_pids: vec![300],
+
                 ..Status::default()
             })
         };

@@ -40,6 +40,8 @@ struct Known {
     stopped: bool,
     /// Its CPU time before its state was last read. A process must run in order to stop or to end.
     used: Option<Duration>,
+    /// Whether it is in a PID namespace within the nest. Its children are no programs, and it knows them by other PIDs.
+    is_inner: bool,
 }
 
 impl Surrogates {
@@ -57,7 +59,8 @@ impl Surrogates {
     pub fn register(&mut self, pid: Pid) {
         self.groups.add(pid);
         self.movers.add(pid);
-        self.registered.entry(pid).or_default();
+        self.registered.entry(pid).or_default().is_inner =
+            ProcDir::process(pid.0).status().is_ok_and(|it| it.ns_pids.len() > 1);
     }
 
     /// Ignores reports from this process from now on.
@@ -74,7 +77,12 @@ impl Surrogates {
                 break;
             };
             let pid = Pid(pid);
-            let Some(Known { stopped, used }) = self.registered.get_mut(&pid) else {
+            let Some(Known {
+                stopped,
+                used,
+                is_inner,
+            }) = self.registered.get_mut(&pid)
+            else {
                 continue;
             };
             *used = None;
@@ -88,6 +96,7 @@ impl Surrogates {
                     let info = info.to_vec();
                     events.push(Event::SurrogateSignal { pid, info });
                 }
+                Report::Child(_) if *is_inner => {}
                 Report::Child(info) => events.push(Event::SurrogateChild {
                     parent: pid,
                     info: info.to_vec(),
@@ -108,7 +117,7 @@ impl Surrogates {
     /// Reads the states of the surrogates that have run, and returns what has changed.
     pub fn look(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
-        self.registered.retain(|pid, Known { stopped, used }| {
+        self.registered.retain(|pid, Known { stopped, used, .. }| {
             let now = dunlin_sys::inspect::process_time(pid.0).ok();
             if std::mem::replace(used, now) == now && now.is_some() && !*stopped {
                 return true;

@@ -37,6 +37,7 @@ struct Asked {
     queue: bool,
     has_scoped_rules: bool,
     is_scoped: bool,
+    has_domain: bool,
     inherited_at: Option<Instant>,
 }
 
@@ -63,7 +64,10 @@ impl Users {
             Kind::Semaphores => asked.semaphores = true,
             Kind::Queue => asked.queue = true,
             Kind::ScopedRules => asked.has_scoped_rules = true,
-            Kind::Domain => asked.is_scoped |= asked.has_scoped_rules,
+            Kind::Domain => {
+                asked.has_domain = true;
+                asked.is_scoped |= asked.has_scoped_rules;
+            }
         }
     }
 
@@ -71,6 +75,15 @@ impl Users {
     pub fn is_scoped(&self, tid: i32) -> bool {
         let all = self.all();
         !all.is_empty() && all.get(&process_of(tid)).is_some_and(|asked| asked.is_scoped)
+    }
+
+    /// The processes that may be in a domain of Landlock.
+    pub fn confined(&self) -> Vec<Pid> {
+        self.all()
+            .iter()
+            .filter(|(_, asked)| asked.has_domain)
+            .map(|(pid, _)| Pid(*pid))
+            .collect()
     }
 
     /// Copies the record of a thread's process to the child that the thread is making.

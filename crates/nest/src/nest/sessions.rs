@@ -25,6 +25,17 @@ impl Nest {
         self.note(Request::SetFounder { session, founder })
     }
 
+    /// The processes that have called landlock_restrict_self(2), and their later descendants. `None` if init does not know.
+    pub fn confined(&self) -> io::Result<Option<Vec<Pid>>> {
+        if self.0.version < SINCE_VERSION {
+            return Ok(None);
+        }
+        match self.0.connection.ask(Request::Confined, &[])?.answer {
+            Answer::Confined(all) => Ok(Some(all)),
+            other => Err(unexpected(other)),
+        }
+    }
+
     /// The processes and surrogates that have PR_SET_CHILD_SUBREAPER.
     pub fn reapers(&self) -> io::Result<Vec<Pid>> {
         if self.0.version < SINCE_VERSION {

@@ -6,7 +6,11 @@ use super::Nest;
 use super::failure::unexpected;
 use crate::wire::{Answer, Request};
 use dunlin_proto::ids::Pid;
+use dunlin_sys::namespace::set_next_pid;
+use dunlin_sys::procfs::ProcDir;
+use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::MutexGuard;
 
 /// The right to make the next task of the nest, with the requested PID. A traced thread makes it while its seccomp
@@ -52,6 +56,17 @@ impl Drop for SteerGuard<'_> {
 }
 
 impl Nest {
+    /// Like [`Nest::steer`]. With `inner`, the task also gets that PID in the namespace of its maker, which is given by its
+    /// PID on the machine.
+    pub fn steer_both(&self, pid: Pid, inner: Option<(i32, Pid)>) -> io::Result<SteerGuard<'_>> {
+        let mut guard = self.steer(pid)?;
+        if let Some((maker, inner)) = inner {
+            set_next_pid(File::open(ProcDir::process(maker).path("ns/pid"))?.as_fd(), inner.0)?;
+            guard.aim(pid)?;
+        }
+        Ok(guard)
+    }
+
     fn taken(&self, request: Request) -> io::Result<bool> {
         match self.0.connection.ask(request, &[])?.answer {
             Answer::Taken(taken) => Ok(taken),

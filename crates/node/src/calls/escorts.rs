@@ -2,10 +2,12 @@
 //! docs/design/nest.md tells why.
 
 use super::{Call, Handler};
+use crate::processes::census;
 use dunlin_nest::Nest;
 use dunlin_nest::wire::ESCORT_LASTS;
 use dunlin_process::tracee::escorted;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::escort;
 use dunlin_sys::seccomp::{self, Answerer};
 
@@ -27,10 +29,9 @@ pub fn give_way(nest: &Nest, tid: Pid) {
 /// The handler of the ptrace(2) calls that attach. The kernel carries out each of them.
 pub fn handler(nest: Nest) -> Handler {
     let take = move |call: Call| {
-        let tracee = seccomp::tracee_of(call.arguments).map_or(call.tid(), Pid);
         let nest = nest.clone();
-        call.answer_by(dunlin_nest::Response::Continue, move |_| {
-            if let Ok(Some(host)) = nest.host_pid(tracee) {
+        call.answer_by(dunlin_nest::Response::Continue, move |call| {
+            if let Some(host) = tracee(&nest, call) {
                 escort::give_way(host);
             }
             dunlin_nest::Response::Continue
@@ -40,4 +41,19 @@ pub fn handler(nest: Nest) -> Handler {
         answerer: Answerer::Escorts,
         take: Box::new(take),
     }
+}
+
+/// The thread that a call names, by its TID on the machine.
+fn tracee(nest: &Nest, call: &Call) -> Option<i32> {
+    let (Some(number), caller) = (seccomp::tracee_of(call.arguments), call.host().ok()?) else {
+        return call.host().ok();
+    };
+    if let Some(tid) = call.process(1).ok()? {
+        return nest.host_pid(tid).ok()?;
+    }
+    let namespace = |host| ProcDir::process(host).link("ns/pid").ok();
+    let own = namespace(caller);
+    let members = census::all(nest).into_iter().filter(|it| namespace(it.0) == own);
+    let mut threads = members.flat_map(|it| ProcDir::process(it.0).threads().unwrap_or_default());
+    threads.find(|tid| ProcDir::process(*tid).status().is_ok_and(|it| it.own_pid() == number))
 }

@@ -102,7 +102,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         Request::Token | Request::RenewKey | Request::RemoveNodes { .. } | Request::Leave => {
             membership::local(node, caller, request)
         }
-        Request::Run(_) | Request::Volumes(_) => {
+        Request::Run(_) | Request::Volumes(_) | Request::Containers(_) => {
             Err(failure(FailureKind::Invalid, "this command is not served here", None))
         }
     };
@@ -124,6 +124,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         | Request::Stop { .. }
         | Request::Health
         | Request::Volumes(_)
+        | Request::Containers(_)
         | Request::Ps { .. }
         | Request::Nodes
         | Request::Voting

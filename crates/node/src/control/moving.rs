@@ -35,7 +35,7 @@ pub fn move_out(node: &Node, asker: Asker, request: &MoveRequest, tell: Tell<'_>
 
 /// Checks whether a process on this node could move, with its descendants if `tree` is set.
 pub fn can_move(node: &Node, asker: Asker, pid: Pid, to: Option<Slot>, tree: bool) -> Result<Reply, Failure> {
-    let mut notes = BTreeSet::new();
+    let (mut notes, tree) = (BTreeSet::new(), tree || node.examiner.needs_tree(pid));
     let examined = node.examiner.examine_here(pid, to, tree, asker, &mut notes);
     let obstacles = examined.map_err(|e| not_begun(pid, &e))??;
     Ok(Reply::Verdict {

@@ -1,9 +1,11 @@
-//! Carries out `dunlin volumes`.
+//! Carries out `dunlin volumes`, and the removal of containers.
 
 use crate::directory::Place;
-use crate::failure::no_process;
+use crate::failure::{nest_failure, no_process};
 use crate::node::Node;
+use dunlin_proto::containers::ContainerRequest;
 use dunlin_proto::control::{Failure, Reply};
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::volumes::VolumeRequest;
 
@@ -13,13 +15,28 @@ pub fn serve(node: &Node, user: &Starter, request: &VolumeRequest) -> Result<Rep
         VolumeRequest::Prune(path) => node.volumes.prune(path.as_deref(), user)?,
         VolumeRequest::Release(path) => (vec![node.volumes.release(path, user)?], Vec::new()),
         VolumeRequest::Add(pid, path) => {
-            let at = match node.directory.locate(*pid)? {
-                Place::Here(_) => node.slot(),
-                Place::At(slot) => slot,
-                Place::Ended { .. } | Place::Nowhere => return Err(no_process(*pid)),
-            };
+            let at = node_of(node, *pid)?;
             return node.volumes.add((at, *pid), path, user).map(|()| Reply::Done);
         }
     };
     Ok(Reply::Volumes { rows, silent })
+}
+
+pub fn of_containers(node: &Node, user: &Starter, request: ContainerRequest) -> Result<Vec<String>, Failure> {
+    crate::containers::permit(user)?;
+    match request {
+        ContainerRequest::Store => Ok(vec![node.containers.store().to_string_lossy().into()]),
+        ContainerRequest::Remove(only) => {
+            node.containers
+                .remove(only, &node.supervisor.volumes().map_err(nest_failure)?, user)
+        }
+    }
+}
+
+pub fn node_of(node: &Node, pid: Pid) -> Result<Slot, Failure> {
+    match node.directory.locate_despite_home(pid)? {
+        Place::Here(_) => Ok(node.slot()),
+        Place::At(slot) => Ok(slot),
+        Place::Ended { .. } | Place::Nowhere => Err(no_process(pid)),
+    }
 }

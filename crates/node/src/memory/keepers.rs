@@ -214,14 +214,18 @@ impl Keepers {
         let Ok(status) = ProcDir::process(keeper).status() else {
             return Ok(());
         };
-        let number = status.ns_pids.last().copied().unwrap_or(0);
+
+        if status.inner_ids().is_some() {
+            // No surrogate reports its end.
+            self.hidden.insert(Pid(status.nest_pid()), HiddenKind::Leaving);
+        }
         let process = rustix::process::Pid::from_raw(keeper).ok_or(io::ErrorKind::InvalidInput)?;
         let pidfd = rustix::process::pidfd_open(process, PidfdFlags::empty())?;
         rustix::process::pidfd_send_signal(&pidfd, Signal::KILL)?;
         let patience = Timespec { tv_sec: 2, tv_nsec: 0 };
         rustix::event::poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&patience))?;
         let parent = ProcDir::process(status.ppid).status().map_err(io::Error::other)?;
-        let pid = parent.ns_pids.last().copied().map_or(Pid(0), Pid);
+        let pid = Pid(parent.nest_pid());
         match self.hidden.kind(pid) {
             // PID 1 reaps all its children.
             _ if pid.0 <= 1 => Ok(()),
@@ -233,7 +237,7 @@ impl Keepers {
                 // The surrogate does not reap if it is becoming the process at this moment.
                 until_reaped(&pidfd)
             }
-            None => reap(status.ppid, number).map_err(io::Error::other),
+            None => reap(status.ppid, status.own_pid()).map_err(io::Error::other),
         }
     }
 }

@@ -95,14 +95,18 @@ impl SharedFiles {
     /// The file root with which these processes move. Those with another one than the first are refused later.
     pub(super) fn root_of(&self, party: &[(Pid, i32)], asker: Asker) -> Option<Root> {
         let lasts = |node| node != self.peers.own() && !self.peers.is_dead(node);
-        Some(
-            self.roots
-                .of_process(party.first()?.1, |node| asker.keeps_files(lasts(node))),
-        )
+        let host = party.first()?.1;
+        self.roots
+            .sandbox_of(host)
+            .or_else(|| Some(self.roots.of_process(host, |node| asker.keeps_files(lasts(node)))))
     }
 
     /// What a user should know of the files of a process here that is to move.
     pub fn note(&self, pid: Pid, leaves_files: bool) -> Option<String> {
+        // A sandbox has no file root.
+        if !self.roots.has_own_files(pid) && self.roots.node_of(pid).is_none() {
+            return None;
+        }
         let paths = self.shared_paths();
         if leaves_files {
             return paths.note();

@@ -4,6 +4,7 @@ use super::{FileRoots, View};
 use dunlin_files::control::{FileSet, Order};
 use dunlin_files::link::Link;
 use dunlin_files::mount::Mounted;
+use dunlin_process::files::sandbox::Sandbox;
 use dunlin_process::files::{FileRoot, OffsetPlace, Record, RootView, proc_fd};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
@@ -32,6 +33,7 @@ pub struct Root {
     /// Whether the processes may go on using descriptions of this node.
     pub(super) may_lend: bool,
     loans: Arc<Loans>,
+    pub(super) sandbox: Option<Arc<Sandbox>>,
 }
 
 /// What a move has lent, of any node's files.
@@ -51,6 +53,7 @@ impl Root {
             may_lend: true,
             volume: None,
             loans: Arc::default(),
+            sandbox: None,
         }
     }
 
@@ -107,7 +110,14 @@ impl FileRoot for Root {
         self.node
     }
 
+    fn sandbox(&self) -> Option<&Sandbox> {
+        self.sandbox.as_deref()
+    }
+
     fn namespace(&self) -> BorrowedFd<'_> {
+        if let Some(sandbox) = &self.sandbox {
+            return sandbox.namespace.as_fd();
+        }
         self.view
             .as_ref()
             .map_or(self.roots.mounts.as_fd(), |view| view.mounted.namespace.as_fd())
@@ -153,6 +163,7 @@ impl FileRoot for Root {
 
     fn find(&self, number: u64, path: &[u8]) -> io::Result<OwnedFd> {
         match self.mounted() {
+            Some(view) if self.sandbox.is_some() => view.find_at(self.link()?, number, path),
             Some(view) => view.find(self.link()?, number, path),
             None => self.link()?.reclaim(&Order::ReclaimNode(number)),
         }
@@ -231,7 +242,7 @@ impl FileRoot for Root {
         let (table, path) = (peers.members.table(), Path::new(OsStr::from_bytes(path)));
         let (_, volume) = table.register.volumes.iter().find(|(top, _)| path.starts_with(top))?;
         let is_covered = volume.owner == peers.own() && mounted.iter().any(|it| it.0 == volume.id);
-        (is_covered && !self.is_view(device)).then_some(volume.id)
+        (is_covered && !self.is_view(device) && self.sandbox.is_none()).then_some(volume.id)
     }
 
     fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>> {
@@ -239,7 +250,9 @@ impl FileRoot for Root {
             .view
             .as_ref()
             .map_or(self.roots.nest.root(), |view| view.mounted.root.as_fd());
+        let root = self.sandbox.as_ref().map_or(root, |it| it.root.as_fd());
         Ok(Arc::new(Root {
+            sandbox: self.sandbox.clone(),
             volume: Some(self.roots.volume(volume)?.mounted.seen_from(self.namespace(), root)?),
             loans: self.loans.clone(),
             ..Root::new(self.roots.clone(), self.node, self.view.clone())

@@ -6,6 +6,7 @@
 //! - [`make`] lets a task execute the surrogate program.
 //! - [`relatives`] first makes the surrogates of parents and leaders that a new surrogate needs.
 //! - [`children`] makes the surrogates of an arriving process's children.
+//! - [`namespaces`] clears the PID namespace that a container has left behind.
 //! - [`orphans`] gives a subreaper the children that it has got on other nodes.
 //! - [`replace`], [`terminal`] and [`end`] change and end existing surrogates.
 
@@ -13,6 +14,7 @@ mod children;
 mod core_flag;
 mod end;
 mod make;
+mod namespaces;
 mod orphans;
 mod relatives;
 mod replace;
@@ -24,7 +26,7 @@ pub use relatives::KnownRelatives;
 use crate::surrogates::registry::{Hidden, HiddenKind};
 use crate::ticker;
 use dunlin_nest::Nest;
-use dunlin_nest::tasks::has_ended;
+use dunlin_nest::tasks::{has_ended, task};
 use dunlin_process::capture::freeze::LeftBehind;
 use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::tracee::install::Installer;
@@ -79,6 +81,7 @@ impl Surrogates {
     /// entry. Fails if the PID is in use, or if the process would lose its controlling terminal.
     pub fn task_for_arrival(&self, lineage: &Lineage, relatives: &mut KnownRelatives) -> io::Result<ArrivalTask> {
         relatives.add(&lineage.relatives);
+        relatives.inner.add(&lineage.inner);
         self.restore_terminal(lineage, relatives)?;
         let relative = Relative {
             pid: lineage.pid,
@@ -103,16 +106,28 @@ impl Surrogates {
                 }
             },
             None => {
-                self.hidden.insert(relative.pid, HiddenKind::Blank);
+                // An abort kills blanks. The end of an inner PID 1 would take the surrogates of living processes along.
+                let is_surrogate = !lineage.inner.is_empty();
+                self.hidden.insert(
+                    relative.pid,
+                    if is_surrogate {
+                        HiddenKind::Relative
+                    } else {
+                        HiddenKind::Blank
+                    },
+                );
                 let made = once_free(|| self.make(&relative, relatives, b"dunlin-blank"));
                 if made.is_err() {
                     self.hidden.remove(relative.pid);
                 }
-                made.map(|host| (host, false))
+                made.map(|host| (host, is_surrogate))
             }
         };
         self.end_temporary(relatives);
         let (host, was_surrogate) = place?;
+        if task(host).is_some_and(|it| it.inner != lineage.inner.get(lineage.pid)) {
+            return Err(impossible("its entry is in another PID namespace"));
+        }
         lineage.reapers.iter().try_for_each(|reaper| self.let_adopt(*reaper))?;
         lineage
             .founder

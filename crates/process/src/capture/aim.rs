@@ -162,7 +162,10 @@ impl Source {
         let all = [
             (
                 "permission",
-                plan.image.traits.namespaces.first().map(|_| "a namespace of its own"),
+                (!plan.image.traits.namespaces.is_empty()
+                    || !plan.image.lineage.inner.is_empty()
+                    || plan.mounts.is_some())
+                .then_some("a namespace of its own"),
             ),
             ("mapping", has_keys.then_some("memory with a protection key")),
             (

@@ -273,7 +273,7 @@ impl Source {
             return Ok(*tid);
         }
         let status = ProcDir::thread(self.host, host_tid).status()?;
-        let tid = Pid(status.ns_pids.last().copied().ok_or(CaptureError::Gone)?);
+        let tid = Pid(status.nest_pid());
         self.tids.insert(host_tid, tid);
         Ok(tid)
     }

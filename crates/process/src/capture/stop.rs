@@ -1,7 +1,6 @@
 //! Reports what would keep a process from being stopped.
 
 use crate::error::CaptureError;
-use crate::namespaces;
 use crate::obstacle::obstacle;
 use crate::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
@@ -63,7 +62,7 @@ pub(crate) fn refuse_at_once(
         ));
     }
     obstacles.extend(disturbed(pid, pid.0, dir));
-    obstacles.extend(namespaces::of_process(pid, dir, around.namespaces()?)?);
+    obstacles.extend(around.own_namespaces(dir, status)?);
     obstacles.extend(around.labelled(pid, host, dir.threads()?)?);
     obstacles.extend(around.partner(pid, host));
     obstacles.extend(around.shared_objects(pid)?);

@@ -34,9 +34,7 @@ pub(super) fn read_tids(
         let thread = ProcDir::thread(host, tid);
         // A thread that has ended meanwhile is left out.
         let Ok(status) = thread.status() else { continue };
-        let Some(number) = status.ns_pids.last().copied() else {
-            continue;
-        };
+        let number = status.nest_pid();
         obstacles.extend(stop::disturbed(pid, number, &thread));
         if tid != host {
             let what = format_args!("thread {number}");
@@ -86,6 +84,16 @@ pub(super) fn read_traits(
                 "let the program change to another directory",
             ));
         }
+        if around.files.is_outside_sandbox(&directory, &dir.path(name)) {
+            let why = format!("the process's {what} is outside its mount namespace");
+            obstacles.push(obstacle(
+                pid,
+                "file",
+                directory.as_path().display(),
+                why,
+                "let the program change to another directory",
+            ));
+        }
         Ok(directory)
     };
     let limits = limits::parse(&dir.text("limits")?).map_err(io::Error::from)?;
@@ -110,7 +118,7 @@ pub(super) fn read_traits(
         login_uid: dir.login_uid(),
         settings: answers.settings.clone(),
         protection_keys: answers.protection_keys,
-        namespaces: namespaces::read((pid, dir), around.namespaces()?, &around.staying, obstacles)?,
+        namespaces: around.carried_namespaces(pid, dir, obstacles)?,
     })
 }
 

@@ -7,14 +7,14 @@ use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::offset;
 use crate::descriptors::{Look, Refusal, nameless};
 use crate::error::RestoreError;
-use crate::files::{FileError, FileHandle, FileRef, Name, NestFiles, Use, is_in_shm, name_of};
+use crate::files::{FileError, FileHandle, FileRef, Name, NestFiles, Use, is_everywhere, is_in_shm, name_of};
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::fdcalls::flush;
 use dunlin_sys::rights::Rights;
 pub(crate) use rustix::fs::FileType;
-use rustix::fs::{OFlags, SeekFrom, makedev, seek};
+use rustix::fs::{OFlags, SeekFrom, seek};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -158,7 +158,7 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
     if let Some(process) = process_of(&file.path) {
         let why = if !look.around.files.has(&file.path) {
             Some("the process or thread that it tells of has ended")
-        } else if process.0 > 1 && !look.around.is_moving(process) {
+        } else if process.0 > 1 && !look.around.is_moving_in_proc(process) {
             Some("it tells of a process that does not move along")
         } else {
             None
@@ -196,6 +196,12 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
     if let Some(shared) = offset::capture_if_shared(look, file.kind() == S_IFREG && !is_of_kernel(&link)?)? {
         return Ok(shared);
     }
+    if look.around.files.is_outside_sandbox(&file, &link) {
+        return look.refuse(
+            "it is outside the process's mount namespace",
+            "close it before the move",
+        );
+    }
     match file.kind() {
         _ if flags & O_PATH != 0 => Ok(Ok(named(file, NamedKind::Path))),
         S_IFDIR => Ok(Ok(named(file, NamedKind::Directory))),
@@ -218,11 +224,6 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
 
 fn named(file: FileRef, kind: NamedKind) -> Captured<Named> {
     Captured::State(Named { file, kind })
-}
-
-/// Whether this device is null, zero, full, random or urandom.
-pub(super) fn is_everywhere(device: u64) -> bool {
-    [3, 5, 7, 8, 9].iter().any(|minor| device == makedev(1, *minor))
 }
 
 /// The process that a path in /proc is about.

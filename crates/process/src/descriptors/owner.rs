@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::BorrowedFd;
 
-/// The owner of a description: F_GETOWN_EX's type, the PID in the nest, and the signal.
+/// The owner of a description: F_GETOWN_EX's type, the PID that it calls its own, and the signal.
 pub(crate) fn look(handle: BorrowedFd<'_>) -> io::Result<Option<(i32, Pid, i32)>> {
     let (kind, owner, signal) = fdcalls::signal_owner(handle)?;
     let status = (owner > 0).then(|| ProcDir::process(owner).status());

@@ -1,7 +1,6 @@
 //! Open files that a program sends to another node (SCM_RIGHTS). The description stays, and is [served](super::served).
 
-use crate::descriptors::file::is_everywhere;
-use crate::files::{FileRef, FileRoot, NestFiles, cached_type, identify, is_on_nfs, proc_fd};
+use crate::files::{FileRef, FileRoot, NestFiles, cached_type, identify, is_everywhere, is_on_nfs, proc_fd};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{FileType, Mode, OFlags, SeekFrom, fstat, seek, stat, tell};

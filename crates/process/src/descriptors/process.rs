@@ -70,8 +70,8 @@ impl Kind for Process {
     }
 }
 
-/// The PID in the innermost namespace, from fdinfo.
+/// The PID in the nest, from fdinfo.
 fn pid_in(info: &str) -> Option<Pid> {
-    let number = value(info, "NSpid:")?.rsplit('\t').next()?;
+    let number = value(info, "NSpid:")?.split_whitespace().take(2).last()?;
     number.trim().parse().ok().map(Pid)
 }

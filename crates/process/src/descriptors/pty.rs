@@ -54,11 +54,11 @@ impl Kind for PtyEnd {
 
     fn recognizes(look: &Look<'_>) -> io::Result<bool> {
         let is_device = !look.is_path() && look.file_type()? == Some(FileType::CharacterDevice);
-        Ok(is_device && End::of(look.handle()?, look.around.files.root()).is_some())
+        Ok(is_device && End::of(look.handle()?, look.around.files.nests_root()).is_some())
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        let is_slave = End::of(look.handle()?, look.around.files.root()).is_some_and(|end| !end.is_master);
+        let is_slave = End::of(look.handle()?, look.around.files.nests_root()).is_some_and(|end| !end.is_master);
         Ok(match examine(look)? {
             Err(refusal) if is_slave => Ok(Captured::Shared(refusal)),
             examined => examined.map(Captured::State),
@@ -79,7 +79,7 @@ impl Kind for PtyEnd {
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
         if let Entry::Vacant(place) = making.kit.common.terminals.entry(self.number) {
-            match open_numbered(making.kit.files.root(), self.number, making.tracee.pid) {
+            match open_numbered(making.kit.files.nests_root(), self.number, making.tracee.pid) {
                 Ok(master) => place.insert(master),
                 Err(refusal) => return Ok(Err(refusal)),
             };
@@ -115,7 +115,7 @@ impl PtyEnd {
 /// Checks that both ends move, and that nobody who stays has one.
 fn examine(look: &Look<'_>) -> Found<PtyEnd> {
     let (fd, around) = (look.handle()?, look.around);
-    let Some(end @ End { number, is_master }) = End::of(fd, around.files.root()) else {
+    let Some(end @ End { number, is_master }) = End::of(fd, around.files.nests_root()) else {
         return look.not_now("its terminal has just hung up");
     };
     let has_other_end = around
@@ -131,7 +131,7 @@ fn examine(look: &Look<'_>) -> Found<PtyEnd> {
         if let Some(refusal) = look.refuse_sharers()? {
             return Ok(Err(refusal));
         }
-        let slave = statat(around.files.root(), format!("dev/pts/{number}"), AtFlags::empty())?;
+        let slave = statat(around.files.nests_root(), format!("dev/pts/{number}"), AtFlags::empty())?;
         let is_in_it = |host: &i32| {
             ProcDir::process(*host)
                 .stat()

@@ -73,7 +73,7 @@ fn is_borrowed(look: &Look<'_>) -> io::Result<bool> {
 /// `/dev/tty` shows only the number of its terminal, which another devpts can have too. So it counts only if the process has
 /// the run's terminal open anyway.
 fn identify(look: &Look<'_>) -> io::Result<Option<(RunId, u8)>> {
-    let (fd, root, identify) = (look.handle()?, look.around.files.root(), look.around.identify);
+    let (fd, root, identify) = (look.handle()?, look.around.files.nests_root(), look.around.identify);
     if look.target() != b"/dev/tty" {
         return Ok(identify(fd));
     }

@@ -2,12 +2,12 @@
 
 use crate::files::relative;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::mounts::{self, MountInfo};
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatxFlags, makedev, openat2, statx};
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::mpsc::channel;
@@ -33,25 +33,17 @@ pub fn nfs_mounts(root: BorrowedFd<'_>) -> io::Result<Vec<NfsMount>> {
     Ok(parse(&text))
 }
 
-/// See proc_pid_mountinfo(5).
 fn parse(mountinfo: &[u8]) -> Vec<NfsMount> {
-    let one = |line: &[u8]| {
-        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let hyphen = fields.iter().position(|field| *field == b"-")?;
-        let [b"nfs" | b"nfs4", _, options] = fields[hyphen + 1..] else {
-            return None;
-        };
-        let (major, minor) = std::str::from_utf8(fields.get(2)?).ok()?.split_once(':')?;
-        let mut options = options.split(|byte| *byte == b',');
-        let server = options.find_map(|option| option.strip_prefix(b"addr="));
-        Some(NfsMount {
-            device: makedev(major.parse().ok()?, minor.parse().ok()?),
-            points: vec![unescape(fields.get(4)?)],
-            server: String::from_utf8_lossy(server.unwrap_or_default()).into_owned(),
+    let one = |mount: MountInfo| {
+        let server = mount.options.split(',').find_map(|option| option.strip_prefix("addr="));
+        matches!(&*mount.kind, "nfs" | "nfs4").then(|| NfsMount {
+            device: mount.device,
+            points: vec![mount.point],
+            server: server.unwrap_or_default().into(),
         })
     };
     let mut mounts: Vec<NfsMount> = Vec::new();
-    for mount in mountinfo.split(|byte| *byte == b'\n').filter_map(one) {
+    for mount in mounts::parse(mountinfo).filter_map(one) {
         match mounts.iter_mut().find(|known| known.device == mount.device) {
             Some(known) => known.points.extend(mount.points),
             None => mounts.push(mount),
@@ -62,26 +54,10 @@ fn parse(mountinfo: &[u8]) -> Vec<NfsMount> {
 
 /// Where the file system with this device number is mounted, by the ids of its mounts.
 pub(crate) fn mount_points(mountinfo: &[u8], device: u64) -> BTreeMap<u64, PathBuf> {
-    let wanted = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    let one = |line: &[u8]| match Vec::from_iter(line.split(|byte| *byte == b' '))[..] {
-        [id, _, device, _, point, ..] if device == wanted.as_bytes() => {
-            Some((std::str::from_utf8(id).ok()?.parse().ok()?, unescape(point)))
-        }
-        _ => None,
-    };
-    mountinfo.split(|byte| *byte == b'\n').filter_map(one).collect()
-}
-
-/// The kernel writes white space and backslashes as a backslash and three octal digits.
-fn unescape(field: &[u8]) -> PathBuf {
-    let mut parts = field.split(|byte| *byte == b'\\');
-    let mut path = parts.next().unwrap_or_default().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at(part.len().min(3));
-        path.extend(u8::from_str_radix(&String::from_utf8_lossy(digits), 8).ok());
-        path.extend(rest);
-    }
-    OsString::from_vec(path).into()
+    mounts::parse(mountinfo)
+        .filter(|it| it.device == device)
+        .map(|it| (it.id, it.point))
+        .collect()
 }
 
 impl NfsMount {

@@ -257,7 +257,7 @@ impl NestFiles<'_> {
     }
 
     /// The device and inode of the file under a path.
-    fn identity(&self, path: &Path) -> Option<(u64, u64)> {
+    pub(super) fn identity(&self, path: &Path) -> Option<(u64, u64)> {
         let stat = rustix::fs::fstat(self.locate(path.as_os_str().as_bytes())?).ok()?;
         Some((stat.st_dev, stat.st_ino))
     }

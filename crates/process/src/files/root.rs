@@ -3,6 +3,7 @@
 //! On that node, the process has the nest's mount namespace. On any other it has that of a *view*. Files of the root are
 //! not found by their paths: the node that has them gives each a number.
 
+use crate::files::sandbox::Sandbox;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::rights::Rights;
@@ -46,6 +47,9 @@ pub trait FileRoot: std::fmt::Debug {
     fn namespace(&self) -> BorrowedFd<'_>;
     /// `None` if that is the nest's own.
     fn view(&self) -> Option<RootView<'_>>;
+    /// The mount namespace that the processes have in place of a file root.
+    fn sandbox(&self) -> Option<&Sandbox>;
+
     /// Whether any view of this node has this device number.
     fn is_view(&self, device: u64) -> bool;
     /// The number of a file (O_PATH) with this mount, device and inode.

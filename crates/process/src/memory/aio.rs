@@ -85,6 +85,7 @@ pub(crate) fn is_there(memory: &File, mapping: &Mapping) -> bool {
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
     pub pid: Pid,
+
     pub host: i32,
     pub thread: &'a Stopped,
     pub foothold: &'a Foothold,

@@ -311,7 +311,8 @@ impl Blank {
         };
         let mut table = files.table.iter();
         let terminal = table.find(|d| is_it(&files.descriptions[d.description as usize].kind));
-        let (Some(terminal), Some(group)) = (terminal, group) else {
+        let group = group.and_then(|group| self.image.lineage.inner.seen(Pid(group)));
+        let (Some(terminal), Some(Pid(group))) = (terminal, group) else {
             return Ok(());
         };
         let mut script = Script::new(&self.tracee.foothold.arena);

@@ -146,7 +146,7 @@ pub fn examine_surrogate(plan: &Plan, host: i32) -> Vec<Obstacle> {
     let (pid, dir) = (plan.image.lineage.pid, ProcDir::process(host));
     // If the surrogate has just ended, the move finds that out.
     let mut obstacles = Vec::from_iter(labels::of(&dir).ok().and_then(|has| other_labels(plan, &has)));
-    if dir.status().is_ok_and(|status| !anew::may_set_clocks(&status)) {
+    if !plan.image.lineage.needs_new_task && dir.status().is_ok_and(|status| !anew::may_set_clocks(&status)) {
         // The plan is older than this moment, so the clocks are at least so far behind.
         let now = clocks::clocks(clocks::clock_offsets(&dir));
         obstacles.extend(anew::clocks_behind(

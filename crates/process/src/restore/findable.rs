@@ -3,7 +3,6 @@
 use crate::descriptors::nameless::beside;
 use crate::files::{NestFiles, hidden_name};
 use crate::image::Plan;
-use crate::memory::system_v::attached;
 use dunlin_sys::sysv::{self, Segment};
 use rustix::fs::{AtFlags, unlinkat};
 use serde::{Deserialize, Serialize};
@@ -33,7 +32,7 @@ impl Findable {
             .extend(names.map(|(path, id)| beside(&path, &hidden_name(tag, id.1))));
         self.files
             .extend(plan.image.files.fifos().filter_map(|fifo| fifo.hidden_path(tag)));
-        let segments = attached(&plan.image.space.mappings).map(|(.., segment)| *segment);
+        let segments = plan.image.segments_of_nest().copied();
         let new: Vec<Segment> = segments.filter(|segment| !self.segments.contains(segment)).collect();
         self.segments.extend(new);
         before != (self.files.len(), self.segments.len())

@@ -47,7 +47,9 @@ pub fn make(blank: &mut Blank, tids: impl Iterator<Item = Pid>, kit: &mut Kit<'_
                 why: "more threads than a process may have",
             });
         }
-        let taken = (kit.steer)(tid).during(blank.tracee.pid, "steering a thread's number")?;
+        let inner = blank.image.lineage.inner.get(tid);
+        let taken = (kit.steer)(tid, inner.map(|inner| (blank.tracee.host, inner)))
+            .during(blank.tracee.pid, "steering a thread's number")?;
         let arguments = [THREAD, 0, 0, 0, 0, 0];
         let (answer, child) = blank
             .tracee
@@ -56,7 +58,7 @@ pub fn make(blank: &mut Blank, tids: impl Iterator<Item = Pid>, kit: &mut Kit<'_
             .during(blank.tracee.pid, "making a thread")?;
         taken().during(blank.tracee.pid, "steering a thread's number")?;
         let child = child
-            .filter(|_| answer == i64::from(tid.0))
+            .filter(|_| answer == i64::from(inner.unwrap_or(tid).0))
             .ok_or_else(|| RestoreError::Kernel {
                 pid: blank.tracee.pid,
                 what: "making a thread",

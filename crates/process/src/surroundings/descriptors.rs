@@ -34,7 +34,10 @@ impl Surroundings<'_> {
     /// The size of a terminal, if a moving process has this end of it open.
     pub(crate) fn terminal_size(&self, end: End) -> Option<PixelSize> {
         let all = self.terminals.get_or_init(|| {
-            let ends = self.moving.iter().flat_map(|host| End::all(*host, self.files.root()));
+            let ends = self
+                .moving
+                .iter()
+                .flat_map(|host| End::all(*host, self.files.nests_root()));
             ends.filter_map(|(end, fd)| Some((end, PixelSize::of(fd).ok()?)))
                 .collect()
         });

@@ -1,6 +1,7 @@
 //! Makes a process die by a signal, also if it blocks, ignores or handles that signal.
 
 use super::SCRIPT_MASK;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Event, Stop, Stopped, TraceError};
 use dunlin_sys::{PAGE, nr};
 use std::time::{Duration, Instant};
@@ -36,7 +37,11 @@ pub fn die_by(thread: Stopped, host: i32, at: u64, signal: i32) -> Result<(), Tr
         errno: dunlin_sys::Errno(12),
     };
     let process = rustix::process::Pid::from_raw(host).ok_or(TraceError::Gone { tid })?;
-    let named = rustix::process::Signal::from_named_raw(signal).unwrap_or(rustix::process::Signal::KILL);
+    // No other signal ends PID 1 of a namespace.
+    let is_init = ProcDir::process(host).status().is_ok_and(|it| it.is_inner_init());
+    let named = rustix::process::Signal::from_named_raw(signal)
+        .filter(|_| !is_init)
+        .unwrap_or(rustix::process::Signal::KILL);
     let send = || rustix::process::kill_process(process, named).map_err(|_| TraceError::Gone { tid });
     if named == rustix::process::Signal::KILL {
         // If it ended while it is traced, its parent could not wait for it before this thread has ended.

@@ -50,7 +50,7 @@ impl Pause {
     /// instruction after that.
     pub fn begin_with(host: i32, release: impl FnOnce()) -> Result<Pause, CaptureError> {
         let dir = ProcDir::process(host);
-        let pid = Pid(dir.status()?.ns_pids.last().copied().ok_or(CaptureError::Gone)?);
+        let pid = Pid(dir.status()?.nest_pid());
         // Look for the refuge while the program runs, because this takes long.
         let refuge = match instruction_after_exec(&dir) {
             Err(FootholdError::NoVdso) => return Err(without_vdso(pid)),

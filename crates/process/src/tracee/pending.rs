@@ -9,6 +9,7 @@ use crate::tracee::add_take;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::nr;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::{Script, ScriptError};
 use dunlin_sys::siginfo::{self, SigInfo};
@@ -71,6 +72,9 @@ pub(crate) fn bring_back(leader: &Stopped, process: Pid, foothold: &Foothold) ->
     }
     let mut script = Script::new(&foothold.arena);
     let aside: Vec<Vec<u8>> = aside.iter().map(|info| info.to_vec()).collect();
+    let process = ProcDir::process(leader.tid())
+        .status()
+        .map_or(process, |it| Pid(it.own_pid()));
     add_pending(&mut script, process, None, &aside);
     script.run(leader)?;
     foothold.arena.set_aside(&[]);

@@ -72,6 +72,31 @@ pub enum Ids {
 }
 
 impl Status {
+    /// The IDs in the nest of the thread, its process group and its session. The reader must be outside the nest.
+    pub fn nest_ids(&self) -> [i32; 3] {
+        [&self.ns_pids, &self.ns_pgids, &self.ns_sids].map(|all| all.get(1).or(all.first()).copied().unwrap_or(0))
+    }
+
+    /// The first of [`Status::nest_ids`].
+    pub fn nest_pid(&self) -> i32 {
+        self.nest_ids()[0]
+    }
+
+    /// The ID by which the thread knows itself.
+    pub fn own_pid(&self) -> i32 {
+        self.ns_pids.last().copied().unwrap_or(0)
+    }
+
+    /// Like [`Status::nest_ids`], in a PID namespace within the nest. A leader outside that is 0.
+    pub fn inner_ids(&self) -> Option<[i32; 3]> {
+        Some([*self.ns_pids.get(2)?, *self.ns_pgids.get(2)?, *self.ns_sids.get(2)?])
+    }
+
+    /// Whether it is PID 1 of such a namespace.
+    pub fn is_inner_init(&self) -> bool {
+        self.ns_pids.get(2) == Some(&1)
+    }
+
     /// The rights of the task. Its capabilities count only if it is in the user namespace of the object.
     pub fn rights(&self, ids: Ids, is_in_namespace: bool) -> Rights {
         Rights {

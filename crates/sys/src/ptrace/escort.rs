@@ -360,7 +360,7 @@ fn accompany(tid: i32, inner_tid: i32, on_stop: OnStop, is_dismissed: &AtomicBoo
                 let Ok(status) = ProcDir::process(tid).status() else {
                     return;
                 };
-                if status.ns_pids.last() != Some(&inner_tid) || status.caught == 0 || "TZX".contains(status.state) {
+                if status.nest_pid() != inner_tid || status.caught == 0 || "TZX".contains(status.state) {
                     return;
                 }
                 let is_attached = status.tracer == 0 && request(tid, "PTRACE_SEIZE", libc::PTRACE_SEIZE, 0, 0).is_ok();

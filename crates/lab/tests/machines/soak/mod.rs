@@ -1,5 +1,6 @@
 //! The scenarios that `scripts/soak` runs, one topic in a file.
 
+mod containers;
 mod disks;
 mod kernels;
 mod network;

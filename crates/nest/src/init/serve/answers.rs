@@ -131,6 +131,7 @@ impl Server {
                 pids.into_iter().for_each(|pid| self.surrogates.movers.add(pid));
                 Answer::Done.into()
             }
+            Request::Confined => Answer::Confined(self.users.confined()).into(),
             Request::Reapers => Answer::Reapers(self.reapers.all()).into(),
             Request::SetReaper(pid, reaps) => {
                 self.reapers.set(pid.0, reaps);

@@ -21,7 +21,21 @@ impl Destination {
         let Some(first) = plans.first() else {
             return Ok(Vec::new());
         };
-        let root = match self.roots.open_anew(first.file_root) {
+        if !self.nest.sets_mounts() && plans.iter().any(|it| !it.image.lineage.inner.is_empty()) {
+            let why = "its nest is of an older version, and takes no PID namespace";
+            return Ok(vec![obstacle(
+                first.image.lineage.pid,
+                "node",
+                &self.config.name,
+                why,
+                "drain that node, and reboot it",
+            )]);
+        }
+        let root = match &first.mounts {
+            Some(table) => self.roots.build_sandbox(table, Vec::new()),
+            None => self.roots.open_anew(first.file_root),
+        };
+        let root = match root {
             Ok(root) => root,
             Err(error) => return Ok(vec![self.without_files(first, &error)]),
         };
@@ -62,6 +76,10 @@ impl Destination {
 
     /// The obstacle that this node cannot show the files of a process.
     pub(super) fn without_files(&self, plan: &Plan, error: &io::Error) -> Obstacle {
+        if plan.mounts.is_some() {
+            let why = format!("the destination cannot make them: {error}");
+            return obstacle(plan.image.lineage.pid, "file", "its mounts", why, "choose another node");
+        }
         let node = self.peers.name(plan.file_root.unwrap_or(self.here));
         obstacle(
             plan.image.lineage.pid,

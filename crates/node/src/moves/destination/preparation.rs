@@ -20,7 +20,7 @@ use dunlin_process::descriptors::{Files, Kit};
 use dunlin_process::error::RestoreError;
 use dunlin_process::image::{Lineage, Plan};
 use dunlin_process::obstacle::{obstacle, passing};
-use dunlin_process::restore::{Blank, Findable, Forked};
+use dunlin_process::restore::{Blank, Findable, Forked, open_file_systems};
 use dunlin_process::tracee::clocks;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
 use dunlin_proto::relocation::MAX_MEMBERS;
@@ -171,6 +171,21 @@ impl Site {
         if is_replaced {
             destination.relatives.pass_on_pending(vec![pid], PASSED_ON_WITHIN)?;
         }
+        if lineage.inner.is_init(pid) {
+            let members = destination
+                .surrogates
+                .members_of_namespace(pid)
+                .map_err(|error| family_not_made(pid, "leaving its old PID namespace", error))?;
+            destination
+                .relatives
+                .pass_on_pending(members.iter().map(|it| it.0).collect(), PASSED_ON_WITHIN)?;
+            destination.surrogates.evict(&members)?;
+            for (member, _) in members {
+                if let Some(ended) = destination.exits.ended(member).filter(|ended| ended.number > last_end) {
+                    destination.surrogates.end(member, ended.status)?;
+                }
+            }
+        }
         let task = destination.surrogates.task_for_arrival(lineage, relatives);
         // An end that came between the old surrogate and the new one has found neither.
         if is_replaced && let Some(ended) = destination.exits.ended(pid).filter(|ended| ended.number > last_end) {
@@ -213,7 +228,15 @@ impl Site {
     ) -> Result<(), ArrivalError> {
         let (destination, tag) = (&*self.destination, self.id.to_string());
         if self.blanks.is_empty() {
-            let opened = destination.roots.open(process.plan.file_root);
+            let opened = match &process.plan.mounts {
+                Some(table) => destination
+                    .surrogates
+                    .with_stopped(task.host, |thread| {
+                        open_file_systems(thread, &process.plan, &mut self.common)
+                    })
+                    .and_then(|contexts| destination.roots.build_sandbox(table, contexts)),
+                None => destination.roots.open(process.plan.file_root),
+            };
             self.file_root = Some(opened.map_err(|error| Box::new(destination.without_files(&process.plan, &error)))?);
         }
         if findable.add(&process.plan, &tag) {

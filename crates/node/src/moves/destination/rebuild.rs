@@ -228,7 +228,10 @@ fn make_children(
     let mut children = frozen.essence.lineage.children.clone();
     children.retain(|child| !child.along);
     if !children.is_empty() {
-        let made = destination.surrogates.make_children(host, blank.scratch(), &children);
+        let made =
+            destination
+                .surrogates
+                .make_children(host, blank.scratch(), &children, &frozen.essence.lineage.inner);
         made.map_err(|error| family_not_made(pid, "making surrogates of its children", error))?;
     }
     let reaped = destination.surrogates.compare_family(host, &frozen.essence.lineage)?;

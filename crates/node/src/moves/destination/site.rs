@@ -11,7 +11,7 @@ use crate::roots::Root;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::ArrivalTask;
 use dunlin_nest::tasks::children_of;
-use dunlin_process::descriptors::{Common, Kit};
+use dunlin_process::descriptors::{Common, Kit, SteeringEnd};
 use dunlin_process::restore::{Blank, Findable};
 use dunlin_proto::ids::{MoveId, Pid, RunId};
 use dunlin_sys::ptrace::Options;
@@ -138,8 +138,8 @@ pub(super) fn with_kit<T>(
     common: &mut Common,
     work: impl FnOnce(&mut Kit<'_>) -> T,
 ) -> T {
-    let steer = |pid: Pid| -> io::Result<Box<dyn FnOnce() -> io::Result<()> + '_>> {
-        let guard = destination.nest.steer(pid)?;
+    let steer = |pid: Pid, inner| -> io::Result<SteeringEnd<'_>> {
+        let guard = destination.nest.steer_both(pid, inner)?;
         Ok(Box::new(move || {
             if guard.finish()? {
                 Ok(())

@@ -11,7 +11,7 @@ use crate::moves::parts::sockets::owner;
 use crate::moves::{FILES_PER_PROCESS, NEST_FILTERS};
 use crate::processes::census;
 use crate::roots::Root;
-use dunlin_nest::tasks::{has_ended, task};
+use dunlin_nest::tasks::{has_ended, inner_init_of, is_inner_init, task};
 use dunlin_process::capture::Source;
 use dunlin_process::confinement::tasks::limited_threads;
 use dunlin_process::descriptors::met::Met;
@@ -55,6 +55,11 @@ impl Examiner {
         }
         asker.permit(&party).map_err(MoveOutcome::Refused)?;
         Ok(party)
+    }
+
+    /// Whether a process moves with its tree in any case, because it is PID 1 of a namespace.
+    pub(crate) fn needs_tree(&self, pid: Pid) -> bool {
+        self.find(pid).is_ok_and(|(_, host)| is_inner_init(host))
     }
 
     /// A program of this node, with its PID on the machine.
@@ -148,7 +153,13 @@ impl Examiner {
         // The sockets of a process with an obstacle are not known. Their other ends would seem to be left behind.
         let knows_all_sockets = obstacles.is_empty();
         obstacles.extend(self.torn_sessions(party));
-        obstacles.extend(self.streams.torn_terminals(&sources, party, &self.hidden));
+        // A new process of a container joins the move later.
+        let is_outside =
+            |host| inner_init_of(host).is_none_or(|init| party.iter().all(|it| it.0 != init)) && !has_ended(host);
+        obstacles.extend(
+            self.streams
+                .torn_terminals(&sources, party, |pid| self.find(pid).is_ok_and(|it| is_outside(it.1))),
+        );
         for source in &sources {
             let watched = source.is_watched() && self.arrivals.get(source.pid).is_none_or(|a| a.space.is_none());
             if watched {
@@ -222,10 +233,10 @@ impl Examiner {
     fn lineage(&self, pid: Pid, host: i32, named: &mut BTreeSet<Pid>) -> Result<Lineage, CaptureError> {
         let dir = ProcDir::process(host);
         let status = dir.status()?;
-        let last = |numbers: &[i32]| numbers.last().copied().map_or(Pid(0), Pid);
+
         let parent = ProcDir::process(status.ppid)
             .status()
-            .map(|s| last(&s.ns_pids))
+            .map(|s| Pid(s.nest_pid()))
             .unwrap_or(Pid(1));
         let resident = self.residents.get(pid);
         let command = match &resident {
@@ -237,8 +248,9 @@ impl Examiner {
             }
         };
         named.insert(pid);
-        let (pgid, sid) = (last(&status.ns_pgids), last(&status.ns_sids));
-        let relatives = self.relatives([parent, pgid, sid], sid, named)?;
+        let [_, pgid, sid] = status.nest_ids().map(Pid);
+        let reaper = status.inner_ids().and_then(|_| inner_init_of(host)).unwrap_or(Pid(1));
+        let relatives = self.relatives([parent, pgid, sid], (sid, reaper), named)?;
         let mut reapers = if relatives.is_empty() {
             Vec::new()
         } else {
@@ -260,12 +272,19 @@ impl Examiner {
             is_jailed: false,
             needs_new_task: false,
             own_terminal: None,
+            inner: Default::default(),
             founder: self.nest.founder_of(sid)?,
         })
     }
 
-    /// Describes these relatives of a process in this session, and their relatives in turn.
-    fn relatives(&self, of: [Pid; 3], sid: Pid, named: &mut BTreeSet<Pid>) -> Result<Vec<Relative>, CaptureError> {
+    /// Describes these relatives of a process in this session, and their relatives in turn. Ended ones count as children
+    /// of `reaper`.
+    fn relatives(
+        &self,
+        of: [Pid; 3],
+        (sid, reaper): (Pid, Pid),
+        named: &mut BTreeSet<Pid>,
+    ) -> Result<Vec<Relative>, CaptureError> {
         let mut relatives = Vec::new();
         let mut queue = of.to_vec();
         while let Some(pid) = queue.pop() {
@@ -283,7 +302,7 @@ impl Examiner {
                 },
                 None => Relative {
                     pid,
-                    ppid: Pid(1),
+                    ppid: reaper,
                     pgid: pid,
                     sid,
                     ended: true,

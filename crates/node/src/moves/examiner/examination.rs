@@ -43,6 +43,7 @@ impl Examiner {
         asker: Asker,
         notes: &mut Notes,
     ) -> std::io::Result<Result<Vec<Obstacle>, Failure>> {
+        let tree = tree || self.needs_tree(pid);
         let mut attempts = Attempts::to_examine(tree);
         loop {
             let examiner = self.clone();
@@ -124,6 +125,13 @@ impl Examiner {
     /// Fails with the obstacles that the destination of a move shows. Otherwise the processes are ready for its machine.
     pub(crate) fn examine_move(&self, mut sources: Vec<&mut Source>, to: Slot) -> Result<(), MoveOutcome> {
         MoveOutcome::refuse(self.examine_there(&mut sources, to, &mut Notes::new())?)?;
+        // Their keepers may be in the PID namespace that the destination has to end.
+        for source in sources
+            .iter()
+            .filter(|source| !source.plan.image.lineage.inner.is_empty())
+        {
+            self.await_pages(source.pid, "a container needs all its pages before it moves again", "")?;
+        }
         for source in sources.iter().filter(|source| source.is_aimed_at_unlike()) {
             self.await_pages(
                 source.pid,

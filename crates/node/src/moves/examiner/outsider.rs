@@ -68,6 +68,10 @@ impl Namespace for View {
         Ok(outsider.pid)
     }
 
+    fn confined(&self) -> io::Result<Option<Vec<Pid>>> {
+        self.nest.confined()
+    }
+
     fn shared_objects(&self, pid: Pid) -> io::Result<Option<String>> {
         match self.may_leave_objects() {
             true => Ok(None),

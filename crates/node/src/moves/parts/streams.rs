@@ -6,7 +6,6 @@ use crate::moves::parts::{Capture, DestinationPart, Part, Rebuilt, SourcePart};
 use crate::moves::payload::FrozenProcess;
 use crate::moves::records::WaitingProcess;
 use crate::streams::{Streams, Terminals, role_of};
-use crate::surrogates::registry::Hidden;
 use crate::surrogates::tasks::KnownRelatives;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_process::capture::Source;
@@ -84,15 +83,20 @@ impl StreamsPart {
 
     /// The obstacles of terminals. Keys reach only one node, so the leader of a session and the foreground processes of
     /// its terminal have to move together.
-    pub(crate) fn torn_terminals(&self, sources: &[Source], party: &[(Pid, i32)], hidden: &Hidden) -> Vec<Obstacle> {
+    pub(crate) fn torn_terminals(
+        &self,
+        sources: &[Source],
+        party: &[(Pid, i32)],
+        may_stay: impl Fn(Pid) -> bool,
+    ) -> Vec<Obstacle> {
         let terminals = sources.iter().filter_map(|source| source.plan.image.lineage.terminal);
         let runs: BTreeSet<RunId> = terminals.map(|(run, _)| run).collect();
         let mut obstacles = Vec::new();
         for run in runs {
-            let mut front = self.terminals.in_front(run).unwrap_or_default();
-            front.retain(|pid| hidden.kind(*pid).is_none());
+            let front = self.terminals.in_front(run).unwrap_or_default();
+
             let moves = |pid: &&Pid| party.iter().any(|(member, _)| member == *pid);
-            let stays = front.iter().find(|pid| !moves(pid));
+            let stays = front.iter().find(|pid| !moves(pid) && may_stay(**pid));
             if let (Some(moving), Some(stays)) = (front.iter().find(moves), stays) {
                 obstacles.push(obstacle(
                     *moving,

@@ -17,7 +17,6 @@ use dunlin_process::capture::demanded;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::error::CaptureError;
-use dunlin_process::memory::system_v::attached;
 use dunlin_process::steps;
 use dunlin_process::surroundings::{Namespace, Surroundings};
 use dunlin_proto::control::{MoveMode, Obstacle};
@@ -284,8 +283,12 @@ impl FrozenMove {
             shared: self.held.shared.get(&pid).cloned().unwrap_or_default(),
             names: frozen.source.plan.image.files.names(),
             rights: Some(frozen.source.plan.image.traits.rights()),
-            segments: attached(&frozen.source.plan.image.space.mappings)
-                .map(|(.., segment)| segment.id)
+            segments: frozen
+                .source
+                .plan
+                .image
+                .segments_of_nest()
+                .map(|segment| segment.id)
                 .collect(),
             pending: frozen.pending().to_vec(),
             locks: Some(dunlin_process::locks::of(&frozen.source.plan.image.files)),

@@ -12,6 +12,7 @@ use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_process::capture::abandoned::stop_all;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Child, Lineage, Relative};
+use dunlin_process::namespaces::InnerPids;
 use dunlin_process::tracee::continued;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
@@ -29,9 +30,9 @@ impl Surrogates {
     /// Makes surrogates of a process's children under its blank. This OS thread must trace the blank and have stopped
     /// it. Existing surrogates are brought into the state that their processes had. `place` is the address of memory in
     /// the blank that may be overwritten.
-    pub fn make_children(&self, maker: i32, place: u64, children: &[Child]) -> io::Result<()> {
+    pub fn make_children(&self, maker: i32, place: u64, children: &[Child], inner: &InnerPids) -> io::Result<()> {
         let parent = task(maker).ok_or(io::ErrorKind::NotFound)?;
-        let maker_pid = Pid(ProcDir::process(maker).status()?.ns_pids.last().copied().unwrap_or(0));
+        let maker_pid = Pid(ProcDir::process(maker).status()?.nest_pid());
         let mut led = Vec::new();
         // Make leaders first, because a group exists only with its first member.
         let mut children: Vec<&Child> = children.iter().collect();
@@ -59,9 +60,10 @@ impl Surrogates {
                     (false, group) if group == parent.group => Group::Inherited,
                     (false, group) => Group::Of(group),
                 };
-                let make = |pid, group| {
+                let make = |pid, group: Group| {
                     let options = ChildOptions {
-                        group,
+                        group: group.as_seen(pid, inner),
+                        inner: inner.get(pid),
                         is_sibling: false,
                         is_fork: false,
                     };
@@ -165,8 +167,14 @@ impl Surrogates {
         const P_PID: u64 = 1;
         /// WEXITED, __WALL.
         const END: u64 = 4 | 0x4000_0000;
+        let inner = self
+            .nest
+            .host_pid(child)?
+            .and_then(task)
+            .and_then(|it| it.inner)
+            .filter(|it| *it != INIT);
         self.discard(child);
-        let arguments = [P_PID, child.0 as u64, 0, END, 0, 0];
+        let arguments = [P_PID, inner.unwrap_or(child).0 as u64, 0, END, 0, 0];
         Ok(succeeded(inject(&Stopped::find(parent)?, nr::WAITID, arguments)?)?)
     }
 

@@ -5,6 +5,7 @@ use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::core_flag::RLIMIT_CORE;
 use crate::surrogates::tasks::{Surrogates, TASK_TIMEOUT, other};
 use crate::ticker;
+use dunlin_nest::tasks::is_inner_init;
 use dunlin_process::tracee::borrowed::Borrowed;
 use dunlin_process::tracee::fatal::die_by;
 use dunlin_proto::control::ExitStatus;
@@ -62,6 +63,8 @@ impl Surrogates {
         let code = match status {
             ExitStatus::Code(code) => code,
             ExitStatus::Unknown => UNKNOWN_CODE,
+            // Only a fault or SIGKILL ends PID 1 of a namespace. Shells show a signal by this code.
+            ExitStatus::Signal { signal, .. } if signal != Signal::KILL.as_raw() && is_inner_init(host) => 128 + signal,
             ExitStatus::Signal { signal, core } => {
                 let dumps = core && {
                     let arranged = self.arrange_dump(pid, &thread, at, options);

@@ -9,6 +9,8 @@ use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::{Surrogates, impossible, inject, other};
 use dunlin_process::confinement::tasks::may_fork;
 use dunlin_process::memory::forked::ForkedArea;
+use dunlin_process::namespaces::InnerPids;
+use dunlin_process::surroundings::nest_pid;
 use dunlin_process::tracee::install::Wanted;
 use dunlin_process::tracee::pause::Pause;
 use dunlin_process::tracee::{SCRIPT_MASK, privileges};
@@ -30,6 +32,7 @@ const NEST_FILTERS: u32 = 1;
 const AT_EMPTY_PATH: u64 = 0x1000;
 const CLONE_VM: u64 = 0x100;
 const CLONE_PARENT: u64 = 0x8000;
+const CLONE_NEWPID: u64 = 0x2000_0000;
 const SIGCHLD: u64 = 17;
 /// The arguments of close_range(2).
 const ALL_DESCRIPTORS: [u64; 6] = [0, u32::MAX as u64, 0, 0, 0, 0];
@@ -42,6 +45,8 @@ pub(crate) struct ChildOptions {
     pub(crate) is_sibling: bool,
     /// It keeps a copy of the memory of its maker, which is a surrogate.
     pub(crate) is_fork: bool,
+    /// Its PID in a namespace within the nest. With 1, it gets a new one.
+    pub(crate) inner: Option<Pid>,
 }
 
 /// The group and session of a new surrogate.
@@ -51,8 +56,18 @@ pub(crate) enum Group {
     Inherited,
     /// A new session, which it leads.
     NewSession,
-    /// This group in its maker's session. If the group has its PID, it leads the group.
+    /// This group in its maker's session, as the new task knows it. If the group has its PID, it leads the group.
     Of(Pid),
+}
+
+impl Group {
+    /// The same group, by the number that the task `pid` knows.
+    pub(super) fn as_seen(self, pid: Pid, inner: &InnerPids) -> Group {
+        match self {
+            Group::Of(group) if inner.get(pid).is_some() => Group::Of(inner.own(group)),
+            other => other,
+        }
+    }
 }
 
 impl Surrogates {
@@ -70,7 +85,7 @@ impl Surrogates {
 
     /// Stops a relative while `work` injects calls into it. Afterwards it continues as it was. PID 1 of the nest is
     /// refused: while it is stopped, no process can start or arrive.
-    pub(super) fn with_stopped<T>(&self, host: i32, work: impl FnOnce(&Stopped) -> io::Result<T>) -> io::Result<T> {
+    pub(crate) fn with_stopped<T>(&self, host: i32, work: impl FnOnce(&Stopped) -> io::Result<T>) -> io::Result<T> {
         if host == self.nest.init_pid() {
             return Err(io::Error::other(
                 "PID 1 of the nest was taken for a relative, and is never traced: please report this",
@@ -144,7 +159,16 @@ impl Surrogates {
     ) -> io::Result<i32> {
         let dir = ProcDir::process(maker);
         let at = syscall_instruction(&dir).map_err(other)?;
-        let guard = self.nest.steer(pid)?;
+        let (namespace, inner) = match options.inner {
+            Some(Pid(1)) => (CLONE_NEWPID, None),
+            Some(_) if dir.status()?.inner_ids().is_none() => {
+                return Err(impossible(format!(
+                    "no task of its PID namespace can make the entry of {pid}"
+                )));
+            }
+            inner => (0, inner),
+        };
+        let guard = self.nest.steer_both(pid, inner.map(|inner| (maker, inner)))?;
         let is_sibling = if options.is_sibling { CLONE_PARENT } else { 0 };
         let (secured, stack) = match surrogate::is_one(maker) {
             true => (Some(surrogate::secure_for_clone(thread)?), None),
@@ -152,7 +176,14 @@ impl Surrogates {
         };
         let memory = if options.is_fork { 0 } else { CLONE_VM };
         // With 0, the child has the stack pointer of its maker.
-        let arguments = [memory | is_sibling | SIGCHLD, stack.unwrap_or(0), 0, 0, 0, 0];
+        let arguments = [
+            memory | is_sibling | namespace | SIGCHLD,
+            stack.unwrap_or(0),
+            0,
+            0,
+            0,
+            0,
+        ];
         let made = thread.inject_clone(at, nr::CLONE, arguments);
         if let Some(secured) = secured {
             thread.set_registers(&secured)?;
@@ -166,14 +197,17 @@ impl Surrogates {
         }
         let child = child.ok_or_else(|| io::Error::other(format!("the surrogate for {pid} came out as {answer}")))?;
         let host = child.tid();
-        if answer != i64::from(pid.0) {
+        let got = nest_pid(host);
+        if got != pid || inner.is_some_and(|inner| answer != i64::from(inner.0)) {
             // Init does not see that a PID is only the number of a session. This task would keep its group's in use.
-            self.hidden.insert(Pid(answer as i32), HiddenKind::Leaving);
+            self.hidden.insert(got, HiddenKind::Leaving);
             kill(host, Signal::KILL)?;
             return Err(io::Error::other(format!(
                 "PID {pid} is still in use as the number of a session; try again"
             )));
         }
+        // The entry of an earlier task with this PID may still be there.
+        self.hidden.set_stopped(pid, false);
         let below_stack = (thread.registers()?.rsp - 2048) & !15;
         let place = place.unwrap_or(below_stack);
         let became = separate(&child, pid, at, options.group).and_then(|()| match options.is_fork {

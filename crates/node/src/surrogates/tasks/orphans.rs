@@ -45,6 +45,7 @@ impl Surrogates {
             group,
             is_sibling: false,
             is_fork: false,
+            inner: None,
         };
         self.hidden.insert(orphan.pid, HiddenKind::Relative);
         let made = self.make_by(reaper, orphan.pid, options, b"dunlin-relative");

@@ -11,6 +11,7 @@ use crate::surrogates::tasks::{INIT, Surrogates, TASK_TIMEOUT, impossible, injec
 use dunlin_nest::tasks::{Task, children_of, task};
 use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::image::Relative;
+use dunlin_process::namespaces::InnerPids;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::nr;
 use dunlin_sys::surrogate;
@@ -33,6 +34,8 @@ pub struct KnownRelatives {
     pub fork: Option<(i32, Pid)>,
     /// The PID on the machine of the last task, if it was made so.
     pub forked: Option<i32>,
+    /// Those of all processes of the move so far.
+    pub(super) inner: InnerPids,
 }
 
 impl KnownRelatives {
@@ -64,6 +67,9 @@ impl Surrogates {
     fn make_task(&self, relative: &Relative, relatives: &mut KnownRelatives, comm: &[u8]) -> io::Result<i32> {
         let leads = relative.sid == relative.pid;
         if relative.ppid == INIT && (leads || relative.sid.0 <= 1) {
+            if relatives.inner.is_init(relative.pid) {
+                return self.make_inner_init(relative, relatives, comm);
+            }
             let group = (!leads && relative.pgid == relative.pid).then_some(relative.pid);
             return self.make_under_init(relative.pid, leads, group, comm);
         }
@@ -88,6 +94,7 @@ impl Surrogates {
         {
             self.make_leader(group, relative.sid, relatives)?;
         }
+        let group = group.as_seen(relative.pid, &relatives.inner);
         let is_fork = relatives.fork == Some((maker, relative.pid));
         let host = self.make_by(
             maker,
@@ -96,6 +103,7 @@ impl Surrogates {
                 group,
                 is_sibling,
                 is_fork,
+                inner: relatives.inner.get(relative.pid),
             },
             comm,
         )?;
@@ -225,20 +233,55 @@ impl Surrogates {
         self.with_stopped(host, |thread| inject(thread, nr::PRCTL, arguments).map(drop))
     }
 
-    /// Makes a child of a surrogate that ends when it has a child itself. It gets one of the low PIDs that every nest
-    /// has for itself.
+    /// Makes a child of a surrogate that ends when it has a child itself.
     fn make_intermediate(&self, maker: i32, relatives: &mut KnownRelatives) -> io::Result<i32> {
         let options = ChildOptions {
             group: Group::Inherited,
             is_sibling: false,
             is_fork: false,
+            inner: None,
         };
-        for number in (2..=LAST_OWN_PID).rev().map(Pid) {
+        self.make_temporary(relatives, |number| {
+            self.make_by(maker, number, options, b"dunlin-relative")
+        })
+    }
+
+    /// Makes PID 1 of a new namespace as a child of init, which makes no namespaces itself.
+    fn make_inner_init(&self, relative: &Relative, relatives: &mut KnownRelatives, comm: &[u8]) -> io::Result<i32> {
+        let group = match (relative.sid == relative.pid, relative.pgid == relative.pid) {
+            (true, _) => Group::NewSession,
+            (false, true) => Group::Of(INIT),
+            (false, false) => Group::Inherited,
+        };
+        let maker = self.make_temporary(relatives, |number| {
+            self.make_under_init(number, false, None, b"dunlin-relative")
+        })?;
+        self.make_by(
+            maker,
+            relative.pid,
+            ChildOptions {
+                group,
+                is_sibling: true,
+                is_fork: false,
+                inner: Some(INIT),
+            },
+            comm,
+        )
+    }
+
+    /// Makes a surrogate that only makes others. It gets one of the low PIDs that every nest has for itself.
+    fn make_temporary(
+        &self,
+        relatives: &mut KnownRelatives,
+        make: impl FnOnce(Pid) -> io::Result<i32>,
+    ) -> io::Result<i32> {
+        // Outsiders take those PIDs from the other end.
+        for number in (2..=LAST_OWN_PID).map(Pid) {
             if self.nest.host_pid(number)?.is_some() || self.hidden.kind(number).is_some() {
                 continue;
             }
             self.hidden.insert(number, HiddenKind::Relative);
-            let made = self.make_by(maker, number, options, b"dunlin-relative");
+            let made = make(number);
             match made {
                 Ok(_) => relatives.temporary.push(number),
                 Err(_) => drop(self.hidden.remove(number)),
@@ -271,6 +314,7 @@ impl Surrogates {
     }
 
     pub(super) fn make_under_init(&self, pid: Pid, session: bool, group: Option<Pid>, comm: &[u8]) -> io::Result<i32> {
+        self.hidden.set_stopped(pid, false);
         self.nest.make_surrogate(MakeSurrogate {
             pid,
             comm: comm.to_vec(),

@@ -22,8 +22,8 @@ use std::io;
 
 /// A surrogate at the home of its process that is being replaced. For a moment, neither the old nor the new one exists.
 #[derive(Debug, Serialize, Deserialize)]
-struct Replacement {
-    relative: Relative,
+pub(super) struct Replacement {
+    pub(super) relative: Relative,
 }
 
 impl Record for Replacement {
@@ -73,7 +73,14 @@ impl Surrogates {
             INIT => true,
             parent => (self.nest.host_pid(parent)?).is_none_or(|maker| may_fork(maker) && can_clone(maker)),
         };
-        let is_free = is_made_again && children_of(host).is_empty() && !self.is_needed_in_place(pid, host);
+        // The other members of a PID namespace are evicted before it.
+        let is_free = match lineage.inner.get(pid) {
+            Some(INIT) => {
+                is_made_again && task(host).is_some_and(|it| it.parent == INIT || self.hidden.kind(it.parent).is_some())
+            }
+            Some(_) => true,
+            None => is_made_again && children_of(host).is_empty() && !self.is_needed_in_place(pid, host),
+        };
         Ok((!is_free).then(|| {
             obstacle(
                 pid,
@@ -203,7 +210,7 @@ impl Surrogates {
             self.make_anywhere(relative);
         }
         self.hidden.insert(pid, kind);
-        self.hidden.set_stopped(pid, false);
+
         made
     }
 
@@ -219,7 +226,7 @@ impl Surrogates {
 
     /// Makes a surrogate under init. The process still runs elsewhere and needs one here, even if its place is not the
     /// right one.
-    fn make_anywhere(&self, relative: &Relative) {
+    pub(super) fn make_anywhere(&self, relative: &Relative) {
         let pid = relative.pid;
         let (leads, own_group) = (relative.sid == pid, relative.pgid == pid);
         let replacement = self.make_under_init(pid, leads, (own_group && !leads).then_some(pid), b"dunlin-entry");

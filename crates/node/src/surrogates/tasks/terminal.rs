@@ -14,7 +14,16 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Options;
 use std::io;
 
+const TIOCSCTTY: u64 = 0x540e;
+
 impl Surrogates {
+    /// Makes its standard input the controlling terminal of a session's leader.
+    pub(crate) fn control_by_input(&self, host: i32) -> io::Result<()> {
+        Ok(succeeded(self.with_stopped(host, |thread| {
+            super::inject(thread, nr::IOCTL, [0, TIOCSCTTY, 0, 0, 0, 0])
+        })?)?)
+    }
+
     /// Gives the surrogate of a session leader its controlling terminal again. It may have lost the terminal while
     /// nobody here used it.
     pub(crate) fn restore_terminal(&self, lineage: &Lineage, relatives: &KnownRelatives) -> io::Result<()> {
@@ -43,7 +52,6 @@ impl Surrogates {
     /// Gives the surrogate of a session's leader the controlling terminal. Other members inherit it from their maker,
     /// so this comes before any of them is made.
     pub(super) fn set_terminal(&self, pid: Pid, host: i32, relatives: &KnownRelatives) -> io::Result<()> {
-        const TIOCSCTTY: u64 = 0x540e;
         /// A free descriptor number. A surrogate has few descriptors.
         const FREE: i32 = 50;
         let Some(terminal) = relatives.terminals.get(&pid) else {

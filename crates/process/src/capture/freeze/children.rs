@@ -4,7 +4,7 @@
 
 use crate::capture::freeze::Frozen;
 use crate::error::CaptureError;
-use crate::image::{Child, ChildStop};
+use crate::image::{Child, ChildStop, Lineage};
 use crate::surroundings::Surroundings;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
@@ -17,7 +17,9 @@ impl Frozen {
     /// Adds the children to `around`. New ones, which were forked since the last look, stay on this node with
     /// everything that they share.
     pub fn introduce(&self, around: &Surroundings<'_>) -> io::Result<()> {
-        child_hosts(&self.source.dir)?
+        self.source
+            .dir
+            .children()?
             .into_iter()
             .for_each(|child| around.meet(child));
         Ok(())
@@ -35,7 +37,10 @@ impl Frozen {
 
     /// Finds out which stops and continuations of its children the process has not waited for yet. `None` if there was
     /// nothing to ask. Otherwise, returns the signal that stops the process by now, if there is one.
-    pub(crate) fn ask_of_children(&self, children: &mut [Child]) -> Result<Option<Option<i32>>, CaptureError> {
+    pub(crate) fn ask_of_children(
+        &self,
+        Lineage { children, inner, .. }: &mut Lineage,
+    ) -> Result<Option<Option<i32>>, CaptureError> {
         const P_PID: u64 = 1;
         /// WSTOPPED, WCONTINUED, WNOHANG, WNOWAIT.
         const WHICH: u64 = 2 | 8 | 1 | 0x0100_0000;
@@ -48,7 +53,7 @@ impl Frozen {
             if asked.len() >= 64 {
                 break;
             }
-            let pid = child.pid.0 as u64;
+            let pid = inner.own(child.pid).0 as u64;
             let info = script.bytes(&[0; 128]);
             script.attempt("waitid", nr::WAITID, &[P_PID, pid, info.address, WHICH, 0]);
             asked.push((child, info));
@@ -73,7 +78,7 @@ impl Frozen {
 /// them.
 pub(crate) fn children(dir: &ProcDir, along: &BTreeMap<Pid, bool>) -> Result<Vec<Child>, CaptureError> {
     let mut children = Vec::new();
-    for host in child_hosts(dir)? {
+    for host in dir.children()? {
         let child = ProcDir::process(host);
         let (Ok(status), Ok(stat)) = (child.status(), child.stat()) else {
             continue;
@@ -82,13 +87,12 @@ pub(crate) fn children(dir: &ProcDir, along: &BTreeMap<Pid, bool>) -> Result<Vec
         if status.state == 'Z' && stat.exit_signal == 0 {
             continue;
         }
-        let last = |v: &[i32]| v.last().copied().map_or(Pid(0), Pid);
-        let pid = last(&status.ns_pids);
+        let [pid, pgid, sid] = status.nest_ids().map(Pid);
         let stopped = along.get(&pid).copied().unwrap_or(status.state == 'T');
         children.push(Child {
             pid,
-            pgid: last(&status.ns_pgids),
-            sid: last(&status.ns_sids),
+            pgid,
+            sid,
             along: along.contains_key(&pid),
             continued: false,
             ended: (status.state == 'Z').then_some(stat.exit_code),
@@ -123,38 +127,4 @@ pub(crate) fn note_late_end(dir: &ProcDir, listed: &mut Vec<Child>, pending: &[V
         None => drop(listed.remove(at)),
     }
     Ok(())
-}
-
-/// The PIDs of a process's children on this machine.
-fn child_hosts(dir: &ProcDir) -> io::Result<Vec<i32>> {
-    let mut hosts = Vec::new();
-    for tid in dir.threads()? {
-        let text = dir.text(&format!("task/{tid}/children"))?;
-        hosts.extend(text.split_ascii_whitespace().filter_map(|n| n.parse::<i32>().ok()));
-    }
-    Ok(hosts)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use rustix::process::{WaitId, WaitIdOptions, waitid};
-    use std::process::{Command, Stdio};
-
-    #[test]
-    fn a_child_whose_signal_is_captured_counts_as_ended() {
-        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        let (dir, pid) = (ProcDir::process(std::process::id() as i32), child.id() as i32);
-        let mut listed = children(&dir, &BTreeMap::new()).unwrap();
-        drop(child.stdin.take());
-        let id = WaitId::Pid(rustix::process::Pid::from_child(&child));
-        waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();
-        let mut end_with = |pending: &[Vec<u8>]| {
-            note_late_end(&dir, &mut listed, pending).unwrap();
-            listed.iter().find(|child| child.pid == Pid(pid)).unwrap().ended
-        };
-        assert_eq!(end_with(&[]), None);
-        assert_eq!(end_with(&[[17, 0, 1, 0, pid].map(i32::to_le_bytes).concat()]), Some(0));
-        child.wait().unwrap();
-    }
 }

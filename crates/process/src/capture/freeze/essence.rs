@@ -18,7 +18,7 @@ use crate::identities::Subject;
 use crate::image::{Essence, Lineage, ThreadImage};
 use crate::memory::aio::rings;
 use crate::memory::protection;
-use crate::namespaces;
+use crate::namespaces::InnerPids;
 use crate::steps;
 use crate::surroundings::Surroundings;
 use crate::tracee::known_sleeps::monotonic_ns;
@@ -70,7 +70,7 @@ impl Frozen {
         // The first thread answers alone, because the remaining times of timers count from its answer.
         let first = self.threads.first().ok_or(CaptureError::Gone)?;
         let mut script = Script::new(&self.source.foothold.arena);
-        let comparison = around.comparison(self.source.pid, (self.status.uids[0], self.status.gids[0]))?;
+        let comparison = around.comparison(&self.status, (self.status.uids[0], self.status.gids[0]))?;
         let questions = ThreadQuestions::ask(&mut script, comparison);
         let more = ProcessQuestions::ask(&mut script, &timers);
         let of_children = self.ask_for_children(&mut script);
@@ -98,7 +98,7 @@ impl Frozen {
                 let own = frozen
                     .rights
                     .as_ref()
-                    .map(|it| around.comparison(self.source.pid, (it.uids[0], it.gids[0])));
+                    .map(|it| around.comparison(&self.status, (it.uids[0], it.gids[0])));
                 let comparison = own.unwrap_or(Ok(comparison))?;
                 asked.push(ThreadQuestions::ask(batch.lane(frozen.thread.tid()), comparison));
             }
@@ -135,10 +135,11 @@ impl Frozen {
             .map(|it| it.rights.as_mut().map(|(it, _)| &mut it.seccomp));
         let threads = self.threads.iter().map(|thread| &*thread.thread).zip(own);
         let seccomp = filters::of_all(self.source.pid, threads, self.source.nest_filters)?;
-        let last = |numbers: &[i32]| numbers.last().copied().map_or(Pid(0), Pid);
+        let [_, pgid, sid] = self.status.nest_ids().map(Pid);
         let mut lineage = Lineage {
-            pgid: last(&self.status.ns_pgids),
-            sid: last(&self.status.ns_sids),
+            pgid,
+            sid,
+            inner: InnerPids::read(&self.source.dir, &self.status),
             children: match childless {
                 true => Vec::new(),
                 false => children(&self.source.dir, along)?,
@@ -146,7 +147,7 @@ impl Frozen {
             relatives: Vec::new(),
             ..self.source.plan.image.lineage.clone()
         };
-        if let Some(now) = self.ask_of_children(&mut lineage.children)? {
+        if let Some(now) = self.ask_of_children(&mut lineage)? {
             stopped_by = now;
         }
         steps::mark("children");
@@ -159,7 +160,7 @@ impl Frozen {
             .collect();
         note_late_end(&self.source.dir, &mut lineage.children, &signals.pending)?;
         for (timer, host) in signals.timers.iter_mut().zip(&process.timer_threads) {
-            timer.thread = self.source.tids.get(host).copied();
+            timer.thread = self.source.tids.get(host).map(|tid| lineage.inner.own(*tid));
         }
         let leaders = images.first().map_or(&[][..], |image| &image.pending);
         let number = |info: &Vec<u8>| info.first_chunk::<4>().map(|word| i32::from_le_bytes(*word));
@@ -180,11 +181,10 @@ impl Frozen {
         shared::look(source.pid, now, around, &mut obstacles);
         let used_by_others = mapped::look((source.pid, &source.dir), now, &source.listing, around, &mut obstacles);
         // The process may have entered a sandbox since the plan.
-        obstacles.extend(namespaces::of_process(
-            self.source.pid,
-            &self.source.dir,
-            around.namespaces()?,
-        )?);
+        obstacles.extend(around.own_namespaces(&self.source.dir, &self.status)?);
+        if around.have_mounts_changed() {
+            return Err(CaptureError::Changed("its mounts or the files of a tmpfs have changed"));
+        }
         if self.source.dir.link("ns/time")? != self.source.time_namespace {
             return Err(CaptureError::Changed("it has entered another time namespace"));
         }

@@ -184,7 +184,16 @@ pub(in crate::capture) fn leave_image(
         Keeper::Parks => script.child_parks("clone", nr::CLONE, &clone),
     };
     let answers = script.run(&leader)?;
-    let keeper = Some(Pid(answers.of(keeper) as i32));
+    // In an inner PID namespace, the answer is not the PID in the nest. The youngest child is listed last.
+    let children = ProcDir::process(leader.tid()).text(&format!("task/{}/children", leader.tid()))?;
+    let mut children = children
+        .split_ascii_whitespace()
+        .rev()
+        .filter_map(|it| ProcDir::process(it.parse().ok()?).status().ok());
+    let answer = answers.of(keeper) as i32;
+    let keeper = Some(Pid(children
+        .find(|it| it.own_pid() == answer)
+        .map_or(answer, |it| it.nest_pid())));
     leader.suspend_filters()?;
     let mut script = Script::new(&foothold.arena);
     script.attempt("close_range", nr::CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);

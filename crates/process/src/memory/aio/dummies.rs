@@ -144,7 +144,10 @@ impl<'a> Submitter<'a> {
         let from = script.bytes(&bytes_of(&[from, bytes.len() as u64]));
         let to = [first, before as u64, second, after as u64, self.ring.head_address(), 4];
         let to = script.bytes(&bytes_of(&to));
-        let arguments = [self.target.pid.0 as u64, from.address, 1, to.address, 3, 0];
+        let own = ProcDir::process(self.target.host)
+            .status()
+            .map_or(self.target.pid.0, |it| it.own_pid());
+        let arguments = [own as u64, from.address, 1, to.address, 3, 0];
         script.call("process_vm_writev", nr::PROCESS_VM_WRITEV, &arguments);
     }
 }

@@ -46,9 +46,10 @@ pub(super) fn add_settings(script: &mut Script<'_>, pid: Pid, thread: &ThreadIma
             &[PR_SET_PDEATHSIG, thread.parent_death_signal as u64, 0, 0, 0],
         );
     }
-    add_pending(script, pid, Some(thread.tid), &thread.pending);
+    let inner = &essence.lineage.inner;
+    add_pending(script, inner.own(pid), Some(inner.own(thread.tid)), &thread.pending);
     if thread.tid == pid {
-        add_pending(script, pid, None, &essence.signals.pending);
+        add_pending(script, inner.own(pid), None, &essence.signals.pending);
     }
 }
 

@@ -1,0 +1,129 @@
+//! `dunlin images`, and the image of `dunlin run --image`. The command itself fetches images, with its caller's credentials.
+
+use crate::Target;
+use crate::exit::{self, FAILED, Failed, NOT_THERE, Outcome};
+use crate::processes::bytes;
+use crate::table::{Column, aligned};
+use crate::text::plain;
+use clap::{Args, Subcommand};
+use dunlin_images::Image;
+use dunlin_images::store::Store;
+use dunlin_proto::containers::{ContainerId, ContainerRequest};
+use dunlin_proto::control::{Reply, Request};
+use serde_json::json;
+use std::io;
+
+/// `dunlin images`.
+#[derive(Debug, Args)]
+pub struct ImagesArgs {
+    /// Print the list as JSON
+    #[arg(long)]
+    json: bool,
+    #[command(subcommand)]
+    change: Option<Change>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Change {
+    /// Fetch an image, also if this node has one of that name
+    Pull {
+        /// A registry's image, oci:DIR:TAG, oci-archive:FILE or docker-archive:FILE
+        #[arg(value_name = "REF")]
+        reference: String,
+    },
+    /// Remove an image from this node; its containers go on
+    Rm {
+        /// A name or an id from the list
+        #[arg(value_name = "REF")]
+        name: String,
+    },
+    /// Remove the files of all containers that have ended, on all nodes; those of --volume stay
+    Prune,
+}
+
+/// Carries out the command.
+pub fn images(args: ImagesArgs, target: &Target) -> Outcome {
+    let store = store(target)?;
+    match args.change {
+        None => list(&store.list().map_err(about("the images"))?, args.json),
+        Some(Change::Pull { reference }) => {
+            exit::print(&(store.pull(&reference).map_err(about(&reference))?.id + "\n"))
+        }
+        Some(Change::Rm { name }) => {
+            let missing = || {
+                Failed::new(
+                    NOT_THERE,
+                    format!(
+                        "this node has no image {}\nhint: `dunlin images` lists them",
+                        plain(&name)
+                    ),
+                )
+            };
+            let image = store.find(&name).map_err(about(&name))?.ok_or_else(missing)?;
+            store.remove(&image).map_err(about(&name))?;
+            exit::print(&format!("removed {}\n", image.id))
+        }
+        Some(Change::Prune) => {
+            let removed = ask(ContainerRequest::Remove(None), target)?;
+            exit::print(&String::from_iter(
+                removed.iter().map(|path| format!("removed {}\n", plain(path))),
+            ))
+        }
+    }
+}
+
+/// The id of an image, which is fetched if the node lacks it.
+pub fn get(reference: &str, target: &Target) -> Result<String, Failed> {
+    Ok(store(target)?.get(reference).map_err(about(reference))?.id)
+}
+
+/// Removes the files of a container that has ended or has not started. A failure is only told.
+pub fn remove_container(id: ContainerId, target: &Target) {
+    if let Err(failed) = ask(ContainerRequest::Remove(Some(id)), target) {
+        exit::say(&format!(
+            "warning: the container's files stay until `dunlin images prune`: {}",
+            failed.message
+        ));
+    }
+}
+
+fn list(all: &[Image], as_json: bool) -> Outcome {
+    if as_json {
+        return exit::print_json(&Vec::from_iter(
+            all.iter()
+                .map(|it| json!({"id": it.id, "names": it.names, "packed_bytes": it.packed_bytes})),
+        ));
+    }
+    let row = |it: &Image| {
+        [
+            format!("{:.12}", it.id),
+            bytes(it.packed_bytes),
+            Vec::from_iter(it.names.iter().map(|it| plain(it))).join(", "),
+        ]
+    };
+    exit::print(&aligned(
+        &[Column::left("ID"), Column::right("PACKED"), Column::left("NAMES")],
+        all.iter().map(row),
+        None,
+    ))
+}
+
+fn store(target: &Target) -> Result<Store, Failed> {
+    Store::open(ask(ContainerRequest::Store, target)?.concat().into()).map_err(about("the images"))
+}
+
+fn ask(request: ContainerRequest, target: &Target) -> Result<Vec<String>, Failed> {
+    match target.ask(&Request::Containers(request))? {
+        Reply::Directories(all) => Ok(all),
+        other => Err(exit::unexpected(other)),
+    }
+}
+
+fn about(what: &str) -> impl FnOnce(io::Error) -> Failed {
+    move |error| {
+        Failed::new(
+            FAILED,
+            Vec::from_iter(format!("{what}: {error}").lines().map(plain)).join("\n"),
+        )
+    }
+}

@@ -1,0 +1,12 @@
+//! Keeps OCI images, and makes the files and the configuration of containers from them. See docs/design/containers.md.
+//!
+//! skopeo fetches images, umoci unpacks them, and crun reads the configuration.
+
+pub mod bundle;
+mod confinement;
+mod pull;
+pub mod store;
+mod stored;
+mod tools;
+
+pub use stored::Image;

@@ -1,0 +1,189 @@
+//! Fetches an image and unpacks it. Its bytes are hostile.
+
+use crate::stored::{Image, ROOT, read_json};
+use crate::tools;
+use serde_json::Value;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// The ways to name an image that is no registry's. See containers-transports(5).
+const LOCAL: [&str; 3] = ["oci:", "oci-archive:", "docker-archive:"];
+/// An image may unpack to so many times the size of its layers, and to so many bytes in any case.
+const MOST_GROWTH: u64 = 100;
+const ALWAYS_BYTES: u64 = 256 << 20;
+/// How long a tool may take to read a page. A registry can stall, and an image's /etc/passwd can be a named pipe.
+const STALLS_FOR: Duration = Duration::from_secs(60);
+
+pub(crate) fn is_local(reference: &str) -> bool {
+    LOCAL.iter().any(|it| reference.starts_with(it))
+}
+
+/// The id of a local image, if its manifest shows it.
+pub(crate) fn id_of(reference: &str) -> Option<String> {
+    let output = Command::new("skopeo")
+        .args(["inspect", "--raw", reference])
+        .output()
+        .ok()?;
+    digest(&serde_json::from_slice::<Value>(&output.stdout).ok()?["config"]).ok()
+}
+
+fn digest(descriptor: &Value) -> io::Result<String> {
+    let digits = descriptor["digest"].as_str().and_then(|it| it.strip_prefix("sha256:"));
+    let digits = digits.filter(|it| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit()));
+    digits
+        .map(String::from)
+        .ok_or_else(|| io::Error::other("it has a digest that is not of SHA-256"))
+}
+
+/// Leaves the files of the image in `work`. Each tool holds `lock` while it runs, also if the caller is killed.
+pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Image> {
+    let tool = |name: &str, words: &[&str]| {
+        let mut command = Command::new(name);
+        command.args(words).stdin(lock.try_clone()?).stdout(io::stderr());
+        io::Result::Ok(command)
+    };
+    let source = match is_local(reference) || reference.starts_with("docker://") {
+        true => reference.into(),
+        false => format!("docker://{reference}"),
+    };
+    let layout = work.join("layout");
+    let target = format!("oci:{}:image", layout.display());
+    within(
+        &mut tool(
+            "skopeo",
+            &[
+                "--tmpdir",
+                &work.to_string_lossy(),
+                "copy",
+                "--remove-signatures",
+                &source,
+                &target,
+            ],
+        )?,
+        u64::MAX,
+    )?;
+
+    let blob = |descriptor: &Value| digest(descriptor).map(|it| layout.join("blobs/sha256").join(it));
+    let manifest = read_json(&blob(&read_json(&layout.join("index.json"))?["manifests"][0])?)?;
+    let config = read_json(&blob(&manifest["config"])?)?;
+    let [system, machine] = ["os", "architecture"].map(|key| config[key].as_str().unwrap_or("none"));
+    if (system, machine) != ("linux", "amd64") {
+        return Err(io::Error::other(format!(
+            "it is for {system}/{machine}\nhint: use an image for linux/amd64"
+        )));
+    }
+    let layers = manifest["layers"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(blob)
+        .collect::<io::Result<Vec<PathBuf>>>()?;
+    let packed = layers
+        .iter()
+        .map(|it| Ok(it.metadata()?.len()))
+        .sum::<io::Result<u64>>()?;
+    let most = ALWAYS_BYTES.max(packed.saturating_mul(MOST_GROWTH));
+    within(
+        tool("umoci", &["raw", "unpack", "--image", "layout:image", ROOT])?.current_dir(work),
+        most,
+    )?;
+    layers.iter().try_for_each(|layer| check_names(layer))?;
+    let words = [
+        "raw",
+        "runtime-config",
+        "--image",
+        "layout:image",
+        "--rootfs",
+        ROOT,
+        "layout/config.json",
+    ];
+    within(tool("umoci", &words)?.current_dir(work), most)?;
+    let process = serde_json::from_value(read_json(&layout.join("config.json"))?["process"].take())?;
+    fs::remove_dir_all(&layout)?;
+    let entry_point: Option<Vec<String>> = serde_json::from_value(config["config"]["Entrypoint"].clone())?;
+    Ok(Image {
+        id: digest(&manifest["config"])?,
+        names: Default::default(),
+        packed_bytes: packed,
+        entry_point: entry_point.unwrap_or_default(),
+        process,
+    })
+}
+
+/// Runs a tool that may write so many bytes.
+fn within(command: &mut Command, most: u64) -> io::Result<()> {
+    let mut last = (0, Instant::now());
+    tools::watch(command, |child| {
+        let counts = fs::read_to_string(format!("/proc/{}/io", child.id()))?;
+        let [read, written] = ["rchar: ", "wchar: "].map(|key| {
+            counts
+                .lines()
+                .find_map(|it| it.strip_prefix(key)?.parse().ok())
+                .unwrap_or(0u64)
+        });
+        if written > most {
+            let why = format!(
+                "it unpacks to more than {} MiB, over {MOST_GROWTH} times its size",
+                most >> 20
+            );
+            return Err(io::Error::other(
+                why + "\nhint: keep large empty files out of the image",
+            ));
+        }
+        if read >= last.0 + 4096 {
+            last = (read, Instant::now());
+        }
+        match last.1.elapsed() > STALLS_FOR {
+            true => Err(io::Error::other(format!(
+                "nothing has come for {} s\nhint: try again; the registry stalls, or the image is damaged",
+                STALLS_FOR.as_secs()
+            ))),
+            false => Ok(()),
+        }
+    })
+}
+
+/// umoci keeps such an entry inside, and says nothing.
+fn check_names(layer: &Path) -> io::Result<()> {
+    tools::watch(
+        Command::new("tar")
+            .args(["--force-local", "-Ptf"])
+            .arg(layer)
+            .stdout(Stdio::piped()),
+        |child| {
+            for name in child
+                .stdout
+                .take()
+                .into_iter()
+                .flat_map(|it| BufReader::new(it).split(b'\n'))
+            {
+                let name = String::from_utf8_lossy(&name?).into_owned();
+                if name.split('/').any(|it| it == "..") {
+                    return Err(io::Error::other(format!(
+                        "a layer points outside its directory: {name:.200}\nhint: do not trust this image"
+                    )));
+                }
+            }
+            Ok(())
+        },
+    )
+}
+
+/// What a user can do about the failure of a tool.
+pub(crate) fn hint(error: &str) -> &'static str {
+    let has = |words: &[&str]| words.iter().any(|it| error.to_lowercase().contains(it));
+    if has(&["no space left", "quota exceeded"]) {
+        "make room in the node's `disk_dir`; `dunlin images rm` removes an image"
+    } else if has(&["too many requests", "toomanyrequests"]) {
+        "the registry limits its rate; try again later, or log in by `skopeo login`"
+    } else if has(&["unauthorized", "denied", "authentication"]) {
+        "check the name, and log in as root by `skopeo login`, `podman login` or `docker login`"
+    } else if has(&["digest did not match", "mismatch", "unexpected eof"]) {
+        "the image is damaged, or its download was cut; try again"
+    } else {
+        "name a registry's image, oci:DIR:TAG, oci-archive:FILE or docker-archive:FILE"
+    }
+}

@@ -1,0 +1,134 @@
+//! The unpacked images of a node. Each has a directory, which gets its name only when it is whole.
+
+use crate::stored::{self, Image, ROOT};
+use crate::{pull, tools};
+use rustix::fs::{FlockOperation, flock};
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The name of the store in a node's `disk_dir`.
+pub const STORE: &str = "images";
+const DESCRIPTION: &str = "image.json";
+/// Holds an image that is being fetched or removed.
+const WORK: &str = "work";
+
+/// The store at a path.
+#[derive(Debug)]
+pub struct Store(PathBuf);
+
+impl Store {
+    /// Makes it if it is missing, and removes what an interrupted command has left. Only root may enter, because images
+    /// have set-user-ID files.
+    pub fn open(path: PathBuf) -> io::Result<Store> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+        let store = Store(path);
+        match store.lock(FlockOperation::NonBlockingLockExclusive) {
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+            _ => Ok(store),
+        }
+    }
+
+    /// All images, by their names.
+    pub fn list(&self) -> io::Result<Vec<Image>> {
+        let mut all = Vec::<Image>::new();
+        for entry in fs::read_dir(&self.0)?.filter(|it| !it.as_ref().is_ok_and(|it| it.file_name() == WORK)) {
+            match stored::read(&entry?.path().join(DESCRIPTION)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                image => all.push(image?),
+            }
+        }
+        all.sort_by(|a, b| a.names.cmp(&b.names));
+        Ok(all)
+    }
+
+    /// The image with this name, or whose id begins with these 12 or more digits.
+    pub fn find(&self, name: &str) -> io::Result<Option<Image>> {
+        Ok(self
+            .list()?
+            .into_iter()
+            .find(|it| it.names.contains(name) || name.len() >= 12 && it.id.starts_with(name)))
+    }
+
+    /// Like [`Store::pull`], unless the store has the image. A registry is not asked then.
+    pub fn get(&self, reference: &str) -> io::Result<Image> {
+        let name = if pull::is_local(reference) {
+            pull::id_of(reference)
+        } else {
+            Some(reference.into())
+        };
+        name.map_or(Ok(None), |it| self.find(&it))?
+            .map_or_else(|| self.pull(reference), Ok)
+    }
+
+    /// Fetches an image. The progress goes to standard error. An error has a hint.
+    pub fn pull(&self, reference: &str) -> io::Result<Image> {
+        let (lock, work) = (self.lock(FlockOperation::LockExclusive)?, self.0.join(WORK));
+        let add = || {
+            fs::create_dir(&work)?;
+            let image = pull::pull(reference, &work, &lock)?;
+            if !self.0.join(&image.id).exists() {
+                stored::write(&work.join(DESCRIPTION), &image)?;
+                rustix::fs::syncfs(&lock)?;
+                fs::rename(&work, self.0.join(&image.id))?;
+            }
+            for mut other in self.list()? {
+                let is_changed = if other.id == image.id {
+                    other.names.insert(reference.into())
+                } else {
+                    other.names.remove(reference)
+                };
+                if is_changed {
+                    stored::write(&self.0.join(&other.id).join(DESCRIPTION), &other)?;
+                }
+            }
+            Ok(image)
+        };
+        let added = add().map_err(|error: io::Error| match error.to_string() {
+            why if why.contains("\nhint: ") => error,
+            why => io::Error::other(format!("{why}\nhint: {}", pull::hint(&why))),
+        });
+        remove_all(&work).and(added)
+    }
+
+    /// Containers do not need their image.
+    pub fn remove(&self, image: &Image) -> io::Result<()> {
+        let (_lock, path) = (self.lock(FlockOperation::LockExclusive)?, self.0.join(&image.id));
+        let _unused = locked(&path, FlockOperation::LockExclusive)?;
+        fs::rename(path, self.0.join(WORK))?;
+        remove_all(&self.0.join(WORK))
+    }
+
+    /// Copies the files of an image into a directory.
+    pub(crate) fn copy(&self, image: &Image, to: &Path) -> io::Result<()> {
+        let path = self.0.join(&image.id);
+        let _used = locked(&path, FlockOperation::LockShared)?;
+        tools::run(
+            Command::new("cp")
+                .args(["--archive", "--reflink=auto"])
+                .arg(path.join(ROOT))
+                .arg(to),
+        )
+    }
+
+    fn lock(&self, how: FlockOperation) -> io::Result<File> {
+        let lock = locked(&self.0, how)?;
+        remove_all(&self.0.join(WORK)).map(|()| lock)
+    }
+}
+
+fn locked(path: &Path, how: FlockOperation) -> io::Result<File> {
+    let file = File::open(path)?;
+    flock(&file, how)?;
+    Ok(file)
+}
+
+/// Removes a directory with its content, if it exists.
+pub fn remove_all(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}

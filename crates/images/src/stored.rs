@@ -1,0 +1,68 @@
+//! The JSON files beside an image and a container.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+const VERSION: u64 = 1;
+/// Registries limit a manifest to this size.
+const MAX_BYTES: u64 = 4 << 20;
+
+/// The directory with the files of an image or a container.
+pub(crate) const ROOT: &str = "rootfs";
+
+/// An image in the store.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Image {
+    /// The SHA-256 of its configuration, in hexadecimal digits.
+    pub id: String,
+    /// The references that have led to it last.
+    pub names: BTreeSet<String>,
+    /// The size of its layers.
+    pub packed_bytes: u64,
+    pub(crate) entry_point: Vec<String>,
+    pub(crate) process: Process,
+}
+
+/// What starts in a container. The names are those of the OCI runtime specification.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Process {
+    #[serde(default)]
+    pub(crate) args: Vec<String>,
+    #[serde(default)]
+    pub(crate) env: Vec<String>,
+    pub(crate) cwd: String,
+    pub(crate) user: Value,
+}
+
+pub(crate) fn read_json(path: &Path) -> io::Result<Value> {
+    let read = || {
+        Ok(serde_json::from_reader(io::BufReader::new(
+            File::open(path)?.take(MAX_BYTES),
+        ))?)
+    };
+    read().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+}
+
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    match read_json(path)? {
+        value if value["version"] == VERSION => Ok(serde_json::from_value(value)?),
+        _ => Err(io::Error::other(format!(
+            "{} is of a later dunlin\nhint: upgrade this node",
+            path.display()
+        ))),
+    }
+}
+
+pub(crate) fn write(path: &Path, content: &impl Serialize) -> io::Result<()> {
+    let (mut value, new) = (serde_json::to_value(content)?, path.with_extension("new"));
+    value["version"] = VERSION.into();
+    let mut file = File::create(&new)?;
+    file.write_all(value.to_string().as_bytes())?;
+    file.sync_all()?;
+    fs::rename(new, path)
+}

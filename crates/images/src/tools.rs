@@ -1,0 +1,49 @@
+//! Runs the programs that do the work.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::process::{Child, Command};
+use std::time::Duration;
+
+/// How much of a program's complaints is read, from their end.
+const LAST_BYTES: u64 = 2048;
+
+/// The error has the program's last line.
+pub(crate) fn run(command: &mut Command) -> io::Result<()> {
+    watch(command, |child| child.wait().map(drop))
+}
+
+/// Like [`run`]. The program is killed when `check` fails, which is called again and again.
+pub(crate) fn watch(command: &mut Command, mut check: impl FnMut(&mut Child) -> io::Result<()>) -> io::Result<()> {
+    let name = command.get_program().to_string_lossy().into_owned();
+    let mut said = File::from(rustix::fs::memfd_create("said", rustix::fs::MemfdFlags::CLOEXEC)?);
+    let child = command.stderr(said.try_clone()?).spawn();
+    let mut child = child
+        .map_err(|error| io::Error::other(format!("{name} cannot be started: {error}\nhint: apt install {name}")))?;
+    let status = loop {
+        match check(&mut child).and_then(|()| child.try_wait()) {
+            Ok(Some(status)) => break status,
+            Ok(None) => std::thread::sleep(Duration::from_millis(10)),
+            Err(error) => return child.kill().and_then(|()| child.wait()).and(Err(error)),
+        }
+    };
+    if status.success() {
+        return Ok(());
+    }
+    let mut text = Vec::new();
+    said.seek(SeekFrom::Start(said.metadata()?.len().saturating_sub(LAST_BYTES)))?;
+    said.read_to_end(&mut text)?;
+    let (text, status) = (String::from_utf8_lossy(&text), status.to_string());
+    let last = text
+        .trim()
+        .lines()
+        .last()
+        .unwrap_or(&status)
+        .trim_start_matches([' ', '⨯']);
+    // skopeo writes its log as pairs of keys and values.
+    let last = last.split_once(" msg=").map_or(last, |it| it.1.trim_matches('"'));
+    Err(io::Error::other(format!(
+        "{name}: {}",
+        last.trim_start_matches(&format!("{name}: "))
+    )))
+}

@@ -1,0 +1,121 @@
+//! `run --image`, `exec` and `images prune`.
+
+use super::{Dock, has, said};
+use crate::support::commands::{must, rows};
+use crate::support::until;
+use dunlin_lab::harness::binary_under_test;
+
+/// The directories of containers on all nodes.
+fn directories(it: &Dock) -> String {
+    ["n1", "n2", "n3"]
+        .map(|node| {
+            it.lab
+                .node(node)
+                .run(&["ls", "/var/lib/dunlin-containers"])
+                .wait()
+                .stdout
+        })
+        .concat()
+}
+
+#[test]
+fn the_image_gives_what_the_command_does_not() {
+    let it = Dock::new("box-words", "shell");
+    it.sh(
+        "umoci config --image layout:shell --config.user server --config.entrypoint sh --config.entrypoint -c \
+        --config.cmd 'echo $(id -u) $PWD $IMAGE ${CARGO-none} $(grep CapEff /proc/1/status)'",
+    );
+    has(
+        said(&it.run(&["--rm"]), 0),
+        "999 /data shell none CapEff: 0000000000000000\n",
+    );
+    let words = [
+        "--rm",
+        "--on",
+        "n2",
+        "--env",
+        "IMAGE=a b",
+        "--cwd",
+        "/tmp",
+        "--",
+        "echo $PWD $IMAGE; exit 3",
+    ];
+    assert_eq!(said(&it.run(&words), 3), "/tmp a b\n");
+    assert_eq!(directories(&it), "");
+}
+
+#[test]
+fn a_start_that_fails_leaves_nothing() {
+    let it = Dock::new("box-fails", "shell");
+    has(said(&it.run(&["--", "nothing"]), 127), "does the image have it?");
+    has(
+        said(&it.run(&["--on", "n2", "--", "/etc/passwd"]), 126),
+        "permission denied",
+    );
+    has(said(&it.run(&["--volume", "/srv/a:/b:ro"]), 2), "no options");
+    has(said(&it.run(&["--cwd", "/bin/busybox"]), 125), "crun: ");
+    assert_eq!(
+        (directories(&it), rows(&it.lab, &["volumes"])),
+        (String::new(), Vec::new())
+    );
+    it.lab.until("no process is left", |rows| rows.is_empty());
+    let plain = it.lab.node("n1").run_detached(&["sleep", "1000"]).to_string();
+    has(
+        said(&it.lab.dunlin(&["exec", &plain, "true"]), 125),
+        "not the first of a container",
+    );
+    let first = it.start(&["--", "sleep", "1000"]);
+    let as_user = format!(
+        "setpriv --reuid 1000 /proc/self/fd/3 3<{} --lab {}",
+        binary_under_test().display(),
+        it.lab.name()
+    );
+    for words in [
+        &format!("run --image {}", it.image),
+        &format!("exec {first} true"),
+        "images prune",
+    ] {
+        has(it.sh(&format!("! {as_user} {words} 2>&1")), "only root may");
+    }
+}
+
+#[test]
+fn a_service_keeps_its_files_and_its_limit_until_it_is_pruned() {
+    let it = Dock::new("box-service", "shell");
+    it.start(&[
+        "--restart",
+        "always",
+        "--memory",
+        "64M",
+        "--volume",
+        "/srv/kept",
+        "--",
+        "sh",
+        "-c",
+        "echo x | tee -a /starts /srv/kept/starts; exec sleep 1000",
+    ]);
+    must(&it.lab, &["images", "rm", &it.image]);
+    let has_started = |times| {
+        until("it has started", || {
+            it.lab.dunlin(&["exec", "box", "cat", "/starts"]).stdout == b"x\n".repeat(times)
+        })
+    };
+    has_started(1);
+    must(&it.lab, &["move", "box", "n2"]);
+    has(
+        it.exec("dd if=/dev/zero of=/dev/null bs=200M count=1 || echo $?"),
+        "137",
+    );
+    must(&it.lab, &["kill", "-s", "KILL", "box"]);
+    assert_eq!(must(&it.lab, &["images", "prune"]), "");
+    has_started(2);
+    must(&it.lab, &["stop", "--timeout", "1", "box"]);
+    until("it is pruned", || {
+        must(&it.lab, &["images", "prune"]).starts_with("removed ")
+    });
+    assert_eq!(directories(&it), "");
+    assert_eq!(
+        it.lab.node("n3").run(&["cat", "/srv/kept/starts"]).wait().stdout,
+        "x\nx\n"
+    );
+}

@@ -1,0 +1,135 @@
+//! Where images come from, and what bad ones leave behind.
+
+use super::{Dock, has, said};
+use crate::support::commands::{must, rows};
+use crate::support::outside::{Outside, PYTHON};
+use crate::support::{program, until};
+use dunlin_lab::harness::binary_under_test;
+
+fn store(it: &Dock) -> String {
+    format!("{}/n1.disk/images", it.lab.layout().disk_dir().display())
+}
+
+#[test]
+fn archives_are_read_and_bad_layers_are_named() {
+    let it = Dock::new("box-layers", "shell");
+    it.sh(
+        "umoci config --image layout:shell --tag arm --architecture arm64
+        echo x >file; tar -Pcf outside --transform 's|^|../../|' file
+        truncate -s 500M zeros; tar cf endless zeros
+        ln -s $PWD link; tar cf linked link; tar -rf linked --transform 's|^|link/planted-|' file
+        for it in outside endless linked; do umoci raw add-layer --image layout:shell --tag $it $it; rm $it; done
+        for it in oci docker; do skopeo copy oci:layout:shell $it-archive:$it.tar; done; head -c 9999 oci.tar >cut.tar",
+    );
+    let named = |kind: &str, rest: &str| format!("{kind}:{}", it.workshop.path(rest).display());
+    let run = |image: &str| it.lab.dunlin(&["run", "--rm", "--image", image, "--", "echo", "runs"]);
+    for (image, why) in [
+        (named("oci", "layout:arm"), "it is for linux/arm64"),
+        (
+            named("oci", "layout:outside"),
+            "a layer points outside its directory: ../../file",
+        ),
+        (named("oci", "layout:endless"), "it unpacks to more than 256 MiB"),
+        (named("oci", "layout:missing"), "hint: name a registry's image"),
+        (named("oci-archive", "cut.tar"), "the image is damaged"),
+    ] {
+        has(said(&run(&image), 125), why);
+        assert_eq!(it.sh(&format!("ls -A {}", store(&it))), "", "{image}");
+    }
+    let pull = format!(
+        "{} --lab {} images pull {}",
+        binary_under_test().display(),
+        it.lab.name(),
+        it.image
+    );
+    let full = it.sh(&format!(
+        "unshare -m sh -c 'mount -t tmpfs -o size=1500k none {0}; {pull} 2>&1; echo $? [$(ls -A {0})]'",
+        store(&it)
+    ));
+    assert!(full.contains("hint: make room") && full.ends_with("1 []\n"), "{full}");
+
+    for image in [
+        named("oci-archive", "oci.tar"),
+        named("docker-archive", "docker.tar"),
+        named("oci", "layout:linked"),
+    ] {
+        has(said(&run(&image), 0), "runs\n");
+        assert_eq!(rows(&it.lab, &["images"])[0]["names"][0], *image);
+        must(&it.lab, &["images", "rm", &image]);
+        said(&it.lab.dunlin(&["images", "rm", &image]), 3);
+    }
+    assert!(!it.workshop.path("planted-file").exists());
+}
+
+#[test]
+fn a_registry_is_asked_once_and_its_faults_are_named() {
+    let it = Dock::new("box-registry", "shell");
+    let (address, home) = (it.lab.layout().client().0, it.workshop.path("").display().to_string());
+    let settings = format!(
+        "{{version: 0.1, log: {{level: error, accesslog: {{disabled: true}}}}, http: {{addr: ':5000'}}, storage: {{filesystem: {{rootdirectory: {home}/registry}}}}}}"
+    );
+    let registry = Outside::start(
+        &it.lab,
+        &[
+            "env",
+            "OTEL_TRACES_EXPORTER=none",
+            "docker-registry",
+            "serve",
+            it.workshop.file("registry.yml", &settings).to_str().unwrap(),
+        ],
+    );
+    let mut bad = Outside::start(
+        &it.lab,
+        &[
+            "env",
+            "-i",
+            PYTHON,
+            program("bad_registry.py").to_str().unwrap(),
+            "5001",
+            &format!("{address}:5000"),
+        ],
+    );
+    assert_eq!(bad.line(), "ready");
+    it.sh("mkdir -p .config/containers .docker");
+    it.workshop.file(
+        ".config/containers/registries.conf",
+        &[5000, 5001]
+            .map(|port| format!("[[registry]]\nlocation = '{address}:{port}'\ninsecure = true\n"))
+            .concat(),
+    );
+    let on_n1 = |line: String| {
+        it.lab
+            .node("n1")
+            .exec(&["env", "-i", &format!("HOME={home}"), "PATH=/usr/bin", "sh", "-c", &line])
+    };
+    until("the registry has it", || {
+        on_n1(format!("skopeo copy {} docker://{address}:5000/shell", it.image))
+            .status
+            .success()
+    });
+    let run = |name: &str| {
+        on_n1(format!(
+            "{} --lab {} run --rm --image {address}:{name} -- echo runs",
+            binary_under_test().display(),
+            it.lab.name()
+        ))
+    };
+    for (name, why) in [
+        ("private", "log in as root"),
+        ("limited", "limits its rate"),
+        ("cut", "was cut"),
+        ("wrong", "is damaged"),
+    ] {
+        has(said(&run(&format!("5001/{name}")), 125), why);
+        assert_eq!(it.sh(&format!("ls -A {}", store(&it))), "", "{name}");
+    }
+    it.workshop.file(
+        ".docker/config.json",
+        &format!(r#"{{"auths": {{"{address}:5001": {{"auth": "bWU6c2VjcmV0"}}}}}}"#),
+    );
+    has(said(&run("5001/private"), 0), "runs\n");
+    has(said(&run("5000/shell"), 0), "Copying blob");
+    drop(registry);
+    assert_eq!(said(&run("5000/shell"), 0), "runs\n");
+    assert_eq!(rows(&it.lab, &["images"]).len(), 1);
+}

@@ -1,0 +1,213 @@
+//! What a container has and lacks after a move, and what keeps it from moving.
+
+use super::{Confined, Dock, has, said};
+use crate::support::commands::{must, start};
+use crate::support::outside::Outside;
+use crate::support::{until, until_it_says};
+use dunlin_lab::harness::binary_under_test;
+
+/// What the program tries, and what it gets.
+const ATTEMPTS: [(&str, &str); 11] = [
+    ("os.getpid(), os.getppid()", "(1, 0)"),
+    ("open('/proc/sys/kernel/hostname', 'a')", "EROFS"),
+    ("os.mkdir('/sys/firmware/new')", "EROFS"),
+    ("read('/proc/timer_list'), os.listdir('/sys/firmware')", "('', [])"),
+    ("open('/zero')", "EACCES"),
+    ("os.mknod('/dev/new', 0o20600, 0x105)", "EPERM"),
+    ("call(166, b'/proc/sys', 0)", "EPERM"),
+    // The filter forbids most personalities.
+    ("call(135, 0x40000)", "ENOSYS"),
+    ("os.listdir('../../../../var/lib/dpkg')", "ENOENT"),
+    ("os.stat('../../zero', dir_fd=directory).st_rdev", "261"),
+    (
+        "os.readlink('/proc/1/exe'), os.getcwd()",
+        "('/usr/bin/python3', '/data')",
+    ),
+];
+
+#[test]
+fn a_container_is_the_same_and_gains_nothing_on_any_node() {
+    let it = Dock::new("box-same", "python");
+    it.sh("mknod zero c 1 5; tar cf layer zero; umoci raw add-layer --image layout:python layer");
+    let mut program = Confined::start(&it.lab, &["--image", &it.image, "--volume", "/srv/kept:/data", "--"]);
+    program.does(
+        "zombie = family(); directory = os.open('/data', 0); own = open('/proc/self/stat'); write('/dev/note', 'a')",
+    );
+    program.does("gone = open('gone', 'w+'); os.unlink('gone')");
+    let before = program.ask("tasks(), mounts(), read('/proc/self/limits')");
+    for node in ["n2", "n3", "n1"] {
+        must(&it.lab, &["move", "box", node]);
+        assert_eq!(
+            program.ask("tasks(), mounts(), read('/proc/self/limits')"),
+            before,
+            "on {node}"
+        );
+        for (attempt, result) in ATTEMPTS {
+            assert_eq!(program.ask(attempt), result, "{attempt} on {node}");
+        }
+        program.does("[write(it, 'b') for it in ('/dev/note', '/dev/shm/note', '/note', 'note')]; print(end='b', file=gone, flush=True)");
+    }
+    assert_eq!(
+        program.ask("[read(it) for it in ('/dev/note', '/dev/shm/note', '/note', 'note')]"),
+        "['abbb', 'bbb', 'bbb', 'bbb']"
+    );
+    assert_eq!(
+        program.ask("os.pread(gone.fileno(), 9, 0), own.read(2)"),
+        "(b'bbb', '1 ')"
+    );
+    assert_eq!(
+        program.ask("os.waitpid(zombie, 0)[1] >> 8, signal.sigpending() == {signal.SIGUSR1}"),
+        "(7, True)"
+    );
+
+    // Its home is another node than that of PID 1.
+    must(&it.lab, &["move", "box", "n2"]);
+    program.does("late = fork()");
+    for node in ["n1", "n2"] {
+        must(&it.lab, &["move", "box", node]);
+    }
+    assert_eq!(
+        program.ask("os.waitpid(late, os.WNOHANG), os.kill(late, 15), os.waitpid(late, 0)[1]"),
+        "((0, 0), None, 15)"
+    );
+
+    program.0.say("os._exit(5)");
+    said(&it.lab.dunlin(&["wait", "box"]), 5);
+    for node in ["n1", "n2", "n3"] {
+        until("only init and ps are left", || {
+            it.lab
+                .node(node)
+                .run(&["ps", "-eo", "pid="])
+                .wait()
+                .stdout
+                .lines()
+                .count()
+                == 2
+        });
+    }
+}
+
+#[test]
+fn a_stopped_child_stays_stopped_on_a_node_that_it_has_just_left() {
+    let it = Dock::new("box-stopped", "shell");
+    it.start(&["--", "sh", "-c", "sleep 1000 & kill -STOP $!; exec sleep 1000"]);
+    it.lab
+        .until("it is stopped", |rows| rows.iter().any(|row| row.state == 'T'));
+    for node in ["n2", "n1", "n2"] {
+        must(&it.lab, &["move", "box", node]);
+    }
+    has(it.exec("cat /proc/2/status"), "T (stopped)");
+}
+
+#[test]
+fn system_v_memory_of_a_container_is_not_that_of_the_nest() {
+    let it = Dock::new("box-memory", "python");
+    let attach = "libc.shmat.restype = ctypes.c_void_p; word = ctypes.c_int.from_address(libc.shmat(libc.shmget(7, 9, 0o1600), None, 0))";
+    let script = format!(
+        "echo 0 >/proc/sys/kernel/shm_next_id; exec python3 -uc 'import ctypes; libc = ctypes.CDLL(None); {attach}; print(1); libc.pause()'"
+    );
+    until_it_says(&it.lab, start(&it.lab, "n1", &[], &script), "1");
+    let list = || it.lab.node("n1").run(&["ipcs", "-m"]).wait().stdout;
+    let (before, mut program) = (list(), Confined::start(&it.lab, &["--image", &it.image, "--"]));
+    program.does(&format!("{attach}; word.value = 42; fork()"));
+    for node in ["n2", "n1"] {
+        must(&it.lab, &["move", "box", node]);
+        assert_eq!(program.ask("word.value, libc.shmget(7, 0, 0)"), "(42, 0)");
+        assert_eq!(list(), before);
+    }
+}
+
+#[test]
+fn what_cannot_be_kept_is_refused_by_name() {
+    let it = Dock::new("box-refused", "python");
+    let mut program = Confined::start(&it.lab, &["--image", &it.image, "--"]);
+    let refusal = |process: &str| said(&it.lab.dunlin(&["move", process, "n2"]), 4);
+    let landlock = "libc.prctl(38, 1, 0, 0, 0); rules = call(444, bytes([1]) + bytes(7), 8, 0); assert call(446, rules, 0) == 0; os.close(rules)";
+    program.does(&format!("def confine(): {landlock}"));
+    for (make, why, undo) in [
+        (
+            "write('/dev/large', 'x' * 300000)",
+            "/dev: its tmpfs has more than 256 KiB",
+            "os.unlink('/dev/large')",
+        ),
+        (
+            "os.mkfifo('/dev/pipe')",
+            "/dev: pipe: it is a socket, a named pipe",
+            "os.unlink('/dev/pipe')",
+        ),
+        ("file = open('/dev/open', 'w')", "/dev/open", "file.close()"),
+        ("ends = os.openpty()", "terminal", "[os.close(it) for it in ends]"),
+        (
+            "id = libc.semget(0, 1, 0o600)",
+            "System V objects",
+            "libc.semctl(id, 0, 0)",
+        ),
+        ("child = fork(confine)", "Landlock", "os.kill(child, 9); os.wait()"),
+    ] {
+        program.does(make);
+        has(refusal("box"), why);
+        program.does(undo);
+    }
+    program.does("fork()");
+    let child = it.lab.ps().into_iter().find(|row| row.ppid.0 > 1).unwrap();
+    has(refusal(&child.pid.to_string()), "it moves only as a whole");
+    let binary = binary_under_test();
+    let mut guest = Outside::start(
+        &it.lab,
+        &[
+            binary.to_str().unwrap(),
+            "--lab",
+            it.lab.name(),
+            "exec",
+            "box",
+            "sh",
+            "-c",
+            "echo in; read _; echo out",
+        ],
+    );
+    assert_eq!(guest.line(), "in");
+    has(refusal("box"), "which stays here, is in it too");
+    assert_eq!(guest.last_words(), "out");
+    it.lab.until("it has left", |rows| rows.len() == 2);
+    must(&it.lab, &["move", "box", "n2"]);
+    program.0.say("ctypes.string_at(0)");
+    let status = it.lab.dunlin(&["wait", "box"]).status;
+    assert_eq!(
+        std::os::unix::process::ExitStatusExt::signal(&status)
+            .map(|it| 128 + it)
+            .or(status.code()),
+        Some(139)
+    );
+}
+
+#[test]
+fn a_shell_that_keeps_forking_moves_with_its_terminal() {
+    let it = Dock::new("box-shell", "shell");
+    let binary = binary_under_test();
+    let line = format!(
+        "{} --lab {} --node n1 run -it --name box --image {}",
+        binary.display(),
+        it.lab.name(),
+        it.image
+    );
+    let mut terminal = Outside::start(&it.lab, &["script", "-qec", &line, "/dev/null"]);
+    let mut types = |keys: &str, answer: &str| {
+        terminal.say(keys);
+        while !terminal.line().contains(answer) {}
+    };
+    it.lab
+        .until("it runs", |rows| rows.iter().any(|row| row.command == "sh"));
+    types("echo $$-$((6 * 7)) </dev/tty", "1-42");
+    for node in ["n2", "n3", "n1"] {
+        types(
+            "sh -c 'echo $((3 * 5))-in; while [ $(sleep .01; echo a | cat) = a ]; do :; done'",
+            "15-in",
+        );
+        must(&it.lab, &["move", "box", node]);
+        types("\x03", "^C");
+        it.lab.until("the job has ended", |rows| {
+            rows.iter().all(|row| !row.command.contains("while"))
+        });
+        types("echo status-$?", "status-130");
+    }
+}

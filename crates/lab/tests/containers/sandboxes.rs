@@ -1,0 +1,76 @@
+//! Namespaces that programs in a nest have made.
+
+use super::{Dock, has, said};
+use crate::support::commands::{must, start};
+use crate::support::{until, until_it_says};
+use dunlin_proto::ids::Pid;
+
+/// The process whose command line begins so.
+fn find(it: &Dock, command: &str) -> Pid {
+    let found = || it.lab.ps().into_iter().find(|row| row.command.starts_with(command));
+    until("it runs", || found().is_some());
+    found().unwrap().pid
+}
+
+#[test]
+fn a_container_of_crun_moves_if_its_files_are_in_a_volume() {
+    let it = Dock::new("box-crun", "shell");
+    let config = r#"{"ociVersion": "1.0.0", "root": {"path": "rootfs", "readonly": true},
+        "process": {"args": ["/bin/sh", "-c", "trap 'echo $((n += 1)) $$ $(touch /new 2>&1; cat /etc/group)' USR1; echo ready; sleep 1000 & while :; do wait; done"],
+                    "cwd": "/", "user": {"uid": 0, "gid": 0}, "env": ["PATH=/bin"]},
+        "mounts": [{"destination": "/proc", "type": "proc"}, {"destination": "/dev", "type": "tmpfs"}, {"destination": "/dev/pts", "type": "devpts"}],
+        "linux": {"namespaces": [{"type": "pid"}, {"type": "mount"}], "maskedPaths": ["/etc/group"]}}"#;
+    let script = format!(
+        "cd /srv/bundle; umoci raw unpack --image {} rootfs; cp {} .
+         exec unshare -m sh -c 'umount -q /sys/fs/cgroup/unified; exec crun --cgroup-manager=disabled run -d mine'",
+        &it.image[4..],
+        it.workshop.file("config.json", config).display()
+    );
+    let run = start(&it.lab, "n1", &["--volume", "/srv/bundle"], &script);
+    until_it_says(&it.lab, run, "ready");
+    it.lab.wait(run);
+    let first = find(&it, "/bin/sh -c trap");
+    for (turn, node) in [(1, "n2"), (2, "n3"), (3, "n1")] {
+        must(&it.lab, &["move", &first.to_string(), node]);
+        it.lab.kill(first, 10);
+        until_it_says(&it.lab, run, &format!("{turn} 1 touch: /new: Read-only file system\n"));
+    }
+}
+
+#[test]
+fn a_pid_namespace_leaves_its_parent_and_other_sandboxes_are_refused() {
+    let it = Dock::new("box-others", "shell");
+    let run = start(
+        &it.lab,
+        "n1",
+        &[],
+        "exec unshare -pf bash -c 'trap \"exit $(($$ + 6))\" USR1; sleep 1000 & echo ready; wait'",
+    );
+    until_it_says(&it.lab, run, "ready");
+    let first = find(&it, "bash -c trap");
+    for node in ["n2", "n3", "n2"] {
+        must(&it.lab, &["move", &first.to_string(), node]);
+    }
+    has(
+        said(&it.lab.dunlin(&["move", &first.to_string(), "n1"]), 4),
+        "relatives there keep the entry",
+    );
+    it.lab.kill(first, 10);
+    said(&it.lab.dunlin(&["wait", &run.to_string()]), 7);
+    for (seconds, (line, why)) in (2000..).zip([
+        ("bwrap --ro-bind / /", "/: it is of overlay, and in no volume"),
+        ("unshare -U", "of its own: user"),
+        ("unshare -n", "of its own: network"),
+        ("unshare -pf unshare -pf", "it lies within another one"),
+    ]) {
+        start(&it.lab, "n1", &[], &format!("{line} sleep {seconds}"));
+        has(
+            said(
+                &it.lab
+                    .dunlin(&["can-move", &find(&it, &format!("sleep {seconds}")).to_string()]),
+                4,
+            ),
+            why,
+        );
+    }
+}

@@ -1,0 +1,67 @@
+//! The second PIDs of tasks in a PID namespace within the nest. Only the calls that such a task makes use them.
+
+use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::status::Status;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Inner PIDs, by those in the nest. It is empty for a process of the nest's own namespace.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InnerPids(BTreeMap<Pid, Pid>);
+
+impl InnerPids {
+    /// Those of a process's threads and children, and of their groups and sessions.
+    pub(crate) fn read(dir: &ProcDir, status: &Status) -> InnerPids {
+        if status.inner_ids().is_none() {
+            return InnerPids::default();
+        }
+        let threads = dir
+            .threads()
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|tid| *tid != status.tgid);
+        let others = threads
+            .chain(dir.children().unwrap_or_default())
+            .filter_map(|host| ProcDir::process(host).status().ok());
+        let pairs = others
+            .chain([status.clone()])
+            .flat_map(|it| it.nest_ids().into_iter().zip(it.inner_ids().unwrap_or_default()));
+        InnerPids(
+            pairs
+                .filter(|(_, inner)| *inner > 0)
+                .map(|(pid, inner)| (Pid(pid), Pid(inner)))
+                .collect(),
+        )
+    }
+
+    /// Whether the process is in the nest's own namespace.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The inner PID of a task.
+    pub fn get(&self, pid: Pid) -> Option<Pid> {
+        self.0.get(&pid).copied()
+    }
+
+    /// Whether a task is PID 1 of its namespace.
+    pub fn is_init(&self, pid: Pid) -> bool {
+        self.get(pid) == Some(Pid(1))
+    }
+
+    /// The PID by which the process knows a task. `None` if it cannot see that.
+    pub fn seen(&self, pid: Pid) -> Option<Pid> {
+        self.get(pid).or(self.is_empty().then_some(pid))
+    }
+
+    /// The same for one of its threads or children.
+    pub fn own(&self, pid: Pid) -> Pid {
+        self.get(pid).unwrap_or(pid)
+    }
+
+    /// Adds those of another process.
+    pub fn add(&mut self, more: &InnerPids) {
+        self.0.extend(&more.0);
+    }
+}
