@@ -5,11 +5,12 @@
 //! A test can give a node a disk, which outlives the nest. See the kernel's documentation of overlayfs, and pivot_root(2).
 
 use super::{StepError, step};
+use dunlin_sys::procfs::mounts::{self, MountInfo};
 use rustix::fs::Mode;
 use rustix::mount::{MountFlags, UnmountFlags};
-use std::ffi::{CString, OsString};
+use std::ffi::CString;
 use std::io;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -70,17 +71,15 @@ struct Mount {
 /// The mounts to copy, parents first. Each holds files of the machine, and each mount point occurs once.
 fn machine_mounts(mountinfo: &str) -> Vec<Mount> {
     let mut found: Vec<Mount> = Vec::new();
-    for line in mountinfo.lines() {
-        // In proc_pid_mountinfo(5), the fourth field is the mounted directory of the file system, and the fifth is the
-        // mount point. The type follows the lone hyphen.
-        let Some((fields, rest)) = line.split_once(" - ") else {
-            continue;
-        };
-        let fields: Vec<_> = fields.split(' ').skip(3).take(2).map(unescape).collect();
-        let [source, target] = &fields[..] else { continue };
+    for MountInfo {
+        top: source,
+        point: target,
+        kind,
+        ..
+    } in mounts::parse(mountinfo.as_bytes())
+    {
         // Skip bind mounts of a subdirectory: they show files that the overlay of their file system already has.
         let is_whole = source == Path::new("/") || target == Path::new("/");
-        let kind = rest.split(' ').next().unwrap_or_default().to_owned();
         let of_kernel = KERNEL_TREES.iter().any(|tree| target.starts_with(tree)) || target.starts_with("/proc");
         let no_files = matches!(
             &kind[..],
@@ -89,12 +88,9 @@ fn machine_mounts(mountinfo: &str) -> Vec<Mount> {
         if (is_whole || target == Path::new("/"))
             && !of_kernel
             && !no_files
-            && !found.iter().any(|mount| mount.target == *target)
+            && !found.iter().any(|mount| mount.target == target)
         {
-            found.push(Mount {
-                target: target.clone(),
-                kind,
-            });
+            found.push(Mount { target, kind });
         }
     }
     found.sort_by(|a, b| a.target.cmp(&b.target));
@@ -150,25 +146,6 @@ fn lay_over(mount: &Mount, layer: &Path, target: &Path) -> Result<(), StepError>
 
 fn below(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
-}
-
-/// Decodes a path of mountinfo, in which spaces, tabs, newlines and backslashes are octal escapes.
-fn unescape(text: &str) -> PathBuf {
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
-    while let Some((first, others)) = rest.split_first() {
-        let octal = || u8::from_str_radix(std::str::from_utf8(others.get(..3)?).ok()?, 8).ok();
-        match (first, octal()) {
-            (b'\\', Some(byte)) => {
-                bytes.push(byte);
-                rest = &others[3..];
-            }
-            _ => {
-                bytes.push(*first);
-                rest = others;
-            }
-        }
-    }
-    PathBuf::from(OsString::from_vec(bytes))
 }
 
 /// Creates the directory for [`enter`] to mount over. An existing one is used again.
