@@ -75,3 +75,21 @@ fn an_escort_ends_when_the_calls_do() {
     run.type_in("unharmed\n");
     run.until_says("unharmed");
 }
+
+#[test]
+fn an_escort_in_a_pid_namespace_gives_way_to_a_debugger_there() {
+    let (workshop, lab) = (
+        Workshop::new("escort-inner"),
+        Lab::up("escort-inner", &Options::default()),
+    );
+    let shell = workshop.path("sh");
+    std::fs::copy("/bin/dash", &shell).unwrap();
+    let script = "exec 3<&0; python3 -c 'import ctypes; input(); print(\"seized\", ctypes.CDLL(None).ptrace(0x4206, 1, 0, 0))' <&3 &
+        while :; do (exec sleep 0.05); done";
+    let mut run = lab
+        .node("n1")
+        .run(&["unshare", "-pf", shell.to_str().unwrap(), "-c", script]);
+    lab.until("it has an escort", |_| is_traced(&shell));
+    run.type_in("\n");
+    run.until_says("seized 0");
+}

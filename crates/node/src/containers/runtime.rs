@@ -23,6 +23,7 @@ use std::time::Duration;
 const DESK: &str = "/dev/shm";
 /// crun refuses a machine that has both versions of control groups, also if it is to use neither.
 const HYBRID: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
+const LOOK_EVERY: Duration = Duration::from_millis(1);
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 
 impl Containers {
@@ -44,6 +45,7 @@ impl Containers {
             bundle.configuration(*first, |env| hidden_features(&self.config).add_to(env))?,
         )?;
         let crun = |words| self.crun(words, &spec, &mounts, &desk);
+        self.await_rest(*first)?;
         crun("create --pid-file pid")?;
         let pid = Pid(fs::read_to_string(desk.join("pid"))?
             .trim()
@@ -51,9 +53,7 @@ impl Containers {
             .map_err(io::Error::other)?);
         let finish = || {
             // A later move sees the new member, and is refused.
-            if first.is_some_and(|first| lock(&self.busy).contains_key(&first) || self.catalog.bound(first).is_none()) {
-                return Err(io::Error::other("its container is moving; try again").into());
-            }
+            self.await_rest(*first)?;
             let host = self.nest.host_pid(pid)?.ok_or(io::Error::from(ErrorKind::NotFound))?;
             // crun clears this flag, and no control group denies the devices that an image brings.
             let own = File::open(ProcDir::process(host).path("ns/mnt"))?;
@@ -71,6 +71,21 @@ impl Containers {
             crun("start")
         };
         finish().map(|()| pid).inspect_err(|_| self.kill(pid))
+    }
+
+    /// Waits until nobody moves or examines the container with this first process. Fails unless it is here then.
+    fn await_rest(&self, first: Option<Pid>) -> io::Result<()> {
+        let Some(first) = first else { return Ok(()) };
+        let look = || {
+            (
+                lock(&self.busy).contains_key(&first),
+                self.catalog.bound(first).is_some(),
+            )
+        };
+        match ticker::retry(DONE_WITHIN, LOOK_EVERY, look, |(is_busy, is_here)| *is_busy && *is_here) {
+            (false, true) => Ok(()),
+            _ => Err(io::Error::other("its container is moving, or has ended; try again")),
+        }
     }
 
     fn crun(&self, words: &str, spec: &SpawnSpec, mounts: &OwnedFd, desk: &Path) -> Result<(), SpawnError> {
@@ -98,7 +113,7 @@ impl Containers {
         })?;
         match ticker::retry(
             DONE_WITHIN,
-            Duration::from_millis(1),
+            LOOK_EVERY,
             || self.exits.reaped_after(started, before),
             Option::is_none,
         ) {

@@ -37,7 +37,7 @@ use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Stopped;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const INIT: Pid = Pid(1);
@@ -55,6 +55,8 @@ pub struct Surrogates {
     installer: Arc<Installer>,
     /// A random number that identifies this run of the daemon.
     boot: u64,
+    /// Held while one of the low PIDs is taken.
+    low_pids: Mutex<()>,
 }
 
 /// A task that an arriving process can be restored into.
@@ -74,6 +76,7 @@ impl Surrogates {
             hidden,
             installer,
             boot,
+            low_pids: Mutex::default(),
         }
     }
 

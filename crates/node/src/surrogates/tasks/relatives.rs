@@ -13,6 +13,7 @@ use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::image::Relative;
 use dunlin_process::namespaces::InnerPids;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
 use dunlin_sys::surrogate;
 use std::collections::BTreeMap;
@@ -275,6 +276,7 @@ impl Surrogates {
         relatives: &mut KnownRelatives,
         make: impl FnOnce(Pid) -> io::Result<i32>,
     ) -> io::Result<i32> {
+        let _turn = lock(&self.low_pids);
         // Outsiders take those PIDs from the other end.
         for number in (2..=LAST_OWN_PID).map(Pid) {
             if self.nest.host_pid(number)?.is_some() || self.hidden.kind(number).is_some() {
