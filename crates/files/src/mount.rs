@@ -186,8 +186,17 @@ impl Mounted {
                 Mode::empty(),
             )
         };
-        if open(&name).is_ok_and(|other| identify(other).is_ok_and(|(.., kind)| kind == FileType::Directory)) {
-            // The processes that work in that directory would lose its path.
+        let other = fs::statx(
+            &directory,
+            &name[..],
+            AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC,
+            StatxFlags::TYPE,
+        );
+        if other.is_ok_and(|it| {
+            FileType::from_raw_mode(it.stx_mode.into()) == FileType::Directory
+                || it.stx_attributes.contains(fs::StatxAttributes::MOUNT_ROOT)
+        }) {
+            // The processes that work in that directory would lose its path. A mount would be taken off.
             name = format!("#{number}").into_bytes();
         }
         let at = EntryName {

@@ -15,11 +15,12 @@ fn find(it: &Dock, command: &str) -> Pid {
 #[test]
 fn a_container_of_crun_moves_if_its_files_are_in_a_volume() {
     let it = Dock::new("box-crun", "shell");
-    let config = r#"{"ociVersion": "1.0.0", "root": {"path": "rootfs", "readonly": true},
-        "process": {"args": ["/bin/sh", "-c", "trap 'echo $((n += 1)) $$ $(touch /new 2>&1; cat /etc/group)' USR1; echo ready; sleep 1000 & while :; do wait; done"],
+    // It keeps a deleted file open that had the path of the masked one.
+    let config = r#"{"ociVersion": "1.0.0", "root": {"path": "rootfs"},
+        "process": {"args": ["/bin/sh", "-c", "mv etc old; mkdir etc; exec 3>etc/group; rm -r etc; mv old etc; trap 'echo $((n += 1)) $$ $(touch /bin/new 2>&1; cat /etc/group)' USR1; echo ready; sleep 1000 & while :; do wait; done"],
                     "cwd": "/", "user": {"uid": 0, "gid": 0}, "env": ["PATH=/bin"]},
         "mounts": [{"destination": "/proc", "type": "proc"}, {"destination": "/dev", "type": "tmpfs"}, {"destination": "/dev/pts", "type": "devpts"}],
-        "linux": {"namespaces": [{"type": "pid"}, {"type": "mount"}], "maskedPaths": ["/etc/group"]}}"#;
+        "linux": {"namespaces": [{"type": "pid"}, {"type": "mount"}], "readonlyPaths": ["/bin"], "maskedPaths": ["/etc/group"]}}"#;
     let script = format!(
         "cd /srv/bundle; umoci raw unpack --image {} rootfs; cp {} .
          exec unshare -m sh -c 'umount -q /sys/fs/cgroup/unified; exec crun --cgroup-manager=disabled run -d mine'",
@@ -29,11 +30,15 @@ fn a_container_of_crun_moves_if_its_files_are_in_a_volume() {
     let run = start(&it.lab, "n1", &["--volume", "/srv/bundle"], &script);
     until_it_says(&it.lab, run, "ready");
     it.lab.wait(run);
-    let first = find(&it, "/bin/sh -c trap");
+    let first = find(&it, "/bin/sh -c mv");
     for (turn, node) in [(1, "n2"), (2, "n3"), (3, "n1")] {
         must(&it.lab, &["move", &first.to_string(), node]);
         it.lab.kill(first, 10);
-        until_it_says(&it.lab, run, &format!("{turn} 1 touch: /new: Read-only file system\n"));
+        until_it_says(
+            &it.lab,
+            run,
+            &format!("{turn} 1 touch: /bin/new: Read-only file system\n"),
+        );
     }
 }
 
