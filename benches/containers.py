@@ -1,0 +1,101 @@
+"""What a container costs: its clients' pause in a move, its freeze, its start, and programs that it starts. The peer is podman."""
+
+import contextlib
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from statistics import median
+
+from drive.bench import main
+from drive.lab import PYTHON, WORKLOADS, Broken, Lab, Workload
+from drive.outside import addresses, again, client, run
+from drive.report import Row, row
+
+HERE = Path(__file__).parent
+REDIS = ("--protected-mode", "no", "--save", "", "--enable-debug-command", "yes")
+Command = Callable[..., str]
+
+
+def milliseconds(command: Command, *words: str) -> float:
+    began = time.monotonic()
+    command(*words)
+    return (time.monotonic() - began) * 1e3
+
+
+@contextlib.contextmanager
+def docks(lab: Lab, name: str) -> Iterator[tuple[Lab, Command, str]]:
+    """A lab whose nodes have their own files, podman with a store of its own, and the id of an image that both have."""
+    run(HERE.parent / "scripts/make-image", lab.work / "layout", name)
+    # Debian's crun cannot checkpoint, and refuses a machine with both versions of control groups.
+    settings = ["--runtime=runc", "--cgroup-manager=cgroupfs", "--events-backend=none", "--storage-driver=overlay"]
+    settings += [f"--{place}={lab.work / place}" for place in ("root", "runroot", "tmpdir")]
+    path = f"PATH={Path(run(HERE / 'peer/get-criu').strip()).parent}:/usr/sbin:/usr/bin"
+
+    # podman's mounts and helpers end with these namespaces.
+    holder = ["unshare", "--mount", "--net", "--pid", "--fork", "--mount-proc", "sh", "-c", "ip link set lo up; cat"]
+    with subprocess.Popen(holder, stdin=subprocess.PIPE) as around, Lab(lab.dunlin, 3, ["--own-files"]) as apart:
+        enter = ["nsenter", "--all", "--target", Path(f"/proc/{around.pid}/task/{around.pid}/children").read_text().strip()]
+
+        def podman(verb: str, *words: str) -> str:
+            more = ["--network=host", "--ulimit=nofile=4096", "--ulimit=nproc=4096", "--user=0"] if verb == "run" else []
+            return str(run(*enter, "env", "-C", lab.work, path, "podman", *settings, verb, *more, *words))
+
+        try:
+            podman("pull", f"oci:layout:{name}")
+            yield apart, podman, apart.call("images", "pull", f"oci:{lab.work}/layout:{name}").strip()
+        finally:
+            podman("rm", "--all", "--force", "--time=0")
+
+
+def pause(lab: Lab, quick: bool) -> Iterator[Row]:
+    """podman stays on one machine and has no client, because CRIU cannot dump its socket. Its two commands count."""
+    keys, own, peer = str((256 if quick else 1024) << 10), [], []
+    fill = ("debug", "populate", keys, "key", "1000")
+    with docks(lab, "redis") as (apart, podman, image):
+        redis, address = Workload(None, int(apart.call("run", "-d", "--image", image, "--", *REDIS))), addresses(apart)[0]
+        again(lambda: client(apart, "redis-cli", "-h", address, *fill), "filling redis")
+        (lab.work / "door").mkdir()
+        podman("run", "-d", "--name=redis", f"--volume={lab.work}/door:/tmp", image, *REDIS, "--port", "0", "--unixsocket", "/tmp/door")
+        door = lab.work / "door/door"
+        again(lambda: run("redis-cli", "-s", door, *fill), "filling podman's redis")
+        command = [lab.dunlin, "--lab", apart.name, "lab", "exec", "client", "--", PYTHON, WORKLOADS / "redis_pause.py", address, keys]
+        for node in ["n2", "n3", "n1"] * (1 if quick else 2):
+            with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
+                if not reader.stdout or reader.stdout.readline() != "ready\n":
+                    raise Broken("the client does not start")
+                apart.move(redis, node, mode="auto")
+                # Its volume follows meanwhile.
+                time.sleep(2)
+                own.append(float(reader.communicate(timeout=60)[0]))
+            peer.append(sum(milliseconds(podman, "container", step, "redis") for step in ("checkpoint", "restore")))
+    yield row("pause", f"redis, {int(keys) >> 10} MiB", "ms", own, against="podman, ms", reference=median(peer), at_most=0.01, goal="≤ 0.01")
+
+
+def freeze(lab: Lab, quick: bool) -> Iterator[Row]:
+    """An idle redis moves in turns with one that has no container."""
+    with docks(lab, "redis") as (apart, _, image):
+        starts = [("--image", image, "--"), ("--cwd", "/", "--", "redis-server", "--port", "7000")]
+        both = [Workload(None, int(apart.call("run", "-d", *words, *REDIS))) for words in starts]
+        own: list[float] = []
+        plain: list[float] = []
+        for node in ["n2", "n3", "n1"] * (2 if quick else 7):
+            for redis, samples in zip(both, (own, plain), strict=True):
+                time.sleep(1)
+                samples.append(apart.move(redis, node)["freeze_ms"])
+    yield row("freeze", "redis", "ms", own, against="without a container, ms", reference=median(plain), at_most=1.5, goal="≤ 1.5")
+
+
+def start(lab: Lab, quick: bool) -> Iterator[Row]:
+    """A whole `run --rm` of the image of PostgreSQL. In the second figure, it starts a dynamically linked program 100 times."""
+    with docks(lab, "postgres") as (apart, podman, image):
+        for figure, script, most in (("run --rm", "true", 1), ("with 100 programs", "for _ in $(seq 100); do postgres -V; done", None)):
+            own, peer = [], []
+            for _ in range(3 if quick else 7):
+                own.append(milliseconds(apart.call, "run", "--rm", "--image", image, "--", "sh", "-ec", script))
+                peer.append(milliseconds(podman, "run", "--rm", image, "sh", "-ec", script))
+            yield row("start", figure, "ms", own, against="podman, ms", reference=median(peer), at_most=most, goal="≤ 1" if most else "")
+
+
+if __name__ == "__main__":
+    main("containers", __doc__, [pause, freeze, start])
