@@ -128,3 +128,27 @@ pub(crate) fn note_late_end(dir: &ProcDir, listed: &mut Vec<Child>, pending: &[V
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::process::{WaitId, WaitIdOptions, waitid};
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn a_child_whose_signal_is_captured_counts_as_ended() {
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let (dir, pid) = (ProcDir::process(std::process::id() as i32), child.id() as i32);
+        let mut listed = children(&dir, &BTreeMap::new()).unwrap();
+        drop(child.stdin.take());
+        let id = WaitId::Pid(rustix::process::Pid::from_child(&child));
+        waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();
+        let mut end_with = |pending: &[Vec<u8>]| {
+            note_late_end(&dir, &mut listed, pending).unwrap();
+            listed.iter().find(|child| child.pid == Pid(pid)).unwrap().ended
+        };
+        assert_eq!(end_with(&[]), None);
+        assert_eq!(end_with(&[[17, 0, 1, 0, pid].map(i32::to_le_bytes).concat()]), Some(0));
+        child.wait().unwrap();
+    }
+}
