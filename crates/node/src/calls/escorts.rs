@@ -45,8 +45,9 @@ pub fn handler(nest: Nest) -> Handler {
 
 /// The thread that a call names, by its TID on the machine.
 fn tracee(nest: &Nest, call: &Call) -> Option<i32> {
-    let (Some(number), caller) = (seccomp::tracee_of(call.arguments), call.host().ok()?) else {
-        return call.host().ok();
+    let caller = call.host().ok()?;
+    let Some(number) = seccomp::tracee_of(call.arguments) else {
+        return Some(caller);
     };
     if let Some(tid) = call.process(1).ok()? {
         return nest.host_pid(tid).ok()?;
