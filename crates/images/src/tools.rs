@@ -1,4 +1,4 @@
-//! Runs the programs that do the work.
+//! Runs external programs, such as skopeo and umoci, and reports their errors.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};

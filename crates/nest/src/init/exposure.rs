@@ -35,7 +35,7 @@ pub struct Exposure {
     requested: Mutex<Requested>,
 }
 
-/// The threads that may have an escort. Only the daemon finds a thread by its inner PID. A full table refuses nobody, or one user's threads would keep escorts from all others.
+/// The threads that may have an escort. A full table refuses nobody, or one user's threads would keep escorts from all others.
 #[derive(Debug, Default)]
 struct Requested {
     /// When an escort was last requested for a thread.
@@ -100,6 +100,8 @@ impl Exposure {
     }
 
     /// Whether a ptrace(2) call wants to attach to a thread that may have an escort.
+    ///
+    /// This holds for every caller in an inner PID namespace. Only the daemon finds a thread by its inner PID.
     pub fn is_in_the_way_of(&self, call: &Notification) -> bool {
         self.may_have_escort(seccomp::tracee_of(call.args).unwrap_or(call.tid as i32))
             || ProcDir::process(call.tid as i32)
@@ -148,7 +150,6 @@ mod tests {
             is_exposed(&Status {
                 caught: mask(caught),
                 blocked: mask(blocked),
-
                 ..Status::default()
             })
         };

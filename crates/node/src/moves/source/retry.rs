@@ -32,7 +32,7 @@ impl Mover {
         let name = format!("moves-{}", request.pid);
         std::thread::Builder::new().name(name).spawn(move || {
             request.tree |= mover.examiner.needs_tree(request.pid);
-let mut errand = Errand::new(program(&mover.nest, request.pid));
+            let mut errand = Errand::new(program(&mover.nest, request.pid));
             if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request, asker)).flatten() {
                 (request.mode, errand.mode_reason) = (choice.mode, Some(choice.reason));
 errand.is_for_forks = choice.is_for_forks;
