@@ -35,13 +35,14 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use fuser::FopenFlags;
 use lanes::Lanes;
+use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// How many threads read the kernel's requests. One of them never waits for the server.
 const READERS: usize = 4;
@@ -107,7 +108,7 @@ impl View {
             daemon,
             busy: AtomicUsize::new(0),
             state: Mutex::default(),
-            caches: Caches::new(),
+            caches: Caches::new(ledger::Ledger::new(matches!(set, FileSet::Volume(_)))),
             copies: copies::LocalCopies::new(root),
             has_upkeep: Condvar::new(),
             locks: locks::Locks::default(),
@@ -126,9 +127,7 @@ impl View {
             served.end_upkeep();
         });
         crate::spawn("upkeep", move || kept.keep_up());
-        if let FileSet::Root(_) = set {
-            crate::spawn("follower", move || caching.keep_caches());
-        }
+        crate::spawn("follower", move || caching.keep_caches());
         Ok(view)
     }
 
@@ -314,22 +313,17 @@ impl View {
 
     /// Returns how the kernel is to read a regular file through a new handle.
     fn choose_caching(&self, node: u64, (handle, flags): (u64, u32), grant: Option<Grant>) -> FopenFlags {
-        let is_writer = flags & rustix::fs::OFlags::RDWR.bits() != 0;
+        let is_writer = flags & OFlags::RDWR.bits() != 0;
         self.count_open(node, is_writer);
-        let how = self.caches.open(node, handle, grant);
+        let how = self
+            .caches
+            .open(node, handle, flags & OFlags::ACCMODE.bits() != 0, grant);
         let is_uncached = how.contains(FopenFlags::FOPEN_DIRECT_IO);
         self.state()
             .handles
             .entry(handle)
             .and_modify(|it| (it.is_uncached, it.is_writer) = (is_uncached, Some(is_writer)));
         how
-    }
-
-    /// Whether this node owns the volume, and its kernel may keep the attributes that it gets next.
-    fn keeps_attributes(&self, node: u64) -> bool {
-        let server = self.lanes.own_volume().and_then(|it| it.server(Duration::ZERO).ok());
-        let cache = server.as_ref().and_then(|it| it.own_cache());
-        cache.is_some_and(|it| it.enter(node, self.caches.invalidation(node)))
     }
 
     /// The opening of a handle. 0, which no opening has, if it is blank.

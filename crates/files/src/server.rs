@@ -26,6 +26,7 @@ mod watches;
 
 pub use holdings::Holding;
 pub(crate) use movable::Movable;
+pub(crate) use own_cache::Period;
 pub(crate) use tracking::{BLOCK, Dirt};
 pub(crate) use turnstile::Passage;
 
@@ -165,6 +166,11 @@ impl Server {
                 rustix::io::retry_on_intr(|| rustix::event::poll(&mut socket, None))?;
             }
             let request: FileRequest = frame::read_within(&mut channel, MAX_FRAME)?;
+            let is_harmless = matches!(request.call, FileCall::Forget(..) | FileCall::Close(_));
+            let visit = self
+                .own_cache()
+                .filter(|_| !is_harmless)
+                .map(own_cache::OwnCache::visit);
             let pass = self.admit(from, &request.call, PATIENCE)?;
             let lane = session.lanes.get(request.lane as usize);
             let mut last = lock(lane.ok_or(io::ErrorKind::InvalidData)?);
@@ -173,12 +179,11 @@ impl Server {
                 return Ok(());
             }
             if request.number > last.0 {
-                let _visit = self.own_cache().map(own_cache::OwnCache::visit);
                 let errand = self.errand(&session, request.rights.as_ref());
                 let reply: FileReply = errand.answer(request.call, request.known).map_err(Errno::raw_os_error);
                 *last = (request.number, frame::encode(&reply)?);
             }
-            drop(pass);
+            drop((pass, visit));
             session.outlet.send(&mut channel, &last.1)?;
         }
     }

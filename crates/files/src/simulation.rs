@@ -127,7 +127,7 @@ impl Client {
             Kind::Attributes => self.note(node, changed, is_granted),
             Kind::Open(handle) => {
                 self.handles.insert(handle, (node, is_granted));
-                if !is_granted && self.ledger.open_direct(node, handle) {
+                if !is_granted && self.ledger.open_direct(node, handle, false) {
                     self.attributes.remove(&node);
                 } else if is_granted && !self.ledger.lease(node, handle, changed) {
                     self.pages.remove(&node);

@@ -29,7 +29,7 @@ use std::io::{self, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 use steps::{CopyStep, Receipt};
 use tree::Tree;
@@ -201,11 +201,11 @@ impl Volume {
         Ok(())
     }
 
-    pub fn serve(&self, seen: Standing, epoch: u64) -> io::Result<()> {
+    pub fn serve(self: &Arc<Self>, seen: Standing, epoch: u64) -> io::Result<()> {
         let mut state = self.unchanged(seen)?;
         let server = match &state.server {
             Some(server) => server.clone(),
-            None => self.root.for_volume(self.directory()?, self.was_plain)?,
+            None => self.new_server()?,
         };
         if seen.copy == CopyKind::Whole {
             self.disk.bring_up()?;
@@ -214,6 +214,40 @@ impl Volume {
         server.set_passage(Passage::Open);
         (state.server, state.standing.role, state.is_lost) = (Some(server), VolumeRole::Serving, false);
         Ok(())
+    }
+
+    fn new_server(self: &Arc<Self>) -> io::Result<Arc<Server>> {
+        let server = self.root.for_volume(self.directory()?, self.was_plain)?;
+        if self.was_plain {
+            let (this, server) = (self.clone(), Arc::downgrade(&server));
+            crate::spawn("outsiders", move || this.allow_caches_later(&server));
+        }
+        Ok(server)
+    }
+
+    /// Waits until no program uses the files past this server. Each look lists all files, so the pauses grow.
+    fn allow_caches_later(&self, server: &Weak<Server>) {
+        let is_present = |state: &State| {
+            state
+                .server
+                .as_ref()
+                .is_some_and(|it| Arc::as_ptr(it) == server.as_ptr())
+        };
+        let mut pause = Duration::ZERO;
+        while is_present(&lock_after(&self.state, &self.changed, pause, is_present)) {
+            let files = self.disk.tree().scan(|_| Ok(true));
+            if files
+                .and_then(|it| outsiders::check(&it, &self.root, &self.daemon))
+                .is_ok()
+            {
+                return server
+                    .upgrade()
+                    .iter()
+                    .filter_map(|it| it.own_cache())
+                    .for_each(|it| it.allow());
+            }
+            pause = (pause * 2).max(Duration::from_secs(1));
+        }
     }
 
     pub fn cede(&self, seen: Standing, epoch: u64) -> io::Result<()> {

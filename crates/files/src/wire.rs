@@ -7,6 +7,7 @@
 //! `bool`: whether it goes on caching.
 
 use dunlin_sys::rights::Rights;
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -73,6 +74,22 @@ pub struct Grant {
     pub attributes: bool,
     /// The content, while the opening lasts. Pages of an earlier opening are right if it had the same number.
     pub content: Option<u64>,
+}
+
+impl Grant {
+    pub(crate) fn of_nothing(stamp: Stamp) -> Grant {
+        Grant {
+            stamp,
+            name: false,
+            attributes: false,
+            content: None,
+        }
+    }
+
+    /// Whether an opening with these flags may use cached content.
+    pub(crate) fn may_have_content(flags: OFlags) -> bool {
+        !flags.intersects(OFlags::ACCMODE | OFlags::TRUNC | OFlags::DIRECT)
+    }
 }
 
 /// A call, with what the server needs to carry it out exactly once.
@@ -232,7 +249,7 @@ impl FileCall {
     pub(crate) fn changes_nodes(&self) -> bool {
         use FileCall::{Change, Create, Make, Open, Remove, Rename, SetExtended};
         match self {
-            Open { flags, .. } => flags & rustix::fs::OFlags::TRUNC.bits() != 0,
+            Open { flags, .. } => flags & OFlags::TRUNC.bits() != 0,
             Change { .. } | Create { .. } | Make { .. } | Remove { .. } | Rename { .. } | SetExtended { .. } => true,
             _ => false,
         }

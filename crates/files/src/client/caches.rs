@@ -3,8 +3,10 @@
 //! Attributes are dropped at once. That stops every path and every read at this service. A name needs the lock of its
 //! directory, which a request may hold that waits for the server. So names have a thread of their own.
 
+use super::callers::await_replies_taken;
 use super::ledger::{Ledger, Stale, TAKEN_WITHIN};
-use crate::wire::{Changes, EntryName, Grant, TERM};
+use crate::server::Period;
+use crate::wire::{Changes, EntryName, Grant, HEARTBEAT, TERM};
 use dunlin_proto::frame;
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
@@ -17,8 +19,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-/// How long the kernel may keep what was granted. It is told to drop it much earlier.
-pub(super) const GRANTED_FOR: Duration = Duration::from_secs(3600);
+/// How many nodes and names the owner of a volume caches in one period.
+const OWN_ROOM: u32 = 1 << 16;
 /// When an invalidation is repeated that a reply may have overtaken.
 const REPEATS: [Duration; 2] = [Duration::from_millis(20), TAKEN_WITHIN];
 
@@ -27,7 +29,6 @@ pub(super) struct Caches {
     jobs: Sender<Job>,
 }
 
-#[derive(Default)]
 struct KernelCaches {
     ledger: Mutex<Ledger>,
     notifier: OnceLock<Notifier>,
@@ -37,8 +38,9 @@ struct KernelCaches {
 type Job = (Vec<Stale>, Sender<()>);
 
 impl Caches {
-    pub fn new() -> Caches {
-        let (kernel, (jobs, queue)) = (Arc::<KernelCaches>::default(), channel());
+    pub fn new(ledger: Ledger) -> Caches {
+        let (ledger, notifier) = (Mutex::new(ledger), OnceLock::new());
+        let (kernel, (jobs, queue)) = (Arc::new(KernelCaches { ledger, notifier }), channel());
         let shared = kernel.clone();
         crate::spawn("names", move || shared.work(&queue));
         Caches { kernel, jobs }
@@ -48,22 +50,16 @@ impl Caches {
         let _ = self.kernel.notifier.set(notifier);
     }
 
-    /// What has the kernel drop the attributes of a node.
-    pub fn invalidation(&self, node: u64) -> impl FnOnce() + Send + use<> {
-        let kernel = self.kernel.clone();
-        move || kernel.drop_attributes(node)
-    }
-
     /// Hold it until the kernel has got the reply with a grant, so that no invalidation comes before.
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
         lock(&self.kernel.ledger)
     }
 
     /// Notes a handle of a regular file, and returns how the kernel is to read through it.
-    pub fn open(&self, node: u64, handle: u64, grant: Option<Grant>) -> FopenFlags {
+    pub fn open(&self, node: u64, handle: u64, writes: bool, grant: Option<Grant>) -> FopenFlags {
         let mut ledger = self.ledger();
-        let Some(version) = ledger.accept(grant).and_then(|it| it.content) else {
-            if ledger.open_direct(node, handle) {
+        let Some(version) = ledger.accept_content(node, grant) else {
+            if ledger.open_direct(node, handle, writes) {
                 self.kernel.drop_attributes(node);
             }
             return FopenFlags::FOPEN_DIRECT_IO;
@@ -118,6 +114,22 @@ impl Caches {
         if let Err(error) = result.and_then(|()| confirm(&mut channel, false)) {
             tracing::debug!(%error, "the caches of a view were dropped early");
         }
+    }
+
+    /// The same for the owner of a volume. Its end takes a bounded time, because its grants expire.
+    pub fn follow_own(&self, period: &Period<'_>, until: Instant) {
+        let (stamp, nodes, room) = (period.stamp, Vec::new(), OWN_ROOM);
+        self.ledger().receive(&Changes { stamp, nodes, room });
+        while period.lasts(HEARTBEAT) && Instant::now() < until && !self.ledger().is_full() {}
+        let mut ledger = self.ledger();
+        let (mut stale, takers) = (ledger.end(), ledger.takers());
+        let deadline = Instant::now() + TAKEN_WITHIN;
+        drop(ledger);
+        // The kernel would store a name after its invalidation. No ESTALE makes up for that here.
+        await_replies_taken(takers, deadline);
+        stale.retain_mut(|it| std::mem::take(&mut it.is_recent));
+        let _ = self.drop_stale(|_| stale).recv_timeout(TAKEN_WITHIN);
+        self.ledger().confirm();
     }
 
     fn listen(

@@ -180,9 +180,6 @@ impl Filesystem for Kernel {
             let call = FileCall::Renew(self.0.opening(handle));
             return self.unchecked(request, call, replies::renewed(handle, reply));
         }
-        if handle.is_some() && self.0.keeps_attributes(node.0) {
-            return self.unchecked(request, FileCall::Attributes(node.0), replies::kept_attributes(reply));
-        }
         if node.0 >= FIRST_SCAFFOLD {
             return reply.attr(&replies::FOR_EVER, &sockets::scaffold(node.0));
         }

@@ -7,9 +7,15 @@ use std::time::{Duration, Instant};
 
 /// A thread takes the reply to its request within this time.
 pub(super) const TAKEN_WITHIN: Duration = Duration::from_secs(1);
+/// The kernel is told to drop a grant much earlier.
+const LIMIT: Duration = Duration::from_secs(3600);
+/// Nobody reports what a process outside the nest changes in a volume.
+const SOLE_LIMIT: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(crate) struct Ledger {
+    /// Whether each change passes through this kernel while the view follows. That holds for a volume.
+    is_sole: bool,
     /// The last changes that have come. `None` while the view does not follow.
     received: Option<Stamp>,
     /// The last changes that the kernel has dropped. `None` while it has nothing cached.
@@ -25,6 +31,8 @@ pub(crate) struct Ledger {
     /// The handles of each regular file.
     open: HashMap<u64, HashMap<u64, Reading>>,
     threads: HashMap<u32, Walker>,
+    /// When each thread has last got the reply to a lookup, if the ledger is sole.
+    takers: HashMap<u32, Instant>,
     pub(super) surveys: Surveys,
 }
 
@@ -39,6 +47,8 @@ struct Granted {
 enum Reading {
     /// It asks for each read.
     Direct,
+    /// The same, and it can write.
+    Writing,
     /// It uses its pages, and the server keeps writers out.
     Leased,
     /// It uses its pages, but asks for the attributes before each read.
@@ -67,6 +77,29 @@ pub(crate) struct Stale {
 }
 
 impl Ledger {
+    pub fn new(is_sole: bool) -> Ledger {
+        Ledger {
+            is_sole,
+            ..Ledger::default()
+        }
+    }
+
+    pub fn is_sole(&self) -> bool {
+        self.is_sole
+    }
+
+    /// How long the kernel may keep what was granted.
+    pub fn time_limit(&self) -> Duration {
+        if self.is_sole { SOLE_LIMIT } else { LIMIT }
+    }
+
+    /// The version of a file's content, if this grant of it holds.
+    pub fn accept_content(&self, node: u64, grant: Option<Grant>) -> Option<u64> {
+        self.accept(grant)?
+            .content
+            .filter(|_| !self.has_handle(node, Reading::Writing))
+    }
+
     /// The grant, if it holds. A change that has overtaken it may be of its node.
     pub fn accept(&self, grant: Option<Grant>) -> Option<Grant> {
         grant.filter(|it| Some(it.stamp) == self.received && !self.is_full())
@@ -109,9 +142,25 @@ impl Ledger {
         self.used += usize::from(self.granted(directory).names.insert(name.to_vec()));
     }
 
-    /// Returns whether the kernel may keep the attributes. It reads and seeks by the size of an open file, which needs a lease.
+    /// A thread is about to get the reply to a lookup.
+    pub fn add_taker(&mut self, thread: u32) {
+        if self.is_sole {
+            if self.takers.len() == self.takers.capacity() {
+                self.takers.retain(|_, at| at.elapsed() < TAKEN_WITHIN);
+            }
+            self.takers.insert(thread, Instant::now());
+        }
+    }
+
+    /// The threads that may not have taken their replies yet.
+    pub fn takers(&self) -> Vec<u32> {
+        let recent = self.takers.iter().filter(|(_, at)| at.elapsed() < TAKEN_WITHIN);
+        recent.map(|(thread, _)| *thread).collect()
+    }
+
+    /// Returns whether the kernel may keep the attributes.
     pub fn add_attributes(&mut self, node: u64) -> bool {
-        let may = !self.is_open(node) || self.is_leased(node);
+        let may = self.may_keep_attributes(node);
         if may {
             self.granted(node).has_attributes = true;
         }
@@ -119,11 +168,16 @@ impl Ledger {
     }
 
     /// Notes a handle. Returns whether the kernel must drop the attributes.
-    pub fn open_direct(&mut self, node: u64, handle: u64) -> bool {
+    pub fn open_direct(&mut self, node: u64, handle: u64, writes: bool) -> bool {
         let is_first = !self.is_open(node);
         self.surveys.distrust(node);
-        self.open.entry(node).or_default().insert(handle, Reading::Direct);
-        self.lose_attributes(node) || is_first
+        if writes {
+            self.forget(node);
+            self.end_leases(node);
+        }
+        let reading = if writes { Reading::Writing } else { Reading::Direct };
+        self.open.entry(node).or_default().insert(handle, reading);
+        self.lose_attributes(node) || is_first && !self.is_sole
     }
 
     /// Notes a lease for a handle. Returns whether the kernel's pages are of this version.
@@ -148,7 +202,7 @@ impl Ledger {
         let Some(handles) = self.open.get_mut(&node) else {
             return false;
         };
-        if handles.remove(&handle) == Some(Reading::Direct) {
+        if let Some(Reading::Direct | Reading::Writing) = handles.remove(&handle) {
             self.surveys.distrust(node);
         }
         if handles.is_empty() {
@@ -165,6 +219,11 @@ impl Ledger {
 
     pub fn is_open(&self, node: u64) -> bool {
         self.open.contains_key(&node)
+    }
+
+    /// Whether any handle has lost its lease. A mapping may still have its pages.
+    pub fn has_recalled(&self, node: u64) -> bool {
+        self.has_handle(node, Reading::Recalled)
     }
 
     /// Whether reads through a handle would use pages that no lease protects.
@@ -250,24 +309,38 @@ impl Ledger {
         self.open.get(&node)?.get(&handle).copied()
     }
 
+    fn has_handle(&self, node: u64, reading: Reading) -> bool {
+        self.open
+            .get(&node)
+            .is_some_and(|all| all.values().any(|it| *it == reading))
+    }
+
     fn is_leased(&self, node: u64) -> bool {
-        let handles = self.open.get(&node);
-        handles.is_some_and(|all| all.values().any(|it| *it == Reading::Leased))
+        self.has_handle(node, Reading::Leased)
+    }
+
+    /// The kernel reads and seeks by the size of an open file. It uses its pages without a request while it has that.
+    fn may_keep_attributes(&self, node: u64) -> bool {
+        !self.is_open(node) || self.is_leased(node) || self.is_sole && !self.has_recalled(node)
     }
 
     /// An invalidation makes the kernel ignore attributes that are on their way. So there is none without need.
     fn lose_attributes(&mut self, node: u64) -> bool {
-        let is_leased = self.is_leased(node);
-        let granted = self.nodes.get_mut(&node).filter(|_| !is_leased);
+        let may_keep = self.may_keep_attributes(node);
+        let granted = self.nodes.get_mut(&node).filter(|_| !may_keep);
         granted.is_some_and(|it| std::mem::take(&mut it.has_attributes))
     }
 
-    fn recall(&mut self, node: u64) -> Option<Stale> {
+    fn end_leases(&mut self, node: u64) {
         for reading in self.open.get_mut(&node).into_iter().flat_map(HashMap::values_mut) {
             if *reading == Reading::Leased {
                 *reading = Reading::Recalled;
             }
         }
+    }
+
+    fn recall(&mut self, node: u64) -> Option<Stale> {
+        self.end_leases(node);
         let granted = self.nodes.remove(&node)?;
         Some(Stale {
             node,
@@ -331,12 +404,30 @@ mod tests {
     fn the_attributes_of_an_open_file_are_kept_only_under_a_lease() {
         let mut ledger = following();
         assert!(ledger.add_attributes(FILE));
-        assert!(ledger.open_direct(FILE, 1) && !ledger.add_attributes(FILE));
-        assert!(!ledger.open_direct(FILE, 2));
+        assert!(ledger.open_direct(FILE, 1, false) && !ledger.add_attributes(FILE));
+        assert!(!ledger.open_direct(FILE, 2, false));
         ledger.lease(FILE, 3, 0);
         assert!(ledger.add_attributes(FILE) && !ledger.close(FILE, 2));
         assert!(ledger.close(FILE, 3) && !ledger.add_attributes(FILE));
         assert!(!ledger.close(FILE, 1) && ledger.add_attributes(FILE));
+    }
+
+    #[test]
+    fn a_sole_kernel_keeps_the_attributes_of_a_writer_but_no_pages() {
+        let mut ledger = Ledger::new(true);
+        tell(&mut ledger, 0, &[]);
+        let grant = Some(Grant {
+            content: Some(50),
+            ..Grant::of_nothing(stamp(0))
+        });
+        ledger.lease(FILE, 1, 50);
+        ledger.emptied(FILE, 1, 50);
+        assert!(ledger.add_attributes(FILE) && ledger.open_direct(FILE, 2, true));
+        assert!(ledger.lacks_lease(FILE, 1) && !ledger.add_attributes(FILE));
+        assert_eq!(ledger.accept_content(FILE, grant), None);
+        assert!(!ledger.close(FILE, 1) && ledger.add_attributes(FILE) && !ledger.close(FILE, 2));
+        assert_eq!(ledger.accept_content(FILE, grant), Some(50));
+        assert!(!ledger.lease(FILE, 3, 50));
     }
 
     #[test]

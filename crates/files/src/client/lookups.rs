@@ -18,7 +18,9 @@ impl View {
             let rights = caller.rights();
             view.call(caller, Some(rights.clone()), FileCall::Lookup(at), |view, result| {
                 let is_granted = |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);
-                let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found));
+                let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found))
+                    && !view.caches.ledger().is_sole();
+                view.caches.ledger().add_taker(caller.thread);
                 done(view, result);
                 if let Some(epoch) = counts.then(|| view.caches.ledger().surveys.count(directory)).flatten() {
                     crate::spawn("survey", move || shared.survey(directory, epoch, rights));

@@ -87,7 +87,9 @@ impl View {
 
     /// For a write(2) that the server has carried out. Older kernels drop its pages only before it.
     pub(super) fn drop_overwritten(&self, node: u64, offset: u64, length: u64) {
-        if length > 0 && self.pages(node).is_some_and(|it| it.may_be_cached()) {
+        let may_be_cached =
+            self.pages(node).is_some_and(|it| it.may_be_cached()) || self.caches.ledger().has_recalled(node);
+        if length > 0 && may_be_cached {
             self.caches.drop_pages(node, offset, length);
         }
     }

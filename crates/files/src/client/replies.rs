@@ -1,7 +1,6 @@
 //! Turns the answers of the server into replies to the kernel.
 
 use super::View;
-use super::caches::GRANTED_FOR;
 use super::ledger::Ledger;
 use crate::wire::{EntryName, FileAnswer, FileTime, NewTime, NodeAttributes};
 use dunlin_sys::rights::Rights;
@@ -49,7 +48,7 @@ pub(super) fn entry(at: Option<EntryName>, reply: ReplyEntry) -> impl FnOnce(&Vi
         let lasts = found.map(|it| view.note(&mut ledger, &it)).unwrap_or_default();
         let name_lasts = at.map_or(Duration::ZERO, |at| {
             ledger.add_name(at.parent, &at.name);
-            GRANTED_FOR
+            ledger.time_limit()
         });
         // The node 0 stands for a missing name.
         let found = found.unwrap_or_default();
@@ -66,7 +65,7 @@ pub(super) fn renewed(handle: u64, reply: ReplyAttr) -> impl FnOnce(&View, Resul
         };
         view.want_caches();
         let mut ledger = view.caches.ledger();
-        let version = ledger.accept(found.grant).and_then(|it| it.content);
+        let version = ledger.accept_content(found.node, found.grant);
         if version.is_some_and(|version| ledger.lease(found.node, handle, version)) {
             return reply.attr(&view.note(&mut ledger, &found), &attr(&found));
         }
@@ -93,17 +92,6 @@ pub(super) fn attributes(node: u64, reply: ReplyAttr) -> impl FnOnce(&View, Resu
             }
             other => reply.error(error(other)),
         }
-    }
-}
-
-/// For the owner of a volume. The short time covers writes from outside the nest.
-pub(super) fn kept_attributes(reply: ReplyAttr) -> impl FnOnce(&View, Result<FileAnswer>) {
-    move |view, result| match result {
-        Ok(FileAnswer::Node(found)) => {
-            view.note(&mut view.caches.ledger(), &found);
-            reply.attr(&Duration::from_millis(100), &attr(&found));
-        }
-        other => reply.error(error(other)),
     }
 }
 
@@ -169,7 +157,7 @@ impl View {
             }
             None => Duration::from_nanos(is_directory(found).into()),
         };
-        if is_granted { GRANTED_FOR } else { otherwise }
+        if is_granted { ledger.time_limit() } else { otherwise }
     }
 }
 

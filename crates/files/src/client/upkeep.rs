@@ -3,7 +3,7 @@
 
 use super::holds::Holds;
 use super::{State, View};
-use crate::control::Wish;
+use crate::control::{FileSet, Wish};
 use crate::wire::{FileCall, NodeAttributes};
 use dunlin_sys::mutex::{IgnorePoison, lock_after};
 use std::collections::HashSet;
@@ -95,7 +95,12 @@ impl View {
     pub(super) fn keep_caches(&self) {
         while self.await_upkeep(|upkeep| upkeep.wants_caches) {
             let began = Instant::now();
-            if let Some((channel, greeted)) = self.lanes.connect_follower() {
+            if let FileSet::Volume(_) = self.set {
+                let server = self.lanes.own_volume().and_then(|it| it.server(Duration::ZERO).ok());
+                if let Some(period) = server.as_ref().and_then(|it| it.own_cache()?.begin(FOLLOW_EVERY)) {
+                    self.caches.follow_own(&period, began + PERIOD);
+                }
+            } else if let Some((channel, greeted)) = self.lanes.connect_follower() {
                 let has_room = |room| self.state().upkeep.room = room as usize;
                 self.caches.follow(channel, greeted, greeted + PERIOD, has_room);
                 self.prune_later();

@@ -3,7 +3,7 @@
 use super::nodes::has_extended;
 use super::table::{Node, stat_of};
 use super::{Errand, link_of};
-use crate::wire::{EntryName, FileAnswer, ListedEntry, MAX_DATA, NodeAttributes, OWN_OFFSET};
+use crate::wire::{EntryName, FileAnswer, Grant, ListedEntry, MAX_DATA, NodeAttributes, OWN_OFFSET};
 use dunlin_sys::PAGE_BYTES;
 use dunlin_sys::mutex::lock;
 use rustix::fs::{
@@ -40,7 +40,7 @@ impl Errand<'_> {
             _ => Err(Errno::NXIO),
         };
         let opening = self.table.add_opening(self.holder, self.user(), node, file?)?;
-        let may_cache = !OFlags::from_bits_retain(flags).intersects(OFlags::ACCMODE | OFlags::TRUNC | OFlags::DIRECT);
+        let may_cache = Grant::may_have_content(OFlags::from_bits_retain(flags));
         // A mapping of a cached handle takes no permit. LMDB maps its data for reading, beside its lock table.
         let may_cache = may_cache && !self.permits.claims.has_one_beside(&held.file);
         let grant = may_cache.then(|| self.grant_content(opening)).flatten();

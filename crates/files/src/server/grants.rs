@@ -89,10 +89,8 @@ impl Errand<'_> {
         };
         let directory = self.watch(at.parent, &*self.directory(at.parent, &at.name)?);
         let grant = Grant {
-            stamp,
             name: directory.is_some(),
-            attributes: false,
-            content: None,
+            ..Grant::of_nothing(stamp)
         };
         match self.find(at.parent, &at.name) {
             Ok(found) => Ok(FileAnswer::Node(self.watched_attributes(found.node, grant).unwrap_or(
@@ -122,10 +120,8 @@ impl Errand<'_> {
         }
         entries.retain(|it| matches!(it.file_type(), FileType::RegularFile | FileType::Symlink));
         let grant = Grant {
-            stamp,
             name: true,
-            attributes: false,
-            content: None,
+            ..Grant::of_nothing(stamp)
         };
         let each = entries.iter().filter_map(|entry| {
             let name = entry.file_name().to_bytes();
@@ -140,12 +136,7 @@ impl Errand<'_> {
     }
 
     pub(super) fn granted_attributes(&self, node: u64) -> Result<NodeAttributes> {
-        let grant = self.stamp().map(|stamp| Grant {
-            stamp,
-            name: false,
-            attributes: false,
-            content: None,
-        });
+        let grant = self.stamp().map(Grant::of_nothing);
         let watched = grant.and_then(|grant| self.watched_attributes(node, grant));
         watched.map_or_else(|| self.attributes(node), Ok)
     }
@@ -159,10 +150,9 @@ impl Errand<'_> {
         *lock(&opening.lease) = Some((coherence.leases.take(opening.node, &node)?, version));
         // A writer may have come and gone before the lease. Its event then counts.
         (self.stamp()? == stamp).then_some(Grant {
-            stamp,
-            name: false,
             attributes: true,
             content: Some(version),
+            ..Grant::of_nothing(stamp)
         })
     }
 

@@ -87,7 +87,7 @@ impl Server {
         *last = (request.number, Vec::new());
         Ok(self
             .errand(&session, request.rights.as_ref())
-            .answer(request.call, None)
+            .answer_owner(request.call)
             .map_err(Errno::raw_os_error))
     }
 }

@@ -55,6 +55,8 @@ impl Original<'_> {
         let Movable {
             turnstile, tracking, ..
         } = self.movable;
+        // The caches must be gone before the calls are held, because those have the locks of their directories.
+        let _visit = self.server.own_cache().map(|it| it.visit());
         let copied = |bytes| {
             tracking.copied(bytes);
             self.left.store(
