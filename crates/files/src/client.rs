@@ -8,6 +8,7 @@ pub(crate) mod buffers;
 mod caches;
 pub(crate) mod callers;
 mod copies;
+mod handles;
 mod holds;
 mod inbox;
 pub(crate) mod kernel;
@@ -20,6 +21,7 @@ mod pages;
 mod permits;
 pub(crate) mod replies;
 mod sockets;
+mod spares;
 mod surveys;
 mod transfers;
 mod upkeep;
@@ -28,14 +30,12 @@ pub(crate) use lanes::Route;
 
 use crate::control::{Expectation, FileSet};
 use crate::daemon::Daemon;
-use crate::wire::{EntryName, FileAnswer, FileCall, Grant, NodeAttributes, ROOT};
+use crate::wire::{EntryName, FileAnswer, FileCall, NodeAttributes, ROOT};
 use caches::Caches;
 use callers::Caller;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
-use fuser::FopenFlags;
 use lanes::Lanes;
-use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -296,38 +296,5 @@ impl View {
         if let FileAnswer::Opened(opening, _) | FileAnswer::Created(_, opening) = answer {
             let _ = self.lanes.ask(None, FileCall::Close(*opening), &mut || false);
         }
-    }
-
-    fn add_handle(&self, opening: Option<u64>, rights: Option<Rights>) -> u64 {
-        let handle = Handle {
-            opening,
-            rights,
-            ..Handle::default()
-        };
-        let mut state = self.state();
-        state.last_handle += 1;
-        let number = state.last_handle;
-        state.handles.insert(number, handle);
-        number
-    }
-
-    /// Returns how the kernel is to read a regular file through a new handle.
-    fn choose_caching(&self, node: u64, (handle, flags): (u64, u32), grant: Option<Grant>) -> FopenFlags {
-        let is_writer = flags & OFlags::RDWR.bits() != 0;
-        self.count_open(node, is_writer);
-        let how = self
-            .caches
-            .open(node, handle, flags & OFlags::ACCMODE.bits() != 0, grant);
-        let is_uncached = how.contains(FopenFlags::FOPEN_DIRECT_IO);
-        self.state()
-            .handles
-            .entry(handle)
-            .and_modify(|it| (it.is_uncached, it.is_writer) = (is_uncached, Some(is_writer)));
-        how
-    }
-
-    /// The opening of a handle. 0, which no opening has, if it is blank.
-    fn opening(&self, handle: u64) -> u64 {
-        self.state().handles.get(&handle).and_then(|it| it.opening).unwrap_or(0)
     }
 }

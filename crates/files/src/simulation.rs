@@ -13,6 +13,7 @@ use std::hash::{DefaultHasher, Hasher};
 const DIRECTORY: u64 = 0;
 const NODES: usize = 3;
 const THREAD: u32 = 1;
+const PURPOSE: (u32, u32) = (0, 0);
 
 #[derive(Default)]
 struct World {
@@ -23,8 +24,8 @@ struct World {
     events: Vec<i32>,
     last_number: u64,
     clients: [Client; 2],
-    /// How often a cached name, cached attributes and cached pages were checked.
-    checked: [u64; 3],
+    /// How often a cached name, cached attributes and cached pages were checked, and a spare was used.
+    checked: [u64; 4],
 }
 
 #[derive(Default)]
@@ -109,6 +110,21 @@ impl Client {
         };
     }
 
+    /// A handle has the number of its opening.
+    fn open(&mut self, node: u64, handle: u64, grant: Option<Grant>) {
+        let version = self.ledger.accept_content(node, grant);
+        self.handles.insert(handle, (node, version.is_some()));
+        match version {
+            None if self.ledger.open_direct(node, handle, false) => _ = self.attributes.remove(&node),
+            Some(version) if !self.ledger.lease(node, handle, version) => {
+                self.pages.remove(&node);
+                self.attributes.remove(&node);
+                self.ledger.emptied(node, handle, version);
+            }
+            _ => {}
+        }
+    }
+
     fn take_reply(&mut self, call: &Call) {
         let (node, changed) = (call.node, call.changed);
         let grant = call.stamp.map(|stamp| Grant {
@@ -116,6 +132,7 @@ impl Client {
             name: true,
             attributes: true,
             content: Some(changed),
+            opening: true,
         });
         let is_granted = self.ledger.accept(grant).is_some();
         match call.kind {
@@ -126,14 +143,8 @@ impl Client {
             Kind::Lookup => self.name = None,
             Kind::Attributes => self.note(node, changed, is_granted),
             Kind::Open(handle) => {
-                self.handles.insert(handle, (node, is_granted));
-                if !is_granted && self.ledger.open_direct(node, handle, false) {
-                    self.attributes.remove(&node);
-                } else if is_granted && !self.ledger.lease(node, handle, changed) {
-                    self.pages.remove(&node);
-                    self.attributes.remove(&node);
-                    self.ledger.emptied(node, handle, changed);
-                }
+                self.open(node, handle, grant);
+                self.ledger.add_spare(node, handle, PURPOSE, grant);
             }
             Kind::Renew(handle) if is_granted && self.ledger.lease(node, handle, changed) => {
                 self.note(node, changed, true)
@@ -295,7 +306,9 @@ impl World {
             if client.ledger.close(node, handle) {
                 client.attributes.remove(&node);
             }
-            file.leases.remove(&handle);
+            if !client.ledger.keep_spare(node, handle) {
+                file.leases.remove(&handle);
+            }
         } else if is_cached && client.attributes.contains_key(&node) {
             self.checked[2] += u64::from(client.pages.contains_key(&node));
             if *client.pages.entry(node).or_insert(file.content) != file.content {
@@ -354,7 +367,13 @@ impl World {
             6 => self.collect(),
             7..9 => self.ask(who, Kind::Lookup, DIRECTORY),
             9..12 => self.ask(who, Kind::Attributes, file as u64),
-            12..14 if handles < 3 => self.ask(who, Kind::Open(handle), file as u64),
+            12..14 if handles < 3 => match self.clients[who].ledger.take_spare(file as u64, PURPOSE, THREAD) {
+                Some((opening, grant)) => {
+                    self.checked[3] += 1;
+                    self.clients[who].open(file as u64, opening, Some(grant));
+                }
+                None => self.ask(who, Kind::Open(handle), file as u64),
+            },
             14..18 => self.walk(who)?,
             18..26 if handles > 0 => self.use_handle(who)?,
             26..40 => self.advance_link(who),
@@ -368,7 +387,7 @@ impl World {
 #[test]
 fn no_client_uses_what_has_changed() {
     let setting = |name, otherwise| std::env::var(name).map_or(otherwise, |it| it.parse::<u64>().expect("a number"));
-    let (first, seeds, mut checked) = (setting("DUNLIN_FIRST", 0), setting("DUNLIN_SEEDS", 500), [0; 3]);
+    let (first, seeds, mut checked) = (setting("DUNLIN_FIRST", 0), setting("DUNLIN_SEEDS", 500), [0; 4]);
     for seed in first..first + seeds {
         let mut world = World {
             checked,

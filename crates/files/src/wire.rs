@@ -74,6 +74,8 @@ pub struct Grant {
     pub attributes: bool,
     /// The content, while the opening lasts. Pages of an earlier opening are right if it had the same number.
     pub content: Option<u64>,
+    /// The opening, for the next open(2) with the same flags. For a directory, also its listing.
+    pub opening: bool,
 }
 
 impl Grant {
@@ -83,6 +85,7 @@ impl Grant {
             name: false,
             attributes: false,
             content: None,
+            opening: false,
         }
     }
 

@@ -1,16 +1,17 @@
 //! Turns the requests of the kernel into calls.
 
 use super::callers::Caller;
+use super::handles::Wanted;
 use super::locks::{Asked, range};
 use super::transfers::Transfer;
 use super::{View, replies, sockets};
-use crate::control::{Expectation, HAS_RECORDS, IDENTIFY, IS_UNCACHED, SHARES_OFFSET};
+use crate::control::{Expectation, IDENTIFY};
 use crate::wire::{AttributeChange, EntryName, FIRST_SCAFFOLD, FileAnswer, FileCall, MAX_DATA, NewEntry, ROOT};
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    RequestId, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, FileType, Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig,
+    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    TimeOrNow, WriteFlags,
 };
 use std::ffi::OsStr;
 use std::io;
@@ -95,21 +96,17 @@ impl Kernel {
     }
 
     fn open_as(&self, request: &Request, node: u64, flags: OpenFlags, is_directory: bool, reply: ReplyOpen) {
-        let opened = move |view: &View, opening, rights, grant, reply: ReplyOpen| {
-            let handle = view.add_handle(opening, rights);
-            let how = (!is_directory).then(|| view.choose_caching(node, (handle, flags.0 as u32), grant));
-            reply.opened(FileHandle(handle), how.unwrap_or(FopenFlags::empty()));
+        let wanted = Wanted {
+            node,
+            flags: flags.0 as u32,
+            is_directory,
         };
-        if self.expected(request) == Some(Expectation::Blank(node)) {
-            return self.0.run(move |view| opened(view, None, None, None, reply));
+        if self.expected(request) != Some(Expectation::Blank(node)) {
+            return self.0.open(Caller::of(request), wanted, reply);
         }
-        let (caller, flags) = (Caller::of(request), flags.0 as u32);
         self.0.run(move |view| {
-            let (rights, call) = (Some(caller.rights()), FileCall::Open { node, flags });
-            view.call(caller, rights.clone(), call, |view, result| match result {
-                Ok(FileAnswer::Opened(number, grant)) => opened(view, Some(number), rights, grant, reply),
-                other => reply.error(replies::error(other)),
-            });
+            let (handle, how) = view.opened(wanted, None, None);
+            reply.opened(handle, how);
         });
     }
 
@@ -400,50 +397,18 @@ impl Filesystem for Kernel {
         self.sync(request, handle, is_data_only, reply);
     }
 
-    fn readdir(&self, request: &Request, _: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(&self, request: &Request, _: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectory) {
         let (opening, length) = (self.0.opening(handle.0), reply.remaining_capacity() as u32);
-        self.unchecked(
-            request,
-            FileCall::List {
-                opening,
-                offset,
-                length,
-            },
-            |_, result| {
-                let Ok(FileAnswer::Entries(entries)) = result else {
-                    return reply.error(replies::error(result));
-                };
-                for entry in entries {
-                    if reply.add(
-                        INodeNo(entry.inode),
-                        entry.next,
-                        replies::kind(entry.mode),
-                        OsStr::from_bytes(&entry.name),
-                    ) {
-                        break;
-                    }
-                }
-                reply.ok();
-            },
-        );
+        let call = FileCall::List {
+            opening,
+            offset,
+            length,
+        };
+        self.unchecked(request, call, replies::listing(reply));
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
-        self.unchecked(request, FileCall::Space(node.0), |_, result| match result {
-            Ok(FileAnswer::Space([blocks, free, available, files, free_files, block, name, fragment])) => {
-                reply.statfs(
-                    blocks,
-                    free,
-                    available,
-                    files,
-                    free_files,
-                    block as u32,
-                    name as u32,
-                    fragment as u32,
-                );
-            }
-            other => reply.error(replies::error(other)),
-        });
+        self.unchecked(request, FileCall::Space(node.0), replies::space(reply));
     }
 
     fn getxattr(&self, request: &Request, INodeNo(node): INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -561,7 +526,7 @@ impl Filesystem for Kernel {
     fn ioctl(
         &self,
         _: &Request,
-        _: INodeNo,
+        INodeNo(node): INodeNo,
         FileHandle(handle): FileHandle,
         _: IoctlFlags,
         command: u32,
@@ -572,14 +537,7 @@ impl Filesystem for Kernel {
         if command != IDENTIFY {
             return reply.error(Errno::ENOTTY);
         }
-        let open = self.0.state().handles.get(&handle).cloned().unwrap_or_default();
-        let bits = [
-            (self.0.has_records(handle), HAS_RECORDS),
-            (open.is_uncached, IS_UNCACHED),
-            (open.offset.is_some(), SHARES_OFFSET),
-        ];
-        let bits = bits.iter().filter(|(is_set, _)| *is_set).map(|(_, bit)| bit).sum();
-        let words = [handle, open.opening.unwrap_or(0), bits];
+        let words = self.0.identify(node, handle);
         reply.ioctl(0, &words.map(u64::to_ne_bytes).concat());
     }
 

@@ -1,5 +1,6 @@
 //! Keeps account of what the kernel may have cached. It makes no system call.
 
+use super::spares::{Purpose, Spares};
 use super::surveys::Surveys;
 use crate::wire::{Changes, EntryName, Grant, NodeAttributes, Stamp};
 use std::collections::{HashMap, HashSet};
@@ -34,6 +35,7 @@ pub(crate) struct Ledger {
     /// When each thread has last got the reply to a lookup, if the ledger is sole.
     takers: HashMap<u32, Instant>,
     pub(super) surveys: Surveys,
+    pub(super) spares: Spares,
 }
 
 struct Granted {
@@ -129,10 +131,36 @@ impl Ledger {
         self.surveys.add(directory, holds.then_some(epoch), closed);
     }
 
-    /// Answers a lookup from a survey. A thread that has got ESTALE needs the server's answer.
+    /// Notes a new opening, if it may serve the next open(2) too.
+    pub fn add_spare(&mut self, node: u64, opening: u64, purpose: Purpose, grant: Option<Grant>) {
+        if let Some(grant) = self.accept(grant).filter(|it| it.opening) {
+            // It costs the server one descriptor, and its lease another.
+            self.used += 2;
+            self.spares.add(node, opening, purpose, grant);
+        }
+    }
+
+    /// Answers an open(2) with a spare.
+    pub fn take_spare(&mut self, node: u64, purpose: Purpose, thread: u32) -> Option<(u64, Grant)> {
+        let stamp = self.stamp_for(thread)?;
+        let (opening, grant) = self.spares.take(node, purpose)?;
+        Some((opening, Grant { stamp, ..grant }))
+    }
+
+    /// Returns whether the opening of a closed handle stays as a spare.
+    pub fn keep_spare(&mut self, node: u64, opening: u64) -> bool {
+        self.spares.keep(node, opening)
+    }
+
+    /// The stamp for an answer without a call. A thread that has got ESTALE needs the server's answer.
+    fn stamp_for(&self, thread: u32) -> Option<Stamp> {
+        self.received
+            .filter(|_| !matches!(self.threads.get(&thread), Some(Walker::Retries | Walker::MayMake)))
+    }
+
+    /// Answers a lookup from a survey.
     pub fn surveyed(&mut self, at: &EntryName, thread: u32) -> Option<NodeAttributes> {
-        let retries = matches!(self.threads.get(&thread), Some(Walker::Retries | Walker::MayMake));
-        let stamp = self.received.filter(|_| !retries)?;
+        let stamp = self.stamp_for(thread)?;
         let found = self.surveys.take(at)?;
         let grant = found.grant.map(|grant| Grant { stamp, ..grant });
         Some(NodeAttributes { grant, ..found })
@@ -234,6 +262,7 @@ impl Ledger {
     /// The kernel has no pages of this node any more.
     pub fn forget(&mut self, node: u64) {
         self.contents.remove(&node);
+        self.spares.distrust(node);
     }
 
     pub fn receive(&mut self, changes: &Changes) -> Vec<Stale> {
@@ -253,6 +282,7 @@ impl Ledger {
     pub fn end(&mut self) -> Vec<Stale> {
         (self.received, self.used) = (None, 0);
         self.surveys.end();
+        self.spares.end();
         let all = Vec::from_iter(self.nodes.keys().chain(self.open.keys()).copied());
         all.into_iter().filter_map(|node| self.recall(node)).collect()
     }
@@ -352,118 +382,4 @@ impl Ledger {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const FILE: u64 = 7;
-
-    fn stamp(changes: u64) -> Stamp {
-        Stamp { follower: 1, changes }
-    }
-
-    fn tell(ledger: &mut Ledger, changes: u64, nodes: &[u64]) -> Vec<Stale> {
-        let (stamp, nodes, room) = (stamp(changes), nodes.to_vec(), 4);
-        ledger.receive(&Changes { stamp, nodes, room })
-    }
-
-    fn following() -> Ledger {
-        let mut ledger = Ledger::default();
-        tell(&mut ledger, 0, &[]);
-        ledger
-    }
-
-    #[test]
-    fn a_grant_holds_only_with_the_present_stamp_and_while_there_is_room() {
-        let holds = |ledger: &Ledger, stamp| {
-            let grant = Grant {
-                stamp,
-                name: true,
-                attributes: true,
-                content: None,
-            };
-            ledger.accept(Some(grant)).is_some()
-        };
-        let mut ledger = following();
-        assert!(holds(&ledger, stamp(0)));
-        tell(&mut ledger, 1, &[FILE]);
-        assert_eq!([0, 1, 2].map(|it| holds(&ledger, stamp(it))), [false, true, false]);
-        assert!(!holds(
-            &ledger,
-            Stamp {
-                follower: 2,
-                changes: 1
-            }
-        ));
-        (0..4).for_each(|name| ledger.add_name(2, &[name]));
-        assert!(!holds(&ledger, stamp(1)));
-        assert_eq!(ledger.end()[0].names.len(), 4);
-        assert!(!holds(&ledger, stamp(1)));
-    }
-
-    #[test]
-    fn the_attributes_of_an_open_file_are_kept_only_under_a_lease() {
-        let mut ledger = following();
-        assert!(ledger.add_attributes(FILE));
-        assert!(ledger.open_direct(FILE, 1, false) && !ledger.add_attributes(FILE));
-        assert!(!ledger.open_direct(FILE, 2, false));
-        ledger.lease(FILE, 3, 0);
-        assert!(ledger.add_attributes(FILE) && !ledger.close(FILE, 2));
-        assert!(ledger.close(FILE, 3) && !ledger.add_attributes(FILE));
-        assert!(!ledger.close(FILE, 1) && ledger.add_attributes(FILE));
-    }
-
-    #[test]
-    fn a_sole_kernel_keeps_the_attributes_of_a_writer_but_no_pages() {
-        let mut ledger = Ledger::new(true);
-        tell(&mut ledger, 0, &[]);
-        let grant = Some(Grant {
-            content: Some(50),
-            ..Grant::of_nothing(stamp(0))
-        });
-        ledger.lease(FILE, 1, 50);
-        ledger.emptied(FILE, 1, 50);
-        assert!(ledger.add_attributes(FILE) && ledger.open_direct(FILE, 2, true));
-        assert!(ledger.lacks_lease(FILE, 1) && !ledger.add_attributes(FILE));
-        assert_eq!(ledger.accept_content(FILE, grant), None);
-        assert!(!ledger.close(FILE, 1) && ledger.add_attributes(FILE) && !ledger.close(FILE, 2));
-        assert_eq!(ledger.accept_content(FILE, grant), Some(50));
-        assert!(!ledger.lease(FILE, 3, 50));
-    }
-
-    #[test]
-    fn pages_outlast_a_follower_but_not_a_change() {
-        let mut ledger = following();
-        assert!(!ledger.lease(FILE, 1, 50));
-        ledger.emptied(FILE, 1, 50);
-        ledger.end();
-        assert!(ledger.lacks_lease(FILE, 1));
-        tell(&mut ledger, 0, &[]);
-        assert!(ledger.lease(FILE, 2, 50) && !ledger.lacks_lease(FILE, 1));
-        tell(&mut ledger, 1, &[FILE]);
-        ledger.emptied(FILE, 2, 50);
-        assert!(ledger.lacks_lease(FILE, 2) && !ledger.lease(FILE, 2, 50));
-    }
-
-    #[test]
-    fn a_walk_that_may_have_met_an_old_name_is_checked_once() {
-        let mut ledger = following();
-        tell(&mut ledger, 1, &[2]);
-        ledger.confirm();
-        assert_eq!(ledger.known_to(100, false), Some(stamp(0)));
-        ledger.retries(100);
-        assert_eq!(ledger.known_to(100, false), None);
-        assert_eq!(ledger.known_to(100, false), Some(stamp(1)));
-        for (makes_name, known) in [(true, None), (false, Some(stamp(0)))] {
-            ledger.retries(100);
-            ledger.misses(100);
-            assert_eq!(ledger.known_to(100, makes_name), known);
-        }
-        tell(&mut ledger, 1, &[]);
-        assert_eq!(ledger.known_to(200, false), Some(stamp(1)));
-        ledger.retries(200);
-        ledger.end();
-        ledger.confirm();
-        tell(&mut ledger, 0, &[]);
-        assert_eq!(ledger.known_to(200, false), None);
-    }
-}
+mod tests;

@@ -121,6 +121,7 @@ impl View {
         reply: &mut Option<ReplyEmpty>,
     ) -> Result<FileAnswer> {
         let (locks, locker, opening) = (&self.locks, asked.locker()?, self.opening(asked.handle));
+        self.caches.ledger().spares.withdraw(asked.node, opening);
         let rights = self.state().handles.get(&asked.handle).and_then(|it| it.rights.clone());
         if let (Locker::Process(owner), None) = (locker, asked.lock.write)
             && !lock(&locks.state).records.contains_key(&(asked.node, owner))
@@ -228,10 +229,11 @@ impl View {
         self.prune_later();
         self.state().shared_offsets.remove(&handle);
         let closed = self.state().handles.remove(&handle).unwrap_or_default();
+        let opening = closed.opening.filter(|it| !self.caches.ledger().keep_spare(node, *it));
         lock(&self.locks.state).closing += 1;
         self.run(move |view| {
             closed.is_writer.inspect(|is_writer| view.count_close(node, *is_writer));
-            if let Some(opening) = closed.opening {
+            if let Some(opening) = opening {
                 view.call(Caller::NOBODY, None, FileCall::Close(opening), |_, _| {});
             }
             lock(&view.locks.state).closing -= 1;

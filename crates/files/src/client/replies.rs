@@ -5,10 +5,12 @@ use super::ledger::Ledger;
 use crate::wire::{EntryName, FileAnswer, FileTime, NewTime, NodeAttributes};
 use dunlin_sys::rights::Rights;
 use fuser::{
-    FileAttr, FileHandle, FileType, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry,
-    ReplyXattr, TimeOrNow,
+    FileAttr, FileHandle, FileType, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyStatfs, ReplyXattr, TimeOrNow,
 };
 use rustix::io::{Errno, Result};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, SystemTime};
 
 /// How long the kernel keeps a pinned name.
@@ -112,6 +114,35 @@ pub(super) fn created(
         let flags = view.choose_caching(found.node, (handle, flags), None);
         let lasts = view.note(&mut view.caches.ledger(), &found);
         reply.created(&lasts, &attr(&found), generation, FileHandle(handle), flags);
+    }
+}
+
+pub(super) fn listing(mut reply: ReplyDirectory) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |_, result| {
+        let Ok(FileAnswer::Entries(entries)) = result else {
+            return reply.error(error(result));
+        };
+        for entry in entries {
+            if reply.add(
+                INodeNo(entry.inode),
+                entry.next,
+                kind(entry.mode),
+                OsStr::from_bytes(&entry.name),
+            ) {
+                break;
+            }
+        }
+        reply.ok();
+    }
+}
+
+pub(super) fn space(reply: ReplyStatfs) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |_, result| {
+        let Ok(FileAnswer::Space([blocks, free, available, files, free_files, sizes @ ..])) = result else {
+            return reply.error(error(result));
+        };
+        let [block, name, fragment] = sizes.map(|size| size as u32);
+        reply.statfs(blocks, free, available, files, free_files, block, name, fragment);
     }
 }
 

@@ -4,7 +4,7 @@
 use super::holds::Holds;
 use super::{State, View};
 use crate::control::{FileSet, Wish};
-use crate::wire::{FileCall, NodeAttributes};
+use crate::wire::{FileAnswer, FileCall, NodeAttributes};
 use dunlin_sys::mutex::{IgnorePoison, lock_after};
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -129,6 +129,10 @@ impl View {
             let (generation, mut forgotten) = (upkeep.holds.generation(), std::mem::take(&mut upkeep.forgotten));
             drop(state);
             forgotten.extend(self.caches.ledger().surveys.take_unused());
+            let unused = self.caches.ledger().spares.take_unused();
+            for opening in unused {
+                self.undo(&FileAnswer::Opened(opening, None));
+            }
             for some in forgotten.chunks(AT_ONCE) {
                 // It fails only if the server has lost its nodes.
                 let _ = self

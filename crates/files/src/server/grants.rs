@@ -1,6 +1,7 @@
 //! Decides what a client may cache. A node is watched before its state is read, so no change falls between the two.
 
 use super::leases::Leases;
+use super::nodes::path_of;
 use super::table::{Node, stat_of};
 use super::watches::Watches;
 use super::{Errand, link_of};
@@ -20,6 +21,9 @@ use std::time::Duration;
 /// the name.
 const LONG_QUIET_FOR: Duration = Duration::from_secs(60);
 
+/// Where packages put their files, below /usr and /usr/local.
+const INSTALLED: [&[u8]; 7] = [b"bin", b"include", b"lib", b"lib64", b"libexec", b"sbin", b"share"];
+
 /// What keeps the caches of other nodes right.
 pub(crate) struct Coherence {
     pub watches: Watches,
@@ -34,6 +38,8 @@ struct Watched {
     /// Its ctime.
     changed: Duration,
     age: Duration,
+    /// Whether all may read it, and only root may change it.
+    is_public: bool,
 }
 
 impl Coherence {
@@ -144,14 +150,18 @@ impl Errand<'_> {
     /// Takes a lease that lasts as long as the opening, if the file has no writer.
     pub(super) fn grant_content(&self, opening: u64) -> Option<Grant> {
         let (coherence, opening) = (self.coherence?, self.table.held_opening(self.holder, opening).ok()?);
-        let node = self.table.node(self.holder, opening.node).ok();
-        let (node, stamp) = (node.filter(|it| it.kind == FileType::RegularFile)?, self.stamp()?);
-        let version = coherence.version(&self.watch(opening.node, &node)?, stamp)?;
-        *lock(&opening.lease) = Some((coherence.leases.take(opening.node, &node)?, version));
+        let (node, stamp) = (self.table.node(self.holder, opening.node).ok()?, self.stamp()?);
+        let (watched, mut content) = (self.watch(opening.node, &node)?, None);
+        if node.kind == FileType::RegularFile {
+            let version = *content.insert(coherence.version(&watched, stamp)?);
+            *lock(&opening.lease) = Some((coherence.leases.take(opening.node, &node)?, version));
+        }
+        let is_installed = watched.is_public && path_of(&node.file).is_ok_and(|path| is_of_packages(&path));
         // A writer may have come and gone before the lease. Its event then counts.
         (self.stamp()? == stamp).then_some(Grant {
             attributes: true,
-            content: Some(version),
+            content,
+            opening: is_installed,
             ..Grant::of_nothing(stamp)
         })
     }
@@ -204,7 +214,8 @@ impl Errand<'_> {
 
     /// Watches a node, if it is quiet and all of its changes pass through this kernel.
     fn watch(&self, number: u64, node: &Node) -> Option<Watched> {
-        let ctime = stat_of(&node.file).ok()?.stx_ctime;
+        let stat = stat_of(&node.file).ok()?;
+        let (ctime, is_public) = (stat.stx_ctime, (stat.stx_uid, stat.stx_mode & 0o066) == (0, 0o044));
         let (changed, age, is_directory) = (since_1970(ctime), local::age(ctime)?, node.kind == FileType::Directory);
         if !is_directory && !matches!(node.kind, FileType::RegularFile | FileType::Symlink) {
             return None;
@@ -216,6 +227,14 @@ impl Errand<'_> {
             file_system,
             changed,
             age,
+            is_public,
         })
     }
+}
+
+fn is_of_packages(path: &[u8]) -> bool {
+    let below = path.strip_prefix(b"/usr/local/").or(path.strip_prefix(b"/usr/"));
+    below
+        .and_then(|it| crate::names_of(it).next())
+        .is_some_and(|first| INSTALLED.contains(&first))
 }
