@@ -280,3 +280,52 @@ fn the_files_of_a_directory_come_at_once() {
     until("a change at home is seen", || far.ask("os.stat('91').st_size") == "1");
     assert_eq!(far.ask("os.unlink('1'), os.path.exists('1')"), "(None, False)");
 }
+
+#[test]
+fn an_installed_file_is_opened_without_its_node_until_it_changes() {
+    let it = Apart::new("cache-installed");
+    it.at_home("umask 022; mkdir /usr/share/own; mount -t tmpfs -o mode=755 tmpfs /usr/share/own; printf old >/usr/share/own/file");
+    let [mut near, mut far] = ["near", "far"].map(|name| it.agent(name));
+    it.lab.move_process(far.pid, "n2");
+    for agent in [&mut near, &mut far] {
+        does(agent, &["os.chdir('/usr/share/own'); os.umask(0o022)"]);
+    }
+    let look = "sorted(os.listdir()), open('file').read()";
+    let without_home = |far: &mut Agent| {
+        until("it needs no answer of n1", || {
+            does(far, &[look, look]);
+            signal(&it, "n1", Signal::STOP);
+            far.send(look);
+            let is_early = far.answer_within(A_WHILE).is_some();
+            signal(&it, "n1", Signal::CONT);
+            far.answer();
+            is_early
+        });
+    };
+    without_home(&mut far);
+    does(&mut near, &["open('file', 'r+').write('new')"]);
+    assert_eq!(far.ask(look), "(['file'], 'new')");
+
+    // A package manager replaces the file, and may restore the time of its directory. A lock orders the two nodes.
+    without_home(&mut far);
+    it.at_home("touch -r /usr/share/own time; cd /usr/share/own; umask 022; mv file kept; printf next >file; touch -r $OLDPWD/time .");
+    does(&mut far, &[&format!("fcntl.flock(open('{OWN}/time'), fcntl.LOCK_SH)")]);
+    assert_eq!(far.ask(look), "(['file', 'kept'], 'next')");
+    without_home(&mut far);
+    assert_eq!(far.ask(look), "(['file', 'kept'], 'next')");
+
+    // A lock ends with its handle, and an opening that has moved serves no other.
+    does(&mut far, &["fcntl.flock(open('file'), fcntl.LOCK_EX)"]);
+    it.at_home("flock -w 10 /usr/share/own/file true");
+    without_home(&mut far);
+    does(&mut far, &["held = open('file')"]);
+    it.lab.move_process(far.pid, "n3");
+    it.lab.move_process(near.pid, "n2");
+    does(&mut far, &["fcntl.flock(held, fcntl.LOCK_EX)"]);
+    for _ in 0..3 {
+        assert!(
+            near.ask("fcntl.flock(open('file'), fcntl.LOCK_EX | fcntl.LOCK_NB)")
+                .starts_with("BlockingIOError")
+        );
+    }
+}

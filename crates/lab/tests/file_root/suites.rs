@@ -1,10 +1,13 @@
 //! Test suites for file systems that others have written: pjdfstest and fsx. `scripts/prepare` installs them.
 
 use super::{Apart, OWN};
+use crate::support::commands::must;
 use crate::support::spec_in;
 use dunlin_proto::control::ExitStatus;
 use std::collections::BTreeSet;
 use std::path::Path;
+
+const VOLUME: &str = "/var/tmp/volume";
 
 /// All operations of fsx, on a file that has several reads and writes of FUSE.
 const FSX: &str = "flen = 4194304
@@ -68,17 +71,23 @@ fn pjdfstest_fails_nowhere_that_the_home_does_not() {
         let names = said.lines().filter_map(|line| line.strip_suffix(" ok"));
         names.map(|name| name.trim().to_owned()).collect()
     };
-    let (at_home, away, in_shm) = std::thread::scope(|scope| {
-        let (at_home, in_shm) = (
-            scope.spawn(|| passed("n1", OWN)),
-            scope.spawn(|| passed("n3", "/dev/shm")),
-        );
-        let away = passed("n2", OWN);
-        (at_home.join().unwrap(), away, in_shm.join().unwrap())
+    must(
+        &it.lab,
+        &["--node", "n1", "run", "--cwd", "/", "--volume", VOLUME, "true"],
+    );
+    let places = [("n1", OWN), ("n2", OWN), ("n3", "/dev/shm"), ("n1", VOLUME)];
+    let all = std::thread::scope(|scope| {
+        let runs = places.map(|(node, directory)| scope.spawn(move || passed(node, directory)));
+        runs.map(|run| run.join().unwrap())
     });
-    assert_eq!(Vec::from_iter(at_home.difference(&in_shm)), Vec::<&String>::new());
-    assert!(at_home.len() > 300, "only {} tests pass at home", at_home.len());
-    assert_eq!(Vec::from_iter(at_home.difference(&away)), Vec::<&String>::new());
+    assert!(all[0].len() > 300, "only {} tests pass at home", all[0].len());
+    for (place, there) in places.iter().zip(&all) {
+        assert_eq!(
+            Vec::from_iter(all[0].difference(there)),
+            Vec::<&String>::new(),
+            "{place:?}"
+        );
+    }
 }
 
 /// Runs fsx while it makes so many moves, with a second between two. `between` gets the number of each move.
@@ -96,7 +105,9 @@ fn fsx(name: &str, file: &str, moves: usize, between: impl Fn(&Apart, usize)) {
                 .run_detached_as(spec_in(Path::new("/"), &["sh", "-c", &holds]));
         }
     }
-    let pid = it.lab.node("n1").run_detached_as(spec_in(Path::new(OWN), &argv));
+    let mut spec = spec_in(Path::new(OWN), &argv);
+    spec.volumes.extend(file.starts_with(VOLUME).then(|| VOLUME.into()));
+    let pid = it.lab.node("n1").run_detached_as(spec);
     let changed = || it.at_home(&format!("stat -c %z {file} 2>&1 || true"));
     for (step, node) in ["n2", "n3", "n1"].into_iter().cycle().take(moves).enumerate() {
         let moved = it.lab.move_as(dunlin_lab::harness::request(pid, node));
@@ -130,6 +141,15 @@ fn fsx_finds_no_fault_in_a_segment() {
 }
 
 mod soak {
+    /// The pause lets the new owner cache.
+    #[test]
+    fn fsx_finds_no_fault_in_a_volume_that_follows_it() {
+        let pause = std::time::Duration::from_secs(4);
+        super::fsx("volume-fsx", &format!("{}/file", super::VOLUME), 12, |_, _| {
+            std::thread::sleep(pause)
+        });
+    }
+
     #[test]
     fn fsx_finds_no_fault_through_a_hundred_daemon_kills() {
         super::fsx("root-fsx-kills", "file", 100, |it, step| {

@@ -1,5 +1,6 @@
 //! A volume moves with its program, between nodes that share no disk.
 
+mod caches;
 mod content;
 mod faults;
 mod following;
