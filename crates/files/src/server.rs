@@ -348,15 +348,20 @@ impl Errand<'_> {
                 self.offsets.settle(table, Some(holder));
                 Ok(Done)
             }
-            FileCall::Lock { opening, locker, lock } => {
-                self.lock(opening, locker, lock)?;
+            FileCall::Lock {
+                opening,
+                locker,
+                lock,
+                pid,
+            } => {
+                self.lock(opening, locker, lock, pid)?;
                 self.offsets.settle(table, None);
                 Ok(Done)
             }
             FileCall::TestLock { opening, locker, lock } => self.test_lock(opening, locker, lock).map(Locks),
             FileCall::Records { node, process } => self.records(node, process).map(Locks),
             FileCall::ReleaseRecords { node, process } => {
-                table.set_records((holder, node, process), None);
+                table.remove_records((holder, node, process));
                 Ok(Done)
             }
         }

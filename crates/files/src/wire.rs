@@ -212,6 +212,9 @@ pub enum FileCall {
         opening: u64,
         locker: Locker,
         lock: RangeLock,
+        /// The PID in the nest, with the first record lock of a process on this file and client. The copy of a moved process
+        /// gets the locks of its original by that.
+        pid: Option<i32>,
     },
     /// Finds a lock that is in the way of this one.
     TestLock {

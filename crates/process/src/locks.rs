@@ -9,6 +9,9 @@
 //! 4. The copy [takes](Holder::take) it as it was, and runs.
 //!
 //! No writer gets in between. A reader can, so a waiting reader is an obstacle of the capture.
+//!
+//! A file service does give record locks to another owner, if both use the file through a view. So the copy first tries
+//! to take its locks as they are.
 
 use crate::descriptors::file::{Named, NamedKind};
 use crate::descriptors::{DescriptionKind, FileLock, Files, LockKind};
@@ -136,6 +139,13 @@ impl<'a> Holder<'a> {
     /// The descriptors whose locks are not [taken](Holder::take) yet.
     pub fn missing(&self) -> Vec<i32> {
         self.locks.iter().map(|(number, _)| *number).collect()
+    }
+
+    /// Whether it has an exclusive lock of F_SETLK.
+    pub fn has_exclusive_records(&self) -> bool {
+        self.locks
+            .iter()
+            .any(|(_, lock)| lock.write && lock.kind == LockKind::Process)
     }
 
     /// Holds each lock as a shared one, where that is possible now. A lock on a write-only descriptor may stay as it is.

@@ -67,6 +67,11 @@ impl Caller {
         self.dir().status().map_or(0, |status| status.tgid)
     }
 
+    /// The PID of its process in the nest.
+    pub fn nest_pid(self) -> Option<i32> {
+        ProcDir::process(self.process()).status().ok()?.ns_pids.get(1).copied()
+    }
+
     /// Whether it is in an fcntl(2) for a lock of an open file description. FUSE does not tell those from record locks.
     /// `None` if the thread is gone.
     pub fn locks_description(self) -> Option<bool> {

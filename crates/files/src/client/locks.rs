@@ -123,11 +123,12 @@ impl View {
         let (locks, locker, opening) = (&self.locks, asked.locker()?, self.opening(asked.handle));
         self.caches.ledger().spares.withdraw(asked.node, opening);
         let rights = self.state().handles.get(&asked.handle).and_then(|it| it.rights.clone());
-        if let (Locker::Process(owner), None) = (locker, asked.lock.write)
-            && !lock(&locks.state).records.contains_key(&(asked.node, owner))
-        {
+        let is_first =
+            matches!(locker, Locker::Process(owner) if !lock(&locks.state).records.contains_key(&(asked.node, owner)));
+        if is_first && asked.lock.write.is_none() {
             return Ok(FileAnswer::Done);
         }
+        let pid = is_first.then(|| asked.caller.nest_pid()).flatten();
         if asked.owner.is_some() && asked.lock.write == Some(true) {
             self.await_claim(asked.caller, asked.node, asked.handle)?;
         }
@@ -138,6 +139,7 @@ impl View {
                 opening,
                 locker,
                 lock: asked.lock,
+                pid,
             };
             let result = self.lanes.ask(rights.clone(), call, &mut || {
                 if let Some(reply) = reply.take_if(|_| asked.caller.cannot_wait(began, &self.daemon)) {

@@ -1,6 +1,6 @@
 //! Hands what the clients of a volume hold from one server to the next. All numbers stay, so the clients notice nothing.
 
-use super::table::{Holds, Node, stat_of};
+use super::table::{Holds, Node, Records, stat_of};
 use super::{Server, Session, link_of, locks};
 use crate::local::Inode;
 use crate::wire::{Locker, RangeLock};
@@ -40,7 +40,11 @@ pub enum Holding {
         holds: Holds,
     },
     /// A process has record locks of it.
-    Records { of: (u64, u64, u64), flags: u32 },
+    Records {
+        of: (u64, u64, u64),
+        flags: u32,
+        pid: Option<i32>,
+    },
     /// A lock of an opening.
     Lock {
         opening: u64,
@@ -109,9 +113,9 @@ impl Server {
                 )
             }));
         }
-        for (of, description) in self.table.all_records() {
+        for (of, Records { file: description, pid }) in self.table.all_records() {
             let (file, flags) = about(&description)?;
-            all.push((file, Holding::Records { of, flags }));
+            all.push((file, Holding::Records { of, flags, pid }));
             let each = locks::all_of(&description)?.into_iter();
             all.extend(each.map(|(_, lock)| (None, Holding::Record { of, lock })));
         }
@@ -164,7 +168,7 @@ impl Server {
                 flags,
                 holds,
             } => self.table.inherit_opening(number, node, open(flags)?, holds)?,
-            Holding::Records { of, flags } => self.table.set_records(of, Some(Arc::new(open(flags)?))),
+            Holding::Records { of, flags, pid } => self.table.set_records(of, Arc::new(open(flags)?), pid),
             Holding::Lock {
                 opening,
                 locker: Locker::Whole,

@@ -1,6 +1,6 @@
 //! Takes the locks of remote processes in this node's kernel, so that they exclude local programs too.
 
-use super::table::Opening;
+use super::table::{Opening, RecordsOf};
 use super::{Errand, link_of};
 use crate::errno;
 use crate::wire::{Locker, RangeLock};
@@ -17,14 +17,16 @@ use std::sync::{Arc, Mutex};
 static RECORDS: Mutex<()> = Mutex::new(());
 
 impl Errand<'_> {
-    pub(super) fn lock(&self, opening: u64, locker: Locker, wanted: RangeLock) -> Result<()> {
-        let opening = self.table.held_opening(self.holder, opening)?;
+    pub(super) fn lock(&self, number: u64, locker: Locker, wanted: RangeLock, pid: Option<i32>) -> Result<()> {
+        let opening = self.table.held_opening(self.holder, number)?;
         match locker {
             Locker::Whole => set_whole(&opening.file, wanted),
             Locker::Description => set(&opening.file, wanted),
             Locker::Process(process) => {
                 let _records = lock(&RECORDS);
-                set(&*self.description_of(process, &opening, wanted.write)?, wanted)
+                let of = (self.holder, opening.node, process);
+                pid.inspect(|pid| self.table.pass_records(of, *pid, number));
+                set(&*self.description_of(of, pid, &opening, wanted.write)?, wanted)
             }
         }
     }
@@ -48,8 +50,13 @@ impl Errand<'_> {
 
     /// The description that has the record locks of a process. It is writable only if it must be, because that keeps the
     /// file from being executed. The client's kernel has checked the caller's descriptor.
-    fn description_of(&self, process: u64, opening: &Opening, write: Option<bool>) -> Result<Arc<OwnedFd>> {
-        let of = (self.holder, opening.node, process);
+    fn description_of(
+        &self,
+        of: RecordsOf,
+        pid: Option<i32>,
+        opening: &Opening,
+        write: Option<bool>,
+    ) -> Result<Arc<OwnedFd>> {
         let old = self.table.records(of);
         if let Some(old) = &old
             && (write != Some(true) || is_writable(old)?)
@@ -74,7 +81,7 @@ impl Errand<'_> {
         for kept in old.map_or(Ok(Vec::new()), |old| locks_of(&old))? {
             set(&new, kept)?;
         }
-        self.table.set_records(of, Some(new.clone()));
+        self.table.set_records(of, new.clone(), pid);
         Ok(new)
     }
 }

@@ -61,6 +61,13 @@ pub(crate) struct Lease {
 /// The holder, the node and the process of record locks.
 pub(super) type RecordsOf = (u64, u64, u64);
 
+#[derive(Clone)]
+pub(crate) struct Records {
+    pub file: Arc<OwnedFd>,
+    /// The PID of their process in the nest.
+    pub pid: Option<i32>,
+}
+
 pub(crate) struct Table {
     root: Arc<Node>,
     share: u64,
@@ -75,7 +82,7 @@ struct Inner {
     numbering: inheritance::Numbering,
     openings: HashMap<u64, Entry<Opening>>,
     /// A description of ours for each process with record locks. It has them as locks of its own (F_OFD_SETLK).
-    records: HashMap<RecordsOf, Arc<OwnedFd>>,
+    records: HashMap<RecordsOf, Records>,
     /// How many entries each user has caused.
     used: HashMap<u32, u64>,
 }
@@ -304,17 +311,41 @@ impl Table {
     }
 
     pub(super) fn records(&self, of: RecordsOf) -> Option<Arc<OwnedFd>> {
-        lock(&self.inner).records.get(&of).cloned()
+        lock(&self.inner).records.get(&of).map(|it| it.file.clone())
     }
 
-    pub(super) fn set_records(&self, of: RecordsOf, file: Option<Arc<OwnedFd>>) {
+    /// A PID that is known stays.
+    pub(super) fn set_records(&self, of: RecordsOf, file: Arc<OwnedFd>, pid: Option<i32>) {
         let mut inner = lock(&self.inner);
-        let closed = match file.filter(|_| inner.holders.contains(&of.0)) {
-            Some(file) => inner.records.insert(of, file),
-            None => inner.records.remove(&of),
-        };
+        let closed = inner.records.remove(&of);
+        if inner.holders.contains(&of.0) {
+            let pid = closed.as_ref().and_then(|it| it.pid).or(pid);
+            inner.records.insert(of, Records { file, pid });
+        }
         drop(inner);
         drop(closed);
+    }
+
+    pub(super) fn remove_records(&self, of: RecordsOf) {
+        let closed = lock(&self.inner).records.remove(&of);
+        drop(closed);
+    }
+
+    /// Gives the copy of a moved process the record locks of its original. That has the same PID and the same opening, on
+    /// another node.
+    pub(super) fn pass_records(&self, to: RecordsOf, pid: i32, opening: u64) {
+        let Inner { records, openings, .. } = &mut *lock(&self.inner);
+        let Some(Entry { holds, .. }) = openings
+            .get(&opening)
+            .filter(|it| it.holds.len() > 1 && !records.contains_key(&to))
+        else {
+            return;
+        };
+        let is_original = |of: &RecordsOf, it: &mut Records| {
+            (of.1, it.pid) == (to.1, Some(pid)) && of.0 != to.0 && holds.contains_key(&of.0)
+        };
+        let found = records.extract_if(is_original).next();
+        records.extend(found.map(|(_, it)| (to, it)));
     }
 }
 

@@ -1,7 +1,8 @@
 //! Locks on files of the file root exclude the processes of all nodes, and a move keeps them.
 
-use super::Apart;
+use super::{Apart, OWN, does};
 use crate::locks::{KINDS, still_holds, teach};
+use crate::support::commands::must;
 use crate::support::{JOURNEY, until};
 
 #[test]
@@ -29,4 +30,48 @@ fn writers_at_home_and_elsewhere_wait_while_the_holder_moves() {
     still_holds(&mut near, &mut far, "after the second move");
     it.lab.kill(near.pid, 9);
     until("the writer elsewhere has the locks", || far.ask("len(got)") == "3");
+}
+
+/// Two threads keep asking for record locks, of which the holder has one through a descriptor that cannot read.
+fn nobody_gets_in(it: &Apart, first: &str, journey: &[&str]) {
+    let [mut holder, mut eager] = ["holder", "eager"].map(|name| it.agent(name));
+    it.lab.move_process(holder.pid, first);
+    does(
+        &mut holder,
+        &["files = [open('both', 'w+'), open('only', 'w')]; [fcntl.lockf(it, fcntl.LOCK_EX) for it in files]"],
+    );
+    does(
+        &mut eager,
+        &[
+            "import struct; got, libc = [], ctypes.CDLL(None)",
+            "asks = lambda file, kind: libc.fcntl(file.fileno(), fcntl.F_SETLK, struct.pack('hhqqq', kind, 0, 0, 0, 0))",
+            "def insist(file, kind): all(iter(lambda: asks(file, kind), 0)); got.append(file.name)",
+            "threading.Thread(target=insist, args=(open('both'), fcntl.F_RDLCK)).start()",
+            "threading.Thread(target=insist, args=(open('only', 'a'), fcntl.F_WRLCK)).start()",
+        ],
+    );
+    for node in journey.repeat(3) {
+        it.lab.move_process(holder.pid, node);
+        assert_eq!(
+            (holder.ask("1"), eager.ask("got")),
+            ("1".into(), "[]".into()),
+            "on {node}"
+        );
+    }
+    does(&mut holder, &["files.clear()"]);
+    until("a close has released both", || {
+        eager.ask("sorted(got)") == "['both', 'only']"
+    });
+}
+
+#[test]
+fn a_record_lock_stays_exclusive_between_two_other_nodes() {
+    nobody_gets_in(&Apart::new("root-eager"), "n2", &["n3", "n2"]);
+}
+
+#[test]
+fn a_record_lock_stays_exclusive_in_a_volume() {
+    let it = Apart::new("volume-eager");
+    must(&it.lab, &["--node", "n1", "run", "--cwd", "/", "--volume", OWN, "true"]);
+    nobody_gets_in(&it, "n2", &["n3", "n1", "n2"]);
 }

@@ -1,4 +1,3 @@
-
 use super::*;
 
 const FILE: u64 = 7;

@@ -1,6 +1,6 @@
 //! The entries and the inode numbers that the table of a volume has from its last owner.
 
-use super::{Entry, Inner, Key, Node, Opening, RecordsOf, Table};
+use super::{Entry, Inner, Key, Node, Opening, Records, RecordsOf, Table};
 use crate::local::Inode;
 use crate::wire::ROOT;
 use dunlin_sys::mutex::lock;
@@ -57,7 +57,7 @@ impl Table {
         listed(&lock(&self.inner).openings)
     }
 
-    pub fn all_records(&self) -> HashMap<RecordsOf, Arc<OwnedFd>> {
+    pub fn all_records(&self) -> HashMap<RecordsOf, Records> {
         lock(&self.inner).records.clone()
     }
 

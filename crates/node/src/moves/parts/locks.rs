@@ -58,6 +58,8 @@ pub enum LockStep {
     Shared,
     /// They hold none.
     Released,
+    /// They hold their locks unchanged. It comes first.
+    Kept,
 }
 
 request!(HandOverLocks, "locks", Reached);
@@ -193,17 +195,22 @@ fn give_locks(peers: &Peers, by: MoveId, to: Slot, originals: &[Holder<'_>]) {
         return;
     }
     let tell = |step| peers.ask_within(to, &HandOverLocks { by, step }, ANSWER_PATIENCE);
-    originals.iter().for_each(|holder| log(holder, holder.share()));
     let began = Instant::now();
-    while !matches!(
-        tell(LockStep::Shared),
-        Ok(Reached::Done) | Err(PeerError::NotUnderstood { .. })
-    ) {
-        if peers.is_dead(to) || began.elapsed() > PEER_PATIENCE {
-            tracing::warn!("locks of files are released, although the destination has not confirmed that it has them");
-            break;
+    let is_followed = |step| {
+        while !matches!(tell(step), Ok(Reached::Done) | Err(PeerError::NotUnderstood { .. })) {
+            if peers.is_dead(to) || began.elapsed() > PEER_PATIENCE {
+                return false;
+            }
+            std::thread::sleep(pause(began));
         }
-        std::thread::sleep(pause(began));
+        true
+    };
+    if originals.iter().any(Holder::has_exclusive_records) {
+        is_followed(LockStep::Kept);
+    }
+    originals.iter().for_each(|holder| log(holder, holder.share()));
+    if !is_followed(LockStep::Shared) {
+        tracing::warn!("locks of files are released, although the destination has not confirmed that it has them");
     }
     originals.iter().for_each(|holder| log(holder, holder.release()));
     // Without this word, the destination tries a little later.
@@ -237,6 +244,12 @@ impl Takers {
         let (mut deadline, mut wait) = (began + PEER_PATIENCE, SHORTEST_PAUSE);
         while !copies.is_empty() && Instant::now() < deadline || began.elapsed() < release_patience {
             match steps.recv_timeout(wait) {
+                Ok((LockStep::Kept, done)) => {
+                    try_to_take(&mut copies);
+                    let _ = done.send(());
+                    wait = ANSWER_PATIENCE;
+                    continue;
+                }
                 Ok((LockStep::Shared, done)) => {
                     copies.iter().for_each(|holder| log(holder, holder.share()));
                     let _ = done.send(());
@@ -251,12 +264,7 @@ impl Takers {
                 }
                 Err(_) => {}
             }
-            copies.retain_mut(|holder| {
-                let taken = holder.take();
-                let goes_on = taken.is_ok() && !holder.missing().is_empty();
-                log(holder, taken);
-                goes_on
-            });
+            try_to_take(&mut copies);
             wait = pause(began);
         }
         for holder in copies {
@@ -282,6 +290,16 @@ impl Takers {
             false => Reached::NotYet,
         }
     }
+}
+
+/// Leaves the copies that still miss a lock.
+fn try_to_take(copies: &mut Vec<Holder<'_>>) {
+    copies.retain_mut(|holder| {
+        let taken = holder.take();
+        let goes_on = taken.is_ok() && !holder.missing().is_empty();
+        log(holder, taken);
+        goes_on
+    });
 }
 
 /// The time until the next attempt. It grows with the time since the first.
