@@ -167,7 +167,8 @@ pub trait Relaying {
     fn listener_of(&self, acceptor: Inode) -> Option<Original>;
     /// Waits while one of these sockets is about to become a proxy. Returns `false` if that takes too long.
     fn await_opening(&self, inodes: [u64; 2]) -> bool;
-    /// Binds a new socket to the file with this number and address in the origin's view. It gets the original's callers.
+    /// Binds a new socket to the file with this number and address in the origin's view, or to an abstract address.
+    /// It gets the original's callers.
     fn accept_for(&self, original: &Original, near: BorrowedFd<'_>, name: (u64, &[u8])) -> io::Result<()>;
     /// Returns when the origin has all that was written to a proxy, and knows what was read from it. The error tells
     /// the user why the proxy cannot be left now.

@@ -101,6 +101,81 @@ fn a_client_reaches_its_server_wherever_each_of_them_runs() {
 }
 
 #[test]
+fn an_abstract_name_leads_to_its_moved_server() {
+    let it = Apart::new("door-abstract");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &["door = b'\\0do\\0or'; become(1000)", LISTEN]);
+    does(&mut client, &["door = b'\\0do\\0or'; become(2000)"]);
+    connect(&mut client, &mut server);
+    for node in ["n2", "n3", "n1", "n2"] {
+        it.lab.move_process(server.pid, node);
+        talk(&mut client, &mut server);
+        connect(&mut client, &mut server);
+        assert_eq!(server.ask("peer(a)"), "[2000, 2001]", "on {node}");
+        assert_eq!(client.ask("peer(c)"), "[1000, 1001]", "on {node}");
+    }
+    for node in ["n1", "n2"] {
+        it.lab.signal_daemon(node, 9);
+        it.lab.start_daemon(node);
+        connect(&mut client, &mut server);
+    }
+    does(&mut server, &["a.close(); os.chdir('/')"]);
+    it.lab.move_as(request_without_files(server.pid, "n1")).unwrap();
+    connect(&mut client, &mut server);
+    is_direct(&mut client, &mut server);
+    it.lab.move_process(server.pid, "n3");
+    does(&mut server, &["s.close()"]);
+    until("the name is free", || client.ask(LISTEN) == "done");
+}
+
+#[test]
+fn both_ends_of_a_connection_with_abstract_names_move_and_part() {
+    let it = Apart::new("door-abstract-ends");
+    let mut server = agent(&it, "server");
+    does(&mut server, &["door = b'\\0door'"]);
+    let mut client = server.fork("client");
+    does(&mut server, &[LISTEN]);
+    does(
+        &mut client,
+        &["named = socket.socket(socket.AF_UNIX); named.bind(''); named.connect(door)"],
+    );
+    does(&mut server, &["other = s.accept()[0]"]);
+    connect(&mut client, &mut server);
+    let seen =
+        |end: &str| format!("[(it.getsockname(), it.getpeername(), option(it, socket.SO_PEERCRED)) for it in {end}]");
+    let before = (client.ask(&seen("(c, named)")), server.ask(&seen("(a, other)")));
+    for node in ["n2", "n3", "n1"] {
+        does(&mut client, &["c.send(b'unread')"]);
+        it.lab.move_tree(server.pid, node);
+        assert_eq!(server.ask("a.recv(9)"), "b'unread'");
+        assert_eq!(
+            (client.ask(&seen("(c, named)")), server.ask(&seen("(a, other)"))),
+            before
+        );
+        is_direct(&mut client, &mut server);
+    }
+    for node in ["n2", "n1"] {
+        it.lab.move_process(client.pid, node);
+        talk(&mut client, &mut server);
+    }
+}
+
+#[test]
+fn a_drain_keeps_the_ends_of_an_abstract_name_together() {
+    let it = Apart::new("door-abstract-drain");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &["door = b'\\0door'; os.chdir('/')", LISTEN]);
+    does(&mut client, &["door = b'\\0door'; os.chdir('/')"]);
+    connect(&mut client, &mut server);
+    must(&it.lab, &["drain", "n3"]);
+    must(&it.lab, &["drain", "n1"]);
+    must(&it.lab, &["drain", "n3", "--undo"]);
+    must(&it.lab, &["drain", "n2"]);
+    is_direct(&mut client, &mut server);
+    connect(&mut client, &mut server);
+}
+
+#[test]
 fn callers_wait_in_order_while_their_server_moves_and_daemons_die() {
     let it = Apart::new("door-queue");
     let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));

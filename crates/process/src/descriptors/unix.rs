@@ -21,7 +21,6 @@ use dunlin_sys::socket::options;
 use dunlin_sys::socket::tcp::{self, Buffers};
 use dunlin_sys::socket::unix::{self, Credentials, Relations, Waiting};
 use rustix::event::{PollFd, PollFlags};
-use rustix::net::SocketAddrUnix;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -217,8 +216,8 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
     // The callers of a listener that stays go on waiting there, unless they move.
     let stays = name
         .as_ref()
-        .and_then(UnixName::kept)
-        .is_some_and(|(it, _)| it.origin == look.around.relays().here());
+        .and_then(|it| it.kept_on(look.around.relays().here()))
+        .is_some();
     for caller in &relations.waiting {
         if is_frozen && !stays || look.around.moves(*caller)? || name.as_ref().is_none_or(|it| it.original.is_none()) {
             return passing(look.refuse(
@@ -231,16 +230,13 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
     let peer_name = rustix::net::getpeername(fd).ok().flatten();
     let peer_name = peer_name.filter(|peer| peer.addr_len() > name::NAMELESS);
     let is_named = relations.peer.is_some() && (name.is_some() || peer_name.is_some());
-    if is_named {
-        let is_abstract = name.as_ref().is_some_and(UnixName::is_abstract)
-            || peer_name.is_some_and(|peer| SocketAddrUnix::try_from(peer).is_ok_and(|p| p.abstract_name().is_some()));
-        if is_abstract || socket.kind == socket::DATAGRAM {
-            // Most such connections are short.
-            return passing(look.refuse(
-                "a connection to a unix socket with an abstract name or of datagrams cannot be made again",
-                "move the process without the other end, so that it is relayed; or close the connection",
-            )?);
-        }
+    let is_left_with_name = relations.peer == Some(0) && name.as_ref().is_some_and(UnixName::is_abstract);
+    if is_named && socket.kind == socket::DATAGRAM || is_left_with_name {
+        // Most such connections are short.
+        return passing(look.refuse(
+        "a named unix connection cannot be made again if it carries datagrams, or has an abstract name and a closed peer",
+        "move the process without the other end, so that it is relayed; or close the connection",
+    )?);
     }
     let state = match state(look, meta.ino(), &relations)? {
         Ok(state) => state,
@@ -270,11 +266,15 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
     }))
 }
 
-/// An accepted socket is in the network namespace of its caller, and a former proxy may have one of its own.
 fn relations_of(look: &Look<'_>) -> io::Result<Relations> {
-    match unix::relations(look.around.diagnosis()?, look.inode()) {
+    relations_beside(look, look.inode())
+}
+
+/// An accepted socket is in the network namespace of its caller. A connection with an abstract name may have one of its own.
+fn relations_beside(look: &Look<'_>, inode: u64) -> io::Result<Relations> {
+    match unix::relations(look.around.diagnosis()?, inode) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            unix::relations(unix::diagnosis_beside(look.handle()?)?.as_fd(), look.inode())
+            unix::relations(unix::diagnosis_beside(look.handle()?)?.as_fd(), inode)
         }
         found => found,
     }
@@ -318,9 +318,7 @@ fn state(look: &Look<'_>, inode: u64, relations: &Relations) -> io::Result<Resul
             if let Some(refusal) = look.refuse_users(peer, "its other end", shared::HINT)? {
                 return Ok(Err(refusal));
             }
-            let back = unix::relations(look.around.diagnosis()?, peer)
-                .ok()
-                .and_then(|peer| peer.peer);
+            let back = relations_beside(look, peer).ok().and_then(|peer| peer.peer);
             if !look.around.moves(peer)? || back != Some(inode) {
                 return look.refuse(
                     "it is connected with a socket that does not move along",

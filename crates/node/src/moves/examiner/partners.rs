@@ -21,6 +21,8 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sockdiag::{ESTABLISHED, LISTENING, SockDiag, TIME_WAIT};
 use dunlin_sys::socket::{in_network, unix};
 use rustix::fs::fstat;
+use rustix::net::AddressFamily;
+use rustix::net::sockopt::socket_domain;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
@@ -47,8 +49,19 @@ struct Ties {
 
 impl Ties {
     /// The other end of a unix connection. The clients of a logger have none.
-    fn unix_peer(&self, inode: u64) -> Option<u64> {
-        let peer = |inode| unix::relations(self.diagnosis.as_fd(), inode).ok()?.peer;
+    fn unix_peer(&self, inode: u64, (host, number): (i32, i32)) -> Option<u64> {
+        // A connection with an abstract name may have a network namespace of its own.
+        let apart = unix::relations(self.diagnosis.as_fd(), inode).err().and_then(|_| {
+            let socket = take_descriptor(host, number)
+                .ok()
+                .filter(|it| socket_domain(it) == Ok(AddressFamily::UNIX))?;
+            unix::diagnosis_beside(socket.as_fd()).ok()
+        });
+        let peer = |inode| {
+            unix::relations(apart.as_ref().unwrap_or(&self.diagnosis).as_fd(), inode)
+                .ok()?
+                .peer
+        };
         peer(inode).filter(|other| peer(*other) == Some(inode))
     }
 }
@@ -239,7 +252,10 @@ impl Partners {
             if device == ties.sockets {
                 return [
                     Some(inode),
-                    ties.loopback.get(&inode).copied().or_else(|| ties.unix_peer(inode)),
+                    ties.loopback
+                        .get(&inode)
+                        .copied()
+                        .or_else(|| ties.unix_peer(inode, (host, number))),
                 ];
             }
             // Each node can have the streams of a run.

@@ -1,4 +1,5 @@
 //! An *acceptor* is the proxy of a unix listener. Its near end is the program's listener, and its far end is the socket file.
+//! For an abstract name, the far end is a memfd with that name as its content.
 //!
 //! Its thread fetches one caller at a time from the origin, and calls the program in that user's name. The relay begins when
 //! the program has accepted. All other callers wait at the origin, so they are no obstacle to a move.
@@ -16,7 +17,8 @@ use dunlin_process::relaying::{Inode, Original, Role};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::{bind_without_file, file_of};
-use rustix::net::{SocketAddrUnix, SocketType, connect};
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::net::{SocketAddrUnix, SocketType, bind, connect};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -41,14 +43,22 @@ pub(in crate::relays) fn make(
     check_socket_counts()?;
     let (inode, file) = (Inode::of(near)?, (original.origin, file));
     let (mut opening, _turn) = (Opening::new(relays, inode), relays.openings.turn(file)?);
-    relays.roots.bind_socket(near, file, address)?;
+    let far = if let [0, name @ ..] = address {
+        bind(near, &SocketAddrUnix::new_abstract_name(name)?)?;
+        let far = memfd_create("dunlin-name", MemfdFlags::CLOEXEC)?;
+        rustix::io::write(&far, name)?;
+        far
+    } else {
+        relays.roots.bind_socket(near, file, address)?;
+        file_of(near)?
+    };
     let request = OpenRelay {
         id: opening.id,
         original: *original,
     };
     relays.peers.ask(original.origin, &request).map_err(io::Error::other)?;
     opening.original = Some(*original);
-    relays.add(opening.proxy(inode, file_of(near)?)?)
+    relays.add(opening.proxy(inode, far)?)
 }
 
 /// Whether a process here can call the program itself. `host` is its PID on this machine.
@@ -63,11 +73,17 @@ pub(super) fn takes_caller(relays: &Relays, file: SocketFile, host: i32) -> bool
     })
 }
 
+/// An abstract name has the number 0.
 fn file_for(proxy: &Proxy) -> SocketFile {
-    (
-        proxy.original.origin,
-        identify(proc_fd(&proxy.far)).unwrap_or_default().1,
-    )
+    let file = identify(proc_fd(&proxy.far)).filter(|_| abstract_address(proxy).is_none());
+    (proxy.original.origin, file.unwrap_or_default().1)
+}
+
+/// A socket file cannot be read.
+fn abstract_address(proxy: &Proxy) -> Option<SocketAddrUnix> {
+    let mut name = [0; size_of::<SocketAddrUnix>()];
+    let length = rustix::io::pread(&proxy.far, &mut name, 0).ok()?;
+    SocketAddrUnix::new_abstract_name(&name[..length]).ok()
 }
 
 fn intake(relays: &Relays, proxy: &Proxy, readers: &mut Readers) -> Intake {
@@ -202,7 +218,7 @@ impl Acceptor<'_> {
     /// `None` while the program's queue is full, or the file's node is silent.
     fn call(&self, far: &OwnedFd, rights: &Rights) -> io::Result<Option<()>> {
         use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
-        let to = SocketAddrUnix::new(proc_fd(&self.proxy.far))?;
+        let to = abstract_address(self.proxy).map_or_else(|| SocketAddrUnix::new(proc_fd(&self.proxy.far)), Ok)?;
         let turn = self.relays.openings.turn(file_for(self.proxy));
         match turn.and_then(|_turn| rights.run(|| Ok(connect(far, &to)?))) {
             Err(error) if matches!(error.kind(), WouldBlock | TimedOut | Interrupted) => Ok(None),

@@ -10,16 +10,21 @@ use crate::descriptors::unix::{in_network, in_place_of};
 use crate::error::{During, RestoreError};
 use crate::files::proc_fd;
 use crate::tracee::Tracee;
+use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::Script;
+use dunlin_sys::socket;
 use dunlin_sys::socket::unix_name::{APART, bind_without_file};
 use rustix::net::sockopt::socket_acceptconn;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, accept_with, socket_with};
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 const AF_UNIX: u16 = 1;
+const WHAT: &str = "connecting unix sockets";
 
 /// Makes the connections to named sockets that do not exist yet. All processes must have their users.
 ///
@@ -31,6 +36,7 @@ pub(crate) fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<()
             missing.entry(open.socket.inode).or_insert((open.tracee, open.socket));
         }
     }
+    let mut apart = None;
     for (server, accepted) in missing.values() {
         let (UnixState::Connected(peer), Some(name)) = (accepted.state, &accepted.name) else {
             continue;
@@ -53,13 +59,10 @@ pub(crate) fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<()
             Side { blank, ids }
         };
         let sides = [named_by(calling, *server), named_by(accepted, *client)];
-        let (near, far) = connect(
-            server,
-            sides,
-            SocketType::from_raw(accepted.kind as u32),
-            &name.address,
-            kit,
-        )?;
+        let is_abstract = [accepted, calling].iter().any(|end| end.has_abstract_name());
+        let ends =
+            new_ends(server, accepted.socket_type(), is_abstract.then_some(&mut apart)).during(server.pid, WHAT)?;
+        let (near, far) = connect(server.pid, sides, ends, &name.address, kit)?;
         let kept = kit.common.unix.keep([(accepted.inode, near), (peer, far)]);
         kept.during(server.pid, "dup")?;
     }
@@ -79,15 +82,9 @@ fn ids_of(tracee: &Tracee) -> Option<(u32, u32)> {
     Some((status.uids[1], status.gids[1]))
 }
 
-/// Returns the accepted end, which has this name, and the end that has called.
-fn connect(
-    holder: &Tracee,
-    [server, client]: [Side<'_>; 2],
-    kind: SocketType,
-    name: &[u8],
-    kit: &Kit<'_>,
-) -> Result<(OwnedFd, OwnedFd), RestoreError> {
-    const WHAT: &str = "connecting unix sockets";
+/// A listener and its caller. The program's own listener may have their abstract name, so those are made `apart`: in a
+/// network namespace for all of the move.
+fn new_ends(holder: &Tracee, kind: SocketType, apart: Option<&mut Option<File>>) -> io::Result<(OwnedFd, OwnedFd)> {
     let new = || {
         socket_with(
             AddressFamily::UNIX,
@@ -96,9 +93,24 @@ fn connect(
             None,
         )
     };
-    let pid = holder.pid;
-    let (listener, calling) = in_network(holder, || Ok((new()?, new()?))).during(pid, WHAT)?;
-    let directory = bind_without_file(listener.as_fd(), name).during(pid, WHAT)?;
+    let both = || Ok((new()?, new()?));
+    let network = match apart {
+        None => return in_network(holder, both),
+        Some(Some(network)) => network,
+        Some(none) => none.insert(socket::in_new_network(|| File::open("/proc/thread-self/ns/net"))?),
+    };
+    Ok(socket::in_network(network.as_fd(), both)??)
+}
+
+/// Returns the accepted end, which has this name, and the end that has called.
+fn connect(
+    pid: Pid,
+    [server, client]: [Side<'_>; 2],
+    (listener, calling): (OwnedFd, OwnedFd),
+    name: &[u8],
+    kit: &Kit<'_>,
+) -> Result<(OwnedFd, OwnedFd), RestoreError> {
+    let (directory, address) = bind_apart(&listener, name).during(pid, WHAT)?;
     if let Some(blank) = server.blank {
         with_descriptors(blank, [&listener], kit, |script, [listener]| {
             script.attempt("listen", nr::LISTEN, &[listener, 0]);
@@ -110,26 +122,42 @@ fn connect(
             .during(pid, WHAT)?;
     }
     if let Some(blank) = client.blank {
-        with_descriptors(blank, [&calling, &directory], kit, |script, [calling, directory]| {
-            let path = format!("/proc/self/fd/{directory}/{APART}\0");
-            let address = [&AF_UNIX.to_ne_bytes(), path.as_bytes()].concat();
+        let call = |script: &mut Script<'_>, calling, name: &[u8]| {
+            let address = [&AF_UNIX.to_ne_bytes(), name].concat();
             let place = script.bytes(&address);
             script.attempt("connect", nr::CONNECT, &[calling, place.address, address.len() as u64]);
-        })?;
+        };
+        match &directory {
+            Some(directory) => with_descriptors(blank, [&calling, directory], kit, |script, [calling, directory]| {
+                call(
+                    script,
+                    calling,
+                    format!("/proc/self/fd/{directory}/{APART}\0").as_bytes(),
+                )
+            }),
+            None => with_descriptors(blank, [&calling], kit, |script, [calling]| call(script, calling, name)),
+        }?;
     }
     // The queue has room for one caller. So this fails if another process has called first, through the blank's descriptor.
     if rustix::net::getpeername(&calling).is_err() {
-        let call = || {
-            Ok(rustix::net::connect(
-                &calling,
-                &SocketAddrUnix::new(proc_fd(&directory).join(APART))?,
-            )?)
-        };
+        let call = || Ok(rustix::net::connect(&calling, &address)?);
         in_place_of(client.ids).run(call).during(pid, WHAT)?;
     }
     let accepted = accept_with(&listener, SocketFlags::CLOEXEC).during(pid, WHAT)?;
     rustix::io::ioctl_fionbio(&calling, false).during(pid, WHAT)?;
     Ok((accepted, calling))
+}
+
+/// Returns the directory of the hidden file, if the name is a path, and the address for the daemon.
+fn bind_apart(listener: &OwnedFd, name: &[u8]) -> io::Result<(Option<OwnedFd>, SocketAddrUnix)> {
+    if let [0, name @ ..] = name {
+        let address = SocketAddrUnix::new_abstract_name(name)?;
+        rustix::net::bind(listener, &address)?;
+        return Ok((None, address));
+    }
+    let directory = bind_without_file(listener.as_fd(), name)?;
+    let address = SocketAddrUnix::new(proc_fd(&directory).join(APART))?;
+    Ok((Some(directory), address))
 }
 
 /// Has a blank make calls with descriptors of ours, and close them. It makes none if its table has no room for them.
@@ -152,5 +180,5 @@ fn with_descriptors<const N: usize>(
     for number in numbers {
         script.call("close", nr::CLOSE, &[number]);
     }
-    tracee.run(tracee.host, script, "connecting unix sockets")
+    tracee.run(tracee.host, script, WHAT)
 }

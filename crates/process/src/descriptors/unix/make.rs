@@ -94,7 +94,7 @@ pub(super) fn make(
         }
     };
     if let Some(name) = &socket.name
-        && let Some((original, _)) = name.kept().filter(|(it, _)| it.origin == kit.relays.here())
+        && let Some(original) = name.kept_on(kit.relays.here())
     {
         let reclaim = || {
             let fd = kit.relays.reclaim(&original)?;

@@ -12,7 +12,7 @@ use crate::files::{FileId, Renaming, hidden_name, identify, is_silly, proc_fd};
 use crate::obstacle::{obstacle, passing};
 use crate::relaying::{Inode, Original, Role};
 use crate::tracee::Tracee;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix::Relations;
@@ -42,7 +42,7 @@ pub struct UnixName {
     /// The listener that has this name on the node of the file root.
     #[serde(default)]
     pub original: Option<Original>,
-    /// In place of `file`: its number in the file root, if that listener stays.
+    /// In place of `file`: its number in the file root, if that listener stays. An abstract name has 0.
     #[serde(default)]
     pub served: Option<u64>,
 }
@@ -60,6 +60,12 @@ impl UnixName {
     /// The listener that stays, and the number of its file.
     pub(super) fn kept(&self) -> Option<(Original, u64)> {
         self.original.zip(self.served)
+    }
+
+    /// The listener that a program gets back on this node. No second socket could have an abstract name.
+    pub(super) fn kept_on(&self, node: Slot) -> Option<Original> {
+        self.original
+            .filter(|it| it.origin == node && (self.served.is_some() || self.is_abstract()))
     }
 
     /// Whether it is an abstract name, see unix(7).
@@ -136,9 +142,27 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
         return Ok(Ok(None));
     }
     let address = SocketAddrUnix::try_from(address)?;
+    let (files, original) = (&look.around.files, look.around.relays().listener_of(Inode::of(fd)?));
+    let is_server = relations.is_listening() && relations.shutdown == 0 && !look.is_in_flight();
+    let staying = |address, served| {
+        Ok(Ok(Some(UnixName {
+            original: Some(original.map_or_else(|| look.as_original(Role::Acceptor), Ok)?),
+            served,
+            ..UnixName::without_file(address)
+        })))
+    };
     if let Some(name) = address.abstract_name() {
-        let address = [&[0], name].concat();
-        return Ok(Ok(Some(UnixName::without_file(address))));
+        let (address, origin) = (
+            [&[0], name].concat(),
+            original.map_or(look.around.relays().here(), |it| it.origin),
+        );
+        return match is_server && files.follows() == Some(origin) {
+            true => staying(address, Some(0)),
+            false => Ok(Ok(Some(UnixName {
+                original,
+                ..UnixName::without_file(address)
+            }))),
+        };
     }
     let Some(address) = address.path_bytes() else {
         return Ok(Ok(None));
@@ -147,20 +171,13 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
         let address = address.to_vec();
         return Ok(Ok(Some(UnixName::without_file(address))));
     }
-    let (mut file, files) = (file_of(fd)?, &look.around.files);
-    let original = look.around.relays().listener_of(Inode::of(fd)?);
-    let is_server = relations.is_listening() && relations.shutdown == 0;
+    let mut file = file_of(fd)?;
     let is_at_root = files.view().is_none() && rustix::fs::fstat(&file)?.st_nlink > 0;
     if is_server
-        && !look.is_in_flight()
         && (is_at_root || original.is_some())
         && let served @ Some(_) = files.number_in_root(&file, &path_to(&file)?)?
     {
-        return Ok(Ok(Some(UnixName {
-            original: Some(original.map_or_else(|| look.as_original(Role::Acceptor), Ok)?),
-            served,
-            ..UnixName::without_file(address.to_vec())
-        })));
+        return staying(address.to_vec(), served);
     }
     // An acceptor was bound by a path that only the daemon could use.
     if let (Some(root), Some((device, number))) = (files.file_root(), identify(proc_fd(&file)))
