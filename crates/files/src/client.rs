@@ -14,6 +14,7 @@ mod inbox;
 pub(crate) mod kernel;
 mod lanes;
 pub(crate) mod ledger;
+mod listings;
 mod locks;
 mod lookups;
 mod offsets;

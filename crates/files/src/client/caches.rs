@@ -76,6 +76,16 @@ impl Caches {
         FopenFlags::FOPEN_KEEP_CACHE
     }
 
+    /// The same for a directory.
+    pub fn open_directory(&self, node: u64, handle: u64, grant: Option<Grant>) -> FopenFlags {
+        let mut ledger = self.ledger();
+        if ledger.accept(grant).is_none_or(|it| !it.opening) {
+            return FopenFlags::empty();
+        }
+        ledger.listings.open(node, handle);
+        FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE
+    }
+
     pub fn close(&self, node: u64, handle: u64) {
         let mut ledger = self.ledger();
         if ledger.close(node, handle) {
@@ -210,6 +220,10 @@ impl KernelCaches {
             match jobs.recv_timeout(next.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()))) {
                 Ok((mut stale, done)) => {
                     self.expire_all(&stale);
+                    let listed = lock(&self.ledger).listings.take_stale();
+                    for directory in listed {
+                        self.notify(|it| it.inval_inode(INodeNo(directory), 0, 0));
+                    }
                     let _ = done.send(());
                     stale.retain(|it| it.is_recent);
                     for after in REPEATS.into_iter().filter(|_| !stale.is_empty()) {

@@ -55,12 +55,9 @@ impl View {
     ) -> (FileHandle, FopenFlags) {
         let (opening, rights) = opening.unzip();
         let handle = self.add_handle(opening, rights);
-        let how = if !wanted.is_directory {
-            self.choose_caching(wanted.node, (handle, wanted.flags), grant)
-        } else if self.caches.ledger().accept(grant).is_some_and(|it| it.opening) {
-            FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE
-        } else {
-            FopenFlags::empty()
+        let how = match wanted.is_directory {
+            true => self.caches.open_directory(wanted.node, handle, grant),
+            false => self.choose_caching(wanted.node, (handle, wanted.flags), grant),
         };
         (FileHandle(handle), how)
     }

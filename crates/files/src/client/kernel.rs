@@ -397,14 +397,14 @@ impl Filesystem for Kernel {
         self.sync(request, handle, is_data_only, reply);
     }
 
-    fn readdir(&self, request: &Request, _: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectory) {
+    fn readdir(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectory) {
         let (opening, length) = (self.0.opening(handle.0), reply.remaining_capacity() as u32);
         let call = FileCall::List {
             opening,
             offset,
             length,
         };
-        self.unchecked(request, call, replies::listing(reply));
+        self.unchecked(request, call, replies::listing(node.0, handle.0, reply));
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {

@@ -243,8 +243,7 @@ impl Lanes {
             },
             waiting,
         );
-        lock(&self.pool).free.push((lane, number));
-        self.changed.notify_all();
+        self.give_back(&mut lock(&self.pool).free, (lane, number));
         // An error number that the kernel does not accept would leave the caller without an answer.
         reply?.map_err(|number| {
             if (1..512).contains(&number) {
@@ -349,7 +348,14 @@ impl Lanes {
     fn put(&self, ends: Ends, channel: Channel) {
         let mut pool = lock(&self.pool);
         if pool.ends() == ends && pool.idle.len() < MAX_IDLE {
-            pool.idle.push(channel);
+            self.give_back(&mut pool.idle, channel);
+        }
+    }
+
+    /// Only an empty list has waiters.
+    fn give_back<T>(&self, list: &mut Vec<T>, item: T) {
+        list.push(item);
+        if list.len() == 1 {
             self.changed.notify_all();
         }
     }

@@ -1,5 +1,6 @@
 //! Keeps account of what the kernel may have cached. It makes no system call.
 
+use super::listings::Listings;
 use super::spares::{Purpose, Spares};
 use super::surveys::Surveys;
 use crate::wire::{Changes, EntryName, Grant, NodeAttributes, Stamp};
@@ -36,6 +37,7 @@ pub(crate) struct Ledger {
     takers: HashMap<u32, Instant>,
     pub(super) surveys: Surveys,
     pub(super) spares: Spares,
+    pub(super) listings: Listings,
 }
 
 struct Granted {
@@ -227,6 +229,7 @@ impl Ledger {
 
     /// Returns whether the kernel must drop the attributes.
     pub fn close(&mut self, node: u64, handle: u64) -> bool {
+        self.listings.close(node, handle);
         let Some(handles) = self.open.get_mut(&node) else {
             return false;
         };
@@ -274,6 +277,7 @@ impl Ledger {
         for node in &changes.nodes {
             self.forget(*node);
             self.surveys.distrust(*node);
+            self.listings.distrust(*node);
         }
         changes.nodes.iter().filter_map(|node| self.recall(*node)).collect()
     }
@@ -283,6 +287,7 @@ impl Ledger {
         (self.received, self.used) = (None, 0);
         self.surveys.end();
         self.spares.end();
+        self.listings.end();
         let all = Vec::from_iter(self.nodes.keys().chain(self.open.keys()).copied());
         all.into_iter().filter_map(|node| self.recall(node)).collect()
     }

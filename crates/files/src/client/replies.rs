@@ -117,8 +117,12 @@ pub(super) fn created(
     }
 }
 
-pub(super) fn listing(mut reply: ReplyDirectory) -> impl FnOnce(&View, Result<FileAnswer>) {
-    move |_, result| {
+pub(super) fn listing(node: u64, handle: u64, mut reply: ReplyDirectory) -> impl FnOnce(&View, Result<FileAnswer>) {
+    move |view, result| {
+        // The last reply is empty, so no page is left.
+        if view.caches.ledger().listings.lacks_grant(node, handle) {
+            view.caches.drop_pages(node, 0, 0);
+        }
         let Ok(FileAnswer::Entries(entries)) = result else {
             return reply.error(error(result));
         };

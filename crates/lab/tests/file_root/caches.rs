@@ -314,6 +314,15 @@ fn an_installed_file_is_opened_without_its_node_until_it_changes() {
     without_home(&mut far);
     assert_eq!(far.ask(look), "(['file', 'kept'], 'next')");
 
+    does(&mut far, &["directory = os.open('.', 0); os.listdir(directory)"]);
+    for count in ["3", "4"] {
+        let change = format!("os.mknod('new{count}'); os.utime('.', ns=(0, os.stat('{OWN}/time').st_mtime_ns))");
+        does(&mut near, &[&change]);
+        does(&mut far, &[&format!("fcntl.flock(open('{OWN}/time'), fcntl.LOCK_SH)")]);
+        assert_eq!(far.ask("len(os.listdir(directory))"), count);
+    }
+    does(&mut far, &["os.close(directory)"]);
+
     // A lock ends with its handle, and an opening that has moved serves no other.
     does(&mut far, &["fcntl.flock(open('file'), fcntl.LOCK_EX)"]);
     it.at_home("flock -w 10 /usr/share/own/file true");
