@@ -1,6 +1,6 @@
 //! Finds out from /proc whether a process waits for input from a descriptor, a file lock or a futex. The process is not stopped.
 
-use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, Waiter};
+use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, Waiter, parse_waiters};
 use dunlin_sys::procfs::{ProcDir, parse_call, special};
 use dunlin_sys::{nr, vmcopy};
 use std::fs::File;
@@ -152,4 +152,9 @@ fn words(dir: &ProcDir, address: u64, count: u64) -> Option<Vec<u64>> {
     memory.read_exact_at(&mut bytes, address).ok()?;
     let word = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_le_bytes);
     bytes.chunks(8).map(word).collect()
+}
+
+/// All waiters for locks of local file systems. Reading them waits for an RCU grace period.
+pub(crate) fn listed_for_locks() -> std::io::Result<Vec<Waiter>> {
+    Ok(parse_waiters(&std::fs::read_to_string("/proc/locks")?))
 }

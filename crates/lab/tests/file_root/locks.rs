@@ -4,6 +4,7 @@ use super::{Apart, OWN, does};
 use crate::locks::{KINDS, still_holds, teach};
 use crate::support::commands::must;
 use crate::support::{JOURNEY, until};
+use dunlin_lab::harness::request;
 
 #[test]
 fn writers_at_home_and_elsewhere_wait_while_the_holder_moves() {
@@ -74,4 +75,22 @@ fn a_record_lock_stays_exclusive_in_a_volume() {
     let it = Apart::new("volume-eager");
     must(&it.lab, &["--node", "n1", "run", "--cwd", "/", "--volume", OWN, "true"]);
     nobody_gets_in(&it, "n2", &["n3", "n1", "n2"]);
+}
+
+#[test]
+fn a_holder_does_not_return_to_a_waiting_reader() {
+    let it = Apart::new("root-reader");
+    let [mut holder, mut reader] = ["holder", "reader"].map(|name| it.agent(name));
+    [&mut holder, &mut reader].into_iter().for_each(teach);
+    it.lab.move_process(holder.pid, "n2");
+    does(&mut holder, &["lock('process', 'EX')"]);
+    does(&mut reader, &["want('process', 'SH')"]);
+    let waits = "any('->' in it and f' {os.getpid()} ' in it for it in open('/proc/locks'))";
+    until("the reader waits", || reader.ask(waits) == "True");
+    let moved = it.lab.move_as(request(holder.pid, "n1"));
+    assert!(format!("{moved:?}").contains("waits for its lock"), "{moved:?}");
+    assert_eq!(reader.ask("got"), "[]");
+    does(&mut holder, &["lock('process', 'UN')"]);
+    it.lab.move_process(holder.pid, "n1");
+    until("the reader has the lock", || reader.ask("got") == "['process']");
 }

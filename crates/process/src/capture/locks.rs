@@ -13,7 +13,7 @@ use crate::surroundings::Surroundings;
 use crate::waiting;
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::procfs::fdinfo::{Lock, LockKind, Waiter, parse_waiters};
+use dunlin_sys::procfs::fdinfo::{Lock, LockKind, Waiter};
 use std::io;
 
 const O_ACCMODE: u32 = 0o3;
@@ -56,12 +56,11 @@ pub(super) fn look(
 /// Whether this machine lists a waiter for one of the locks.
 pub(super) fn is_awaited(glimpses: &[Glimpse]) -> bool {
     let mut held = glimpses.iter().flat_map(|glimpse| &glimpse.info.locks).peekable();
-    let waiters = held.peek().and_then(|_| list().ok()).unwrap_or_default();
+    let waiters = held
+        .peek()
+        .and_then(|_| waiting::listed_for_locks().ok())
+        .unwrap_or_default();
     held.any(|lock| waiters.iter().any(|waiter| lock.blocks(&waiter.wanted)))
-}
-
-fn list() -> io::Result<Vec<Waiter>> {
-    Ok(parse_waiters(&std::fs::read_to_string("/proc/locks")?))
 }
 
 /// `listed` keeps the waiters of /proc/locks, because reading it waits for an RCU grace period.
@@ -90,7 +89,7 @@ fn check(
         }
         let listed = match listed {
             Some(listed) => listed,
-            None => listed.insert(list()?),
+            None => listed.insert(waiting::listed_for_locks()?),
         };
         let gets_it = |waiter: &Waiter| lock.blocks(&waiter.wanted) && (gap.is_some() || !waiter.wanted.write);
         if waiters(look, lock, listed)?.iter().any(gets_it) {

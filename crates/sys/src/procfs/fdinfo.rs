@@ -32,6 +32,13 @@ pub struct Lock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LockedFile(u32, u32, u64);
 
+impl LockedFile {
+    /// Unlike the device, it is what stat(2) shows on each file system.
+    pub fn inode(self) -> u64 {
+        self.2
+    }
+}
+
 /// A process that waits for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Waiter {
