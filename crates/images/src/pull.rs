@@ -3,6 +3,7 @@
 use crate::stored::{Image, ROOT, read_json};
 use crate::tools;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -75,12 +76,13 @@ pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Imag
             "it is for {system}/{machine}\nhint: use an image for linux/amd64"
         )));
     }
+    // A layer counts once, however often it is listed.
     let layers = manifest["layers"]
         .as_array()
         .into_iter()
         .flatten()
         .map(blob)
-        .collect::<io::Result<Vec<PathBuf>>>()?;
+        .collect::<io::Result<BTreeSet<PathBuf>>>()?;
     let packed = layers
         .iter()
         .map(|it| Ok(it.metadata()?.len()))

@@ -17,6 +17,8 @@ fn archives_are_read_and_bad_layers_are_named() {
         "umoci config --image layout:shell --tag arm --architecture arm64
         echo x >file; tar -Pcf outside --transform 's|^|../../|' file
         truncate -s 500M zeros; tar cf endless zeros
+        truncate -s 70M zeros; head -c 1M /dev/urandom >>zeros; tar cf again zeros; umoci tag --image layout:shell again
+        for _ in 1 2 3 4 5; do umoci raw add-layer --image layout:again again; done; rm again
         ln -s $PWD link; tar cf linked link; tar -rf linked --transform 's|^|link/planted-|' file
         for it in outside endless linked; do umoci raw add-layer --image layout:shell --tag $it $it; rm $it; done
         for it in oci docker; do skopeo copy oci:layout:shell $it-archive:$it.tar; done; head -c 9999 oci.tar >cut.tar",
@@ -30,6 +32,7 @@ fn archives_are_read_and_bad_layers_are_named() {
             "a layer points outside its directory: ../../file",
         ),
         (named("oci", "layout:endless"), "it unpacks to more than 256 MiB"),
+        (named("oci", "layout:again"), "it unpacks to more than"),
         (named("oci", "layout:missing"), "hint: name a registry's image"),
         (named("oci-archive", "cut.tar"), "the image is damaged"),
     ] {
