@@ -5,7 +5,7 @@
     idle      the CPU of all daemons and inits while 1,000 sleepers are on other nodes than their home
     gateway   the longest wait of an outside client while the gateway's node is drained and switched off
     copy      the rate at which a volume leaves over a link of 1 Gbit/s, against rsync
-    database  pgbench on a volume that has arrived, against a plain directory of that node
+    database  pgbench on a volume that has arrived, against a plain directory of that node and against bindfs
 
 The nodes of the sleepers share their files. A drain counts only if all sleepers live afterwards, and none is on the drained node.
 

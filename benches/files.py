@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """What the files of n1 cost a program on n2. Each node has files of its own.
 
-    unlimited  one stream of reads or writes of 1 MiB, against one plain TCP connection on the link of a lab
-    gigabit    the same on a link of 1 Gbit/s
-    tools      Python's start, `git status` and `make`, against the same command on n1
+    unlimited  one stream of reads or writes of 1 MiB, against a bare TLS stream into fresh memory
+    gigabit    the same on a link of 1 Gbit/s, against one plain TCP connection
+    tools      Python's start, `git status` and `make`, against the same command on n1; and there through bindfs, a bare FUSE
     home       the same commands on n1 while n2 caches their files, against a lab in which no program has left
     names      the memory of both file services after a program has looked at a million names
     freeze     the freeze of a program with an open log, against that in a lab whose nodes share all files
@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive.bench import main
 from drive.lab import PYTHON, Lab
 from drive.report import Row, freeze_row, row
-from relay import over_tcp
+from move import stream
 
 OWN_FILES = ["--own-files"]
 TIMED = """import subprocess, sys, time
@@ -48,6 +48,9 @@ TOOLS = {
     "make, 4 files": ["make", "-B", "part1.o", "part2.o", "part3.o", "part4.o"],
 }
 MOST_SLOWDOWN = 1.5
+# FUSE without a network: all of n1 on n1, with caches that nothing keeps right.
+MIRROR = """mkdir /var/tmp/mirror; bindfs -o kernel_cache,attr_timeout=600,entry_timeout=600,negative_timeout=600 / /var/tmp/mirror
+for place in dev proc; do mount --rbind /$place /var/tmp/mirror/$place; done"""
 # A lab's own files are an overlay, on which new files are not cached.
 WORK = "/var/tmp/work"
 # A file is cached once it has not changed for a second.
@@ -91,30 +94,30 @@ def calls(lab: Lab) -> int:
     return sum(int(count) for count in re.findall(rf"pid={service.name},.*data_segs_out:(\d+)", listed))
 
 
-def streams(point: str, lab: Lab, megabytes: int, share: float, quick: bool) -> Iterator[Row]:
+def streams(point: str, lab: Lab, megabytes: int, share: float, floor: str, quick: bool) -> Iterator[Row]:
     """The rows of one link."""
     rates: dict[str, list[float]] = {"writing": [], "reading": []}
     bare = []
     furnish(lab)
     for _ in range(1 if quick else 5):
-        bare.append(float(over_tcp(lab, (megabytes, 10)).lines("to")[0][0]))
+        bare.append(stream(lab, megabytes, *["tls"] * (floor == "TLS")))
         for way, values in rates.items():
             values.append(float(on(lab, "n2", PYTHON, "-c", STREAM, way, str(megabytes))))
             time.sleep(QUIET_SECONDS)
     for way, values in rates.items():
-        yield row(point, way, "MiB/s", values, against="TCP, MiB/s", reference=median(bare), at_least=share, goal=f"≥ {share}")
+        yield row(point, way, "MiB/s", values, against=f"{floor}, MiB/s", reference=median(bare), at_least=share, goal=f"≥ {share}")
 
 
 def unlimited(lab: Lab, quick: bool) -> Iterator[Row]:
     """The link as it is."""
     with Lab(lab.dunlin, 2, OWN_FILES) as apart:
-        yield from streams("unlimited", apart, 256, 0.5, quick)
+        yield from streams("unlimited", apart, 256, 0.5, "TLS", quick)
 
 
 def gigabit(lab: Lab, quick: bool) -> Iterator[Row]:
     """A shaped link."""
     with Lab(lab.dunlin, 2, [*OWN_FILES, "--rate", "1gbit"]) as shaped:
-        yield from streams("gigabit", shaped, 64, 0.8, quick)
+        yield from streams("gigabit", shaped, 64, 0.8, "TCP", quick)
 
 
 def tools(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -124,6 +127,7 @@ def tools(lab: Lab, quick: bool) -> Iterator[Row]:
         # Git reads the files again that are as new as its index.
         on(apart, "n1", "git", "status")
         on(apart, "n2", "true")
+        on(apart, "n1", "sh", "-ec", MIRROR)
         time.sleep(QUIET_SECONDS)
         for name, argv in TOOLS.items():
             took: dict[str, list[float]] = {"n1": [], "n2": []}
@@ -138,6 +142,9 @@ def tools(lab: Lab, quick: bool) -> Iterator[Row]:
             note = f"{median(trips[1:]):.0f} calls with those of the timer; the first run: {first:.0f} ms, {trips[0]} calls"
             goal = f"≤ {MOST_SLOWDOWN}"
             yield row("tools", name, "ms", away, against="on n1, ms", reference=home, at_most=MOST_SLOWDOWN, goal=goal, note=note)
+            mirrored = ["unshare", "--root", "/var/tmp/mirror", "--wd", WORK, PYTHON, "-c", TIMED, *argv]
+            bare = [float(on(apart, "n1", *mirrored)) * 1e3 for _ in trips]
+            yield row("tools", "the same through bindfs", "ms", bare[1:], against="on n1, ms", reference=home)
 
 
 def home(lab: Lab, quick: bool) -> Iterator[Row]:

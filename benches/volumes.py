@@ -104,15 +104,17 @@ def database(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 def transactions(lab: Lab, quick: bool, is_on_disk: bool) -> Iterator[Row]:
-    """Two servers on n2 take turns. One has a plain directory, and the other has arrived with its volume."""
-    plain, arrived = "5001", "5002"
-    rates: dict[str, list[float]] = {plain: [], arrived: []}
+    """Three servers on n2 take turns: in a plain directory, in a volume that has arrived, and through bindfs, a bare FUSE."""
+    plain, arrived, mirrored = "5001", "5002", "5003"
+    rates: dict[str, list[float]] = {plain: [], arrived: [], mirrored: []}
     with Lab(lab.dunlin, 3, ["--own-files", "--gateway", "n2"]) as apart:
         if is_on_disk:
             mount_disk(apart, "n2")
         start_postgres(apart, "n1", VOLUME, arrived, "--volume", VOLUME)
         drain_to_n2(apart)
         start_postgres(apart, "n2", "/srv/plain", plain)
+        apart.call("run", "--cwd", "/srv", "--", "sh", "-ec", "mkdir below above; bindfs --xattr-none --multithreaded below above", node="n2")
+        start_postgres(apart, "n2", "/srv/above/data", mirrored)
         subprocess.run(["sync"], check=True)
         for _ in range(2 if quick else 5):
             for port, values in rates.items():
@@ -121,3 +123,4 @@ def transactions(lab: Lab, quick: bool, is_on_disk: bool) -> Iterator[Row]:
     goal = {"at_least": LEAST_OF_NATIVE, "goal": f"≥ {LEAST_OF_NATIVE}"}
     figure = "pgbench in a volume, " + ("on a disk" if is_on_disk else "in memory")
     yield row("database", figure, "1/s", rates[arrived], against="in a plain directory", reference=median(rates[plain]), **goal)
+    yield row("database", "the same through bindfs", "1/s", rates[mirrored], against="in a plain directory", reference=median(rates[plain]))
