@@ -25,3 +25,18 @@ pub fn completions(shell: Shell) -> Outcome {
     clap_complete::generate(shell, &mut Cli::command(), "dunlin", &mut text);
     exit::print(&String::from_utf8_lossy(&text))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_help_is_wrapped_twice() {
+        for verb in Cli::command().get_subcommands() {
+            let text = verb.get_after_help().map(ToString::to_string).unwrap_or_default();
+            for (line, next) in text.lines().zip(text.lines().skip(1)) {
+                assert!(line.len() <= 100 || next.is_empty(), "{}: {line}", verb.get_name());
+            }
+        }
+    }
+}

@@ -21,13 +21,13 @@ use std::path::PathBuf;
 /// `dunlin run`.
 #[derive(Debug, Default, Args)]
 #[command(after_help = "\
-Without -d, standard input, output and error, signals and the exit status pass through, wherever the program is by
-then. On a terminal the program gets a terminal of its own. Standard input is read ahead of the program, as ssh does:
+Without -d, standard input, output and error, signals and the exit status pass through, wherever the program is by \
+then. On a terminal the program gets a terminal of its own. Standard input is read ahead of the program, as ssh does: \
 in a loop that reads a file, give `run` an input of its own (< /dev/null).
 
-`run` ends when CMD ends. What CMD has left in the background runs on, and its output still comes to where `run` wrote:
-to the terminal, or into a pipe, which stays open as with any shell. When that terminal or `run` is gone, and with -d from
-the start, the output goes to the log (see `dunlin logs`). On a terminal, what runs in the foreground when CMD ends gets
+`run` ends when CMD ends. What CMD has left in the background runs on, and its output still comes to where `run` wrote: \
+to the terminal, or into a pipe, which stays open as with any shell. When that terminal or `run` is gone, and with -d from \
+the start, the output goes to the log (see `dunlin logs`). On a terminal, what runs in the foreground when CMD ends gets \
 SIGHUP, as when a window is closed: start it by nohup or setsid, or use -d.
 
 Exit code: the program's; 125 if dunlin failed, 126 if the program cannot be executed, 127 if there is none.")]
