@@ -2,13 +2,15 @@
 
 use crate::site::{ALIKE, Site};
 
-/// Appends numbers by name and by a locked descriptor, and a last word when it is told to end.
+/// Appends numbers by name and by a locked descriptor.
 const JOB: &str = "exec 3>>by-descriptor
 flock 3
-trap 'echo farewell >last; exit' TERM
 echo ready
 while n=$((n + 1)); do echo $n >&3; echo $n >>by-name; sleep 0.5; done
 ";
+
+/// Writes a last word when it is told to end.
+const STAYS: &str = "trap 'echo farewell >last; exit' TERM; echo ready; while :; do sleep 1000 & wait; done";
 
 /// Each sqlite3 maps the index of the log for writing, and keeps it for a second.
 const COUNTS: &str = "for turn in 1 2 3 4; do
@@ -47,7 +49,13 @@ fn a_program_writes_to_the_disk_of_its_first_machine() {
     n1.must("cd /var/tmp; pid=$(dunlin run -d --on n2 -- sh counts) && sh counts && dunlin wait $pid");
     assert_eq!(n1.must("sqlite3 /var/tmp/base 'select n from counter'"), "16\n");
 
+    // The shutdown sends the job home, and ends the other program while its files still answer.
+    n1.write("/var/tmp/stays", STAYS);
+    n1.must("dunlin run -d --name stays --stay --on n2 --cwd /var/tmp -- sh stays");
+    n1.until("dunlin logs stays | grep ready");
     n2.power_off();
+    counts_on();
+    n1.must("dunlin kill job; dunlin wait job; test $? = 143");
     assert_eq!(n1.does("cat /var/tmp/last").said, "farewell\n", "{}", n2.console());
     n1.must("cd /var/tmp; for file in by-name by-descriptor; do seq $(wc -l <$file) | cmp - $file || exit; done");
 }
