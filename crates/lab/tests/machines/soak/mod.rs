@@ -6,6 +6,7 @@ mod kernels;
 mod network;
 mod nfs;
 mod rolling;
+mod round_trips;
 mod site;
 mod systemd;
 mod unlike;
