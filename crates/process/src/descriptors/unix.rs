@@ -234,9 +234,9 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
     if is_named && socket.kind == socket::DATAGRAM || is_left_with_name {
         // Most such connections are short.
         return passing(look.refuse(
-        "a named unix connection cannot be made again if it carries datagrams, or has an abstract name and a closed peer",
-        "move the process without the other end, so that it is relayed; or close the connection",
-    )?);
+            "a named unix connection cannot be made again if it carries datagrams, or has an abstract name and a closed peer",
+            "move the process without the other end, so that it is relayed; or close the connection",
+        )?);
     }
     let state = match state(look, meta.ino(), &relations)? {
         Ok(state) => state,
