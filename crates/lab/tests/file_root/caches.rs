@@ -22,13 +22,18 @@ fn signal(it: &Apart, node: &str, signal: Signal) {
 
 /// Repeats a command of an agent on n2 until it needs no file service.
 fn warm(it: &Apart, agent: &mut Agent, command: &str) -> String {
+    warm_without(it, "n2", agent, command)
+}
+
+/// Repeats a command until it is answered while the file service of this node is stopped.
+fn warm_without(it: &Apart, node: &str, agent: &mut Agent, command: &str) -> String {
     let mut answer = None;
     until(&format!("{command} is cached"), || {
         agent.ask(command);
-        signal(it, "n2", Signal::STOP);
+        signal(it, node, Signal::STOP);
         agent.send(command);
         answer = agent.answer_within(A_WHILE);
-        signal(it, "n2", Signal::CONT);
+        signal(it, node, Signal::CONT);
         if answer.is_none() {
             agent.answer();
         }
@@ -292,15 +297,8 @@ fn an_installed_file_is_opened_without_its_node_until_it_changes() {
     }
     let look = "sorted(os.listdir()), open('file').read()";
     let without_home = |far: &mut Agent| {
-        until("it needs no answer of n1", || {
-            does(far, &[look, look]);
-            signal(&it, "n1", Signal::STOP);
-            far.send(look);
-            let is_early = far.answer_within(A_WHILE).is_some();
-            signal(&it, "n1", Signal::CONT);
-            far.answer();
-            is_early
-        });
+        warm_without(&it, "n1", far, look);
+        does(far, &[look, look]);
     };
     without_home(&mut far);
     does(&mut near, &["open('file', 'r+').write('new')"]);
