@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 /// A thread takes the reply to its request within this time.
 pub(super) const TAKEN_WITHIN: Duration = Duration::from_secs(1);
-/// The kernel is told to drop a grant much earlier.
+/// How long the kernel may keep a grant. It is told to drop it much earlier.
 const LIMIT: Duration = Duration::from_secs(3600);
-/// Nobody reports what a process outside the nest changes in a volume.
+/// The same in a volume. It is short, because nobody reports the changes of a process outside the nest.
 const SOLE_LIMIT: Duration = Duration::from_millis(100);
 
 #[derive(Default)]

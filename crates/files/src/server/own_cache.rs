@@ -40,13 +40,13 @@ impl State {
     }
 }
 
-/// Its holder drops it when the kernel caches nothing any more. Other nodes wait for that.
+/// A time in which the owner's kernel may cache. Drop it after the invalidation, because other nodes wait for that.
 pub(crate) struct Period<'a> {
     cache: &'a OwnCache,
     pub stamp: Stamp,
 }
 
-/// While it exists, the files may change past the owner's kernel.
+/// A call of another node, or a copy of the volume. The owner caches nothing meanwhile.
 pub(crate) struct Visit<'a>(&'a OwnCache);
 
 impl OwnCache {
