@@ -199,10 +199,8 @@ INLINE int through_portal(struct __sk_buff *skb, const struct config *c, struct 
     device = first->number;
   } else {
     learn_way_back(c, p, origin);
-    if ((device = passage_out(skb, c, p, &k)) < 0) {
-      int is_first = is_opening(p) || (p->kind != ERROR && p->proto != IPPROTO_TCP);
-      return from == NEST && is_first ? refuse(skb, c, p) : drop(UNREACHABLE);
-    }
+    if ((device = passage_out(skb, c, p, &k)) < 0)
+      return from == NEST && is_first(p) ? refuse(skb, c, p) : drop(UNREACHABLE);
     note_piece(p, LEAVING, k.address, device);
     int error = p->kind == ERROR;
     if (rewrite_port(skb, p, !error, k.flow.port) || (error && rewrite_inner(skb, p, 0, k.address)))

@@ -9,6 +9,12 @@ INLINE __u16 fold(__s64 sum)
   return (__u16)~(half + (half >> 16));
 }
 
+/* Whether a packet may begin an exchange. Only such a one is refused. */
+INLINE int is_first(const struct packet *p)
+{
+  return is_opening(p) || (p->kind != ERROR && p->kind != LATER && p->kind != OTHER && p->proto != IPPROTO_TCP);
+}
+
 /* Turns a packet from the nest into the ICMP error "no route" about it (RFC 792, RFC 4443), and sends that back. */
 INLINE int refuse(struct __sk_buff *skb, const struct config *c, const struct packet *p)
 {

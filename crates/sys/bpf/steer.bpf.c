@@ -97,6 +97,9 @@ int nest_out(struct __sk_buff *skb)
   __u16 portal = has_portals() ? portal_for(c, &p) : NOWHERE;
   if (portal == c->self)
     return through_portal(skb, c, &p, c->self, NEST);
+  /* Without an outside address, no gateway is about to come. */
+  if (portal == NOWHERE && is_zero(outside(c, &p)))
+    return is_first(&p) ? refuse(skb, c, &p) : drop(UNREACHABLE);
   if (portal == NOWHERE && c->gateway == c->self)
     return to_outside(skb, c, &p, c->self);
   if (portal == NOWHERE && c->gateway == NOWHERE)

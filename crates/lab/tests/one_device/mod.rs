@@ -304,6 +304,20 @@ fn a_device_without_ethernet_headers_serves_like_another() {
     talk.goes_on();
 }
 
+#[test]
+fn a_cluster_without_a_way_out_refuses_a_connection_at_once() {
+    let lab = lab("no-way", 1, "");
+    let file = lab.layout().config("n1");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(file, text.replace("node_addresses = true", "")).unwrap();
+    lab.signal_daemon("n1", 9);
+    lab.start_daemon("n1");
+    for (_, client) in ends(&lab, 1) {
+        let error = dial_from_nest(&lab, "n1", &client, "9000", "tcp").unwrap_err();
+        assert!(error.contains("Network is unreachable"), "{error}");
+    }
+}
+
 /// The new setting needs other programs, which replace the old ones as those of an upgrade do.
 #[test]
 fn a_cluster_without_node_addresses_is_closed_until_it_gets_them() {
