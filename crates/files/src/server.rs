@@ -18,6 +18,7 @@ mod nodes;
 mod offsets;
 mod own_cache;
 mod permits;
+mod rhythm;
 mod table;
 mod tracking;
 mod turns;

@@ -13,6 +13,12 @@ pub fn flush(fd: BorrowedFd<'_>) -> Result<(), Errno> {
     check(unsafe { libc::close(copy as i32) }.into()).map(drop)
 }
 
+/// Starts to write the dirty pages of a file to its disk. The next fsync(2) reports any error. See sync_file_range(2).
+pub fn begin_writeback(fd: BorrowedFd<'_>) {
+    // SAFETY: numbers only.
+    unsafe { libc::sync_file_range(fd.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
 /// How many pages of a file are in the page cache. See cachestat(2).
 pub fn cached_pages(fd: BorrowedFd<'_>) -> Result<u64, Errno> {
     let (whole, mut counts) = ([0u64; 2], [0u64; 5]);

@@ -29,11 +29,14 @@ type Sets = [u64; 3];
 impl Rights {
     /// Runs `act` with these rights instead of the calling thread's. The thread must be root.
     pub fn lend<T>(&self, act: impl FnOnce() -> T) -> Result<T, Errno> {
-        let own = OwnRights::read()?;
+        let mut own = OwnRights::read()?;
         if (self.user, self.group) == (own.user, own.group) && own.capabilities[0] & !self.capabilities == 0 {
             return Ok(act());
         }
-        set_groups(&self.groups)?;
+        own.groups.take_if(|groups| *groups == self.groups);
+        if own.groups.is_some() {
+            set_groups(&self.groups)?;
+        }
         // From here on the thread gets its own rights back whatever happens, even after a panic in `act`.
         let own = RestoreOnDrop(own);
         set_file_ids(self.user, self.group)?;
@@ -77,7 +80,8 @@ impl Rights {
 struct OwnRights {
     user: u32,
     group: u32,
-    groups: Vec<u32>,
+    /// `None` if they need not be restored.
+    groups: Option<Vec<u32>>,
     capabilities: Sets,
 }
 
@@ -86,22 +90,26 @@ impl OwnRights {
         // SAFETY: with a size of 0 the kernel writes nothing and returns the number of groups.
         let count = check(unsafe { libc::syscall(libc::SYS_getgroups, 0, 0) })?;
         let mut groups = vec![0u32; count as usize];
-        // SAFETY: the kernel writes at most as many groups as the buffer holds.
-        check(unsafe { libc::syscall(libc::SYS_getgroups, groups.len(), groups.as_mut_ptr()) })?;
+        if count > 0 {
+            // SAFETY: the kernel writes at most as many groups as the buffer holds.
+            check(unsafe { libc::syscall(libc::SYS_getgroups, groups.len(), groups.as_mut_ptr()) })?;
+        }
         Ok(OwnRights {
             user: file_id(libc::SYS_setfsuid, u32::MAX),
             group: file_id(libc::SYS_setfsgid, u32::MAX),
-            groups,
+            groups: Some(groups),
             capabilities: capabilities()?,
         })
     }
 
     fn restore(&self) -> Result<(), Errno> {
-        // The capabilities come first, because the other calls need them.
+        // Only IDs other than the real ones need a capability.
+        if set_file_ids(self.user, self.group).is_err() {
+            set_capabilities(self.capabilities)?;
+            set_file_ids(self.user, self.group)?;
+        }
         set_capabilities(self.capabilities)?;
-        set_file_ids(self.user, self.group)?;
-        set_groups(&self.groups)?;
-        set_capabilities(self.capabilities)
+        self.groups.as_deref().map_or(Ok(()), set_groups)
     }
 }
 

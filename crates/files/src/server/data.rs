@@ -1,7 +1,7 @@
 //! Opens, reads and writes files and directories.
 
 use super::nodes::has_extended;
-use super::table::{Node, stat_of};
+use super::table::{Node, Opening, stat_of};
 use super::{Errand, link_of};
 use crate::wire::{EntryName, FileAnswer, Grant, ListedEntry, MAX_DATA, NodeAttributes, OWN_OFFSET};
 use dunlin_sys::PAGE_BYTES;
@@ -12,7 +12,7 @@ use rustix::fs::{
 use rustix::io::{self, Errno, ReadWriteFlags, Result};
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 /// The kernel's flag for a file that execve(2) opens. No program can set it.
 const FMODE_EXEC: u32 = 0x20;
@@ -104,7 +104,7 @@ impl Errand<'_> {
 
     /// The caller's rights decide about quotas and set-user-ID bits.
     pub(super) fn write(&self, opening: u64, offset: Option<u64>, bytes: &[u8]) -> Result<u64> {
-        let file = &self.table.held_opening(self.holder, opening)?.file;
+        let Opening { file, rhythm, .. } = &*self.table.held_opening(self.holder, opening)?;
         let (flags, mut copy) = (fs::fcntl_getfl(file)?, None);
         let bytes = match flags.contains(OFlags::DIRECT) {
             false => bytes,
@@ -122,11 +122,15 @@ impl Errand<'_> {
             Some(offset) if flags.contains(OFlags::APPEND) => write_at(file, bytes, offset, flags),
             Some(offset) => io::pwrite(file, bytes, offset),
         });
+        if lock(rhythm).wrote() {
+            dunlin_sys::fdcalls::begin_writeback(file.as_fd());
+        }
         Ok(written? as u64)
     }
 
     pub(super) fn sync(&self, opening: u64, is_data_only: bool) -> Result<()> {
-        let file = &self.table.held_opening(self.holder, opening)?.file;
+        let Opening { file, rhythm, .. } = &*self.table.held_opening(self.holder, opening)?;
+        lock(rhythm).synced();
         if is_data_only {
             fs::fdatasync(file)
         } else {

@@ -7,6 +7,7 @@ mod inheritance;
 
 pub use inheritance::Holds;
 
+use super::rhythm::Rhythm;
 use crate::local::Inode;
 use crate::wire::{FIRST_SCAFFOLD, ROOT};
 use dunlin_sys::inspect::same_description;
@@ -50,6 +51,7 @@ pub(crate) struct Opening {
     pub offset: Mutex<()>,
     /// Keeps writers out while a client reads from its cache. It comes with the version of the content.
     pub lease: Mutex<Option<(Arc<Lease>, u64)>>,
+    pub rhythm: Mutex<Rhythm>,
 }
 
 /// A read lease of this node's kernel. It has a description of its own, because that of an opening may go to a program.
@@ -251,6 +253,7 @@ impl Table {
                 node,
                 offset,
                 lease,
+                rhythm: Default::default(),
             },
             user,
         );

@@ -85,6 +85,7 @@ impl Table {
                 node,
                 offset,
                 lease,
+                rhythm: Default::default(),
             },
             holds,
         )?;
