@@ -91,6 +91,8 @@ pub struct Surroundings<'a> {
     /// The files of the nest.
     pub files: NestFiles<'a>,
     holders: OnceCell<Holders>,
+    /// Those of `staying` that are not known to share nothing by clone(2). It is set with `holders`.
+    may_share: OnceCell<Vec<i32>>,
     /// The processes that were forked since, and the files that they have open.
     newcomers: RefCell<HashMap<i32, Vec<(u64, u64)>>>,
     diagnosis: OnceCell<OwnedFd>,
@@ -130,6 +132,7 @@ impl<'a> Surroundings<'a> {
             labels: OnceCell::new(),
             files,
             holders: OnceCell::new(),
+            may_share: OnceCell::new(),
             newcomers: RefCell::default(),
             diagnosis: OnceCell::new(),
             sockets: OnceCell::new(),
@@ -379,6 +382,12 @@ impl<'a> Surroundings<'a> {
 
     fn pairs(&self) -> &Pairs {
         self.pairs.get_or_init(|| {
+            if let Some(others) = self.may_share.get() {
+                return Pairs::with(&self.moving, others);
+            }
+            if self.moving.iter().all(|host| self.nest.open_files().is_loner(*host)) {
+                return Pairs::default();
+            }
             let staying = self.staying.iter().map(|(other, _)| *other);
             Pairs::with(&self.moving, &Vec::from_iter(staying))
         })
@@ -387,7 +396,8 @@ impl<'a> Surroundings<'a> {
     fn holders(&self) -> &Holders {
         self.holders.get_or_init(|| {
             let mut holders = Holders::new();
-            self.nest
+            let may_share = self
+                .nest
                 .open_files()
                 .each(&self.staying, &self.moving, |host, pid, files| {
                     holders.extend(
@@ -396,6 +406,7 @@ impl<'a> Surroundings<'a> {
                             .map(|((device, inode), number)| (*inode, *device, pid, host, *number)),
                     );
                 });
+            let _ = self.may_share.set(may_share);
             holders.sort_unstable();
             holders
         })

@@ -60,12 +60,13 @@ impl Pairs {
     }
 }
 
-/// Those of these processes that have the same descriptor table as another one.
-pub(crate) fn with_shared_table(hosts: &[i32]) -> Vec<i32> {
-    let equal = equal_pairs(hosts, |one, other| {
-        inspect::sharing_order((one, other), Sharing::Files).ok()
-    });
-    equal.into_iter().flat_map(<[i32; 2]>::from).collect()
+/// Those of these processes that share something with another one.
+pub(crate) fn sharers(hosts: &[i32]) -> Vec<i32> {
+    Pairs::among(hosts)
+        .0
+        .into_iter()
+        .flat_map(|(one, other, _)| [one, other])
+        .collect()
 }
 
 /// The neighbours that are equal when `hosts` are sorted by `order`. It returns `None` if one of the two has ended.
