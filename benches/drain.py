@@ -2,6 +2,7 @@
 """What `dunlin drain` takes, and what drained programs cost afterwards.
 
     many      80 and 800 sleepers, each a run of its own, leave one node of three
+    names     the start of a run with a name, which needs a vote, against one without
     idle      the CPU of all daemons and inits while 1,000 sleepers are on other nodes than their home
     gateway   the longest wait of an outside client while the gateway's node is drained and switched off
     copy      the rate at which a volume leaves over a link of 1 Gbit/s, against rsync
@@ -19,6 +20,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drive.bench import main
@@ -54,6 +56,19 @@ def many(lab: Lab, quick: bool) -> Iterator[Row]:
             times.append(took)
     goal = f"≤ {MOST_GROWTH}"
     yield row("many", f"drain of {10 * few}", "s", times[1:], against=f"s for {few}", reference=times[0], at_most=MOST_GROWTH, goal=goal)
+
+
+def names(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Runs with and without a name take turns."""
+    named: list[float] = []
+    plain: list[float] = []
+    with Lab(lab.dunlin, 3) as three:
+        for number in range(10 if quick else 50):
+            for times, flags in ((named, ["--name", f"job{number}"]), (plain, [])):
+                began = time.monotonic()
+                three.call("run", "-d", *flags, "--", "sleep", "86400")
+                times.append((time.monotonic() - began) * 1000)
+    yield row("names", "run -d --name", "ms", named, against="ms without a name", reference=median(plain))
 
 
 def cpu_seconds(lab: Lab) -> float:
@@ -110,4 +125,4 @@ def gateway(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("drain", __doc__, [many, idle, gateway, copy, database])
+    main("drain", __doc__, [many, names, idle, gateway, copy, database])

@@ -33,8 +33,15 @@ impl Target {
             return crate::pid(process).map_err(|why| Failed::new(USAGE, format!("{process:?}: {why}")));
         }
         let rows = self.processes()?;
-        let named = rows.iter().find(|row| row.name.as_deref() == Some(process));
-        named.map(|row| row.pid).ok_or_else(|| {
+        let named = Vec::from_iter(rows.iter().filter(|row| row.name.as_deref() == Some(process)));
+        if let [one, other, ..] = named[..] {
+            let message = format!(
+                "processes {} and {} are both called {process}\nhint: give a PID",
+                one.pid, other.pid
+            );
+            return Err(Failed::new(USAGE, message));
+        }
+        named.first().map(|row| row.pid).ok_or_else(|| {
             let message = format!(
                 "no process is called {process}\nhint: `dunlin run --name` gives names; `dunlin ps` shows them"
             );

@@ -15,9 +15,18 @@ pub enum Step {
     Warning(String),
 }
 
+/// How the programs leave.
+#[derive(Default)]
+pub struct Manner {
+    /// When their pages travel.
+    pub mode: Option<MoveMode>,
+    /// Whether those go too that have written files which stay.
+    pub leaves_files: bool,
+}
+
 /// Sends the programs of a node to others, or lets it take programs in again.
-pub fn drain(node: &str, undo: bool, mode: Option<MoveMode>, target: &Target) -> Outcome {
-    let last = follow(node, undo, mode, target, |step| match step {
+pub fn drain(node: &str, undo: bool, manner: Manner, target: &Target) -> Outcome {
+    let last = follow(node, undo, manner, target, |step| match step {
         Step::Left(text) => exit::print(&format!("{text}\n")).map(drop),
         Step::Note(text) | Step::Warning(text) => {
             exit::say(&text);
@@ -39,7 +48,7 @@ pub fn drain(node: &str, undo: bool, mode: Option<MoveMode>, target: &Target) ->
 pub fn follow(
     node: &str,
     undo: bool,
-    mode: Option<MoveMode>,
+    Manner { mode, leaves_files }: Manner,
     target: &Target,
     mut each: impl FnMut(Step) -> Result<(), Failed>,
 ) -> Result<Reply, Failed> {
@@ -48,8 +57,9 @@ pub fn follow(
         undo,
         mode,
         takes_notes: true,
+        leaves_files,
     };
-    let mut has_warned = false;
+    let mut has_warned = leaves_files;
     target.follow(&request, |reply| match reply {
         Reply::Left {
             pid,

@@ -199,6 +199,9 @@ enum Command {
         /// When the memory of the programs is sent
         #[arg(long, value_enum, default_value_t = Mode::Auto, conflicts_with = "undo")]
         mode: Mode,
+        /// Also send away the programs that have written files outside volumes; those files stay on the node
+        #[arg(long, conflicts_with = "undo")]
+        leave_files: bool,
     },
     /// Show or set whether nodes send programs away by themselves
     Balance {
@@ -426,7 +429,15 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Shell { name } => run::shell(name, target),
         Command::Attach { process } => attach::attach(&process, target),
         Command::Logs { process, follow, tail } => run::logs(&process, follow, tail, target),
-        Command::Drain { name, undo, mode } => drain::drain(&name, undo, mode.fixed(), target),
+        Command::Drain {
+            name,
+            undo,
+            mode,
+            leave_files,
+        } => {
+            let (mode, leaves_files) = (mode.fixed(), leave_files);
+            drain::drain(&name, undo, drain::Manner { mode, leaves_files }, target)
+        }
         Command::Balance { mode } => balance::balance(mode, target),
         Command::Why { about, json } => balance::why(&about, json, target),
         Command::Cluster(command) => membership::cluster(command, target),

@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item, ItemMod, ItemUse, Type, UseTree};
 
 /// The modules of `crates/node/src`. Each uses only those before it.
-const ROOMS: [&str; 40] = [
+const ROOMS: [&str; 41] = [
     "ticker",
     "watcher",
     "config",
@@ -48,6 +48,7 @@ const ROOMS: [&str; 40] = [
     "balance",
     "containers",
     "launcher",
+    "names",
     "supervisor",
     "node",
     "control",

@@ -8,6 +8,7 @@ pub mod allotment;
 pub mod balance;
 pub mod custody;
 pub mod lease;
+pub mod names;
 pub mod page_map;
 pub mod ports;
 pub mod register;

@@ -1,10 +1,11 @@
 //! The changes of the register that nodes ask the voters for. Repeating one does no harm.
 
-use dunlin_proto::ids::Slot;
+use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
-use dunlin_proto::register::{Instance, Register, Service};
+use dunlin_proto::register::{Bearer, Instance, Register, Service};
 use dunlin_proto::volumes::{Volume, VolumeId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// How many services a user other than root may have.
@@ -39,12 +40,16 @@ pub enum Amendment {
     ReleaseVolume(VolumeId, u64),
     /// This epoch of a maker's IPC objects ends. That node is their next custodian, if the asker may decide that.
     PassObjects(Slot, u64, Slot),
+    /// A run gets this name.
+    Name(String, Bearer),
+    /// These runs are over, and their names are free.
+    Unname(BTreeSet<RunId>),
 }
 
-/// Why a service or a volume is not added.
+/// Why a name, a service or a volume is not added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Objection {
-    /// Another service has the name.
+    /// Another run or service has the name.
     NameTaken,
     /// The user has [`MAX_SERVICES_OF_USER`].
     TooMany,
@@ -82,11 +87,21 @@ impl Amendment {
             Amendment::Add(name, new) => match services.get(name) {
                 Some(old) if old.instance.service == new.instance.service => {}
                 Some(_) => return Err(Objection::NameTaken),
+                None if register.names.contains_key(name) => return Err(Objection::NameTaken),
                 None => {
                     check_room(register, new)?;
                     register.services.insert(name.clone(), new.clone());
                 }
             },
+            Amendment::Name(name, new) => {
+                if services.contains_key(name) || register.names.get(name).is_some_and(|old| old != new) {
+                    return Err(Objection::NameTaken);
+                }
+                if crate::names::has_room(register, new.uid) {
+                    register.names.insert(name.clone(), *new);
+                }
+            }
+            Amendment::Unname(runs) => register.names.retain(|_, it| !runs.contains(&it.run())),
             Amendment::Remove(number) => services.retain(|_, it| it.instance.service != *number),
             Amendment::Files(instance, node) => {
                 let same = services.values_mut().filter(|it| it.instance == *instance);

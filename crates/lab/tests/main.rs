@@ -40,6 +40,7 @@ mod logs;
 mod machine;
 mod membership;
 mod named_pipes;
+mod names;
 mod namespaces;
 mod neighbours;
 mod network;

@@ -199,7 +199,7 @@ impl Admission {
         if request.protocol < NODE_ADDRESSES && config.network.as_ref().is_some_and(is_new) {
             return Err("its dunlin is too old for the network of this cluster; hint: upgrade it first".into());
         }
-        if request.protocol < REGISTER_PROTOCOL && !self.peers.members.table().register.is_empty() {
+        if request.protocol < REGISTER_PROTOCOL && !self.peers.members.table().register.may_be_dropped() {
             return Err(
                 "its dunlin is too old for a cluster with services or drained nodes; hint: upgrade it first".into(),
             );

@@ -20,7 +20,7 @@ use crate::ticker;
 use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Modulus, Pid, RunId, Slot};
 use dunlin_proto::peer::Caller;
-use dunlin_proto::register::Instance;
+use dunlin_proto::register::{Bearer, Instance};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use entries::Entries;
@@ -205,6 +205,19 @@ impl Catalog {
             .filter(|(row, is_bound)| *is_bound && row.labels != Labels::default());
         let current = labelled.filter(|(row, _)| self.is_current(row.pid));
         current.map(|(row, _)| (row.pid, row.labels.clone())).collect()
+    }
+
+    /// The names of those programs, without the services.
+    pub fn named(&self) -> Vec<(String, Bearer)> {
+        let entries = lock(&self.entries);
+        let plain = entries
+            .rows()
+            .filter(|(row, is_bound)| *is_bound && row.instance.is_none());
+        let named = plain.filter_map(|(row, _)| Some((row.labels.name.clone()?, row)));
+        let current = named.filter(|(_, row)| self.is_current(row.pid));
+        current
+            .map(|(name, row)| (name, Bearer::new(row.run, row.uid)))
+            .collect()
     }
 
     /// The runs of the cluster that are over, oldest first, and the names of the nodes that did not answer.

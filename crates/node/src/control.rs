@@ -21,6 +21,7 @@ mod run;
 mod typing;
 mod visitors;
 mod volumes;
+mod written;
 
 pub use commands::{forwarded, serve_peers};
 pub use visitors::{Visit, Visitors};

@@ -36,6 +36,7 @@ use crate::launcher::Launcher;
 use crate::members::{MembersError, Membership};
 use crate::memory::{Arrivals, Keepers, advice};
 use crate::moves::{self, Built, Needs, Recovery, machine};
+use crate::names::RunNames;
 use crate::network::edge::{Edge, EdgeError, announce, gateway};
 use crate::network::names;
 use crate::network::ports::{self, Ports};
@@ -142,6 +143,7 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
     let terminated = termination::watch().map_err(io_error("catching SIGTERM"))?;
     let daemon = Daemon::start(config, &exe)?;
     daemon.node.supervisor.begin().map_err(io_error("watching services"))?;
+    daemon.node.run_names.begin().map_err(io_error("watching names"))?;
     let mut polled = [
         PollFd::new(&terminated, PollFlags::IN),
         PollFd::new(&*daemon.nest_gone, PollFlags::IN),
@@ -380,6 +382,13 @@ fn assemble(
         containers.clone(),
         destination.clone(),
     );
+    let run_names = RunNames::new(
+        basics.peers.clone(),
+        admission.clone(),
+        catalog.clone(),
+        directory.clone(),
+    );
+    run_names.serve_peers(&mut services);
     let supervisor = Supervisor::new(
         &basics,
         admission.clone(),
@@ -394,6 +403,7 @@ fn assemble(
         catalog,
         launcher,
         supervisor,
+        run_names,
         admission,
         config,
         calls: Calls::new(&basics, handlers),

@@ -14,7 +14,7 @@ use crate::runs::{Owner, Run, Runs, Wiring};
 use crate::volumes::Volumes;
 use dunlin_nest::{Bounds, Grouping, Nest, SpawnError, SpawnSpec};
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Quota, RunRow, RunSpec};
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::register::Instance;
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,8 @@ impl dunlin_nest::Record for Launch {
 /// What a program gets on the node where it starts.
 #[derive(Default)]
 pub struct Setting {
+    /// The id of its run, if that was needed before the start.
+    pub run: Option<RunId>,
     /// Its mount namespace, unless that is the nest's.
     pub mounts: Option<OwnedFd>,
     /// The start of a service that it is.
@@ -139,7 +141,8 @@ impl Launcher {
         let (before, mut env) = (self.exits.latest(), spec.env);
         hidden_features(&self.config).add_to(&mut env);
         let lost = move || lost.into_iter().for_each(|lost| lost());
-        let run = self.runs.start(Owner { uid, gid }, wiring, drain, lost, |stdio| {
+        let id = setting.run.unwrap_or_else(|| self.runs.new_id());
+        let run = self.runs.start(id, Owner { uid, gid }, wiring, drain, lost, |stdio| {
             let spec = |control_groups| SpawnSpec {
                 argv: spec.argv.clone(),
                 env,

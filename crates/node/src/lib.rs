@@ -25,6 +25,7 @@ mod launcher;
 pub mod members;
 pub mod memory;
 pub mod moves;
+mod names;
 pub mod network;
 pub mod node;
 pub mod peers;

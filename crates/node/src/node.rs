@@ -16,6 +16,7 @@ use crate::ipc::Ipc;
 use crate::launcher::Launcher;
 use crate::memory::Arrivals;
 use crate::moves::{Destination, Examiner, Mover, Router, SharedFiles};
+use crate::names::RunNames;
 use crate::network::edge::Edge;
 use crate::network::ports::Ports;
 use crate::peers::{LOOK_WITHIN, Peers, Services, request};
@@ -78,6 +79,7 @@ pub struct Node {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) launcher: Arc<Launcher>,
     pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) run_names: Arc<RunNames>,
     /// The keys of the configuration that the nest has not taken up.
     pub(crate) awaits_reboot: Vec<String>,
     pub(crate) streams: Arc<Streams>,

@@ -156,22 +156,27 @@ impl Runs {
         !is_over && lock(&self.runs).contains_key(&run.id.nonce)
     }
 
+    /// An id for [`Runs::start`].
+    pub fn new_id(&self) -> RunId {
+        RunId {
+            origin: self.own,
+            nonce: self.mark.put_on(dunlin_sys::random()),
+        }
+    }
+
     /// Makes the streams of a run, and calls `spawn` with descriptors 0, 1 and 2 to start the program.
     ///
     /// `drain` gets the news of the start, and then the output. The output of a detached run goes to its log instead.
     /// `lost` is called if the drain fails. After an error, the program was not started.
     pub fn start<E: From<io::Error>>(
         &self,
+        id: RunId,
         owner: Owner,
         wiring: Wiring,
         drain: Option<Box<dyn Drain>>,
         lost: impl FnOnce() + Send + 'static,
         spawn: impl FnOnce([OwnedFd; 3]) -> Result<Pid, E>,
     ) -> Result<Arc<Run>, E> {
-        let id = RunId {
-            origin: self.own,
-            nonce: self.mark.put_on(dunlin_sys::random()),
-        };
         let log = if matches!(wiring, Wiring::Detached(_)) {
             Some(self.logs.create(id.nonce, owner.uid, owner.gid)?)
         } else {

@@ -217,6 +217,7 @@ impl Supervisor {
             let mounts = root.map(|root| root?.namespace().try_clone_to_owned()).transpose()?;
             self.nest.end_instances(service.instance)?;
             Ok(Setting {
+                run: None,
                 mounts,
                 service: Some(service.instance),
                 caller: None,

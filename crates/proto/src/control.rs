@@ -82,6 +82,9 @@ pub enum Request {
         /// Whether the caller takes `Note` too.
         #[serde(default)]
         takes_notes: bool,
+        /// Whether a program also goes if it has written files that stay.
+        #[serde(default)]
+        leaves_files: bool,
     },
     /// Moves a process, whichever node it is on. The answers are `Progress`… and then `Moved` or `Refused`.
     Move(MoveRequest),

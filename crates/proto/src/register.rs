@@ -1,6 +1,6 @@
-//! What the voters keep beside the members: the drained nodes, the services, the volumes and the custodians.
+//! What the voters keep beside the members: the drained nodes, the names, the services, the volumes and the custodians.
 
-use crate::ids::Slot;
+use crate::ids::{RunId, Slot};
 use crate::volumes::Volume;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,33 @@ pub struct Register {
     /// Where the semaphore sets and message queues of a node are, if it has ever handed them over. An entry outlives its node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub custodians: Vec<(Slot, Custodian)>,
+    /// The names of the runs that are no services. An entry outlives its run for some seconds.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub names: BTreeMap<String, Bearer>,
+}
+
+/// The run that has a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bearer {
+    origin: Slot,
+    /// The numbers of TOML have a sign.
+    nonce: i64,
+    /// Its user.
+    pub uid: u32,
+}
+
+impl Bearer {
+    /// A run of this user.
+    pub fn new(RunId { origin, nonce }: RunId, uid: u32) -> Bearer {
+        let nonce = nonce as i64;
+        Bearer { origin, nonce, uid }
+    }
+
+    /// The id of the run.
+    pub fn run(self) -> RunId {
+        let (origin, nonce) = (self.origin, self.nonce as u64);
+        RunId { origin, nonce }
+    }
 }
 
 /// Who has the semaphore sets and message queues that one node has made.
@@ -45,7 +72,13 @@ impl Register {
         entry.map_or(first, |(_, custodian)| *custodian)
     }
 
-    /// Whether a node of protocol 7 would lose nothing.
+    /// Whether a node of protocol 7 may drop it. The nodes enter the names of their programs again.
+    pub fn may_be_dropped(&self) -> bool {
+        let names = BTreeMap::new();
+        Register { names, ..self.clone() }.is_empty()
+    }
+
+    /// Whether it has no entry.
     pub fn is_empty(&self) -> bool {
         *self == Register::default()
     }

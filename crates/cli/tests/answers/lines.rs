@@ -82,6 +82,7 @@ fn options_mean_the_same_before_and_after_the_arguments() {
         leaves_files: false,
     };
     let drain = |undo, mode| Request::Drain {
+        leaves_files: false,
         node: "n2".into(),
         undo,
         mode,

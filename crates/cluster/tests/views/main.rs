@@ -7,6 +7,7 @@
 //! - When a view is decided that calls a node dead, that node has stopped its processes, or has lost power.
 //! - When the faults end, all nodes get the same view, are let in again, and a further view is decided.
 
+mod names;
 #[path = "../simulation/rng.rs"]
 mod rng;
 mod services;
@@ -299,9 +300,8 @@ fn amend(voter: &mut Voter, from: Slot, amendment: &Amendment, network: &mut Net
     let Some(machine) = &mut voter.machine else { return };
     let view = machine.view().clone();
     let (mut nodes, mut changed) = (view.nodes.clone(), view.clone());
-    amendment
-        .apply((from, &view), &mut nodes, &mut changed.register)
-        .unwrap();
+    let applied = amendment.apply((from, &view), &mut nodes, &mut changed.register);
+    assert!(applied.is_ok() || matches!(amendment, Amendment::Name(..)));
     if changed != view {
         machine.propose(network.now, successor(&changed, nodes));
         voter.carry_out(network);

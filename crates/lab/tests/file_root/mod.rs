@@ -17,6 +17,7 @@ mod rights;
 mod sockets;
 mod suites;
 mod watches;
+mod written;
 
 use crate::support::Workshop;
 use crate::support::agent::Agent;

@@ -131,7 +131,7 @@ impl Admission {
 
     fn register(&self, request: &Admit) -> Result<Members, Failure> {
         self.change_table(|_, nodes, register| {
-            if request.protocol < REGISTER_PROTOCOL && !register.is_empty() {
+            if request.protocol < REGISTER_PROTOCOL && !register.may_be_dropped() {
                 return invalid("its dunlin is too old for this cluster", "upgrade it first");
             }
             if nodes.iter().any(|node| node.key == request.key) {

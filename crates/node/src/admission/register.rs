@@ -71,7 +71,7 @@ impl Admission {
             }
             match amendment.apply((from, table), members, register) {
                 Ok(()) => Ok(()),
-                Err(Objection::NameTaken) => invalid("another service has this name", "choose another name"),
+                Err(Objection::NameTaken) => invalid("another program has this name", "choose another name"),
                 Err(Objection::TooMany) => invalid(
                     format!("a user has at most {MAX_SERVICES_OF_USER} services"),
                     "`dunlin stop` ends one",

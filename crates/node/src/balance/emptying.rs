@@ -64,8 +64,12 @@ pub struct Scope<'a> {
     /// No move begins after this.
     pub deadline: Option<Instant>,
     /// Tells why a process is to stay, although it could move.
-    pub keeps: Option<&'a (dyn Fn(Pid) -> Option<Obstacle> + Sync)>,
+    pub keeps: Option<Keeps<'a>>,
+    /// The same for a process with its descendants.
+    pub keeps_tree: Option<Keeps<'a>>,
 }
+
+type Keeps<'a> = &'a (dyn Fn(Pid) -> Option<Obstacle> + Sync);
 
 impl Balance {
     /// Takes nobody in from now on, or takes programs in again. That also holds after a reboot.
@@ -93,6 +97,13 @@ impl Balance {
             self.forget_passing();
             let mut found = here()?;
             self.note_wishes(&found).map_err(nest_failure)?;
+            let kept = BTreeMap::from_iter(found.iter().filter_map(|pid| Some((*pid, scope.keeps_tree?(*pid)?))));
+            let in_kept_tree =
+                |pid| (!kept.is_empty()).then(|| self.lineage(pid).filter_map(|it| kept.get(&it)).last().cloned())?;
+            let scope = Scope {
+                keeps_tree: Some(&in_kept_tree),
+                ..scope
+            };
             // Children first. If those of a pipeline cannot leave alone, they take their parent along; without it, they could
             // not be moved together any more.
             found.sort_by_cached_key(|pid| std::cmp::Reverse(self.depth(*pid)));
@@ -104,7 +115,7 @@ impl Balance {
                 }
                 let is_light = self.is_light(pid);
                 survey.take_if(|it: &mut Survey| !is_light || it.good_until < Instant::now());
-                let kept = scope.keeps.and_then(|keeps| keeps(pid));
+                let kept = in_kept_tree(pid).or_else(|| scope.keeps?(pid));
                 let refused = |to: &str, why: &[Obstacle]| {
                     if told_at.elapsed() > SILENT_FOR {
                         told_at = Instant::now();
@@ -255,7 +266,11 @@ impl Balance {
             .into_iter();
         // Only the first process of a run is known to have its volumes.
         let kept = |member| scope.keeps.filter(|_| self.depth(member) == 1)?(member);
-        if let Some(why) = members.find_map(|(member, _)| self.wish_of(member).or_else(|| kept(member))) {
+        if let Some(why) = members.find_map(|(member, _)| {
+            self.wish_of(member)
+                .or_else(|| kept(member))
+                .or_else(|| scope.keeps_tree?(member))
+        }) {
             let tied = obstacle(
                 root,
                 "sharing",

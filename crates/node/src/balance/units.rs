@@ -168,7 +168,7 @@ impl Balance {
     }
 
     /// A process and its ancestors, as far as they are ordinary programs on this node.
-    fn lineage(&self, pid: Pid) -> impl Iterator<Item = Pid> + '_ {
+    pub(super) fn lineage(&self, pid: Pid) -> impl Iterator<Item = Pid> + '_ {
         let is_here = |pid: &Pid| *pid != Pid(1) && self.directory.here(*pid).is_ok_and(|here| here.is_some());
         let parent = move |pid: &Pid| {
             let life = self.proc.life(*pid).ok().flatten()?;

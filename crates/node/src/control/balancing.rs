@@ -3,6 +3,7 @@
 use super::draining;
 use super::forwarding::pass_on;
 use super::moving::Tell;
+use super::written;
 use crate::balance::{Progress, Scope};
 use crate::directory::Place;
 use crate::failure::{failure, named_node, no_process};
@@ -59,6 +60,7 @@ pub fn here(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> R
             undo,
             mode,
             takes_notes,
+            leaves_files,
             ..
         } => {
             only_root(caller, "a node is drained for all users")?;
@@ -66,8 +68,10 @@ pub fn here(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> R
                 return draining::undo(node).map(|()| Reply::Done);
             }
             node.balance.close(true)?;
+            let files_left = |pid| (!leaves_files).then(|| written::files_left(node, pid))?;
             let scope = Scope {
                 mode: *mode,
+                keeps_tree: Some(&files_left),
                 ..Scope::default()
             };
             // The node is emptied even if the caller goes away.

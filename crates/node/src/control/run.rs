@@ -15,6 +15,7 @@ use dunlin_proto::control::{Failure, FailureKind, INPUT_WINDOW_BYTES, Reply, Run
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::Caller;
+use dunlin_proto::register::Bearer;
 use rustix::process::Signal;
 use std::io;
 use std::net::Shutdown;
@@ -51,8 +52,8 @@ pub fn serve(
             Some("dunlin run -- PROGRAM [ARGUMENT]…"),
         ));
     }
-    node.directory.accept(&spec.labels)?;
     if let Some(restart) = spec.restart {
+        node.run_names.vacate(&spec.labels)?;
         let pid = node.supervisor.add(launch, restart, files)?;
         return tell(stream, &Reply::Started { pid });
     }
@@ -60,12 +61,16 @@ pub fn serve(
     let (drain, connection) = (Box::new(CallerDrain(copy()?)), copy()?);
     // This ends the thread that reads from the connection, which then hangs up.
     let lost = Box::new(move || drop(connection.shutdown(Shutdown::Both)));
+    let (labels, bearer) = (spec.labels.clone(), Bearer::new(node.runs.new_id(), launch.starter.uid));
     let setting = Setting {
+        run: Some(bearer.run()),
         mounts,
         service: None,
         caller: Some((drain, lost)),
     };
-    let run = node.launcher.start(launch, setting)?;
+    let run = node
+        .run_names
+        .give(&labels, bearer, || node.launcher.start(launch, setting))?;
     if let Some(pid) = run.pid().filter(|_| is_detached) {
         return tell(stream, &Reply::Started { pid });
     }

@@ -76,6 +76,7 @@ fn drain(node: &Arc<Node>) -> Vec<Obstacle> {
             mode: None,
             deadline: Some(Instant::now() + within),
             keeps: Some(&|pid| loses_files(&node, pid)),
+            keeps_tree: None,
         };
         let _ = tell.send(draining::drain(&node, scope, &mut log));
     };

@@ -56,22 +56,30 @@ impl Directory {
 
     /// The labels of all programs of the cluster, as far as the nodes answer.
     pub fn labels(&self) -> BTreeMap<Pid, Labels> {
-        let (others, _) = self.peers.survey(&GetLabels);
-        others.into_iter().flatten().chain(self.catalog.labels()).collect()
+        self.survey_labels().0
+    }
+
+    fn survey_labels(&self) -> (BTreeMap<Pid, Labels>, Vec<String>) {
+        let (others, silent) = self.peers.survey(&GetLabels);
+        (
+            others.into_iter().flatten().chain(self.catalog.labels()).collect(),
+            silent,
+        )
     }
 
     /// The names of programs and services.
     pub fn names(&self) -> BTreeSet<String> {
-        let services = self.peers.members.table().register.services.clone().into_keys();
+        let register = &self.peers.members.table().register;
         self.labels()
             .into_values()
             .filter_map(|labels| labels.name)
-            .chain(services)
+            .chain(register.services.keys().chain(register.names.keys()).cloned())
             .collect()
     }
 
     /// Checks the labels of a new program: that they are names, and that no other program of the cluster has the name.
-    pub fn accept(&self, wanted: &Labels) -> Result<(), Failure> {
+    /// Returns the nodes that have not answered.
+    pub fn accept(&self, wanted: &Labels) -> Result<Vec<String>, Failure> {
         for word in [&wanted.name, &wanted.apart].into_iter().flatten() {
             let is_plain = |c: char| c.is_alphanumeric() || "-_.".contains(c);
             if !word.starts_with(char::is_alphabetic) || !word.chars().all(is_plain) || word.len() > MAX_WORD_BYTES {
@@ -82,7 +90,9 @@ impl Directory {
                 ));
             }
         }
-        let Some(name) = &wanted.name else { return Ok(()) };
+        let Some(name) = &wanted.name else {
+            return Ok(Vec::new());
+        };
         if self.peers.members.table().register.services.contains_key(name) {
             let hint = format!("choose another name, or give `dunlin stop {name}` first");
             return Err(failure(
@@ -91,9 +101,9 @@ impl Directory {
                 Some(&hint),
             ));
         }
-        let labels = self.labels();
+        let (labels, silent) = self.survey_labels();
         match labels.iter().find(|(_, labels)| labels.name.as_ref() == Some(name)) {
-            None => Ok(()),
+            None => Ok(silent),
             Some((pid, _)) => Err(failure(
                 FailureKind::Invalid,
                 format!("process {pid} is called {name} already"),

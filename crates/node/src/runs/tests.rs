@@ -78,6 +78,7 @@ fn start(runs: &Runs, wiring: Wiring, argv: &[&str]) -> (Arc<Run>, Child, Receiv
     let mut child = None;
     let run = runs
         .start::<io::Error>(
+            runs.new_id(),
             ROOT,
             wiring,
             Some(Box::new(ReplySender(to))),

@@ -109,6 +109,11 @@ impl Volumes {
 
     /// Makes directories of this node volumes, unless they are. Returns their resolved paths.
     pub fn define(&self, paths: &[String], user: &Starter) -> Result<Vec<String>, Failure> {
+        self.define_for(paths, user, false)
+    }
+
+    /// A drained node gets a volume only for a program that `is_running` there, and is to leave with it.
+    fn define_for(&self, paths: &[String], user: &Starter, is_running: bool) -> Result<Vec<String>, Failure> {
         let resolved = paths
             .iter()
             .map(|path| self.resolve(path, user))
@@ -144,7 +149,7 @@ impl Volumes {
             );
         }
         for (path, volume) in &new {
-            if table.register.drained.contains(&volume.owner) {
+            if !is_running && table.register.drained.contains(&volume.owner) {
                 return invalid(
                     format!("{} is drained, and gets no new volume", self.config.name),
                     "give the command on another node",
@@ -199,7 +204,7 @@ impl Volumes {
                 &format!("first: dunlin move {pid} {files} --tree"),
             );
         }
-        let volumes = self.for_start(&self.define(&[path.into()], user)?, user.uid, None)?;
+        let volumes = self.for_start(&self.define_for(&[path.into()], user, true)?, user.uid, None)?;
         self.catalog.add(&RunRow { volumes, ..row }, false);
         Ok(())
     }
