@@ -106,7 +106,6 @@ def database(lab: Lab, quick: bool) -> Iterator[Row]:
 def transactions(lab: Lab, quick: bool, is_on_disk: bool) -> Iterator[Row]:
     """Three servers on n2 take turns: in a plain directory, in a volume that has arrived, and through bindfs, a bare FUSE."""
     plain, arrived, mirrored = "5001", "5002", "5003"
-    rates: dict[str, list[float]] = {plain: [], arrived: [], mirrored: []}
     with Lab(lab.dunlin, 3, ["--own-files", "--gateway", "n2"]) as apart:
         if is_on_disk:
             mount_disk(apart, "n2")
@@ -116,11 +115,22 @@ def transactions(lab: Lab, quick: bool, is_on_disk: bool) -> Iterator[Row]:
         apart.call("run", "--cwd", "/srv", "--", "sh", "-ec", "mkdir below above; bindfs --xattr-none --multithreaded below above", node="n2")
         start_postgres(apart, "n2", "/srv/above/data", mirrored)
         subprocess.run(["sync"], check=True)
-        for _ in range(2 if quick else 5):
-            for port, values in rates.items():
-                said = client(apart, port, "pgbench", "-n", "-c", "4", "-T", "3" if quick else "10")
-                values.extend(map(float, re.findall(r"^tps = ([\d.]+)", said, re.MULTILINE)))
+        rates = take_turns(apart, quick, plain, arrived, mirrored)
+        for port in (plain, arrived):
+            client(apart, port, "psql", "-c", "alter system set wal_sync_method = open_datasync", "-c", "select pg_reload_conf()")
+        synchronous = take_turns(apart, quick, plain, arrived)
     goal = {"at_least": LEAST_OF_NATIVE, "goal": f"≥ {LEAST_OF_NATIVE}"}
     figure = "pgbench in a volume, " + ("on a disk" if is_on_disk else "in memory")
     yield row("database", figure, "1/s", rates[arrived], against="in a plain directory", reference=median(rates[plain]), **goal)
     yield row("database", "the same through bindfs", "1/s", rates[mirrored], against="in a plain directory", reference=median(rates[plain]))
+    yield row("database", "in a volume, with open_datasync", "1/s", synchronous[arrived], against="plain", reference=median(synchronous[plain]))
+
+
+def take_turns(lab: Lab, quick: bool, *ports: str) -> dict[str, list[float]]:
+    """The rates of pgbench at these servers."""
+    rates: dict[str, list[float]] = {port: [] for port in ports}
+    for _ in range(2 if quick else 5):
+        for port, values in rates.items():
+            said = client(lab, port, "pgbench", "-n", "-c", "4", "-T", "3" if quick else "10")
+            values.extend(map(float, re.findall(r"^tps = ([\d.]+)", said, re.MULTILINE)))
+    return rates
