@@ -100,6 +100,28 @@ pub enum Order {
     TakeHome(u64, Slot),
     /// The answer is [`Fulfilled::Recalls`].
     Recalls(FileSet),
+    /// Keeps other nodes from a lock of our own files, and holds up each open(2) of its file here.
+    Guard(GuardedLock),
+    /// The answer is [`Fulfilled::Openers`], without the processes that have these PIDs on the machine.
+    FindOpeners(Vec<i32>),
+    /// Ends the guard before the connection ends.
+    Unguard,
+}
+
+/// How many processes [`Fulfilled::Openers`] has at most.
+pub const MOST_OPENERS: usize = 1000;
+
+/// An exclusive record lock of a process that moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuardedLock {
+    /// An opening of its file.
+    pub opening: u64,
+    /// The PID of the process in the nest.
+    pub pid: i32,
+    /// Its range.
+    pub lock: RangeLock,
+    /// Whether the process leaves this node. The guard then lasts until its copy has the lock.
+    pub is_leaving: bool,
 }
 
 /// What the daemon asks about a volume. An order with a [`Standing`] fails if that has changed.
@@ -189,6 +211,8 @@ pub enum Fulfilled {
     Locks(Vec<RangeLock>),
     /// The mapped nodes of a view that it has given back for other clients, each with how often.
     Recalls(Vec<(u64, u64)>),
+    /// The PIDs on the machine of processes that have a guarded file open, each with the opening of its lock.
+    Openers(Vec<(i32, u64)>),
 }
 
 /// Identifies a service process.

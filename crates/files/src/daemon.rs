@@ -15,6 +15,11 @@ use std::sync::Mutex;
 pub(crate) struct Daemon(Mutex<Option<(OwnedFd, i32)>>);
 
 impl Daemon {
+    /// Whether a process is the daemon or the service. They have files open for moves, and map none.
+    pub fn is_ours(&self, process: i32) -> bool {
+        [std::process::id() as i32, self.pid()].contains(&process)
+    }
+
     /// Sends the wishes on this connection from now on.
     pub fn listens_on(&self, connection: &OwnedFd) {
         let pid = socket_peercred(connection).map(|peer| peer.pid.as_raw_nonzero().get());

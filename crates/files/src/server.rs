@@ -8,6 +8,7 @@ mod covers;
 mod data;
 pub(crate) mod followers;
 mod grants;
+pub(crate) mod guards;
 mod holdings;
 mod leases;
 mod listings;
@@ -47,6 +48,7 @@ use dunlin_sys::rights::Rights;
 use dunlin_sys::sigwait::SignalFd;
 use dunlin_transport::Channel;
 use grants::Coherence;
+use guards::Guards;
 use offsets::Offsets;
 use permits::Permits;
 use rustix::io::{Errno, Result};
@@ -70,6 +72,7 @@ pub(crate) struct Server {
     /// `None` for a file root.
     pub movable: Option<Movable>,
     pub offsets: Offsets,
+    pub guards: Guards,
     /// `None` if no client may cache.
     coherence: Option<Arc<Coherence>>,
     permits: Arc<Permits>,
@@ -102,6 +105,7 @@ struct Errand<'a> {
     covers: &'a Covers,
     movable: Option<&'a Movable>,
     offsets: &'a Offsets,
+    guards: &'a Guards,
     coherence: Option<&'a Coherence>,
     permits: &'a Arc<Permits>,
     holder: u64,
@@ -119,6 +123,7 @@ impl Server {
             covers: Covers::default(),
             movable: None,
             offsets: Offsets::new(flag),
+            guards: Guards::default(),
             coherence: coherence.ok(),
             permits: Permits::new(daemon),
             sessions: Mutex::default(),
@@ -221,6 +226,7 @@ impl Server {
             covers: &self.covers,
             movable: self.movable.as_ref(),
             offsets: &self.offsets,
+            guards: &self.guards,
             coherence: self.coherence.as_deref(),
             permits: &self.permits,
             holder: session.holder,

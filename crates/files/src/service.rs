@@ -14,6 +14,7 @@ use crate::control::{self, FileSet, Fulfilled, Order, SOCKET_NAME, ServiceIdenti
 use crate::daemon::Daemon;
 use crate::errno;
 use crate::server::Server;
+use crate::server::guards::Guard;
 use crate::volumes::Volume;
 use crate::wire::{FileAnswer, FileCall, ROOT, VERSION};
 use dunlin_proto::volumes::VolumeId;
@@ -55,6 +56,7 @@ struct Visit {
     /// The servers to which it has lent files, each with its holder.
     holders: Vec<(Arc<Server>, u64)>,
     expected: BTreeSet<(FileSet, u32)>,
+    guard: Option<Guard>,
 }
 
 impl Visit {
@@ -257,6 +259,21 @@ impl Service {
             Order::Records(set, handle, process) => {
                 return self.view(set)?.records(handle, process).map(Fulfilled::Locks);
             }
+            Order::Guard(guarded) => {
+                let guard = visit
+                    .guard
+                    .get_or_insert_with(|| self.server.guards.begin(self.daemon.clone()));
+                guard.add(&table.opening(guarded.opening)?.file, guarded)?;
+            }
+            Order::FindOpeners(moving) => {
+                return visit
+                    .guard
+                    .as_ref()
+                    .ok_or(Errno::INVAL)?
+                    .openers(&moving)
+                    .map(Fulfilled::Openers);
+            }
+            Order::Unguard => visit.guard = None,
             Order::TakeHome(node, from) => self.server.take_home(node, from)?,
             Order::Recalls(set) => return Ok(Fulfilled::Recalls(self.view(set)?.recalls())),
             Order::NewChanges => *returned = copy(watches.map(|it| &it.inotify))?,

@@ -3,6 +3,7 @@
 //! The file service (`dunlin_files`) does the work. This room starts it, connects it with the services of other nodes, and
 //! mounts its views. [`Root`] is the file root of the processes of one move.
 
+mod guard;
 mod root;
 mod sandboxes;
 mod service;

@@ -20,6 +20,7 @@ pub mod freeze;
 mod handlers;
 mod locks;
 mod mapped;
+mod mapped_locks;
 mod questions;
 mod reading;
 mod restless;
@@ -221,6 +222,7 @@ impl Source {
             let owner = descriptors::Owner { pid, host, around };
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
+            obstacles.extend(mapped_locks::look((pid, host), &listing, &around.held_locks)?);
             add_mapped(&owner, carried, &[], &mut files.nameless, met, &mut obstacles)?;
             let stat = dir.stat()?;
             let observed = Observed {

@@ -25,6 +25,7 @@ use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::{Pid, RunId, SegmentId, Slot};
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::fdinfo::Lock;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::socket::{in_network, unix};
 use std::cell::{OnceCell, RefCell};
@@ -99,6 +100,7 @@ pub struct Surroundings<'a> {
     sockets: OnceCell<HashSet<u64>>,
     mapped: OnceCell<HashMap<(u64, u64), Pid>>,
     pairs: OnceCell<Pairs>,
+    pub(crate) held_locks: OnceCell<Vec<Lock>>,
     terminals: OnceCell<Vec<(End, PixelSize)>>,
     semaphores: OnceCell<Sets>,
     findings: namespaces::Findings,
@@ -138,6 +140,7 @@ impl<'a> Surroundings<'a> {
             sockets: OnceCell::new(),
             mapped: OnceCell::new(),
             pairs: OnceCell::new(),
+            held_locks: OnceCell::new(),
             terminals: OnceCell::new(),
             semaphores: OnceCell::new(),
             findings: Default::default(),

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 const OPENS_WITHIN: Duration = Duration::from_secs(1);
 
 /// The device and the inode of a file.
-type Identity = (u32, u32, u64);
+pub(super) type Identity = (u32, u32, u64);
 
 pub(super) struct Claims {
     daemon: Arc<Daemon>,
@@ -178,14 +178,9 @@ impl Claims {
         }
     }
 
-    /// The service and the daemon have files open for moves, and map none.
-    fn is_ours(&self, process: i32) -> bool {
-        [std::process::id() as i32, self.daemon.pid()].contains(&process)
-    }
-
     fn find_mapper(&self, identity: Identity) -> Option<i32> {
         let mut all = procfs::pids().ok()?;
-        all.find(|process| !self.is_ours(*process) && can_map(*process, identity))
+        all.find(|process| !self.daemon.is_ours(*process) && can_map(*process, identity))
     }
 
     fn start_gate(self: &Arc<Self>, unwatched: &OwnedFd) -> Option<AccessWatch> {
@@ -220,7 +215,7 @@ impl Claims {
     fn holds_up(&self, gate: &AccessWatch, access: FileAccess) -> bool {
         let is_ours = ProcDir::process(access.tid)
             .status()
-            .is_ok_and(|it| self.is_ours(it.tgid));
+            .is_ok_and(|it| self.daemon.is_ours(it.tgid));
         let may_map = !is_ours && awaited_call(access.tid).is_some_and(opens_for_both);
         let Some(identity) = identify(&access.file, "").ok().filter(|_| may_map) else {
             gate.answer(&access, true);
@@ -261,7 +256,7 @@ impl State {
     }
 }
 
-fn identify(directory: impl AsFd, path: impl AsRef<Path>) -> Result<Identity> {
+pub(super) fn identify(directory: impl AsFd, path: impl AsRef<Path>) -> Result<Identity> {
     let how = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let stat = fs::statx(directory, path.as_ref(), how, StatxFlags::INO)?;
     Ok((stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino))

@@ -21,22 +21,33 @@ impl Errand<'_> {
         let opening = self.table.held_opening(self.holder, number)?;
         match locker {
             Locker::Whole => set_whole(&opening.file, wanted),
-            Locker::Description => set(&opening.file, wanted),
+            Locker::Description => self
+                .guards
+                .admit(&opening.file, None, wanted, || set(&opening.file, wanted)),
             Locker::Process(process) => {
                 let _records = lock(&RECORDS);
                 let of = (self.holder, opening.node, process);
                 pid.inspect(|pid| self.table.pass_records(of, *pid, number));
-                set(&*self.description_of(of, pid, &opening, wanted.write)?, wanted)
+                let file = self.description_of(of, pid, &opening, wanted.write)?;
+                self.guards
+                    .admit(&file, self.table.pid_of(of), wanted, || set(&file, wanted))
             }
         }
     }
 
     pub(super) fn test_lock(&self, opening: u64, locker: Locker, wanted: RangeLock) -> Result<Vec<RangeLock>> {
         let opening = self.table.held_opening(self.holder, opening)?;
-        let own = match locker {
-            Locker::Process(process) => self.table.records((self.holder, opening.node, process)),
+        let of = match locker {
+            Locker::Process(process) => Some((self.holder, opening.node, process)),
             Locker::Whole | Locker::Description => None,
         };
+        if let Some(guarded) = self
+            .guards
+            .blocker(&opening.file, of.and_then(|of| self.table.pid_of(of)), wanted)
+        {
+            return Ok(vec![guarded]);
+        }
+        let own = of.and_then(|of| self.table.records(of));
         let file = own.as_deref().unwrap_or(&opening.file);
         let found = description_locks::test(file.as_fd(), range(wanted)).map_err(errno)?;
         let Range { write, start, length } = found;

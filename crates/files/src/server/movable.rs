@@ -38,6 +38,7 @@ impl Server {
             table: Table::new(directory)?,
             offsets: Offsets::new(Flag::new()?),
             coherence: None,
+            guards: Default::default(),
             permits: self.permits.clone(),
             sessions: Default::default(),
             covers: Default::default(),

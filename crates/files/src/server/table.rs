@@ -317,6 +317,10 @@ impl Table {
         lock(&self.inner).records.get(&of).map(|it| it.file.clone())
     }
 
+    pub(super) fn pid_of(&self, of: RecordsOf) -> Option<i32> {
+        lock(&self.inner).records.get(&of)?.pid
+    }
+
     /// A PID that is known stays.
     pub(super) fn set_records(&self, of: RecordsOf, file: Arc<OwnedFd>, pid: Option<i32>) {
         let mut inner = lock(&self.inner);

@@ -33,10 +33,19 @@ fn writers_at_home_and_elsewhere_wait_while_the_holder_moves() {
     until("the writer elsewhere has the locks", || far.ask("len(got)") == "3");
 }
 
+#[derive(PartialEq)]
+enum Rival {
+    AtHome,
+    OnN3,
+}
+
 /// Two threads keep asking for record locks, of which the holder has one through a descriptor that cannot read.
-fn nobody_gets_in(it: &Apart, first: &str, journey: &[&str]) {
+fn nobody_gets_in(it: &Apart, rival: Rival, first: &str, journey: &[&str]) {
     let [mut holder, mut eager] = ["holder", "eager"].map(|name| it.agent(name));
     it.lab.move_process(holder.pid, first);
+    if rival == Rival::OnN3 {
+        it.lab.move_process(eager.pid, "n3");
+    }
     does(
         &mut holder,
         &["files = [open('both', 'w+'), open('only', 'w')]; [fcntl.lockf(it, fcntl.LOCK_EX) for it in files]"],
@@ -67,14 +76,14 @@ fn nobody_gets_in(it: &Apart, first: &str, journey: &[&str]) {
 
 #[test]
 fn a_record_lock_stays_exclusive_between_two_other_nodes() {
-    nobody_gets_in(&Apart::new("root-eager"), "n2", &["n3", "n2"]);
+    nobody_gets_in(&Apart::new("root-eager"), Rival::AtHome, "n2", &["n3", "n2"]);
 }
 
 #[test]
 fn a_record_lock_stays_exclusive_in_a_volume() {
     let it = Apart::new("volume-eager");
     must(&it.lab, &["--node", "n1", "run", "--cwd", "/", "--volume", OWN, "true"]);
-    nobody_gets_in(&it, "n2", &["n3", "n1", "n2"]);
+    nobody_gets_in(&it, Rival::AtHome, "n2", &["n3", "n1", "n2"]);
 }
 
 #[test]
@@ -93,4 +102,61 @@ fn a_holder_does_not_return_to_a_waiting_reader() {
     does(&mut holder, &["lock('process', 'UN')"]);
     it.lab.move_process(holder.pid, "n1");
     until("the reader has the lock", || reader.ask("got") == "['process']");
+}
+
+#[test]
+fn another_node_gets_no_record_lock_of_a_process_that_leaves_or_returns() {
+    nobody_gets_in(&Apart::new("root-guard"), Rival::OnN3, "n2", &["n1", "n2", "n1", "n3"]);
+}
+
+#[test]
+fn a_process_at_home_that_keeps_opening_the_file_gets_no_record_lock() {
+    let it = Apart::new("root-opener");
+    let [mut holder, mut eager] = ["holder", "eager"].map(|name| it.agent(name));
+    does(
+        &mut holder,
+        &["file = open('only', 'w'); fcntl.lockf(file, fcntl.LOCK_EX)"],
+    );
+    does(&mut eager, &["kept = open('only')"]);
+    let moved = it.lab.move_as(request(holder.pid, "n2"));
+    assert!(format!("{moved:?}").contains("could get its lock"), "{moved:?}");
+    does(
+        &mut eager,
+        &[
+            "import struct; kept.close(); got, libc = [], ctypes.CDLL(None)",
+            "asks = lambda file: libc.fcntl(file.fileno(), fcntl.F_SETLK, struct.pack('hhqqq', fcntl.F_WRLCK, 0, 0, 0, 0))",
+            "def insist(): all(iter(lambda: time.sleep(.0002) or asks(open('only', 'a')), 0)); got.append(1)",
+            "threading.Thread(target=insist).start()",
+        ],
+    );
+    for node in ["n2", "n1"].repeat(6) {
+        it.lab.move_process(holder.pid, node);
+        assert_eq!(holder.ask("1"), "1");
+        assert_eq!(eager.ask("got"), "[]", "on {node}");
+    }
+    does(&mut holder, &["file.close()"]);
+    until("the close has released it", || eager.ask("got") == "[1]");
+}
+
+#[test]
+fn a_lock_that_only_a_mapping_keeps_is_refused() {
+    let it = Apart::new("root-hidden");
+    let mut holder = it.agent("holder");
+    does(
+        &mut holder,
+        &[
+            // A mapping on overlayfs keeps no lock.
+            "import tempfile; named = tempfile.NamedTemporaryFile(); named.truncate(1); file = open(named.name)",
+            "fcntl.flock(file, fcntl.LOCK_EX)",
+            "libc = ctypes.CDLL(None); libc.mmap(None, 4096, 1, 1, file.fileno(), None)",
+        ],
+    );
+    assert_eq!(it.lab.can_move(holder.pid, Some("n2")), []);
+    does(&mut holder, &["file.close()"]);
+    let moved = it.lab.move_as(request(holder.pid, "n2"));
+    assert!(
+        format!("{moved:?}").contains("a lock whose descriptor is closed"),
+        "{moved:?}"
+    );
+    does(&mut holder, &["named.close()"]);
 }

@@ -16,6 +16,7 @@ use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::{fmt, io};
 
@@ -33,6 +34,7 @@ pub struct Root {
     /// Whether the processes may go on using descriptions of this node.
     pub(super) may_lend: bool,
     loans: Arc<Loans>,
+    pub(super) has_guard: AtomicBool,
     pub(super) sandbox: Option<Arc<Sandbox>>,
 }
 
@@ -53,11 +55,16 @@ impl Root {
             may_lend: true,
             volume: None,
             loans: Arc::default(),
+            has_guard: AtomicBool::new(false),
             sandbox: None,
         }
     }
 
-    fn link(&self) -> io::Result<&Link> {
+    pub(super) fn is_own(&self, node: Option<Slot>) -> bool {
+        node == Some(self.roots.peers.own())
+    }
+
+    pub(super) fn link(&self) -> io::Result<&Link> {
         if let Some(link) = self.loans.link.get() {
             return Ok(link);
         }

@@ -10,11 +10,8 @@ use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal, offset};
 use crate::error::RestoreError;
 use crate::files::{FileError, FileRef, FileRoot, NestFiles, Record};
-use crate::obstacle::obstacle;
-use crate::waiting;
 use dunlin_proto::ids::Slot;
-use dunlin_sys::procfs::fdinfo::{Lock, LockKind};
-use rustix::fs::{MemfdFlags, OFlags, SeekFrom, fcntl_setfl, fstat, memfd_create, seek};
+use rustix::fs::{MemfdFlags, OFlags, SeekFrom, fcntl_setfl, memfd_create, seek};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -53,32 +50,6 @@ impl Served {
             return root.of_volume(volume);
         }
         root.of_node(self.shared_at.or(root.node()).ok_or(io::ErrorKind::InvalidData)?)
-    }
-
-    /// Whether a process of this node would get a record lock while the returning process [takes](crate::locks) it.
-    fn has_rival(&self, fd: &OwnedFd, flags: OFlags) -> io::Result<bool> {
-        if !self.records.iter().any(|(write, ..)| *write) {
-            return Ok(false);
-        }
-        let (inode, is_write_only) = (fstat(fd)?.st_ino, flags & OFlags::ACCMODE == OFlags::WRONLY);
-        let blocks = |wanted: &Lock| {
-            self.records.iter().any(|&(write, start, length)| {
-                let (kind, last) = (
-                    LockKind::Posix,
-                    length.checked_sub(1).map(|more| start.saturating_add(more)),
-                );
-                Lock {
-                    kind,
-                    write,
-                    start,
-                    last,
-                    ..*wanted
-                }
-                .blocks(wanted)
-            })
-        };
-        let mut all = waiting::listed_for_locks()?.into_iter().map(|it| it.wanted);
-        Ok(all.any(|it| it.file.inode() == inode && (is_write_only || !it.write) && blocks(&it)))
     }
 
     fn open(&self, root: &dyn FileRoot, flags: OFlags) -> io::Result<OwnedFd> {
@@ -146,25 +117,8 @@ impl Kind for Served {
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
         let root = self.root(&making.kit.files);
-        let opened = root.and_then(|root| {
-            let fd = self.open(&*root, making.flags - OFlags::LARGEFILE)?;
-            Ok((root.view().is_none() && self.has_rival(&fd, making.flags)?, fd))
-        });
-        Ok(match opened {
-            Ok((false, fd)) => Ok(fd),
-            Ok((true, _)) => Err(Box::new(obstacle(
-                making.tracee.pid,
-                "file",
-                String::from_utf8_lossy(&self.file.path),
-                "another process waits for its lock, and would get it in the move",
-                "try again when the program has released the lock, or when nobody waits for it",
-            ))),
-            Err(error) => Err(Box::new(missing(
-                making.tracee.pid,
-                &self.file,
-                &FileError::Unserved(error),
-            ))),
-        })
+        let opened = root.and_then(|root| self.open(&*root, making.flags - OFlags::LARGEFILE));
+        Ok(opened.map_err(|error| Box::new(missing(making.tracee.pid, &self.file, &FileError::Unserved(error)))))
     }
 
     fn change(&self, before: &Served, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {

@@ -29,13 +29,13 @@ pub struct Lock {
 }
 
 /// A file as the kernel's lists of locks name it: the major and minor number of its file system, and its inode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LockedFile(u32, u32, u64);
 
 impl LockedFile {
-    /// Unlike the device, it is what stat(2) shows on each file system.
-    pub fn inode(self) -> u64 {
-        self.2
+    /// The file with these numbers in `/proc/PID/maps`.
+    pub fn mapped((major, minor): (u32, u32), inode: u64) -> LockedFile {
+        LockedFile(major, minor, inode)
     }
 }
 
@@ -58,6 +58,14 @@ pub fn parse_waiters(text: &str) -> Vec<Waiter> {
         })
     };
     text.lines().filter_map(one).collect()
+}
+
+/// The locks in `/proc/locks` that are held.
+pub fn parse_held(text: &str) -> Vec<Lock> {
+    text.lines()
+        .filter(|line| !line.contains("->"))
+        .filter_map(Lock::parse)
+        .collect()
 }
 
 /// The kinds of file locks.

@@ -33,6 +33,7 @@ impl RebuiltArrival {
         }
         let blanks = std::mem::take(&mut site.blanks);
         site.parts.iter_mut().for_each(|part| part.commit(&blanks));
+        site.file_root.iter().for_each(|root| root.end_guard());
         for (blank, process) in blanks.iter().zip(&self.processes) {
             let pid = blank.tracee.pid;
             match blank.resume(&process.frozen.essence) {

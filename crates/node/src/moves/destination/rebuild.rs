@@ -108,6 +108,12 @@ impl RebuiltArrival {
                 record,
             });
         }
+        if let Some(root) = &site.file_root {
+            let all = site.blanks.iter().map(|it| (it.tracee.pid, it.tracee.host, it.files()));
+            if let Some(rival) = root.guard_locks(&Vec::from_iter(all), false)? {
+                return Err(Box::new(rival).into());
+            }
+        }
         site.complete(&mut processes)?;
         Ok(RebuiltArrival { processes })
     }

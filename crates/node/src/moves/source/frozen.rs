@@ -117,6 +117,17 @@ impl FrozenMove {
         let users = essences.map(|essence| (essence.lineage.pid, essence.traits.uids));
         let permitted = self.prepared.party.asker.permit_users(users);
         permitted.map_err(CaptureError::Obstacles)?;
+        if let Some(root) = &file_root {
+            let all = self
+                .prepared
+                .party
+                .stopped
+                .iter()
+                .map(|it| (it.source.pid, it.source.host, &it.source.plan.image.files));
+            if let Some(rival) = root.guard_locks(&Vec::from_iter(all), true)? {
+                return Err(CaptureError::Obstacles(vec![rival]));
+            }
+        }
         steps::mark("image and member");
         let written = write_back.finish(mover.nest.root(), &holdings(&self.prepared.party));
         written.map_err(refused)?;
@@ -300,6 +311,7 @@ impl FrozenMove {
 
     /// Undoes the freeze, and lets the processes continue here.
     pub(crate) fn thaw(mut self) {
+        self.prepared.party.file_root.iter().for_each(|root| root.end_guard());
         self.held.abort(|| self.prepared.party.release());
         self.prepared.party.release_signals();
     }
