@@ -146,7 +146,7 @@ fn a_lock_that_only_a_mapping_keeps_is_refused() {
         &mut holder,
         &[
             // A mapping on overlayfs keeps no lock.
-            "import tempfile; named = tempfile.NamedTemporaryFile(); named.truncate(1); file = open(named.name)",
+            "import tempfile; named = tempfile.NamedTemporaryFile(dir=sys.argv[1]); named.truncate(1); file = open(named.name)",
             "fcntl.flock(file, fcntl.LOCK_EX)",
             "libc = ctypes.CDLL(None); libc.mmap(None, 4096, 1, 1, file.fileno(), None)",
         ],
