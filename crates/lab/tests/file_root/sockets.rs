@@ -413,3 +413,46 @@ fn the_datagrams_of_a_moved_client_name_their_sender() {
     assert_eq!(client.answer(), "40");
     assert!(client.ask("u.sendto(b'x', door)").starts_with("ConnectionRefusedError"));
 }
+
+#[test]
+fn a_moved_logger_gets_each_datagram_once_from_all_nodes() {
+    let it = Apart::new("door-logger");
+    let [mut server, mut near, mut far] = ["server", "near", "far"].map(|name| agent(&it, name));
+    it.lab.move_process(far.pid, "n3");
+    const NEW: &str = "new = lambda: socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)";
+    does(
+        &mut server,
+        &[
+            NEW,
+            "s = new(); s.bind(door); s.setsockopt(1, socket.SO_PASSCRED, 1)",
+            "def hear(): text, [(_, _, who)], _, name = s.recvmsg(9, 99); return text, memoryview(who).cast('i')[1], name",
+        ],
+    );
+    for client in [&mut near, &mut far] {
+        does(client, &[NEW, "become(2000); c = new(); c.connect(door)"]);
+    }
+    for node in ["n2", "n3", "n1", "n2"] {
+        does(&mut near, &["c.send(b'one'); c.send(b'two')"]);
+        it.lab.move_process(server.pid, node);
+        assert_eq!(
+            server.ask("hear()[0], hear()[0], s.getsockname() == door"),
+            "(b'one', b'two', True)"
+        );
+        for client in [&mut near, &mut far] {
+            for send in ["c.send(b'x')", "new().sendto(b'x', door)"] {
+                does(client, &[send]);
+                assert_eq!(server.ask("hear()"), "(b'x', 2000, None)", "{send} on {node}");
+            }
+        }
+    }
+    [&mut near, &mut far]
+        .into_iter()
+        .for_each(|it| does(it, &["c.close()"]));
+    it.lab.signal_daemon("n1", 9);
+    does(&mut near, &["new().sendto(b'late', door)"]);
+    it.lab.start_daemon("n1");
+    assert_eq!(server.ask("hear()[0], s.close()"), "(b'late', None)");
+    until("the server has gone", || {
+        near.ask("new().connect(door)").starts_with("ConnectionRefusedError")
+    });
+}

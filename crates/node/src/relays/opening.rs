@@ -81,14 +81,18 @@ impl Openings {
         }
     }
 
-    /// Whether the peer of a datagram socket is closed. Nothing announces that.
+    /// Whether the peer of a datagram socket is closed. Nothing announces that. A server has a name, and no peer.
     pub(super) fn has_lost_peer(&self, inode: u64) -> bool {
         matches!(
             self.relations(inode),
-            Ok(Some(Relations {
-                peer: None | Some(0),
-                ..
-            }))
+            Ok(Some(
+                Relations { peer: Some(0), .. }
+                    | Relations {
+                        peer: None,
+                        is_named: false,
+                        ..
+                    }
+            ))
         )
     }
 

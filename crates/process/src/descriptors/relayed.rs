@@ -5,7 +5,7 @@
 
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::template::Template;
-use crate::descriptors::{Look, Refusal, listener};
+use crate::descriptors::{Look, Refusal, listener, unix};
 use crate::error::RestoreError;
 use crate::obstacle;
 use crate::relaying::{Inode, Original, Role};
@@ -218,6 +218,9 @@ fn describe(look: &Look<'_>) -> io::Result<Result<(Role, Template), &'static str
     let (fd, stat) = (look.handle()?, fstat(look.handle()?)?);
     if socket_acceptconn(fd) == Ok(true) && socket_domain(fd)? != AddressFamily::UNIX {
         return Ok(listener::address(look)?.map(|address| (Role::Listener, Template::Listener(address))));
+    }
+    if socket_domain(fd).is_ok() && unix::is_datagram_server(fd)? {
+        return Ok(unix::template_with(fd, None)?.map(|it| (Role::Datagrams, Template::Unix(Box::new(it)))));
     }
     Ok(match Template::of(fd)? {
         Ok((_, Template::Pipe(_))) if look.around.has_packet_writer(stat.st_dev, stat.st_ino) => Err(Template::PACKETS),

@@ -102,7 +102,7 @@ mod shared;
 
 pub use logger::SystemLogger;
 pub use name::{SocketFile, UnixName};
-pub(super) use shared::template;
+pub(super) use shared::{is_datagram_server, template, template_with};
 
 const SO_PASSCRED: i32 = 16;
 const SO_SNDBUFFORCE: i32 = 32;

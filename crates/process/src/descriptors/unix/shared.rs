@@ -17,7 +17,7 @@ const SO_PEEK_OFF: i32 = 42;
 pub(super) fn capture<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
     let fd = look.handle()?;
     let Ok(peer_name) = getpeername(fd) else {
-        return Ok(Ok(None));
+        return Ok(Ok(refuse_senders(look)?.map(Captured::Shared)));
     };
     let mut names = Vec::from_iter(peer_name.into_iter().chain([getsockname(fd)?]));
     names.retain(|name| name.addr_len() > name::NAMELESS);
@@ -29,6 +29,39 @@ pub(super) fn capture<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
         Some(_) => Ok(Ok(None)),
         None => capture_named(look),
     }
+}
+
+/// Whether it takes datagrams from any socket.
+pub(crate) fn is_datagram_server(fd: BorrowedFd<'_>) -> io::Result<bool> {
+    let what = socket::what(fd)?;
+    Ok((what.family, what.kind) == (unix::FAMILY, socket::DATAGRAM)
+        && getpeername(fd).is_err()
+        && getsockname(fd)?.addr_len() > name::NAMELESS)
+}
+
+/// A datagram server stays with its file root if senders that stay are connected to it. None may have a name, because a
+/// relay carries neither their addresses nor answers.
+fn refuse_senders(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+    /// A datagram socket gets this state when another one connects to it.
+    const ESTABLISHED: u8 = 1;
+    let (fd, around) = (look.handle()?, look.around);
+    let may_stay = around.may_split() && !look.is_in_flight() && around.files.follows() == Some(around.relays().here());
+    if !may_stay || !is_datagram_server(fd)? || relations_of(look)?.state != ESTABLISHED {
+        return Ok(None);
+    }
+    let mut senders = unix::connected_to(unix::diagnosis_beside(fd)?, look.inode())?;
+    senders.extend(unix::connected_to(unix::diagnosis()?, look.inode())?);
+    for sender in &senders {
+        if sender.is_named || around.moves(sender.inode)? {
+            return Ok(None);
+        }
+    }
+    if senders.is_empty() {
+        return Ok(None);
+    }
+    Ok(look
+        .refuse::<()>("a socket that does not move along sends to it", HINT)?
+        .err())
 }
 
 fn capture_named<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
@@ -75,9 +108,17 @@ pub(crate) fn template(fd: BorrowedFd<'_>) -> io::Result<Result<UnixSocket, &'st
     let Ok(peer) = getpeername(fd) else {
         return Ok(Err("a unix socket that is not connected cannot be relayed"));
     };
+    template_with(fd, peer.and_then(name_of))
+}
+
+/// The same for any socket, whose peer has this name.
+pub(crate) fn template_with(
+    fd: BorrowedFd<'_>,
+    peer_path: Option<Vec<u8>>,
+) -> io::Result<Result<UnixSocket, &'static str>> {
     let socket = UnixSocket {
         name: name_of(getsockname(fd)?).map(UnixName::without_file),
-        peer_path: peer.and_then(name_of),
+        peer_path,
         ..settings(fd)?
     };
     let [credentials, labels] = socket.passes;
