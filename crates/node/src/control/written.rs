@@ -25,9 +25,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const MOST_NAMES: usize = 5000;
 /// How many files an obstacle names.
 const MOST_NAMED: usize = 3;
+/// How far the first process of a run is searched.
+const MOST_ANCESTORS: usize = 100;
 /// The size limit of a script or configuration that is searched for paths, and the number of those.
 const TEXT_BYTES: u64 = 256 << 10;
 const MOST_TEXTS: usize = 8;
+/// The kernel rounds the start of a process down to this. A script that was written just before must not count.
+const TICK: Duration = Duration::from_millis(10);
 /// What a program does not expect to find after a reboot, or makes again.
 const TRANSIENT: [&str; 2] = ["/run", "/var/cache"];
 const TRANSIENT_ENDINGS: [&str; 3] = ["pid", "lock", "pyc"];
@@ -46,7 +50,7 @@ pub fn files_left(node: &Node, pid: Pid) -> Option<Obstacle> {
         dir.status().ok()?.rights(Ids::FileSystem, true),
         node.peers.members.table(),
     );
-    let born = SystemTime::now() - node.proc.life(pid).ok()??.age;
+    let born = SystemTime::now() - node.proc.life(pid).ok()??.age + TICK;
     let started = node
         .catalog
         .bound(pid)
@@ -70,7 +74,12 @@ pub fn files_left(node: &Node, pid: Pid) -> Option<Obstacle> {
     };
     let (cwd, arguments) = (dir.link("cwd").ok()?, dir.bytes("cmdline").ok()?);
     let found = rights.lend(|| search.run(&cwd, &arguments)).ok()?;
-    let directory = found.first()?.parent()?.display();
+    // Root may paste the hint into a shell, and a user has chosen the name.
+    let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));
+    let directory = found.first()?.parent()?.to_str().filter(is_plain).unwrap_or("DIR");
+    let mut lineage =
+        std::iter::successors(Some(pid), |it| Some(node.proc.life(*it).ok()??.parent)).take(MOST_ANCESTORS);
+    let first = lineage.find(|it| node.catalog.bound(*it).is_some()).unwrap_or(pid);
     let names = Vec::from_iter(found.iter().map(|path| path.to_string_lossy())).join(", ");
     let name = &node.config.name;
     Some(obstacle(
@@ -79,7 +88,7 @@ pub fn files_left(node: &Node, pid: Pid) -> Option<Obstacle> {
         names,
         format!("it seems to have written there, and would find other files away from {name}"),
         format!(
-            "`dunlin volumes add {pid} {directory}` takes them along; `dunlin drain {name} --leave-files` leaves them here"
+            "`dunlin volumes add {first} {directory}` takes them along; `dunlin drain {name} --leave-files` leaves them here"
         ),
     ))
 }
