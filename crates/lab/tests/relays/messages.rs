@@ -66,6 +66,24 @@ fn no_packet_is_lost_or_doubled() {
     outlasts_moves_and_killed_daemons("SEQPACKET", 2);
 }
 
+/// The origin delivers only a part of the messages of each exchange.
+#[test]
+fn a_sender_that_returns_to_a_slow_reader_keeps_its_order() {
+    let (lab, _workshop, mut parent, mut child) = ends("order", "SEQPACKET");
+    does(
+        &mut child,
+        &["t.start(lambda: any(not b.send(b'%30000d' % n) for n in range(1 << 30)))"],
+    );
+    does(
+        &mut parent,
+        &["t.start(lambda: next(n for n in t.rounds() if int(a.recv(30000)) != n))"],
+    );
+    for node in ["n2", "n1"].repeat(16) {
+        lab.move_process(child.pid, node);
+        assert_eq!(parent.ask("t.advances(60)"), "True", "on {node}");
+    }
+}
+
 #[test]
 fn each_kind_of_descriptor_works_at_its_receiver() {
     let (lab, _workshop, mut parent, mut child) = ends("kinds", "STREAM");

@@ -277,8 +277,9 @@ impl PumpHost for Host<'_> {
 
     fn end_flush(&mut self, ticket: u64, owns_input: bool) {
         let mut obstacle = owns_input.then_some(FlushError::OwnsInput);
+        // The flush has counted only the first message of the proxy. The others are still there, or on their way.
         if let Some(most) = self.side.carrier.hidden_output()
-            && !matches!(self.side.waiting(), Ok(0))
+            && (self.proxy.is_sending.load(SeqCst) || !matches!(self.side.waiting(), Ok(0)))
             && !self.programs.is_broken
         {
             // The pump begins another flush for the same ticket.
