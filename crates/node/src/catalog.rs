@@ -267,7 +267,7 @@ impl Catalog {
     }
 
     fn has(&self, pid: Pid) -> bool {
-        matches!(self.hidden.kind(pid), None | Some(HiddenKind::Blank)) && !matches!(self.proc.users(pid), Ok(None))
+        matches!(self.hidden.kind(pid), None | Some(HiddenKind::Blank)) && self.proc.may_have(pid)
     }
 }
 

@@ -167,6 +167,14 @@ impl NestProc {
         Ok(self.status(pid)?.map(|s| (s.uids[0], s.uids[2])))
     }
 
+    /// `false` if there is surely no such process.
+    pub fn may_have(&self, pid: Pid) -> bool {
+        !matches!(
+            rustix::fs::statat(&self.0, pid.to_string(), rustix::fs::AtFlags::empty()),
+            Err(Errno::NOENT | Errno::SRCH)
+        )
+    }
+
     /// The user and the name of a process. `None` if there is no such process.
     pub fn program(&self, pid: Pid) -> io::Result<Option<Program>> {
         Ok(self.status(pid)?.map(|status| Program {

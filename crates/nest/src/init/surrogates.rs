@@ -107,11 +107,11 @@ impl Surrogates {
         Ok(events)
     }
 
-    /// The time between two reads of the states: 20 ms, or more if there are many surrogates, to keep the cost at a few
+    /// The time between two reads of the states: 20 ms, or more if there are many surrogates, to keep the cost near one
     /// percent of a CPU. `None` without surrogates.
     pub fn tick(&self) -> Option<Duration> {
         let count = self.registered.len() as u32;
-        (count > 0).then(|| Duration::from_millis(20).max(Duration::from_micros(400) * count))
+        (count > 0).then(|| Duration::from_millis(20).max(Duration::from_micros(800) * count))
     }
 
     /// Reads the states of the surrogates that have run, and returns what has changed.
