@@ -134,12 +134,15 @@ fn end_listener(path: &Path) -> io::Result<()> {
     end(sockopt::socket_peercred(&socket)?.pid, Signal::KILL, || true)
 }
 
-/// Removes the nest's control group, which is empty now.
+/// Removes the nest's control group. The services end with init, and may still be leaving it.
 fn remove_group(config: &NodeConfig) -> io::Result<()> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
     if let Ok(group) = cgroup::path(&mounts, &config.cluster, &config.name) {
-        cgroup::remove(&group);
-        if group.exists() {
+        let is_gone = || {
+            cgroup::remove(&group);
+            !group.exists()
+        };
+        if !crate::ticker::wait_until(END_WITHIN, Duration::from_millis(10), is_gone) {
             return Err(io::Error::other(format!("{} is in use", group.display())));
         }
     }
