@@ -65,3 +65,18 @@ fn a_drain_names_written_files_and_both_of_its_hints_work() {
     until("the job goes on", || results("n2").len() > before);
     assert!(results("n2").into_iter().enumerate().all(|(at, number)| at == number));
 }
+
+#[test]
+fn a_user_namespace_opens_no_directory_to_the_search() {
+    let lab = Lab::up("written-rights", &Options::default());
+    let script = "echo; exec setpriv --reuid 2000 --regid 2000 --clear-groups unshare -Ur sh -c 'sleep 1000; :' /mnt";
+    start(&lab, "n1", &["--cwd", "/"], script);
+    lab.until("it sleeps", |rows| rows.iter().any(|it| it.command == "sleep 1000"));
+    sh(
+        &lab,
+        "n1",
+        "sleep .1; cd /mnt; mkdir -m 700 closed; echo | tee open closed/secret; chown 2000 open closed/secret",
+    );
+    let said = String::from_utf8(lab.dunlin(&["drain", "n1"]).stderr).unwrap();
+    assert!(said.contains("/mnt/open") && !said.contains("secret"), "{said}");
+}

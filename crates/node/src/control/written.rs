@@ -46,8 +46,11 @@ pub fn files_left(node: &Node, pid: Pid) -> Option<Obstacle> {
     let counters = dir.text("io").unwrap_or_default();
     let has = |counter: &str| node.directory.has_arrived(pid) || !counters.contains(&format!("\n{counter}: 0\n"));
     (has("wchar") || has("write_bytes")).then_some(())?;
+    let status = dir.status().ok()?;
+    // Any user has all capabilities in a user namespace of its own.
+    let is_in_namespace = dir.link("ns/user").ok()? == ProcDir::own().link("ns/user").ok()?;
     let (rights, table) = (
-        dir.status().ok()?.rights(Ids::FileSystem, true),
+        status.rights(Ids::FileSystem, is_in_namespace),
         node.peers.members.table(),
     );
     let born = SystemTime::now() - node.proc.life(pid).ok()??.age + TICK;
