@@ -351,6 +351,7 @@ impl Errand<'_> {
             } => self.seek(opening, offset, is_to_hole).map(Number),
             FileCall::Offset { opening, seek } => self.offsets.get(table, holder, opening, seek).map(Number),
             FileCall::AwaitOffsets(round) => Ok(self.offsets.await_round(table, holder, round)),
+            FileCall::Lease(opening, wanted) => self.lease(opening, wanted).map(FileAnswer::Lease),
             FileCall::SettleOffsets => {
                 self.offsets.settle(table, Some(holder));
                 Ok(Done)

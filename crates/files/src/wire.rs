@@ -6,6 +6,7 @@
 //! A client that caches has one more connection. There the server sends [`Changes`], and the client answers each with a
 //! `bool`: whether it goes on caching.
 
+use dunlin_sys::leases::Strength;
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -239,6 +240,8 @@ pub enum FileCall {
     AwaitOffsets(u64),
     /// The answer comes when the copies of the other clients are up to date.
     SettleOffsets,
+    /// Asks which lease an opening may keep, and first tries to change that.
+    Lease(u64, Option<Strength>),
 }
 
 impl FileCall {
@@ -295,6 +298,8 @@ pub enum FileAnswer {
     Recalled(Vec<u64>),
     /// Another client has pages of the file. This call was not carried out, and is to be made again.
     Deferred(Box<FileCall>),
+    /// The answer to [`FileCall::Lease`].
+    Lease(Strength),
 }
 
 /// A time in seconds since 1970, and nanoseconds.

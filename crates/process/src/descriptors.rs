@@ -20,7 +20,7 @@ pub mod met;
 pub mod mqueue;
 pub mod nameless;
 pub mod namespace;
-mod offset;
+pub(crate) mod offset;
 pub(crate) mod owner;
 pub mod passed;
 pub mod pipe;

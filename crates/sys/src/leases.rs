@@ -1,4 +1,4 @@
-//! Read leases, see "Leases" in fcntl(2). A lease belongs to a description, and ends with it.
+//! Leases, see "Leases" in fcntl(2). A lease belongs to a description, and ends with it.
 
 use crate::{Errno, check};
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -27,4 +27,45 @@ pub fn stands(file: BorrowedFd<'_>) -> bool {
 pub fn give_up(file: BorrowedFd<'_>) {
     // It fails only if the kernel has removed the lease.
     let _ = fcntl(file, libc::F_SETLEASE, libc::F_UNLCK);
+}
+
+/// The strength of a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+pub enum Strength {
+    /// No lease.
+    None,
+    /// It keeps writers out.
+    Read,
+    /// It keeps all others out.
+    Write,
+}
+
+/// What a description may keep. That is less than it has while somebody waits.
+pub fn allowed(file: BorrowedFd<'_>) -> Strength {
+    match fcntl(file, libc::F_GETLEASE, 0).map(|it| it as i32) {
+        Ok(libc::F_RDLCK) => Strength::Read,
+        Ok(libc::F_WRLCK) => Strength::Write,
+        _ => Strength::None,
+    }
+}
+
+/// What a description has. `None` while somebody waits.
+pub fn held(file: BorrowedFd<'_>) -> Option<Strength> {
+    let (before, info) = (
+        allowed(file),
+        std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd())).ok()?,
+    );
+    (!info.contains("BREAKING")).then_some(before)
+}
+
+/// Changes the lease of a description that a program has lent. The caller may get [`SIGNAL`] for it.
+pub fn set(file: BorrowedFd<'_>, strength: Strength) -> Result<(), Errno> {
+    const F_SETSIG: i32 = 10;
+    fcntl(file, F_SETSIG, 0)?;
+    fcntl(
+        file,
+        libc::F_SETLEASE,
+        [libc::F_UNLCK, libc::F_RDLCK, libc::F_WRLCK][strength as usize],
+    )
+    .map(drop)
 }

@@ -1,15 +1,16 @@
-//! Holds a description of a view, so that the service can read and set its offset.
+//! Holds a description of a view, so that the service can read and change its offset and its lease.
 //!
 //! The descriptor is in the table of one thread, which lacks the FUSE device. Closing it needs an answer of the service. In
 //! the common table, that would keep a killed service from ending.
 
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::inspect::same_description;
+use dunlin_sys::leases::{self, Strength};
 use dunlin_sys::namespace::leave_descriptors;
 use dunlin_sys::procfs;
-use rustix::fs::{SeekFrom, seek, tell};
+use rustix::fs::{Mode, OFlags, SeekFrom, open, seek, tell};
 use rustix::io::{Errno, Result};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::mpsc::{Sender, channel};
 
 type Job = Box<dyn FnOnce(&mut Held) + Send>;
@@ -51,6 +52,28 @@ impl Anchor {
     /// Changes the offset, unless a program has just done so. Returns whether it has.
     pub fn replace(&self, old: u64, new: u64) -> Result<bool> {
         self.run(move |held| Ok(tell(&held.file)? == old && seek(&held.file, SeekFrom::Start(new))? == new))
+    }
+
+    /// See [`leases::held`].
+    pub fn lease(&self) -> Result<Option<Strength>> {
+        self.run(|held| Ok(leases::held(held.file.as_fd())))
+    }
+
+    /// Has the kernel tell the holder that it may keep only so much. An open(2) does that, and fails.
+    pub fn break_lease(&self, allowed: Strength) {
+        let access = if allowed == Strength::Read {
+            OFlags::RDONLY
+        } else {
+            OFlags::WRONLY
+        };
+        let _ = self.run(move |held| {
+            open(
+                format!("/proc/thread-self/fd/{}", held.file.as_raw_fd()),
+                access | OFlags::NONBLOCK,
+                Mode::empty(),
+            )
+            .map(drop)
+        });
     }
 
     /// Whether any other process has the description. One search could miss it while a child takes it over.

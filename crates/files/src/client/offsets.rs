@@ -9,6 +9,7 @@ use super::callers::Caller;
 use crate::barrier::Raised;
 use crate::local::{awaited_call, offset_in, unless_stalled};
 use crate::wire::{FileAnswer, FileCall, OWN_OFFSET};
+use dunlin_sys::leases::Strength;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, parse_call};
@@ -32,6 +33,8 @@ pub(super) struct SharedOffset {
     is_changed: AtomicBool,
     /// Whether a descriptor was closed since the last search for users.
     pub was_closed: AtomicBool,
+    /// The lease of which the server knows.
+    lease: Mutex<Strength>,
     _barrier: Raised,
 }
 
@@ -91,7 +94,8 @@ fn use_by((number, arguments): (i64, [u64; 6]), writes: bool) -> Option<(u64, bo
 impl View {
     /// See [`Order::ShareOffset`](crate::control::Order::ShareOffset).
     pub fn share_offset(self: &Arc<Self>, handle: u64, user: (i32, i32), is_newer: bool, raised: Raised) -> Result<()> {
-        let (anchor, mut state) = (Arc::new(Anchor::start(user)?), self.state());
+        let anchor = Arc::new(Anchor::start(user)?);
+        let (lease, mut state) = (anchor.lease()?.filter(|_| !is_newer), self.state());
         let open = state.handles.get_mut(&handle).ok_or(Errno::BADF)?;
         let opening = open.opening.ok_or(Errno::BADF)?;
         let shared = open.offset.get_or_insert_with(|| {
@@ -106,6 +110,7 @@ impl View {
                 steps: AtomicU64::new(0),
                 is_changed: AtomicBool::new(false),
                 was_closed: AtomicBool::new(false),
+                lease: Mutex::new(lease.unwrap_or(Strength::None)),
                 _barrier: raised,
             })
         });
@@ -117,7 +122,8 @@ impl View {
         if !is_followed {
             crate::spawn("offsets", move || view.follow_offsets());
         }
-        self.compare(&shared, &anchor, |_| true)
+        self.compare(&shared, &anchor, |_| true)?;
+        self.compare_lease(&shared, &anchor, false)
     }
 
     /// `None` if a request of the kernel is for the position that it names.
@@ -216,7 +222,8 @@ impl View {
             };
             self.for_each_offset(move |view, shared, anchor| {
                 let theirs = offsets.iter().find(|(opening, _)| *opening == shared.opening);
-                view.compare(shared, anchor, |own| theirs.is_some_and(|it| it.1 != own))
+                view.compare(shared, anchor, |own| theirs.is_some_and(|it| it.1 != own))?;
+                view.compare_lease(shared, anchor, true)
             });
             confirmed = round;
         }
@@ -245,6 +252,23 @@ impl View {
                 lock(&shared.anchor).take_if(|_| is_unused);
             });
         }
+    }
+
+    /// Tells the server what a program has done with its lease. With `breaks`, tells the program of a process that waits there.
+    fn compare_lease(&self, shared: &SharedOffset, anchor: &Anchor, breaks: bool) -> Result<()> {
+        let mut told = lock(&shared.lease);
+        let Some(held) = anchor.lease()?.filter(|held| *held.max(&told) > Strength::None) else {
+            return Ok(());
+        };
+        let FileAnswer::Lease(allowed) = self.ask(FileCall::Lease(shared.opening, (held != *told).then_some(held)))?
+        else {
+            return Err(Errno::IO);
+        };
+        *told = held;
+        if breaks && allowed < held {
+            anchor.break_lease(allowed);
+        }
+        Ok(())
     }
 
     /// Tells the server of a seek. Otherwise takes the server's offset, if `differs` says that of the copy.

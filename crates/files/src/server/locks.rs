@@ -5,6 +5,7 @@ use super::{Errand, link_of};
 use crate::errno;
 use crate::wire::{Locker, RangeLock};
 use dunlin_sys::description_locks::{self, Range};
+use dunlin_sys::leases::{self, Strength};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::{FdInfo, LockKind};
@@ -52,6 +53,13 @@ impl Errand<'_> {
         let found = description_locks::test(file.as_fd(), range(wanted)).map_err(errno)?;
         let Range { write, start, length } = found;
         Ok(Vec::from_iter(write.map(|_| RangeLock { write, start, length })))
+    }
+
+    /// The client's kernel has checked that the caller owns the file. A lease that is refused here counts as broken.
+    pub(super) fn lease(&self, opening: u64, wanted: Option<Strength>) -> Result<Strength> {
+        let opening = self.table.held_opening(self.holder, opening)?;
+        let _ = wanted.map(|it| leases::set(opening.file.as_fd(), it));
+        Ok(leases::allowed(opening.file.as_fd()))
     }
 
     pub(super) fn records(&self, node: u64, process: u64) -> Result<Vec<RangeLock>> {

@@ -15,6 +15,7 @@ mod redis;
 mod replaced;
 mod rights;
 mod sockets;
+mod staying;
 mod suites;
 mod watches;
 mod written;

@@ -164,7 +164,7 @@ pub(super) fn locks(info: &FdInfo) -> Vec<FileLock> {
             LockKind::Posix => descriptors::LockKind::Process,
             LockKind::OpenFile => descriptors::LockKind::Description,
             LockKind::Flock => descriptors::LockKind::Whole,
-            // A lease was refused before.
+            // A lease stays with its description.
             LockKind::Lease => return None,
         };
         Some(FileLock {
@@ -179,13 +179,13 @@ pub(super) fn locks(info: &FdInfo) -> Vec<FileLock> {
 
 /// Captures the description behind a descriptor.
 fn capture(look: &Look<'_>) -> Found<DescriptionKind> {
-    if look.glimpse.info.locks.iter().any(|lock| lock.kind == LockKind::Lease) {
-        return look.refuse(
-            "it holds a lease (F_SETLEASE), of which the other node's kernel would not know",
-            "turn leases off in the program (kernel oplocks, in Samba)",
-        );
+    match DescriptionKind::capture(look)? {
+        Ok(kind) if kind.lease() != descriptors::offset::lease_of(look) => look.refuse(
+            "it holds a lease (F_SETLEASE), and cannot stay with the kernel that has given it",
+            "use `dunlin move` without --leave-files, or turn leases off in the program (kernel oplocks, in Samba)",
+        ),
+        found => Ok(found),
     }
-    DescriptionKind::capture(look)
 }
 
 /// Finds the targets of an epoll set. Usually, a target still has the number under which it was added. Otherwise, all

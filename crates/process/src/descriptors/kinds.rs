@@ -162,6 +162,14 @@ kinds! {
 }
 
 impl DescriptionKind {
+    /// See [`served::Served::lease`].
+    pub(crate) fn lease(&self) -> Option<bool> {
+        match self {
+            Self::Served(served) => served.lease,
+            _ => None,
+        }
+    }
+
     /// Wraps the state of a kind, or hands the description to the kind that takes it over.
     fn wrap<K>(look: &Look<'_>, found: Result<Captured<K>, Refusal>, variant: fn(K) -> Self) -> Found<Self> {
         Ok(match found {

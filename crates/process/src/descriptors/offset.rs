@@ -1,12 +1,14 @@
-//! Finds the descriptions whose offset a process that does not move along uses too. Such a description stays on its node,
-//! and is [served](super::served). See docs/design/files.md.
+//! Finds the descriptions that stay on their node, and are [served](super::served): those whose offset a process that does
+//! not move along uses too, and those with a lease or a lock that no other node could take over. See docs/design/files.md.
 
 use crate::descriptors::kind::Captured;
 use crate::descriptors::{Look, Refusal};
+use dunlin_sys::leases;
+use dunlin_sys::procfs::fdinfo::LockKind;
 use rustix::fs::OFlags;
 use std::io;
 
-/// `None` unless the offset is shared. Only a regular file outside /proc and /sys `can_be_served`.
+/// `None` unless the description stays. Only a regular file outside /proc and /sys `can_be_served`.
 pub(super) fn capture_if_shared<K>(
     look: &Look<'_>,
     can_be_served: bool,
@@ -21,6 +23,10 @@ pub(super) fn capture_if_shared<K>(
     };
     Ok(match refuse_if_shared(look)? {
         Some(refusal) if !place.can_stay || !look.around.may_split() => Some(Err(refusal)),
+        _ if lease_of(look).is_some() && leases::held(look.handle()?).is_none() => {
+            Some(look.not_now("its lease is being broken")?)
+        }
+        None if place.can_stay && (lease_of(look).is_some() || is_lock_file(look)?) => Some(Ok(Captured::SharedOffset)),
         None if !place.is_shared => None,
         None if !place.can_stay => {
             let why = "a process on another node has the same open file description, and shares its offset";
@@ -44,4 +50,27 @@ pub(super) fn refuse_if_shared(look: &Look<'_>) -> io::Result<Option<Refusal>> {
     };
     let why = "a process that stays here has the same open file description, and shares its offset";
     Ok(look.refuse_shared::<()>(why, hint)?.err())
+}
+
+/// `Some(true)` for a write lease, and `Some(false)` for a read lease.
+pub(crate) fn lease_of(look: &Look<'_>) -> Option<bool> {
+    Some(
+        look.glimpse
+            .info
+            .locks
+            .iter()
+            .find(|it| it.kind == LockKind::Lease)?
+            .write,
+    )
+}
+
+/// Whether the description has an exclusive lock on an empty file of a shared file system. Content would be in the caches of
+/// two nodes if the program opened the file again. It stays only with the file root, which the program needs anyway.
+fn is_lock_file(look: &Look<'_>) -> io::Result<bool> {
+    let (locks, files) = (&look.glimpse.info.locks, &look.around.files);
+    Ok(locks.iter().any(|it| it.write)
+        && locks.iter().all(|it| it.kind != LockKind::Posix)
+        && files.follows() == Some(look.around.relays().here())
+        && !files.serves(look.handle()?, look.target())?
+        && rustix::fs::fstat(look.handle()?)?.st_size == 0)
 }

@@ -24,11 +24,12 @@ pub(crate) fn look(handle: BorrowedFd<'_>) -> io::Result<Option<(i32, Pid, i32)>
     Ok(Some((kind, Pid(pid), signal)))
 }
 
-/// Sets the owners of all descriptions of the move.
+/// Sets the owners of all descriptions of the move, and takes their leases.
 pub(crate) fn set(blanks: &[Recipient<'_>]) -> Result<(), RestoreError> {
     const F_SETFL: u64 = 4;
     const F_SETSIG: u64 = 10;
     const F_SETOWN_EX: u64 = 15;
+    const F_SETLEASE: u64 = 1024;
     let mut done = BTreeSet::new();
     for blank in blanks {
         let files = blank.files;
@@ -46,6 +47,9 @@ pub(crate) fn set(blanks: &[Recipient<'_>]) -> Result<(), RestoreError> {
             script.attempt("fcntl", nr::FCNTL, &[number, F_SETSIG, signal as u64]);
             let flags = u64::from(description.flags & !OFlags::LARGEFILE.bits());
             script.call("fcntl", nr::FCNTL, &[number, F_SETFL, flags]);
+            if let Some(writes) = description.kind.lease() {
+                script.call("fcntl(F_SETLEASE)", nr::FCNTL, &[number, F_SETLEASE, writes.into()]);
+            }
         }
         blank
             .tracee

@@ -29,6 +29,9 @@ pub struct Served {
     /// That node, if processes of several nodes use the offset. Otherwise it is the node of the file root.
     #[serde(default)]
     pub shared_at: Option<Slot>,
+    /// Its lease, and whether that is for writing.
+    #[serde(default)]
+    pub lease: Option<bool>,
 }
 
 impl Served {
@@ -40,6 +43,7 @@ impl Served {
             opening: None,
             records: Vec::new(),
             shared_at: Some(node),
+            lease: offset::lease_of(look),
         })
     }
 
@@ -95,6 +99,7 @@ impl Kind for Served {
             opening: None,
             records: Vec::new(),
             shared_at: None,
+            lease: None,
         })))
     }
 

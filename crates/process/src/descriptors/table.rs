@@ -105,6 +105,7 @@ impl Files {
                 DescriptionKind::Ended(_) => Some("a file in /proc of a process that has ended"),
                 DescriptionKind::Namespace(_) => Some("a descriptor of a namespace"),
                 DescriptionKind::Fifo(_) => Some("a named pipe"),
+                kind if kind.lease().is_some() => Some("a lease"),
                 DescriptionKind::Segment(_) => Some("a descriptor of memory that other nodes share"),
                 DescriptionKind::Pty(_) => Some("a terminal of its own"),
                 DescriptionKind::Raw(_) => Some("a raw, ping, packet or netlink socket"),

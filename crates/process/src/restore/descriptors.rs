@@ -139,10 +139,12 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
     }
     let rights = rights(blanks);
     let all = recipients(blanks, &rights);
-    bind_served(&all, kit)?;
+
     unix::make::fill(&sockets(blanks), kit)?;
     watches::connect(&all, true, kit)?;
     owner::set(&all)?;
+    // The view takes note of the leases that it finds now.
+    bind_served(&all, kit)?;
     for blank in blanks {
         let sealed = kit.common.nameless.seal(&blank.files().nameless);
         sealed.during(blank.tracee.pid, "sealing memory")?;

@@ -45,12 +45,15 @@ impl Frozen {
     /// its description open.
     pub fn hush(&self) -> Result<(), CaptureError> {
         const F_SETFL: u64 = 4;
+        const F_SETOWN: u64 = 8;
         const O_ASYNC: u32 = 0o20_000;
         let files = &self.source.plan.image.files;
         let mut script = Script::new(&self.source.foothold.arena);
         for descriptor in &files.table {
             let description = &files.descriptions[descriptor.description as usize];
-            if description.owner.is_some() {
+            if description.kind.lease().is_some() {
+                script.attempt("fcntl", nr::FCNTL, &[descriptor.number as u64, F_SETOWN, 0]);
+            } else if description.owner.is_some() {
                 let flags = u64::from(description.flags & !O_ASYNC);
                 script.attempt("fcntl", nr::FCNTL, &[descriptor.number as u64, F_SETFL, flags]);
             }

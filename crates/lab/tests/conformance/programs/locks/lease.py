@@ -1,6 +1,6 @@
 # A lease on a file (F_SETLEASE).
 #
-# expect: refused: lease
+# expect: moves
 import fcntl, os
 from state import same, turn
 
