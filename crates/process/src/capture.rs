@@ -109,6 +109,8 @@ pub struct Source {
     first_sp: u64,
     /// The destination's machine, if the threads may not fit it as they are.
     unlike: Option<Machine>,
+    /// Whether the destination has protocol 7.
+    is_aimed_at_old: bool,
     /// Whether it has the files of another node, or can open those of a volume.
     is_in_view: bool,
 }
@@ -217,7 +219,7 @@ impl Source {
             mapped::look((pid, &dir), &space, &listing, around, &mut obstacles);
             obstacles.extend(key.iter().map(|key| keys::refused(pid, key)));
             obstacles.extend(is_confined.then(|| landlock::refused(pid, pid)));
-            obstacles.extend(confinement::stays(pid, &answers.settings));
+
             let glimpses = glimpse(&dir)?;
             let owner = descriptors::Owner { pid, host, around };
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
@@ -306,6 +308,7 @@ impl Source {
             vdso_code,
             first_sp,
             unlike: None,
+            is_aimed_at_old: false,
             is_in_view: around.files.view().is_some() || around.files.has_volumes(),
         };
         let living = source

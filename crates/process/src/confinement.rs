@@ -11,12 +11,9 @@ pub(crate) mod rights;
 pub(crate) mod sharing;
 pub mod tasks;
 
-use crate::obstacle::obstacle;
 use crate::settings;
 use crate::space::{Mapping, Space};
 use crate::traits::Traits;
-use dunlin_proto::control::Obstacle;
-use dunlin_proto::ids::Pid;
 
 /// Why a process cannot make the keeper of its memory, if so. `keepers` is the number that its move would make, and
 /// `seccomp` are its own filters.
@@ -25,14 +22,6 @@ pub fn no_keeper(traits: &Traits, seccomp: &[Vec<u8>], keepers: usize) -> Option
         return Some("its seccomp filter forbids clone(2)");
     }
     (!tasks::has_room(traits, keepers)).then_some("it is at its limit of processes (RLIMIT_NPROC)")
-}
-
-/// Reports a setting of the process that cannot be restored on another node.
-pub(crate) fn stays(pid: Pid, settings: &[i64]) -> Option<Obstacle> {
-    let what = settings::PROCESS.stays(settings)?;
-    let process = format_args!("process {pid}");
-    let why = format!("{what} cannot be made again elsewhere");
-    Some(obstacle(pid, "memory", process, why, "keep the process on this node"))
 }
 
 /// Whether a mapping is both writable and executable, and the process has forbidden itself that since (PR_SET_MDWE).

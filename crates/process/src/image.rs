@@ -221,6 +221,9 @@ pub struct ThreadImage {
     /// With SCHED_DEADLINE: its run time, deadline and period in nanoseconds.
     #[serde(default)]
     pub reservation: Option<[u64; 3]>,
+    /// The arguments of its PR_SET_SYSCALL_USER_DISPATCH.
+    #[serde(default)]
+    pub dispatch: Option<[u64; 4]>,
 }
 
 /// Consecutive pages with their content.
@@ -413,6 +416,9 @@ pub struct Essence {
     /// The mappings that have protection keys.
     #[serde(default)]
     pub keyed: Vec<crate::memory::protection::KeyedRange>,
+    /// The entries of its local descriptor table.
+    #[serde(default)]
+    pub ldt: Vec<u64>,
     /// CLOCK_MONOTONIC and CLOCK_BOOTTIME of the process in nanoseconds, during the freeze.
     pub clocks_ns: [i64; 2],
 }

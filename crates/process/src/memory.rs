@@ -5,6 +5,7 @@ pub mod contents;
 pub mod dirty;
 pub mod forked;
 pub(crate) mod hugepages;
+pub(crate) mod ldt;
 pub mod protection;
 pub mod runs;
 pub mod shared;

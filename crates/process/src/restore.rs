@@ -42,7 +42,7 @@ use crate::labels;
 use crate::locks::{self, Holder};
 use crate::machine::vdso::Vdso;
 use crate::memory::aio;
-use crate::memory::{contents, protection};
+use crate::memory::{contents, ldt, protection};
 use crate::semaphores::Adjuster;
 use crate::steps;
 use crate::tracee::install::Wanted;
@@ -285,6 +285,8 @@ impl Blank {
         steps::mark("threads that came or went");
         traits::thread::set_all(self, essence, kit)?;
         protection::apply(&self.tracee, &essence.keyed)?;
+        ldt::write(&self.tracee.leader, &self.tracee.foothold.arena, &essence.ldt)
+            .during(self.tracee.pid, "filling its local descriptor table")?;
         threads::load(self, essence)?;
         Ok(remade)
     }

@@ -53,8 +53,8 @@ enum Give {
     Barriers,
     /// ARCH_REQ_XCOMP_PERM for the tiles of AMX.
     Tiles,
-    /// It cannot be restored. A process whose value is not the default does not move.
-    Never,
+    /// [`crate::memory::ldt`] does it.
+    Segments,
 }
 
 /// The settings that each thread has.
@@ -101,7 +101,7 @@ pub const PROCESS: &Settings = &Settings(&[
         name: "its local descriptor table (modify_ldt)",
         ask: Ask::Segments,
         default: 0,
-        give: Give::Never,
+        give: Give::Segments,
     },
     Setting {
         name: "merging of equal pages (PR_SET_MEMORY_MERGE)",
@@ -199,7 +199,7 @@ impl Settings {
                     let control = (value & !PR_SPEC_PRCTL) as u64;
                     script.attempt("prctl", nr::PRCTL, &[53, kind, control, 0, 0]);
                 }
-                Give::Speculation(_) | Give::Never => {}
+                Give::Speculation(_) | Give::Segments => {}
                 Give::Policy => {
                     let mut nodes = vec![0; MAX_NODES as usize / 8];
                     nodes[..4].copy_from_slice(&((bits >> 32) as u32).to_le_bytes());
@@ -216,13 +216,13 @@ impl Settings {
         }
     }
 
-    /// The name of the first setting that cannot be restored and does not have its default value.
-    pub fn stays(&self, values: &[i64]) -> Option<&'static str> {
-        let mut all = self.0.iter().zip(values);
-        let stays = |(setting, value): &(&Setting, &i64)| {
-            matches!(setting.give, Give::Never) && **value > 0 && **value != setting.default
-        };
-        all.find(stays).map(|(setting, _)| setting.name)
+    /// Whether a process with these values has a local descriptor table.
+    pub fn has_segments(&self, values: &[i64]) -> bool {
+        // The call returns its errors as positive numbers.
+        self.0
+            .iter()
+            .zip(values)
+            .any(|(setting, value)| matches!(setting.give, Give::Segments) && *value as i32 > 0)
     }
 
     /// Whether a process with these values is forbidden to make writable and executable mappings.

@@ -82,7 +82,7 @@ std::arch::global_asm!(
     "   je .Lrest_message",
     "   cmp eax, {sendfile}",
     "   je .Lrest_file",
-    // write(2) and sendto(2). The socket is connected by now.
+    // write(2), sendto(2) and recvfrom(2). The socket is connected by now.
     "   add rsi, rbx",
     "   sub rdx, rbx",
     "   jbe .Lrest_sum",

@@ -142,7 +142,8 @@ impl Source {
     }
 
     /// What a node of protocol 7 would drop without a word.
-    fn beyond_protocol_7(&self, init: i32) -> Vec<Obstacle> {
+    fn beyond_protocol_7(&mut self, init: i32) -> Vec<Obstacle> {
+        self.is_aimed_at_old = true;
         let plan = &self.plan;
         let label = plan.labels.iter().flatten().next();
         let bridge = plan.origin.vdso.as_ref().map(|_| "the vDSO of another kernel");
@@ -186,6 +187,12 @@ impl Source {
             ("permission", has_logged_in.then_some("a login user (loginuid)")),
             ("permission", label.map(String::as_str)),
             ("kernel", bridge),
+            (
+                "memory",
+                settings::PROCESS
+                    .has_segments(&plan.image.traits.settings)
+                    .then_some("a local descriptor table"),
+            ),
             (
                 "file",
                 plan.image

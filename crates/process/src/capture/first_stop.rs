@@ -2,9 +2,10 @@
 
 use super::ahead;
 use super::questions::{ProcessAnswers, ProcessQuestions};
-use crate::confinement::keys;
 use crate::confinement::landlock::{self, Comparison};
+use crate::confinement::{filters, keys};
 use crate::error::CaptureError;
+use crate::surroundings::nest_pid;
 use crate::tracee::pause::Pause;
 use crate::tracee::trap::Trap;
 use dunlin_sys::foothold::Foothold;
@@ -76,7 +77,7 @@ pub(super) fn give_up(host: i32, foothold: &Foothold, reason: CaptureError) -> C
     let undo = || -> Result<(), CaptureError> {
         let mut pause = Pause::begin(host)?;
         // If the process has executed another program, the foothold is gone.
-        if foothold.is_planted(host) {
+        if foothold.is_planted(host) && filters::dispatch(nest_pid(host), &pause, true).is_ok() {
             pause.ready_for_calls()?;
             foothold.uproot(&pause)?;
         }

@@ -240,7 +240,7 @@ impl Source {
     fn settle(&mut self, slot: usize, mut thread: Borrowed) -> Result<FrozenThread, CaptureError> {
         let host_tid = thread.tid();
         let tid = self.nest_tid(host_tid)?;
-        filters::refuse_dispatch(self.pid, &thread)?;
+        let dispatch = filters::dispatch(self.pid, &thread, !self.is_aimed_at_old)?;
         // From here on, the thread's state changes. If this daemon dies, the next one restores it from the arena.
         self.foothold.arena.hold(slot, thread.own());
         thread.block_signals()?;
@@ -259,6 +259,7 @@ impl Source {
                 .find(self.host, host_tid, &thread.own().registers, &self.memory),
         };
         Ok(FrozenThread {
+            dispatch,
             thread,
             tid,
             sleep,

@@ -3,6 +3,7 @@
 use crate::error::CaptureError;
 use crate::obstacle::obstacle;
 use crate::surroundings::Surroundings;
+use crate::tracee::writes::{MSG_PEEK, MSG_WAITALL};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
@@ -87,11 +88,10 @@ pub(crate) fn disturbed(pid: Pid, number: i32, thread: &ProcDir) -> Option<Obsta
     })
 }
 
-/// Whether a thread waits in recv(2) with `MSG_WAITALL`. A stop would end the call early, with the bytes received so
-/// far.
+/// Whether a thread waits with `MSG_WAITALL` in a call that has no [continuation](crate::tracee::writes).
 fn receives_all(thread: &ProcDir) -> bool {
-    const MSG_WAITALL: u64 = 0x100;
     match parse_call(&settled_call(thread)) {
+        Some((nr::RECVFROM, [_, _, _, flags, ..])) if flags & MSG_PEEK == 0 => false,
         Some((nr::RECVFROM | nr::RECVMMSG, [_, _, _, flags, ..]) | (nr::RECVMSG, [_, _, flags, ..])) => {
             flags & MSG_WAITALL != 0
         }

@@ -27,6 +27,8 @@ pub struct FrozenThread {
     pub is_ended: bool,
     /// Its rights, unless they are the first thread's.
     pub rights: Option<ThreadRights>,
+    /// See [`ThreadImage::dispatch`].
+    pub dispatch: Option<[u64; 4]>,
 }
 
 /// The parts of a thread's state that any other thread can change at any time. So they are read during the freeze.
@@ -89,5 +91,6 @@ pub fn image(
         settings: answers.settings,
         rights: frozen.rights.clone().map(|it| (Box::new(it), answers.securebits)),
         reservation: attributes.reservation,
+        dispatch: frozen.dispatch,
     })
 }

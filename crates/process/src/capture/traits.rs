@@ -143,5 +143,6 @@ pub(super) fn placeholder(tid: Pid) -> ThreadImage {
         settings: Vec::new(),
         rights: None,
         reservation: None,
+        dispatch: None,
     }
 }

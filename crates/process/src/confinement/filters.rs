@@ -6,11 +6,13 @@
 //! the process moves without one.
 
 use crate::error::CaptureError;
-use crate::obstacle::obstacle;
+use crate::obstacle::{obstacle, passing};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Stopped, TraceError};
 use dunlin_sys::{nr, surrogate, verdict};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 
 /// EACCES. The tracer lacks CAP_SYS_ADMIN or has a seccomp filter itself.
 const NOT_ALLOWED: i32 = 13;
@@ -49,7 +51,7 @@ fn of(pid: Pid, thread: &Stopped, nest: usize) -> Result<Vec<Vec<u8>>, CaptureEr
 
 /// Reads the filters of a process through its stopped first thread. Fails if a move cannot respect them.
 pub(crate) fn read(pid: Pid, leader: &Stopped, nest: usize) -> Result<Vec<Vec<u8>>, CaptureError> {
-    refuse_dispatch(pid, leader)?;
+    dispatch(pid, leader, true)?;
     let filters = of(pid, leader, nest)?;
     if !filters.is_empty() && !leader.suspend_filters()? {
         return Err(out_of_reach(pid));
@@ -72,15 +74,27 @@ pub(crate) fn read(pid: Pid, leader: &Stopped, nest: usize) -> Result<Vec<Vec<u8
     }
 }
 
-/// Refuses a thread that would get a SIGSYS for each call that we make it run.
-pub(crate) fn refuse_dispatch(pid: Pid, thread: &Stopped) -> Result<(), CaptureError> {
-    match thread.answers_calls()? {
-        false => Ok(()),
-        true => Err(refused(
+/// Reads the [dispatch](Stopped::dispatch) of a thread. Refuses one that would now get a SIGSYS for each injected call.
+pub(crate) fn dispatch(pid: Pid, thread: &Stopped, is_known_there: bool) -> Result<Option<[u64; 4]>, CaptureError> {
+    const WHY: &str = "it answers its system calls itself (PR_SET_SYSCALL_USER_DISPATCH)";
+    let found @ Some([_, selector, ..]) = thread.dispatch()? else {
+        return Ok(None);
+    };
+    if !is_known_there {
+        return Err(refused(pid, WHY, "install this version of dunlin on the destination"));
+    }
+    let mut blocks = [1];
+    // Its page may still be on another node.
+    let _ = File::open(ProcDir::process(thread.tid()).path("mem"))?.read_exact_at(&mut blocks, selector);
+    match blocks {
+        [0] => Ok(found),
+        _ => Err(CaptureError::Obstacles(vec![passing(obstacle(
             pid,
-            "it answers its system calls itself (PR_SET_SYSCALL_USER_DISPATCH)",
-            "keep the process on this node",
-        )),
+            "permission",
+            format_args!("process {pid}"),
+            WHY,
+            "try again while its selector allows calls",
+        ))])),
     }
 }
 

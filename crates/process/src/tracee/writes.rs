@@ -4,6 +4,8 @@
 //! far. SIGSTOP has the same effect, but here the program was sent no signal, and some programs then lose the rest,
 //! such as unbuffered CPython. So the thread is sent to the [`continuation`], where it writes the rest when it runs again.
 //!
+//! recv(2) with MSG_WAITALL goes on in the same way.
+//!
 //! Only the thread's registers change, in one step, and nobody else writes for it. So no byte is doubled if the daemon
 //! dies. The process gets the continuation's page at its first cut write, and keeps it.
 
@@ -26,6 +28,10 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
 const MSG_DONTWAIT: u64 = 0x40;
+pub(crate) const MSG_WAITALL: u64 = 0x100;
+pub(crate) const MSG_PEEK: u64 = 2;
+/// With MSG_OOB and MSG_ERRQUEUE, a call does not wait.
+const OTHER_QUEUES: u64 = 0x2001;
 const MSG_ZEROCOPY: u64 = 0x400_0000;
 const PROT_READ_EXEC: u64 = 5;
 const MAP_PRIVATE_ANONYMOUS: u64 = 0x22;
@@ -91,7 +97,15 @@ pub fn resuming(cut: &Registers, host: i32, memory: &File, call: Call<'_>) -> Re
 
 /// Whether a stop can cut this call short.
 pub(super) fn is_one(number: i64) -> bool {
-    [nr::WRITE, nr::WRITEV, nr::SENDFILE, nr::SENDTO, nr::SENDMSG].contains(&number)
+    [
+        nr::WRITE,
+        nr::WRITEV,
+        nr::SENDFILE,
+        nr::SENDTO,
+        nr::SENDMSG,
+        nr::RECVFROM,
+    ]
+    .contains(&number)
 }
 
 /// Whether a stopped thread is about to return from a write that would have waited for room.
@@ -159,6 +173,9 @@ fn wanted(registers: &Registers, memory: &File) -> Option<u64> {
     match registers.orig_rax as i64 {
         nr::WRITE => Some(registers.rdx),
         nr::SENDTO if may_go_on(registers.r10) => Some(registers.rdx),
+        nr::RECVFROM if registers.r10 & (MSG_WAITALL | MSG_PEEK | MSG_DONTWAIT | OTHER_QUEUES) == MSG_WAITALL => {
+            Some(registers.rdx)
+        }
         nr::SENDFILE => Some(registers.r10),
         nr::WRITEV => vector_bytes(memory, registers.rsi, registers.rdx),
         nr::SENDMSG if may_go_on(registers.rdx) => {

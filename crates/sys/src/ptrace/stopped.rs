@@ -201,10 +201,20 @@ impl Stopped {
         )
     }
 
-    /// Whether the program handles its system calls itself, by SIGSYS (PR_SET_SYSCALL_USER_DISPATCH in prctl(2)). Then
-    /// it would get the injected calls, too. Before Linux 6.4 the kernel cannot tell, and the answer is `false`.
-    pub fn answers_calls(&self) -> Result<bool, TraceError> {
-        // Four words: the mode, the start and length of the code that is exempt, and the address of the selector.
+    /// Sets what [`Stopped::dispatch`] has read.
+    pub fn set_dispatch(&self, dispatch: [u64; 4]) -> Result<(), TraceError> {
+        request(
+            self.tid,
+            "PTRACE_SET_SYSCALL_USER_DISPATCH_CONFIG",
+            PTRACE_GET_DISPATCH - 1,
+            size_of_val(&dispatch),
+            dispatch.as_ptr() as usize,
+        )
+    }
+
+    /// How the thread answers its own calls (PR_SET_SYSCALL_USER_DISPATCH). Linux before 6.4 does not tell.
+    pub fn dispatch(&self) -> Result<Option<[u64; 4]>, TraceError> {
+        // Four words: the mode, the address of the selector, and the start and length of the code that is exempt.
         let mut dispatch = [0u64; 4];
         let (size, into) = (size_of_val(&dispatch), dispatch.as_mut_ptr() as usize);
         match request(
@@ -214,8 +224,8 @@ impl Stopped {
             size,
             into,
         ) {
-            Ok(()) => Ok(dispatch[0] != 0),
-            Err(TraceError::Refused { .. }) => Ok(false),
+            Ok(()) => Ok((dispatch[0] != 0).then_some(dispatch)),
+            Err(TraceError::Refused { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -17,7 +17,7 @@ use crate::error::CaptureError;
 use crate::identities::Subject;
 use crate::image::{Essence, Lineage, ThreadImage};
 use crate::memory::aio::rings;
-use crate::memory::protection;
+use crate::memory::{ldt, protection};
 use crate::namespaces::InnerPids;
 use crate::steps;
 use crate::surroundings::Surroundings;
@@ -230,6 +230,10 @@ impl Frozen {
             identities: subject.read(),
             used_by_others,
             keyed,
+            ldt: match crate::settings::PROCESS.has_segments(&traits.settings) {
+                true => ldt::read(self.leader()?, &self.source.foothold.arena)?,
+                false => Vec::new(),
+            },
             lineage,
             traits,
             space,

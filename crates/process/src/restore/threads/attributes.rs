@@ -9,6 +9,7 @@ use crate::tracee::pending::add_pending;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
 use dunlin_sys::nr;
+use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 
 pub(super) fn not_given(pid: Pid, tid: Pid, name: &str) -> RestoreError {
@@ -54,9 +55,14 @@ pub(super) fn add_settings(script: &mut Script<'_>, pid: Pid, thread: &ThreadIma
 }
 
 /// Registers the rseq areas whose pages did not come with the essence, because they were on a third node. The kernel
-/// accesses them at once, so the pager must already serve them.
+/// accesses them at once, as it does the selector of a dispatch. So the pager must already serve them.
 pub fn register_rest(blank: &Blank, essence: &Essence) -> Result<(), RestoreError> {
     for thread in &essence.threads {
+        if let Some(dispatch) = thread.dispatch {
+            Stopped::find(host_of(blank, thread)?)
+                .and_then(|it| it.set_dispatch(dispatch))
+                .during(blank.tracee.pid, "letting it answer its system calls")?;
+        }
         if thread.rseq.is_some_and(|area| !is_here(essence, area)) {
             tracing::debug!(tid = %thread.tid, "an rseq area comes by demand");
             let mut script = Script::new(&blank.tracee.foothold.arena);

@@ -1,6 +1,6 @@
-// System calls that the program answers itself (PR_SET_SYSCALL_USER_DISPATCH), as Wine does it.
+// System calls that the program answers itself (PR_SET_SYSCALL_USER_DISPATCH), while its selector allows calls.
 //
-// expect: refused: PR_SET_SYSCALL_USER_DISPATCH
+// expect: moves
 #include "state.h"
 
 static volatile char selector; // 0: allow
