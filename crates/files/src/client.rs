@@ -75,6 +75,8 @@ struct State {
     /// The names that are never looked up again, and the last attributes of their nodes and of the root.
     pins: HashMap<(u64, Vec<u8>), u64>,
     pinned: HashMap<u64, NodeAttributes>,
+    /// See [`Order::KeepName`](crate::control::Order::KeepName). A name goes when the kernel forgets its node.
+    kept_names: Vec<(EntryName, u64)>,
     /// The nodes whose last attributes had an ACL. The kernel asks for that of each directory in each path.
     with_acl: HashSet<u64>,
     /// By thread of the daemon.

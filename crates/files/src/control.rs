@@ -63,6 +63,8 @@ pub enum Order {
     Pin(FileSet, Vec<u8>),
     /// Undoes that, but for the directories above.
     Unpin(FileSet, Vec<u8>),
+    /// A sandbox has a mount at or below this name of this node. Only its removal may take that off.
+    KeepName(FileSet, EntryName, u64),
     /// An order about one volume.
     Volume(VolumeId, VolumeOrder),
     /// Comes with a file of this node (O_PATH). The answer is its node in this set.

@@ -142,6 +142,31 @@ impl Mounted {
         attach(tree, &self.look_up(path)?, self.namespace.as_fd())
     }
 
+    /// Orders [`Order::KeepName`] for each name of a path that is in the view. Returns the last file (O_PATH).
+    pub fn keep_names(&self, link: &Link, path: &Path) -> io::Result<OwnedFd> {
+        let mut last = self.root.try_clone()?;
+        for name in crate::names_of(path.as_os_str().as_bytes()) {
+            let next = look_up(&last, Path::new(OsStr::from_bytes(name)))?;
+            let (device, node, _) = identify(&next)?;
+            if device != self.device {
+                break;
+            }
+            link.tell(
+                &Order::KeepName(
+                    self.set,
+                    EntryName {
+                        parent: identify(&last)?.1,
+                        name: name.to_vec(),
+                    },
+                    node,
+                ),
+                None,
+            )?;
+            last = next;
+        }
+        Ok(last)
+    }
+
     /// Has the kernel drop the names that no process uses. A remount does that.
     pub fn prune(&self) -> io::Result<()> {
         let context = mount::fspick(

@@ -146,7 +146,21 @@ impl FileRoots {
 
     /// The node whose files a process here has, unless that is this one.
     pub fn node_of(&self, pid: Pid) -> Option<Slot> {
-        Some(self.view_named(|| self.proc.mount_namespace(pid))?.node)
+        if lock(&self.views).is_empty() {
+            return None;
+        }
+        let sandboxed = || {
+            if self.has_own_files(pid) {
+                None
+            } else {
+                self.view_around(self.nest.host_pid(pid).ok()??)
+            }
+        };
+        Some(
+            self.view_named(|| self.proc.mount_namespace(pid))
+                .or_else(sandboxed)?
+                .node,
+        )
     }
 
     /// Whether a process here has this node's files. One that has ended has none.
@@ -158,10 +172,7 @@ impl FileRoots {
 
     /// The file root of the process with this PID on the machine. `is_kept` tells whether the files of a node follow it.
     pub fn of_process(self: &Arc<Self>, host: i32, is_kept: impl Fn(Slot) -> bool) -> Root {
-        let (view, own) = (
-            self.view_named(|| ProcDir::process(host).link("ns/mnt").ok()),
-            self.peers.own(),
-        );
+        let (view, own) = (self.view_around(host), self.peers.own());
         let node = view
             .as_ref()
             .map(|view| view.node)

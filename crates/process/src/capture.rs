@@ -173,6 +173,8 @@ impl Source {
 
         let (time_namespace, clock_offsets) = (dir.link("ns/time")?, clock_offsets(&dir));
         let labels = around.labels()?.to_vec();
+        let is_sandboxed = around.is_sandboxed(&dir)?;
+        let mounts = around.files.sandbox().filter(|_| is_sandboxed).and_then(Sandbox::table);
         let comparison = around.comparison(&status, (status.uids[0], status.gids[0]))?;
         let sets = around.semaphores()?;
         let mut pause = Pause::begin(host)?;
@@ -226,6 +228,7 @@ impl Source {
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
             obstacles.extend(mapped_locks::look((pid, host), &listing, &around.held_locks)?);
             add_mapped(&owner, carried, &[], &mut files.nameless, met, &mut obstacles)?;
+            obstacles.extend(around.beside_sandbox(pid, &dir, &files));
             let stat = dir.stat()?;
             let observed = Observed {
                 files,
@@ -248,7 +251,7 @@ impl Source {
         let observed = look(met).map_err(|error| give_up(host, &foothold, error))?;
         let vdso = observed.listing.iter().find(|(mapping, _)| mapping.name == b"[vdso]");
         let vdso_code = vdso.map(|(mapping, _)| (mapping.start, mapping.end));
-        let mounts = around.files.sandbox().and_then(Sandbox::table);
+
         let mut source = Source {
             pid,
             host,
@@ -259,8 +262,8 @@ impl Source {
                         is_jailed: rights::is_jailed(&dir, &status, &observed.traits.root),
                         needs_new_task: !privileges::are_regained(&status, answers.securebits)
                             || status.inner_ids().is_some()
-                            || (!observed.traits.namespaces.is_empty() || mounts.is_some())
-                                && !privileges::may_unshare(&status)
+                            || observed.traits.is_enclosed()
+                            || !privileges::may_unshare(&status) && around.has_namespaces()
                             || confinement::has_forbidden_code(&observed.space, &answers.settings),
                         inner: InnerPids::read(&dir, &status),
                         ..lineage

@@ -18,6 +18,9 @@ use crate::traits::Traits;
 /// Why a process cannot make the keeper of its memory, if so. `keepers` is the number that its move would make, and
 /// `seccomp` are its own filters.
 pub fn no_keeper(traits: &Traits, seccomp: &[Vec<u8>], keepers: usize) -> Option<&'static str> {
+    if traits.for_children.init.is_some() {
+        return Some("its children get another PID namespace");
+    }
     if !filters::allow_keeper(seccomp) {
         return Some("its seccomp filter forbids clone(2)");
     }

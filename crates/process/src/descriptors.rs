@@ -334,6 +334,11 @@ impl Kit<'_> {
 }
 
 impl Common {
+    /// The namespace that was made for this id.
+    pub fn namespace(&self, id: u64) -> Option<&File> {
+        self.namespaces.get(&id)
+    }
+
     /// Adds a new description, or replaces an old one.
     pub fn keep(&mut self, key: u64, fd: OwnedFd) {
         self.makings += 1;

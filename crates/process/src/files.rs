@@ -86,12 +86,19 @@ pub struct FileRef {
     /// deleted directory.
     #[serde(default)]
     pub carried: Option<FileId>,
+    /// Whether it was opened outside the sandbox of its move.
+    #[serde(default)]
+    pub is_outside: bool,
 }
 
 impl FileRef {
     /// Whether it stays in the file root.
     pub(crate) fn is_of_root(&self) -> bool {
         self.served.is_some() && self.volume.is_none()
+    }
+
+    pub(crate) fn is_in_kernel_tree(&self) -> bool {
+        KERNEL_TREES.iter().any(|top| self.as_path().starts_with(top))
     }
 
     /// Whether it is a directory that the other node makes and deletes.
@@ -139,6 +146,8 @@ pub struct NestFiles<'a> {
     file_root: Option<&'a dyn FileRoot>,
     /// The nest's own files, if `root` is that of a view.
     local: Option<Box<NestFiles<'a>>>,
+    /// The files around, if `root` is that of a sandbox.
+    outer: Option<Box<NestFiles<'a>>>,
 }
 
 /// A directory that the nodes share. If another file system is mounted below it, that one is not shared.
@@ -168,6 +177,7 @@ impl<'a> NestFiles<'a> {
             nfs: OnceCell::new(),
             file_root: None,
             local: None,
+            outer: None,
         }
     }
 
@@ -177,7 +187,11 @@ impl<'a> NestFiles<'a> {
             return NestFiles {
                 file_root,
                 nests_root: self.root,
-                ..NestFiles::new(sandbox.root.as_fd(), &[])
+                outer: Some(Box::new(self.with_root(file_root.and_then(FileRoot::outer)))),
+                ..NestFiles::new(
+                    sandbox.root.as_fd(),
+                    &sandbox.table().map(|it| it.shared_points()).unwrap_or_default(),
+                )
             };
         }
         let Some(view) = file_root.and_then(FileRoot::view) else {
@@ -202,14 +216,6 @@ impl<'a> NestFiles<'a> {
 
     pub(crate) fn sandbox(&self) -> Option<&'a Sandbox> {
         self.file_root?.sandbox()
-    }
-
-    /// Whether the path of a file leads to another one, because it was opened before its process has entered a sandbox.
-    pub(crate) fn is_outside_sandbox(&self, file: &FileRef, link: &Path) -> bool {
-        let device = |identity: Option<(u64, u64)>| identity.map(|it| it.0);
-        self.sandbox().is_some()
-            && file.served.is_none()
-            && device(self.identity(file.as_path())) != device(identify(link))
     }
 
     /// The node whose files follow the processes.
@@ -239,6 +245,9 @@ impl<'a> NestFiles<'a> {
         if !self.serves_any() {
             return Ok(false);
         }
+        if let Some(outer) = self.around(file) {
+            return outer.serves(file, path);
+        }
         let stat = match cached_stat(file) {
             // Only its user may see the file system (FUSE).
             Err(rustix::io::Errno::ACCESS) => return Ok(false),
@@ -256,7 +265,7 @@ impl<'a> NestFiles<'a> {
             .file_root
             .filter(|_| is_of_root && self.volume_of(file.as_fd(), path).is_none())
         {
-            Some(root) => Ok(NestFiles::lend(root, &proc_fd(file))?.served),
+            Some(root) => Ok(NestFiles::lend(root, &proc_fd(self.twin(file, path).as_ref().unwrap_or(file)))?.served),
             None => Ok(None),
         }
     }
@@ -268,6 +277,10 @@ impl<'a> NestFiles<'a> {
         let Some(root) = self.file_root.filter(|root| root.node().is_some()) else {
             return false;
         };
+        if root.sandbox().is_some() {
+            return self.part_of_root(stat.stx_mnt_id).is_some()
+                || self.around(file).is_some_and(|it| it.is_of_root(file, stat, path));
+        }
         let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
         if let Some(view) = root.view() {
             return device == view.device;
@@ -302,6 +315,12 @@ impl<'a> NestFiles<'a> {
     /// Describes the file behind a magic link of /proc, such as `/proc/PID/fd/N` or `/proc/PID/exe`.
     pub fn describe(&self, link: &Path) -> io::Result<FileRef> {
         let file = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        if let Some(outer) = self.around(file.as_fd()) {
+            return Ok(FileRef {
+                is_outside: true,
+                ..outer.describe(&proc_fd(&file))?
+            });
+        }
         let mut path = std::fs::read_link(link)?.into_os_string().into_encoded_bytes();
         if let (Some(root), volume @ Some(id)) = (self.file_root, self.volume_of(file.as_fd(), &path)) {
             return Ok(FileRef {
@@ -337,10 +356,11 @@ impl<'a> NestFiles<'a> {
         let root = self.file_root.filter(|_| self.is_of_root(file.as_fd(), &stat, &path));
         Ok(FileRef {
             served: root
-                .map(|root| root.lend(file, [stat.stx_mnt_id, id.0, id.1]))
+                .map(|root| root.lend(self.twin(&file, &path).unwrap_or(file), [stat.stx_mnt_id, id.0, id.1]))
                 .transpose()?,
             carried: (is_directory && root.is_none() && stat.stx_nlink == 0).then_some(FileId(id.0, id.1)),
             volume: None,
+            is_outside: false,
             path,
             size: if is_directory { 0 } else { stat.stx_size },
             modified_ns: if is_directory { 0 } else { modified_ns },
@@ -375,6 +395,7 @@ impl<'a> NestFiles<'a> {
             served: Some(root.lend(file, [stat.stx_mnt_id, device, stat.stx_ino])?),
             carried: None,
             volume: None,
+            is_outside: false,
         })
     }
 

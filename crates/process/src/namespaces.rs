@@ -1,16 +1,22 @@
-//! Finds the namespaces that a process has in place of the nest's. Some kinds are made again, if all their members move.
+//! Finds the namespaces that a process has in place of the nest's. They are made again, if all their members move.
 
+mod network;
 mod pids;
+mod users;
 
 pub use pids::InnerPids;
+pub use users::UserNamespace;
 
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::namespace::in_namespace;
+use dunlin_sys::namespace::users::{make_owned, owner_of};
 use dunlin_sys::procfs::ProcDir;
+use network::Loopback;
 use rustix::thread::LinkNameSpaceType;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
@@ -19,39 +25,62 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The entries of `/proc/PID/ns` and their names for users. Each move may give a process a new time namespace.
-pub(crate) const ALL: [(&str, &str); 8] = [
+pub(crate) const ALL: [(&str, &str); 9] = [
     ("uts", "UTS"),
     ("ipc", "IPC"),
     ("cgroup", "cgroup"),
+    ("net", "network"),
     ("user", "user"),
     ("mnt", "mount"),
-    ("net", "network"),
     ("pid", "PID"),
     ("pid_for_children", "PID (for its children)"),
+    ("time_for_children", "time (for its children)"),
 ];
-/// The place of the mount namespace in [`ALL`].
-pub(crate) const MOUNTS: usize = 4;
-/// The place of the first PID namespace.
+/// Places in [`ALL`].
+pub(crate) const USERS: usize = 4;
+pub(crate) const MOUNTS: usize = 5;
 pub(crate) const PIDS: usize = 6;
 const HINT: &str = "run the program without these namespaces, or keep it on this node";
 
-/// The kinds that move. They are the first of [`ALL`].
+/// The namespaces that a destination has made, by their ids.
+pub(crate) type Made = BTreeMap<u64, File>;
+
+/// The namespaces that a process has for its children, and is not in.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForChildren {
+    /// The PID 1 of their PID namespace.
+    pub(crate) init: Option<Pid>,
+    /// How far their clocks are ahead of its own, in nanoseconds.
+    pub(crate) clocks_ns: Option<[i64; 2]>,
+}
+
+/// The kinds that a blank enters at first. They are the first of [`ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CarriedKind {
     Uts,
     Ipc,
     Cgroup,
+    Network,
 }
 
 impl CarriedKind {
-    pub const ALL: [CarriedKind; 3] = [CarriedKind::Uts, CarriedKind::Ipc, CarriedKind::Cgroup];
+    pub const ALL: [CarriedKind; 4] = [
+        CarriedKind::Uts,
+        CarriedKind::Ipc,
+        CarriedKind::Cgroup,
+        CarriedKind::Network,
+    ];
 
     pub fn name(self) -> &'static str {
         ALL[self as usize].1
     }
 
+    pub fn entry(self) -> &'static str {
+        ALL[self as usize].0
+    }
+
     pub fn path(self, dir: &ProcDir) -> PathBuf {
-        dir.path(&format!("ns/{}", ALL[self as usize].0))
+        dir.path(&format!("ns/{}", self.entry()))
     }
 
     /// Its number is the flag of unshare(2).
@@ -60,6 +89,7 @@ impl CarriedKind {
             CarriedKind::Uts => LinkNameSpaceType::HostNameAndNISDomainName,
             CarriedKind::Ipc => LinkNameSpaceType::InterProcessCommunication,
             CarriedKind::Cgroup => LinkNameSpaceType::ControlGroup,
+            CarriedKind::Network => LinkNameSpaceType::Network,
         }
     }
 
@@ -72,7 +102,7 @@ impl CarriedKind {
                  kernel/sem fs/mqueue/queues_max fs/mqueue/msg_max fs/mqueue/msgsize_max fs/mqueue/msg_default \
                  fs/mqueue/msgsize_default"
             }
-            CarriedKind::Cgroup => "",
+            CarriedKind::Cgroup | CarriedKind::Network => "",
         };
         names.split_whitespace().map(|name| Path::new("/proc/sys").join(name))
     }
@@ -86,6 +116,9 @@ pub struct OwnNamespace {
     pub(crate) id: u64,
     /// The content of each of its kind's settings.
     settings: Vec<Vec<u8>>,
+    /// The id of the user namespace that owns it.
+    owner: u64,
+    network: Option<Loopback>,
 }
 
 impl OwnNamespace {
@@ -95,13 +128,33 @@ impl OwnNamespace {
             kind,
             id: file.metadata()?.ino(),
             settings,
+            owner: owner_of(file)?.metadata()?.ino(),
+            network: if kind == CarriedKind::Network {
+                Loopback::read(file)?
+            } else {
+                None
+            },
         })
     }
 
+    /// Whether it is a network with more than a loopback device.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.kind == CarriedKind::Network && self.network.is_none()
+    }
+
+    /// Its owner must have been made, unless that is the machine's.
+    pub(crate) fn make(&self, made: &Made) -> io::Result<File> {
+        let file = make_owned(made.get(&self.owner), self.kind.flag(), self.kind.entry())?;
+        self.network.iter().try_for_each(|it| it.fill(&file))?;
+        self.fill(&file).map(|()| file)
+    }
+
     /// Gives a new namespace these settings.
-    pub(crate) fn fill(&self, file: &File) -> io::Result<()> {
+    fn fill(&self, file: &File) -> io::Result<()> {
         let write = |(path, wanted): (PathBuf, &Vec<u8>)| {
-            fs::write(&path, wanted)?;
+            if fs::read(&path)? != *wanted {
+                fs::write(&path, wanted)?;
+            }
             match fs::read(&path)? == *wanted {
                 true => Ok(()),
                 false => Err(io::Error::other(format!("{} does not take its value", path.display()))),
@@ -118,13 +171,6 @@ pub(crate) fn of(dir: &ProcDir) -> io::Result<Vec<PathBuf>> {
     ALL.iter().map(|(entry, _)| dir.link(&format!("ns/{entry}"))).collect()
 }
 
-/// Reports the namespaces of a process that cannot move.
-pub(crate) fn of_process(pid: Pid, dir: &ProcDir, nest: &[PathBuf]) -> io::Result<Option<Obstacle>> {
-    let mut usual = nest.to_vec();
-    usual[PIDS..].fill(dir.link("ns/pid")?);
-    refuse(pid, format_args!("process {pid}"), dir, &usual, CarriedKind::ALL.len())
-}
-
 /// Reports the namespaces of a thread that its process lacks.
 pub(crate) fn of_thread(
     pid: Pid,
@@ -132,16 +178,9 @@ pub(crate) fn of_thread(
     dir: &ProcDir,
     process: &[PathBuf],
 ) -> io::Result<Option<Obstacle>> {
-    refuse(pid, what, dir, process, 0)
-}
-
-fn refuse(pid: Pid, what: impl Display, dir: &ProcDir, usual: &[PathBuf], from: usize) -> io::Result<Option<Obstacle>> {
     let mut own = Vec::new();
-    for ((entry, name), usual) in ALL.iter().zip(usual).skip(from) {
+    for ((entry, name), usual) in ALL.iter().zip(process) {
         own.extend((dir.link(&format!("ns/{entry}"))? != *usual).then_some(*name));
-    }
-    if dir.link("ns/time")? != dir.link("ns/time_for_children")? {
-        own.push("time (for its children)");
     }
     let why = || format!("it is in namespaces of its own: {}", own.join(", "));
     Ok((!own.is_empty()).then(|| obstacle(pid, "permission", what, why(), HINT)))
@@ -152,19 +191,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_may_have_namespaces_that_a_thread_may_not() {
+    fn the_namespaces_of_a_thread_are_named() {
         let own = ProcDir::own();
         let mut usual = of(&own).unwrap();
-        usual[CarriedKind::Uts as usize] = "uts:[1]".into();
-        assert_eq!(of_process(Pid(2), &own, &usual).unwrap(), None);
-        usual[MOUNTS] = "mnt:[1]".into();
-        assert!(
-            of_process(Pid(2), &own, &usual)
-                .unwrap()
-                .unwrap()
-                .why
-                .ends_with("of its own: mount")
-        );
+        assert_eq!(of_thread(Pid(2), "thread 3", &own, &usual).unwrap(), None);
+        (usual[CarriedKind::Uts as usize], usual[MOUNTS]) = ("uts:[1]".into(), "mnt:[1]".into());
         assert!(
             of_thread(Pid(2), "thread 3", &own, &usual)
                 .unwrap()

@@ -28,7 +28,7 @@ pub use examine::{examine, examine_surrogate};
 pub use findable::Findable;
 pub use homecoming::take_files_home;
 pub use mappings::{Forked, Remade};
-pub use namespaces::open_file_systems;
+pub use namespaces::{make_namespaces, open_file_systems};
 
 use crate::confinement::tasks;
 use crate::descriptors::Kit;
@@ -106,7 +106,15 @@ impl Blank {
                 .map_err(|error| RestoreError::Obstacles(vec![missing(pid, exe, &error)]))?,
         };
         surrogate::secure(&thread, host).during(pid, "securing its entry")?;
-        let exe = start_anew(pid, host, &thread, clock_offsets_ns, exe, !forked.areas.is_empty(), kit)?;
+        let exe = start_anew(
+            plan,
+            host,
+            &thread,
+            clock_offsets_ns,
+            exe,
+            !forked.areas.is_empty(),
+            kit,
+        )?;
         let forked = if exe.is_some() { forked } else { Forked::default() };
         surrogate::secure(&thread, host).during(pid, "securing its entry")?;
         let has = labels::of(&ProcDir::process(host)).during(pid, "reading its security labels")?;
@@ -140,7 +148,7 @@ impl Blank {
             options,
             stopped: Cell::new(None),
         };
-        namespaces::enter_all(&tracee, &plan.image.traits.namespaces, kit)?;
+        namespaces::enter_all(&tracee, &plan.image.traits, kit)?;
         let (thread, foothold) = (&tracee.leader, &tracee.foothold);
         protection::allocate(pid, thread, foothold, plan.image.traits.protection_keys)?;
         mappings::map_origin(pid, host, thread, foothold, &plan.origin, kit)?;
@@ -228,6 +236,7 @@ impl Blank {
 
     /// Connects the descriptors of all prepared processes with each other.
     pub fn connect(blanks: &mut [Blank], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+        namespaces::limit_users(blanks, &kit.common)?;
         descriptors::connect(blanks, kit)
     }
 

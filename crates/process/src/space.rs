@@ -229,6 +229,7 @@ mod tests {
             served: None,
             carried: None,
             volume: None,
+            is_outside: false,
         };
         Space {
             layout: [0; 11],

@@ -2,6 +2,7 @@
 
 mod descriptors;
 mod namespaces;
+mod networks;
 mod open_files;
 
 pub(crate) use descriptors::is_open_on_machine;
@@ -242,7 +243,10 @@ impl<'a> Surroundings<'a> {
     /// The comparison by which a process shows whether Landlock confines it, see [`crate::confinement::landlock`].
     /// `None` if the kernel has no Landlock, or if the process could not see the outsider.
     pub fn comparison(&self, process: &Status, (uid, gid): (u32, u32)) -> Result<Option<Comparison>, CaptureError> {
-        if !inspect::has_landlock() || process.inner_ids().is_some() {
+        if !inspect::has_landlock()
+            || process.inner_ids().is_some()
+            || self.has_own(&ProcDir::process(process.tgid), crate::namespaces::USERS)?
+        {
             return Ok(None);
         }
         let outsider = self.nest.outsider(uid, gid).map_err(|error| CaptureError::Kernel {
@@ -311,7 +315,13 @@ impl<'a> Surroundings<'a> {
         if let Some(socket) = self.diagnosis.get() {
             return Ok(socket.as_fd());
         }
-        let host = self.moving.first().copied().unwrap_or_default();
+        let host = self
+            .own_networks()
+            .values()
+            .next()
+            .or(self.moving.first())
+            .copied()
+            .unwrap_or_default();
         let network = std::fs::File::open(ProcDir::process(host).path("ns/net"))?;
         let socket = in_network(network.as_fd(), unix::diagnosis)??;
         Ok(self.diagnosis.get_or_init(|| socket).as_fd())

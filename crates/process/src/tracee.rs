@@ -33,6 +33,7 @@ use crate::error::{During, RestoreError};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::nr;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Registers, Stopped};
 use dunlin_sys::script::Script;
 use std::cell::Cell;
@@ -59,6 +60,11 @@ pub struct Tracee {
 }
 
 impl Tracee {
+    /// Whether it has entered a user namespace. The IDs of the machine mean other users in its calls.
+    pub(crate) fn has_own_users(&self) -> bool {
+        ProcDir::process(self.host).link("ns/user").ok() != ProcDir::own().link("ns/user").ok()
+    }
+
     /// Runs a script in one thread. `what` names the step in the error.
     pub(crate) fn run(&self, tid: i32, script: Script<'_>, what: &'static str) -> Result<(), RestoreError> {
         if script.is_empty() {

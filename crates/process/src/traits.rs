@@ -1,7 +1,7 @@
 //! The form in which the credentials, limits and directories of a process travel.
 
 use crate::files::FileRef;
-use crate::namespaces::OwnNamespace;
+use crate::namespaces::{CarriedKind, ForChildren, OwnNamespace, UserNamespace};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +54,12 @@ pub struct Traits {
     /// The namespaces that it has in place of the nest's.
     #[serde(default)]
     pub namespaces: Vec<OwnNamespace>,
+    /// Its user namespace comes last, after the ancestors of that. Its capabilities count only there.
+    #[serde(default)]
+    pub users: Vec<UserNamespace>,
+    /// What it has unshared for its children.
+    #[serde(default)]
+    pub for_children: ForChildren,
 }
 
 /// What a thread has in place of the rights of its process.
@@ -75,7 +81,21 @@ impl Traits {
             user: self.uids[3],
             group: self.gids[3],
             groups: self.groups.clone(),
-            capabilities: self.capabilities[2],
+            capabilities: if self.users.is_empty() { self.capabilities[2] } else { 0 },
         }
+    }
+
+    /// The id of its network namespace, unless that is the nest's.
+    pub fn own_network(&self) -> Option<u64> {
+        self.own(CarriedKind::Network)
+    }
+
+    pub(crate) fn own(&self, kind: CarriedKind) -> Option<u64> {
+        Some(self.namespaces.iter().find(|it| it.kind == kind)?.id)
+    }
+
+    /// Whether its surrogate would have a namespace that it cannot leave.
+    pub(crate) fn is_enclosed(&self) -> bool {
+        !self.users.is_empty() || self.for_children != ForChildren::default()
     }
 }

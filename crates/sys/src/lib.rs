@@ -15,6 +15,7 @@ pub mod cookie;
 pub mod cpu;
 pub mod description_locks;
 pub mod epoll;
+mod errand;
 pub mod fanotify;
 pub mod fdcalls;
 pub mod fdpass;

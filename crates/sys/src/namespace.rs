@@ -1,5 +1,8 @@
 //! Creates and enters namespaces, and tells them apart. See namespaces(7).
 
+pub mod users;
+
+use crate::errand;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsmount, fsopen};
 use rustix::thread::LinkNameSpaceType;
 use std::io;
@@ -65,36 +68,33 @@ pub fn outer_pid(namespace: BorrowedFd<'_>, pid: i32) -> Result<i32, crate::Errn
 /// Has the next task of a PID namespace get this PID there. Only a member can ask for that, so a child is made for a moment.
 /// It takes a PID in each outer namespace too.
 pub fn set_next_pid(namespace: BorrowedFd<'_>, pid: i32) -> io::Result<()> {
-    type Order = (std::fs::File, String, rustix::io::Result<usize>);
-    extern "C" fn write(order: *mut libc::c_void) -> libc::c_int {
-        // SAFETY: the parent has passed its order, and sleeps until this child has ended.
-        let (file, text, result) = unsafe { &mut *order.cast::<Order>() };
-        *result = rustix::io::write(file, text.as_bytes());
-        0
-    }
     let file = std::fs::File::options()
         .write(true)
         .open("/proc/sys/kernel/ns_last_pid")?;
-    let mut order: Order = (file, pid.saturating_sub(1).to_string(), Err(rustix::io::Errno::SRCH));
+    let last = pid.saturating_sub(1).to_string();
     in_namespace(namespace, LinkNameSpaceType::ProcessID, || {
-        let (mut stack, flags) = (
-            vec![0u128; 4096],
-            libc::CLONE_VM | libc::CLONE_FILES | libc::CLONE_VFORK,
-        );
-        // SAFETY: the child has a stack of its own, takes no lock, and has ended when the call returns.
-        let child = unsafe {
-            libc::clone(
-                write,
-                stack.as_mut_ptr_range().end.cast(),
-                flags,
-                (&raw mut order).cast(),
-            )
-        };
-        crate::check(child.into())?;
-        let any_kind = rustix::process::WaitOptions::from_bits_retain(libc::__WALL as u32);
-        rustix::io::retry_on_intr(|| rustix::process::waitpid(rustix::process::Pid::from_raw(child), any_kind))?;
-        Ok(order.2.map(drop)?)
+        errand::in_own_process(&|| rustix::io::write(&file, last.as_bytes()).map(drop))
     })
+}
+
+/// The offsets of a time namespace, as in `/proc/PID/timens_offsets`. Only a process with one thread can enter it.
+pub fn time_offsets(namespace: BorrowedFd<'_>) -> io::Result<String> {
+    use rustix::fs::{Mode, OFlags, open};
+    const LONGEST: usize = 256;
+    let (reader, writer) =
+        rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC | rustix::pipe::PipeFlags::NONBLOCK)?;
+    errand::run_apart(&|| {
+        rustix::thread::move_into_link_name_space(namespace, Some(LinkNameSpaceType::Time))?;
+        let mut text = [0; LONGEST];
+        let length = rustix::io::read(
+            open(c"/proc/self/timens_offsets", OFlags::CLOEXEC, Mode::empty())?,
+            &mut text,
+        )?;
+        rustix::io::write(&writer, &text[..length]).map(drop)
+    })?;
+    let mut text = [0; LONGEST];
+    let length = rustix::io::read(reader, &mut text)?;
+    Ok(String::from_utf8_lossy(&text[..length]).into())
 }
 
 /// Tells the two processes apart after [`fork`].

@@ -38,6 +38,10 @@ impl Holds {
         is_new
     }
 
+    pub fn has(&self, node: u64) -> bool {
+        self.held.contains_key(&node) || self.lost.contains_key(&node)
+    }
+
     /// The kernel has forgotten a node so many times. Returns how many holds the server may release.
     pub fn forget(&mut self, node: u64, times: u64) -> u64 {
         let lost = take(&mut self.lost, node, times);

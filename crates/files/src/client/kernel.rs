@@ -284,6 +284,9 @@ impl Filesystem for Kernel {
         let (from, to, flags) = (at(parent, name), at(new_parent, new_name), flags.bits());
         let names = [from.clone(), to.clone()];
         self.checked(request, FileCall::Rename { from, to, flags }, |view, result| {
+            if result.is_ok() {
+                view.note_rename(&names);
+            }
             view.caches.expire_soon(names);
             replies::empty(reply)(view, result);
         });

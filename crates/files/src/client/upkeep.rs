@@ -62,7 +62,11 @@ impl View {
     pub(super) fn forget(&self, node: u64, times: u64) {
         self.caches.ledger().forget(node);
         let mut state = self.state();
+
         let times = state.upkeep.holds.forget(node, times);
+        if !state.upkeep.holds.has(node) {
+            state.kept_names.retain(|(_, kept)| *kept != node);
+        }
         if times > 0 && !state.pinned.contains_key(&node) {
             state.upkeep.held.remove(&node);
             state.upkeep.forgotten.push((node, times));

@@ -1,6 +1,7 @@
 //! Containers: docs/containers.md.
 
 mod commands;
+mod enclosed;
 mod images;
 mod moves;
 mod sandboxes;

@@ -63,9 +63,26 @@ fn a_pid_namespace_leaves_its_parent_and_other_sandboxes_are_refused() {
     it.lab.kill(first, 10);
     said(&it.lab.dunlin(&["wait", &run.to_string()]), 7);
     for (seconds, (line, why)) in (2000..).zip([
-        ("bwrap --ro-bind / /", "/: it is of overlay, and in no volume"),
-        ("unshare -U", "of its own: user"),
-        ("unshare -n", "of its own: network"),
+        (
+            "bwrap --ro-bind / / --dev-bind /dev/fuse /dev/null",
+            "it shows devices of this machine",
+        ),
+        (
+            "unshare -m sh -c 'mount -t ramfs x /srv; exec \"$@\"' -",
+            "/srv: it is of ramfs",
+        ),
+        (
+            "unshare -m sh -c 'umount /etc/hosts; exec \"$@\"' -",
+            "/etc/hosts: it lacks the mount",
+        ),
+        (
+            "unshare -n sh -c 'ip link add type veth; exec \"$@\"' -",
+            "beyond those of a plain loopback",
+        ),
+        (
+            "unshare -n sh -c 'ip rule add to 127.0.0.2 prohibit; exec \"$@\"' -",
+            "beyond those of a plain loopback",
+        ),
         ("unshare -pf unshare -pf", "it lies within another one"),
     ]) {
         start(&it.lab, "n1", &[], &format!("{line} sleep {seconds}"));

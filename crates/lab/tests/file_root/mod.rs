@@ -100,7 +100,7 @@ impl Apart {
 }
 
 /// Whether `dunlin ps` says that a process needs n1 for its files.
-fn needs_files(lab: &Lab, pid: Pid) -> bool {
+pub fn needs_files(lab: &Lab, pid: Pid) -> bool {
     let rows: Vec<serde_json::Value> = serde_json::from_slice(&lab.dunlin(&["ps", "--json"]).stdout).unwrap();
     let row = rows.iter().find(|row| row["pid"] == pid.0).unwrap();
     row["depends_on"]["n1"]

@@ -60,11 +60,11 @@ impl Containers {
             in_mounts(own.as_fd(), || {
                 Ok(mount_remount("/", MountFlags::BIND | MountFlags::NODEV, "")?)
             })?;
-            let table = self
-                .roots
-                .sandbox_of(host)
-                .and_then(|root| root.sandbox().and_then(Sandbox::table));
-            table.map(|it| self.roots.pin_mount_points(&it)).transpose()?;
+            if let Some(root) = self.roots.sandbox_of(&[host], |_| false)
+                && let Some(table) = root.sandbox().and_then(Sandbox::table)
+            {
+                root.keep_mount_points(&table)?;
+            }
             spec.controlling_tty
                 .then(|| self.surrogates.control_by_input(host))
                 .transpose()?;

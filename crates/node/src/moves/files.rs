@@ -95,15 +95,17 @@ impl SharedFiles {
     /// The file root with which these processes move. Those with another one than the first are refused later.
     pub(super) fn root_of(&self, party: &[(Pid, i32)], asker: Asker) -> Option<Root> {
         let lasts = |node| node != self.peers.own() && !self.peers.is_dead(node);
-        let host = party.first()?.1;
+        let (hosts, is_kept) = (Vec::from_iter(party.iter().map(|it| it.1)), |node| {
+            asker.keeps_files(lasts(node))
+        });
         self.roots
-            .sandbox_of(host)
-            .or_else(|| Some(self.roots.of_process(host, |node| asker.keeps_files(lasts(node)))))
+            .sandbox_of(&hosts, is_kept)
+            .or_else(|| Some(self.roots.of_process(*hosts.first()?, is_kept)))
     }
 
     /// What a user should know of the files of a process here that is to move.
     pub fn note(&self, pid: Pid, leaves_files: bool) -> Option<String> {
-        // A sandbox has no file root.
+        // A container has no file root.
         if !self.roots.has_own_files(pid) && self.roots.node_of(pid).is_none() {
             return None;
         }

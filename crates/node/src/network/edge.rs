@@ -140,6 +140,9 @@ pub struct Entry {
 }
 
 impl Edge {
+    /// That of a network namespace which no packet leaves.
+    pub const NONE: Edge = Edge(None);
+
     /// The edge of a nest without a network. It steers nothing.
     pub fn none() -> Edge {
         Edge(None)

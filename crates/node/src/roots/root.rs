@@ -25,9 +25,9 @@ type Lent = (u64, Option<OwnedFd>);
 
 /// What it has lent stays open until it is dropped.
 pub struct Root {
-    roots: Arc<FileRoots>,
+    pub(super) roots: Arc<FileRoots>,
     node: Option<Slot>,
-    view: Option<Arc<View>>,
+    pub(super) view: Option<Arc<View>>,
     bound: Vec<PathBuf>,
     /// With it, the numbers are those of this volume.
     volume: Option<Mounted>,
@@ -35,7 +35,8 @@ pub struct Root {
     pub(super) may_lend: bool,
     loans: Arc<Loans>,
     pub(super) has_guard: AtomicBool,
-    pub(super) sandbox: Option<Arc<Sandbox>>,
+    sandbox: Option<Arc<Sandbox>>,
+    outer: Option<Box<Root>>,
 }
 
 /// What a move has lent, of any node's files.
@@ -57,7 +58,19 @@ impl Root {
             loans: Arc::default(),
             has_guard: AtomicBool::new(false),
             sandbox: None,
+            outer: None,
         }
+    }
+
+    /// The processes have this sandbox from now on, but for those that use the [outer](FileRoot::outer) root.
+    pub(super) fn enclose(&mut self, sandbox: Sandbox) {
+        self.outer = Some(Box::new(Root {
+            loans: self.loans.clone(),
+            may_lend: self.may_lend,
+            ..Root::new(self.roots.clone(), self.node, self.view.clone())
+        }));
+        // A description that stays would be opened outside the sandbox.
+        (self.sandbox, self.may_lend) = (Some(Arc::new(sandbox)), false);
     }
 
     pub(super) fn is_own(&self, node: Option<Slot>) -> bool {
@@ -121,6 +134,10 @@ impl FileRoot for Root {
         self.sandbox.as_deref()
     }
 
+    fn outer(&self) -> Option<&dyn FileRoot> {
+        Some(self.outer.as_deref()?)
+    }
+
     fn namespace(&self) -> BorrowedFd<'_> {
         if let Some(sandbox) = &self.sandbox {
             return sandbox.namespace.as_fd();
@@ -169,10 +186,15 @@ impl FileRoot for Root {
     }
 
     fn find(&self, number: u64, path: &[u8]) -> io::Result<OwnedFd> {
-        match self.mounted() {
-            Some(view) if self.sandbox.is_some() => view.find_at(self.link()?, number, path),
-            Some(view) => view.find(self.link()?, number, path),
-            None => self.link()?.reclaim(&Order::ReclaimNode(number)),
+        let reclaim = || self.link()?.reclaim(&Order::ReclaimNode(number));
+        match (self.mounted(), &self.sandbox) {
+            (Some(view), Some(sandbox)) => {
+                view.seen_from(self.namespace(), sandbox.root.as_fd())?
+                    .find_at(self.link()?, number, path)
+            }
+            (Some(view), None) => view.find(self.link()?, number, path),
+            (None, Some(sandbox)) => sandbox.find(&reclaim()?, path),
+            (None, None) => reclaim(),
         }
     }
 
@@ -216,7 +238,8 @@ impl FileRoot for Root {
             return Ok(OffsetPlace {
                 node,
                 is_shared: is_shared == Some(true),
-                can_stay: is_shared.is_some_and(|is_shared| is_shared || self.node == Some(node)),
+                can_stay: self.sandbox.is_none()
+                    && is_shared.is_some_and(|is_shared| is_shared || self.node == Some(node)),
             });
         }
         Ok(OffsetPlace {
@@ -232,6 +255,7 @@ impl FileRoot for Root {
             _ => self.roots.view_unless_own(Some(node))?,
         };
         Ok(Arc::new(Root {
+            sandbox: self.sandbox.clone(),
             loans: self.loans.clone(),
             ..Root::new(self.roots.clone(), Some(node), view)
         }))

@@ -6,7 +6,7 @@
 //! - [`make`] lets a task execute the surrogate program.
 //! - [`relatives`] first makes the surrogates of parents and leaders that a new surrogate needs.
 //! - [`children`] makes the surrogates of an arriving process's children.
-//! - [`namespaces`] clears the PID namespace that a container has left behind.
+//! - [`namespaces`] clears the surrogates that a container has left behind.
 //! - [`orphans`] gives a subreaper the children that it has got on other nodes.
 //! - [`replace`], [`terminal`] and [`end`] change and end existing surrogates.
 

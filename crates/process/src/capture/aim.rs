@@ -165,7 +165,8 @@ impl Source {
                 "permission",
                 (!plan.image.traits.namespaces.is_empty()
                     || !plan.image.lineage.inner.is_empty()
-                    || plan.mounts.is_some())
+                    || plan.mounts.is_some()
+                    || plan.image.traits.is_enclosed())
                 .then_some("a namespace of its own"),
             ),
             ("mapping", has_keys.then_some("memory with a protection key")),

@@ -119,6 +119,8 @@ pub(super) fn read_traits(
         settings: answers.settings.clone(),
         protection_keys: answers.protection_keys,
         namespaces: around.carried_namespaces(pid, dir, obstacles)?,
+        users: around.user_namespaces(dir)?,
+        for_children: around.for_children(dir)?,
     })
 }
 

@@ -22,7 +22,7 @@ fn is_exempt(user: u32, capabilities: u64) -> bool {
 /// The soft limit of a process, unless it is exempt.
 fn limit_of(traits: &Traits) -> Option<u64> {
     let (limit, _) = traits.limits.get(RLIMIT_NPROC)?;
-    (!is_exempt(traits.uids[0], traits.capabilities[2])).then_some(*limit)
+    (!is_exempt(traits.uids[0], traits.rights().capabilities)).then_some(*limit)
 }
 
 /// Whether a limit lets a user have so many more tasks on this machine.

@@ -173,7 +173,13 @@ impl DescriptionKind {
     /// Wraps the state of a kind, or hands the description to the kind that takes it over.
     fn wrap<K>(look: &Look<'_>, found: Result<Captured<K>, Refusal>, variant: fn(K) -> Self) -> Found<Self> {
         Ok(match found {
-            Ok(Captured::State(state)) => Ok(variant(state)),
+            Ok(Captured::State(state)) => {
+                let kind = variant(state);
+                match look.around.refuse_stray(look, &kind)? {
+                    Some(why) => look.refuse(why, "close it, or move the sandbox by itself")?,
+                    None => Ok(kind),
+                }
+            }
             Ok(Captured::Shared(refusal)) => relayed::Relayed::instead_of(look, refusal)?.map(Self::Relayed),
             Ok(Captured::SharedOffset) => Ok(Self::Served(served::Served::with_shared_offset(look)?)),
             Ok(Captured::Nameless) => nameless::identify(look)?.map(Self::Nameless),

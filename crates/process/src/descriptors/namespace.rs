@@ -35,6 +35,11 @@ impl Kind for NamespaceFile {
         }
     }
 
+    /// A blank enters its user namespace last.
+    fn needs_all_processes(&self) -> bool {
+        self.0 == "user"
+    }
+
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
         let open = || {
             let path = ProcDir::process(making.tracee.host)

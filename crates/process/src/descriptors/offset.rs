@@ -13,9 +13,10 @@ pub(super) fn capture_if_shared<K>(
     look: &Look<'_>,
     can_be_served: bool,
 ) -> io::Result<Option<Result<Captured<K>, Refusal>>> {
-    let root = look
-        .around
-        .files
+    let files = &look.around.files;
+    let root = files
+        .around(look.handle()?)
+        .unwrap_or(files)
         .file_root()
         .filter(|_| can_be_served && !look.is_path());
     let Some(place) = root.map(|root| root.offset_place(look.handle()?)).transpose()? else {

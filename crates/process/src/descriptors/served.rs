@@ -9,12 +9,15 @@ use crate::descriptors::file::{FileType, missing};
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal, offset};
 use crate::error::RestoreError;
-use crate::files::{FileError, FileRef, FileRoot, NestFiles, Record};
+use crate::files::sandbox::Sandbox;
+use crate::files::{FileError, FileRef, FileRoot, NestFiles, Record, reopen};
 use dunlin_proto::ids::Slot;
-use rustix::fs::{MemfdFlags, OFlags, SeekFrom, fcntl_setfl, memfd_create, seek};
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::fdinfo::FdInfo;
+use rustix::fs::{MemfdFlags, OFlags, SeekFrom, StatVfsMountFlags, fcntl_setfl, fstatvfs, memfd_create, seek};
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 /// A description that its node keeps.
@@ -36,7 +39,12 @@ pub struct Served {
 
 impl Served {
     pub(super) fn with_shared_offset(look: &Look<'_>) -> io::Result<Served> {
-        let root = look.around.files.file_root().ok_or(io::ErrorKind::InvalidData)?;
+        let root = look
+            .around
+            .files
+            .outer()
+            .file_root()
+            .ok_or(io::ErrorKind::InvalidData)?;
         let node = root.offset_place(look.handle()?)?.node;
         Ok(Served {
             file: NestFiles::lend(&*root.of_node(node)?, &look.link()?)?,
@@ -49,11 +57,34 @@ impl Served {
 
     /// The files of the node that keeps the description.
     pub(crate) fn root(&self, files: &NestFiles<'_>) -> io::Result<Arc<dyn FileRoot>> {
+        let files = if self.file.is_outside || self.shared_at.is_some() {
+            files.outer()
+        } else {
+            files
+        };
         let root = files.file_root().ok_or(io::ErrorKind::InvalidData)?;
         if let Some(volume) = self.file.volume {
             return root.of_volume(volume);
         }
         root.of_node(self.shared_at.or(root.node()).ok_or(io::ErrorKind::InvalidData)?)
+    }
+
+    /// A description that returns is of a mount outside the sandbox, so the file is opened again inside. One with a lock or
+    /// without a name is kept, if its program could write the file anyway.
+    fn enclose(&self, kept: OwnedFd, sandbox: &Sandbox, flags: OFlags) -> io::Result<OwnedFd> {
+        let has_locks = !FdInfo::parse(&ProcDir::own().text(&format!("fdinfo/{}", kept.as_raw_fd()))?)?
+            .locks
+            .is_empty();
+        let is_writable =
+            |file: &OwnedFd| fstatvfs(file).is_ok_and(|it| !it.f_flag.contains(StatVfsMountFlags::RDONLY));
+        match sandbox.find(&kept, &self.file.path) {
+            Ok(found) if !has_locks => Ok(reopen(&found, flags)?),
+            _ if flags.intersects(OFlags::ACCMODE) => Ok(kept),
+            Ok(found) if FileType::from_raw_mode(self.file.mode) == FileType::RegularFile && is_writable(&found) => {
+                Ok(kept)
+            }
+            found => found.and(Err(io::Error::other("its lock cannot return into a mount namespace"))),
+        }
     }
 
     fn open(&self, root: &dyn FileRoot, flags: OFlags) -> io::Result<OwnedFd> {
@@ -65,7 +96,10 @@ impl Served {
             // It holds the place until the freeze.
             return Ok(memfd_create("dunlin-blank", MemfdFlags::CLOEXEC)?);
         };
-        let fd = root.reclaim(opening)?;
+        let mut fd = root.reclaim(opening)?;
+        if let Some(sandbox) = root.sandbox() {
+            fd = self.enclose(fd, sandbox, flags)?;
+        }
         if self.shared_at.is_none() {
             fcntl_setfl(&fd, flags)?;
         }
@@ -127,7 +161,8 @@ impl Kind for Served {
     }
 
     fn change(&self, before: &Served, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
-        let is_same = (self.file.numbered(), self.shared_at) == (before.file.numbered(), before.shared_at);
+        let is_same = (self.file.numbered(), self.shared_at) == (before.file.numbered(), before.shared_at)
+            && self.file.is_outside == before.file.is_outside;
         Ok(is_same && self.root(&making.kit.files).is_ok_and(|root| root.view().is_some()))
     }
 

@@ -114,6 +114,9 @@ impl NestFiles<'_> {
     /// Opens the file that a peer has described, with the given rights. If they do not suffice, root's rights are used,
     /// but only for a file that is proven to be the one that the process had open.
     pub fn open(&self, file: &FileRef, flags: OFlags, wanted: Use, rights: &Rights) -> Result<OwnedFd, FileError> {
+        if let Some(outer) = self.around_of(file) {
+            return outer.open(file, flags, wanted, rights);
+        }
         if file.is_deleted_directory() {
             return self
                 .deleted_directory(file, flags, rights)
@@ -196,6 +199,9 @@ impl NestFiles<'_> {
     /// Opens a directory that a peer has described, to be a working directory or root directory. The user must be able
     /// to reach it, but need not be able to read it.
     pub fn enter(&self, directory: &FileRef, rights: &Rights) -> Result<OwnedFd, FileError> {
+        if let Some(outer) = self.around_of(directory) {
+            return outer.enter(directory, rights);
+        }
         let found = match directory.served {
             Some(_) => self.find_served(directory)?,
             None if directory.is_deleted_directory() => return self.open(directory, OFlags::RDONLY, Use::Name, rights),
@@ -243,6 +249,9 @@ impl NestFiles<'_> {
 
     /// Opens what a peer has described with O_PATH only.
     pub fn path(&self, file: &FileRef, flags: OFlags, rights: &Rights) -> Result<OwnedFd, FileError> {
+        if let Some(outer) = self.around_of(file) {
+            return outer.path(file, flags, rights);
+        }
         if file.served.is_some() {
             return self.find_served(file);
         }

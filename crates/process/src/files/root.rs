@@ -47,8 +47,10 @@ pub trait FileRoot: std::fmt::Debug {
     fn namespace(&self) -> BorrowedFd<'_>;
     /// `None` if that is the nest's own.
     fn view(&self) -> Option<RootView<'_>>;
-    /// The mount namespace that the processes have in place of a file root.
+    /// The mount namespace that processes have made for themselves.
     fn sandbox(&self) -> Option<&Sandbox>;
+    /// With a sandbox: the file root as the processes outside see it.
+    fn outer(&self) -> Option<&dyn FileRoot>;
 
     /// Whether any view of this node has this device number.
     fn is_view(&self, device: u64) -> bool;

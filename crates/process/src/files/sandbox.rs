@@ -1,21 +1,25 @@
-//! A mount namespace that the processes of a move have in place of a file root. See docs/design/containers.md.
+//! A mount namespace that processes of a move have made for themselves. See docs/design/containers.md.
 //!
-//! The destination makes it anew from a [`MountTable`]. So each mount must be of a volume, of a file system that the kernel
-//! fills, or of a small tmpfs.
+//! The destination makes it anew from a [`MountTable`]. So each mount must be of a volume, of the files around the sandbox, of
+//! a file system that the kernel fills, or of a small tmpfs.
 
 mod build;
+mod outer;
+mod paths;
 mod read;
 mod table;
 mod tmpfs;
+mod whereabouts;
 
 pub use table::{MountTable, NestMounts};
 
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::namespace::in_mounts;
+use dunlin_sys::namespace::users::give_mounts;
+use dunlin_sys::rights::Rights;
 use read::Reading;
-use rustix::fs::{self, Mode, OFlags};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -27,41 +31,60 @@ pub struct Sandbox {
     pub namespace: OwnedFd,
     /// Its root directory.
     pub root: OwnedFd,
+    /// Whether its processes have nothing of the files around it, as in a container of an image.
+    pub is_alone: bool,
+    table: Option<Arc<MountTable>>,
     /// Only the source of a move has it.
     reading: Option<io::Result<Reading>>,
 }
 
 impl Sandbox {
-    /// Looks at a namespace that root has made. `others` has the PIDs on the machine of processes with other namespaces.
-    pub fn open(namespace: OwnedFd, nest: &NestMounts<'_>, others: &[i32]) -> io::Result<Sandbox> {
-        let proc = fs::open("/proc", table::AS_PATH, Mode::empty())?;
-        let (root, reading) = in_mounts(namespace.as_fd(), || {
-            let root = fs::open("/", table::AS_PATH, Mode::empty())?;
-            let list = fs::openat(&proc, "thread-self/mountinfo", OFlags::CLOEXEC, Mode::empty())?;
-            let reading = Reading::of(list.into(), &root, nest);
-            Ok((root, reading))
-        })?;
+    /// Looks at a namespace. `others` has the PIDs on the machine of processes with other ones. For `owner`, see [`MountTable`].
+    pub fn open(namespace: OwnedFd, nest: &NestMounts<'_>, others: &[i32], owner: Option<u64>) -> io::Result<Sandbox> {
+        let (root, list) = paths::enter(namespace.as_fd())?;
+        let reading =
+            Reading::of(namespace.as_fd(), (&root, list), nest, owner).and_then(|it| it.unless_shared(others));
+        let table = reading.as_ref().ok().map(|it| it.table.clone());
         Ok(Sandbox {
             namespace,
             root,
-            reading: Some(reading.and_then(|it| it.unless_shared(others))),
+            is_alone: table.as_ref().is_some_and(|it| !it.has_outer_files()),
+            table,
+            reading: Some(reading),
         })
     }
 
-    /// Makes a namespace. `contexts` is the result of [`crate::restore::open_file_systems`]. Without that, the namespace
-    /// serves only to look for obstacles.
-    pub fn build(table: &MountTable, nest: &NestMounts<'_>, contexts: Vec<Option<OwnedFd>>) -> io::Result<Sandbox> {
-        let (namespace, root) = build::namespace(table, nest, contexts)?;
+    /// Makes a namespace for a process with these rights. `contexts` is the result of [`crate::restore::open_file_systems`].
+    /// Without that, the namespace serves only to look for obstacles.
+    pub fn build(
+        table: &Arc<MountTable>,
+        nest: &NestMounts<'_>,
+        rights: &Rights,
+        contexts: Vec<Option<OwnedFd>>,
+        owner: Option<&File>,
+    ) -> io::Result<Sandbox> {
+        let mut namespace = build::namespace(table, nest, rights, contexts)?;
+        if let Some(owner) = owner {
+            namespace = give_mounts(owner, namespace.as_fd())?.into();
+        }
         Ok(Sandbox {
+            root: paths::enter(namespace.as_fd())?.0,
             namespace,
-            root,
+            is_alone: !table.has_outer_files(),
+            table: Some(table.clone()),
             reading: None,
         })
     }
 
     /// Its mounts, if they can move.
     pub fn table(&self) -> Option<Arc<MountTable>> {
-        Some(self.reading.as_ref()?.as_ref().ok()?.table.clone())
+        self.table.clone()
+    }
+
+    /// Opens a file by its path in here (O_PATH). So it has the flags of that mount, and `..` does not lead out.
+    pub fn find(&self, file: &OwnedFd, path: &[u8]) -> io::Result<OwnedFd> {
+        paths::open_same(&self.root, super::relative(path), file)
+            .ok_or_else(|| io::Error::other("no path in the mount namespace leads to it"))
     }
 
     pub(crate) fn obstacle(&self, pid: Pid) -> Option<Obstacle> {
@@ -69,8 +92,13 @@ impl Sandbox {
             "it has a mount namespace of its own: {}",
             self.reading.as_ref()?.as_ref().err()?
         );
-        let hint = "keep all its files in volumes, as `dunlin run --image` does";
-        Some(obstacle(pid, "permission", format_args!("process {pid}"), why, hint))
+        Some(obstacle(
+            pid,
+            "permission",
+            format_args!("process {pid}"),
+            why,
+            "leave that mount out, or mount a volume there",
+        ))
     }
 
     pub(crate) fn has_changed(&self) -> bool {

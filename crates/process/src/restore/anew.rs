@@ -6,6 +6,7 @@
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};
 use crate::files::{FileRoot, proc_fd};
+use crate::image::Plan;
 use crate::obstacle::obstacle;
 use crate::tracee::SCRIPT_MASK;
 use crate::tracee::install::Wanted;
@@ -49,7 +50,7 @@ pub(crate) fn stop_at_rest(mut running: Running) -> Result<Stopped, TraceError> 
 ///
 /// With `keeps_memory`, only such a task executes anything. Any other one must be new.
 pub(crate) fn start_anew(
-    pid: Pid,
+    plan: &Plan,
     host: i32,
     thread: &Stopped,
     clock_offsets_ns: [(i64, i64); 2],
@@ -59,7 +60,7 @@ pub(crate) fn start_anew(
 ) -> Result<Option<OwnedFd>, RestoreError> {
     /// CAP_SYS_ADMIN and CAP_CHECKPOINT_RESTORE.
     const MAY_BE_GIVEN: u64 = 1 << 21 | 1 << 40;
-    let dir = ProcDir::process(host);
+    let (pid, dir) = (plan.image.lineage.pid, ProcDir::process(host));
     let at = syscall_address(pid, &dir)?;
     // If the real, effective or saved user is root, become root for the restore. The final credentials are set last.
     thread
@@ -69,7 +70,7 @@ pub(crate) fn start_anew(
         .inject(at, nr::CLOSE_RANGE, [0, u64::from(u32::MAX), 0, 0, 0, 0])
         .during(pid, "closing descriptors")?;
     set_clocks(pid, &dir, thread, at, clock_offsets_ns)?;
-    enter_file_root(pid, &dir, thread, at, kit)?;
+    enter_file_root(plan, &dir, thread, at, kit)?;
     let effective = dir.status().during(pid, "reading its capabilities")?.capabilities[2];
     let (program, exe) = match effective & MAY_BE_GIVEN {
         0 => (exe, None),
@@ -112,11 +113,19 @@ pub(crate) fn start_anew(
 
 /// Gives the blank the mount namespace of its process's file root. An ordinary user's task cannot change that. It has
 /// inherited the one of its parent, which is right unless a relative has left its files behind.
-fn enter_file_root(pid: Pid, dir: &ProcDir, thread: &Stopped, at: u64, kit: &Kit<'_>) -> Result<(), RestoreError> {
+fn enter_file_root(plan: &Plan, dir: &ProcDir, thread: &Stopped, at: u64, kit: &Kit<'_>) -> Result<(), RestoreError> {
     const STEP: &str = "entering its file root";
     const CLONE_NEWNS: u64 = 0x2_0000;
     const EPERM: i64 = 1;
-    let Some(namespace) = kit.files.file_root().map(FileRoot::namespace) else {
+    let (pid, files) = (
+        plan.image.lineage.pid,
+        if plan.mounts.is_some() {
+            &kit.files
+        } else {
+            kit.files.outer()
+        },
+    );
+    let Some(namespace) = files.file_root().map(FileRoot::namespace) else {
         return Ok(());
     };
     if dir.link("ns/mnt").during(pid, STEP)? == std::fs::read_link(proc_fd(&namespace)).during(pid, STEP)? {
@@ -170,17 +179,7 @@ fn set_clocks(
     if answer < 0 {
         return Err(dunlin_sys::Errno(-answer as i32)).during(pid, "making a time namespace");
     }
-    let [own_monotonic, own_boottime] =
-        crate::tracee::clocks::time_offsets(&ProcDir::own().text("timens_offsets").unwrap_or_default());
-    let line = |clock: &str, ns: i64| {
-        format!(
-            "{clock} {} {}\n",
-            ns.div_euclid(1_000_000_000),
-            ns.rem_euclid(1_000_000_000)
-        )
-    };
-    let text = line("monotonic", wanted_ns[0] + own_monotonic) + &line("boottime", wanted_ns[1] + own_boottime);
-    std::fs::write(dir.path("timens_offsets"), text).during(pid, "setting its clocks")
+    crate::tracee::clocks::advance(dir, [0, 1].map(|i| wanted_ns[i] - now[i])).during(pid, "setting its clocks")
 }
 
 /// Has the blank enter the time namespace of [`set_clocks`] without an exec, and leaves it without descriptors as that would.

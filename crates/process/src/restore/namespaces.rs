@@ -1,106 +1,173 @@
-//! Puts a blank into the UTS, IPC and cgroup namespaces of its process. It may have inherited others from a relative.
+//! Makes the namespaces of a process, and puts its blank into them. That may have inherited others from a relative.
+//!
+//! The blank stays root of the machine until it gets its credentials. So it enters its user namespace [last](super::traits).
 
 use crate::descriptors::{Common, Kit};
 use crate::error::RestoreError;
-use crate::image::Plan;
-use crate::namespaces::{CarriedKind, OwnNamespace};
+use crate::image::{Plan, Traits};
+use crate::namespaces::{CarriedKind, UserNamespace};
 use crate::obstacle::obstacle;
-use crate::tracee::Tracee;
+use crate::restore::Blank;
 use crate::tracee::install::Wanted;
+use crate::tracee::{Tracee, clocks};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{syscall_instruction, take_descriptor};
-use dunlin_sys::nr;
+use dunlin_sys::namespace::in_namespace;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
-use dunlin_sys::vmcopy;
+use dunlin_sys::{nr, vmcopy};
+use rustix::mount::{FsOpenFlags, fsopen};
+use rustix::thread::LinkNameSpaceType;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
 /// The blank has no descriptor yet.
 const NUMBER: i32 = 3;
 
-pub(super) fn enter_all(tracee: &Tracee, own: &[OwnNamespace], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    CarriedKind::ALL.into_iter().try_for_each(|kind| {
-        enter(tracee, kind, own.iter().find(|it| it.kind == kind), kit).map_err(|error| {
-            let what = format!("the {} namespace of process {}", kind.name(), tracee.pid);
-            let why = format!("its entry on the destination cannot get it: {error}");
-            RestoreError::Obstacles(vec![obstacle(
-                tracee.pid,
-                "permission",
-                what,
-                why,
-                "move it to a node that has none of its relatives",
-            )])
-        })
-    })
+fn refused(pid: Pid, kind: &str) -> impl FnOnce(io::Error) -> RestoreError {
+    move |error| {
+        let (what, why) = (
+            format!("the {kind} namespace of process {pid}"),
+            format!("its entry on the destination cannot get it: {error}"),
+        );
+        let hint = "move it to a node that has none of its relatives, and allows its user such a namespace";
+        RestoreError::Obstacles(vec![obstacle(pid, "permission", what, why, hint)])
+    }
 }
 
-/// The first member of a namespace makes it. So its control group is the root of a new cgroup namespace.
-fn enter(tracee: &Tracee, kind: CarriedKind, own: Option<&OwnNamespace>, kit: &mut Kit<'_>) -> io::Result<()> {
-    let present = kind.path(&ProcDir::process(tracee.host));
-    let call = |name, number, argument| {
-        let mut script = Script::new(&tracee.foothold.arena);
-        script.call(name, number, &[argument, 0]);
-        script.attempt("close", nr::CLOSE, &[NUMBER as u64]);
-        script.run(&tracee.leader).map(drop).map_err(io::Error::other)
-    };
-    let wanted = match own.map(|own| (own, kit.common.namespaces.get(&own.id))) {
-        None => File::open(kind.path(&ProcDir::process((kit.host_of)(Pid(1)).ok_or(io::ErrorKind::NotFound)?)))?,
+/// Makes the user, UTS, IPC and network namespaces of a process, unless an earlier one has them.
+pub fn make_namespaces(plan: &Plan, common: &mut Common) -> Result<(), RestoreError> {
+    let (pid, traits, made) = (plan.image.lineage.pid, &plan.image.traits, &mut common.namespaces);
+    UserNamespace::make_all(&traits.users, made).map_err(refused(pid, "user"))?;
+    for own in traits.namespaces.iter().filter(|it| it.kind != CarriedKind::Cgroup) {
+        if !made.contains_key(&own.id) {
+            made.insert(own.id, own.make(made).map_err(refused(pid, own.kind.name()))?);
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn limit_users(blanks: &[Blank], common: &Common) -> Result<(), RestoreError> {
+    let all = blanks.iter().flat_map(|blank| {
+        blank
+            .image
+            .traits
+            .users
+            .iter()
+            .map(|it| (it.id, (blank.tracee.pid, it)))
+    });
+    BTreeMap::from_iter(all)
+        .into_values()
+        .try_for_each(|(pid, own)| own.limit(&common.namespaces).map_err(refused(pid, "user")))
+}
+
+pub(super) fn enter_all(tracee: &Tracee, traits: &Traits, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let pid = tracee.pid;
+    // This fails for a blank that has inherited another one, which it can never leave.
+    of(Pid(1), "user", kit)
+        .and_then(|nests| join(tracee, "user", nests, kit))
+        .map_err(refused(pid, "user"))?;
+    for kind in CarriedKind::ALL {
+        enter(tracee, kind, traits.own(kind), kit).map_err(refused(pid, kind.name()))?;
+    }
+    if let Some(init) = traits.for_children.init {
+        of(init, "pid", kit)
+            .and_then(|theirs| join(tracee, "pid_for_children", theirs, kit))
+            .map_err(refused(pid, "PID"))?;
+    }
+    if let Some(lead_ns) = traits.for_children.clocks_ns {
+        unshare(tracee, LinkNameSpaceType::Time)
+            .and_then(|()| clocks::advance(&ProcDir::process(tracee.host), lead_ns))
+            .map_err(refused(pid, "time"))?;
+    }
+    Ok(())
+}
+
+/// The first member of a cgroup namespace makes it. So its control group is the root.
+fn enter(tracee: &Tracee, kind: CarriedKind, own: Option<u64>, kit: &mut Kit<'_>) -> io::Result<()> {
+    let wanted = match own.map(|id| (id, kit.common.namespace(id))) {
+        None => of(Pid(1), kind.entry(), kit)?,
         Some((_, Some(made))) => made.try_clone()?,
-        Some((own, None)) => {
-            call("unshare", nr::UNSHARE, kind.flag() as u64)?;
-            return own.fill(kit.common.namespaces.entry(own.id).or_insert(File::open(present)?));
+        Some((id, None)) => {
+            unshare(tracee, kind.flag())?;
+            kit.common.namespaces.insert(id, of(tracee.pid, kind.entry(), kit)?);
+            return Ok(());
         }
     };
-    if wanted.metadata()?.ino() == fs::metadata(present)?.ino() {
-        return Ok(());
-    }
-    let wanted = Wanted {
-        fd: wanted.into(),
-        number: NUMBER,
-        close_on_exec: true,
-    };
-    kit.install(tracee, vec![wanted]).map_err(io::Error::other)?;
-    call("setns", nr::SETNS, NUMBER as u64)
+    join(tracee, kind.entry(), wanted, kit)
 }
 
-/// Has the stopped task for the first process of a move begin the kernel's file systems of its mounts, by fsopen(2).
-/// They show the namespaces of the caller. The result has one place for each file system of the table.
-pub fn open_file_systems(thread: &Stopped, plan: &Plan, common: &mut Common) -> io::Result<Vec<Option<OwnedFd>>> {
-    let dir = ProcDir::process(thread.tid());
-    let at = syscall_instruction(&dir).map_err(io::Error::other)?;
-    let call = |number, argument| match thread.inject(at, number, [argument, 0, 0, 0, 0, 0])? {
-        error @ ..0 => Err(io::Error::from_raw_os_error(-error as i32)),
-        answer => Ok(answer),
-    };
-    if let Some(own) = plan
-        .image
-        .traits
-        .namespaces
-        .iter()
-        .find(|it| it.kind == CarriedKind::Ipc)
-    {
-        call(nr::UNSHARE, own.kind.flag() as u64)?;
-        own.fill(
-            common
-                .namespaces
-                .entry(own.id)
-                .or_insert(File::open(own.kind.path(&dir))?),
-        )?;
+fn of(pid: Pid, entry: &str, kit: &Kit<'_>) -> io::Result<File> {
+    File::open(ProcDir::process((kit.host_of)(pid).ok_or(io::ErrorKind::NotFound)?).path(&format!("ns/{entry}")))
+}
+
+fn unshare(tracee: &Tracee, kind: LinkNameSpaceType) -> io::Result<()> {
+    let mut script = Script::new(&tracee.foothold.arena);
+    script.call("unshare", nr::UNSHARE, &[kind as u64]);
+    script.run(&tracee.leader).map(drop).map_err(io::Error::other)
+}
+
+fn join(tracee: &Tracee, entry: &str, wanted: File, kit: &Kit<'_>) -> io::Result<()> {
+    if wanted.metadata()?.ino() == fs::metadata(ProcDir::process(tracee.host).path(&format!("ns/{entry}")))?.ino() {
+        return Ok(());
     }
-    let (memory, place) = (vmcopy::open_mem_writable(thread.tid())?, thread.registers()?.rsp - 1024);
-    let open = |kind: &str| {
-        vmcopy::write(&memory, place, &[kind.as_bytes(), b"\0"].concat())?;
-        let number = call(nr::FSOPEN, place)?;
-        let context = take_descriptor(thread.tid(), number as i32);
-        call(nr::CLOSE, number as u64).and(context)
+    kit.install(
+        tracee,
+        vec![Wanted {
+            fd: wanted.into(),
+            number: NUMBER,
+            close_on_exec: true,
+        }],
+    )
+    .map_err(io::Error::other)?;
+    let mut script = Script::new(&tracee.foothold.arena);
+    script.call("setns", nr::SETNS, &[NUMBER as u64, 0]);
+    script.call("close", nr::CLOSE, &[NUMBER as u64]);
+    script.run(&tracee.leader).map(drop).map_err(io::Error::other)
+}
+
+/// Begins the kernel's file systems of a process's mounts, by fsopen(2). They show the namespaces of the caller, so `thread`
+/// must be in the right PID namespace. The result has one place for each file system of the table.
+pub fn open_file_systems(
+    thread: &Stopped,
+    plan: &Plan,
+    common: &Common,
+    init: &ProcDir,
+) -> io::Result<Vec<Option<OwnedFd>>> {
+    let open = |name: &str| {
+        let kind = match name {
+            "proc" => return open_proc(thread),
+            "sysfs" => CarriedKind::Network,
+            _ => CarriedKind::Ipc,
+        };
+        let (nests, own) = (
+            File::open(kind.path(init))?,
+            plan.image.traits.own(kind).and_then(|id| common.namespace(id)),
+        );
+        in_namespace(own.unwrap_or(&nests).as_fd(), kind.flag(), || {
+            Ok(fsopen(name, FsOpenFlags::FSOPEN_CLOEXEC)?)
+        })
     };
     plan.mounts
         .iter()
         .flat_map(|it| it.kernel_kinds())
         .map(|kind| kind.map(open).transpose())
         .collect()
+}
+
+fn open_proc(thread: &Stopped) -> io::Result<OwnedFd> {
+    let at = syscall_instruction(&ProcDir::process(thread.tid())).map_err(io::Error::other)?;
+    let call = |number, argument| match thread.inject(at, number, [argument, 0, 0, 0, 0, 0])? {
+        error @ ..0 => Err(io::Error::from_raw_os_error(-error as i32)),
+        answer => Ok(answer),
+    };
+    let place = thread.registers()?.rsp - 1024;
+    vmcopy::write(&vmcopy::open_mem_writable(thread.tid())?, place, b"proc\0")?;
+    let number = call(nr::FSOPEN, place)?;
+    let context = take_descriptor(thread.tid(), number as i32);
+    call(nr::CLOSE, number as u64).and(context)
 }

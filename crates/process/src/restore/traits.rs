@@ -4,6 +4,7 @@
 //! privileges of the captured one. Anything else is an error.
 
 mod access;
+mod credentials;
 mod login;
 pub(super) mod thread;
 
@@ -15,21 +16,18 @@ use crate::image::{Essence, Traits};
 use crate::obstacle::obstacle;
 use crate::restore::Blank;
 use crate::tracee::install::Wanted;
+use credentials::{add_credentials, add_credentials_in};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, limits};
 use dunlin_sys::script::Script;
+use std::os::fd::OwnedFd;
 
 const KEYCTL_JOIN_SESSION_KEYRING: u64 = 1;
 const PR_SET_DUMPABLE: u64 = 4;
-const PR_SET_KEEPCAPS: u64 = 8;
-const PR_CAPBSET_DROP: u64 = 24;
 const PR_GET_SECUREBITS: u64 = 27;
-const PR_SET_SECUREBITS: u64 = 28;
 const PR_SET_CHILD_SUBREAPER: u64 = 36;
 const PR_SET_NO_NEW_PRIVS: u64 = 38;
 const PR_SET_THP_DISABLE: u64 = 41;
-const PR_CAP_AMBIENT: u64 = 47;
-const PR_CAP_AMBIENT_CLEAR_ALL: u64 = 4;
 
 /// Restores everything, with the credentials last. The blank must have only one thread, because later threads inherit
 /// the credentials.
@@ -37,6 +35,22 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
     // This needs /proc, so it comes before a chroot(2).
     login::set(blank, traits.login_uid)?;
     set_directories(blank, traits, kit)?;
+    let users = traits
+        .users
+        .last()
+        .map(|own| {
+            let made = kit
+                .common
+                .namespace(own.id)
+                .ok_or(std::io::ErrorKind::NotFound.into())
+                .and_then(|it| it.try_clone());
+            lend(
+                blank,
+                made.during(blank.tracee.pid, "entering its user namespace")?.into(),
+                kit,
+            )
+        })
+        .transpose()?;
     // Filters come before the credentials: without no_new_privs they need CAP_SYS_ADMIN. They are suspended for now.
     let mut script = Script::new(&blank.tracee.foothold.arena);
     if traits.no_new_privs {
@@ -53,7 +67,10 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
         .status()
         .during(blank.tracee.pid, "reading its status")?
         .capabilities[1];
-    add_credentials(&mut script, traits, permitted);
+    match users {
+        Some(users) => add_credentials_in(&mut script, traits, permitted, users),
+        None => add_credentials(&mut script, traits, permitted),
+    }
     blank.tracee.run(blank.tracee.host, script, "setting credentials")?;
     verify_limits(blank, &limits)?;
     let mut script = Script::new(&blank.tracee.foothold.arena);
@@ -163,27 +180,40 @@ fn set_directories(blank: &Blank, traits: &Traits, kit: &Kit<'_>) -> Result<(), 
             wanted.during(pid, "looking at a directory")?,
             has.during(pid, "looking at a directory")?,
         );
-        if (wanted.st_dev, wanted.st_ino) == (has.st_dev, has.st_ino) {
+        // Two mounts of a sandbox can show one directory.
+        if (wanted.st_dev, wanted.st_ino) == (has.st_dev, has.st_ino)
+            && (kit.files.sandbox().is_none() || directory.path == b"/")
+        {
             continue;
         }
-        let number = dir.numbers("fd").during(pid, "reading descriptors")?;
-        let number = number.last().map_or(3, |n| n + 1);
-        let wanted = Wanted {
-            fd,
-            number,
-            close_on_exec: true,
-        };
-        kit.install(&blank.tracee, vec![wanted])?;
+        let number = lend(blank, fd, kit)?;
         blank.run_with_access(directory, "entering directories", |script| {
-            script.call("fchdir", nr::FCHDIR, &[number as u64]);
+            script.call("fchdir", nr::FCHDIR, &[number]);
             if place == "root" {
                 let here = script.text(b".");
                 script.call("chroot", nr::CHROOT, &[here.address]);
             }
-            script.call("close", nr::CLOSE, &[number as u64]);
+            script.call("close", nr::CLOSE, &[number]);
         })?;
     }
     Ok(())
+}
+
+/// Installs a descriptor above all others, and returns its number.
+fn lend(blank: &Blank, fd: OwnedFd, kit: &Kit<'_>) -> Result<u64, RestoreError> {
+    let all = ProcDir::process(blank.tracee.host)
+        .numbers("fd")
+        .during(blank.tracee.pid, "reading descriptors")?;
+    let number = all.last().map_or(3, |last| last + 1);
+    kit.install(
+        &blank.tracee,
+        vec![Wanted {
+            fd,
+            number,
+            close_on_exec: true,
+        }],
+    )
+    .map(|()| number as u64)
 }
 
 /// The limits of a blank until it has all its tasks. A tight RLIMIT_NPROC would forbid them, and a change of user under it
@@ -251,55 +281,6 @@ fn limits_of(blank: &Blank) -> Result<Vec<(u64, u64)>, RestoreError> {
         .text("limits")
         .during(blank.tracee.pid, "reading limits")?;
     limits::parse(&text).during(blank.tracee.pid, "reading limits")
-}
-
-fn add_credentials(script: &mut Script<'_>, traits: &Traits, has: u64) {
-    const KEEP_CAPS: u32 = 1 << 4;
-    let [inheritable, permitted, effective, bounding, ambient] = traits.capabilities;
-    script.attempt("prctl", nr::PRCTL, &[PR_SET_KEEPCAPS, 1, 0, 0, 0]);
-    for capability in (0..64).filter(|c| bounding & (1 << c) == 0) {
-        // The call fails with EINVAL above the last capability that the kernel knows.
-        script.attempt("prctl", nr::PRCTL, &[PR_CAPBSET_DROP, capability, 0, 0, 0]);
-    }
-    let groups: Vec<u8> = traits.groups.iter().flat_map(|g| g.to_le_bytes()).collect();
-    let groups = script.bytes(&groups);
-    let [ruid, euid, suid, fsuid] = traits.uids.map(u64::from);
-    let [rgid, egid, sgid, fsgid] = traits.gids.map(u64::from);
-    // A task that already has the right credentials may not be permitted to change them. The result is verified below.
-    script.attempt(
-        "setgroups",
-        nr::SETGROUPS,
-        &[traits.groups.len() as u64, groups.address],
-    );
-    script.attempt("setresgid", nr::SETRESGID, &[rgid, egid, sgid]);
-    script.attempt("setresuid", nr::SETRESUID, &[ruid, euid, suid]);
-    script.attempt("setfsgid", nr::SETFSGID, &[fsgid]);
-    script.attempt("setfsuid", nr::SETFSUID, &[fsuid]);
-    let header = script.bytes(&[0x2008_0522u32.to_le_bytes(), [0; 4]].concat());
-    let sets = |sets: [u64; 3]| -> Vec<u8> {
-        let halves = |shift: u32| sets.map(|set| ((set >> shift) as u32).to_le_bytes());
-        [halves(0), halves(32)].concat().concat()
-    };
-    // A change from root to another user clears the effective set. But the secure bits need CAP_SETPCAP, so raise the
-    // set again for now.
-    let all = script.bytes(&sets([has, has, inheritable]));
-    script.attempt("capset", nr::CAPSET, &[header.address, all.address]);
-    let data = script.bytes(&sets([effective, permitted, inheritable]));
-    script.attempt(
-        "prctl",
-        nr::PRCTL,
-        &[PR_SET_SECUREBITS, u64::from(traits.securebits), 0, 0, 0],
-    );
-    // Any process may change this bit, and it was changed above.
-    let keeps = u64::from(traits.securebits & KEEP_CAPS != 0);
-    script.attempt("prctl", nr::PRCTL, &[PR_SET_KEEPCAPS, keeps, 0, 0, 0]);
-    script.attempt("capset", nr::CAPSET, &[header.address, data.address]);
-    // The task may have more ambient capabilities than the process had.
-    script.attempt("prctl", nr::PRCTL, &[PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0]);
-    for capability in (0..64).filter(|c| ambient & (1 << c) != 0) {
-        const RAISE: u64 = 2;
-        script.attempt("prctl", nr::PRCTL, &[PR_CAP_AMBIENT, RAISE, capability, 0, 0]);
-    }
 }
 
 /// Installs the program's own seccomp filters. A former surrogate of the process already has some of them.

@@ -2,9 +2,12 @@
 
 use super::Surroundings;
 use crate::confinement::landlock;
+use crate::descriptors::{DescriptionKind, Files};
+use crate::files::proc_fd;
 use crate::memory::shared::{self, Memory};
-use crate::namespaces::{self, CarriedKind, OwnNamespace};
+use crate::namespaces::{self, CarriedKind, ForChildren, OwnNamespace, UserNamespace};
 use crate::obstacle::{obstacle, passing};
+use crate::tracee::clocks;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::ipc::{ObjectKind, mqueue};
@@ -24,48 +27,157 @@ pub(super) struct Findings {
     members: RefCell<HashMap<PathBuf, Option<Pid>>>,
     carried: RefCell<HashMap<PathBuf, OwnNamespace>>,
     have_mounts_changed: OnceCell<bool>,
+    users: RefCell<HashMap<PathBuf, Vec<UserNamespace>>>,
+    has_namespaces: OnceCell<bool>,
+    /// Each with a moving member.
+    pub networks: OnceCell<HashMap<PathBuf, i32>>,
 }
 
 impl Surroundings<'_> {
     /// Reports the first thing that keeps the namespaces of a process from moving.
     pub(crate) fn own_namespaces(&self, dir: &ProcDir, status: &Status) -> io::Result<Option<Obstacle>> {
         let pid = Pid(status.nest_pid());
-        if let found @ Some(_) = namespaces::of_process(pid, dir, self.namespaces()?)? {
-            return Ok(found);
-        }
-        match (self.of_pid_namespace(pid, dir, status)?, self.files.sandbox()) {
-            (None, Some(sandbox)) => Ok(sandbox
-                .obstacle(pid)
-                .or(self.other_member(pid, dir, namespaces::MOUNTS)?)),
-            (found, _) => Ok(found),
-        }
-    }
 
-    fn of_pid_namespace(&self, pid: Pid, dir: &ProcDir, status: &Status) -> io::Result<Option<Obstacle>> {
-        if status.inner_ids().is_none() {
-            return Ok(None);
-        }
-        let refuse = |why, hint| {
-            Some(obstacle(
+        let (has_pids, has_users) = (status.inner_ids().is_some(), self.has_own(dir, namespaces::USERS)?);
+        let refuse = |kind: usize, why, hint| {
+            Ok(Some(obstacle(
                 pid,
                 "permission",
-                format_args!("the PID namespace of process {pid}"),
+                format_args!("the {} namespace of process {pid}", namespaces::ALL[kind].1),
                 why,
                 hint,
-            ))
+            )))
         };
-        Ok(match self.nest.confined()? {
-            None => refuse("the nest is of an older version", "drain this node, and reboot it"),
-            Some(all) if all.contains(&pid) => Some(landlock::refused(pid, pid)),
-            Some(_) if status.ns_pids.len() > 3 => {
-                refuse("it lies within another one", "keep the process on this node")
+        if has_pids || has_users {
+            match self.nest.confined()? {
+                None => {
+                    return refuse(
+                        if has_pids { namespaces::PIDS } else { namespaces::USERS },
+                        "the nest is of an older version",
+                        "drain this node, and reboot it",
+                    );
+                }
+                Some(all) if all.contains(&pid) => return Ok(Some(landlock::refused(pid, pid))),
+                Some(_) => {}
             }
-            Some(_) if !self.is_below_moving_init(status.tgid) => refuse(
+        }
+        if status.ns_pids.len() > 3 {
+            return refuse(
+                namespaces::PIDS,
+                "it lies within another one",
+                "keep the process on this node",
+            );
+        }
+        if has_pids && !self.is_below_moving_init(status.tgid) {
+            return refuse(
+                namespaces::PIDS,
                 "it moves only as a whole, and only with processes that stem from its PID 1",
                 "move the first process of the container",
+            );
+        }
+        if dir.link("ns/pid_for_children").ok() != Some(dir.link("ns/pid")?)
+            && (status.threads > 1 || self.init_below(dir).is_none())
+        {
+            return refuse(
+                namespaces::PIDS + 1,
+                "it moves only with its PID 1, which must be the only child of a process with one thread",
+                "move the tree (--tree)",
+            );
+        }
+        let has_other_mounts = self.has_own(dir, namespaces::MOUNTS)?;
+        let outer = || fs::read_link(proc_fd(&self.files.outer().file_root()?.namespace())).ok();
+        if has_other_mounts && Some(dir.link("ns/mnt")?) != outer() {
+            return refuse(
+                namespaces::MOUNTS,
+                "a move takes only one file root, and one mount namespace of its own",
+                "move each program by itself",
+            );
+        }
+        let sandbox = self.files.sandbox().filter(|_| !has_other_mounts);
+        let mut found = sandbox.and_then(|it| it.obstacle(pid));
+        for (kind, is_own) in [
+            (namespaces::PIDS, has_pids),
+            (namespaces::USERS, has_users),
+            (namespaces::MOUNTS, sandbox.is_some()),
+        ] {
+            if is_own && found.is_none() {
+                found = self.other_member(pid, dir, kind)?;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether a process lacks the [usual](Surroundings::namespaces) namespace with this place in [`namespaces::ALL`].
+    pub(crate) fn has_own(&self, dir: &ProcDir, kind: usize) -> io::Result<bool> {
+        Ok(dir.link(&format!("ns/{}", namespaces::ALL[kind].0))? != self.namespaces()?[kind])
+    }
+
+    /// Whether any moving process has a namespace of its own. Its ancestors need the rights to make that.
+    pub(crate) fn has_namespaces(&self) -> bool {
+        let has_any = |host: &i32| {
+            (0..=namespaces::PIDS).any(|kind| self.has_own(&ProcDir::process(*host), kind).unwrap_or(false))
+        };
+        *self
+            .findings
+            .has_namespaces
+            .get_or_init(|| self.files.sandbox().is_some() || self.moving.iter().any(has_any))
+    }
+
+    /// Whether a process has the mounts of the move's sandbox.
+    pub(crate) fn is_sandboxed(&self, dir: &ProcDir) -> io::Result<bool> {
+        Ok(self.files.sandbox().is_some() && !self.has_own(dir, namespaces::MOUNTS)?)
+    }
+
+    /// Reports a process outside the move's sandbox that has a name which the destination would make inside.
+    pub(crate) fn beside_sandbox(&self, pid: Pid, dir: &ProcDir, files: &Files) -> Option<Obstacle> {
+        self.files
+            .sandbox()
+            .filter(|_| self.is_sandboxed(dir).is_ok_and(|is| !is))?;
+        let has_name = |kind: &DescriptionKind| match kind {
+            DescriptionKind::Unix(socket) => socket.name.is_some() || socket.logger.is_some(),
+            kind => matches!(
+                kind,
+                DescriptionKind::Fifo(_) | DescriptionKind::Inotify(_) | DescriptionKind::Segment(_)
             ),
-            Some(_) => self.other_member(pid, dir, namespaces::PIDS)?,
+        };
+        let why = "it is outside the mount namespace of its relatives, and has a named socket, a named pipe, a watch or a file that travels";
+        (!files.nameless.is_empty() || files.descriptions.iter().any(|it| has_name(&it.kind))).then(|| {
+            obstacle(
+                pid,
+                "permission",
+                format_args!("process {pid}"),
+                why,
+                "move the sandbox by itself",
+            )
         })
+    }
+
+    pub(crate) fn user_namespaces(&self, dir: &ProcDir) -> io::Result<Vec<UserNamespace>> {
+        let (link, mut known) = (dir.link("ns/user")?, self.findings.users.borrow_mut());
+        if link != self.namespaces()?[namespaces::USERS] && !known.contains_key(&link) {
+            known.insert(link.clone(), UserNamespace::read_all(File::open(dir.path("ns/user"))?)?);
+        }
+        Ok(known.get(&link).cloned().unwrap_or_default())
+    }
+
+    pub(crate) fn for_children(&self, dir: &ProcDir) -> io::Result<ForChildren> {
+        Ok(ForChildren {
+            init: (self.moving.len() > 1).then(|| self.init_below(dir)).flatten(),
+            clocks_ns: clocks::lead_of_children(dir)?,
+        })
+    }
+
+    /// The only child of a process, if that moves, and is PID 1 of the namespace that further ones would get.
+    fn init_below(&self, dir: &ProcDir) -> Option<Pid> {
+        let theirs = dir
+            .link("ns/pid_for_children")
+            .ok()
+            .filter(|it| self.namespaces().is_ok_and(|usual| *it != usual[namespaces::PIDS]))?;
+        let [host] = dir.children().ok()?[..] else { return None };
+        let child = ProcDir::process(host);
+        let status = child.status().ok()?;
+        (status.is_inner_init() && self.moving.contains(&host) && child.link("ns/pid").ok()? == theirs)
+            .then(|| Pid(status.nest_pid()))
     }
 
     /// Whether the mounts of frozen processes differ from their plan.
@@ -76,7 +188,7 @@ impl Surroundings<'_> {
             .get_or_init(|| self.files.sandbox().is_some_and(|it| it.has_changed()))
     }
 
-    /// Reads the UTS, IPC and cgroup namespaces that move with a process.
+    /// Reads the UTS, IPC, cgroup and network namespaces that move with a process.
     pub(crate) fn carried_namespaces(
         &self,
         pid: Pid,
@@ -92,7 +204,20 @@ impl Surroundings<'_> {
                     None if kind == CarriedKind::Ipc => self.lost_objects(pid, &link, &file)?,
                     found => found,
                 });
-                known.insert(link.clone(), OwnNamespace::read(kind, &file)?);
+                let (own, why) = (
+                    OwnNamespace::read(kind, &file)?,
+                    "it has devices, addresses, routes or filters beyond those of a plain loopback device",
+                );
+                obstacles.extend(own.is_connected().then(|| {
+                    obstacle(
+                        pid,
+                        "network",
+                        format_args!("the network namespace of process {pid}"),
+                        why,
+                        "use the network of the cluster (--network=host)",
+                    )
+                }));
+                known.insert(link.clone(), own);
             }
             all.extend(known.get(&link).cloned());
         }

@@ -3,17 +3,14 @@
 //! The kernel shows a peer the effective IDs and the PID of whoever has made the call. Some servers grant rights by what
 //! /proc shows of that PID. So it must not be the daemon's: a process makes the call, and ends.
 
-use crate::check;
+use crate::errand::in_own_process;
 use crate::peergroups::peer_groups;
 use crate::rights::Rights;
-use rustix::io::Errno;
+
 use rustix::net::sockopt::socket_peercred;
-use rustix::process::{Signal, set_parent_process_death_signal};
-use std::ffi::c_void;
+
 use std::io;
 use std::os::fd::AsFd;
-
-const STACK_BYTES: usize = 64 << 10;
 
 /// The user and the groups of a socket's peer, without capabilities.
 pub fn peer_of(socket: impl AsFd) -> io::Result<Rights> {
@@ -38,40 +35,10 @@ pub fn listen_as(rights: &Rights, socket: impl AsFd) -> io::Result<()> {
     rights.run(|| in_own_process(&|| rustix::net::listen(socket, i32::MAX)))
 }
 
-struct Errand<'a> {
-    call: &'a dyn Fn() -> Result<(), Errno>,
-    result: Result<(), Errno>,
-}
-
-/// `call` is one system call. It may neither allocate nor take a lock.
-pub(super) fn in_own_process(call: &dyn Fn() -> Result<(), Errno>) -> io::Result<()> {
-    extern "C" fn begin(errand: *mut c_void) -> i32 {
-        // SAFETY: it is the errand below, whose thread sleeps until this process has ended.
-        let errand = unsafe { &mut *errand.cast::<Errand<'_>>() };
-        // It must not keep the descriptors of a dead daemon open.
-        errand.result = set_parent_process_death_signal(Some(Signal::KILL)).and_then(|()| (errand.call)());
-        0
-    }
-    let mut errand = Errand {
-        call,
-        result: Err(Errno::INTR),
-    };
-    let mut stack = vec![0u128; STACK_BYTES / size_of::<u128>()];
-    let (top, flags) = (
-        stack.as_mut_ptr_range().end,
-        libc::CLONE_VM | libc::CLONE_VFORK | libc::CLONE_FILES,
-    );
-    // SAFETY: the child has an aligned stack of its own. With CLONE_VFORK, that and the errand outlive it.
-    let child = check(unsafe { libc::clone(begin, top.cast(), flags, (&raw mut errand).cast()) }.into())?;
-    // SAFETY: numbers only. The child sends no signal, so no other thread waits for it.
-    let reap = || check(unsafe { libc::waitpid(child as i32, std::ptr::null_mut(), libc::__WCLONE) }.into());
-    while reap() == Err(crate::Errno(libc::EINTR)) {}
-    Ok(errand.result?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::io::Errno;
     use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, accept, bind, socket};
 
     #[test]

@@ -31,10 +31,14 @@ impl Destination {
                 "drain that node, and reboot it",
             )]);
         }
-        let root = match &first.mounts {
-            Some(table) => self.roots.build_sandbox(table, Vec::new()),
-            None => self.roots.open_anew(first.file_root),
-        };
+        let first = plans.iter().find(|it| it.mounts.is_some()).unwrap_or(first);
+        let root = self.roots.open_anew(first.file_root).and_then(|mut root| {
+            first
+                .mounts
+                .iter()
+                .try_for_each(|table| root.build_sandbox(table, &first.image.traits.rights(), Vec::new(), None))
+                .map(|()| root)
+        });
         let root = match root {
             Ok(root) => root,
             Err(error) => return Ok(vec![self.without_files(first, &error)]),

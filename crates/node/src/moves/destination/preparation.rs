@@ -18,9 +18,10 @@ use dunlin_process::caches::Refresh;
 use dunlin_process::descriptors::nameless::bulk::FilePart;
 use dunlin_process::descriptors::{Files, Kit};
 use dunlin_process::error::RestoreError;
+use dunlin_process::files::FileRoot;
 use dunlin_process::image::{Lineage, Plan};
 use dunlin_process::obstacle::{obstacle, passing};
-use dunlin_process::restore::{Blank, Findable, Forked, open_file_systems};
+use dunlin_process::restore::{Blank, Findable, Forked, make_namespaces, open_file_systems};
 use dunlin_process::tracee::clocks;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
 use dunlin_proto::relocation::MAX_MEMBERS;
@@ -171,11 +172,11 @@ impl Site {
         if is_replaced {
             destination.relatives.pass_on_pending(vec![pid], PASSED_ON_WITHIN)?;
         }
-        if lineage.inner.is_init(pid) {
+        if lineage.inner.is_init(pid) || is_replaced && lineage.needs_new_task {
             let members = destination
                 .surrogates
-                .members_of_namespace(pid)
-                .map_err(|error| family_not_made(pid, "leaving its old PID namespace", error))?;
+                .tasks_below(pid)
+                .map_err(|error| family_not_made(pid, "replacing its entry", error))?;
             destination
                 .relatives
                 .pass_on_pending(members.iter().map(|it| it.0).collect(), PASSED_ON_WITHIN)?;
@@ -209,11 +210,35 @@ impl Site {
         let pidfd = destination.nest.pidfd(pid).ok().flatten();
         let comm = dunlin_sys::surrogate::title::of(&ProcDir::process(task.host)).unwrap_or_default();
         let target = Target { pid, task, comm };
+        self.inner_inits.extend(lineage.inner.is_init(pid).then_some(task.host));
         self.targets.push(target.clone());
         let mut relatives: Vec<Pid> = [lineage.ppid, lineage.pgid, lineage.sid].into();
         relatives.retain(|pid| destination.hidden.kind(*pid) == Some(HiddenKind::Relative));
         relatives.dedup();
         Ok((target, pidfd, relatives))
+    }
+
+    /// The first process brings the file root, and the first member of a sandbox brings that.
+    fn open_files(&mut self, host: i32, plan: &Plan) -> io::Result<()> {
+        let destination = &self.destination;
+        let root = match &mut self.file_root {
+            Some(root) => root,
+            none => none.insert(destination.roots.open(plan.file_root)?),
+        };
+        let Some(table) = plan.mounts.as_ref().filter(|_| root.sandbox().is_none()) else {
+            return Ok(());
+        };
+        let viewer = match self.inner_inits[..] {
+            [] => host,
+            [init] => init,
+            _ => return Err(io::Error::other("the move has several PID namespaces")),
+        };
+        let init = ProcDir::process(destination.nest.init_pid());
+        let contexts = destination
+            .surrogates
+            .with_stopped(viewer, |thread| open_file_systems(thread, plan, &self.common, &init))?;
+        let owner = table.owner.and_then(|id| self.common.namespace(id));
+        root.build_sandbox(table, &plan.image.traits.rights(), contexts, owner)
     }
 
     /// Prepares one process as far as possible before the freeze. `ahead` has the bounds, in nanoseconds, by which the
@@ -226,19 +251,10 @@ impl Site {
         findable: &mut Findable,
         ahead: &[(i64, i64); 2],
     ) -> Result<(), ArrivalError> {
+        make_namespaces(&process.plan, &mut self.common)?;
+        self.open_files(task.host, &process.plan)
+            .map_err(|error| Box::new(self.destination.without_files(&process.plan, &error)))?;
         let (destination, tag) = (&*self.destination, self.id.to_string());
-        if self.blanks.is_empty() {
-            let opened = match &process.plan.mounts {
-                Some(table) => destination
-                    .surrogates
-                    .with_stopped(task.host, |thread| {
-                        open_file_systems(thread, &process.plan, &mut self.common)
-                    })
-                    .and_then(|contexts| destination.roots.build_sandbox(table, contexts)),
-                None => destination.roots.open(process.plan.file_root),
-            };
-            self.file_root = Some(opened.map_err(|error| Box::new(destination.without_files(&process.plan, &error)))?);
-        }
         if findable.add(&process.plan, &tag) {
             let kept = destination.remember_unfinished(self.id, findable);
             kept.map_err(during("its record could not be kept"))?;

@@ -30,6 +30,8 @@ pub(super) struct Site {
     pub(super) file_root: Option<Root>,
     /// The tasks of all processes, parents first.
     pub(super) targets: Vec<Target>,
+    /// Those of them that are PID 1 of a namespace, by their PIDs on the machine.
+    pub(super) inner_inits: Vec<i32>,
     /// The blanks that the first of them have become. They are together because the restore connects their descriptors.
     pub(super) blanks: Vec<Blank>,
     pub(super) paging: Paging,
@@ -54,6 +56,7 @@ impl Site {
             common: Common::default(),
             file_root: None,
             targets: Vec::new(),
+            inner_inits: Vec::new(),
             blanks: Vec::new(),
             paging: Paging::default(),
         }

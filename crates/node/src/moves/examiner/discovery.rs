@@ -11,7 +11,7 @@ use crate::moves::parts::sockets::owner;
 use crate::moves::{FILES_PER_PROCESS, NEST_FILTERS};
 use crate::processes::census;
 use crate::roots::Root;
-use dunlin_nest::tasks::{has_ended, inner_init_of, is_inner_init, task};
+use dunlin_nest::tasks::{children_of, has_ended, inner_init_of, is_inner_init, task};
 use dunlin_process::capture::Source;
 use dunlin_process::confinement::tasks::limited_threads;
 use dunlin_process::descriptors::met::Met;
@@ -57,9 +57,9 @@ impl Examiner {
         Ok(party)
     }
 
-    /// Whether a process moves with its tree in any case, because it is PID 1 of a namespace.
+    /// Whether a process moves with its tree in any case, because it is PID 1 of a namespace, or has only such a child.
     pub(crate) fn needs_tree(&self, pid: Pid) -> bool {
-        self.find(pid).is_ok_and(|(_, host)| is_inner_init(host))
+        self.find(pid).is_ok_and(|(_, host)| is_inner_init(host) || matches!(children_of(host)[..], [(child, host)] if is_inner_init(host) && self.hidden.kind(child).is_none()))
     }
 
     /// A program of this node, with its PID on the machine.

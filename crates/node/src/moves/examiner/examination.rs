@@ -125,12 +125,13 @@ impl Examiner {
     /// Fails with the obstacles that the destination of a move shows. Otherwise the processes are ready for its machine.
     pub(crate) fn examine_move(&self, mut sources: Vec<&mut Source>, to: Slot) -> Result<(), MoveOutcome> {
         MoveOutcome::refuse(self.examine_there(&mut sources, to, &mut Notes::new())?)?;
-        // Their keepers may be in the PID namespace that the destination has to end.
-        for source in sources
-            .iter()
-            .filter(|source| !source.plan.image.lineage.inner.is_empty())
-        {
-            self.await_pages(source.pid, "a container needs all its pages before it moves again", "")?;
+        // Their keepers may be below the surrogates that the destination has to end.
+        for source in sources.iter().filter(|source| source.plan.image.lineage.needs_new_task) {
+            self.await_pages(
+                source.pid,
+                "a confined program needs all its pages before it moves again",
+                "",
+            )?;
         }
         for source in sources.iter().filter(|source| source.is_aimed_at_unlike()) {
             self.await_pages(

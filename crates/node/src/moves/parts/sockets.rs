@@ -23,8 +23,10 @@ use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::restore::Blank;
 use dunlin_process::steps;
 use dunlin_proto::ids::{MoveId, Pid};
+use std::fs::File;
 use std::mem::take;
 use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
 use std::time::Instant;
 
 pub(super) struct SocketsPart {
@@ -59,6 +61,7 @@ impl Part for SocketsPart {
             nest: self.nest.clone(),
             edge: self.edge.clone(),
             arriving: Arriving::default(),
+            own_network: None,
             frozen: Vec::new(),
             kept: Vec::new(),
         })
@@ -83,6 +86,13 @@ impl SourcePart for AtSource {
             each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
         });
         self.planned = planned.collect();
+        if outlook
+            .examined
+            .iter()
+            .any(|it| it.plan.image.traits.own_network().is_some())
+        {
+            self.edge = Edge::NONE;
+        }
         if self.planned.iter().any(|(.., socket)| socket.listening) {
             self.edge.load_porter();
         }
@@ -161,14 +171,28 @@ struct AtDestination {
     nest: Nest,
     edge: Edge,
     arriving: Arriving,
+    /// The namespace of all its sockets, unless that is the nest's.
+    own_network: Option<File>,
     frozen: Vec<FrozenSocket>,
     /// The sockets that an earlier daemon has rebuilt, with the PID on the machine of their process.
     kept: Vec<(i32, Vec<KeptSocket>)>,
 }
 
+impl AtDestination {
+    fn network(&self) -> std::io::Result<OwnedFd> {
+        Ok(match &self.own_network {
+            Some(own) => own.try_clone()?.into(),
+            None => namespace(&self.nest, "net")?.into(),
+        })
+    }
+}
+
 impl DestinationPart for AtDestination {
     /// Those that the process shares with an earlier one exist already.
     fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
+        if let Some(own) = plan.image.traits.own_network().and_then(|id| common.namespace(id)) {
+            (self.own_network, self.edge) = (Some(own.try_clone()?), Edge::NONE);
+        }
         let sockets = plan.image.files.descriptions.iter();
         let sockets = sockets.filter_map(|description| match &description.kind {
             DescriptionKind::Socket(socket) => Some((description.key, &**socket)),
@@ -178,7 +202,7 @@ impl DestinationPart for AtDestination {
         if sockets.is_empty() {
             return Ok(());
         }
-        let network = namespace(&self.nest, "net")?;
+        let network = self.network()?;
         let made = self
             .arriving
             .prepare(&self.edge, network.as_fd(), sockets.into_iter(), common);
@@ -188,7 +212,7 @@ impl DestinationPart for AtDestination {
     fn freeze(&mut self, sent: &mut Sent<'_>, common: &mut Common) -> Result<(), ArrivalError> {
         self.frozen = take(&mut sent.sockets);
         if !self.frozen.is_empty() || !self.arriving.is_empty() {
-            let (started, network) = (Instant::now(), namespace(&self.nest, "net")?);
+            let (started, network) = (Instant::now(), self.network()?);
             let rebuilt = self.arriving.rebuild(&self.edge, network.as_fd(), &self.frozen, common);
             rebuilt.map_err(other)?;
             let (sockets, sockets_us) = (self.frozen.len(), started.elapsed().as_micros());
@@ -204,6 +228,11 @@ impl DestinationPart for AtDestination {
 
     fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
         record.sockets = recovery::kept(&self.arriving, &self.frozen, process.blank.files());
+        record
+            .sockets
+            .iter_mut()
+            .filter(|_| self.own_network.is_some())
+            .for_each(|it| it.endpoints.clear());
         Ok(())
     }
 

@@ -192,7 +192,7 @@ impl Arriving {
     /// Steers the packets of the sockets to this node and lets the sockets send, because the move is decided. Call
     /// [`Arriving::let_go`] soon after that.
     pub fn speak(&mut self, edge: &Edge) {
-        let endpoints = self.endpoints();
+        let endpoints = edge.inside().map_or(Vec::new(), |_| self.endpoints());
         let mut all: Vec<(u64, Made)> = std::mem::take(&mut self.made).into_iter().collect();
         let entrance = self.ways.as_ref().and_then(|ways| ways.entrance.as_ref());
         let speak = |part: &mut [(u64, Made)]| -> Result<(), std::convert::Infallible> {

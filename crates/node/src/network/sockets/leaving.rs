@@ -143,6 +143,9 @@ impl Leaving {
     }
 
     fn hold_more(&mut self, edge: &Edge, by: MoveId, news: BTreeSet<Endpoint>) -> Result<(), EdgeError> {
+        if edge.inside().is_none() {
+            return Ok(());
+        }
         let news: Vec<Endpoint> = news.difference(&self.held).copied().collect();
         if !news.is_empty() {
             self.holds.push(edge.hold(by, &news)?);

@@ -24,7 +24,7 @@ pub struct KeptSocket {
     number: i32,
     buffers: [u32; 3],
     options: Vec<SocketOption>,
-    endpoints: Vec<Endpoint>,
+    pub(crate) endpoints: Vec<Endpoint>,
     /// The connections that wait in it.
     callers: Vec<Caller>,
 }

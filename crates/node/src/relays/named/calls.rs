@@ -17,6 +17,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, parse_call};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::{file_of, name_of};
+use dunlin_sys::socket::{STREAM, unix};
 use dunlin_sys::{nr, poll};
 use rustix::event::PollFlags;
 use rustix::fs::{OFlags, fcntl_getfl};
@@ -74,7 +75,14 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
 /// The socket of a call and its type, if it can become a proxy. The answers to a datagram socket with a name would miss it.
 fn unconnected(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, SocketType)> {
     let socket = take_descriptor(waiting.call.process, waiting.call.descriptor).ok()?;
-    let found = relays.openings.relations(Inode::of(&socket).ok()?.number).ok()??;
+    let inode = Inode::of(&socket).ok()?.number;
+    // Only a connection of streams needs no further look at a socket in another network namespace.
+    let apart = || {
+        unix::relations(unix::diagnosis_beside(socket.as_fd()).ok()?.as_fd(), inode)
+            .ok()
+            .filter(|it| i32::from(it.kind) == STREAM && matches!(waiting.call.act, SocketAct::Connect(_)))
+    };
+    let found = relays.openings.relations(inode).ok()?.or_else(apart)?;
     let kind = SocketType::from_raw(found.kind.into());
     let is_fit = kind != SocketType::DGRAM || name_of(getsockname(&socket).ok()?).is_none();
     let is_free = found.peer.is_none() || matches!(waiting.call.act, SocketAct::Send(..));

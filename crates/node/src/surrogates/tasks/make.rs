@@ -195,6 +195,11 @@ impl Surrogates {
                 "the relative that must make the entry of {pid} is at its limit of processes (RLIMIT_NPROC)"
             )));
         }
+        if answer < 0 && namespace != 0 {
+            return Err(impossible(format!(
+                "the relative that must make the entry of {pid} may make no PID namespace"
+            )));
+        }
         let child = child.ok_or_else(|| io::Error::other(format!("the surrogate for {pid} came out as {answer}")))?;
         let host = child.tid();
         let got = nest_pid(host);

@@ -1,6 +1,6 @@
-//! Clears the PID namespace that a container has left behind, before it returns.
+//! Clears the surrogates that a container or a sandbox has left behind, before it returns.
 //!
-//! The surrogates in it have the container's filters, and lack the capabilities for a restore. So all tasks are made anew.
+//! They have its filters and namespaces, and lack the capabilities for a restore. So all tasks are made anew.
 
 use super::replace::Replacement;
 use super::{INIT, POLL, Surrogates, TASK_TIMEOUT};
@@ -19,9 +19,9 @@ use std::time::Duration;
 const KEEPERS_END_WITHIN: Duration = Duration::from_secs(10);
 
 impl Surrogates {
-    /// The tasks below the surrogate of an inner PID 1, once none of them is a keeper. Each comes with its PID on the machine.
-    pub(crate) fn members_of_namespace(&self, init: Pid) -> io::Result<Vec<(Pid, i32)>> {
-        let Some(host) = self.find(init)? else {
+    /// The tasks below a surrogate, once none of them is a keeper. Each comes with its PID on the machine.
+    pub(crate) fn tasks_below(&self, top: Pid) -> io::Result<Vec<(Pid, i32)>> {
+        let Some(host) = self.find(top)? else {
             return Ok(Vec::new());
         };
         let is_needed = |(pid, host): &(Pid, i32)| {
@@ -42,7 +42,7 @@ impl Surrogates {
     /// Ends those tasks. A process that has its home here gets a surrogate under init.
     pub(crate) fn evict(&self, members: &[(Pid, i32)]) -> io::Result<()> {
         let (shelf, mut departed) = (self.nest.shelf::<Replacement>(), Vec::new());
-        self.discard_all(&Vec::from_iter(members.iter().map(|it| it.0)));
+
         for &(pid, host) in members
             .iter()
             .filter(|it| self.hidden.kind(it.0) == Some(HiddenKind::Departed))
@@ -59,6 +59,7 @@ impl Surrogates {
             self.nest.unregister_surrogate(pid)?;
             departed.push((relative, host));
         }
+        self.discard_all(&Vec::from_iter(members.iter().map(|it| it.0)));
         // One may have ended with its process.
         departed.iter().for_each(|(_, host)| drop(kill(*host, Signal::KILL)));
         members

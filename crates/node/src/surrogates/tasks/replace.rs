@@ -7,7 +7,7 @@ use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::can_clone;
 use crate::surrogates::tasks::{INIT, KnownRelatives, Surrogates, TASK_TIMEOUT, impossible, inject, once_free};
 use dunlin_nest::Record;
-use dunlin_nest::tasks::{children_of, has_ended, task};
+use dunlin_nest::tasks::{children_of, descendants_of, has_ended, task};
 use dunlin_process::confinement::tasks::{may_fork, may_get_threads};
 use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::obstacle::obstacle;
@@ -73,13 +73,20 @@ impl Surrogates {
             INIT => true,
             parent => (self.nest.host_pid(parent)?).is_none_or(|maker| may_fork(maker) && can_clone(maker)),
         };
-        // The other members of a PID namespace are evicted before it.
+        // The tasks below it are evicted before it.
         let is_free = match lineage.inner.get(pid) {
             Some(INIT) => {
                 is_made_again && task(host).is_some_and(|it| it.parent == INIT || self.hidden.kind(it.parent).is_some())
             }
             Some(_) => true,
-            None => is_made_again && children_of(host).is_empty() && !self.is_needed_in_place(pid, host),
+            None if lineage.needs_new_task => {
+                let below = descendants_of(host);
+                let are_hidden = below
+                    .iter()
+                    .all(|(pid, host)| self.hidden.kind(*pid).is_some() || has_ended(*host));
+                is_made_again && are_hidden && !self.is_needed_in_place(pid, host, &below)
+            }
+            None => is_made_again && children_of(host).is_empty() && !self.is_needed_in_place(pid, host, &[]),
         };
         Ok((!is_free).then(|| {
             obstacle(
@@ -178,7 +185,7 @@ impl Surrogates {
                 "process {pid} is here, and is not the child of the process that it was forked by"
             )));
         };
-        if self.is_needed_in_place(pid, host) {
+        if self.is_needed_in_place(pid, host, &[]) {
             return Err(impossible(format!(
                 "what stands here for process {pid} is not where the process is in its family, and others need it there"
             )));
@@ -215,8 +222,9 @@ impl Surrogates {
     }
 
     /// Whether a surrogate leads a group or session with other members, or a program here would see it end.
-    fn is_needed_in_place(&self, pid: Pid, host: i32) -> bool {
-        let tasks = self.tasks();
+    fn is_needed_in_place(&self, pid: Pid, host: i32, evicted: &[(Pid, i32)]) -> bool {
+        let mut tasks = self.tasks();
+        tasks.retain(|host, _| evicted.iter().all(|it| it.1 != *host));
         let parent = tasks.get(&host).map_or(INIT, |task| task.parent);
         let leads = tasks
             .iter()

@@ -192,10 +192,19 @@ impl Frozen {
         steps::mark("mappings");
         let files = self.files_now(space.as_ref(), around, met, &mut obstacles)?;
         self.source.look_at_locks(around, &mut obstacles)?;
+        obstacles.extend(
+            files
+                .as_ref()
+                .and_then(|files| around.beside_sandbox(self.source.pid, &self.source.dir, files)),
+        );
         steps::mark("descriptors");
         let (pid, dir) = (self.source.pid, &self.source.dir);
         let traits = read_traits(pid, dir, &self.status, &process, around, &mut obstacles)?;
-        if traits.namespaces != self.source.plan.image.traits.namespaces {
+        let (planned, was_sandboxed) = (&self.source.plan.image.traits, self.source.plan.mounts.is_some());
+        if (&traits.namespaces, &traits.users, traits.for_children)
+            != (&planned.namespaces, &planned.users, planned.for_children)
+            || around.is_sandboxed(dir)? != was_sandboxed
+        {
             return Err(CaptureError::Changed("its namespaces have changed"));
         }
         if traits.protection_keys != self.source.plan.image.traits.protection_keys {

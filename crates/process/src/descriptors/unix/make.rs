@@ -150,14 +150,16 @@ pub(super) fn pair(
         .status()
         .during(pid, "reading its status")?;
     let (own_uid, own_gid) = (status.uids[1], status.gids[1]);
+    let keeps_ids = tracee.has_own_users();
+    let id = |id: u32| if keeps_ids { KEEP } else { id.into() };
     let mut script = Script::new(&tracee.foothold.arena);
     let ends = script.bytes(&[0xff; 8]);
-    let as_group = script.attempt("setresgid", nr::SETRESGID, &[KEEP, u64::from(gid), KEEP]);
-    let as_user = script.attempt("setresuid", nr::SETRESUID, &[KEEP, u64::from(uid), KEEP]);
+    let as_group = script.attempt("setresgid", nr::SETRESGID, &[KEEP, id(gid), KEEP]);
+    let as_user = script.attempt("setresuid", nr::SETRESUID, &[KEEP, id(uid), KEEP]);
     let kind_flags = u64::from(kind.as_raw()) | OFlags::CLOEXEC.bits() as u64;
     let made = script.attempt("socketpair", nr::SOCKETPAIR, &[AF_UNIX, kind_flags, 0, ends.address]);
-    script.attempt("setresuid", nr::SETRESUID, &[KEEP, u64::from(own_uid), KEEP]);
-    script.attempt("setresgid", nr::SETRESGID, &[KEEP, u64::from(own_gid), KEEP]);
+    script.attempt("setresuid", nr::SETRESUID, &[KEEP, id(own_uid), KEEP]);
+    script.attempt("setresgid", nr::SETRESGID, &[KEEP, id(own_gid), KEEP]);
     let answers = script
         .run(&tracee.leader)
         .during(pid, "making a pair of unix sockets")?;
@@ -170,7 +172,8 @@ pub(super) fn pair(
     if answers.of(made) != 0 {
         return in_its_place();
     }
-    let was_that_user = answers.of(as_group) == 0 && answers.of(as_user) == 0;
+    let was_that_user =
+        answers.of(as_group) == 0 && answers.of(as_user) == 0 && (!keeps_ids || (uid, gid) == (own_uid, own_gid));
     let bytes = answers.bytes(ends);
     let number = |at: usize| i32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let take = |number| take_descriptor(tracee.host, number).during(pid, "taking a unix socket");

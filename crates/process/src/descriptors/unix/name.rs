@@ -156,7 +156,7 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
             [&[0], name].concat(),
             original.map_or(look.around.relays().here(), |it| it.origin),
         );
-        return match is_server && files.follows() == Some(origin) {
+        return match is_server && files.follows() == Some(origin) && !look.around.is_in_own_network(look)? {
             true => staying(address, Some(0)),
             false => Ok(Ok(Some(UnixName {
                 original,

@@ -1,35 +1,63 @@
 //! Makes a mount namespace from a table.
 
-use super::table::{AS_PATH, DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts, at, bind, open_below};
+use super::outer::Outer;
+use super::paths::{AS_PATH, at, bind, copy_of, open_below};
+use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts, VolumeTop};
 use super::tmpfs;
 use crate::files::cached_type;
 use dunlin_proto::containers::guarded_paths;
 use dunlin_sys::namespace::{attach_mount, detached_mount, in_copy_of_mounts, in_mounts};
+use dunlin_sys::rights::Rights;
 use rustix::fs::{self, FileType, Mode};
 use rustix::mount::{self, FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MountPropagationFlags, UnmountFlags};
 use rustix::process::{fchdir, pivot_root};
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-/// Returns the namespace and its root directory.
+/// What a mount cannot have less of than the one that it is bound from. statvfs(3) has the same bits.
+const INHERITED: MountFlags = MountFlags::RDONLY
+    .union(MountFlags::NOSUID)
+    .union(MountFlags::NODEV)
+    .union(MountFlags::NOEXEC);
+
+/// Returns the namespace. `rights` are those of a member.
 pub(super) fn namespace(
     table: &MountTable,
     nest: &NestMounts<'_>,
+    rights: &Rights,
     mut contexts: Vec<Option<OwnedFd>>,
-) -> io::Result<(OwnedFd, OwnedFd)> {
+) -> io::Result<OwnedFd> {
+    let (outer, mut table) = (Outer::of(nest)?, table.clone());
+    outer.complete(&mut table)?;
     contexts.resize_with(table.systems.len(), || None);
+    let mut tops = BTreeMap::new();
+    for (mount, file) in table.mounts.iter().filter_map(|it| Some((it, table.outer(it)?))) {
+        tops.extend(
+            outer
+                .find(file, mount, rights)
+                .map_err(at(&mount.point))?
+                .map(|top| (mount.system, top)),
+        );
+    }
+    let mut bound: BTreeMap<usize, OwnedFd> = in_mounts(outer.namespace, || {
+        tops.iter().map(|(system, top)| Ok((*system, copy_of(top)?))).collect()
+    })?;
     // The nest's /proc does not show the daemon.
-    let descriptors = fs::open("/proc/self/fd", AS_PATH, Mode::empty())?;
+    let (descriptors, own) = (
+        fs::open("/proc/self/fd", AS_PATH, Mode::empty())?,
+        (nest.root, &nest.volumes[..]),
+    );
     let (systems, null) = in_mounts(nest.namespace, || {
         let systems = table
             .systems
             .iter()
             .zip(contexts)
-            .map(|(system, context)| whole(system, context, nest));
-        Ok((systems.collect::<io::Result<Vec<_>>>()?, bind(nest.root, "dev")?))
+            .map(|(system, context)| whole(system, context, own).transpose());
+        Ok((systems.collect::<io::Result<Vec<_>>>()?, bind(own.0, "dev")?))
     })?;
-    in_copy_of_mounts(nest.namespace, || {
+    let made = in_copy_of_mounts(nest.namespace, || {
         // Only what is mounted in this namespace can be bound. The stage leaves with the old root.
         let stage = detached_mount("tmpfs")?;
         attach_mount(&stage, fs::open("/dev", AS_PATH, Mode::empty())?)?;
@@ -37,12 +65,11 @@ pub(super) fn namespace(
             fs::mkdirat(&stage, &name, Mode::RWXU).and_then(|()| fs::openat(&stage, name, AS_PATH, Mode::empty()))
         };
         fchdir(&descriptors)?;
-        for (index, system) in systems.iter().chain([&null]).enumerate() {
-            attach_mount(system, new_place(index.to_string())?)?;
-            mount::mount_change(system.as_raw_fd().to_string(), MountPropagationFlags::PRIVATE)?;
+        for (index, system) in systems.iter().flatten().chain([&null]).enumerate() {
+            attach(system, &new_place(index.to_string())?)?;
         }
         let mut made: Vec<Option<OwnedFd>> = Vec::new();
-        for Mount {
+        for mount @ Mount {
             system,
             top,
             parent,
@@ -50,40 +77,48 @@ pub(super) fn namespace(
             flags,
         } in &table.mounts
         {
-            let make = || {
+            let mut make = || {
+                let mut flags = MountFlags::from_bits_truncate(*flags);
+                let tree = match (
+                    table.systems.get(*system).ok_or(ErrorKind::InvalidData)?,
+                    &systems[*system],
+                ) {
+                    (FileSystem::Devices, _) if !DEVICES.iter().any(|name| top.ends_with(name)) => {
+                        return Err(ErrorKind::InvalidData.into());
+                    }
+                    (_, Some(whole)) => bind(whole, top)?,
+                    (_, None) => {
+                        let Some(tree) = bound.remove(system) else {
+                            return Ok(None);
+                        };
+                        flags |= MountFlags::from_bits_truncate(fs::fstatvfs(&tree)?.f_flag.bits() as u32) & INHERITED;
+                        tree
+                    }
+                };
                 let place = match *parent {
                     None => new_place("root".into())?,
                     Some(parent) => {
                         let below = made.get(parent).and_then(Option::as_ref).ok_or(ErrorKind::NotFound)?;
-                        open_below(
-                            below,
-                            point
-                                .strip_prefix(&table.mounts[parent].point)
-                                .map_err(io::Error::other)?,
-                            AS_PATH,
-                        )?
+                        match point
+                            .strip_prefix(&table.mounts[parent].point)
+                            .map_err(io::Error::other)?
+                        {
+                            rest if rest == Path::new("") => below.try_clone()?,
+                            rest => open_below(below, rest, AS_PATH)?,
+                        }
                     }
                 };
-                let is_allowed =
-                    |it: &&FileSystem| **it != FileSystem::Devices || DEVICES.iter().any(|name| top.ends_with(name));
-                table
-                    .systems
-                    .get(*system)
-                    .filter(is_allowed)
-                    .ok_or(ErrorKind::InvalidData)?;
-                put(
-                    bind(&systems[*system], top)?,
-                    &place,
-                    MountFlags::from_bits_truncate(*flags),
-                )
+                put(tree, &place, flags).map(Some)
+            };
+            let is_of_kernel = || {
+                guarded_paths().any(|it| Path::new(it) == point)
+                    || table
+                        .outer(mount)
+                        .is_some_and(|it| it.is_in_kernel_tree() && it.as_path() == point)
             };
             let mount = match make() {
-                Err(error)
-                    if error.kind() == ErrorKind::NotFound && guarded_paths().any(|it| Path::new(it) == point) =>
-                {
-                    None
-                }
-                mount => Some(mount.map_err(at(point))?),
+                Err(error) if error.kind() == ErrorKind::NotFound && is_of_kernel() => None,
+                mount => mount.map_err(at(point))?,
             };
             made.push(mount);
         }
@@ -101,20 +136,32 @@ pub(super) fn namespace(
         }
         fchdir(&root)?;
         pivot_root(".", ".")?;
-        mount::unmount(".", UnmountFlags::DETACH)?;
-        Ok(root)
-    })
+        Ok(mount::unmount(".", UnmountFlags::DETACH)?)
+    });
+    made.map(|(namespace, ())| namespace)
 }
 
 /// The working directory must be that of the daemon's descriptors.
+fn attach(tree: &OwnedFd, place: &OwnedFd) -> io::Result<()> {
+    attach_mount(tree, place)?;
+    Ok(mount::mount_change(
+        tree.as_raw_fd().to_string(),
+        MountPropagationFlags::PRIVATE,
+    )?)
+}
+
 fn put(tree: OwnedFd, place: &OwnedFd, flags: MountFlags) -> io::Result<OwnedFd> {
-    attach_mount(&tree, place)?;
+    attach(&tree, place)?;
     mount::mount_remount(tree.as_raw_fd().to_string(), flags | MountFlags::BIND, "")?;
     Ok(tree)
 }
 
-/// A mount of a whole file system, which is in no directory yet.
-fn whole(system: &FileSystem, context: Option<OwnedFd>, nest: &NestMounts<'_>) -> io::Result<OwnedFd> {
+/// A mount of a whole file system, which is in no directory yet. The files around the sandbox have none.
+fn whole(
+    system: &FileSystem,
+    context: Option<OwnedFd>,
+    (root, volumes): (BorrowedFd<'_>, &[VolumeTop<'_>]),
+) -> Option<io::Result<OwnedFd>> {
     let new = |kind: &str, options: &str| {
         let context = context.map_or_else(|| mount::fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC), Ok)?;
         mount::fsconfig_set_string(&context, "source", kind)?;
@@ -133,21 +180,18 @@ fn whole(system: &FileSystem, context: Option<OwnedFd>, nest: &NestMounts<'_>) -
             MountAttrFlags::empty(),
         )?)
     };
-    match system {
-        FileSystem::Volume(id) => {
-            let volume = nest.volumes.iter().find(|it| it.0 == *id);
-            bind(
-                volume
-                    .ok_or_else(|| io::Error::other("a volume is not mounted on this node"))?
-                    .2,
-                "",
-            )
-        }
-        FileSystem::Devices => bind(nest.root, "dev"),
+    Some(match system {
+        FileSystem::Outer(_) => return None,
+        FileSystem::Volume(id) => volumes
+            .iter()
+            .find(|it| it.0 == *id)
+            .ok_or_else(|| io::Error::other("a volume is not mounted on this node"))
+            .and_then(|it| bind(it.2, "")),
+        FileSystem::Devices => bind(root, "dev"),
         FileSystem::Kernel { kind, options } if KERNEL_KINDS.contains(&&**kind) => new(kind, options),
         FileSystem::Kernel { .. } => Err(ErrorKind::InvalidData.into()),
         FileSystem::Tmpfs { options, files } => {
             new("tmpfs", options).and_then(|top| tmpfs::write(&top, files).map(|()| top))
         }
-    }
+    })
 }

@@ -1,17 +1,20 @@
-//! Reads the mounts of the calling thread's namespace.
+//! Reads the mounts of a namespace.
 
-use super::table::{AS_PATH, DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts, at, bind, open_below};
+use super::outer::{Outer, mounts_of};
+use super::paths::{AS_PATH, at, copy_of, open_below, visible, whole};
+use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts};
 use super::tmpfs;
 use dunlin_proto::containers::guarded_paths;
+use dunlin_sys::namespace::in_mounts;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
 use rustix::fs::fstat;
 use rustix::mount::MountFlags;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Read, Seek};
-use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const MAX_MOUNTS: usize = 256;
@@ -26,73 +29,179 @@ pub(super) struct Reading {
     devices: Vec<u64>,
     /// A mount of each tmpfs that can be written, by its place in the table.
     writable: BTreeMap<usize, OwnedFd>,
+    /// The place of each mount in the table, by its number. A hidden one may have none.
+    pub places: BTreeMap<u64, Option<usize>>,
+    /// The numbers of the mounts of the nest and of the file root.
+    pub outside: BTreeSet<u64>,
+}
+
+/// A table that is being read.
+struct Reader<'a> {
+    namespace: BorrowedFd<'a>,
+    root: &'a OwnedFd,
+    nest: &'a NestMounts<'a>,
+    outer: Outer<'a>,
+    all: &'a [MountInfo],
+    nests_devices: u64,
+    table: MountTable,
+    devices: Vec<u64>,
+    writable: BTreeMap<usize, OwnedFd>,
+}
+
+impl Reader<'_> {
+    /// Returns the place of the mount in the table. A hidden mount of the files around is left out, and so is what lies `in_hidden`.
+    fn add(&mut self, mount: &MountInfo, parent: Option<usize>, in_hidden: bool) -> io::Result<Option<usize>> {
+        let volume = self
+            .nest
+            .volumes
+            .iter()
+            .find(|it| it.1 == mount.device)
+            .map(|it| FileSystem::Volume(it.0));
+        let is_device =
+            mount.device == self.nests_devices && DEVICES.iter().any(|name| mount.top == Path::new("/").join(name));
+        let known = volume.or(is_device.then_some(FileSystem::Devices));
+        let is_outer = known.is_none() && self.outer.mounts.iter().any(|it| it.device == mount.device);
+        let seen = if is_outer || in_hidden {
+            let Some(top) = visible(self.root, mount)? else {
+                return Ok(None);
+            };
+            Some(top)
+        } else {
+            None
+        };
+        let flags = flags_of(mount)?.bits();
+        let (system, top) = match seen.filter(|_| is_outer) {
+            Some(top) => (
+                self.push(0, FileSystem::Outer(self.outer.describe(mount, &top)?)),
+                PathBuf::new(),
+            ),
+            None => self.own_system(mount, known)?,
+        };
+        self.table.mounts.push(Mount {
+            system,
+            top,
+            parent,
+            point: mount.point.clone(),
+            flags,
+        });
+        Ok(Some(self.table.mounts.len() - 1))
+    }
+
+    fn push(&mut self, device: u64, system: FileSystem) -> usize {
+        self.devices.push(device);
+        self.table.systems.push(system);
+        self.devices.len() - 1
+    }
+
+    /// Also returns what the mount shows of it. Only the widest part of a tmpfs travels that any mount shows.
+    fn own_system(&mut self, mount: &MountInfo, known: Option<FileSystem>) -> io::Result<(usize, PathBuf)> {
+        let (kind, options) = (mount.kind.clone(), mount.options.clone());
+        let same = self.all.iter().filter(|it| it.device == mount.device);
+        let base = same
+            .clone()
+            .map(|it| &*it.top)
+            .min()
+            .filter(|_| known.is_none() && kind == "tmpfs")
+            .unwrap_or(Path::new("/"));
+        let partial = || io::Error::other("only a part of its tmpfs can be seen");
+        let top = Path::new("/").join(mount.top.strip_prefix(base).map_err(|_| partial())?);
+        if let Some(system) = self.devices.iter().position(|it| *it == mount.device) {
+            return Ok((system, top));
+        }
+        let system = match known {
+            Some(system) => system,
+            None if KERNEL_KINDS.contains(&&*kind) => FileSystem::Kernel { kind, options },
+            None if kind == "tmpfs" => {
+                let widest = same
+                    .filter(|it| it.top == base)
+                    .find_map(|it| visible(self.root, it).ok()?)
+                    .ok_or_else(partial)?;
+                let alone = in_mounts(self.namespace, || copy_of(widest)).map_err(|_| partial())?;
+                let files = tmpfs::read(&alone)?;
+                self.writable
+                    .extend(options.starts_with("rw").then_some((self.devices.len(), alone)));
+                FileSystem::Tmpfs { options, files }
+            }
+            None => {
+                return Err(io::Error::other(format!(
+                    "it is of {kind}, and only this namespace has it"
+                )));
+            }
+        };
+        Ok((self.push(mount.device, system), top))
+    }
 }
 
 impl Reading {
     /// `list` is the namespace's mountinfo. An error names what cannot move.
-    pub fn of(list: File, root: &OwnedFd, nest: &NestMounts<'_>) -> io::Result<Reading> {
+    pub fn of(
+        namespace: BorrowedFd<'_>,
+        (root, list): (&OwnedFd, File),
+        nest: &NestMounts<'_>,
+        owner: Option<u64>,
+    ) -> io::Result<Reading> {
         let text = whole(&list)?;
-        let all = Vec::from_iter(mounts::parse(&text));
+        let all = &Vec::from_iter(mounts::parse(&text));
         if all.len() > MAX_MOUNTS {
             return Err(io::Error::other(format!("it has more than {MAX_MOUNTS} mounts")));
         }
-        let (mut table, mut devices, mut writable) = (MountTable::default(), Vec::new(), BTreeMap::new());
-        let nests_devices = fstat(open_below(nest.root, "dev", AS_PATH)?)?.st_dev;
-        let mut left = Vec::from_iter(
-            all.iter()
-                .filter(|it| all.iter().all(|other| other.id != it.parent || other.id == it.id))
-                .map(|it| (it, None)),
-        );
-        while let Some((mount, parent)) = left.pop() {
-            let is_device = mount.device == nests_devices;
-            let flags = flags_of(mount, is_device).map_err(at(&mount.point))?.bits();
-            let system = devices
-                .iter()
-                .position(|it| *it == mount.device)
-                .unwrap_or(devices.len());
-            if system == devices.len() {
-                let (kind, options) = (mount.kind.clone(), mount.options.clone());
-                devices.push(mount.device);
-                table
-                    .systems
-                    .push(match nest.volumes.iter().find(|it| it.1 == mount.device) {
-                        Some((id, ..)) => FileSystem::Volume(*id),
-                        None if is_device => FileSystem::Devices,
-                        None if KERNEL_KINDS.contains(&&*kind) => FileSystem::Kernel { kind, options },
-                        None if kind == "tmpfs" => {
-                            let top = top_of(mount.device, &all, root).map_err(at(&mount.point))?;
-                            let files = tmpfs::read(&top).map_err(at(&mount.point))?;
-                            writable.extend(options.starts_with("rw").then_some((system, top)));
-                            FileSystem::Tmpfs { options, files }
-                        }
-                        None => {
-                            return Err(at(&mount.point)(io::Error::other(format!(
-                                "it is of {kind}, and in no volume"
-                            ))));
-                        }
-                    });
-            }
+        let mut reader = Reader {
+            namespace,
+            root,
+            nest,
+            outer: Outer::of(nest)?,
+            all,
+            nests_devices: fstat(open_below(nest.root, "dev", AS_PATH)?)?.st_dev,
+            table: MountTable {
+                owner,
+                ..MountTable::default()
+            },
+            devices: Vec::new(),
+            writable: BTreeMap::new(),
+        };
+        let tops = all
+            .iter()
+            .filter(|it| all.iter().all(|other| other.id != it.parent || other.id == it.id));
+        let (mut left, mut places) = (Vec::from_iter(tops.map(|it| (it, None, false))), BTreeMap::new());
+        while let Some((mount, parent, in_hidden)) = left.pop() {
+            let place = reader.add(mount, parent, in_hidden).map_err(at(&mount.point))?;
             // A mount hides its deeper siblings, so those come first.
             let mut children = Vec::from_iter(all.iter().filter(|it| it.parent == mount.id && it.id != mount.id));
             children.sort_by_key(|it| &it.point);
-            left.extend(children.into_iter().map(|it| (it, Some(table.mounts.len()))));
-            table.mounts.push(Mount {
-                system,
-                top: mount.top.clone(),
-                parent,
-                point: mount.point.clone(),
-                flags,
-            });
+            left.extend(children.into_iter().map(|it| (it, place.or(parent), place.is_none())));
+            places.insert(mount.id, place);
+        }
+        let Reader {
+            outer,
+            mut table,
+            devices,
+            writable,
+            ..
+        } = reader;
+        let count = table.mounts.len();
+        outer.complete(&mut table)?;
+        if let Some(more) = table.mounts.get(count) {
+            return Err(at(&more.point)(io::Error::other(
+                "it lacks the mount that the node has there",
+            )));
         }
         let is_absent =
             |path: &&str| open_below(root, path, AS_PATH).is_err_and(|it| it.kind() == io::ErrorKind::NotFound);
         table.absent = guarded_paths().filter(is_absent).map(String::from).collect();
+        let outside = outer
+            .mounts
+            .iter()
+            .chain(&mounts_of(nest.namespace)?)
+            .map(|it| it.id)
+            .collect();
         Ok(Reading {
             table: Arc::new(table),
             list,
             text,
             devices,
             writable,
+            places,
+            outside,
         })
     }
 
@@ -127,28 +236,10 @@ impl Reading {
     }
 }
 
-fn whole(mut file: &File) -> io::Result<Vec<u8>> {
-    let mut text = Vec::with_capacity(8192);
-    file.rewind()?;
-    file.read_to_end(&mut text).map(|_| text)
-}
-
-/// A new mount of a whole file system.
-fn top_of(device: u64, all: &[MountInfo], root: &OwnedFd) -> io::Result<OwnedFd> {
-    let whole = all.iter().filter(|it| it.device == device && it.top == Path::new("/"));
-    let found = whole
-        .filter_map(|it| bind(root, &it.point).ok())
-        .find(|it| fstat(it).is_ok_and(|it| it.st_dev == device));
-    found.ok_or_else(|| io::Error::other("only a part of its tmpfs can be seen"))
-}
-
 /// Fails for a mount that cannot be made again, whatever its file system.
-fn flags_of(mount: &MountInfo, is_device: bool) -> io::Result<MountFlags> {
+fn flags_of(mount: &MountInfo) -> io::Result<MountFlags> {
     if mount.top.to_str().is_none_or(|it| it.ends_with("//deleted")) || mount.point.to_str().is_none() {
         return Err(io::Error::other("what it shows was deleted, or its path is not UTF-8"));
-    }
-    if is_device && !DEVICES.iter().any(|name| mount.top == Path::new("/").join(name)) {
-        return Err(io::Error::other("it shows devices of this machine"));
     }
     let mut flags = MountFlags::empty();
     for word in mount.flags.split(',').chain(mount.options.split(',').take(1)) {

@@ -1,18 +1,18 @@
 //! The form in which a mount namespace travels.
 
+use crate::files::{FileRef, NestFiles};
 use dunlin_proto::volumes::VolumeId;
-use rustix::fs::{self, Mode, OFlags, ResolveFlags};
-use rustix::mount::{OpenTreeFlags, open_tree};
 use serde::{Deserialize, Serialize};
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::os::fd::BorrowedFd;
+use std::path::PathBuf;
 
-pub(super) const AS_PATH: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 /// The file systems that the kernel fills.
 pub(super) const KERNEL_KINDS: [&str; 4] = ["proc", "sysfs", "devpts", "mqueue"];
 /// The files of the nest's /dev that are alike on all nodes.
 pub(super) const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+
+/// A volume with its device number and its top directory.
+pub(super) type VolumeTop<'a> = (VolumeId, u64, BorrowedFd<'a>);
 
 /// What a nest has to mount.
 #[derive(Debug)]
@@ -21,8 +21,10 @@ pub struct NestMounts<'a> {
     pub namespace: BorrowedFd<'a>,
     /// Its root directory.
     pub root: BorrowedFd<'a>,
-    /// Its volumes, each with its device number and its top directory.
-    pub volumes: Vec<(VolumeId, u64, BorrowedFd<'a>)>,
+    /// The files around the sandbox.
+    pub outer: &'a NestFiles<'a>,
+    /// Its volumes.
+    pub volumes: Vec<VolumeTop<'a>>,
 }
 
 /// The mounts of a namespace.
@@ -33,6 +35,8 @@ pub struct MountTable {
     pub(super) mounts: Vec<Mount>,
     /// The [guarded paths](dunlin_proto::containers::guarded_paths) that the source's kernel lacks. Nobody could have masked them.
     pub(super) absent: Vec<String>,
+    /// The id of its user namespace, if a member may use that to mount.
+    pub owner: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +44,8 @@ pub(super) enum FileSystem {
     Volume(VolumeId),
     /// The nest's /dev.
     Devices,
+    /// A file or directory that a process outside the sandbox has too.
+    Outer(FileRef),
     Kernel {
         kind: String,
         options: String,
@@ -81,15 +87,40 @@ impl MountTable {
         (0..self.systems.len()).filter_map(|system| self.volume(system))
     }
 
-    /// The mount points that lie in volumes, each with its path in that.
-    pub fn points_in_volumes(&self) -> impl Iterator<Item = (VolumeId, PathBuf)> {
+    /// The mount points that lie in volumes or in the file root, each with its path there.
+    pub fn served_points(&self) -> impl Iterator<Item = (Option<VolumeId>, PathBuf)> {
         self.mounts.iter().filter_map(|mount| {
             let parent = self.mounts.get(mount.parent?)?;
-            Some((
-                self.volume(parent.system)?,
-                parent.top.join(mount.point.strip_prefix(&parent.point).ok()?),
-            ))
+            let rest = mount.point.strip_prefix(&parent.point).ok()?;
+            match self.outer(parent) {
+                Some(file) => file.is_of_root().then(|| (None, file.as_path().join(rest))),
+                None => Some((Some(self.volume(parent.system)?), parent.top.join(rest))),
+            }
         })
+    }
+
+    /// Whether it shows files of a node, apart from those of the kernel.
+    pub fn has_outer_files(&self) -> bool {
+        self.mounts
+            .iter()
+            .filter_map(|it| self.outer(it))
+            .any(|it| !it.is_in_kernel_tree())
+    }
+
+    /// Where it shows shared file systems.
+    pub(crate) fn shared_points(&self) -> Vec<PathBuf> {
+        self.mounts
+            .iter()
+            .filter(|it| self.outer(it).is_some_and(|file| file.handle.is_some()))
+            .map(|it| it.point.clone())
+            .collect()
+    }
+
+    pub(super) fn outer(&self, mount: &Mount) -> Option<&FileRef> {
+        match self.systems.get(mount.system)? {
+            FileSystem::Outer(file) => Some(file),
+            _ => None,
+        }
     }
 
     pub(crate) fn kernel_kinds(&self) -> impl Iterator<Item = Option<&str>> {
@@ -105,27 +136,4 @@ impl MountTable {
             _ => None,
         }
     }
-}
-
-/// Opens a path as if `top` were the root directory. No link is followed.
-pub(super) fn open_below(top: impl AsFd, path: impl AsRef<Path>, how: OFlags) -> io::Result<OwnedFd> {
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
-    Ok(fs::openat2(
-        top,
-        Path::new("/").join(path),
-        how,
-        Mode::empty(),
-        resolve,
-    )?)
-}
-
-/// A new mount of such a path, without the mounts below it.
-pub(super) fn bind(top: impl AsFd, path: impl AsRef<Path>) -> io::Result<OwnedFd> {
-    let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-    Ok(open_tree(open_below(top, path, AS_PATH)?, "", how)?)
-}
-
-/// Says which mount an error is about.
-pub(super) fn at(point: &Path) -> impl FnOnce(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{}: {error}", point.display()))
 }

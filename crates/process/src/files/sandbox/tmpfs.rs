@@ -1,6 +1,7 @@
 //! Copies a small tmpfs, such as the /dev of a container.
 
-use super::table::{AS_PATH, TmpfsFile, at, open_below};
+use super::paths::{AS_PATH, at, open_below};
+use super::table::TmpfsFile;
 use crate::files::{is_everywhere, relative};
 use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
 use std::fs::File;

@@ -246,6 +246,7 @@ mod tests {
             served: None,
             carried: None,
             volume: None,
+            is_outside: false,
         };
         let mapping = |(start, end, kind): &(u64, u64, MappingKind)| Mapping {
             start: *start,

@@ -20,7 +20,7 @@ impl Blank {
         let mut script = Script::new(&tracee.foothold.arena);
         add_calls(&mut script);
         match tracee.run(tracee.host, script, what) {
-            Err(_) if file.is_cached() => {}
+            Err(_) if file.is_cached() && !tracee.has_own_users() => {}
             done => return done,
         }
         let own = ProcDir::process(tracee.host).status().during(tracee.pid, what)?;

@@ -5,7 +5,7 @@
 
 use super::Credentials;
 use super::control::{self, CONTROL_BYTES, Control};
-use crate::socket::unix_peer::in_own_process;
+use crate::errand::in_own_process;
 use crate::{Errno, PAGE, PAGE_BYTES, check};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
 use std::cell::Cell;

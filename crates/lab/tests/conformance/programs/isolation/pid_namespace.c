@@ -1,6 +1,6 @@
 // A child in a PID namespace of its own, where it is PID 1.
 //
-// expect: refused: namespace
+// expect: moves
 // as: root
 // with: tree
 #include "state.h"

@@ -1,0 +1,181 @@
+//! Sandboxes of bubblewrap and unshare(1), which show the files of their node. The agent is the sandboxed program.
+
+use crate::file_root::{Apart, OWN, does, needs_files};
+use crate::support::agent::Agent;
+use crate::support::commands::{must, start};
+use crate::support::fuse::kill_in_moves;
+use crate::support::{program, until};
+use std::os::unix::fs::PermissionsExt;
+
+const USER: &str = "setpriv --reuid=1234 --regid=1234 --clear-groups";
+const NARROW: &str = "bwrap --unshare-all --die-with-parent --ro-bind /usr /usr --symlink usr/lib /lib --symlink usr/lib64 /lib64 \
+    --proc /proc --dev /dev --tmpfs /tmp --bind $W $W";
+const MOUNTS: &str = "--bind $O $O --ro-bind $O/fixed $O/fixed --tmpfs $O/dir/secret";
+const STATE: &str = "os.getpid(), os.getresuid(), os.getcwd(), [it[1] for it in socket.if_nameindex()], \
+    [it for it in open('/proc/self/status') if it.startswith(('Cap', 'NoNew', 'Seccomp'))]";
+
+/// The agent has the PID of the run. `$O` is a directory of n1, and `$W` the workshop.
+fn enclosed(name: &str, flags: &[&str], sandbox: &str) -> (Apart, Agent) {
+    let it = Apart::new(name);
+    it.at_home("mkdir -p fixed dir/secret; echo text >fixed/file; touch dir/secret/key; chown -R 1234:1234 .");
+    let script = it
+        .workshop
+        .file("agent.py", &std::fs::read_to_string(program("agent.py")).unwrap());
+    std::fs::set_permissions(it.workshop.file("agent.answers", ""), PermissionsExt::from_mode(0o666)).unwrap();
+    let line = format!(
+        "O={OWN} W={:?}; cd $O; exec {sandbox} /usr/bin/python3 {script:?} $W agent",
+        it.workshop.path("")
+    );
+    let mut agent = Agent::attach(&it.workshop, "agent", start(&it.lab, "n1", flags, &line));
+    does(&mut agent, &["import fcntl; libc = ctypes.CDLL(None)"]);
+    (it, agent)
+}
+
+#[track_caller]
+fn gains_nothing(agent: &mut Agent, when: &str) {
+    for attempt in [
+        "open('fixed/file', 'a')",
+        "open(f'/proc/self/fd/{file}', 'a')",
+        "os.open('new', os.O_CREAT, dir_fd=fixed)",
+        "os.open('../dir/secret/key', 0, dir_fd=fixed)",
+        "libc.umount2(b'dir/secret', 2), open('dir/secret/key')",
+        "libc.mount(None, b'fixed', None, 0x1026, None), open('fixed/file', 'a')",
+        "os.mknod('disk', 0o60600, 0x800)",
+    ] {
+        let answer = agent.ask(attempt);
+        assert!(answer.contains("Error: [Errno"), "{when}: {attempt}: {answer}");
+    }
+}
+
+const OPEN: &str = "file, fixed = os.open('fixed/file', 0), os.open('fixed', 0)";
+
+/// `also` runs after each move.
+fn goes_round(it: &Apart, agent: &mut Agent, also: impl Fn(&mut Agent)) {
+    does(
+        agent,
+        &[
+            OPEN,
+            "log, lock = open('log', 'w', 1), open('lock', 'w'); fcntl.flock(lock, fcntl.LOCK_EX)",
+        ],
+    );
+    let (before, mut lines) = (agent.ask(STATE), String::new());
+    assert!(before.starts_with('('), "{before}");
+    for node in ["n2", "n3", "n1", "n3", "n2", "n1"] {
+        must(&it.lab, &["move", &agent.pid.to_string(), node]);
+        assert_eq!(agent.ask(STATE), before, "{node}");
+        also(agent);
+        gains_nothing(agent, node);
+        does(
+            agent,
+            &[&format!(
+                "print('{node}', file=log); open('named', 'w').write('{node}')"
+            )],
+        );
+        lines += &format!("{node}\n");
+        assert_eq!(
+            it.at_home("cat log named; ! flock -n lock echo free"),
+            lines.clone() + node
+        );
+    }
+    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
+    let members = || Vec::from_iter(it.lab.ps().into_iter().filter(|row| row.command.ends_with(" agent")));
+    assert!(members().iter().all(|row| needs_files(&it.lab, row.pid)));
+    agent.send("os._exit(7)");
+    assert_eq!(it.lab.dunlin(&["wait", &agent.pid.to_string()]).status.code(), Some(7));
+    until("all have ended", || members().is_empty());
+}
+
+#[test]
+fn bubblewrap_of_a_user_stays_closed() {
+    let (it, mut agent) = enclosed(
+        "bwrap-user",
+        &[],
+        &format!("{USER} {NARROW} --unshare-user --disable-userns {MOUNTS}"),
+    );
+    let mut server = it.agent("server");
+    does(
+        &mut server,
+        &["s = socket.create_server('socket', family=socket.AF_UNIX); os.chmod('socket', 0o666)"],
+    );
+    goes_round(&it, &mut agent, |agent| {
+        assert_eq!(
+            agent.ask("libc.unshare(0x10000000), os.path.exists('/etc')"),
+            "(-1, False)"
+        );
+        does(agent, &["socket.socket(socket.AF_UNIX).connect('socket')"]);
+    });
+}
+
+#[test]
+fn bubblewrap_of_root_shows_the_whole_node_read_only() {
+    let line = format!(
+        "bwrap --unshare-pid --cap-drop ALL --cap-add CAP_DAC_OVERRIDE --ro-bind / / --proc /proc --bind $W $W {MOUNTS}"
+    );
+    let (it, mut agent) = enclosed("bwrap-root", &[], &line);
+    goes_round(&it, &mut agent, |agent| {
+        for path in ["/etc/hosts", "/new", "/dev/shm/new"] {
+            assert!(
+                agent.ask(&format!("open('{path}', 'a')")).contains("Read-only"),
+                "{path}"
+            );
+        }
+    });
+}
+
+#[test]
+fn root_of_a_user_namespace_mounts_and_cannot_undo_what_it_was_given() {
+    let line = format!(
+        "unshare -m sh -c 'mount -o bind,ro fixed fixed; mount -t tmpfs x dir/secret; exec \"$@\"' - {USER} unshare -UrnuipfCT --mount-proc"
+    );
+    let (it, mut agent) = enclosed("unshare-all", &[], &line);
+    goes_round(&it, &mut agent, |agent| {
+        // The file's node refuses the lookup, which would take the mount off.
+        does(
+            agent,
+            &[
+                "os.rename('dir', 'other'); os.chmod('other', 0); os.path.exists('other/secret'); os.chmod('other', 0o755); os.rename('other', 'dir')",
+                "assert libc.mount(b'x', b'/srv', b'tmpfs', 0, None) == libc.umount(b'/srv') == 0; socket.sethostname('mine')",
+            ],
+        );
+    });
+}
+
+#[test]
+fn a_sandbox_leaves_a_drained_node_if_it_writes_only_to_volumes() {
+    let (it, mut agent) = enclosed("bwrap-drain", &["--volume", OWN], &format!("{USER} {NARROW} {MOUNTS}"));
+    does(&mut agent, &[OPEN, "open('named', 'w').write('kept')"]);
+    let other = start(
+        &it.lab,
+        "n1",
+        &[],
+        "exec bwrap --die-with-parent --ro-bind / / --bind /srv /srv sleep 1000",
+    );
+    until("it is refused", || {
+        format!(
+            "{:?}",
+            it.lab
+                .dunlin(&["can-move", "--tree", "--leave-files", &other.to_string()])
+        )
+        .contains("/srv: it is writable")
+    });
+    must(&it.lab, &["stop", &other.to_string()]);
+    must(&it.lab, &["drain", "n1"]);
+    must(&it.lab, &["lab", "off", "n1"]);
+    assert_eq!(
+        agent.ask("open('named').read(), subprocess.call('/usr/bin/true')"),
+        "('kept', 0)"
+    );
+    gains_nothing(&mut agent, "drained");
+}
+
+#[test]
+fn a_sandbox_survives_killed_daemons() {
+    let (it, mut agent) = enclosed("bwrap-kills", &[], &format!("{USER} {NARROW} {MOUNTS}"));
+    does(&mut agent, &[OPEN]);
+    for of_source in [true, false] {
+        kill_in_moves(&it.lab, agent.pid, of_source, 409, |when, make_move| {
+            make_move();
+            gains_nothing(&mut agent, when);
+        });
+    }
+}

@@ -1,0 +1,69 @@
+//! Tells the files of a sandbox from those that were opened outside. Only its mount counts for that, which no program can forge.
+
+use super::paths::{open_same, place_of};
+use super::read::Reading;
+use crate::files::{FileRef, NestFiles, cached_stat, cached_type, identify, is_everywhere, proc_fd};
+use rustix::fs::{FileType, makedev};
+use std::ffi::OsStr;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+impl<'a> NestFiles<'a> {
+    /// The files around the sandbox, or these if there is none.
+    pub(crate) fn outer(&self) -> &NestFiles<'a> {
+        self.outer.as_deref().unwrap_or(self)
+    }
+
+    /// The files around the sandbox, if this one is among them. So is a regular file of an earlier sandbox, which has kept its
+    /// description, and the /dev/null of a run.
+    pub(crate) fn around(&self, file: BorrowedFd<'_>) -> Option<&NestFiles<'a>> {
+        self.sandbox().filter(|it| !it.is_alone)?;
+        let (reading, outer, (mount, _)) = (self.reading()?, self.outer(), place_of(file).ok()?);
+        let is_null = || cached_stat(file).is_ok_and(|it| is_everywhere(makedev(it.stx_rdev_major, it.stx_rdev_minor)));
+        let is_kept = || {
+            cached_type(file).is_ok_and(|it| it == FileType::RegularFile)
+                && std::fs::read_link(proc_fd(&file))
+                    .is_ok_and(|path| outer.serves(file, path.as_os_str().as_bytes()).unwrap_or(false))
+        };
+        (reading.outside.contains(&mount) || !reading.places.contains_key(&mount) && (is_kept() || is_null()))
+            .then_some(outer)
+    }
+
+    /// The same for a file that a peer has described.
+    pub(crate) fn around_of(&self, file: &FileRef) -> Option<&NestFiles<'a>> {
+        self.outer.as_deref().filter(|_| file.is_outside)
+    }
+
+    /// The mount point and the top of a mount of the sandbox, if it shows files of the file root.
+    pub(in crate::files) fn part_of_root(&self, mount: u64) -> Option<(&'a Path, &'a FileRef)> {
+        let Reading { table, places, .. } = self.reading()?;
+        let mount = &table.mounts[(*places.get(&mount)?)?];
+        Some((&mount.point, table.outer(mount).filter(|it| it.is_of_root())?))
+    }
+
+    /// The same file outside the sandbox, if it has a name. The file service numbers the files of each mount apart.
+    pub(in crate::files) fn twin(&self, file: &OwnedFd, path: &[u8]) -> Option<OwnedFd> {
+        self.sandbox().filter(|_| self.view().is_none())?;
+        let (point, top) = self.part_of_root(place_of(file).ok()?.0)?;
+        open_same(
+            self.outer().root(),
+            &top.as_path()
+                .join(Path::new(OsStr::from_bytes(path)).strip_prefix(point).ok()?),
+            file,
+        )
+    }
+
+    /// Whether the path of a file would lead to another one in the sandbox.
+    pub(crate) fn is_outside_sandbox(&self, file: &FileRef, link: &Path) -> bool {
+        let device = |identity: Option<(u64, u64)>| identity.map(|it| it.0);
+        self.sandbox().is_some()
+            && !file.is_outside
+            && file.served.is_none()
+            && device(self.identity(file.as_path())) != device(identify(link))
+    }
+
+    fn reading(&self) -> Option<&'a Reading> {
+        self.sandbox()?.reading.as_ref()?.as_ref().ok()
+    }
+}

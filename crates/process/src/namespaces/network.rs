@@ -1,0 +1,145 @@
+//! A network namespace with only a loopback device. It is compared with a new one, and the differences travel.
+
+use dunlin_sys::links;
+use dunlin_sys::namespace::{in_network, loopback_up, new_network};
+use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+/// The files of /proc/sys/net, with their content.
+type Settings = BTreeMap<PathBuf, Vec<u8>>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Loopback {
+    is_up: bool,
+    changed: Settings,
+}
+
+/// What no move makes again.
+#[derive(PartialEq)]
+struct Shape {
+    devices: Vec<(String, bool, u32, Vec<IpAddr>)>,
+    /// The bytes in the kernel's lists of routes, rules, queueing disciplines and filter tables.
+    lists: Vec<usize>,
+}
+
+/// A new namespace of this kernel.
+struct Fresh {
+    settings: Settings,
+    /// With its loopback device down, and up.
+    shapes: [Shape; 2],
+}
+
+impl Loopback {
+    /// `None` if the namespace has more.
+    pub fn read(file: &File) -> io::Result<Option<Loopback>> {
+        let fresh = Fresh::get()?;
+        in_network(file.as_fd(), || {
+            let shape = Shape::here()?;
+            let changed = fresh
+                .settings
+                .iter()
+                .filter_map(|(path, usual)| Some((path.clone(), value_of(path).filter(|it| it != usual)?)));
+            Ok(fresh.shapes.contains(&shape).then(|| Loopback {
+                is_up: shape == fresh.shapes[1],
+                changed: changed.collect(),
+            }))
+        })
+    }
+
+    pub fn fill(&self, file: &File) -> io::Result<()> {
+        let fresh = Fresh::get()?;
+        in_network(file.as_fd(), || {
+            for (path, value) in &self.changed {
+                let known = fresh.settings.get(path).ok_or(io::ErrorKind::NotFound.into());
+                known
+                    .and_then(|_| fs::write(path, value))
+                    .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
+            }
+            if self.is_up { bring_up() } else { Ok(()) }
+        })
+    }
+}
+
+fn bring_up() -> io::Result<()> {
+    loopback_up().and_then(|()| links::until_ready())
+}
+
+fn value_of(path: &PathBuf) -> Option<Vec<u8>> {
+    let mut value = [0; 4096];
+    let length = File::open(path).ok()?.read(&mut value).ok()?;
+    Some(value[..length].to_vec())
+}
+
+impl Fresh {
+    fn get() -> io::Result<&'static Fresh> {
+        static FRESH: OnceLock<Fresh> = OnceLock::new();
+        if let Some(fresh) = FRESH.get() {
+            return Ok(fresh);
+        }
+        let fresh = in_network(new_network()?.as_fd(), || {
+            let (mut settings, mut left) = (Settings::new(), vec![PathBuf::from("/proc/sys/net")]);
+            while let Some(path) = left.pop() {
+                match fs::read_dir(&path) {
+                    Ok(entries) => left.extend(entries.flatten().map(|it| it.path())),
+                    Err(_) if fs::metadata(&path)?.permissions().readonly() => {}
+                    Err(_) => settings.extend(value_of(&path).map(|value| (path, value))),
+                }
+            }
+            Ok(Fresh {
+                settings,
+                shapes: [Shape::here()?, bring_up().and_then(|()| Shape::here())?],
+            })
+        })?;
+        Ok(FRESH.get_or_init(|| fresh))
+    }
+}
+
+impl Shape {
+    fn here() -> io::Result<Shape> {
+        /// RTM_GETROUTE, RTM_GETRULE, RTM_GETQDISC and NFT_MSG_GETTABLE.
+        const LISTS: [(Option<net::Protocol>, u16); 4] =
+            [(None, 26), (None, 34), (None, 38), (Some(netlink::NETFILTER), 0xa01)];
+        let legacy = ["ip", "ip6"]
+            .map(|it| Ok(fs::read(format!("/proc/thread-self/net/{it}_tables_names")).map_or(0, |it| it.len())));
+        Ok(Shape {
+            devices: links::devices()?
+                .into_iter()
+                .map(|it| (it.name, it.is_up, it.mtu, it.addresses))
+                .collect(),
+            lists: LISTS
+                .into_iter()
+                .map(list_bytes)
+                .chain(legacy)
+                .collect::<io::Result<_>>()?,
+        })
+    }
+}
+
+/// The kernel makes each part of a list within the call that has asked for the last.
+fn list_bytes((protocol, request): (Option<net::Protocol>, u16)) -> io::Result<usize> {
+    const DUMP: u16 = 0x301;
+    const ENOUGH: usize = 32 << 10;
+    let socket = match net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol) {
+        Err(rustix::io::Errno::PROTONOSUPPORT) => return Ok(0),
+        socket => socket?,
+    };
+    // The header is followed by an empty `struct nfgenmsg` or `struct tcmsg`.
+    let length: u32 = if protocol.is_some() { 20 } else { 36 };
+    let mut message = [&length.to_ne_bytes()[..], &request.to_ne_bytes(), &DUMP.to_ne_bytes()].concat();
+    message.resize(length as usize, 0);
+    net::send(&socket, &message, SendFlags::empty())?;
+    let (mut part, mut sum) = (vec![0; ENOUGH], 0);
+    while sum < ENOUGH
+        && let Ok((_, length)) = net::recv(&socket, &mut part[..], RecvFlags::DONTWAIT)
+    {
+        sum += length;
+    }
+    Ok(sum)
+}

@@ -1,0 +1,115 @@
+//! Reads and makes user namespaces, and makes the namespaces that they own. See user_namespaces(7).
+//!
+//! No thread can enter one, so a child does each step. `None` stands for the caller's own user namespace.
+
+use crate::check;
+use crate::errand::{self, Calls, Zombie};
+use crate::procfs::ProcDir;
+use rustix::fs::{Mode, OFlags, open, openat};
+use rustix::io::Errno;
+use rustix::process::{DumpableBehavior, Gid, Uid, set_dumpable_behavior};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space, set_thread_res_gid, set_thread_res_uid};
+use std::cell::OnceCell;
+use std::ffi::CString;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd};
+
+/// The user namespace that owns a namespace. For a user namespace, that is its parent.
+pub fn owner_of(namespace: &File) -> io::Result<File> {
+    const NS_GET_USERNS: libc::c_ulong = 0xb701;
+    // SAFETY: the ioctl takes no argument and returns a new descriptor.
+    unsafe {
+        Ok(File::from_raw_fd(
+            check(libc::ioctl(namespace.as_raw_fd(), NS_GET_USERNS).into())? as i32,
+        ))
+    }
+}
+
+/// The user who has made a user namespace.
+pub fn creator_of(users: &File) -> io::Result<u32> {
+    const NS_GET_OWNER_UID: libc::c_ulong = 0xb704;
+    let mut user = 0u32;
+    // SAFETY: the ioctl writes one uid_t.
+    check(unsafe { libc::ioctl(users.as_raw_fd(), NS_GET_OWNER_UID, &raw mut user) }.into())?;
+    Ok(user)
+}
+
+fn enter(users: Option<&File>) -> Result<(), Errno> {
+    users.map_or(Ok(()), |users| {
+        // Its creator could otherwise trace the child, which has the caller's memory.
+        set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+        move_into_link_name_space(users.as_fd(), Some(LinkNameSpaceType::User))
+    })
+}
+
+fn within(users: Option<&File>, calls: Calls<'_>) -> io::Result<Zombie> {
+    errand::run(&|| enter(users).and_then(|()| calls()))
+}
+
+/// Calls `look` with the directory of a member, and with these files as a member opens them.
+pub fn visit<T>(
+    users: &File,
+    paths: &[CString],
+    look: impl FnOnce(&ProcDir, Vec<File>) -> io::Result<T>,
+) -> io::Result<T> {
+    let files = Vec::from_iter(paths.iter().map(|_| OnceCell::new()));
+    let member = within(Some(users), &|| {
+        paths.iter().zip(&files).try_for_each(|(path, place)| {
+            open(&**path, OFlags::CLOEXEC, Mode::empty()).map(|it| drop(place.set(File::from(it))))
+        })
+    })?;
+    look(
+        &ProcDir::process(member.0),
+        files.into_iter().filter_map(OnceCell::into_inner).collect(),
+    )
+}
+
+/// Writes a file with all capabilities of a user namespace.
+pub fn write(users: Option<&File>, path: &std::path::Path, text: &str) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_encoded_bytes())?;
+    within(users, &|| {
+        rustix::io::write(
+            open(&*path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?,
+            text.as_bytes(),
+        )
+        .map(drop)
+    })
+    .map(drop)
+}
+
+/// Makes a user namespace without maps, as this user and group of its parent.
+pub fn make(parent: Option<&File>, (user, group): (u32, u32)) -> io::Result<File> {
+    unshared(LinkNameSpaceType::User, "user", &|| {
+        enter(parent)?;
+        set_thread_res_gid(None, Gid::from_raw_unchecked(group), None)?;
+        set_thread_res_uid(None, Uid::from_raw_unchecked(user), None)
+    })
+}
+
+/// Makes a namespace of another kind. `entry` is its name in `/proc/PID/ns`.
+pub fn make_owned(owner: Option<&File>, kind: LinkNameSpaceType, entry: &str) -> io::Result<File> {
+    unshared(kind, entry, &|| enter(owner))
+}
+
+/// Copies a mount namespace. The kernel locks the mounts of the copy, so the new owner can neither remove nor widen them.
+pub fn give_mounts(owner: &File, mounts: BorrowedFd<'_>) -> io::Result<File> {
+    let kind = LinkNameSpaceType::Mount;
+    unshared(kind, "mnt", &|| {
+        move_into_link_name_space(mounts, Some(kind)).and_then(|()| enter(Some(owner)))
+    })
+}
+
+fn unshared(kind: LinkNameSpaceType, entry: &str, before: Calls<'_>) -> io::Result<File> {
+    let (proc, path, made) = (
+        File::open("/proc")?,
+        CString::new(format!("self/ns/{entry}"))?,
+        OnceCell::new(),
+    );
+    errand::in_own_process(&|| {
+        before()?;
+        super::unshare(kind as i32).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))?;
+        openat(&proc, &*path, OFlags::CLOEXEC, Mode::empty()).map(|it| drop(made.set(File::from(it))))
+    })?;
+    made.into_inner().ok_or(io::ErrorKind::NotFound.into())
+}
