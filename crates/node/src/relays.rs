@@ -76,6 +76,7 @@ pub struct Relays {
     roots: Arc<FileRoots>,
     openings: opening::Openings,
     parcels: parcels::Parcels,
+    forwarders: named::forwarders::Forwarders,
     nest: Nest,
     peers: Arc<Peers>,
     /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
@@ -106,6 +107,7 @@ impl Relays {
             roots,
             openings,
             parcels,
+            forwarders: Default::default(),
             nest: basics.nest.clone(),
             peers: basics.peers.clone(),
             is_unsettled: basics.unsettled(),
@@ -130,6 +132,7 @@ impl Relays {
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         named::origin::serve(self, services);
+        named::forwarders::serve(self, services);
         watches::origin::serve(self, services);
         fifos::origin::serve(self, services);
         passing::serve(self, services);
@@ -335,6 +338,10 @@ impl Relaying for Relays {
 
     fn accept_for(&self, original: &Original, near: BorrowedFd<'_>, name: (u64, &[u8])) -> io::Result<()> {
         named::acceptor::make(self, original, near, name)
+    }
+
+    fn bind_abstract(&self, socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+        self.forwarders.bind(socket, name)
     }
 
     fn settle(&self, inode: u64) -> Result<(), &'static str> {

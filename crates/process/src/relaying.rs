@@ -170,6 +170,8 @@ pub trait Relaying {
     /// Binds a new socket to the file with this number and address in the origin's view, or to an abstract address.
     /// It gets the original's callers.
     fn accept_for(&self, original: &Original, near: BorrowedFd<'_>, name: (u64, &[u8])) -> io::Result<()>;
+    /// Gives a socket an abstract name, at which this node may be forwarding.
+    fn bind_abstract(&self, socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<()>;
     /// Returns when the origin has all that was written to a proxy, and knows what was read from it. The error tells
     /// the user why the proxy cannot be left now.
     fn settle(&self, proxy: u64) -> Result<(), &'static str>;

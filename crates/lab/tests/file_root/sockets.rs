@@ -129,6 +129,32 @@ fn an_abstract_name_leads_to_its_moved_server() {
 }
 
 #[test]
+fn an_abstract_name_leads_to_its_moved_server_from_a_third_node() {
+    let it = Apart::new("door-forward");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &["door = b'\\0door'; become(1000)", LISTEN]);
+    does(&mut client, &["door = b'\\0door'; become(2000)"]);
+    it.lab.move_process(client.pid, "n3");
+    for node in ["n2", "n3", "n1", "n2"] {
+        it.lab.move_process(server.pid, node);
+        until("the name is there", || client.ask("c = call()") == "done");
+        does(&mut server, &["a = s.accept()[0]"]);
+        talk(&mut client, &mut server);
+        assert_eq!(
+            [server.ask("peer(a)"), client.ask("peer(c)")],
+            ["[2000, 2001]", "[1000, 1001]"],
+            "on {node}"
+        );
+    }
+    for node in ["n1", "n3"] {
+        it.lab.move_process(client.pid, node);
+        talk(&mut client, &mut server);
+    }
+    does(&mut server, &["s.close()"]);
+    until("the name is free", || client.ask(LISTEN) == "done");
+}
+
+#[test]
 fn both_ends_of_a_connection_with_abstract_names_move_and_part() {
     let it = Apart::new("door-abstract-ends");
     let mut server = agent(&it, "server");

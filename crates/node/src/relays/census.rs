@@ -38,6 +38,7 @@ pub(super) fn list(relays: &Relays, node: Slot) -> RelayList {
 pub(super) fn take(relays: &Relays) {
     look_for_silent_changes(relays);
     release_parcels(relays);
+    super::named::forwarders::tell(relays);
     let mut nodes = BTreeSet::from_iter(relays.users_of(|_| true));
     // No proxy is held during the request, because that would keep its pipe open.
     nodes.extend(relays.proxies(|_| true).iter().map(|proxy| proxy.far_node()));

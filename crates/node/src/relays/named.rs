@@ -6,4 +6,5 @@
 
 pub(super) mod acceptor;
 pub(super) mod calls;
+pub(super) mod forwarders;
 pub(super) mod origin;

@@ -81,6 +81,19 @@ impl Openings {
         }
     }
 
+    /// The program's end of a connection, which gets its inode in accept(2). The number is 0 if it is closed already.
+    pub(super) fn other_end(&self, far: Inode) -> io::Result<Option<Inode>> {
+        let found = self.relations(far.number)?.ok_or(io::ErrorKind::NotFound)?;
+        Ok(match found.peer.unwrap_or(0) {
+            0 => (found.shutdown != 0).then_some(Inode { number: 0, ..far }),
+            number => self.relations(number)?.map(|near| Inode {
+                number,
+                owner: near.owner,
+                ..far
+            }),
+        })
+    }
+
     /// Whether the peer of a datagram socket is closed. Nothing announces that. A server has a name, and no peer.
     pub(super) fn has_lost_peer(&self, inode: u64) -> bool {
         matches!(

@@ -18,7 +18,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::{bind_without_file, file_of};
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::net::{SocketAddrUnix, SocketType, bind, connect};
+use rustix::net::{SocketAddrUnix, SocketType, connect};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ pub(in crate::relays) fn make(
     let (inode, file) = (Inode::of(near)?, (original.origin, file));
     let (mut opening, _turn) = (Opening::new(relays, inode), relays.openings.turn(file)?);
     let far = if let [0, name @ ..] = address {
-        bind(near, &SocketAddrUnix::new_abstract_name(name)?)?;
+        relays.forwarders.bind(near, name)?;
         let far = memfd_create("dunlin-name", MemfdFlags::CLOEXEC)?;
         rustix::io::write(&far, name)?;
         far
@@ -211,7 +211,7 @@ impl Acceptor<'_> {
             ..caller.peer.ok_or(io::ErrorKind::InvalidData)?
         };
         self.until(|| self.call(&far, &rights))?;
-        let near = self.until(|| self.accepted(inode))?;
+        let near = self.until(|| relays.openings.other_end(inode))?;
         relays.add(opening.proxy(near, far)?).map(|()| true)
     }
 
@@ -224,20 +224,6 @@ impl Acceptor<'_> {
             Err(error) if matches!(error.kind(), WouldBlock | TimedOut | Interrupted) => Ok(None),
             called => called.map(Some),
         }
-    }
-
-    /// The program's end of a connection, which gets its inode in accept(2). The number is 0 if it is closed already.
-    fn accepted(&self, far: Inode) -> io::Result<Option<Inode>> {
-        let openings = &self.relays.openings;
-        let found = openings.relations(far.number)?.ok_or(io::ErrorKind::NotFound)?;
-        Ok(match found.peer.unwrap_or(0) {
-            0 => (found.shutdown != 0).then_some(Inode { number: 0, ..far }),
-            number => openings.relations(number)?.map(|near| Inode {
-                number,
-                owner: near.owner,
-                ..far
-            }),
-        })
     }
 
     /// Repeats an attempt for as long as the program listens. The program cannot leave meanwhile.

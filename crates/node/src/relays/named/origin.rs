@@ -102,13 +102,28 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
 }
 
 fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<NamedConnection> {
-    let kind = SocketType::from_raw(request.kind);
-    let (file, socket) = (relays.roots.own_file(request.file)?, relays.openings.socket(kind)?);
-    connect_as(&request.rights, &socket, &SocketAddrUnix::new(proc_fd(&file))?)?;
-    describe(
+    let file = relays.roots.own_file(request.file)?;
+    connect_to(
         relays,
-        &*export(relays, (request.id, from), Role::of_unix(kind), socket, &request.rights)?,
+        (request.id, from),
+        request.kind,
+        &SocketAddrUnix::new(proc_fd(&file))?,
+        &request.rights,
     )
+}
+
+/// `relay` is the id of the new export, and the node of its proxy.
+pub(super) fn connect_to(
+    relays: &Relays,
+    relay: (u64, Slot),
+    kind: u32,
+    to: &SocketAddrUnix,
+    rights: &Rights,
+) -> io::Result<NamedConnection> {
+    let kind = SocketType::from_raw(kind);
+    let socket = relays.openings.socket(kind)?;
+    connect_as(rights, &socket, to)?;
+    describe(relays, &*export(relays, relay, Role::of_unix(kind), socket, rights)?)
 }
 
 fn listen(relays: &Relays, from: Slot, request: &ListenByName) -> io::Result<(Original, u64)> {

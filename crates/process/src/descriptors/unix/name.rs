@@ -20,7 +20,7 @@ use dunlin_sys::socket::unix_name::{APART, bind_hidden, bind_without_file, file_
 use rustix::fs::{AtFlags, Mode, XattrFlags, getxattr, setxattr, unlinkat};
 use rustix::io::Errno;
 use rustix::net::sockopt::socket_type;
-use rustix::net::{SocketAddrUnix, SocketType, bind, getsockname};
+use rustix::net::{SocketAddrUnix, SocketType, getsockname};
 use serde::{Deserialize, Serialize};
 use std::os::fd::{AsFd, OwnedFd};
 use std::{fmt, io};
@@ -258,8 +258,10 @@ pub(super) fn give(
             let directory = bind_without_file(socket.as_fd(), &name.address).map_err(refused)?;
             return unlinkat(directory, APART, AtFlags::empty()).map_err(|error| refused(error.into()));
         }
-        let address = SocketAddrUnix::new_abstract_name(&name.address[1..]).map_err(|e| refused(e.into()))?;
-        return super::in_network(tracee, || bind(socket, &address)).map_err(refused);
+        return kit
+            .relays
+            .bind_abstract(socket.as_fd(), &name.address[1..])
+            .map_err(refused);
     };
     let listed = ProcDir::process(tracee.host)
         .bytes("net/unix")
