@@ -414,6 +414,7 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
         limits: Limits {
             cpu_percent: args.cpus,
             memory_bytes: args.memory,
+            tasks: None,
         },
         placement: match &args.on[..] {
             [] if args.apart.is_some() => Placement::Best(vec![]),

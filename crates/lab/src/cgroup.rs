@@ -30,12 +30,13 @@ pub fn of_lab(mount: &Path, lab: &str) -> PathBuf {
 /// The groups that limit the nests of a lab in old hierarchies.
 pub fn limits_of_lab(lab: &str) -> Vec<PathBuf> {
     let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let old = ["cpu", "memory"]
-        .into_iter()
-        .filter_map(|controller| match Hierarchy::of(&mountinfo, controller) {
-            Some(Hierarchy::Old(mount)) => Some(of_lab(&mount, lab)),
-            Some(Hierarchy::Unified(_)) | None => None,
-        });
+    let old =
+        ["cpu", "memory", "pids"]
+            .into_iter()
+            .filter_map(|controller| match Hierarchy::of(&mountinfo, controller) {
+                Some(Hierarchy::Old(mount)) => Some(of_lab(&mount, lab)),
+                Some(Hierarchy::Unified(_)) | None => None,
+            });
     old.filter(|group| group.exists()).collect()
 }
 

@@ -13,6 +13,7 @@ fn agent(lab: &Lab, workshop: &Workshop, cpu_percent: Option<u32>, memory_bytes:
         limits: Limits {
             cpu_percent,
             memory_bytes,
+            tasks: None,
         },
         ..agent_spec(workshop, "limited")
     };

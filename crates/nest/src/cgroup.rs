@@ -5,8 +5,10 @@
 //!
 //! docs/design/limits.md shows the groups below it.
 
+mod foreign;
 mod limited;
 
+pub use foreign::ForeignGroups;
 pub use limited::LimitedGroup;
 pub(crate) use limited::{LIMITED, quota_of};
 
@@ -134,7 +136,7 @@ pub(crate) fn of_process(pid: i32) -> Option<PathBuf> {
 /// they are empty too.
 pub fn remove(path: &Path) {
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let limits = ["cpu", "memory"]
+    let limits = ["cpu", "memory", "pids"]
         .into_iter()
         .filter_map(|controller| Hierarchy::of(&mountinfo, controller));
     let limits = limits.map(|hierarchy| group_in(&hierarchy, path));
@@ -149,6 +151,20 @@ pub fn remove(path: &Path) {
             }
         }
     }
+}
+
+/// Whether a group is a nest's, or one that dunlin makes below that.
+fn is_own(group: &Path) -> bool {
+    let is_fence = |it: &Path| it.ends_with(ENTANGLED);
+    let is_service = group.parent().is_some_and(is_fence)
+        && group
+            .file_name()
+            .is_some_and(|it| it.as_encoded_bytes().starts_with(b"service-"));
+    group.iter().nth_back(2).is_some_and(|it| it == "dunlin")
+        || group.ends_with(UNLIMITED)
+        || is_fence(group)
+        || is_service
+        || quota_of(group).is_some()
 }
 
 /// The groups directly below a group.
@@ -171,18 +187,22 @@ fn tree(group: &Path) -> Vec<PathBuf> {
 enum Limit {
     CpuPercent(u32),
     MemoryBytes(u64),
+    Tasks(u32),
 }
 
 impl Limit {
     fn each(limits: Limits) -> impl Iterator<Item = Limit> {
         let cpu = limits.cpu_percent.map(Limit::CpuPercent);
-        cpu.into_iter().chain(limits.memory_bytes.map(Limit::MemoryBytes))
+        cpu.into_iter()
+            .chain(limits.memory_bytes.map(Limit::MemoryBytes))
+            .chain(limits.tasks.map(Limit::Tasks))
     }
 
     fn controller(self) -> &'static str {
         match self {
             Limit::CpuPercent(_) => "cpu",
             Limit::MemoryBytes(_) => "memory",
+            Limit::Tasks(_) => "pids",
         }
     }
 
@@ -201,6 +221,7 @@ impl Limit {
             }
         }
         match (self, hierarchy) {
+            (Limit::Tasks(tasks), _) => write(group, "pids.max", tasks),
             (Limit::MemoryBytes(bytes), Hierarchy::Unified(_)) => write(group, "memory.max", bytes),
             (Limit::MemoryBytes(bytes), Hierarchy::Old(_)) => write(group, "memory.limit_in_bytes", bytes),
             (Limit::CpuPercent(percent), Hierarchy::Unified(_)) => {

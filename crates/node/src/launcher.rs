@@ -13,7 +13,7 @@ use crate::runs::outbox::Drain;
 use crate::runs::{Owner, Run, Runs, Wiring};
 use crate::volumes::Volumes;
 use dunlin_nest::{Bounds, Grouping, Nest, SpawnError, SpawnSpec};
-use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Quota, RunRow, RunSpec};
+use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, RunSpec};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::register::Instance;
@@ -24,6 +24,8 @@ use std::sync::Arc;
 
 /// How many runs a user may have on a node. Each one costs the daemon two threads and some descriptors.
 const MAX_RUNS: usize = 1000;
+/// podman's default, which it also leaves out if the kernel lacks the controller.
+const CONTAINER_TASKS: u32 = 2048;
 
 /// A program, and for whom it is started. The register keeps this for each service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -122,10 +124,15 @@ impl Launcher {
             (false, None) => Wiring::Pipes,
         };
         let ((drain, lost), instance) = (setting.caller.unzip(), setting.service);
-        let quota = spec.limits.is_set().then(|| Quota {
+        let with = |tasks| Quota {
             id: dunlin_sys::random(),
-            limits: spec.limits,
-        });
+            limits: Limits { tasks, ..spec.limits },
+        };
+        let confined = container
+            .as_ref()
+            .map(|_| with(Some(CONTAINER_TASKS)))
+            .filter(|it| self.nest.limited_group(*it).is_ok());
+        let quota = confined.or_else(|| spec.limits.is_set().then(|| with(None)));
         let grouping = Grouping {
             quota,
             service: instance,

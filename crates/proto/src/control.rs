@@ -27,6 +27,7 @@ pub use segments::{SegmentRow, SegmentTraffic};
 
 /// A command of a user.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a connection has one at a time")]
 pub enum Request {
     /// Starts a program in this node's nest. The answers are `Started`, then `Output`… and `Exited`; a detached run has
     /// only `Started`. Background processes that the program left may go on writing. Their output follows, then `Done`

@@ -4,6 +4,7 @@ mod commands;
 mod enclosed;
 mod images;
 mod moves;
+mod podman;
 mod sandboxes;
 mod servers;
 

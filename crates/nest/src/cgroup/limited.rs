@@ -19,6 +19,7 @@ pub(crate) fn quota_of(group: &Path) -> Option<Quota> {
     let limits = Limits {
         cpu_percent: parts.next()?.parse().ok(),
         memory_bytes: parts.next()?.parse().ok(),
+        tasks: parts.next().and_then(|it| it.parse().ok()),
     };
     Some(Quota { id, limits })
 }
@@ -55,7 +56,7 @@ impl LimitedGroup {
     pub(crate) fn name(Quota { id, limits }: Quota) -> String {
         let word = |limit: Option<u64>| limit.map_or("max".into(), |it| it.to_string());
         let (cpu, memory) = (word(limits.cpu_percent.map(u64::from)), word(limits.memory_bytes));
-        format!("{LIMITED}{id:x}-{cpu}-{memory}")
+        format!("{LIMITED}{id:x}-{cpu}-{memory}-{}", word(limits.tasks.map(u64::from)))
     }
 
     /// Makes what is missing of it.
@@ -65,7 +66,7 @@ impl LimitedGroup {
         for (limit, hierarchy, group) in &self.limits {
             limit.set(hierarchy, group)?;
             let (swap, most) = match (limit, hierarchy) {
-                (Limit::CpuPercent(_), _) => continue,
+                (Limit::CpuPercent(_) | Limit::Tasks(_), _) => continue,
                 (Limit::MemoryBytes(_), Hierarchy::Unified(_)) => ("memory.swap.max", 0),
                 (Limit::MemoryBytes(bytes), Hierarchy::Old(_)) => ("memory.memsw.limit_in_bytes", *bytes),
             };
@@ -145,7 +146,7 @@ impl LimitedGroup {
     fn memory(&self) -> Option<(u64, &Hierarchy, &Path)> {
         self.limits.iter().find_map(|(limit, hierarchy, group)| match limit {
             Limit::MemoryBytes(bytes) => Some((*bytes, hierarchy, &**group)),
-            Limit::CpuPercent(_) => None,
+            Limit::CpuPercent(_) | Limit::Tasks(_) => None,
         })
     }
 }
@@ -165,6 +166,7 @@ mod tests {
         let limits = Limits {
             cpu_percent: Some(50),
             memory_bytes: Some(1 << 30),
+            tasks: None,
         };
         let quota = Quota { id: 0xab, limits };
         let find = |of_kernel, of_unit| {

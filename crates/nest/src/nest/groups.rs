@@ -3,7 +3,7 @@
 use super::Nest;
 use super::lease::is_closed;
 use super::services::{group_name, instance_of};
-use crate::cgroup::{self, ENTANGLED, LimitedGroup, quota_of};
+use crate::cgroup::{self, ENTANGLED, ForeignGroups, LimitedGroup, quota_of};
 use dunlin_proto::control::Quota;
 use dunlin_proto::register::Instance;
 use dunlin_sys::mutex::lock;
@@ -40,6 +40,27 @@ impl Nest {
         Ok(Grouping {
             quota: group.ancestors().find_map(quota_of),
             service: instance_of(group).filter(|_| group.parent().is_some_and(|above| above.ends_with(ENTANGLED))),
+        })
+    }
+
+    /// The groups of a process in a PID namespace of its own that dunlin has not made. `None` if there are none.
+    pub fn foreign_groups(&self, host: i32) -> Option<ForeignGroups> {
+        let (dir, init) = (ProcDir::process(host), ProcDir::process(self.init_pid()));
+        (dir.link("ns/pid").ok()? != init.link("ns/pid").ok()?).then_some(())?;
+        Some(ForeignGroups::of(
+            &ProcDir::own().text("mountinfo").ok()?,
+            &dir.text("cgroup").ok()?,
+            &init.text("cgroup").ok()?,
+        ))
+        .filter(|it| !it.is_empty())
+    }
+
+    /// The groups that a process gets in a move. They have the limits of its [foreign](Nest::foreign_groups) ones too.
+    pub fn grouping_for_move(&self, host: i32) -> io::Result<Grouping> {
+        let own = self.grouping_of(host)?;
+        Ok(Grouping {
+            quota: self.foreign_groups(host).map_or(own.quota, |it| it.narrow(own.quota)),
+            ..own
         })
     }
 

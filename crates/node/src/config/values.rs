@@ -89,6 +89,7 @@ pub(super) fn limits<'de, D: Deserializer<'de>>(from: D) -> Result<Limits, D::Er
     Ok(Limits {
         cpu_percent: section.cpu_percent,
         memory_bytes: section.memory_bytes.map(|Size(bytes)| bytes),
+        tasks: None,
     })
 }
 

@@ -131,7 +131,7 @@ impl Mover {
     /// Whether the pages of a keeper may be read in the ways that pin them. The kernel then copies each page that is shared
     /// since a fork. The copies count against a memory limit, and could get a process killed.
     fn may_pin(&self, keeper: i32) -> bool {
-        let grouping = self.nest.grouping_of(keeper);
+        let grouping = self.nest.grouping_for_move(keeper);
         grouping.is_ok_and(|it| it.quota.is_none_or(|quota| quota.limits.memory_bytes.is_none()))
     }
 

@@ -211,14 +211,15 @@ pub fn obstacles(
     party: impl Iterator<Item = (Pid, i32)>,
     to: Slot,
 ) -> Result<Vec<Obstacle>, Failure> {
-    let mut needs = BTreeMap::new();
+    let (mut needs, mut all) = (BTreeMap::new(), Vec::new());
     for (pid, host) in party {
-        if let Some(quota) = nest.grouping_of(host).map_err(nest_failure)?.quota {
+        all.extend(lost_with_groups(nest, pid, host));
+        if let Some(quota) = nest.grouping_for_move(host).map_err(nest_failure)?.quota {
             let kib = ProcDir::process(host).status().map_or(0, |status| status.anonymous_kib);
             needs.entry(quota).or_insert((pid, 0)).1 += kib << 10;
         }
     }
-    let (mut all, name) = (Vec::new(), peers.name(to));
+    let name = peers.name(to);
     for (quota, (pid, bytes)) in needs {
         match (ask(peers, to, quota)?.map(|there| there.saturating_add(bytes)), quota.limits.memory_bytes) {
             (Err(why), _) => all.push(obstacle(pid, "node", &name, format!("it cannot keep the program's limits: {why}"), HINT)),
@@ -233,4 +234,27 @@ pub fn obstacles(
         }
     }
     Ok(all)
+}
+
+/// The list of allowed devices cannot be read from a group. A container needs none if it can make no device file.
+fn lost_with_groups(nest: &Nest, pid: Pid, host: i32) -> Option<Obstacle> {
+    const CAP_MKNOD: u64 = 1 << 27;
+    let may_make_devices = || {
+        ProcDir::process(host)
+            .status()
+            .is_ok_and(|it| it.capabilities.iter().any(|set| set & CAP_MKNOD != 0))
+    };
+    let why = match nest.foreign_groups(host)?.other_limit() {
+        Some(file) => format!("no move keeps its {file}"),
+        None => may_make_devices()
+            .then_some("only that keeps it from using devices (CAP_MKNOD)")?
+            .into(),
+    };
+    Some(obstacle(
+        pid,
+        "permission",
+        format_args!("the control group of process {pid}"),
+        why,
+        "start the container without that",
+    ))
 }

@@ -1,4 +1,4 @@
-//! Limits of CPU time and memory.
+//! Limits of CPU time, memory and tasks.
 
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -12,6 +12,9 @@ pub struct Limits {
     /// Memory in bytes. The kernel kills one of the processes if they need more.
     #[serde(default)]
     pub memory_bytes: Option<u64>,
+    /// Processes and threads. Only containers have this limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tasks: Option<u32>,
 }
 
 impl Limits {
@@ -29,6 +32,7 @@ impl Limits {
     pub fn is_valid(self) -> bool {
         self.cpu_percent.is_none_or(|it| Self::CPU_PERCENT.contains(&it))
             && self.memory_bytes.is_none_or(|it| Self::MEMORY_BYTES.contains(&it))
+            && self.tasks.is_none()
     }
 }
 

@@ -184,6 +184,9 @@ impl FrozenMove {
         let party = &mut self.prepared.party;
         let mut essence = frozen.essence(around, &mut party.met, along)?;
         let image = &frozen.source.plan.image;
+        if !party.is_keeperless && essence.lineage.inner.is_init(pid) && party.lacks_tasks() {
+            return Err(CaptureError::Changed("it has come near its limit of tasks"));
+        }
         // A change of its user or its filters is found by the destination.
         if !party.is_keeperless
             && essence.traits.limits != image.traits.limits

@@ -17,7 +17,7 @@ use crate::processes::fence;
 use crate::roots::Root;
 use crate::surrogates::job_control::LastApplied;
 use crate::ticker;
-use dunlin_nest::tasks::{children_of, has_ended};
+use dunlin_nest::tasks::{children_of, has_ended, is_inner_init};
 use dunlin_process::capture::Source;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::confinement::no_keeper;
@@ -28,8 +28,9 @@ use dunlin_process::surroundings::is_young;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// How often to look for new children while a tree is stopped. A tree that still has new ones is a fork bomb.
@@ -60,6 +61,7 @@ pub(crate) struct Party {
     pub(crate) stopped: Vec<Frozen>,
     /// The last job signal from each node that each process has applied.
     last_applied: BTreeMap<Pid, LastApplied>,
+    most_tasks: OnceLock<Option<u32>>,
 }
 
 impl Party {
@@ -80,6 +82,7 @@ impl Party {
             running: Vec::new(),
             stopped: Vec::new(),
             last_applied: BTreeMap::new(),
+            most_tasks: OnceLock::new(),
         }
     }
 
@@ -207,11 +210,32 @@ impl Party {
 
     /// Why a member cannot make a keeper, if one cannot.
     pub(crate) fn no_keeper(&self) -> Option<String> {
-        self.examined().find_map(|source| {
-            let image = &source.plan.image;
-            let why = no_keeper(&image.traits, &image.seccomp, self.members.len())?;
-            Some(format!("process {} cannot leave memory behind: {why}", source.pid))
-        })
+        self.examined()
+            .find_map(|source| {
+                let image = &source.plan.image;
+                let why = no_keeper(&image.traits, &image.seccomp, self.members.len())?;
+                Some(format!("process {} cannot leave memory behind: {why}", source.pid))
+            })
+            .or_else(|| {
+                self.lacks_tasks()
+                    .then(|| "it cannot leave memory behind: it is near its limit of tasks (pids.max)".into())
+            })
+    }
+
+    /// Whether the limit of a container has no room for a keeper beside each process.
+    pub(crate) fn lacks_tasks(&self) -> bool {
+        let limit = *self.most_tasks.get_or_init(|| {
+            let inits = self.members.iter().filter(|(_, host)| is_inner_init(*host));
+            inits
+                .filter_map(|(_, host)| self.mover.nest.grouping_for_move(*host).ok()?.quota?.limits.tasks)
+                .min()
+        });
+        // A child that has ended counts too.
+        let tasks = |(_, host): &(Pid, i32)| {
+            let dir = ProcDir::process(*host);
+            1 + dir.threads().map_or(0, |it| it.len()) + dir.children().map_or(0, |it| it.len())
+        };
+        limit.is_some_and(|limit| self.members.iter().map(tasks).sum::<usize>() > limit as usize)
     }
 
     /// Lets all members continue.

@@ -128,7 +128,7 @@ impl PreparedMove {
                 image: self.images[&source.pid],
                 clock_offsets_ns: source.clock_offsets(),
                 ahead,
-                grouping: nest.grouping_of(source.host)?,
+                grouping: nest.grouping_for_move(source.host)?,
                 inherited: source.inherited().to_vec(),
             };
             state.write(&prepared).map_err(|error| too_large(source.pid, error))?;
@@ -151,7 +151,7 @@ impl PreparedMove {
         let deadline = Instant::now() + Limits::default().prepare / 2;
         for source in &self.party.running {
             if let Some(pids) = self.fork_groups.iter().find(|pids| pids[0] == source.pid).cloned() {
-                let grouping = nest.grouping_of(source.host)?;
+                let grouping = nest.grouping_for_move(source.host)?;
                 state.write(&ForkGroup { pids, grouping })?;
             }
         }

@@ -92,6 +92,10 @@ pub(super) fn namespace(
                             return Ok(None);
                         };
                         flags |= MountFlags::from_bits_truncate(fs::fstatvfs(&tree)?.f_flag.bits() as u32) & INHERITED;
+                        // A device number may mean another device here.
+                        if table.outer(mount).is_some_and(|it| !it.is_in_kernel_tree()) {
+                            flags |= MountFlags::NODEV;
+                        }
                         tree
                     }
                 };

@@ -78,7 +78,7 @@ impl<'a> Outer<'a> {
         let failed = |error| io::Error::other(format!("it {error}"));
         let is_optional = file.served.is_none()
             && file.handle.is_none()
-            && file.as_path() == mount.point
+            && (file.as_path() == mount.point || file.as_path().starts_with("/sys/fs/cgroup"))
             && (file.is_in_kernel_tree() || self.files.follows().is_some());
         let found = match self.files.path(file, OFlags::empty(), rights) {
             Err(FileError::Open(error)) if is_optional && error.kind() == io::ErrorKind::NotFound => return Ok(None),

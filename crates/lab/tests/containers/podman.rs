@@ -1,0 +1,93 @@
+//! Containers that podman has started in a nest, and the limit of tasks that it gives them.
+
+use super::{Dock, has, said};
+use crate::support::commands::must;
+use crate::support::{until, until_it_says};
+use std::process::Command;
+
+/// Debian's crun refuses a machine with both versions of control groups.
+const PODMAN: &str = "podman --runtime=runc --cgroup-manager=cgroupfs --events-backend=none --storage-driver=vfs --root=/srv/root --runroot=/srv/run --tmpdir=/srv/tmp";
+/// At each SIGUSR1 it prints a count, and how many children it can get.
+const COUNTER: &str = "trap 'echo >>/dev/shm/n; n=$( (while :; do sleep 9 >&- & echo $!; done) 2>/dev/null); kill $n; echo $(wc -l </dev/shm/n): $(echo $n | wc -w)' USR1
+    sleep 1000 & echo ready; while :; do wait; done";
+
+/// The parent of podman's control groups.
+struct Parent(String);
+
+impl Drop for Parent {
+    fn drop(&mut self) {
+        let _ = Command::new("find")
+            .args([
+                "/sys/fs/cgroup",
+                "-type",
+                "d",
+                "-path",
+                &format!("*{}*", self.0),
+                "-delete",
+            ])
+            .output();
+    }
+}
+
+#[test]
+fn a_container_of_podman_keeps_its_files_its_log_and_its_limits() {
+    let parent = Parent(format!("/pod-{}-test", std::process::id()));
+    let it = Dock::new("box-podman", "shell");
+    let podman = |line: &str| {
+        must(
+            &it.lab,
+            &[
+                "--node",
+                "n1",
+                "run",
+                "--",
+                "sh",
+                "-c",
+                &format!("cd {:?}; exec {PODMAN} {line} 2>&1", it.workshop.path("")),
+                COUNTER,
+            ],
+        )
+    };
+    let start = |name: &str, flags: &str| {
+        podman(&format!(
+            "run -d --name {name} --network=host --cgroup-parent={} --ulimit=nofile=1024 --ulimit=nproc=4096 {flags} oci:layout:shell sh -c \"$0\"",
+            parent.0
+        ));
+        until("it runs", || podman(&format!("logs {name}")) == "ready\n");
+        podman(&format!("inspect -f '{{{{.State.Pid}}}}' {name}"))
+            .trim()
+            .to_owned()
+    };
+    let pid = start("box", "--pids-limit=20 --memory=64m");
+    for (turn, node) in [(1, "n2"), (2, "n3")] {
+        must(&it.lab, &["move", &pid, node]);
+        podman("kill -s USR1 box");
+        until("it has counted", || podman("logs box").lines().count() > turn);
+        has(podman("logs box"), &format!("\n{turn}: 17\n"));
+        has(must(&it.lab, &["ps", "--json"]), &(64 << 20).to_string());
+    }
+    has(
+        said(&it.lab.dunlin(&["move", &start("maker", "--cap-add=MKNOD"), "n2"]), 4),
+        "CAP_MKNOD",
+    );
+    podman("kill box maker");
+    until("all have ended", || it.lab.ps().is_empty());
+}
+
+#[test]
+fn a_container_of_an_image_has_the_same_limit_and_moves_at_it() {
+    let it = Dock::new("box-tasks", "python");
+    let fill = "import signal, threading, time
+threading.stack_size(1 << 16)
+signal.pthread_sigmask(signal.SIG_BLOCK, [10])
+for turn in 'before', 'after':
+    try:
+        while threading.active_count() < 3000: threading.Thread(target=time.sleep, args=[1000]).start()
+    except RuntimeError: print(turn, threading.active_count(), flush=True)
+    signal.sigwait([10])";
+    let pid = it.start(&["--", "python3", "-c", fill]);
+    until_it_says(&it.lab, pid, "before 2048");
+    must(&it.lab, &["move", "box", "n2"]);
+    it.lab.kill(pid, 10);
+    until_it_says(&it.lab, pid, "after 2048");
+}
