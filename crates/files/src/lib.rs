@@ -63,3 +63,5 @@ fn read_by<T: serde::de::DeserializeOwned>(channel: &mut Channel, deadline: Inst
 fn names_of(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/').filter(|name| !name.is_empty())
 }
+
+pub use local::{VOLUME_COPY, VOLUME_DIRECTORY};

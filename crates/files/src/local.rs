@@ -20,6 +20,8 @@ const QUIET_FOR: Duration = Duration::from_secs(1);
 
 /// Where a volume's directory has its state, and what is set aside.
 pub const VOLUME_DIRECTORY: &str = ".dunlin-volume";
+/// In that: the copy that a node has set aside.
+pub const VOLUME_COPY: &str = "copy";
 
 /// The device and the inode number of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

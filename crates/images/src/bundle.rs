@@ -22,6 +22,9 @@ const SHM: &str = "shm";
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Bundle {
     id: ContainerId,
+    /// The id of its image.
+    #[serde(default)]
+    pub image: String,
     process: Process,
     /// The mount point of each volume, and its path in the nest.
     volumes: Vec<(String, String)>,
@@ -44,6 +47,7 @@ impl Bundle {
         let volumes = Vec::from_iter(points.iter().cloned().zip(spec.volumes.iter().cloned()));
         let mut bundle = Bundle {
             id,
+            image: image.id.clone(),
             process: image.process.clone(),
             volumes,
         };

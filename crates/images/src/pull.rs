@@ -1,6 +1,6 @@
 //! Fetches an image and unpacks it. Its bytes are hostile.
 
-use crate::stored::{Image, ROOT, read_json};
+use crate::stored::{BLOBS, Image, LAYOUT, ROOT, is_digest, read_json};
 use crate::tools;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -33,13 +33,13 @@ pub(crate) fn id_of(reference: &str) -> Option<String> {
 
 fn digest(descriptor: &Value) -> io::Result<String> {
     let digits = descriptor["digest"].as_str().and_then(|it| it.strip_prefix("sha256:"));
-    let digits = digits.filter(|it| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit()));
+    let digits = digits.filter(|it| is_digest(it));
     digits
         .map(String::from)
         .ok_or_else(|| io::Error::other("it has a digest that is not of SHA-256"))
 }
 
-/// Leaves the files of the image in `work`. Each tool holds `lock` while it runs, also if the caller is killed.
+/// Leaves the files and the layers of the image in `work`. Each tool holds `lock` while it runs, also if the caller is killed.
 pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Image> {
     let tool = |name: &str, words: &[&str]| {
         let mut command = Command::new(name);
@@ -50,7 +50,7 @@ pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Imag
         true => reference.into(),
         false => format!("docker://{reference}"),
     };
-    let layout = work.join("layout");
+    let layout = work.join(LAYOUT);
     let target = format!("oci:{}:image", layout.display());
     within(
         &mut tool(
@@ -67,7 +67,7 @@ pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Imag
         u64::MAX,
     )?;
 
-    let blob = |descriptor: &Value| digest(descriptor).map(|it| layout.join("blobs/sha256").join(it));
+    let blob = |descriptor: &Value| digest(descriptor).map(|it| layout.join(BLOBS).join(it));
     let manifest = read_json(&blob(&read_json(&layout.join("index.json"))?["manifests"][0])?)?;
     let config = read_json(&blob(&manifest["config"])?)?;
     let [system, machine] = ["os", "architecture"].map(|key| config[key].as_str().unwrap_or("none"));
@@ -104,7 +104,7 @@ pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Imag
     ];
     within(tool("umoci", &words)?.current_dir(work), most)?;
     let process = serde_json::from_value(read_json(&layout.join("config.json"))?["process"].take())?;
-    fs::remove_dir_all(&layout)?;
+
     let entry_point: Option<Vec<String>> = serde_json::from_value(config["config"]["Entrypoint"].clone())?;
     Ok(Image {
         id: digest(&manifest["config"])?,

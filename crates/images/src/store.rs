@@ -1,5 +1,9 @@
 //! The unpacked images of a node. Each has a directory, which gets its name only when it is whole.
 
+mod layers;
+
+pub use layers::Packed;
+
 use crate::stored::{self, Image, ROOT};
 use crate::{pull, tools};
 use rustix::fs::{FlockOperation, flock};
@@ -69,11 +73,7 @@ impl Store {
         let add = || {
             fs::create_dir(&work)?;
             let image = pull::pull(reference, &work, &lock)?;
-            if !self.0.join(&image.id).exists() {
-                stored::write(&work.join(DESCRIPTION), &image)?;
-                rustix::fs::syncfs(&lock)?;
-                fs::rename(&work, self.0.join(&image.id))?;
-            }
+            self.add(&image, &lock)?;
             for mut other in self.list()? {
                 let is_changed = if other.id == image.id {
                     other.names.insert(reference.into())
@@ -93,6 +93,17 @@ impl Store {
         remove_all(&work).and(added)
     }
 
+    /// Makes an image of the work directory, unless the store has it.
+    fn add(&self, image: &Image, lock: &File) -> io::Result<()> {
+        let (work, place) = (self.0.join(WORK), self.0.join(&image.id));
+        if place.exists() {
+            return Ok(());
+        }
+        stored::write(&work.join(DESCRIPTION), image)?;
+        rustix::fs::syncfs(lock)?;
+        fs::rename(work, place)
+    }
+
     /// Containers do not need their image.
     pub fn remove(&self, image: &Image) -> io::Result<()> {
         let (_lock, path) = (self.lock(FlockOperation::LockExclusive)?, self.0.join(&image.id));
@@ -102,7 +113,7 @@ impl Store {
     }
 
     /// Copies the files of an image into a directory.
-    pub(crate) fn copy(&self, image: &Image, to: &Path) -> io::Result<()> {
+    pub fn copy(&self, image: &Image, to: &Path) -> io::Result<()> {
         let path = self.0.join(&image.id);
         let _used = locked(&path, FlockOperation::LockShared)?;
         tools::run(

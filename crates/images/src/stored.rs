@@ -14,6 +14,9 @@ const MAX_BYTES: u64 = 4 << 20;
 
 /// The directory with the files of an image or a container.
 pub(crate) const ROOT: &str = "rootfs";
+/// Beside that of an image: its OCI layout, and the directory of the layers in that.
+pub(crate) const LAYOUT: &str = "layout";
+pub(crate) const BLOBS: &str = "blobs/sha256";
 
 /// An image in the store.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -37,6 +40,10 @@ pub(crate) struct Process {
     pub(crate) env: Vec<String>,
     pub(crate) cwd: String,
     pub(crate) user: Value,
+}
+
+pub(crate) fn is_digest(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|it| it.is_ascii_hexdigit())
 }
 
 pub(crate) fn read_json(path: &Path) -> io::Result<Value> {

@@ -158,13 +158,7 @@ impl Containers {
             Some(Container::New { id, .. }) => return Ok(Some((open(id)?, None))),
             Some(Container::Of(first)) => first,
         };
-        let (table, row) = (self.peers.members.table(), self.catalog.bound(first));
-        let mut own = table
-            .register
-            .volumes
-            .iter()
-            .filter(|(_, it)| row.as_ref().is_some_and(|row| row.volumes.contains(&it.id)));
-        let Some(id) = own.find_map(|(path, _)| ContainerId::at(path)) else {
+        let Some((id, _)) = self.volumes.container_of(first) else {
             return invalid(
                 format!("process {first} is not the first of a container"),
                 "name one that `dunlin run --image` has started",

@@ -5,6 +5,7 @@
 
 mod commands;
 mod handover;
+mod images;
 mod paths;
 
 use crate::admission::Admission;
@@ -70,6 +71,8 @@ pub struct Volumes {
     attempts: Mutex<BTreeMap<VolumeId, handover::Attempts>>,
     /// Held while a user other than root causes a vote.
     voting: Mutex<()>,
+    /// Held while an image is fetched or copied.
+    expecting: Mutex<()>,
 }
 
 fn failed(error: io::Error) -> Failure {
@@ -96,6 +99,7 @@ impl Volumes {
             undone: Mutex::default(),
             attempts: Mutex::default(),
             voting: Mutex::default(),
+            expecting: Mutex::default(),
         });
         services.add(&this, |this, _, ExamineVolume(id, root)| {
             Ok(this.examine_here(id, root).err().map(|it| it.to_string()))
@@ -108,6 +112,7 @@ impl Volumes {
         });
         this.serve_commands(services);
         this.serve_handovers(services);
+        this.serve_images(services);
         this
     }
 

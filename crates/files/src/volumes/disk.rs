@@ -18,7 +18,7 @@ const KINDS: [(CopyKind, &str); 3] = [
     (CopyKind::Whole, "whole"),
     (CopyKind::Old, "old"),
 ];
-pub(super) const COPY: &str = "copy";
+pub(super) const COPY: &str = crate::local::VOLUME_COPY;
 pub(super) const SPARE: &str = "spare";
 
 pub(super) struct Disk {

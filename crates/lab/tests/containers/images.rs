@@ -136,3 +136,69 @@ fn a_registry_is_asked_once_and_its_faults_are_named() {
     assert_eq!(said(&run("5000/shell"), 0), "runs\n");
     assert_eq!(rows(&it.lab, &["images"]).len(), 1);
 }
+
+#[test]
+fn a_layer_goes_to_a_node_once_and_a_damaged_one_is_not_kept() {
+    const LAYER: u64 = 8 << 20;
+    let it = Dock::new("box-follows", "shell");
+    it.sh(&format!(
+        "head -c {LAYER} /dev/urandom >large; tar cf layer large; umoci raw add-layer --image layout:shell layer
+        touch small; tar cf layer small; umoci raw add-layer --image layout:shell --tag shell2 layer"
+    ));
+    let received = || {
+        let devices: Vec<serde_json::Value> =
+            serde_json::from_slice(&it.lab.node("n2").exec(&["ip", "-j", "-s", "link"]).stdout).unwrap();
+        devices
+            .iter()
+            .map(|it| it["stats64"]["rx"]["bytes"].as_u64().unwrap())
+            .sum::<u64>()
+    };
+    let send = |name: &str, node: &str, count: usize| {
+        must(&it.lab, &["move", name, node]);
+        until("its files have followed", || {
+            rows(&it.lab, &["volumes"])
+                .iter()
+                .filter(|it| it["node"] == node)
+                .count()
+                == count
+        });
+    };
+    it.start(&["--", "sleep", "1000"]);
+    let sum = it.exec("echo more >>/large; rm /etc/group; md5sum /large");
+    must(
+        &it.lab,
+        &[
+            "--node",
+            "n1",
+            "run",
+            "-d",
+            "--name",
+            "other",
+            "--image",
+            &format!("{}2", it.image),
+            "--",
+            "sleep",
+            "1000",
+        ],
+    );
+    let before = received();
+    send("box", "n2", 1);
+    send("other", "n2", 2);
+    assert!(
+        (LAYER..2 * LAYER).contains(&(received() - before)),
+        "{}",
+        received() - before
+    );
+    let images = |node| rows(&it.lab, &["--node", node, "images"]);
+    assert_eq!(images("n2"), images("n1"));
+    it.sh(&format!(
+        "for it in $(find {}/*/layout -size +4M); do echo damage | dd of=$it conv=notrunc seek=9; done",
+        store(&it).replace("n1.disk", "n2.disk")
+    ));
+    send("box", "n3", 1);
+    assert_eq!(
+        it.sh(&format!("ls -A {}", store(&it).replace("n1.disk", "n3.disk"))),
+        ""
+    );
+    assert_eq!(it.exec("test ! -e /etc/group; md5sum /large"), sum);
+}

@@ -98,6 +98,11 @@ impl FileRoots {
         Ok(self.link()?.ask(&Order::Volume(id, order), None)?.0)
     }
 
+    /// The directory that a mounted volume covers.
+    pub fn directory_of(self: &Arc<Self>, id: VolumeId) -> io::Result<OwnedFd> {
+        self.link()?.reclaim(&Order::Volume(id, VolumeOrder::Directory))
+    }
+
     /// Mounts a volume in the nest, unless it is there. `open` finds its directory.
     pub fn mount_volume(
         self: &Arc<Self>,

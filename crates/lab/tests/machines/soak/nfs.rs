@@ -21,6 +21,7 @@ fn a_move_on_nfs_loses_nothing() {
     site.form_cluster("");
 
     a_program_leaves_a_private_home(&site);
+    a_lock_file_admits_no_waiting_writer(&site);
     let on_host = |name: &str| read(&site.host.export().join("alice").join(name));
     files_stay_whole(&site, "/srv/alice", on_host);
     files_stay_whole(&site, "/mnt/alice", |name| {
@@ -53,6 +54,28 @@ fn refused(site: &Site, pid: &str, words: &str) {
         let done = site.n1.does(&format!("dunlin {verb} {pid} n2"));
         assert!(done.code != 0 && done.said.contains(words), "{verb}: {done:?}");
     }
+}
+
+/// NFS lets no write-only descriptor share its lock.
+fn a_lock_file_admits_no_waiting_writer(site: &Site) {
+    let pid = start(
+        site,
+        "/srv",
+        "sh -c 'exec 9>lock; flock 9; echo ready; exec sleep 1000'",
+        "ready",
+    );
+    let rival = start(
+        site,
+        "/srv",
+        "sh -c 'exec 9>>lock; echo ready; flock 9; echo taken'",
+        "ready",
+    );
+    for to in ["n2", "n1", "n2"] {
+        site.n1
+            .must(&format!("dunlin move {pid} {to} && ! dunlin logs {rival} | grep taken"));
+    }
+    site.n1.must(&format!("dunlin kill {pid}"));
+    until_says(&site.n1, &rival, "taken");
 }
 
 fn a_program_leaves_a_private_home(site: &Site) {

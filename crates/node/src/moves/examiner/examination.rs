@@ -144,6 +144,13 @@ impl Examiner {
         Ok(())
     }
 
+    /// Brings the image of a container to the node to which it is about to move.
+    pub(crate) fn send_image(&self, pid: Pid, to: Slot, asker: Asker) {
+        if self.volumes.container_of(pid).is_some() && self.party(pid, false, asker).is_ok() {
+            self.volumes.send_image(pid, to);
+        }
+    }
+
     /// Waits until a process has all pages of its last move. Returns `false` if some are still missing.
     pub(crate) fn has_pages_within(&self, pid: Pid, patience: Duration) -> bool {
         let space = self.arrivals.get(pid).and_then(|arrival| arrival.space);

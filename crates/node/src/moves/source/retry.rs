@@ -32,6 +32,9 @@ impl Mover {
         let name = format!("moves-{}", request.pid);
         std::thread::Builder::new().name(name).spawn(move || {
             request.tree |= mover.examiner.needs_tree(request.pid);
+            if let Some(to) = mover.peers.slot_of(&request.to) {
+                mover.examiner.send_image(request.pid, to, asker);
+            }
             let mut errand = Errand::new(program(&mover.nest, request.pid));
             if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request, asker)).flatten() {
                 (request.mode, errand.mode_reason) = (choice.mode, Some(choice.reason));
