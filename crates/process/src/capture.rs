@@ -23,6 +23,7 @@ mod mapped;
 mod mapped_locks;
 mod questions;
 mod reading;
+mod relatives;
 mod restless;
 mod shared;
 mod stop;
@@ -228,7 +229,7 @@ impl Source {
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
             obstacles.extend(mapped_locks::look((pid, host), &listing, &around.held_locks)?);
             add_mapped(&owner, carried, &[], &mut files.nameless, met, &mut obstacles)?;
-            obstacles.extend(around.beside_sandbox(pid, &dir, &files));
+            obstacles.extend(relatives::beside_sandbox(around, pid, &dir, &files));
             let stat = dir.stat()?;
             let observed = Observed {
                 files,

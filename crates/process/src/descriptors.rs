@@ -20,6 +20,7 @@ pub mod met;
 pub mod mqueue;
 pub mod nameless;
 pub mod namespace;
+mod network;
 pub(crate) mod offset;
 pub(crate) mod owner;
 pub mod passed;

@@ -2,7 +2,6 @@
 
 mod descriptors;
 mod namespaces;
-mod networks;
 mod open_files;
 
 pub(crate) use descriptors::is_open_on_machine;

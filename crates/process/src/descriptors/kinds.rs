@@ -4,6 +4,8 @@
 
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::nameless::Nameless;
+use crate::descriptors::network::{is_in_own_network, network_of};
+use crate::descriptors::unix::UnixState;
 use crate::descriptors::{
     Look, Refusal, ended::EndedStatus, epoll, event, fifo::Fifo, file, inotify::Inotify, mqueue, nameless,
     namespace::NamespaceFile, pipe, process, pty, raw::RawSocket, relayed, segment_file::SegmentFile, served, signals,
@@ -11,6 +13,7 @@ use crate::descriptors::{
 };
 use crate::error::RestoreError;
 use dunlin_sys::procfs::ParseError;
+use dunlin_sys::socket::DATAGRAM;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -175,7 +178,7 @@ impl DescriptionKind {
         Ok(match found {
             Ok(Captured::State(state)) => {
                 let kind = variant(state);
-                match look.around.refuse_stray(look, &kind)? {
+                match refuse_stray(look, &kind)? {
                     Some(why) => look.refuse(why, "close it, or move the sandbox by itself")?,
                     None => Ok(kind),
                 }
@@ -187,4 +190,28 @@ impl DescriptionKind {
             Err(refusal) => Err(refusal),
         })
     }
+}
+
+/// The destination makes all TCP and UDP sockets of a move in one namespace, and any other in that of its process.
+fn refuse_stray(look: &Look<'_>, kind: &DescriptionKind) -> io::Result<Option<&'static str>> {
+    if !look.target().starts_with(b"socket:") || look.around.own_networks().is_empty() {
+        return Ok(None);
+    }
+    let (is_own, is_of_process) = (is_in_own_network(look)?, network_of(look)? == look.dir.link("ns/net")?);
+    Ok(match kind {
+        DescriptionKind::Relayed(_) => None,
+        DescriptionKind::Unix(it)
+            if it.kind != DATAGRAM && matches!(it.state, UnixState::Connected(_) | UnixState::Alone) =>
+        {
+            None
+        }
+        _ if !is_of_process => Some("it belongs to another network namespace than its process"),
+        DescriptionKind::Socket(_) if !is_own || look.around.own_networks().len() > 1 => {
+            Some("a relative that moves along has another network namespace")
+        }
+        DescriptionKind::Unix(it) if is_own && it.name.as_ref().is_some_and(|name| name.original.is_some()) => {
+            Some("it listens at a name of the file root, in a network namespace of its own")
+        }
+        _ => None,
+    })
 }

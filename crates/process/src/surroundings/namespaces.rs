@@ -2,7 +2,6 @@
 
 use super::Surroundings;
 use crate::confinement::landlock;
-use crate::descriptors::{DescriptionKind, Files};
 use crate::files::proc_fd;
 use crate::memory::shared::{self, Memory};
 use crate::namespaces::{self, CarriedKind, ForChildren, OwnNamespace, UserNamespace};
@@ -30,7 +29,7 @@ pub(super) struct Findings {
     users: RefCell<HashMap<PathBuf, Vec<UserNamespace>>>,
     has_namespaces: OnceCell<bool>,
     /// Each with a moving member.
-    pub networks: OnceCell<HashMap<PathBuf, i32>>,
+    networks: OnceCell<HashMap<PathBuf, i32>>,
 }
 
 impl Surroundings<'_> {
@@ -128,27 +127,18 @@ impl Surroundings<'_> {
         Ok(self.files.sandbox().is_some() && !self.has_own(dir, namespaces::MOUNTS)?)
     }
 
-    /// Reports a process outside the move's sandbox that has a name which the destination would make inside.
-    pub(crate) fn beside_sandbox(&self, pid: Pid, dir: &ProcDir, files: &Files) -> Option<Obstacle> {
-        self.files
-            .sandbox()
-            .filter(|_| self.is_sandboxed(dir).is_ok_and(|is| !is))?;
-        let has_name = |kind: &DescriptionKind| match kind {
-            DescriptionKind::Unix(socket) => socket.name.is_some() || socket.logger.is_some(),
-            kind => matches!(
-                kind,
-                DescriptionKind::Fifo(_) | DescriptionKind::Inotify(_) | DescriptionKind::Segment(_)
-            ),
-        };
-        let why = "it is outside the mount namespace of its relatives, and has a named socket, a named pipe, a watch or a file that travels";
-        (!files.nameless.is_empty() || files.descriptions.iter().any(|it| has_name(&it.kind))).then(|| {
-            obstacle(
-                pid,
-                "permission",
-                format_args!("process {pid}"),
-                why,
-                "move the sandbox by itself",
-            )
+    /// The network namespaces of the moving processes but for the nest's, each with a member.
+    pub(crate) fn own_networks(&self) -> &HashMap<PathBuf, i32> {
+        self.findings.networks.get_or_init(|| {
+            let all = self
+                .moving
+                .iter()
+                .filter_map(|host| Some((ProcDir::process(*host).link("ns/net").ok()?, *host)));
+            all.filter(|(link, _)| {
+                self.namespaces()
+                    .is_ok_and(|usual| *link != usual[CarriedKind::Network as usize])
+            })
+            .collect()
         })
     }
 

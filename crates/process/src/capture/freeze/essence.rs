@@ -9,6 +9,7 @@ mod memory;
 use crate::capture::freeze::Frozen;
 use crate::capture::freeze::children::{children, note_late_end};
 use crate::capture::questions::{ProcessQuestions, ThreadAnswers, ThreadQuestions};
+use crate::capture::relatives;
 use crate::capture::threads::{FrozenThread, ThreadAttributes};
 use crate::capture::{mapped, read_traits, shared, threads};
 use crate::confinement::{filters, landlock};
@@ -195,7 +196,7 @@ impl Frozen {
         obstacles.extend(
             files
                 .as_ref()
-                .and_then(|files| around.beside_sandbox(self.source.pid, &self.source.dir, files)),
+                .and_then(|files| relatives::beside_sandbox(around, self.source.pid, &self.source.dir, files)),
         );
         steps::mark("descriptors");
         let (pid, dir) = (self.source.pid, &self.source.dir);

@@ -6,6 +6,7 @@
 //! The file of a listener in the file root stays as it is, with the listener itself. See docs/design/unix-names.md.
 
 use crate::descriptors::nameless::beside;
+use crate::descriptors::network::is_in_own_network;
 use crate::descriptors::{Kit, Look, Refusal};
 use crate::error::{During, RestoreError};
 use crate::files::{FileId, Renaming, hidden_name, identify, is_silly, proc_fd};
@@ -156,7 +157,7 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
             [&[0], name].concat(),
             original.map_or(look.around.relays().here(), |it| it.origin),
         );
-        return match is_server && files.follows() == Some(origin) && !look.around.is_in_own_network(look)? {
+        return match is_server && files.follows() == Some(origin) && !is_in_own_network(look)? {
             true => staying(address, Some(0)),
             false => Ok(Ok(Some(UnixName {
                 original,
