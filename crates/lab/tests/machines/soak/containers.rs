@@ -37,3 +37,29 @@ fn a_container_moves_between_kernels_and_outlives_its_first_machine() {
         "hello\n"
     );
 }
+
+#[test]
+fn the_sandbox_of_a_user_moves_between_kernels_and_stays_closed() {
+    let site = Site::new("sandbox", UNLIKE);
+    site.both(|machine| drop(machine.must("dpkg -i dunlin.deb && useradd -m -u 1500 carol")));
+    site.form_cluster("");
+    site.n1.must(
+        "cd /home/carol; mkdir hidden; touch hidden/file
+         echo 'mount -t tmpfs none hidden; while sleep 1; do
+           echo $$ $(id -u) $(cat /proc/self/uid_map; ls hidden; grep -c : /proc/net/dev; cat /etc/shadow 2>&1) >next; mv next seen; done' >program
+         runuser -u carol -- dunlin run -d --name box -- unshare -Urnpf --mount-proc sh program",
+    );
+    for node in ["n2", "n1", "n2"] {
+        site.n1.until("test -e /home/carol/seen");
+        site.n1.must(&format!("dunlin move box {node}"));
+        // The first may have been written before the move.
+        site.n1.until("rm /home/carol/seen");
+        site.n1.until("rm /home/carol/seen");
+        let seen = site.n1.until("cat /home/carol/seen");
+        assert_eq!(
+            seen.trim(),
+            "1 0 0 1500 1 1 cat: /etc/shadow: Permission denied",
+            "on {node}"
+        );
+    }
+}
