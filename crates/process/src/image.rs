@@ -22,6 +22,8 @@ use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::TtyState;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::cpu::Component;
+use dunlin_sys::ipc::saved::SavedObject;
+use dunlin_sys::ipc::undo::SetAdjustments;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -419,6 +421,12 @@ pub struct Essence {
     /// The entries of its local descriptor table.
     #[serde(default)]
     pub ldt: Vec<u64>,
+    /// The sets and queues of its own IPC namespace. One member brings them for all.
+    #[serde(default)]
+    pub objects: Vec<SavedObject>,
+    /// Its adjustments (SEM_UNDO) in those sets.
+    #[serde(default)]
+    pub adjustments: Vec<SetAdjustments>,
     /// CLOCK_MONOTONIC and CLOCK_BOOTTIME of the process in nanoseconds, during the freeze.
     pub clocks_ns: [i64; 2],
 }

@@ -1,6 +1,7 @@
 //! Finds the namespaces that a process has in place of the nest's. They are made again, if all their members move.
 
 mod network;
+pub(crate) mod objects;
 mod pids;
 mod users;
 

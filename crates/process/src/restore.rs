@@ -204,6 +204,7 @@ impl Blank {
         kit: &mut Kit<'_>,
     ) -> Result<(), RestoreError> {
         let essences: Vec<&Essence> = essences.collect();
+        namespaces::make_objects(blanks, &essences, &kit.common)?;
         let each = blanks.iter().zip(&essences);
         let tables = each.map(|(blank, essence)| (&blank.tracee, essence.files.as_ref().unwrap_or(blank.files())));
         crate::descriptors::unix::call::connect_all(&crate::descriptors::unix_sockets(tables), kit)?;

@@ -138,8 +138,8 @@ fn what_cannot_be_kept_is_refused_by_name() {
         ("file = open('/dev/open', 'w')", "/dev/open", "file.close()"),
         ("ends = os.openpty()", "terminal", "[os.close(it) for it in ends]"),
         (
-            "id = libc.semget(0, 1, 0o600)",
-            "System V objects",
+            "id = libc.semget(0, 5000, 0o600)",
+            "4,096 semaphores",
             "libc.semctl(id, 0, 0)",
         ),
         ("child = fork(confine)", "Landlock", "os.kill(child, 9); os.wait()"),

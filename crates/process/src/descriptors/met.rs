@@ -20,6 +20,8 @@ pub struct Met {
     memories: BTreeSet<u64>,
     /// The nameless files that were found in this round.
     nameless: BTreeSet<FileId>,
+    /// The IPC namespaces whose objects were read in this round.
+    namespaces: BTreeSet<u64>,
     round: u32,
     /// Our own descriptors of descriptions in flight.
     held: Vec<OwnedFd>,
@@ -39,6 +41,7 @@ impl Met {
         self.held.clear();
         self.memories.clear();
         self.nameless.clear();
+        self.namespaces.clear();
     }
 
     /// Whether this shared memory is new in this round.
@@ -49,6 +52,11 @@ impl Met {
     /// Whether this nameless file is new in this round.
     pub(crate) fn is_first_of(&mut self, file: FileId) -> bool {
         self.nameless.insert(file)
+    }
+
+    /// Whether this IPC namespace is new in this round.
+    pub(crate) fn is_first_in(&mut self, namespace: u64) -> bool {
+        self.namespaces.insert(namespace)
     }
 
     /// Keeps a description in flight open, so that it is recognized when it is found again.

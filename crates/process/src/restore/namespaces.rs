@@ -4,8 +4,8 @@
 
 use crate::descriptors::{Common, Kit};
 use crate::error::RestoreError;
-use crate::image::{Plan, Traits};
-use crate::namespaces::{CarriedKind, UserNamespace};
+use crate::image::{Essence, Plan, Traits};
+use crate::namespaces::{CarriedKind, UserNamespace, objects};
 use crate::obstacle::obstacle;
 use crate::restore::Blank;
 use crate::tracee::install::Wanted;
@@ -63,6 +63,27 @@ pub(super) fn limit_users(blanks: &[Blank], common: &Common) -> Result<(), Resto
     BTreeMap::from_iter(all)
         .into_values()
         .try_for_each(|(pid, own)| own.limit(&common.namespaces).map_err(refused(pid, "user")))
+}
+
+/// Fills the IPC namespaces of a move, and then gives each member its adjustments.
+pub(super) fn make_objects(blanks: &[Blank], essences: &[&Essence], common: &Common) -> Result<(), RestoreError> {
+    for (blank, essence) in blanks.iter().zip(essences) {
+        if let Some(made) = blank
+            .image
+            .traits
+            .own(CarriedKind::Ipc)
+            .and_then(|own| common.namespaces.get(&own))
+        {
+            objects::restore(made, &essence.objects).map_err(refused(blank.tracee.pid, "IPC"))?;
+        }
+    }
+    let mut adjusted = blanks.iter().zip(essences).filter(|(_, it)| !it.adjustments.is_empty());
+    adjusted.try_for_each(|(blank, it)| {
+        blank
+            .adjuster()
+            .write(&it.adjustments)
+            .map_err(refused(blank.tracee.pid, "IPC"))
+    })
 }
 
 pub(super) fn enter_all(tracee: &Tracee, traits: &Traits, kit: &mut Kit<'_>) -> Result<(), RestoreError> {

@@ -4,11 +4,12 @@ use super::Surroundings;
 use crate::confinement::landlock;
 use crate::files::proc_fd;
 use crate::memory::shared::{self, Memory};
-use crate::namespaces::{self, CarriedKind, ForChildren, OwnNamespace, UserNamespace};
+use crate::namespaces::{self, CarriedKind, ForChildren, OwnNamespace, UserNamespace, objects};
 use crate::obstacle::{obstacle, passing};
 use crate::tracee::clocks;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::ipc::saved::ObjectId;
 use dunlin_sys::ipc::{ObjectKind, mqueue};
 use dunlin_sys::namespace::in_ipc;
 use dunlin_sys::procfs::ProcDir;
@@ -25,6 +26,7 @@ use std::path::PathBuf;
 pub(super) struct Findings {
     members: RefCell<HashMap<PathBuf, Option<Pid>>>,
     carried: RefCell<HashMap<PathBuf, OwnNamespace>>,
+    objects: RefCell<HashMap<PathBuf, Vec<ObjectId>>>,
     have_mounts_changed: OnceCell<bool>,
     users: RefCell<HashMap<PathBuf, Vec<UserNamespace>>>,
     has_namespaces: OnceCell<bool>,
@@ -214,6 +216,17 @@ impl Surroundings<'_> {
         Ok(all)
     }
 
+    /// The sets and queues that [`Surroundings::carried_namespaces`] has found for a process.
+    pub(crate) fn own_objects(&self, dir: &ProcDir) -> io::Result<Vec<ObjectId>> {
+        Ok(self
+            .findings
+            .objects
+            .borrow()
+            .get(&dir.link("ns/ipc")?)
+            .cloned()
+            .unwrap_or_default())
+    }
+
     /// Whether a process has the IPC namespace of a moving one. The ids of System V memory mean nothing in another.
     pub(super) fn shares_ipc(&self, host: i32) -> bool {
         let of = |host: &i32| fs::read_link(CarriedKind::Ipc.path(&ProcDir::process(*host))).ok();
@@ -273,10 +286,12 @@ impl Surroundings<'_> {
                 .filter_map(|line| line.split_whitespace().nth(1)?.parse().ok())
                 .collect())
         };
-        let (memory, has_others) = in_ipc(namespace.as_fd(), || {
-            let others =
-                ids(ObjectKind::Semaphores)?.len() + ids(ObjectKind::Queue)?.len() + mqueue::saved::names()?.len();
-            Ok((ids(ObjectKind::Memory)?, others > 0))
+        let (memory, has_queues, objects) = in_ipc(namespace.as_fd(), || {
+            Ok((
+                ids(ObjectKind::Memory)?,
+                !mqueue::saved::names()?.is_empty(),
+                objects::list()?,
+            ))
         })?;
         let is_other =
             |host: &&i32| fs::read_link(CarriedKind::Ipc.path(&ProcDir::process(**host))).is_ok_and(|it| it != *link);
@@ -300,12 +315,20 @@ impl Surroundings<'_> {
                 "run the program in the IPC namespace of the nest",
             )
         };
-        Ok(if has_others || !memory.is_empty() && !others.is_empty() {
-            Some(refuse("it has System V objects or message queues"))
+        let Some(objects) = objects else {
+            return Ok(Some(refuse(objects::TOO_MANY)));
+        };
+        self.findings.objects.borrow_mut().insert(link.clone(), objects);
+        Ok(if has_queues {
+            Some(refuse("it has POSIX message queues"))
+        } else if !memory.is_empty() && !others.is_empty() {
+            Some(refuse(
+                "it has System V memory, and a relative that moves along is outside",
+            ))
         } else {
             (attached != memory).then(|| {
                 passing(refuse(
-                    "its System V objects are not the memory that its processes have attached",
+                    "its System V memory is not that which its processes have attached",
                 ))
             })
         })

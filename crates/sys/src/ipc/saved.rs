@@ -60,7 +60,7 @@ impl std::fmt::Display for ObjectId {
 }
 
 /// An object as data.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedObject {
     id: i32,
     key: i32,
@@ -71,7 +71,7 @@ pub struct SavedObject {
     content: Content,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Content {
     /// `is_used` tells that `sem_otime` is set. Programs take that to mean that the set is initialized.
     Semaphores { values: ByteBuf, is_used: bool },

@@ -25,7 +25,7 @@ type Entry = [i16; 3];
 type Semaphore = (usize, i16);
 
 /// The id of a set, and adjustments by the numbers of their semaphores.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAdjustments(pub i32, pub Vec<(u16, i16)>);
 
 /// The arguments of a semop(2) that changes no value.

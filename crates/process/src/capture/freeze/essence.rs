@@ -19,17 +19,20 @@ use crate::identities::Subject;
 use crate::image::{Essence, Lineage, ThreadImage};
 use crate::memory::aio::rings;
 use crate::memory::{ldt, protection};
-use crate::namespaces::InnerPids;
+use crate::namespaces::{CarriedKind, InnerPids, objects};
 use crate::steps;
 use crate::surroundings::Surroundings;
 use crate::tracee::known_sleeps::monotonic_ns;
 use crate::tracee::{clocks, ended};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::batch::Batch;
+use dunlin_sys::ipc::saved::{ObjectId, SavedObject};
+use dunlin_sys::ipc::undo::SetAdjustments;
 use dunlin_sys::procfs::fdinfo::parse_timers;
 use dunlin_sys::ptrace::registers::to_words;
 use dunlin_sys::script::Script;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 
 const SIGCONT: i32 = 18;
@@ -58,9 +61,11 @@ impl Frozen {
         along: &BTreeMap<Pid, bool>,
     ) -> Result<Essence, CaptureError> {
         let who = (self.source.pid, self.status.uids[1]);
-        self.adjusted = around
-            .semaphores()?
-            .adjusted(who, self.leader()?, &self.source.foothold)?;
+        if self.source.plan.image.traits.own(CarriedKind::Ipc).is_none() {
+            self.adjusted = around
+                .semaphores()?
+                .adjusted(who, self.leader()?, &self.source.foothold)?;
+        }
         // A request that completes writes to memory and signals an eventfd. Both are read later.
         let aio = self.aio_contexts()?;
         let timers = parse_timers(&self.source.dir.text("timers")?).map_err(io::Error::from)?;
@@ -219,6 +224,7 @@ impl Frozen {
         if let Some(space) = &space {
             self.source.plan.image.space = space.clone();
         }
+        let (objects, adjustments) = self.own_objects(around, met)?;
         let hot_pages = self.hot_pages(&images);
         steps::mark("hot pages");
         let pages = self.source.search_pages()?;
@@ -238,6 +244,8 @@ impl Frozen {
         };
         Ok(Essence {
             identities: subject.read(),
+            objects,
+            adjustments,
             used_by_others,
             keyed,
             ldt: match crate::settings::PROCESS.has_segments(&traits.settings) {
@@ -261,6 +269,30 @@ impl Frozen {
             threads: images,
             clocks_ns,
         })
+    }
+
+    /// See [`Essence::objects`] and [`Essence::adjustments`].
+    fn own_objects(
+        &self,
+        around: &Surroundings<'_>,
+        met: &mut Met,
+    ) -> Result<(Vec<SavedObject>, Vec<SetAdjustments>), CaptureError> {
+        let Some(own) = self.source.plan.image.traits.own(CarriedKind::Ipc) else {
+            return Ok(Default::default());
+        };
+        let ids = around.own_objects(&self.source.dir)?;
+        if ids.is_empty() {
+            return Ok(Default::default());
+        }
+        let saved = match met.is_first_in(own) {
+            true => objects::save(&File::open(CarriedKind::Ipc.path(&self.source.dir))?, &ids)?,
+            false => Vec::new(),
+        };
+        let sets = ids.iter().filter_map(|id| match id {
+            ObjectId::Semaphores(id) => Some(*id),
+            ObjectId::Queue(_) => None,
+        });
+        Ok((saved, self.adjuster()?.read(&Vec::from_iter(sets))?))
     }
 
     /// If a signal for a thread has arrived meanwhile, its call is not repeated but fails with EINTR.
