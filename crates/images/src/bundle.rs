@@ -98,6 +98,7 @@ impl Bundle {
     pub fn configuration(
         &self,
         first: Option<Pid>,
+        profile: Option<&str>,
         change_environment: impl FnOnce(&mut Vec<Vec<u8>>),
     ) -> io::Result<String> {
         let (Process { args, env, cwd, user }, path) = (&self.process, self.id.directory());
@@ -128,7 +129,7 @@ impl Bundle {
         });
         let granted = if user["uid"] == 0 { &CAPABILITIES[..] } else { &[] };
         let capabilities = json!({"bounding": CAPABILITIES, "permitted": granted, "effective": granted});
-        let all = json!({
+        let mut all = json!({
             "ociVersion": "1.0.0",
             "root": {"path": format!("{path}/{ROOT}")},
             "process": {"args": args, "env": texts(&env)?, "cwd": cwd, "user": user, "capabilities": capabilities},
@@ -140,6 +141,9 @@ impl Bundle {
                 "seccomp": confinement::seccomp()?,
             },
         });
+        if let Some(profile) = profile {
+            all["process"]["apparmorProfile"] = profile.into();
+        }
         Ok(all.to_string())
     }
 }

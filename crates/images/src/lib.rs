@@ -2,6 +2,7 @@
 //!
 //! skopeo fetches images, umoci unpacks them, and crun reads the configuration.
 
+pub mod apparmor;
 pub mod bundle;
 mod confinement;
 mod pull;

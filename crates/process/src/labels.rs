@@ -1,9 +1,10 @@
 //! Reads the labels by which AppArmor, SELinux and Smack confine a thread. See proc_pid_attr(5).
 //!
 //! A restored process gets the labels of the destination's nest. A thread with others does not move: the surrogate and the
-//! keeper that stay behind would have to run under its profile, and no profile is written for that.
+//! keeper that stay behind would have to run under its profile, and only [those of containers](container_profile) allow that.
 
 use crate::obstacle::obstacle;
+use dunlin_proto::containers::PROFILE;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
@@ -42,7 +43,7 @@ fn attributes() -> &'static [Attribute] {
     })
 }
 
-/// The labels that confine a task, in words. Empty for one that is unconfined.
+/// The labels that confine a task, in words. Empty for one that is unconfined, or has the profile of a container.
 pub fn of(dir: &ProcDir) -> io::Result<Vec<String>> {
     let mut labels = Vec::new();
     for (file, words) in attributes() {
@@ -54,11 +55,30 @@ pub fn of(dir: &ProcDir) -> io::Result<Vec<String>> {
         let label = String::from_utf8_lossy(&bytes);
         let label = label.trim_end_matches(['\0', '\n']);
         // A label for the next program may also be the way out of a profile.
-        if !(label.is_empty() || file.ends_with("current") && is_unconfined(label)) {
+        if !(label.is_empty() || file.ends_with("current") && (is_unconfined(label) || of_container(label).is_some())) {
             labels.push(format!("{words} {}", label.escape_debug()));
         }
     }
     Ok(labels)
+}
+
+/// The AppArmor profile of a task, if it is the one that dunlin or podman gives to containers.
+pub fn container_profile(dir: &ProcDir) -> io::Result<Option<String>> {
+    let label = attributes()
+        .contains(&APPARMOR[0])
+        .then(|| dir.bytes(APPARMOR[0].0))
+        .transpose()?;
+    Ok(label.and_then(|it| of_container(str::from_utf8(&it).ok()?.trim_end()).map(String::from)))
+}
+
+fn of_container(label: &str) -> Option<&str> {
+    let is_version = |text: &str| {
+        text.bytes()
+            .all(|it| it.is_ascii_digit() || it.is_ascii_lowercase() || b".-".contains(&it))
+    };
+    label
+        .strip_suffix(" (enforce)")
+        .filter(|name| *name == PROFILE || name.strip_prefix("containers-default-").is_some_and(is_version))
 }
 
 /// Whether a module gives this label to tasks that it does not restrict.
@@ -78,10 +98,13 @@ pub(crate) fn of_their_own(
 ) -> io::Result<Option<Obstacle>> {
     for tid in threads.into_iter().take_while(|_| !attributes().is_empty()) {
         let dir = ProcDir::thread(host, tid);
-        let labels = match of(&dir) {
+        let (mut labels, profile) = match of(&dir).and_then(|labels| Ok((labels, container_profile(&dir)?))) {
             Err(_) if dir.is_exiting() || dir.status().is_err() => continue,
             labels => labels?,
         };
+        if tid != host && profile != container_profile(&ProcDir::process(host))? {
+            labels.push("another AppArmor profile than its process".into());
+        }
         if labels != nest {
             let number = dir.status()?.nest_pid();
             let what = if tid == host { "process" } else { "thread" };
@@ -118,5 +141,20 @@ fn in_words(labels: &[String]) -> String {
     match labels {
         [] => "no security label".into(),
         labels => labels.join(" and "),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_plain_enforced_profile_of_a_container_is_carried() {
+        for name in [PROFILE, "containers-default-0.50.1"] {
+            assert_eq!(of_container(&format!("{name} (enforce)")), Some(name));
+            for rest in [" (complain)", "//hat (enforce)", "//&other (enforce)"] {
+                assert_eq!(of_container(&format!("{name}{rest}")), None);
+            }
+        }
     }
 }

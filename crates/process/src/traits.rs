@@ -60,6 +60,9 @@ pub struct Traits {
     /// What it has unshared for its children.
     #[serde(default)]
     pub for_children: ForChildren,
+    /// See [`crate::labels::container_profile`].
+    #[serde(default)]
+    pub profile: Option<String>,
 }
 
 /// What a thread has in place of the rights of its process.

@@ -77,3 +77,6 @@ pub enum ContainerRequest {
     /// Removes the files of a container that has ended, or of all such.
     Remove(Option<ContainerId>),
 }
+
+/// The AppArmor profile of a container. Its number rises with each change of its rules.
+pub const PROFILE: &str = "dunlin-container-1";

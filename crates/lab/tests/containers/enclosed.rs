@@ -179,3 +179,14 @@ fn a_sandbox_survives_killed_daemons() {
         });
     }
 }
+
+#[test]
+fn a_move_follows_no_link_that_a_sandbox_has_planted_in_proc() {
+    let narrow = NARROW.replace("--proc /proc", "--proc /real --symlink $O/roots /proc/self/loginuid");
+    let login = "sh -c 'echo kept >roots; echo 1234 >/proc/self/loginuid; exec \"$@\"' -";
+    let (it, mut agent) = enclosed("bwrap-planted", &[], &format!("{login} {USER} {narrow} {MOUNTS}"));
+    let moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]);
+    assert_eq!(it.at_home("cat roots"), "kept\n");
+    assert!(moved.status.success(), "{moved:?}");
+    assert_eq!(agent.ask("open('/real/self/loginuid').read()"), "'1234'");
+}

@@ -3,9 +3,12 @@
 use super::{Containers, Entrance};
 use crate::moves::machine::hidden_features;
 use crate::ticker;
+use dunlin_images::apparmor;
 use dunlin_nest::{SpawnError, SpawnSpec};
 use dunlin_process::files::sandbox::Sandbox;
 use dunlin_process::files::{FileRoot, proc_fd};
+use dunlin_process::labels::container_profile;
+use dunlin_proto::containers::PROFILE;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
@@ -40,12 +43,18 @@ impl Containers {
             attach_mount(&desk, File::open(DESK)?)
         })?;
         let desk = proc_fd(&desk);
+        self.await_rest(*first)?;
+        let profile = match first {
+            Some(first) => container_profile(&ProcDir::process(self.host_of(*first)?))?,
+            None => apparmor::load()?.then(|| PROFILE.into()),
+        };
         fs::write(
             desk.join("config.json"),
-            bundle.configuration(*first, |env| hidden_features(&self.config).add_to(env))?,
+            bundle.configuration(*first, profile.as_deref(), |env| {
+                hidden_features(&self.config).add_to(env)
+            })?,
         )?;
         let crun = |words| self.crun(words, &spec, &mounts, &desk);
-        self.await_rest(*first)?;
         crun("create --pid-file pid")?;
         let pid = Pid(fs::read_to_string(desk.join("pid"))?
             .trim()
@@ -54,7 +63,7 @@ impl Containers {
         let finish = || {
             // A later move sees the new member, and is refused.
             self.await_rest(*first)?;
-            let host = self.nest.host_pid(pid)?.ok_or(io::Error::from(ErrorKind::NotFound))?;
+            let host = self.host_of(pid)?;
             // crun clears this flag, and no control group denies the devices that an image brings.
             let own = File::open(ProcDir::process(host).path("ns/mnt"))?;
             in_mounts(own.as_fd(), || {
@@ -71,6 +80,10 @@ impl Containers {
             crun("start")
         };
         finish().map(|()| pid).inspect_err(|_| self.kill(pid))
+    }
+
+    fn host_of(&self, pid: Pid) -> Result<i32, SpawnError> {
+        Ok(self.nest.host_pid(pid)?.ok_or(io::Error::from(ErrorKind::NotFound))?)
     }
 
     /// Waits until nobody moves or examines the container with this first process. Fails unless it is here then.

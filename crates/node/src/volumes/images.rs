@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 const FETCHED_WITHIN: Duration = Duration::from_secs(600);
 
 /// Has a node fetch the image of a container from the caller, and begin its copy of the container's volume with that.
+/// The node also loads the container's AppArmor profile.
 #[derive(Debug, Serialize, Deserialize)]
 struct ExpectContainer(ContainerId, VolumeId);
 
@@ -92,6 +93,7 @@ impl Volumes {
 
     fn expect(&self, from: Slot, container: ContainerId, id: VolumeId) -> io::Result<()> {
         let (_alone, began) = (lock(&self.expecting), Instant::now());
+        dunlin_images::apparmor::load()?;
         self.mount(id)?;
         let below = self.roots.directory_of(id)?;
         // cp(1) uses this path, and does not have the descriptor.

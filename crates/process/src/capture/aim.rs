@@ -145,7 +145,12 @@ impl Source {
     fn beyond_protocol_7(&mut self, init: i32) -> Vec<Obstacle> {
         self.is_aimed_at_old = true;
         let plan = &self.plan;
-        let label = plan.labels.iter().flatten().next();
+        let label = plan
+            .labels
+            .iter()
+            .flatten()
+            .next()
+            .or(plan.image.traits.profile.as_ref());
         let bridge = plan.origin.vdso.as_ref().map(|_| "the vDSO of another kernel");
         let tiles = settings::PROCESS.permits_tiles(&plan.image.traits.settings);
         let has_logged_in = plan.image.traits.login_uid != ProcDir::process(init).login_uid();

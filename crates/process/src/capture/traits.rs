@@ -121,6 +121,7 @@ pub(super) fn read_traits(
         namespaces: around.carried_namespaces(pid, dir, obstacles)?,
         users: around.user_namespaces(dir)?,
         for_children: around.for_children(dir)?,
+        profile: crate::labels::container_profile(dir)?,
     })
 }
 

@@ -4,8 +4,8 @@
 //! privileges of the captured one. Anything else is an error.
 
 mod access;
+mod attributes;
 mod credentials;
-mod login;
 pub(super) mod thread;
 
 use crate::confinement::tasks::RLIMIT_NPROC;
@@ -32,8 +32,8 @@ const PR_SET_THP_DISABLE: u64 = 41;
 /// Restores everything, with the credentials last. The blank must have only one thread, because later threads inherit
 /// the credentials.
 pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    // This needs /proc, so it comes before a chroot(2).
-    login::set(blank, traits.login_uid)?;
+    attributes::set_login(blank, traits.login_uid, kit)?;
+    attributes::set_profile(blank, traits.profile.as_deref(), kit)?;
     set_directories(blank, traits, kit)?;
     let users = traits
         .users
@@ -128,6 +128,7 @@ pub fn correct(blank: &mut Blank, essence: &Essence, kit: &mut Kit<'_>) -> Resul
         && old.securebits == new.securebits
         && old.no_new_privs == new.no_new_privs
         && old.login_uid == new.login_uid
+        && old.profile == new.profile
         && old.root == new.root;
     if !same_credentials || essence.seccomp != blank.image.seccomp {
         return Err(RestoreError::Unsound {

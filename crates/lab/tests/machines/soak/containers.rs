@@ -18,13 +18,14 @@ fn a_container_moves_between_kernels_and_outlives_its_first_machine() {
     });
     site.form_cluster("");
     site.n1.must("dunlin run -d --name web --image oci:/layout:nginx");
-    let look = "dunlin exec web sh -c 'exec 2>&1; wget -qO- 127.0.0.1 && pidof nginx && wc -c /proc/1/root/proc/kcore && ! echo >/proc/1/root/proc/sys/kernel/hostname'";
+    let look = "dunlin exec web sh -c 'exec 2>&1; wget -qO- 127.0.0.1 && pidof nginx && cat /proc/1/attr/current /proc/self/attr/current && wc -c /proc/1/root/proc/kcore && ! echo >/proc/1/root/proc/sys/kernel/hostname'";
     site.n1.until("[ $(pgrep -cx nginx) = 3 ]");
     let before = site.n1.until(look);
     assert!(
         before.contains("hello\n") && before.contains("0 /proc") && before.contains("Read-only"),
         "{before}"
     );
+    assert_eq!(before.matches("dunlin-container-1 (enforce)").count(), 2, "{before}");
     for node in ["n2", "n1"] {
         site.n1.must(&format!("dunlin move web {node}"));
         assert_eq!(site.n1.must(look), before, "on {node}");
