@@ -257,6 +257,10 @@ impl Source {
             pid,
             host,
             plan: Plan {
+                code: match mounts {
+                    Some(_) => crate::memory::code::in_use(&observed.pagemap, &observed.space),
+                    None => Vec::new(),
+                },
                 image: ProcessImage {
                     lineage: Lineage {
                         own_terminal: around.own_terminal(&dir),

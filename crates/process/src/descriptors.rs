@@ -268,6 +268,8 @@ pub struct Kit<'a> {
 pub struct Common {
     /// Tells the hidden files of this move from others. See [`hidden_name`](crate::files::hidden_name).
     pub tag: String,
+    /// How long [code](crate::memory::code) has been fetched.
+    pub(crate) fetched_for: std::time::Duration,
     /// The open file descriptions by key.
     pub descriptions: BTreeMap<u64, OwnedFd>,
     /// The reading and the writing end of each pipe, by the pipe's number.

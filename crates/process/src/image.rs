@@ -304,6 +304,9 @@ pub struct Plan {
     /// In place of that: a mount namespace of its own.
     #[serde(default)]
     pub mounts: Option<Arc<MountTable>>,
+    /// With such mounts: the addresses of its [code](crate::memory::code).
+    #[serde(default)]
+    pub code: Vec<u64>,
 }
 
 impl ProcessImage {
@@ -370,6 +373,7 @@ impl Plan {
             labels: self.labels.clone(),
             file_root: self.file_root,
             mounts: self.mounts.clone(),
+            code: self.code.clone(),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Reads the memory of a process: its mappings, and which of their pages have changed.
 
 pub mod aio;
+pub(crate) mod code;
 pub mod contents;
 pub mod dirty;
 pub mod forked;

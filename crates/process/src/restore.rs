@@ -42,7 +42,7 @@ use crate::labels;
 use crate::locks::{self, Holder};
 use crate::machine::vdso::Vdso;
 use crate::memory::aio;
-use crate::memory::{contents, ldt, protection};
+use crate::memory::{code, contents, ldt, protection};
 use crate::semaphores::Adjuster;
 use crate::steps;
 use crate::tracee::install::Wanted;
@@ -178,6 +178,7 @@ impl Blank {
         for run in &plan.file_pages {
             blank.write_file_pages(run)?;
         }
+        code::fetch(&blank.memory, &plan.code, &mut kit.common.fetched_for);
         let number = exe.is_some().then_some(EXE);
         if let Some(fd) = exe {
             let wanted = Wanted {

@@ -1,0 +1,47 @@
+//! Fetches the code that a container has used before its freeze. Its files are on another node until its volume has followed,
+//! so each first touch would take a round trip while its clients wait.
+
+use crate::space::{MappingKind, Space};
+use dunlin_sys::pagemap::{self, Query};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+const PROT_EXEC: u32 = 4;
+/// One fault maps the cached pages of such a window.
+const WINDOW: u64 = 64 << 10;
+const MAX_WINDOWS: usize = 1024;
+/// For all processes of a move. The rest comes on demand.
+const FETCH_FOR: Duration = Duration::from_millis(500);
+
+/// An address in each window of its programs and libraries that a process has mapped.
+pub(crate) fn in_use(pagemap: &File, space: &Space) -> Vec<u64> {
+    let private = || {
+        space
+            .mappings
+            .iter()
+            .filter(|it| matches!(it.kind, MappingKind::PrivateFile { .. }))
+    };
+    let executed = BTreeSet::from_iter(
+        private()
+            .filter(|it| it.protection & PROT_EXEC != 0)
+            .map(|it| it.kind.file()),
+    );
+    let runs = private()
+        .filter(|it| executed.contains(&it.kind.file()))
+        .flat_map(|it| pagemap::scan(pagemap, it.start, it.end, Query::HERE).map_while(Result::ok));
+    let windows =
+        runs.flat_map(|run| (run.start / WINDOW..run.end.div_ceil(WINDOW)).map(move |it| run.start.max(it * WINDOW)));
+    windows.take(MAX_WINDOWS).collect()
+}
+
+/// Touches those addresses in a blank, and adds its time to `spent`.
+pub(crate) fn fetch(memory: &File, addresses: &[u64], spent: &mut Duration) {
+    let began = Instant::now();
+    for address in addresses.iter().take_while(|_| *spent + began.elapsed() < FETCH_FOR) {
+        // The program gets the error itself, if it uses that page again.
+        let _ = memory.read_at(&mut [0], *address);
+    }
+    *spent += began.elapsed();
+}
