@@ -5,6 +5,7 @@
 pub mod apparmor;
 pub mod bundle;
 mod confinement;
+mod copy;
 mod pull;
 pub mod store;
 mod stored;

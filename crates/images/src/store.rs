@@ -5,13 +5,12 @@ mod layers;
 pub use layers::Packed;
 
 use crate::stored::{self, Image, ROOT};
-use crate::{pull, tools};
+use crate::{copy, pull};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 /// The name of the store in a node's `disk_dir`.
 pub const STORE: &str = "images";
@@ -116,12 +115,7 @@ impl Store {
     pub fn copy(&self, image: &Image, to: &Path) -> io::Result<()> {
         let path = self.0.join(&image.id);
         let _used = locked(&path, FlockOperation::LockShared)?;
-        tools::run(
-            Command::new("cp")
-                .args(["--archive", "--reflink=auto"])
-                .arg(path.join(ROOT))
-                .arg(to),
-        )
+        copy::tree(&path.join(ROOT), &to.join(ROOT))
     }
 
     fn lock(&self, how: FlockOperation) -> io::Result<File> {

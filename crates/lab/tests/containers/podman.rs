@@ -1,4 +1,4 @@
-//! Containers that podman has started in a nest, and the limit of tasks that it gives them.
+//! Containers that podman has started in a nest, and the confinement that it gives them.
 
 use super::{Dock, has, said};
 use crate::support::commands::must;
@@ -90,4 +90,20 @@ for turn in 'before', 'after':
     must(&it.lab, &["move", "box", "n2"]);
     it.lab.kill(pid, 10);
     until_it_says(&it.lab, pid, "after 2048");
+}
+
+#[test]
+fn each_start_has_the_seccomp_filter() {
+    let it = Dock::new("box-filter", "python");
+    // The profile allows only a few personalities.
+    let program = "import ctypes; print([ctypes.CDLL(None).personality(it) for it in (0, 0x400000)])";
+    for _ in 0..2 {
+        assert_eq!(
+            must(
+                &it.lab,
+                &["run", "--rm", "--image", &it.image, "--", "python3", "-c", program]
+            ),
+            "[0, -1]\n"
+        );
+    }
 }
