@@ -109,8 +109,8 @@ impl Surrogates {
                 }
             },
             None => {
-                // An abort kills blanks. The end of an inner PID 1 would take the surrogates of living processes along.
-                let is_surrogate = !lineage.inner.is_empty();
+                // An abort kills blanks and their children. The end of an inner PID 1 would take the surrogates of living processes along.
+                let is_surrogate = relatives.has_pid_namespace;
                 self.hidden.insert(
                     relative.pid,
                     if is_surrogate {

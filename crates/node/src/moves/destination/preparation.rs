@@ -105,6 +105,7 @@ impl Site {
         // what is in them.
         let mut lineages: Vec<Lineage> = (0..count).map(|_| state.read()).collect::<Result<_, _>>()?;
         let moving: BTreeSet<Pid> = lineages.iter().map(|lineage| lineage.pid).collect();
+        relatives.has_pid_namespace = lineages.iter().any(|it| !it.inner.is_empty());
         let (mut forks, mut places) = (Forks::read(state, fork_groups)?, Vec::new());
         for lineage in &mut lineages {
             lineage.children.retain(|child| !moving.contains(&child.pid));

@@ -37,6 +37,8 @@ pub struct KnownRelatives {
     pub forked: Option<i32>,
     /// Those of all processes of the move so far.
     pub(super) inner: InnerPids,
+    /// Whether any process of the move has an inner PID.
+    pub has_pid_namespace: bool,
 }
 
 impl KnownRelatives {
