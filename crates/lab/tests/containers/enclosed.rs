@@ -190,3 +190,31 @@ fn a_move_follows_no_link_that_a_sandbox_has_planted_in_proc() {
     assert!(moved.status.success(), "{moved:?}");
     assert_eq!(agent.ask("open('/real/self/loginuid').read()"), "'1234'");
 }
+
+#[test]
+fn a_sandbox_without_a_keeper_moves_while_it_forks_all_the_time() {
+    forks_all_the_time("unshare-forks", "unshare -Urpf --mount-proc");
+}
+
+#[test]
+fn bubblewrap_moves_while_it_forks_all_the_time() {
+    forks_all_the_time("bwrap-forks", &format!("{NARROW} --symlink usr/bin /bin {MOUNTS}"));
+}
+
+/// The first attempts at each move are aborted.
+fn forks_all_the_time(name: &str, sandbox: &str) {
+    let (it, mut agent) = enclosed(name, &[], &format!("{USER} {sandbox}"));
+    does(
+        &mut agent,
+        &[
+            "import zlib; data = os.urandom(32 << 20)",
+            "loop = subprocess.Popen('n=0; until test -e end; do sleep .1 & sleep .02; n=$(expr $n + 1); echo $n >>count; done; seq $n | cmp - count', shell=True)",
+        ],
+    );
+    let sum = agent.ask("zlib.crc32(data)");
+    for node in ["n2", "n1"] {
+        must(&it.lab, &["move", &agent.pid.to_string(), node]);
+    }
+    it.at_home("touch end");
+    assert_eq!(agent.ask("zlib.crc32(data), loop.wait()"), format!("({sum}, 0)"));
+}

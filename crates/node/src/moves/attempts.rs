@@ -32,6 +32,8 @@ pub(crate) struct Attempts {
     same: u32,
     found: Found,
     made: u32,
+    /// The tree is held still in any mode.
+    is_held: bool,
     /// The least number of attempts, however long they take.
     least: u32,
     /// After this time, there are no more attempts for a reason that passes by its nature.
@@ -49,6 +51,7 @@ impl Attempts {
             found: Found::default(),
             longest_passing: LONGEST_PASSING,
             made: 0,
+            is_held: false,
             least: if tree { RUNNING + 2 } else { 1 },
         }
     }
@@ -65,13 +68,14 @@ impl Attempts {
     pub(crate) fn held(request: &MoveRequest) -> Attempts {
         Attempts {
             made: RUNNING,
+            is_held: true,
             ..Attempts::new(request.tree)
         }
     }
 
     /// Whether the next attempt must stop the processes before it examines them.
     pub(crate) fn hold_still(&self, request: &MoveRequest) -> bool {
-        request.tree && request.mode == MoveMode::Demand && self.made >= RUNNING
+        self.is_held || request.tree && request.mode == MoveMode::Demand && self.made >= RUNNING
     }
 
     /// Whether the time has run out while obstacles came and went.

@@ -132,7 +132,11 @@ impl Party {
                 &mut self.members,
                 known,
                 (&mut self.met, self.file_root.as_deref()),
-                Purpose::Move(self.asker),
+                if self.is_keeperless {
+                    Purpose::MoveAhead(self.asker)
+                } else {
+                    Purpose::Move(self.asker)
+                },
             )?;
         }
         Err(self.not_stopped(CaptureError::Forked))

@@ -88,7 +88,7 @@ impl PreparedMove {
         self.images = self.party.examined().map(|source| (source.pid, new_image())).collect();
         if context.request.mode != MoveMode::Demand {
             // Track writes before the first page is served.
-            self.party.running.iter_mut().try_for_each(Source::watch_writes)?;
+            self.party.examined_mut().try_for_each(Source::watch_writes)?;
         }
         // The destination connects to all images before the freeze.
         for source in self.party.examined() {
@@ -116,7 +116,7 @@ impl PreparedMove {
             state.write(&source.plan.image.lineage).map_err(unsent)?;
         }
         self.send_forked(nest, &mut state).map_err(unsent)?;
-        let ahead = self.party.stopped.is_empty() && mode != MoveMode::Demand;
+        let ahead = mode != MoveMode::Demand;
         for source in self.party.examined_mut() {
             let bulk = match self.acceptance.takes_parts {
                 true => Bulk::take(&mut source.plan.image.files.nameless),

@@ -15,7 +15,6 @@ use crate::moves::source::Mover;
 use crate::moves::source::outgoing::Outgoing;
 use crate::moves::source::progress::Errand;
 use crate::processes::program;
-use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -38,7 +37,7 @@ impl Mover {
             let mut errand = Errand::new(program(&mover.nest, request.pid));
             if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request, asker)).flatten() {
                 (request.mode, errand.mode_reason) = (choice.mode, Some(choice.reason));
-errand.is_for_forks = choice.is_for_forks;
+                errand.is_for_forks = choice.is_for_forks;
             }
             let mut attempts = Attempts::new(request.tree);
             loop {
@@ -85,20 +84,20 @@ errand.is_for_forks = choice.is_for_forks;
                     attempts = Attempts::new(request.tree);
                     continue;
                 }
-                let is_restless = next.is_none() && is_restless(&request, &outcome, has_sent || attempts.found_no_gap());
-                if is_restless && !errand.is_keeperless {
-                    tracing::info!(pid = %request.pid, "a tree that changes all the time is held still: its pages follow it");
-                    request.mode = MoveMode::Demand;
-                    errand.mode_reason = Some("its tree changes all the time".into());
+                let is_restless =
+                    next.is_none() && is_restless(&request, &outcome, has_sent || attempts.found_no_gap());
+                if is_restless && !attempts.hold_still(&request) {
+                    tracing::info!(pid = %request.pid, "a tree that changes all the time is held still");
+                    if !errand.is_keeperless {
+                        request.mode = MoveMode::Demand;
+                        errand.mode_reason = Some("its tree changes all the time".into());
+                    }
                     attempts = Attempts::held(&request);
                     continue;
                 }
                 let Some(pause) = next else {
                     let outcome = match outcome {
                         MoveOutcome::Refused(obstacles) => MoveOutcome::Refused(hints::fit(obstacles, request.tree)),
-                        MoveOutcome::Failed(failure) if is_restless && failure.is_passing => {
-                            refuse_restless(&request, &errand)
-                        }
                         MoveOutcome::Moved(_) | MoveOutcome::Failed(_) => outcome,
                     };
                     let _ = sender.send(Report::Outcome(outcome));
@@ -132,18 +131,4 @@ fn is_restless(request: &MoveRequest, outcome: &MoveOutcome, is_obstacle_new: bo
         MoveOutcome::Failed(failure) => failure.kind == FailureKind::MoveFailed,
     };
     request.tree && request.mode != MoveMode::Demand && has_changed
-}
-
-/// The refusal of a tree that would have to move on demand, and cannot make keepers for that.
-fn refuse_restless(request: &MoveRequest, errand: &Errand) -> MoveOutcome {
-    let (pid, no_keeper) = (request.pid, errand.mode_reason.as_deref().unwrap_or_default());
-    let why = format!("it changes too often for its memory to be sent ahead, and {no_keeper}");
-    let hint = "try again when the tree is quiet, or move that process alone first";
-    MoveOutcome::Refused(vec![obstacle(
-        pid,
-        "family",
-        format_args!("tree of process {pid}"),
-        why,
-        hint,
-    )])
 }
