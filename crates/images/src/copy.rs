@@ -1,4 +1,4 @@
-//! Copies the files of an image with cp(1). That is most of a container's start, so the large ones are copied side by side.
+//! Copies the files of an image with cp(1). Large files are copied in parallel.
 
 use crate::tools;
 use std::os::unix::fs::MetadataExt;

@@ -1,5 +1,6 @@
-//! Fetches the code that a container has used before its freeze. Its files are on another node until its volume has followed,
-//! so each first touch would take a round trip while its clients wait.
+//! Prefetches the mapped code of a container on the destination, before the freeze.
+//!
+//! The container's files are still on another node when it resumes. Each page fault in its code would take a round trip.
 
 use crate::space::{MappingKind, Space};
 use dunlin_sys::pagemap::{self, Query};

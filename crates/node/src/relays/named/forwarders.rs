@@ -1,5 +1,7 @@
-//! No hook shows a connect(2) to an abstract name. So the other nodes listen at that of a server which has moved, and such a
-//! *forwarder* passes its callers to the listener that has stayed.
+//! Forwards connections to the abstract name of a moved server.
+//!
+//! The daemon cannot intercept such a connect(2). So each other node has a *forwarder*, which listens at that name.
+//! A forwarder passes its callers to the original listener.
 
 use super::origin::connect_to;
 use crate::failure::{failure, log};
