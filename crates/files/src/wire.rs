@@ -92,7 +92,7 @@ impl Grant {
 
     /// Whether an opening with these flags may use cached content.
     pub(crate) fn may_have_content(flags: OFlags) -> bool {
-        !flags.intersects(OFlags::ACCMODE | OFlags::TRUNC | OFlags::DIRECT)
+        !flags.intersects(OFlags::ACCMODE | OFlags::DIRECT)
     }
 }
 
@@ -256,12 +256,11 @@ impl FileCall {
 
     /// Whether it changes a name, or the attributes of a file that need not be open.
     pub(crate) fn changes_nodes(&self) -> bool {
-        use FileCall::{Change, Create, Make, Open, Remove, Rename, SetExtended};
-        match self {
-            Open { flags, .. } => flags & OFlags::TRUNC.bits() != 0,
-            Change { .. } | Create { .. } | Make { .. } | Remove { .. } | Rename { .. } | SetExtended { .. } => true,
-            _ => false,
-        }
+        use FileCall::{Change, Create, Make, Remove, Rename, SetExtended};
+        matches!(
+            self,
+            Change { .. } | Create { .. } | Make { .. } | Remove { .. } | Rename { .. } | SetExtended { .. }
+        )
     }
 }
 

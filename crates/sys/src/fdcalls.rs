@@ -19,6 +19,17 @@ pub fn begin_writeback(fd: BorrowedFd<'_>) {
     unsafe { libc::sync_file_range(fd.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
+/// See truncate(2). It opens no file, so a watch reports no IN_CLOSE_WRITE.
+pub fn truncate(path: impl rustix::path::Arg, size: u64) -> rustix::io::Result<()> {
+    path.into_with_c_str(|path| {
+        // SAFETY: the path ends with a zero byte, and outlives the call.
+        let result = check(unsafe { libc::truncate(path.as_ptr(), size as i64) }.into());
+        result
+            .map(drop)
+            .map_err(|error| rustix::io::Errno::from_raw_os_error(error.0))
+    })
+}
+
 /// How many pages of a file are in the page cache. See cachestat(2).
 pub fn cached_pages(fd: BorrowedFd<'_>) -> Result<u64, Errno> {
     let (whole, mut counts) = ([0u64; 2], [0u64; 5]);

@@ -24,7 +24,6 @@ use std::time::{Duration, SystemTime};
 /// What a view needs of the kernel. Linux 6.6 has all of it.
 const NEEDED: InitFlags = InitFlags::FUSE_POSIX_LOCKS
     .union(InitFlags::FUSE_FLOCK_LOCKS)
-    .union(InitFlags::FUSE_ATOMIC_O_TRUNC)
     .union(InitFlags::FUSE_DONT_MASK)
     .union(InitFlags::FUSE_POSIX_ACL)
     .union(InitFlags::FUSE_HANDLE_KILLPRIV_V2)

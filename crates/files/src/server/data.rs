@@ -20,7 +20,6 @@ const FMODE_EXEC: u32 = 0x20;
 const PASSED: OFlags = OFlags::ACCMODE
     .union(OFlags::APPEND)
     .union(OFlags::NONBLOCK)
-    .union(OFlags::TRUNC)
     .union(OFlags::SYNC)
     .union(OFlags::NOATIME);
 const ALWAYS: OFlags = OFlags::CLOEXEC.union(OFlags::NOCTTY);
@@ -73,7 +72,7 @@ impl Errand<'_> {
                 OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK,
             ),
         };
-        let how = how | asked & (PASSED | OFlags::EXCL) | ALWAYS;
+        let how = how | asked & (PASSED | OFlags::EXCL | OFlags::TRUNC) | ALWAYS;
         rustix::process::umask(Mode::from_raw_mode(umask));
         // After ESTALE, the client's kernel looks the name up again.
         let file = match self.despite_leases(|| fs::openat(&directory.file, name, how, Mode::from_raw_mode(mode))) {

@@ -4,7 +4,7 @@ use super::table::stat_of;
 use super::{Errand, link_of};
 use crate::local::{MAX_EXTENDED, attributes_of, set_times};
 use crate::wire::{AttributeChange, NodeAttributes};
-use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Statx, Uid, XattrFlags};
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, Statx, Uid, XattrFlags};
 use rustix::io::Result;
 use std::os::fd::OwnedFd;
 
@@ -57,9 +57,7 @@ impl Errand<'_> {
                 (None, _) => {}
                 (Some(size), Some(opening)) => fs::ftruncate(&opening.file, size)?,
                 (Some(_), None) if held.kind != FileType::RegularFile => return Err(rustix::io::Errno::INVAL),
-                (Some(size), None) => {
-                    fs::ftruncate(fs::open(&link, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?, size)?
-                }
+                (Some(size), None) => dunlin_sys::fdcalls::truncate(&link, size)?,
             }
             // A truncation has set the time, and its caller need not own the file.
             if change.times != [None, None] && change.size.is_none() {

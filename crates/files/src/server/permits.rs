@@ -10,7 +10,7 @@ use crate::daemon::Daemon;
 use crate::local::Inode;
 use crate::wire::FileCall;
 use dunlin_sys::mutex::{IgnorePoison, lock, lock_after};
-use rustix::fs::OFlags;
+
 use rustix::io::{Errno, Result};
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -67,13 +67,13 @@ impl Permits {
 
     /// Waits until no other client has pages that a call would miss or outdate. `None` if it uses no content.
     pub fn admit(&self, table: &Table, holder: u64, call: &FileCall) -> Result<Option<CallTurn<'_>>> {
-        use FileCall::{Allocate, Change, Open, Read, Seek, Sync, Write};
+        use FileCall::{Allocate, Change, Read, Seek, Sync, Write};
         let node_of = |opening| table.opening(opening).map(|it| it.node);
         let (node, writes) = match *call {
             Read { opening, .. } | Seek { opening, .. } | Sync { opening, .. } => (node_of(opening), false),
             Write { opening, .. } | Allocate { opening, .. } => (node_of(opening), true),
             Change { node, change, .. } if change.size.is_some() => (Ok(node), true),
-            Open { node, flags } if flags & OFlags::TRUNC.bits() != 0 => (Ok(node), true),
+
             _ => return Ok(None),
         };
         match node.and_then(|node| Ok((node, table.any_node(node)?.key.inode()))) {

@@ -5,7 +5,7 @@ use super::table::stat_of;
 use crate::local::Inode;
 use crate::wire::{FileAnswer, FileCall, OWN_OFFSET};
 use dunlin_sys::mutex::{lock, lock_after};
-use rustix::fs::{FallocateFlags, OFlags};
+use rustix::fs::FallocateFlags;
 use rustix::io::Result;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Condvar, Mutex};
@@ -159,7 +159,7 @@ impl Errand<'_> {
                 Ok(Some((Inode::of(&stat_of(&self.table.opening(opening)?.file)?), effect)))
             }
             FileCall::Change { node, change, .. } => of_node(node, change.size.map_or(Effect::Nothing, Effect::Tail)),
-            FileCall::Open { node, flags } if flags & OFlags::TRUNC.bits() != 0 => of_node(node, Effect::Tail(0)),
+
             FileCall::SetExtended { node, .. } => of_node(node, Effect::Nothing),
             _ => Ok(None),
         }

@@ -111,3 +111,23 @@ fn a_race_with_a_link_reaches_no_other_file() {
         "(True, True, False)"
     );
 }
+
+#[test]
+fn a_refused_truncation_leaves_the_content() {
+    let it = Apart::new("root-truncation");
+    it.at_home("cp /bin/sleep .; echo text >kept");
+    let mut agent = it.agent("agent");
+    it.lab.move_process(agent.pid, "n2");
+    does(
+        &mut agent,
+        &["child = subprocess.Popen(['./sleep', '1000']); c = ctypes.CDLL(None)"],
+    );
+    assert!(agent.ask("os.open('sleep', os.O_TRUNC)").contains("Text file busy"));
+    // Landlock handles LANDLOCK_ACCESS_FS_TRUNCATE, and allows it nowhere.
+    assert_eq!(
+        agent.ask("c.syscall(446, c.syscall(444, (1 << 14).to_bytes(8, 'little'), 8, 0), 0)"),
+        "0"
+    );
+    assert!(agent.ask("open('kept', 'w')").contains("Permission denied"));
+    assert_eq!(it.at_home("cmp sleep /bin/sleep; cat kept"), "text\n");
+}

@@ -110,3 +110,17 @@ fn tail_follows_a_log_that_is_written_at_home() {
         until_it_says(&it.lab, pid, &written);
     }
 }
+
+#[test]
+fn a_truncation_on_another_node_closes_no_file() {
+    let it = Apart::new("watch-truncation");
+    it.at_home("touch named opened");
+    let (mut agent, mut writer) = (watcher(&it, "n1"), it.agent("writer"));
+    it.lab.move_process(writer.pid, "n2");
+    does(&mut agent, &["IN_CLOSE_WRITE = 8; watch('.', IN_CLOSE_WRITE)"]);
+    does(
+        &mut writer,
+        &["os.truncate('named', 1); f = open('opened', 'w'); os.mkdir('end')"],
+    );
+    assert_eq!(agent.ask("events(1)"), "[(1, 'end')]");
+}
