@@ -42,6 +42,33 @@ pub(crate) fn run_apart(calls: Calls<'_>) -> io::Result<()> {
     start(calls, 0).map(drop)
 }
 
+/// For a child that others can signal. It runs no handler of its parent, and is killed if it has not ended in time.
+pub(crate) fn shield(seconds: i64) -> Result<(), Errno> {
+    // These are a struct sigevent with SIGEV_SIGNAL, and a struct itimerspec.
+    let (mut event, time, mut timer) = ([0i32; 16], [0, 0, seconds, 0], 0i32);
+    event[2] = libc::SIGKILL;
+    // SAFETY: the kernel reads a mask and those structures, and writes the number of the timer. All outlive the calls.
+    let done = unsafe {
+        check(libc::syscall(
+            libc::SYS_rt_sigprocmask,
+            libc::SIG_BLOCK,
+            &u64::MAX,
+            0usize,
+            8usize,
+        ))
+        .and_then(|_| {
+            check(libc::syscall(
+                libc::SYS_timer_create,
+                libc::CLOCK_MONOTONIC,
+                event.as_ptr(),
+                &raw mut timer,
+            ))
+        })
+        .and_then(|_| check(libc::syscall(libc::SYS_timer_settime, timer, 0, time.as_ptr(), 0usize)))
+    };
+    done.map(drop).map_err(|error| Errno::from_raw_os_error(error.0))
+}
+
 fn start(calls: Calls<'_>, flags: i32) -> io::Result<(Zombie, Result<(), Errno>)> {
     extern "C" fn begin(errand: *mut c_void) -> i32 {
         // SAFETY: it is the errand below, whose thread sleeps until this process has ended.
@@ -62,4 +89,20 @@ fn start(calls: Calls<'_>, flags: i32) -> io::Result<(Zombie, Result<(), Errno>)
     // SAFETY: the child has an aligned stack of its own. With CLONE_VFORK, that and the errand outlive it.
     let child = check(unsafe { libc::clone(begin, top.cast(), flags, (&raw mut errand).cast()) }.into())?;
     Ok((Zombie(child as i32), errand.result))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shielded_child_ignores_signals_and_does_not_stay_stopped() {
+        let after = |signal, seconds| {
+            in_own_process(&|| {
+                shield(seconds).and_then(|()| rustix::process::kill_process(rustix::process::getpid(), signal))
+            })
+        };
+        after(Signal::TERM, 600).unwrap();
+        assert_eq!(after(Signal::STOP, 1).unwrap_err().kind(), io::ErrorKind::Interrupted);
+    }
 }

@@ -15,6 +15,9 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd};
 
+/// How long a child may take.
+const STEP_SECONDS: i64 = 10;
+
 /// The user namespace that owns a namespace. For a user namespace, that is its parent.
 pub fn owner_of(namespace: &File) -> io::Result<File> {
     const NS_GET_USERNS: libc::c_ulong = 0xb701;
@@ -37,7 +40,8 @@ pub fn creator_of(users: &File) -> io::Result<u32> {
 
 fn enter(users: Option<&File>) -> Result<(), Errno> {
     users.map_or(Ok(()), |users| {
-        // Its creator could otherwise trace the child, which has the caller's memory.
+        // Its creator could otherwise stop or trace the child, which has the caller's memory.
+        errand::shield(STEP_SECONDS)?;
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         move_into_link_name_space(users.as_fd(), Some(LinkNameSpaceType::User))
     })
@@ -81,6 +85,7 @@ pub fn write(users: Option<&File>, path: &std::path::Path, text: &str) -> io::Re
 /// Makes a user namespace without maps, as this user and group of its parent.
 pub fn make(parent: Option<&File>, (user, group): (u32, u32)) -> io::Result<File> {
     unshared(LinkNameSpaceType::User, "user", &|| {
+        errand::shield(STEP_SECONDS)?;
         enter(parent)?;
         set_thread_res_gid(None, Gid::from_raw_unchecked(group), None)?;
         set_thread_res_uid(None, Uid::from_raw_unchecked(user), None)
