@@ -29,6 +29,7 @@ use std::time::Instant;
 
 /// Each takes a thread on each node.
 const MOST_OF_A_USER: usize = 64;
+const MOST_OF_A_NODE: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct AbstractServer {
@@ -94,7 +95,7 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
     services.add(relays, |relays, from, ForwardNames(servers)| {
         let mut all = lock(&relays.forwarders.listeners);
         all.retain(|(node, inode), _| *node != from || servers.contains_key(inode));
-        for (inode, server) in servers {
+        for (inode, server) in servers.into_iter().take(MOST_OF_A_NODE) {
             // The server itself or another program may have the name here.
             if let Some(known) = all.get_mut(&(from, inode)) {
                 known.told_at = Instant::now();
@@ -115,15 +116,21 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
         let server = lock(&relays.forwarders.own)
             .get(&listener)
             .cloned()
-            .ok_or(io::ErrorKind::ConnectionRefused.into());
+            .ok_or(io::Error::from(io::ErrorKind::ConnectionRefused));
         match server.and_then(|it| {
-            connect_to(
+            let made = connect_to(
                 relays,
                 (id, from),
                 it.kind,
                 &SocketAddrUnix::new_abstract_name(&it.name)?,
                 &rights,
-            )
+            )?;
+            // Anybody can take the name when the server has ended. The caller must not take that user for the server's.
+            let is_server = made
+                .peer
+                .as_ref()
+                .is_some_and(|peer| (peer.user, peer.group) == (it.rights.user, it.rights.group));
+            is_server.then_some(made).ok_or(io::ErrorKind::ConnectionRefused.into())
         }) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
             made => made
