@@ -415,6 +415,7 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             cpu_percent: args.cpus,
             memory_bytes: args.memory,
             tasks: None,
+            swap_bytes: None,
         },
         placement: match &args.on[..] {
             [] if args.apart.is_some() => Placement::Best(vec![]),

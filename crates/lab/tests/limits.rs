@@ -14,6 +14,7 @@ fn agent(lab: &Lab, workshop: &Workshop, cpu_percent: Option<u32>, memory_bytes:
             cpu_percent,
             memory_bytes,
             tasks: None,
+            swap_bytes: None,
         },
         ..agent_spec(workshop, "limited")
     };

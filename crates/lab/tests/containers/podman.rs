@@ -65,12 +65,28 @@ fn a_container_of_podman_keeps_its_files_its_log_and_its_limits() {
         until("it has counted", || podman("logs box").lines().count() > turn);
         has(podman("logs box"), &format!("\n{turn}: 17\n"));
         has(must(&it.lab, &["ps", "--json"]), &(64 << 20).to_string());
+        let groups = format!("*/{}/{node}/limited-*", it.lab.name());
+        let files = "( -name memory.swap.max -o -name memory.memsw.limit_in_bytes ) -exec grep -H . {} +";
+        let found = Command::new("find")
+            .args(["/sys/fs/cgroup", "-ignore_readdir_race", "-path", &groups])
+            .args(files.split(' '))
+            .output()
+            .unwrap();
+        let swap = String::from_utf8_lossy(&found.stdout);
+        assert!(
+            swap.contains("max:67108864") || swap.contains("bytes:134217728"),
+            "{swap}"
+        );
     }
     has(
         said(&it.lab.dunlin(&["move", &start("maker", "--cap-add=MKNOD"), "n2"]), 4),
         "CAP_MKNOD",
     );
-    podman("kill box maker");
+    has(
+        said(&it.lab.dunlin(&["move", &start("light", "--cpu-shares=200"), "n2"]), 4),
+        "no move keeps its cpu.",
+    );
+    podman("kill box maker light");
     until("all have ended", || it.lab.ps().is_empty());
 }
 

@@ -7,6 +7,19 @@ use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 
+/// The files of weights and reservations, with their defaults.
+const SHARES: [(&str, &str); 9] = [
+    ("cpu.weight", "100"),
+    ("cpu.shares", "1024"),
+    ("io.weight", "default 100"),
+    ("io.bfq.weight", "default 100"),
+    ("blkio.bfq.weight", "100"),
+    ("memory.low", "0"),
+    ("memory.min", "0"),
+    ("memory.soft_limit_in_bytes", "9223372036854771712"),
+    ("cpu.idle", "0"),
+];
+
 /// The groups of a process and their ancestors, but for those of its nest.
 #[derive(Debug)]
 pub struct ForeignGroups(Vec<PathBuf>);
@@ -47,9 +60,20 @@ impl ForeignGroups {
         let memory = lowest(own.memory_bytes, |it| {
             number(it, "memory.max", "").or(number(it, "memory.limit_in_bytes", ""))
         });
+        let memory = memory.filter(|it| it <= Limits::MEMORY_BYTES.end());
+        let swap = lowest(own.memory_bytes.map(|_| own.swap_bytes.unwrap_or(0)), |it| {
+            let both = || {
+                number(it, "memory.memsw.limit_in_bytes", "")?
+                    .checked_sub(number(it, "memory.limit_in_bytes", "").filter(|it| it <= Limits::MEMORY_BYTES.end())?)
+            };
+            number(it, "memory.swap.max", "").or_else(both)
+        });
         let limits = Limits {
+            swap_bytes: memory
+                .map(|_| swap.unwrap_or(u64::MAX).min(*Limits::MEMORY_BYTES.end()))
+                .filter(|it| *it > 0),
             cpu_percent: lowest(own.cpu_percent.map(u64::from), cpu_percent).and_then(|it| it.max(1).try_into().ok()),
-            memory_bytes: memory.filter(|it| it <= Limits::MEMORY_BYTES.end()),
+            memory_bytes: memory,
             tasks: lowest(own.tasks.map(u64::from), |it| number(it, "pids.max", "")).and_then(|it| it.try_into().ok()),
         };
         let mut id = DefaultHasher::new();
@@ -81,9 +105,15 @@ impl ForeignGroups {
         let has = |group: &PathBuf, file: &str| {
             !["", "\n", "max\n", &text(&group.join(".."), file)].contains(&&*text(group, file))
         };
+        // The share of a slice is the machine's matter.
+        let own = || self.0.iter().filter(|it| it.extension().is_none_or(|it| it != "slice"));
+        let share = SHARES
+            .into_iter()
+            .find(|(file, usual)| own().any(|group| !["", usual].contains(&text(group, file).trim())));
         FILES
             .into_iter()
             .find(|file| self.0.iter().any(|group| has(group, file)))
+            .or(share.map(|it| it.0))
     }
 }
 
@@ -112,6 +142,8 @@ mod tests {
             ("slice/scope/memory.max", "max\n"),
             ("slice/scope/cpu.max", "25000 50000\n"),
             ("slice/scope/pids.max", "9\n"),
+            ("slice/scope/memory.swap.max", "700\n"),
+            ("slice/scope/cpu.weight", "100\n"),
             ("slice/scope/cpuset.cpus", "\n"),
         ] {
             set(file, text);
@@ -131,10 +163,13 @@ mod tests {
             Limits {
                 cpu_percent: Some(50),
                 memory_bytes: Some(5000),
-                tasks: Some(9)
+                tasks: Some(9),
+                swap_bytes: Some(700)
             }
         );
         assert_eq!(found.other_limit(), None);
+        set("slice/scope/cpu.weight", "20\n");
+        assert_eq!(found.other_limit(), Some("cpu.weight"));
         set("slice/scope/cpuset.cpus", "1\n");
         assert_eq!(found.other_limit(), Some("cpuset.cpus"));
         fs::remove_dir_all(mount).unwrap();

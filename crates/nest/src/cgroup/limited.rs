@@ -20,6 +20,7 @@ pub(crate) fn quota_of(group: &Path) -> Option<Quota> {
         cpu_percent: parts.next()?.parse().ok(),
         memory_bytes: parts.next()?.parse().ok(),
         tasks: parts.next().and_then(|it| it.parse().ok()),
+        swap_bytes: parts.next().and_then(|it| it.parse().ok()),
     };
     Some(Quota { id, limits })
 }
@@ -30,6 +31,7 @@ pub struct LimitedGroup {
     nest: PathBuf,
     path: PathBuf,
     limits: Vec<(Limit, Hierarchy, PathBuf)>,
+    swap_bytes: u64,
 }
 
 impl LimitedGroup {
@@ -49,6 +51,7 @@ impl LimitedGroup {
         Ok(LimitedGroup {
             nest: nest.into(),
             path: nest.join(name),
+            swap_bytes: quota.limits.swap_bytes.unwrap_or(0),
             limits,
         })
     }
@@ -56,7 +59,11 @@ impl LimitedGroup {
     pub(crate) fn name(Quota { id, limits }: Quota) -> String {
         let word = |limit: Option<u64>| limit.map_or("max".into(), |it| it.to_string());
         let (cpu, memory) = (word(limits.cpu_percent.map(u64::from)), word(limits.memory_bytes));
-        format!("{LIMITED}{id:x}-{cpu}-{memory}-{}", word(limits.tasks.map(u64::from)))
+        let swap = limits.swap_bytes.map_or(String::new(), |it| format!("-{it}"));
+        format!(
+            "{LIMITED}{id:x}-{cpu}-{memory}-{}{swap}",
+            word(limits.tasks.map(u64::from))
+        )
     }
 
     /// Makes what is missing of it.
@@ -67,8 +74,10 @@ impl LimitedGroup {
             limit.set(hierarchy, group)?;
             let (swap, most) = match (limit, hierarchy) {
                 (Limit::CpuPercent(_) | Limit::Tasks(_), _) => continue,
-                (Limit::MemoryBytes(_), Hierarchy::Unified(_)) => ("memory.swap.max", 0),
-                (Limit::MemoryBytes(bytes), Hierarchy::Old(_)) => ("memory.memsw.limit_in_bytes", *bytes),
+                (Limit::MemoryBytes(_), Hierarchy::Unified(_)) => ("memory.swap.max", self.swap_bytes),
+                (Limit::MemoryBytes(bytes), Hierarchy::Old(_)) => {
+                    ("memory.memsw.limit_in_bytes", bytes.saturating_add(self.swap_bytes))
+                }
             };
             if group.join(swap).exists() {
                 write(group, swap, most)?;
@@ -167,6 +176,7 @@ mod tests {
             cpu_percent: Some(50),
             memory_bytes: Some(1 << 30),
             tasks: None,
+            swap_bytes: Some(7),
         };
         let quota = Quota { id: 0xab, limits };
         let find = |of_kernel, of_unit| {

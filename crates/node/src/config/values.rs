@@ -90,6 +90,7 @@ pub(super) fn limits<'de, D: Deserializer<'de>>(from: D) -> Result<Limits, D::Er
         cpu_percent: section.cpu_percent,
         memory_bytes: section.memory_bytes.map(|Size(bytes)| bytes),
         tasks: None,
+        swap_bytes: None,
     })
 }
 

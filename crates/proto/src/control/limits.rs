@@ -15,6 +15,9 @@ pub struct Limits {
     /// Processes and threads. Only containers have this limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tasks: Option<u32>,
+    /// Swap beside limited memory, in bytes. Only the containers of another runtime get any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub swap_bytes: Option<u64>,
 }
 
 impl Limits {
@@ -33,6 +36,7 @@ impl Limits {
         self.cpu_percent.is_none_or(|it| Self::CPU_PERCENT.contains(&it))
             && self.memory_bytes.is_none_or(|it| Self::MEMORY_BYTES.contains(&it))
             && self.tasks.is_none()
+            && self.swap_bytes.is_none()
     }
 }
 
