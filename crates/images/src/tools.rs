@@ -1,16 +1,30 @@
 //! Runs external programs, such as skopeo and umoci, and reports their errors.
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::process::{Child, Command};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How much of a program's complaints is read, from their end.
 const LAST_BYTES: u64 = 2048;
+const DONE_WITHIN: Duration = Duration::from_secs(600);
+const CHECK_EVERY: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 10_000_000,
+};
 
 /// The error has the program's last line.
 pub(crate) fn run(command: &mut Command) -> io::Result<()> {
-    watch(command, |child| child.wait().map(drop))
+    let (began, name) = (Instant::now(), command.get_program().display().to_string());
+    watch(command, |_| match began.elapsed() > DONE_WITHIN {
+        true => Err(io::Error::other(format!(
+            "{name} has not ended in {} s\nhint: see whether the disk answers",
+            DONE_WITHIN.as_secs()
+        ))),
+        false => Ok(()),
+    })
 }
 
 /// Like [`run`]. The program is killed when `check` fails, which is called again and again.
@@ -20,10 +34,14 @@ pub(crate) fn watch(command: &mut Command, mut check: impl FnMut(&mut Child) -> 
     let child = command.stderr(said.try_clone()?).spawn();
     let mut child = child
         .map_err(|error| io::Error::other(format!("{name} cannot be started: {error}\nhint: apt install {name}")))?;
+    let end = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
     let status = loop {
         match check(&mut child).and_then(|()| child.try_wait()) {
             Ok(Some(status)) => break status,
-            Ok(None) => std::thread::sleep(Duration::from_millis(10)),
+            Ok(None) => drop(poll(
+                &mut Vec::from_iter(end.iter().map(|it| PollFd::new(it, PollFlags::IN))),
+                Some(&CHECK_EVERY),
+            )),
             Err(error) => return child.kill().and_then(|()| child.wait()).and(Err(error)),
         }
     };

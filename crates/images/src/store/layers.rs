@@ -83,11 +83,19 @@ impl Store {
                 }) {
                     continue;
                 }
+                let disk = rustix::fs::statvfs(&source)?;
+                // The pull copies and unpacks the layer.
+                if *size > disk.f_bavail.saturating_mul(disk.f_frsize) / 3 {
+                    return Err(io::Error::other(format!(
+                        "the disk has no room for a layer of {} MiB",
+                        size >> 20
+                    )));
+                }
                 let mut file = File::create_new(path)?;
                 for offset in (0..*size).step_by(PIECE_BYTES as usize) {
                     file.write_all(
                         &Some(piece(digest, offset)?)
-                            .filter(|it| !it.is_empty())
+                            .filter(|it| it.len() as u64 == PIECE_BYTES.min(size - offset))
                             .ok_or(io::ErrorKind::UnexpectedEof)?,
                     )?;
                 }
@@ -107,5 +115,29 @@ impl Store {
         };
         let added = add();
         remove_all(&work).and(added)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_layer_must_fit_the_disk_and_have_its_size() {
+        let (path, digest) = (
+            std::env::temp_dir().join(format!("dunlin-layers-{}", std::process::id())),
+            "a".repeat(64),
+        );
+        let store = Store::open(path.clone()).unwrap();
+        for (size, why) in [(u64::MAX, "no room"), (9, "unexpected end")] {
+            let packed = Packed {
+                names: BTreeSet::new(),
+                index: String::new(),
+                blobs: [(digest.clone(), size)].into(),
+            };
+            let error = store.fetch(&digest, &packed, |_, _| Ok(vec![0; 10])).unwrap_err();
+            assert!(error.to_string().contains(why), "{error}");
+        }
+        fs::remove_dir(path).unwrap();
     }
 }
