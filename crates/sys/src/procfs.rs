@@ -277,3 +277,13 @@ pub fn parse_call(text: &str) -> Option<(i64, [u64; 6])> {
     }
     Some((number, arguments))
 }
+
+/// Reads `uid_map` or a file like it. A range has the first ID inside, the first outside, and their number.
+pub fn id_map(dir: &ProcDir, name: &str) -> io::Result<Vec<[u32; 3]>> {
+    let numbers = Vec::from_iter(
+        dir.text(name)?
+            .split_whitespace()
+            .filter_map(|it| it.parse::<u32>().ok()),
+    );
+    Ok(numbers.as_chunks().0.to_vec())
+}

@@ -4,6 +4,7 @@
 //! a file system that the kernel fills, or of a small tmpfs.
 
 mod build;
+mod loose;
 mod outer;
 mod paths;
 mod read;
@@ -16,7 +17,7 @@ pub use table::{MountTable, NestMounts};
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::namespace::users::give_mounts;
+
 use dunlin_sys::rights::Rights;
 use read::Reading;
 use std::fs::File;
@@ -63,10 +64,7 @@ impl Sandbox {
         contexts: Vec<Option<OwnedFd>>,
         owner: Option<&File>,
     ) -> io::Result<Sandbox> {
-        let mut namespace = build::namespace(table, nest, rights, contexts)?;
-        if let Some(owner) = owner {
-            namespace = give_mounts(owner, namespace.as_fd())?.into();
-        }
+        let namespace = build::namespace(table, nest, rights, contexts, owner)?;
         Ok(Sandbox {
             root: paths::enter(namespace.as_fd())?.0,
             namespace,

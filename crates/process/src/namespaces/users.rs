@@ -2,6 +2,7 @@
 
 use super::Made;
 use dunlin_sys::namespace::users;
+use dunlin_sys::procfs::id_map;
 use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -43,14 +44,6 @@ impl UserNamespace {
             .map(|name| CString::new(format!("{LIMITS}/{name}")))
             .collect();
         users::visit(file, &paths?, |member, files| {
-            let map = |name| {
-                member.text(name).map(|text| {
-                    Vec::from_iter(text.split_whitespace().filter_map(|it| it.parse::<u32>().ok()))
-                        .as_chunks()
-                        .0
-                        .to_vec()
-                })
-            };
             let mut limits = Vec::new();
             for (name, file) in names.into_iter().zip(files) {
                 limits.extend(
@@ -62,7 +55,7 @@ impl UserNamespace {
                         .map(|it| (name, it)),
                 );
             }
-            let [user_map, group_map, project_map] = MAPS.map(map);
+            let [user_map, group_map, project_map] = MAPS.map(|name| id_map(member, name));
             Ok(UserNamespace {
                 id: file.metadata()?.ino(),
                 creator: users::creator_of(file)?,

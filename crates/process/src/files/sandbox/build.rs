@@ -1,17 +1,20 @@
 //! Makes a mount namespace from a table.
 
+use super::loose::{self, Loose};
 use super::outer::Outer;
 use super::paths::{AS_PATH, at, bind, copy_of, open_below};
 use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts, VolumeTop};
 use super::tmpfs;
 use crate::files::cached_type;
 use dunlin_proto::containers::guarded_paths;
+use dunlin_sys::namespace::users::give_mounts;
 use dunlin_sys::namespace::{attach_mount, detached_mount, in_copy_of_mounts, in_mounts};
 use dunlin_sys::rights::Rights;
-use rustix::fs::{self, FileType, Mode};
+use rustix::fs::{self, FileType, Mode, OFlags};
 use rustix::mount::{self, FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MountPropagationFlags, UnmountFlags};
 use rustix::process::{fchdir, pivot_root};
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -22,15 +25,20 @@ const INHERITED: MountFlags = MountFlags::RDONLY
     .union(MountFlags::NODEV)
     .union(MountFlags::NOEXEC);
 
-/// Returns the namespace. `rights` are those of a member.
+/// Where the mounts are while the namespace is made.
+const STAGE: &str = "/dev";
+
+/// Returns the namespace. `rights` are those of a member. `owner` is its user namespace.
 pub(super) fn namespace(
     table: &MountTable,
     nest: &NestMounts<'_>,
     rights: &Rights,
     mut contexts: Vec<Option<OwnedFd>>,
+    owner: Option<&File>,
 ) -> io::Result<OwnedFd> {
     let (outer, mut table) = (Outer::of(nest)?, table.clone());
     outer.complete(&mut table)?;
+    loose::narrow(&mut table, owner.is_some());
     contexts.resize_with(table.systems.len(), || None);
     let mut tops = BTreeMap::new();
     for (mount, file) in table.mounts.iter().filter_map(|it| Some((it, table.outer(it)?))) {
@@ -57,10 +65,11 @@ pub(super) fn namespace(
             .map(|(system, context)| whole(system, context, own).transpose());
         Ok((systems.collect::<io::Result<Vec<_>>>()?, bind(own.0, "dev")?))
     })?;
-    let made = in_copy_of_mounts(nest.namespace, || {
+    let mut staged = Vec::new();
+    let (namespace, root) = in_copy_of_mounts(nest.namespace, || {
         // Only what is mounted in this namespace can be bound. The stage leaves with the old root.
         let stage = detached_mount("tmpfs")?;
-        attach_mount(&stage, fs::open("/dev", AS_PATH, Mode::empty())?)?;
+        attach_mount(&stage, fs::open(STAGE, AS_PATH, Mode::empty())?)?;
         let new_place = |name: String| {
             fs::mkdirat(&stage, &name, Mode::RWXU).and_then(|()| fs::openat(&stage, name, AS_PATH, Mode::empty()))
         };
@@ -75,6 +84,7 @@ pub(super) fn namespace(
             parent,
             point,
             flags,
+            is_loose,
         } in &table.mounts
         {
             let mut make = || {
@@ -101,6 +111,14 @@ pub(super) fn namespace(
                 };
                 let place = match *parent {
                     None => new_place("root".into())?,
+                    Some(_) if *is_loose => {
+                        let name = format!("loose-{}", staged.len());
+                        staged.push((Path::new(STAGE).join(&name), &**point));
+                        match cached_type(tree.as_fd())? {
+                            FileType::Directory => new_place(name)?,
+                            _ => fs::openat(&stage, name, OFlags::CREATE | OFlags::CLOEXEC, Mode::empty())?,
+                        }
+                    }
                     Some(parent) => {
                         let below = made.get(parent).and_then(Option::as_ref).ok_or(ErrorKind::NotFound)?;
                         match point
@@ -138,11 +156,21 @@ pub(super) fn namespace(
             };
             put(mask, &place, MountFlags::RDONLY)?;
         }
+        Ok(root)
+    })?;
+    let loose = owner
+        .filter(|_| !staged.is_empty())
+        .map(|owner| Loose::take(namespace.as_fd(), owner, &staged))
+        .transpose()?;
+    in_mounts(namespace.as_fd(), || {
         fchdir(&root)?;
         pivot_root(".", ".")?;
         Ok(mount::unmount(".", UnmountFlags::DETACH)?)
-    });
-    made.map(|(namespace, ())| namespace)
+    })?;
+    let Some(owner) = owner else { return Ok(namespace) };
+    let given = give_mounts(owner, namespace.as_fd())?;
+    loose.map(|it| it.attach(given.as_fd())).transpose()?;
+    Ok(given.into())
 }
 
 /// The working directory must be that of the daemon's descriptors.

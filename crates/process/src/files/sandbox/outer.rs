@@ -115,16 +115,20 @@ impl<'a> Outer<'a> {
                     continue;
                 };
                 let point = above.point.join(rest);
-                if !table
+                let covers = table
                     .mounts
-                    .iter()
-                    .any(|it| it.parent == Some(index) && point.starts_with(&it.point))
-                    && let Some(top) = visible(self.files.root(), below)?
-                {
+                    .iter_mut()
+                    .filter(|it| it.parent == Some(index) && point.starts_with(&it.point));
+                let mut is_covered = false;
+                for cover in covers {
+                    (cover.is_loose, is_covered) = (false, true);
+                }
+                if !is_covered && let Some(top) = visible(self.files.root(), below)? {
                     table.mounts.push(Mount {
                         system: table.systems.len(),
                         parent: Some(index),
                         point,
+                        is_loose: false,
                         ..above.clone()
                     });
                     table

@@ -3,7 +3,7 @@
 use super::outer::{Outer, mounts_of};
 use super::paths::{AS_PATH, at, copy_of, open_below, visible, whole};
 use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts};
-use super::tmpfs;
+use super::{loose, tmpfs};
 use dunlin_proto::containers::guarded_paths;
 use dunlin_sys::namespace::in_mounts;
 use dunlin_sys::procfs::ProcDir;
@@ -61,14 +61,19 @@ impl Reader<'_> {
             mount.device == self.nests_devices && DEVICES.iter().any(|name| mount.top == Path::new("/").join(name));
         let known = volume.or(is_device.then_some(FileSystem::Devices));
         let is_outer = known.is_none() && self.outer.mounts.iter().any(|it| it.device == mount.device);
-        let seen = if is_outer || in_hidden {
-            let Some(top) = visible(self.root, mount)? else {
-                return Ok(None);
-            };
-            Some(top)
-        } else {
-            None
+        // This also fails for a mount that has not followed a rename yet.
+        let seen = visible(self.root, mount)?;
+        if seen.is_none() && (is_outer || in_hidden) {
+            return Ok(None);
+        }
+        let is_hidden = |it: &MountInfo| {
+            it.id != mount.id && [it.id, it.parent].contains(&mount.parent) && it.point.starts_with(&mount.point)
         };
+        let is_loose = self.table.owner.is_some()
+            && parent.is_some()
+            && !in_hidden
+            && !self.all.iter().any(is_hidden)
+            && seen.as_ref().is_some_and(|top| !loose::is_locked(self.namespace, top));
         let flags = flags_of(mount)?.bits();
         let (system, top) = match seen.filter(|_| is_outer) {
             Some(top) => (
@@ -83,6 +88,7 @@ impl Reader<'_> {
             parent,
             point: mount.point.clone(),
             flags,
+            is_loose,
         });
         Ok(Some(self.table.mounts.len() - 1))
     }

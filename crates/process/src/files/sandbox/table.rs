@@ -67,6 +67,8 @@ pub(super) struct Mount {
     pub point: PathBuf,
     /// Those of mount(2).
     pub flags: u32,
+    /// Whether root of its user namespace may take it off, and would uncover no other mount by that.
+    pub is_loose: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
