@@ -97,8 +97,8 @@ impl Gate {
             }
             Route::IfSpread => self.groups.is_local(call.tid as i32, call.args[0] as i32),
             Route::IfOtherMayMove => !self.movers.has(tid, call.args[0] as i32),
-            Route::IfInView => !self.views.has(tid),
-            Route::IfProxy => !(self.views.has(tid) && is_pipe(tid, call.args[0] as i32)),
+            Route::IfInView => !self.views.may_have(tid),
+            Route::IfProxy => !(self.views.may_have(tid) && is_pipe(tid, call.args[0] as i32)),
             Route::NoteRules if call.args[1] <= SCOPES_AT => true,
             Route::NoteRules if self.queue(call) => return true,
             Route::NoteRules => self.note(tid, Kind::ScopedRules),

@@ -7,10 +7,10 @@ use crate::store::VIEW_KIND;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use rustix::io::Errno;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::PathBuf;
+use std::os::fd::OwnedFd;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -32,28 +32,20 @@ pub struct Kept {
     pub callers: Vec<SocketAddr>,
 }
 
-/// The mount namespace of each record of the kind [`VIEW_KIND`], as /proc names it.
+/// The labels of the kind [`VIEW_KIND`].
 #[derive(Debug, Default)]
-pub struct Views(Mutex<BTreeMap<String, PathBuf>>);
+pub struct Views(Mutex<BTreeSet<String>>);
 
 impl Views {
-    /// Whether a thread is in one of them.
-    pub fn has(&self, tid: i32) -> bool {
-        let all = lock(&self.0);
-        !all.is_empty()
-            && ProcDir::process(tid)
-                .link("ns/mnt")
-                .is_ok_and(|own| all.values().any(|it| *it == own))
+    /// Whether a thread is in a view, or in a sandbox that could show one.
+    pub fn may_have(&self, tid: i32) -> bool {
+        let mounts = |dir: ProcDir| dir.link("ns/mnt").ok();
+        !lock(&self.0).is_empty() && mounts(ProcDir::process(tid)) != mounts(ProcDir::own())
     }
 
-    fn note(&self, label: &str, kept: &Kept) {
-        if label.split('/').next() == Some(VIEW_KIND)
-            && let Some(Ok(name)) = kept
-                .fds
-                .first()
-                .map(|fd| ProcDir::own().link(&format!("fd/{}", fd.as_raw_fd())))
-        {
-            lock(&self.0).insert(label.into(), name);
+    fn note(&self, label: &str) {
+        if label.split('/').next() == Some(VIEW_KIND) {
+            lock(&self.0).insert(label.into());
         }
     }
 }
@@ -99,7 +91,7 @@ impl Store {
             .fetch_or(label.starts_with(FORWARDING), Ordering::SeqCst);
         self.has_stand_ins
             .fetch_or(label.starts_with(STAND_IN_KIND), Ordering::SeqCst);
-        self.views.note(&label, &kept);
+        self.views.note(&label);
         self.kept.insert(label, kept);
         Ok(())
     }
