@@ -7,6 +7,7 @@ mod anchor;
 pub(crate) mod buffers;
 mod caches;
 pub(crate) mod callers;
+mod capabilities;
 mod copies;
 mod handles;
 mod holds;
@@ -17,6 +18,7 @@ pub(crate) mod ledger;
 mod listings;
 mod locks;
 mod lookups;
+mod mount_points;
 mod offsets;
 mod pages;
 mod permits;
@@ -75,8 +77,7 @@ struct State {
     /// The names that are never looked up again, and the last attributes of their nodes and of the root.
     pins: HashMap<(u64, Vec<u8>), u64>,
     pinned: HashMap<u64, NodeAttributes>,
-    /// See [`Order::KeepName`](crate::control::Order::KeepName). A name goes when the kernel forgets its node.
-    kept_names: Vec<(EntryName, u64)>,
+    kept: mount_points::KeptNames,
     /// The nodes whose last attributes had an ACL. The kernel asks for that of each directory in each path.
     with_acl: HashSet<u64>,
     /// By thread of the daemon.
@@ -194,7 +195,7 @@ impl View {
 
     /// See [`Order::Expect`](crate::control::Order::Expect).
     pub fn expect(&self, thread: u32, expectation: Option<Expectation>) {
-        if let Some(Expectation::Name(at, _)) = &expectation {
+        if let Some(Expectation::Name(at, _) | Expectation::Rename([_, at], _)) = &expectation {
             self.caches.expire(at);
         }
         let expected = &mut self.state().expected;
@@ -268,13 +269,16 @@ impl View {
             .is_repeatable()
             .then(|| self.caches.ledger().known_to(thread, makes_name))
             .flatten();
-        let result = self.lanes.ask_knowing(known, rights, call, &mut || {
-            if let Some(done) = done.take_if(|_| caller.cannot_wait(began, &self.daemon)) {
-                // After any other error of a lookup, the kernel takes the name for deleted.
-                done(self, Err(Errno::INTR));
-            }
-            done.is_none() && !is_needed
-        });
+        let mut ask = |rights, call| {
+            self.lanes.ask_knowing(known, rights, call, &mut || {
+                if let Some(done) = done.take_if(|_| caller.cannot_wait(began, &self.daemon)) {
+                    // After any other error of a lookup, the kernel takes the name for deleted.
+                    done(self, Err(Errno::INTR));
+                }
+                done.is_none() && !is_needed
+            })
+        };
+        let result = capabilities::ask_with(caller, rights, call, &mut ask);
         if changes_nodes {
             self.caches.ledger().surveys.distrust_all();
         }

@@ -63,8 +63,9 @@ pub enum Order {
     Pin(FileSet, Vec<u8>),
     /// Undoes that, but for the directories above.
     Unpin(FileSet, Vec<u8>),
-    /// A sandbox has a mount at or below this name of this node. Only its removal may take that off.
-    KeepName(FileSet, EntryName, u64),
+    /// A sandbox has a mount at or below this name of this node. Only its removal may take that off. The list has the
+    /// inode numbers of the mount namespaces that are no sandboxes. An empty one changes nothing.
+    KeepName(FileSet, EntryName, u64, Vec<u64>),
     /// An order about one volume.
     Volume(VolumeId, VolumeOrder),
     /// Comes with a file of this node (O_PATH). The answer is its node in this set.
@@ -190,6 +191,8 @@ pub enum Expectation {
     Blank(u64),
     /// A name in the root is an empty directory. A socket file that is made below it is this node.
     Socket(u64),
+    /// The first name leads to this node, and the second is free. A rename does not reach the server.
+    Rename([EntryName; 2], u64),
 }
 
 /// The result of an [`Order`].
@@ -227,7 +230,7 @@ pub struct ServiceIdentity {
 }
 
 /// What the service asks of the daemon. It asks again if nothing happens.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wish {
     /// A connection to the service of this node, for a view.
     Connection(Slot, FileSet),
@@ -239,6 +242,8 @@ pub enum Wish {
     Socket,
     /// A mapped file was recalled, so another node may change the word of a futex. This wish comes at most once a second.
     Recalls,
+    /// The kernel has this [kept](Order::KeepName) name for this node, and is to get the present one.
+    Follow(FileSet, EntryName, u64),
 }
 
 /// A system call on a socket file or a named pipe in the view of a file root. Its thread waits.

@@ -3,6 +3,7 @@
 //!
 //! A view is the root directory of a mount namespace of its own. Directories of this node, such as /proc, are mounted in it.
 
+mod points;
 mod volumes;
 
 pub use volumes::unmount;
@@ -142,31 +143,6 @@ impl Mounted {
         attach(tree, &self.look_up(path)?, self.namespace.as_fd())
     }
 
-    /// Orders [`Order::KeepName`] for each name of a path that is in the view. Returns the last file (O_PATH).
-    pub fn keep_names(&self, link: &Link, path: &Path) -> io::Result<OwnedFd> {
-        let mut last = self.root.try_clone()?;
-        for name in crate::names_of(path.as_os_str().as_bytes()) {
-            let next = look_up(&last, Path::new(OsStr::from_bytes(name)))?;
-            let (device, node, _) = identify(&next)?;
-            if device != self.device {
-                break;
-            }
-            link.tell(
-                &Order::KeepName(
-                    self.set,
-                    EntryName {
-                        parent: identify(&last)?.1,
-                        name: name.to_vec(),
-                    },
-                    node,
-                ),
-                None,
-            )?;
-            last = next;
-        }
-        Ok(last)
-    }
-
     /// Has the kernel drop the names that no process uses. A remount does that.
     pub fn prune(&self) -> io::Result<()> {
         let context = mount::fspick(
@@ -182,9 +158,7 @@ impl Mounted {
         if let Some(file) = self.found(number, path) {
             return Ok(file);
         }
-        let (Fulfilled::Path(now), _) = link.ask(&Order::Locate(self.set, number), None)? else {
-            return Err(io::ErrorKind::InvalidData.into());
-        };
+        let now = self.locate(link, number)?;
         let hidden = || {
             self.look_below_mounts(Path::new(OsStr::from_bytes(&now)))
                 .ok()
@@ -297,6 +271,13 @@ impl Mounted {
         link.tell(&Order::ShareOffset(self.set, handle, user, is_newer), None)
     }
 
+    fn locate(&self, link: &Link, number: u64) -> io::Result<Vec<u8>> {
+        match link.ask(&Order::Locate(self.set, number), None)? {
+            (Fulfilled::Path(path), _) => Ok(path),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
     fn is_node(&self, file: &OwnedFd, number: u64) -> bool {
         identify(file).is_ok_and(|(device, inode, _)| (device, inode) == (self.device, number))
     }
@@ -334,12 +315,12 @@ impl Mounted {
         directory.zip(name).ok_or(io::ErrorKind::NotFound.into())
     }
 
-    fn expecting(
+    fn expecting<T>(
         &self,
         link: &Link,
         expectation: Expectation,
-        open: impl FnOnce() -> io::Result<OwnedFd>,
-    ) -> io::Result<OwnedFd> {
+        open: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
         let thread = rustix::thread::gettid().as_raw_nonzero().get() as u32;
         link.tell(&Order::Expect(self.set, thread, Some(expectation)), None)?;
         let opened = open();

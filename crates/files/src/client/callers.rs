@@ -33,7 +33,7 @@ impl Caller {
         }
     }
 
-    fn dir(self) -> ProcDir {
+    pub fn dir(self) -> ProcDir {
         ProcDir::process(self.thread as i32)
     }
 
@@ -60,6 +60,11 @@ impl Caller {
             capabilities: if is_capable { status.capabilities[2] } else { 0 },
             ..self.least_rights()
         }
+    }
+
+    /// The inode number of its mount namespace.
+    pub fn mount_namespace(self) -> Option<u64> {
+        Some(rustix::fs::stat(self.dir().path("ns/mnt")).ok()?.st_ino)
     }
 
     /// Its PID on this machine.

@@ -158,7 +158,10 @@ impl Filesystem for Kernel {
         }
         drop(state);
         match self.expected(request) {
-            Some(Expectation::Name(name, node)) if name == at => {
+            Some(Expectation::Rename([_, to], _)) if to == at && self.0.state().kept.node_at(&at).is_none() => {
+                reply.error(Errno::ENOENT)
+            }
+            Some(Expectation::Name(name, node) | Expectation::Rename([name, _], node)) if name == at => {
                 self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply))
             }
             Some(Expectation::Socket(_)) if at.parent == ROOT => sockets::new_scaffold(Duration::ZERO, reply),
@@ -282,6 +285,14 @@ impl Filesystem for Kernel {
     ) {
         let (from, to, flags) = (at(parent, name), at(new_parent, new_name), flags.bits());
         let names = [from.clone(), to.clone()];
+        if let Some(Expectation::Rename(..)) = self.expected(request) {
+            self.0.note_rename(&names);
+            return reply.ok();
+        }
+        if !self.0.may_rename(Caller::of(request), &names) {
+            return reply.error(Errno::EBUSY);
+        }
+
         self.checked(request, FileCall::Rename { from, to, flags }, |view, result| {
             if result.is_ok() {
                 view.note_rename(&names);

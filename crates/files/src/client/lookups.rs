@@ -4,7 +4,7 @@ use super::callers::Caller;
 use super::{View, replies};
 use crate::wire::{EntryName, FileAnswer, FileCall, NodeAttributes};
 use dunlin_sys::rights::Rights;
-use rustix::io::Errno;
+
 use std::sync::Arc;
 
 impl View {
@@ -12,7 +12,7 @@ impl View {
         let (directory, done) = (at.parent, replies::entry(Some(at.clone()), reply));
         let surveyed = self.caches.ledger().surveyed(&at, caller.thread);
         if let Some(found) = surveyed {
-            return done(self, Ok(FileAnswer::Node(found)));
+            return self.run(move |view| done(view, view.guard(caller, &at, Ok(FileAnswer::Node(found)))));
         }
         let shared = self.clone();
         self.run(move |view| {
@@ -22,9 +22,7 @@ impl View {
                 Some(rights.clone()),
                 FileCall::Lookup(at.clone()),
                 |view, result| {
-                    // The kernel drops a name and its mounts after any other error (`fuse_dentry_revalidate`).
-                    let is_kept = |error| error != Errno::NOENT && view.state().kept_names.iter().any(|it| it.0 == at);
-                    let result = result.map_err(|error| if is_kept(error) { Errno::NOMEM } else { error });
+                    let result = view.guard(caller, &at, result);
                     let is_granted =
                         |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);
                     let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found))
@@ -37,25 +35,6 @@ impl View {
                 },
             );
         });
-    }
-
-    /// See [`Order::KeepName`](crate::control::Order::KeepName).
-    pub fn keep_name(&self, at: EntryName, node: u64) {
-        let all = &mut self.state().kept_names;
-        all.retain(|it| it.0 != at);
-        all.push((at, node));
-    }
-
-    /// The kernel takes the mounts below a name along to its new one.
-    pub(super) fn note_rename(&self, [from, to]: &[EntryName; 2]) {
-        for (at, _) in self
-            .state()
-            .kept_names
-            .iter_mut()
-            .filter(|it| it.0 == *from || it.0 == *to)
-        {
-            *at = if at == from { to.clone() } else { from.clone() };
-        }
     }
 
     fn survey(&self, directory: u64, epoch: u64, rights: Rights) {

@@ -65,7 +65,7 @@ impl View {
 
         let times = state.upkeep.holds.forget(node, times);
         if !state.upkeep.holds.has(node) {
-            state.kept_names.retain(|(_, kept)| *kept != node);
+            state.kept.forget(node);
         }
         if times > 0 && !state.pinned.contains_key(&node) {
             state.upkeep.held.remove(&node);

@@ -17,7 +17,7 @@ const STATE: &str = "os.getpid(), os.getresuid(), os.getcwd(), [it[1] for it in 
 /// The agent has the PID of the run. `$O` is a directory of n1, and `$W` the workshop.
 fn enclosed(name: &str, flags: &[&str], sandbox: &str) -> (Apart, Agent) {
     let it = Apart::new(name);
-    it.at_home("mkdir -p fixed dir/secret; echo text >fixed/file; touch dir/secret/key; chown -R 1234:1234 .");
+    it.at_home("mkdir -p fixed dir/secret; echo text >fixed/file; touch dir/secret/key password; chown -R 1234:1234 .");
     let script = it
         .workshop
         .file("agent.py", &std::fs::read_to_string(program("agent.py")).unwrap());
@@ -128,16 +128,64 @@ fn root_of_a_user_namespace_mounts_and_cannot_undo_what_it_was_given() {
         "unshare -m sh -c 'mount -o bind,ro fixed fixed; mount -t tmpfs x dir/secret; exec \"$@\"' - {USER} unshare -UrnuipfCT --mount-proc"
     );
     let (it, mut agent) = enclosed("unshare-all", &[], &line);
+    it.at_home("touch roots; chmod 600 roots");
+    let mount = "libc.mount(b'x', b'/srv', b'tmpfs', 0, None); os.mkdir('/srv/bound'); libc.mount(b'fixed', b'/srv/bound', None, 0x1000, None)";
+    does(&mut agent, &[mount]);
     goes_round(&it, &mut agent, |agent| {
-        // The file's node refuses the lookup, which would take the mount off.
         does(
             agent,
             &[
-                "os.rename('dir', 'other'); os.chmod('other', 0); os.path.exists('other/secret'); os.chmod('other', 0o755); os.rename('other', 'dir')",
-                "assert libc.mount(b'x', b'/srv', b'tmpfs', 0, None) == libc.umount(b'/srv') == 0; socket.sethostname('mine')",
+                "os.chmod('dir', 0); os.close(os.open('dir/new', os.O_CREAT, 0)); open('dir/new', 'w').close(); os.rename('dir/new', 'dir/old'); os.unlink('dir/old'); os.chmod('dir', 0o755)",
+                "assert os.listdir('/srv/bound') == ['file'] and libc.mount(None, b'/srv/bound', None, 0x1026, None) == -1",
+                "assert libc.umount(b'/srv/bound') == libc.umount(b'/srv') == 0; socket.sethostname('mine')",
+                mount,
             ],
         );
+        for attempt in ["open('roots')", "os.chmod('roots', 0o666)", "os.mkdir('/var/new')"] {
+            assert!(agent.ask(attempt).contains("PermissionError"), "{attempt}");
+        }
     });
+}
+
+#[test]
+fn masks_follow_the_renames_of_another_node_and_outlast_those_of_the_sandbox() {
+    let masks = format!("{USER} {NARROW} {MOUNTS} --ro-bind /dev/null $O/password");
+    let (it, mut agent) = enclosed("bwrap-renames", &[], &masks);
+    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
+    assert!(agent.ask("os.rename('dir', 'other')").contains("busy"));
+    for (rename, first, directory, file) in [
+        ("mv dir b; mv password q", "'dir', 'password'", "b", "q"),
+        ("mkdir c; mv b q c", "'c/b', 'c/q'", "c/b", "c/q"),
+        ("mv c d; mkdir c", "'c',", "d/b", "d/q"),
+    ] {
+        it.at_home(rename);
+        does(&mut agent, &[&format!("[os.path.exists(it) for it in ({first})]")]);
+        let mut seen = String::new();
+        until("the mounts have followed", || {
+            seen = agent.ask(&format!("os.listdir('{directory}/secret'), os.stat('{file}').st_rdev"));
+            !seen.contains("Error")
+        });
+        assert_eq!(seen, "([], 259)", "{rename}");
+    }
+    must(&it.lab, &["move", &agent.pid.to_string(), "n3"]);
+    assert_eq!(agent.ask("os.listdir('c'), os.listdir('d/b/secret')"), "([], [])");
+    it.at_home("rm -r d");
+    assert!(agent.ask("os.listdir('d')").contains("FileNotFound"));
+}
+
+#[test]
+fn a_new_watch_of_a_sandbox_sees_the_changes_of_its_first_node() {
+    let (it, mut agent) = enclosed("bwrap-watch", &[], &format!("{USER} {NARROW} {MOUNTS}"));
+    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
+    does(
+        &mut agent,
+        &["n = libc.inotify_init(); assert libc.inotify_add_watch(n, b'.', 0x100) == 1"],
+    );
+    for node in ["n3", "n1", "n2"] {
+        it.at_home(&format!("touch {node}"));
+        assert_eq!(agent.ask("os.read(n, 99)[16:18]"), format!("b'{node}'"));
+        must(&it.lab, &["move", &agent.pid.to_string(), node]);
+    }
 }
 
 #[test]

@@ -88,14 +88,19 @@ impl Root {
     /// The kernel unmounts what is below a name whose lookup fails. A pin lasts as long as its volume, so only those of
     /// containers get any. Other names are kept while the result or a mount holds them.
     pub fn keep_mount_points(&self, table: &MountTable) -> io::Result<Vec<OwnedFd>> {
-        let mut held = Vec::new();
+        let (mut held, views) = (Vec::new(), self.roots.listed_views());
+        let namespaces = views
+            .iter()
+            .map(|it| it.mounted.namespace.as_fd())
+            .chain([self.roots.mounts.as_fd()]);
+        let outside = Vec::from_iter(namespaces.filter_map(|it| Some(rustix::fs::fstat(it).ok()?.st_ino)));
         for (id, path) in table.served_points() {
             match (id.zip(id.map(|id| self.roots.volume(id)).transpose()?), &self.view) {
                 (Some((id, volume)), _) if volume.path.starts_with(CONTAINERS) => self
                     .link()?
                     .tell(&Order::Pin(FileSet::Volume(id), path.into_os_string().into_vec()), None)?,
-                (Some((_, volume)), _) => held.push(volume.mounted.keep_names(self.link()?, &path)?),
-                (None, Some(view)) => held.push(view.mounted.keep_names(self.link()?, &path)?),
+                (Some((_, volume)), _) => held.push(volume.mounted.keep_names(self.link()?, &path, &outside)?),
+                (None, Some(view)) => held.push(view.mounted.keep_names(self.link()?, &path, &outside)?),
                 (None, None) => {}
             }
         }

@@ -10,6 +10,7 @@ use crate::peers::{Services, request};
 use crate::ticker;
 use dunlin_files::control::{FileSet, Fulfilled, Order, ServiceIdentity, Traffic, Wish};
 use dunlin_files::link::{Link, WaitingCall};
+use dunlin_files::mount::Mounted;
 use dunlin_files::wire::VERSION;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
@@ -179,7 +180,7 @@ impl FileRoots {
         if under_way.iter().filter(|other| **other == wish).count() >= AT_ONCE {
             return;
         }
-        let this = self.clone();
+        let (this, noted) = (self.clone(), wish.clone());
         let work = move || {
             let done = match wish {
                 Wish::Connection(node, set) => this.connect(node, Traffic::Calls(set)),
@@ -189,11 +190,8 @@ impl FileRoots {
                     this.announce_volumes();
                     Ok(())
                 }
-                Wish::Prune(FileSet::Volume(id)) => this.volume(id).and_then(|it| it.mounted.prune()),
-                Wish::Prune(FileSet::Root(node)) => {
-                    let view = lock(&this.views).get(&node).cloned();
-                    view.map_or(Ok(()), |view| view.mounted.prune())
-                }
+                Wish::Prune(set) => this.with_mounted(set, Mounted::prune),
+                Wish::Follow(set, ref at, node) => this.with_mounted(set, |it| it.follow(&this.link()?, at, node)),
             };
             if let Err(error) = done {
                 tracing::debug!(?wish, %error, "the file service will ask again");
@@ -204,7 +202,17 @@ impl FileRoots {
                 .position(|other| *other == wish)
                 .map(|at| under_way.swap_remove(at));
         };
-        under_way.extend(ticker::spawn("wish", work).ok().map(|()| wish));
+        under_way.extend(ticker::spawn("wish", work).ok().map(|()| noted));
+    }
+
+    fn with_mounted(&self, set: FileSet, act: impl FnOnce(&Mounted) -> io::Result<()>) -> io::Result<()> {
+        match set {
+            FileSet::Volume(id) => act(&self.volume(id)?.mounted),
+            FileSet::Root(node) => {
+                let view = lock(&self.views).get(&node).cloned();
+                view.map_or(Ok(()), |view| act(&view.mounted))
+            }
+        }
     }
 
     /// Connects the service with that of another node.

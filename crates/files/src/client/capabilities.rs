@@ -1,0 +1,74 @@
+//! Lets the capabilities of a user namespace count for the files whose owner and group it maps. See user_namespaces(7).
+//!
+//! The server knows no such namespace. So a refused call is made again with them, if all its nodes are mapped.
+
+use super::callers::Caller;
+use crate::wire::{FileAnswer, FileCall, NewEntry};
+use dunlin_sys::procfs::id_map;
+use dunlin_sys::rights::Rights;
+use rustix::fs::{Mode, OFlags};
+use rustix::io::{Errno, Result};
+
+/// CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER and CAP_FSETID.
+const OVER_FILES: u64 = 0b1_1111;
+
+/// Makes a call by `ask`.
+pub(super) fn ask_with(
+    caller: Caller,
+    rights: Option<Rights>,
+    call: FileCall,
+    ask: &mut impl FnMut(Option<Rights>, FileCall) -> Result<FileAnswer>,
+) -> Result<FileAnswer> {
+    let (Some(nodes), Some(own @ Rights { capabilities: 0, .. })) = (checked_nodes(&call), &rights) else {
+        return ask(rights, call);
+    };
+    // Linux drops this bit without an error.
+    let sets_group =
+        matches!(&call, FileCall::Change { change, .. } if change.mode.is_some_and(|it| it & Mode::SGID.bits() != 0));
+    let result = ask(rights.clone(), call.clone());
+    if !matches!(result, Err(Errno::ACCESS | Errno::PERM)) && !sets_group {
+        return result;
+    }
+    let capabilities = caller.dir().status().map_or(0, |it| it.capabilities[2] & OVER_FILES);
+    let maps = |name, id: u32| {
+        id_map(&caller.dir(), name).is_ok_and(|all| {
+            all.iter()
+                .any(|[_, first, count]| id.checked_sub(*first).is_some_and(|it| it < *count))
+        })
+    };
+    let is_mapped = |node| matches!(ask(None, FileCall::Attributes(node)), Ok(FileAnswer::Node(it)) if maps("uid_map", it.owner.0) && maps("gid_map", it.owner.1));
+    if capabilities == 0 || !nodes.into_iter().flatten().all(is_mapped) {
+        return result;
+    }
+    let rights = Some(Rights {
+        capabilities,
+        ..own.clone()
+    });
+    match call {
+        // The name may have got the file of another owner. After ESTALE, the kernel looks it up and opens that.
+        FileCall::Create { at, flags, mode, umask } if !at.name.is_empty() => {
+            let flags = flags | OFlags::EXCL.bits();
+            ask(rights, FileCall::Create { at, flags, mode, umask })
+                .map_err(|it| if it == Errno::EXIST { Errno::STALE } else { it })
+        }
+        call => ask(rights, call),
+    }
+}
+
+/// The nodes whose permissions a call needs. This node's kernel checks the owner of a file in a sticky directory.
+fn checked_nodes(call: &FileCall) -> Option<[Option<u64>; 2]> {
+    use FileCall::{Change, Create, GetExtended, Lookup, Make, Open, Remove, Rename, SetExtended};
+    Some(match call {
+        Make {
+            at,
+            what: NewEntry::Link(node),
+            ..
+        } => [Some(at.parent), Some(*node)],
+        Rename { from, to, .. } => [Some(from.parent), Some(to.parent)],
+        Lookup(at) | Make { at, .. } | Create { at, .. } | Remove { at, .. } => [Some(at.parent), None],
+        Change { node, .. } | Open { node, .. } | GetExtended { node, .. } | SetExtended { node, .. } => {
+            [Some(*node), None]
+        }
+        _ => return None,
+    })
+}
