@@ -482,3 +482,59 @@ fn a_moved_logger_gets_each_datagram_once_from_all_nodes() {
         near.ask("new().connect(door)").starts_with("ConnectionRefusedError")
     });
 }
+
+#[test]
+fn a_server_answers_the_datagrams_of_a_moved_client_at_its_name() {
+    let it = Apart::new("door-answers");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(
+        &mut server,
+        &["become(1000); s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); s.bind(door)"],
+    );
+    does(&mut client, &["become(2000)"]);
+    for name in ["door + '.client'", "''", "b'\\0client'"] {
+        it.lab.move_process(client.pid, "n2");
+        does(
+            &mut client,
+            &[&format!(
+                "c = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); c.bind({name}); c.connect(door)"
+            )],
+        );
+        for next in [Some("n3"), Some("n1"), None] {
+            does(&mut client, &["c.send(b'ask')"]);
+            does(
+                &mut server,
+                &["text, sender = s.recvfrom(9); s.sendto(text.upper(), sender)"],
+            );
+            assert_eq!(client.ask("c.recvfrom(9)"), format!("(b'ASK', '{DOOR}')"));
+            assert_eq!(server.ask("sender"), client.ask("c.getsockname()"));
+            next.inspect(|node| _ = it.lab.move_process(client.pid, node));
+        }
+    }
+    assert_eq!(
+        it.at_home("ls -A; stat -c '%a %u' door.client"),
+        "door\ndoor.client\n777 2000\n"
+    );
+}
+
+#[test]
+fn no_caller_takes_another_user_for_the_server_of_an_abstract_name() {
+    let it = Apart::new("door-impostor");
+    let [mut server, mut client, mut impostor] = ["server", "client", "impostor"].map(|name| agent(&it, name));
+    for (agent, user) in [(&mut server, 1000), (&mut client, 2000), (&mut impostor, 3000)] {
+        does(agent, &[&format!("door = b'\\0door'; become({user})")]);
+    }
+    does(&mut server, &[LISTEN]);
+    it.lab.move_process(client.pid, "n3");
+    it.lab.move_process(server.pid, "n2");
+    until("the name is there", || client.ask("c = call()") == "done");
+    does(&mut server, &["s.accept()"]);
+    it.lab.move_process(server.pid, "n1");
+    does(&mut server, &["s.close()"]);
+    until("the name is free", || impostor.ask(LISTEN) == "done");
+    does(
+        &mut impostor,
+        &["threading.Thread(target=lambda: s.accept()[0].send(b'forged')).start()"],
+    );
+    assert_ne!(client.ask("call().recv(9)"), "b'forged'");
+}

@@ -1,4 +1,4 @@
-//! Unix stream sockets with a name in a file root. See docs/design/unix-names.md.
+//! Unix sockets with a name in a file root. See docs/design/unix-names.md.
 //!
 //! The listener at such a name stays on the node of the file root, its [`origin`]. A server on another node has an
 //! [`acceptor`], which fetches the callers. The [`calls`] of programs in a view go the other way. Each connection is an
@@ -8,3 +8,4 @@ pub(super) mod acceptor;
 pub(super) mod calls;
 pub(super) mod forwarders;
 pub(super) mod origin;
+mod senders;

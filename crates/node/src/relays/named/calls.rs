@@ -2,6 +2,7 @@
 
 use super::acceptor;
 use super::origin::{ConnectByName, ListenByName};
+use super::senders::{self, SenderName};
 use crate::calls::Crew;
 use crate::relays::opening::{Opening, SocketFile};
 use crate::relays::proxy::{Intake, Proxy};
@@ -72,7 +73,7 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
     }));
 }
 
-/// The socket of a call and its type, if it can become a proxy. The answers to a datagram socket with a name would miss it.
+/// The socket of a call and its type, if it can become a proxy. Only a connected datagram socket gets answers at its name.
 fn unconnected(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, SocketType)> {
     let socket = take_descriptor(waiting.call.process, waiting.call.descriptor).ok()?;
     let inode = Inode::of(&socket).ok()?.number;
@@ -84,7 +85,10 @@ fn unconnected(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, Socke
     };
     let found = relays.openings.relations(inode).ok()?.or_else(apart)?;
     let kind = SocketType::from_raw(found.kind.into());
-    let is_fit = kind != SocketType::DGRAM || name_of(getsockname(&socket).ok()?).is_none();
+    let is_fit = kind != SocketType::DGRAM
+        || name_of(getsockname(&socket).ok()?).is_none()
+        || matches!(waiting.call.act, SocketAct::Connect(_))
+            && SenderName::of(relays, &socket, waiting.call.root).is_some();
     let is_free = found.peer.is_none() || matches!(waiting.call.act, SocketAct::Send(..));
     (is_fit && is_free && !found.is_listening() && waiting.still_waits()).then_some((socket, kind))
 }
@@ -98,7 +102,11 @@ fn connect(
 ) -> io::Result<SocketVerdict> {
     let (call, near) = (&waiting.call, Inode::of(&socket)?);
     let is_hasty = matches!(call.act, SocketAct::Send(.., flags) if SendFlags::from_bits_retain(flags).contains(SendFlags::DONTWAIT));
-    let blocks = !fcntl_getfl(socket)?.contains(OFlags::NONBLOCK) && !is_hasty;
+    let name = (kind == SocketType::DGRAM)
+        .then(|| SenderName::of(relays, &socket, call.root))
+        .flatten();
+    let blocks = !fcntl_getfl(&socket)?.contains(OFlags::NONBLOCK) && !is_hasty;
+    let sender = name.is_some().then_some(socket);
     let Ok(_turn) = relays.openings.turn((call.root, file)) else {
         return Ok(SocketVerdict::Again);
     };
@@ -122,6 +130,7 @@ fn connect(
             file,
             kind: kind.as_raw(),
             rights,
+            name,
         },
     ) {
         Ok(Ok(connection)) => connection,
@@ -141,6 +150,7 @@ fn connect(
         .roots
         .bind_socket(listener.as_fd(), (call.root, file), &address)?;
     set_socket_passcred(&listener, kind != SocketType::STREAM)?;
+    sender.map(|it| senders::answer_by(&listener, it)).transpose()?;
     let proxy = match connection.peer {
         Some(server) => opening.proxy(near, accept_caller(waiting, listener, &server)?)?,
         None => {

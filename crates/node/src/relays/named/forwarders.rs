@@ -124,6 +124,7 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
                 it.kind,
                 &SocketAddrUnix::new_abstract_name(&it.name)?,
                 &rights,
+                None,
             )?;
             // Anybody can take the name when the server has ended. The caller must not take that user for the server's.
             let is_server = made

@@ -1,5 +1,6 @@
 //! Connects, binds and accepts on the node of a file root, for the programs of other nodes. Each new socket is exported.
 
+use super::senders::SenderName;
 use crate::failure::failure;
 use crate::peers::{Request, Services, request};
 use crate::relays::Relays;
@@ -32,6 +33,7 @@ pub(super) struct ConnectByName {
     /// The type of the socket.
     pub kind: u32,
     pub rights: Rights,
+    pub name: Option<SenderName>,
 }
 
 impl Request for ConnectByName {
@@ -109,6 +111,7 @@ fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<N
         request.kind,
         &SocketAddrUnix::new(proc_fd(&file))?,
         &request.rights,
+        request.name.as_ref(),
     )
 }
 
@@ -119,10 +122,12 @@ pub(super) fn connect_to(
     kind: u32,
     to: &SocketAddrUnix,
     rights: &Rights,
+    name: Option<&SenderName>,
 ) -> io::Result<NamedConnection> {
     let kind = SocketType::from_raw(kind);
     let socket = relays.openings.socket(kind)?;
     connect_as(rights, &socket, to)?;
+    name.map(|it| it.give(relays, &socket, rights)).transpose()?;
     describe(relays, &*export(relays, relay, Role::of_unix(kind), socket, rights)?)
 }
 
