@@ -1,6 +1,7 @@
 //! The thread that waits for a request. The kernel names only its file-system user and group, so /proc tells the rest.
 
 use crate::daemon::Daemon;
+use dunlin_sys::procfs::status::Ids;
 use dunlin_sys::procfs::{ProcDir, parse_schedstat};
 use dunlin_sys::rights::Rights;
 use std::sync::OnceLock;
@@ -49,17 +50,32 @@ impl Caller {
 
     /// Capabilities count only in the machine's own user namespace.
     pub fn rights(self) -> Rights {
-        static OWN: OnceLock<Option<std::path::PathBuf>> = OnceLock::new();
         let Ok(status) = self.dir().status() else {
             return self.least_rights();
         };
-        let own = OWN.get_or_init(|| ProcDir::own().link("ns/user").ok());
-        let is_capable = status.capabilities[2] != 0 && own.is_some() && self.dir().link("ns/user").ok() == *own;
+        let is_capable = status.capabilities[2] != 0 && self.has_own_users() == Some(false);
         Rights {
             groups: status.groups,
             capabilities: if is_capable { status.capabilities[2] } else { 0 },
             ..self.least_rights()
         }
+    }
+
+    /// Its capabilities in another user namespace. Its TID may be another user's by now.
+    pub fn inner_capabilities(self) -> u64 {
+        let rights = self.dir().status().map(|it| it.rights(Ids::FileSystem, true));
+        rights
+            .ok()
+            .filter(|it| it.user == self.user && self.has_own_users() == Some(true))
+            .map_or(0, |it| it.capabilities)
+    }
+
+    fn has_own_users(self) -> Option<bool> {
+        static MACHINES: OnceLock<Option<std::path::PathBuf>> = OnceLock::new();
+        Some(
+            *MACHINES.get_or_init(|| ProcDir::own().link("ns/user").ok()).as_ref()?
+                != self.dir().link("ns/user").ok()?,
+        )
     }
 
     /// The inode number of its mount namespace.

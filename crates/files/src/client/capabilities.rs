@@ -29,7 +29,7 @@ pub(super) fn ask_with(
     if !matches!(result, Err(Errno::ACCESS | Errno::PERM)) && !sets_group {
         return result;
     }
-    let capabilities = caller.dir().status().map_or(0, |it| it.capabilities[2] & OVER_FILES);
+    let capabilities = caller.inner_capabilities() & OVER_FILES;
     let maps = |name, id: u32| {
         id_map(&caller.dir(), name).is_ok_and(|all| {
             all.iter()

@@ -131,8 +131,14 @@ impl View {
                 self.note_rename(&[old, at.clone()]);
                 false
             }
-            old => old.is_some_and(|old| self.follows(&old, found.node)),
+            old => old.is_some_and(|old| !self.is_link(&old, found.node) && self.follows(&old, found.node)),
         }
+    }
+
+    /// Whether a name still leads to a node. The server knows only one path of a file with several.
+    fn is_link(&self, at: &EntryName, node: u64) -> bool {
+        let found = self.ask(FileCall::Lookup(at.clone())).inspect(|it| self.undo(it));
+        matches!(found, Ok(FileAnswer::Node(it)) if it.node == node)
     }
 
     /// Whether another node may have renamed this. The daemon is then asked to do the same here.

@@ -169,6 +169,8 @@ fn masks_follow_the_renames_of_another_node_and_outlast_those_of_the_sandbox() {
     }
     must(&it.lab, &["move", &agent.pid.to_string(), "n3"]);
     assert_eq!(agent.ask("os.listdir('c'), os.listdir('d/b/secret')"), "([], [])");
+    it.at_home("ln d/q twin");
+    assert_eq!(agent.ask("os.stat('twin').st_rdev, os.stat('d/q').st_rdev"), "(0, 259)");
     it.at_home("rm -r d");
     assert!(agent.ask("os.listdir('d')").contains("FileNotFound"));
 }
