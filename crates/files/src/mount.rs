@@ -198,12 +198,19 @@ impl Mounted {
             // The processes that work in that directory would lose its path. A mount would be taken off.
             name = format!("#{number}").into_bytes();
         }
-        let at = EntryName {
-            parent: identify(&directory)?.1,
-            name: name.clone(),
+        let graft = |name: Vec<u8>| {
+            let at = EntryName {
+                parent: identify(&directory)?.1,
+                name: name.clone(),
+            };
+            self.expecting(link, Expectation::Name(at, number), || Ok(open(&name)?))
+                .inspect(|_| drop(open(&name)))
         };
-        let file = self.expecting(link, Expectation::Name(at, number), || Ok(open(&name)?))?;
-        drop(open(&name));
+        // The view refuses a name on which a sandbox has a mount.
+        let file = match graft(name) {
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => graft(format!("#{number}").into_bytes()),
+            file => file,
+        }?;
         Some(file)
             .filter(|file| self.is_node(file, number))
             .ok_or(rustix::io::Errno::STALE.into())

@@ -322,6 +322,7 @@ impl<'a> NestFiles<'a> {
             });
         }
         let mut path = std::fs::read_link(link)?.into_os_string().into_encoded_bytes();
+        self.check_mount(&file, &path)?;
         if let (Some(root), volume @ Some(id)) = (self.file_root, self.volume_of(file.as_fd(), &path)) {
             return Ok(FileRef {
                 volume,

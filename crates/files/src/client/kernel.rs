@@ -158,6 +158,11 @@ impl Filesystem for Kernel {
         }
         drop(state);
         match self.expected(request) {
+            Some(Expectation::Name(name, node))
+                if name == at && self.0.state().kept.node_at(&at).is_some_and(|kept| kept != node) =>
+            {
+                reply.error(Errno::ENOMEM)
+            }
             Some(Expectation::Rename([_, to], _)) if to == at && self.0.state().kept.node_at(&at).is_none() => {
                 reply.error(Errno::ENOENT)
             }

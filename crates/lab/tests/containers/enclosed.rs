@@ -268,3 +268,74 @@ fn forks_all_the_time(name: &str, sandbox: &str) {
     it.at_home("touch end");
     assert_eq!(agent.ask("zlib.crc32(data), loop.wait()"), format!("({sum}, 0)"));
 }
+
+#[test]
+fn a_deleted_file_with_the_name_of_a_mask_does_not_take_its_place() {
+    let masks = format!("{USER} {NARROW} {MOUNTS} --ro-bind /dev/null $O/password");
+    let (it, mut agent) = enclosed("bwrap-deleted", &[], &masks);
+    let mut outsider = it.agent("outsider");
+    for holder in [&mut agent, &mut outsider] {
+        does(
+            holder,
+            &[
+                "os.mkdir('gone'); f = open('gone/password', 'w+'); f.write('own'); f.flush(); os.unlink('gone/password'); os.rmdir('gone')",
+            ],
+        );
+        must(&it.lab, &["move", &holder.pid.to_string(), "n2"]);
+        assert_eq!(holder.ask("os.pread(f.fileno(), 9, 0)"), "b'own'");
+    }
+    assert_eq!(agent.ask("os.stat('password').st_rdev"), "259");
+}
+
+#[test]
+fn a_file_whose_mount_is_covered_or_removed_stays_read_only() {
+    let line = format!(
+        "unshare -m sh -c 'cp -a fixed sub; mv sub fixed; mount -o bind,ro fixed fixed; exec \"$@\"' - {USER} unshare -Urm"
+    );
+    let (it, mut agent) = enclosed("unshare-hidden", &[], &line);
+    for trick in [
+        "file = os.open('fixed/sub/file', 0); assert libc.mount(b'dir', b'fixed/sub', None, 0x1000, None) == 0",
+        "os.close(file); libc.mount(b'fixed', b'/srv', None, 0x1000, None); file = os.open('/srv/file', 0); assert libc.umount2(b'/srv', 2) == 0",
+    ] {
+        does(&mut agent, &[trick]);
+        let moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]);
+        assert!(
+            agent.ask("open(f'/proc/self/fd/{file}', 'a')").contains("Read-only"),
+            "{trick}"
+        );
+        assert!(
+            !moved.status.success() && String::from_utf8_lossy(&moved.stderr).contains("/file"),
+            "{moved:?}"
+        );
+        println!("{moved:?}");
+    }
+    does(&mut agent, &["os.close(file)"]);
+    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
+}
+
+#[test]
+fn no_mask_lands_on_a_directory_that_is_exchanged_during_a_move() {
+    let (it, mut agent) = enclosed(
+        "bwrap-exchange",
+        &[],
+        &format!("{USER} {NARROW} --bind $O $O --ro-bind $O/fixed $O/dir/secret"),
+    );
+    does(
+        &mut agent,
+        &[
+            "import threading, time; os.makedirs('decoy/secret')",
+            "swap = lambda: any(libc.renameat2(-100, b'dir', -100, b'decoy', 2) or time.sleep(.002) for _ in range(1000))",
+        ],
+    );
+    for _ in 0..4 {
+        does(&mut agent, &["racer = threading.Thread(target=swap); racer.start()"]);
+        let has_moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]).status.success();
+        assert_eq!(
+            agent.ask("racer.join() or os.listdir('dir/secret') + os.listdir('decoy/secret')"),
+            "['file']"
+        );
+        if has_moved {
+            must(&it.lab, &["move", &agent.pid.to_string(), "n1"]);
+        }
+    }
+}

@@ -8,6 +8,7 @@ mod loose;
 mod outer;
 mod paths;
 mod read;
+mod renames;
 mod table;
 mod tmpfs;
 mod whereabouts;

@@ -65,6 +65,24 @@ pub(super) fn visible(root: impl AsFd, mount: &MountInfo) -> io::Result<Option<O
     }
 }
 
+/// The mount that a path leads into. A program cannot race with this, as it can with a lookup.
+pub(super) fn mount_of(all: &[MountInfo], path: &Path) -> Option<u64> {
+    let above = Vec::from_iter(all.iter().filter(|it| path.starts_with(&it.point)));
+    let first = above
+        .iter()
+        .find(|it| above.iter().all(|other| other.id != it.parent || other.id == it.id));
+    let next = |last: &u64| {
+        above
+            .iter()
+            .filter(|it| it.parent == *last && it.id != *last)
+            .min_by_key(|it| &it.point)
+            .map(|it| it.id)
+    };
+    std::iter::successors(first.map(|it| it.id), next)
+        .take(all.len())
+        .last()
+}
+
 /// Opens a path if it leads to this file.
 pub(super) fn open_same(root: impl AsFd, path: &Path, file: impl AsFd) -> Option<OwnedFd> {
     let found = open_below(root, path.components().as_path(), AS_PATH | OFlags::NOFOLLOW).ok()?;

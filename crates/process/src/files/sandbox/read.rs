@@ -1,7 +1,8 @@
 //! Reads the mounts of a namespace.
 
 use super::outer::{Outer, mounts_of};
-use super::paths::{AS_PATH, at, copy_of, open_below, visible, whole};
+use super::paths::{AS_PATH, at, copy_of, mount_of, open_below, visible, whole};
+use super::renames::{Renames, just_renamed};
 use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts};
 use super::{loose, tmpfs};
 use dunlin_proto::containers::guarded_paths;
@@ -25,6 +26,8 @@ pub(super) struct Reading {
     pub table: Arc<MountTable>,
     list: File,
     text: Vec<u8>,
+    pub mounts: Vec<MountInfo>,
+    renames: Renames,
     /// The device number of each file system of the table.
     devices: Vec<u64>,
     /// A mount of each tmpfs that can be written, by its place in the table.
@@ -63,6 +66,9 @@ impl Reader<'_> {
         let is_outer = known.is_none() && self.outer.mounts.iter().any(|it| it.device == mount.device);
         // This also fails for a mount that has not followed a rename yet.
         let seen = visible(self.root, mount)?;
+        if seen.is_none() && mount_of(self.all, &mount.point) == Some(mount.id) {
+            return Err(just_renamed());
+        }
         if seen.is_none() && (is_outer || in_hidden) {
             return Ok(None);
         }
@@ -151,6 +157,7 @@ impl Reading {
         if all.len() > MAX_MOUNTS {
             return Err(io::Error::other(format!("it has more than {MAX_MOUNTS} mounts")));
         }
+        let renames = Renames::watch(root, &above_points(all))?;
         let mut reader = Reader {
             namespace,
             root,
@@ -203,7 +210,9 @@ impl Reading {
         Ok(Reading {
             table: Arc::new(table),
             list,
+            mounts: mounts::parse(&text).collect(),
             text,
+            renames,
             devices,
             writable,
             places,
@@ -238,8 +247,23 @@ impl Reading {
                 return Ok(false);
             }
         }
-        Ok(whole(&self.list)? == self.text)
+        Ok(whole(&self.list)? == self.text && !self.renames.has_any())
     }
+}
+
+/// The directories between each visible mount and its parent, unless the kernel names them.
+fn above_points(all: &[MountInfo]) -> BTreeSet<&Path> {
+    let shown = all.iter().filter(|it| mount_of(all, &it.point) == Some(it.id));
+    let pairs = shown.filter_map(|it| {
+        Some((
+            it,
+            all.iter()
+                .find(|parent| parent.id == it.parent && !KERNEL_KINDS.contains(&&*parent.kind))?,
+        ))
+    });
+    pairs
+        .flat_map(|(it, parent)| it.point.ancestors().take_while(|path| *path != parent.point).skip(1))
+        .collect()
 }
 
 /// Fails for a mount that cannot be made again, whatever its file system.

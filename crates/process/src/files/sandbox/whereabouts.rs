@@ -1,11 +1,12 @@
 //! Tells the files of a sandbox from those that were opened outside. Only its mount counts for that, which no program can forge.
 
-use super::paths::{open_same, place_of};
+use super::paths::{mount_of, open_same, place_of};
 use super::read::Reading;
 use crate::files::{FileRef, NestFiles, cached_stat, cached_type, identify, is_everywhere, proc_fd};
-use rustix::fs::{FileType, makedev};
+use rustix::fs::{FileType, StatVfsMountFlags, fstatvfs, makedev};
 use std::ffi::OsStr;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -25,12 +26,29 @@ impl<'a> NestFiles<'a> {
             cached_type(file).is_ok_and(|it| it == FileType::RegularFile)
                 && std::fs::read_link(proc_fd(&file))
                     .is_ok_and(|path| outer.serves(file, path.as_os_str().as_bytes()).unwrap_or(false))
+                && is_writable(file)
         };
         (reading.outside.contains(&mount) || !reading.places.contains_key(&mount) && (is_kept() || is_null()))
             .then_some(outer)
     }
 
-    /// The same for a file that a peer has described.
+    /// The destination gives a served file the mount of its path, whatever is at that path. So this fails if that is another mount.
+    pub(in crate::files) fn check_mount(&self, file: &OwnedFd, name: &[u8]) -> io::Result<()> {
+        let Some(reading) = self.reading() else { return Ok(()) };
+        let (mount, path) = (place_of(file)?.0, Path::new(OsStr::from_bytes(name)));
+        let is_right = mount_of(&reading.mounts, path) == Some(mount)
+            || reading.outside.contains(&mount)
+            || !self.serves(file.as_fd(), name)?
+            || !reading.places.contains_key(&mount) && is_writable(file.as_fd())
+            || open_same(self.root(), path, file).is_some();
+        is_right.then_some(()).ok_or_else(|| {
+            io::Error::other(format!(
+                "{path:?} is in use, and its mount is covered or removed; close it"
+            ))
+        })
+    }
+
+    /// Like [`NestFiles::around`], for a file that a peer has described.
     pub(crate) fn around_of(&self, file: &FileRef) -> Option<&NestFiles<'a>> {
         self.outer.as_deref().filter(|_| file.is_outside)
     }
@@ -66,4 +84,8 @@ impl<'a> NestFiles<'a> {
     fn reading(&self) -> Option<&'a Reading> {
         self.sandbox()?.reading.as_ref()?.as_ref().ok()
     }
+}
+
+fn is_writable(file: BorrowedFd<'_>) -> bool {
+    fstatvfs(file).is_ok_and(|it| !it.f_flag.contains(StatVfsMountFlags::RDONLY))
 }

@@ -1,0 +1,55 @@
+//! Notices the rename of a directory above a mount point, also one that is undone. The destination finds the points by their
+//! paths while the program runs, and would otherwise put a mask on another directory.
+
+use super::paths::{AS_PATH, at, open_below};
+use crate::files::proc_fd;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+#[derive(Debug)]
+pub(super) struct Renames(Option<OwnedFd>);
+
+impl Renames {
+    pub fn watch(root: &OwnedFd, directories: &BTreeSet<&Path>) -> io::Result<Renames> {
+        if directories.is_empty() {
+            return Ok(Renames(None));
+        }
+        let instance = inotify::init(CreateFlags::CLOEXEC)?;
+        for path in directories {
+            let add = || {
+                Ok(inotify::add_watch(
+                    &instance,
+                    proc_fd(&open_below(root, path, AS_PATH)?),
+                    WatchFlags::MOVE_SELF,
+                )?)
+            };
+            // The second call proves that the directory had this path after its watch began.
+            add()
+                .and_then(|first| (add()? == first).then_some(()).ok_or_else(just_renamed))
+                .map_err(at(path))?;
+        }
+        Ok(Renames(Some(instance)))
+    }
+
+    pub fn has_any(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|it| rustix::io::ioctl_fionread(it) != Ok(0))
+    }
+}
+
+impl Drop for Renames {
+    /// The close of an instance takes milliseconds.
+    fn drop(&mut self) {
+        if let Some(instance) = self.0.take() {
+            let _ = std::thread::Builder::new().spawn(move || drop(instance));
+        }
+    }
+}
+
+pub(super) fn just_renamed() -> io::Error {
+    io::Error::other("its path has just changed; try again")
+}
