@@ -7,15 +7,15 @@ use crate::support::fuse::kill_in_moves;
 use crate::support::{program, until};
 use std::os::unix::fs::PermissionsExt;
 
-const USER: &str = "setpriv --reuid=1234 --regid=1234 --clear-groups";
-const NARROW: &str = "bwrap --unshare-all --die-with-parent --ro-bind /usr /usr --symlink usr/lib /lib --symlink usr/lib64 /lib64 \
+pub const USER: &str = "setpriv --reuid=1234 --regid=1234 --clear-groups";
+pub const NARROW: &str = "bwrap --unshare-all --die-with-parent --ro-bind /usr /usr --symlink usr/lib /lib --symlink usr/lib64 /lib64 \
     --proc /proc --dev /dev --tmpfs /tmp --bind $W $W";
-const MOUNTS: &str = "--bind $O $O --ro-bind $O/fixed $O/fixed --tmpfs $O/dir/secret";
+pub const MOUNTS: &str = "--bind $O $O --ro-bind $O/fixed $O/fixed --tmpfs $O/dir/secret";
 const STATE: &str = "os.getpid(), os.getresuid(), os.getcwd(), [it[1] for it in socket.if_nameindex()], \
     [it for it in open('/proc/self/status') if it.startswith(('Cap', 'NoNew', 'Seccomp'))]";
 
 /// The agent has the PID of the run. `$O` is a directory of n1, and `$W` the workshop.
-fn enclosed(name: &str, flags: &[&str], sandbox: &str) -> (Apart, Agent) {
+pub fn enclosed(name: &str, flags: &[&str], sandbox: &str) -> (Apart, Agent) {
     let it = Apart::new(name);
     it.at_home("mkdir -p fixed dir/secret; echo text >fixed/file; touch dir/secret/key password; chown -R 1234:1234 .");
     let script = it
@@ -47,7 +47,7 @@ fn gains_nothing(agent: &mut Agent, when: &str) {
     }
 }
 
-const OPEN: &str = "file, fixed = os.open('fixed/file', 0), os.open('fixed', 0)";
+pub const OPEN: &str = "file, fixed = os.open('fixed/file', 0), os.open('fixed', 0)";
 
 /// `also` runs after each move.
 fn goes_round(it: &Apart, agent: &mut Agent, also: impl Fn(&mut Agent)) {
@@ -148,34 +148,6 @@ fn root_of_a_user_namespace_mounts_and_cannot_undo_what_it_was_given() {
 }
 
 #[test]
-fn masks_follow_the_renames_of_another_node_and_outlast_those_of_the_sandbox() {
-    let masks = format!("{USER} {NARROW} {MOUNTS} --ro-bind /dev/null $O/password");
-    let (it, mut agent) = enclosed("bwrap-renames", &[], &masks);
-    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
-    assert!(agent.ask("os.rename('dir', 'other')").contains("busy"));
-    for (rename, first, directory, file) in [
-        ("mv dir b; mv password q", "'dir', 'password'", "b", "q"),
-        ("mkdir c; mv b q c", "'c/b', 'c/q'", "c/b", "c/q"),
-        ("mv c d; mkdir c", "'c',", "d/b", "d/q"),
-    ] {
-        it.at_home(rename);
-        does(&mut agent, &[&format!("[os.path.exists(it) for it in ({first})]")]);
-        let mut seen = String::new();
-        until("the mounts have followed", || {
-            seen = agent.ask(&format!("os.listdir('{directory}/secret'), os.stat('{file}').st_rdev"));
-            !seen.contains("Error")
-        });
-        assert_eq!(seen, "([], 259)", "{rename}");
-    }
-    must(&it.lab, &["move", &agent.pid.to_string(), "n3"]);
-    assert_eq!(agent.ask("os.listdir('c'), os.listdir('d/b/secret')"), "([], [])");
-    it.at_home("ln d/q twin");
-    assert_eq!(agent.ask("os.stat('twin').st_rdev, os.stat('d/q').st_rdev"), "(0, 259)");
-    it.at_home("rm -r d");
-    assert!(agent.ask("os.listdir('d')").contains("FileNotFound"));
-}
-
-#[test]
 fn a_new_watch_of_a_sandbox_sees_the_changes_of_its_first_node() {
     let (it, mut agent) = enclosed("bwrap-watch", &[], &format!("{USER} {NARROW} {MOUNTS}"));
     must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
@@ -231,17 +203,6 @@ fn a_sandbox_survives_killed_daemons() {
 }
 
 #[test]
-fn a_move_follows_no_link_that_a_sandbox_has_planted_in_proc() {
-    let narrow = NARROW.replace("--proc /proc", "--proc /real --symlink $O/roots /proc/self/loginuid");
-    let login = "sh -c 'echo kept >roots; echo 1234 >/proc/self/loginuid; exec \"$@\"' -";
-    let (it, mut agent) = enclosed("bwrap-planted", &[], &format!("{login} {USER} {narrow} {MOUNTS}"));
-    let moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]);
-    assert_eq!(it.at_home("cat roots"), "kept\n");
-    assert!(moved.status.success(), "{moved:?}");
-    assert_eq!(agent.ask("open('/real/self/loginuid').read()"), "'1234'");
-}
-
-#[test]
 fn a_sandbox_without_a_keeper_moves_while_it_forks_all_the_time() {
     forks_all_the_time("unshare-forks", "unshare -Urpf --mount-proc");
 }
@@ -267,75 +228,4 @@ fn forks_all_the_time(name: &str, sandbox: &str) {
     }
     it.at_home("touch end");
     assert_eq!(agent.ask("zlib.crc32(data), loop.wait()"), format!("({sum}, 0)"));
-}
-
-#[test]
-fn a_deleted_file_with_the_name_of_a_mask_does_not_take_its_place() {
-    let masks = format!("{USER} {NARROW} {MOUNTS} --ro-bind /dev/null $O/password");
-    let (it, mut agent) = enclosed("bwrap-deleted", &[], &masks);
-    let mut outsider = it.agent("outsider");
-    for holder in [&mut agent, &mut outsider] {
-        does(
-            holder,
-            &[
-                "os.mkdir('gone'); f = open('gone/password', 'w+'); f.write('own'); f.flush(); os.unlink('gone/password'); os.rmdir('gone')",
-            ],
-        );
-        must(&it.lab, &["move", &holder.pid.to_string(), "n2"]);
-        assert_eq!(holder.ask("os.pread(f.fileno(), 9, 0)"), "b'own'");
-    }
-    assert_eq!(agent.ask("os.stat('password').st_rdev"), "259");
-}
-
-#[test]
-fn a_file_whose_mount_is_covered_or_removed_stays_read_only() {
-    let line = format!(
-        "unshare -m sh -c 'cp -a fixed sub; mv sub fixed; mount -o bind,ro fixed fixed; exec \"$@\"' - {USER} unshare -Urm"
-    );
-    let (it, mut agent) = enclosed("unshare-hidden", &[], &line);
-    for trick in [
-        "file = os.open('fixed/sub/file', 0); assert libc.mount(b'dir', b'fixed/sub', None, 0x1000, None) == 0",
-        "os.close(file); libc.mount(b'fixed', b'/srv', None, 0x1000, None); file = os.open('/srv/file', 0); assert libc.umount2(b'/srv', 2) == 0",
-    ] {
-        does(&mut agent, &[trick]);
-        let moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]);
-        assert!(
-            agent.ask("open(f'/proc/self/fd/{file}', 'a')").contains("Read-only"),
-            "{trick}"
-        );
-        assert!(
-            !moved.status.success() && String::from_utf8_lossy(&moved.stderr).contains("/file"),
-            "{moved:?}"
-        );
-        println!("{moved:?}");
-    }
-    does(&mut agent, &["os.close(file)"]);
-    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
-}
-
-#[test]
-fn no_mask_lands_on_a_directory_that_is_exchanged_during_a_move() {
-    let (it, mut agent) = enclosed(
-        "bwrap-exchange",
-        &[],
-        &format!("{USER} {NARROW} --bind $O $O --ro-bind $O/fixed $O/dir/secret"),
-    );
-    does(
-        &mut agent,
-        &[
-            "import threading, time; os.makedirs('decoy/secret')",
-            "swap = lambda: any(libc.renameat2(-100, b'dir', -100, b'decoy', 2) or time.sleep(.002) for _ in range(1000))",
-        ],
-    );
-    for _ in 0..4 {
-        does(&mut agent, &["racer = threading.Thread(target=swap); racer.start()"]);
-        let has_moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]).status.success();
-        assert_eq!(
-            agent.ask("racer.join() or os.listdir('dir/secret') + os.listdir('decoy/secret')"),
-            "['file']"
-        );
-        if has_moved {
-            must(&it.lab, &["move", &agent.pid.to_string(), "n1"]);
-        }
-    }
 }

@@ -2,6 +2,7 @@
 
 mod commands;
 mod enclosed;
+mod escapes;
 mod images;
 mod moves;
 mod podman;

@@ -79,6 +79,11 @@ fn offer(
         lender.take().map_or_else(|| relays.roots.open(None), Ok)?,
     );
     let root = lender.insert(root);
+    if relays.roots.confines(fd)? {
+        return Err(io::Error::other(
+            "a directory or a read-only file cannot leave its mount namespace",
+        ));
+    }
     if !flags.contains(OFlags::PATH)
         && let Some(file) = PassedFile::of(fd.as_fd(), root, relays.nest.root())?
     {

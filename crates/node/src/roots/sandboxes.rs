@@ -4,7 +4,7 @@ use super::{FileRoots, Root, View};
 use crate::processes::census;
 use dunlin_files::control::{FileSet, Order};
 use dunlin_process::files::NestFiles;
-use dunlin_process::files::sandbox::{MountTable, NestMounts, Sandbox};
+use dunlin_process::files::sandbox::{MountTable, NestMounts, Sandbox, is_confined};
 use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
@@ -45,6 +45,16 @@ impl FileRoots {
         }
         root.enclose(sandbox);
         Some(root)
+    }
+
+    /// Whether a file needs the mounts of a sandbox. See [`is_confined`].
+    pub fn confines(&self, file: &OwnedFd) -> io::Result<bool> {
+        let (views, machines) = (self.listed_views(), File::open(ProcDir::own().path("ns/mnt"))?);
+        let of_views = views.iter().map(|it| it.mounted.namespace.as_fd());
+        is_confined(
+            file.as_fd(),
+            [self.mounts.as_fd(), machines.as_fd()].into_iter().chain(of_views),
+        )
     }
 
     /// The view that a process is in, or that its own mounts show.

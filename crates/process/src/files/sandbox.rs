@@ -14,6 +14,7 @@ mod tmpfs;
 mod whereabouts;
 
 pub use table::{MountTable, NestMounts};
+pub use whereabouts::is_confined;
 
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;

@@ -1,5 +1,6 @@
 //! Tells the files of a sandbox from those that were opened outside. Only its mount counts for that, which no program can forge.
 
+use super::outer::mounts_of;
 use super::paths::{mount_of, open_same, place_of};
 use super::read::Reading;
 use crate::files::{FileRef, NestFiles, cached_stat, cached_type, identify, is_everywhere, proc_fd};
@@ -84,6 +85,17 @@ impl<'a> NestFiles<'a> {
     fn reading(&self) -> Option<&'a Reading> {
         self.sandbox()?.reading.as_ref()?.as_ref().ok()
     }
+}
+
+/// Whether a file would gain something in one of these mount namespaces, because its own mount is elsewhere. A directory would
+/// lead to other files, and a read-only file could be written.
+pub fn is_confined<'a>(file: BorrowedFd<'_>, mut namespaces: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<bool> {
+    let depends = match cached_type(file)? {
+        FileType::RegularFile => !is_writable(file),
+        kind => kind == FileType::Directory,
+    };
+    let (mount, _) = place_of(file)?;
+    Ok(depends && !namespaces.any(|it| mounts_of(it).is_ok_and(|all| all.iter().any(|it| it.id == mount))))
 }
 
 fn is_writable(file: BorrowedFd<'_>) -> bool {

@@ -1,0 +1,194 @@
+//! A sandboxed program tries to get around its mounts by a move.
+
+use super::enclosed::{MOUNTS, NARROW, OPEN, USER, enclosed};
+use crate::file_root::does;
+use crate::support::commands::must;
+use crate::support::until;
+
+#[test]
+fn masks_follow_the_renames_of_another_node_and_outlast_those_of_the_sandbox() {
+    let masks = format!("{USER} {NARROW} {MOUNTS} --ro-bind /dev/null $O/password");
+    let (it, mut agent) = enclosed("bwrap-renames", &[], &masks);
+    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
+    assert!(agent.ask("os.rename('dir', 'other')").contains("busy"));
+    for (rename, first, directory, file) in [
+        ("mv dir b; mv password q", "'dir', 'password'", "b", "q"),
+        ("mkdir c; mv b q c", "'c/b', 'c/q'", "c/b", "c/q"),
+        ("mv c d; mkdir c", "'c',", "d/b", "d/q"),
+    ] {
+        it.at_home(rename);
+        does(&mut agent, &[&format!("[os.path.exists(it) for it in ({first})]")]);
+        let mut seen = String::new();
+        until("the mounts have followed", || {
+            seen = agent.ask(&format!("os.listdir('{directory}/secret'), os.stat('{file}').st_rdev"));
+            !seen.contains("Error")
+        });
+        assert_eq!(seen, "([], 259)", "{rename}");
+    }
+    must(&it.lab, &["move", &agent.pid.to_string(), "n3"]);
+    assert_eq!(agent.ask("os.listdir('c'), os.listdir('d/b/secret')"), "([], [])");
+    it.at_home("ln d/q twin");
+    assert_eq!(agent.ask("os.stat('twin').st_rdev, os.stat('d/q').st_rdev"), "(0, 259)");
+    it.at_home("rm -r d");
+    assert!(agent.ask("os.listdir('d')").contains("FileNotFound"));
+}
+
+#[test]
+fn a_move_follows_no_link_that_a_sandbox_has_planted_in_proc() {
+    let narrow = NARROW.replace("--proc /proc", "--proc /real --symlink $O/roots /proc/self/loginuid");
+    let login = "sh -c 'echo kept >roots; echo 1234 >/proc/self/loginuid; exec \"$@\"' -";
+    let (it, mut agent) = enclosed("bwrap-planted", &[], &format!("{login} {USER} {narrow} {MOUNTS}"));
+    let moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]);
+    assert_eq!(it.at_home("cat roots"), "kept\n");
+    assert!(moved.status.success(), "{moved:?}");
+    assert_eq!(agent.ask("open('/real/self/loginuid').read()"), "'1234'");
+}
+
+#[test]
+fn a_deleted_file_with_the_name_of_a_mask_does_not_take_its_place() {
+    let masks = format!("{USER} {NARROW} {MOUNTS} --ro-bind /dev/null $O/password");
+    let (it, mut agent) = enclosed("bwrap-deleted", &[], &masks);
+    let mut outsider = it.agent("outsider");
+    for holder in [&mut agent, &mut outsider] {
+        does(
+            holder,
+            &[
+                "os.mkdir('gone'); f = open('gone/password', 'w+'); f.write('own'); f.flush(); os.unlink('gone/password'); os.rmdir('gone')",
+            ],
+        );
+        must(&it.lab, &["move", &holder.pid.to_string(), "n2"]);
+        assert_eq!(holder.ask("os.pread(f.fileno(), 9, 0)"), "b'own'");
+    }
+    assert_eq!(agent.ask("os.stat('password').st_rdev"), "259");
+}
+
+#[test]
+fn a_file_whose_mount_is_covered_or_removed_stays_read_only() {
+    let line = format!(
+        "unshare -m sh -c 'cp -a fixed sub; mv sub fixed; mount -o bind,ro fixed fixed; exec \"$@\"' - {USER} unshare -Urm"
+    );
+    let (it, mut agent) = enclosed("unshare-hidden", &[], &line);
+    for trick in [
+        "file = os.open('fixed/sub/file', 0); assert libc.mount(b'dir', b'fixed/sub', None, 0x1000, None) == 0",
+        "os.close(file); libc.mount(b'fixed', b'/srv', None, 0x1000, None); file = os.open('/srv/file', 0); assert libc.umount2(b'/srv', 2) == 0",
+    ] {
+        does(&mut agent, &[trick]);
+        let moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]);
+        assert!(
+            agent.ask("open(f'/proc/self/fd/{file}', 'a')").contains("Read-only"),
+            "{trick}"
+        );
+        assert!(
+            !moved.status.success() && String::from_utf8_lossy(&moved.stderr).contains("/file"),
+            "{moved:?}"
+        );
+    }
+    does(&mut agent, &["os.close(file)"]);
+    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
+}
+
+#[test]
+fn no_mask_lands_on_a_directory_that_is_exchanged_during_a_move() {
+    let (it, mut agent) = enclosed(
+        "bwrap-exchange",
+        &[],
+        &format!("{USER} {NARROW} --bind $O $O --ro-bind $O/fixed $O/dir/secret"),
+    );
+    does(
+        &mut agent,
+        &[
+            "import threading, time; os.makedirs('decoy/secret')",
+            "swap = lambda: any(libc.renameat2(-100, b'dir', -100, b'decoy', 2) or time.sleep(.002) for _ in range(1000))",
+        ],
+    );
+    for _ in 0..4 {
+        does(&mut agent, &["racer = threading.Thread(target=swap); racer.start()"]);
+        let has_moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]).status.success();
+        assert_eq!(
+            agent.ask("racer.join() or os.listdir('dir/secret') + os.listdir('decoy/secret')"),
+            "['file']"
+        );
+        if has_moved {
+            must(&it.lab, &["move", &agent.pid.to_string(), "n1"]);
+        }
+    }
+}
+
+#[test]
+fn no_way_to_hold_a_read_only_file_makes_it_writable() {
+    let (it, mut agent) = enclosed("bwrap-holds", &[], &format!("{USER} {NARROW} {MOUNTS}"));
+    it.at_home("touch fixed/empty; chown 1234 fixed/empty");
+    let mut server = it.agent("server");
+    does(
+        &mut server,
+        &[
+            "s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); s.bind('socket'); os.chmod('socket', 0o666)",
+            "threading.Thread(target=lambda: socket.recv_fds(s, 1, 1)).start()",
+        ],
+    );
+    does(&mut agent, &["a, b = socket.socketpair()"]);
+    let mut gains = Vec::new();
+    for (hold, take) in [
+        ("f = os.open('fixed/file', os.O_PATH)", "pass"),
+        (
+            "f = os.open('fixed/file', 0); socket.send_fds(a, [b'x'], [f]); os.close(f)",
+            "f, = socket.recv_fds(b, 1, 1)[1]",
+        ),
+        (
+            "f = os.open('fixed/file', 0); fcntl.fcntl(f, fcntl.F_SETLEASE, fcntl.F_RDLCK)",
+            "pass",
+        ),
+        ("f = os.open('fixed/empty', 0); fcntl.flock(f, fcntl.LOCK_EX)", "pass"),
+        (
+            "f = os.open('fixed/file', 0); c = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); c.connect('socket'); socket.send_fds(c, [b'x'], [f]); c.close()",
+            "pass",
+        ),
+    ] {
+        does(&mut agent, &[hold]);
+        let moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]);
+        assert!(
+            moved.status.success() || String::from_utf8_lossy(&moved.stderr).contains("fixed/"),
+            "{hold}: {moved:?}"
+        );
+        does(&mut agent, &[take]);
+        gains.extend((!agent.ask("os.chmod(f'/proc/self/fd/{f}', 0o644)").contains("Read-only")).then_some(hold));
+        does(&mut agent, &["os.close(f)"]);
+        if moved.status.success() {
+            must(&it.lab, &["move", &agent.pid.to_string(), "n1"]);
+        }
+    }
+    assert_eq!(gains, [""; 0]);
+}
+
+#[test]
+fn a_descriptor_that_returns_from_another_node_leads_nowhere_new() {
+    let (it, mut agent) = enclosed("bwrap-echo", &[], &format!("{USER} {NARROW} {MOUNTS}"));
+    let mut server = it.agent("server");
+    does(
+        &mut server,
+        &["s = socket.create_server('socket', family=socket.AF_UNIX); os.chmod('socket', 0o666)"],
+    );
+    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
+    does(
+        &mut agent,
+        &[
+            OPEN,
+            "c = socket.socket(socket.AF_UNIX); c.connect('socket'); socket.send_fds(c, [b'x'], [file, fixed, os.open('password', os.O_WRONLY)])",
+        ],
+    );
+    does(
+        &mut server,
+        &["a = s.accept()[0]; socket.send_fds(a, [b'x'], socket.recv_fds(a, 1, 3)[1])"],
+    );
+    does(
+        &mut agent,
+        &["file, fixed, own = socket.recv_fds(c, 1, 3)[1]; os.write(own, b'own')"],
+    );
+    agent.ask("os.truncate(f'/proc/self/fd/{file}', 0)");
+    assert_eq!(it.at_home("cat fixed/file password"), "text\nown");
+    assert!(
+        agent
+            .ask("os.open('../dir/secret/key', 0, dir_fd=fixed)")
+            .contains("Error")
+    );
+}
