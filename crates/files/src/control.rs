@@ -191,7 +191,7 @@ pub enum Expectation {
     Blank(u64),
     /// A name in the root is an empty directory. A socket file that is made below it is this node.
     Socket(u64),
-    /// The first name leads to this node, and the second is free. A rename does not reach the server.
+    /// The first name leads to this node, and the second is free unless it is kept. A rename does not reach the server.
     Rename([EntryName; 2], u64),
 }
 

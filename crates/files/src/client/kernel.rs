@@ -156,15 +156,19 @@ impl Filesystem for Kernel {
             let generation = Generation(found.generation);
             return reply.entry_with_ttls(&Duration::ZERO, &replies::FOR_EVER, &replies::attr(found), generation);
         }
+        let kept = state.kept.node_at(&at);
         drop(state);
         match self.expected(request) {
-            Some(Expectation::Name(name, node))
-                if name == at && self.0.state().kept.node_at(&at).is_some_and(|kept| kept != node) =>
-            {
+            Some(Expectation::Name(name, node)) if name == at && kept.is_some_and(|it| it != node) => {
                 reply.error(Errno::ENOMEM)
             }
-            Some(Expectation::Rename([_, to], _)) if to == at && self.0.state().kept.node_at(&at).is_none() => {
-                reply.error(Errno::ENOENT)
+            Some(Expectation::Rename([_, to], _)) if to == at => match kept {
+                Some(node) => self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply)),
+                None => reply.error(Errno::ENOENT),
+            },
+            // Another thread has followed the rename already.
+            Some(Expectation::Rename([from, _], node)) if from == at && kept != Some(node) => {
+                reply.error(Errno::ENOMEM)
             }
             Some(Expectation::Name(name, node) | Expectation::Rename([name, _], node)) if name == at => {
                 self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply))

@@ -5,6 +5,7 @@ use crate::DELETED;
 use crate::control::{Expectation, Order};
 use crate::link::Link;
 use crate::wire::EntryName;
+use rustix::fs::{RenameFlags, renameat_with};
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -60,7 +61,9 @@ impl Mounted {
             .found(from.parent, &self.locate(link, from.parent)?)
             .ok_or(io::ErrorKind::NotFound)?;
         self.expecting(link, Expectation::Rename([from.clone(), to], node), || {
-            Ok(rustix::fs::renameat(&old, &from.name[..], &new, name)?)
+            let rename = |how| renameat_with(&old, &from.name[..], &new, name, how);
+            // The new name may still have the mounts of another node, which then follows in turn.
+            Ok(rename(RenameFlags::EXCHANGE).or_else(|_| rename(RenameFlags::NOREPLACE))?)
         })
     }
 }

@@ -2,8 +2,19 @@
 
 use super::enclosed::{MOUNTS, NARROW, OPEN, USER, enclosed};
 use crate::file_root::does;
+use crate::support::agent::Agent;
 use crate::support::commands::must;
 use crate::support::until;
+
+/// A lookup fails until the mounts have followed a rename.
+fn settled(agent: &mut Agent, line: &str) -> String {
+    let mut seen = String::new();
+    until("the mounts have followed", || {
+        seen = agent.ask(line);
+        !seen.contains("Error")
+    });
+    seen
+}
 
 #[test]
 fn masks_follow_the_renames_of_another_node_and_outlast_those_of_the_sandbox() {
@@ -13,16 +24,17 @@ fn masks_follow_the_renames_of_another_node_and_outlast_those_of_the_sandbox() {
     assert!(agent.ask("os.rename('dir', 'other')").contains("busy"));
     for (rename, first, directory, file) in [
         ("mv dir b; mv password q", "'dir', 'password'", "b", "q"),
+        ("mv b x; mv q b; mv x q", "'b',", "q", "b"),
+        ("mv b x; mv q b; mv x q", "'b',", "b", "q"),
         ("mkdir c; mv b q c", "'c/b', 'c/q'", "c/b", "c/q"),
         ("mv c d; mkdir c", "'c',", "d/b", "d/q"),
     ] {
         it.at_home(rename);
         does(&mut agent, &[&format!("[os.path.exists(it) for it in ({first})]")]);
-        let mut seen = String::new();
-        until("the mounts have followed", || {
-            seen = agent.ask(&format!("os.listdir('{directory}/secret'), os.stat('{file}').st_rdev"));
-            !seen.contains("Error")
-        });
+        let seen = settled(
+            &mut agent,
+            &format!("os.listdir('{directory}/secret'), os.stat('{file}').st_rdev"),
+        );
         assert_eq!(seen, "([], 259)", "{rename}");
     }
     must(&it.lab, &["move", &agent.pid.to_string(), "n3"]);
@@ -105,7 +117,10 @@ fn no_mask_lands_on_a_directory_that_is_exchanged_during_a_move() {
         does(&mut agent, &["racer = threading.Thread(target=swap); racer.start()"]);
         let has_moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]).status.success();
         assert_eq!(
-            agent.ask("racer.join() or os.listdir('dir/secret') + os.listdir('decoy/secret')"),
+            settled(
+                &mut agent,
+                "racer.join() or os.listdir('dir/secret') + os.listdir('decoy/secret')"
+            ),
             "['file']"
         );
         if has_moved {
