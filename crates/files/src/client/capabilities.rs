@@ -1,6 +1,7 @@
-//! Lets the capabilities of a user namespace count for the files whose owner and group it maps. See user_namespaces(7).
+//! Applies the capabilities that a caller has in its user namespace. See user_namespaces(7).
 //!
-//! The server knows no such namespace. So a refused call is made again with them, if all its nodes are mapped.
+//! They count only for files whose owner and group are mapped there. The server does not know that namespace.
+//! So the client repeats a refused call on such files with those capabilities.
 
 use super::callers::Caller;
 use crate::wire::{FileAnswer, FileCall, NewEntry};

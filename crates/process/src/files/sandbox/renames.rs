@@ -1,5 +1,6 @@
-//! Notices the rename of a directory above a mount point, also one that is undone. The destination finds the points by their
-//! paths while the program runs, and would otherwise put a mask on another directory.
+//! Detects renames of the directories above mount points.
+//!
+//! The destination finds each mount point by its path while the program runs. Even a brief rename could misplace a mask.
 
 use super::paths::{AS_PATH, at, open_below};
 use crate::files::proc_fd;
