@@ -25,6 +25,7 @@ use dunlin_proto::peer::Starter;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -53,6 +54,8 @@ pub struct Containers {
     volumes: Arc<Volumes>,
     /// Held while a directory is no volume yet.
     making: Mutex<()>,
+    /// The files of crun's cache.
+    filters: Mutex<Vec<(OsString, Vec<u8>)>>,
 }
 
 /// A container that a program is about to start in, with its first process if it has one.
@@ -97,6 +100,7 @@ impl Containers {
             roots,
             volumes,
             making: Mutex::default(),
+            filters: Mutex::default(),
         });
         services.add(&this, |this, _, ClearContainers(only)| this.clear(only).map_err(failed));
         this

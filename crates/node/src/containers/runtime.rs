@@ -19,6 +19,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ use std::time::Duration;
 const DESK: &str = "/dev/shm";
 /// crun refuses a machine that has both versions of control groups, also if it is to use neither.
 const HYBRID: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
+/// Where crun caches compiled seccomp filters on its desk. Each name is a checksum of the rules and the compiler.
+const FILTERS: &str = "state/.cache/seccomp";
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 
@@ -43,6 +46,7 @@ impl Containers {
             attach_mount(&desk, File::open(DESK)?)
         })?;
         let desk = proc_fd(&desk);
+        fs::set_permissions(&desk, PermissionsExt::from_mode(0o700))?;
         self.await_rest(*first)?;
         let profile = match first {
             Some(first) => container_profile(&ProcDir::process(self.host_of(*first)?))?,
@@ -55,7 +59,7 @@ impl Containers {
             })?,
         )?;
         let crun = |words| self.crun(words, &spec, &mounts, &desk);
-        crun("create --pid-file pid")?;
+        self.with_filters(&desk, || crun("create --pid-file pid"))?;
         let pid = Pid(fs::read_to_string(desk.join("pid"))?
             .trim()
             .parse()
@@ -80,6 +84,21 @@ impl Containers {
             crun("start")
         };
         finish().map(|()| pid).inspect_err(|_| self.kill(pid))
+    }
+
+    /// Lets `create` use the filters of earlier starts. A compilation takes half of its time.
+    fn with_filters(&self, desk: &Path, create: impl FnOnce() -> Result<(), SpawnError>) -> Result<(), SpawnError> {
+        let cache = desk.join(FILTERS);
+        fs::create_dir_all(&cache)?;
+        lock(&self.filters)
+            .iter()
+            .try_for_each(|(name, code)| fs::write(cache.join(name), code))?;
+        create()?;
+        let entries = fs::read_dir(cache).into_iter().flatten().flatten();
+        *lock(&self.filters) = entries
+            .filter_map(|it| Some((it.file_name(), fs::read(it.path()).ok()?)))
+            .collect();
+        Ok(())
     }
 
     fn host_of(&self, pid: Pid) -> Result<i32, SpawnError> {

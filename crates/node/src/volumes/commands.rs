@@ -165,7 +165,7 @@ impl Volumes {
     fn register(&self, path: &str, volume: Volume) -> Result<(), Failure> {
         let (id, uid) = (volume.id, volume.uid);
         self.vote(uid, Amendment::AddVolume(path.into(), volume))?;
-        ticker::wait_until(ANSWER_WITHIN, ANSWER_WITHIN / 500, || self.find(id).is_ok());
+        ticker::wait_until(ANSWER_WITHIN, Duration::from_millis(1), || self.find(id).is_ok());
         if let Err(error) = self.mount(id) {
             self.vote(uid, Amendment::ReleaseVolume(id, 0))?;
             self.roots.tend(id, VolumeOrder::Forget).map_err(failed)?;
