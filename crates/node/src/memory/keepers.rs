@@ -23,6 +23,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
 use dunlin_sys::pidfd;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::ptrace::{BRIEF_TRACER, as_tracer};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{PidfdFlags, Signal};
 use serde::{Deserialize, Serialize};
@@ -237,7 +238,7 @@ impl Keepers {
                 // The surrogate does not reap if it is becoming the process at this moment.
                 until_reaped(&pidfd)
             }
-            None => reap(status.ppid, status.own_pid()).map_err(io::Error::other),
+            None => as_tracer(BRIEF_TRACER, || reap(status.ppid, status.own_pid()))?.map_err(io::Error::other),
         }
     }
 }

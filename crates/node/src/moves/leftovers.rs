@@ -20,6 +20,7 @@ use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
 use dunlin_sys::inspect::{self, Sharing as Shared};
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::ptrace::as_tracer;
 use dunlin_sys::{nr, surrogate};
 use std::collections::BTreeSet;
 use std::io;
@@ -151,7 +152,10 @@ impl Leftovers {
                     tracing::error!(%pid, %error, "what was to become a process waits where it is");
                 }
             } else {
-                let_run_on(pid, host, PATIENCE);
+                log(
+                    "continuing a process",
+                    as_tracer("run on", || let_run_on(pid, host, PATIENCE)),
+                );
             }
         }
     }

@@ -23,7 +23,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{Foothold, inject, syscall_instruction};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, maps};
-use dunlin_sys::ptrace::{Options, Running, Stopped, TraceError};
+use dunlin_sys::ptrace::{BRIEF_TRACER, Options, Running, Stopped, TraceError, as_tracer};
 use dunlin_sys::refuge::{Others, Refuge};
 use dunlin_sys::script::Held;
 use std::time::{Duration, Instant};
@@ -209,13 +209,12 @@ fn place_of(host: i32, tid: i32) -> Option<(u64, u64)> {
     if let (Some(rip), Some(rsp)) = (word(), word()) {
         return Some((rip, rsp));
     }
-    let running = seize_released(tid).ok()??;
-    let (thread, _) = running.stop(Instant::now() + PATIENCE).ok()?;
-    let mut thread = Borrowed::new(thread).ok()?;
-    let now = thread.own().registers;
-    hide_stop(&mut thread, host);
-    thread.release().ok()?;
-    Some((now.rip, now.rsp))
+    let look = |thread: &mut Borrowed| {
+        let now = thread.own().registers;
+        hide_stop(thread, host);
+        Ok((now.rip, now.rsp))
+    };
+    with_stopped(tid, look).ok()?
 }
 
 /// Has a thread that was stopped only to be looked at go on with the call that the stop has ended.
@@ -297,51 +296,62 @@ fn clear_away(thread: &Stopped, host: i32, at: u64) -> Result<(), CaptureError> 
 /// memory and waits for ever, so it must be ended. This must be asked before the program is
 /// [fetched](fetch_from_refuge), because the program may then overwrite what marks the clone.
 pub fn is_abandoned_clone(host: i32) -> Result<bool, CaptureError> {
-    let Some(mut thread) = stop_running(host)? else {
-        return Ok(false);
-    };
-    let is_clone = Refuge::is_clone(&thread, host)?;
-    if !is_clone {
-        hide_stop(&mut thread, host);
-    }
-    thread.release()?;
-    Ok(is_clone)
+    let is_clone = if_running(host, |thread| {
+        let is_clone = Refuge::is_clone(thread, host)?;
+        if !is_clone {
+            hide_stop(thread, host);
+        }
+        Ok(is_clone)
+    })?;
+    Ok(is_clone == Some(true))
 }
 
 /// Stops the first thread of a process. If it is in a refuge, calls `work` with its saved state.
-fn in_refuge<T>(
+fn in_refuge<T: Send>(
     host: i32,
-    work: impl FnOnce(&mut Borrowed, Held) -> Result<T, CaptureError>,
+    work: impl FnOnce(&mut Borrowed, Held) -> Result<T, CaptureError> + Send,
 ) -> Result<Option<T>, CaptureError> {
-    let Some(mut thread) = stop_running(host)? else {
-        return Ok(None);
-    };
-    let done = match Refuge::escaped(&thread, host)? {
-        Some(held) => Some(work(&mut thread, held)?),
+    let done = if_running(host, |thread| match Refuge::escaped(thread, host)? {
+        Some(held) => work(thread, held).map(Some),
         None => {
-            hide_stop(&mut thread, host);
-            None
+            hide_stop(thread, host);
+            Ok(None)
         }
-    };
-    thread.release()?;
-    Ok(done)
+    })?;
+    Ok(done.flatten())
 }
 
-/// Stops the first thread of a process if it runs, as a thread in a refuge does all the time.
-fn stop_running(host: i32) -> Result<Option<Borrowed>, CaptureError> {
+/// Stops the first thread of a process for `work` if it runs, as a thread in a refuge does all the time.
+fn if_running<T: Send>(
+    host: i32,
+    work: impl FnOnce(&mut Borrowed) -> Result<T, CaptureError> + Send,
+) -> Result<Option<T>, CaptureError> {
     // Or it was stopped in its refuge.
     let dir = ProcDir::process(host);
     let text = dir.text("syscall").unwrap_or_default();
     if dir.is_ending() || !text.starts_with("running") && !text.starts_with("-1 ") {
         return Ok(None);
     }
-    let Some(running) = seize_released(host)? else {
-        return Ok(None);
-    };
-    let (thread, _) = running.stop(Instant::now() + PATIENCE)?;
-    let thread = Borrowed::new(thread)?;
-    thread.suspend_filters()?;
-    Ok(Some(thread))
+    with_stopped(host, |thread| {
+        thread.suspend_filters()?;
+        work(thread)
+    })
+}
+
+/// `None` if another process traces the thread. Only the end of its tracer releases a thread that has not stopped in time.
+fn with_stopped<T: Send>(
+    tid: i32,
+    work: impl FnOnce(&mut Borrowed) -> Result<T, CaptureError> + Send,
+) -> Result<Option<T>, CaptureError> {
+    as_tracer(BRIEF_TRACER, || {
+        let Some(running) = seize_released(tid)? else {
+            return Ok(None);
+        };
+        let mut thread = Borrowed::new(running.stop(Instant::now() + PATIENCE)?.0)?;
+        let done = work(&mut thread)?;
+        thread.release()?;
+        Ok(Some(done))
+    })?
 }
 
 /// Stops all threads of a process. The kernel may still be detaching a former tracer.
@@ -353,6 +363,22 @@ pub fn stop_all(host: i32) -> Result<Vec<Stopped>, CaptureError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn a_thread_that_does_not_stop_in_time_runs_on_later() {
+        // With CLONE_VFORK, the parent cannot stop until its child has read all input.
+        let script = "import ctypes, os; ctypes.CDLL(None).syscall(56, 0x4011, 0, 0, 0, 0) or (os.write(1, b'x'), os.read(0, 1))";
+        let mut child = Command::new("/usr/bin/python3")
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        assert!(with_stopped(child.id() as i32, |_| Ok(())).is_err());
+        assert!(child.wait().unwrap().success());
+    }
 
     #[test]
     fn a_script_mask_is_recognized_without_sigkill_and_sigstop() {
