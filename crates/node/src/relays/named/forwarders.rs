@@ -93,9 +93,10 @@ impl Forwarders {
 
 pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
     services.add(relays, |relays, from, ForwardNames(servers)| {
+        let servers = Servers::from_iter(servers.into_iter().take(MOST_OF_A_NODE));
         let mut all = lock(&relays.forwarders.listeners);
         all.retain(|(node, inode), _| *node != from || servers.contains_key(inode));
-        for (inode, server) in servers.into_iter().take(MOST_OF_A_NODE) {
+        for (inode, server) in servers {
             // The server itself or another program may have the name here.
             if let Some(known) = all.get_mut(&(from, inode)) {
                 known.told_at = Instant::now();
