@@ -30,14 +30,17 @@ pub(super) fn ask_with(
     if !matches!(result, Err(Errno::ACCESS | Errno::PERM)) && !sets_group {
         return result;
     }
+    if caller.inner_capabilities() & OVER_FILES == 0 {
+        return result;
+    }
+    let [users, groups] = ["uid_map", "gid_map"].map(|name| id_map(&caller.dir(), name).unwrap_or_default());
+    // This proves that those maps are not of another user, who has got the TID meanwhile.
     let capabilities = caller.inner_capabilities() & OVER_FILES;
-    let maps = |name, id: u32| {
-        id_map(&caller.dir(), name).is_ok_and(|all| {
-            all.iter()
-                .any(|[_, first, count]| id.checked_sub(*first).is_some_and(|it| it < *count))
-        })
+    let maps = |all: &[[u32; 3]], id: u32| {
+        all.iter()
+            .any(|[_, first, count]| id.checked_sub(*first).is_some_and(|it| it < *count))
     };
-    let is_mapped = |node| matches!(ask(None, FileCall::Attributes(node)), Ok(FileAnswer::Node(it)) if maps("uid_map", it.owner.0) && maps("gid_map", it.owner.1));
+    let is_mapped = |node| matches!(ask(None, FileCall::Attributes(node)), Ok(FileAnswer::Node(it)) if maps(&users, it.owner.0) && maps(&groups, it.owner.1));
     if capabilities == 0 || !nodes.into_iter().flatten().all(is_mapped) {
         return result;
     }
