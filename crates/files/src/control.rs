@@ -63,9 +63,10 @@ pub enum Order {
     Pin(FileSet, Vec<u8>),
     /// Undoes that, but for the directories above.
     Unpin(FileSet, Vec<u8>),
-    /// A sandbox has a mount at or below this name of this node. Only its removal may take that off. The list has the
-    /// inode numbers of the mount namespaces that are no sandboxes. An empty one changes nothing.
-    KeepName(FileSet, EntryName, u64, Vec<u64>),
+    /// A sandbox has a mount at or below this name of this node. Only its removal may take that off.
+    KeepName(FileSet, EntryName, u64),
+    /// These are the inode numbers of the mount namespaces that are no sandboxes.
+    Outside(Vec<u64>),
     /// An order about one volume.
     Volume(VolumeId, VolumeOrder),
     /// Comes with a file of this node (O_PATH). The answer is its node in this set.
@@ -244,6 +245,8 @@ pub enum Wish {
     Recalls,
     /// The kernel has this [kept](Order::KeepName) name for this node, and is to get the present one.
     Follow(FileSet, EntryName, u64),
+    /// The points of all new mounts are to be [kept](Order::KeepName). Comes with a pipe, which is to be closed afterwards.
+    MountPoints,
 }
 
 /// A system call on a socket file or a named pipe in the view of a file root. Its thread waits.

@@ -4,15 +4,21 @@ use crate::control::{self, SocketCall, Wish};
 use dunlin_proto::form;
 use dunlin_sys::fdpass;
 use dunlin_sys::mutex::lock;
+use rustix::event::PollFlags;
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Mutex;
+use std::time::Instant;
 
-/// The daemon that listens to the service's wishes, with its PID.
 #[derive(Default)]
-pub(crate) struct Daemon(Mutex<Option<(OwnedFd, i32)>>);
+pub(crate) struct Daemon {
+    /// The connection for the service's wishes, and the PID at its other end.
+    listener: Mutex<Option<(OwnedFd, i32)>>,
+    /// See [`Order::Outside`](control::Order::Outside).
+    pub outside: Mutex<Vec<u64>>,
+}
 
 impl Daemon {
     /// Whether a process is the daemon or the service. They have files open for moves, and map none.
@@ -23,7 +29,7 @@ impl Daemon {
     /// Sends the wishes on this connection from now on.
     pub fn listens_on(&self, connection: &OwnedFd) {
         let pid = socket_peercred(connection).map(|peer| peer.pid.as_raw_nonzero().get());
-        *lock(&self.0) = connection.try_clone().ok().zip(pid.ok());
+        *lock(&self.listener) = connection.try_clone().ok().zip(pid.ok());
     }
 
     /// Returns whether a daemon has got the wish.
@@ -39,12 +45,22 @@ impl Daemon {
         Ok(ours)
     }
 
+    /// Waits for [`Wish::MountPoints`]. Returns `false` if there is no daemon.
+    pub fn keep_mount_points(&self, deadline: Instant) -> io::Result<bool> {
+        let (ours, theirs) = io::pipe()?;
+        let is_there = self.wish_with(Wish::MountPoints, &[theirs.as_fd()]);
+        drop(theirs);
+        dunlin_sys::poll::until(&ours, PollFlags::IN, deadline)?
+            .then_some(is_there)
+            .ok_or(io::ErrorKind::TimedOut.into())
+    }
+
     fn wish_with(&self, wish: Wish, fds: &[BorrowedFd<'_>]) -> bool {
         let send = |(socket, _): &(OwnedFd, i32)| fdpass::send(socket, &form::encode(&wish)?, fds, None, false);
-        lock(&self.0).as_ref().is_some_and(|daemon| send(daemon).is_ok())
+        lock(&self.listener).as_ref().is_some_and(|daemon| send(daemon).is_ok())
     }
 
     pub fn pid(&self) -> i32 {
-        lock(&self.0).as_ref().map_or(0, |(_, pid)| *pid)
+        lock(&self.listener).as_ref().map_or(0, |(_, pid)| *pid)
     }
 }

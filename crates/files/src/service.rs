@@ -212,7 +212,8 @@ impl Service {
                 lock(&self.views).insert(set, view.map_err(errno)?);
             }
             Order::Pin(set, path) => self.view(set)?.pin(&path)?,
-            Order::KeepName(set, at, node, outside) => self.view(set)?.keep_name(at, node, outside),
+            Order::KeepName(set, at, node) => self.view(set)?.keep_name(at, node),
+            Order::Outside(all) => *lock(&self.daemon.outside) = all,
             Order::Unpin(set, path) => self.view(set)?.unpin(&path),
             Order::Volume(id, order) => {
                 return Ok(self

@@ -4,6 +4,7 @@
 //! mounts its views. [`Root`] is the file root of the processes of one move.
 
 mod guard;
+mod mount_points;
 mod root;
 mod sandboxes;
 mod service;
@@ -90,6 +91,7 @@ pub struct FileRoots {
     volumes: Mutex<BTreeMap<VolumeId, Arc<volumes::VolumeMount>>>,
     /// Held while a view is made or changed.
     mounting: Mutex<()>,
+    kept_points: Mutex<mount_points::KeptPoints>,
     socket_calls: OnceLock<Box<dyn Fn(WaitingCall) + Send + Sync>>,
 }
 
@@ -106,6 +108,7 @@ impl FileRoots {
             views: Mutex::default(),
             volumes: Mutex::default(),
             mounting: Mutex::default(),
+            kept_points: Mutex::default(),
             socket_calls: OnceLock::new(),
             config,
             nest,
@@ -127,6 +130,7 @@ impl FileRoots {
         if this.config.state_dir.join(dunlin_files::control::SOCKET_NAME).exists() {
             log("taking over the file service", this.service().map(drop));
         }
+        this.follow_mounts()?;
         Ok(this)
     }
 

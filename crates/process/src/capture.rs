@@ -271,6 +271,7 @@ impl Source {
                             || !privileges::may_unshare(&status) && around.has_namespaces()
                             || confinement::has_forbidden_code(&observed.space, &answers.settings),
                         inner: InnerPids::read(&dir, &status),
+                        pids_owner: around.pids_owner(&dir, &status)?,
                         ..lineage
                     },
                     traits: observed.traits,

@@ -79,6 +79,10 @@ pub struct Lineage {
     /// Whether it has rights, namespaces or mappings that a surrogate which it has left behind could not get back.
     #[serde(default)]
     pub needs_new_task: bool,
+    /// For an inner PID 1: the user namespace that owns its PID namespace, after the ancestors of that. It is empty unless a
+    /// process of the move has rights by that.
+    #[serde(default)]
+    pub pids_owner: Vec<crate::namespaces::UserNamespace>,
     /// In place of `terminal`: one that a program has made.
     #[serde(default)]
     pub own_terminal: Option<OwnTerminal>,

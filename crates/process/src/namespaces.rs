@@ -6,7 +6,7 @@ mod pids;
 mod users;
 
 pub use pids::InnerPids;
-pub use users::UserNamespace;
+pub use users::{UserNamespace, may_have};
 
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
@@ -118,7 +118,7 @@ pub struct OwnNamespace {
     /// The content of each of its kind's settings.
     settings: Vec<Vec<u8>>,
     /// The id of the user namespace that owns it.
-    owner: u64,
+    pub(crate) owner: u64,
     network: Option<Loopback>,
 }
 

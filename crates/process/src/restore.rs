@@ -28,7 +28,7 @@ pub use examine::{examine, examine_surrogate};
 pub use findable::Findable;
 pub use homecoming::take_files_home;
 pub use mappings::{Forked, Remade};
-pub use namespaces::{make_namespaces, open_file_systems};
+pub use namespaces::{make_namespaces, make_pids_owner, open_file_systems};
 
 use crate::confinement::tasks;
 use crate::descriptors::Kit;

@@ -60,6 +60,9 @@ pub struct Traits {
     /// What it has unshared for its children.
     #[serde(default)]
     pub for_children: ForChildren,
+    /// The ids of the owners of its time namespace, and of that for its children. They count only if they are among `users`.
+    #[serde(default)]
+    pub clock_owners: [u64; 2],
     /// See [`crate::labels::container_profile`].
     #[serde(default)]
     pub profile: Option<String>,
@@ -95,6 +98,16 @@ impl Traits {
 
     pub(crate) fn own(&self, kind: CarriedKind) -> Option<u64> {
         Some(self.namespaces.iter().find(|it| it.kind == kind)?.id)
+    }
+
+    /// Whether this is the id of its user namespace, or of an ancestor.
+    pub(crate) fn is_within(&self, users: u64) -> bool {
+        self.users.iter().any(|it| it.id == users)
+    }
+
+    /// The id of the owner of its cgroup namespace, if that is among `users`.
+    pub(crate) fn cgroup_owner(&self) -> Option<u64> {
+        Some(self.namespaces.iter().find(|it| it.kind == CarriedKind::Cgroup)?.owner).filter(|it| self.is_within(*it))
     }
 
     /// Whether its surrogate would have a namespace that it cannot leave.

@@ -292,23 +292,12 @@ impl Filesystem for Kernel {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let (from, to, flags) = (at(parent, name), at(new_parent, new_name), flags.bits());
-        let names = [from.clone(), to.clone()];
+        let (caller, names) = (Caller::of(request), [at(parent, name), at(new_parent, new_name)]);
         if let Some(Expectation::Rename(..)) = self.expected(request) {
             self.0.note_rename(&names);
             return reply.ok();
         }
-        if !self.0.may_rename(Caller::of(request), &names) {
-            return reply.error(Errno::EBUSY);
-        }
-
-        self.checked(request, FileCall::Rename { from, to, flags }, |view, result| {
-            if result.is_ok() {
-                view.note_rename(&names);
-            }
-            view.caches.expire_soon(names);
-            replies::empty(reply)(view, result);
-        });
+        self.0.run(move |view| view.rename(caller, names, flags.bits(), reply));
     }
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {

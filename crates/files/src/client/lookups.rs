@@ -4,7 +4,6 @@ use super::callers::Caller;
 use super::{View, replies};
 use crate::wire::{EntryName, FileAnswer, FileCall, NodeAttributes};
 use dunlin_sys::rights::Rights;
-
 use std::sync::Arc;
 
 impl View {

@@ -2,13 +2,15 @@
 //!
 //! The kernel takes off all mounts below a name whose lookup fails or finds another node (`fuse_dentry_revalidate`).
 
-use super::callers::Caller;
+use super::callers::{Caller, DAEMON_PATIENCE};
 use super::{View, replies};
 use crate::DELETED;
 use crate::control::Wish;
 use crate::wire::{EntryName, FileAnswer, FileCall};
+use dunlin_sys::mutex::lock;
 use rustix::io::{Errno, Result};
-use std::collections::HashSet;
+use std::collections::HashMap;
+use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
 
 /// The error after which the kernel keeps a name.
@@ -22,8 +24,8 @@ pub(super) struct KeptNames {
     names: Vec<(EntryName, u64)>,
     /// Those before a rename, with the end of their [`GRACE`].
     former: Vec<(EntryName, Instant)>,
-    /// The inode numbers of the mount namespaces that are no sandboxes.
-    outside: HashSet<u64>,
+    /// The threads whose mounts the daemon has seen, each with a hash of its mountinfo.
+    examined: HashMap<u32, u64>,
 }
 
 impl KeptNames {
@@ -56,24 +58,64 @@ impl KeptNames {
 
 impl View {
     /// See [`Order::KeepName`](crate::control::Order::KeepName).
-    pub fn keep_name(&self, at: EntryName, node: u64, outside: Vec<u64>) {
+    pub fn keep_name(&self, at: EntryName, node: u64) {
         let kept = &mut self.state().kept;
-        kept.names.retain(|it| it.0 != at);
-        kept.names.push((at, node));
-        if !outside.is_empty() {
-            kept.outside = outside.into_iter().collect();
+        // A rename may have overtaken the daemon's lookup.
+        let is_outdated = kept.former.iter().any(|it| it.0 == at && it.1 > Instant::now())
+            && kept.names.iter().any(|it| it.1 == node);
+        if !is_outdated {
+            kept.names.retain(|it| it.0 != at);
+            kept.names.push((at, node));
         }
     }
 
+    pub(super) fn rename(&self, caller: Caller, names: [EntryName; 2], flags: u32, reply: fuser::ReplyEmpty) {
+        if !self.may_rename(caller, &names) {
+            return reply.error(fuser::Errno::EBUSY);
+        }
+        let [from, to] = names.clone();
+        self.call(
+            caller,
+            Some(caller.rights()),
+            FileCall::Rename { from, to, flags },
+            |view, result| {
+                if result.is_ok() {
+                    view.note_rename(&names);
+                }
+                view.caches.expire_soon(names);
+                replies::empty(reply)(view, result);
+            },
+        );
+    }
+
     /// A sandbox that renames a kept name could race with its own lookup of it.
-    pub(super) fn may_rename(&self, caller: Caller, names: &[EntryName; 2]) -> bool {
-        names.iter().all(|at| self.state().kept.node_at(at).is_none()) || self.is_outside(caller)
+    fn may_rename(&self, caller: Caller, names: &[EntryName; 2]) -> bool {
+        let is_free = || self.knows_mounts_of(caller) && names.iter().all(|at| self.state().kept.node_at(at).is_none());
+        // The daemon's look also tells of new namespaces outside.
+        self.is_outside(caller) || is_free() || self.is_outside(caller)
+    }
+
+    /// Has the daemon look for mount points, unless it has since the caller's mounts last changed.
+    fn knows_mounts_of(&self, caller: Caller) -> bool {
+        const MOST_THREADS: usize = 64;
+        let hasher = self.state().kept.examined.hasher().clone();
+        let hash = hasher.hash_one(caller.dir().bytes("mountinfo").ok());
+        if self.state().kept.examined.get(&caller.thread) == Some(&hash) {
+            return true;
+        }
+        let done = self.daemon.keep_mount_points(Instant::now() + DAEMON_PATIENCE);
+        let examined = &mut self.state().kept.examined;
+        if examined.len() >= MOST_THREADS {
+            examined.clear();
+        }
+        examined.extend(matches!(done, Ok(true)).then_some((caller.thread, hash)));
+        done.is_ok()
     }
 
     fn is_outside(&self, caller: Caller) -> bool {
         caller
             .mount_namespace()
-            .is_some_and(|own| self.state().kept.outside.contains(&own))
+            .is_some_and(|own| lock(&self.daemon.outside).contains(&own))
             || self.daemon.is_ours(caller.process())
     }
 

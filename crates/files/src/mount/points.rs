@@ -14,7 +14,7 @@ use std::path::Path;
 
 impl Mounted {
     /// Orders [`Order::KeepName`] for each name of a path that is in the view. Returns the last file (O_PATH).
-    pub fn keep_names(&self, link: &Link, path: &Path, outside: &[u64]) -> io::Result<OwnedFd> {
+    pub fn keep_names(&self, link: &Link, path: &Path) -> io::Result<OwnedFd> {
         let mut last = self.root.try_clone()?;
         for name in crate::names_of(path.as_os_str().as_bytes()) {
             let next = look_up(&last, Path::new(OsStr::from_bytes(name)))?;
@@ -30,7 +30,6 @@ impl Mounted {
                         name: name.to_vec(),
                     },
                     node,
-                    outside.to_vec(),
                 ),
                 None,
             )?;
@@ -46,7 +45,7 @@ impl Mounted {
         let Some((above, name)) = path.parent().zip(path.file_name()).filter(|_| !now.ends_with(DELETED)) else {
             return Ok(());
         };
-        let new = self.keep_names(link, above, &[])?;
+        let new = self.keep_names(link, above)?;
         let to = EntryName {
             parent: identify(&new)?.1,
             name: name.as_bytes().to_vec(),

@@ -138,6 +138,8 @@ fn root_of_a_user_namespace_mounts_and_cannot_undo_what_it_was_given() {
                 "os.chmod('dir', 0); os.close(os.open('dir/new', os.O_CREAT, 0)); open('dir/new', 'w').close(); os.rename('dir/new', 'dir/old'); os.unlink('dir/old'); os.chmod('dir', 0o755)",
                 "assert os.listdir('/srv/bound') == ['file'] and libc.mount(None, b'/srv/bound', None, 0x1026, None) == -1",
                 "assert libc.umount(b'/srv/bound') == libc.umount(b'/srv') == 0; socket.sethostname('mine')",
+                "assert all(libc.mount(b'x', b'/srv', kind, 0, None) == libc.umount(b'/srv') == 0 for kind in (b'proc', b'cgroup2'))",
+                "assert all(libc.setns(it.fileno(), 0) == 0 for it in (open(f'/proc/self/ns/{kind}') for kind in ('pid', 'cgroup', 'time')))",
                 mount,
             ],
         );

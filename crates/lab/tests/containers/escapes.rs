@@ -1,7 +1,8 @@
 //! A sandboxed program tries to get around its mounts by a move.
 
 use super::enclosed::{MOUNTS, NARROW, OPEN, USER, enclosed};
-use crate::file_root::does;
+use super::{has, said};
+use crate::file_root::{OWN, does};
 use crate::support::agent::Agent;
 use crate::support::commands::must;
 use crate::support::until;
@@ -206,4 +207,100 @@ fn a_descriptor_that_returns_from_another_node_leads_nowhere_new() {
             .ask("os.open('../dir/secret/key', 0, dir_fd=fixed)")
             .contains("Error")
     );
+}
+
+#[test]
+fn a_sandbox_that_has_never_moved_keeps_its_masks() {
+    for flags in [["--on", "n2"], ["--volume", OWN]] {
+        let (it, mut agent) = enclosed("bwrap-unmoved", &flags, &format!("{USER} {NARROW} {MOUNTS}"));
+        assert!(agent.ask("os.rename('dir', 'other')").contains("busy"), "{flags:?}");
+        does(&mut agent, &["os.mkdir('free'); os.rename('free', 'renamed')"]);
+        does(&mut it.agent("outsider"), &["os.rename('dir', 'other')"]);
+        does(&mut agent, &["os.path.exists('dir')"]);
+        assert_eq!(settled(&mut agent, "os.listdir('other/secret')"), "[]", "{flags:?}");
+    }
+}
+
+#[test]
+fn a_child_gets_neither_the_later_filter_nor_the_later_root_of_its_parent() {
+    let (it, mut parent) = enclosed("later-filter", &[], "");
+    let mut children = ["plain", "filtered"].map(|name| parent.fork(name));
+    let deny = |call: u32| {
+        format!(
+            "import struct; code = ctypes.create_string_buffer(struct.pack('HBBI' * 4, 0x20, 0, 0, 0, 0x15, 0, 1, {call}, 6, 0, 0, 0x50001, 6, 0, 0, 0x7fff0000)); assert libc.prctl(22, 2, struct.pack('HP', 4, ctypes.addressof(code))) == 0"
+        )
+    };
+    does(&mut parent, &[&deny(84)]);
+    does(&mut children[1], &[&deny(83)]);
+    must(&it.lab, &["move", &parent.pid.to_string(), "n2"]);
+    for child in children {
+        has(
+            said(&it.lab.dunlin(&["move", &child.pid.to_string(), "n2"]), 4),
+            "seccomp filter of its parent",
+        );
+    }
+    let mut parent = it.agent("jailed");
+    let mut child = parent.fork("free");
+    parent.send("os.chroot('fixed'); open('/ready', 'w').close(); time.sleep(1000)");
+    until("it is jailed", || it.at_home("ls fixed").contains("ready"));
+    for pid in [parent.pid, child.pid] {
+        must(&it.lab, &["move", &pid.to_string(), "n2"]);
+    }
+    assert_eq!(child.ask("os.path.exists('/ready')"), "False");
+}
+
+#[test]
+fn what_a_path_or_a_mount_table_does_not_show_is_refused() {
+    let (it, _) = enclosed("unseen", &[], "");
+    let removed =
+        "assert libc.mount(b'fixed', b'fixed', None, 0x1000, None) == 0; os.chdir('fixed'); libc.umount2(b'.', 2)";
+    let private = "libc.unshare(0x20000); libc.mount(None, b'/', None, 0x44000, None)";
+    for (turn, (line, why)) in [
+        (format!("{removed}; os.chroot('.')"), "root directory is outside"),
+        (format!("{private}; {removed}"), "working directory is outside"),
+        (
+            format!("{private}; os.system('unshare -i mount -t mqueue x /srv')"),
+            "/srv: it shows another namespace",
+        ),
+        (
+            format!("{private}; os.system('unshare -n mount -t sysfs x /srv')"),
+            "/srv: it shows another namespace",
+        ),
+        (
+            format!("{private}; os.system('unshare -pf mount -t proc x /srv')"),
+            "/srv: it shows another namespace",
+        ),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let mut agent = it.agent(&format!("agent-{turn}"));
+        agent.send(&format!(
+            "libc = ctypes.CDLL(None); log = open('ready', 'w', 1); {line}; print({turn}, file=log); time.sleep(1000)"
+        ));
+        until("it is ready", || {
+            it.at_home("cat ready; true").trim() == turn.to_string()
+        });
+        has(said(&it.lab.dunlin(&["move", &agent.pid.to_string(), "n2"]), 4), why);
+    }
+}
+
+#[test]
+fn a_locked_file_that_returns_does_not_become_executable() {
+    let (it, mut agent) = enclosed(
+        "noexec",
+        &[],
+        "unshare -m sh -c 'mount -o bind,noexec fixed fixed; exec \"$@\"' -",
+    );
+    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
+    does(
+        &mut agent,
+        &["f = open('fixed/file', 'r+'); fcntl.flock(f, fcntl.LOCK_EX)"],
+    );
+    let moved = it.lab.dunlin(&["move", &agent.pid.to_string(), "n1"]);
+    has(
+        agent.ask("mmap.mmap(f.fileno(), 1, mmap.MAP_PRIVATE, 5)"),
+        "PermissionError",
+    );
+    has(said(&moved, 4), "noexec");
 }

@@ -86,7 +86,19 @@ fn a_container_of_podman_keeps_its_files_its_log_and_its_limits() {
         said(&it.lab.dunlin(&["move", &start("light", "--cpu-shares=200"), "n2"]), 4),
         "no move keeps its cpu.",
     );
-    podman("kill box maker light");
+    has(
+        said(
+            &it.lab
+                .dunlin(&["move", &start("devices", "--volume=/dev:/tmp:dev"), "n2"]),
+            4,
+        ),
+        "the machine's /dev",
+    );
+    let pid = start("among", "--pid=host --memory=48m");
+    must(&it.lab, &["move", "--tree", &pid, "n2"]);
+    has(must(&it.lab, &["ps", "--json"]), &(48 << 20).to_string());
+    must(&it.lab, &["run", "--", "sh", "-c", &format!("kill -9 -{pid}")]);
+    podman("kill box maker light devices");
     until("all have ended", || it.lab.ps().is_empty());
 }
 
@@ -120,6 +132,27 @@ fn each_start_has_the_seccomp_filter() {
                 &["run", "--rm", "--image", &it.image, "--", "python3", "-c", program]
             ),
             "[0, -1]\n"
+        );
+    }
+}
+
+#[test]
+fn each_process_of_a_container_keeps_the_limits_of_its_run() {
+    let it = Dock::new("box-limited", "python");
+    let program = "import os, time; data = os.urandom(8 << 20); os.fork() and os.fork() and print('ready', flush=True); time.sleep(1000)";
+    until_it_says(
+        &it.lab,
+        it.start(&["--memory", "256M", "--", "python3", "-c", program]),
+        "ready",
+    );
+    for node in ["n2", "n1", "n3"] {
+        must(&it.lab, &["move", "box", node, "--mode", "precopy"]);
+        assert_eq!(
+            must(&it.lab, &["ps", "--json"])
+                .matches(&(256 << 20).to_string())
+                .count(),
+            3,
+            "{node}"
         );
     }
 }

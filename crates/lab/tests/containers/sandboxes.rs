@@ -84,6 +84,10 @@ fn a_pid_namespace_leaves_its_parent_and_other_sandboxes_are_refused() {
             "beyond those of a plain loopback",
         ),
         ("unshare -pf unshare -pf", "it lies within another one"),
+        (
+            "unshare -pf sh -c 'echo 2 >/proc/sys/vm/memfd_noexec; exec \"$@\"' -",
+            "vm.memfd_noexec",
+        ),
     ]) {
         start(&it.lab, "n1", &[], &format!("{line} sleep {seconds}"));
         has(

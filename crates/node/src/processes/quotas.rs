@@ -6,6 +6,7 @@ use crate::surrogates::registry::{Hidden, HiddenKind};
 use crate::ticker;
 use dunlin_nest::cgroup::LimitedGroup;
 use dunlin_nest::{Grouping, Nest};
+use dunlin_process::files::sandbox::shows_devices;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, FailureKind, Limits, Obstacle, ProcessRow, Quota};
 use dunlin_proto::ids::{Pid, Slot};
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// For how long a kill at the memory limit explains the end of a run. An empty group is kept as long.
@@ -37,7 +38,13 @@ struct Watched {
     used_at: Instant,
     killed_at: Option<Instant>,
     untold_kills: u64,
+    /// See [`Joined`].
+    joined: Vec<Weak<()>>,
 }
+
+/// Keeps a task in its groups until its process runs. The task may count as a surrogate meanwhile.
+#[must_use]
+pub struct Joined(Arc<()>);
 
 impl Watched {
     fn count_kills(&mut self) -> io::Result<()> {
@@ -94,17 +101,22 @@ impl Quotas {
     }
 
     /// Puts an arriving process into its groups. `waiting` has the tasks of its move that have not joined yet, and its own.
-    pub fn join(&self, host: i32, grouping: Grouping, waiting: &[i32]) -> io::Result<()> {
+    pub fn join(&self, host: i32, grouping: Grouping, waiting: &[i32]) -> io::Result<Joined> {
+        let own = Joined(Arc::new(()));
         let Some(quota) = grouping.quota else {
-            return self.nest.join(host, grouping);
+            return self.nest.join(host, grouping).map(|()| own);
         };
         let mut all = lock(&self.all);
         let group = self.watch(&mut all, quota)?;
+        let joined = &mut all.get_mut(&quota).ok_or(io::ErrorKind::NotFound)?.joined;
+        joined.retain(|it| it.strong_count() > 0);
+        let is_first = joined.is_empty();
+        joined.push(Arc::downgrade(&own.0));
         // The keepers of an earlier visit have the same memory, which would count twice. Only a new group is free of that.
         let tasks = self.kinds_in(&group)?;
         let is_idle =
             |(host, kind): &(i32, _)| waiting.contains(host) || !matches!(kind, None | Some(HiddenKind::Blank));
-        if group.anonymous_bytes() > 0 && tasks.iter().all(is_idle) {
+        if is_first && group.anonymous_bytes() > 0 && tasks.iter().all(is_idle) {
             tasks.iter().try_for_each(|(host, _)| group.release(*host))?;
             ticker::retry(
                 LEAVES_WITHIN,
@@ -113,7 +125,7 @@ impl Quotas {
                 Result::is_err,
             )?;
         }
-        self.nest.join(host, grouping)
+        self.nest.join(host, grouping).map(|()| own)
     }
 
     /// Whether the kernel has just killed a process at this memory limit.
@@ -159,6 +171,7 @@ impl Quotas {
                 used_at: Instant::now(),
                 killed_at: None,
                 untold_kills: 0,
+                joined: Vec::new(),
             }),
         };
         Ok(watched.group.clone())
@@ -236,7 +249,7 @@ pub fn obstacles(
     Ok(all)
 }
 
-/// The list of allowed devices cannot be read from a group. A container needs none if it can make no device file.
+/// The list of allowed devices cannot be read from a group. A container needs none if it can neither see nor make a device file.
 fn lost_with_groups(nest: &Nest, pid: Pid, host: i32) -> Option<Obstacle> {
     const CAP_MKNOD: u64 = 1 << 27;
     let may_make_devices = || {
@@ -246,6 +259,9 @@ fn lost_with_groups(nest: &Nest, pid: Pid, host: i32) -> Option<Obstacle> {
     };
     let why = match nest.foreign_groups(host)?.other_limit() {
         Some(file) => format!("no move keeps its {file}"),
+        None if shows_devices(nest.root(), &ProcDir::process(host)) => {
+            "only that keeps it from using the devices of the machine's /dev".into()
+        }
         None => may_make_devices()
             .then_some("only that keeps it from using devices (CAP_MKNOD)")?
             .into(),

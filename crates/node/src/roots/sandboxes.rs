@@ -4,7 +4,8 @@ use super::{FileRoots, Root, View};
 use crate::processes::census;
 use dunlin_files::control::{FileSet, Order};
 use dunlin_process::files::NestFiles;
-use dunlin_process::files::sandbox::{MountTable, NestMounts, Sandbox, is_confined};
+use dunlin_process::files::sandbox::{MountTable, NestMounts, Sandbox, Viewers, is_confined};
+use dunlin_process::namespaces::may_have;
 use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
@@ -12,12 +13,14 @@ use dunlin_sys::namespace::users::owner_of;
 use dunlin_sys::procfs::{ProcDir, mounts};
 use dunlin_sys::rights::Rights;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
+
+const CAP_SYS_ADMIN: u64 = 1 << 21;
 
 impl FileRoots {
     /// The root of the processes with these PIDs on the machine, if one has mounts of its own. For `is_kept`, see
@@ -34,10 +37,25 @@ impl FileRoots {
         others.remove(own);
         let namespace = File::open(ProcDir::process(*host).path("ns/mnt")).ok()?;
         let owner = Some(owner_of(&namespace).ok()?.metadata().ok()?.ino())
-            .filter(|owner| members.iter().any(|it| may_mount(it.1, *owner)));
+            .filter(|owner| members.iter().any(|it| may_have(it.1, *owner, CAP_SYS_ADMIN)));
+        let inner_init = party
+            .iter()
+            .find(|it| ProcDir::process(**it).status().is_ok_and(|it| it.is_inner_init()));
+        let viewers = Viewers {
+            of_pids: *inner_init.unwrap_or(host),
+            first: *host,
+        };
         let mut root = self.of_process(outside.first().map_or(*host, |it| it.1), is_kept);
         let mut sandbox = root
-            .with_mounts(|nest| Sandbox::open(namespace.into(), nest, &Vec::from_iter(others.into_values()), owner))
+            .with_mounts(|nest| {
+                Sandbox::open(
+                    namespace.into(),
+                    nest,
+                    viewers,
+                    &Vec::from_iter(others.into_values()),
+                    owner,
+                )
+            })
             .ok()?;
         sandbox.is_alone &= outside.is_empty();
         if sandbox.is_alone {
@@ -70,16 +88,6 @@ impl FileRoots {
     }
 }
 
-/// Whether a process is in this user namespace, and has CAP_SYS_ADMIN or could get it.
-fn may_mount(host: i32, users: u64) -> bool {
-    const CAP_SYS_ADMIN: u64 = 1 << 21;
-    let dir = ProcDir::process(host);
-    fs::metadata(dir.path("ns/user")).is_ok_and(|it| it.ino() == users)
-        && dir.status().is_ok_and(|it| {
-            (it.capabilities[1] | if it.no_new_privs { 0 } else { it.capabilities[3] }) & CAP_SYS_ADMIN != 0
-        })
-}
-
 impl Root {
     /// See [`Sandbox::build`].
     pub fn build_sandbox(
@@ -98,19 +106,14 @@ impl Root {
     /// The kernel unmounts what is below a name whose lookup fails. A pin lasts as long as its volume, so only those of
     /// containers get any. Other names are kept while the result or a mount holds them.
     pub fn keep_mount_points(&self, table: &MountTable) -> io::Result<Vec<OwnedFd>> {
-        let (mut held, views) = (Vec::new(), self.roots.listed_views());
-        let namespaces = views
-            .iter()
-            .map(|it| it.mounted.namespace.as_fd())
-            .chain([self.roots.mounts.as_fd()]);
-        let outside = Vec::from_iter(namespaces.filter_map(|it| Some(rustix::fs::fstat(it).ok()?.st_ino)));
+        let mut held = Vec::new();
         for (id, path) in table.served_points() {
             match (id.zip(id.map(|id| self.roots.volume(id)).transpose()?), &self.view) {
                 (Some((id, volume)), _) if volume.path.starts_with(CONTAINERS) => self
                     .link()?
                     .tell(&Order::Pin(FileSet::Volume(id), path.into_os_string().into_vec()), None)?,
-                (Some((_, volume)), _) => held.push(volume.mounted.keep_names(self.link()?, &path, &outside)?),
-                (None, Some(view)) => held.push(view.mounted.keep_names(self.link()?, &path, &outside)?),
+                (Some((_, volume)), _) => held.push(volume.mounted.keep_names(self.link()?, &path)?),
+                (None, Some(view)) => held.push(view.mounted.keep_names(self.link()?, &path)?),
                 (None, None) => {}
             }
         }

@@ -91,6 +91,10 @@ impl FileRoots {
         ticker::spawn("wishes", move || {
             for (wish, line) in wishes {
                 let Some(this) = weak.upgrade() else { return };
+                if wish == Wish::MountPoints {
+                    line.into_iter().for_each(|it| this.clone().keep_points_for(it));
+                    continue;
+                }
                 match (line.map(WaitingCall::on), this.socket_calls.get()) {
                     (Some(Ok(call)), Some(take)) => take(call),
                     _ if wish == Wish::Recalls => drop(recalls.try_send(())),
@@ -185,7 +189,7 @@ impl FileRoots {
             let done = match wish {
                 Wish::Connection(node, set) => this.connect(node, Traffic::Calls(set)),
                 Wish::Socket => Err(io::Error::other("the relays do not run yet")),
-                Wish::Recalls => Ok(()),
+                Wish::Recalls | Wish::MountPoints => Ok(()),
                 Wish::Volumes => {
                     this.announce_volumes();
                     Ok(())

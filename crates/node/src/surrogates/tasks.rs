@@ -16,6 +16,7 @@ mod end;
 mod make;
 mod namespaces;
 mod orphans;
+mod owned_pids;
 mod relatives;
 mod replace;
 mod terminal;

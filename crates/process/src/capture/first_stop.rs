@@ -5,10 +5,12 @@ use super::questions::{ProcessAnswers, ProcessQuestions};
 use crate::confinement::landlock::{self, Comparison};
 use crate::confinement::{filters, keys};
 use crate::error::CaptureError;
+use crate::obstacle::obstacle;
 use crate::surroundings::nest_pid;
 use crate::tracee::pause::Pause;
 use crate::tracee::trap::Trap;
-use dunlin_sys::foothold::Foothold;
+use dunlin_sys::Errno;
+use dunlin_sys::foothold::{Foothold, FootholdError};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::PosixTimer;
 use dunlin_sys::ptrace::Stopped;
@@ -34,7 +36,7 @@ pub(super) fn plant(
     watch: bool,
 ) -> Result<(Foothold, FirstAnswers), CaptureError> {
     pause.ready_for_calls()?;
-    let foothold = Foothold::plant(pause, pause.tid(), &[])?;
+    let foothold = Foothold::plant(pause, pause.tid(), &[]).map_err(|error| not_planted(pause.tid(), error))?;
     foothold.arena.hold(0, pause.own());
     match ask(pause, &foothold, about, trap, watch) {
         Ok(answers) => Ok((foothold, answers)),
@@ -43,6 +45,28 @@ pub(super) fn plant(
             Err(error)
         }
     }
+}
+
+fn not_planted(host: i32, error: FootholdError) -> CaptureError {
+    const EACCES: Errno = Errno(13);
+    let FootholdError::Forbidden {
+        call: "memfd_create",
+        errno: EACCES,
+    } = error
+    else {
+        return error.into();
+    };
+    let (pid, why) = (
+        nest_pid(host),
+        "it may make no executable memory file, which a move needs",
+    );
+    CaptureError::Obstacles(vec![obstacle(
+        pid,
+        "permission",
+        format_args!("process {pid}"),
+        why,
+        "set vm.memfd_noexec below 2 in its PID namespace",
+    )])
 }
 
 fn ask(

@@ -84,7 +84,9 @@ pub(super) fn read_traits(
                 "let the program change to another directory",
             ));
         }
-        if around.files.is_outside_sandbox(&directory, &dir.path(name)) {
+        if around.files.is_outside_sandbox(&directory, &dir.path(name))
+            || name == "root" && around.files.has_lost_root(dir)?
+        {
             let why = format!("the process's {what} is outside its mount namespace");
             obstacles.push(obstacle(
                 pid,
@@ -120,6 +122,7 @@ pub(super) fn read_traits(
         protection_keys: answers.protection_keys,
         namespaces: around.carried_namespaces(pid, dir, obstacles)?,
         users: around.user_namespaces(dir)?,
+        clock_owners: around.clock_owners(dir)?,
         for_children: around.for_children(dir)?,
         profile: crate::labels::container_profile(dir)?,
     })

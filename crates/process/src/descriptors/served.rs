@@ -9,15 +9,16 @@ use crate::descriptors::file::{FileType, missing};
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal, offset};
 use crate::error::RestoreError;
-use crate::files::sandbox::Sandbox;
+use crate::files::sandbox::{Sandbox, is_writable};
 use crate::files::{FileError, FileRef, FileRoot, NestFiles, Record, reopen};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
-use rustix::fs::{MemfdFlags, OFlags, SeekFrom, StatVfsMountFlags, fcntl_setfl, fstatvfs, memfd_create, seek};
+use rustix::fs::{MemfdFlags, OFlags, SeekFrom, fcntl_setfl, fstatvfs, memfd_create, seek};
+use rustix::mount::MountFlags;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 /// A description that its node keeps.
@@ -75,12 +76,20 @@ impl Served {
         let has_locks = !FdInfo::parse(&ProcDir::own().text(&format!("fdinfo/{}", kept.as_raw_fd()))?)?
             .locks
             .is_empty();
-        let is_writable =
-            |file: &OwnedFd| fstatvfs(file).is_ok_and(|it| !it.f_flag.contains(StatVfsMountFlags::RDONLY));
+        // statvfs(3) has the same bits. Only an executable file has privileges.
+        let lost = sandbox.flags_at(self.file.as_path())
+            - MountFlags::from_bits_truncate(fstatvfs(&kept)?.f_flag.bits() as u32);
+        let gains =
+            lost.contains(MountFlags::NOEXEC) || lost.contains(MountFlags::NOSUID) && self.file.mode & 0o111 != 0;
         match sandbox.find(&kept, &self.file.path) {
             Ok(found) if !has_locks => Ok(reopen(&found, flags)?),
+            _ if gains => Err(io::Error::other(
+                "it is locked or deleted, and would lose the noexec or nosuid of its mount",
+            )),
             _ if flags.intersects(OFlags::ACCMODE) => Ok(kept),
-            Ok(found) if FileType::from_raw_mode(self.file.mode) == FileType::RegularFile && is_writable(&found) => {
+            Ok(found)
+                if FileType::from_raw_mode(self.file.mode) == FileType::RegularFile && is_writable(found.as_fd()) =>
+            {
                 Ok(kept)
             }
             found => found.and(Err(io::Error::other("its lock cannot return into a mount namespace"))),

@@ -11,20 +11,26 @@ mod read;
 mod renames;
 mod table;
 mod tmpfs;
+mod viewers;
 mod whereabouts;
 
+pub use outer::{mounts_of, shows_devices};
+pub use read::MAX_MOUNTS;
 pub use table::{MountTable, NestMounts};
+pub use viewers::Viewers;
 pub use whereabouts::is_confined;
+pub(crate) use whereabouts::is_writable;
 
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-
 use dunlin_sys::rights::Rights;
 use read::Reading;
+use rustix::mount::MountFlags;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 use std::sync::Arc;
 
 /// Such a namespace on this node.
@@ -43,10 +49,16 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Looks at a namespace. `others` has the PIDs on the machine of processes with other ones. For `owner`, see [`MountTable`].
-    pub fn open(namespace: OwnedFd, nest: &NestMounts<'_>, others: &[i32], owner: Option<u64>) -> io::Result<Sandbox> {
+    pub fn open(
+        namespace: OwnedFd,
+        nest: &NestMounts<'_>,
+        viewers: Viewers,
+        others: &[i32],
+        owner: Option<u64>,
+    ) -> io::Result<Sandbox> {
         let (root, list) = paths::enter(namespace.as_fd())?;
-        let reading =
-            Reading::of(namespace.as_fd(), (&root, list), nest, owner).and_then(|it| it.unless_shared(others));
+        let reading = Reading::of(namespace.as_fd(), (&root, list), nest, owner)
+            .and_then(|it| it.unless_shared(others)?.seen_by(viewers, &root));
         let table = reading.as_ref().ok().map(|it| it.table.clone());
         Ok(Sandbox {
             namespace,
@@ -85,6 +97,16 @@ impl Sandbox {
     pub fn find(&self, file: &OwnedFd, path: &[u8]) -> io::Result<OwnedFd> {
         paths::open_same(&self.root, super::relative(path), file)
             .ok_or_else(|| io::Error::other("no path in the mount namespace leads to it"))
+    }
+
+    /// The flags of the mount that a path leads into.
+    pub(crate) fn flags_at(&self, path: &Path) -> MountFlags {
+        let above = self
+            .table
+            .iter()
+            .flat_map(|it| &it.mounts)
+            .rfind(|it| path.starts_with(&it.point));
+        MountFlags::from_bits_truncate(above.map_or(0, |it| it.flags))
     }
 
     pub(crate) fn obstacle(&self, pid: Pid) -> Option<Obstacle> {

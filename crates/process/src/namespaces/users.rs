@@ -2,7 +2,7 @@
 
 use super::Made;
 use dunlin_sys::namespace::users;
-use dunlin_sys::procfs::id_map;
+use dunlin_sys::procfs::{ProcDir, id_map};
 use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -116,4 +116,13 @@ impl UserNamespace {
             users::write(Some(own), &Path::new(LIMITS).join(name), &value.to_string())
         })
     }
+}
+
+/// Whether a process is in this user namespace, and has one of these capabilities or could get it.
+pub fn may_have(host: i32, users: u64, capabilities: u64) -> bool {
+    let dir = ProcDir::process(host);
+    fs::metadata(dir.path("ns/user")).is_ok_and(|it| it.ino() == users)
+        && dir.status().is_ok_and(|it| {
+            (it.capabilities[1] | if it.no_new_privs { 0 } else { it.capabilities[3] }) & capabilities != 0
+        })
 }

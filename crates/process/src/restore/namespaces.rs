@@ -4,7 +4,7 @@
 
 use crate::descriptors::{Common, Kit};
 use crate::error::RestoreError;
-use crate::image::{Essence, Plan, Traits};
+use crate::image::{Essence, Lineage, Plan, Traits};
 use crate::namespaces::{CarriedKind, UserNamespace, objects};
 use crate::obstacle::obstacle;
 use crate::restore::Blank;
@@ -28,7 +28,7 @@ use std::os::unix::fs::MetadataExt;
 /// The blank has no descriptor yet.
 const NUMBER: i32 = 3;
 
-fn refused(pid: Pid, kind: &str) -> impl FnOnce(io::Error) -> RestoreError {
+pub(super) fn refused(pid: Pid, kind: &str) -> impl FnOnce(io::Error) -> RestoreError {
     move |error| {
         let (what, why) = (
             format!("the {kind} namespace of process {pid}"),
@@ -49,6 +49,20 @@ pub fn make_namespaces(plan: &Plan, common: &mut Common) -> Result<(), RestoreEr
         }
     }
     Ok(())
+}
+
+/// Makes the user namespace that is to own the PID namespace of a process.
+pub fn make_pids_owner(lineage: &Lineage, common: &mut Common) -> Result<Option<File>, RestoreError> {
+    UserNamespace::make_all(&lineage.pids_owner, &mut common.namespaces)
+        .and_then(|()| {
+            lineage
+                .pids_owner
+                .last()
+                .and_then(|it| common.namespace(it.id))
+                .map(File::try_clone)
+                .transpose()
+        })
+        .map_err(refused(lineage.pid, "user"))
 }
 
 pub(super) fn limit_users(blanks: &[Blank], common: &Common) -> Result<(), RestoreError> {
@@ -93,26 +107,33 @@ pub(super) fn enter_all(tracee: &Tracee, traits: &Traits, kit: &mut Kit<'_>) -> 
         .and_then(|nests| join(tracee, "user", nests, kit))
         .map_err(refused(pid, "user"))?;
     for kind in CarriedKind::ALL {
-        enter(tracee, kind, traits.own(kind), kit).map_err(refused(pid, kind.name()))?;
+        enter(tracee, kind, traits, kit).map_err(refused(pid, kind.name()))?;
     }
-    if let Some(init) = traits.for_children.init {
-        of(init, "pid", kit)
-            .and_then(|theirs| join(tracee, "pid_for_children", theirs, kit))
-            .map_err(refused(pid, "PID"))?;
+    of(traits.for_children.init.unwrap_or(pid), "pid", kit)
+        .and_then(|theirs| join(tracee, "pid_for_children", theirs, kit))
+        .map_err(refused(pid, "PID"))?;
+    match traits.clock_owners.iter().any(|it| traits.is_within(*it)) {
+        true => Ok(()),
+        false => unshare_clocks(tracee, traits).map_err(refused(pid, "time")),
     }
-    if let Some(lead_ns) = traits.for_children.clocks_ns {
-        unshare(tracee, LinkNameSpaceType::Time)
-            .and_then(|()| clocks::advance(&ProcDir::process(tracee.host), lead_ns))
-            .map_err(refused(pid, "time"))?;
-    }
-    Ok(())
+}
+
+/// Makes the time namespace for the children of a process, if it has one.
+pub(super) fn unshare_clocks(tracee: &Tracee, traits: &Traits) -> io::Result<()> {
+    let Some(lead_ns) = traits.for_children.clocks_ns else {
+        return Ok(());
+    };
+    unshare(tracee, LinkNameSpaceType::Time)?;
+    clocks::advance(&ProcDir::process(tracee.host), lead_ns)
 }
 
 /// The first member of a cgroup namespace makes it. So its control group is the root.
-fn enter(tracee: &Tracee, kind: CarriedKind, own: Option<u64>, kit: &mut Kit<'_>) -> io::Result<()> {
-    let wanted = match own.map(|id| (id, kit.common.namespace(id))) {
+fn enter(tracee: &Tracee, kind: CarriedKind, traits: &Traits, kit: &mut Kit<'_>) -> io::Result<()> {
+    let wanted = match traits.own(kind).map(|id| (id, kit.common.namespace(id))) {
         None => of(Pid(1), kind.entry(), kit)?,
         Some((_, Some(made))) => made.try_clone()?,
+        // It waits until the blank is in its owner.
+        Some((_, None)) if traits.cgroup_owner().is_some() => return Ok(()),
         Some((id, None)) => {
             unshare(tracee, kind.flag())?;
             kit.common.namespaces.insert(id, of(tracee.pid, kind.entry(), kit)?);
@@ -122,11 +143,11 @@ fn enter(tracee: &Tracee, kind: CarriedKind, own: Option<u64>, kit: &mut Kit<'_>
     join(tracee, kind.entry(), wanted, kit)
 }
 
-fn of(pid: Pid, entry: &str, kit: &Kit<'_>) -> io::Result<File> {
+pub(super) fn of(pid: Pid, entry: &str, kit: &Kit<'_>) -> io::Result<File> {
     File::open(ProcDir::process((kit.host_of)(pid).ok_or(io::ErrorKind::NotFound)?).path(&format!("ns/{entry}")))
 }
 
-fn unshare(tracee: &Tracee, kind: LinkNameSpaceType) -> io::Result<()> {
+pub(super) fn unshare(tracee: &Tracee, kind: LinkNameSpaceType) -> io::Result<()> {
     let mut script = Script::new(&tracee.foothold.arena);
     script.call("unshare", nr::UNSHARE, &[kind as u64]);
     script.run(&tracee.leader).map(drop).map_err(io::Error::other)

@@ -7,6 +7,7 @@ mod access;
 mod attributes;
 mod credentials;
 pub(super) mod thread;
+mod users;
 
 use crate::confinement::tasks::RLIMIT_NPROC;
 use crate::descriptors::Kit;
@@ -16,7 +17,7 @@ use crate::image::{Essence, Traits};
 use crate::obstacle::obstacle;
 use crate::restore::Blank;
 use crate::tracee::install::Wanted;
-use credentials::{add_credentials, add_credentials_in};
+use credentials::{add_credentials, add_outer_credentials};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, limits};
 use dunlin_sys::script::Script;
@@ -35,22 +36,7 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
     attributes::set_login(blank, traits.login_uid, kit)?;
     attributes::set_profile(blank, traits.profile.as_deref(), kit)?;
     set_directories(blank, traits, kit)?;
-    let users = traits
-        .users
-        .last()
-        .map(|own| {
-            let made = kit
-                .common
-                .namespace(own.id)
-                .ok_or(std::io::ErrorKind::NotFound.into())
-                .and_then(|it| it.try_clone());
-            lend(
-                blank,
-                made.during(blank.tracee.pid, "entering its user namespace")?.into(),
-                kit,
-            )
-        })
-        .transpose()?;
+    let users = users::lend_all(blank, traits, kit)?;
     // Filters come before the credentials: without no_new_privs they need CAP_SYS_ADMIN. They are suspended for now.
     let mut script = Script::new(&blank.tracee.foothold.arena);
     if traits.no_new_privs {
@@ -67,9 +53,14 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
         .status()
         .during(blank.tracee.pid, "reading its status")?
         .capabilities[1];
-    match users {
-        Some(users) => add_credentials_in(&mut script, traits, permitted, users),
-        None => add_credentials(&mut script, traits, permitted),
+    if users.is_empty() {
+        add_credentials(&mut script, traits, permitted);
+    } else {
+        add_outer_credentials(&mut script, traits, permitted);
+        blank.tracee.run(blank.tracee.host, script, "setting its IDs")?;
+        users::enter_all(blank, traits, &users, kit)?;
+        script = Script::new(&blank.tracee.foothold.arena);
+        add_credentials(&mut script, traits, u64::MAX);
     }
     blank.tracee.run(blank.tracee.host, script, "setting credentials")?;
     verify_limits(blank, &limits)?;
@@ -171,7 +162,9 @@ fn add_free_traits(script: &mut Script<'_>, traits: &Traits) {
 
 fn set_directories(blank: &Blank, traits: &Traits, kit: &Kit<'_>) -> Result<(), RestoreError> {
     let (pid, dir, rights) = (blank.tracee.pid, ProcDir::process(blank.tracee.host), traits.rights());
-    let root = (traits.root.path != b"/").then_some((&traits.root, "root"));
+    // A surrogate can have the root directory of its maker.
+    let has_other = dir.link("root").is_ok_and(|it| it.parent().is_some());
+    let root = (traits.root.path != b"/" || has_other).then_some((&traits.root, "root"));
     for (directory, place) in root.into_iter().chain([(&traits.cwd, "cwd")]) {
         let fd = kit.files.enter(directory, &rights);
         let fd = fd.map_err(|error| RestoreError::Obstacles(vec![missing(pid, directory, &error)]))?;
@@ -291,6 +284,28 @@ fn add_filters(blank: &Blank, script: &mut Script<'_>, seccomp: &[Vec<u8>], kit:
         .status()
         .during(blank.tracee.pid, "reading its status")?;
     let has = (status.seccomp_filters.unwrap_or(0) as usize).saturating_sub(kit.nest_filters);
+    // A surrogate has the filters that its maker had then. The process may have been forked earlier.
+    for index in 0..has {
+        let pid = blank.tracee.pid;
+        let filter = blank
+            .tracee
+            .leader
+            .seccomp_filter(kit.nest_filters + index)
+            .during(pid, "reading seccomp filters")?;
+        if filter.as_ref() != seccomp.get(index) {
+            let (why, hint) = (
+                "its entry on the destination has a seccomp filter of its parent",
+                "move it to a node that has none of its relatives",
+            );
+            return Err(RestoreError::Obstacles(vec![obstacle(
+                pid,
+                "permission",
+                format_args!("process {pid}"),
+                why,
+                hint,
+            )]));
+        }
+    }
     for filter in seccomp.iter().skip(has) {
         let code = script.bytes(filter);
         let mut program = ((filter.len() / 8) as u64).to_le_bytes().to_vec();

@@ -4,7 +4,7 @@ use super::Surroundings;
 use crate::confinement::landlock;
 use crate::files::proc_fd;
 use crate::memory::shared::{self, Memory};
-use crate::namespaces::{self, CarriedKind, ForChildren, OwnNamespace, UserNamespace, objects};
+use crate::namespaces::{self, CarriedKind, ForChildren, OwnNamespace, UserNamespace, may_have, objects};
 use crate::obstacle::{obstacle, passing};
 use crate::tracee::clocks;
 use dunlin_proto::control::Obstacle;
@@ -12,6 +12,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::ipc::saved::ObjectId;
 use dunlin_sys::ipc::{ObjectKind, mqueue};
 use dunlin_sys::namespace::in_ipc;
+use dunlin_sys::namespace::users::owner_of;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
 use std::cell::{OnceCell, RefCell};
@@ -19,6 +20,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 /// What was found for one process holds for the other members. The keys are the links of namespaces.
@@ -150,6 +152,30 @@ impl Surroundings<'_> {
             known.insert(link.clone(), UserNamespace::read_all(File::open(dir.path("ns/user"))?)?);
         }
         Ok(known.get(&link).cloned().unwrap_or_default())
+    }
+
+    /// See [`Lineage::pids_owner`](crate::image::Lineage::pids_owner).
+    pub(crate) fn pids_owner(&self, dir: &ProcDir, status: &Status) -> io::Result<Vec<UserNamespace>> {
+        /// CAP_SYS_ADMIN, CAP_SYS_BOOT and CAP_CHECKPOINT_RESTORE.
+        const OVER_PIDS: u64 = 1 << 21 | 1 << 22 | 1 << 40;
+        if !status.is_inner_init() {
+            return Ok(Vec::new());
+        }
+        let all = UserNamespace::read_all(owner_of(&File::open(dir.path("ns/pid"))?)?)?;
+        let is_used = all
+            .iter()
+            .any(|it| self.moving.iter().any(|host| may_have(*host, it.id, OVER_PIDS)));
+        Ok(if is_used { all } else { Vec::new() })
+    }
+
+    /// See [`Traits::clock_owners`](crate::image::Traits::clock_owners).
+    pub(crate) fn clock_owners(&self, dir: &ProcDir) -> io::Result<[u64; 2]> {
+        let of = |entry| io::Result::Ok(owner_of(&File::open(dir.path(entry))?)?.metadata()?.ino());
+        Ok(if self.findings.users.borrow().is_empty() {
+            [0; 2]
+        } else {
+            [of("ns/time")?, of("ns/time_for_children")?]
+        })
     }
 
     pub(crate) fn for_children(&self, dir: &ProcDir) -> io::Result<ForChildren> {

@@ -7,7 +7,7 @@ use crate::errand::{self, Calls, Zombie};
 use crate::procfs::ProcDir;
 use rustix::fs::{Mode, OFlags, open, openat};
 use rustix::io::Errno;
-use rustix::process::{DumpableBehavior, Gid, Uid, set_dumpable_behavior};
+use rustix::process::{DumpableBehavior, Gid, PidfdFlags, Uid, getpid, pidfd_open, set_dumpable_behavior};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space, set_thread_res_gid, set_thread_res_uid};
 use std::cell::OnceCell;
 use std::ffi::CString;
@@ -97,6 +97,28 @@ pub fn make_owned(owner: Option<&File>, kind: LinkNameSpaceType, entry: &str) ->
     unshared(kind, entry, &|| enter(owner))
 }
 
+/// Makes a PID namespace that has no task yet. The child for that takes a PID in `parent`. Fails with ENOTTY before Linux 6.11.
+pub fn make_pids(owner: &File, parent: BorrowedFd<'_>) -> io::Result<File> {
+    const PIDFD_GET_PID_FOR_CHILDREN_NAMESPACE: libc::c_ulong = 0xff06;
+    let kind = LinkNameSpaceType::ProcessID;
+    super::in_namespace(parent, kind, || {
+        let made = OnceCell::new();
+        errand::in_own_process(&|| {
+            enter(Some(owner)).and_then(|()| unshare(kind))?;
+            // /proc shows such a namespace only on far newer kernels.
+            let own = pidfd_open(getpid(), PidfdFlags::empty())?;
+            // SAFETY: the ioctl takes no argument and returns a new descriptor.
+            let file = unsafe {
+                check(libc::ioctl(own.as_raw_fd(), PIDFD_GET_PID_FOR_CHILDREN_NAMESPACE, 0usize).into())
+                    .map(|it| File::from_raw_fd(it as i32))
+            };
+            file.map(|it| drop(made.set(it)))
+                .map_err(|error| Errno::from_raw_os_error(error.0))
+        })?;
+        made.into_inner().ok_or(io::ErrorKind::NotFound.into())
+    })
+}
+
 /// Copies a mount namespace. The kernel locks the mounts of the copy, so the new owner can neither remove nor widen them.
 pub fn give_mounts(owner: &File, mounts: BorrowedFd<'_>) -> io::Result<File> {
     let kind = LinkNameSpaceType::Mount;
@@ -113,8 +135,12 @@ fn unshared(kind: LinkNameSpaceType, entry: &str, before: Calls<'_>) -> io::Resu
     );
     errand::in_own_process(&|| {
         before()?;
-        super::unshare(kind as i32).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))?;
+        unshare(kind)?;
         openat(&proc, &*path, OFlags::CLOEXEC, Mode::empty()).map(|it| drop(made.set(File::from(it))))
     })?;
     made.into_inner().ok_or(io::ErrorKind::NotFound.into())
+}
+
+fn unshare(kind: LinkNameSpaceType) -> Result<(), Errno> {
+    super::unshare(kind as i32).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
 }

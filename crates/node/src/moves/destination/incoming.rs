@@ -89,8 +89,13 @@ impl Destination {
         self.spawn(id, record.home, move |mut site| {
             let Destination { router, here, .. } = &*site.destination;
             let machine = DestinationMove::recover(router.now(), *here, Limits::default(), record, found);
-            let first = waiting.first().map(|(process, _)| process.host);
-            site.file_root = first.map(|host| site.destination.roots.of_process(host, |_| true));
+            let (roots, hosts) = (
+                &site.destination.roots,
+                Vec::from_iter(waiting.iter().map(|it| it.0.host)),
+            );
+            // The paths of renamings are those inside.
+            let sandbox = renamings.first().and_then(|_| roots.sandbox_of(&hosts, |_| true));
+            site.file_root = sandbox.or_else(|| Some(roots.of_process(*hosts.first()?, |_| true)));
             site.common.renamings = (0..).zip(renamings).collect();
             (site, Stage::Waiting(WaitingArrival(waiting)), machine)
         })

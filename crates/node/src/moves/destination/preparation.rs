@@ -21,7 +21,7 @@ use dunlin_process::error::RestoreError;
 use dunlin_process::files::FileRoot;
 use dunlin_process::image::{Lineage, Plan};
 use dunlin_process::obstacle::{obstacle, passing};
-use dunlin_process::restore::{Blank, Findable, Forked, make_namespaces, open_file_systems};
+use dunlin_process::restore::{Blank, Findable, Forked, make_namespaces, make_pids_owner, open_file_systems};
 use dunlin_process::tracee::clocks;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
 use dunlin_proto::relocation::MAX_MEMBERS;
@@ -113,6 +113,7 @@ impl Site {
                 .iter_mut()
                 .try_for_each(|part| part.place(lineage, relatives))?;
             relatives.fork = forks.parent_of(lineage).zip(Some(lineage.pid));
+            relatives.pids_owner = make_pids_owner(lineage, &mut self.common)?;
             let place = self.make_place(lineage, relatives)?;
             match relatives.forked.take().filter(|host| *host == place.0.task.host) {
                 Some(host) => forks.add_child(lineage, host),
@@ -263,7 +264,8 @@ impl Site {
         self.common.tag = tag;
         let waiting = forks.empty_tasks(self);
         let joined = destination.quotas.join(task.host, process.grouping, &waiting);
-        joined.map_err(during("putting it into its control groups"))?;
+        self.joined
+            .push(joined.map_err(during("putting it into its control groups"))?);
         destination.nest.set_reaper(pid, process.plan.image.traits.subreaper)?;
         let offsets = [0, 1].map(|i| {
             let (least, most) = ahead[i];

@@ -271,6 +271,7 @@ impl Examiner {
             limited_threads: limited_threads(&status),
             is_jailed: false,
             needs_new_task: false,
+            pids_owner: Vec::new(),
             own_terminal: None,
             inner: Default::default(),
             founder: self.nest.founder_of(sid)?,

@@ -66,6 +66,7 @@ impl Surrogates {
                         inner: inner.get(pid),
                         is_sibling: false,
                         is_fork: false,
+                        owner: None,
                     };
                     self.make_child(&Stopped::find(maker)?, (maker, Some(place)), pid, options, &child.comm)
                 };

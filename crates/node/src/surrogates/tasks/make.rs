@@ -7,6 +7,7 @@
 use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::{Surrogates, impossible, inject, other};
+
 use dunlin_process::confinement::tasks::may_fork;
 use dunlin_process::memory::forked::ForkedArea;
 use dunlin_process::namespaces::InnerPids;
@@ -23,7 +24,7 @@ use dunlin_sys::ptrace::{Options, Stopped};
 use dunlin_sys::refuge::Refuge;
 use dunlin_sys::surrogate::{self, title};
 use rustix::process::Signal;
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 
@@ -38,8 +39,8 @@ const SIGCHLD: u64 = 17;
 const ALL_DESCRIPTORS: [u64; 6] = [0, u32::MAX as u64, 0, 0, 0, 0];
 
 /// Where a new surrogate is put by the task that makes it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ChildOptions {
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ChildOptions<'a> {
     pub(crate) group: Group,
     /// Its parent is the parent of its maker (CLONE_PARENT), and not the maker.
     pub(crate) is_sibling: bool,
@@ -47,6 +48,8 @@ pub(crate) struct ChildOptions {
     pub(crate) is_fork: bool,
     /// Its PID in a namespace within the nest. With 1, it gets a new one.
     pub(crate) inner: Option<Pid>,
+    /// The user namespace that owns such a new one.
+    pub(crate) owner: Option<&'a File>,
 }
 
 /// The group and session of a new surrogate.
@@ -72,14 +75,19 @@ impl Group {
 
 impl Surrogates {
     /// Makes a surrogate by a call that is injected into another surrogate, or into a process.
-    pub(super) fn make_by(&self, maker: i32, pid: Pid, options: ChildOptions, comm: &[u8]) -> io::Result<i32> {
+    pub(super) fn make_by(&self, maker: i32, pid: Pid, options: ChildOptions<'_>, comm: &[u8]) -> io::Result<i32> {
         if !can_clone(maker) {
             return Err(io::Error::other(format!(
                 "the entry of {pid} cannot be made: its parent has seccomp filters of its own"
             )));
         }
         self.with_stopped(maker, |thread| {
-            self.make_child(thread, (maker, None), pid, options, comm)
+            self.reset_pids_for_children(thread)?;
+            let make = || self.make_child(thread, (maker, None), pid, options, comm);
+            match options.owner.filter(|_| options.inner == Some(Pid(1))) {
+                Some(owner) => self.with_owned_pids(thread, pid, owner, make),
+                None => make(),
+            }
         })
     }
 
@@ -154,12 +162,13 @@ impl Surrogates {
         thread: &Stopped,
         (maker, place): (i32, Option<u64>),
         pid: Pid,
-        options: ChildOptions,
+        options: ChildOptions<'_>,
         comm: &[u8],
     ) -> io::Result<i32> {
         let dir = ProcDir::process(maker);
         let at = syscall_instruction(&dir).map_err(other)?;
         let (namespace, inner) = match options.inner {
+            Some(Pid(1)) if options.owner.is_some() => (0, None),
             Some(Pid(1)) => (CLONE_NEWPID, None),
             Some(_) if dir.status()?.inner_ids().is_none() => {
                 return Err(impossible(format!(

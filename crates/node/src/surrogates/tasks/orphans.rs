@@ -45,6 +45,7 @@ impl Surrogates {
             group,
             is_sibling: false,
             is_fork: false,
+            owner: None,
             inner: None,
         };
         self.hidden.insert(orphan.pid, HiddenKind::Relative);

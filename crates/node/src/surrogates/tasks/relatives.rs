@@ -17,6 +17,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
 use dunlin_sys::surrogate;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Instant;
@@ -39,6 +40,8 @@ pub struct KnownRelatives {
     pub(super) inner: InnerPids,
     /// Whether any process of the move has an inner PID.
     pub has_pid_namespace: bool,
+    /// The user namespace that is to own the next PID namespace.
+    pub pids_owner: Option<File>,
 }
 
 impl KnownRelatives {
@@ -107,6 +110,7 @@ impl Surrogates {
                 is_sibling,
                 is_fork,
                 inner: relatives.inner.get(relative.pid),
+                owner: relatives.pids_owner.as_ref(),
             },
             comm,
         )?;
@@ -243,6 +247,7 @@ impl Surrogates {
             is_sibling: false,
             is_fork: false,
             inner: None,
+            owner: None,
         };
         self.make_temporary(relatives, |number| {
             self.make_by(maker, number, options, b"dunlin-relative")
@@ -267,6 +272,7 @@ impl Surrogates {
                 is_sibling: true,
                 is_fork: false,
                 inner: Some(INIT),
+                owner: relatives.pids_owner.as_ref(),
             },
             comm,
         )

@@ -96,7 +96,12 @@ pub(super) fn namespace(
                     (FileSystem::Devices, _) if !DEVICES.iter().any(|name| top.ends_with(name)) => {
                         return Err(ErrorKind::InvalidData.into());
                     }
-                    (_, Some(whole)) => bind(whole, top)?,
+                    (system, Some(whole)) => {
+                        if matches!(system, FileSystem::Volume(_)) {
+                            flags |= MountFlags::NODEV;
+                        }
+                        bind(whole, top)?
+                    }
                     (_, None) => {
                         let Some(tree) = bound.remove(system) else {
                             return Ok(None);

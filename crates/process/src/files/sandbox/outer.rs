@@ -1,13 +1,15 @@
 //! The mounts by which a sandbox shows the files around it: those of its file root, of shared file systems and of the kernel.
 
 use super::paths::{enter, open_same, place_of, visible, whole};
-use super::table::{FileSystem, Mount, MountTable, NestMounts};
+use super::table::{DEVICES, FileSystem, Mount, MountTable, NestMounts};
 use crate::files::{FileError, FileRef, NestFiles, Use, proc_fd};
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
 use dunlin_sys::rights::Rights;
 use rustix::fs::{FileType, OFlags};
+use std::fs::File;
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// The mount namespace of the file root.
 pub(super) struct Outer<'a> {
@@ -17,18 +19,30 @@ pub(super) struct Outer<'a> {
     files: &'a NestFiles<'a>,
 }
 
-pub(super) fn mounts_of(namespace: BorrowedFd<'_>) -> io::Result<Vec<MountInfo>> {
-    let mut all = Vec::from_iter(mounts::parse(&whole(&enter(namespace)?.1)?));
-    all.sort_by(|one, other| one.point.cmp(&other.point));
-    Ok(all)
+/// All mounts of a namespace, also those outside the root directories of its members.
+pub fn mounts_of(namespace: BorrowedFd<'_>) -> io::Result<Vec<MountInfo>> {
+    Ok(mounts::parse(&whole(&enter(namespace)?.1)?).collect())
+}
+
+/// Whether a process can open more files of the /dev below `root` than [`DEVICES`].
+pub fn shows_devices(root: BorrowedFd<'_>, process: &ProcDir) -> bool {
+    let device = rustix::fs::statat(root, "dev", rustix::fs::AtFlags::empty()).map(|it| it.st_dev);
+    let all = File::open(process.path("ns/mnt"))
+        .and_then(|it| mounts_of(it.as_fd()))
+        .unwrap_or_default();
+    all.iter().any(|it| {
+        Ok(it.device) == device && !it.flags.contains("nodev") && !DEVICES.iter().any(|name| it.top.ends_with(name))
+    })
 }
 
 impl<'a> Outer<'a> {
     pub fn of(nest: &NestMounts<'a>) -> io::Result<Outer<'a>> {
         let namespace = nest.outer.file_root().map_or(nest.namespace, |it| it.namespace());
+        let mut mounts = mounts_of(namespace)?;
+        mounts.sort_by(|one, other| one.point.cmp(&other.point));
         Ok(Outer {
             namespace,
-            mounts: mounts_of(namespace)?,
+            mounts,
             files: nest.outer,
         })
     }

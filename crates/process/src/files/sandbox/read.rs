@@ -4,7 +4,7 @@ use super::outer::{Outer, mounts_of};
 use super::paths::{AS_PATH, at, copy_of, mount_of, open_below, visible, whole};
 use super::renames::{Renames, just_renamed};
 use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts};
-use super::{loose, tmpfs};
+use super::{Viewers, loose, tmpfs};
 use dunlin_proto::containers::guarded_paths;
 use dunlin_sys::namespace::in_mounts;
 use dunlin_sys::procfs::ProcDir;
@@ -18,7 +18,8 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const MAX_MOUNTS: usize = 256;
+/// How many mounts a sandbox may have.
+pub const MAX_MOUNTS: usize = 256;
 
 /// A table, and what tells quickly whether it still holds.
 #[derive(Debug)]
@@ -210,7 +211,7 @@ impl Reading {
         Ok(Reading {
             table: Arc::new(table),
             list,
-            mounts: mounts::parse(&text).collect(),
+            mounts: all.clone(),
             text,
             renames,
             devices,
@@ -239,6 +240,15 @@ impl Reading {
             Some(mount) => Err(at(&mount.point)(io::Error::other("another mount namespace has it too"))),
             None => Ok(self),
         }
+    }
+
+    /// See [`Viewers::check`].
+    pub fn seen_by(self, viewers: Viewers, root: &OwnedFd) -> io::Result<Reading> {
+        self.mounts
+            .iter()
+            .filter(|it| self.devices.contains(&it.device))
+            .try_for_each(|it| viewers.check(root, it))?;
+        Ok(self)
     }
 
     pub fn is_current(&self) -> io::Result<bool> {

@@ -10,6 +10,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+/// They count among root's.
+const MAX_WATCHES: usize = 512;
+
 #[derive(Debug)]
 pub(super) struct Renames(Option<OwnedFd>);
 
@@ -17,6 +20,11 @@ impl Renames {
     pub fn watch(root: &OwnedFd, directories: &BTreeSet<&Path>) -> io::Result<Renames> {
         if directories.is_empty() {
             return Ok(Renames(None));
+        }
+        if directories.len() > MAX_WATCHES {
+            return Err(io::Error::other(format!(
+                "it has more than {MAX_WATCHES} directories above its mount points"
+            )));
         }
         let instance = inotify::init(CreateFlags::CLOEXEC)?;
         for path in directories {

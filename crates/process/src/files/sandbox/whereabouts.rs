@@ -1,11 +1,13 @@
 //! Tells the files of a sandbox from those that were opened outside. Only its mount counts for that, which no program can forge.
 
 use super::outer::mounts_of;
-use super::paths::{mount_of, open_same, place_of};
+use super::paths::{AS_PATH, mount_of, open_same, place_of};
 use super::read::Reading;
 use crate::files::{FileRef, NestFiles, cached_stat, cached_type, identify, is_everywhere, proc_fd};
-use rustix::fs::{FileType, StatVfsMountFlags, fstatvfs, makedev};
+use dunlin_sys::procfs::ProcDir;
+use rustix::fs::{FileType, Mode, StatVfsMountFlags, fstatvfs, makedev, open};
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -75,11 +77,31 @@ impl<'a> NestFiles<'a> {
 
     /// Whether the path of a file would lead to another one in the sandbox.
     pub(crate) fn is_outside_sandbox(&self, file: &FileRef, link: &Path) -> bool {
-        let device = |identity: Option<(u64, u64)>| identity.map(|it| it.0);
+        let (found, own) = (|| self.identity(file.as_path()), || identify(link));
         self.sandbox().is_some()
             && !file.is_outside
-            && file.served.is_none()
-            && device(self.identity(file.as_path())) != device(identify(link))
+            && match file.path == b"/" {
+                // The top of a removed mount has that path too.
+                true => self.has_other_mount(link).unwrap_or(true),
+                false => file.served.is_none() && found().map(|it| it.0) != own().map(|it| it.0),
+            }
+    }
+
+    fn has_other_mount(&self, link: &Path) -> io::Result<bool> {
+        Ok(mount_at(link)? != place_of(self.root())?.0)
+    }
+
+    /// Whether the root directory of a process is on a removed mount, or in another namespace. Its path means nothing then.
+    pub(crate) fn has_lost_root(&self, process: &ProcDir) -> io::Result<bool> {
+        let link = process.path("root");
+        if !self.has_other_mount(&link)? {
+            return Ok(false);
+        }
+        let (mount, all) = (
+            mount_at(&link)?,
+            mounts_of(File::open(process.path("ns/mnt"))?.as_fd())?,
+        );
+        Ok(all.iter().all(|it| it.id != mount))
     }
 
     fn reading(&self) -> Option<&'a Reading> {
@@ -98,6 +120,10 @@ pub fn is_confined<'a>(file: BorrowedFd<'_>, mut namespaces: impl Iterator<Item 
     Ok(depends && !namespaces.any(|it| mounts_of(it).is_ok_and(|all| all.iter().any(|it| it.id == mount))))
 }
 
-fn is_writable(file: BorrowedFd<'_>) -> bool {
+fn mount_at(link: &Path) -> io::Result<u64> {
+    Ok(place_of(open(link, AS_PATH, Mode::empty())?)?.0)
+}
+
+pub(crate) fn is_writable(file: BorrowedFd<'_>) -> bool {
     fstatvfs(file).is_ok_and(|it| !it.f_flag.contains(StatVfsMountFlags::RDONLY))
 }

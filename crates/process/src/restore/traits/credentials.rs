@@ -49,8 +49,8 @@ pub(super) fn add_credentials(script: &mut Script<'_>, traits: &Traits, has: u64
     }
 }
 
-/// The same for a blank that has its user namespace as the descriptor `users`. It takes its IDs outside, so they need no map.
-pub(super) fn add_credentials_in(script: &mut Script<'_>, traits: &Traits, has: u64, users: u64) {
+/// The same for a blank that is about to enter a user namespace. It takes its IDs outside, so they need no map.
+pub(super) fn add_outer_credentials(script: &mut Script<'_>, traits: &Traits, has: u64) {
     let outside = Traits {
         capabilities: [0, has, has, u64::MAX, 0],
         securebits: 0,
@@ -58,9 +58,6 @@ pub(super) fn add_credentials_in(script: &mut Script<'_>, traits: &Traits, has: 
         ..traits.clone()
     };
     add_credentials(script, &outside, has);
-    script.call("setns", nr::SETNS, &[users, 0]);
-    script.call("close", nr::CLOSE, &[users]);
-    add_credentials(script, traits, u64::MAX);
 }
 
 fn add_ids(script: &mut Script<'_>, traits: &Traits) {
