@@ -1,6 +1,6 @@
 //! The directory of a container, and its configuration for crun.
 
-use crate::confinement::{self, CAPABILITIES};
+use crate::confinement::{CAPABILITIES, SeccompFilter};
 use crate::store::Store;
 use crate::stored::{self, Image, Process, ROOT};
 use dunlin_proto::containers::{ContainerId, MASKED_PATHS, READ_ONLY_PATHS};
@@ -99,6 +99,7 @@ impl Bundle {
         &self,
         first: Option<Pid>,
         profile: Option<&str>,
+        filter: &SeccompFilter,
         change_environment: impl FnOnce(&mut Vec<Vec<u8>>),
     ) -> io::Result<String> {
         let (Process { args, env, cwd, user }, path) = (&self.process, self.id.directory());
@@ -138,9 +139,9 @@ impl Bundle {
                 "namespaces": namespaces,
                 "maskedPaths": MASKED_PATHS,
                 "readonlyPaths": READ_ONLY_PATHS,
-                "seccomp": confinement::seccomp()?,
             },
         });
+        filter.add_to(&mut all);
         if let Some(profile) = profile {
             all["process"]["apparmorProfile"] = profile.into();
         }

@@ -1,6 +1,7 @@
 //! The capabilities and the seccomp filter that podman gives a container by default.
 
 use crate::stored::read_json;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use std::io;
 use std::path::Path;
@@ -21,8 +22,44 @@ pub(crate) const CAPABILITIES: [&str; 11] = [
 /// The first that exists counts.
 const PROFILES: [&str; 2] = ["/etc/containers/seccomp.json", "/usr/share/containers/seccomp.json"];
 
+/// The seccomp filter of containers. Its compilation takes half of crun's time, so later starts reuse the code.
+#[derive(Debug, Clone, Default)]
+pub struct SeccompFilter {
+    rules: Value,
+    code: Option<String>,
+}
+
+impl SeccompFilter {
+    /// Reads the profile again. The code is kept if that is unchanged.
+    pub fn current(&self) -> io::Result<SeccompFilter> {
+        let rules = seccomp()?;
+        Ok(SeccompFilter {
+            code: self.code.clone().filter(|_| rules == self.rules),
+            rules,
+        })
+    }
+
+    /// Takes the code from crun's state directory of a container that has this filter.
+    pub fn compiled(self, state: &Path) -> SeccompFilter {
+        let code = std::fs::read(state.join("seccomp.bpf"))
+            .ok()
+            .filter(|it| !it.is_empty());
+        SeccompFilter {
+            code: code.map(|it| BASE64_STANDARD.encode(it)),
+            ..self
+        }
+    }
+
+    pub(crate) fn add_to(&self, configuration: &mut Value) {
+        configuration["linux"]["seccomp"] = self.rules.clone();
+        if let Some(code) = &self.code {
+            configuration["annotations"]["run.oci.seccomp_bpf_data"] = code.as_str().into();
+        }
+    }
+}
+
 /// The machine's profile, in the form of the runtime specification. That has no rules with conditions.
-pub(crate) fn seccomp() -> io::Result<Value> {
+fn seccomp() -> io::Result<Value> {
     let missing = || {
         io::Error::other(format!(
             "{} is missing\nhint: apt install golang-github-containers-common",

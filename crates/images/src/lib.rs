@@ -4,7 +4,7 @@
 
 pub mod apparmor;
 pub mod bundle;
-mod confinement;
+pub mod confinement;
 mod copy;
 mod pull;
 pub mod store;

@@ -16,6 +16,7 @@ use crate::surrogates::tasks::Surrogates;
 use crate::ticker;
 use crate::volumes::Volumes;
 use dunlin_images::bundle::{self, Bundle};
+use dunlin_images::confinement::SeccompFilter;
 use dunlin_images::store::{STORE, Store, remove_all};
 use dunlin_nest::Nest;
 use dunlin_proto::containers::{CONTAINERS, Container, ContainerId};
@@ -25,7 +26,6 @@ use dunlin_proto::peer::Starter;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use serde::{Deserialize, Serialize};
-use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -54,8 +54,7 @@ pub struct Containers {
     volumes: Arc<Volumes>,
     /// Held while a directory is no volume yet.
     making: Mutex<()>,
-    /// The files of crun's cache.
-    filters: Mutex<Vec<(OsString, Vec<u8>)>>,
+    filter: Mutex<SeccompFilter>,
 }
 
 /// A container that a program is about to start in, with its first process if it has one.
@@ -100,7 +99,7 @@ impl Containers {
             roots,
             volumes,
             making: Mutex::default(),
-            filters: Mutex::default(),
+            filter: Mutex::default(),
         });
         services.add(&this, |this, _, ClearContainers(only)| this.clear(only).map_err(failed));
         this

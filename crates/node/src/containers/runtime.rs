@@ -27,8 +27,6 @@ use std::time::Duration;
 const DESK: &str = "/dev/shm";
 /// crun refuses a machine that has both versions of control groups, also if it is to use neither.
 const HYBRID: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
-/// Where crun caches compiled seccomp filters on its desk. Each name is a checksum of the rules and the compiler.
-const FILTERS: &str = "state/.cache/seccomp";
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 
@@ -52,14 +50,16 @@ impl Containers {
             Some(first) => container_profile(&ProcDir::process(self.host_of(*first)?))?,
             None => apparmor::load()?.then(|| PROFILE.into()),
         };
+        let filter = lock(&self.filter).current()?;
         fs::write(
             desk.join("config.json"),
-            bundle.configuration(*first, profile.as_deref(), |env| {
+            bundle.configuration(*first, profile.as_deref(), &filter, |env| {
                 hidden_features(&self.config).add_to(env)
             })?,
         )?;
         let crun = |words| self.crun(words, &spec, &mounts, &desk);
-        self.with_filters(&desk, || crun("create --pid-file pid"))?;
+        crun("create --pid-file pid")?;
+        *lock(&self.filter) = filter.compiled(&desk.join("state/container"));
         let pid = Pid(fs::read_to_string(desk.join("pid"))?
             .trim()
             .parse()
@@ -84,21 +84,6 @@ impl Containers {
             crun("start")
         };
         finish().map(|()| pid).inspect_err(|_| self.kill(pid))
-    }
-
-    /// Lets `create` use the filters of earlier starts. A compilation takes half of its time.
-    fn with_filters(&self, desk: &Path, create: impl FnOnce() -> Result<(), SpawnError>) -> Result<(), SpawnError> {
-        let cache = desk.join(FILTERS);
-        fs::create_dir_all(&cache)?;
-        lock(&self.filters)
-            .iter()
-            .try_for_each(|(name, code)| fs::write(cache.join(name), code))?;
-        create()?;
-        let entries = fs::read_dir(cache).into_iter().flatten().flatten();
-        *lock(&self.filters) = entries
-            .filter_map(|it| Some((it.file_name(), fs::read(it.path()).ok()?)))
-            .collect();
-        Ok(())
     }
 
     fn host_of(&self, pid: Pid) -> Result<i32, SpawnError> {

@@ -59,7 +59,7 @@ impl Forks {
     /// Reads the memory of the group that begins with this process, if there is one, and puts it into the task.
     pub(super) fn fill(
         &mut self,
-        site: &mut Site,
+        site: &Site,
         &Target { pid, task, .. }: &Target,
         state: &mut StateReader,
     ) -> Result<(), ArrivalError> {
@@ -77,8 +77,7 @@ impl Forks {
             .destination
             .quotas
             .join(task.host, group.grouping, &self.empty_tasks(site));
-        site.joined
-            .push(joined.map_err(during("putting it into its control groups"))?);
+        joined.map_err(during("putting it into its control groups"))?;
         let memory = vmcopy::open_mem_writable(task.host).map_err(during(STEP))?;
         let mut areas: Vec<ForkedArea> = Vec::new();
         loop {

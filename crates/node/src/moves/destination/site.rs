@@ -7,7 +7,6 @@ use crate::moves::parts::DestinationPart;
 use crate::moves::records::Unfinished;
 use crate::moves::transfer::StateReader;
 use crate::moves::{NEST_FILTERS, namespace};
-use crate::processes::quotas::Joined;
 use crate::roots::Root;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::ArrivalTask;
@@ -33,7 +32,6 @@ pub(super) struct Site {
     pub(super) targets: Vec<Target>,
     /// Those of them that are PID 1 of a namespace, by their PIDs on the machine.
     pub(super) inner_inits: Vec<i32>,
-    pub(super) joined: Vec<Joined>,
     /// The blanks that the first of them have become. They are together because the restore connects their descriptors.
     pub(super) blanks: Vec<Blank>,
     pub(super) paging: Paging,
@@ -59,7 +57,6 @@ impl Site {
             file_root: None,
             targets: Vec::new(),
             inner_inits: Vec::new(),
-            joined: Vec::new(),
             blanks: Vec::new(),
             paging: Paging::default(),
         }
