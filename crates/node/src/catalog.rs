@@ -267,7 +267,7 @@ impl Catalog {
     }
 
     fn has(&self, pid: Pid) -> bool {
-        matches!(self.hidden.kind(pid), None | Some(HiddenKind::Blank)) && self.proc.may_have(pid)
+        matches!(self.hidden.acts_as(pid), None | Some(HiddenKind::Blank)) && self.proc.may_have(pid)
     }
 }
 

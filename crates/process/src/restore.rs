@@ -148,6 +148,7 @@ impl Blank {
             options,
             stopped: Cell::new(None),
         };
+        threads::attributes::reset_attributes(host);
         namespaces::enter_all(&tracee, &plan.image.traits, kit)?;
         let (thread, foothold) = (&tracee.leader, &tracee.foothold);
         protection::allocate(pid, thread, foothold, plan.image.traits.protection_keys)?;

@@ -5,7 +5,7 @@
 use super::callers::{Caller, DAEMON_PATIENCE};
 use super::{View, replies};
 use crate::DELETED;
-use crate::control::Wish;
+use crate::control::{FileSet, Wish};
 use crate::wire::{EntryName, FileAnswer, FileCall};
 use dunlin_sys::mutex::lock;
 use rustix::io::{Errno, Result};
@@ -98,6 +98,10 @@ impl View {
     /// Has the daemon look for mount points, unless it has since the caller's mounts last changed.
     fn knows_mounts_of(&self, caller: Caller) -> bool {
         const MOST_THREADS: usize = 64;
+        // The volume of a container has pins instead.
+        if matches!(self.set, FileSet::Volume(_)) && !self.state().pins.is_empty() {
+            return true;
+        }
         let hasher = self.state().kept.examined.hasher().clone();
         let hash = hasher.hash_one(caller.dir().bytes("mountinfo").ok());
         if self.state().kept.examined.get(&caller.thread) == Some(&hash) {

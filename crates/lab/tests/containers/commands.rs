@@ -119,3 +119,33 @@ fn a_service_keeps_its_files_and_its_limit_until_it_is_pruned() {
         "x\nx\n"
     );
 }
+
+#[test]
+fn a_start_on_a_full_disk_leaves_nothing() {
+    let it = Dock::new("box-full", "shell");
+    let sh = |line: &str| {
+        must(
+            &it.lab,
+            &[
+                "--node",
+                "n1",
+                "run",
+                "--",
+                "sh",
+                "-ec",
+                line,
+                "/var/lib/dunlin-containers",
+            ],
+        )
+    };
+    sh("mkdir -p $0; mount -t tmpfs -o size=256k x $0");
+    has(
+        said(
+            &it.lab
+                .dunlin(&["--node", "n1", "run", "--image", &it.image, "--", "true"]),
+            125,
+        ),
+        "No space left",
+    );
+    assert_eq!(sh("ls -A $0"), "");
+}

@@ -55,7 +55,7 @@ fn goes_round(it: &Apart, agent: &mut Agent, also: impl Fn(&mut Agent)) {
         agent,
         &[
             OPEN,
-            "log, lock = open('log', 'w', 1), open('lock', 'w'); fcntl.flock(lock, fcntl.LOCK_EX)",
+            "log, lock = open('log', 'w', 1), os.open('lock', os.O_CREAT | os.O_WRONLY); fcntl.flock(lock, fcntl.LOCK_EX)",
         ],
     );
     let (before, mut lines) = (agent.ask(STATE), String::new());

@@ -222,7 +222,7 @@ fn a_sandbox_that_has_never_moved_keeps_its_masks() {
 }
 
 #[test]
-fn a_child_gets_neither_the_later_filter_nor_the_later_root_of_its_parent() {
+fn a_child_gets_nothing_that_its_parent_has_set_since_the_fork() {
     let (it, mut parent) = enclosed("later-filter", &[], "");
     let mut children = ["plain", "filtered"].map(|name| parent.fork(name));
     let deny = |call: u32| {
@@ -241,12 +241,14 @@ fn a_child_gets_neither_the_later_filter_nor_the_later_root_of_its_parent() {
     }
     let mut parent = it.agent("jailed");
     let mut child = parent.fork("free");
-    parent.send("os.chroot('fixed'); open('/ready', 'w').close(); time.sleep(1000)");
+    const STATE: &str = "os.path.exists('/ready'), os.sched_getaffinity(0), ctypes.CDLL(None).prctl(30)";
+    let before = child.ask(STATE);
+    parent.send("os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); ctypes.CDLL(None).prctl(29, 777); os.chroot('fixed'); open('/ready', 'w').close(); time.sleep(1000)");
     until("it is jailed", || it.at_home("ls fixed").contains("ready"));
     for pid in [parent.pid, child.pid] {
         must(&it.lab, &["move", &pid.to_string(), "n2"]);
     }
-    assert_eq!(child.ask("os.path.exists('/ready')"), "False");
+    assert_eq!(child.ask(STATE), before);
 }
 
 #[test]

@@ -126,11 +126,16 @@ fn a_registry_is_asked_once_and_its_faults_are_named() {
         has(said(&run(&format!("5001/{name}")), 125), why);
         assert_eq!(it.sh(&format!("ls -A {}", store(&it))), "", "{name}");
     }
-    it.workshop.file(
-        ".docker/config.json",
-        &format!(r#"{{"auths": {{"{address}:5001": {{"auth": "bWU6c2VjcmV0"}}}}}}"#),
-    );
-    has(said(&run("5001/private"), 0), "runs\n");
+    for file in [".docker/config.json", ".config/containers/auth.json"] {
+        it.sh(&format!("mkdir -p $(dirname {file})"));
+        let file = it.workshop.file(
+            file,
+            &format!(r#"{{"auths": {{"{address}:5001": {{"auth": "bWU6c2VjcmV0"}}}}}}"#),
+        );
+        has(said(&run("5001/private"), 0), "runs\n");
+        must(&it.lab, &["images", "rm", &format!("{address}:5001/private")]);
+        std::fs::remove_file(file).unwrap();
+    }
     has(said(&run("5000/shell"), 0), "Copying blob");
     drop(registry);
     assert_eq!(said(&run("5000/shell"), 0), "runs\n");

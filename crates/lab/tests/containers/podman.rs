@@ -1,7 +1,7 @@
 //! Containers that podman has started in a nest, and the confinement that it gives them.
 
 use super::{Dock, has, said};
-use crate::support::commands::must;
+use crate::support::commands::{must, rows};
 use crate::support::{until, until_it_says};
 use std::process::Command;
 
@@ -59,6 +59,18 @@ fn a_container_of_podman_keeps_its_files_its_log_and_its_limits() {
             .to_owned()
     };
     let pid = start("box", "--pids-limit=20 --memory=64m");
+    let groups = || {
+        must(
+            &it.lab,
+            &["--node", "n1", "run", "--", "cat", &format!("/proc/{pid}/cgroup")],
+        )
+    };
+    let (before, child) = (
+        groups(),
+        it.lab.ps().into_iter().find(|row| row.ppid.to_string() == pid).unwrap(),
+    );
+    said(&it.lab.dunlin(&["move", &child.pid.to_string(), "n2"]), 4);
+    assert_eq!(groups(), before);
     for (turn, node) in [(1, "n2"), (2, "n3")] {
         must(&it.lab, &["move", &pid, node]);
         podman("kill -s USR1 box");
@@ -142,17 +154,15 @@ fn each_process_of_a_container_keeps_the_limits_of_its_run() {
     let program = "import os, time; data = os.urandom(8 << 20); os.fork() and os.fork() and print('ready', flush=True); time.sleep(1000)";
     until_it_says(
         &it.lab,
-        it.start(&["--memory", "256M", "--", "python3", "-c", program]),
+        it.start(&["--memory", "256M", "--cpus", "1.5", "--", "python3", "-c", program]),
         "ready",
     );
     for node in ["n2", "n1", "n3"] {
         must(&it.lab, &["move", "box", node, "--mode", "precopy"]);
-        assert_eq!(
-            must(&it.lab, &["ps", "--json"])
-                .matches(&(256 << 20).to_string())
-                .count(),
-            3,
-            "{node}"
+        let limits = Vec::from_iter(rows(&it.lab, &["ps"]).iter().map(|row| row["limits"].to_string()));
+        assert!(
+            limits.len() == 3 && limits.iter().all(|it| it.contains("268435456") && it.contains("1.5")),
+            "{node}: {limits:?}"
         );
     }
 }

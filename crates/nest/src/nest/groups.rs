@@ -8,7 +8,7 @@ use dunlin_proto::control::Quota;
 use dunlin_proto::register::Instance;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::procfs::mounts::{self, MountInfo};
+use dunlin_sys::procfs::mounts;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
@@ -44,13 +44,18 @@ impl Nest {
         })
     }
 
-    /// The groups of a process with a PID or mount namespace of its own that dunlin has not made. `None` if there are none.
+    /// The groups of a process with a PID namespace or a root mount of its own that dunlin has not made. `None` if there are none.
     pub fn foreign_groups(&self, host: i32) -> Option<ForeignGroups> {
         let (dir, init) = (ProcDir::process(host), ProcDir::process(self.init_pid()));
         let has_own = |entry| dir.link(entry).ok() != init.link(entry).ok();
-        let is_file_view = |it: MountInfo| it.kind == "fuse.dunlin" && it.point.parent().or(it.top.parent()).is_none();
-        (has_own("ns/pid") || has_own("ns/mnt") && !mounts::parse(&dir.bytes("mountinfo").ok()?).any(is_file_view))
-            .then_some(())?;
+        let root = |of: &ProcDir| mounts::parse(&of.bytes("mountinfo").ok()?).find(|it| it.point.parent().is_none());
+        let has_own_root = || {
+            root(&dir).zip(root(&init)).is_some_and(|(own, nests)| {
+                let is_file_view = own.kind == "fuse.dunlin" && own.top.parent().is_none() && !has_own("ns/ipc");
+                !is_file_view && (own.device, own.top) != (nests.device, nests.top)
+            })
+        };
+        (has_own("ns/pid") || has_own("ns/mnt") && has_own_root()).then_some(())?;
         Some(ForeignGroups::of(
             &ProcDir::own().text("mountinfo").ok()?,
             &dir.text("cgroup").ok()?,

@@ -12,7 +12,6 @@ use crate::events::What;
 use crate::failure::{log, nest_failure};
 use crate::heirs::Heirs;
 use crate::peers::{Services, request};
-use crate::surrogates::registry::HiddenKind;
 use crate::ticker;
 use dunlin_cluster::relocation::home::{HomeEvent, Recollection};
 use dunlin_cluster::table::Entry;
@@ -231,7 +230,7 @@ impl Heirs {
     pub(super) fn remembered(&self, node: Slot) -> Recollection {
         let mut remembered = Recollection {
             entries: self.home.entries_for(node),
-            waiting: self.hidden.all(HiddenKind::Blank, Duration::ZERO),
+            waiting: self.hidden.arriving(),
             committed: self.commits.committed(),
         };
         for (pid, arrival) in self.arrivals.all() {

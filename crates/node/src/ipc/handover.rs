@@ -14,7 +14,7 @@ use crate::failure::{failure, log};
 use crate::peers::{Peers, Services};
 use crate::processes::{NestProc, programs};
 use crate::queues::Queues;
-use crate::surrogates::registry::{Hidden, HiddenKind};
+use crate::surrogates::registry::Hidden;
 use copy::Copy;
 use dunlin_cluster::custody::{Fate, Holding, fate};
 use dunlin_cluster::register::Amendment;
@@ -279,10 +279,7 @@ impl Handover {
     /// Fails if a program could make native calls on the objects.
     fn check_unused(&self, maker: Slot) -> io::Result<()> {
         if maker == self.peers.own() {
-            ensure(
-                self.hidden.all(HiddenKind::Blank, Duration::ZERO).is_empty(),
-                "a program is arriving",
-            )?;
+            ensure(self.hidden.arriving().is_empty(), "a program is arriving")?;
             for pid in programs(&self.proc, &self.hidden)? {
                 let is_over = self.nest.host_pid(pid)?.is_none_or(has_ended);
                 ensure(is_over, &format!("process {pid} runs on the node that has made them"))?;

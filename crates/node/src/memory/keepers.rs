@@ -227,7 +227,7 @@ impl Keepers {
         rustix::event::poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&patience))?;
         let parent = ProcDir::process(status.ppid).status().map_err(io::Error::other)?;
         let pid = Pid(parent.nest_pid());
-        match self.hidden.kind(pid) {
+        match self.hidden.acts_as(pid) {
             // PID 1 reaps all its children.
             _ if pid.0 <= 1 => Ok(()),
             // A process is just coming back in this task. It would take the signal for one of its own.

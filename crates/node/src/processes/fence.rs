@@ -33,7 +33,10 @@ pub(crate) fn fence_relatives(nest: &Nest, leaving: &[(Pid, i32)]) -> io::Result
         }
         relatives.extend(children_of(*host).into_iter().map(|(_, host)| host));
     }
-    let staying = relatives.difference(&moving);
+    // A container would lose the limits of its runtime's group.
+    let staying = relatives
+        .difference(&moving)
+        .filter(|host| nest.foreign_groups(**host).is_none());
     staying.copied().try_for_each(|host| nest.entangle(host))
 }
 

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// For how long a kill at the memory limit explains the end of a run. An empty group is kept as long.
@@ -38,13 +38,7 @@ struct Watched {
     used_at: Instant,
     killed_at: Option<Instant>,
     untold_kills: u64,
-    /// See [`Joined`].
-    joined: Vec<Weak<()>>,
 }
-
-/// Keeps a task in its groups until its process runs. The task may count as a surrogate meanwhile.
-#[must_use]
-pub struct Joined(Arc<()>);
 
 impl Watched {
     fn count_kills(&mut self) -> io::Result<()> {
@@ -101,22 +95,17 @@ impl Quotas {
     }
 
     /// Puts an arriving process into its groups. `waiting` has the tasks of its move that have not joined yet, and its own.
-    pub fn join(&self, host: i32, grouping: Grouping, waiting: &[i32]) -> io::Result<Joined> {
-        let own = Joined(Arc::new(()));
+    pub fn join(&self, host: i32, grouping: Grouping, waiting: &[i32]) -> io::Result<()> {
         let Some(quota) = grouping.quota else {
-            return self.nest.join(host, grouping).map(|()| own);
+            return self.nest.join(host, grouping);
         };
         let mut all = lock(&self.all);
         let group = self.watch(&mut all, quota)?;
-        let joined = &mut all.get_mut(&quota).ok_or(io::ErrorKind::NotFound)?.joined;
-        joined.retain(|it| it.strong_count() > 0);
-        let is_first = joined.is_empty();
-        joined.push(Arc::downgrade(&own.0));
         // The keepers of an earlier visit have the same memory, which would count twice. Only a new group is free of that.
         let tasks = self.kinds_in(&group)?;
         let is_idle =
             |(host, kind): &(i32, _)| waiting.contains(host) || !matches!(kind, None | Some(HiddenKind::Blank));
-        if is_first && group.anonymous_bytes() > 0 && tasks.iter().all(is_idle) {
+        if group.anonymous_bytes() > 0 && tasks.iter().all(is_idle) {
             tasks.iter().try_for_each(|(host, _)| group.release(*host))?;
             ticker::retry(
                 LEAVES_WITHIN,
@@ -125,7 +114,7 @@ impl Quotas {
                 Result::is_err,
             )?;
         }
-        self.nest.join(host, grouping).map(|()| own)
+        self.nest.join(host, grouping)
     }
 
     /// Whether the kernel has just killed a process at this memory limit.
@@ -171,7 +160,6 @@ impl Quotas {
                 used_at: Instant::now(),
                 killed_at: None,
                 untold_kills: 0,
-                joined: Vec::new(),
             }),
         };
         Ok(watched.group.clone())
@@ -184,7 +172,7 @@ impl Quotas {
                 true if ProcDir::process(host).threads().unwrap_or_default().len() <= 1 => {
                     (host, Some(HiddenKind::Leaving))
                 }
-                _ => (host, self.hidden.kind(pid)),
+                _ => (host, self.hidden.acts_as(pid)),
             });
         Ok(all.collect())
     }

@@ -138,7 +138,7 @@ fn tasks(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Task> {
 /// A blank counts, so that some node names a process at each step of its move.
 fn members_here(signals: &Signals, group: Option<Pid>) -> Vec<(Pid, Pid)> {
     let all = tasks(signals, group).into_iter().map(|(pid, task)| (pid, task.parent));
-    all.filter(|(pid, _)| matches!(signals.hidden.kind(*pid), None | Some(HiddenKind::Blank)))
+    all.filter(|(pid, _)| matches!(signals.hidden.acts_as(*pid), None | Some(HiddenKind::Blank)))
         .collect()
 }
 

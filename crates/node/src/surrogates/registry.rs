@@ -9,7 +9,7 @@ use dunlin_proto::ids::{Incarnation, Pid, Slot};
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// What a hidden task is.
@@ -46,8 +46,23 @@ struct HiddenTask {
     since: Instant,
     /// Whether it is leaving because its process has ended, or was killed.
     shows_end: bool,
+    /// See [`Arriving`].
+    arriving: Weak<()>,
     job: Arc<Mutex<SurrogateState>>,
 }
+
+impl HiddenTask {
+    fn acts_as(&self) -> HiddenKind {
+        match self.kind {
+            HiddenKind::Departed | HiddenKind::Relative if self.arriving.strong_count() > 0 => HiddenKind::Blank,
+            kind => kind,
+        }
+    }
+}
+
+/// While it exists, a move turns surrogates into their processes.
+#[derive(Debug, Default)]
+pub struct Arriving(Arc<()>);
 
 /// The tasks of the nest that are no ordinary programs, by PID.
 #[derive(Debug, Default)]
@@ -63,6 +78,7 @@ impl Hidden {
             kind,
             since: Instant::now(),
             shows_end: false,
+            arriving: same.map(|task| task.arriving.clone()).unwrap_or_default(),
             job: same.map(|task| task.job.clone()).unwrap_or_default(),
         };
         tasks.insert(pid, task);
@@ -85,6 +101,27 @@ impl Hidden {
     /// The kind of `pid`. `None` if it is an ordinary program, or nothing.
     pub fn kind(&self, pid: Pid) -> Option<HiddenKind> {
         lock(&self.0).get(&pid).map(|t| t.kind)
+    }
+
+    /// Records that a move is turning this task into its process.
+    pub fn set_arriving(&self, pid: Pid, by: &Arriving) {
+        if let Some(task) = lock(&self.0).get_mut(&pid) {
+            task.arriving = Arc::downgrade(&by.0);
+        }
+    }
+
+    /// Like [`Hidden::kind`], but such a surrogate counts as a blank.
+    pub fn acts_as(&self, pid: Pid) -> Option<HiddenKind> {
+        lock(&self.0).get(&pid).map(HiddenTask::acts_as)
+    }
+
+    /// All tasks that [act as](Hidden::acts_as) blanks.
+    pub fn arriving(&self) -> Vec<Pid> {
+        lock(&self.0)
+            .iter()
+            .filter(|it| it.1.acts_as() == HiddenKind::Blank)
+            .map(|it| *it.0)
+            .collect()
     }
 
     /// Whether `pid` is a surrogate that is not being ended.

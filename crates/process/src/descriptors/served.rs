@@ -76,11 +76,12 @@ impl Served {
         let has_locks = !FdInfo::parse(&ProcDir::own().text(&format!("fdinfo/{}", kept.as_raw_fd()))?)?
             .locks
             .is_empty();
-        // statvfs(3) has the same bits. Only an executable file has privileges.
+        let is_privileged =
+            self.file.mode & 0o6000 != 0 || rustix::fs::fgetxattr(&kept, "security.capability", &mut [0u8; 0]).is_ok();
+        // statvfs(3) has the same bits.
         let lost = sandbox.flags_at(self.file.as_path())
             - MountFlags::from_bits_truncate(fstatvfs(&kept)?.f_flag.bits() as u32);
-        let gains =
-            lost.contains(MountFlags::NOEXEC) || lost.contains(MountFlags::NOSUID) && self.file.mode & 0o111 != 0;
+        let gains = lost.contains(MountFlags::NOEXEC) || lost.contains(MountFlags::NOSUID) && is_privileged;
         match sandbox.find(&kept, &self.file.path) {
             Ok(found) if !has_locks => Ok(reopen(&found, flags)?),
             _ if gains => Err(io::Error::other(

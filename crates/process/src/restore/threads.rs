@@ -2,7 +2,7 @@
 //!
 //! Each thread gets its old TID. Until [`resume`], all threads are stopped and traced by this OS thread.
 
-mod attributes;
+pub(super) mod attributes;
 
 use crate::descriptors::Kit;
 use crate::error::{During, RestoreError};

@@ -12,8 +12,9 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space, set_thread_re
 use std::cell::OnceCell;
 use std::ffi::CString;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd};
+use std::os::unix::net::UnixStream;
 
 /// How long a child may take.
 const STEP_SECONDS: i64 = 10;
@@ -98,12 +99,27 @@ pub fn make_owned(owner: Option<&File>, kind: LinkNameSpaceType, entry: &str) ->
 }
 
 /// Makes a PID namespace that has no task yet. The child for that takes a PID in `parent`. Fails with ENOTTY before Linux 6.11.
-pub fn make_pids(owner: &File, parent: BorrowedFd<'_>) -> io::Result<File> {
+///
+/// `born` is called before any user can stop that child.
+pub fn make_pids(owner: &File, parent: BorrowedFd<'_>, born: impl FnOnce()) -> io::Result<File> {
+    let (mut ours, theirs) = UnixStream::pair()?;
+    std::thread::scope(|scope| {
+        let maker = std::thread::Builder::new().spawn_scoped(scope, move || make_pids_after(&theirs, owner, parent))?;
+        let _ = ours.read_exact(&mut [0]);
+        born();
+        drop(ours);
+        maker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// The child sends a byte, and waits for the end of `line`.
+fn make_pids_after(line: &UnixStream, owner: &File, parent: BorrowedFd<'_>) -> io::Result<File> {
     const PIDFD_GET_PID_FOR_CHILDREN_NAMESPACE: libc::c_ulong = 0xff06;
     let kind = LinkNameSpaceType::ProcessID;
     super::in_namespace(parent, kind, || {
         let made = OnceCell::new();
         errand::in_own_process(&|| {
+            rustix::io::write(line, &[0]).and_then(|_| rustix::io::read(line, &mut [0]))?;
             enter(Some(owner)).and_then(|()| unshare(kind))?;
             // /proc shows such a namespace only on far newer kernels.
             let own = pidfd_open(getpid(), PidfdFlags::empty())?;

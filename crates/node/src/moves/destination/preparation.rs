@@ -214,6 +214,7 @@ impl Site {
         let target = Target { pid, task, comm };
         self.inner_inits.extend(lineage.inner.is_init(pid).then_some(task.host));
         self.targets.push(target.clone());
+        destination.hidden.set_arriving(pid, &self.arriving);
         let mut relatives: Vec<Pid> = [lineage.ppid, lineage.pgid, lineage.sid].into();
         relatives.retain(|pid| destination.hidden.kind(*pid) == Some(HiddenKind::Relative));
         relatives.dedup();
@@ -264,8 +265,7 @@ impl Site {
         self.common.tag = tag;
         let waiting = forks.empty_tasks(self);
         let joined = destination.quotas.join(task.host, process.grouping, &waiting);
-        self.joined
-            .push(joined.map_err(during("putting it into its control groups"))?);
+        joined.map_err(during("putting it into its control groups"))?;
         destination.nest.set_reaper(pid, process.plan.image.traits.subreaper)?;
         let offsets = [0, 1].map(|i| {
             let (least, most) = ahead[i];

@@ -8,7 +8,7 @@ use crate::moves::records::Unfinished;
 use crate::moves::transfer::StateReader;
 use crate::moves::{NEST_FILTERS, namespace};
 use crate::roots::Root;
-use crate::surrogates::registry::HiddenKind;
+use crate::surrogates::registry::{Arriving, HiddenKind};
 use crate::surrogates::tasks::ArrivalTask;
 use dunlin_nest::tasks::children_of;
 use dunlin_process::descriptors::{Common, Kit, SteeringEnd};
@@ -32,6 +32,7 @@ pub(super) struct Site {
     pub(super) targets: Vec<Target>,
     /// Those of them that are PID 1 of a namespace, by their PIDs on the machine.
     pub(super) inner_inits: Vec<i32>,
+    pub(super) arriving: Arriving,
     /// The blanks that the first of them have become. They are together because the restore connects their descriptors.
     pub(super) blanks: Vec<Blank>,
     pub(super) paging: Paging,
@@ -57,6 +58,7 @@ impl Site {
             file_root: None,
             targets: Vec::new(),
             inner_inits: Vec::new(),
+            arriving: Arriving::default(),
             blanks: Vec::new(),
             paging: Paging::default(),
         }
@@ -105,6 +107,7 @@ impl Site {
             }
         }
         self.common = Common::default();
+        self.arriving = Arriving::default();
         self.destination.finish(self.id, true);
     }
 }

@@ -81,6 +81,11 @@ impl Surrogates {
                 "the entry of {pid} cannot be made: its parent has seccomp filters of its own"
             )));
         }
+        if !surrogate::is_one(maker) && self.nest.confined()?.is_some_and(|all| all.contains(&nest_pid(maker))) {
+            return Err(impossible(format!(
+                "Landlock confines the relative that must make the entry of {pid}"
+            )));
+        }
         self.with_stopped(maker, |thread| {
             self.reset_pids_for_children(thread)?;
             let make = || self.make_child(thread, (maker, None), pid, options, comm);

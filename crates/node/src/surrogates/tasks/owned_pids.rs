@@ -9,6 +9,7 @@ use dunlin_sys::namespace::users::make_pids;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Stopped};
 use dunlin_sys::{nr, surrogate};
+use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
@@ -30,12 +31,11 @@ impl Surrogates {
         let own = File::open(ProcDir::process(maker.tid()).path("ns/pid"))?;
         // Any other PID could be that of a process on another node.
         let steering = self.nest.steer(pid)?;
-        let new = make_pids(owner, own.as_fd()).map_err(|error| {
-            impossible(format!(
-                "its user namespace cannot own its PID namespace, which needs Linux 6.11: {error}"
-            ))
-        })?;
-        steering.finish()?;
+        let new =
+            make_pids(owner, own.as_fd(), || drop(steering)).map_err(|error| match Errno::from_io_error(&error) {
+                Some(Errno::NOTTY) => impossible("a PID namespace that a user namespace owns needs Linux 6.11"),
+                _ => error,
+            })?;
         self.set_pids_for_children(maker, new)?;
         let made = make();
         self.reset_pids_for_children(maker).and(made)

@@ -12,6 +12,8 @@ use dunlin_sys::nr;
 use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 
+const DEFAULT_SLACK_NS: u64 = 50_000;
+
 pub(super) fn not_given(pid: Pid, tid: Pid, name: &str) -> RestoreError {
     RestoreError::Obstacles(vec![obstacle(
         pid,
@@ -93,6 +95,16 @@ fn add_rseq(script: &mut Script<'_>, thread: &ThreadImage) {
     }
 }
 
+/// Gives a task the defaults that [`set_attributes`] leaves out. It may have other values from its maker or an earlier visit.
+pub(in crate::restore) fn reset_attributes(host: i32) {
+    let _ = inspect::affinity(0).and_then(|all| inspect::set_affinity(host, &all));
+    set_slack(host, DEFAULT_SLACK_NS);
+}
+
+fn set_slack(host: i32, ns: u64) {
+    let _ = std::fs::write(format!("/proc/{host}/timerslack_ns"), ns.to_string());
+}
+
 /// Restores scheduling, affinity and similar attributes from outside.
 pub(super) fn set_attributes(blank: &Blank, host: i32, thread: &ThreadImage) -> Result<(), RestoreError> {
     let pid = blank.tracee.pid;
@@ -107,8 +119,8 @@ pub(super) fn set_attributes(blank: &Blank, host: i32, thread: &ThreadImage) -> 
     if inspect::io_priority(host).during(pid, "reading its I/O priority")? != thread.io_priority {
         inspect::set_io_priority(host, thread.io_priority).during(pid, "setting its I/O priority")?;
     }
-    if thread.timer_slack_ns != 50_000 {
-        let _ = std::fs::write(format!("/proc/{host}/timerslack_ns"), thread.timer_slack_ns.to_string());
+    if thread.timer_slack_ns != DEFAULT_SLACK_NS {
+        set_slack(host, thread.timer_slack_ns);
     }
     Ok(())
 }
