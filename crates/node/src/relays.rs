@@ -25,6 +25,7 @@ mod passing;
 mod proxy;
 mod pump;
 mod readers;
+mod stand_ins;
 mod streams;
 mod transfer;
 mod watches;
@@ -132,6 +133,7 @@ impl Relays {
     pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         named::origin::serve(self, services);
+        named::unconnected::serve(self, services);
         named::forwarders::serve(self, services);
         watches::origin::serve(self, services);
         fifos::origin::serve(self, services);
@@ -402,8 +404,11 @@ impl Relaying for Relays {
         let (id, original) = (dunlin_sys::random(), *original);
         let opened = self.peers.ask(original.origin, &OpenRelay { id, original });
         opened.map_err(io::Error::other)?;
-        self.add(Proxy::new(&self.nest, id, (original, None), Inode::of(&near)?, far)?)?;
-        Ok(near)
+        let proxy = Proxy::new(&self.nest, id, (original, None), Inode::of(&near)?, far)?;
+        if original.role == Role::Datagrams && rustix::net::getpeername(&near).is_err() {
+            proxy.set_stand_ins(&self.nest, stand_ins::StandIns::of(&near))?;
+        }
+        self.add(proxy).map(|()| near)
     }
 
     fn connect_watcher(&self, original: &Original, local: Option<OwnedFd>) -> io::Result<OwnedFd> {

@@ -56,6 +56,10 @@ pub struct Enclosure {
     pub descriptors: u8,
     /// The sender's PID, user and group, if its socket has recorded them.
     pub sender: Option<(Pid, u32, u32)>,
+    /// From the origin: the name of the sending socket. To the origin: the addressee of an unconnected socket, which is an
+    /// abstract name or the digits of a file's number. An abstract name begins with a zero byte.
+    #[serde(with = "dunlin_proto::bytes")]
+    pub name: Vec<u8>,
 }
 
 /// What the two [sides](super::Side) of a relay tell each other beside its bytes.

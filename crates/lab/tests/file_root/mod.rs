@@ -2,6 +2,7 @@
 
 mod buffers;
 mod caches;
+mod datagrams;
 mod deaths;
 mod fifos;
 mod identities;

@@ -7,11 +7,11 @@ use crate::support::outside::{Outside, PYTHON, hears_more};
 use crate::support::{program, until};
 use dunlin_lab::harness::request_without_files;
 
-const DOOR: &str = "/var/tmp/own/door";
+pub const DOOR: &str = "/var/tmp/own/door";
 const LISTEN: &str = "s = socket.create_server(door, family=socket.AF_UNIX, backlog=9)";
 const TRY: &str = "errno.errorcode.get(socket.socket(socket.AF_UNIX).connect_ex(door))";
 
-fn agent(it: &Apart, name: &str) -> Agent {
+pub fn agent(it: &Apart, name: &str) -> Agent {
     let mut agent = it.agent(name);
     does(
         &mut agent,
@@ -394,127 +394,6 @@ fn a_server_of_packets_is_reached_from_each_node() {
         assert_eq!(client.ask(TRY), "'EPROTOTYPE'");
         connect(&mut client, &mut server);
     }
-}
-
-#[test]
-fn the_datagrams_of_a_moved_client_name_their_sender() {
-    let it = Apart::new("door-datagrams");
-    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
-    does(
-        &mut server,
-        &[
-            "s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); s.bind(door); s.setsockopt(1, socket.SO_PASSCRED, 1)",
-            "def hear(): text, [(_, _, who)], *_ = s.recvmsg(9, 99); return text, *memoryview(who).cast('i')",
-        ],
-    );
-    does(
-        &mut client,
-        &[
-            "def call(): c = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); c.connect(door); return c",
-            "become(2000); c = call(); u = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)",
-        ],
-    );
-    for node in ["n2", "n3", "n1"] {
-        it.lab.move_process(client.pid, node);
-        for send in [
-            "c.send(b'x')",
-            "call().send(b'x')",
-            "c = call(); c.send(b'x')",
-            "u.sendmsg([b'x'], [], 0, door)",
-        ] {
-            does(&mut client, &[send]);
-            assert_eq!(
-                server.ask("hear()"),
-                format!("(b'x', {}, 2000, 2001)", client.pid),
-                "{send} on {node}"
-            );
-        }
-    }
-    it.lab.move_process(client.pid, "n2");
-    client.send("sum(u.sendto(bytes([n]), door) for n in range(40))");
-    assert_eq!(
-        server.ask("b''.join(s.recv(9) for _ in range(40)) == bytes(range(40)), s.close()"),
-        "(True, None)"
-    );
-    assert_eq!(client.answer(), "40");
-    assert!(client.ask("u.sendto(b'x', door)").starts_with("ConnectionRefusedError"));
-}
-
-#[test]
-fn a_moved_logger_gets_each_datagram_once_from_all_nodes() {
-    let it = Apart::new("door-logger");
-    let [mut server, mut near, mut far] = ["server", "near", "far"].map(|name| agent(&it, name));
-    it.lab.move_process(far.pid, "n3");
-    const NEW: &str = "new = lambda: socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)";
-    does(
-        &mut server,
-        &[
-            NEW,
-            "s = new(); s.bind(door); s.setsockopt(1, socket.SO_PASSCRED, 1)",
-            "def hear(): text, [(_, _, who)], _, name = s.recvmsg(9, 99); return text, memoryview(who).cast('i')[1], name",
-        ],
-    );
-    for client in [&mut near, &mut far] {
-        does(client, &[NEW, "become(2000); c = new(); c.connect(door)"]);
-    }
-    for node in ["n2", "n3", "n1", "n2"] {
-        does(&mut near, &["c.send(b'one'); c.send(b'two')"]);
-        it.lab.move_process(server.pid, node);
-        assert_eq!(
-            server.ask("hear()[0], hear()[0], s.getsockname() == door"),
-            "(b'one', b'two', True)"
-        );
-        for client in [&mut near, &mut far] {
-            for send in ["c.send(b'x')", "new().sendto(b'x', door)"] {
-                does(client, &[send]);
-                assert_eq!(server.ask("hear()"), "(b'x', 2000, None)", "{send} on {node}");
-            }
-        }
-    }
-    [&mut near, &mut far]
-        .into_iter()
-        .for_each(|it| does(it, &["c.close()"]));
-    it.lab.signal_daemon("n1", 9);
-    does(&mut near, &["new().sendto(b'late', door)"]);
-    it.lab.start_daemon("n1");
-    assert_eq!(server.ask("hear()[0], s.close()"), "(b'late', None)");
-    until("the server has gone", || {
-        near.ask("new().connect(door)").starts_with("ConnectionRefusedError")
-    });
-}
-
-#[test]
-fn a_server_answers_the_datagrams_of_a_moved_client_at_its_name() {
-    let it = Apart::new("door-answers");
-    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
-    does(
-        &mut server,
-        &["become(1000); s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); s.bind(door)"],
-    );
-    does(&mut client, &["become(2000)"]);
-    for name in ["door + '.client'", "''", "b'\\0client'"] {
-        it.lab.move_process(client.pid, "n2");
-        does(
-            &mut client,
-            &[&format!(
-                "c = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); c.bind({name}); c.connect(door)"
-            )],
-        );
-        for next in [Some("n3"), Some("n1"), None] {
-            does(&mut client, &["c.send(b'ask')"]);
-            does(
-                &mut server,
-                &["text, sender = s.recvfrom(9); s.sendto(text.upper(), sender)"],
-            );
-            assert_eq!(client.ask("c.recvfrom(9)"), format!("(b'ASK', '{DOOR}')"));
-            assert_eq!(server.ask("sender"), client.ask("c.getsockname()"));
-            next.inspect(|node| _ = it.lab.move_process(client.pid, node));
-        }
-    }
-    assert_eq!(
-        it.at_home("ls -A; stat -c '%a %u' door.client"),
-        "door\ndoor.client\n777 2000\n"
-    );
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! A *carrier* moves what is more than bytes between a relay's buffers and its end. See docs/design/unix-messages.md.
 
+mod addresses;
 mod descriptors;
 mod messages;
 mod stream;
@@ -7,6 +8,7 @@ pub(super) mod terminal;
 
 use super::Relays;
 use super::buffers::Turn;
+use super::proxy::Proxy;
 use dunlin_cluster::relay::{Buffer, Chunk, Enclosures, Side, Sizes};
 use dunlin_process::relaying::Role;
 use dunlin_proto::ids::Slot;
@@ -19,12 +21,17 @@ pub(super) struct Step<'a> {
     pub id: u64,
     /// The node of the other side.
     pub node: Slot,
-    pub is_origin: bool,
+    /// `None` at the origin.
+    pub proxy: Option<&'a Proxy>,
     /// `None` while the origin prepares an update, which has no enclosures.
     pub relays: Option<&'a Relays>,
 }
 
 impl<'a> Step<'a> {
+    fn is_origin(&self) -> bool {
+        self.proxy.is_none()
+    }
+
     /// After the error, the origin wakes the proxy.
     fn in_exchange(&self) -> io::Result<&'a Relays> {
         self.relays.ok_or(io::ErrorKind::WouldBlock.into())

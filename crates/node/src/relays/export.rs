@@ -238,7 +238,7 @@ impl RelayExport {
             turn: self.buffers.turn(&self.fd, (inode, role), inspector)?,
             id,
             node,
-            is_origin: true,
+            proxy: None,
             relays,
         })
     }

@@ -9,3 +9,4 @@ pub(super) mod calls;
 pub(super) mod forwarders;
 pub(super) mod origin;
 mod senders;
+pub(super) mod unconnected;

@@ -7,6 +7,7 @@ use super::Relays;
 use super::buffers::Buffers;
 use super::messages::CloseRelay;
 use super::openers::Opener;
+use super::stand_ins::{StandIn, StandIns, StandsFor};
 use crate::watcher::{Watcher, readiness, reopen};
 use dunlin_cluster::relay::Update;
 use dunlin_nest::{Entry, Nest, Record};
@@ -56,7 +57,8 @@ pub(super) enum Intake {
     Left,
 }
 
-/// What init keeps of a proxy. The descriptors are those of [`Buffers::parts`], and then [`Proxy::local_watches`].
+/// What init keeps of a proxy. The descriptors are those of [`Buffers::parts`], and then [`Proxy::local_watches`] or
+/// [`StandIns::parts`].
 #[derive(Debug, Serialize, Deserialize)]
 struct KeptProxy {
     id: u64,
@@ -70,6 +72,8 @@ struct KeptProxy {
     logger: Option<Slot>,
     #[serde(default)]
     openers: Vec<Opener>,
+    #[serde(default)]
+    stand_ins: Option<Vec<StandsFor>>,
 }
 
 impl Record for KeptProxy {
@@ -112,6 +116,8 @@ pub(super) struct Proxy {
     pub has_newcomer: AtomicBool,
     /// An inotify instance of this node, whose events join those of the original.
     pub local_watches: OnceLock<OwnedFd>,
+    /// Only a datagram socket that had no peer at first has them.
+    pub stand_ins: Mutex<Option<StandIns>>,
     /// The highest number of a watch so far, once that is known. It is locked while a watch is added.
     pub last_watch: Mutex<Option<i32>>,
     /// The segments whose pages wait for the output.
@@ -149,6 +155,7 @@ impl Proxy {
             stream,
             logger: None,
             openers: Vec::new(),
+            stand_ins: None,
         };
         let proxy = Proxy::of(record, (Buffers::new()?, far))?;
         proxy.may_have_left.store(false, SeqCst);
@@ -162,9 +169,12 @@ impl Proxy {
     pub fn restore_all(nest: &Nest) -> io::Result<BTreeMap<u64, Arc<Proxy>>> {
         let all = nest.shelf::<KeptProxy>().all()?.into_iter();
         all.map(|Entry { record, mut fds, .. }| {
-            let local = fds.split_off(Buffers::PARTS.min(fds.len())).pop();
+            let (mut more, names) = (fds.split_off(Buffers::PARTS.min(fds.len())), record.stand_ins.clone());
             let proxy = Proxy::of(record, Buffers::from_parts(fds)?)?;
-            local.map_or(Ok(()), |local| proxy.set_local_watches(nest, local))?;
+            match names {
+                Some(names) => proxy.set_stand_ins(nest, StandIns::from_parts(names, more)),
+                None => more.pop().map_or(Ok(()), |local| proxy.set_local_watches(nest, local)),
+            }?;
             Ok((proxy.id, proxy))
         })
         .collect()
@@ -194,6 +204,7 @@ impl Proxy {
             intake: Mutex::new(Intake::Unknown),
             local_watches: OnceLock::new(),
             last_watch: Mutex::default(),
+            stand_ins: Mutex::default(),
             far,
             buffers,
             has_news: AtomicBool::new(false),
@@ -213,8 +224,11 @@ impl Proxy {
 
     pub fn keep(&self, nest: &Nest) -> io::Result<()> {
         let is_closed = lock(&self.is_closed);
+        let stand_ins = lock(&self.stand_ins);
+        let (names, more) = stand_ins.as_ref().map(StandIns::parts).unzip();
         let record = KeptProxy {
             id: self.id,
+            stand_ins: names,
             original: self.original,
             near: self.near,
             segments: lock(&self.segments).clone(),
@@ -224,6 +238,7 @@ impl Proxy {
         };
         let mut fds = self.buffers.parts(&self.far);
         fds.extend(self.local_watches.get().map(AsFd::as_fd));
+        fds.extend(more.into_iter().flatten());
         match *is_closed {
             true => Ok(()),
             false => nest.shelf().keep(self.id, &record, &fds),
@@ -334,7 +349,7 @@ impl Proxy {
             Role::Peer | Role::Loopback => rustix::io::ioctl_fionread(&self.far) == Ok(0),
         };
         // The pump sets the flag before it takes bytes out.
-        !is_empty || self.is_sending.load(SeqCst)
+        !is_empty || self.stand_in(StandIn::has_output).is_some() || self.is_sending.load(SeqCst)
     }
 
     /// Makes the pump ask the origin.

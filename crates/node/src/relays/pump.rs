@@ -5,6 +5,7 @@ use super::loopback::{self, NearEnd};
 use super::messages::OpenStream;
 use super::proxy::{FlushError, Proxy};
 use super::readers::Readers;
+use super::stand_ins::StandIn;
 use super::transfer::{Inspector, WINDOW_BYTES};
 use super::{CHECK_EVERY, RETRY_AFTER, Relays, directions};
 use super::{events, streams};
@@ -105,7 +106,7 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
                 turn,
                 id: proxy.id,
                 node: proxy.far_node(),
-                is_origin: false,
+                proxy: Some(proxy),
                 relays: Some(&relays),
             };
             let mut host = Host {
@@ -118,7 +119,7 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
             if role == Role::Loopback && pump.is_broken() {
                 loopback::pass_reset_on(&proxy.far, &mut host.side, next)?;
             }
-            Ok(next)
+            proxy.retire_stand_ins(&relays.nest).map(|_| next)
         });
         let had_failed = std::mem::replace(&mut has_failed, next.is_err());
         // Nothing announces that a move has closed a listener or a datagram socket.
@@ -279,7 +280,9 @@ impl PumpHost for Host<'_> {
         let mut obstacle = owns_input.then_some(FlushError::OwnsInput);
         // The flush has counted only the first message of the proxy. The others are still there, or on their way.
         if let Some(most) = self.side.carrier.hidden_output()
-            && (self.proxy.is_sending.load(SeqCst) || !matches!(self.side.waiting(), Ok(0)))
+            && (self.proxy.stand_in(StandIn::has_output).is_some()
+                || self.proxy.is_sending.load(SeqCst)
+                || !matches!(self.side.waiting(), Ok(0)))
             && !self.programs.is_broken
         {
             // The pump begins another flush for the same ticket.
@@ -347,11 +350,18 @@ impl Host<'_> {
     fn near_socket(&self) -> io::Result<Option<Near>> {
         let (far, role) = (self.proxy.far.as_fd(), self.proxy.original.role);
         // A close also frees an unread message, so this comes first. The count is 1 while the kernel frees one.
-        let has_message = role != Role::Peer && tcp::unacknowledged(far)? > 1;
+        let has_message =
+            role != Role::Peer && tcp::unacknowledged(far)? > 1 || self.proxy.stand_in(StandIn::is_unread).is_some();
         let diagnosis = self.programs.diagnosis.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         match unix::relations(diagnosis.as_fd(), self.proxy.near.number) {
             // The program has connected it anew.
-            Ok(found) if role == Role::Datagrams && found.peer != Some(Inode::of(far)?.number) => Ok(None),
+            Ok(found)
+                if role == Role::Datagrams
+                    && found.peer != Some(Inode::of(far)?.number)
+                    && (found.peer.is_some() || lock(&self.proxy.stand_ins).is_none()) =>
+            {
+                Ok(None)
+            }
             Ok(found) => Ok(Some(Near {
                 unread: if role == Role::Peer {
                     found.unread.into()

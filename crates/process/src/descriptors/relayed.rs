@@ -85,7 +85,7 @@ impl Relayed {
 
     fn proxy(&self, making: &Making<'_, '_>) -> Result<io::Result<(OwnedFd, OwnedFd)>, RestoreError> {
         Ok(match &self.template {
-            Template::Unix(socket) if !socket.has_abstract_name() => Ok(socket.proxy_by(making.tracee)?),
+            Template::Unix(socket) if !socket.is_apart() => Ok(socket.proxy_by(making.tracee)?),
             template => File::open(ProcDir::process(making.tracee.host).path("ns/net"))
                 .and_then(|network| template.proxy(&self.original, network.as_fd(), !self.is_tentative)),
         })
@@ -189,7 +189,9 @@ impl Kind for Relayed {
     fn change(&self, before: &Relayed, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
         let object = |original: &Original| (original.origin, original.inode, original.role);
         let is_shut = matches!(&self.template, Template::Loopback(end) if end.is_shut);
+        let is_unconnected = |it: &Relayed| matches!(&it.template, Template::Unix(socket) if socket.is_unconnected);
         if making.kit.common.unrelayed.remove(&making.key)
+            || is_unconnected(self) != is_unconnected(before)
             || is_shut
             || object(&self.original) != object(&before.original)
         {

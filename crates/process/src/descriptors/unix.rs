@@ -86,6 +86,9 @@ pub struct UnixSocket {
     /// For a proxy: the name of its other end.
     #[serde(default)]
     pub peer_path: Option<Vec<u8>>,
+    /// For a proxy: whether it is a datagram socket without a peer.
+    #[serde(default)]
+    pub is_unconnected: bool,
     /// The logger that it sends to. Its state is then `Idle`.
     #[serde(default)]
     pub logger: Option<SystemLogger>,
@@ -303,6 +306,7 @@ fn settings(fd: BorrowedFd<'_>) -> io::Result<UnixSocket> {
         peer_process: None,
         name: None,
         peer_path: None,
+        is_unconnected: false,
         logger: None,
         queue: Vec::new(),
     })

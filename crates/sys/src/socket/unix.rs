@@ -9,7 +9,7 @@ pub mod slots;
 #[cfg(test)]
 mod tests;
 
-pub use diag::{Relations, connected_to, diagnosis, diagnosis_beside, relations};
+pub use diag::{Relations, datagram_sockets, diagnosis, diagnosis_beside, relations};
 
 use super::{get_word, set_word};
 use crate::{Errno, check};

@@ -13,7 +13,7 @@ use dunlin_sys::{PAGE, fuse};
 use rustix::io::Errno;
 use rustix::net::getpeername;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// How many messages can be on their way to the other node. The slot after theirs is for sending.
 pub(super) const WINDOW: u64 = 64;
@@ -90,11 +90,11 @@ impl Courier {
     pub fn send(
         &mut self,
         step: &mut Step<'_>,
+        (end, to): (BorrowedFd<'_>, Option<&[u8]>),
         enclosure: &Enclosure,
         bytes: &[u8],
         is_urgent: bool,
     ) -> io::Result<Delivery> {
-        let end = step.turn.end;
         if enclosure.descriptors > 0 && step.turn.has_no_reader()? {
             return Ok(Delivery::Broken);
         }
@@ -112,7 +112,7 @@ impl Courier {
         let mut call = || {
             slots.send(
                 (WINDOW as usize, enclosure.position + 1),
-                end,
+                (end, to),
                 bytes,
                 &descriptors,
                 sender,
@@ -151,7 +151,7 @@ impl Courier {
 fn sender(step: &Step<'_>, enclosure: &Enclosure) -> io::Result<Option<Credentials>> {
     let Some((pid, uid, gid)) = enclosure.sender else {
         let has_name = || getpeername(step.turn.end).is_ok_and(|peer| peer.and_then(name_of).is_some());
-        let is_to_server = step.is_origin && step.turn.role != Role::Peer && has_name();
+        let is_to_server = step.is_origin() && step.turn.role != Role::Peer && has_name();
         return Ok(is_to_server.then_some(Credentials {
             pid: 0,
             uid: UNUSED,

@@ -1,8 +1,9 @@
 //! Carries datagrams and packets. One byte in the buffers stands for each, and the message is its enclosure.
 
 use super::descriptors::{Courier, Delivery, WINDOW};
-use super::{Carrier, Step};
+use super::{Carrier, Step, addresses};
 use crate::relays::Relays;
+use crate::relays::stand_ins::StandIn;
 use crate::relays::transfer::WIDE_BYTES;
 use crate::watcher::readiness;
 use dunlin_cluster::relay::{Chunk, Enclosure, Enclosures, receipt, taken};
@@ -15,6 +16,9 @@ use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::{RecvFlags, recv};
 use std::collections::BTreeMap;
 use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 
 /// How the message of a slot was read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,6 +45,8 @@ pub(super) struct Messages {
     /// Whether the send buffer has a byte for each message that was taken.
     is_counted: bool,
     is_orphan: bool,
+    /// The stand-in from which the next message is taken.
+    source: Option<Arc<StandIn>>,
 }
 
 impl Messages {
@@ -57,7 +63,9 @@ impl Messages {
     fn read(&mut self, step: &Step<'_>, position: u64, how: Reading) -> io::Result<Option<(usize, bool)>> {
         let (slots, place) = (self.courier.slots(step)?, how.place(position));
         fuse::step();
-        let Some(descriptors) = slots.receive(place, step.turn.end, how != Reading::Taken)? else {
+        let addressee = self.source.as_ref().map_or(Vec::new(), |it| it.addressee());
+        let end = self.source.as_ref().map_or(step.turn.end, |it| it.socket.as_fd());
+        let Some(descriptors) = slots.receive(place, (end, &addressee), how != Reading::Taken)? else {
             return Ok(None);
         };
         let found = slots
@@ -97,8 +105,14 @@ impl Carrier for Messages {
         let mut pids = BTreeMap::new();
         for position in self.known.max(end.saturating_sub(WINDOW))..=end {
             if self.has(step, position, &[Reading::Copied, Reading::Taken])? {
-                let (message, descriptors, sender) =
-                    self.courier.slots(step)?.message(Reading::Taken.place(position).0);
+                let (slots, slot) = (self.courier.slots(step)?, Reading::Taken.place(position).0);
+                let (message, descriptors, sender) = slots.message(slot);
+                let name = if step.is_origin() {
+                    slots.sender_name(slot)
+                } else {
+                    slots.note(slot)
+                }
+                .to_vec();
                 let sender = sender.map(|it| {
                     (
                         *pids.entry(it.pid).or_insert_with(|| in_nest(relays, it.pid)),
@@ -112,6 +126,7 @@ impl Carrier for Messages {
                     message,
                     descriptors: descriptors as u8,
                     sender,
+                    name,
                 });
             }
         }
@@ -137,7 +152,7 @@ impl Carrier for Messages {
             self.forget(step, position)?;
         }
         self.courier.confirm(step, delivered)?;
-        if step.is_origin && step.turn.role == Role::Datagrams {
+        if step.is_origin() && step.turn.role == Role::Datagrams {
             self.is_orphan |= step.in_exchange()?.openings.has_lost_peer(step.turn.inode.number);
         }
         Ok(std::mem::replace(&mut self.known, told.known) > told.known || before.is_none())
@@ -162,7 +177,7 @@ impl Carrier for Messages {
                 self.forget(step, position)?;
             }
             bytes += length;
-            if step.is_origin || has_descriptors || bytes >= WIDE_BYTES {
+            if step.is_origin() || has_descriptors || bytes >= WIDE_BYTES {
                 break;
             }
         }
@@ -182,7 +197,7 @@ impl Carrier for Messages {
             let Some(next) = self.incoming.get(&position) else {
                 break;
             };
-            match self.courier.send(step, next, &next.message, is_urgent)? {
+            match addresses::send(&mut self.courier, step, next, is_urgent)? {
                 Delivery::Done => self.incoming.remove(&position),
                 other => return Ok(other == Delivery::Full),
             };
@@ -192,6 +207,12 @@ impl Carrier for Messages {
 
     /// At most 1. An empty packet just before the end looks like the end, as it does to a program.
     fn waiting(&mut self, step: &mut Step<'_>) -> io::Result<u64> {
+        self.source = step
+            .proxy
+            .and_then(|it| it.stand_in(|it| !it.is_watched.load(SeqCst) && it.has_output()));
+        if self.source.is_some() {
+            return Ok(1);
+        }
         let (end, ready) = (step.turn.end, readiness(step.turn.end)?);
         Ok(u64::from(match (ready.contains(PollFlags::RDHUP), step.turn.role) {
             (false, _) => ready.contains(PollFlags::IN),

@@ -99,7 +99,10 @@ impl Carrier for Stream {
                 }
                 let mut bytes = step.turn.undelivered()?;
                 bytes.truncate(next.length as usize);
-                match self.courier.send(step, next, &bytes, is_urgent)? {
+                match self
+                    .courier
+                    .send(step, (step.turn.end, None), next, &bytes, is_urgent)?
+                {
                     Delivery::Done => {}
                     other => return Ok(other == Delivery::Full),
                 }

@@ -141,7 +141,7 @@ fn deliver_output(step: &mut Step<'_>) -> io::Result<()> {
 
 impl Carrier for Terminal {
     fn tell(&mut self, step: &mut Step<'_>) -> io::Result<Option<Enclosures>> {
-        self.told = if step.is_origin {
+        self.told = if step.is_origin() {
             state(step.turn.end).ok()
         } else {
             changed(step)?
@@ -154,14 +154,14 @@ impl Carrier for Terminal {
 
     fn hear(&mut self, step: &mut Step<'_>, told: &Enclosures, _: u64) -> io::Result<bool> {
         let (end, notes) = (step.turn.end, step.turn.notes());
-        if let Some(sent) = self.told.filter(|_| !step.is_origin) {
+        if let Some(sent) = self.told.filter(|_| !step.is_origin()) {
             agree(notes, &sent)?;
         }
         // An original that has hung up has no settings.
         let (Some(theirs), Ok(own)) = (told.settings, state(end)) else {
             return Ok(false);
         };
-        if step.is_origin {
+        if step.is_origin() {
             return set_settings(end, &with_extproc(theirs, own.modes[LOCAL])).map(|()| false);
         }
         if essence(&theirs) != essence(&own) && changed(step)?.is_none() {
@@ -172,7 +172,7 @@ impl Carrier for Terminal {
     }
 
     fn has_news(&mut self, step: &mut Step<'_>) -> io::Result<bool> {
-        Ok(if step.is_origin {
+        Ok(if step.is_origin() {
             state(step.turn.end).ok() != self.told
         } else {
             changed(step)?.is_some()
@@ -180,7 +180,7 @@ impl Carrier for Terminal {
     }
 
     fn take(&mut self, step: &mut Step<'_>, most: u64) -> io::Result<()> {
-        match step.is_origin {
+        match step.is_origin() {
             true if waiting_at(step.turn.end)? == 0 => Ok(()),
             true => take_input(step, most),
             false => take_output(step),
@@ -191,7 +191,7 @@ impl Carrier for Terminal {
         if step.turn.has_no_reader()? {
             return Ok(false);
         }
-        if step.is_origin {
+        if step.is_origin() {
             return deliver_output(step).map(|()| true);
         }
         // A program clears the flag when it restores its old settings.

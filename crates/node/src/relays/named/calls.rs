@@ -3,6 +3,7 @@
 use super::acceptor;
 use super::origin::{ConnectByName, ListenByName};
 use super::senders::{self, SenderName};
+use super::unconnected::{self, Unconnected};
 use crate::calls::Crew;
 use crate::relays::opening::{Opening, SocketFile};
 use crate::relays::proxy::{Intake, Proxy};
@@ -50,12 +51,18 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
     if let SocketAct::Open(file, flags) = call.act {
         return waiting.answer(fifos::before_open(relays, call, file, OFlags::from_bits_retain(flags)));
     }
-    let verdict = match (unconnected(relays, waiting), call.act.clone()) {
-        (None, _) | (_, SocketAct::Open(..)) | (Some((_, SocketType::DGRAM)), SocketAct::Bind { .. }) => {
+    let verdict = match (socket_of(relays, waiting), call.act.clone()) {
+        (None, _) | (_, SocketAct::Open(..)) | (Some((_, SocketType::DGRAM, _)), SocketAct::Bind { .. }) => {
             Ok(SocketVerdict::Local)
         }
-        (Some(socket), SocketAct::Connect(file) | SocketAct::Send(file, ..)) => connect(relays, waiting, socket, file),
-        (Some((socket, kind)), SocketAct::Bind { at, mode, address }) => {
+        (Some((socket, kind, Some(Unconnected::Named(name)))), SocketAct::Connect(file)) => {
+            connect(relays, waiting, (socket, kind, Some(name)), file)
+        }
+        (Some((socket, kind, own)), SocketAct::Connect(file) | SocketAct::Send(file, ..)) => match own {
+            Some(own) => unconnected::prepare(relays, waiting, (socket, own), file),
+            None => connect(relays, waiting, (socket, kind, None), file),
+        },
+        (Some((socket, kind, _)), SocketAct::Bind { at, mode, address }) => {
             let rights = call.rights.clone();
             bind(relays, waiting, socket, |id| ListenByName {
                 id,
@@ -73,10 +80,17 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
     }));
 }
 
-/// The socket of a call and its type, if it can become a proxy. Only a connected datagram socket gets answers at its name.
-fn unconnected(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, SocketType)> {
+/// The socket of a call and its type, if it can be relayed. The last part is for a datagram socket with a name.
+fn socket_of(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, SocketType, Option<Unconnected>)> {
     let socket = take_descriptor(waiting.call.process, waiting.call.descriptor).ok()?;
     let inode = Inode::of(&socket).ok()?.number;
+    if let Some(proxy) = relays
+        .proxies(|it| it.near.number == inode && it.is_unconnected())
+        .pop()
+    {
+        let is_of_root = proxy.far_node() == waiting.call.root && waiting.still_waits();
+        return is_of_root.then_some((socket, SocketType::DGRAM, Some(Unconnected::Relayed(proxy))));
+    }
     // Only a connection of streams needs no further look at a socket in another network namespace.
     let apart = || {
         unix::relations(unix::diagnosis_beside(socket.as_fd()).ok()?.as_fd(), inode)
@@ -85,27 +99,32 @@ fn unconnected(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, Socke
     };
     let found = relays.openings.relations(inode).ok()?.or_else(apart)?;
     let kind = SocketType::from_raw(found.kind.into());
-    let is_fit = kind != SocketType::DGRAM
-        || name_of(getsockname(&socket).ok()?).is_none()
-        || matches!(waiting.call.act, SocketAct::Connect(_))
-            && SenderName::of(relays, &socket, waiting.call.root).is_some();
-    let is_free = found.peer.is_none() || matches!(waiting.call.act, SocketAct::Send(..));
-    (is_fit && is_free && !found.is_listening() && waiting.still_waits()).then_some((socket, kind))
+    let name = match kind == SocketType::DGRAM && name_of(getsockname(&socket).ok()?).is_some() {
+        true => Some(Unconnected::Named(SenderName::of(relays, &socket, waiting.call.root)?)),
+        false => None,
+    };
+    let is_free = found.peer.is_none() || name.is_none() && matches!(waiting.call.act, SocketAct::Send(..));
+    (is_free && !found.is_listening() && waiting.still_waits()).then_some((socket, kind, name))
+}
+
+/// The verdict on a call that has to wait for room.
+pub(super) fn when_full(call: &SocketCall, socket: &OwnedFd) -> io::Result<SocketVerdict> {
+    let is_hasty = matches!(call.act, SocketAct::Send(.., flags) if SendFlags::from_bits_retain(flags).contains(SendFlags::DONTWAIT));
+    Ok(match is_hasty || fcntl_getfl(socket)?.contains(OFlags::NONBLOCK) {
+        true => SocketVerdict::Failed(Errno::AGAIN.raw_os_error()),
+        false => SocketVerdict::Again,
+    })
 }
 
 /// The origin connects first, so the program gets the true error. Then the program's own call reaches a listener of the daemon.
 fn connect(
     relays: &Relays,
     waiting: &WaitingCall,
-    (socket, kind): (OwnedFd, SocketType),
+    (socket, kind, name): (OwnedFd, SocketType, Option<SenderName>),
     file: u64,
 ) -> io::Result<SocketVerdict> {
     let (call, near) = (&waiting.call, Inode::of(&socket)?);
-    let is_hasty = matches!(call.act, SocketAct::Send(.., flags) if SendFlags::from_bits_retain(flags).contains(SendFlags::DONTWAIT));
-    let name = (kind == SocketType::DGRAM)
-        .then(|| SenderName::of(relays, &socket, call.root))
-        .flatten();
-    let blocks = !fcntl_getfl(&socket)?.contains(OFlags::NONBLOCK) && !is_hasty;
+    let full = when_full(call, &socket)?;
     let sender = name.is_some().then_some(socket);
     let Ok(_turn) = relays.openings.turn((call.root, file)) else {
         return Ok(SocketVerdict::Again);
@@ -115,11 +134,7 @@ fn connect(
     }
     if kind == SocketType::DGRAM && !flush_datagrams(relays, (call.root, file)) && call.act != SocketAct::Connect(file)
     {
-        return Ok(if blocks {
-            SocketVerdict::Again
-        } else {
-            SocketVerdict::Failed(Errno::AGAIN.raw_os_error())
-        });
+        return Ok(full);
     }
     let mut opening = Opening::new(relays, near);
     let (id, rights) = (opening.id, call.rights.clone());
@@ -136,7 +151,7 @@ fn connect(
         Ok(Ok(connection)) => connection,
         // This node may have a listener of which the origin does not know.
         Ok(Err(number)) if number == Errno::CONNREFUSED.raw_os_error() => return Ok(SocketVerdict::Local),
-        Ok(Err(number)) if number == Errno::AGAIN.raw_os_error() && blocks => return Ok(SocketVerdict::Again),
+        Ok(Err(number)) if number == Errno::AGAIN.raw_os_error() => return Ok(full),
         Ok(Err(number)) => return Ok(SocketVerdict::Failed(number)),
         Err(error) if relays.peers.is_dead(call.root) => return Err(io::Error::other(error)),
         Err(_) => return Ok(SocketVerdict::Again),
@@ -162,7 +177,7 @@ fn connect(
             };
             let proxy = opening.proxy(Inode { number, ..near }, listener)?;
             waiting.answer(SocketVerdict::Relayed);
-            await_sender(relays, call, &proxy);
+            await_sender(call, &proxy.far, near);
             proxy
         }
     };
@@ -179,19 +194,17 @@ fn flush_datagrams(relays: &Relays, file: SocketFile) -> bool {
 }
 
 /// Waits until a datagram socket has reached the far end. If its call fails, the relay ends at once.
-fn await_sender(relays: &Relays, call: &SocketCall, proxy: &Proxy) {
+pub(super) fn await_sender(call: &SocketCall, far: &OwnedFd, near: Inode) {
     let number = if let SocketAct::Send(_, number, _) = call.act {
         number
     } else {
         nr::CONNECT
     };
     let _ = after(call, number, || {
-        let far = Some(Inode::of(&proxy.far)?.number);
-        let has_come = poll::until(&proxy.far, PollFlags::IN, Instant::now() + PAUSE)?
-            || relays
-                .openings
-                .relations(proxy.near.number)?
-                .is_some_and(|it| it.peer == far);
+        let has_come = poll::until(far, PollFlags::IN, Instant::now() + PAUSE)?
+            || number == nr::CONNECT
+                && unix::relations(unix::diagnosis_beside(far.as_fd())?.as_fd(), near.number)?.peer
+                    == Some(Inode::of(far)?.number);
         has_come.then_some(()).ok_or(io::ErrorKind::NotConnected.into())
     });
 }

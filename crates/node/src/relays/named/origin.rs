@@ -88,12 +88,7 @@ pub(super) struct NamedConnection {
 pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
     let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
     services.add(relays, |relays, from, request| {
-        Ok(connect(relays, from, &request).map_err(|error| {
-            error.raw_os_error().unwrap_or_else(|| {
-                tracing::warn!(%error, "a program of another node cannot connect to a unix socket");
-                Errno::NOBUFS.raw_os_error()
-            })
-        }))
+        Ok(connect(relays, from, &request).map_err(|it| number_of(&it)))
     });
     services.add(relays, move |relays, from, request| {
         listen(relays, from, &request).map_err(failed)
@@ -101,6 +96,14 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
     services.add(relays, move |relays, from, request| {
         accept(relays, from, &request).map_err(failed)
     });
+}
+
+/// The error that a program gets.
+pub(super) fn number_of(error: &io::Error) -> i32 {
+    error.raw_os_error().unwrap_or_else(|| {
+        tracing::warn!(%error, "a program of another node cannot connect to a unix socket");
+        Errno::NOBUFS.raw_os_error()
+    })
 }
 
 fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<NamedConnection> {
@@ -190,7 +193,7 @@ fn accept(relays: &Relays, from: Slot, request: &FetchCaller) -> io::Result<Fetc
 }
 
 /// The export counts for the limit of `user`.
-fn export(
+pub(super) fn export(
     relays: &Relays,
     (id, node): (u64, Slot),
     role: Role,

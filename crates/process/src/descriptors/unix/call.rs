@@ -59,7 +59,7 @@ pub(crate) fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<()
             Side { blank, ids }
         };
         let sides = [named_by(calling, *server), named_by(accepted, *client)];
-        let is_abstract = [accepted, calling].iter().any(|end| end.has_abstract_name());
+        let is_abstract = [accepted, calling].iter().any(|end| end.is_apart());
         let ends =
             new_ends(server, accepted.socket_type(), is_abstract.then_some(&mut apart)).during(server.pid, WHAT)?;
         let (near, far) = connect(server.pid, sides, ends, &name.address, kit)?;

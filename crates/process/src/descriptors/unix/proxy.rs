@@ -5,7 +5,7 @@ use crate::error::{During, RestoreError};
 use crate::tracee::Tracee;
 use dunlin_sys::socket::unix_name::bind_without_file;
 use dunlin_sys::socket::{self, unix};
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, socketpair};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, connect_unspec, socketpair};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -20,9 +20,10 @@ impl UnixSocket {
             .during(tracee.pid, "naming a unix socket")
     }
 
-    /// Only one socket of a network namespace can have an abstract name. So such a proxy gets a namespace of its own.
-    pub(crate) fn has_abstract_name(&self) -> bool {
-        self.names().iter().flatten().any(|name| name.starts_with(&[0]))
+    /// Only one socket of a network namespace can have an abstract name. So such a proxy gets a namespace of its own. The senders of an
+    /// unconnected one may have such names.
+    pub(crate) fn is_apart(&self) -> bool {
+        self.is_unconnected || self.names().iter().flatten().any(|name| name.starts_with(&[0]))
     }
 
     pub(crate) fn proxy(&self, network: BorrowedFd<'_>) -> io::Result<(OwnedFd, OwnedFd)> {
@@ -35,7 +36,7 @@ impl UnixSocket {
             )?)
         };
         let as_peer = || in_place_of(self.peer_credentials).run(pair);
-        self.name_ends(match self.has_abstract_name() {
+        self.name_ends(match self.is_apart() {
             true => socket::in_new_network(as_peer)?,
             false => socket::in_network(network, as_peer)??,
         })
@@ -60,6 +61,7 @@ impl UnixSocket {
         if self.kind != socket::STREAM && self.peer_path.is_some() {
             unix::set_option(far.as_fd(), SO_PASSCRED, 1)?;
         }
+        self.is_unconnected.then(|| connect_unspec(&near)).transpose()?;
         Ok((near, far))
     }
 }

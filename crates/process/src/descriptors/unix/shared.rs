@@ -39,24 +39,28 @@ pub(crate) fn is_datagram_server(fd: BorrowedFd<'_>) -> io::Result<bool> {
         && getsockname(fd)?.addr_len() > name::NAMELESS)
 }
 
-/// A datagram server stays with its file root if senders that stay are connected to it. None may have a name, because a
-/// relay carries neither their addresses nor answers.
+/// A datagram server stays with its file root if senders that stay are connected to it. One with a file there also stays for later
+/// senders, unless another socket of the move could be one.
 fn refuse_senders(look: &Look<'_>) -> io::Result<Option<Refusal>> {
-    /// A datagram socket gets this state when another one connects to it.
-    const ESTABLISHED: u8 = 1;
     let (fd, around) = (look.handle()?, look.around);
     let may_stay = around.may_split() && !look.is_in_flight() && around.files.follows() == Some(around.relays().here());
-    if !may_stay || !is_datagram_server(fd)? || relations_of(look)?.state != ESTABLISHED {
+    if !may_stay || !is_datagram_server(fd)? {
         return Ok(None);
     }
-    let mut senders = unix::connected_to(unix::diagnosis_beside(fd)?, look.inode())?;
-    senders.extend(unix::connected_to(unix::diagnosis()?, look.inode())?);
-    for sender in &senders {
-        if sender.is_named || around.moves(sender.inode)? {
-            return Ok(None);
+    let mut others = unix::datagram_sockets(unix::diagnosis_beside(fd)?)?;
+    others.extend(unix::datagram_sockets(unix::diagnosis()?)?);
+    let (mut has_sender, mut has_companion) = (false, false);
+    for other in others
+        .iter()
+        .filter(|it| it.inode != look.inode() && it.peer.is_none_or(|peer| peer == look.inode()))
+    {
+        match (other.peer.is_some(), around.moves(other.inode)?) {
+            (true, true) => return Ok(None),
+            (true, false) => has_sender = true,
+            (false, moves) => has_companion |= moves,
         }
     }
-    if senders.is_empty() {
+    if !has_sender && (has_companion || !name::is_in_file_root(look)? || template_with(fd, None)?.is_err()) {
         return Ok(None);
     }
     Ok(look
@@ -118,6 +122,7 @@ pub(crate) fn template_with(
 ) -> io::Result<Result<UnixSocket, &'static str>> {
     let socket = UnixSocket {
         name: name_of(getsockname(fd)?).map(UnixName::without_file),
+        is_unconnected: getpeername(fd).is_err(),
         peer_path,
         ..settings(fd)?
     };

@@ -68,8 +68,8 @@ pub fn relations(diagnosis: BorrowedFd<'_>, inode: u64) -> io::Result<Relations>
     parse_relations(&answer[..length])
 }
 
-/// The sockets of a network namespace that are connected to the one with this inode.
-pub fn connected_to(diagnosis: OwnedFd, inode: u64) -> io::Result<Vec<Relations>> {
+/// The datagram sockets of a network namespace.
+pub fn datagram_sockets(diagnosis: OwnedFd) -> io::Result<Vec<Relations>> {
     ask(diagnosis.as_fd(), 0, libc::NLM_F_DUMP)?;
     let (mut answer, mut found) = (vec![0u8; ANSWER_BYTES], Vec::new());
     loop {
@@ -79,7 +79,7 @@ pub fn connected_to(diagnosis: OwnedFd, inode: u64) -> io::Result<Vec<Relations>
             if i32::from(u16::from_ne_bytes([low, high])) == libc::NLMSG_DONE {
                 return Ok(found);
             }
-            found.extend(Some(parse_relations(rest)?).filter(|it| it.peer == Some(inode)));
+            found.extend(Some(parse_relations(rest)?).filter(|it| i32::from(it.kind) == libc::SOCK_DGRAM));
             rest = rest
                 .get((u32::from_ne_bytes([a, b, c, d]) as usize).next_multiple_of(4)..)
                 .unwrap_or_default();

@@ -16,6 +16,8 @@ use std::sync::atomic::{Ordering::SeqCst, compiler_fence};
 
 /// No message is that long, because the kernel needs most of it in one allocation of at most 4 MiB.
 const SLOT_BYTES: usize = 5 << 20;
+const ADDRESS_BYTES: usize = size_of::<libc::sockaddr_un>();
+const FAMILY_BYTES: usize = size_of::<libc::sa_family_t>();
 const NOT_DONE: u32 = u32::MAX;
 
 #[repr(C)]
@@ -24,6 +26,10 @@ struct Slot {
     label: u64,
     call: libc::mmsghdr,
     control: [u8; CONTROL_BYTES],
+    /// The address of a sender.
+    address: [u8; ADDRESS_BYTES],
+    /// What the caller has noted, after a byte with its length.
+    note: [u8; 256],
     bytes: [u8; SLOT_BYTES - PAGE_BYTES],
 }
 
@@ -77,6 +83,24 @@ impl Slots {
         (bytes.to_vec(), control.descriptors.len(), control.credentials)
     }
 
+    /// The name of the socket that has sent such a message. It is empty if that has none. An abstract one begins with a zero byte.
+    pub fn sender_name(&self, slot: usize) -> &[u8] {
+        let Slot { address, call, .. } = self.slot(slot);
+        match address
+            .get(FAMILY_BYTES..ADDRESS_BYTES.min(call.msg_hdr.msg_namelen as usize))
+            .unwrap_or_default()
+        {
+            name @ [0, ..] => name,
+            path => path.split(|byte| *byte == 0).next().unwrap_or_default(),
+        }
+    }
+
+    /// What was passed to [`Slots::receive`].
+    pub fn note(&self, slot: usize) -> &[u8] {
+        let [length, bytes @ ..] = &self.slot(slot).note;
+        &bytes[..usize::from(*length)]
+    }
+
     fn control(&self, slot: usize) -> Control {
         let slot = self.slot(slot);
         Control::parse(slot.control.get(..slot.call.msg_hdr.msg_controllen).unwrap_or_default())
@@ -102,15 +126,23 @@ impl Slots {
     }
 
     /// Receives or copies the next message, and returns its descriptors. `place` is a slot and a label. `None` if none waits.
+    /// Up to 255 bytes are `noted` with it.
     pub fn receive(
         &mut self,
         place: (usize, u64),
-        socket: BorrowedFd<'_>,
+        (socket, noted): (BorrowedFd<'_>, &[u8]),
         peeks: bool,
     ) -> io::Result<Option<Vec<OwnedFd>>> {
         let Slot {
-            call, control, bytes, ..
+            call,
+            control,
+            bytes,
+            address,
+            note,
+            ..
         } = self.begin(place);
+        note[0] = noted.len().try_into().map_err(io::Error::other)?;
+        note[1..][..noted.len()].copy_from_slice(noted);
         let mut part = libc::iovec {
             iov_base: bytes.as_mut_ptr().cast(),
             iov_len: bytes.len(),
@@ -118,9 +150,10 @@ impl Slots {
         let header = &mut call.msg_hdr;
         (header.msg_iov, header.msg_control, header.msg_controllen) =
             (&raw mut part, control.as_mut_ptr().cast(), CONTROL_BYTES);
+        (header.msg_name, header.msg_namelen) = (address.as_mut_ptr().cast(), ADDRESS_BYTES as u32);
         let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC | if peeks { libc::MSG_PEEK } else { 0 };
         loop {
-            // SAFETY: the header points to buffers that outlive the call, with their true lengths. It never has a name.
+            // SAFETY: the header points to buffers that outlive the call, with their true lengths.
             match check(unsafe { libc::recvmmsg(socket.as_raw_fd(), call, 1, flags, std::ptr::null_mut()) }.into()) {
                 // SAFETY: the call has just made them.
                 Ok(_) => return Ok(Some(unsafe { self.control(place.0).into_descriptors() })),
@@ -132,11 +165,11 @@ impl Slots {
         }
     }
 
-    /// Sends a message without waiting. A sender with the PID 0 becomes a process that has ended.
+    /// Sends a message without waiting, `to` a name or to the peer. A sender with the PID 0 becomes a process that has ended.
     pub fn send(
         &mut self,
         place: (usize, u64),
-        socket: BorrowedFd<'_>,
+        (socket, to): (BorrowedFd<'_>, Option<&[u8]>),
         bytes: &[u8],
         descriptors: &[BorrowedFd<'_>],
         sender: Option<Credentials>,
@@ -151,6 +184,10 @@ impl Slots {
         let header = &mut call.msg_hdr;
         (header.msg_iov, header.msg_control, header.msg_controllen) =
             (&raw mut part, control.as_ptr().cast_mut().cast(), control.len());
+        let mut address = to.map(|name| [&(libc::AF_UNIX as libc::sa_family_t).to_ne_bytes(), name].concat());
+        (header.msg_name, header.msg_namelen) = address.as_mut().map_or((std::ptr::null_mut(), 0), |it| {
+            (it.as_mut_ptr().cast(), it.len() as u32)
+        });
         let (call, flags) = (&raw mut *call, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL);
         let send = || {
             // SAFETY: as in `receive`.

@@ -117,16 +117,24 @@ fn a_later_mapping_of_the_slots_shows_what_was_sent_and_received() {
         gid: 77,
     };
     earlier
-        .send((0, 7), a.as_fd(), b"text", &[a.as_fd()], Some(sender))
+        .send((0, 7), (a.as_fd(), None), b"text", &[a.as_fd()], Some(sender))
         .unwrap();
-    assert_eq!(earlier.receive((1, 8), b.as_fd(), false).unwrap().unwrap().len(), 1);
-    assert!(earlier.receive((2, 9), b.as_fd(), false).unwrap().is_none());
+    assert_eq!(
+        earlier
+            .receive((1, 8), (b.as_fd(), b"note"), false)
+            .unwrap()
+            .unwrap()
+            .len(),
+        1
+    );
+    assert!(earlier.receive((2, 9), (b.as_fd(), b""), false).unwrap().is_none());
     drop(earlier);
     let later = slots::Slots::map(&file, 3).unwrap();
     assert_eq!(
         [0, 1, 2].map(|slot| later.outcome(slot)),
         [Some((7, 4)), Some((8, 4)), None]
     );
+    assert_eq!(later.note(1), b"note");
     let (bytes, descriptors, from) = later.message(1);
     assert_eq!((&*bytes, descriptors, from.unwrap().uid), (&b"text"[..], 1, 1234));
     assert_ne!(from.unwrap().pid, std::process::id() as i32);

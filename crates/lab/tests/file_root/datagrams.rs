@@ -1,0 +1,223 @@
+//! Datagram sockets with a name in the file root.
+
+use super::sockets::{DOOR, agent};
+use super::{Apart, does};
+use crate::support::until;
+
+const NEW: &str = "new = lambda: socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)";
+
+#[test]
+fn the_datagrams_of_a_moved_client_name_their_sender() {
+    let it = Apart::new("door-datagrams");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(
+        &mut server,
+        &[
+            "s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); s.bind(door); s.setsockopt(1, socket.SO_PASSCRED, 1)",
+            "def hear(): text, [(_, _, who)], *_ = s.recvmsg(9, 99); return text, *memoryview(who).cast('i')",
+        ],
+    );
+    does(
+        &mut client,
+        &[
+            "def call(): c = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); c.connect(door); return c",
+            "become(2000); c = call(); u = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)",
+        ],
+    );
+    for node in ["n2", "n3", "n1"] {
+        it.lab.move_process(client.pid, node);
+        for send in [
+            "c.send(b'x')",
+            "call().send(b'x')",
+            "c = call(); c.send(b'x')",
+            "u.sendmsg([b'x'], [], 0, door)",
+        ] {
+            does(&mut client, &[send]);
+            assert_eq!(
+                server.ask("hear()"),
+                format!("(b'x', {}, 2000, 2001)", client.pid),
+                "{send} on {node}"
+            );
+        }
+    }
+    it.lab.move_process(client.pid, "n2");
+    client.send("sum(u.sendto(bytes([n]), door) for n in range(40))");
+    assert_eq!(
+        server.ask("b''.join(s.recv(9) for _ in range(40)) == bytes(range(40)), s.close()"),
+        "(True, None)"
+    );
+    assert_eq!(client.answer(), "40");
+    assert!(client.ask("u.sendto(b'x', door)").starts_with("ConnectionRefusedError"));
+}
+
+#[test]
+fn a_moved_logger_gets_each_datagram_once_from_all_nodes() {
+    let it = Apart::new("door-logger");
+    let [mut server, mut near, mut far] = ["server", "near", "far"].map(|name| agent(&it, name));
+    it.lab.move_process(far.pid, "n3");
+    does(
+        &mut server,
+        &[
+            NEW,
+            "s = new(); s.bind(door); s.setsockopt(1, socket.SO_PASSCRED, 1)",
+            "def hear(): text, [(_, _, who)], _, name = s.recvmsg(9, 99); return text, memoryview(who).cast('i')[1], name",
+        ],
+    );
+    for client in [&mut near, &mut far] {
+        does(client, &[NEW, "become(2000); c = new(); c.connect(door)"]);
+    }
+    for node in ["n2", "n3", "n1", "n2"] {
+        does(&mut near, &["c.send(b'one'); c.send(b'two')"]);
+        it.lab.move_process(server.pid, node);
+        assert_eq!(
+            server.ask("hear()[0], hear()[0], s.getsockname() == door"),
+            "(b'one', b'two', True)"
+        );
+        for client in [&mut near, &mut far] {
+            for send in ["c.send(b'x')", "new().sendto(b'x', door)"] {
+                does(client, &[send]);
+                assert_eq!(server.ask("hear()"), "(b'x', 2000, None)", "{send} on {node}");
+            }
+        }
+    }
+    [&mut near, &mut far]
+        .into_iter()
+        .for_each(|it| does(it, &["c.close()"]));
+    it.lab.signal_daemon("n1", 9);
+    does(&mut near, &["new().sendto(b'late', door)"]);
+    it.lab.start_daemon("n1");
+    assert_eq!(server.ask("hear()[0], s.close()"), "(b'late', None)");
+    until("the server has gone", || {
+        near.ask("new().connect(door)").starts_with("ConnectionRefusedError")
+    });
+}
+
+#[test]
+fn a_server_answers_the_datagrams_of_a_moved_client_at_its_name() {
+    let it = Apart::new("door-answers");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(
+        &mut server,
+        &["become(1000); s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); s.bind(door)"],
+    );
+    does(&mut client, &["become(2000)"]);
+    for name in ["door + '.client'", "''", "b'\\0client'"] {
+        it.lab.move_process(client.pid, "n2");
+        does(
+            &mut client,
+            &[&format!(
+                "c = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); c.bind({name}); c.connect(door)"
+            )],
+        );
+        for next in [Some("n3"), Some("n1"), None] {
+            does(&mut client, &["c.send(b'ask')"]);
+            does(
+                &mut server,
+                &["text, sender = s.recvfrom(9); s.sendto(text.upper(), sender)"],
+            );
+            assert_eq!(client.ask("c.recvfrom(9)"), format!("(b'ASK', '{DOOR}')"));
+            assert_eq!(server.ask("sender"), client.ask("c.getsockname()"));
+            next.inspect(|node| _ = it.lab.move_process(client.pid, node));
+        }
+    }
+    assert_eq!(
+        it.at_home("ls -A; stat -c '%a %u' door.client"),
+        "door\ndoor.client\n777 2000\n"
+    );
+}
+
+#[test]
+fn a_moved_server_answers_each_sender_at_its_name() {
+    let it = Apart::new("door-answering");
+    let mut server = agent(&it, "server");
+    does(&mut server, &[NEW, "become(1000); s = new(); s.bind(door)"]);
+    let mut clients = ["n1", "n2"].map(|node| {
+  let mut client = agent(&it, node);
+  (node != "n1").then(|| it.lab.move_process(client.pid, node));
+  does(&mut client, &[NEW, &format!("become(2000); every = [new() for _ in range(4)]; [c.bind(name) for c, name in zip(every, [door + '.{node}', '', door + '-{node}', ''])]")]);
+  client
+ });
+    for node in ["n2", "n3", "n1", "n3"] {
+        it.lab.move_process(server.pid, node);
+        for client in &mut clients {
+            if node == "n2" {
+                does(client, &["[c.connect(door) for c in every[2:]]"]);
+            }
+            for (index, send) in ["sendto(b'', door)", "sendto(b'', door)", "send(b'')", "send(b'')"]
+                .iter()
+                .enumerate()
+            {
+                does(client, &[&format!("c = every[{index}]; c.{send}")]);
+                does(
+                    &mut server,
+                    &["_, sender = s.recvfrom(9); [s.sendto(it, sender) for it in (b'one', b'two')]"],
+                );
+                assert_eq!(
+                    client.ask("(c.recv(9), *c.recvfrom(9))"),
+                    format!("(b'one', b'two', '{DOOR}')"),
+                    "{index} on {node}"
+                );
+                assert_eq!(server.ask("sender"), client.ask("c.getsockname()"));
+            }
+        }
+    }
+    let [near, _] = &mut clients;
+    // There are more of these than stand-ins, and they leave before their answers.
+    near.send("any(c.bind('') or c.sendto(b'', door) or c.close() for c in (new() for _ in range(50)))");
+    does(&mut server, &["for _ in range(50): s.sendto(*s.recvfrom(9))"]);
+    assert_eq!(near.answer(), "False");
+    does(near, &["os.chmod(door + '.n1', 0o700); every[2].close()"]);
+    for (name, error) in [(".n1", "Permission"), ("-n1", "ConnectionRefused")] {
+        assert!(
+            server
+                .ask(&format!("s.sendto(b'x', door + '{name}')"))
+                .starts_with(error),
+            "{name}"
+        );
+    }
+    does(near, &["os.chmod(door + '.n1', 0o777); c = every[0]"]);
+    does(&mut server, &["s.connect(door + '.n1')"]);
+    for node in ["n2", "n1", "n3"] {
+        does(&mut server, &["s.send(b'own')"]);
+        does(near, &["c.sendto(*c.recvfrom(9))"]);
+        assert_eq!(server.ask("s.recvfrom(9)"), format!("(b'own', '{DOOR}.n1')"));
+        it.lab.move_process(server.pid, node);
+    }
+}
+
+#[test]
+fn no_answer_is_lost_or_doubled_by_a_move_or_a_killed_daemon() {
+    let it = Apart::new("door-answer-kills");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &[NEW, "s = new(); s.bind(door)"]);
+    server.send("while True: s.sendto(*s.recvfrom(9))");
+    does(
+        &mut client,
+        &[
+            NEW,
+            "import itertools, threading; c = new(); c.bind(door + '.client'); got = []",
+            "threading.Thread(target=lambda: any(c.sendto(b'%d' % n, door) and got.append(int(c.recv(9))) or time.sleep(.002) for n in itertools.count())).start()",
+        ],
+    );
+    let mut goes_on = || {
+        let before = client.ask("len(got)");
+        until("more answers come", || {
+            client.ask(&format!("len(got) > {before} + 3")) == "True"
+        });
+        assert_eq!(
+            client.ask("[it for it in enumerate(got[:]) if it[0] != it[1]][:3]"),
+            "[]"
+        );
+    };
+    for node in ["n2", "n3", "n1", "n2"] {
+        it.lab.move_process(server.pid, node);
+        goes_on();
+    }
+    for (round, node) in (0..6).zip(["n1", "n2"].into_iter().cycle()) {
+        it.lab.signal_daemon(node, 9);
+        it.lab.start_daemon_with_fuse(node, 300 + 7 * round);
+        it.lab.daemon(node).inspect(|daemon| daemon.until_ended());
+        it.lab.start_daemon(node);
+        goes_on();
+    }
+}
