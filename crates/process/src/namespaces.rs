@@ -6,6 +6,7 @@ mod pids;
 mod users;
 
 pub use pids::InnerPids;
+pub(crate) use pids::lowered_limit;
 pub use users::{UserNamespace, may_have};
 
 use crate::obstacle::obstacle;

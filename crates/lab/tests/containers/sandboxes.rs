@@ -100,3 +100,20 @@ fn a_pid_namespace_leaves_its_parent_and_other_sandboxes_are_refused() {
         );
     }
 }
+
+#[test]
+fn a_pid_namespace_with_fewer_pids_is_refused() {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    if release.split('.').map_while(|it| it.parse::<u32>().ok()).lt([6, 14]) {
+        return println!("NOT RUN: pid_max belongs to the whole machine before Linux 6.14");
+    }
+    let (it, agent) = super::enclosed::enclosed(
+        "pid-max",
+        &[],
+        "unshare -pf sh -c 'echo 999 >/proc/sys/kernel/pid_max; exec \"$@\"' -",
+    );
+    has(
+        said(&it.lab.dunlin(&["move", "--tree", &agent.pid.to_string(), "n2"]), 4),
+        "kernel.pid_max",
+    );
+}

@@ -76,6 +76,9 @@ fn ask(
     trap: Trap,
     watch: bool,
 ) -> Result<FirstAnswers, CaptureError> {
+    if let Some(found) = crate::namespaces::lowered_limit(thread, foothold)? {
+        return Err(CaptureError::Obstacles(vec![found]));
+    }
     let mut script = Script::new(&foothold.arena);
     let questions = ProcessQuestions::ask(&mut script, timers);
     let compared = landlock::ask(&mut script, comparison);

@@ -1,8 +1,15 @@
 //! The second PIDs of tasks in a PID namespace within the nest. Only the calls that such a task makes use them.
 
+use crate::error::CaptureError;
+use crate::obstacle::obstacle;
+use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::foothold::Foothold;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
+use dunlin_sys::ptrace::Stopped;
+use dunlin_sys::script::Script;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -64,4 +71,35 @@ impl InnerPids {
     pub fn add(&mut self, more: &InnerPids) {
         self.0.extend(&more.0);
     }
+}
+
+/// Reports a `kernel.pid_max` below the machine's, if this thread is PID 1 of a namespace. /proc shows that only to members.
+pub(crate) fn lowered_limit(thread: &Stopped, foothold: &Foothold) -> Result<Option<Obstacle>, CaptureError> {
+    /// CLONE_VM, CLONE_FS and CLONE_FILES, so that nothing is copied.
+    const FLAGS: u64 = 0x700;
+    const EINVAL: i64 = 22;
+    let status = ProcDir::process(thread.tid()).status()?;
+    if !status.is_inner_init() {
+        return Ok(None);
+    }
+    let machines: i32 = std::fs::read_to_string("/proc/sys/kernel/pid_max")?
+        .trim()
+        .parse()
+        .map_err(std::io::Error::other)?;
+    let mut script = Script::new(&foothold.arena);
+    // The call fails in any case, because the nest has a PID 1.
+    let wanted = script.bytes([machines - 1, 1].map(i32::to_le_bytes).as_flattened());
+    let words = [FLAGS, 0, 0, 0, 0, 0, 0, 0, wanted.address, 2].map(u64::to_le_bytes);
+    let arguments = script.bytes(words.as_flattened());
+    let probe = script.attempt("clone3", nr::CLONE3, &[arguments.address, size_of_val(&words) as u64]);
+    let pid = Pid(status.nest_pid());
+    Ok((script.run(thread)?.of(probe) == -EINVAL).then(|| {
+        obstacle(
+            pid,
+            "permission",
+            format_args!("the PID namespace of process {pid}"),
+            "no move keeps its kernel.pid_max",
+            "start the program without that",
+        )
+    }))
 }
