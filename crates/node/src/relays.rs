@@ -8,6 +8,7 @@
 //! ends, because the copy of a process that does not run closes its descriptors. Init has copies of everything that
 //! the daemon holds, so programs only wait while there is no daemon.
 
+mod agreed;
 mod appetite;
 mod buffers;
 mod carriers;
@@ -25,7 +26,6 @@ mod passing;
 mod proxy;
 mod pump;
 mod readers;
-mod stand_ins;
 mod streams;
 mod transfer;
 mod watches;
@@ -406,7 +406,7 @@ impl Relaying for Relays {
         opened.map_err(io::Error::other)?;
         let proxy = Proxy::new(&self.nest, id, (original, None), Inode::of(&near)?, far)?;
         if original.role == Role::Datagrams && rustix::net::getpeername(&near).is_err() {
-            proxy.set_stand_ins(&self.nest, stand_ins::StandIns::of(&near))?;
+            proxy.set_stand_ins(&self.nest, proxy::stand_ins::StandIns::of(&near))?;
         }
         self.add(proxy).map(|()| near)
     }

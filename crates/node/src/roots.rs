@@ -130,7 +130,7 @@ impl FileRoots {
         if this.config.state_dir.join(dunlin_files::control::SOCKET_NAME).exists() {
             log("taking over the file service", this.service().map(drop));
         }
-        this.follow_mounts()?;
+        mount_points::follow_mounts(&this)?;
         Ok(this)
     }
 

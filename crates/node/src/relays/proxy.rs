@@ -3,11 +3,12 @@
 //! Programs have the *near* end, and the daemon has the *far* end. Only the proxy's pump reads and writes there. Other
 //! threads ask the pump for a *flush*, and get a ticket by which they see when it is done.
 
+pub(super) mod stand_ins;
+
 use super::Relays;
 use super::buffers::Buffers;
 use super::messages::CloseRelay;
 use super::openers::Opener;
-use super::stand_ins::{StandIn, StandIns, StandsFor};
 use crate::watcher::{Watcher, readiness, reopen};
 use dunlin_cluster::relay::Update;
 use dunlin_nest::{Entry, Nest, Record};
@@ -19,6 +20,7 @@ use dunlin_sys::mutex::{IgnorePoison, lock};
 use rustix::event::PollFlags;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
+use stand_ins::{StandIn, StandIns, StandsFor};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -160,7 +162,7 @@ impl Proxy {
         let proxy = Proxy::of(record, (Buffers::new()?, far))?;
         proxy.may_have_left.store(false, SeqCst);
         if original.role == Role::Terminal {
-            super::carriers::terminal::prepare(proxy.far.as_fd(), proxy.buffers.notes())?;
+            super::agreed::prepare(proxy.far.as_fd(), proxy.buffers.notes())?;
         }
         proxy.keep(nest)?;
         Ok(proxy)

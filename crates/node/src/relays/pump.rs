@@ -3,9 +3,9 @@
 use super::carriers::{self, Carried, Step, terminal};
 use super::loopback::{self, NearEnd};
 use super::messages::OpenStream;
+use super::proxy::stand_ins::StandIn;
 use super::proxy::{FlushError, Proxy};
 use super::readers::Readers;
-use super::stand_ins::StandIn;
 use super::transfer::{Inspector, WINDOW_BYTES};
 use super::{CHECK_EVERY, RETRY_AFTER, Relays, directions};
 use super::{events, streams};

@@ -26,67 +26,71 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Each has a member of its namespace, the number of its mount, and its path in its file system. Linux reuses such numbers.
 pub(super) type KeptPoints = BTreeSet<(i32, u64, PathBuf)>;
 
-impl FileRoots {
-    pub(super) fn follow_mounts(self: &Arc<Self>) -> io::Result<()> {
-        ticker::every("mount points", self, LOOK_EVERY, FileRoots::keep_new_points)
-    }
+pub(super) fn follow_mounts(roots: &Arc<FileRoots>) -> io::Result<()> {
+    ticker::every("mount points", roots, LOOK_EVERY, keep_new_points)
+}
 
-    /// See [`Wish::MountPoints`](dunlin_files::control::Wish::MountPoints).
-    pub(super) fn keep_points_for(self: Arc<Self>, line: OwnedFd) {
-        log(
-            "looking for mount points",
-            ticker::spawn("mount points", move || {
-                log(
-                    "telling the file service of namespaces",
-                    self.link()
-                        .and_then(|it| it.tell(&Order::Outside(self.outside()), None)),
-                );
-                self.keep_new_points();
-                drop(line);
-            }),
-        );
-    }
+/// See [`Wish::MountPoints`](dunlin_files::control::Wish::MountPoints).
+pub(super) fn keep_points_for(roots: Arc<FileRoots>, line: OwnedFd) {
+    log(
+        "looking for mount points",
+        ticker::spawn("mount points", move || {
+            log(
+                "telling the file service of namespaces",
+                roots
+                    .link()
+                    .and_then(|it| it.tell(&Order::Outside(outside(&roots)), None)),
+            );
+            keep_new_points(&roots);
+            drop(line);
+        }),
+    );
+}
 
-    /// The inode numbers of the mount namespaces that are no sandboxes.
-    fn outside(&self) -> Vec<u64> {
-        let views = self.listed_views();
-        let all = views
-            .iter()
-            .map(|it| it.mounted.namespace.as_fd())
-            .chain([self.mounts.as_fd()]);
-        all.filter_map(|it| Some(rustix::fs::fstat(it).ok()?.st_ino)).collect()
-    }
+/// The inode numbers of the mount namespaces that are no sandboxes.
+fn outside(roots: &FileRoots) -> Vec<u64> {
+    let views = roots.listed_views();
+    let all = views
+        .iter()
+        .map(|it| it.mounted.namespace.as_fd())
+        .chain([roots.mounts.as_fd()]);
+    all.filter_map(|it| Some(rustix::fs::fstat(it).ok()?.st_ino)).collect()
+}
 
-    fn keep_new_points(self: &Arc<Self>) {
-        let (views, volumes) = (self.listed_views(), lock(&self.volumes).clone());
-        let of_volumes = volumes
-            .values()
-            .filter(|it| !it.path.starts_with(CONTAINERS))
-            .map(|it| &it.mounted);
-        let served: Vec<&Mounted> = views.iter().map(|it| &it.mounted).chain(of_volumes).collect();
-        if served.is_empty() {
-            return;
-        }
-        let (outside, link) = (self.outside(), |host| ProcDir::process(host).path("ns/mnt"));
-        let each = census::all(&self.nest)
-            .into_iter()
-            .rev()
-            .filter_map(|(host, _)| Some((fs::metadata(link(host)).ok()?.ino(), host)));
-        let mut kept = KeptPoints::new();
-        for host in BTreeMap::from_iter(each.filter(|it| !outside.contains(&it.0))).into_values() {
-            let all = File::open(link(host))
-                .and_then(|it| mounts_of(it.as_fd()))
-                .unwrap_or_default();
-            for (mounted, id, path) in points(&all, &served).take(MAX_MOUNTS) {
-                let point = (host, id, path);
-                let is_known = lock(&self.kept_points).contains(&point);
-                if is_known || self.link().and_then(|link| mounted.keep_names(&link, &point.2)).is_ok() {
-                    kept.insert(point);
-                }
+fn keep_new_points(roots: &Arc<FileRoots>) {
+    let (views, volumes) = (roots.listed_views(), lock(&roots.volumes).clone());
+    let of_volumes = volumes
+        .values()
+        .filter(|it| !it.path.starts_with(CONTAINERS))
+        .map(|it| &it.mounted);
+    let served: Vec<&Mounted> = views.iter().map(|it| &it.mounted).chain(of_volumes).collect();
+    if served.is_empty() {
+        return;
+    }
+    let (outside, link) = (outside(roots), |host| ProcDir::process(host).path("ns/mnt"));
+    let each = census::all(&roots.nest)
+        .into_iter()
+        .rev()
+        .filter_map(|(host, _)| Some((fs::metadata(link(host)).ok()?.ino(), host)));
+    let mut kept = KeptPoints::new();
+    for host in BTreeMap::from_iter(each.filter(|it| !outside.contains(&it.0))).into_values() {
+        let all = File::open(link(host))
+            .and_then(|it| mounts_of(it.as_fd()))
+            .unwrap_or_default();
+        for (mounted, id, path) in points(&all, &served).take(MAX_MOUNTS) {
+            let point = (host, id, path);
+            let is_known = lock(&roots.kept_points).contains(&point);
+            if is_known
+                || roots
+                    .link()
+                    .and_then(|link| mounted.keep_names(&link, &point.2))
+                    .is_ok()
+            {
+                kept.insert(point);
             }
         }
-        *lock(&self.kept_points) = kept;
     }
+    *lock(&roots.kept_points) = kept;
 }
 
 /// The mounts that lie in these file systems, the oldest first. Each comes with its number and its path there.

@@ -92,7 +92,8 @@ impl FileRoots {
             for (wish, line) in wishes {
                 let Some(this) = weak.upgrade() else { return };
                 if wish == Wish::MountPoints {
-                    line.into_iter().for_each(|it| this.clone().keep_points_for(it));
+                    line.into_iter()
+                        .for_each(|it| super::mount_points::keep_points_for(this.clone(), it));
                     continue;
                 }
                 match (line.map(WaitingCall::on), this.socket_calls.get()) {

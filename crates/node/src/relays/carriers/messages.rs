@@ -3,7 +3,7 @@
 use super::descriptors::{Courier, Delivery, WINDOW};
 use super::{Carrier, Step, addresses};
 use crate::relays::Relays;
-use crate::relays::stand_ins::StandIn;
+use crate::relays::proxy::stand_ins::StandIn;
 use crate::relays::transfer::WIDE_BYTES;
 use crate::watcher::readiness;
 use dunlin_cluster::relay::{Chunk, Enclosure, Enclosures, receipt, taken};

@@ -2,6 +2,7 @@
 //! origin echoes and edits lines.
 
 use super::{Carrier, Step};
+use crate::relays::agreed::{EXTPROC, LOCAL, agree, changed, essence, with_extproc};
 use crate::relays::transfer::{ALL_BYTES, discard, or_nothing};
 use crate::watcher::{readiness, reopen};
 use dunlin_cluster::relay::{Buffer, Enclosures, Side};
@@ -13,26 +14,13 @@ use rustix::fs::OFlags;
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::pipe::{PIPE_BUF, SpliceFlags, splice};
 use rustix::termios::{LocalModes, OutputModes, SpecialCodeIndex, tcgetattr};
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::FileExt;
-
-const EXTPROC: u32 = LocalModes::EXTPROC.bits();
-/// The place of `c_lflag` in [`TtyState::modes`].
-const LOCAL: usize = 3;
-/// Where the notes of a proxy have the settings on which both sides have agreed last.
-const AGREED_AT: u64 = 8;
 
 #[derive(Default)]
 pub(super) struct Terminal {
     /// The settings in the last request or reply.
     told: Option<TtyState>,
-}
-
-/// Records the settings of a new proxy, before a program can change them.
-pub(in crate::relays) fn prepare(master: BorrowedFd<'_>, notes: &File) -> io::Result<()> {
-    agree(notes, &state(master)?)
 }
 
 /// How many bytes no program has read from a proxy. `None` if it is closed.
@@ -50,31 +38,6 @@ fn waiting_at(end: BorrowedFd<'_>) -> io::Result<u64> {
         Err(Errno::IO) => Ok(0),
         bytes => Ok(bytes?.max(is_ready.into())),
     }
-}
-
-fn with_extproc(mut settings: TtyState, flags: u32) -> TtyState {
-    settings.modes[LOCAL] = settings.modes[LOCAL] & !EXTPROC | flags & EXTPROC;
-    settings
-}
-
-fn essence(settings: &TtyState) -> Vec<u8> {
-    [
-        with_extproc(*settings, 0).modes.map(u32::to_le_bytes).as_flattened(),
-        &settings.codes,
-    ]
-    .concat()
-}
-
-fn agree(notes: &File, settings: &TtyState) -> io::Result<()> {
-    notes.write_all_at(&essence(settings), AGREED_AT)
-}
-
-/// The settings of a proxy, if a program has changed them.
-fn changed(step: &Step<'_>) -> io::Result<Option<TtyState>> {
-    let now = state(step.turn.end)?;
-    let mut agreed = essence(&now);
-    step.turn.notes().read_exact_at(&mut agreed, AGREED_AT)?;
-    Ok((agreed != essence(&now)).then_some(now))
 }
 
 /// The original may block, and its flags are those of programs.
@@ -144,7 +107,7 @@ impl Carrier for Terminal {
         self.told = if step.is_origin() {
             state(step.turn.end).ok()
         } else {
-            changed(step)?
+            changed(step.turn.end, step.turn.notes())?
         };
         Ok(self.told.map(|it| Enclosures {
             settings: Some(it),
@@ -164,7 +127,7 @@ impl Carrier for Terminal {
         if step.is_origin() {
             return set_settings(end, &with_extproc(theirs, own.modes[LOCAL])).map(|()| false);
         }
-        if essence(&theirs) != essence(&own) && changed(step)?.is_none() {
+        if essence(&theirs) != essence(&own) && changed(step.turn.end, step.turn.notes())?.is_none() {
             set_settings(end, &with_extproc(theirs, own.modes[LOCAL]))?;
             agree(notes, &theirs)?;
         }
@@ -175,7 +138,7 @@ impl Carrier for Terminal {
         Ok(if step.is_origin() {
             state(step.turn.end).ok() != self.told
         } else {
-            changed(step)?.is_some()
+            changed(step.turn.end, step.turn.notes())?.is_some()
         })
     }
 

@@ -7,7 +7,7 @@ use crate::peers::{Request, Services};
 use crate::relays::Relays;
 use crate::relays::opening::Opening;
 use crate::relays::proxy::Proxy;
-use crate::relays::stand_ins::{StandIns, StandsFor};
+use crate::relays::proxy::stand_ins::{StandIns, StandsFor};
 use dunlin_files::control::{SocketAct, SocketVerdict};
 use dunlin_files::link::WaitingCall;
 use dunlin_process::files::proc_fd;

@@ -2,7 +2,7 @@
 //!
 //! A *stand-in* has the name of a socket at the origin. It is connected to the program's socket, so nobody else can send to it.
 
-use super::proxy::Proxy;
+use super::Proxy;
 use crate::watcher::readiness;
 use dunlin_nest::Nest;
 use dunlin_process::files::proc_fd;
@@ -25,14 +25,14 @@ const MOST: usize = 32;
 
 /// What a stand-in is bound to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum StandsFor {
+pub(in crate::relays) enum StandsFor {
     /// The name of a sender. Answers reach it only if that is abstract.
     Sender(Vec<u8>),
     /// The file with this number, for one datagram.
     File(u64),
 }
 
-pub(super) struct StandIn {
+pub(in crate::relays) struct StandIn {
     pub stands_for: StandsFor,
     pub socket: OwnedFd,
     /// Whether another thread waits to see its datagram.
@@ -67,7 +67,7 @@ impl StandIn {
 }
 
 /// Those of a proxy.
-pub(super) struct StandIns {
+pub(in crate::relays) struct StandIns {
     /// The one that was used last comes last.
     all: Vec<Arc<StandIn>>,
     /// The file of the program's socket, unless its name is abstract.
