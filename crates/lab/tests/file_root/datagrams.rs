@@ -221,3 +221,40 @@ fn no_answer_is_lost_or_doubled_by_a_move_or_a_killed_daemon() {
         goes_on();
     }
 }
+
+#[test]
+fn no_datagram_is_lost_at_a_full_addressee() {
+    let it = Apart::new("door-full");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &[NEW, "s = new(); s.bind(door)"]);
+    it.lab.move_process(client.pid, "n2");
+    does(
+        &mut client,
+        &[
+            NEW,
+            "import threading; c = new(); c.bind(door + '.client'); sent = []",
+            "for mark in b'a', b'b': threading.Thread(target=lambda mark: [sent.append(c.sendto(mark + bytes([n]), door)) for n in range(60)], args=[mark]).start()",
+        ],
+    );
+    until("the queue is full", || client.ask("len(sent) > 20") == "True");
+    does(&mut server, &["s.sendto(b'early', door + '.client')"]);
+    assert_eq!(client.ask("c.recv(9)"), "b'early'");
+    server.send("while True: s.sendto(*s.recvfrom(9))");
+    assert_eq!(
+        client.ask(
+            "[it[1] for it in sorted((c.recv(9) for _ in range(120)), key=lambda it: it[0])] == 2 * list(range(60))"
+        ),
+        "True"
+    );
+    does(
+        &mut client,
+        &[
+            "local = new(); local.bind(''); local.sendto(b'near', door + '.client'); c.sendto(*c.recvfrom(9)); assert local.recv(9) == b'near'; os.chdir('/')",
+        ],
+    );
+    let left = it.lab.dunlin(&["move", &client.pid.to_string(), "n3", "--leave-files"]);
+    assert!(
+        String::from_utf8_lossy(&left.stderr).contains("a relayed datagram socket"),
+        "{left:?}"
+    );
+}

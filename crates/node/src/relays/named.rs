@@ -10,3 +10,4 @@ pub(super) mod forwarders;
 pub(super) mod origin;
 mod senders;
 pub(super) mod unconnected;
+mod waits;

@@ -337,7 +337,7 @@ impl Proxy {
         lock(&self.segments).contains(&segment)
     }
 
-    /// Whether something may have been written that has not reached the original. This never blocks.
+    /// Whether something may have been written that has not reached the original. No program can block this.
     pub fn has_output(&self) -> bool {
         let is_empty = match self.original.role {
             Role::Reader | Role::Watcher | Role::Listener | Role::Acceptor | Role::Door | Role::FifoReader => {

@@ -127,6 +127,12 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
         let may_close = closes_silently && programs.flushed_at.elapsed() < CHECK_EVERY;
         match next {
             Ok(Next::Now) => pause = MIN_PAUSE,
+            // Nothing announces room at an addressee.
+            Ok(Next::Soon | Next::OnChange) if proxy.is_sending.load(SeqCst) && proxy.is_unconnected() => {
+                if !proxy.watcher.wait(MAX_PAUSE) {
+                    proxy.wake();
+                }
+            }
             Ok(Next::OnChange) if !may_close && !proxy.is_spread.load(SeqCst) => {
                 proxy.watcher.wait(
                     closes_silently

@@ -42,6 +42,10 @@ impl Relayed {
         }
     }
 
+    fn is_unconnected(&self) -> bool {
+        matches!(&self.template, Template::Unix(socket) if socket.is_unconnected)
+    }
+
     fn in_freeze(self) -> Captured<Relayed> {
         Captured::State(Relayed {
             is_tentative: false,
@@ -178,6 +182,20 @@ impl Kind for Relayed {
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
+        let (kit, origin) = (&making.kit, self.original.origin);
+        if self.is_unconnected() && origin != kit.relays.here() && kit.files.outer().follows() != Some(origin) {
+            let (why, hint) = (
+                "its name is among the files that the process would leave",
+                "move it back to the node of those files first",
+            );
+            return Ok(Err(Box::new(obstacle::obstacle(
+                making.tracee.pid,
+                "descriptor",
+                "a relayed datagram socket",
+                why,
+                hint,
+            ))));
+        }
         let mut opened = self.open(making)?;
         if opened.is_err() && self.is_tentative {
             making.kit.common.unrelayed.insert(making.key);
@@ -189,9 +207,8 @@ impl Kind for Relayed {
     fn change(&self, before: &Relayed, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
         let object = |original: &Original| (original.origin, original.inode, original.role);
         let is_shut = matches!(&self.template, Template::Loopback(end) if end.is_shut);
-        let is_unconnected = |it: &Relayed| matches!(&it.template, Template::Unix(socket) if socket.is_unconnected);
         if making.kit.common.unrelayed.remove(&making.key)
-            || is_unconnected(self) != is_unconnected(before)
+            || self.is_unconnected() != before.is_unconnected()
             || is_shut
             || object(&self.original) != object(&before.original)
         {

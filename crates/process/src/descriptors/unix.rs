@@ -134,7 +134,7 @@ impl Kind for Box<UnixSocket> {
             if !matches!(shared::capture::<Self>(look)?, Ok(None)) {
                 return look.not_now("it has just been connected");
             }
-            if !relays.await_opening([self.inode; 2]) {
+            if !relays.await_opening([self.inode; 2]) || relays.original_of(self.inode).is_some() {
                 return look.not_now("its relay is being opened");
             }
         }

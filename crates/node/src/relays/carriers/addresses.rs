@@ -2,11 +2,14 @@
 
 use super::Step;
 use super::descriptors::{Courier, Delivery};
-use crate::relays::transfer::discard;
+use crate::relays::transfer::{discard, has_room};
 use dunlin_cluster::relay::Enclosure;
 use dunlin_process::files::proc_fd;
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
+use std::time::Duration;
+
+const PAUSE: Duration = Duration::from_millis(5);
 
 pub(super) fn send(
     courier: &mut Courier,
@@ -48,9 +51,12 @@ fn send_to(courier: &mut Courier, step: &mut Step<'_>, next: &Enclosure, is_urge
         courier.send(step, (step.turn.end, Some(name)), next, &next.message, is_urgent)
     });
     match sent {
-        Ok(Delivery::Done) => sent,
-        // Nothing announces room at an addressee. The proxy repeats a failed exchange.
-        Ok(Delivery::Full) => Err(io::Error::other("the addressee of a datagram does not read")),
+        // The queue of the addressee is full. Each failed call wakes the relay again.
+        Ok(Delivery::Full) if has_room(step.turn.end, false)? => {
+            std::thread::sleep(PAUSE);
+            sent
+        }
+        Ok(Delivery::Done | Delivery::Full) => sent,
         Err(error) if error.kind() != ErrorKind::StaleNetworkFileHandle => Err(error),
         // The addressee has closed its socket, which drops all unread datagrams.
         Ok(Delivery::Broken) | Err(_) => discard(step.turn.outlet(), 1).map(|_| Delivery::Done),

@@ -4,37 +4,31 @@ use super::acceptor;
 use super::origin::{ConnectByName, ListenByName};
 use super::senders::{self, SenderName};
 use super::unconnected::{self, Unconnected};
+use super::waits::{PAUSE, after, await_sender, when_full};
 use crate::calls::Crew;
 use crate::relays::opening::{Opening, SocketFile};
 use crate::relays::proxy::{Intake, Proxy};
 use crate::relays::transfer::check_socket_counts;
 use crate::relays::{Relays, fifos};
-use crate::ticker;
-use dunlin_files::control::{SocketAct, SocketCall, SocketVerdict};
+use dunlin_files::control::{SocketAct, SocketVerdict};
 use dunlin_files::link::WaitingCall;
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_process::relaying::{Inode, Role};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::{ProcDir, parse_call};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::{file_of, name_of};
 use dunlin_sys::socket::{STREAM, unix};
 use dunlin_sys::{nr, poll};
 use rustix::event::PollFlags;
-use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::sockopt::{set_socket_passcred, socket_peercred};
-use rustix::net::{SendFlags, SocketFlags, SocketType, accept_with, getsockname, listen};
+use rustix::net::{SocketFlags, SocketType, accept_with, getsockname, listen};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-/// How long a call may take after its verdict.
-const RETURNS_WITHIN: Duration = Duration::from_secs(5);
-/// The pause between looks whether it has returned.
-const PAUSE: Duration = Duration::from_micros(200);
+use std::time::Instant;
 
 pub(in crate::relays) fn serve(relays: &Arc<Relays>) {
     let (weak, crew) = (Arc::downgrade(relays), Arc::<Crew>::default());
@@ -105,15 +99,6 @@ fn socket_of(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, SocketT
     };
     let is_free = found.peer.is_none() || name.is_none() && matches!(waiting.call.act, SocketAct::Send(..));
     (is_free && !found.is_listening() && waiting.still_waits()).then_some((socket, kind, name))
-}
-
-/// The verdict on a call that has to wait for room.
-pub(super) fn when_full(call: &SocketCall, socket: &OwnedFd) -> io::Result<SocketVerdict> {
-    let is_hasty = matches!(call.act, SocketAct::Send(.., flags) if SendFlags::from_bits_retain(flags).contains(SendFlags::DONTWAIT));
-    Ok(match is_hasty || fcntl_getfl(socket)?.contains(OFlags::NONBLOCK) {
-        true => SocketVerdict::Failed(Errno::AGAIN.raw_os_error()),
-        false => SocketVerdict::Again,
-    })
 }
 
 /// The origin connects first, so the program gets the true error. Then the program's own call reaches a listener of the daemon.
@@ -193,22 +178,6 @@ fn flush_datagrams(relays: &Relays, file: SocketFile) -> bool {
     fifos::flush(relays, is_earlier).is_ok()
 }
 
-/// Waits until a datagram socket has reached the far end. If its call fails, the relay ends at once.
-pub(super) fn await_sender(call: &SocketCall, far: &OwnedFd, near: Inode) {
-    let number = if let SocketAct::Send(_, number, _) = call.act {
-        number
-    } else {
-        nr::CONNECT
-    };
-    let _ = after(call, number, || {
-        let has_come = poll::until(far, PollFlags::IN, Instant::now() + PAUSE)?
-            || number == nr::CONNECT
-                && unix::relations(unix::diagnosis_beside(far.as_fd())?.as_fd(), near.number)?.peer
-                    == Some(Inode::of(far)?.number);
-        has_come.then_some(()).ok_or(io::ErrorKind::NotConnected.into())
-    });
-}
-
 /// Listens as the server's user, and lets the call go on.
 fn accept_caller(waiting: &WaitingCall, listener: OwnedFd, server: &Rights) -> io::Result<OwnedFd> {
     server.run(|| Ok(listen(&listener, 1)?))?;
@@ -249,16 +218,4 @@ fn bind(
     let proxy = opening.proxy(near, file)?;
     *lock(&proxy.intake) = Intake::Open;
     relays.add(proxy).map(|()| SocketVerdict::Relayed)
-}
-
-/// Looks for the effect of a call, until its thread has left it. `look` must pause if it finds none.
-fn after<T>(call: &SocketCall, number: i64, look: impl Fn() -> io::Result<T>) -> io::Result<T> {
-    let may_be_in_it = || {
-        let text = ProcDir::process(call.thread).text("syscall");
-        text.is_ok_and(|text| text.starts_with("running") || parse_call(&text).is_some_and(|it| it.0 == number))
-    };
-    ticker::retry(RETURNS_WITHIN, Duration::ZERO, &look, |found| {
-        found.is_err() && may_be_in_it()
-    })
-    .or_else(|_| look())
 }

@@ -1,8 +1,8 @@
 //! Prepares the sendto(2) and connect(2) of a datagram socket that has a name and no peer. Its original makes the real call.
 
-use super::calls::{await_sender, when_full};
 use super::origin;
 use super::senders::{self, SenderName};
+use super::waits::{await_sender, when_full};
 use crate::peers::{Request, Services};
 use crate::relays::Relays;
 use crate::relays::opening::Opening;
@@ -11,7 +11,7 @@ use crate::relays::proxy::stand_ins::{StandIns, StandsFor};
 use dunlin_files::control::{SocketAct, SocketVerdict};
 use dunlin_files::link::WaitingCall;
 use dunlin_process::files::proc_fd;
-use dunlin_process::relaying::{Inode, Original, Role};
+use dunlin_process::relaying::{Inode, Original, Relaying, Role};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::path_of;
@@ -101,6 +101,13 @@ pub(super) fn prepare(
         Unconnected::Relayed(proxy) => (Some(proxy), None),
         Unconnected::Named(name) => (None, Some(name)),
     };
+    // Two threads can make the first call of a socket. No view has files of this node, so the key is free.
+    let own_turn = name
+        .as_ref()
+        .map(|_| relays.openings.turn((relays.peers.own(), near.number)));
+    if own_turn.as_ref().is_some_and(|it| it.is_err() || relays.is_proxy(near)) {
+        return Ok(SocketVerdict::Again);
+    }
     let Ok(_turn) = relays.openings.turn((call.root, file)) else {
         return Ok(SocketVerdict::Again);
     };

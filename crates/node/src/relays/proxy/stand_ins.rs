@@ -9,7 +9,7 @@ use dunlin_process::files::proc_fd;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::open_of_socket;
 use dunlin_sys::socket::unix_name::{bind_without_file, file_of, name_of};
-use dunlin_sys::socket::{in_network, tcp};
+use dunlin_sys::socket::{in_network, in_new_network, tcp};
 use rustix::event::PollFlags;
 use rustix::net::sockopt::set_socket_passcred;
 use rustix::net::{SocketAddrUnix, bind, connect, getpeername, getsockname};
@@ -162,20 +162,27 @@ impl Proxy {
         &self,
         nest: &Nest,
         stands_for: StandsFor,
-        bind: impl FnOnce(BorrowedFd<'_>) -> io::Result<()>,
+        bind: impl Fn(BorrowedFd<'_>) -> io::Result<()>,
     ) -> io::Result<Arc<StandIn>> {
-        let socket = OwnedFd::from(in_network(
-            open_of_socket(self.far.as_fd())?.as_fd(),
-            UnixDatagram::unbound,
-        )??);
         let file = lock(&self.stand_ins)
             .as_ref()
             .and_then(|it| it.file.as_ref().map(proc_fd));
-        match file {
-            Some(path) => connect(&socket, &SocketAddrUnix::new(path)?),
-            None => connect(&socket, &getpeername(&self.far)?.ok_or(io::ErrorKind::NotConnected)?),
-        }?;
-        bind(socket.as_fd())?;
+        let make = || {
+            let socket = OwnedFd::from(UnixDatagram::unbound()?);
+            match &file {
+                Some(path) => connect(&socket, &SocketAddrUnix::new(path)?),
+                None => connect(&socket, &getpeername(&self.far)?.ok_or(io::ErrorKind::NotConnected)?),
+            }?;
+            io::Result::Ok(socket)
+        };
+        let named = |socket: OwnedFd| bind(socket.as_fd()).map(|()| socket);
+        let socket = named(in_network(open_of_socket(self.far.as_fd())?.as_fd(), make)??).or_else(|error| {
+            match error.kind() {
+                // The sender is on this node, and gets its answers directly.
+                io::ErrorKind::AddrInUse => named(in_new_network(make)?),
+                _ => Err(error),
+            }
+        })?;
         set_socket_passcred(&socket, true)?;
         self.watcher.add(&socket)?;
         let new = Arc::new(StandIn {

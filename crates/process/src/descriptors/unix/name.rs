@@ -135,12 +135,14 @@ impl SocketFile {
     }
 }
 
-/// Whether a socket has a file that other nodes find in a view.
+/// Whether a socket of the nest's network has a file that other nodes find in a view.
 pub(super) fn is_in_file_root(look: &Look<'_>) -> io::Result<bool> {
     let Ok(file) = file_of(look.handle()?) else {
         return Ok(false);
     };
-    Ok(rustix::fs::fstat(&file)?.st_nlink > 0 && look.around.files.number_in_root(&file, &path_to(&file)?)?.is_some())
+    Ok(!is_in_own_network(look)?
+        && rustix::fs::fstat(&file)?.st_nlink > 0
+        && look.around.files.number_in_root(&file, &path_to(&file)?)?.is_some())
 }
 
 /// Reads the name of a socket. `None` if it has none.
