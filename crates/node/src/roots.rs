@@ -282,6 +282,7 @@ impl FileRoots {
         let paths = KERNEL_TREES.iter().map(Path::new).chain(optional);
         self.bind(&view, &Vec::from_iter(paths.map(Path::to_owned)))?;
         lock(&self.views).insert(node, view.clone());
+        mount_points::tell_outside(self);
         Ok(view)
     }
 

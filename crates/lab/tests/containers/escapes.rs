@@ -306,3 +306,14 @@ fn a_locked_file_that_returns_does_not_become_executable() {
     );
     has(said(&moved, 4), "noexec");
 }
+
+#[test]
+fn a_program_outside_a_sandbox_renames_without_its_daemon() {
+    for (flags, node) in [(["--on", "n2"], "n2"), (["--volume", OWN], "n1")] {
+        let (it, mut agent) = enclosed("plain-rename", &flags, "");
+        it.lab.signal_daemon(node, 19);
+        let renamed = agent.ask("os.rename('dir', 'other')");
+        it.lab.signal_daemon(node, 18);
+        assert_eq!(renamed, "None", "{flags:?}");
+    }
+}

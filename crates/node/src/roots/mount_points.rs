@@ -35,16 +35,19 @@ pub(super) fn keep_points_for(roots: Arc<FileRoots>, line: OwnedFd) {
     log(
         "looking for mount points",
         ticker::spawn("mount points", move || {
-            log(
-                "telling the file service of namespaces",
-                roots
-                    .link()
-                    .and_then(|it| it.tell(&Order::Outside(outside(&roots)), None)),
-            );
+            tell_outside(&roots);
             keep_new_points(&roots);
             drop(line);
         }),
     );
+}
+
+/// Spares the renames of ordinary programs the wait for a daemon.
+pub(super) fn tell_outside(roots: &Arc<FileRoots>) {
+    let told = roots
+        .link()
+        .and_then(|it| it.tell(&Order::Outside(outside(roots)), None));
+    log("telling the file service of namespaces", told);
 }
 
 /// The inode numbers of the mount namespaces that are no sandboxes.
@@ -63,7 +66,12 @@ fn keep_new_points(roots: &Arc<FileRoots>) {
         .values()
         .filter(|it| !it.path.starts_with(CONTAINERS))
         .map(|it| &it.mounted);
-    let served: Vec<&Mounted> = views.iter().map(|it| &it.mounted).chain(of_volumes).collect();
+    let served: Vec<&Mounted> = views
+        .iter()
+        .filter(|it| !roots.peers.is_dead(it.node))
+        .map(|it| &it.mounted)
+        .chain(of_volumes)
+        .collect();
     if served.is_empty() {
         return;
     }

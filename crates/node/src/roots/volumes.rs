@@ -140,6 +140,7 @@ impl FileRoots {
             },
             &[mounted.root.as_fd()],
         )?;
+        super::mount_points::tell_outside(self);
         mounted.cover(&directory)?;
         lock(&self.volumes).insert(
             id,
