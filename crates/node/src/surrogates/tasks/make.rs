@@ -7,7 +7,6 @@
 use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::{Surrogates, impossible, inject, other};
-
 use dunlin_process::confinement::tasks::may_fork;
 use dunlin_process::memory::forked::ForkedArea;
 use dunlin_process::namespaces::InnerPids;
