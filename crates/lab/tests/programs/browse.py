@@ -113,6 +113,7 @@ try:
 
     tap(card(traveller, "n3"))
     until("the choices on the phone", lambda: find('#choices button[data-to="n1"]').is_enabled())
+    until("the other choice is checked too", lambda: find('#choices button[data-to="n2"]').is_enabled())
     tap(find('#choices button[data-to="n1"]'))
     until("it runs on n1", lambda: card(traveller, "n1"))
 
