@@ -264,7 +264,7 @@ impl View {
         );
         let (is_lookup, thread) = (matches!(call, FileCall::Lookup(_)), caller.thread);
         let makes_name = !matches!(call, FileCall::Open { .. } | FileCall::Remove { .. });
-        let changes_nodes = call.changes_nodes();
+        let (changes_nodes, names) = (call.changes_nodes(), call.changed_names());
         let known = call
             .is_repeatable()
             .then(|| self.caches.ledger().known_to(thread, makes_name))
@@ -286,6 +286,10 @@ impl View {
             Err(Errno::STALE) if known.is_some() => self.caches.ledger().retries(thread),
             Err(_) | Ok(FileAnswer::Missing(_)) if is_lookup => self.caches.ledger().misses(thread),
             _ => {}
+        }
+        // The server takes it that the kernel learns of these changes by the reply.
+        if done.is_none() && !names.is_empty() {
+            self.caches.expire_soon(names);
         }
         match (done, result) {
             (Some(done), result) => done(self, result),

@@ -103,8 +103,8 @@ pub fn since_1970(time: StatxTimestamp) -> Duration {
 }
 
 /// How long ago a file with this ctime has changed. `None` unless it is quiet.
-pub fn age(changed: StatxTimestamp) -> Option<Duration> {
-    let age = SystemTime::UNIX_EPOCH.elapsed().ok()?.checked_sub(since_1970(changed));
+pub fn age(changed: Duration) -> Option<Duration> {
+    let age = SystemTime::UNIX_EPOCH.elapsed().ok()?.checked_sub(changed);
     age.filter(|age| *age >= QUIET_FOR)
 }
 

@@ -3,6 +3,7 @@
 //! Each connection has a thread. A call names one component of a path, and follows no link. So it cannot leave the nest's
 //! root directory.
 
+mod authors;
 mod claims;
 mod covers;
 mod data;
@@ -264,7 +265,8 @@ impl Errand<'_> {
             _ if call.changes_nodes() => Some(self.holder),
             _ => return self.carry_out(call),
         };
-        self.carry_out(call).inspect(|_| watches.settle(except))
+        self.carry_out_as_author(watches, call)
+            .inspect(|_| watches.settle(except))
     }
 
     fn carry_out(&self, call: FileCall) -> Result<FileAnswer> {

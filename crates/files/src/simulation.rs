@@ -4,14 +4,17 @@
 //! its caches before the server gives up on it, and the walk of a path outlasts neither a heartbeat nor a period.
 
 use crate::client::ledger::{Ledger, Stale};
-use crate::server::followers::Followers;
-use crate::wire::{Changes, Grant, Stamp};
+use crate::server::followers::{Followers, Interest};
+use crate::wire::{Changes, EntryName, Grant, Stamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 
 /// The node 0 is a directory with one name. The others are files.
 const DIRECTORY: u64 = 0;
 const NODES: usize = 3;
+const NAME: &[u8] = b"name";
+/// Another name in that directory. No client caches it.
+const SCRATCH: &[u8] = b"scratch";
 const THREAD: u32 = 1;
 const PURPOSE: (u32, u32) = (0, 0);
 
@@ -20,8 +23,8 @@ struct World {
     random: DefaultHasher,
     followers: Followers,
     files: [File; NODES],
-    /// The watch descriptors of the events that were not read yet.
-    events: Vec<i32>,
+    /// The events that were not read yet: a watch descriptor, and a name unless it is of a file.
+    events: Vec<(i32, &'static [u8])>,
     last_number: u64,
     clients: [Client; 2],
     /// How often a cached name, cached attributes and cached pages were checked, and a spare was used.
@@ -60,6 +63,8 @@ struct Client {
     calls: Vec<Call>,
     /// Whether the walk that is under way has met a wrong name.
     walk: Option<bool>,
+    /// The name that its call is changing. Only a change of [`SCRATCH`] succeeds.
+    changing: Option<&'static [u8]>,
 }
 
 /// The connection for changes.
@@ -137,7 +142,7 @@ impl Client {
         let is_granted = self.ledger.accept(grant).is_some();
         match call.kind {
             Kind::Lookup if is_granted => {
-                self.ledger.add_name(node, b"name");
+                self.ledger.add_name(node, NAME);
                 self.name = Some(changed);
             }
             Kind::Lookup => self.name = None,
@@ -169,7 +174,39 @@ impl World {
     }
 
     fn collect(&mut self) {
-        self.events.drain(..).for_each(|watch| self.followers.fire(watch));
+        for (watch, name) in std::mem::take(&mut self.events) {
+            if !self.followers.takes_for_own(watch, name) {
+                self.fire([watch]);
+            }
+        }
+    }
+
+    fn fire(&mut self, watches: impl IntoIterator<Item = i32>) {
+        for watch in watches {
+            self.followers.fire(watch);
+            self.files[DIRECTORY as usize].watch.take_if(|it| *it == watch);
+        }
+    }
+
+    /// Begins or ends a call that changes a name.
+    fn change_name(&mut self, who: usize) {
+        let at = |name: &[u8]| EntryName {
+            parent: DIRECTORY,
+            name: name.to_vec(),
+        };
+        self.collect();
+        if let Some(name) = self.clients[who].changing.take() {
+            let seen_by = self.followers.decide(who as u64, &at(name));
+            return self.fire(seen_by.filter(|_| name == NAME));
+        }
+        let name = [NAME, SCRATCH][self.below(2)];
+        self.clients[who].changing = Some(name);
+        self.followers.expect(who as u64, at(name));
+        self.events.extend(
+            self.files[DIRECTORY as usize]
+                .watch
+                .zip((name == SCRATCH).then_some(name)),
+        );
     }
 
     fn stamp(&mut self, holder: u64) -> Option<Stamp> {
@@ -179,7 +216,11 @@ impl World {
 
     fn change(&mut self, node: usize) {
         self.files[node].changed += 1;
-        self.events.extend(self.files[node].watch.take());
+        let watch = &mut self.files[node].watch;
+        self.events.extend(match node as u64 {
+            DIRECTORY => watch.zip(Some(NAME)),
+            _ => watch.take().zip(Some(&[][..])),
+        });
     }
 
     /// A program at home opens a file for writing, writes, or closes it.
@@ -222,14 +263,7 @@ impl World {
                 client.drop_attributes(&stale);
                 Link::Ending(stale)
             }
-            Link::Idle(first) => {
-                let (stamp, nodes) = self.followers.take_queued(holder, first).expect("it follows");
-                Link::Sent(Changes {
-                    stamp,
-                    nodes,
-                    room: 100,
-                })
-            }
+            Link::Idle(first) => Link::Sent(self.followers.take_queued(holder, first, 100).expect("it follows")),
             Link::Sent(changes) if changes.nodes.is_empty() && is_walking => Link::Sent(changes),
             Link::Sent(changes) => {
                 let stale = client.ledger.receive(&changes);
@@ -266,7 +300,12 @@ impl World {
             (1, _) if present.is_none() => call.stamp = None,
             (1, _) => {
                 let watch = *file.watch.get_or_insert(watch);
-                self.followers.add(holder, call.node, watch, call.node == DIRECTORY);
+                let interest = if call.node == DIRECTORY {
+                    Interest::Directory
+                } else {
+                    Interest::File
+                };
+                self.followers.add((holder, call.node), watch, interest);
             }
             (2, Kind::Open(handle) | Kind::Renew(handle)) => {
                 call.changed = file.changed;
@@ -323,6 +362,7 @@ impl World {
     /// Walks a path through the cached name, or makes the call at its end.
     fn walk(&mut self, who: usize) -> Result<(), &'static str> {
         self.collect();
+        self.fire(self.followers.undecided());
         let (client, present) = (&mut self.clients[who], self.files[DIRECTORY as usize].changed);
         let Some(was_wrong) = client.walk.take() else {
             client.walk = client.name.map(|name| name != present);
@@ -376,7 +416,8 @@ impl World {
             },
             14..18 => self.walk(who)?,
             18..26 if handles > 0 => self.use_handle(who)?,
-            26..40 => self.advance_link(who),
+            26 => self.change_name(who),
+            27..40 => self.advance_link(who),
             40.. if has_calls => self.advance_call(who),
             _ => {}
         }

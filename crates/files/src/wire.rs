@@ -60,6 +60,8 @@ pub struct Changes {
     pub stamp: Stamp,
     /// The attributes and the content of these nodes, and all names in them.
     pub nodes: Vec<u64>,
+    /// The attributes and the listings of these directories. The client itself has changed them, so their names stay.
+    pub touched: Vec<u64>,
     /// How many nodes and names the client may keep.
     pub room: u32,
 }
@@ -251,6 +253,16 @@ impl FileCall {
             FileCall::Open { .. } | FileCall::Create { .. } | FileCall::Remove { .. } | FileCall::Rename { .. } => true,
             FileCall::Make { what, .. } => !matches!(what, NewEntry::Special(..)),
             _ => false,
+        }
+    }
+
+    /// The names that it makes or removes.
+    pub(crate) fn changed_names(&self) -> Vec<EntryName> {
+        match self {
+            FileCall::Create { at, .. } if at.name.is_empty() => Vec::new(),
+            FileCall::Create { at, .. } | FileCall::Make { at, .. } | FileCall::Remove { at, .. } => vec![at.clone()],
+            FileCall::Rename { from, to, .. } => vec![from.clone(), to.clone()],
+            _ => Vec::new(),
         }
     }
 

@@ -105,14 +105,15 @@ impl Caches {
     }
 
     /// The same for a request. The kernel gives the new name of a renamed file the time limit of the old one.
-    pub fn expire_soon(&self, names: [EntryName; 2]) {
-        let stale = names.map(|at| Stale {
+    pub fn expire_soon(&self, names: Vec<EntryName>) {
+        let is_sole = self.ledger().is_sole();
+        let stale = names.into_iter().map(|at| Stale {
             node: at.parent,
             attributes: false,
             names: vec![at.name],
-            is_recent: false,
+            is_recent: !is_sole,
         });
-        let _ = self.jobs.send((stale.into(), channel().0));
+        let _ = self.jobs.send((stale.collect(), channel().0));
     }
 
     /// Caches until `until`, or until the room is used up, and then drops everything. `greeted` is a time before the
@@ -129,7 +130,12 @@ impl Caches {
     /// The same for the owner of a volume. Its end takes a bounded time, because its grants expire.
     pub fn follow_own(&self, period: &Period<'_>, until: Instant) {
         let (stamp, nodes, room) = (period.stamp, Vec::new(), OWN_ROOM);
-        self.ledger().receive(&Changes { stamp, nodes, room });
+        self.ledger().receive(&Changes {
+            stamp,
+            nodes,
+            touched: Vec::new(),
+            room,
+        });
         while period.lasts(HEARTBEAT) && Instant::now() < until && !self.ledger().is_full() {}
         let mut ledger = self.ledger();
         let (mut stale, takers) = (ledger.end(), ledger.takers());

@@ -113,7 +113,7 @@ impl View {
             // No user may be able to change it, and each change must give a new ctime.
             let is_safe = FileType::from_raw_mode(ours.stx_mode.into()) == FileType::RegularFile
                 && (ours.stx_uid, ours.stx_mode & 0o022) == (0, 0)
-                && local::age(ours.stx_ctime).is_some()
+                && local::age(local::since_1970(ours.stx_ctime)).is_some()
                 && local::file_system(&file).is_some();
             Some((is_safe.then(|| open(&file))??, identity(&ours)))
         });

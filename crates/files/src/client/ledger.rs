@@ -46,6 +46,18 @@ struct Granted {
     last: Instant,
 }
 
+impl Granted {
+    /// The kernel must drop the attributes, and these names.
+    fn lose(&mut self, node: u64, names: Vec<Vec<u8>>) -> Stale {
+        Stale {
+            node,
+            attributes: std::mem::take(&mut self.has_attributes),
+            names,
+            is_recent: self.last.elapsed() < TAKEN_WITHIN,
+        }
+    }
+}
+
 /// How the kernel reads through a handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reading {
@@ -271,15 +283,22 @@ impl Ledger {
     pub fn receive(&mut self, changes: &Changes) -> Vec<Stale> {
         (self.received, self.room) = (Some(changes.stamp), changes.room as usize);
         self.dropped.get_or_insert(changes.stamp);
-        if changes.nodes.is_empty() {
+        if changes.nodes.is_empty() && changes.touched.is_empty() {
             self.settled = changes.stamp.changes;
         }
-        for node in &changes.nodes {
+        for node in changes.nodes.iter().chain(&changes.touched) {
             self.forget(*node);
             self.surveys.distrust(*node);
             self.listings.distrust(*node);
         }
-        changes.nodes.iter().filter_map(|node| self.recall(*node)).collect()
+        let mut stale = Vec::from_iter(changes.nodes.iter().filter_map(|node| self.recall(*node)));
+        stale.extend(
+            changes
+                .touched
+                .iter()
+                .filter_map(|node| Some(self.nodes.get_mut(node)?.lose(*node, Vec::new()))),
+        );
+        stale
     }
 
     /// The view follows no more. Pages stay, because their version is compared at the next lease.
@@ -376,13 +395,9 @@ impl Ledger {
 
     fn recall(&mut self, node: u64) -> Option<Stale> {
         self.end_leases(node);
-        let granted = self.nodes.remove(&node)?;
-        Some(Stale {
-            node,
-            attributes: granted.has_attributes,
-            names: granted.names.into_iter().collect(),
-            is_recent: granted.last.elapsed() < TAKEN_WITHIN,
-        })
+        let mut granted = self.nodes.remove(&node)?;
+        let names = granted.names.drain().collect();
+        Some(granted.lose(node, names))
     }
 }
 

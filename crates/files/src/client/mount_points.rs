@@ -82,7 +82,7 @@ impl View {
                 if result.is_ok() {
                     view.note_rename(&names);
                 }
-                view.caches.expire_soon(names);
+                view.caches.expire_soon(names.into());
                 replies::empty(reply)(view, result);
             },
         );

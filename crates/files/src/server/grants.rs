@@ -1,5 +1,6 @@
 //! Decides what a client may cache. A node is watched before its state is read, so no change falls between the two.
 
+use super::followers::Interest;
 use super::leases::Leases;
 use super::nodes::path_of;
 use super::table::{Node, stat_of};
@@ -37,7 +38,6 @@ struct Watched {
     file_system: FileSystem,
     /// Its ctime.
     changed: Duration,
-    age: Duration,
     /// Whether all may read it, and only root may change it.
     is_public: bool,
 }
@@ -93,9 +93,9 @@ impl Errand<'_> {
         let Some(stamp) = self.stamp() else {
             return self.find(at.parent, &at.name).map(FileAnswer::Node);
         };
-        let directory = self.watch(at.parent, &*self.directory(at.parent, &at.name)?);
+        let quiet_for = self.watch_names(at.parent, &*self.directory(at.parent, &at.name)?);
         let grant = Grant {
-            name: directory.is_some(),
+            name: quiet_for.is_some(),
             ..Grant::of_nothing(stamp)
         };
         match self.find(at.parent, &at.name) {
@@ -105,7 +105,7 @@ impl Errand<'_> {
                     ..found
                 },
             ))),
-            Err(Errno::NOENT) if directory.is_some_and(|it| it.age > LONG_QUIET_FOR) => Ok(FileAnswer::Missing(grant)),
+            Err(Errno::NOENT) if quiet_for > Some(LONG_QUIET_FOR) => Ok(FileAnswer::Missing(grant)),
             Err(error) => Err(error),
         }
     }
@@ -116,7 +116,7 @@ impl Errand<'_> {
             self.table.node(self.holder, directory)?,
             self.stamp().ok_or(Errno::AGAIN)?,
         );
-        self.watch(directory, &node).ok_or(Errno::AGAIN)?;
+        self.watch_names(directory, &node).ok_or(Errno::AGAIN)?;
         let how = OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
         let entries = fs::Dir::new(fs::open(link_of(&node.file), how, Mode::empty())?)?;
         let most = most.min(MAX_SURVEYED) as usize;
@@ -212,21 +212,34 @@ impl Errand<'_> {
             .map(|found| NodeAttributes { grant, ..found })
     }
 
+    /// Watches the names of a directory, if it is quiet but for the caller's own changes. Returns for how long it has been.
+    fn watch_names(&self, number: u64, directory: &Node) -> Option<Duration> {
+        let (party, watches) = ((self.holder, number), &self.coherence?.watches);
+        let changed = since_1970(stat_of(&directory.file).ok()?.stx_ctime);
+        let age = local::age(watches.changed_by_others(party, changed))?;
+        local::file_system(&directory.file).filter(|_| directory.kind.is_dir())?;
+        watches
+            .add(party, &link_of(&directory.file), Interest::Names)
+            .map(|_| age)
+    }
+
     /// Watches a node, if it is quiet and all of its changes pass through this kernel.
     fn watch(&self, number: u64, node: &Node) -> Option<Watched> {
         let stat = stat_of(&node.file).ok()?;
         let (ctime, is_public) = (stat.stx_ctime, (stat.stx_uid, stat.stx_mode & 0o066) == (0, 0o044));
-        let (changed, age, is_directory) = (since_1970(ctime), local::age(ctime)?, node.kind == FileType::Directory);
-        if !is_directory && !matches!(node.kind, FileType::RegularFile | FileType::Symlink) {
-            return None;
-        }
+        let changed = since_1970(ctime);
+        local::age(changed)?;
+        let interest = match node.kind {
+            FileType::Directory => Interest::Directory,
+            FileType::RegularFile | FileType::Symlink => Interest::File,
+            _ => return None,
+        };
         let (file_system, watches) = (local::file_system(&node.file)?, &self.coherence?.watches);
-        let is_watched = watches.add(self.holder, number, &link_of(&node.file), is_directory);
+        watches.add((self.holder, number), &link_of(&node.file), interest)?;
         // The ctime stands for the content, so it must be that which the watch has begun with.
-        (is_watched && since_1970(stat_of(&node.file).ok()?.stx_ctime) == changed).then_some(Watched {
+        (since_1970(stat_of(&node.file).ok()?.stx_ctime) == changed).then_some(Watched {
             file_system,
             changed,
-            age,
             is_public,
         })
     }

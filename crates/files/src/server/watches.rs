@@ -1,10 +1,11 @@
 //! Tells clients of changes to the nodes that they cache.
 //!
-//! A client that caches is a *follower*. Each of its nodes has an inotify(7) watch that ends with its first event. So a
-//! program at home pays for one event, however often it writes.
+//! A client that caches is a *follower*. Each of its nodes has an inotify(7) watch that ends with the first change by
+//! somebody else. So a program at home pays only for its first changes, however often it writes.
 
-use super::followers::Followers;
-use crate::wire::{Changes, HEARTBEAT, MAX_FRAME, Stamp, TERM};
+use super::followers::{Followers, Interest};
+use super::turns::Party;
+use crate::wire::{Changes, EntryName, HEARTBEAT, MAX_FRAME, Stamp, TERM};
 use dunlin_proto::frame;
 use dunlin_sys::mutex::{IgnorePoison, lock, lock_after};
 use dunlin_transport::Channel;
@@ -14,19 +15,21 @@ use rustix::io::{Result, ioctl_fionread};
 use std::io::{self, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
-use std::sync::{Condvar, Mutex};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A follower that has been silent for so long has dropped its caches.
 const GIVE_UP_AFTER: Duration = TERM.saturating_add(Duration::from_secs(1));
 /// The service takes one in so many of root's watches.
 const SHARES: usize = 4;
-const OF_ALL: WatchFlags = WatchFlags::ONESHOT
-    .union(WatchFlags::ATTRIB)
-    .union(WatchFlags::MOVE_SELF);
+/// A call ends within this time after its event.
+const DECIDED_WITHIN: Duration = Duration::from_millis(20);
+const OF_ALL: WatchFlags = WatchFlags::ATTRIB.union(WatchFlags::MOVE_SELF);
 const OF_DIRECTORY: WatchFlags = WatchFlags::CREATE.union(WatchFlags::DELETE).union(WatchFlags::MOVE);
 /// Writes through a mapping cause no event before the close.
-const OF_FILE: WatchFlags = WatchFlags::MODIFY.union(WatchFlags::CLOSE_WRITE);
+const OF_FILE: WatchFlags = WatchFlags::ONESHOT
+    .union(WatchFlags::MODIFY)
+    .union(WatchFlags::CLOSE_WRITE);
 
 pub(crate) struct Watches {
     /// Readable while there are changes that no follower has been told of.
@@ -57,20 +60,42 @@ impl Watches {
 
     /// See [`Followers::has_right_names`].
     pub(super) fn has_right_names(&self, holder: u64, known: Stamp) -> bool {
-        self.collected().has_right_names(holder, known)
+        self.decided().has_right_names(holder, known)
     }
 
-    /// Returns whether the holder will be told of the next change of a node. `path` leads to its file.
-    pub(super) fn add(&self, holder: u64, node: u64, path: &str, is_of_directory: bool) -> bool {
+    /// Returns the watch by which a party will be told of the next change of its node. `path` leads to its file.
+    pub(super) fn add(&self, party: Party, path: &str, interest: Interest) -> Option<i32> {
         let mut state = lock(&self.state);
-        if state.count_watches() >= self.most || state.stamp(holder).is_none() {
-            return false;
-        }
-        let events = OF_ALL | if is_of_directory { OF_DIRECTORY } else { OF_FILE };
-        let watch = inotify::add_watch(&self.inotify, path, events);
-        watch
-            .map(|watch| state.add(holder, node, watch, is_of_directory))
-            .is_ok()
+        state.stamp(party.0).filter(|_| state.count_watches() < self.most)?;
+        let events = OF_ALL
+            | if interest == Interest::File {
+                OF_FILE
+            } else {
+                OF_DIRECTORY
+            };
+        let watch = inotify::add_watch(&self.inotify, path, events | WatchFlags::MASK_ADD).ok()?;
+        state.add(party, watch, interest);
+        Some(watch)
+    }
+
+    /// See [`Followers::expect`].
+    pub(super) fn expect(&self, holder: u64, at: &EntryName) {
+        self.collected().expect(holder, at.clone());
+    }
+
+    /// Ends that. `ctimes` are those of the directory before and after the call, if that has changed just this name.
+    pub(super) fn decide(&self, holder: u64, at: &EntryName, ctimes: Option<(Duration, Duration)>) {
+        self.change(&mut self.collected(), |state| {
+            match (state.decide(holder, at), ctimes) {
+                (_, Some((before, after))) => state.note_author((holder, at.parent), before, after),
+                (seen_by, None) => self.fire(state, seen_by),
+            }
+        });
+    }
+
+    /// See [`Followers::changed_by_others`].
+    pub(super) fn changed_by_others(&self, party: Party, changed: Duration) -> Duration {
+        lock(&self.state).changed_by_others(party, changed)
     }
 
     /// Queues the kernel's events for their followers.
@@ -90,7 +115,7 @@ impl Watches {
 
     /// Waits until the followers have dropped all that has changed so far. It does not wait for the holder `except`.
     pub fn settle(&self, except: Option<u64>) {
-        let state = self.collected();
+        let state = self.decided();
         let mut due = state.stamps();
         due.retain(|(holder, _)| Some(*holder) != except);
         let is_early = |state: &mut Followers| due.iter().any(|(holder, stamp)| state.is_behind(*holder, *stamp));
@@ -103,10 +128,10 @@ impl Watches {
         let (first, mut heard, mut pause) = (self.begin(holder), Instant::now(), Duration::ZERO);
         let result = loop {
             let is_early = |state: &Followers| state.is_idle(holder, first);
-            let queued = lock_after(&self.state, &self.changed, pause, is_early).take_queued(holder, first);
-            let Some((stamp, nodes)) = queued else { return Ok(()) };
             let room = room();
-            match exchange(&mut channel, &Changes { stamp, nodes, room }, heard + GIVE_UP_AFTER) {
+            let queued = lock_after(&self.state, &self.changed, pause, is_early).take_queued(holder, first, room);
+            let Some(changes) = queued else { return Ok(()) };
+            match exchange(&mut channel, &changes, heard + GIVE_UP_AFTER) {
                 Ok(true) => (heard, pause) = (Instant::now(), HEARTBEAT),
                 Ok(false) => break Ok(()),
                 Err(error) => {
@@ -118,7 +143,7 @@ impl Watches {
                     break Err(error);
                 }
             }
-            self.change(&mut lock(&self.state), |state| state.confirm(holder, stamp));
+            self.change(&mut lock(&self.state), |state| state.confirm(holder, changes.stamp));
         };
         let mut state = lock(&self.state);
         if state.follows(holder, first) {
@@ -146,7 +171,28 @@ impl Watches {
         }
     }
 
-    fn collected(&self) -> std::sync::MutexGuard<'_, Followers> {
+    fn fire(&self, state: &mut Followers, watches: impl IntoIterator<Item = i32>) {
+        for watch in watches {
+            state.fire(watch);
+            let _ = inotify::remove_watch(&self.inotify, watch);
+        }
+    }
+
+    /// The state in which each event so far is queued, or known to be a follower's own.
+    fn decided(&self) -> MutexGuard<'_, Followers> {
+        let is_early = |state: &mut Followers| !state.undecided().is_empty();
+        let (mut state, _) = self
+            .changed
+            .wait_timeout_while(self.collected(), DECIDED_WITHIN, is_early)
+            .ignore_poison();
+        let late = state.undecided();
+        if !late.is_empty() {
+            self.change(&mut state, |state| self.fire(state, late));
+        }
+        state
+    }
+
+    fn collected(&self) -> MutexGuard<'_, Followers> {
         let mut state = lock(&self.state);
         if ioctl_fionread(&self.inotify) != Ok(0) {
             self.change(&mut state, |state| _ = self.read_events(state));
@@ -160,11 +206,17 @@ impl Watches {
         let mut events = inotify::Reader::new(&self.inotify, &mut buffer);
         loop {
             let event = events.next()?;
-            match event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+            let (watch, is) = (event.wd(), |kind| event.events().contains(kind));
+            if is(ReadFlags::QUEUE_OVERFLOW) {
                 // A removed watch has an event too, which could overflow the queue again.
-                true => drop(state.fire_all()),
-                false => state.fire(event.wd()),
+                drop(state.fire_all());
+                continue;
             }
+            let goes_on = event.file_name().is_some_and(|name| match is(ReadFlags::ATTRIB) {
+                true => state.overlooks(watch),
+                false => state.takes_for_own(watch, name.to_bytes()),
+            });
+            self.fire(state, (!goes_on).then_some(watch));
         }
     }
 

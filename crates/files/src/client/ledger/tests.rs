@@ -8,7 +8,12 @@ fn stamp(changes: u64) -> Stamp {
 
 fn tell(ledger: &mut Ledger, changes: u64, nodes: &[u64]) -> Vec<Stale> {
     let (stamp, nodes, room) = (stamp(changes), nodes.to_vec(), 4);
-    ledger.receive(&Changes { stamp, nodes, room })
+    ledger.receive(&Changes {
+        stamp,
+        nodes,
+        touched: Vec::new(),
+        room,
+    })
 }
 
 fn following() -> Ledger {
