@@ -113,7 +113,9 @@ try:
 
     tap(card(traveller, "n3"))
     until("the choices on the phone", lambda: find('#choices button[data-to="n1"]').is_enabled())
-    until("the other choice is checked too", lambda: find('#choices button[data-to="n2"]').is_enabled())
+    top = "import('./view.js').then((view) => { view.drawOutput(arguments[0]); arguments[1](choices.getBoundingClientRect().top) })"
+    tops = {browser.execute_async_script(top, "line\n" * lines) for lines in (0, 1, 50)}
+    assert len(tops) == 1, f"the log shifts the choices: {tops}"
     tap(find('#choices button[data-to="n1"]'))
     until("it runs on n1", lambda: card(traveller, "n1"))
 

@@ -152,8 +152,7 @@ export function drawEvents(events) {
 /** Shows the end of a log, and follows it unless the reader has scrolled back. `null` hides it. */
 export function drawOutput(text) {
   const output = byId('output');
-  const isAtEnd = output.hidden || output.scrollHeight - output.scrollTop - output.clientHeight < 2;
-  output.hidden = !text;
+  const isAtEnd = output.scrollHeight - output.scrollTop - output.clientHeight < 2;
   if (output.textContent !== (text ?? '')) output.textContent = text;
   if (isAtEnd) output.scrollTop = output.scrollHeight;
 }
