@@ -4,11 +4,13 @@
 //! the server grants.
 
 mod anchor;
+mod blocks;
 pub(crate) mod buffers;
 mod caches;
 pub(crate) mod callers;
 mod capabilities;
 mod copies;
+mod delegations;
 mod handles;
 mod holds;
 mod inbox;

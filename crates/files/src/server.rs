@@ -7,6 +7,7 @@ mod authors;
 mod claims;
 mod covers;
 mod data;
+mod delegations;
 pub(crate) mod followers;
 mod grants;
 pub(crate) mod guards;
@@ -18,6 +19,7 @@ mod movable;
 mod names;
 mod nodes;
 mod offsets;
+mod openers;
 mod own_cache;
 mod permits;
 mod rhythm;
@@ -56,6 +58,7 @@ use rustix::io::{Errno, Result};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use table::Table;
@@ -132,7 +135,7 @@ impl Server {
     }
 
     pub fn watches(&self) -> Option<&Watches> {
-        self.coherence.as_deref().map(|it| &it.watches)
+        self.coherence.as_deref().map(|it| &*it.watches)
     }
 
     /// Closes everything of the nodes that are not listed.
@@ -149,6 +152,16 @@ impl Server {
     /// See [`Order::TakeHome`](crate::control::Order::TakeHome).
     pub fn take_home(&self, node: u64, from: Slot) -> Result<()> {
         self.permits.take_home(&self.table, node, self.holder_of(from))
+    }
+
+    /// See [`Order::ReclaimOpening`](crate::control::Order::ReclaimOpening).
+    pub fn reclaim(&self, number: u64) -> Result<OwnedFd> {
+        let opening = self.table.opening(number)?;
+        opening.is_reclaimed.store(true, Ordering::SeqCst);
+        self.coherence
+            .iter()
+            .for_each(|it| it.delegations.admit(None, &opening.file));
+        opening.file.try_clone().map_err(errno)
     }
 
     fn holder_of(&self, node: Slot) -> Option<u64> {
@@ -217,6 +230,9 @@ impl Server {
     fn end(&self, session: &Session) {
         self.watches().inspect(|it| it.forget(session.holder));
         self.table.remove_holder(session.holder);
+        self.coherence
+            .iter()
+            .for_each(|it| it.delegations.release(session.holder, None));
         self.offsets.prune(&self.table);
         self.permits.give_back(|party| party.0 == session.holder, true);
     }
@@ -311,9 +327,22 @@ impl Errand<'_> {
             FileCall::Create { at, flags, mode, umask } => self
                 .create(&at, flags, mode, umask)
                 .map(|(node, opening)| Created(node, opening)),
-            FileCall::Adopt(openings) => table.adopt(holder, &openings).map(done),
+            FileCall::Adopt(openings) => {
+                table.adopt(holder, &openings)?;
+                openings.iter().for_each(|it| self.admit_opening(*it));
+                Ok(Done)
+            }
+            FileCall::Delegate(opening) => self
+                .coherence
+                .ok_or(Errno::OPNOTSUPP)?
+                .delegations
+                .grant(table, holder, opening)
+                .map(FileAnswer::Delegated),
             FileCall::Close(opening) => {
                 table.close(holder, opening);
+                if let (Some(coherence), Err(_)) = (self.coherence, table.held_opening(holder, opening)) {
+                    coherence.delegations.release(holder, Some(opening));
+                }
                 self.offsets.prune(table);
                 Ok(Done)
             }

@@ -241,9 +241,7 @@ impl Service {
                     .map(Fulfilled::Number);
             }
             Order::ReclaimNode(node) => *returned = Some(table.any_node(node)?.file.try_clone().map_err(errno)?),
-            Order::ReclaimOpening(opening) => {
-                *returned = Some(table.opening(opening)?.file.try_clone().map_err(errno)?)
-            }
+            Order::ReclaimOpening(opening) => *returned = Some(self.server.reclaim(opening)?),
             Order::Locate(set, number) => {
                 return match self.view(set)?.ask(FileCall::Locate(number))? {
                     FileAnswer::Bytes(path) => Ok(Fulfilled::Path(path)),

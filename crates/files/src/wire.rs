@@ -244,6 +244,9 @@ pub enum FileCall {
     SettleOffsets,
     /// Asks which lease an opening may keep, and first tries to change that.
     Lease(u64, Option<Strength>),
+    /// Lets the client cache what it reads of an opening's file, if it is the only writer. That lasts until it is told of a
+    /// change, or closes the opening. EBUSY if the file has another writer, and EAGAIN if the server has not looked.
+    Delegate(u64),
 }
 
 impl FileCall {
@@ -311,6 +314,8 @@ pub enum FileAnswer {
     Deferred(Box<FileCall>),
     /// The answer to [`FileCall::Lease`].
     Lease(Strength),
+    /// The answer to [`FileCall::Delegate`], with the changes before it.
+    Delegated(Stamp),
 }
 
 /// A time in seconds since 1970, and nanoseconds.

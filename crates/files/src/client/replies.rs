@@ -110,6 +110,8 @@ pub(super) fn created(
             other => return reply.error(error(other)),
         };
         view.count_lookup(&found);
+        // The call may have truncated a file that was there.
+        drop(view.begin_change(found.node));
         let (handle, generation) = (view.add_handle(opening, rights), Generation(found.generation));
         let flags = view.choose_caching(found.node, (handle, flags), None);
         let lasts = view.note(&mut view.caches.ledger(), &found);

@@ -1,5 +1,6 @@
 //! Reads and writes the content of files.
 
+use super::blocks::MAX_LENGTH;
 use super::callers::Caller;
 use super::{Handle, View, buffers, replies};
 use crate::wire::{FileAnswer, FileCall};
@@ -51,6 +52,9 @@ impl View {
             }
             match shared.read_copy(node, opening, offset, length) {
                 Some(bytes) => done(view, Ok(FileAnswer::Bytes(bytes))),
+                None if is_uncached && !asked.flags.contains(OFlags::DIRECT) => {
+                    shared.read_blocks(caller, (node, handle), (offset, length), done)
+                }
                 None => view.call(caller, None, call, done),
             }
         });
@@ -84,6 +88,7 @@ impl View {
         }
         let appends = !is_of_mapping && asked.flags.contains(OFlags::APPEND);
         let (offset, bytes) = ((!appends).then_some(asked.offset), bytes.to_vec());
+        let kept = (bytes.len() <= MAX_LENGTH && self.caches.ledger().blocks.is_delegated(node)).then(|| bytes.clone());
         let call = FileCall::Write { opening, offset, bytes };
         let done = move |view: &View, result| match result {
             Ok(FileAnswer::Number(length)) => {
@@ -95,12 +100,18 @@ impl View {
             other => reply.error(replies::error(other)),
         };
         self.run(move |view| {
+            let mut changing = view.begin_change(node);
             match (!is_of_mapping)
                 .then(|| view.offset_use(caller, asked.handle, true))
                 .flatten()
             {
                 Some(used) => view.call_at_offset((caller, Some(rights)), (used, asked.offset), call, done),
-                None => view.call(caller, Some(rights), call, done),
+                None => view.call(caller, Some(rights), call, |view, result| {
+                    if let (Ok(FileAnswer::Number(length)), Some(bytes)) = (&result, &kept) {
+                        changing.end(bytes.get(..*length as usize).map(|it| (offset, it)));
+                    }
+                    done(view, result);
+                }),
             }
         });
     }

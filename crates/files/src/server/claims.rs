@@ -4,28 +4,26 @@
 //! for writing. While the claim lasts, an open(2) here with O_RDWR waits.
 
 use super::link_of;
+use super::openers::{Identity, access_of, has_open, identify, reopen};
 use super::turns::Party;
 use crate::daemon::Daemon;
-use crate::local::{awaited_call, unless_stalled};
+use crate::local::awaited_call;
 use dunlin_sys::fanotify::{AccessWatch, FileAccess};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::{self, ProcDir};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{self, AtFlags, CWD, Mode, OFlags, StatxFlags};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, Result};
 use std::collections::{BTreeMap, HashMap};
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 /// A thread that was let through has its descriptor after this time.
 const OPENS_WITHIN: Duration = Duration::from_secs(1);
-
-/// The device and the inode of a file.
-pub(super) type Identity = (u32, u32, u64);
 
 pub(super) struct Claims {
     daemon: Arc<Daemon>,
@@ -256,30 +254,12 @@ impl State {
     }
 }
 
-pub(super) fn identify(directory: impl AsFd, path: impl AsRef<Path>) -> Result<Identity> {
-    let how = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-    let stat = fs::statx(directory, path.as_ref(), how, StatxFlags::INO)?;
-    Ok((stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino))
-}
-
 fn directory_of(file: &OwnedFd) -> Option<PathBuf> {
     Some(std::fs::read_link(link_of(file)).ok()?.parent()?.to_owned())
 }
 
-/// A file server may take root for nobody. A copy of the opening then has to do.
-fn reopen(opened: &OwnedFd) -> Result<OwnedFd> {
-    let own = fs::open(link_of(opened), OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
-    own.or_else(|_| rustix::io::fcntl_dupfd_cloexec(opened, 0))
-}
-
-/// The flags of openat2(2) are in memory that its caller can stall.
-fn opens_for_both((number, arguments): (i64, [u64; 6])) -> bool {
-    let flags = match number {
-        nr::OPEN => arguments[1],
-        nr::OPENAT | nr::OPEN_BY_HANDLE_AT => arguments[2],
-        other => return other == nr::OPENAT2,
-    };
-    OFlags::from_bits_retain(flags as u32) & OFlags::ACCMODE == OFlags::RDWR
+fn opens_for_both(call: (i64, [u64; 6])) -> bool {
+    access_of(call).map_or(call.0 == nr::OPENAT2, |access| access == OFlags::RDWR)
 }
 
 fn may_be_opening(thread: i32) -> bool {
@@ -287,18 +267,6 @@ fn may_be_opening(thread: i32) -> bool {
     text.starts_with("running") || procfs::parse_call(&text).is_some_and(opens_for_both)
 }
 
-/// Whether a process has a file open or mapped for reading and writing. The links in /proc have that as their mode.
 fn can_map(process: i32, identity: Identity) -> bool {
-    let is_it = move |link: &Path| {
-        let is_for_both = |stat: fs::Stat| Mode::from_raw_mode(stat.st_mode).contains(Mode::RUSR | Mode::WUSR);
-        identify(CWD, link) == Ok(identity) && fs::lstat(link).is_ok_and(is_for_both)
-    };
-    let (thread, numbers) = procfs::descriptor_numbers(process);
-    let dir = ProcDir::process(thread);
-    // A mapping is made before its descriptor is closed, so the descriptors come first.
-    numbers.iter().any(|number| is_it(&dir.path(&format!("fd/{number}"))))
-        || unless_stalled(thread, move || {
-            let links = std::fs::read_dir(dir.path("map_files")).into_iter().flatten();
-            links.flatten().any(|link| is_it(&link.path()))
-        }) == Some(true)
+    has_open(process, identity, Mode::RUSR | Mode::WUSR)
 }

@@ -39,6 +39,7 @@ impl Errand<'_> {
             _ => Err(Errno::NXIO),
         };
         let opening = self.table.add_opening(self.holder, self.user(), node, file?)?;
+        self.admit_opening(opening);
         let may_cache = Grant::may_have_content(OFlags::from_bits_retain(flags));
         // A mapping of a cached handle takes no permit. LMDB maps its data for reading, beside its lock table.
         let may_cache = may_cache && !self.permits.claims.has_one_beside(&held.file);
@@ -87,6 +88,7 @@ impl Errand<'_> {
         let attributes = self.enter(&directory, path)?;
         let opening = self.table.add_opening(self.holder, self.user(), attributes.node, file);
         let opening = opening.inspect_err(|_| self.table.forget(self.holder, &[(attributes.node, 1)]))?;
+        self.admit_opening(opening);
         Ok((attributes, opening))
     }
 
@@ -103,7 +105,7 @@ impl Errand<'_> {
 
     /// The caller's rights decide about quotas and set-user-ID bits.
     pub(super) fn write(&self, opening: u64, offset: Option<u64>, bytes: &[u8]) -> Result<u64> {
-        let Opening { file, rhythm, .. } = &*self.table.held_opening(self.holder, opening)?;
+        let Opening { file, rhythm, node, .. } = &*self.table.held_opening(self.holder, opening)?;
         let (flags, mut copy) = (fs::fcntl_getfl(file)?, None);
         let bytes = match flags.contains(OFlags::DIRECT) {
             false => bytes,
@@ -114,13 +116,19 @@ impl Errand<'_> {
                 buffer
             }
         };
-        let written = self.as_caller(|| match offset {
-            None => io::pwritev2(file, &[IoSlice::new(bytes)], OWN_OFFSET, ReadWriteFlags::APPEND),
-            Some(OWN_OFFSET) => io::write(file, bytes),
-            // The program has cleared O_APPEND, or the page is of a mapping.
-            Some(offset) if flags.contains(OFlags::APPEND) => write_at(file, bytes, offset, flags),
-            Some(offset) => io::pwrite(file, bytes, offset),
-        });
+        let write = || {
+            self.as_caller(|| match offset {
+                None => io::pwritev2(file, &[IoSlice::new(bytes)], OWN_OFFSET, ReadWriteFlags::APPEND),
+                Some(OWN_OFFSET) => io::write(file, bytes),
+                // The program has cleared O_APPEND, or the page is of a mapping.
+                Some(offset) if flags.contains(OFlags::APPEND) => write_at(file, bytes, offset, flags),
+                Some(offset) => io::pwrite(file, bytes, offset),
+            })
+        };
+        let written = match self.coherence.filter(|_| offset != Some(OWN_OFFSET)) {
+            Some(coherence) => coherence.delegations.write((self.holder, *node), file, offset, write),
+            None => write(),
+        };
         if lock(rhythm).wrote() {
             dunlin_sys::fdcalls::begin_writeback(file.as_fd());
         }

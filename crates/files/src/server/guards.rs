@@ -3,7 +3,7 @@
 //! Linux gives no lock to another owner, so such a lock is a shared one for a moment. Meanwhile a *guard* refuses it to the
 //! processes of other nodes, and holds up each open(2) of its file here. The daemon deals with those that have the file open.
 
-use super::claims::{Identity, identify};
+use super::openers::{Identity, identify};
 use crate::control::{GuardedLock, MOST_OPENERS};
 use crate::daemon::Daemon;
 use crate::wire::RangeLock;

@@ -8,6 +8,7 @@ mod inheritance;
 pub use inheritance::Holds;
 
 use super::rhythm::Rhythm;
+use super::turns::Party;
 use crate::local::Inode;
 use crate::wire::{FIRST_SCAFFOLD, ROOT};
 use dunlin_sys::inspect::same_description;
@@ -17,6 +18,7 @@ use rustix::io::{Errno, Result};
 use rustix::process::{Resource, getrlimit};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// A user other than root may cause one in so many of the descriptors that the service can have.
@@ -52,6 +54,21 @@ pub(crate) struct Opening {
     /// Keeps writers out while a client reads from its cache. It comes with the version of the content.
     pub lease: Mutex<Option<(Arc<Lease>, u64)>>,
     pub rhythm: Mutex<Rhythm>,
+    /// Whether the daemon has taken the description for a process of this node.
+    pub is_reclaimed: AtomicBool,
+}
+
+impl Opening {
+    fn new(file: OwnedFd, node: u64) -> Opening {
+        Opening {
+            file,
+            node,
+            offset: Mutex::default(),
+            lease: Mutex::default(),
+            rhythm: Mutex::default(),
+            is_reclaimed: AtomicBool::new(false),
+        }
+    }
 }
 
 /// A read lease of this node's kernel. It has a description of its own, because that of an opening may go to a program.
@@ -244,19 +261,10 @@ impl Table {
 
     /// Holds a new opening of a node, and returns its number.
     pub(super) fn add_opening(&self, holder: u64, user: u32, node: u64, file: OwnedFd) -> Result<u64> {
-        let (number, offset, lease) = (dunlin_sys::random() | 1, Mutex::default(), Mutex::default());
+        let number = dunlin_sys::random() | 1;
         let mut inner = lock(&self.inner);
         inner.charge(holder, user, self.share)?;
-        let entry = Entry::new(
-            Opening {
-                file,
-                node,
-                offset,
-                lease,
-                rhythm: Default::default(),
-            },
-            user,
-        );
+        let entry = Entry::new(Opening::new(file, node), user);
         inner.openings.entry(number).or_insert(entry).hold(holder);
         Ok(number)
     }
@@ -311,6 +319,20 @@ impl Table {
             .get(&number)
             .filter(|entry| entry.holds.contains_key(&holder));
         entry.map(|entry| entry.value.clone()).ok_or(Errno::IO)
+    }
+
+    /// The openings of a party's file that anybody else can use.
+    pub(super) fn openings_of_others(&self, (holder, node): Party) -> Vec<Arc<Opening>> {
+        let inner = lock(&self.inner);
+        let file_of = |node| inner.nodes.get(&node).map(|it| it.value.key.file);
+        let is_own = |it: &Entry<Opening>| {
+            it.value.node == node && it.holds.keys().eq([&holder]) && !it.value.is_reclaimed.load(Ordering::SeqCst)
+        };
+        let others = inner
+            .openings
+            .values()
+            .filter(|it| file_of(it.value.node) == file_of(node) && !is_own(it));
+        others.map(|it| it.value.clone()).collect()
     }
 
     pub(super) fn records(&self, of: RecordsOf) -> Option<Arc<OwnedFd>> {

@@ -78,6 +78,25 @@ impl Watches {
         Some(watch)
     }
 
+    /// Runs `write` for a party of a file's watch. It causes no event unless the watch has another party.
+    pub(super) fn muted<T>(&self, watch: i32, path: &str, write: impl FnOnce() -> T) -> T {
+        self.set_events(watch, path, OF_FILE - WatchFlags::MODIFY);
+        let result = write();
+        self.set_events(watch, path, OF_FILE);
+        result
+    }
+
+    /// A second party has restored the events when it was added.
+    fn set_events(&self, watch: i32, path: &str, events: WatchFlags) {
+        let mut state = self.collected();
+        if state.count_parties(watch) == 1 {
+            let set = inotify::add_watch(&self.inotify, path, OF_ALL | events);
+            if set != Ok(watch) {
+                self.change(&mut state, |state| self.fire(state, set.into_iter().chain([watch])));
+            }
+        }
+    }
+
     /// See [`Followers::expect`].
     pub(super) fn expect(&self, holder: u64, at: &EntryName) {
         self.collected().expect(holder, at.clone());

@@ -7,16 +7,16 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::time::Duration;
 
 /// Long enough for an old answer to come from a cache. A right one comes only after the service has continued.
-const A_WHILE: Duration = Duration::from_millis(300);
+pub(super) const A_WHILE: Duration = Duration::from_millis(300);
 
 /// A lab in which `memory` is a tmpfs. The content of a new file is not cached on the lab's overlay.
-fn with_memory(name: &str) -> Apart {
+pub(super) fn with_memory(name: &str) -> Apart {
     let it = Apart::new(name);
     it.at_home("mkdir memory; mount -t tmpfs tmpfs memory");
     it
 }
 
-fn signal(it: &Apart, node: &str, signal: Signal) {
+pub(super) fn signal(it: &Apart, node: &str, signal: Signal) {
     kill_process(Pid::from_raw(it.service(node)).unwrap(), signal).unwrap();
 }
 
@@ -26,7 +26,7 @@ fn warm(it: &Apart, agent: &mut Agent, command: &str) -> String {
 }
 
 /// Repeats a command until it is answered while the file service of this node is stopped.
-fn warm_without(it: &Apart, node: &str, agent: &mut Agent, command: &str) -> String {
+pub(super) fn warm_without(it: &Apart, node: &str, agent: &mut Agent, command: &str) -> String {
     let mut answer = None;
     until(&format!("{command} is cached"), || {
         agent.ask(command);
@@ -336,4 +336,43 @@ fn an_installed_file_is_opened_without_its_node_until_it_changes() {
                 .starts_with("BlockingIOError")
         );
     }
+}
+
+#[test]
+fn a_directory_stays_cached_for_the_node_that_changes_it_and_for_no_other() {
+    let it = Apart::new("cache-author");
+    let [mut near, mut author, mut third] = ["near", "author", "third"].map(|name| it.agent(name));
+    it.lab.move_process(author.pid, "n2");
+    it.lab.move_process(third.pid, "n3");
+    // Missing names are cached only in an old directory. A lock orders the nodes.
+    let look = "[os.path.exists('/usr/share/' + name) for name in ('one', 'two')]";
+    let settle = "fcntl.flock(os.open('/etc/passwd', 0), fcntl.LOCK_SH)";
+    does(&mut author, &["os.chdir('/usr/share')"]);
+    for agent in [&mut author, &mut third] {
+        assert_eq!(warm(&it, agent, look), "[False, False]");
+    }
+    for (change, after) in [
+        ("open('one', 'w').close()", "[True, False]"),
+        ("os.rename('one', 'two')", "[False, True]"),
+        ("os.link('two', 'one')", "[True, True]"),
+        ("os.unlink('one'); os.unlink('two')", "[False, False]"),
+    ] {
+        does(&mut author, &[change]);
+        assert_eq!([author.ask(look), third.ask(look)], [after; 2], "{change}");
+        let times = "os.stat('/usr/share').st_mtime_ns, len(os.listdir('/usr/share'))";
+        assert_eq!(author.ask(times), near.ask(times), "{change}");
+    }
+
+    it.at_home("mkdir many; cd many; seq 500 | xargs mkdir");
+    does(&mut author, &[&format!("os.chdir('{OWN}/many')")]);
+    let count = "sum(os.path.exists(str(name)) for name in range(501))";
+    until("the names outlast a lock file", || {
+        does(&mut author, &["os.mknod('lock'); os.unlink('lock')"]);
+        let before = it.lab.received_bytes("n2");
+        assert_eq!(author.ask(count), "500");
+        it.lab.received_bytes("n2") - before < 500 * 20
+    });
+    does(&mut near, &["os.rmdir('many/7')"]);
+    does(&mut author, &[settle]);
+    assert_eq!(author.ask(count), "499");
 }

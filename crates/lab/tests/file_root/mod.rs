@@ -4,6 +4,7 @@ mod buffers;
 mod caches;
 mod datagrams;
 mod deaths;
+mod delegations;
 mod fifos;
 mod identities;
 mod labs;

@@ -78,17 +78,8 @@ impl Table {
     }
 
     pub fn inherit_opening(&self, number: u64, node: u64, file: OwnedFd, holds: Holds) -> Result<()> {
-        let (mut inner, (offset, lease)) = (lock(&self.inner), Default::default());
-        let entry = inner.inherit(
-            Opening {
-                file,
-                node,
-                offset,
-                lease,
-                rhythm: Default::default(),
-            },
-            holds,
-        )?;
+        let mut inner = lock(&self.inner);
+        let entry = inner.inherit(Opening::new(file, node), holds)?;
         inner.openings.insert(number, entry);
         Ok(())
     }
