@@ -4,6 +4,7 @@
     unlimited  one stream of reads or writes of 1 MiB, against a bare TLS stream into fresh memory
     gigabit    the same on a link of 1 Gbit/s, against one plain TCP connection
     tools      Python's start, `git status` and `make`, against the same command on n1; and there through bindfs, a bare FUSE
+    sole       random reads of a file by its only writer, against the same beside a second writer on n1
     home       the same commands on n1 while n2 caches their files, against a lab in which no program has left
     names      the memory of both file services after a program has looked at a million names
     freeze     the freeze of a program with an open log, against that in a lab whose nodes share all files
@@ -55,6 +56,17 @@ for place in dev proc; do mount --rbind /$place /var/tmp/mirror/$place; done"""
 WORK = "/var/tmp/work"
 # A file is cached once it has not changed for a second.
 QUIET_SECONDS = 1.2
+# A missing name is cached once no other node has changed its directory for a minute.
+LONG_QUIET_SECONDS = 61
+REREADS = """import os, random, time
+file = os.open('table', os.O_RDWR)
+for seconds in (3, 1):
+    count, began = 0, time.perf_counter()
+    while time.perf_counter() < began + seconds:
+        count += 1
+        block = os.pread(file, 4096, random.randrange(256) * 4096)
+        if count % 100 == 0: os.pwrite(file, block, 0)
+print((time.perf_counter() - began) / count * 1e6)"""
 NAMES = """import os, sys
 for directory in range(int(sys.argv[2]) // 500):
     if sys.argv[1] == 'make': os.mkdir(str(directory))
@@ -128,23 +140,38 @@ def tools(lab: Lab, quick: bool) -> Iterator[Row]:
         on(apart, "n1", "git", "status")
         on(apart, "n2", "true")
         on(apart, "n1", "sh", "-ec", MIRROR)
-        time.sleep(QUIET_SECONDS)
+        time.sleep(QUIET_SECONDS if quick else LONG_QUIET_SECONDS)
+
+        def timed(node: str, argv: list[str]) -> tuple[float, int]:
+            before = calls(apart)
+            return float(on(apart, node, PYTHON, "-c", TIMED, *argv)) * 1e3, calls(apart) - before
+
+        rounds = range(3 if quick else 10)
+        alone = {name: [timed("n2", argv) for _ in rounds] for name, argv in TOOLS.items()}
         for name, argv in TOOLS.items():
-            took: dict[str, list[float]] = {"n1": [], "n2": []}
-            trips = []
-            for _ in range(3 if quick else 10):
-                for node, values in took.items():
-                    before = calls(apart)
-                    values.append(float(on(apart, node, PYTHON, "-c", TIMED, *argv)) * 1e3)
-                trips.append(calls(apart) - before)
+            turns = [(timed("n1", argv)[0], timed("n2", argv)) for _ in rounds]
+            home = median(took for took, _ in turns[1:])
             # The first run has filled the caches.
-            (first, *away), home = took["n2"], median(took["n1"][1:])
-            note = f"{median(trips[1:]):.0f} calls with those of the timer; the first run: {first:.0f} ms, {trips[0]} calls"
-            goal = f"≤ {MOST_SLOWDOWN}"
-            yield row("tools", name, "ms", away, against="on n1, ms", reference=home, at_most=MOST_SLOWDOWN, goal=goal, note=note)
+            for title, (first, *warm) in ((name, alone[name]), ("the same in turns with n1", [run for _, run in turns])):
+                note = f"{median(trips for _, trips in warm):.0f} calls with those of the timer; the first run: {first[0]:.0f} ms, {first[1]} calls"
+                away, goal = [took for took, _ in warm], f"≤ {MOST_SLOWDOWN}"
+                yield row("tools", title, "ms", away, against="on n1, ms", reference=home, at_most=MOST_SLOWDOWN, goal=goal, note=note)
             mirrored = ["unshare", "--root", "/var/tmp/mirror", "--wd", WORK, PYTHON, "-c", TIMED, *argv]
-            bare = [float(on(apart, "n1", *mirrored)) * 1e3 for _ in trips]
+            bare = [float(on(apart, "n1", *mirrored)) * 1e3 for _ in rounds]
             yield row("tools", "the same through bindfs", "ms", bare[1:], against="on n1, ms", reference=home)
+
+
+def sole(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Reads of 4 KiB in a file of 1 MiB, with a write after every hundredth."""
+    with Lab(lab.dunlin, 2, OWN_FILES) as apart:
+
+        def reads() -> list[float]:
+            return [float(on(apart, "n2", PYTHON, "-c", REREADS)) for _ in range(1 if quick else 5)]
+
+        furnish(apart, "head -c 1M /dev/urandom >table")
+        alone = reads()
+        apart.call("run", "-d", "--cwd", WORK, "--", "sh", "-c", "exec sleep 1000 >>table")
+        yield row("sole", "a read", "µs", alone, against="beside a writer, µs", reference=median(reads()))
 
 
 def home(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -210,4 +237,4 @@ def mapped(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("files", __doc__, [unlimited, gigabit, tools, home, names, freeze, mapped])
+    main("files", __doc__, [unlimited, gigabit, tools, sole, home, names, freeze, mapped])
