@@ -263,4 +263,5 @@ fn is_of_packages(path: &[u8]) -> bool {
     below
         .and_then(|it| crate::names_of(it).next())
         .is_some_and(|first| INSTALLED.contains(&first))
+        || path == b"/etc/ld.so.cache"
 }
