@@ -38,7 +38,7 @@ pub(crate) use turnstile::Passage;
 use crate::barrier::Flag;
 use crate::daemon::Daemon;
 use crate::errno;
-use crate::local::link_of;
+use crate::local::{file_system, link_of};
 use crate::outlet::Outlet;
 use crate::wire::{
     FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, OWN_OFFSET, ROOT, Stamp,
@@ -152,6 +152,18 @@ impl Server {
     /// See [`Order::TakeHome`](crate::control::Order::TakeHome).
     pub fn take_home(&self, node: u64, from: Slot) -> Result<()> {
         self.permits.take_home(&self.table, node, self.holder_of(from))
+    }
+
+    /// See [`Order::LendOpening`](crate::control::Order::LendOpening).
+    pub fn lend(&self, holder: u64, node: u64, file: OwnedFd) -> Result<u64> {
+        let is_lock_file =
+            locks::all_of(&file)?.iter().any(|(_, lock)| lock.write == Some(true)) && file_system(&file).is_none();
+        let number = self.table.lend_opening(holder, node, file)?;
+        self.table
+            .opening(number)?
+            .writes_through
+            .fetch_or(is_lock_file, Ordering::Relaxed);
+        Ok(number)
     }
 
     /// See [`Order::ReclaimOpening`](crate::control::Order::ReclaimOpening).

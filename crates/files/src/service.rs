@@ -235,10 +235,7 @@ impl Service {
                         "it has begun to list a directory before that was in a volume".into(),
                     ));
                 }
-                return server
-                    .table
-                    .lend_opening(visit.holder_at(&server), node, file)
-                    .map(Fulfilled::Number);
+                return server.lend(visit.holder_at(&server), node, file).map(Fulfilled::Number);
             }
             Order::ReclaimNode(node) => *returned = Some(table.any_node(node)?.file.try_clone().map_err(errno)?),
             Order::ReclaimOpening(opening) => *returned = Some(self.server.reclaim(opening)?),

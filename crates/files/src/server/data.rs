@@ -13,6 +13,7 @@ use rustix::io::{self, Errno, ReadWriteFlags, Result};
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::Ordering;
 
 /// The kernel's flag for a file that execve(2) opens. No program can set it.
 const FMODE_EXEC: u32 = 0x20;
@@ -105,7 +106,13 @@ impl Errand<'_> {
 
     /// The caller's rights decide about quotas and set-user-ID bits.
     pub(super) fn write(&self, opening: u64, offset: Option<u64>, bytes: &[u8]) -> Result<u64> {
-        let Opening { file, rhythm, node, .. } = &*self.table.held_opening(self.holder, opening)?;
+        let Opening {
+            file,
+            rhythm,
+            node,
+            writes_through,
+            ..
+        } = &*self.table.held_opening(self.holder, opening)?;
         let (flags, mut copy) = (fs::fcntl_getfl(file)?, None);
         let bytes = match flags.contains(OFlags::DIRECT) {
             false => bytes,
@@ -129,7 +136,9 @@ impl Errand<'_> {
             Some(coherence) => coherence.delegations.write((self.holder, *node), file, offset, write),
             None => write(),
         };
-        if lock(rhythm).wrote() {
+        if writes_through.load(Ordering::Relaxed) {
+            fs::fdatasync(file)?;
+        } else if lock(rhythm).wrote() {
             dunlin_sys::fdcalls::begin_writeback(file.as_fd());
         }
         Ok(written? as u64)

@@ -56,6 +56,8 @@ pub(crate) struct Opening {
     pub rhythm: Mutex<Rhythm>,
     /// Whether the daemon has taken the description for a process of this node.
     pub is_reclaimed: AtomicBool,
+    /// Whether each write must reach its file server at once, because its program opens the file through another client.
+    pub writes_through: AtomicBool,
 }
 
 impl Opening {
@@ -67,6 +69,7 @@ impl Opening {
             lease: Mutex::default(),
             rhythm: Mutex::default(),
             is_reclaimed: AtomicBool::new(false),
+            writes_through: AtomicBool::new(false),
         }
     }
 }

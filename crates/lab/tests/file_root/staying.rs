@@ -48,7 +48,7 @@ fn a_shared_lock_file_admits_nobody_in_moves_and_leaves_a_drained_node() {
     does(
         &mut holder,
         &[&format!(
-            "import fcntl; os.chdir('/'); file = open({path:?}, 'w'); fcntl.flock(file, fcntl.LOCK_EX)"
+            "import fcntl; os.chdir('/'); file = open({path:?}, 'w'); fcntl.flock(file, fcntl.LOCK_EX); print(os.getpid(), file=file, flush=True)"
         )],
     );
     let rival = std::fs::File::open(&path).unwrap();

@@ -65,13 +65,16 @@ pub(crate) fn lease_of(look: &Look<'_>) -> Option<bool> {
     )
 }
 
-/// Whether the description has an exclusive lock on an empty file of a shared file system. Content would be in the caches of
-/// two nodes if the program opened the file again. It stays only with the file root, which the program needs anyway.
+/// Whether the description has an exclusive lock on a file of a shared file system that is empty, or is written like a PID
+/// file. Other content would be in the caches of two nodes if the program opened the file again. It stays only with the file
+/// root, which the program needs anyway.
 fn is_lock_file(look: &Look<'_>) -> io::Result<bool> {
+    const PID_FILE_BYTES: i64 = 256;
+    let only_writes = OFlags::from_bits_retain(look.glimpse.info.flags) & OFlags::ACCMODE == OFlags::WRONLY;
     let (locks, files) = (&look.glimpse.info.locks, &look.around.files);
     Ok(locks.iter().any(|it| it.write)
         && locks.iter().all(|it| it.kind != LockKind::Posix)
         && files.follows() == Some(look.around.relays().here())
         && !files.serves(look.handle()?, look.target())?
-        && rustix::fs::fstat(look.handle()?)?.st_size == 0)
+        && rustix::fs::fstat(look.handle()?)?.st_size <= if only_writes { PID_FILE_BYTES } else { 0 })
 }

@@ -61,7 +61,8 @@ fn a_lock_file_admits_no_waiting_writer(site: &Site) {
     let pid = start(
         site,
         "/srv",
-        "sh -c 'exec 9>lock; flock 9; echo ready; exec sleep 1000'",
+        r#"perl -e '$| = 1; open(L, ">lock"); flock(L, 2); syswrite(L, "first"); print "ready\n";
+            $SIG{TERM} = sub { syswrite(L, " last"); open(R, "<lock"); print <R>, ".\n"; exit }; sleep 1000'"#,
         "ready",
     );
     let rival = start(
@@ -75,6 +76,7 @@ fn a_lock_file_admits_no_waiting_writer(site: &Site) {
             .must(&format!("dunlin move {pid} {to} && ! dunlin logs {rival} | grep taken"));
     }
     site.n1.must(&format!("dunlin kill {pid}"));
+    until_says(&site.n1, &pid, "first last");
     until_says(&site.n1, &rival, "taken");
 }
 
