@@ -106,12 +106,12 @@ impl Caches {
 
     /// The same for a request. The kernel gives the new name of a renamed file the time limit of the old one.
     pub fn expire_soon(&self, names: Vec<EntryName>) {
-        let is_sole = self.ledger().is_sole();
+        self.ledger().note_rename(&names);
         let stale = names.into_iter().map(|at| Stale {
             node: at.parent,
             attributes: false,
             names: vec![at.name],
-            is_recent: !is_sole,
+            is_recent: false,
         });
         let _ = self.jobs.send((stale.collect(), channel().0));
     }

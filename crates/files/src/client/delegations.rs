@@ -66,7 +66,9 @@ impl View {
     }
 
     fn count_read(self: &Arc<Self>, node: u64, handle: u64) {
-        if !self.caches.ledger().wants_delegation(node) {
+        // A description that has stayed may have a lease, which a delegation would break.
+        let has_stayed = self.state().shared_offsets.contains(&handle);
+        if has_stayed || !self.caches.ledger().wants_delegation(node) {
             return;
         }
         self.want_caches();

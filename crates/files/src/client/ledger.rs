@@ -36,6 +36,8 @@ pub(crate) struct Ledger {
     threads: HashMap<u32, Walker>,
     /// When each thread has last got the reply to a lookup, if the ledger is sole.
     takers: HashMap<u32, Instant>,
+    /// How often this node has renamed something. A lookup that a rename has overtaken must not be cached.
+    pub(super) renames: u64,
     pub(super) surveys: Surveys,
     pub(super) spares: Spares,
     pub(super) listings: Listings,
@@ -196,6 +198,14 @@ impl Ledger {
 
     pub fn add_name(&mut self, directory: u64, name: &[u8]) {
         self.used += usize::from(self.granted(directory).names.insert(name.to_vec()));
+    }
+
+    /// The kernel may take the grant of a name along to the new one.
+    pub fn note_rename(&mut self, names: &[EntryName]) {
+        self.renames += 1;
+        if self.follows() {
+            names.iter().for_each(|at| self.add_name(at.parent, &at.name));
+        }
     }
 
     /// A thread is about to get the reply to a lookup.

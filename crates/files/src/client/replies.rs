@@ -35,8 +35,8 @@ pub(super) fn data(reply: ReplyData) -> impl FnOnce(&View, Result<FileAnswer>) {
     }
 }
 
-/// `at` is the name, if the server may grant it.
-pub(super) fn entry(at: Option<EntryName>, reply: ReplyEntry) -> impl FnOnce(&View, Result<FileAnswer>) {
+/// `at` is the name, if the server may grant it, with the count of renames before the call.
+pub(super) fn entry(at: Option<(EntryName, u64)>, reply: ReplyEntry) -> impl FnOnce(&View, Result<FileAnswer>) {
     move |view, result| {
         let (found, grant) = match result {
             Ok(FileAnswer::Node(found)) => (Some(found), found.grant),
@@ -46,9 +46,9 @@ pub(super) fn entry(at: Option<EntryName>, reply: ReplyEntry) -> impl FnOnce(&Vi
         view.want_caches();
         found.inspect(|it| view.count_lookup(it));
         let mut ledger = view.caches.ledger();
-        let at = at.filter(|_| ledger.accept(grant).is_some_and(|it| it.name));
+        let at = at.filter(|(_, renames)| *renames == ledger.renames && ledger.accept(grant).is_some_and(|it| it.name));
         let lasts = found.map(|it| view.note(&mut ledger, &it)).unwrap_or_default();
-        let name_lasts = at.map_or(Duration::ZERO, |at| {
+        let name_lasts = at.map_or(Duration::ZERO, |(at, _)| {
             ledger.add_name(at.parent, &at.name);
             ledger.time_limit()
         });

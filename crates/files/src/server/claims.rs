@@ -4,7 +4,7 @@
 //! for writing. While the claim lasts, an open(2) here with O_RDWR waits.
 
 use super::link_of;
-use super::openers::{Identity, access_of, has_open, identify, reopen};
+use super::openers::{Identity, flags_of, has_open, identify, reopen};
 use super::turns::Party;
 use crate::daemon::Daemon;
 use crate::local::awaited_call;
@@ -259,7 +259,7 @@ fn directory_of(file: &OwnedFd) -> Option<PathBuf> {
 }
 
 fn opens_for_both(call: (i64, [u64; 6])) -> bool {
-    access_of(call).map_or(call.0 == nr::OPENAT2, |access| access == OFlags::RDWR)
+    flags_of(call).map_or(call.0 == nr::OPENAT2, |flags| flags & OFlags::ACCMODE == OFlags::RDWR)
 }
 
 fn may_be_opening(thread: i32) -> bool {
@@ -268,5 +268,5 @@ fn may_be_opening(thread: i32) -> bool {
 }
 
 fn can_map(process: i32, identity: Identity) -> bool {
-    has_open(process, identity, Mode::RUSR | Mode::WUSR)
+    has_open(process, identity, Mode::RUSR | Mode::WUSR) == Some(true)
 }

@@ -4,18 +4,18 @@
 //! The file's watch reports the changes that need no open(2), and is muted for the delegate's own writes.
 
 use super::followers::Interest;
-use super::openers::{Identity, access_of, has_open, identify, reopen};
+use super::openers::{Identity, flags_of, has_open, identify, reopen};
 use super::table::{Table, stat_of};
 use super::turns::Party;
 use super::watches::Watches;
 use crate::local::{self, awaited_call, link_of};
 use crate::wire::Stamp;
-use dunlin_sys::fanotify::AccessWatch;
+use dunlin_sys::fanotify::{AccessWatch, FileAccess};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{self, ProcDir};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{Mode, OFlags, fcntl_getfl};
-use rustix::io::{Errno, Result};
+use rustix::io::{Errno, Result, pread};
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 
 /// How many files may be delegated.
 const MOST: usize = 1024;
+/// Each writer that is taken from the gate costs a descriptor.
+const MOST_WAITING: usize = 64;
 /// The pause after a search is this many times as long as the search, up to a limit.
 const PAUSE_FACTOR: u32 = 50;
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
@@ -41,7 +43,9 @@ struct Delegation {
     /// It ends with the last of these.
     openings: BTreeSet<u64>,
     /// A description of its own, because that of an opening has locks.
-    file: OwnedFd,
+    file: Arc<OwnedFd>,
+    /// The follower that has last got it.
+    follower: Option<u64>,
     phase: Phase,
     /// It is locked during a write.
     watch: Arc<Mutex<Option<i32>>>,
@@ -79,6 +83,7 @@ impl Delegations {
             .filter(|it| (it.party, it.phase) == (party, Phase::Stands))
             .ok_or(Errno::BUSY)?;
         own.openings.insert(number);
+        own.follower = stamp.map(|it| it.follower);
         let watch = own.watch.clone();
         drop(all);
         table
@@ -98,24 +103,25 @@ impl Delegations {
         write: impl FnOnce() -> Result<usize>,
     ) -> Result<usize> {
         let own = |identity| {
-            Some(
-                lock(&self.all)
-                    .get(&identity)
-                    .filter(|it| it.party == party)?
-                    .watch
-                    .clone(),
-            )
+            lock(&self.all)
+                .get(&identity)
+                .filter(|it| it.party == party)
+                .map(|it| (it.watch.clone(), it.file.clone()))
         };
-        let Some(watch) = self.identify(file).and_then(own) else {
+        let Some((watch, readable)) = self.identify(file).and_then(own) else {
             return write();
         };
         let (watch, size) = (lock(&watch), || stat_of(file).map(|it| it.stx_size));
         let (Some(watch), Ok(before)) = (*watch, size()) else {
             return write();
         };
-        let written = self.watches.muted(watch, &link_of(file), write);
-        // A truncate(2) has had no event either.
-        if written.map(|length| before.max(offset.unwrap_or(before).saturating_add(length as u64))) != size() {
+        let start = offset.unwrap_or(before);
+        let witness = || witness(&readable, start.min(before));
+        let (seen, written) = (witness(), self.watches.muted(watch, &link_of(file), write));
+        // A truncate(2) has had no event either. The size shows it, unless the write has made the file grow again.
+        let is_whole =
+            |end: u64| size() == Ok(before.max(end)) && (end < before || seen.is_some() && seen == witness());
+        if !written.is_ok_and(|length| is_whole(start.saturating_add(length as u64))) {
             self.watches.announce(&[party.1]);
         }
         written
@@ -157,7 +163,14 @@ impl Delegations {
             .ok()
             .filter(|it| **it <= began)
             .ok_or(Errno::AGAIN)?;
-        let file = reopen(opened)?;
+        if lock(&self.all).len() >= MOST {
+            self.end(|_, it| {
+                self.watches
+                    .stamp(it.party.0)
+                    .is_none_or(|now| Some(now.follower) != it.follower)
+            });
+        }
+        let file = Arc::new(reopen(opened)?);
         let gate = self
             .gate
             .get_or_init(|| self.start_gate(&file))
@@ -175,12 +188,14 @@ impl Delegations {
                 party,
                 openings: [opening].into(),
                 file,
+                follower: None,
                 phase: Phase::Searching,
                 watch: Arc::default(),
             },
         );
         drop(all);
-        let writes = |process| process != std::process::id() as i32 && has_open(process, identity, Mode::WUSR);
+        let writes =
+            |process| process != std::process::id() as i32 && has_open(process, identity, Mode::WUSR) != Some(false);
         let is_alone = !table.openings_of_others(party).iter().any(|it| can_write(&it.file))
             && procfs::pids().is_ok_and(|mut all| !all.any(writes));
         *next_search = Instant::now() + LONGEST_PAUSE.min(began.elapsed() * PAUSE_FACTOR);
@@ -199,10 +214,10 @@ impl Delegations {
             return;
         };
         found.phase = Phase::Recalled;
-        let (node, watch) = (found.party.1, found.watch.clone());
+        let ((delegate, node), watch) = (found.party, found.watch.clone());
         drop(all);
         self.watches.announce(&[node]);
-        self.watches.settle(None);
+        self.watches.settle_those(|holder| holder == delegate);
         self.end(|_, it| Arc::ptr_eq(&it.watch, &watch));
     }
 
@@ -232,7 +247,8 @@ impl Delegations {
 
     /// Writers wait for a second thread, so that a silent delegate holds up no reader.
     fn keep_gate(&self, gate: &AccessWatch) {
-        let (hold_up, writers) = std::sync::mpsc::channel::<dunlin_sys::fanotify::FileAccess>();
+        let (hold_up, writers) = std::sync::mpsc::sync_channel::<FileAccess>(MOST_WAITING);
+        let only_reads = |flags: OFlags| !flags.intersects(OFlags::ACCMODE | OFlags::TRUNC);
         std::thread::scope(|scope| {
             let _ = std::thread::Builder::new().spawn_scoped(scope, || {
                 for access in writers {
@@ -245,7 +261,7 @@ impl Delegations {
                 let _ = poll(&mut [PollFd::new(gate, PollFlags::IN)], None);
                 let Some(access) = gate.take_any() else { continue };
                 let is_ours = ProcDir::own().path(&format!("task/{}", access.tid)).exists();
-                if is_ours || awaited_call(access.tid).and_then(access_of) == Some(OFlags::RDONLY) {
+                if is_ours || awaited_call(access.tid).and_then(flags_of).is_some_and(only_reads) {
                     gate.answer(&access, true);
                 } else if let Err(unsent) = hold_up.send(access) {
                     gate.answer(&unsent.0, true);
@@ -257,4 +273,12 @@ impl Delegations {
 
 fn can_write(description: &OwnedFd) -> bool {
     fcntl_getfl(description).map_or(true, |flags| flags.intersects(OFlags::ACCMODE))
+}
+
+/// Bytes that differ after any truncation that has erased something before `end`. `None` if there are only zeros nearby.
+fn witness(file: &OwnedFd, end: u64) -> Option<Vec<u8>> {
+    let start = end.saturating_sub(dunlin_sys::PAGE);
+    let mut bytes = vec![0; (end - start) as usize];
+    pread(file, &mut bytes[..], start).ok()?;
+    (start == 0 || bytes.iter().any(|it| *it != 0)).then_some(bytes)
 }

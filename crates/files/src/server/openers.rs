@@ -23,18 +23,19 @@ pub(super) fn reopen(opened: &OwnedFd) -> Result<OwnedFd> {
     own.or_else(|_| rustix::io::fcntl_dupfd_cloexec(opened, 0))
 }
 
-/// The access mode with which a system call opens a file. That of openat2(2) is in memory that its caller can stall.
-pub(super) fn access_of((number, arguments): (i64, [u64; 6])) -> Option<OFlags> {
+/// The flags with which a system call opens a file. Those of openat2(2) are in memory that its caller can stall.
+pub(super) fn flags_of((number, arguments): (i64, [u64; 6])) -> Option<OFlags> {
     let flags = match number {
         nr::OPEN => arguments[1],
         nr::OPENAT | nr::OPEN_BY_HANDLE_AT => arguments[2],
         _ => return None,
     };
-    Some(OFlags::from_bits_retain(flags as u32) & OFlags::ACCMODE)
+    Some(OFlags::from_bits_retain(flags as u32))
 }
 
 /// Whether a process has a file open or mapped with this access. The links in /proc have that as their mode.
-pub(super) fn has_open(process: i32, identity: Identity, access: Mode) -> bool {
+/// `None` if it keeps its mappings from being read.
+pub(super) fn has_open(process: i32, identity: Identity, access: Mode) -> Option<bool> {
     let is_it = move |link: &Path| {
         let has_access = |stat: fs::Stat| Mode::from_raw_mode(stat.st_mode).contains(access);
         identify(CWD, link) == Ok(identity) && fs::lstat(link).is_ok_and(has_access)
@@ -42,9 +43,11 @@ pub(super) fn has_open(process: i32, identity: Identity, access: Mode) -> bool {
     let (thread, numbers) = procfs::descriptor_numbers(process);
     let dir = ProcDir::process(thread);
     // A mapping is made before its descriptor is closed, so the descriptors come first.
-    numbers.iter().any(|number| is_it(&dir.path(&format!("fd/{number}"))))
-        || unless_stalled(thread, move || {
-            let links = std::fs::read_dir(dir.path("map_files")).into_iter().flatten();
-            links.flatten().any(|link| is_it(&link.path()))
-        }) == Some(true)
+    if numbers.iter().any(|number| is_it(&dir.path(&format!("fd/{number}")))) {
+        return Some(true);
+    }
+    unless_stalled(thread, move || {
+        let links = std::fs::read_dir(dir.path("map_files")).into_iter().flatten();
+        links.flatten().any(|link| is_it(&link.path()))
+    })
 }

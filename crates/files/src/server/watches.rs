@@ -134,9 +134,14 @@ impl Watches {
 
     /// Waits until the followers have dropped all that has changed so far. It does not wait for the holder `except`.
     pub fn settle(&self, except: Option<u64>) {
+        self.settle_those(|holder| Some(holder) != except);
+    }
+
+    /// The same for some holders.
+    pub(super) fn settle_those(&self, is_one: impl Fn(u64) -> bool) {
         let state = self.decided();
         let mut due = state.stamps();
-        due.retain(|(holder, _)| Some(*holder) != except);
+        due.retain(|(holder, _)| is_one(*holder));
         let is_early = |state: &mut Followers| due.iter().any(|(holder, stamp)| state.is_behind(*holder, *stamp));
         drop(self.changed.wait_while(state, is_early).ignore_poison());
     }

@@ -3,6 +3,7 @@
 use super::caches::{A_WHILE, signal, warm_without, with_memory};
 use super::{Apart, does};
 use crate::support::agent::Agent;
+use crate::support::until;
 use rustix::process::Signal;
 
 const READ: &str = "[os.pread(fd, 9, 0) for _ in range(40)][0]";
@@ -19,6 +20,16 @@ fn writer_on_n2(it: &Apart, name: &str) -> Agent {
 fn a_sole_writer_reads_without_its_node_and_sees_its_own_changes() {
     let it = with_memory("sole-own");
     let mut writer = writer_on_n2(&it, "memory/file");
+    until("the blocks outlast a write", || {
+        warm_without(&it, "n1", &mut writer, READ);
+        does(&mut writer, &["os.pwrite(fd, b'd', 2); fcntl.lockf(fd, fcntl.LOCK_SH)"]);
+        signal(&it, "n1", Signal::STOP);
+        writer.send(READ);
+        let early = writer.answer_within(A_WHILE);
+        signal(&it, "n1", Signal::CONT);
+        assert_eq!(writer.answer(), "b'old'");
+        early.is_some()
+    });
     for (change, after) in [
         ("os.pwrite(fd, b'new', 1)", "onew"),
         (
