@@ -67,6 +67,7 @@ for seconds in (3, 1):
         block = os.pread(file, 4096, random.randrange(256) * 4096)
         if count % 100 == 0: os.pwrite(file, block, 0)
 print((time.perf_counter() - began) / count * 1e6)"""
+REOPENS = "import os, timeit; print(timeit.timeit(lambda: os.close(os.open('table', 0)), number=1000) * 1e3)"
 NAMES = """import os, sys
 for directory in range(int(sys.argv[2]) // 500):
     if sys.argv[1] == 'make': os.mkdir(str(directory))
@@ -170,6 +171,11 @@ def sole(lab: Lab, quick: bool) -> Iterator[Row]:
 
         furnish(apart, "head -c 1M /dev/urandom >table")
         alone = reads()
+        opens = float(on(apart, "n1", PYTHON, "-c", REOPENS))
+        apart.call("run", "-d", "--on", "n2", "--cwd", WORK, "--", PYTHON, "-c", REREADS + "; time.sleep(1000)")
+        time.sleep(6)
+        gated = [float(on(apart, "n1", PYTHON, "-c", REOPENS)) for _ in alone]
+        yield row("sole", "an open(2) for reading on n1", "µs", gated, against="without n2, µs", reference=opens)
         apart.call("run", "-d", "--cwd", WORK, "--", "sh", "-c", "exec sleep 1000 >>table")
         yield row("sole", "a read", "µs", alone, against="beside a writer, µs", reference=median(reads()))
 
