@@ -31,9 +31,9 @@ pub fn teach(agent: &mut Agent) {
 
 /// A program on n1 that holds an exclusive lock of each kind, and another program on a node.
 fn holder_and_other(lab: &Lab, workshop: &Workshop, node: &str) -> (Agent, Agent) {
-    // An empty file would stay open on n1, and its lock would not be handed over.
+    // A short file could stay open on n1, and its lock would not be handed over.
     for name in KINDS.into_iter().chain(["log"]) {
-        workshop.file(name, "content");
+        workshop.file(name, &"content".repeat(100));
     }
     let mut holder = Agent::start_detached(lab, workshop, "holder");
     let spec = crate::support::agent::agent_spec(workshop, "other");
