@@ -4,7 +4,7 @@
 //! for writing. While the claim lasts, an open(2) here with O_RDWR waits.
 
 use super::link_of;
-use super::openers::{Identity, flags_of, has_open, identify, reopen};
+use super::openers::{Identity, flags_of, has_open, identify, reopen, start_gate};
 use super::turns::Party;
 use crate::daemon::Daemon;
 use crate::local::awaited_call;
@@ -28,7 +28,7 @@ const OPENS_WITHIN: Duration = Duration::from_secs(1);
 pub(super) struct Claims {
     daemon: Arc<Daemon>,
     /// `None` if the kernel cannot make an open(2) wait.
-    gate: OnceLock<Option<AccessWatch>>,
+    gate: OnceLock<Option<Arc<AccessWatch>>>,
     state: Mutex<State>,
     /// The process that was last in the way of a claim. A client asks again and again.
     suspect: AtomicI32,
@@ -181,11 +181,9 @@ impl Claims {
         all.find(|process| !self.daemon.is_ours(*process) && can_map(*process, identity))
     }
 
-    fn start_gate(self: &Arc<Self>, unwatched: &OwnedFd) -> Option<AccessWatch> {
-        let gate = AccessWatch::new().ok().filter(|gate| gate.can_block(unwatched));
+    fn start_gate(self: &Arc<Self>, unwatched: &OwnedFd) -> Option<Arc<AccessWatch>> {
         let this = self.clone();
-        let keep = move || this.gate.wait().iter().for_each(|gate| this.keep_gate(gate));
-        let gate = gate.filter(|_| std::thread::Builder::new().name("claims".into()).spawn(keep).is_ok());
+        let gate = start_gate("claims", unwatched, move |gate| this.keep_gate(gate));
         if gate.is_none() {
             tracing::warn!("without fanotify, programs here can map a file that another node has mapped for writing");
         }

@@ -4,7 +4,7 @@
 //! The file's watch reports the changes that need no open(2), and is muted for the delegate's own writes.
 
 use super::followers::Interest;
-use super::openers::{Identity, flags_of, has_open, identify, reopen};
+use super::openers::{Identity, flags_of, has_open, identify, reopen, start_gate};
 use super::table::{Table, stat_of};
 use super::turns::Party;
 use super::watches::Watches;
@@ -32,7 +32,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 pub(super) struct Delegations {
     watches: Arc<Watches>,
     /// `None` if the kernel cannot make an open(2) wait.
-    gate: OnceLock<Option<AccessWatch>>,
+    gate: OnceLock<Option<Arc<AccessWatch>>>,
     all: Mutex<HashMap<Identity, Delegation>>,
     /// When the next search may begin. It is locked during a search.
     next_search: Mutex<Instant>,
@@ -170,10 +170,10 @@ impl Delegations {
                     .is_none_or(|now| Some(now.follower) != it.follower)
             });
         }
-        let file = Arc::new(reopen(opened)?);
+        let (file, this) = (Arc::new(reopen(opened)?), self.clone());
         let gate = self
             .gate
-            .get_or_init(|| self.start_gate(&file))
+            .get_or_init(|| start_gate("delegations", &file, move |gate| this.keep_gate(gate)))
             .as_ref()
             .ok_or(Errno::OPNOTSUPP)?;
         let mut all = lock(&self.all);
@@ -230,19 +230,6 @@ impl Delegations {
         );
         // Closing may block.
         drop((all, ended));
-    }
-
-    fn start_gate(self: &Arc<Self>, unwatched: &OwnedFd) -> Option<AccessWatch> {
-        let (gate, this) = (
-            AccessWatch::new().ok().filter(|gate| gate.can_block(unwatched))?,
-            self.clone(),
-        );
-        let keep = move || this.gate.wait().iter().for_each(|gate| this.keep_gate(gate));
-        std::thread::Builder::new()
-            .name("delegations".into())
-            .spawn(keep)
-            .ok()
-            .map(|_| gate)
     }
 
     /// Writers wait for a second thread, so that a silent delegate holds up no reader.

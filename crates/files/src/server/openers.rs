@@ -1,12 +1,14 @@
 //! Tells which processes of this node have a file open, or are opening it.
 
 use crate::local::{link_of, unless_stalled};
+use dunlin_sys::fanotify::AccessWatch;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::{self, ProcDir};
 use rustix::fs::{self, AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::io::Result;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
+use std::sync::Arc;
 
 /// The device and the inode of a file.
 pub(super) type Identity = (u32, u32, u64);
@@ -21,6 +23,21 @@ pub(super) fn identify(directory: impl AsFd, path: impl AsRef<Path>) -> Result<I
 pub(super) fn reopen(opened: &OwnedFd) -> Result<OwnedFd> {
     let own = fs::open(link_of(opened), OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
     own.or_else(|_| rustix::io::fcntl_dupfd_cloexec(opened, 0))
+}
+
+/// Makes a gate at which an open(2) can wait, and the thread that keeps it. `None` if the kernel has no such gates.
+pub(super) fn start_gate(
+    name: &str,
+    unwatched: &OwnedFd,
+    keep: impl FnOnce(&AccessWatch) + Send + 'static,
+) -> Option<Arc<AccessWatch>> {
+    let gate = Arc::new(AccessWatch::new().ok().filter(|gate| gate.can_block(unwatched))?);
+    let kept = gate.clone();
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(move || keep(&kept))
+        .ok()?;
+    Some(gate)
 }
 
 /// The flags with which a system call opens a file. Those of openat2(2) are in memory that its caller can stall.
