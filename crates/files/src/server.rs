@@ -25,6 +25,7 @@ mod permits;
 mod rhythm;
 mod table;
 mod tracking;
+mod truncations;
 mod turns;
 mod turnstile;
 mod watches;

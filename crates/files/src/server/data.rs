@@ -133,7 +133,9 @@ impl Errand<'_> {
             })
         };
         let written = match self.coherence.filter(|_| offset != Some(OWN_OFFSET)) {
-            Some(coherence) => coherence.delegations.write((self.holder, *node), file, offset, write),
+            Some(coherence) => coherence
+                .delegations
+                .write((self.holder, *node), file, offset, bytes.len(), write),
             None => write(),
         };
         if writes_through.load(Ordering::Relaxed) {

@@ -5,7 +5,8 @@
 
 use super::followers::Interest;
 use super::openers::{Identity, flags_of, has_open, identify, reopen, start_gate};
-use super::table::{Table, stat_of};
+use super::table::Table;
+use super::truncations::BeforeWrite;
 use super::turns::Party;
 use super::watches::Watches;
 use crate::local::{self, awaited_call, link_of};
@@ -15,7 +16,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{self, ProcDir};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{Mode, OFlags, fcntl_getfl};
-use rustix::io::{Errno, Result, pread};
+use rustix::io::{Errno, Result};
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -94,12 +95,13 @@ impl Delegations {
         watch.and(stamp).ok_or(Errno::AGAIN)
     }
 
-    /// Runs `write`, which returns its length. A delegate is not told of it. It appends without an `offset`.
+    /// Runs `write`, which writes up to `length` bytes. A delegate is not told of it. It appends without an `offset`.
     pub fn write(
         &self,
         party: Party,
         file: &OwnedFd,
         offset: Option<u64>,
+        length: usize,
         write: impl FnOnce() -> Result<usize>,
     ) -> Result<usize> {
         let own = |identity| {
@@ -111,17 +113,12 @@ impl Delegations {
         let Some((watch, readable)) = self.identify(file).and_then(own) else {
             return write();
         };
-        let (watch, size) = (lock(&watch), || stat_of(file).map(|it| it.stx_size));
-        let (Some(watch), Ok(before)) = (*watch, size()) else {
+        let watch = lock(&watch);
+        let (Some(watch), Ok(before)) = (*watch, BeforeWrite::read(&readable, offset, length)) else {
             return write();
         };
-        let start = offset.unwrap_or(before);
-        let witness = || witness(&readable, start.min(before));
-        let (seen, written) = (witness(), self.watches.muted(watch, &link_of(file), write));
-        // A truncate(2) has had no event either. The size shows it, unless the write has made the file grow again.
-        let is_whole =
-            |end: u64| size() == Ok(before.max(end)) && (end < before || seen.is_some() && seen == witness());
-        if !written.is_ok_and(|length| is_whole(start.saturating_add(length as u64))) {
+        let written = self.watches.muted(watch, &link_of(file), write);
+        if !written.is_ok_and(|length| before.rules_out_truncation(length)) {
             self.watches.announce(&[party.1]);
         }
         written
@@ -260,12 +257,4 @@ impl Delegations {
 
 fn can_write(description: &OwnedFd) -> bool {
     fcntl_getfl(description).map_or(true, |flags| flags.intersects(OFlags::ACCMODE))
-}
-
-/// Bytes that differ after any truncation that has erased something before `end`. `None` if there are only zeros nearby.
-fn witness(file: &OwnedFd, end: u64) -> Option<Vec<u8>> {
-    let start = end.saturating_sub(dunlin_sys::PAGE);
-    let mut bytes = vec![0; (end - start) as usize];
-    pread(file, &mut bytes[..], start).ok()?;
-    (start == 0 || bytes.iter().any(|it| *it != 0)).then_some(bytes)
 }
