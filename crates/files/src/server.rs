@@ -158,7 +158,7 @@ impl Server {
     /// See [`Order::LendOpening`](crate::control::Order::LendOpening).
     pub fn lend(&self, holder: u64, node: u64, file: OwnedFd) -> Result<u64> {
         let is_lock_file =
-            locks::all_of(&file)?.iter().any(|(_, lock)| lock.write == Some(true)) && file_system(&file).is_none();
+            file_system(&file).is_none() && locks::all_of(&file)?.iter().any(|(_, lock)| lock.write == Some(true));
         let number = self.table.lend_opening(holder, node, file)?;
         self.table
             .opening(number)?
