@@ -149,7 +149,7 @@ export function drawEvents(events) {
   });
 }
 
-/** Shows the end of a log, and follows it unless the reader has scrolled back. `null` hides it. */
+/** Shows the end of a log, and follows it unless the reader has scrolled back. `null` empties it. */
 export function drawOutput(text) {
   const output = byId('output');
   const isAtEnd = output.scrollHeight - output.scrollTop - output.clientHeight < 2;
