@@ -157,8 +157,9 @@ impl Server {
 
     /// See [`Order::LendOpening`](crate::control::Order::LendOpening).
     pub fn lend(&self, holder: u64, node: u64, file: OwnedFd) -> Result<u64> {
+        // The locks come first. On NFS or FUSE, fstatfs(2) waits for a server, and the program is frozen.
         let is_lock_file =
-            file_system(&file).is_none() && locks::all_of(&file)?.iter().any(|(_, lock)| lock.write == Some(true));
+            locks::all_of(&file)?.iter().any(|(_, lock)| lock.write == Some(true)) && file_system(&file).is_none();
         let number = self.table.lend_opening(holder, node, file)?;
         self.table
             .opening(number)?
