@@ -39,6 +39,83 @@ fn a_subreaper_gets_the_orphans_of_other_nodes() {
 }
 
 #[test]
+fn a_subreaper_gets_the_status_of_each_of_many_orphans() {
+    let it = Apart::new("many-orphans");
+    let mut reaper = it.agent("reaper");
+    does(&mut reaper, &[REAP]);
+    let [mut child, stopped] = ["child", "stopped"].map(|name| reaper.fork(name));
+    for pid in [child.pid, stopped.pid] {
+        it.lab.move_process(pid, "n2");
+    }
+    // Each stop makes n1 look for unneeded surrogates, and a large family prolongs that.
+    let stops = format!(
+        "while :; do for s in STOP CONT; do kill -$s {}; sleep 0.04; done; done",
+        stopped.pid
+    );
+    does(
+        &mut reaper,
+        &[
+            &format!("os.spawnlp(os.P_NOWAIT, 'sh', 'sh', '-c', '{stops}')"),
+            "[os.spawnlp(os.P_NOWAIT, 'sleep', 'sleep', '600') for _ in range(60)]",
+        ],
+    );
+    let leave = "for n in $(seq 20); do (while [ -e /proc/$$ ]; do sleep 0.01; done; exit $n) & done";
+    for round in 0..8 {
+        does(&mut child, &[&format!("os.system('{leave}')")]);
+        assert_eq!(
+            reaper.ask("sorted(os.waitstatus_to_exitcode(os.wait()[1]) for _ in range(20))"),
+            format!("{:?}", Vec::from_iter(1..=20)),
+            "round {round}"
+        );
+    }
+    assert_eq!(reaper.ask("os.waitpid(-1, os.WNOHANG)"), "(0, 0)");
+}
+
+#[test]
+fn a_subreaper_inherits_nothing_from_the_visit_of_a_descendant() {
+    let it = Apart::new("visited-reaper");
+    let mut reaper = it.agent("reaper");
+    does(&mut reaper, &[REAP]);
+    let mut child = reaper.fork("child");
+    it.lab.move_process(child.pid, "n2");
+    let mut second = child.fork("second");
+    let mut parent = second.fork("third").fork("parent");
+    let leaf = parent.fork("leaf");
+    for visitor in [leaf.pid, parent.pid] {
+        for node in ["n1", "n2"] {
+            it.lab.move_process(visitor, node);
+        }
+        until("the surrogates of its ancestors are gone", || {
+            reaper.ask(&format!("os.path.exists('/proc/{}')", second.pid)) == "False"
+        });
+        assert_eq!(
+            reaper.ask("open('/proc/thread-self/children').read().split()"),
+            format!("['{}']", child.pid)
+        );
+    }
+}
+
+#[test]
+fn a_subreaper_gets_an_orphan_whose_group_is_on_another_node() {
+    let it = Apart::new("orphan-group");
+    let mut reaper = it.agent("reaper");
+    does(&mut reaper, &[REAP]);
+    let mut child = reaper.fork("child");
+    it.lab.move_process(child.pid, "n2");
+    let mut leader = child.fork("leader");
+    does(&mut leader, &["os.setpgid(0, 0)"]);
+    let mut orphan = leader.fork("orphan");
+    leader.send("os._exit(0)");
+    does(&mut child, &["os.wait()"]);
+    child.send("os._exit(0)");
+    assert_eq!(reaper.ask("os.wait()"), format!("({}, 0)", child.pid));
+    // It is not in the subreaper's group.
+    assert!(reaper.ask("os.waitpid(0, os.WNOHANG)").starts_with("ChildProcessError"));
+    orphan.send("os._exit(3)");
+    assert_eq!(reaper.ask("os.wait()"), format!("({}, {})", orphan.pid, 3 << 8));
+}
+
+#[test]
 fn a_death_signal_comes_once_and_for_no_move() {
     let it = Apart::new("death-signal");
     let mut parent = it.agent("parent");

@@ -6,6 +6,7 @@
 //! - A process that has ended needs its parent, which waits for it.
 //! - A keeper needs the leaders of its group and session. In an inner PID namespace it needs its ancestors, because it dies with PID 1.
 //! - A surrogate that stays needs its ancestors and leaders. It keeps the leaders' PIDs in use, so they could not be made again.
+//! - Below a subreaper, each task needs its parent. The subreaper would inherit it otherwise, and see its end.
 //!
 //! Nothing is ended while a process arrives, because it is not yet recorded what that process needs.
 
@@ -132,7 +133,9 @@ impl Relatives {
         }
         let asked = BTreeSet::from_iter(relatives.iter().copied());
         let needed_with = |staying| self.needed_among(|_, pid| asked.contains(&pid), &BTreeSet::new(), staying);
-        let unused = Vec::from_iter(asked.difference(&needed_with(Vec::new())).copied());
+        let mut unused = Vec::from_iter(asked.difference(&needed_with(Vec::new())).copied());
+        // A subreaper gets surrogates at any time. One may not exist yet, or may have become its child since the census.
+        unused.retain(|pid| self.is_child_of_program(*pid) == Some(false));
         // A surrogate first has to report the signals that it was sent. It is checked again in the next round.
         let (mut quiet, staying): (Vec<_>, Vec<_>) = unused
             .iter()
@@ -145,6 +148,16 @@ impl Relatives {
             quiet.retain(|pid| !needed.contains(pid));
         }
         self.surrogates.discard_all(&quiet);
+        if !quiet.is_empty() {
+            // Their parents may be next.
+            self.sweep_soon();
+        }
+    }
+
+    /// Whether a program here sees the stops and the end of a task. `None` if there is no such task.
+    fn is_child_of_program(&self, pid: Pid) -> Option<bool> {
+        let parent = task(self.nest.host_pid(pid).ok()??)?.parent;
+        Some(parent.0 > 1 && self.hidden.kind(parent).is_none())
     }
 
     /// Ends the surrogates of relatives that have ended on their nodes. The kernel then gives their children here to
@@ -172,11 +185,9 @@ impl Relatives {
                     continue;
                 }
             };
-            let host = self.nest.host_pid(pid).ok().flatten();
-            let Some(parent) = host.and_then(task).map(|task| task.parent) else {
+            let Some(is_waited_for) = self.is_child_of_program(pid) else {
                 continue;
             };
-            let is_waited_for = parent.0 > 1 && self.hidden.kind(parent).is_none();
             let enough = match (is_waited_for, status) {
                 (true, _) => 3,
                 (false, ExitStatus::Unknown) => 2,
@@ -257,10 +268,8 @@ impl Relatives {
 
     /// Continues stopped surrogates that have no parent here, because nobody sees the stop.
     fn let_unseen_go_on(&self) {
-        let is_seen = |parent: Pid| parent.0 > 1 && self.hidden.kind(parent).is_none();
         for pid in self.hidden.stopped() {
-            let host = self.nest.host_pid(pid).ok().flatten();
-            if self.stands(pid) && host.and_then(task).is_some_and(|task| !is_seen(task.parent)) {
+            if self.stands(pid) && self.is_child_of_program(pid) == Some(false) {
                 log("having a surrogate go on", self.surrogates.continue_unseen(pid));
             }
         }
@@ -291,6 +300,7 @@ impl Relatives {
         let mut needed = BTreeSet::new();
         let mut living = BTreeSet::new();
         let mut absent = Vec::new();
+        let mut children = BTreeMap::<Pid, Vec<Pid>>::new();
         for (host, pid, task) in census::kin(&self.nest, is_asked) {
             let leaves = leaving.contains(&host);
             let anchor = match self.hidden.kind(pid) {
@@ -323,7 +333,17 @@ impl Relatives {
             if leaves && task.inner == Some(Pid(1)) && needed.insert(pid) {
                 anchors.push(pid);
             }
+            children.entry(task.parent).or_default().push(pid);
+            if leaves {
+                // It gets a keeper as its child.
+                children.entry(pid).or_default();
+            }
             tasks.insert(pid, task);
+        }
+        for parent in parents_below(&self.nest.reapers().unwrap_or_default(), children) {
+            if needed.insert(parent) {
+                anchors.push(parent);
+            }
         }
         // A process here must be able to wait for its children.
         for child in absent {
@@ -343,4 +363,17 @@ impl Relatives {
         }
         needed
     }
+}
+
+/// The descendants of `ancestors` that have an entry in `children`.
+fn parents_below(ancestors: &[Pid], mut children: BTreeMap<Pid, Vec<Pid>>) -> Vec<Pid> {
+    let mut queue = Vec::from_iter(ancestors.iter().filter_map(|pid| children.get(pid)).flatten().copied());
+    let mut parents = Vec::new();
+    while let Some(pid) = queue.pop() {
+        if let Some(below) = children.remove(&pid) {
+            parents.push(pid);
+            queue.extend(below);
+        }
+    }
+    parents
 }

@@ -60,6 +60,8 @@ pub(crate) enum Group {
     NewSession,
     /// This group in its maker's session, as the new task knows it. If the group has its PID, it leads the group.
     Of(Pid),
+    /// This group if it exists, and otherwise one that it leads.
+    OfOrOwn(Pid),
 }
 
 impl Group {
@@ -303,9 +305,12 @@ fn separate(child: &Stopped, pid: Pid, at: u64, group: Group) -> io::Result<()> 
     let (number, arguments) = match group {
         Group::Inherited => (nr::GETPID, [0; 6]),
         Group::NewSession => (nr::SETSID, [0; 6]),
-        Group::Of(group) => (nr::SETPGID, [0, group.0 as u64, 0, 0, 0, 0]),
+        Group::Of(group) | Group::OfOrOwn(group) => (nr::SETPGID, [0, group.0 as u64, 0, 0, 0, 0]),
     };
-    let answer = child.inject(at, number, arguments)?;
+    let mut answer = child.inject(at, number, arguments)?;
+    if answer < 0 && matches!(group, Group::OfOrOwn(_)) {
+        answer = child.inject(at, nr::SETPGID, [0; 6])?;
+    }
     if answer < 0 {
         let why = dunlin_sys::Errno(-answer as i32);
         return Err(io::Error::other(format!(

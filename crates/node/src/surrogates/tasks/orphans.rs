@@ -37,8 +37,7 @@ impl Surrogates {
     pub fn adopt(&self, reaper: i32, orphan: Orphan) -> io::Result<()> {
         let own = task(reaper).ok_or(io::ErrorKind::NotFound)?.session;
         let group = match orphan.place.filter(|(_, session)| *session == own) {
-            Some((group, _)) if self.group_exists(group)? => Group::Of(group),
-            Some(_) => Group::Of(orphan.pid),
+            Some((group, _)) => Group::OfOrOwn(group),
             None => Group::NewSession,
         };
         let options = ChildOptions {
