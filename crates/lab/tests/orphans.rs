@@ -1,9 +1,19 @@
 //! Subreapers and death signals in a family that is on several nodes.
 
 use crate::file_root::{Apart, does};
+use crate::support::agent::Agent;
 use crate::support::until;
 
 const REAP: &str = "ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)";
+
+/// A subreaper on n1, and its child on n2.
+fn reaper_and_child(it: &Apart) -> (Agent, Agent) {
+    let mut reaper = it.agent("reaper");
+    does(&mut reaper, &[REAP]);
+    let child = reaper.fork("child");
+    it.lab.move_process(child.pid, "n2");
+    (reaper, child)
+}
 
 #[test]
 fn a_subreaper_gets_the_orphans_of_other_nodes() {
@@ -74,18 +84,19 @@ fn a_subreaper_gets_the_status_of_each_of_many_orphans() {
 #[test]
 fn a_subreaper_inherits_nothing_from_the_visit_of_a_descendant() {
     let it = Apart::new("visited-reaper");
-    let mut reaper = it.agent("reaper");
-    does(&mut reaper, &[REAP]);
-    let mut child = reaper.fork("child");
-    it.lab.move_process(child.pid, "n2");
+    let (mut reaper, mut child) = reaper_and_child(&it);
     let mut second = child.fork("second");
     let mut parent = second.fork("third").fork("parent");
     let leaf = parent.fork("leaf");
-    for visitor in [leaf.pid, parent.pid] {
-        for node in ["n1", "n2"] {
-            it.lab.move_process(visitor, node);
+    for (visitor, is_tree) in [(leaf.pid, false), (parent.pid, false), (second.pid, true)] {
+        // The second visit meets what the first has left.
+        for node in ["n1", "n3", "n1", "n2"] {
+            match is_tree {
+                true => drop(it.lab.move_tree(visitor, node)),
+                false => drop(it.lab.move_process(visitor, node)),
+            }
         }
-        until("the surrogates of its ancestors are gone", || {
+        until("the surrogates of the visit are gone", || {
             reaper.ask(&format!("os.path.exists('/proc/{}')", second.pid)) == "False"
         });
         assert_eq!(
@@ -98,10 +109,7 @@ fn a_subreaper_inherits_nothing_from_the_visit_of_a_descendant() {
 #[test]
 fn a_subreaper_gets_an_orphan_whose_group_is_on_another_node() {
     let it = Apart::new("orphan-group");
-    let mut reaper = it.agent("reaper");
-    does(&mut reaper, &[REAP]);
-    let mut child = reaper.fork("child");
-    it.lab.move_process(child.pid, "n2");
+    let (mut reaper, mut child) = reaper_and_child(&it);
     let mut leader = child.fork("leader");
     does(&mut leader, &["os.setpgid(0, 0)"]);
     let mut orphan = leader.fork("orphan");
