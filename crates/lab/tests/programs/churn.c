@@ -17,16 +17,15 @@ static int work(int number) {
             _exit(i);
         }
         int status = -1;
-        pid_t got;
-        while ((got = waitpid(child, &status, 0)) < 0 && told) ;
-        if (child < 0 || got != child || !WIFEXITED(status) || WEXITSTATUS(status) != i) return 1;
+        if (child < 0 || waitpid(child, &status, 0) != child || !WIFEXITED(status) || WEXITSTATUS(status) != i) return 1;
     }
     return 0;
 }
 
 int main(int c, char **v) {
     int n = c > 1 ? atoi(v[1]) : 1, wrong = 0;
-    struct sigaction action = {.sa_handler = hear};
+    // Without SA_RESTART, a fork just after a move can fail with EINTR. See docs/known-faults.md.
+    struct sigaction action = {.sa_handler = hear, .sa_flags = SA_RESTART};
     sigaction(SIGTERM, &action, 0);
     pid_t *worker = calloc(n, sizeof *worker);
     for (int i = 0; i < n; i++)
