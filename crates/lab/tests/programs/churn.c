@@ -24,7 +24,7 @@ static int work(int number) {
 
 int main(int c, char **v) {
     int n = c > 1 ? atoi(v[1]) : 1, wrong = 0;
-    // Without SA_RESTART, a fork just after a move can fail with EINTR. See docs/known-faults.md.
+    // Without SA_RESTART, a fork that has no escort can fail with EINTR. See docs/known-faults.md.
     struct sigaction action = {.sa_handler = hear, .sa_flags = SA_RESTART};
     sigaction(SIGTERM, &action, 0);
     pid_t *worker = calloc(n, sizeof *worker);
