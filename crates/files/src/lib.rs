@@ -36,7 +36,7 @@ const DELETED: &[u8] = b" (deleted)";
 
 /// Runs `work` on a thread that nobody joins. Without a thread, `work` is dropped.
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
-    if let Err(error) = std::thread::Builder::new().name(name.into()).spawn(work) {
+    if let Err(error) = dunlin_sys::threads::spawn(name, work) {
         tracing::error!(%error, name, "the file service gets no thread");
     }
 }

@@ -317,7 +317,7 @@ impl Volume {
         let is_free = state.standing.role == VolumeRole::Serving && state.work.is_none();
         let server = state.server.clone().filter(|_| is_free).ok_or(Errno::AGAIN)?;
         let (this, epoch, socket) = (self.clone(), state.standing.epoch, channel.socket().try_clone()?);
-        std::thread::Builder::new().name("volume".into()).spawn(move || {
+        dunlin_sys::threads::spawn("volume", move || {
             let check_users = &|files: &_| outsiders::check(files, &this.root, &this.daemon);
             let (tree, server, left) = (this.disk.tree(), &*server, &this.left);
             let movable = server.movable.as_ref().expect("the server of a volume");

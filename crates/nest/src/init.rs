@@ -272,7 +272,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
 }
 
 fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
+    dunlin_sys::threads::spawn(name, run).map(drop)
 }
 
 fn random() -> rustix::io::Result<u64> {

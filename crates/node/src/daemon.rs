@@ -69,7 +69,6 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::thread;
 use std::time::Duration;
 
 /// How long a daemon that ends waits until the output of runs has been passed on.
@@ -476,7 +475,7 @@ fn assemble(
     node.ipc.start()?;
     settle_ended_runs(&node, runs)?;
     let weak = Arc::downgrade(&node);
-    thread::Builder::new().name("nest".into()).spawn(move || {
+    dunlin_sys::threads::spawn("nest", move || {
         if events::take(&weak, &workers, untold.into_iter().chain(nest_events)) {
             // The write fails only if the daemon is ending anyway.
             let _ = rustix::io::write(&*nest_gone, &1u64.to_ne_bytes());

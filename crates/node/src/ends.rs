@@ -165,7 +165,7 @@ impl Ends {
         let surrogates = self.surrogates.clone();
         // Only the thread that attached to a process may make ptrace(2) calls for it, so use a new one.
         let span = tracing::Span::current();
-        let ended = std::thread::Builder::new().name("end-surrogate".into()).spawn(move || {
+        let ended = dunlin_sys::threads::spawn("end-surrogate", move || {
             let _in_span = span.entered();
             log("ending a surrogate", surrogates.end(pid, status));
         });

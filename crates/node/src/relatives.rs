@@ -96,10 +96,7 @@ impl Relatives {
                 std::thread::sleep(FOLLOW_AFTER);
             }
         };
-        std::thread::Builder::new()
-            .name("relatives".into())
-            .spawn(follow)
-            .map(drop)
+        dunlin_sys::threads::spawn("relatives", follow).map(drop)
     }
 
     /// Makes the next tick look for surrogates that are not needed any more.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 /// Runs `work` on a thread that nobody joins.
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    thread::Builder::new().name(name.into()).spawn(work).map(drop)
+    dunlin_sys::threads::spawn(name, work).map(drop)
 }
 
 /// Calls `step` after `delay`, and again after each pause that it returns.

@@ -56,7 +56,7 @@ impl Reader {
                 }
             }
         };
-        std::thread::Builder::new().name("dunlin-bulk".into()).spawn(work)?;
+        dunlin_sys::threads::spawn("dunlin-bulk", work)?;
         Ok(Reader {
             stream,
             buffers,

@@ -152,9 +152,7 @@ impl Segments {
             me: me.clone(),
         });
         let served = Arc::downgrade(&this);
-        std::thread::Builder::new()
-            .name("segments".into())
-            .spawn(move || threads::run(&served))?;
+        dunlin_sys::threads::spawn("segments", move || threads::run(&served))?;
         Ok(this)
     }
 

@@ -5,9 +5,12 @@
 //! So a new field needs `#[serde(default)]`, and an existing field or variant keeps its name and type. See
 //! docs/design/versions.md.
 
+mod reader;
+mod tokens;
+
 use rmp_serde::config::BytesMode;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use std::io;
 
 /// How far this build's version numbers are ahead: 1 with the feature `next`, which tests use as the next version, else
@@ -39,13 +42,10 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> io::Result<Vec<u8>> {
 /// Decodes exactly one value. Fails with [`io::ErrorKind::InvalidData`] if the bytes are of another type or more bytes
 /// follow.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    let mut rest = rmp_serde::Deserializer::from_read_ref(bytes);
-    let value = T::deserialize(&mut rest).map_err(invalid)?;
-    // The decoder does not tell its position. Only the end of the bytes fails in this way.
-    match bool::deserialize(&mut rest) {
-        Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
-        _ => Err(invalid("there is something after it")),
-    }
+    let mut tokens = tokens::Tokens::new(bytes);
+    let value = T::deserialize(&mut tokens).map_err(invalid)?;
+    tokens.end().map_err(invalid)?;
+    Ok(value)
 }
 
 fn invalid(why: impl ToString) -> io::Error {
@@ -97,6 +97,7 @@ mod next {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde::Deserialize;
     use std::collections::BTreeMap;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -137,6 +138,64 @@ mod tests {
         assert_eq!(read, New { added: None, ..new });
     }
 
+    /// Also checks that no part of the encoding is taken for the whole.
+    #[track_caller]
+    fn returns<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(value: T) {
+        let bytes = encode(&value).unwrap();
+        assert_eq!(decode::<T>(&bytes).unwrap(), value);
+        decode::<serde::de::IgnoredAny>(&bytes).unwrap();
+        for cut in (0..bytes.len().min(40)).chain([bytes.len() - 1]) {
+            assert!(decode::<T>(&bytes[..cut]).is_err(), "{cut} bytes of {value:?}");
+        }
+    }
+
+    #[test]
+    fn numbers_and_lengths_of_every_width_return() {
+        for bit in 0..64 {
+            returns((1u64 << bit, u64::MAX >> bit, i64::MIN >> bit, i64::MAX >> bit));
+        }
+        returns((u128::MAX, i128::MIN, 0.1f32, -0.1f64, 'ß', true, false));
+        for length in [0, 1, 15, 16, 31, 32, 255, 256, 65_535, 65_536] {
+            returns("x".repeat(length));
+            // The marker of nil, as a byte and as a number.
+            returns((vec![0xc0u8; length], vec![0xc0u16; length]));
+            returns((0..length).map(|key| (key, ())).collect::<BTreeMap<_, _>>());
+        }
+    }
+
+    #[test]
+    fn every_shape_of_type_returns() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Unit;
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Pair(u8, Option<Unit>);
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        enum Wider {
+            Two(u8, u8),
+            #[serde(untagged)]
+            Inner(Option<i32>),
+        }
+        returns([Pair(1, None), Pair(200, Some(Unit))]);
+        returns([Wider::Two(1, 200), Wider::Inner(Some(-5))]);
+        returns(((1u8, 200u8), (200u8, 300u16), [Some(0xc0u8), None]));
+        returns([Ok(()), Err(std::time::Duration::new(7, 9))]);
+        returns((3u64..9, std::time::UNIX_EPOCH, std::ffi::OsString::from("name")));
+        returns(["10.0.0.200:80", "[fd00::1]:7117"].map(|text| text.parse::<std::net::SocketAddr>().unwrap()));
+    }
+
+    #[test]
+    fn deep_nesting_is_refused_before_the_stack_ends() {
+        #[derive(Debug, Deserialize)]
+        enum Chain {
+            A(#[expect(dead_code, reason = "it is only decoded")] Box<Chain>),
+        }
+        let maps = b"\x81\xa1A".repeat(100_000);
+        // `Old` skips the field, which it does not know.
+        for error in [decode::<Chain>(&maps).unwrap_err(), decode::<Old>(&maps).unwrap_err()] {
+            assert_eq!(error.to_string(), "it is nested too deeply");
+        }
+    }
+
     #[test]
     fn malformed_values_are_refused() {
         let bytes = encode(&Kind::Plain).unwrap();
@@ -145,6 +204,9 @@ mod tests {
             let longer = [&bytes[..], &[extra]].concat();
             assert_eq!(decode::<Kind>(&longer).unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
+        assert!(decode::<[u8; 2]>(&encode(&[1u8, 2, 3]).unwrap()).is_err());
+        assert!(decode::<u8>(&encode(&256).unwrap()).is_err());
+        assert!(decode::<Kind>(&encode("Of").unwrap()).is_err());
         // An array that claims to have 2^32 - 1 elements.
         assert!(decode::<Vec<u64>>(&[0xdd, 0xff, 0xff, 0xff, 0xff]).is_err());
         assert!(decode::<Vec<Vec<u64>>>(&[0x91; 100_000]).is_err());

@@ -44,7 +44,6 @@ pub mod probe;
 pub mod procfs;
 pub mod pthread;
 pub mod ptrace;
-#[cfg(feature = "puppet")]
 pub mod puppet;
 pub mod refuge;
 pub mod restart;
@@ -65,6 +64,7 @@ pub mod sysv;
 pub mod tap;
 pub mod tape;
 pub mod termination;
+pub mod threads;
 pub mod tty;
 pub mod uffd;
 pub mod verdict;

@@ -1,7 +1,7 @@
 //! A process for tests: it changes its own memory on command, and does nothing else.
 //!
 //! Tests outside this crate may not contain unsafe code, but need a program whose every memory access is known. When a
-//! [`Puppet`] is dropped, its process and all that this one forked are killed. Compiled only with the feature `puppet`.
+//! [`Puppet`] is dropped, its process and all that this one forked are killed.
 
 use crate::mutex::lock;
 use crate::{Errno, check};

@@ -56,7 +56,7 @@ impl Coherence {
             began: since_1970(fs::statx(root, "proc", AtFlags::empty(), StatxFlags::CTIME)?.stx_ctime),
         });
         let (watching, recalling) = (this.clone(), this.clone());
-        std::thread::Builder::new().name("watches".into()).spawn(move || {
+        dunlin_sys::threads::spawn("watches", move || {
             let watches = &watching.watches;
             loop {
                 let mut fds = [
@@ -69,7 +69,7 @@ impl Coherence {
                 }
             }
         })?;
-        std::thread::Builder::new().name("leases".into()).spawn(move || {
+        dunlin_sys::threads::spawn("leases", move || {
             loop {
                 let _ = poll(&mut [PollFd::new(&breaks, PollFlags::IN)], None);
                 breaks.drain();

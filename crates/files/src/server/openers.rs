@@ -33,10 +33,7 @@ pub(super) fn start_gate(
 ) -> Option<Arc<AccessWatch>> {
     let gate = Arc::new(AccessWatch::new().ok().filter(|gate| gate.can_block(unwatched))?);
     let kept = gate.clone();
-    std::thread::Builder::new()
-        .name(name.into())
-        .spawn(move || keep(&kept))
-        .ok()?;
+    dunlin_sys::threads::spawn(name, move || keep(&kept)).ok()?;
     Some(gate)
 }
 

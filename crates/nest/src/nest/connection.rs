@@ -51,9 +51,7 @@ impl Connection {
         let waiting = Arc::<Mutex<Waiting>>::default();
         let (events, receiver) = mpsc::channel();
         let (reader, replies) = (socket.clone(), waiting.clone());
-        std::thread::Builder::new()
-            .name("nest".into())
-            .spawn(move || read(&reader, &replies, &events))?;
+        dunlin_sys::threads::spawn("nest", move || read(&reader, &replies, &events))?;
         Ok((Connection { socket, waiting }, receiver))
     }
 

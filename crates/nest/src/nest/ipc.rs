@@ -76,10 +76,7 @@ impl Nest {
             .current_dir("/");
         command.stdin(socket).stdout(self.0.init.try_clone()?).stderr(log);
         let mut deputy = with_stdio_alone(&mut command).spawn()?;
-        std::thread::Builder::new()
-            .name("reap deputy".into())
-            .spawn(move || deputy.wait())
-            .map(drop)
+        dunlin_sys::threads::spawn("reap deputy", move || deputy.wait()).map(drop)
     }
 
     fn connect_deputy(&self) -> io::Result<Option<OwnedFd>> {

@@ -59,7 +59,7 @@ impl Balance {
                 std::thread::sleep(EVERY);
             }
         };
-        std::thread::Builder::new().name("balance".into()).spawn(work).map(drop)
+        dunlin_sys::threads::spawn("balance", work).map(drop)
     }
 
     pub(super) fn serve_offers(self: &Arc<Self>, services: &mut Services) {
@@ -128,7 +128,7 @@ impl Balance {
                 }
                 Action::Move(to, pid) => Box::new(move || balance.send(to, pid)),
             };
-            if let Err(error) = std::thread::Builder::new().name("balance-act".into()).spawn(work) {
+            if let Err(error) = dunlin_sys::threads::spawn("balance-act", work) {
                 tracing::warn!(%error, "{action:?} is not carried out");
             }
         }

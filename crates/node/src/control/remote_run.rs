@@ -77,7 +77,7 @@ pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel
     }
     let files = if mounts.is_some() { from } else { node.slot() };
     let (ours, theirs) = UnixStream::pair()?;
-    let passing = std::thread::Builder::new().name("remote-run".into()).spawn(move || {
+    let passing = dunlin_sys::threads::spawn("remote-run", move || {
         // The run ends when its stream does, whatever the reason.
         let _ = pass_on(&stream, &theirs);
     })?;
@@ -114,12 +114,10 @@ fn other_files(node: &str, hint: &str) -> Reply {
 /// Passes bytes on in both directions until both sides have ended, or one is lost.
 fn pass_on(far: &Channel, near: &UnixStream) -> io::Result<()> {
     let (mut from_near, mut to_far) = (near.try_clone()?, far.clone());
-    let upwards = std::thread::Builder::new()
-        .name("remote-run-in".into())
-        .spawn(move || {
-            let _ = io::copy(&mut from_near, &mut to_far);
-            let _ = to_far.shutdown(Shutdown::Write);
-        })?;
+    let upwards = dunlin_sys::threads::spawn("remote-run-in", move || {
+        let _ = io::copy(&mut from_near, &mut to_far);
+        let _ = to_far.shutdown(Shutdown::Write);
+    })?;
     let copied = io::copy(&mut &*far, &mut &*near);
     // The caller gets nothing more, so there is no reason to wait for his input.
     let _ = near.shutdown(Shutdown::Both);

@@ -18,7 +18,6 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, channel};
 use std::sync::{Arc, Mutex, Weak};
-use std::thread;
 use std::time::{Duration, Instant};
 
 /// How many workers there are. For so many processes the daemon can wait for other nodes at the same time.
@@ -46,14 +45,10 @@ impl Workers {
         let processes = Arc::new(Mutex::new(processes));
         for _ in 0..WORKERS {
             let (node, processes, put_off) = (Arc::downgrade(node), processes.clone(), put_off.clone());
-            thread::Builder::new()
-                .name("nest events".into())
-                .spawn(move || work(&node, &processes, &put_off))?;
+            dunlin_sys::threads::spawn("nest events", move || work(&node, &processes, &put_off))?;
         }
         let weak = Arc::downgrade(node);
-        thread::Builder::new()
-            .name("events put off".into())
-            .spawn(move || try_again(&weak, &reports))?;
+        dunlin_sys::threads::spawn("events put off", move || try_again(&weak, &reports))?;
         let queues = node.event_queues.clone();
         let workers = Workers { queues, ready };
         let given = workers.clone();
@@ -124,7 +119,7 @@ fn hide_freeze(node: &Node) {
             freezer::hide(&fenced.into_iter().map(|(host, _)| host).collect::<Vec<_>>(), is_frozen);
         }
     };
-    if let Err(error) = thread::Builder::new().name("fence".into()).spawn(hide) {
+    if let Err(error) = dunlin_sys::threads::spawn("fence", hide) {
         tracing::warn!(%error, "blocked calls of the programs behind the fence may end");
     }
 }

@@ -207,7 +207,7 @@ fn spawn<S: Send + 'static>(
 ) {
     connections.fetch_add(1, Ordering::Relaxed);
     let counted = connections.clone();
-    let spawned = thread::Builder::new().name(name.into()).spawn(move || {
+    let spawned = dunlin_sys::threads::spawn(name, move || {
         if let Err(e) = serve(stream) {
             tracing::debug!("a {name} connection ended: {e}");
         }

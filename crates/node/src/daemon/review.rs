@@ -147,7 +147,7 @@ fn local_directory(path: &Path) -> io::Result<Option<bool>> {
         Ok(std::fs::metadata(&path)?.is_dir().then_some(is_local))
     };
     let look = move || drop(sender.send(look()));
-    std::thread::Builder::new().name("find shared".into()).spawn(look)?;
+    dunlin_sys::threads::spawn("find shared", look)?;
     found.recv_timeout(FIND_WITHIN).map_err(|_| io::ErrorKind::TimedOut)?
 }
 

@@ -148,7 +148,7 @@ impl Leftovers {
                     comm
                 };
                 let work = move || leftovers.stand_for(pid, host, &comm);
-                if let Err(error) = std::thread::Builder::new().name("stand again".into()).spawn(work) {
+                if let Err(error) = dunlin_sys::threads::spawn("stand again", work) {
                     tracing::error!(%pid, %error, "what was to become a process waits where it is");
                 }
             } else {

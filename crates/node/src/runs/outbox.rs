@@ -17,7 +17,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::thread;
 use std::time::Duration;
 
 /// How much output is queued before its writers have to wait.
@@ -77,7 +76,7 @@ impl Outbox {
         let outbox = Arc::<Outbox>::default();
         lock(&outbox.state).held = true;
         let emptied = outbox.clone();
-        thread::Builder::new().name("run output".into()).spawn(move || {
+        dunlin_sys::threads::spawn("run output", move || {
             if let Err(e) = emptied.empty(drain, open_log) {
                 tracing::debug!("a run's output is not wanted any more: {e}");
                 emptied.close();

@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
-use std::thread;
 
 /// An event that the owner of a run's pipes has to handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,7 +94,7 @@ impl Pipes {
     pub(super) fn start(self: &Arc<Self>, tell: impl Fn(News) + Clone + Send + 'static) -> io::Result<()> {
         let spawn = |name: &str, copy: fn(&Pipes) -> io::Result<()>, news: News| {
             let (pipes, tell) = (self.clone(), tell.clone());
-            thread::Builder::new().name(name.into()).spawn(move || {
+            dunlin_sys::threads::spawn(name, move || {
                 if let Err(error) = copy(&pipes) {
                     tracing::warn!(%error, "a pipe of a run has failed");
                 }

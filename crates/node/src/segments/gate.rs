@@ -171,7 +171,7 @@ impl Gate {
                 );
             }
         };
-        std::thread::Builder::new().name("shm gate".into()).spawn(run).map(drop)
+        dunlin_sys::threads::spawn("shm gate", run).map(drop)
     }
 
     /// This must not wait for `adopting` or `changing`: threads open watched files while they hold those.

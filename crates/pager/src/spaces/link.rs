@@ -104,7 +104,7 @@ impl Link {
             let _ = send.send(connect_both(image, client, &*connect));
             bell.ring();
         };
-        self.state = match std::thread::Builder::new().name("dunlin-connect".into()).spawn(work) {
+        self.state = match dunlin_sys::threads::spawn("dunlin-connect", work) {
             Ok(_) => State::Connecting(receive),
             Err(e) => State::Broken {
                 asked: Vec::new(),

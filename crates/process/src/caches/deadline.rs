@@ -23,7 +23,7 @@ pub(super) fn each<T: Send + Sync + 'static>(
             }
         }
     };
-    let started = std::thread::Builder::new().name("write-back".into()).spawn(run);
+    let started = dunlin_sys::threads::spawn("write-back", run);
     started.map_err(|error| (first, error))?;
     items.iter().try_for_each(|item| {
         let result = results.recv_timeout(deadline.saturating_duration_since(Instant::now()));

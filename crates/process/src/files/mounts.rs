@@ -95,7 +95,7 @@ pub(crate) fn on_each(
         }
         let (own, root, (done, result)) = ((*mount).clone(), root.try_clone_to_owned()?, channel());
         let run = move || drop(done.send(own.open(&root).and_then(|top| work(&top))));
-        let thread = std::thread::Builder::new().name("nfs".into()).spawn(run)?;
+        let thread = dunlin_sys::threads::spawn("nfs", run)?;
         Ok((mount.device, *patience, thread, result))
     };
     let started: Vec<_> = mounts.iter().map(start).collect();

@@ -76,7 +76,7 @@ impl Drop for Claim {
 /// Schedules the end of the call that a thread continues after its release. `ends_ns` is in CLOCK_MONOTONIC.
 pub(crate) fn schedule(process: i32, tid: i32, ends_ns: u64) {
     START.call_once(|| {
-        let started = std::thread::Builder::new().name("dunlin-waker".into()).spawn(work);
+        let started = dunlin_sys::threads::spawn("dunlin-waker", work);
         if let Err(error) = started {
             tracing::warn!(%error, "timed calls that a move interrupts will take their time anew");
         }

@@ -76,7 +76,7 @@ impl Arrivals {
             }
             drop(withdrawn);
         };
-        if let Err(error) = std::thread::Builder::new().name("hand-over".into()).spawn(keep) {
+        if let Err(error) = dunlin_sys::threads::spawn("hand-over", keep) {
             tracing::error!(%error, "older images may be released too early");
         }
     }

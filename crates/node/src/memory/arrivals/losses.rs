@@ -35,7 +35,7 @@ impl Arrivals {
             arrivals.end_incomplete(pid, &gone);
             lock(&arrivals.ending).remove(&pid);
         };
-        if let Err(error) = std::thread::Builder::new().name("end-incomplete".into()).spawn(end) {
+        if let Err(error) = dunlin_sys::threads::spawn("end-incomplete", end) {
             self.kill_incomplete(pid, &error);
             lock(&self.ending).remove(&pid);
         }

@@ -109,7 +109,7 @@ impl Destination {
         begin: impl FnOnce(Site) -> (Site, Stage, DestinationMove) + Send + 'static,
     ) -> io::Result<()> {
         let (this, events) = (self.clone(), self.router.add_destination(id, home));
-        let thread = std::thread::Builder::new().name("arrival".into()).spawn(move || {
+        let thread = dunlin_sys::threads::spawn("arrival", move || {
             let _in_span = span_of(id).entered();
             let (site, stage, machine) = begin(Site::new(this.clone(), id));
             Incoming::run(site, stage, machine, &events);

@@ -237,7 +237,7 @@ impl Mover {
             )?;
         }
         let mover = self.clone();
-        std::thread::Builder::new().name("move again".into()).spawn(move || {
+        dunlin_sys::threads::spawn("move again", move || {
             let _in_span = span_of(id).entered();
             ResumedMove::run(&mover, source, images, withdrawn, &messages);
             mover.end(id);

@@ -82,7 +82,7 @@ impl Standby {
                 Family::new(registry, handle, commands, founders).run();
             }
         };
-        std::thread::Builder::new().name("dunlin-pager".into()).spawn(work)?;
+        dunlin_sys::threads::spawn("dunlin-pager", work)?;
         Ok(standby)
     }
 

@@ -75,7 +75,7 @@ pub(in crate::spaces) fn resume(
             Family::new(registry, handle, commands, founders).run();
         }
     };
-    std::thread::Builder::new().name("dunlin-pager".into()).spawn(work)?;
+    dunlin_sys::threads::spawn("dunlin-pager", work)?;
     Ok(handles)
 }
 
