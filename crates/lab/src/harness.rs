@@ -4,6 +4,7 @@
 //! it returns typed answers.
 
 mod daemons;
+mod logs;
 mod node;
 
 use crate::down::down;
@@ -17,6 +18,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 pub use crate::harness_run::{Ended, Run};
+pub use logs::keep_log;
 pub use node::{Node, spec};
 
 /// How long a daemon may stay silent during a move. Without a limit, a test that hangs would not tell what it waits
@@ -319,17 +321,7 @@ impl Lab {
 impl Drop for Lab {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for node in self.layout.nodes_on_disk() {
-                let logs = [
-                    ("daemon", self.layout.daemon_log(&node)),
-                    ("init", self.layout.node_dir(&node).join("init.log")),
-                ];
-                for (whose, path) in logs {
-                    let log = std::fs::read(path).unwrap_or_default();
-                    let tail = String::from_utf8_lossy(&log[log.len().saturating_sub(3000)..]).into_owned();
-                    eprintln!("--- the end of {node}'s {whose} log\n{tail}");
-                }
-            }
+            self.keep_logs();
         }
         if let Err(e) = down(&self.layout)
             && !std::thread::panicking()

@@ -241,10 +241,12 @@ impl Machine {
 
     /// The console and the daemon's log, for a test that has failed.
     pub(super) fn last_words(&self) -> String {
-        let script = "journalctl -q -n 60 -o short-monotonic -u 'dunlin*'; cat /run/dunlin/init.log";
+        let script = "cat /run/dunlin/*.log; journalctl -q -o short-monotonic -u 'dunlin*'";
         let log = self.exchange(script, &[], PATIENCE / 10);
         let log = log.map_or_else(|error| format!("no log: {error}"), |done| done.said);
-        format!("== {}\n{}\n{log}", self.name(), self.console())
+        let name = format!("machines-{}/{}.log", std::process::id(), self.name());
+        let end = dunlin_lab::harness::keep_log(&name, log.as_bytes());
+        format!("== {}\n{}\n{end}", self.name(), self.console())
     }
 
     #[track_caller]
