@@ -3,10 +3,13 @@
 use crate::segments::{are_exact, sweeps};
 use crate::support::Workshop;
 use crate::support::agent::{Agent, agent_spec};
+use crate::support::commands::{must, rows};
+use crate::support::disks::Disks;
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{RunSpec, WindowSize};
 use std::path::PathBuf;
+use std::process::Command;
 
 const MEMORY: &str = "import hashlib, random; data = bytearray(random.Random(5).randbytes(24 << 20))";
 const DIGEST: &str = "hashlib.sha256(data).hexdigest()";
@@ -14,7 +17,7 @@ const DIGEST: &str = "hashlib.sha256(data).hexdigest()";
 /// A build of another version, from `scripts/other-build`.
 pub fn other_build(variable: &str) -> PathBuf {
     let path = std::env::var_os(variable);
-    path.unwrap_or_else(|| panic!("{variable} is not set; hint: scripts/test upgrade"))
+    path.unwrap_or_else(|| panic!("{variable} is not set; hint: scripts/soak upgrade"))
         .into()
 }
 
@@ -22,11 +25,6 @@ pub fn other_build(variable: &str) -> PathBuf {
 #[test]
 fn a_program_moves_while_the_nodes_are_upgraded_from_the_last_release() {
     upgrade(other_build("DUNLIN_RELEASED_BIN"), binary_under_test());
-}
-
-#[test]
-fn a_program_moves_while_the_nodes_are_upgraded_to_the_next_version() {
-    upgrade(binary_under_test(), other_build("DUNLIN_NEXT_BIN"));
 }
 
 fn upgrade(old: PathBuf, next: PathBuf) {
@@ -40,8 +38,6 @@ fn upgrade(old: PathBuf, next: PathBuf) {
     program.ask("import socket; door = socket.create_server(('', 8000))");
     client.ask("import socket; s = socket.create_connection((socket.gethostname(), 8000))");
     program.ask("s, _ = door.accept()");
-    // Streams of runs do not move between protocols 7 and 8.
-    program.ask("[os.close(fd) for fd in (0, 1, 2)]");
     lab.move_verified(program.pid, "n2");
     // Where its home is, where it is, and where neither is.
     for upgraded in ["n1", "n2", "n3"] {
@@ -101,19 +97,8 @@ fn output_survives(name: &str, order: [&str; 3]) {
     for node in order {
         lab.upgrade_daemon(node, &binary_under_test());
         print_all(&mut programs);
-        // The release loses what is in its memory when it ends.
-        if node == "n1" && order[0] == "n1" {
-            for program in &programs {
-                let last = (lines - 1).to_string();
-                lab.until("the output", |_| {
-                    lab.node("n1").logs(program.pid).trim_end().ends_with(&last)
-                });
-            }
-        }
-        if node == order[0] && node == "n2" {
-            let refused = lab.dunlin(&["move", &programs[0].pid.to_string(), "n3"]);
-            let said = String::from_utf8_lossy(&refused.stderr);
-            assert!(said.contains("protocol 7"), "{refused:?}");
+        for to in ["n3", "n2"] {
+            lab.move_process(programs[0].pid, to);
         }
     }
     for to in ["n3", "n1", "n2"] {
@@ -145,6 +130,11 @@ fn no_output_is_lost_if_its_origin_is_upgraded_last() {
 
 mod soak {
     #[test]
+    fn a_program_moves_while_the_nodes_are_upgraded_to_the_next_version() {
+        super::upgrade(super::binary_under_test(), super::other_build("DUNLIN_NEXT_BIN"));
+    }
+
+    #[test]
     fn no_output_is_lost_in_the_other_orders() {
         for order in [
             ["n1", "n3", "n2"],
@@ -158,39 +148,6 @@ mod soak {
 }
 
 #[test]
-fn a_daemon_or_a_nest_of_the_release_refuses_limits() {
-    let program = other_build("DUNLIN_RELEASED_BIN");
-    let lab = Lab::up(
-        "up-limits",
-        &Options {
-            program,
-            ..Options::default()
-        },
-    );
-    lab.upgrade_daemon("n1", &binary_under_test());
-    for (asked, on, part) in [
-        (
-            "n1",
-            "n1",
-            "node n1 cannot keep the program's limits: its nest is of an older version",
-        ),
-        (
-            "n1",
-            "n2",
-            "node n2 cannot keep the program's limits: its dunlin is of an older version",
-        ),
-        ("n2", "n2", "node n2 knows no limits, services or volumes"),
-    ] {
-        let mut run = std::process::Command::new(binary_under_test());
-        run.args(["--lab", lab.name(), "--node", asked, "run", "-d", "--on", on]);
-        let output = run.args(["--memory", "1G", "sleep", "1000"]).output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stderr).contains(part), "{output:?}");
-    }
-    assert!(lab.ps().is_empty());
-}
-
-/// The release knows only single pages, in its messages and in its journal.
-#[test]
 fn shared_pages_travel_while_the_nodes_are_upgraded_from_the_last_release() {
     let lab = Lab::up("segment-upgrade", &Options::new(other_build("DUNLIN_RELEASED_BIN")));
     let workshop = Workshop::new("segment-upgrade");
@@ -201,4 +158,77 @@ fn shared_pages_travel_while_the_nodes_are_upgraded_from_the_last_release() {
         sweeps::go_on(&lab, first);
     }
     are_exact(&lab, &workshop, first);
+}
+
+/// The init, the deputy, the file service and the shm service stay those of the release.
+#[test]
+fn a_volume_a_segment_a_relay_and_a_container_outlast_the_upgrade_of_each_node() {
+    const DATA: &str = "/disk/data";
+    let lab = Lab::up("upgrade-all", &Options::new(other_build("DUNLIN_RELEASED_BIN")));
+    let (workshop, _disks) = (Workshop::new("upgrade-all"), Disks::new(&lab, [64; 3]));
+
+    let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/make-image"));
+    let made = make.arg(workshop.path("layout")).arg("shell").output().unwrap();
+    assert!(made.status.success(), "{made:?}");
+    let image = format!("oci:{}:shell", workshop.path("layout").display());
+    must(
+        &lab,
+        &[
+            "--node", "n1", "run", "--image", &image, "-d", "--name", "box", "sleep", "1000",
+        ],
+    );
+
+    let pid = lab.node("n1").run_detached_as(RunSpec {
+        volumes: vec![DATA.into()],
+        ..agent_spec(&workshop, "writer")
+    });
+    let mut writer = Agent::attach(&workshop, "writer", pid);
+    writer.ask(&format!("note = os.open('{DATA}/note', os.O_RDWR | os.O_CREAT)"));
+
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    parent.ask("import ctypes, mmap; shared = mmap.mmap(-1, 4096); r, w = os.pipe()");
+    parent.ask("libc = ctypes.CDLL(None); semaphore = libc.semget(0, 1, 0o600)");
+    let mut child = parent.fork("child");
+
+    let mut round = 0;
+    let mut use_all = |child: &mut Agent| {
+        round += 1;
+        let count = round.to_string();
+        child.ask("shared[0] += 1; os.write(w, shared[:1]); open('/dev/shm/note', 'ab', 0).write(b'x')");
+        assert_eq!(
+            child.ask("libc.semop(semaphore, (ctypes.c_short * 3)(0, 1, 0), 1)"),
+            "0"
+        );
+        // 12 is GETVAL.
+        for seen in [
+            "os.read(r, 9)[0]",
+            "shared[0]",
+            "len(open('/dev/shm/note').read())",
+            "libc.semctl(semaphore, 0, 12)",
+        ] {
+            assert_eq!(parent.ask(seen), count, "{seen}");
+        }
+        assert_eq!(writer.ask("os.write(note, b'x') and len(os.pread(note, 99, 0))"), count);
+        let lines = must(&lab, &["exec", "box", "sh", "-ec", "echo >>/note; wc -l </note"]);
+        assert_eq!(lines.trim(), count);
+    };
+    let movers = [child.pid.to_string(), pid.to_string(), "box".into()];
+    let move_all = |to: &str| {
+        for program in &movers {
+            must(&lab, &["move", program, to]);
+        }
+        lab.until("both volumes follow", |_| {
+            let all = rows(&lab, &["volumes"]).into_iter();
+            all.filter(|row| row["node"] == to && row["state"] == "ready").count() == 2
+        });
+    };
+    move_all("n2");
+    use_all(&mut child);
+    // The moves go from new to old, from old to new, and from new to new.
+    for (upgraded, to) in [("n2", "n3"), ("n1", "n2"), ("n3", "n1")] {
+        lab.upgrade_daemon(upgraded, &binary_under_test());
+        use_all(&mut child);
+        move_all(to);
+        use_all(&mut child);
+    }
 }
