@@ -18,7 +18,6 @@ use dunlin_proto::members::{ClusterNode, JoinReply, JoinRequest, Members, NodeKe
 use dunlin_proto::pages::MapImage;
 use dunlin_proto::peer::{Hello, Welcome};
 use dunlin_proto::relocation::MoveMsg;
-use dunlin_proto::stream::StreamFrame;
 use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL, form, frame};
 use dunlin_sys::ipc::operation::Operation;
 use serde::Serialize;
@@ -28,13 +27,12 @@ use serde_reflection::{Samples, Tracer, TracerConfig};
 /// A type of message: its parser, and what makes examples of it.
 type Message = (fn(&[u8]), fn() -> Vec<Vec<u8>>);
 
-const MESSAGES: [Message; 44] = [
+const MESSAGES: [Message; 43] = [
     (parse::<Hello>, examples_of::<Hello>),
     (parse::<Welcome>, examples_of::<Welcome>),
     (parse::<JoinRequest>, || vec![encode(&join_request())]),
     (parse::<JoinReply>, || vec![encode(&join_reply())]),
     (parse::<MoveMsg>, examples_of::<MoveMsg>),
-    (parse::<StreamFrame>, examples_of::<StreamFrame>),
     (parse::<ViewMsg>, || vec![encode(&ViewMsg::Decided(members()))]),
     (parse::<Beat>, examples_of::<Beat>),
     (parse::<Request>, examples_of::<Request>),

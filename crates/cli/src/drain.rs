@@ -84,7 +84,6 @@ pub fn follow(
 
 /// The warning that a drained program finds other files on its new node, if that is so.
 fn of_own_files(target: &Target) -> Option<String> {
-    // A daemon of protocol 7 does not know the request.
     let Ok(Reply::Shared { directories, .. }) = target.ask(&Request::Shared) else {
         return None;
     };

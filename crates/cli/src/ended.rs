@@ -39,7 +39,6 @@ pub fn find(process: &str, target: &Target) -> Result<Named, Failed> {
         Err(failed) if failed.code == NOT_THERE => failed,
         found => return found.map(Named::Process),
     };
-    // The daemon of the version before does not know the request.
     let rows = rows(target).unwrap_or_default();
     let at = rows.iter().rposition(|row| row.labels.name.as_deref() == Some(process));
     let (run, later) = rows[at.ok_or(unknown)?..].split_first().expect("it was found");

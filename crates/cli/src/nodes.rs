@@ -69,7 +69,6 @@ pub fn nodes(json: bool, target: &Target) -> Outcome {
             unwatched.join(", ")
         ));
     }
-    // The daemon of the version before does not know the request.
     if let Ok(Reply::Paths(paths)) = target.ask(&Request::Paths) {
         tell_of_paths(&paths);
     }

@@ -274,14 +274,6 @@ fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed>
 
 fn converse(spec: RunSpec, target: &Target, has_started: &mut bool) -> Result<Option<ExitStatus>, Failed> {
     let (detach, limits) = (spec.detach, spec.limits);
-    if limits.is_set()
-        || spec.container.is_some()
-        || spec.restart.is_some()
-        || !spec.volumes.is_empty()
-        || detach && spec.tty.is_some()
-    {
-        refuse_older_daemon(target)?;
-    }
     // If the terminal is not ours, the program still gets one, but no input from us.
     let input = match (&spec.tty, terminal::is_ours()) {
         (None, _) => Input::Stream,
@@ -330,22 +322,6 @@ fn converse(spec: RunSpec, target: &Target, has_started: &mut bool) -> Result<Op
             other => return Err(exit::unexpected(other)),
         }
     }
-}
-
-/// A daemon of protocol 7 would start the program, and skip the options that it does not know.
-fn refuse_older_daemon(target: &Target) -> Result<(), Failed> {
-    if let Ok(Reply::Shared { .. }) = target.ask(&Request::Shared) {
-        return Ok(());
-    }
-    let name = match target.ask(&Request::Status)? {
-        Reply::Status(status) => status.name,
-        other => return Err(exit::unexpected(other)),
-    };
-    let why = "its dunlin is of an older version\nhint: upgrade it, and restart its daemon";
-    Err(Failed::new(
-        FAILED,
-        format!("node {name} knows no limits, services or volumes, and no -d with -t: {why}"),
-    ))
 }
 
 fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {

@@ -4,13 +4,15 @@
 //! types from the source and fails if they differ from the list of the present version, or if this build and one of the
 //! version before could not read each other. See docs/design/versions.md.
 //!
-//! After a change: raise the version, then `DUNLIN_WRITE_FORMS=1 cargo test -p dunlin --test forms`.
+//! After a change: raise the version, then `DUNLIN_WRITE_FORMS=1 cargo test -p dunlin --test forms`. That rewrites
+//! only lists that no release has. `tests/released-forms` has the checksums of the others.
 
 use quote::ToTokens;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use syn::{Fields, ImplItem, Item, ItemImpl, Lit, Type};
 
 /// A type: its file below `crates`, and its name.
@@ -30,7 +32,6 @@ const MESSAGES: [(&str, u32, &[Root]); 5] = [
             ("node/src/peers/requests.rs", "Call"),
             ("node/src/peers/requests.rs", "Answer"),
             ("proto/src/relocation.rs", "MoveMsg"),
-            ("proto/src/stream.rs", "StreamFrame"),
             ("pager/src/segments/message.rs", "SegmentMsg"),
             ("proto/src/control.rs", "Request"),
             ("proto/src/control.rs", "Reply"),
@@ -97,6 +98,25 @@ const BESIDE: [(&str, &str, &str); 2] = [
     ("segment", "pager/src/segments/journal.rs", "Record"),
 ];
 
+/// Variants that the last release reads and never writes, so that they may be gone, by kind.
+const NEVER_WRITTEN: [(&str, &[&str]); 2] = [
+    ("peers", &["enum Purpose.Stream"]),
+    (
+        "segment",
+        &[
+            "enum Record.Held",
+            "enum Record.Taking",
+            "enum Record.Kept",
+            "enum Record.NotTaken",
+            "enum Record.Forgotten",
+            "enum Record.Entry",
+        ],
+    ),
+];
+
+/// The lists of the last release, as sha256sum(1) prints them. The path begins at [`directory`].
+const RELEASED: &str = "../released-forms";
+
 /// The name under which a variant with `#[serde(untagged)]` is listed.
 const UNTAGGED: &str = "untagged";
 
@@ -116,16 +136,23 @@ type Form = BTreeMap<String, Definition>;
 fn a_form_changes_only_with_its_version() {
     let source = Source::read();
     let writes = std::env::var_os("DUNLIN_WRITE_FORMS").is_some();
+    let released = fs::read_to_string(directory().join(RELEASED)).expect("the released forms");
     let mut wrong = Vec::new();
     for (kind, version, roots) in source.kinds() {
         let form = source.form(&roots);
         let path = directory().join(format!("{kind}-{version}"));
-        if writes && !path.exists() {
+        let is_released = released
+            .lines()
+            .any(|line| line.ends_with(&format!(" {kind}-{version}")));
+        if writes && !is_released {
             fs::write(&path, print(&form)).expect("writing a form");
         }
         match fs::read_to_string(&path) {
             Ok(text) if text == print(&form) => {}
-            Ok(_) => wrong.push(format!("the form of {kind} has changed: raise its version ({version})")),
+            Ok(_) if is_released => wrong.push(format!(
+                "the form of {kind} has changed, and version {version} is released: raise it"
+            )),
+            Ok(_) => wrong.push(format!("the form of {kind} has changed: write it again (see above)")),
             Err(_) => wrong.push(format!(
                 "{kind} has no list for version {version}: write it (see above)"
             )),
@@ -134,14 +161,30 @@ fn a_form_changes_only_with_its_version() {
             .checked_sub(1)
             .map(|before| directory().join(format!("{kind}-{before}")));
         if let Some(Ok(text)) = before.map(fs::read_to_string) {
-            wrong.extend(
-                unreadable(&parse(&text), &form)
-                    .into_iter()
-                    .map(|why| format!("{kind}: {why}")),
-            );
+            let mut old = parse(&text);
+            let unwritten = NEVER_WRITTEN
+                .iter()
+                .find(|(of, _)| *of == kind)
+                .map_or(&[][..], |it| it.1);
+            for (name, parts) in &mut old {
+                parts.retain(|part, _| !unwritten.contains(&format!("{name}.{part}").as_str()));
+            }
+            wrong.extend(unreadable(&old, &form).into_iter().map(|why| format!("{kind}: {why}")));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_lists_of_the_last_release_are_unchanged() {
+    let mut check = Command::new("sha256sum");
+    check.args(["--check", "--strict", "--quiet", RELEASED]);
+    let output = check.current_dir(directory()).output().expect("sha256sum");
+    assert!(
+        output.status.success(),
+        "{}hint: restore these lists with git, and raise their versions",
+        String::from_utf8_lossy(&output.stdout)
+    );
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub enum Access {
 pub struct PageMsg {
     /// The number of the first page in the segment.
     pub page: u64,
-    /// How many pages follow it. Protocol 7 has none.
+    /// How many pages follow it.
     #[serde(default)]
     pub more: u16,
     /// The turn that the message belongs to.

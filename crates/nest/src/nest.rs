@@ -51,7 +51,6 @@ pub struct Nest(Arc<Inner>);
 struct Inner {
     connection: Connection,
     backlog: Mutex<backlog::Backlog>,
-    version: u32,
     init_pid: i32,
     init: OwnedFd,
     root: OwnedFd,
@@ -89,6 +88,18 @@ pub enum NestError {
     Silent {
         /// The file that init writes messages to.
         log: PathBuf,
+    },
+    /// The running nest is older than the last release. It is left as it is.
+    #[error(
+        "the running nest is too old: its init (pid {init_pid}) has version {version}, and this daemon needs {oldest}; \
+         hint: install the previous dunlin again, drain this node and reboot it, then upgrade",
+        oldest = crate::wire::OLDEST_VERSION
+    )]
+    TooOld {
+        /// The version of its messages.
+        version: u32,
+        /// The PID of its init on this machine.
+        init_pid: i32,
     },
     /// A nest is running that this daemon cannot work with. It is left as it is.
     #[error("the running nest is of {what}; hint: end its programs and its init (pid {init_pid}) first")]
@@ -131,9 +142,9 @@ pub struct SpawnSpec {
     pub controlling_tty: bool,
     /// Resource limits and priorities. `None` gives the program init's original ones.
     pub bounds: Option<Bounds>,
-    /// Its mount namespace, unless that is the nest's. See [`Nest::sets_mounts`].
+    /// Its mount namespace, unless that is the nest's.
     pub mounts: Option<OwnedFd>,
-    /// `cgroup.procs` of its control groups, where those are not the nest's. They need the same init.
+    /// `cgroup.procs` of its control groups, where those are not the nest's.
     pub control_groups: Vec<OwnedFd>,
 }
 
@@ -280,11 +291,6 @@ impl Nest {
         }
     }
 
-    /// Whether init can start a program in another mount namespace.
-    pub fn sets_mounts(&self) -> bool {
-        self.0.version >= 9
-    }
-
     /// A pidfd of a process of the nest. `None` if there is no such process.
     pub fn pidfd(&self, pid: Pid) -> io::Result<Option<OwnedFd>> {
         self.pidfd_of(pid, false)
@@ -395,12 +401,9 @@ impl Nest {
         self.0.listener.answer(id, response)
     }
 
-    /// Tells init that a [`NestEvent::Reaped`] is recorded. An init of version 8 reports each end only once.
+    /// Tells init that a [`NestEvent::Reaped`] is recorded.
     pub fn confirm_end_soon(&self, pid: Pid) -> io::Result<()> {
-        match self.0.version {
-            ..9 => Ok(()),
-            _ => self.0.connection.tell(Request::ConfirmEnd(pid), &[]),
-        }
+        self.0.connection.tell(Request::ConfirmEnd(pid), &[])
     }
 
     /// Answers a [`NestEvent::Exposed`]: the thread has its escort, or gets none. Its fork waits for that.

@@ -19,8 +19,8 @@ use std::time::Duration;
 /// The version of these messages. Raise it when one changes; `cli/tests/forms.rs` fails otherwise.
 pub const VERSION: u32 = 9 + form::AHEAD;
 
-/// The oldest version of init that this build works with. It is the previous version, once there is one.
-pub const OLDEST_VERSION: u32 = 8;
+/// The oldest version of init that this build works with: that of the last release.
+pub const OLDEST_VERSION: u32 = 9;
 
 /// The number of a request that needs no answer.
 pub const UNANSWERED: u64 = 0;

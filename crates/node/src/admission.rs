@@ -14,7 +14,7 @@ mod register;
 mod renewal;
 mod votes;
 
-use crate::config::{NetworkConfig, NodeConfig, Tunnel};
+use crate::config::{NetworkConfig, NodeConfig};
 use crate::events::Events;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services, check_protocol, request};
 use crate::ticker;
@@ -23,7 +23,6 @@ use changes::{Admit, Enter, Leave};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, JoinReply, JoinRequest, Members, NodeKey, Token};
-use dunlin_proto::register::REGISTER_PROTOCOL;
 use dunlin_transport::Channel;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -192,17 +191,6 @@ impl Admission {
                 "this is cluster {:?}; hint: correct `cluster` there",
                 config.cluster
             ));
-        }
-        // The first protocol whose daemons read these settings.
-        const NODE_ADDRESSES: u32 = 8;
-        let is_new = |network: &NetworkConfig| network.node_addresses || network.tunnel == Tunnel::Auto;
-        if request.protocol < NODE_ADDRESSES && config.network.as_ref().is_some_and(is_new) {
-            return Err("its dunlin is too old for the network of this cluster; hint: upgrade it first".into());
-        }
-        if request.protocol < REGISTER_PROTOCOL && !self.peers.members.table().register.may_be_dropped() {
-            return Err(
-                "its dunlin is too old for a cluster with services or drained nodes; hint: upgrade it first".into(),
-            );
         }
         if request.modulus.is_some_and(|modulus| modulus != config.modulus) {
             return Err(format!(

@@ -94,7 +94,7 @@ impl Balance {
     ) -> io::Result<Arc<Balance>> {
         let config = basics.config.clone();
         let setting = basics.nest.shelf::<Setting>().get(KEY)?;
-        destination.close(mark::read(&config, &basics.nest)?);
+        destination.close(mark::read(&config)?);
         let proc = NestProc::open(basics.nest.root())?;
         let mut seed = [0; 8];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;

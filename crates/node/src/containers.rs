@@ -152,12 +152,6 @@ impl Containers {
         let open = |id| Bundle::open(&self.nests_root(), id).map_err(failed);
         let first = match spec.container {
             None => return Ok(None),
-            Some(_) if !self.nest.sets_mounts() => {
-                return invalid(
-                    format!("the nest of {} is of an older version", self.config.name),
-                    "drain that node, and reboot it",
-                );
-            }
             Some(Container::New { id, .. }) => return Ok(Some((open(id)?, None))),
             Some(Container::Of(first)) => first,
         };

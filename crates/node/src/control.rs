@@ -63,9 +63,6 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
 
 /// Starts the program of a caller here, on the node where he wants it. Like [`run::serve`].
 fn begin(node: &Arc<Node>, identity: Starter, mut spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
-    if spec.restart.is_some() {
-        node.admission.check_protocols()?;
-    }
     if spec.container.is_some() {
         crate::containers::permit(&identity)?;
     }

@@ -281,7 +281,6 @@ fn assemble(
         runs,
         streams,
         terminals,
-        protocol7,
     } = streams::build(&basics, relays.clone(), catalog.clone(), &mut services)?;
     let admission = Admission::new(
         config.clone(),
@@ -417,7 +416,6 @@ fn assemble(
         runs,
         streams,
         terminals,
-        protocol7,
         proc,
         surrogates: basics.surrogates,
         exits: basics.exits,
@@ -467,7 +465,6 @@ fn assemble(
     node.admission.start()?;
     let runs = node.runs.restore()?;
     node.directory.adopt_runs(&runs)?;
-    node.protocol7.migrate(nest)?;
     node.terminals.start()?;
     let workers = Workers::start(&node, watched_ends)?;
     let untold = node.signals.child_ends.restore()?;

@@ -3,7 +3,7 @@
 //! The report that a user has gone could be lost with a daemon or a node. So each export has a thread that asks its
 //! users, and releases it when none needs it.
 
-use crate::peers::{LOOK_WITHIN, PeerError, Peers, Request};
+use crate::peers::{LOOK_WITHIN, Peers, Request};
 use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_proto::ids::Slot;
@@ -65,11 +65,10 @@ impl Exports {
         lock(&self.table)
     }
 
-    /// Asks these users. A node needs nothing if it is dead, has left the cluster, or does not know this kind.
+    /// Asks these users. A node needs nothing if it is dead, or has left the cluster.
     pub(crate) fn ask<R: Request<Reply: Send> + Sync>(&self, mut users: Vec<Slot>, question: &R) -> Answers<R::Reply> {
         users.retain(|node| !self.peers.is_dead(*node));
-        let mut answers = self.peers.ask_each(&users, question, LOOK_WITHIN);
-        answers.retain(|(_, answer)| !matches!(answer, Err(PeerError::NotUnderstood { .. })));
+        let answers = self.peers.ask_each(&users, question, LOOK_WITHIN);
         Answers(answers.into_iter().map(|(node, answer)| (node, answer.ok())).collect())
     }
 

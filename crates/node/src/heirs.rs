@@ -14,7 +14,7 @@ use crate::home::Home;
 use crate::home::introductions::Introductions;
 use crate::memory::Arrivals;
 use crate::moves::{Commits, Router, TICK};
-use crate::peers::{PeerError, Peers, Request, Services, request};
+use crate::peers::{Peers, Request, Services, request};
 use crate::relatives::Relatives;
 use crate::surrogates::registry::{Hidden, Residents};
 use crate::ticker;
@@ -227,8 +227,6 @@ impl Heirs {
                     answered.push((node, known.entries.len()));
                     self.router.decide(HomeEvent::Recalled(node, known));
                 }
-                // The version before notices neither deaths nor reboots.
-                Err(PeerError::NotUnderstood { .. }) => answered.push((node, 0)),
                 Err(error) => {
                     tracing::debug!(node = %self.peers.name(node), %error, "a node has not told what it has");
                 }

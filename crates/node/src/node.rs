@@ -30,7 +30,7 @@ use crate::runs::Runs;
 use crate::runs::logs::Logs;
 use crate::segments::Sharing;
 use crate::signals::Signals;
-use crate::streams::{Protocol7, Streams, Terminals};
+use crate::streams::{Streams, Terminals};
 use crate::supervisor::Supervisor;
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::registry::{Hidden, Residents};
@@ -84,7 +84,6 @@ pub struct Node {
     pub(crate) awaits_reboot: Vec<String>,
     pub(crate) streams: Arc<Streams>,
     pub(crate) terminals: Arc<Terminals>,
-    pub(crate) protocol7: Protocol7,
     pub(crate) exits: Arc<Exits>,
     pub(crate) hidden: Arc<Hidden>,
     pub(crate) residents: Arc<Residents>,

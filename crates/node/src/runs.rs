@@ -265,7 +265,7 @@ impl Runs {
                         Some(idle_pipe()?),
                     )?;
                 } else {
-                    self.add_console(run.id, None, pipes, master)?;
+                    self.add_console(run.id, pipes, master)?;
                 }
                 Ok([slave.try_clone()?, slave.try_clone()?, slave])
             }
@@ -273,9 +273,9 @@ impl Runs {
     }
 
     /// Gives a run the two pipes of a terminal, and a console that reads the keys.
-    fn add_console(&self, run: RunId, first: Option<Pid>, pipes: &Pipes, master: OwnedFd) -> io::Result<()> {
+    fn add_console(&self, run: RunId, pipes: &Pipes, master: OwnedFd) -> io::Result<()> {
         let (keys, screen) = (pipes.add(StreamKind::Stdin)?, pipes.add(StreamKind::Stdout)?);
-        self.consoles.add(run, first, [master, screen], Some(keys)).map(drop)
+        self.consoles.add(run, None, [master, screen], Some(keys)).map(drop)
     }
 
     /// The pipe of a run here that has this inode number.

@@ -299,7 +299,7 @@ impl Sharing {
     }
 }
 
-/// The replies of the other nodes, except those that are away or too old. `None` stands for a silent node.
+/// The replies of the other nodes, except those that are away, or native and without this request. `None` stands for a silent node.
 fn ask_all<R: Request<Reply: Send> + Sync>(peers: &Peers, request: &R) -> Vec<(Slot, Option<R::Reply>)> {
     let mut replies = peers.ask_others(request, ANSWER_WITHIN);
     replies.retain(|(_, reply)| !matches!(reply, Err(PeerError::Away(_) | PeerError::NotUnderstood { .. })));

@@ -5,7 +5,6 @@
 
 mod handover;
 mod logs;
-mod protocol7;
 pub mod requests;
 mod terminals;
 
@@ -33,7 +32,6 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use protocol7::Protocol7;
 pub use terminals::Terminals;
 
 /// How long the reader of a log waits for another node, and for the disk.
@@ -58,8 +56,6 @@ pub struct Built {
     pub streams: Arc<Streams>,
     /// The terminals of all runs.
     pub terminals: Arc<Terminals>,
-    /// The streams of release 0.1.0.
-    pub protocol7: Protocol7,
 }
 
 /// Builds these parts, and registers their requests. They are empty until [`Runs::restore`].
@@ -93,11 +89,10 @@ pub fn build(
         catalog,
         relays: relays.clone(),
     });
-    let terminals = Terminals::new(basics, runs.clone(), streams.clone(), relays.clone(), consoles.clone());
+    let terminals = Terminals::new(basics, runs.clone(), streams.clone(), relays, consoles);
     streams.serve_peers(services);
     terminals.serve_peers(services);
     Ok(Built {
-        protocol7: Protocol7::new(streams.clone(), relays, consoles),
         logs,
         runs,
         streams,

@@ -113,13 +113,6 @@ impl Supervisor {
         if !launch.spec.detach {
             return invalid("a service has no caller to talk to", "add -d");
         }
-        if !self.nest.sets_mounts() {
-            let message = format!(
-                "the nest of {} is of an older version, and starts no services",
-                self.own_name()
-            );
-            return invalid(message, "drain that node, and reboot it");
-        }
         self.launcher.check_open()?;
         let name = launch
             .spec
@@ -242,10 +235,6 @@ impl Supervisor {
         let taken = self.directory.names();
         let mut names = std::iter::once(stem.clone()).chain((2u32..).map(|number| format!("{stem}-{number}")));
         names.find(|name| !taken.contains(name)).unwrap_or(stem.clone())
-    }
-
-    fn own_name(&self) -> String {
-        self.peers.name(self.peers.own())
     }
 }
 

@@ -110,8 +110,6 @@ pub struct Source {
     first_sp: u64,
     /// The destination's machine, if the threads may not fit it as they are.
     unlike: Option<Machine>,
-    /// Whether the destination has protocol 7.
-    is_aimed_at_old: bool,
     /// Whether it has the files of another node, or can open those of a volume.
     is_in_view: bool,
 }
@@ -317,7 +315,6 @@ impl Source {
             vdso_code,
             first_sp,
             unlike: None,
-            is_aimed_at_old: false,
             is_in_view: around.files.view().is_some() || around.files.has_volumes(),
         };
         let living = source
@@ -347,11 +344,6 @@ impl Source {
     /// Gives the processes that were seen reading such files a moment to finish. Call it just before the freeze.
     pub fn await_readers(all: &[Source]) {
         Readings::await_gap(all.iter().map(|source| &source.readings).collect());
-    }
-
-    /// Makes the freeze send the whole content of files, for a destination that does not understand changes.
-    pub fn forget_contents(&mut self) {
-        self.plan.image.files = self.plan.image.files.outline();
     }
 
     /// Removes the foothold from a process that will not move after all.

@@ -68,7 +68,6 @@ impl From<RestoreError> for Reason {
     }
 }
 
-/// A peer of protocol 7 reads only the text and whether it passes.
 fn refusal(obstacles: Vec<Obstacle>) -> Reason {
     Reason {
         text: obstacle::summary(&obstacles),

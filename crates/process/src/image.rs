@@ -70,7 +70,7 @@ pub struct Lineage {
     pub moves: u32,
     /// The command line, for users.
     pub command: String,
-    /// How many threads beside the first RLIMIT_NPROC must allow. 0 if the process is exempt, and from protocol 7.
+    /// How many threads beside the first RLIMIT_NPROC must allow. 0 if the process is exempt.
     #[serde(default)]
     pub limited_threads: u32,
     /// Whether its root directory keeps a task without privilege from executing its program.
@@ -293,13 +293,13 @@ pub struct Plan {
     pub cpu_features: Vec<String>,
     /// The size of `ThreadImage::xstate` in bytes.
     pub xstate_bytes: u32,
-    /// The layout of `ThreadImage::xstate`. A node of protocol 7 sends neither it nor the size.
+    /// The layout of `ThreadImage::xstate`.
     #[serde(default)]
     pub xsave: Vec<Component>,
     /// What the process has from its first machine, where the destination's is unlike that.
     #[serde(default)]
     pub origin: FirstMachine,
-    /// The security labels of its threads. `None` from a node of protocol 7.
+    /// The security labels of its threads.
     #[serde(default)]
     pub labels: Option<Vec<String>>,
     /// The node whose files it sees. With `None`, it gets those of the destination.
@@ -346,11 +346,6 @@ impl ProcessImage {
 }
 
 impl Plan {
-    /// Whether a node of protocol 7 has sent it. Only that protocol has no labels.
-    pub fn is_of_protocol_7(&self) -> bool {
-        self.labels.is_none()
-    }
-
     /// A copy without the content of files and segments, which [`examine`](crate::restore::examine) does not need.
     pub fn outline(&self) -> Plan {
         let image = &self.image;

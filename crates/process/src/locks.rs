@@ -16,11 +16,8 @@
 use crate::descriptors::file::{Named, NamedKind};
 use crate::descriptors::{DescriptionKind, FileLock, Files, LockKind};
 use crate::error::{During, RestoreError};
-use crate::files::FileRef;
-use crate::image::Plan;
 use crate::obstacle::obstacle;
 use crate::tracee::Tracee;
-use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::Errno;
 use dunlin_sys::foothold::Foothold;
@@ -56,27 +53,6 @@ pub fn of(files: &Files) -> Locks {
         all.extend(locks.into_iter().filter_map(|lock| Some((number?, lock))));
     }
     all
-}
-
-/// The obstacle for a lock that a source of protocol 7 would never release, because the old memory maps its file.
-pub fn kept_by_mapping(plan: &Plan) -> Option<Obstacle> {
-    let image = plan.is_of_protocol_7().then_some(&plan.image)?;
-    let is_mapped = |file: &FileRef| image.space.files.iter().any(|mapped| mapped.path == file.path);
-    let mut all = image.files.descriptions.iter();
-    let file = all.find_map(|description| match &description.kind {
-        DescriptionKind::Named(Named { file, .. }) if file.handle.is_some() && is_mapped(file) => {
-            let is_kept = |lock: &FileLock| lock.write && lock.kind != LockKind::Process;
-            description.locks.iter().any(is_kept).then_some(file)
-        }
-        _ => None,
-    })?;
-    Some(obstacle(
-        image.lineage.pid,
-        "file",
-        String::from_utf8_lossy(&file.path),
-        "it is locked and mapped, and the source's older dunlin would keep the lock",
-        "install this version of dunlin on the source",
-    ))
 }
 
 /// Has a blank take the locks of files that each node has for itself, before the commit. The original holds another

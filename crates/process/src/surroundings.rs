@@ -62,8 +62,8 @@ pub trait Namespace {
     /// The PID of a process that any thread with this user and group may inspect, unless Landlock forbids it. See
     /// [`landlock`](crate::confinement::landlock). The process exists as long as this value.
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid>;
-    /// The processes that Landlock may confine. `None` if the nest does not know.
-    fn confined(&self) -> io::Result<Option<Vec<Pid>>>;
+    /// The processes that Landlock may confine.
+    fn confined(&self) -> io::Result<Vec<Pid>>;
 
     /// The System V semaphores or message queues that keep a process here, in words. `None` if there are none.
     fn shared_objects(&self, pid: Pid) -> io::Result<Option<String>>;
@@ -277,7 +277,7 @@ impl<'a> Surroundings<'a> {
                 "sharing",
                 format_args!("process {pid}"),
                 format!("it uses {what}, which would stay on this node"),
-                "`dunlin move` moves it, unless the nest is of an older version; it then depends on this node",
+                "`dunlin move` moves it; it then depends on this node",
             )
         }))
     }

@@ -43,7 +43,7 @@ pub struct Traits {
     /// The nice value of the session's autogroup, as in `/proc/PID/autogroup`. `None` if the kernel has no autogroups.
     /// See sched(7).
     pub autogroup_nice: Option<i32>,
-    /// The user who has logged in, as in `/proc/PID/loginuid`. `None` if the kernel has no audit, or from protocol 7.
+    /// The user who has logged in, as in `/proc/PID/loginuid`. `None` if the kernel has no audit.
     #[serde(default)]
     pub login_uid: Option<u32>,
     /// The kernel's answers for [`settings::PROCESS`](crate::settings::PROCESS), in the same order.

@@ -582,7 +582,7 @@ pub struct ProcessRow {
     #[serde(default)]
     pub segments: Vec<SegmentRow>,
     /// The other nodes whose objects it uses, by name. Each has words that scripts can rely on: `pipes`, `sockets`,
-    /// `streams`, `queues`, `system-v`, `connections`. Empty from a node of protocol 7.
+    /// `streams`, `queues`, `system-v`, `connections`.
     #[serde(default)]
     pub depends_on: BTreeMap<String, BTreeSet<String>>,
     /// The limits of its run. They are told only with the load.
@@ -592,10 +592,10 @@ pub struct ProcessRow {
     pub moves: u32,
     /// The name of the real user, or the number if the node knows no name.
     pub user: String,
-    /// The real user ID. `None` from a node of protocol 7.
+    /// The real user ID.
     #[serde(default)]
     pub uid: Option<u32>,
-    /// The saved user ID. `None` from a node of protocol 7.
+    /// The saved user ID.
     #[serde(default)]
     pub saved_uid: Option<u32>,
     /// The command line, with spaces between the arguments.

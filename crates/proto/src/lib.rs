@@ -22,7 +22,7 @@ pub mod volumes;
 
 /// The version of the protocol between daemons, sent in every [`peer::Hello`]. Raise it when a message changes;
 /// `cli/tests/forms.rs` fails otherwise.
-pub const PROTOCOL: u32 = 8 + form::AHEAD;
+pub const PROTOCOL: u32 = 9 + form::AHEAD;
 
-/// The oldest protocol version that this build understands. It is the previous version, once there is one.
-pub const OLDEST_PROTOCOL: u32 = 7;
+/// The oldest protocol version that this build understands: that of the last release.
+pub const OLDEST_PROTOCOL: u32 = 8;

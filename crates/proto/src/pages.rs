@@ -71,7 +71,7 @@ pub struct Hello {
     pub client: ClientId,
     /// The purpose of this connection.
     pub lane: Lane,
-    /// Whether replies may be [compressed](ReplyHeader::Compressed). Release 0.1.0 neither sets nor reads it.
+    /// Whether replies may be [compressed](ReplyHeader::Compressed).
     pub takes_lz4: bool,
 }
 

@@ -8,7 +8,6 @@
 use crate::control::ExitStatus;
 use crate::endpoint::Endpoint;
 use crate::ids::{ImageId, MoveId, Slot};
-use crate::stream::StreamOpen;
 use serde::{Deserialize, Serialize};
 
 /// The first frame of every connection between daemons.
@@ -45,8 +44,6 @@ pub enum Purpose {
     State(MoveId),
     /// The pages of one image.
     Pages(ImageId),
-    /// A standard stream of a run, as [`crate::stream`] frames.
-    Stream(StreamOpen),
     /// The messages about the pages of segments, in one direction.
     Segments,
 }

@@ -5,9 +5,6 @@ use crate::volumes::Volume;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The first protocol whose nodes keep a [`Register`]. An older node would drop it from the next table.
-pub const REGISTER_PROTOCOL: u32 = 8;
-
 /// A part of the table of members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Register {
@@ -70,12 +67,6 @@ impl Register {
         let first = Custodian { node: maker, epoch: 0 };
         let entry = self.custodians.iter().find(|(of, _)| *of == maker);
         entry.map_or(first, |(_, custodian)| *custodian)
-    }
-
-    /// Whether a node of protocol 7 may drop it. The nodes enter the names of their programs again.
-    pub fn may_be_dropped(&self) -> bool {
-        let names = BTreeMap::new();
-        Register { names, ..self.clone() }.is_empty()
     }
 
     /// Whether it has no entry.

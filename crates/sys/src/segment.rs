@@ -207,7 +207,7 @@ impl SegmentMemory {
     }
 
     /// How many gripped bytes are not taken yet.
-    pub fn gripped(&self) -> u64 {
+    fn gripped(&self) -> u64 {
         self.gripped.get()
     }
 

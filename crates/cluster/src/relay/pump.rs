@@ -307,7 +307,7 @@ impl Pump {
             && self.is_delivered(flush.until)
             && is_shutdown_told
         {
-            // A proxy that release 0.1.0 has made may hold bytes from before its relay.
+            // Bytes that this relay has not delivered cannot be given back.
             let owns_input = owns_input || near.is_some_and(|near| near.unread > self.told.input.delivered);
             if self.is_stream && self.origin.is_exclusive && !owns_input {
                 Withdrawal::begin(host.side())?;

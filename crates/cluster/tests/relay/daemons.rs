@@ -373,12 +373,6 @@ impl PumpHost for Daemon<'_, '_> {
 
     fn ask(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>> {
         self.effect()?.memory.asked_ns = request.sent_ns;
-        // Release 0.1.0 neither sends nor reads these fields.
-        let request = &Exchange {
-            takes_updates: request.takes_updates && !self.world.is_mixed,
-            is_fast: request.is_fast && !self.world.is_mixed,
-            ..request.clone()
-        };
         // A request that is kept here is late if it is lost below, and else repeated.
         if self.world.has_fault(100) {
             self.world.late.push(request.clone());

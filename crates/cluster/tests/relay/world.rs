@@ -183,8 +183,6 @@ pub struct World<'a> {
     pub late: Vec<Exchange>,
     pub late_updates: Vec<(usize, Update)>,
     pub sizes: Sizes,
-    /// Whether one side of each relay is of release 0.1.0.
-    pub is_mixed: bool,
     /// How many steps and exchanges are under way.
     pub depth: u32,
     /// The next bytes that the programs at the origin write and read.
@@ -207,7 +205,6 @@ impl<'a> World<'a> {
                 short_bytes: 1 + rng.below(20),
                 fast_bytes: rng.below(100),
             },
-            is_mixed: rng.chance(100),
             late_updates: Vec::new(),
             rng,
             setup,

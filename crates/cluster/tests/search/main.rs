@@ -53,15 +53,5 @@ fn messages_may_be_lost_and_daemons_killed() {
         loss: 50,
         kills: 3,
         has_death: true,
-        has_old_nodes: false,
     });
-}
-
-#[test]
-fn nodes_of_protocol_7_may_take_part() {
-    let tally = simulate(Faults {
-        has_old_nodes: true,
-        ..Faults::default()
-    });
-    assert_eq!(tally.excused, 0);
 }

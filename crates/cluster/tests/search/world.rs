@@ -22,8 +22,6 @@ pub struct Faults {
     /// How often a daemon is killed.
     pub kills: u64,
     pub has_death: bool,
-    /// Some nodes never yield for a whole round, and have no reservation in their pauses, which are random.
-    pub has_old_nodes: bool,
 }
 
 /// What has happened in all runs.
@@ -43,7 +41,6 @@ struct Node {
     objects: BTreeSet<u64>,
     /// `None` while there is no daemon.
     daemon: Option<Reservations<u64>>,
-    is_old: bool,
     is_dead: bool,
     /// The voters have called it dead, so nobody asks it.
     is_away: bool,
@@ -115,7 +112,6 @@ impl World<'_> {
         let (count, spread_us) = (2 + rng.below(4), 10u64.pow(2 + rng.below(5) as u32));
         let node = |_| Node {
             daemon: Some(Reservations::default()),
-            is_old: faults.has_old_nodes && rng.chance(500),
             ..Node::default()
         };
         let mut world = World {
@@ -297,8 +293,6 @@ impl World<'_> {
         let node = &mut self.nodes[call.node];
         if call.search.is_none() {
             (call.began, call.owners) = (self.now, owners);
-        }
-        if call.search.is_none() || node.is_old {
             let new = (call.intent != Intent::Open).then_some(call.name);
             call.search = Some(Search::new(call.began, Slot(call.node as u16), rules, new));
         }
@@ -316,17 +310,12 @@ impl World<'_> {
         let (search, reservations) = (call.search.as_mut(), self.nodes[call.node].daemon.as_mut());
         let step = search.unwrap().end_round(self.now, reservations.unwrap(), &answers);
         call.round += 1;
-        let (node, name, round) = (call.node, call.name, call.round);
+        let (name, round) = (call.name, call.round);
         let is_living = |node: usize| !self.nodes[node].is_dead;
         let is_excused = self.now - call.began >= rules.silence
             && (answers.iter()).any(|(node, answer)| *answer == Answer::Silent && is_living(node.0.into()));
         self.tally.excused += u64::from(is_excused && matches!(step, Step::End(_)));
         match step {
-            Step::Pause(_) if self.nodes[node].is_old => {
-                self.release(index);
-                let micros = rules.longest_pause.as_micros() as u64 >> self.rng.below(8);
-                self.within(micros, Event::Call(index, round, Phase::Begin));
-            }
             Step::Pause(pause) => self.after(pause, Event::Call(index, round, Phase::Begin)),
             Step::End(Verdict::Absent) if !is_excused && call.owners.iter().any(|owner| is_living(*owner)) => {
                 return Err(format!("call {index} has missed name {name} on {:?}", call.owners));

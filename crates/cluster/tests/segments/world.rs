@@ -510,7 +510,7 @@ impl World {
     }
 
     fn send(&mut self, from: Slot, to: Slot, message: PageMsg, content: Content) {
-        // Pages of zeros, and those for a node of protocol 7, have messages of their own.
+        // Pages of zeros have messages of their own.
         if message.more > 0 && self.rng.chance(self.faults.loss) {
             for page in message.run().pages() {
                 self.send(from, to, message.about(PageRun::one(page)), content.clone());

@@ -102,9 +102,6 @@ impl Nest {
 
     /// Makes nothing. Fails with the reason if this nest cannot keep such limits.
     pub fn limited_group(&self, quota: Quota) -> io::Result<LimitedGroup> {
-        if !self.has_run_groups() {
-            return Err(io::Error::other("its nest is of an older version"));
-        }
         LimitedGroup::find(&fs::read_to_string("/proc/self/mountinfo")?, &self.group(None)?, quota)
     }
 
@@ -112,11 +109,6 @@ impl Nest {
     pub fn quotas(&self) -> Vec<Quota> {
         let all = self.cgroup().into_iter().flat_map(cgroup::children);
         all.filter_map(|group| quota_of(&group)).collect()
-    }
-
-    /// Whether init starts programs in groups of their own, and closes the fences of those.
-    pub(super) fn has_run_groups(&self) -> bool {
-        self.0.version >= 9
     }
 
     /// The group of the nest, or that of a run with limits.

@@ -37,9 +37,9 @@ impl Nest {
         }
     }
 
-    /// Whether the deputy answers, and is later than release 0.1.0. This starts it.
-    pub fn has_current_deputy(&self) -> bool {
-        self.use_deputy(&ToDeputy::Ping, None).is_ok()
+    /// Fails unless the deputy answers. This starts it.
+    pub fn ensure_deputy(&self) -> io::Result<()> {
+        self.use_deputy(&ToDeputy::Ping, None).map(drop)
     }
 
     fn ask_deputy_with(&self, request: &ToDeputy, fd: Option<BorrowedFd<'_>>) -> io::Result<Option<FromDeputy>> {

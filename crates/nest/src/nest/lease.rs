@@ -25,8 +25,7 @@ impl Nest {
         let fence = std::fs::File::options().write(true).open(group.join("cgroup.freeze"))?;
         let request = Request::BeginBeats { slot, secret };
         let nest = std::fs::File::open(self.group(None)?)?;
-        let mut fds = vec![socket.as_fd(), fence.as_fd()];
-        fds.extend(self.has_run_groups().then(|| nest.as_fd()));
+        let fds = [socket.as_fd(), fence.as_fd(), nest.as_fd()];
         let reply = self.0.connection.ask(request, &fds)?;
         expect_done(reply.answer)
     }

@@ -1,4 +1,4 @@
-//! What init knows of processes and /proc does not show. An init of release 0.1.0 knows none of it.
+//! What init knows of processes and /proc does not show.
 
 use super::Nest;
 use super::failure::unexpected;
@@ -6,14 +6,9 @@ use crate::wire::{Answer, Request};
 use dunlin_proto::ids::Pid;
 use std::io;
 
-const SINCE_VERSION: u32 = 9;
-
 impl Nest {
     /// The first process of the run from which a session stems. `None` for the run's own session.
     pub fn founder_of(&self, session: Pid) -> io::Result<Option<Pid>> {
-        if self.0.version < SINCE_VERSION {
-            return Ok(None);
-        }
         match self.0.connection.ask(Request::Founder(session), &[])?.answer {
             Answer::Founder(founder) => Ok((founder != session).then_some(founder)),
             other => Err(unexpected(other)),
@@ -25,22 +20,16 @@ impl Nest {
         self.note(Request::SetFounder { session, founder })
     }
 
-    /// The processes that have called landlock_restrict_self(2), and their later descendants. `None` if init does not know.
-    pub fn confined(&self) -> io::Result<Option<Vec<Pid>>> {
-        if self.0.version < SINCE_VERSION {
-            return Ok(None);
-        }
+    /// The processes that have called landlock_restrict_self(2), and their later descendants.
+    pub fn confined(&self) -> io::Result<Vec<Pid>> {
         match self.0.connection.ask(Request::Confined, &[])?.answer {
-            Answer::Confined(all) => Ok(Some(all)),
+            Answer::Confined(all) => Ok(all),
             other => Err(unexpected(other)),
         }
     }
 
     /// The processes and surrogates that have PR_SET_CHILD_SUBREAPER.
     pub fn reapers(&self) -> io::Result<Vec<Pid>> {
-        if self.0.version < SINCE_VERSION {
-            return Ok(Vec::new());
-        }
         match self.0.connection.ask(Request::Reapers, &[])?.answer {
             Answer::Reapers(all) => Ok(all),
             other => Err(unexpected(other)),
@@ -58,9 +47,6 @@ impl Nest {
     }
 
     fn note(&self, request: Request) -> io::Result<()> {
-        if self.0.version >= SINCE_VERSION {
-            self.0.connection.ask(request, &[])?;
-        }
-        Ok(())
+        self.0.connection.ask(request, &[]).map(drop)
     }
 }

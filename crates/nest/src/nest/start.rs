@@ -55,7 +55,10 @@ pub fn open(blueprint: &Blueprint, exe: &Path) -> Result<(Nest, Receiver<NestEve
         return Err(talk(super::failure::unexpected(reply.answer)));
     };
     let foreign = |what: String| NestError::Foreign { what, init_pid };
-    if !(wire::OLDEST_VERSION..=wire::VERSION).contains(&version) {
+    if version < wire::OLDEST_VERSION {
+        return Err(NestError::TooOld { version, init_pid });
+    }
+    if version > wire::VERSION {
         let (oldest, newest) = (wire::OLDEST_VERSION, wire::VERSION);
         return Err(foreign(format!("protocol version {version}, not {oldest} to {newest}")));
     }
@@ -75,7 +78,6 @@ pub fn open(blueprint: &Blueprint, exe: &Path) -> Result<(Nest, Receiver<NestEve
     let inner = Inner {
         backlog: Mutex::new(Backlog::start(&connection).map_err(talk)?),
         connection,
-        version,
         init_pid,
         init: init.map_err(|e| talk(e.into()))?,
         root: root.map_err(|e| talk(e.into()))?,

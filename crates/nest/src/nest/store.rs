@@ -11,11 +11,6 @@ use std::io;
 use std::os::fd::BorrowedFd;
 
 impl Nest {
-    /// Whether the daemon gets the calls of inotify(7) that are made in a [view](crate::store::VIEW_KIND).
-    pub fn passes_watches(&self) -> bool {
-        self.0.version >= 9
-    }
-
     /// The connection for a request to the store, which must come after the records of the backlog.
     fn store(&self) -> io::Result<&Connection> {
         lock(&self.0.backlog).flush(&self.0.connection)?;

@@ -9,7 +9,7 @@ use dunlin_cluster::views::{successor, voters};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members, NodeKey};
-use dunlin_proto::register::{REGISTER_PROTOCOL, Register};
+use dunlin_proto::register::Register;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ pub(super) struct Admit {
     pub is_witness: bool,
     pub address: std::net::SocketAddr,
     pub key: NodeKey,
-    /// The newest protocol that it speaks. 0 from a member of protocol 7.
+    /// The newest protocol that it speaks.
     #[serde(default)]
     pub protocol: u32,
 }
@@ -130,10 +130,7 @@ impl Admission {
     }
 
     fn register(&self, request: &Admit) -> Result<Members, Failure> {
-        self.change_table(|_, nodes, register| {
-            if request.protocol < REGISTER_PROTOCOL && !register.may_be_dropped() {
-                return invalid("its dunlin is too old for this cluster", "upgrade it first");
-            }
+        self.change_table(|_, nodes, _| {
             if nodes.iter().any(|node| node.key == request.key) {
                 // It has joined before, and the answer was lost.
                 return Ok(());

@@ -1,13 +1,14 @@
 //! Changes the register by a vote. See `dunlin_cluster::register`.
 
 use super::Admission;
-use crate::failure::{failure, invalid};
+use crate::failure::invalid;
 use crate::peers::{LOOK_WITHIN, Services, request};
 use dunlin_cluster::register::{Amendment, MAX_SERVICES_OF_USER, MAX_VOLUMES, MAX_VOLUMES_OF_USER, Objection};
-use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::OLDEST_PROTOCOL;
+use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
-use dunlin_proto::register::REGISTER_PROTOCOL;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -17,7 +18,7 @@ struct Amend(Amendment);
 
 request!(Amend, "amend", ());
 
-/// Asks a member for its protocol. One that does not understand this keeps no register.
+/// Asks a member for its protocol.
 #[derive(Debug, Serialize, Deserialize)]
 struct GetProtocol;
 
@@ -34,7 +35,6 @@ impl Admission {
     /// Has the voters change the register. This node has the new table when it returns, unless it is no voter and was slow
     /// to answer one.
     pub fn amend(&self, amendment: Amendment) -> Result<(), Failure> {
-        self.check_protocols()?;
         self.ask_voter(&Amend(amendment))
     }
 
@@ -44,30 +44,25 @@ impl Admission {
         self.amend(Amendment::Retire)
     }
 
-    /// Fails unless all members keep a register. Returns those that the table does not say it of.
-    pub fn check_protocols(&self) -> Result<Vec<Slot>, Failure> {
+    /// Asks the members whose entries are older than their upgrade. A node of 0.2.0 needs the result in the table, to be
+    /// upgraded itself (`packaging/debian/preinst`).
+    fn newer_protocols(&self) -> BTreeMap<Slot, u32> {
         let table = self.peers.members.table();
-        let unknown = table.all().filter(|node| node.protocol < REGISTER_PROTOCOL);
-        let unknown = Vec::from_iter(unknown.map(|node| node.slot));
-        let answers = self.peers.ask_each(&unknown, &GetProtocol, LOOK_WITHIN);
-        match answers.into_iter().find(|(_, answer)| answer.is_err()) {
-            None => Ok(unknown),
-            Some((node, _)) => Err(failure(
-                FailureKind::Other,
-                format!(
-                    "{} has release 0.1.0, or has not answered since it had",
-                    self.peers.name(node)
-                ),
-                Some("upgrade and start dunlin there"),
-            )),
-        }
+        let stale = table
+            .all()
+            .filter(|node| node.protocol < OLDEST_PROTOCOL && !node.is_away);
+        let stale = Vec::from_iter(stale.map(|node| node.slot));
+        let answers = self.peers.ask_each(&stale, &GetProtocol, LOOK_WITHIN).into_iter();
+        answers
+            .filter_map(|(node, answer)| Some((node, answer.ok()?)))
+            .collect()
     }
 
     fn decide(&self, from: Slot, amendment: &Amendment) -> Result<(), Failure> {
-        let upgraded = self.check_protocols()?;
+        let newer = self.newer_protocols();
         let changed = self.change_table(|table, members, register| {
-            for member in members.iter_mut().filter(|it| upgraded.contains(&it.slot)) {
-                member.protocol = REGISTER_PROTOCOL;
+            for member in members.iter_mut() {
+                member.protocol = newer.get(&member.slot).copied().unwrap_or(member.protocol);
             }
             match amendment.apply((from, table), members, register) {
                 Ok(()) => Ok(()),

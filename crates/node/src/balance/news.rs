@@ -5,7 +5,7 @@
 
 use super::{Balance, KEY, unix_ms};
 use crate::failure::nest_failure;
-use crate::peers::{PeerError, Services, request};
+use crate::peers::{Services, request};
 use dunlin_nest::Record;
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
@@ -100,10 +100,7 @@ impl Balance {
         self.adopt(setting)?;
         let told = TellNews { news: vec![], setting };
         let answers = self.peers.ask_others(&told, TELL_WITHIN);
-        let silent = answers.into_iter().filter(|(_, answer)| {
-            let is_old = matches!(answer, Err(PeerError::NotUnderstood { .. }));
-            answer.is_err() && !is_old
-        });
+        let silent = answers.into_iter().filter(|(_, answer)| answer.is_err());
         Ok(silent.map(|(slot, _)| self.peers.name(slot)).collect())
     }
 

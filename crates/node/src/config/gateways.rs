@@ -29,7 +29,6 @@ impl From<Written> for Gateways {
 impl From<Gateways> for Written {
     fn from(Gateways(mut names): Gateways) -> Written {
         match names.len() {
-            // The version before reads only this.
             1 => Written::One(names.remove(0)),
             _ => Written::Several(names),
         }

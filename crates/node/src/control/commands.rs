@@ -219,9 +219,7 @@ fn logs(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Resul
         return Err(failure(FailureKind::Invalid, "not about a log", None));
     };
     let home = node.modulus().home(pid).unwrap_or(node.slot());
-    let Some(log) = node.streams.find_log(pid, home)? else {
-        return pass_on(node, home, caller, request, tell);
-    };
+    let log = node.streams.find_log(pid, home)?;
     node.directory.permit(caller, log.owner(), pid)?;
     let read = node.streams.read_log(log, (follow, tail), &mut |bytes| {
         tell(Reply::Output { stream: 1, bytes })

@@ -91,14 +91,11 @@ pub fn serve_peers(node: &Arc<Node>, services: &mut Services) {
     });
 }
 
-/// The processes that use something of this node, each with its own node. One of protocol 7 tells of none.
+/// The processes that use something of this node, each with its own node.
 pub fn on_this_node(node: &Node) -> Result<Vec<(Slot, Dependent)>, PeerError> {
     let mut all = Vec::new();
     for (other, answer) in node.peers.ask_others(&GetDependents, SEARCH_WITHIN) {
-        match answer {
-            Err(PeerError::NotUnderstood { .. }) => {}
-            answer => all.extend(answer?.into_iter().map(|dependent| (other, dependent))),
-        }
+        all.extend(answer?.into_iter().map(|dependent| (other, dependent)));
     }
     Ok(all)
 }

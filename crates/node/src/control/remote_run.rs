@@ -7,8 +7,6 @@ use super::{bounds, run};
 use crate::failure::{failure, unreachable};
 use crate::launcher::Launch;
 use crate::node::Node;
-use crate::peers::PeerError;
-use crate::roots::GetSharedDirectories;
 use dunlin_nest::Bounds;
 use dunlin_process::files::FileRoot;
 use dunlin_proto::control::{Failure, FailureKind, Reply, RunSpec};
@@ -28,20 +26,6 @@ pub fn start(node: &Node, starter: Starter, mut spec: RunSpec, stream: &UnixStre
     let bounds = bounds::of_caller(stream, starter.uid).map_err(|e| bounds::unreadable(&e))?;
     let peers = &node.peers;
     spec.takes_files &= !node.roots.shares_all();
-    let is_older = || {
-        matches!(
-            peers.ask(to, &GetSharedDirectories),
-            Err(PeerError::NotUnderstood { .. })
-        )
-    };
-    if spec.detach && spec.tty.is_some() && is_older() {
-        let message = format!("node {} gives a detached program no terminal", peers.name(to));
-        return Err(failure(FailureKind::Other, message, Some("upgrade dunlin there")));
-    }
-    if spec.takes_files && is_older() {
-        // If the caller has gone, the program gets a hang-up.
-        let _ = frame::write(&mut &*stream, &other_files(&peers.name(to), "upgrade dunlin there"));
-    }
     peers.await_caches();
     let mut there = peers.open(to, Purpose::Run(starter)).map_err(|e| unreachable(&e))?;
     let asked = frame::write(&mut there, &bounds).and_then(|()| frame::write(&mut there, &spec));
@@ -64,12 +48,7 @@ pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel
     let bounds: Bounds = frame::read(&mut stream)?;
     let spec: RunSpec = frame::read(&mut stream)?;
     let mut mounts = None;
-    if spec.takes_files && !node.nest.sets_mounts() {
-        frame::write(
-            &mut stream,
-            &other_files(&node.config.name, "reboot it, because its nest is of an older version"),
-        )?;
-    } else if spec.takes_files {
+    if spec.takes_files {
         match file_root(node, from) {
             Ok(namespace) => mounts = Some(namespace),
             Err(refused) => return frame::write(&mut stream, &Reply::Error(refused)),
@@ -102,13 +81,6 @@ fn file_root(node: &Node, from: Slot) -> Result<OwnedFd, Failure> {
             Some(&hint),
         )
     })
-}
-
-/// The warning for a node that cannot give a new program its caller's files.
-fn other_files(node: &str, hint: &str) -> Reply {
-    let bytes =
-        format!("dunlin: warning: the program has the files of {node}, not those of this node\nhint: {hint}\n").into();
-    Reply::Output { stream: 2, bytes }
 }
 
 /// Passes bytes on in both directions until both sides have ended, or one is lost.

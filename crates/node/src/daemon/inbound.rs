@@ -29,7 +29,6 @@ pub fn serve(node: &Arc<Node>, stream: TcpStream, place: Place) -> io::Result<()
             frame::write(&mut stream, &last)
         }
         Purpose::Run(starter) => control::remote_run::serve(node, hello.from, starter, stream),
-        Purpose::Stream(open) => node.protocol7.serve(open, &stream),
         Purpose::Relocation => {
             node.router.serve(hello.from, stream);
             Ok(())

@@ -5,7 +5,6 @@
 use super::Directory;
 use crate::failure::failure;
 use crate::peers::{Services, request};
-use dunlin_nest::Record;
 use dunlin_proto::control::{Failure, FailureKind, Labels};
 use dunlin_proto::ids::Pid;
 use serde::{Deserialize, Serialize};
@@ -15,18 +14,6 @@ use std::sync::Arc;
 
 /// The longest name.
 const MAX_WORD_BYTES: usize = 64;
-
-/// The labels of one program, as init has kept them for release 0.1.0.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Labelled {
-    pid: Pid,
-    labels: Labels,
-}
-
-impl Record for Labelled {
-    const KIND: &'static str = "labels";
-    const VERSION: u16 = 1;
-}
 
 /// Asks a node for the labels of the programs that run there, or whose home it is.
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,19 +26,19 @@ impl Directory {
         services.add(self, |directory, _, GetLabels| Ok(directory.catalog.labels()));
     }
 
-    /// Gives rows to the restored runs that have none: release 0.1.0 has started them, or the last daemon died just then.
+    /// Gives rows to the restored runs that have none, because the last daemon died just then.
     pub fn adopt_runs(&self, first_processes: &[Pid]) -> io::Result<()> {
-        let shelf = self.nest.shelf::<Labelled>();
         let runs = first_processes
             .iter()
             .filter_map(|pid| Some((*pid, self.runs.of(*pid)?)));
         for (pid, run) in runs.filter(|(_, run)| self.catalog.get(run.id()).is_none()) {
-            let labels = shelf.get(pid)?.map(|entry| entry.record.labels).unwrap_or_default();
             let name = self.proc.program(pid)?.map(|program| program.name.into_bytes());
-            self.catalog
-                .add(&self.catalog.new_row(&run, pid, name.as_slice(), labels), true);
+            self.catalog.add(
+                &self.catalog.new_row(&run, pid, name.as_slice(), Labels::default()),
+                true,
+            );
         }
-        shelf.keys()?.iter().try_for_each(|key| shelf.forget(key))
+        Ok(())
     }
 
     /// The labels of all programs of the cluster, as far as the nodes answer.

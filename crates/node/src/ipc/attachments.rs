@@ -3,7 +3,7 @@
 //! The kernels cannot do that: each counts only the attachment of its daemon.
 
 use super::requests::{Attached, CountAttachments};
-use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services};
+use crate::peers::{LOOK_WITHIN, Peers, Services};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ impl Attachments {
     pub fn count(&self, ids: BTreeSet<i32>) -> BTreeMap<i32, u64> {
         let (mut totals, mut is_complete) = ((self.count_here)(&ids), true);
         for (_, answer) in self.peers.ask_others(&CountAttachments { ids }, LOOK_WITHIN) {
-            is_complete &= matches!(answer, Ok(_) | Err(PeerError::NotUnderstood { .. }));
+            is_complete &= answer.is_ok();
             for (id, attached) in answer.into_iter().flatten() {
                 let total = totals.entry(id).or_default();
                 total.mappings = total.mappings.saturating_add(attached.mappings);

@@ -96,7 +96,6 @@ impl Clients {
         let queue = export.and_then(|id| self.queues.exports.get(id));
         let queue = queue.as_ref().map(|queue| queue.fd.as_fd());
         let (request, fd) = match space {
-            // A deputy of release 0.1.0 knows only this request.
             IpcSpace::Nest => (ToDeputy::Call(from, Box::new(call)), queue),
             IpcSpace::Of(_) => (
                 ToDeputy::CallIn(space, from, Box::new(call)),

@@ -149,7 +149,7 @@ impl Handover {
         if self.custody.custodian(maker).node != own {
             return Ok(());
         }
-        self.check_deputy()?;
+        self.nest.ensure_deputy()?;
         // A paused copy needs a vote to go on. This one shows that votes are possible.
         self.vote(maker, self.custody.custodian(maker).epoch, own)?;
         let custodian = self.custody.custodian(maker);
@@ -209,7 +209,7 @@ impl Handover {
                     undecided.is_none() && custodian.epoch == epoch && custodian.node != self.peers.own(),
                     OVER,
                 )?;
-                self.check_deputy()?;
+                self.nest.ensure_deputy()?;
                 self.check_unused(maker)?;
                 let namespace = self.namespace_for(maker)?;
                 match maker == self.peers.own() {
@@ -286,13 +286,6 @@ impl Handover {
             }
         }
         Ok(())
-    }
-
-    fn check_deputy(&self) -> io::Result<()> {
-        ensure(
-            self.nest.has_current_deputy(),
-            "the deputy does not answer, or is of release 0.1.0",
-        )
     }
 
     fn namespace_for(&self, maker: Slot) -> io::Result<Arc<OwnedFd>> {

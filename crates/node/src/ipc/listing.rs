@@ -9,7 +9,7 @@ use super::requests::ListObjects;
 use super::search::Search;
 use crate::calls::{Call, fail};
 use crate::failure::nest_failure;
-use crate::peers::{LOOK_WITHIN, PeerError, Services};
+use crate::peers::{LOOK_WITHIN, Services};
 use dunlin_nest::Response;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::listing::{ListCommand, ListQuery, ListedObject};
@@ -135,7 +135,7 @@ impl Listing {
         for object in self.gather(kind)?.into_values() {
             let line = object
                 .line
-                .ok_or_else(|| io::Error::other("a node of protocol 7 has an object"))?;
+                .ok_or_else(|| io::Error::other("a node has listed an object without its line"))?;
             text.extend([&line, "\n"]);
         }
         Ok(text)
@@ -171,9 +171,7 @@ impl Listing {
             .map(|object| (object.id, object))
             .collect();
         for (node, answer) in peers.ask_others(&ListObjects { kind, only: None }, LOOK_WITHIN) {
-            if let Err(error) = &answer
-                && !matches!(error, PeerError::NotUnderstood { .. })
-            {
+            if let Err(error) = &answer {
                 tracing::warn!(%error, "a list of System V objects lacks those of a node");
             }
             for object in answer.into_iter().flatten().take(MAX_OBJECTS) {

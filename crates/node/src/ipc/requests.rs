@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct MakeCall {
     /// It is made once, however often the request is repeated.
     pub call: RemoteCall,
-    /// The node that has made the object. `None` for shared memory, and from a node of protocol 7.
+    /// The node that has made the object. `None` for shared memory.
     #[serde(default)]
     pub maker: Option<Slot>,
 }
@@ -116,7 +116,7 @@ pub enum FoundQueue {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListObjects {
     pub(crate) kind: ObjectKind,
-    /// Only the object with this id is wanted. A node of protocol 7 lists all.
+    /// Only the object with this id is wanted.
     #[serde(default)]
     pub(crate) only: Option<i32>,
 }

@@ -9,7 +9,7 @@ use crate::calls::Call;
 use crate::calls::search::{Rounds, Searches};
 use crate::custody::{Custody, Lookup};
 use crate::peers::Peers;
-use crate::peers::{LOOK_WITHIN, PeerError, Request};
+use crate::peers::{LOOK_WITHIN, Request};
 use crate::processes::NestProc;
 use dunlin_cluster::search::{Answer, Rules, Verdict};
 use dunlin_nest::Response;
@@ -124,7 +124,7 @@ impl Search {
                     Ok(NameState::Found(found)) => return Ok(Decision::Found(found)),
                     Ok(NameState::Unsure) => Answer::Busy,
                     Ok(NameState::Reserved) => Answer::Reserved,
-                    Ok(NameState::Free) | Err(PeerError::NotUnderstood { .. }) => Answer::Free,
+                    Ok(NameState::Free) => Answer::Free,
                     Err(_) => Answer::Silent,
                 };
                 answers.push((node, answer));

@@ -13,7 +13,7 @@ use crate::home::Home;
 use crate::moves::records::{KeptDestination, KeptSource, records};
 use crate::moves::router::Router;
 use crate::moves::threads::{MoveEvent, MoveThread};
-use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services, request};
+use crate::peers::{LOOK_WITHIN, Peers, Services, request};
 use crate::surrogates::registry::Residents;
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::source::{SourceEvent, SourceStage};
@@ -152,7 +152,6 @@ impl Commits {
                     .ask_within(source, &ListUndecided { moves: moves.clone() }, LOOK_WITHIN)
                 {
                     Ok(undecided) => undecided,
-                    Err(PeerError::NotUnderstood { .. }) => Vec::new(),
                     Err(_) => continue,
                 },
             };
@@ -229,11 +228,7 @@ impl Commits {
         };
         let mut answers = vec![self.has_proof(&request).ok()];
         for (_, answer) in self.peers.ask_others(&request, LOOK_WITHIN) {
-            answers.push(match answer {
-                Ok(answer) => Some(answer),
-                Err(PeerError::NotUnderstood { .. }) => Some(false),
-                Err(_) => None,
-            });
+            answers.push(answer.ok());
         }
         let is_known = answers.iter().all(Option::is_some);
         let was_committed = answers.contains(&Some(true));

@@ -6,15 +6,13 @@ use crate::config::NodeConfig;
 use crate::failure::unreachable;
 use crate::moves::asker::Asker;
 use crate::moves::shared_paths::SharedPaths;
-use crate::peers::{PeerError, Peers, Services, request};
+use crate::peers::{Peers, Services, request};
 use crate::roots::{FileRoots, Root};
 use dunlin_nest::Nest;
-use dunlin_process::caches::Holding;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::files::content::{self, Hash};
 use dunlin_process::files::{FileRef, FileRoot, NestFiles, SharedDirectory, Use, nfs_mounts};
 use dunlin_process::image::Plan;
-use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, Obstacle};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::rights::Rights;
@@ -142,33 +140,11 @@ impl SharedFiles {
         to: Slot,
         examine: impl Fn() -> Result<Vec<Obstacle>, Failure>,
     ) -> Result<Vec<Obstacle>, Failure> {
-        let mut all = Vec::from_iter(self.too_old(plans, to)?);
         let mut obstacles = examine()?;
         if self.compare_files(plans, &obstacles, to)? {
             obstacles = examine()?;
         }
-        all.extend(obstacles);
-        Ok(all)
-    }
-
-    /// The obstacle that a process writes over the network, and the destination would not refresh its cache. Nodes that
-    /// do so know [`CompareShared`].
-    fn too_old(&self, plans: &[&Plan], to: Slot) -> Result<Option<Obstacle>, Failure> {
-        let written = plans.iter().find_map(|plan| {
-            let file = Holding::of(0, &plan.image).written().next()?;
-            Some((plan.image.lineage.pid, file))
-        });
-        let Some((pid, file)) = written else { return Ok(None) };
-        let directories = Vec::new();
-        match self.peers.ask(to, &CompareShared { directories }) {
-            Ok(_) => Ok(None),
-            Err(PeerError::NotUnderstood { name, .. }) => {
-                let why = "it is written over the network, and the destination's dunlin would lose some of the writes";
-                let hint = format!("upgrade dunlin on {name}; its programs run on meanwhile");
-                Ok(Some(obstacle(pid, "file", file.as_path().display(), why, hint)))
-            }
-            Err(error) => Err(unreachable(&error)),
-        }
+        Ok(obstacles)
     }
 
     /// A note for each directory of `shared` that this node does not share with another. It is an obstacle only for a
@@ -229,7 +205,7 @@ impl SharedFiles {
                         break;
                     }
                 }
-                Ok(Comparison::NeedsHash | Comparison::Pointless) | Err(PeerError::NotUnderstood { .. }) => break,
+                Ok(Comparison::NeedsHash | Comparison::Pointless) => break,
                 Err(error) => return Err(unreachable(&error)),
             }
         }

@@ -25,7 +25,7 @@ pub const FILES: [&str; 2] = [HIDDEN, SHOWN];
 /// The unit of start times: the kernel's USER_HZ.
 const TICK_NS: i64 = 10_000_000;
 
-/// Asks a possible destination for its machine. A node of protocol 7 does not know this request.
+/// Asks a possible destination for its machine.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetMachine;
 

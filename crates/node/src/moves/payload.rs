@@ -107,17 +107,17 @@ pub struct Proposal {
     pub pids: Vec<Pid>,
     /// Their resident memory in bytes.
     pub resident_bytes: u64,
-    /// The CPU features that they may use, as flags of /proc/cpuinfo. A source of protocol 7 sends all its flags.
+    /// The CPU features that they may use, as flags of /proc/cpuinfo.
     pub cpu_features: Vec<String>,
 }
 
-/// What the source must know about a destination that accepts a [`Proposal`]. A destination of an earlier version sends nothing.
+/// What the source must know about a destination that accepts a [`Proposal`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Acceptance {
-    /// Whether the destination can change the content of files that the plan had.
+    /// Always set. Without it, a source of protocol 8 sends the whole content of files again in the freeze.
     #[serde(default)]
     pub takes_changes: bool,
-    /// Whether it takes the content of large files in parts.
+    /// Always set. Without it, such a source sends large files in one piece.
     #[serde(default)]
     pub takes_parts: bool,
     /// The processes of a tree that have no surrogate there. Only they can get forked memory.

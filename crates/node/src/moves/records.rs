@@ -86,7 +86,7 @@ pub(crate) struct Left {
     /// The ids of the semaphore sets in which it has adjustments.
     #[serde(default)]
     pub(crate) adjusted: Vec<i32>,
-    /// Always empty. Release 0.1.0 cannot read the record without it.
+    /// Always empty. Release 0.2.0 cannot read the record without it.
     pub(crate) streams: Vec<(RunId, u8)>,
     /// Whether it leaves no keeper. The destination then has all its pages before the commit.
     #[serde(default)]

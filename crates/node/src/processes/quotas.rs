@@ -1,7 +1,7 @@
 //! The limits of the runs that have processes here. See docs/design/limits.md.
 
 use crate::failure::{failure, log, nest_failure, unreachable};
-use crate::peers::{PeerError, Peers, Services, request};
+use crate::peers::{Peers, Services, request};
 use crate::surrogates::registry::{Hidden, HiddenKind};
 use crate::ticker;
 use dunlin_nest::cgroup::LimitedGroup;
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 const EXPLAINS_FOR: Duration = Duration::from_secs(3);
 /// How long a keeper that is ending may take to leave its group.
 const LEAVES_WITHIN: Duration = Duration::from_secs(5);
-const HINT: &str = "limits need the cgroup controllers, and a node that was rebooted since its upgrade from 0.1.0";
+const HINT: &str = "limits need the cgroup controllers";
 
 /// Asks a node how many bytes of private memory the processes with a quota have there, or why it cannot keep the quota.
 #[derive(Debug, Serialize, Deserialize)]
@@ -185,10 +185,7 @@ fn members(group: &LimitedGroup) -> io::Result<Vec<(i32, Pid)>> {
 }
 
 fn ask(peers: &Peers, node: Slot, quota: Quota) -> Result<Result<u64, String>, Failure> {
-    match peers.ask(node, &CheckQuota(quota)) {
-        Err(PeerError::NotUnderstood { .. }) => Ok(Err("its dunlin is of an older version".into())),
-        answer => answer.map_err(|error| unreachable(&error)),
-    }
+    peers.ask(node, &CheckQuota(quota)).map_err(|error| unreachable(&error))
 }
 
 /// Fails unless a program with these limits can start on a node.

@@ -31,7 +31,7 @@ pub struct LevelReading {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ReadQueue {
     pub(super) id: u64,
-    /// The maker. `None` from a node of protocol 7, which means the called node.
+    /// The maker. `None` means the called node.
     #[serde(default)]
     pub(super) origin: Option<Slot>,
 }
@@ -44,7 +44,7 @@ pub struct WatchQueues {
     /// The exports for which the caller has stand-ins.
     pub(super) ids: Vec<u64>,
     pub(super) since_ns: u64,
-    /// The maker. `None` from a node of protocol 7, which means the called node.
+    /// The maker. `None` means the called node.
     #[serde(default)]
     pub(super) origin: Option<Slot>,
 }

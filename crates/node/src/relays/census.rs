@@ -34,7 +34,7 @@ pub(super) fn list(relays: &Relays, node: Slot) -> RelayList {
     }
 }
 
-/// A dead node lists nothing, and neither does one of protocol 7.
+/// A dead node lists nothing.
 pub(super) fn take(relays: &Relays) {
     look_for_silent_changes(relays);
     release_parcels(relays);

@@ -54,7 +54,7 @@ impl Relays {
         match self.peers.ask_within(stream.run.origin, &request, LOOK_WITHIN) {
             Ok(true) => {}
             Ok(false) => return Ok(None),
-            Err(error @ (PeerError::NotUnderstood { .. } | PeerError::Failed(_))) => {
+            Err(error @ PeerError::Failed(_)) => {
                 return Err(io::Error::other(error));
             }
             Err(error) => tracing::warn!(%error, "a stream of a run is not connected yet"),
@@ -66,14 +66,6 @@ impl Relays {
             (writing, reading)
         };
         self.add_stream(id, stream, role, far).map(|()| Some(near))
-    }
-
-    /// Makes a proxy of a pipe that processes have already, unless it is one. Its pump opens the relay.
-    pub(crate) fn adopt_stream(&self, stream: StreamRef, role: Role, far: OwnedFd) -> io::Result<()> {
-        match self.stream_of(Inode::of(&far)?.number) {
-            Some(_) => Ok(()),
-            None => self.add_stream(dunlin_sys::random(), stream, role, far),
-        }
     }
 
     fn add_stream(&self, id: u64, stream: StreamRef, role: Role, far: OwnedFd) -> io::Result<()> {

@@ -39,11 +39,6 @@ impl NewWatch {
 
 /// See [`Relaying::connect_watcher`].
 pub(super) fn connect(relays: &Relays, original: &Original, local: Option<OwnedFd>) -> io::Result<OwnedFd> {
-    if !relays.nest.passes_watches() {
-        return Err(io::Error::other(
-            "the destination has a nest of release 0.1.0 until its next reboot",
-        ));
-    }
     let (near, far) = new_proxy()?;
     let (inode, near) = (Inode::of(&near)?, relays.connect(original, near, far)?);
     if let Some((proxy, local)) = relays.proxies(|it| it.near == inode).pop().zip(local) {

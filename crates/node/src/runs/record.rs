@@ -19,8 +19,7 @@ pub enum Sort {
 /// The first process of a run that was revived without a log.
 pub const UNKNOWN_PID: Pid = Pid(0);
 
-/// A run. With it is kept one end of each pipe of `streams`, in that order. Release 0.1.0 has kept a terminal's master
-/// in place of its pipes.
+/// A run. With it is kept one end of each pipe of `streams`, in that order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRecord {
     /// The PID of the first process.

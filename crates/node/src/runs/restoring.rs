@@ -11,14 +11,13 @@ use crate::ticker;
 use dunlin_nest::Entry;
 use dunlin_proto::control::Reply;
 use dunlin_proto::ids::{Pid, RunId};
-use dunlin_proto::stream::StreamKind;
 use dunlin_sys::mutex::lock;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-/// How long other nodes may take to open their relays, after a reboot of this one or its upgrade from release 0.1.0.
+/// How long other nodes may take to open their relays, after a reboot of this one.
 const RELAYS_WITHIN: Duration = Duration::from_secs(30);
 
 /// Takes the output of a run whose owner is not known, and who therefore cannot get a log.
@@ -55,10 +54,7 @@ impl Runs {
         };
         let pipes = self.logged_pipes(id, &record)?;
         for (stream, fd) in record.streams.iter().zip(fds) {
-            match stream {
-                StreamKind::Tty => self.add_console(id, Some(record.pid), &pipes, fd)?,
-                _ => pipes.adopt(*stream, fd)?,
-            }
+            pipes.adopt(*stream, fd)?;
         }
         self.take_up(id, &record, pipes).map(drop)
     }

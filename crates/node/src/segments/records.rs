@@ -42,7 +42,7 @@ impl Record for Forwarding {
 
 impl Record for KeptSegment {
     const KIND: &'static str = "segment";
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 }
 
 /// The address space of a process that uses a segment. Its descriptor is the userfaultfd.

@@ -6,7 +6,7 @@
 use super::{ATTEMPT_AFTER, Signals, WAITS_AT_MOST};
 use crate::directory::Place;
 use crate::failure::{log, nest_failure};
-use crate::peers::{PeerError, Reached, Services, request};
+use crate::peers::{Reached, Services, request};
 use crate::surrogates::tasks::Orphan;
 use crate::ticker;
 use dunlin_nest::tasks::{children_of, task};
@@ -67,10 +67,7 @@ pub fn announce(signals: &Signals, reaper: Pid) {
     }));
     let request = Adopt { reaper, orphans };
     let tell = || match signals.directory.locate(reaper) {
-        Ok(Place::At(node)) => match signals.peers.ask(node, &request) {
-            Err(PeerError::NotUnderstood { .. }) => true,
-            reply => matches!(reply, Ok(Reached::Done)),
-        },
+        Ok(Place::At(node)) => matches!(signals.peers.ask(node, &request), Ok(Reached::Done)),
         place => place.is_ok(),
     };
     if !request.orphans.is_empty() && !ticker::retry(WAITS_AT_MOST, ATTEMPT_AFTER, tell, |is_told| !is_told) {

@@ -6,7 +6,7 @@
 use super::Streams;
 use crate::catalog::AddRuns;
 use crate::failure::{failure, unreachable};
-use crate::peers::{ANSWER_WITHIN, PeerError, Services, request};
+use crate::peers::{ANSWER_WITHIN, Services, request};
 use crate::runs::logs::PieceRow;
 use crate::ticker;
 use dunlin_proto::control::{Failure, FailureKind, RunRow};
@@ -59,19 +59,14 @@ impl Streams {
         });
     }
 
-    /// For a node without programs. `to` gets the logs, and `tell` hears how many are left. A run that a node of protocol 7
-    /// or a silent one still writes to stays here.
+    /// For a node without programs. `to` gets the logs, and `tell` hears how many are left. A run that a silent node
+    /// still writes to stays here.
     pub fn hand_over(&self, to: Slot, mut tell: impl FnMut(usize)) -> Result<(), Failure> {
         ticker::wait_until(SPREAD_WITHIN, TELL_EVERY, || self.spread());
         let rows = self.catalog.rows();
         for some in rows.chunks(ROWS_AT_ONCE) {
-            match self
-                .peers
-                .ask(to, &AddRuns(some.iter().map(|row| (row.clone(), false)).collect()))
-            {
-                Err(PeerError::NotUnderstood { .. }) => return Ok(()),
-                sent => sent.map_err(|error| unreachable(&error))?,
-            }
+            let request = AddRuns(some.iter().map(|row| (row.clone(), false)).collect());
+            self.peers.ask(to, &request).map_err(|error| unreachable(&error))?;
         }
         let pieces = self.logs.pieces(None).map_err(broken)?;
         for (done, row) in pieces.iter().enumerate() {
@@ -90,11 +85,9 @@ impl Streams {
             return true;
         }
         rows.iter().for_each(|row| self.catalog.add(row, false));
-        let answers = self.peers.ask_others(&SpreadRuns(rows), ANSWER_WITHIN);
+        self.peers.ask_others(&SpreadRuns(rows), ANSWER_WITHIN);
         runs.iter().for_each(|run| self.runs.let_go(run));
-        answers
-            .iter()
-            .any(|(_, answer)| matches!(answer, Err(PeerError::NotUnderstood { .. })))
+        false
     }
 
     fn send_piece(&self, to: Slot, row: &PieceRow) -> Result<(), Failure> {

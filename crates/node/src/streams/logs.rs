@@ -110,11 +110,10 @@ impl Streams {
         }))
     }
 
-    /// Finds the log of the last run with this PID. `Ok(None)` if its home has protocol 7, and serves its logs itself.
-    pub fn find_log(&self, pid: Pid, home: Slot) -> Result<Option<FoundLog>, Failure> {
+    /// Finds the log of the last run with this PID.
+    pub fn find_log(&self, pid: Pid, home: Slot) -> Result<FoundLog, Failure> {
         let question = ListPieces(pid);
         let (at_home, mut silence) = match (!self.peers.is_dead(home)).then(|| self.peers.ask(home, &question)) {
-            Some(Err(PeerError::NotUnderstood { .. })) => return Ok(None),
             Some(Ok(found)) => (found, None),
             Some(Err(error)) => (Default::default(), Some(error)),
             None => (Default::default(), Some(PeerError::Away(self.peers.name(home)))),
@@ -126,7 +125,6 @@ impl Streams {
             for (node, answer) in self.peers.ask_each(&others, &question, crate::peers::LOOK_WITHIN) {
                 match answer {
                     Ok((rows, _)) => pieces.extend(rows.into_iter().map(|row| (node, row))),
-                    Err(PeerError::NotUnderstood { .. }) => {}
                     Err(error) => silence = Some(error),
                 }
             }
@@ -141,7 +139,7 @@ impl Streams {
         // A piece that is being handed over is on two nodes.
         pieces.dedup_by_key(|(_, row)| row.piece);
         let place = (pid, home);
-        Ok(Some(FoundLog { place, pieces }))
+        Ok(FoundLog { place, pieces })
     }
 
     /// Gives `tell` the output, or its last `lines`. With `follows`, it goes on until the run is over, and tells nothing
@@ -181,8 +179,7 @@ impl Streams {
                         .map(|grows| grows || may_grow)
                 });
             let (pid, home) = log.place;
-            let now = self
-                .find_log(pid, home)?
+            let now = Some(self.find_log(pid, home)?)
                 .filter(|now| now.pieces[0].1.piece.nonce == log.pieces[0].1.piece.nonce);
             let places = |log: &FoundLog| Vec::from_iter(log.pieces.iter().map(|(node, row)| (*node, row.piece)));
             // A node may have handed its pieces over, and be off by now.

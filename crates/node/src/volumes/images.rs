@@ -2,7 +2,7 @@
 //! container's volume there, so only what the container has changed is sent.
 
 use super::{Volumes, failed};
-use crate::peers::{PeerError, Services, request};
+use crate::peers::{Services, request};
 use dunlin_files::{VOLUME_COPY, VOLUME_DIRECTORY};
 use dunlin_images::bundle::Bundle;
 use dunlin_images::store::{Packed, STORE, Store, remove_all};
@@ -78,12 +78,9 @@ impl Volumes {
         let Some((container, id)) = self.container_of(first) else {
             return;
         };
-        match self
-            .peers
-            .ask_within(to, &ExpectContainer(container, id), FETCHED_WITHIN)
-        {
-            Ok(()) | Err(PeerError::NotUnderstood { .. }) => {}
-            Err(error) => tracing::warn!(pid = %first, %error, "the image of a container does not follow it"),
+        let request = ExpectContainer(container, id);
+        if let Err(error) = self.peers.ask_within(to, &request, FETCHED_WITHIN) {
+            tracing::warn!(pid = %first, %error, "the image of a container does not follow it");
         }
     }
 

@@ -44,14 +44,6 @@ enum Record {
     Follows(Slot),
     /// Whether a page has a twin from now on.
     Twin(u64, bool),
-    // The other records are those of version 1, and are only read.
-    Held(u64, Held),
-    /// The page need not be gripped yet.
-    Taking(u64, Sent),
-    Kept(u64),
-    NotTaken,
-    Forgotten(u64),
-    Entry(u64, Entry),
 }
 
 /// What is known of the pages of a segment.
@@ -61,8 +53,8 @@ pub(super) struct Known {
     pub(super) kept: RunMap<Sent>,
     pub(super) entries: RunMap<Entry>,
     pub(super) twins: BTreeSet<u64>,
-    /// The pages that are being taken out, and how many bytes of them were gripped. Version 1 does not tell the bytes.
-    taking: Option<(PageRun, Sent, Option<u64>)>,
+    /// The pages that are being taken out, and how many bytes of them were gripped.
+    taking: Option<(PageRun, Sent, u64)>,
     /// Set if this node manages the segment.
     pub(super) origin: Option<Origin>,
     /// The manager, if it is not the first one any more.
@@ -73,7 +65,7 @@ impl Known {
     fn apply(&mut self, record: Record) {
         match record {
             Record::HeldRun(run, held) => self.held.set(run, held),
-            Record::Gripped(run, sent, bytes) => self.taking = Some((run, sent, Some(bytes))),
+            Record::Gripped(run, sent, bytes) => self.taking = Some((run, sent, bytes)),
             Record::KeptRun(run, sent) => {
                 self.taking = None;
                 self.kept.set(run, sent);
@@ -87,16 +79,6 @@ impl Known {
                 self.origin = Some(origin);
             }
             Record::Follows(manager) => self.manager = Some(manager),
-            Record::Held(page, held) => self.held.set(PageRun::one(page), held),
-            Record::Taking(page, sent) => self.taking = Some((PageRun::one(page), sent, None)),
-            Record::Kept(page) => {
-                if let Some((run, sent, _)) = self.taking.take_if(|(run, ..)| run.start == page) {
-                    self.kept.set(run, sent);
-                }
-            }
-            Record::NotTaken => self.taking = None,
-            Record::Forgotten(page) => self.kept.clear(PageRun::one(page)),
-            Record::Entry(page, entry) => self.entries.set(PageRun::one(page), entry),
         }
     }
 }
@@ -198,11 +180,8 @@ impl Journal {
 
     /// Ends a [`Journal::keep`] of an earlier daemon.
     pub(super) fn finish_keeping(&mut self, memory: &SegmentMemory) -> io::Result<()> {
-        let gripped = memory.gripped();
         match self.known.taking.take() {
-            // The page has stayed, and the log must not name it any more.
-            Some((run, _, None)) if gripped == 0 && memory.has(run.start) => self.rewrite(),
-            Some((run, sent, bytes)) => self.keep(memory, run, sent, bytes.unwrap_or(gripped)),
+            Some((run, sent, bytes)) => self.keep(memory, run, sent, bytes),
             None => Ok(()),
         }
     }
@@ -292,7 +271,7 @@ impl Journal {
         let held = held.iter().map(|(run, held)| Record::HeldRun(run, *held));
         let kept = kept.iter().map(|(run, sent)| Record::KeptRun(run, *sent));
         let entries = entries.iter().map(|(run, entry)| Record::EntryRun(run, entry.clone()));
-        let taking = taking.and_then(|(run, sent, bytes)| Some(Record::Gripped(run, sent, bytes?)));
+        let taking = taking.map(|(run, sent, bytes)| Record::Gripped(run, sent, bytes));
         let mut log = Vec::new();
         for record in first.chain(held).chain(kept).chain(entries).chain(taking) {
             frame::append(&record, &mut log)?;

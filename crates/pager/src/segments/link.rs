@@ -27,8 +27,6 @@ struct Link {
     /// Encoded messages, and when they must be sent.
     queued: Vec<u8>,
     send_at: Option<Now>,
-    /// Whether the other node has said on these connections that it takes runs.
-    takes_runs: bool,
     is_connecting: bool,
     retry_at: Now,
 }
@@ -43,14 +41,14 @@ impl Links {
         let link = self.0.entry(node).or_default();
         link.connections.retain(|old| old.is_accepted() != new.is_accepted());
         link.connections.push(new);
-        (link.send_at, link.takes_runs) = (Some(Now::ZERO), false);
+        link.send_at = Some(Now::ZERO);
     }
 
     /// Queues a message. It is sent with the next one to this node, or at the time `by`.
     pub(super) fn queue(&mut self, to: Slot, message: &SegmentMsg, by: Now) {
         let link = self.0.entry(to).or_default();
         link.send_at = Some(link.send_at.map_or(by, |at| at.min(by)));
-        let parts = message.parts(link.takes_runs);
+        let parts = message.parts();
         if link.queued.len() < MAX_QUEUED_BYTES
             && let Err(error) = parts.iter().try_for_each(|part| frame::append(part, &mut link.queued))
         {
@@ -81,10 +79,7 @@ impl Links {
     /// Reads the messages that have come. `ready` has the keys that epoll has reported.
     pub(super) fn receive(&mut self, now: Now, ready: &[u64], mut deliver: impl FnMut(Slot, SegmentMsg)) {
         for (node, link) in &mut self.0 {
-            let mut deliver = |message: SegmentMsg| {
-                link.takes_runs = message.takes_runs;
-                deliver(*node, message);
-            };
+            let mut deliver = |message: SegmentMsg| deliver(*node, message);
             link.connections
                 .retain_mut(|connection| is_usable(*node, connection.serve(now, ready, &mut deliver)));
         }

@@ -21,7 +21,7 @@ pub struct SegmentMsg {
     pub segment: SegmentId,
     /// What is said.
     pub body: SegmentBody,
-    /// Whether the sender takes messages about more than one page. One of protocol 7 does not.
+    /// Always set. Without it, a node of protocol 8 sends pages one by one.
     #[serde(default)]
     pub takes_runs: bool,
 }
@@ -61,8 +61,8 @@ impl SegmentMsg {
         SegmentMsg::new(segment, SegmentBody::Page { message, content })
     }
 
-    /// What to send for this message. Pages of zeros go apart from the others. Without `has_runs`, all go one by one.
-    pub(super) fn parts(&self, has_runs: bool) -> Vec<Cow<'_, SegmentMsg>> {
+    /// What to send for this message. Pages of zeros go apart from the others.
+    pub(super) fn parts(&self) -> Vec<Cow<'_, SegmentMsg>> {
         let SegmentBody::Page {
             message: message @ PageMsg { more: 1.., .. },
             content,
@@ -84,10 +84,7 @@ impl SegmentMsg {
                 Cow::Owned(SegmentMsg::page(self.segment, message.about(run), content))
             }
         };
-        pages
-            .chunk_by(|one, next| has_runs && one.1 == next.1)
-            .map(part)
-            .collect()
+        pages.chunk_by(|one, next| one.1 == next.1).map(part).collect()
     }
 
     /// How many pages it is about.
@@ -201,9 +198,7 @@ mod tests {
     #[test]
     fn zeros_travel_apart_and_an_old_node_gets_single_pages() {
         let parts = [message(5, &[1, 2]), message(7, &[0, 0]), message(9, &[3])];
-        assert!(message(5, &[1, 2, 0, 0, 3]).parts(true) == parts.each_ref().map(Cow::Borrowed));
-        assert!(parts[0].parts(false) == [message(5, &[1]), message(6, &[2])].map(Cow::<SegmentMsg>::Owned));
-        assert!(parts[1].parts(false) == [message(7, &[0]), message(8, &[0])].map(Cow::<SegmentMsg>::Owned));
+        assert!(message(5, &[1, 2, 0, 0, 3]).parts() == parts.each_ref().map(Cow::Borrowed));
     }
 
     #[test]

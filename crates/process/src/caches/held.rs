@@ -62,12 +62,6 @@ impl<'a> Holding<'a> {
         }
     }
 
-    /// The files that it writes on a file system with a cache on each node.
-    pub fn written(self) -> impl Iterator<Item = &'a FileRef> {
-        let written = self.uses().filter(|(_, access, _)| *access == Access::Writes);
-        written.map(|(file, ..)| file)
-    }
-
     /// Its files and its working directory, as far as they are on such a file system.
     pub(super) fn cached(self) -> impl Iterator<Item = &'a FileRef> {
         let cwd = Some(&self.traits.cwd).filter(|cwd| cwd.is_cached());

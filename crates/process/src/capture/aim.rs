@@ -1,19 +1,16 @@
 //! Compares a process with the machine that it is to move to, and adds to its plan what that machine needs.
 
 use super::Source;
-use crate::confinement::no_keeper;
 use crate::error::CaptureError;
 use crate::labels;
 use crate::machine::hiding::Hidden;
 use crate::machine::origin::{Seen, code_of};
 use crate::machine::vdso::{NoBridge, Vdso};
 use crate::machine::{self, Machine, resolver, xsave};
-use crate::memory::protection;
 use crate::obstacle::obstacle;
 use crate::settings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeSet;
 
@@ -21,23 +18,18 @@ const COUNTER_NOTE: &str = "the time stamp counter (RDTSC) jumps in a move betwe
                             from it, and not from the kernel's clocks, may stall or hurry";
 const CPUID_NOTE: &str = "this CPU has features that the destination lacks, and that the program did not see at its \
                           start; a program that has found them by CPUID gets SIGILL there";
-const UPGRADE: &str = "install this version of dunlin on the destination";
 
 impl Source {
-    /// Aims the plan at a destination, and returns what prevents the move. `there` is `None` for a node of protocol 7,
-    /// which does not describe its machine. `init` is the PID of the nest's init. Nothing in the process changes.
+    /// Aims the plan at a destination, and returns what prevents the move.
+    /// `init` is the PID of the nest's init. Nothing in the process changes.
     pub fn aim(
         &mut self,
-        there: Option<&Machine>,
+        there: &Machine,
         (hidden, init): (&Hidden, i32),
         notes: &mut BTreeSet<&'static str>,
     ) -> Result<Vec<Obstacle>, CaptureError> {
         let (seen, loaded) = self.seen(hidden, init);
         self.plan.cpu_features.clone_from(&seen.features);
-        let Some(there) = there else {
-            notes.insert(COUNTER_NOTE);
-            return Ok(self.beyond_protocol_7(init));
-        };
         notes.extend((!there.is_this_one()).then_some(COUNTER_NOTE));
         notes.extend(lacks_features(there).then_some(CPUID_NOTE));
         let mut obstacles = Vec::from_iter(self.lacking(there, &seen, loaded));
@@ -139,103 +131,6 @@ impl Source {
         let refused = vdso.and_then(|vdso| vdso.bridge(offered)).err();
         let hint = "move it to a node with the kernel on which it was started";
         Ok(refused.map(|why| obstacle(self.pid, "kernel", "the vDSO", why.to_string(), hint)))
-    }
-
-    /// What a node of protocol 7 would drop without a word.
-    fn beyond_protocol_7(&mut self, init: i32) -> Vec<Obstacle> {
-        self.is_aimed_at_old = true;
-        let plan = &self.plan;
-        let label = plan
-            .labels
-            .iter()
-            .flatten()
-            .next()
-            .or(plan.image.traits.profile.as_ref());
-        let bridge = plan.origin.vdso.as_ref().map(|_| "the vDSO of another kernel");
-        let tiles = settings::PROCESS.permits_tiles(&plan.image.traits.settings);
-        let has_logged_in = plan.image.traits.login_uid != ProcDir::process(init).login_uid();
-        let is_awaited = super::locks::is_awaited(&self.glimpses);
-        let rights = plan.image.traits.rights();
-        let is_given = plan.image.files.socket_files().any(|file| file.is_given_away(&rights));
-        let has_keys = self
-            .listing
-            .iter()
-            .any(|(mapping, flags)| protection::key_of(mapping, flags).is_some());
-        let has_deadline = self
-            .tids
-            .keys()
-            .any(|tid| matches!(inspect::scheduling(*tid), Ok((_, Some(_)))));
-        let all = [
-            (
-                "permission",
-                (!plan.image.traits.namespaces.is_empty()
-                    || !plan.image.lineage.inner.is_empty()
-                    || plan.mounts.is_some()
-                    || plan.image.traits.is_enclosed())
-                .then_some("a namespace of its own"),
-            ),
-            ("mapping", has_keys.then_some("memory with a protection key")),
-            (
-                "thread",
-                has_deadline.then_some("reserved processor time (SCHED_DEADLINE)"),
-            ),
-            (
-                "thread",
-                self.has_unequal_threads.then_some("a thread with rights of its own"),
-            ),
-            (
-                "permission",
-                plan.image
-                    .lineage
-                    .needs_new_task
-                    .then_some("saved IDs, capabilities or code from before a restriction"),
-            ),
-            ("permission", has_logged_in.then_some("a login user (loginuid)")),
-            ("permission", label.map(String::as_str)),
-            ("kernel", bridge),
-            (
-                "memory",
-                settings::PROCESS
-                    .has_segments(&plan.image.traits.settings)
-                    .then_some("a local descriptor table"),
-            ),
-            (
-                "file",
-                plan.image
-                    .lineage
-                    .is_jailed
-                    .then_some("a root directory without its dynamic linker"),
-            ),
-            ("descriptor", plan.image.files.beyond_protocol_7()),
-            (
-                "socket",
-                is_given.then_some("a socket file with another owner or an ACL"),
-            ),
-            ("file", is_awaited.then_some("a lock that another process waits for")),
-            ("cpu", tiles.then_some("the permission to use AMX")),
-        ];
-        let refuse = |(kind, what): (&str, Option<&str>)| {
-            let why = format!("it has {}, which the destination's older dunlin would lose", what?);
-            Some(obstacle(
-                self.pid,
-                kind,
-                format_args!("process {}", self.pid),
-                why,
-                UPGRADE,
-            ))
-        };
-        // That node would apply a limit too early, and would try to make a keeper when the process moves on.
-        let keeperless = no_keeper(&plan.image.traits, &plan.image.seccomp, 1).map(|why| {
-            let why = format!("{why}, and the destination's older dunlin needs to make tasks in its name");
-            obstacle(
-                self.pid,
-                "permission",
-                format_args!("process {}", self.pid),
-                why,
-                UPGRADE,
-            )
-        });
-        all.into_iter().filter_map(refuse).chain(keeperless).collect()
     }
 }
 

@@ -104,7 +104,7 @@ pub(super) fn give_up(host: i32, foothold: &Foothold, reason: CaptureError) -> C
     let undo = || -> Result<(), CaptureError> {
         let mut pause = Pause::begin(host)?;
         // If the process has executed another program, the foothold is gone.
-        if foothold.is_planted(host) && filters::dispatch(nest_pid(host), &pause, true).is_ok() {
+        if foothold.is_planted(host) && filters::dispatch(nest_pid(host), &pause).is_ok() {
             pause.ready_for_calls()?;
             foothold.uproot(&pause)?;
         }

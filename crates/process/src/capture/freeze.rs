@@ -240,7 +240,7 @@ impl Source {
     fn settle(&mut self, slot: usize, mut thread: Borrowed) -> Result<FrozenThread, CaptureError> {
         let host_tid = thread.tid();
         let tid = self.nest_tid(host_tid)?;
-        let dispatch = filters::dispatch(self.pid, &thread, !self.is_aimed_at_old)?;
+        let dispatch = filters::dispatch(self.pid, &thread)?;
         // From here on, the thread's state changes. If this daemon dies, the next one restores it from the arena.
         self.foothold.arena.hold(slot, thread.own());
         thread.block_signals()?;

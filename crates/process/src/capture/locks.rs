@@ -53,16 +53,6 @@ pub(super) fn look(
     Ok(())
 }
 
-/// Whether this machine lists a waiter for one of the locks.
-pub(super) fn is_awaited(glimpses: &[Glimpse]) -> bool {
-    let mut held = glimpses.iter().flat_map(|glimpse| &glimpse.info.locks).peekable();
-    let waiters = held
-        .peek()
-        .and_then(|_| waiting::listed_for_locks().ok())
-        .unwrap_or_default();
-    held.any(|lock| waiters.iter().any(|waiter| lock.blocks(&waiter.wanted)))
-}
-
 /// `listed` keeps the waiters of /proc/locks, because reading it waits for an RCU grace period.
 fn check(
     look: &Look<'_>,

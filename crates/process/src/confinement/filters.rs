@@ -51,7 +51,7 @@ fn of(pid: Pid, thread: &Stopped, nest: usize) -> Result<Vec<Vec<u8>>, CaptureEr
 
 /// Reads the filters of a process through its stopped first thread. Fails if a move cannot respect them.
 pub(crate) fn read(pid: Pid, leader: &Stopped, nest: usize) -> Result<Vec<Vec<u8>>, CaptureError> {
-    dispatch(pid, leader, true)?;
+    dispatch(pid, leader)?;
     let filters = of(pid, leader, nest)?;
     if !filters.is_empty() && !leader.suspend_filters()? {
         return Err(out_of_reach(pid));
@@ -75,14 +75,11 @@ pub(crate) fn read(pid: Pid, leader: &Stopped, nest: usize) -> Result<Vec<Vec<u8
 }
 
 /// Reads the [dispatch](Stopped::dispatch) of a thread. Refuses one that would now get a SIGSYS for each injected call.
-pub(crate) fn dispatch(pid: Pid, thread: &Stopped, is_known_there: bool) -> Result<Option<[u64; 4]>, CaptureError> {
+pub(crate) fn dispatch(pid: Pid, thread: &Stopped) -> Result<Option<[u64; 4]>, CaptureError> {
     const WHY: &str = "it answers its system calls itself (PR_SET_SYSCALL_USER_DISPATCH)";
     let found @ Some([_, selector, ..]) = thread.dispatch()? else {
         return Ok(None);
     };
-    if !is_known_there {
-        return Err(refused(pid, WHY, "install this version of dunlin on the destination"));
-    }
     let mut blocks = [1];
     // Its page may still be on another node.
     let _ = File::open(ProcDir::process(thread.tid()).path("mem"))?.read_exact_at(&mut blocks, selector);

@@ -10,7 +10,6 @@ use crate::descriptors::nameless::{Nameless, NamelessFile, Origin};
 use crate::descriptors::unix::SocketFile;
 use crate::descriptors::unix::make::{Open, Sockets};
 use crate::files::FileId;
-use crate::relaying::Role;
 use crate::tracee::Tracee;
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_sys::rights::Rights;
@@ -93,44 +92,6 @@ impl Files {
             .flat_map(|description| match &description.kind {
                 DescriptionKind::Inotify(instance) => &instance.watches[..],
                 _ => &[],
-            })
-    }
-
-    /// Something that a node of protocol 7 cannot restore, in words.
-    pub(crate) fn beyond_protocol_7(&self) -> Option<&'static str> {
-        self.descriptions
-            .iter()
-            .find_map(|description| match &description.kind {
-                DescriptionKind::Inotify(_) => Some("an inotify instance"),
-                DescriptionKind::Ended(_) => Some("a file in /proc of a process that has ended"),
-                DescriptionKind::Namespace(_) => Some("a descriptor of a namespace"),
-                DescriptionKind::Fifo(_) => Some("a named pipe"),
-                kind if kind.lease().is_some() => Some("a lease"),
-                DescriptionKind::Segment(_) => Some("a descriptor of memory that other nodes share"),
-                DescriptionKind::Pty(_) => Some("a terminal of its own"),
-                DescriptionKind::Raw(_) => Some("a raw, ping, packet or netlink socket"),
-                DescriptionKind::Socket(it) if it.filter.is_some() || it.shutdown != 0 || !it.multicast.is_unused() => {
-                    Some("a socket with a filter, a multicast group or a shut direction")
-                }
-                DescriptionKind::Socket(it) if !it.ip_options.is_empty() => Some("a socket with IP_OPTIONS"),
-                DescriptionKind::Relayed(it) if it.template.is_named() => {
-                    Some("a connection to a unix socket that stays")
-                }
-                DescriptionKind::Relayed(it)
-                    if matches!(it.original.role, Role::Datagrams | Role::Packets | Role::Terminal) =>
-                {
-                    Some("a terminal, or a socket of datagrams or packets, whose other end stays")
-                }
-                DescriptionKind::Relayed(it) if it.original.role == Role::Loopback => {
-                    Some("a connection over loopback whose other end stays")
-                }
-                DescriptionKind::Unix(it) if it.logger.is_some() => Some("a connection to the logger"),
-                DescriptionKind::Unix(it)
-                    if it.peer_process.is_some() && it.peer_credentials != (it.owner.0, it.owner.1) =>
-                {
-                    Some("a unix connection between two users")
-                }
-                _ => None,
             })
     }
 

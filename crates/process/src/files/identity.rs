@@ -39,7 +39,7 @@ pub struct FileHandle {
     pub kind: i32,
     /// The handle. It contains the inode and its generation.
     pub bytes: Vec<u8>,
-    /// Who has the file system. `None` for a network file system other than NFS, and from a node of protocol 7.
+    /// Who has the file system. `None` for a network file system other than NFS.
     #[serde(default)]
     pub provider: Option<Provider>,
 }

@@ -1,7 +1,6 @@
 //! Finds out what would keep a plan from being restored on this node.
 
 use super::anew;
-use crate::confinement::tasks;
 use crate::descriptors::DescriptionKind;
 use crate::descriptors::file::{self, NamedKind};
 use crate::files::{FileError, FileRef, NestFiles, Use};
@@ -32,17 +31,7 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
             "raise vm.nr_hugepages on the destination (sysctl)",
         ));
     }
-    let (traits, threads) = (&plan.image.traits, plan.image.threads.len());
-    // A source of protocol 7 sends no labels. It cannot move a process without a keeper.
-    if plan.is_of_protocol_7() && threads > 1 && !tasks::has_room(traits, threads) {
-        obstacles.push(crate::obstacle::obstacle(
-            pid,
-            "permission",
-            format_args!("process {pid}"),
-            "it is at its limit of processes (RLIMIT_NPROC), and the source's older dunlin needs to make tasks in its name",
-            "install this version of dunlin on the source",
-        ));
-    }
+    let traits = &plan.image.traits;
     let rights = traits.rights();
     // The files of the file root are there if its node answers.
     let mut say = |file: &FileRef, open: &dyn Fn() -> Result<OwnedFd, FileError>| {
@@ -127,14 +116,14 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
             .iter()
             .filter_map(|file| file.taken(pid, files)),
     );
-    // A source of protocol 7 does not send its vDSO.
+    // The source sends its vDSO unless this node had the same one when it was asked.
     if plan.origin.vdso.is_none() && vdso::here().is_ok_and(|here| here.hash() != space.vdso_hash) {
         obstacles.push(crate::obstacle::obstacle(
             pid,
             "kernel",
             "the vDSO",
             "the destination's kernel has another one, and the program's code points into it",
-            "install this version of dunlin on the source",
+            "try again",
         ));
     }
     obstacles

@@ -51,18 +51,8 @@ impl Surroundings<'_> {
                 hint,
             )))
         };
-        if has_pids || has_users {
-            match self.nest.confined()? {
-                None => {
-                    return refuse(
-                        if has_pids { namespaces::PIDS } else { namespaces::USERS },
-                        "the nest is of an older version",
-                        "drain this node, and reboot it",
-                    );
-                }
-                Some(all) if all.contains(&pid) => return Ok(Some(landlock::refused(pid, pid))),
-                Some(_) => {}
-            }
+        if (has_pids || has_users) && self.nest.confined()?.contains(&pid) {
+            return Ok(Some(landlock::refused(pid, pid)));
         }
         if status.ns_pids.len() > 3 {
             return refuse(

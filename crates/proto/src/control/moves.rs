@@ -47,7 +47,7 @@ pub struct MoveRequest {
     pub tree: bool,
     /// When the pages travel.
     pub mode: MoveMode,
-    /// Whether the source chooses the mode. A daemon of protocol 7 does not know this field, and takes `mode`.
+    /// Whether the source chooses the mode.
     #[serde(default)]
     pub is_auto: bool,
     /// How long to wait before the command returns.

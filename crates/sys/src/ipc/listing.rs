@@ -63,7 +63,7 @@ pub struct ListedObject {
     pub id: i32,
     /// The structure.
     pub status: Vec<u8>,
-    /// Its line in `/proc/sysvipc`. `None` from a node of protocol 7.
+    /// Its line in `/proc/sysvipc`.
     #[serde(default)]
     pub line: Option<String>,
 }

@@ -148,7 +148,7 @@ impl Errand {
                     self.if_absent = Errno::IDRM;
                     return self.park(call, node, ASK_AGAIN_AFTER);
                 }
-                Err(PeerError::Unknown(_) | PeerError::Away(_) | PeerError::NotUnderstood { .. }) => {
+                Err(PeerError::Unknown(_) | PeerError::Away(_)) => {
                     self.nodes.pop();
                 }
                 // The call may have been made. Only that node can tell, when its daemon is back.

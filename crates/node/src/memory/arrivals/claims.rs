@@ -5,7 +5,7 @@
 //! a process has left must keep its claims until the process's new node has claimed the same images.
 
 use crate::memory::Arrivals;
-use crate::peers::{LOOK_WITHIN, PeerError, request};
+use crate::peers::{LOOK_WITHIN, request};
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
 use serde::{Deserialize, Serialize};
@@ -93,8 +93,6 @@ impl Arrivals {
             };
             answers.into_iter().all(|(_, answer)| match answer {
                 Ok(needed) => needed.iter().all(|needed| needed.is_claimed),
-                // A daemon of an earlier version does not know this request.
-                Err(PeerError::NotUnderstood { .. }) => true,
                 Err(_) => false,
             })
         })

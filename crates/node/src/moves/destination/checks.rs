@@ -21,16 +21,6 @@ impl Destination {
         let Some(first) = plans.first() else {
             return Ok(Vec::new());
         };
-        if !self.nest.sets_mounts() && plans.iter().any(|it| !it.image.lineage.inner.is_empty()) {
-            let why = "its nest is of an older version, and takes no PID namespace";
-            return Ok(vec![obstacle(
-                first.image.lineage.pid,
-                "node",
-                &self.config.name,
-                why,
-                "drain that node, and reboot it",
-            )]);
-        }
         let first = plans.iter().find(|it| it.mounts.is_some()).unwrap_or(first);
         let root = self.roots.open_anew(first.file_root).and_then(|mut root| {
             first
@@ -59,7 +49,6 @@ impl Destination {
                 .held_files()
                 .for_each(|file| self.segments.fetch_directory(&file.path));
             obstacles.extend(dunlin_process::restore::examine(plan, &files));
-            obstacles.extend(dunlin_process::locks::kept_by_mapping(plan));
             let pid = plan.image.lineage.pid;
             let Some(host) = self.nest.host_pid(pid)? else { continue };
             if self.hidden.kind(pid).is_some() {
@@ -152,7 +141,7 @@ impl Destination {
                 "raise the limit of that daemon (LimitNOFILE= in dunlin.service)",
             ));
         }
-        // Only a source of protocol 7 has not compared them itself.
+        // The source has compared them too, but with an earlier answer of this node.
         let is_missing = |name: &&String| Feature::named(name).is_some() && !machine::features().contains(name);
         let missing: Vec<&String> = proposal.cpu_features.iter().filter(is_missing).collect();
         if !missing.is_empty() {

@@ -8,16 +8,13 @@ use crate::moves::examiner::discovery::{EXAMINATION, Purpose};
 use crate::moves::hints;
 use crate::moves::machine::{GetMachine, hidden_features};
 use crate::moves::outcome::MoveOutcome;
-use crate::moves::parts::streams::StreamsPart;
 use crate::moves::requests::Examine;
-use crate::peers::PeerError;
 use crate::processes::quotas;
 use dunlin_process::capture::Source;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
-use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::Reason;
@@ -174,32 +171,14 @@ impl Examiner {
         to: Slot,
         notes: &mut Notes,
     ) -> Result<Vec<Obstacle>, Failure> {
-        let machine = match self.peers.ask(to, &GetMachine) {
-            Ok(machine) => Some(machine),
-            Err(PeerError::NotUnderstood { .. }) => None,
-            Err(error) => return Err(unreachable(&error)),
-        };
+        let machine = self.peers.ask(to, &GetMachine).map_err(|error| unreachable(&error))?;
         let hidden = hidden_features(&self.config);
         let party = sources.iter().map(|source| (source.pid, source.host));
         let mut all = quotas::obstacles(&self.nest, &self.peers, party, to)?;
         for source in sources.iter_mut() {
-            let aimed = source.aim(machine.as_ref(), (&hidden, self.nest.init_pid()), notes);
+            let aimed = source.aim(&machine, (&hidden, self.nest.init_pid()), notes);
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);
             all.extend(source.sleeps_in_handler());
-            all.extend(StreamsPart::needs_protocol_8(source).filter(|_| machine.is_none()));
-        }
-        if let Some(source) = sources
-            .iter()
-            .find(|source| source.plan.file_root.is_some() && machine.is_none())
-        {
-            let (name, why) = (
-                self.peers.name(to),
-                "its older dunlin cannot show the files of another node",
-            );
-            let hint =
-                format!("upgrade dunlin on {name}; or add --leave-files, and the program gets the files of {name}");
-            all.push(obstacle(source.pid, "node", name, why, hint));
-            return Ok(all);
         }
         let of_volumes = self.volumes.examine(sources, to)?;
         // Each of their files would be named too.

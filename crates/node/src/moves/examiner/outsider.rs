@@ -68,7 +68,7 @@ impl Namespace for View {
         Ok(outsider.pid)
     }
 
-    fn confined(&self) -> io::Result<Option<Vec<Pid>>> {
+    fn confined(&self) -> io::Result<Vec<Pid>> {
         self.nest.confined()
     }
 

@@ -3,7 +3,7 @@
 //! A device's nominal speed says nothing about switches, tunnels, shapers or virtual devices. So requests of growing size
 //! are timed. A daemon that does not know the request reads all of it before it says so, which serves as well.
 
-use crate::peers::{LOOK_WITHIN, PeerError, Peers, request};
+use crate::peers::{LOOK_WITHIN, Peers, request};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
@@ -57,10 +57,8 @@ impl Speeds {
                 padding: vec![0; bytes],
             };
             let sent = Instant::now();
-            match peers.ask_within(node, &probe, LOOK_WITHIN) {
-                Ok(()) | Err(PeerError::NotUnderstood { .. }) => Some(sent.elapsed()),
-                Err(_) => None,
-            }
+            peers.ask_within(node, &probe, LOOK_WITHIN).ok()?;
+            Some(sent.elapsed())
         })?;
         lock(&self.0).insert(node, (Instant::now(), speed));
         Some(speed)

@@ -23,8 +23,6 @@ use dunlin_sys::ipc::undo::SetAdjustments;
 use std::io;
 use std::sync::Arc;
 
-const OLD_DEPUTY: &str = "the node of that set has not been rebooted since release 0.1.0";
-
 #[derive(Clone)]
 pub(super) struct AdjustmentsPart {
     nest: Nest,
@@ -103,8 +101,12 @@ impl SourcePart for Leaving {
         let first = stopped
             .iter()
             .find_map(|it| Some((it.source.pid, *it.adjusted.first()?)));
-        match first.filter(|_| !self.part.nest.has_current_deputy()) {
-            Some((pid, set)) => Err(CaptureError::Obstacles(vec![held(pid, set, OLD_DEPUTY)])),
+        match first.filter(|_| self.part.nest.ensure_deputy().is_err()) {
+            Some((pid, set)) => Err(CaptureError::Obstacles(vec![held(
+                pid,
+                set,
+                "the deputy does not answer",
+            )])),
             None => Ok(()),
         }
     }
@@ -167,9 +169,8 @@ impl Arriving {
 impl DestinationPart for Arriving {
     fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
         let pid = record.pid;
-        let Some(set) = self.probe(pid)? else { return Ok(()) };
-        if !self.nest.has_current_deputy() {
-            return Err(Box::new(held(pid, set, OLD_DEPUTY)).into());
+        if self.probe(pid)?.is_none() {
+            return Ok(());
         }
         if let Some(set) = process.blank.adjuster().forbidden(&self.read(pid)?)? {
             return Err(Box::new(held(pid, set, "has lost the permission to change that set")).into());

@@ -61,9 +61,7 @@ impl SourcePart for AtSource {
         let rows = BTreeMap::from_iter(of_streams.chain(first).map(|entry| (entry.0.run, entry)));
         if !rows.is_empty() {
             let sent = peers.ask(self.destination, &AddRuns(rows.into_values().collect()));
-            self.failure = sent
-                .err()
-                .filter(|error| !matches!(error, PeerError::NotUnderstood { .. }));
+            self.failure = sent.err();
         }
         0
     }

@@ -1,7 +1,7 @@
 //! Hands the file locks of a move from the originals to their copies, after the commit.
 //!
 //! The source leads through the steps of [`dunlin_process::locks`]. The destination also tries by itself to take the
-//! locks, because a source of protocol 7 says nothing, and a daemon may die between two steps.
+//! locks, because a daemon may die between two steps.
 //!
 //! A copy gets a shared lock while its original still has it. It must not run yet: the original would keep it from making
 //! that lock exclusive.
@@ -11,13 +11,11 @@ use crate::moves::error::ArrivalError;
 use crate::moves::parts::{DestinationPart, Part, Rebuilt, SourcePart};
 use crate::moves::records::{Left, WaitingProcess};
 use crate::moves::router::Router;
-use crate::peers::{PeerError, Peers, Reached, Services, request};
+use crate::peers::{Peers, Reached, Services, request};
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_process::capture::abandoned::{Abandoned, Locker};
 use dunlin_process::capture::freeze::Frozen;
-use dunlin_process::descriptors::Common;
 use dunlin_process::error::CaptureError;
-use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::locks::{Holder, Locks};
 use dunlin_process::restore::Blank;
 use dunlin_process::steps;
@@ -103,7 +101,7 @@ impl Part for LocksPart {
             takers: self.takers.clone(),
             id,
             wanted: Vec::new(),
-            release_patience: Duration::ZERO,
+            release_patience: RELEASE_PATIENCE,
         })
     }
 
@@ -152,13 +150,6 @@ struct AtDestination {
 }
 
 impl DestinationPart for AtDestination {
-    fn prepare(&mut self, process: &ProcessPlan, _: &mut Common) -> Result<(), ArrivalError> {
-        if !process.is_of_protocol_7() {
-            self.release_patience = RELEASE_PATIENCE;
-        }
-        Ok(())
-    }
-
     fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
         record.locks = dunlin_process::locks::of(process.files);
         Ok(())
@@ -197,7 +188,7 @@ fn give_locks(peers: &Peers, by: MoveId, to: Slot, originals: &[Holder<'_>]) {
     let tell = |step| peers.ask_within(to, &HandOverLocks { by, step }, ANSWER_PATIENCE);
     let began = Instant::now();
     let is_followed = |step| {
-        while !matches!(tell(step), Ok(Reached::Done) | Err(PeerError::NotUnderstood { .. })) {
+        while !matches!(tell(step), Ok(Reached::Done)) {
             if peers.is_dead(to) || began.elapsed() > PEER_PATIENCE {
                 return false;
             }

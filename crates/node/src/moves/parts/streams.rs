@@ -62,19 +62,6 @@ impl StreamsPart {
         }
     }
 
-    /// Why a process cannot go to a node of protocol 7, which carries streams in another way.
-    pub(crate) fn needs_protocol_8(source: &Source) -> Option<Obstacle> {
-        let why = "the destination speaks protocol 7, and cannot relay them";
-        let found = obstacle(
-            source.pid,
-            "descriptor",
-            "standard streams",
-            why,
-            "upgrade the destination",
-        );
-        streams_of(source).next().map(|_| found)
-    }
-
     fn take_keys(&self) {
         self.with_terminals
             .iter()

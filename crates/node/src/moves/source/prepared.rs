@@ -118,10 +118,7 @@ impl PreparedMove {
         self.send_forked(nest, &mut state).map_err(unsent)?;
         let ahead = mode != MoveMode::Demand;
         for source in self.party.examined_mut() {
-            let bulk = match self.acceptance.takes_parts {
-                true => Bulk::take(&mut source.plan.image.files.nameless),
-                false => Bulk::default(),
-            };
+            let bulk = Bulk::take(&mut source.plan.image.files.nameless);
             let prepared = Prepared {
                 parts: bulk.count(),
                 plan: &source.plan,
@@ -138,9 +135,6 @@ impl PreparedMove {
             bulk.put_back(&mut source.plan.image.files.nameless);
             // The capture has its own copy.
             source.plan.file_pages = Vec::new();
-            if !self.acceptance.takes_changes {
-                source.forget_contents();
-            }
         }
         state.flush().map_err(unsent)?;
         self.state = Some(state);

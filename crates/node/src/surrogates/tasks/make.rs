@@ -82,7 +82,7 @@ impl Surrogates {
                 "the entry of {pid} cannot be made: its parent has seccomp filters of its own"
             )));
         }
-        if !surrogate::is_one(maker) && self.nest.confined()?.is_some_and(|all| all.contains(&nest_pid(maker))) {
+        if !surrogate::is_one(maker) && self.nest.confined()?.contains(&nest_pid(maker)) {
             return Err(impossible(format!(
                 "Landlock confines the relative that must make the entry of {pid}"
             )));

@@ -51,24 +51,3 @@ fn pages_are_known_to_the_next_daemon() {
     journal.forget(PageRun::one(2)).unwrap();
     assert!(again(&journal, &memory).kept(run).is_err());
 }
-
-#[test]
-fn a_page_that_version_1_was_taking_is_in_one_place() {
-    for steps in 0..4 {
-        let (memory, mut journal) = segment();
-        journal.note(Record::Held(1, held(2))).unwrap();
-        journal.note(Record::Taking(1, SENT)).unwrap();
-        if steps > 0 {
-            let bytes = memory.grip(1..2, journal.pages()).unwrap();
-            if steps > 1 {
-                memory.take(1..2, bytes, journal.pages()).unwrap();
-            }
-        }
-        if steps > 2 {
-            journal.note(Record::Kept(1)).unwrap();
-        }
-        let next = again(&again(&journal, &memory), &memory);
-        assert_eq!(next.known().held.get(1), Some(&held(2)));
-        assert!(next.kept(PageRun::one(1)).ok() == (!memory.has(1)).then(|| vec![9; PAGE_BYTES]));
-    }
-}

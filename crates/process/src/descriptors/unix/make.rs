@@ -323,7 +323,7 @@ fn send_datagrams(
         .map_or(&name.address[..], |path| path.as_os_str().as_encoded_bytes());
     for some in socket.queue.chunk_by(|one, next| one.from == next.from) {
         let from = some[0].from.as_deref();
-        let from = from.ok_or_else(|| io::Error::other("the source's older dunlin does not tell its sender"))?;
+        let from = from.ok_or_else(|| io::Error::other("the source does not tell its sender"))?;
         let far = sender(tracee, from, sockets, kit)?;
         send_all(some, near, (&far, Some(to)), false, hosts, kit)?;
     }

@@ -99,11 +99,6 @@ pub struct SocketFile {
 }
 
 impl SocketFile {
-    /// Whether a new file of a process with these rights would let other users in, or keep them out.
-    pub(crate) fn is_given_away(&self, rights: &Rights) -> bool {
-        !self.acl.is_empty() || self.owner.is_some_and(|owner| owner != (rights.user, rights.group))
-    }
-
     /// Fails if the process could not give the hidden file its name after the commit.
     fn check_renaming(&self, directory: &OwnedFd, rights: &Rights) -> io::Result<()> {
         const CAP_FOWNER: u64 = 1 << 3;
