@@ -341,11 +341,17 @@ fn stress_ng_finds_no_fault_with_its_processes_on_three_nodes() {
         for (pid, node) in [(worker.unwrap(), "n2"), (first, "n3")] {
             lab.move_process(pid, node);
         }
+        // stress-ng reports a failure if it is interrupted before each worker has started a thread or a child.
+        lab.until("all workers are at work", |rows| {
+            let all = rows.iter().filter(|row| row.ppid == first);
+            let at_work = all.filter(|row| row.threads > 1 || rows.iter().any(|child| child.ppid == row.pid));
+            at_work.count().to_string() == workers
+        });
         assert!(lab.dunlin(&["kill", "-s", "INT", &first.to_string()]).status.success());
         let (status, log) = (lab.wait(first), lab.node("n1").logs(first));
         assert!(
             status == ExitStatus::Code(0) && log.contains(" successful run completed"),
-            "{stressor}: {log}"
+            "{stressor}: {status:?}: {log}"
         );
         lab.until("an empty cluster", |rows| rows.is_empty());
     }
