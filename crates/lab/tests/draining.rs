@@ -128,10 +128,13 @@ fn names_logs_and_connections_leave_a_drained_gateway() {
     let mut clients =
         addresses(&lab).map(|address| Outside::start(&lab, &[PYTHON, &script, "talk", &address, "8000", "3"]));
     clients.iter_mut().for_each(hears_more);
+    // The counters only grow. A check after each step tells which one has harmed a packet.
+    nothing_was_broken(&lab);
 
     must(&lab, &["drain", "n1"]);
     must(&lab, &["lab", "off", "n1"]);
     clients.iter_mut().for_each(hears_more);
+    nothing_was_broken(&lab);
     let ask = |words: &[&str]| must(&lab, &[&["--node", "n3"], words].concat());
     assert_eq!(ask(&["logs", "job"]), "result\n");
     assert!(ask(&["logs", "echo"]).contains("ready"));
@@ -143,6 +146,7 @@ fn names_logs_and_connections_leave_a_drained_gateway() {
     must(&lab, &["lab", "on", "n1"]);
     until("n1 is back", || lab.dunlin(&["status"]).status.success());
     assert_eq!(rows(&lab, &["nodes"])[0]["drained"], true);
+    nothing_was_broken(&lab);
     must(&lab, &["drain", "n1", "--undo"]);
     must(&lab, &["move", "counter", "n1", "--tree"]);
     let lines = ask(&["logs", "counter"]).lines().count();

@@ -156,7 +156,8 @@ def ask(address, port):
 
 
 def counters():
-    wanted = ("TCPTimeouts", "EstabResets", "TCPAbortOnTimeout", "PAWSEstab", "TCPOFODrop", "InErrs")
+    wanted = ("TCPTimeouts", "EstabResets", "TCPAbortOnTimeout", "PAWSEstab", "TCPOFODrop", "InErrs",
+              "PAWSOldAck", "TCPOFOQueue", "DelayedACKLost")  # These tell of overtaken and repeated packets.
     for name in ("netstat", "snmp"):
         lines = open(f"/proc/self/net/{name}").read().splitlines()
         for names, values in zip(lines[::2], lines[1::2]):
