@@ -71,16 +71,18 @@ impl FrozenMove {
         for source in &mut self.prepared.party.running {
             source.open_infos(&mut budget);
         }
-        self.prepared.party.await_children();
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
         let file_root = self.prepared.party.file_root.clone();
-        let around = mover.examiner.surroundings(
-            &identify,
-            &self.prepared.party.members,
-            file_root.as_deref(),
-            Purpose::Move(self.prepared.party.asker),
-        );
-        around.look();
+        let around = self.prepared.party.between_children(|| {
+            let around = mover.examiner.surroundings(
+                &identify,
+                &self.prepared.party.members,
+                file_root.as_deref(),
+                Purpose::Move(self.prepared.party.asker),
+            );
+            around.look();
+            around
+        });
         Source::await_readers(&self.prepared.party.running);
         let mut obstacles = Vec::new();
         for (pid, _) in &self.prepared.party.members {

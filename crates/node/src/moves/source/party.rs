@@ -38,6 +38,8 @@ const MAX_ROUNDS: usize = 64;
 /// How long to wait for a moment without young children, and how often to look.
 const CHILDREN_WITHIN: Duration = Duration::from_millis(150);
 const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// How many such moments a freeze waits for.
+const MAX_LOOKS: usize = 4;
 
 /// The processes of one move.
 pub(crate) struct Party {
@@ -100,12 +102,29 @@ impl Party {
     }
 
     /// A young child that shares a pipe is an obstacle. A process that keeps forking is seldom found without one by chance.
-    pub(crate) fn await_children(&self) {
-        if self.avoids_children {
-            let children = || self.members.iter().flat_map(|(_, host)| children_of(*host));
-            let is_clear = || children().all(|(_, host)| !is_young(host) || has_ended(host));
-            ticker::wait_until(CHILDREN_WITHIN, LOOK_EVERY, is_clear);
+    /// Returns whether none is in the way.
+    fn await_children(&self) -> bool {
+        ticker::wait_until(CHILDREN_WITHIN, LOOK_EVERY, || !self.has_child_to_avoid())
+    }
+
+    fn has_child_to_avoid(&self) -> bool {
+        let mut children = self.members.iter().flat_map(|(_, host)| children_of(*host));
+        self.avoids_children && children.any(|(_, host)| is_young(host) && !has_ended(host))
+    }
+
+    /// Repeats the last `look` before the freeze until it begins and ends without a young child. On a busy machine, it
+    /// can take longer than the gap between two children.
+    pub(crate) fn between_children<T>(&self, look: impl Fn() -> T) -> T {
+        for _ in 1..MAX_LOOKS {
+            if self.await_children() {
+                let found = look();
+                if !self.has_child_to_avoid() {
+                    return found;
+                }
+            }
         }
+        self.await_children();
+        look()
     }
 
     fn fence_relatives(&self) -> Result<(), MoveOutcome> {
