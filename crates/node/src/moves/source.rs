@@ -9,6 +9,7 @@ mod departed;
 mod driver;
 mod frozen;
 mod held;
+mod listeners;
 mod outgoing;
 mod party;
 mod prepared;

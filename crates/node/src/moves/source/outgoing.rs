@@ -87,6 +87,7 @@ impl<'a> Outgoing<'a> {
         let mut party = Party::new(mover.clone(), id, members, request.tree, asker);
         party.is_keeperless = errand.is_keeperless && request.mode == MoveMode::Precopy;
         party.avoids_children = errand.was_hindered && !request.tree;
+        party.avoids_callers = errand.was_hindered && request.tree;
         let mut this = Outgoing {
             context: Context {
                 mover: mover.clone(),

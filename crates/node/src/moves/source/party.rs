@@ -12,7 +12,7 @@ use crate::moves::asker::Asker;
 use crate::moves::examiner::Purpose;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::parts::SourceParts;
-use crate::moves::source::Mover;
+use crate::moves::source::{Mover, listeners};
 use crate::processes::fence;
 use crate::roots::Root;
 use crate::surrogates::job_control::LastApplied;
@@ -54,6 +54,8 @@ pub(crate) struct Party {
     pub(crate) is_keeperless: bool,
     /// Whether the look and the freeze each wait for a moment without young children.
     pub(crate) avoids_children: bool,
+    /// Whether members with unix [`listeners`] are stopped last.
+    pub(crate) avoids_callers: bool,
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
     pub(crate) met: Met,
@@ -79,6 +81,7 @@ impl Party {
             is_stopped_first: false,
             is_keeperless: false,
             avoids_children: false,
+            avoids_callers: false,
             members,
             met: Met::default(),
             running: Vec::new(),
@@ -163,12 +166,29 @@ impl Party {
 
     /// When the first process was stopped.
     pub(crate) fn stopped_at(&self) -> Option<Instant> {
-        self.stopped.first().map(|frozen| frozen.since)
+        self.stopped.iter().map(|frozen| frozen.since).min()
     }
 
     /// Stops all running members. If the whole tree is stopped first, children that have ended are removed from the
     /// party.
     pub(crate) fn stop(&mut self) -> Result<(), CaptureError> {
+        if !self.avoids_callers {
+            return self.stop_running();
+        }
+        let places: BTreeMap<Pid, usize> = self.examined().map(|source| source.pid).zip(0..).collect();
+        let (servers, others) = listeners::servers_and_others(std::mem::take(&mut self.running));
+        self.running = others;
+        let stopped = self.stop_running();
+        self.running.extend(servers);
+        stopped?;
+        listeners::await_accepts(&self.running);
+        self.stop_running()?;
+        // The essences travel in the order of the plans.
+        self.stopped.sort_by_cached_key(|frozen| places[&frozen.source.pid]);
+        Ok(())
+    }
+
+    fn stop_running(&mut self) -> Result<(), CaptureError> {
         let mut running = std::mem::take(&mut self.running).into_iter();
         while let Some(source) = running.next() {
             match source.freeze() {
