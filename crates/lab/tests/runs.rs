@@ -150,6 +150,28 @@ fn a_program_that_ends_as_it_arrives_tells_how() {
     }
 }
 
+/// The ends are spread over the time that a move takes. So some meet the home while it prepares the arrival.
+#[test]
+fn a_program_that_ends_on_its_way_home_tells_how() {
+    const ROUNDS: u32 = 40;
+    let lab = Lab::up("homeward", &Options::default());
+    for round in 0..ROUNDS {
+        let mut run = lab.node("n1").run(&["sh", "-c", "echo ready; read line; exit 3"]);
+        run.until_says("ready\n");
+        let (pid, began) = (run.pid, Instant::now());
+        lab.move_process(pid, "n2");
+        let delay = began.elapsed() / 3 * round / ROUNDS;
+        let moved = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                std::thread::sleep(delay);
+                run.type_in("\n");
+            });
+            lab.move_as(request(pid, "n1"))
+        });
+        assert_eq!(run.wait().status, ExitStatus::Code(3), "round {round}: {moved:?}");
+    }
+}
+
 #[test]
 fn a_log_has_all_that_was_written_before_it_is_read() {
     let (lab, workshop) = (

@@ -169,6 +169,11 @@ impl Hidden {
         }
     }
 
+    /// Whether the last task with this PID has left, or is leaving, because its process has ended.
+    pub fn shows_end(&self, pid: Pid) -> bool {
+        lock(&self.0).get(&pid).is_some_and(|task| task.shows_end)
+    }
+
     /// Whether the task leaves although its process may live. No program may see its end.
     pub fn is_left_over(&self, pid: Pid) -> bool {
         let tasks = lock(&self.0);

@@ -109,6 +109,9 @@ impl Surrogates {
                     Err(io::Error::other(format!("PID {} is in use here", relative.pid)))
                 }
             },
+            // The process has ended since its plan was made. The abort would kill a new task, and its parent or its run
+            // would take that for the end of the process.
+            None if self.hidden.shows_end(relative.pid) => Err(io::ErrorKind::AlreadyExists.into()),
             None => {
                 // An abort kills blanks and their children. The end of an inner PID 1 would take the surrogates of living processes along.
                 let is_surrogate = relatives.has_pid_namespace;
