@@ -1,5 +1,6 @@
 //! Joining a cluster and leaving it, and what those get that are no members.
 
+use crate::support::until;
 use dunlin_lab::control::Connection;
 use dunlin_lab::{Lab, Options, exec};
 use dunlin_proto::control::{ProcessRow, Reply, Request};
@@ -194,7 +195,10 @@ fn a_node_gets_a_new_key_while_programs_move() {
         "{why}"
     );
     lab.move_process(pid, "n1");
+    // The vote on its death is due about now. A node that starts during that vote is away again for a moment.
+    until("n3 is dead", || said(&lab.dunlin(&["events"])).contains("n3 is dead"));
     said(&lab.dunlin(&["lab", "on", "n3"]));
+    until("n3 is back", || lab.dunlin(&["status"]).status.success());
     said(&lab.dunlin(&["--node", "n2", "cluster", "renew"]));
     lab.move_process(pid, "n3");
 }
