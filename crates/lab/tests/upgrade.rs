@@ -14,7 +14,7 @@ use std::process::Command;
 const MEMORY: &str = "import hashlib, random; data = bytearray(random.Random(5).randbytes(24 << 20))";
 const DIGEST: &str = "hashlib.sha256(data).hexdigest()";
 
-/// A build of another version, from `scripts/other-build`.
+/// A build of another version, from `scripts/build`.
 pub fn other_build(variable: &str) -> PathBuf {
     let path = std::env::var_os(variable);
     path.unwrap_or_else(|| panic!("{variable} is not set; hint: scripts/soak upgrade"))

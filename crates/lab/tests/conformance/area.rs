@@ -1,6 +1,6 @@
 //! Runs all programs of an area, several at a time in one lab.
 
-use super::journey::{Outcome, Way, make};
+use super::journey::{Extent, Outcome, Way, make};
 use super::program::{Program, of_area, programs};
 use crate::support::Workshop;
 use crate::support::compiler::compile;
@@ -14,10 +14,11 @@ const AT_ONCE: usize = 6;
 
 /// Moves every program of an area around the lab in each way, and fails with a list of everything that was wrong.
 ///
-/// If `DUNLIN_CONFORMANCE` is set, only programs whose name contains it are run.
+/// If `DUNLIN_CONFORMANCE` is set, only programs whose name contains one of its words are run.
 pub fn holds(area: &str) {
     let wanted = std::env::var("DUNLIN_CONFORMANCE").unwrap_or_default();
-    let programs: Vec<Program> = of_area(area).into_iter().filter(|p| p.name.contains(&wanted)).collect();
+    let is_wanted = |program: &Program| wanted.split(' ').any(|word| program.name.contains(word));
+    let programs: Vec<Program> = of_area(area).into_iter().filter(is_wanted).collect();
     if programs.is_empty() {
         return;
     }
@@ -77,7 +78,8 @@ fn failures(programs: &[Program], results: &[(&Program, Way, Result<Outcome, Str
                 Err(why) => failures.push(format!("- {} ({way:?}): {why}", program.name)),
             }
         }
-        if program.known.is_some() && tried && !wrong {
+        // One move need not meet a known fault.
+        if program.known.is_some() && tried && !wrong && Extent::asked() != Extent::Short {
             failures.push(format!("- {}: all is right: take its line `known:` away", program.name));
         }
     }

@@ -11,6 +11,32 @@ use std::path::Path;
 /// The nodes that a program moves to, with home last.
 const LEGS: [&str; 3] = ["n2", "n3", "n1"];
 
+/// How much each program travels. `DUNLIN_JOURNEYS` sets it.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Extent {
+    /// One move, for `scripts/test` without arguments.
+    Short,
+    /// Around the lab, in each way that makes a difference for the program.
+    Usual,
+    /// Around the lab in every way, for `scripts/soak`.
+    All,
+}
+
+impl Extent {
+    pub fn asked() -> Extent {
+        match std::env::var("DUNLIN_JOURNEYS").as_deref() {
+            Ok("short") => Extent::Short,
+            Ok("all") => Extent::All,
+            Ok(other) => panic!("DUNLIN_JOURNEYS is {other:?}; hint: set it to short or all, or not at all"),
+            Err(_) => Extent::Usual,
+        }
+    }
+
+    fn legs(self) -> &'static [&'static str] {
+        if self == Extent::Short { &LEGS[..1] } else { &LEGS }
+    }
+}
+
 /// How a program is started and moved. Each program makes all journeys that its header allows.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Way {
@@ -28,11 +54,13 @@ impl Way {
     /// Whether a program can make this journey.
     pub fn suits(self, program: &Program) -> bool {
         match self {
-            Way::Plain | Way::UserPrecopy => true,
+            Way::Plain => true,
+            _ if Extent::asked() == Extent::Short => false,
+            Way::UserPrecopy => true,
             // If the program needs its tree, the other two journeys move the tree already.
             Way::UserTree if program.only_as_tree || program.only_alone => false,
             // A tree of one process moves much as the process alone. `scripts/soak` makes that journey, too.
-            Way::UserTree => program.may_have_children || std::env::var_os("DUNLIN_ALL_JOURNEYS").is_some(),
+            Way::UserTree => program.may_have_children || Extent::asked() == Extent::All,
         }
     }
 
@@ -83,7 +111,7 @@ pub fn make(lab: &Lab, workshop: &Workshop, program: &Program, way: Way) -> Resu
     }
     match &program.expect {
         Expectation::Moves | Expectation::StartsAnew | Expectation::Forbidden => {
-            for to in LEGS {
+            for to in Extent::asked().legs() {
                 moves(lab, program, way, to, &mut checked).map_err(|why| format!("to {to}: {why}"))?;
             }
         }

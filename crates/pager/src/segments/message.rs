@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_travel_apart_and_an_old_node_gets_single_pages() {
+    fn zeros_travel_apart() {
         let parts = [message(5, &[1, 2]), message(7, &[0, 0]), message(9, &[3])];
         assert!(message(5, &[1, 2, 0, 0, 3]).parts() == parts.each_ref().map(Cow::Borrowed));
     }
