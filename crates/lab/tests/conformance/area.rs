@@ -12,7 +12,7 @@ use std::sync::Mutex;
 /// How many programs run at the same time. Most of the time they only wait.
 const AT_ONCE: usize = 6;
 
-/// Moves every program of an area around the lab in each way, and fails with a list of everything that was wrong.
+/// Moves every program of an area as far as [`Extent`] says, and fails with a list of everything that was wrong.
 ///
 /// If `DUNLIN_CONFORMANCE` is set, only programs whose name contains one of its words are run.
 pub fn holds(area: &str) {
@@ -78,8 +78,8 @@ fn failures(programs: &[Program], results: &[(&Program, Way, Result<Outcome, Str
                 Err(why) => failures.push(format!("- {} ({way:?}): {why}", program.name)),
             }
         }
-        // One move need not meet a known fault.
-        if program.known.is_some() && tried && !wrong && Extent::asked() != Extent::Short {
+        // A shorter journey need not meet a known fault.
+        if program.known.is_some() && tried && !wrong && Extent::asked() == Extent::All {
             failures.push(format!("- {}: all is right: take its line `known:` away", program.name));
         }
     }

@@ -16,7 +16,7 @@ const LEGS: [&str; 3] = ["n2", "n3", "n1"];
 pub enum Extent {
     /// One move, for `scripts/test` without arguments.
     Short,
-    /// Around the lab, in each way that makes a difference for the program.
+    /// Around the lab in the plain way, and one move in each other way that makes a difference for the program.
     Usual,
     /// Around the lab in every way, for `scripts/soak`.
     All,
@@ -32,8 +32,11 @@ impl Extent {
         }
     }
 
-    fn legs(self) -> &'static [&'static str] {
-        if self == Extent::Short { &LEGS[..1] } else { &LEGS }
+    fn legs(self, way: Way) -> &'static [&'static str] {
+        match (self, way) {
+            (Extent::All, _) | (Extent::Usual, Way::Plain) => &LEGS,
+            (Extent::Short | Extent::Usual, _) => &LEGS[..1],
+        }
     }
 }
 
@@ -111,7 +114,7 @@ pub fn make(lab: &Lab, workshop: &Workshop, program: &Program, way: Way) -> Resu
     }
     match &program.expect {
         Expectation::Moves | Expectation::StartsAnew | Expectation::Forbidden => {
-            for to in Extent::asked().legs() {
+            for to in Extent::asked().legs(way) {
                 moves(lab, program, way, to, &mut checked).map_err(|why| format!("to {to}: {why}"))?;
             }
         }
