@@ -296,7 +296,10 @@ pub(super) fn address_refused(
 pub fn parted<'a>(sockets: impl Iterator<Item = (Pid, i32, &'a Socket)>) -> Vec<Obstacle> {
     let ends = |socket: &Socket| Some((canonical(socket.local?), canonical(socket.remote?)));
     let over_loopback = |socket: &Socket| socket.local.is_some_and(|local| is_loopback(local.ip()));
-    let all: Vec<(Pid, i32, &Socket)> = sockets.filter(|(_, _, socket)| over_loopback(socket)).collect();
+    let mut all: Vec<(Pid, i32, &Socket)> = sockets.collect();
+    let listeners = all.iter().filter(|(_, _, socket)| socket.listening);
+    let served: HashSet<_> = listeners.filter_map(|(_, _, s)| Some(s.local?.port())).collect();
+    all.retain(|(_, _, socket)| over_loopback(socket));
     let connections: HashSet<_> = all.iter().filter_map(|(_, _, s)| Some((s.kind, ends(s)?))).collect();
     // The other end of a UDP socket may be any socket with that port.
     let ports = all.iter().filter(|(_, _, socket)| !is_tcp(socket));
@@ -306,13 +309,16 @@ pub fn parted<'a>(sockets: impl Iterator<Item = (Pid, i32, &'a Socket)>) -> Vec<
         let Some((local, remote)) = ends(socket) else { continue };
         let there = connections.contains(&(socket.kind, (remote, local)));
         if !there && (is_tcp(socket) || !ports.contains(&remote)) {
-            obstacles.push(obstacle::descriptor(
+            let found = obstacle::descriptor(
                 *pid,
                 *number,
                 format_args!("{local} to {remote}"),
                 "its other end is on this machine's loopback device and does not move with it",
                 "move both (--tree), or have them talk over the inside address",
-            ));
+            );
+            // If the server moves too, it is about to accept the other end, or has just closed it.
+            let is_passing = is_tcp(socket) && served.contains(&remote.port());
+            obstacles.push(Obstacle { is_passing, ..found });
         }
     }
     obstacles
@@ -355,6 +361,20 @@ mod tests {
         assert!(alone[0].object.contains("127.0.0.1:80 to 127.0.0.1:4000"));
         let outside = connection("10.0.0.1:80", "192.0.2.1:5");
         assert_eq!(parted([(Pid(7), 3, &outside)].into_iter()), []);
+    }
+
+    #[test]
+    fn a_caller_of_a_server_that_moves_along_is_a_passing_obstacle() {
+        let caller = connection("127.0.0.1:4000", "127.0.0.1:80");
+        for (address, is_passing) in [("0.0.0.0:80", true), ("127.0.0.1:80", true), ("0.0.0.0:81", false)] {
+            let listener = Socket {
+                remote: None,
+                listening: true,
+                ..connection(address, address)
+            };
+            let found = parted([(Pid(7), 3, &caller), (Pid(7), 4, &listener)].into_iter());
+            assert_eq!(Vec::from_iter(found.iter().map(|it| it.is_passing)), [is_passing]);
+        }
     }
 
     #[test]
