@@ -16,7 +16,7 @@ impl<'de> Deserializer<'de> for &mut Tokens<'de> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.token()? {
+        match self.any()? {
             Token::Nil => visitor.visit_unit(),
             Token::Bool(value) => visitor.visit_bool(value),
             Token::Unsigned(value) => visitor.visit_u64(value),
@@ -31,14 +31,27 @@ impl<'de> Deserializer<'de> for &mut Tokens<'de> {
 
     // These have few visitors.
     serde::forward_to_deserialize_any! {
-        bool u16 u32 u64 i8 i16 i32 i64 f32 f64 char str string bytes byte_buf unit ignored_any
+        bool i8 i16 i32 i64 f32 f64 char str string bytes byte_buf unit ignored_any
     }
 
+    #[inline]
     fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.bare_byte() {
             Some(byte) => visitor.visit_u8(byte),
-            None => self.deserialize_any(visitor),
+            None => self.deserialize_u64(visitor),
         }
+    }
+
+    fn deserialize_u16<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_u64(self.unsigned()?)
+    }
+
+    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_u64(self.unsigned()?)
+    }
+
+    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_u64(self.unsigned()?)
     }
 
     fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -125,6 +138,7 @@ struct Entries<'a, 'de> {
 impl<'de> de::SeqAccess<'de> for Entries<'_, 'de> {
     type Error = Error;
 
+    #[inline]
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
         if *self.unread == 0 {
             return Ok(None);

@@ -19,6 +19,7 @@ impl de::Error for Error {
     }
 }
 
+#[cold]
 fn malformed(why: &str) -> Error {
     de::Error::custom(why)
 }
@@ -81,26 +82,29 @@ impl<'de> Tokens<'de> {
         }
     }
 
+    #[inline]
     fn bytes(&mut self, length: usize) -> Result<&'de [u8], Error> {
         self.rest.split_off(..length).ok_or_else(|| malformed("it is cut off"))
     }
 
-    /// A big-endian number of `width` bytes.
-    fn number(&mut self, width: usize) -> Result<u64, Error> {
-        Ok(self
-            .bytes(width)?
-            .iter()
-            .fold(0, |high, &low| high << 8 | u64::from(low)))
+    /// A big-endian number of `WIDTH` bytes.
+    #[inline]
+    fn number<const WIDTH: usize>(&mut self) -> Result<u64, Error> {
+        let mut number = [0; 8];
+        number[8 - WIDTH..].copy_from_slice(self.bytes(WIDTH)?);
+        Ok(u64::from_be_bytes(number))
     }
 
-    /// The bytes that follow a length of `width` bytes.
-    fn counted(&mut self, width: usize) -> Result<&'de [u8], Error> {
-        let length = self.number(width)?;
+    /// The bytes that follow a length of `WIDTH` bytes.
+    fn counted<const WIDTH: usize>(&mut self) -> Result<&'de [u8], Error> {
+        let length = self.number::<WIDTH>()?;
         self.bytes(length as usize)
     }
 
-    pub fn token(&mut self) -> Result<Token<'de>, Error> {
-        let first = self.number(1)?;
+    // Each caller wants one kind of token, and is much faster if the compiler sees both matches together.
+    #[inline(always)]
+    fn token(&mut self) -> Result<Token<'de>, Error> {
+        let first = self.number::<1>()?;
         if self.bare > 0 {
             self.bare -= 1;
             return Ok(Token::Unsigned(first));
@@ -111,32 +115,46 @@ impl<'de> Tokens<'de> {
             Marker::False => Token::Bool(false),
             Marker::True => Token::Bool(true),
             Marker::FixPos(value) => Token::Unsigned(value.into()),
-            Marker::U8 => Token::Unsigned(self.number(1)?),
-            Marker::U16 => Token::Unsigned(self.number(2)?),
-            Marker::U32 => Token::Unsigned(self.number(4)?),
-            Marker::U64 => Token::Unsigned(self.number(8)?),
+            Marker::U8 => Token::Unsigned(self.number::<1>()?),
+            Marker::U16 => Token::Unsigned(self.number::<2>()?),
+            Marker::U32 => Token::Unsigned(self.number::<4>()?),
+            Marker::U64 => Token::Unsigned(self.number::<8>()?),
             Marker::FixNeg(value) => Token::Signed(value.into()),
-            Marker::I8 => Token::Signed((self.number(1)? as i8).into()),
-            Marker::I16 => Token::Signed((self.number(2)? as i16).into()),
-            Marker::I32 => Token::Signed((self.number(4)? as i32).into()),
-            Marker::I64 => Token::Signed(self.number(8)? as i64),
-            Marker::F32 => Token::Float(f32::from_bits(self.number(4)? as u32).into()),
-            Marker::F64 => Token::Float(f64::from_bits(self.number(8)?)),
+            Marker::I8 => Token::Signed((self.number::<1>()? as i8).into()),
+            Marker::I16 => Token::Signed((self.number::<2>()? as i16).into()),
+            Marker::I32 => Token::Signed((self.number::<4>()? as i32).into()),
+            Marker::I64 => Token::Signed(self.number::<8>()? as i64),
+            Marker::F32 => Token::Float(f32::from_bits(self.number::<4>()? as u32).into()),
+            Marker::F64 => Token::Float(f64::from_bits(self.number::<8>()?)),
             Marker::FixStr(length) => text(self.bytes(length.into())?),
-            Marker::Str8 => text(self.counted(1)?),
-            Marker::Str16 => text(self.counted(2)?),
-            Marker::Str32 => text(self.counted(4)?),
-            Marker::Bin8 => Token::Bytes(self.counted(1)?),
-            Marker::Bin16 => Token::Bytes(self.counted(2)?),
-            Marker::Bin32 => Token::Bytes(self.counted(4)?),
+            Marker::Str8 => text(self.counted::<1>()?),
+            Marker::Str16 => text(self.counted::<2>()?),
+            Marker::Str32 => text(self.counted::<4>()?),
+            Marker::Bin8 => Token::Bytes(self.counted::<1>()?),
+            Marker::Bin16 => Token::Bytes(self.counted::<2>()?),
+            Marker::Bin32 => Token::Bytes(self.counted::<4>()?),
             Marker::FixArray(length) => Token::Array(length.into()),
-            Marker::Array16 => Token::Array(self.number(2)? as usize),
-            Marker::Array32 => Token::Array(self.number(4)? as usize),
+            Marker::Array16 => Token::Array(self.number::<2>()? as usize),
+            Marker::Array32 => Token::Array(self.number::<4>()? as usize),
             Marker::FixMap(length) => Token::Map(length.into()),
-            Marker::Map16 => Token::Map(self.number(2)? as usize),
-            Marker::Map32 => Token::Map(self.number(4)? as usize),
+            Marker::Map16 => Token::Map(self.number::<2>()? as usize),
+            Marker::Map32 => Token::Map(self.number::<4>()? as usize),
             _ => return Err(malformed("it has an extension or a reserved marker")),
         })
+    }
+
+    /// The next token, of any kind.
+    pub fn any(&mut self) -> Result<Token<'de>, Error> {
+        self.token()
+    }
+
+    /// A number that is not negative.
+    pub fn unsigned(&mut self) -> Result<u64, Error> {
+        match self.token()? {
+            Token::Unsigned(value) => Ok(value),
+            Token::Signed(value @ 0..) => Ok(value as u64),
+            other => Err(other.is_not(&"an unsigned number")),
+        }
     }
 
     /// Takes the next byte of a run of bytes, if the position is in one.
