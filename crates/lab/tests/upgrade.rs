@@ -164,7 +164,11 @@ fn shared_pages_travel_while_the_nodes_are_upgraded_from_the_last_release() {
 #[test]
 fn a_volume_a_segment_a_relay_and_a_container_outlast_the_upgrade_of_each_node() {
     const DATA: &str = "/disk/data";
-    let lab = Lab::up("upgrade-all", &Options::new(other_build("DUNLIN_RELEASED_BIN")));
+    let options = Options {
+        program: other_build("DUNLIN_RELEASED_BIN"),
+        ..Options::default()
+    };
+    let lab = Lab::up("upgrade-all", &options);
     let (workshop, _disks) = (Workshop::new("upgrade-all"), Disks::new(&lab, [64; 3]));
 
     let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/make-image"));
