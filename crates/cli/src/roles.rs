@@ -149,6 +149,8 @@ fn start_log() {
     let started = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(false)
+        // It would report a full disk by eprintln!, which panics on that disk.
+        .log_internal_errors(false)
         .with_writer(std::io::stderr)
         .try_init();
     if let Err(error) = started {

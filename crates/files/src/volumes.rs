@@ -211,6 +211,8 @@ impl Volume {
             self.disk.bring_up()?;
         }
         self.store(&mut state, CopyKind::Live, epoch)?;
+        // The disk may be full when the files are set aside. If it is full now, they are served nevertheless.
+        let _ = self.disk.aside(COPY);
         server.set_passage(Passage::Open);
         (state.server, state.standing.role, state.is_lost) = (Some(server), VolumeRole::Serving, false);
         Ok(())

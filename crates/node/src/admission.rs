@@ -8,6 +8,7 @@
 
 mod changes;
 mod deaths;
+mod disks;
 mod leases;
 pub mod newcomer;
 mod register;
@@ -67,6 +68,8 @@ pub struct Admission {
     events: Arc<Events>,
     /// Held while this node gets a new key.
     renewing: Mutex<()>,
+    /// Held while refusals of leases are added to their file.
+    refusing: Mutex<()>,
     /// Whether this node shuts down.
     is_retiring: AtomicBool,
 }
@@ -87,6 +90,7 @@ impl Admission {
             peers,
             events,
             renewing: Mutex::default(),
+            refusing: Mutex::default(),
             is_retiring: AtomicBool::new(false),
         }))
     }
@@ -153,6 +157,7 @@ impl Admission {
         });
         changes::serve(self, services);
         deaths::serve(self, services);
+        disks::serve(self, services);
         register::serve(self, services);
         renewal::serve(self, services);
         votes::serve(&self.votes, services);

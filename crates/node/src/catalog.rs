@@ -74,7 +74,7 @@ impl Catalog {
             events: basics.events.clone(),
             proc: basics.proc.clone(),
             hidden: basics.hidden.clone(),
-            entries: Mutex::new(Entries::read(&basics.config.disk_dir, mark.number())?),
+            entries: Mutex::new(Entries::read(&basics.config, mark.number())?),
         });
         ticker::repeat("catalog", &catalog, PRUNE_EVERY, |catalog| {
             lock(&catalog.entries).prune(|pid| catalog.is_current(pid));

@@ -18,7 +18,7 @@ pub use crate::node::Node;
 pub use shutdown::shut_down;
 
 use crate::admission::{Admission, BeatThread};
-use crate::balance::Balance;
+use crate::balance::{Balance, mark};
 use crate::basics::Basics;
 use crate::calls::Calls;
 use crate::catalog::Catalog;
@@ -205,6 +205,9 @@ impl Daemon {
             Some(if has_failed { PUBLISH_AGAIN_AFTER } else { ENTER_EVERY })
         };
         ticker::repeat("mark", &node, ENTER_EVERY, publish).map_err(io_error("entering the cluster"))?;
+        // `dunlin status` names a disk that fails.
+        let settle = |node: &Arc<Node>| drop(mark::settle(&node.config));
+        ticker::every("store mark", &node, PUBLISH_AGAIN_AFTER, settle).map_err(io_error("the node's disk"))?;
         let served = node.clone();
         let control = Acceptor::control(place.control_socket()?, move |visit| {
             crate::control::serve(&served, visit)

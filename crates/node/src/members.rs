@@ -3,6 +3,8 @@
 //! Both are files in the node's `disk_dir`: `key`, and `members`, which has a version and can be read by people. A table
 //! with a higher number replaces the present one ([`Membership::adopt`]), and whoever needs to know is told.
 
+pub(crate) mod twins;
+
 use crate::config::NodeConfig;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members, NodeKey, Secret};
@@ -12,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock};
 
@@ -30,6 +32,9 @@ pub const PROMISES: &str = "promises";
 
 /// The file with the nodes to which this voter gives no leases, in `disk_dir`.
 pub const REFUSED: &str = "refused";
+
+/// The directory in `state_dir` with what `disk_dir` has not taken. That outlives the daemon, but no reboot.
+pub(crate) const UNSTORED: &str = "unstored";
 
 /// Why a node does not know its cluster.
 #[derive(Debug, thiserror::Error)]
@@ -79,9 +84,12 @@ pub struct Membership {
     own: Slot,
     /// Where the table is kept. `None`: only in memory, for tests.
     file: Option<PathBuf>,
+    /// Where it waits while `file` cannot be written.
+    unstored: Option<PathBuf>,
     table: RwLock<Arc<Members>>,
     /// Held while a table is replaced, so that the file and the watchers see the tables in order.
-    changing: Mutex<()>,
+    /// It has the number of the table in `file`.
+    stored: Mutex<u64>,
     watchers: Mutex<Vec<Watcher>>,
 }
 
@@ -97,13 +105,22 @@ impl Membership {
             }
         };
         let identity = Identity::load(&key).map_err(failed(&key))?;
-        let members: Members = read(&file).map_err(failed(&file))?;
+        let stored: Members = read(&file).map_err(failed(&file))?;
+        let (number, unstored) = (stored.number, config.state_dir.join(UNSTORED).join(MEMBERS));
+        let newer = read_optional::<Members>(&unstored).map_err(failed(&unstored))?;
+        let newer = newer.filter(|it| it.secret == stored.secret && it.number > number);
+        let members = newer.unwrap_or(stored);
         let is_own = |node: &ClusterNode| node.slot == Slot(config.slot) && node.name == config.name;
         if !members.all().any(is_own) {
             let name = config.name.clone();
             return Err(MembersError::Removed { name, file });
         }
-        Ok((Membership::new(Slot(config.slot), members, Some(file)), identity))
+        let membership = Membership {
+            unstored: Some(unstored),
+            stored: Mutex::new(number),
+            ..Membership::new(Slot(config.slot), members, Some(file))
+        };
+        Ok((membership, identity))
     }
 
     /// A table that is kept in `file`, or only in memory.
@@ -111,8 +128,9 @@ impl Membership {
         Membership {
             own,
             file,
+            unstored: None,
+            stored: Mutex::new(members.number),
             table: RwLock::new(Arc::new(members)),
-            changing: Mutex::default(),
             watchers: Mutex::default(),
         }
     }
@@ -129,16 +147,48 @@ impl Membership {
 
     /// Replaces the table by a newer one. Returns `false` if this one is as new. If it cannot be stored, nothing is changed.
     pub fn adopt(&self, members: &Members) -> io::Result<bool> {
-        let _changing = lock(&self.changing);
+        let mut stored = lock(&self.stored);
         if members.number <= self.table().number {
             return Ok(false);
         }
-        if let Some(file) = &self.file {
-            write(file, members)?;
+        self.write(members, &mut stored)?;
+        self.publish(members);
+        Ok(true)
+    }
+
+    /// Like [`Membership::adopt`], for a table that other nodes have stored. It counts here even if the disk fails.
+    pub fn follow(&self, members: &Members) {
+        let mut stored = lock(&self.stored);
+        if members.number <= self.table().number {
+            return;
         }
+        // `store` tries again, and tells the error.
+        if self.write(members, &mut stored).is_err()
+            && let Some(Err(error)) = self.unstored.as_ref().map(|file| write_unstored(file, members))
+        {
+            tracing::warn!(%error, "the next daemon begins with an older table of members");
+        }
+        self.publish(members);
+    }
+
+    /// Stores the present table, unless the disk has it.
+    pub fn store(&self) -> io::Result<()> {
+        let (mut stored, table) = (lock(&self.stored), self.table());
+        match *stored < table.number {
+            true => self.write(&table, &mut stored),
+            false => Ok(()),
+        }
+    }
+
+    fn write(&self, members: &Members, stored: &mut u64) -> io::Result<()> {
+        self.file.iter().try_for_each(|file| write(file, members))?;
+        *stored = members.number;
+        Ok(())
+    }
+
+    fn publish(&self, members: &Members) {
         *self.table.write().ignore_poison() = Arc::new(members.clone());
         lock(&self.watchers).iter().for_each(|watcher| watcher(members));
-        Ok(true)
     }
 
     /// Calls `watcher` after each change, on the thread that makes it. It must not change the table itself.
@@ -259,14 +309,17 @@ pub fn write<T: Serialize>(file: &Path, content: &T) -> io::Result<()> {
         content,
     };
     let text = toml::to_string(&stored).map_err(io::Error::other)?;
-    let new = file.with_extension("new");
-    let options = &mut std::fs::File::options();
-    let mut made = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    io::Write::write_all(&mut made, text.as_bytes())?;
-    made.sync_all()?;
-    std::fs::rename(new, file)?;
-    // The new name is durable only with its directory.
-    std::fs::File::open(file.parent().unwrap_or(Path::new("/")))?.sync_all()
+    twins::replace(file, text)
+}
+
+/// Like [`write()`], for a file in [`UNSTORED`].
+pub(crate) fn write_unstored<T: Serialize>(file: &Path, content: &T) -> io::Result<()> {
+    let directory = file.parent().unwrap_or(Path::new("/"));
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)?;
+    write(file, content)
 }
 
 #[cfg(test)]
@@ -310,9 +363,16 @@ pub(crate) mod tests {
         std::fs::write(&file, newer).unwrap();
         assert!(read::<Members>(&file).unwrap_err().to_string().contains("version 9"));
         std::fs::remove_file(&file).unwrap();
-        std::fs::create_dir(&file).unwrap();
+        let [twin, _] = twins::of(&file);
+        std::fs::create_dir(&twin).unwrap();
         assert!(membership.adopt(&table(4, &[1], &[])).is_err());
         assert_eq!(membership.table().number, 3);
-        std::fs::remove_dir(&file).unwrap();
+        membership.follow(&table(5, &[1], &[]));
+        assert_eq!(seen.load(Ordering::Relaxed), 5);
+        assert!(membership.store().is_err());
+        std::fs::remove_dir(&twin).unwrap();
+        membership.store().unwrap();
+        assert_eq!(read::<Members>(&file).unwrap().number, 5);
+        std::fs::remove_file(&file).unwrap();
     }
 }

@@ -6,7 +6,7 @@
 use crate::config::NodeConfig;
 use crate::daemon::applied;
 use crate::events;
-use crate::members::{KEY, MEMBERS, NEXT_KEY, PROMISES, REFUSED};
+use crate::members::{KEY, MEMBERS, NEXT_KEY, PROMISES, REFUSED, UNSTORED, twins};
 use crate::moves::machine;
 use crate::network::edge;
 use crate::runs::logs;
@@ -58,7 +58,10 @@ pub fn forget_cluster(config: &NodeConfig) -> Result<(), RemovalError> {
 
 fn remove_from_disk(config: &NodeConfig, names: &[&str]) -> Result<(), RemovalError> {
     for name in names {
-        remove_file(&config.disk_dir.join(name)).map_err(failed(config, &format!("removing {name}")))?;
+        let file = config.disk_dir.join(name);
+        for path in twins::of(&file).into_iter().chain([file]) {
+            remove_file(&path).map_err(failed(config, &format!("removing {name}")))?;
+        }
     }
     // It fails if there are other files, or no such directory.
     let _ = std::fs::remove_dir(&config.disk_dir);
@@ -91,6 +94,9 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
     remove_group(config).map_err(failed("removing the control group"))?;
     for name in FILES.into_iter().chain(applied::FILES).chain(machine::FILES) {
         remove_file(&state.join(name)).map_err(failed(&format!("removing {name}")))?;
+    }
+    if state.join(UNSTORED).exists() {
+        std::fs::remove_dir_all(state.join(UNSTORED)).map_err(failed("removing what waited for the disk"))?;
     }
     logs::remove_all(&config.log_dir).map_err(failed("removing the logs"))?;
     crate::catalog::remove_all(&config.disk_dir).map_err(failed("removing the records of runs"))?;

@@ -1,5 +1,6 @@
 //! Changes the table of members by a vote.
 
+use super::votes::Undecided;
 use super::{Admission, MembersUpdate};
 use crate::config::{NodeConfig, Tunnel};
 use crate::failure::{failure, invalid, passing, unreachable};
@@ -18,6 +19,8 @@ use std::time::{Duration, Instant};
 const DECIDE_WITHIN: Duration = Duration::from_secs(6);
 /// How long a voter may take to answer: after the vote, it tells all members.
 const CHANGE_WITHIN: Duration = Duration::from_secs(8);
+/// The kind of the passing failure after which the next voter is asked.
+const ABSTAINS: FailureKind = FailureKind::Other;
 
 /// Asks a voter to let a node in. The reply is the new table.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -116,17 +119,36 @@ impl Admission {
         let mut voters = voters(&self.peers.members.table());
         // This node comes first, if it is one.
         voters.sort_by_key(|slot| *slot != self.peers.own());
-        let mut silent = Vec::new();
+        let (mut silent, mut abstention) = (Vec::new(), None);
         for voter in voters {
             match self.peers.ask_within(voter, request, CHANGE_WITHIN) {
                 Ok(reply) => return Ok(reply),
+                Err(PeerError::Failed(failure)) if failure.is_passing && failure.kind == ABSTAINS => {
+                    abstention = Some(failure)
+                }
                 Err(PeerError::Failed(failure)) => return Err(failure),
                 Err(_) => silent.push(self.peers.name(voter)),
             }
         }
         let message = format!("no node answers that keeps the table of members: {}", silent.join(", "));
         let hint = "start one of them; `dunlin cluster remove` removes nodes that will not come back";
-        Err(failure(FailureKind::Unreachable, message, Some(hint)))
+        Err(abstention.unwrap_or_else(|| failure(FailureKind::Unreachable, message, Some(hint))))
+    }
+
+    fn undecided(&self, why: Undecided) -> Failure {
+        match why {
+            Undecided::NoMajority => {
+                let message =
+                    "the nodes that keep the table of members have not agreed: a majority of them must answer";
+                let hint = "`dunlin nodes` shows who is silent; the change may still be made when they are back";
+                passing(FailureKind::Unreachable, message, hint)
+            }
+            Undecided::Abstains(error) => passing(
+                ABSTAINS,
+                self.cannot_store(&error),
+                "make room there, or mend that disk",
+            ),
+        }
     }
 
     fn register(&self, request: &Admit) -> Result<Members, Failure> {
@@ -181,7 +203,8 @@ impl Admission {
             let message = format!("node {} has another table of members", self.config.name);
             return invalid(message, "try again");
         }
-        self.votes.learn(&successor(&table, nodes));
+        let decided = self.votes.decide_alone(&successor(&table, nodes));
+        decided.map_err(|why| self.undecided(why))?;
         self.send_table();
         Ok(())
     }
@@ -213,12 +236,8 @@ impl Admission {
                 }
                 return Ok(Members::clone(&table));
             }
-            if !self.votes.decide(successor(&changed, nodes), deadline) {
-                let message =
-                    "the nodes that keep the table of members have not agreed: a majority of them must answer";
-                let hint = "`dunlin nodes` shows who is silent; the change may still be made when they are back";
-                return Err(passing(FailureKind::Unreachable, message, hint));
-            }
+            let decided = self.votes.decide(successor(&changed, nodes), deadline);
+            decided.map_err(|why| self.undecided(why))?;
             has_changed = true;
         }
     }

@@ -7,7 +7,7 @@
 use super::Admission;
 use crate::events::What;
 use crate::failure::nest_failure;
-use crate::members::{REFUSED, read, read_optional, write};
+use crate::members::{REFUSED, read_optional, write};
 use crate::peers::{LOOK_WITHIN, Services, request};
 use crate::ticker;
 use dunlin_cluster::lease::DEAD;
@@ -15,6 +15,7 @@ use dunlin_cluster::views::{beat_address, is_bound, plan, voters};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members};
+use dunlin_sys::mutex::lock;
 use rustix::net::addr::SocketAddrArg;
 use rustix::net::{self, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
@@ -76,10 +77,15 @@ impl Admission {
         let silences = self.leases.silence(nodes.clone())?;
         let bound = nodes.iter().zip(&silences).filter(|(_, silence)| silence.is_bound);
         let bound = bound.map(|(node, _)| *node).collect();
-        let refused = self.leases.refuse(view, nodes, false)?;
+        let refused = match self.votes.abstention() {
+            Some(_) => Vec::new(),
+            None => self.leases.refuse(view, nodes, false)?,
+        };
         if !refused.is_empty() {
-            let file = self.config.disk_dir.join(REFUSED);
-            let stored = read::<Refusals>(&file).ok().filter(|known| known.view == view);
+            // These refusals replace those of the view before, which must not come back after a reboot.
+            self.peers.members.store()?;
+            let (_refusing, file) = (lock(&self.refusing), self.config.disk_dir.join(REFUSED));
+            let stored = read_optional::<Refusals>(&file)?.filter(|known| known.view == view);
             let mut nodes = stored.unwrap_or_default().nodes;
             if refused.iter().any(|node| !nodes.contains(node)) {
                 nodes.extend(&refused);
@@ -159,8 +165,12 @@ impl Admission {
             .filter(|(_, silence)| silence.lasts >= DEAD);
         let mut silent: Vec<Slot> = is_silent.map(|(node, _)| *node).collect();
         // One voter is enough, and several would hinder each other.
-        let first = voters.iter().find(|voter| !silent.contains(voter));
-        if silent.is_empty() || first != Some(&self.peers.own()) {
+        let first = || {
+            voters
+                .iter()
+                .find(|voter| !silent.contains(voter) && !self.abstains(**voter))
+        };
+        if silent.is_empty() || first() != Some(&self.peers.own()) {
             return Ok(());
         }
         let asked: Vec<Slot> = voters.iter().copied().filter(|voter| !silent.contains(voter)).collect();

@@ -1,11 +1,14 @@
 //! The part of this node in the votes on the table of members: drives [`Views`].
+//!
+//! A voter whose disk fails *abstains*. It follows the decisions of the others, and sends no vote until its table and its
+//! promises are stored. To the others, its messages are lost.
 
 use super::BeatThread;
 use crate::config::NodeConfig;
-use crate::members::{PROMISES, read, read_optional, write};
+use crate::members::{MEMBERS, PROMISES, REFUSED, read_optional, twins, write};
 use crate::peers::{Peers, Services, request};
 use crate::ticker;
-use dunlin_cluster::views::{Now, Promises, ViewAction, ViewMsg, Views, plan};
+use dunlin_cluster::views::{Now, Promises, ViewAction, ViewMsg, Views, plan, voters};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
 use dunlin_sys::mutex::{lock, lock_after};
@@ -32,6 +35,21 @@ struct Vote(ViewMsg);
 
 request!(Vote, "vote", ());
 
+/// Why a proposal has no result.
+pub(super) enum Undecided {
+    /// It may still be decided later.
+    NoMajority,
+    /// This node's disk has this error. Another voter can propose it.
+    Abstains(String),
+}
+
+struct Standing {
+    /// The number of the last table that was adopted.
+    adopted: u64,
+    /// The error of the disk, while this node abstains.
+    abstention: Option<String>,
+}
+
 /// This node's machine for the votes.
 pub(super) struct Votes {
     peers: Arc<Peers>,
@@ -41,10 +59,10 @@ pub(super) struct Votes {
     /// Notified when the machine may have another timeout.
     has_acted: Condvar,
     /// Locked while actions are carried out, so that they are carried out in order.
-    turn: Mutex<()>,
-    /// The number of the last table that was adopted.
-    adopted: Mutex<u64>,
-    has_adopted: Condvar,
+    /// It has the promises that are not stored yet.
+    turn: Mutex<Option<Promises>>,
+    standing: Mutex<Standing>,
+    standing_changed: Condvar,
     senders: Mutex<BTreeMap<Slot, SyncSender<ViewMsg>>>,
     started: Instant,
 }
@@ -61,8 +79,11 @@ impl Votes {
             machine: Mutex::new(machine),
             has_acted: Condvar::new(),
             turn: Mutex::default(),
-            adopted: Mutex::new(table.number),
-            has_adopted: Condvar::new(),
+            standing: Mutex::new(Standing {
+                adopted: table.number,
+                abstention: None,
+            }),
+            standing_changed: Condvar::new(),
             senders: Mutex::default(),
             started: Instant::now(),
             peers,
@@ -72,11 +93,35 @@ impl Votes {
     /// Starts to repeat what has got no majority.
     pub(super) fn start(self: &Arc<Self>) -> io::Result<()> {
         self.carry_out();
-        ticker::every("votes", self, Duration::ZERO, |votes| {
+        let mut reserved = self.reserve(0);
+        ticker::repeat("votes", self, Duration::ZERO, move |votes| {
             votes.wait();
+            reserved = votes.reserve(reserved);
+            votes.store(&mut lock(&votes.turn));
             lock(&votes.machine).tick(votes.now());
             votes.carry_out();
+            Some(Duration::ZERO)
         })
+    }
+
+    /// Reserves room for the votes, if the table is longer than `reserved`. Returns the length for which there is room.
+    fn reserve(&self, reserved: u64) -> u64 {
+        let path = |name: &str| self.file.with_file_name(name);
+        let length = path(MEMBERS).metadata().map_or(0, |it| it.len());
+        let all = [(MEMBERS, length), (PROMISES, length), (REFUSED, 0)];
+        match length > reserved
+            && all
+                .iter()
+                .all(|(name, length)| twins::reserve(&path(name), *length).is_ok())
+        {
+            true => length,
+            false => reserved,
+        }
+    }
+
+    /// The error of the disk, while this node abstains.
+    pub(super) fn abstention(&self) -> Option<String> {
+        lock(&self.standing).abstention.clone()
     }
 
     fn wait(&self) {
@@ -87,18 +132,37 @@ impl Votes {
         drop(self.has_acted.wait_timeout(machine, left));
     }
 
-    /// Proposes the next view, and waits until one is decided. Returns `false` if none is by the deadline. The proposal may be
-    /// decided after that.
-    pub(super) fn decide(self: &Arc<Self>, next: Members, deadline: Instant) -> bool {
-        let number = next.number;
-        lock(&self.machine).propose(self.now(), next);
+    /// Proposes the next view, and waits until one is decided.
+    pub(super) fn decide(self: &Arc<Self>, next: Members, deadline: Instant) -> Result<(), Undecided> {
+        let (number, table) = (next.number, self.peers.members.table());
+        if voters(&table) == [self.peers.own()] {
+            return self.decide_alone(&next);
+        }
+        let mut machine = lock(&self.machine);
+        // It may not have heard yet what another thread has decided alone.
+        machine.learn(&table);
+        machine.propose(self.now(), next);
+        drop(machine);
         self.carry_out();
         let left = deadline.saturating_duration_since(Instant::now());
-        let adopted = lock_after(&self.adopted, &self.has_adopted, left, |adopted| *adopted < number);
-        if *adopted < number {
-            lock(&self.machine).withdraw();
+        let is_open = |it: &Standing| it.adopted < number && it.abstention.is_none();
+        let standing = lock_after(&self.standing, &self.standing_changed, left, is_open);
+        if standing.adopted >= number {
+            return Ok(());
         }
-        *adopted >= number
+        lock(&self.machine).withdraw();
+        Err(standing
+            .abstention
+            .clone()
+            .map_or(Undecided::NoMajority, Undecided::Abstains))
+    }
+
+    /// Decides without a vote. No other disk has the view, so it counts only when it is stored here.
+    pub(super) fn decide_alone(self: &Arc<Self>, next: &Members) -> Result<(), Undecided> {
+        let adopted = self.peers.members.adopt(next);
+        adopted.map_err(|error| Undecided::Abstains(error.to_string()))?;
+        self.learn(&self.peers.members.table());
+        Ok(())
     }
 
     /// Takes a table that another member has.
@@ -108,34 +172,26 @@ impl Votes {
     }
 
     fn carry_out(self: &Arc<Self>) {
-        let turn = lock(&self.turn);
+        let mut turn = lock(&self.turn);
         loop {
             let Some(action) = lock(&self.machine).poll_action() else {
                 break;
             };
             match action {
                 ViewAction::Store(promises) => {
-                    let told = match promises.accepted {
-                        Some(_) => self.leases.accepted_view(),
-                        None => Ok(()),
-                    };
-                    if let Err(error) = told.and_then(|()| write(&self.file, &promises)) {
-                        tracing::error!(%error, file = %self.file.display(), "this node cannot vote: its promises cannot be stored");
-                        self.begin_again();
-                    }
+                    *turn = Some(promises);
+                    self.store(&mut turn);
                 }
+                ViewAction::Send(_, ViewMsg::Vote { .. }) if self.abstention().is_some() => {}
                 ViewAction::Send(to, message) => self.send(to, message),
                 ViewAction::Decided(view) => {
-                    if let Err(error) = self.peers.members.adopt(&view) {
-                        tracing::error!(%error, "the new members cannot be stored");
-                        self.begin_again();
-                    }
+                    self.peers.members.follow(&view);
                     let table = self.peers.members.table();
                     if let Err(error) = self.leases.adopt(plan(&table)) {
                         tracing::error!(%error, "the leases do not follow the new members");
                     }
-                    *lock(&self.adopted) = self.peers.members.table().number;
-                    self.has_adopted.notify_all();
+                    lock(&self.standing).adopted = table.number;
+                    self.standing_changed.notify_all();
                 }
             }
         }
@@ -143,10 +199,29 @@ impl Votes {
         self.has_acted.notify_all();
     }
 
-    /// Goes on from what is stored, as after a crash.
-    fn begin_again(&self) {
-        let table = Members::clone(&self.peers.members.table());
-        *lock(&self.machine) = Views::restore(self.peers.own(), table, read(&self.file).ok(), self.peers.boot());
+    /// Stores what the disk lacks. This node abstains while that fails.
+    fn store(&self, unstored: &mut Option<Promises>) {
+        // The table comes first. A reboot would otherwise find an older one, without the promises about its successor.
+        let stored = self.peers.members.store().and_then(|()| {
+            let Some(promises) = &*unstored else { return Ok(()) };
+            if promises.accepted.is_some() && promises.view == self.peers.members.table().number {
+                self.leases.accepted_view()?;
+            }
+            write(&self.file, promises)
+        });
+        if stored.is_ok() {
+            *unstored = None;
+        }
+        let abstention = stored.err().map(|error| error.to_string());
+        let before = std::mem::replace(&mut lock(&self.standing).abstention, abstention.clone());
+        self.standing_changed.notify_all();
+        match (before, abstention) {
+            (None, Some(error)) => {
+                tracing::error!(error, file = %self.file.display(), "this node abstains until it can store its votes");
+            }
+            (Some(_), None) => tracing::info!("this node stores its votes again"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
     }
 
     /// Hands a message to the thread that sends to its receiver, one after the other.

@@ -1,14 +1,18 @@
 //! The rows of the catalog: in memory, and as one JSON file each in `disk_dir/runs`.
 //!
 //! The files are not synced, so that a run starts without a wait for the disk. A power cut may lose the last rows.
+//! A row that the disk does not take waits in `state_dir`, where the next daemon finds it.
 
+use crate::config::NodeConfig;
 use crate::events::unix_ms;
+use crate::members::UNSTORED;
 use crate::runs::logs::{KEPT_FOR, MAX_ENDED};
 use dunlin_nest::Record;
 use dunlin_proto::control::RunRow;
 use dunlin_proto::ids::Pid;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -31,6 +35,9 @@ impl Record for Stored {
 
 pub(super) struct Entries {
     directory: PathBuf,
+    /// The directory of the rows that wait for the disk, and their nonces.
+    unstored: PathBuf,
+    waiting: BTreeSet<u64>,
     nest: u64,
     /// By the nonce of the run.
     all: BTreeMap<u64, Stored>,
@@ -39,23 +46,19 @@ pub(super) struct Entries {
 
 impl Entries {
     /// `nest` is the mark of the present nest. A file of a later version is left alone.
-    pub fn read(disk_dir: &Path, nest: u64) -> io::Result<Entries> {
-        let directory = disk_dir.join(DIRECTORY);
+    pub fn read(config: &NodeConfig, nest: u64) -> io::Result<Entries> {
+        let directory = config.disk_dir.join(DIRECTORY);
+        let unstored = config.state_dir.join(UNSTORED).join(DIRECTORY);
         fs::create_dir_all(&directory)?;
-        let (mut all, mut bound) = (BTreeMap::new(), BTreeMap::new());
-        for file in fs::read_dir(&directory)? {
-            let path = file?.path();
-            match serde_json::from_slice::<Stored>(&fs::read(&path)?) {
-                Ok(stored) if path.extension().is_none() && stored.version <= Stored::VERSION => {
-                    bound.extend((stored.bound_in == Some(nest)).then_some((stored.row.pid, stored.row.run.nonce)));
-                    all.insert(stored.row.run.nonce, stored);
-                }
-                Err(error) if error.is_eof() => fs::remove_file(&path)?,
-                _ => tracing::warn!(file = %path.display(), "the record of a run is not read"),
-            }
-        }
+        let (mut all, newer) = (read_rows(&directory)?, read_rows(&unstored)?);
+        let waiting = newer.keys().copied().collect();
+        all.extend(newer);
+        let bound = all.values().filter(|it| it.bound_in == Some(nest));
+        let bound = bound.map(|it| (it.row.pid, it.row.run.nonce)).collect();
         Ok(Entries {
             directory,
+            unstored,
+            waiting,
             nest,
             all,
             bound,
@@ -115,8 +118,9 @@ impl Entries {
             self.all.remove(&nonce);
             self.bound.retain(|_, bound| *bound != nonce);
             // The next daemon tries again.
-            let _ = fs::remove_file(self.path(nonce));
+            let _ = fs::remove_file(path(&self.directory, nonce));
         }
+        self.store_waiting();
     }
 
     fn put(&mut self, mut stored: Stored) {
@@ -130,17 +134,70 @@ impl Entries {
         } else if self.bound.get(&pid) == Some(&nonce) {
             self.bound.remove(&pid);
         }
-        let (path, new) = (self.path(nonce), self.path(nonce).with_extension("new"));
-        let write = || fs::write(&new, serde_json::to_vec(&stored)?).and_then(|()| fs::rename(&new, path));
-        if let Err(error) = write() {
-            tracing::warn!(%pid, %error, "the record of a run is kept in memory only");
+        let written = write_row(&self.directory, &stored);
+        if let Err(error) = &written {
+            if self.waiting.is_empty() {
+                tracing::warn!(%error, "the records of runs wait for the disk, and a reboot loses them");
+            }
+            self.waiting.insert(nonce);
+            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.unstored);
+            // If that fails too, only this daemon knows the row.
+            let _ = made.and_then(|()| write_row(&self.unstored, &stored));
+        } else {
+            self.end_wait(nonce);
         }
         self.all.insert(nonce, stored);
+        if written.is_ok() {
+            self.store_waiting();
+        }
     }
 
-    fn path(&self, nonce: u64) -> PathBuf {
-        self.directory.join(format!("{nonce:016x}"))
+    fn store_waiting(&mut self) {
+        let mut has_room = true;
+        for nonce in self.waiting.clone() {
+            let row = self.all.get(&nonce);
+            has_room = has_room && row.is_none_or(|it| write_row(&self.directory, it).is_ok());
+            if has_room || row.is_none() {
+                self.end_wait(nonce);
+            }
+        }
     }
+
+    fn end_wait(&mut self, nonce: u64) {
+        if self.waiting.remove(&nonce) {
+            let _ = fs::remove_file(path(&self.unstored, nonce));
+        }
+    }
+}
+
+fn path(directory: &Path, nonce: u64) -> PathBuf {
+    directory.join(format!("{nonce:016x}"))
+}
+
+fn write_row(directory: &Path, stored: &Stored) -> io::Result<()> {
+    let path = path(directory, stored.row.run.nonce);
+    let new = path.with_extension("new");
+    let written = fs::write(&new, serde_json::to_vec(stored)?).and_then(|()| fs::rename(&new, path));
+    written.inspect_err(|_| drop(fs::remove_file(&new)))
+}
+
+fn read_rows(directory: &Path) -> io::Result<BTreeMap<u64, Stored>> {
+    let mut all = BTreeMap::new();
+    if !fs::exists(directory)? {
+        return Ok(all);
+    }
+    for file in fs::read_dir(directory)? {
+        let path = file?.path();
+        match serde_json::from_slice::<Stored>(&fs::read(&path)?) {
+            Ok(stored) if path.extension().is_none() && stored.version <= Stored::VERSION => {
+                all.insert(stored.row.run.nonce, stored);
+            }
+            // It stays on a disk that is read-only.
+            Err(error) if error.is_eof() => drop(fs::remove_file(&path)),
+            _ => tracing::warn!(file = %path.display(), "the record of a run is not read"),
+        }
+    }
+    Ok(all)
 }
 
 /// Removes the catalog from a node's disk.

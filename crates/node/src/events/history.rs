@@ -38,6 +38,8 @@ pub(super) struct History {
     events: VecDeque<ClusterEvent>,
     /// The newer file, and how many events it has. `None` if it could not be opened.
     newer: Option<(File, usize)>,
+    /// Whether the last write has failed. It may have left half a line.
+    has_failed: bool,
 }
 
 impl History {
@@ -47,6 +49,7 @@ impl History {
             directory: directory.into(),
             events: VecDeque::new(),
             newer: None,
+            has_failed: false,
         };
         let [newer, older] = FILES.map(|name| directory.join(name));
         let (before, _) = read(&older);
@@ -83,8 +86,9 @@ impl History {
         }
         let number = last.map_or(1, |last| last.number + 1);
         let event = ClusterEvent { number, ..event };
-        if let Err(error) = self.write(&event) {
-            tracing::warn!(%error, "an event is kept in memory only");
+        let written = self.write(&event);
+        if let (false, Err(error)) = (std::mem::replace(&mut self.has_failed, written.is_err()), written) {
+            tracing::warn!(%error, "events are kept in memory only, until the disk takes them again");
         }
         self.events.push_back(event);
         if self.events.len() > FILES.len() * IN_FILE {
@@ -106,6 +110,9 @@ impl History {
             event: event.clone(),
         })?;
         line.push(b'\n');
+        if self.has_failed {
+            line.insert(0, b'\n');
+        }
         file.write_all(&line)?;
         *count += 1;
         Ok(())

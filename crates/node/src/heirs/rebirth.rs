@@ -152,7 +152,19 @@ impl Heirs {
             Err(error) => return Err(error),
         };
         if before.as_ref() != Some(&own) {
-            std::fs::write(&path, &own)?;
+            // It is overwritten in place, which needs no room.
+            let file = std::fs::File::options()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(&path);
+            let written =
+                file.and_then(|mut it| io::Write::write_all(&mut it, own.as_bytes()).and_then(|()| it.sync_data()));
+            match before {
+                // The old number tells the next nest the same.
+                Some(_) => log("recording the number of the nest", written),
+                None => written?,
+            }
         }
         Ok(before.is_some_and(|before| before != own))
     }

@@ -1,0 +1,74 @@
+//! Tells which members have a disk that is full or fails.
+
+use super::Admission;
+use crate::peers::{LOOK_WITHIN, Services, request};
+use dunlin_proto::ids::Slot;
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use std::sync::Arc;
+
+/// A disk with less room counts as full. XFS and btrfs refuse writes before they report 0.
+const FULL_BELOW_BYTES: u64 = 2 << 20;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct GetDisks;
+
+request!(GetDisks, "disks", DiskHealth);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct DiskHealth {
+    abstains: bool,
+    /// Sentences that name the member.
+    faults: Vec<String>,
+}
+
+pub(super) fn serve(admission: &Arc<Admission>, services: &mut Services) {
+    services.add(admission, |admission, _, GetDisks| Ok(admission.disk_health()));
+}
+
+impl Admission {
+    /// What is wrong with the disks of these members. Those of release 0.2.0 do not tell.
+    pub fn disk_faults(&self, members: &[Slot]) -> Vec<String> {
+        let answers = self.peers.ask_each(members, &GetDisks, LOOK_WITHIN).into_iter();
+        answers.filter_map(|(_, it)| it.ok()).flat_map(|it| it.faults).collect()
+    }
+
+    /// Whether a voter says that it cannot store its votes.
+    pub(super) fn abstains(&self, voter: Slot) -> bool {
+        self.peers
+            .ask_within(voter, &GetDisks, LOOK_WITHIN)
+            .is_ok_and(|it| it.abstains)
+    }
+
+    pub(super) fn cannot_store(&self, error: &str) -> String {
+        let (name, directory) = (&self.config.name, self.config.disk_dir.display());
+        format!("{name} cannot store its votes in {directory}: {error}")
+    }
+
+    fn disk_health(&self) -> DiskHealth {
+        let (config, abstention) = (&self.config, self.votes.abstention());
+        let faults = [&config.disk_dir, &config.log_dir].into_iter().filter_map(|directory| {
+            let (name, fault) = (&config.name, fault_of(directory)?);
+            Some(format!("on {name}, the disk of {} {fault}", directory.display()))
+        });
+        DiskHealth {
+            abstains: abstention.is_some(),
+            faults: faults
+                .chain(abstention.map(|error| self.cannot_store(&error)))
+                .collect(),
+        }
+    }
+}
+
+/// A file system without a limit reports no blocks, or no inodes. A witness has no directory for logs.
+fn fault_of(directory: &Path) -> Option<&'static str> {
+    let disk = statvfs(directory).ok()?;
+    if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        Some("is read-only")
+    } else if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < FULL_BELOW_BYTES {
+        Some("is full")
+    } else {
+        (disk.f_files > 0 && disk.f_ffree == 0).then_some("has no free inode")
+    }
+}
