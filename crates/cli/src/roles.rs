@@ -80,6 +80,8 @@ pub const SERVICES: [(&str, Service); 2] = [
 /// Runs a service in this control group.
 pub fn service(run: Service, cgroup: Option<std::ffi::OsString>) -> Outcome {
     start_log();
+    // systemd signals all processes of a unit at once, and programs need their files to end. A service ends with init.
+    dunlin_sys::termination::ignore();
     let cgroup = cgroup.map(|nest| dunlin_nest::cgroup::plain(nest.as_ref()));
     let ran = run(cgroup.as_deref());
     ran.map_err(|e| Failed::new(FAILED, format!("a file service: {e}")))?;

@@ -13,6 +13,8 @@ pub const CONFIG: &str = "/etc/dunlin/node.toml";
 /// How long a daemon may take to answer after its unit was started. The first one has the kernel read its BTF.
 const ANSWER_WITHIN: Duration = Duration::from_secs(180);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// systemd starts the daemon again without end. After so many starts, a command gives up.
+const FAILED_STARTS: u64 = 3;
 const SEE_JOURNAL: &str = "`journalctl -u dunlin` tells why";
 
 /// Starts the daemon of a new member, and returns when it answers. Without the packaged unit, tells how to start it.
@@ -26,7 +28,8 @@ pub fn start(path: &Path) -> Result<(), Failed> {
     }
     let config = NodeConfig::load(path).map_err(|error| Failed::new(FAILED, error.to_string()))?;
     systemctl(&["enable", "--now", "dunlin"])?;
-    let has_failed = || systemctl(&["is-failed", "dunlin"]).is_ok();
+    let before = restarts();
+    let has_failed = || systemctl(&["is-failed", "dunlin"]).is_ok() || restarts() >= before + FAILED_STARTS;
     await_answer(&config.state_dir.join("control.sock"), ANSWER_WITHIN, has_failed).map_err(|why| {
         let message = format!(
             "{} is a member, but its daemon {why}\nhint: {SEE_JOURNAL}; `systemctl restart dunlin` starts it again",
@@ -71,6 +74,14 @@ fn is_packaged(config: &Path) -> bool {
         .iter()
         .any(|dir| Path::new(dir).join("dunlin.service").exists());
     config == Path::new(CONFIG) && Path::new("/run/systemd/system").exists() && has_unit
+}
+
+/// How often systemd has started the daemon again.
+fn restarts() -> u64 {
+    let shown = Command::new("systemctl")
+        .args(["show", "--value", "--property=NRestarts", "dunlin"])
+        .output();
+    shown.map_or(0, |it| String::from_utf8_lossy(&it.stdout).trim().parse().unwrap_or(0))
 }
 
 fn systemctl(arguments: &[&str]) -> Result<(), Failed> {

@@ -120,11 +120,20 @@ pub enum DaemonError {
 /// [`dunlin_sys::fuse`].
 pub const FUSE: &str = "DUNLIN_FUSE";
 
+/// Whether a daemon can do without the network, and its port for other nodes.
+enum Network {
+    Needed(TcpListener),
+    /// The machine shuts down. Its programs must end in order, also if devices and addresses are gone.
+    Optional(Option<TcpListener>),
+}
+
 /// A running daemon. [`Daemon::stop`] ends it.
-pub struct Daemon {
+struct Daemon {
     node: Arc<Node>,
     place: StateDir,
-    acceptors: Vec<Acceptor>,
+    control: Acceptor,
+    /// `None` if the daemon has no network.
+    peers: Option<Acceptor>,
     /// An eventfd that is readable when the nest has ended.
     nest_gone: Arc<OwnedFd>,
 }
@@ -139,8 +148,10 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
     if let Some(steps) = std::env::var(FUSE).ok().and_then(|steps| steps.parse().ok()) {
         dunlin_sys::fuse::light(steps);
     }
+    let place = StateDir::claim(&state_dir)?;
+    let listener = place::await_address(config.listen)?;
     let terminated = termination::watch().map_err(io_error("catching SIGTERM"))?;
-    let daemon = Daemon::start(config, &exe)?;
+    let daemon = Daemon::start(config, &exe, place, Network::Needed(listener))?;
     daemon.node.supervisor.begin().map_err(io_error("watching services"))?;
     daemon.node.run_names.begin().map_err(io_error("watching names"))?;
     let mut polled = [
@@ -164,10 +175,8 @@ const MAX_ARENAS: i32 = 4;
 impl Daemon {
     /// Starts the daemon. When this returns, peers and callers are answered. If there is no nest, `exe init` is run to
     /// make one.
-    pub fn start(config: NodeConfig, exe: &Path) -> Result<Daemon, DaemonError> {
+    fn start(config: NodeConfig, exe: &Path, place: StateDir, network: Network) -> Result<Daemon, DaemonError> {
         dunlin_sys::allocator::limit_arenas(MAX_ARENAS);
-        let place = StateDir::claim(&config.state_dir)?;
-        let listener = TcpListener::bind(config.listen).map_err(io_error(format!("listening on {}", config.listen)))?;
         make_private("disk_dir", &config.disk_dir).map_err(io_error("the node's disk"))?;
         let (members, identity) = Membership::load(&config)?;
         let members = Arc::new(members);
@@ -186,7 +195,14 @@ impl Daemon {
         open_files::raise_limit();
         let nest_gone = eventfd(0, EventfdFlags::CLOEXEC).map_err(|e| io_error("an eventfd")(e.into()))?;
         let nest_gone = Arc::new(nest_gone);
-        let edge = Edge::open(&config, &members, &nest)?;
+        let (edge, listener) = match (Edge::open(&config, &members, &nest), network) {
+            (edge, Network::Needed(listener)) => (edge?, Some(listener)),
+            (Ok(edge), Network::Optional(listener)) => (edge, listener),
+            (Err(error), Network::Optional(_)) => {
+                tracing::warn!(%error, "the nest's network stays as it is");
+                (Edge::none(), None)
+            }
+        };
         let place_in_cluster = (members, identity);
         let node = assemble(
             config,
@@ -197,7 +213,8 @@ impl Daemon {
             nest_gone.clone(),
         );
         let node = node.map_err(io_error("the nest"))?;
-        let peers = serve_peers(listener, &node).map_err(io_error("serving peers"))?;
+        let peers = listener.map(|listener| serve_peers(listener, &node)).transpose();
+        let peers = peers.map_err(io_error("serving peers"))?;
         enter(&node);
         ticker::every("enter", &node, ENTER_EVERY, |node| enter(node)).map_err(io_error("entering the cluster"))?;
         let publish = |node: &Arc<Node>| {
@@ -212,26 +229,26 @@ impl Daemon {
         let control = Acceptor::control(place.control_socket()?, move |visit| {
             crate::control::serve(&served, visit)
         });
-        let acceptors = vec![peers, control.map_err(io_error("serving control.sock"))?];
+        let control = control.map_err(io_error("serving control.sock"))?;
         tracing::info!("node {} serves on {}", node.config.name, node.config.listen);
         Ok(Daemon {
             node,
             place,
-            acceptors,
+            control,
+            peers,
             nest_gone,
         })
     }
 
     /// The parts of the daemon.
-    pub fn node(&self) -> &Arc<Node> {
+    fn node(&self) -> &Arc<Node> {
         &self.node
     }
 
     /// Ends the daemon. The nest stays.
-    pub fn stop(self) {
-        for acceptor in self.acceptors {
-            acceptor.stop();
-        }
+    fn stop(self) {
+        self.control.stop();
+        self.peers.into_iter().for_each(Acceptor::stop);
         self.node.runs.finish(FINISH_WITHIN);
         self.place.leave();
     }

@@ -43,6 +43,12 @@ pub fn watch() -> io::Result<OwnedFd> {
     Ok(seen)
 }
 
+/// From now on SIGTERM has no effect on this process.
+pub fn ignore() {
+    // SAFETY: no handler is installed. The call cannot fail for this signal.
+    unsafe { libc::signal(libc::SIGTERM, libc::SIG_IGN) };
+}
+
 #[cfg(test)]
 mod tests {
     #[test]

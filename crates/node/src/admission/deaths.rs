@@ -215,6 +215,8 @@ fn beat_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let family = address.as_any().address_family();
     let socket = net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
     net::sockopt::set_socket_reuseport(&socket, true)?;
+    // A machine that shuts down may have lost the address. The option also holds for IPv6.
+    net::sockopt::set_ip_freebind(&socket, true)?;
     net::bind(&socket, &address)?;
     Ok(UdpSocket::from(socket))
 }

@@ -12,7 +12,7 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
@@ -28,6 +28,30 @@ const MAX_CONNECTIONS: usize = 4096;
 /// How long to wait for the lock of a daemon that was killed, and how often to try.
 const DYING_WITHIN: Duration = Duration::from_secs(2);
 const DYING_LOOK: Duration = Duration::from_millis(2);
+/// How often a daemon looks whether its address has come.
+const ADDRESS_LOOK: Duration = Duration::from_millis(200);
+
+/// Opens the port for other nodes. `None` if no device has the address.
+pub fn listen(address: SocketAddr) -> Result<Option<TcpListener>, DaemonError> {
+    match TcpListener::bind(address) {
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => Ok(None),
+        bound => bound.map(Some).map_err(io_error(format!("listening on {address}"))),
+    }
+}
+
+/// Like [`listen`], but waits for the address. DHCP or a VPN may bring it at any time after the boot.
+pub fn await_address(address: SocketAddr) -> Result<TcpListener, DaemonError> {
+    let (ip, mut is_told) = (address.ip(), false);
+    loop {
+        if let Some(listener) = listen(address)? {
+            return Ok(listener);
+        }
+        if !std::mem::replace(&mut is_told, true) {
+            tracing::warn!("waiting for the address {ip}; hint: bring its device up, or correct `listen`");
+        }
+        thread::sleep(ADDRESS_LOOK);
+    }
+}
 
 /// A state directory that this daemon has locked.
 pub struct StateDir {

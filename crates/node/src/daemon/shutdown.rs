@@ -4,7 +4,8 @@
 //! Only a daemon can tell programs from surrogates, which would pass a signal on to programs on other nodes. Programs
 //! need it while they end, too: for their output, their missing pages, and to tell their parents.
 
-use super::{Daemon, DaemonError, Node, io_error};
+use super::place::{StateDir, listen};
+use super::{Daemon, DaemonError, Network, Node, io_error};
 use crate::balance::{Progress, Scope};
 use crate::catalog::AddRuns;
 use crate::config::NodeConfig;
@@ -42,12 +43,19 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
         return Ok(());
     };
     let exe = std::env::current_exe().map_err(io_error("this program's own file"))?;
-    let daemon = Daemon::start(config, &exe)?;
-    let node = daemon.node();
+    let place = StateDir::claim(&config.state_dir)?;
+    let network = Network::Optional(listen(config.listen)?);
+    let daemon = Daemon::start(config, &exe, place, network)?;
+    let (node, has_network) = (daemon.node(), daemon.peers.is_some());
     node.destination.close(true);
-    let staying = drain(node);
+    let staying = if has_network {
+        drain(node)
+    } else {
+        tracing::warn!("this node is not drained: its network is gone; hint: order dunlin-nest.service after its unit");
+        Vec::new()
+    };
     announce_ends(node, &staying).map_err(io_error("ending the programs"))?;
-    if end_programs(node, grace).map_err(io_error("ending the programs"))? {
+    if end_programs(node, grace).map_err(io_error("ending the programs"))? && has_network {
         // The others find out by themselves that this node is gone.
         let deadline = Some(Instant::now() + MEMORY_WITHIN);
         if let Err(why) = draining::hand_over(node, deadline, &mut log).and_then(|()| node.admission.retire()) {

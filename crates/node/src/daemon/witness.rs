@@ -2,7 +2,7 @@
 //!
 //! With a witness, a cluster of two nodes has a majority when one of them dies.
 
-use super::place::{Acceptor, StateDir};
+use super::place::{Acceptor, StateDir, await_address};
 use super::{DaemonError, ENTER_EVERY, io_error};
 use crate::admission::{Admission, BeatThread};
 use crate::config::NodeConfig;
@@ -20,14 +20,14 @@ use dunlin_sys::termination;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::sockopt::socket_peercred;
 use std::io;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::sync::Arc;
 
 /// Runs until SIGTERM or SIGINT. Meanwhile the witness counts as silent, and as dead after some seconds.
 pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
-    let terminated = termination::watch().map_err(io_error("catching SIGTERM"))?;
     let place = StateDir::claim(&config.state_dir)?;
-    let listener = TcpListener::bind(config.listen).map_err(io_error(format!("listening on {}", config.listen)))?;
+    let listener = await_address(config.listen)?;
+    let terminated = termination::watch().map_err(io_error("catching SIGTERM"))?;
     make_private("disk_dir", &config.disk_dir).map_err(io_error("the witness's disk"))?;
     let (members, identity) = Membership::load(&config)?;
     let members = Arc::new(members);
