@@ -372,7 +372,20 @@ impl Nest {
     /// Requests the events of all reports that surrogates have sent so far, and of the states of these surrogates.
     /// [`NestEvent::Told`] with this number follows them.
     pub fn tell(&self, surrogates: Vec<Pid>, number: u64) -> io::Result<()> {
-        self.done(Request::Tell { surrogates, number })
+        self.done(Request::Tell {
+            surrogates,
+            number,
+            then_pauses: false,
+        })
+    }
+
+    /// Like [`Nest::tell`]. Init keeps later events until either is called again, or for the next daemon.
+    pub fn tell_and_pause(&self, number: u64) -> io::Result<()> {
+        self.done(Request::Tell {
+            surrogates: Vec::new(),
+            number,
+            then_pauses: true,
+        })
     }
 
     /// The executable that surrogates run, for `execveat(…, AT_EMPTY_PATH)`. Its first argument becomes the process's

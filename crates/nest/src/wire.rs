@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// The version of these messages. Raise it when one changes; `cli/tests/forms.rs` fails otherwise.
-pub const VERSION: u32 = 9 + form::AHEAD;
+pub const VERSION: u32 = 10 + form::AHEAD;
 
 /// The oldest version of init that this build works with: that of the last release.
 pub const OLDEST_VERSION: u32 = 9;
@@ -105,6 +105,9 @@ pub enum Request {
         surrogates: Vec<Pid>,
         /// Repeated in [`Event::Told`].
         number: u64,
+        /// Whether later events wait for the next `Tell`, or the next daemon. Version 9 ignores it.
+        #[serde(default)]
+        then_pauses: bool,
     },
     /// Opens a pidfd. The answer is `Done` with the descriptor, or `Absent`.
     Pidfd {

@@ -7,6 +7,7 @@
 //! are, and the next daemon takes them over. A daemon is ready when its control socket answers.
 
 pub mod applied;
+mod ending;
 pub(crate) mod events;
 mod inbound;
 mod place;
@@ -71,8 +72,6 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-/// How long a daemon that ends waits until the output of runs has been passed on.
-const FINISH_WITHIN: Duration = Duration::from_secs(1);
 /// When the connections of a node that has left the cluster are closed.
 const CLOSE_AFTER: Duration = Duration::from_millis(500);
 /// How often a node on which the others do not count tries to change that.
@@ -160,10 +159,11 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
     ];
     while poll(&mut polled, None).is_err() {}
     let nest_gone = polled[1].revents().contains(PollFlags::IN);
-    daemon.stop();
     if nest_gone {
+        daemon.stop(ending::finish_output);
         Err(DaemonError::NestGone { state_dir })
     } else {
+        daemon.stop(ending::finish_all);
         Ok(())
     }
 }
@@ -245,11 +245,13 @@ impl Daemon {
         &self.node
     }
 
-    /// Ends the daemon. The nest stays.
-    fn stop(self) {
+    /// Ends the daemon after `finish`, during which other nodes are still served. The nest stays.
+    fn stop(self, finish: fn(&Node)) {
         self.control.stop();
+        finish(&self.node);
         self.peers.into_iter().for_each(Acceptor::stop);
-        self.node.runs.finish(FINISH_WITHIN);
+        // Dropping the parts would take their locks, which stopped threads may hold.
+        std::mem::forget(self.node);
         self.place.leave();
     }
 }

@@ -17,6 +17,7 @@ use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, Run
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::register::Instance;
+use dunlin_sys::critical::Section;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -149,6 +150,7 @@ impl Launcher {
         hidden_features(&self.config).add_to(&mut env);
         let lost = move || lost.into_iter().for_each(|lost| lost());
         let id = setting.run.unwrap_or_else(|| self.runs.new_id());
+        let _section = Section::begin();
         let run = self.runs.start(id, Owner { uid, gid }, wiring, drain, lost, |stdio| {
             let spec = |control_groups| SpawnSpec {
                 argv: spec.argv.clone(),

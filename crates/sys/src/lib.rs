@@ -13,6 +13,7 @@ pub mod cgroup;
 pub mod continuation;
 pub mod cookie;
 pub mod cpu;
+pub mod critical;
 pub mod description_locks;
 pub mod epoll;
 mod errand;

@@ -13,6 +13,7 @@ mod stopped;
 
 pub use stopped::Rseq;
 
+use crate::critical::Section;
 use crate::{Errno, check};
 use std::io;
 use std::marker::PhantomData;
@@ -117,18 +118,34 @@ pub enum Event {
     Ended(i32),
 }
 
+/// Binds a tracee to its OS thread, and delays an orderly end of this process: the tracee would run on from where it stands.
+#[derive(Debug)]
+struct Trace {
+    _section: Section,
+    not_send: PhantomData<*const ()>,
+}
+
+impl Trace {
+    fn begin() -> Trace {
+        Trace {
+            _section: Section::begin(),
+            not_send: PhantomData,
+        }
+    }
+}
+
 /// A thread that is traced and runs.
 #[derive(Debug)]
 pub struct Running {
     tid: i32,
-    not_send: PhantomData<*const ()>,
+    _trace: Trace,
 }
 
 /// A thread that is traced and stopped.
 #[derive(Debug)]
 pub struct Stopped {
     tid: i32,
-    not_send: PhantomData<*const ()>,
+    _trace: Trace,
 }
 
 /// Options for [`Running::seize`] and [`Stopped::set_options`].

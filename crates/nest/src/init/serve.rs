@@ -88,6 +88,9 @@ pub struct Daemon {
     out: VecDeque<Packet>,
     /// Requests that make a task and wait for their turn, oldest first.
     postponed: VecDeque<Postponed>,
+    /// The number of the [`Event::Told`] after which events stay in the outbox, and whether it has been sent.
+    pauses_after: Option<u64>,
+    is_paused: bool,
 }
 
 #[derive(Debug)]
@@ -235,6 +238,8 @@ impl Server {
                 socket,
                 out: VecDeque::new(),
                 postponed: VecDeque::new(),
+                pauses_after: None,
+                is_paused: false,
             });
             let sent = std::mem::take(&mut self.sent_calls);
             let unanswered = sent.into_iter().filter(|e| is_waiting(&self.listener, e)).collect();
@@ -327,9 +332,13 @@ impl Server {
         };
         loop {
             if daemon.out.is_empty() {
+                if daemon.is_paused {
+                    return Ok(());
+                }
                 let Some(event) = self.outbox.pop() else {
                     return Ok(());
                 };
+                daemon.is_paused = matches!(event, Event::Told(number) if daemon.pauses_after == Some(number));
                 if let Event::Notification { .. } = event {
                     if self.sent_calls.len() >= PRUNE_CALLS_AT {
                         self.sent_calls.retain(|e| is_waiting(&self.listener, e));

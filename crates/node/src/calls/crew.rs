@@ -4,6 +4,7 @@
 //! of the daemon's threads wait, and leave none for others. Calls beyond the limit wait in a queue of their user.
 
 use crate::ticker;
+use dunlin_sys::critical::Section;
 use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -41,6 +42,7 @@ impl Crew {
         let serve = move || {
             let mut next = Some(work);
             while let Some(work) = next {
+                let _section = Section::begin();
                 work();
                 next = crew.next(uid);
             }

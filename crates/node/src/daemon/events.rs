@@ -15,6 +15,7 @@ use dunlin_nest::NestEvent;
 use dunlin_process::tracee::freezer;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::critical::Section;
 use dunlin_sys::mutex::lock;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, channel};
 use std::sync::{Arc, Mutex, Weak};
@@ -214,8 +215,10 @@ fn handle_after(
     let (there, put_off_there) = (node.clone(), put_off.clone());
     let incarnation = move |node: &Node| node.residents.get(pid).map(|resident| resident.incarnation);
     let before = matches!(end, ProcessEvent::Ended(_)).then(|| incarnation(node));
+    let section = Section::begin();
     // If no thread could be started, the end comes back.
     let _ = ticker::spawn("waiting end", move || {
+        let _section = section;
         wait(&there);
         // A process that had only left under an earlier daemon may be back by now.
         if let Ok(end) = take.recv()

@@ -62,7 +62,7 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
             tracing::warn!(why = why.message, "this node has not handed over everything");
         }
     }
-    daemon.stop();
+    daemon.stop(super::ending::finish_output);
     Err(io_error("killing the nest")(kill_without_threads(&group)))
 }
 

@@ -79,6 +79,12 @@ impl Router {
         lock(&self.destinations)
     }
 
+    /// Whether no process is being examined or moved here. Pages may still follow one.
+    pub(crate) fn is_idle(&self) -> bool {
+        let has_arrivals = !lock(&self.destinations).is_empty();
+        !has_arrivals && lock(&self.busy).is_empty()
+    }
+
     /// Enters a move away from this node, and returns its events.
     pub(super) fn add_source(&self, id: MoveId, home: Slot) -> Receiver<MoveEvent> {
         add(&self.sources, id, home)

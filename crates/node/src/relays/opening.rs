@@ -6,6 +6,7 @@ use crate::relays::messages::CloseRelay;
 use crate::relays::proxy::Proxy;
 use dunlin_process::relaying::{Inode, Original};
 use dunlin_proto::ids::Slot;
+use dunlin_sys::critical::Section;
 use dunlin_sys::mutex::{lock, lock_after};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::in_network;
@@ -140,6 +141,7 @@ pub(super) struct Opening<'a> {
     pub id: u64,
     /// What the origin has exported for it.
     pub original: Option<Original>,
+    _section: Section,
 }
 
 impl<'a> Opening<'a> {
@@ -150,6 +152,7 @@ impl<'a> Opening<'a> {
             relays,
             id,
             original: None,
+            _section: Section::begin(),
         }
     }
 

@@ -9,6 +9,7 @@ use crate::surrogates::job_control::next_sequence;
 use dunlin_nest::NestEvent;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::critical::Section;
 use dunlin_sys::mutex::{lock, lock_after};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Condvar, Mutex};
@@ -35,7 +36,7 @@ pub struct EventQueues {
 #[derive(Debug, Default)]
 struct State {
     /// The queues. A process stays in the map until its last event has been forwarded.
-    queues: BTreeMap<Pid, VecDeque<ProcessEvent>>,
+    queues: BTreeMap<Pid, (VecDeque<ProcessEvent>, Section)>,
     /// All events before this mark are in the queues.
     reached: u64,
 }
@@ -46,14 +47,18 @@ impl EventQueues {
     pub fn add(&self, pid: Pid, event: ProcessEvent) -> bool {
         let mut state = lock(&self.state);
         let is_first = !state.queues.contains_key(&pid);
-        state.queues.entry(pid).or_default().push_back(event);
+        let (queue, _) = state
+            .queues
+            .entry(pid)
+            .or_insert_with(|| (VecDeque::new(), Section::begin()));
+        queue.push_back(event);
         is_first
     }
 
     /// Takes the next event of a process. Call it only after the event before has been forwarded.
     pub fn next(&self, pid: Pid) -> Option<ProcessEvent> {
         let mut state = lock(&self.state);
-        let next = state.queues.get_mut(&pid)?.pop_front();
+        let next = state.queues.get_mut(&pid)?.0.pop_front();
         if next.is_none() {
             state.queues.remove(&pid);
             self.changed.notify_all();

@@ -1,8 +1,7 @@
 //! A running traced thread: waits until it stops or ends, and stops it.
 
-use super::{Event, Options, Running, Stop, Stopped, TraceError, escort, request};
+use super::{Event, Options, Running, Stop, Stopped, Trace, TraceError, escort, request};
 use crate::{Errno, check};
-use std::marker::PhantomData;
 use std::time::{Duration, Instant};
 
 /// Repeats a refused `attach` while a [brief tracer](super::BRIEF_TRACER) has the thread, at most for `patience`.
@@ -37,6 +36,7 @@ impl Running {
     /// Like [`Running::seize`], for a tracer that other processes wait for. It is refused if an escort takes longer than
     /// `patience` to give way.
     pub fn seize_within(tid: i32, options: Options, patience: Duration) -> Result<Running, TraceError> {
+        let trace = Trace::begin();
         let attach = || request(tid, "PTRACE_SEIZE", libc::PTRACE_SEIZE, 0, options.bits() as usize);
         match attach() {
             Err(TraceError::Refused { .. }) => {
@@ -44,10 +44,7 @@ impl Running {
             }
             attached => attached?,
         }
-        Ok(Running {
-            tid,
-            not_send: PhantomData,
-        })
+        Ok(Running { tid, _trace: trace })
     }
 
     /// The thread's TID in the tracer's PID namespace.
@@ -60,7 +57,7 @@ impl Running {
     pub fn announced(tid: i32) -> Running {
         Running {
             tid,
-            not_send: PhantomData,
+            _trace: Trace::begin(),
         }
     }
 
@@ -105,7 +102,7 @@ impl Running {
         let signal = libc::WSTOPSIG(status);
         let stopped = Stopped {
             tid: self.tid,
-            not_send: PhantomData,
+            _trace: Trace::begin(),
         };
         let stop = match status >> 16 {
             0 if signal == libc::SIGTRAP | 0x80 => Stop::Syscall,

@@ -1,7 +1,6 @@
 //! A stopped traced thread: reads and sets its state, and lets it run.
 
-use super::{Options, Origin, Registers, Running, Stop, Stopped, TraceError, request, request_count};
-use std::marker::PhantomData;
+use super::{Options, Origin, Registers, Running, Stop, Stopped, Trace, TraceError, request, request_count};
 use std::mem::MaybeUninit;
 
 const MAX_XSTATE_BYTES: usize = 16 << 10;
@@ -30,7 +29,7 @@ impl Stopped {
     pub(crate) fn assume(tid: i32) -> Stopped {
         Stopped {
             tid,
-            not_send: PhantomData,
+            _trace: Trace::begin(),
         }
     }
 
@@ -264,7 +263,7 @@ impl Stopped {
         request(self.tid, "PTRACE_CONT", libc::PTRACE_CONT, 0, signal as usize)?;
         Ok(Running {
             tid: self.tid,
-            not_send: PhantomData,
+            _trace: Trace::begin(),
         })
     }
 
@@ -273,7 +272,7 @@ impl Stopped {
         request(self.tid, "PTRACE_SYSCALL", libc::PTRACE_SYSCALL, 0, signal as usize)?;
         Ok(Running {
             tid: self.tid,
-            not_send: PhantomData,
+            _trace: Trace::begin(),
         })
     }
 
@@ -282,7 +281,7 @@ impl Stopped {
         request(self.tid, "PTRACE_LISTEN", libc::PTRACE_LISTEN, 0, 0)?;
         Ok(Running {
             tid: self.tid,
-            not_send: PhantomData,
+            _trace: Trace::begin(),
         })
     }
 

@@ -42,7 +42,19 @@ impl Server {
                 self.surrogates.unregister(pid);
                 Answer::Done.into()
             }
-            Request::Tell { surrogates, number } => {
+            Request::Tell {
+                surrogates,
+                number,
+                then_pauses,
+            } => {
+                // A daemon that has asked for a pause is about to end. So each later `Tell` ends in one too.
+                if let Some(daemon) = self
+                    .daemon
+                    .as_mut()
+                    .filter(|it| then_pauses || it.pauses_after.is_some())
+                {
+                    (daemon.pauses_after, daemon.is_paused) = (Some(number), false);
+                }
                 self.receive_reports();
                 let events = self.surrogates.look_at(&surrogates);
                 events.into_iter().for_each(|event| self.outbox.push(event));

@@ -109,6 +109,10 @@ impl Destination {
             );
             obstacles.push(passing(unknown));
         }
+        if dunlin_sys::critical::is_ending() {
+            let (why, hint) = ("its daemon is ending", "try again in a moment");
+            obstacles.push(passing(obstacle(root, "node", &self.config.name, why, hint)));
+        }
         if self.peers.is_dead(id.source) {
             let returned = obstacle(
                 root,

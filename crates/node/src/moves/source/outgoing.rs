@@ -71,6 +71,10 @@ impl<'a> Outgoing<'a> {
             let message = format!("process {pid} is on {} already", request.to);
             return Err(failed(FailureKind::Invalid, message));
         }
+        if dunlin_sys::critical::is_ending() {
+            let message = format!("the daemon of {} is ending", mover.config.name);
+            return Err(failure(FailureKind::Unreachable, message, Some("ask again when it is back")).into());
+        }
         let members = mover.examiner.party(pid, request.tree, asker)?;
         mover.examiner.has_room_for(&members)?;
         let id = MoveId {

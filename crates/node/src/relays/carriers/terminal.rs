@@ -8,6 +8,7 @@ use crate::watcher::{readiness, reopen};
 use dunlin_cluster::relay::{Buffer, Enclosures, Side};
 use dunlin_process::terminal::{resize, set_settings, slave, state};
 use dunlin_proto::stream::TtyState;
+use dunlin_sys::critical::Section;
 use dunlin_sys::fuse;
 use rustix::event::PollFlags;
 use rustix::fs::OFlags;
@@ -59,6 +60,7 @@ fn take_input(step: &Step<'_>, most: u64) -> io::Result<()> {
     } else {
         PIPE_BUF.min(most as usize)
     };
+    let _section = Section::begin();
     match pour(without_blocking(step)?, step.turn.inlet(), most) {
         Ok(0) if has_lines => rustix::io::write(step.turn.inlet(), &[settings.special_codes[SpecialCodeIndex::VEOF]])?,
         taken => or_nothing(taken)?,

@@ -9,6 +9,7 @@ use crate::watcher::{readiness, reopen};
 use dunlin_process::relaying::{Original, Role};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
+use dunlin_sys::critical::Section;
 use rustix::fs::{FileType, OFlags, fstat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,7 @@ pub(super) enum FifoPartner {
 
 pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
     services.add(relays, |relays, from, request| {
+        let _section = Section::begin();
         meet(relays, from, &request).map_err(|error| failure(FailureKind::Other, error.to_string(), None))
     });
 }

@@ -14,6 +14,7 @@ use crate::watcher::Watcher;
 use dunlin_process::relaying::{Inode, Original, Role};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
+use dunlin_sys::critical::Section;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::name_of;
@@ -191,11 +192,15 @@ fn start(relays: &Relays, target: Target, server: &AbstractServer) -> io::Result
             else {
                 return;
             };
+            let section = Section::begin();
             let caller = accept_with(listener, SocketFlags::CLOEXEC);
             drop(all);
             match caller {
                 Ok(far) => log("forwarding a caller of a moved server", pass(&relays, target, far)),
-                Err(_) => drop(watcher.wait(CHECK_EVERY)),
+                Err(_) => {
+                    drop(section);
+                    watcher.wait(CHECK_EVERY);
+                }
             }
         }
     })?;

@@ -11,6 +11,7 @@ use dunlin_process::files::proc_fd;
 use dunlin_process::relaying::{Original, Role};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
+use dunlin_sys::critical::Section;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::give_to;
 use dunlin_sys::socket::unix_name::{bind_hidden, file_of, path_of};
@@ -94,6 +95,7 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
         listen(relays, from, &request).map_err(failed)
     });
     services.add(relays, move |relays, from, request| {
+        let _section = Section::begin();
         accept(relays, from, &request).map_err(failed)
     });
 }
