@@ -1,5 +1,7 @@
 //! Nodes that lose their link or their power.
 
+mod sick;
+
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, ProcessRow, WaitFor};

@@ -5,6 +5,7 @@
 //! one. A sweep ends after at most [`LONGEST`] steps in each direction. A move is repeated only while an earlier
 //! one is open, for at most [`PATIENCE`].
 
+mod orderly;
 mod relatives;
 mod traveller;
 
