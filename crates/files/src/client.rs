@@ -28,6 +28,7 @@ pub(crate) mod replies;
 mod sockets;
 mod spares;
 mod surveys;
+mod syncs;
 mod transfers;
 mod upkeep;
 
@@ -100,6 +101,8 @@ struct Handle {
     is_uncached: bool,
     /// Whether it has O_RDWR. `None` for a directory.
     is_writer: Option<bool>,
+    /// What the server's description does by itself after each write.
+    durability: syncs::Durability,
     /// Whether an exclusive lock needs a claim. `None` until the first one.
     is_lock_table: Option<bool>,
     offset: Option<Arc<offsets::SharedOffset>>,

@@ -110,6 +110,8 @@ pub enum Order {
     FindOpeners(Vec<i32>),
     /// Ends the guard before the connection ends.
     Unguard,
+    /// syncfs(2) of a node, or sync(2) without one, for the thread with this TID on the machine. It can take any time.
+    Sync(FileSet, Option<u64>, u32),
 }
 
 /// How many processes [`Fulfilled::Openers`] has at most.

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long an order may take. It may need an answer of another node.
 const PATIENCE: Duration = Duration::from_secs(8);
@@ -45,6 +45,20 @@ impl Link {
     /// Gives an order that has no result.
     pub fn tell(&self, order: &Order, fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
         self.ask(order, fd).map(drop)
+    }
+
+    /// Like [`Link::tell`], but waits until `goes_on` fails.
+    pub fn tell_patiently(self, order: &Order, goes_on: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        const LOOK_EVERY: Duration = Duration::from_millis(100);
+        let socket = lock(&self.0);
+        control::send(&*socket, order, &[])?;
+        while !dunlin_sys::poll::until(&*socket, PollFlags::IN, Instant::now() + LOOK_EVERY)? {
+            goes_on()?;
+        }
+        match control::receive(&*socket)? {
+            (Fulfilled::Failed(number), _) => Err(io::Error::from_raw_os_error(number)),
+            _ => Ok(()),
+        }
     }
 
     /// Lends a file by this order, and returns its number.

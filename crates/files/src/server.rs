@@ -15,6 +15,7 @@ mod holdings;
 mod leases;
 mod listings;
 mod locks;
+mod mounts;
 mod movable;
 mod names;
 mod nodes;
@@ -377,7 +378,11 @@ impl Errand<'_> {
                 length,
             } => self.read(opening, offset, length).map(Bytes),
             FileCall::Write { opening, offset, bytes } => self.write(opening, offset, &bytes).map(Number),
-            FileCall::Sync { opening, is_data_only } => self.sync(opening, is_data_only).map(done),
+            FileCall::Sync {
+                opening,
+                is_data_only,
+                reach,
+            } => self.sync(opening, is_data_only, reach).map(done),
             FileCall::List {
                 opening,
                 offset,

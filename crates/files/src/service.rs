@@ -270,6 +270,7 @@ impl Service {
                     .openers(&moving)
                     .map(Fulfilled::Openers);
             }
+            Order::Sync(set, node, thread) => self.view(set)?.sync(node, thread)?,
             Order::Unguard => visit.guard = None,
             Order::TakeHome(node, from) => self.server.take_home(node, from)?,
             Order::Recalls(set) => return Ok(Fulfilled::Recalls(self.view(set)?.recalls())),

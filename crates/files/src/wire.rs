@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The version of these messages and of the [orders](crate::control). Neighbouring versions work together.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 /// The most bytes that one call reads or writes.
 pub const MAX_DATA: usize = 1 << 20;
 /// The length limit of a frame. It has room for the data, and for the most groups that a process can have.
@@ -193,8 +193,13 @@ pub enum FileCall {
         #[serde(with = "dunlin_proto::bytes")]
         bytes: Vec<u8>,
     },
-    /// fsync(2) or fdatasync(2).
-    Sync { opening: u64, is_data_only: bool },
+    /// fsync(2) or fdatasync(2), or more with a reach. A server of version 1 ignores that.
+    Sync {
+        opening: u64,
+        is_data_only: bool,
+        #[serde(default)]
+        reach: Option<SyncReach>,
+    },
     /// getdents(2).
     List { opening: u64, offset: u64, length: u32 },
     /// fallocate(2).
@@ -277,6 +282,15 @@ impl FileCall {
             Change { .. } | Create { .. } | Make { .. } | Remove { .. } | Rename { .. } | SetExtended { .. }
         )
     }
+}
+
+/// What a [`FileCall::Sync`] makes durable beside its own file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SyncReach {
+    /// The file system of that file.
+    FileSystem,
+    /// All files of the server.
+    All,
 }
 
 /// What a call has returned.

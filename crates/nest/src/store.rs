@@ -7,8 +7,10 @@ use std::net::SocketAddr;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Mutex;
 
-/// The first descriptor of a record of this kind is a mount namespace with the files of another node.
+/// A record of this kind keeps a mount namespace with the files of another node.
 pub const VIEW_KIND: &str = "view";
+/// A record of this kind keeps the mount of a volume.
+pub const VOLUME_KIND: &str = "volume";
 
 /// What a label has.
 #[derive(Debug, Default)]

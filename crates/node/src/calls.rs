@@ -12,6 +12,7 @@ mod crew;
 pub(crate) mod escorts;
 mod paths;
 pub(crate) mod search;
+pub(crate) mod syncs;
 
 use crate::basics::Basics;
 use crate::processes::NamespaceKind;

@@ -376,6 +376,7 @@ fn assemble(
         Some(crate::segments::notified::handler(segments.clone())),
         Some(crate::memory::copies::handler(&basics)),
         Some(relays.watch_handler()),
+        Some(crate::calls::syncs::handler(&roots)),
         ports.clone().map(ports::notified::handler),
     ];
     let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();

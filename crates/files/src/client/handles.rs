@@ -1,6 +1,7 @@
 //! Opens files and directories for the kernel, and tells the daemon what its handles stand for.
 
 use super::callers::Caller;
+use super::syncs::Durability;
 use super::{Handle, View, replies};
 use crate::control::{HAS_RECORDS, IS_UNCACHED, SHARES_OFFSET};
 use crate::wire::{FileAnswer, FileCall, Grant};
@@ -100,10 +101,10 @@ impl View {
             .caches
             .open(node, handle, flags & OFlags::ACCMODE.bits() != 0, grant);
         let is_uncached = how.contains(FopenFlags::FOPEN_DIRECT_IO);
-        self.state()
-            .handles
-            .entry(handle)
-            .and_modify(|it| (it.is_uncached, it.is_writer) = (is_uncached, Some(is_writer)));
+        self.state().handles.entry(handle).and_modify(|it| {
+            (it.is_uncached, it.is_writer) = (is_uncached, Some(is_writer));
+            it.durability = Durability::of(OFlags::from_bits_retain(flags) - OFlags::DIRECT);
+        });
         how
     }
 

@@ -139,7 +139,15 @@ impl Kernel {
 
     fn sync(&self, request: &Request, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
         let opening = self.0.opening(handle.0);
-        self.unchecked(request, FileCall::Sync { opening, is_data_only }, replies::empty(reply));
+        self.unchecked(
+            request,
+            FileCall::Sync {
+                opening,
+                is_data_only,
+                reach: None,
+            },
+            replies::empty(reply),
+        );
     }
 }
 

@@ -243,6 +243,17 @@ impl View {
 
     fn follow_recall(&self, node: u64, pages: &Pages) {
         pages.await_end_of_turn();
+        self.end_permit(node);
+    }
+
+    /// Returns when the server has all that programs here have stored in mappings.
+    pub(super) fn write_back_mappings(&self) {
+        let mapped = Vec::from_iter(lock(&self.files).mapped.keys().copied());
+        mapped.into_iter().for_each(|node| self.end_permit(node));
+    }
+
+    /// Another node may change the file from now on, so this counts as a recall.
+    fn end_permit(&self, node: u64) {
         // The file may have been closed and mapped anew. That permit must not end without a sweep.
         self.count_open(node, false);
         self.pages(node).inspect(|pages| self.give_back(node, pages, true));

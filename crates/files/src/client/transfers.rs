@@ -2,6 +2,7 @@
 
 use super::blocks::MAX_LENGTH;
 use super::callers::Caller;
+use super::syncs::Durability;
 use super::{Handle, View, buffers, replies};
 use crate::wire::{FileAnswer, FileCall};
 use fuser::{Errno, FileHandle, OpenFlags, ReplyData, ReplyWrite, Request, WriteFlags};
@@ -74,6 +75,7 @@ impl View {
         let Some(Handle {
             opening: Some(opening),
             rights: Some(mut rights),
+            durability,
             ..
         }) = self.state().handles.get(&asked.handle).cloned()
         else {
@@ -90,12 +92,21 @@ impl View {
         let (offset, bytes) = ((!appends).then_some(asked.offset), bytes.to_vec());
         let kept = (bytes.len() <= MAX_LENGTH && self.caches.ledger().blocks.is_delegated(node)).then(|| bytes.clone());
         let call = FileCall::Write { opening, offset, bytes };
+        let sync = Durability::of(asked.flags)
+            .call_after(opening, durability)
+            .filter(|_| !is_of_mapping);
         let done = move |view: &View, result| match result {
             Ok(FileAnswer::Number(length)) => {
                 if of_pages.is_none() {
                     view.drop_overwritten(node, asked.offset, length);
                 }
-                reply.written(length as u32);
+                let Some(sync) = sync else {
+                    return reply.written(length as u32);
+                };
+                view.call(caller, None, sync, |_, result| match result {
+                    Ok(_) => reply.written(length as u32),
+                    failed => reply.error(replies::error(failed)),
+                });
             }
             other => reply.error(replies::error(other)),
         };

@@ -2,14 +2,15 @@
 
 use super::nodes::has_extended;
 use super::table::{Node, Opening, stat_of};
-use super::{Errand, link_of};
-use crate::wire::{EntryName, FileAnswer, Grant, ListedEntry, MAX_DATA, NodeAttributes, OWN_OFFSET};
+use super::{Errand, link_of, mounts};
+use crate::wire::{EntryName, FileAnswer, Grant, ListedEntry, MAX_DATA, NodeAttributes, OWN_OFFSET, ROOT, SyncReach};
 use dunlin_sys::PAGE_BYTES;
 use dunlin_sys::mutex::lock;
 use rustix::fs::{
     self, Access, AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, RawDir, SeekFrom, StatVfsMountFlags,
 };
 use rustix::io::{self, Errno, ReadWriteFlags, Result};
+use std::collections::HashSet;
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,7 +18,7 @@ use std::sync::atomic::Ordering;
 
 /// The kernel's flag for a file that execve(2) opens. No program can set it.
 const FMODE_EXEC: u32 = 0x20;
-/// The flags that a description gets from its caller. O_DIRECT is left out: it means this node's page cache.
+/// The flags that a description gets from its caller. O_DIRECT is left out, because a client syncs each such write.
 const PASSED: OFlags = OFlags::ACCMODE
     .union(OFlags::APPEND)
     .union(OFlags::NONBLOCK)
@@ -146,14 +147,36 @@ impl Errand<'_> {
         Ok(written? as u64)
     }
 
-    pub(super) fn sync(&self, opening: u64, is_data_only: bool) -> Result<()> {
+    pub(super) fn sync(&self, opening: u64, is_data_only: bool, reach: Option<SyncReach>) -> Result<()> {
         let Opening { file, rhythm, .. } = &*self.table.held_opening(self.holder, opening)?;
         lock(rhythm).synced();
-        if is_data_only {
-            fs::fdatasync(file)
-        } else {
-            fs::fsync(file)
+        match reach {
+            None if is_data_only => fs::fdatasync(file),
+            None => fs::fsync(file),
+            Some(SyncReach::All) if self.movable.is_none() => self.sync_all(),
+            Some(SyncReach::All | SyncReach::FileSystem) => fs::syncfs(file),
         }
+    }
+
+    /// sync(2) would wait for the views of this service too, and for the FUSE servers of users.
+    fn sync_all(&self) -> Result<()> {
+        const LEFT_OUT: [&str; 4] = ["autofs", "fuse", "nsfs", "tmpfs"];
+        let (root, mut synced, mut result) = (self.table.any_node(ROOT)?, HashSet::new(), Ok(()));
+        for mount in mounts::all(&root.file)? {
+            let kind = mount.kind.split('.').next().unwrap_or_default();
+            if LEFT_OUT.contains(&kind) || synced.contains(&mount.device) {
+                continue;
+            }
+            let top = mounts::open(&root.file, &mount.point).and_then(|it| self.covers.uncover(it));
+            // Another mount may hide this one.
+            let top = top.ok().filter(|it| mounts::id_of(it) == Ok(mount.id));
+            let open = |it: OwnedFd| fs::open(link_of(&it), OFlags::DIRECTORY | ALWAYS, Mode::empty()).ok();
+            if let Some(top) = top.and_then(open) {
+                synced.insert(mount.device);
+                result = result.and(fs::syncfs(top));
+            }
+        }
+        result
     }
 
     pub(super) fn allocate(&self, opening: u64, mode: u32, offset: u64, length: u64) -> Result<()> {

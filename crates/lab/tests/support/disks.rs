@@ -80,6 +80,12 @@ impl<'a> Disks<'a> {
         Path::new(&path_of(&self.all[node].mount)).join(below)
     }
 
+    /// Whether the device of a node has a block that begins with these bytes.
+    pub fn has_block(&self, node: &str, start: &[u8]) -> bool {
+        let image = std::fs::read(path_of(&self.all[node].image)).expect("the image is read");
+        image.chunks(4096).any(|block| block.starts_with(start))
+    }
+
     /// Switches a node off. Its disk keeps only what the kernel has written to it.
     pub fn cut_power(&mut self, node: &str) {
         /// EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH.

@@ -19,6 +19,7 @@ use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::seccomp::{Answer, Answerer, Listener, Notification, Notified, Route};
 use dunlin_sys::vmcopy::{Span, gather};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -99,6 +100,9 @@ impl Gate {
             Route::IfOtherMayMove => !self.movers.has(tid, call.args[0] as i32),
             Route::IfInView => !self.views.may_have(tid),
             Route::IfProxy => !(self.views.may_have(tid) && is_pipe(tid, call.args[0] as i32)),
+            Route::IfServed => {
+                !self.views.may_serve(tid) || i64::from(call.nr) == nr::SYNCFS && is_on_disk(tid, call.args[0] as i32)
+            }
             Route::NoteRules if call.args[1] <= SCOPES_AT => true,
             Route::NoteRules if self.queue(call) => return true,
             Route::NoteRules => self.note(tid, Kind::ScopedRules),
@@ -181,6 +185,12 @@ fn is_signal(call: &Notification) -> bool {
 fn is_pipe(tid: i32, number: i32) -> bool {
     let link = ProcDir::process(tid).link(&format!("fd/{number}"));
     link.is_ok_and(|link| link.as_os_str().as_bytes().starts_with(b"pipe:"))
+}
+
+/// Whether the file of a descriptor is on a block device. No file server is asked.
+fn is_on_disk(tid: i32, number: i32) -> bool {
+    let link = ProcDir::process(tid).path(&format!("fd/{number}"));
+    statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|it| it.stx_dev_major != 0)
 }
 
 fn confines_signals(call: &Notification) -> bool {

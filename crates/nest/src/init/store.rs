@@ -3,7 +3,7 @@
 
 use crate::mqueue::STAND_IN_KIND;
 use crate::shm::FORWARDING;
-use crate::store::VIEW_KIND;
+use crate::store::{VIEW_KIND, VOLUME_KIND};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use rustix::io::Errno;
@@ -32,7 +32,7 @@ pub struct Kept {
     pub callers: Vec<SocketAddr>,
 }
 
-/// The labels of the kind [`VIEW_KIND`].
+/// The labels of the kinds [`VIEW_KIND`] and [`VOLUME_KIND`].
 #[derive(Debug, Default)]
 pub struct Views(Mutex<BTreeSet<String>>);
 
@@ -40,11 +40,20 @@ impl Views {
     /// Whether a thread is in a view, or in a sandbox that could show one.
     pub fn may_have(&self, tid: i32) -> bool {
         let mounts = |dir: ProcDir| dir.link("ns/mnt").ok();
-        !lock(&self.0).is_empty() && mounts(ProcDir::process(tid)) != mounts(ProcDir::own())
+        self.has(VIEW_KIND) && mounts(ProcDir::process(tid)) != mounts(ProcDir::own())
+    }
+
+    /// The same, or whether the nest has a volume.
+    pub fn may_serve(&self, tid: i32) -> bool {
+        self.has(VOLUME_KIND) || self.may_have(tid)
+    }
+
+    fn has(&self, kind: &str) -> bool {
+        lock(&self.0).iter().any(|label| label.split('/').next() == Some(kind))
     }
 
     fn note(&self, label: &str) {
-        if label.split('/').next() == Some(VIEW_KIND) {
+        if let Some(VIEW_KIND | VOLUME_KIND) = label.split('/').next() {
             lock(&self.0).insert(label.into());
         }
     }

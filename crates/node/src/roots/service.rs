@@ -129,7 +129,8 @@ impl FileRoots {
         Ok(tell)
     }
 
-    fn recalls(&self, link: &Link) -> sleepers::Recalls {
+    /// The views and the volumes, once with each of their device numbers.
+    pub(crate) fn served_devices(&self) -> Vec<(FileSet, u64)> {
         let roots = self
             .devices()
             .into_iter()
@@ -138,17 +139,23 @@ impl FileRoots {
             .mounted_volumes()
             .into_iter()
             .map(|(id, device)| (FileSet::Volume(id), device));
+        roots.chain(volumes).collect()
+    }
+
+    fn recalls(&self, link: &Link) -> sleepers::Recalls {
         let mut all = sleepers::Recalls::new();
-        for (set, device) in roots.chain(volumes) {
-            if let Ok((Fulfilled::Recalls(nodes), _)) = link.ask(&Order::Recalls(set), None) {
-                all.extend(nodes.into_iter().map(|(node, count)| ((device, node), count)));
+        for of_set in self.served_devices().chunk_by(|one, other| one.0 == other.0) {
+            if let Ok((Fulfilled::Recalls(nodes), _)) = link.ask(&Order::Recalls(of_set[0].0), None) {
+                for (node, count) in nodes {
+                    all.extend(of_set.iter().map(|(_, device)| ((*device, node), count)));
+                }
             }
         }
         all
     }
 
     /// A new connection to the service.
-    pub(super) fn link(self: &Arc<Self>) -> io::Result<Link> {
+    pub(crate) fn link(self: &Arc<Self>) -> io::Result<Link> {
         self.service()?;
         Link::connect(&self.config.state_dir)
     }

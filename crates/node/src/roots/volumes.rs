@@ -33,7 +33,7 @@ struct KeptVolume {
 }
 
 impl Record for KeptVolume {
-    const KIND: &'static str = "volume";
+    const KIND: &'static str = dunlin_nest::store::VOLUME_KIND;
     const VERSION: u16 = 1;
 }
 

@@ -82,6 +82,8 @@ pub enum Route {
     IfInView,
     /// The same, if its descriptor may also be a proxy.
     IfProxy,
+    /// Passes it on if it may concern the files of a view or a volume.
+    IfServed,
     /// Notes whether the new rules of Landlock confine signals.
     NoteRules,
     /// Notes that the caller enforces rules of Landlock.
@@ -121,6 +123,8 @@ pub enum Answerer {
     Watches,
     /// For calls that copy the memory of another process.
     Copies,
+    /// For sync(2) and syncfs(2), of which FUSE tells its server nothing.
+    Syncs,
 }
 
 /// The filter compares the numbers in this order, so the two frequent calls come first.
@@ -167,6 +171,8 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_inotify_init1,     None,      T::Always,              R::IfInView,          A::Watches),
         row(libc::SYS_inotify_add_watch, None,      T::Always,              R::IfProxy,           A::Watches),
         row(libc::SYS_inotify_rm_watch,  None,      T::Always,              R::IfProxy,           A::Watches),
+        row(libc::SYS_sync,              None,      T::NoCookie,            R::IfServed,          A::Syncs),
+        row(libc::SYS_syncfs,            None,      T::NoCookie,            R::IfServed,          A::Syncs),
         row(libc::SYS_setsid,            Some(66),  T::NoCookie,            R::NoteSession,       A::Init),
         row(libc::SYS_prctl,             None,      T::Reaps,               R::NoteReaper,        A::Init),
         row(libc::SYS_process_vm_readv,  None,      T::Unmarked,            R::IfOtherMayMove,    A::Copies),
