@@ -3,8 +3,11 @@
 //! The directory is never renamed, because it may be a mount point. Its entries go to and from `.dunlin-volume/copy`.
 //! `.dunlin-volume/state` lies with the files, so that a disk that is not mounted does not pass for an empty volume.
 
+use super::steps::Spot;
+use super::tree::protections::{self, Protections};
 use super::tree::{Tree, names_in, properties_of, reopen, set_properties};
 use crate::local::{VOLUME_DIRECTORY, file_system, is_reserved, link_of};
+use dunlin_proto::form;
 use dunlin_proto::volumes::{CopyKind, VolumeId};
 use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
@@ -20,6 +23,8 @@ const KINDS: [(CopyKind, &str); 3] = [
 ];
 pub(super) const COPY: &str = crate::local::VOLUME_COPY;
 pub(super) const SPARE: &str = "spare";
+/// The file with the [`Protections`] of a whole copy, if that has any. Its name ends in its version.
+const PROTECTIONS: &str = "protections-1";
 
 pub(super) struct Disk {
     id: VolumeId,
@@ -130,8 +135,37 @@ impl Disk {
     pub fn remove(&self, name: &str) -> io::Result<()> {
         match std::fs::remove_dir_all(self.path(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                let top = subdirectory(&self.private, name)?;
+                let tree = Tree { top: &top, user: 0 };
+                protections::lift_all(tree, &tree.scan(|_| Ok(true))?)?;
+                std::fs::remove_dir_all(self.path(name))
+            }
             removed => removed,
         }
+    }
+
+    /// Keeps these for [`Disk::bring_up`]. The caller syncs.
+    pub fn note_protections(&self, all: &Protections) -> io::Result<()> {
+        if !all.is_empty() {
+            return std::fs::write(self.path(PROTECTIONS), form::encode(&Vec::from_iter(all))?);
+        }
+        match fs::unlinkat(&self.private, PROTECTIONS, AtFlags::empty()) {
+            Err(Errno::NOENT) => Ok(()),
+            removed => Ok(removed?),
+        }
+    }
+
+    fn protect(&self) -> io::Result<()> {
+        let all: Vec<(u64, u32)> = match std::fs::read(self.path(PROTECTIONS)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            bytes => form::decode(&bytes?)?,
+        };
+        let mut all = Protections::from_iter(all);
+        if let Some(of_top) = all.remove(&fs::fstat(self.aside(COPY)?)?.st_ino) {
+            all.insert(fs::fstat(&self.directory)?.st_ino, of_top);
+        }
+        protections::apply(self.tree(), &all)
     }
 
     pub fn has_copy(&self) -> bool {
@@ -187,6 +221,10 @@ impl Disk {
         let properties = properties_of(&copy)?;
         self.move_entries(&copy, &self.directory)?;
         set_properties(&self.directory, &properties)?;
+        // The vote is over, so the volume must come up.
+        if let Err(error) = self.protect() {
+            tracing::error!(%error, "files of a volume have lost the flags of chattr +i or +a");
+        }
         Ok(fs::fsync(&self.directory).and_then(|()| fs::fsync(&copy))?)
     }
 
@@ -198,15 +236,22 @@ impl Disk {
 
     /// What a process outside the nest has put in the way is kept under another name.
     fn move_entries(&self, from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
+        let lift = |top: &OwnedFd, spot: &Spot| protections::set(Tree { top, user: 0 }, spot, 0);
+        lift(&self.directory, &Spot::TOP)?;
         for name in entries_of(from)? {
             let rename = || fs::renameat_with(from, &name[..], to, &name[..], RenameFlags::NOREPLACE);
-            match rename() {
+            let spot = Spot::Named(name.clone());
+            let renamed = match rename() {
+                Err(Errno::PERM) => lift(from, &spot).map(|()| rename())?,
+                renamed => renamed,
+            };
+            match renamed {
                 Err(Errno::EXIST) => {
                     let stray = format!("stray-{:016x}", dunlin_sys::random());
                     tracing::warn!(name = ?String::from_utf8_lossy(&name), stray, "a file was in the way of a volume");
                     fs::renameat(to, &name[..], &self.private, stray).and_then(|()| rename())?;
                 }
-                renamed => renamed?,
+                renamed => renamed.map_err(|error| spot.blame(error))?,
             }
         }
         Ok(())
@@ -216,6 +261,7 @@ impl Disk {
     pub fn forget(&self) -> io::Result<()> {
         if !self.has_copy() {
             self.remove(COPY).and(self.remove(SPARE))?;
+            self.note_protections(&Protections::new())?;
             std::fs::remove_file(self.path("state"))?;
             fs::unlinkat(&self.directory, VOLUME_DIRECTORY, AtFlags::REMOVEDIR)?;
         }

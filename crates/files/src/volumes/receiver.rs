@@ -2,6 +2,7 @@
 
 use super::disk::{COPY, Disk, SPARE};
 use super::steps::{CopyStep, MAX_COMPARED, Receipt, Shape, Spot};
+use super::tree::protections::{self, Protections};
 use super::tree::{Tree, read_at, reopen, set_properties};
 use crate::local::{Inode, is_reserved, link_of, stat_at};
 use crate::server::{BLOCK, Server};
@@ -36,6 +37,7 @@ pub(super) struct Receiver<'a> {
     /// The inode numbers that programs see, both ways. A file that was removed may be left in one of them.
     numbers: HashMap<Inode, u64>,
     files: HashMap<u64, Inode>,
+    protections: Protections,
 }
 
 pub(super) fn tell(channel: &mut Channel, receipt: &Receipt) -> io::Result<()> {
@@ -58,12 +60,14 @@ impl<'a> Receiver<'a> {
             selected: None,
             numbers: HashMap::new(),
             files: HashMap::new(),
+            protections: Protections::new(),
         })
     }
 
     /// Answers [`CopyStep::Begin`], and returns when the copy is whole and durable.
     pub fn receive(mut self, channel: &mut Channel, epoch: u64, taken: u64) -> io::Result<()> {
         let mut old = self.tree().scan(|_| Ok(true))?;
+        protections::lift_all(self.tree(), &old)?;
         // The copy is changed in place, which must not reach a backup that `cp -l` has made.
         for spot in old.linked_outside() {
             self.remove(&spot)?;
@@ -94,6 +98,7 @@ impl<'a> Receiver<'a> {
         self.server.table.inherit_numbers(self.numbers, epoch);
         self.disk.remove(SPARE)?;
         self.disk.check_empty()?;
+        self.disk.note_protections(&self.protections)?;
         Ok(fs::syncfs(&self.copy)?)
     }
 
@@ -154,6 +159,10 @@ impl<'a> Receiver<'a> {
                     let file = Inode::of(&stat_at(selected, b"")?);
                     self.numbers.insert(file, number);
                     self.files.insert(number, file);
+                    match properties.protection {
+                        0 => self.protections.remove(&file.1),
+                        flags => self.protections.insert(file.1, flags),
+                    };
                 }
                 CopyStep::Check => tell(channel, &Receipt::Done)?,
                 CopyStep::Sync => {

@@ -73,6 +73,9 @@ pub struct FileProperties {
     pub times: [FileTime; 2],
     /// The names and values of its extended attributes.
     pub extended: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Its FS_IMMUTABLE_FL and FS_APPEND_FL. See ioctl_iflags(2).
+    #[serde(default)]
+    pub protection: u32,
 }
 
 /// What the receiver is to do.

@@ -2,6 +2,8 @@
 //!
 //! The volume of a user other than root has only that user's files. So whatever is read or written there, the user could too.
 
+pub(super) mod protections;
+
 use super::steps::{FileProperties, Shape, Spot};
 use crate::local::{Inode, is_reserved, link_of, stat_at};
 use crate::wire::FileTime;
@@ -16,8 +18,11 @@ pub(super) const MAX_NAMES: usize = 2_000_000;
 const MAX_PATH_BYTES: usize = 256 << 20;
 /// The size limit of an attribute's value, and of the list of names. See xattr(7).
 const MAX_EXTENDED: usize = 64 << 10;
-/// Each machine labels its files by its own policy.
-const LABEL: &[u8] = b"security.selinux";
+/// The attributes that stay on their disk. Each machine labels its files by its own policy. XFS shows each ACL under a second
+/// name, which another file system would keep after the ACL has changed.
+const OF_DISK: [&[u8]; 3] = [b"security.selinux", b"trusted.SGI_ACL_FILE", b"trusted.SGI_ACL_DEFAULT"];
+/// How the attributes begin that only tell one kind of file system how to store a file.
+const HINTS: [&[u8]; 3] = [b"btrfs.", b"bcachefs.", b"bcachefs_effective."];
 
 /// What stat(2) shows of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +34,7 @@ pub(super) struct Look {
     pub links: u32,
     pub modified: FileTime,
     pub changed: FileTime,
+    pub is_protected: bool,
 }
 
 impl Look {
@@ -41,6 +47,7 @@ impl Look {
             links: 0,
             modified: (0, 0),
             changed: (0, 0),
+            is_protected: false,
         }
     }
 }
@@ -158,6 +165,7 @@ impl Tree<'_> {
             links: stat.stx_nlink,
             modified: (stat.stx_mtime.tv_sec, stat.stx_mtime.tv_nsec),
             changed: (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec),
+            is_protected: protection_of(&stat) != 0,
         };
         Ok((Inode::of(&stat), look))
     }
@@ -214,7 +222,7 @@ fn extended_names(link: &str) -> io::Result<Vec<Vec<u8>>> {
     }
     let names = list
         .split(|byte| *byte == 0)
-        .filter(|name| !matches!(*name, b"" | LABEL));
+        .filter(|name| !name.is_empty() && !OF_DISK.contains(name));
     Ok(names.map(<[u8]>::to_vec).collect())
 }
 
@@ -232,7 +240,20 @@ pub(super) fn properties_of(file: &OwnedFd) -> io::Result<FileProperties> {
         mode: stat.stx_mode.into(),
         times: [stat.stx_atime, stat.stx_mtime].map(|time| (time.tv_sec, time.tv_nsec)),
         extended,
+        protection: protection_of(&stat),
     })
+}
+
+fn check_extended(name: &[u8], changed: rustix::io::Result<()>) -> io::Result<()> {
+    if HINTS.iter().any(|start| name.starts_with(start)) {
+        return Ok(());
+    }
+    changed.map_err(|error| io::Error::other(format!("its attribute {}: {error}", String::from_utf8_lossy(name))))
+}
+
+/// FS_IMMUTABLE_FL and FS_APPEND_FL, which statx(2) shows with the same bits.
+fn protection_of(stat: &Statx) -> u32 {
+    (stat.stx_attributes & (fs::StatxAttributes::IMMUTABLE | fs::StatxAttributes::APPEND)).bits() as u32
 }
 
 /// The owner comes first, because chown(2) clears set-user-ID bits and capabilities.
@@ -246,11 +267,15 @@ pub(super) fn set_properties(file: &OwnedFd, wanted: &FileProperties) -> io::Res
         AtFlags::EMPTY_PATH,
     )?;
     for name in extended_names(&link)? {
-        fs::removexattr(&link, &name[..])?;
+        match fs::removexattr(&link, &name[..]) {
+            Err(Errno::NODATA) => {}
+            removed => check_extended(&name, removed)?,
+        }
     }
-    for (name, value) in &wanted.extended {
+    // An owner of version 1 sends the names of XFS.
+    for (name, value) in wanted.extended.iter().filter(|it| !OF_DISK.contains(&&it.0[..])) {
         let set = fs::setxattr(&link, &name[..], value, fs::XattrFlags::empty());
-        set.map_err(|error| io::Error::other(format!("its attribute {}: {error}", String::from_utf8_lossy(name))))?;
+        check_extended(name, set)?;
     }
     if FileType::from_raw_mode(wanted.mode) != FileType::Symlink {
         fs::chmod(&link, Mode::from_raw_mode(wanted.mode))?;

@@ -5,6 +5,7 @@ mod content;
 mod durability;
 mod faults;
 mod following;
+mod protections;
 mod refusals;
 
 use crate::support::agent::{Agent, agent_spec};
