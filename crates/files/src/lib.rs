@@ -16,6 +16,7 @@ pub mod link;
 mod local;
 pub mod mount;
 mod outlet;
+mod pids;
 mod process;
 mod server;
 pub mod service;

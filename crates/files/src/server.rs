@@ -416,7 +416,15 @@ impl Errand<'_> {
                 self.offsets.settle(table, None);
                 Ok(Done)
             }
-            FileCall::TestLock { opening, locker, lock } => self.test_lock(opening, locker, lock).map(Locks),
+            FileCall::TestLock {
+                opening,
+                locker,
+                lock,
+                wants_pid,
+            } => Ok(match self.test_lock(opening, locker, lock)? {
+                Some((found, Some(pid))) if wants_pid => FileAnswer::LockOf(found, pid),
+                found => Locks(Vec::from_iter(found.map(|it| it.0))),
+            }),
             FileCall::Records { node, process } => self.records(node, process).map(Locks),
             FileCall::ReleaseRecords { node, process } => {
                 table.remove_records((holder, node, process));

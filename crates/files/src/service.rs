@@ -103,6 +103,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
     // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).
     net::listen(&socket, i32::MAX)?;
     let (identity, daemon) = (Identity::temporary()?, Arc::<Daemon>::default());
+    crate::pids::use_nest(&root)?;
     let offsets = Flag::new()?;
     let service = Arc::new(Service {
         identity: ServiceIdentity {

@@ -229,6 +229,9 @@ pub enum FileCall {
         opening: u64,
         locker: Locker,
         lock: RangeLock,
+        /// Whether the client knows [`FileAnswer::LockOf`].
+        #[serde(default)]
+        wants_pid: bool,
     },
     /// The record locks that a process has of a node.
     Records { node: u64, process: u64 },
@@ -330,6 +333,8 @@ pub enum FileAnswer {
     Lease(Strength),
     /// The answer to [`FileCall::Delegate`], with the changes before it.
     Delegated(Stamp),
+    /// A record lock of the process with this PID in the nest.
+    LockOf(RangeLock, i32),
 }
 
 /// A time in seconds since 1970, and nanoseconds.

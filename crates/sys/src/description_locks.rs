@@ -20,11 +20,13 @@ pub fn set(file: BorrowedFd<'_>, wanted: Range) -> Result<(), Errno> {
 }
 
 /// A lock that is in the way of this one. It has no [`Range::write`] if there is none.
-pub fn test(file: BorrowedFd<'_>, wanted: Range) -> Result<Range, Errno> {
+///
+/// It comes with the PID of its process, which is -1 for the lock of a description.
+pub fn test(file: BorrowedFd<'_>, wanted: Range) -> Result<(Range, i32), Errno> {
     fcntl(file, libc::F_OFD_GETLK, wanted)
 }
 
-fn fcntl(file: BorrowedFd<'_>, command: i32, range: Range) -> Result<Range, Errno> {
+fn fcntl(file: BorrowedFd<'_>, command: i32, range: Range) -> Result<(Range, i32), Errno> {
     let mut lock = libc::flock {
         l_type: range.write.map_or(libc::F_UNLCK, i32::from) as i16,
         l_whence: libc::SEEK_SET as i16,
@@ -35,9 +37,10 @@ fn fcntl(file: BorrowedFd<'_>, command: i32, range: Range) -> Result<Range, Errn
     // SAFETY: the kernel reads and writes one `struct flock`, which outlives the call.
     check(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) }.into())?;
     let kind = i32::from(lock.l_type);
-    Ok(Range {
+    let found = Range {
         write: (kind != libc::F_UNLCK).then_some(kind == libc::F_WRLCK),
         start: lock.l_start as u64,
         length: lock.l_len as u64,
-    })
+    };
+    Ok((found, lock.l_pid))
 }

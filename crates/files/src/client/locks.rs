@@ -191,17 +191,35 @@ impl View {
 
     pub(super) fn test_lock(self: &Arc<Self>, asked: Asked, reply: ReplyLock) {
         let (opening, lock) = (self.opening(asked.handle), asked.lock);
-        let done = move |_: &View, result| match result {
-            Ok(FileAnswer::Locks(found)) => {
-                let found = found.first().copied().unwrap_or(RangeLock { write: None, ..lock });
-                let kind = TYPES.iter().position(|kind| *kind == found.write).unwrap_or_default();
-                let last = found.length.checked_sub(1).map(|more| found.start.saturating_add(more));
-                reply.locked(found.start, last.unwrap_or(i64::MAX as u64), kind as i32, 0);
-            }
-            other => reply.error(replies::error(other)),
+        let done = move |_: &View, result| {
+            // The kernel takes the PID of a process on this machine, and translates it for the caller.
+            let (found, holder) = match result {
+                Ok(FileAnswer::LockOf(found, pid)) => (Some(found), crate::pids::on_machine(pid)),
+                Ok(FileAnswer::Locks(found)) => (found.first().copied(), None),
+                other => return reply.error(replies::error(other)),
+            };
+            let found = found.unwrap_or(RangeLock { write: None, ..lock });
+            let kind = TYPES.iter().position(|kind| *kind == found.write).unwrap_or_default();
+            let last = found.length.checked_sub(1).map(|more| found.start.saturating_add(more));
+            reply.locked(
+                found.start,
+                last.unwrap_or(i64::MAX as u64),
+                kind as i32,
+                holder.unwrap_or(0) as u32,
+            );
         };
         self.run(move |view| match asked.locker() {
-            Ok(locker) => view.call(asked.caller, None, FileCall::TestLock { opening, locker, lock }, done),
+            Ok(locker) => view.call(
+                asked.caller,
+                None,
+                FileCall::TestLock {
+                    opening,
+                    locker,
+                    lock,
+                    wants_pid: true,
+                },
+                done,
+            ),
             Err(error) => done(view, Err(error)),
         });
     }

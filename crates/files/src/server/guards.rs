@@ -84,21 +84,19 @@ impl Guards {
         result
     }
 
-    pub(super) fn blocker(&self, file: &OwnedFd, pid: Option<i32>, wanted: RangeLock) -> Option<RangeLock> {
+    pub(super) fn blocker(&self, file: &OwnedFd, pid: Option<i32>, wanted: RangeLock) -> Option<GuardedLock> {
         let reaches =
             |one: RangeLock, other: RangeLock| one.length == 0 || one.start.saturating_add(one.length) > other.start;
         let blocks = |it: &&GuardedLock| {
             wanted.write.is_some() && Some(it.pid) != pid && reaches(it.lock, wanted) && reaches(wanted, it.lock)
         };
         self.all().iter().find_map(|state| {
-            Some(
-                lock(state)
-                    .locks
-                    .get(&identify(file, "").ok()?)?
-                    .iter()
-                    .find(blocks)?
-                    .lock,
-            )
+            lock(state)
+                .locks
+                .get(&identify(file, "").ok()?)?
+                .iter()
+                .find(blocks)
+                .copied()
         })
     }
 

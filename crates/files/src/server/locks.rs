@@ -36,7 +36,13 @@ impl Errand<'_> {
         }
     }
 
-    pub(super) fn test_lock(&self, opening: u64, locker: Locker, wanted: RangeLock) -> Result<Vec<RangeLock>> {
+    /// A lock that is in the way, with the PID of its process in the nest.
+    pub(super) fn test_lock(
+        &self,
+        opening: u64,
+        locker: Locker,
+        wanted: RangeLock,
+    ) -> Result<Option<(RangeLock, Option<i32>)>> {
         let opening = self.table.held_opening(self.holder, opening)?;
         let of = match locker {
             Locker::Process(process) => Some((self.holder, opening.node, process)),
@@ -46,13 +52,26 @@ impl Errand<'_> {
             .guards
             .blocker(&opening.file, of.and_then(|of| self.table.pid_of(of)), wanted)
         {
-            return Ok(vec![guarded]);
+            return Ok(Some((guarded.lock, Some(guarded.pid))));
         }
         let own = of.and_then(|of| self.table.records(of));
         let file = own.as_deref().unwrap_or(&opening.file);
-        let found = description_locks::test(file.as_fd(), range(wanted)).map_err(errno)?;
-        let Range { write, start, length } = found;
-        Ok(Vec::from_iter(write.map(|_| RangeLock { write, start, length })))
+        let (Range { write, start, length }, owner) =
+            description_locks::test(file.as_fd(), range(wanted)).map_err(errno)?;
+        if write.is_none() {
+            return Ok(None);
+        }
+        let found = RangeLock { write, start, length };
+        if owner > 0 {
+            return Ok(Some((found, crate::pids::in_nest(owner))));
+        }
+        let mut others = self
+            .table
+            .records_on(opening.node)
+            .into_iter()
+            .filter(|it| Some(it.0) != of);
+        let holder = others.find(|(_, it)| locks_of(&it.file).is_ok_and(|all| all.contains(&found)));
+        Ok(Some((found, holder.and_then(|(_, it)| it.pid))))
     }
 
     /// The client's kernel has checked that the caller owns the file. A lease that is refused here counts as broken.

@@ -342,6 +342,14 @@ impl Table {
         lock(&self.inner).records.get(&of).map(|it| it.file.clone())
     }
 
+    /// The record locks of all processes on the file of a node.
+    pub(super) fn records_on(&self, node: u64) -> Vec<(RecordsOf, Records)> {
+        let inner = lock(&self.inner);
+        let file_of = |node| inner.nodes.get(&node).map(|it| it.value.key.file);
+        let same = inner.records.iter().filter(|(of, _)| file_of(of.1) == file_of(node));
+        same.map(|(of, it)| (*of, it.clone())).collect()
+    }
+
     pub(super) fn pid_of(&self, of: RecordsOf) -> Option<i32> {
         lock(&self.inner).records.get(&of)?.pid
     }

@@ -33,6 +33,20 @@ fn writers_at_home_and_elsewhere_wait_while_the_holder_moves() {
     until("the writer elsewhere has the locks", || far.ask("len(got)") == "3");
 }
 
+#[test]
+fn the_holder_of_a_record_lock_is_named() {
+    let it = Apart::new("root-holder");
+    let [mut holder, mut asker] = ["holder", "asker"].map(|name| it.agent(name));
+    it.lab.move_process(asker.pid, "n2");
+    let open = "import struct; f = os.open('pid', os.O_CREAT | os.O_RDWR)";
+    does(&mut holder, &[open, "fcntl.lockf(f, fcntl.LOCK_SH)"]);
+    does(&mut asker, &[open, "fcntl.lockf(f, fcntl.LOCK_SH)"]);
+    it.lab.move_process(holder.pid, "n2");
+    let ask = "struct.unpack('hhqqi4x', fcntl.fcntl(f, fcntl.F_GETLK, struct.pack('h30x', fcntl.F_WRLCK)))[4]";
+    assert_eq!(asker.ask(ask), holder.pid.to_string());
+    assert_eq!(holder.ask(ask), asker.pid.to_string());
+}
+
 #[derive(PartialEq)]
 enum Rival {
     AtHome,
