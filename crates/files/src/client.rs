@@ -11,6 +11,7 @@ pub(crate) mod callers;
 mod capabilities;
 mod copies;
 mod delegations;
+mod devices;
 mod handles;
 mod holds;
 mod inbox;
@@ -50,7 +51,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Instant;
 
-/// How many threads read the kernel's requests. One of them never waits for the server.
+/// How many threads read the kernel's requests for each device. One of them never waits for the server.
 const READERS: usize = 4;
 
 /// The files of one other node, or of a volume.
@@ -67,7 +68,6 @@ pub(crate) struct View {
     has_upkeep: Condvar,
     locks: locks::Locks,
     files: Mutex<permits::OpenFiles>,
-    inbox: inbox::Inbox,
 }
 
 #[derive(Default)]
@@ -122,22 +122,41 @@ impl View {
             has_upkeep: Condvar::new(),
             locks: locks::Locks::default(),
             files: Mutex::default(),
-            inbox: inbox::Inbox::new(device.try_clone()?),
         });
-        let mut config = fuser::Config::default();
-        config.n_threads = Some(READERS);
-        let session = fuser::Session::from_fd(kernel::Kernel(view.clone()), device, fuser::SessionACL::All, config)?;
-        view.caches.notify_by(session.notifier());
-        let [served, kept, caching] = [(); 3].map(|()| view.clone());
-        crate::spawn("view", move || {
-            if let Err(error) = session.run() {
-                tracing::error!(?set, %error, "these files are not shown any more");
-            }
-            served.end_upkeep();
-        });
+        view.connect(device, 0)?;
+        let [kept, caching] = [(); 2].map(|()| view.clone());
         crate::spawn("upkeep", move || kept.keep_up());
         crate::spawn("follower", move || caching.keep_caches());
         Ok(view)
+    }
+
+    /// See [`Order::ServeDevice`](crate::control::Order::ServeDevice). The view ends with its first device, which has the number 0.
+    pub fn connect(self: &Arc<Self>, device: OwnedFd, number: u64) -> io::Result<()> {
+        let session = self.caches.devices().add(|index| {
+            let (mut config, inbox) = (fuser::Config::default(), inbox::Inbox::new(device.try_clone()?));
+            config.n_threads = Some(READERS);
+            let kernel = kernel::Kernel(self.clone(), index);
+            let session = fuser::Session::from_fd(kernel, device, fuser::SessionACL::All, config)?;
+            let notifier = session.notifier();
+            Ok((
+                devices::Device {
+                    number,
+                    notifier,
+                    inbox,
+                },
+                session,
+            ))
+        })?;
+        let view = self.clone();
+        crate::spawn("view", move || {
+            if let Err(error) = session.run() {
+                tracing::error!(set = ?view.set, %error, "these files are not shown any more");
+            }
+            if number == 0 {
+                view.end_upkeep();
+            }
+        });
+        Ok(())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

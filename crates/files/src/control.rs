@@ -28,6 +28,9 @@ pub(crate) const IS_UNCACHED: u64 = 2;
 /// Other nodes use its offset.
 pub(crate) const SHARES_OFFSET: u64 = 4;
 
+/// How many device numbers a view has at most.
+pub const MAX_DEVICES: usize = 32;
+
 /// The files that a view shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FileSet {
@@ -112,6 +115,12 @@ pub enum Order {
     Unguard,
     /// syncfs(2) of a node, or sync(2) without one, for the thread with this TID on the machine. It can take any time.
     Sync(FileSet, Option<u64>, u32),
+    /// Comes with the FUSE device of one more file system of a view, whose files have this device number.
+    ServeDevice(FileSet, u64),
+    /// The answer is such a number under which the kernel has this node, or 0 for the view's first. ENOENT if it has no such node.
+    DeviceOf(FileSet, u64),
+    /// Views will mount these mounts of the nest. That must not keep them busy.
+    Loosen(Vec<u64>),
 }
 
 /// How many processes [`Fulfilled::Openers`] has at most.

@@ -3,6 +3,7 @@
 //!
 //! A view is the root directory of a mount namespace of its own. Directories of this node, such as /proc, are mounted in it.
 
+mod devices;
 mod points;
 mod volumes;
 
@@ -24,7 +25,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock, Mutex};
 
 /// The device through which the kernel talks to a FUSE server.
 pub const DEVICE: &str = "/dev/fuse";
@@ -41,8 +42,9 @@ pub struct Mounted {
     pub namespace: OwnedFd,
     /// The directory from which the paths of its files begin.
     pub root: OwnedFd,
-    /// The device number of its files.
+    /// The device number of its top directory.
     pub device: u64,
+    others: Arc<Mutex<devices::Others>>,
 }
 
 /// The device and the inode of a file, and its type. No server is asked.
@@ -81,11 +83,9 @@ pub(crate) fn new_connection(name: &str) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((device, new))
 }
 
-/// A mount of a new view, which is in no directory yet.
-fn new_view(link: &Link, set: FileSet, name: &str, flags: MountAttrFlags) -> io::Result<OwnedFd> {
-    let (device, new) = new_connection(name)?;
-    link.tell(&Order::Serve(set), Some(device.as_fd()))?;
-    drop(device);
+/// A mount of a new view, which is in no directory yet. `order` gets its device number.
+fn new_view(link: &Link, order: impl FnOnce(u64) -> Order, name: &str, flags: MountAttrFlags) -> io::Result<OwnedFd> {
+    let (connection, new) = new_connection(name)?;
     // A device number may mean another device here.
     let root = mount::fsmount(
         &new,
@@ -93,6 +93,8 @@ fn new_view(link: &Link, set: FileSet, name: &str, flags: MountAttrFlags) -> io:
         flags | MountAttrFlags::MOUNT_ATTR_NODEV,
     )?;
     let (device, ..) = identify(&root)?;
+    link.tell(&order(device), Some(connection.as_fd()))?;
+    drop(connection);
     let (major, minor) = (fs::major(device), fs::minor(device));
     // /sys may be read-only. The default is 128 KiB.
     let _ = std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), READ_AHEAD_KIB);
@@ -106,7 +108,12 @@ pub(crate) fn attach(tree: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>)
 impl Mounted {
     /// Mounts a new view of a node's files, in a copy of the nest's mount namespace. `name` is the source in its mountinfo.
     pub fn make(link: &Link, node: Slot, name: &str, nest: BorrowedFd<'_>) -> io::Result<Mounted> {
-        let root = new_view(link, FileSet::Root(node), name, MountAttrFlags::empty())?;
+        let root = new_view(
+            link,
+            |_| Order::Serve(FileSet::Root(node)),
+            name,
+            MountAttrFlags::empty(),
+        )?;
         // setns(2) gives a process the topmost mount as its root.
         let (namespace, ()) = in_copy_of_mounts(nest, || {
             Ok(mount::move_mount(
@@ -128,6 +135,7 @@ impl Mounted {
             namespace,
             root,
             device,
+            others: Arc::default(),
         })
     }
 
@@ -145,12 +153,12 @@ impl Mounted {
 
     /// Has the kernel drop the names that no process uses. A remount does that.
     pub fn prune(&self) -> io::Result<()> {
-        let context = mount::fspick(
-            &self.root,
-            "",
-            FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC,
-        )?;
-        Ok(mount::fsconfig_reconfigure(context)?)
+        let how = FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC;
+        let others = self.other_roots();
+        for root in others.iter().map(|it| &*it.1).chain([&self.root]) {
+            mount::fsconfig_reconfigure(mount::fspick(root, "", how)?)?;
+        }
+        Ok(())
     }
 
     /// Opens a node with O_PATH, under its true name. `path` is where its process has last seen it.
@@ -236,8 +244,10 @@ impl Mounted {
         // Any lookup of the name drops what is below it: that of the next call, and that of a user who could guess it.
         static SECRET: LazyLock<u64> = LazyLock::new(dunlin_sys::random);
         let name = format!(".dunlin-{:x}-{number:x}", *SECRET);
+        // The kernel finds a socket by the inode of its file, and each device has its own inodes.
+        let root = self.other_root_for(link, number)?;
         let bind = || {
-            let scaffold = self.look_up(Path::new(&name))?;
+            let scaffold = look_up(root.as_deref().unwrap_or(&self.root), Path::new(&name))?;
             bind_below(&scaffold, socket, Path::new(OsStr::from_bytes(address))).map(|()| scaffold)
         };
         in_own_thread(|| self.expecting(link, Expectation::Socket(number), bind)).map(drop)
@@ -286,7 +296,7 @@ impl Mounted {
     }
 
     fn is_node(&self, file: &OwnedFd, number: u64) -> bool {
-        identify(file).is_ok_and(|(device, inode, _)| (device, inode) == (self.device, number))
+        identify(file).is_ok_and(|(device, inode, _)| inode == number && self.has(device))
     }
 
     fn found(&self, number: u64, path: &[u8]) -> Option<OwnedFd> {
@@ -311,9 +321,8 @@ impl Mounted {
     /// The last name of a path, and the nearest of its directories that is in the view.
     fn place_of(&self, path: &[u8]) -> io::Result<(OwnedFd, Vec<u8>)> {
         let path = Path::new(OsStr::from_bytes(path));
-        let is_ours = |it: &OwnedFd| {
-            identify(it).is_ok_and(|(device, _, kind)| (device, kind) == (self.device, FileType::Directory))
-        };
+        let is_ours =
+            |it: &OwnedFd| identify(it).is_ok_and(|(device, _, kind)| kind == FileType::Directory && self.has(device));
         let directory = path
             .ancestors()
             .skip(1)

@@ -212,6 +212,9 @@ impl Service {
                 let view = view.inspect_err(|error| tracing::error!(?set, %error, "a view has not started"));
                 lock(&self.views).insert(set, view.map_err(errno)?);
             }
+            Order::ServeDevice(set, number) => self.view(set)?.connect(fd?, number).map_err(errno)?,
+            Order::DeviceOf(set, node) => return self.view(set)?.device_of(node).map(Fulfilled::Number),
+            Order::Loosen(mounts) => table.loosen(mounts),
             Order::Pin(set, path) => self.view(set)?.pin(&path)?,
             Order::KeepName(set, at, node) => self.view(set)?.keep_name(at, node),
             Order::Outside(all) => *lock(&self.daemon.outside) = all,

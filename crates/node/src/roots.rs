@@ -3,6 +3,7 @@
 //! The file service (`dunlin_files`) does the work. This room starts it, connects it with the services of other nodes, and
 //! mounts its views. [`Root`] is the file root of the processes of one move.
 
+mod devices;
 mod guard;
 mod mount_points;
 mod root;
@@ -48,7 +49,8 @@ pub struct GetSharedDirectories;
 
 request!(GetSharedDirectories, "shared-directories", Vec<SharedDirectory>);
 
-/// Init keeps the mount namespace and the root directory of a view with this record.
+/// Init keeps the mount namespace and the root directory of a view with this record. Its [devices](Mounted::kept_devices)
+/// come before those two.
 #[derive(Debug, Serialize, Deserialize)]
 struct KeptView {
     node: Slot,
@@ -74,6 +76,7 @@ struct View {
     bound: Mutex<Vec<PathBuf>>,
     /// The volumes that are known to be mounted in it.
     volumes: Mutex<BTreeSet<VolumeId>>,
+    outcomes: Mutex<devices::Outcomes>,
 }
 
 /// Knows the file roots of this node's processes.
@@ -121,6 +124,7 @@ impl FileRoots {
             let bound = bound.iter().map(|path| OsStr::from_bytes(path).into()).collect();
             // A view whose service has ended cannot even be looked at.
             if let Ok(view) = Mounted::of(FileSet::Root(node), namespace, root)
+                .and_then(|mounted| mounted.with_devices(entry.fds))
                 .and_then(|mounted| View::new(node, mounted, service, bound))
             {
                 lock(&this.views).insert(node, view);
@@ -141,6 +145,7 @@ impl FileRoots {
         });
         self.serve_connections(services);
         self.serve_volumes(services);
+        devices::serve(self, services);
     }
 
     /// Whether the nodes share their root directory, so that no files have to follow a program.
@@ -191,11 +196,11 @@ impl FileRoots {
         Ok(Root::new(self.clone(), node, self.view_unless_own(node)?))
     }
 
-    /// The device number of each view, with its node.
+    /// The device numbers of all views, each with its node.
     pub fn devices(&self) -> Vec<(u64, Slot)> {
         lock(&self.views)
             .iter()
-            .map(|(node, view)| (view.mounted.device, *node))
+            .flat_map(|(node, view)| view.mounted.devices().into_iter().map(|it| (it, *node)))
             .collect()
     }
 
@@ -207,13 +212,18 @@ impl FileRoots {
             .collect()
     }
 
-    /// Like [`FileRoots::open`], but first mounts in the view what the two nodes have begun to share.
+    /// Like [`FileRoots::open`], but first mounts in the view what the two nodes have begun to share, and the
+    /// new file systems of the other one.
     pub fn open_anew(self: &Arc<Self>, node: Option<Slot>) -> io::Result<Root> {
         if let Some(other) = node.filter(|node| *node != self.peers.own()) {
             let view = self.view_of(other)?;
-            self.show_volumes_in(&view);
             // Its files are served also while its daemon is away.
-            let theirs = self.peers.ask(other, &GetSharedDirectories).unwrap_or_default();
+            let theirs = self.peers.ask(other, &GetSharedDirectories);
+            if theirs.is_ok() {
+                devices::update(self, &view);
+            }
+            self.show_volumes_in(&view);
+            let theirs = theirs.unwrap_or_default();
             let (own, _mounting) = (NestFiles::new(self.nest.root(), &[]), lock(&self.mounting));
             let shared = theirs
                 .iter()
@@ -241,7 +251,7 @@ impl FileRoots {
     fn view_with(&self, device: u64) -> Option<Arc<View>> {
         lock(&self.views)
             .values()
-            .find(|view| view.mounted.device == device)
+            .find(|view| view.mounted.has(device))
             .cloned()
     }
 
@@ -273,17 +283,27 @@ impl FileRoots {
             mounted.map_err(|error| io::Error::other(format!("FUSE ({DEVICE}) does not work here: {error}")))?;
         let view = View::new(node, mounted, service, Vec::new())?;
         // The first call would count this against its own deadline. It asks again if this fails.
-        log(
-            "connecting to the file service of another node",
-            self.connect(node, Traffic::Calls(FileSet::Root(node))),
-        );
-        // With the state directory, a program reaches this node's daemon.
-        let optional = [Path::new(JOURNAL), &self.config.state_dir];
-        let paths = KERNEL_TREES.iter().map(Path::new).chain(optional);
-        self.bind(&view, &Vec::from_iter(paths.map(Path::to_owned)))?;
+        let connected = self.connect(node, Traffic::Calls(FileSet::Root(node)));
+        if connected.is_ok() {
+            devices::furnish(self, &view);
+        }
+        log("connecting to the file service of another node", connected);
+        self.bind(&view, &self.own_paths())?;
         lock(&self.views).insert(node, view.clone());
         mount_points::tell_outside(self);
         Ok(view)
+    }
+
+    /// The directories of this node that each view has.
+    fn own_paths(&self) -> Vec<PathBuf> {
+        // With the state directory, a program reaches this node's daemon.
+        let optional = [Path::new(JOURNAL), &self.config.state_dir];
+        KERNEL_TREES
+            .iter()
+            .map(Path::new)
+            .chain(optional)
+            .map(Path::to_owned)
+            .collect()
     }
 
     /// Mounts those of these directories in a view that both nodes have, and stores the view.
@@ -301,6 +321,10 @@ impl FileRoots {
                 Some(Err(error)) => return Err(io::Error::other(format!("mounting {}: {error}", path.display()))),
             }
         }
+        self.store(view)
+    }
+
+    fn store(&self, view: &View) -> io::Result<()> {
         let record = KeptView {
             node: view.node,
             service: view.service,
@@ -309,9 +333,12 @@ impl FileRoots {
                 .map(|path| path.as_os_str().as_bytes().to_vec())
                 .collect(),
         };
-        self.nest
-            .shelf()
-            .keep(view.node.0, &record, &[mounted.namespace.as_fd(), mounted.root.as_fd()])
+        let (mounted, devices) = (&view.mounted, view.mounted.kept_devices());
+        let fds = devices
+            .iter()
+            .map(AsFd::as_fd)
+            .chain([mounted.namespace.as_fd(), mounted.root.as_fd()]);
+        self.nest.shelf().keep(view.node.0, &record, &Vec::from_iter(fds))
     }
 }
 
@@ -321,6 +348,7 @@ impl View {
         Ok(Arc::new(View {
             node,
             volumes: Mutex::default(),
+            outcomes: Mutex::default(),
             mounted,
             service,
             name,

@@ -282,8 +282,8 @@ impl<'a> NestFiles<'a> {
                 || self.around(file).is_some_and(|it| it.is_of_root(file, stat, path));
         }
         let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
-        if let Some(view) = root.view() {
-            return device == view.device;
+        if root.view().is_some() {
+            return root.shows(device);
         }
         let is_below = |top: &&str| Path::new(OsStr::from_bytes(path)).starts_with(top);
         let is_other = || {
@@ -330,9 +330,10 @@ impl<'a> NestFiles<'a> {
             });
         }
         // The server of a view is not asked. It may be dead, and the size and time of its files decide nothing.
-        let of_view = self.view().and_then(|view| {
+        let of_view = self.view().and(self.file_root).and_then(|root| {
             let stat = cached_stat(file.as_fd()).ok()?;
-            (makedev(stat.stx_dev_major, stat.stx_dev_minor) == view.device).then_some(stat)
+            root.shows(makedev(stat.stx_dev_major, stat.stx_dev_minor))
+                .then_some(stat)
         });
         let wanted = StatxFlags::BASIC_STATS | StatxFlags::MNT_ID;
         let stat = of_view.map_or_else(|| statx(&file, "", AtFlags::EMPTY_PATH, wanted), Ok)?;

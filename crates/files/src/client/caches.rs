@@ -4,6 +4,7 @@
 //! directory, which a request may hold that waits for the server. So names have a thread of their own.
 
 use super::callers::await_replies_taken;
+use super::devices::Devices;
 use super::ledger::{Ledger, Stale, TAKEN_WITHIN};
 use crate::server::Period;
 use crate::wire::{Changes, EntryName, Grant, HEARTBEAT, TERM};
@@ -16,7 +17,7 @@ use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// How many nodes and names the owner of a volume caches in one period.
@@ -31,7 +32,7 @@ pub(super) struct Caches {
 
 struct KernelCaches {
     ledger: Mutex<Ledger>,
-    notifier: OnceLock<Notifier>,
+    devices: Devices,
 }
 
 /// Names to be dropped, and who is told when that is done.
@@ -39,15 +40,15 @@ type Job = (Vec<Stale>, Sender<()>);
 
 impl Caches {
     pub fn new(ledger: Ledger) -> Caches {
-        let (ledger, notifier) = (Mutex::new(ledger), OnceLock::new());
-        let (kernel, (jobs, queue)) = (Arc::new(KernelCaches { ledger, notifier }), channel());
+        let (ledger, devices) = (Mutex::new(ledger), Devices::default());
+        let (kernel, (jobs, queue)) = (Arc::new(KernelCaches { ledger, devices }), channel());
         let shared = kernel.clone();
         crate::spawn("names", move || shared.work(&queue));
         Caches { kernel, jobs }
     }
 
-    pub fn notify_by(&self, notifier: Notifier) {
-        let _ = self.kernel.notifier.set(notifier);
+    pub fn devices(&self) -> &Devices {
+        &self.kernel.devices
     }
 
     /// Hold it until the kernel has got the reply with a grant, so that no invalidation comes before.
@@ -67,7 +68,7 @@ impl Caches {
         if !ledger.lease(node, handle, version) {
             drop(ledger);
             // The kernel would drop them only when the caller wakes, which may be after another open.
-            if self.kernel.notify(|it| it.inval_inode(INodeNo(node), 0, 0)) {
+            if self.kernel.notify(node, |it| it.inval_inode(INodeNo(node), 0, 0)) {
                 self.ledger().emptied(node, handle, version);
             } else {
                 return FopenFlags::empty();
@@ -96,7 +97,7 @@ impl Caches {
     /// Has the kernel write back and drop the pages of a range. A length of 0 means the rest. It waits for locked pages.
     pub fn drop_pages(&self, node: u64, offset: u64, length: u64) {
         self.kernel
-            .notify(|it| it.inval_inode(INodeNo(node), offset as i64, length as i64));
+            .notify(node, |it| it.inval_inode(INodeNo(node), offset as i64, length as i64));
     }
 
     /// Has the kernel look a name up at its next use. The caller must not be a request that holds the directory.
@@ -192,17 +193,19 @@ fn confirm(channel: &mut Channel, goes_on: bool) -> io::Result<()> {
 }
 
 impl KernelCaches {
-    fn notify(&self, send: impl FnOnce(&Notifier) -> io::Result<()>) -> bool {
-        self.notifier.get().is_some_and(|notifier| send(notifier).is_ok())
+    fn notify(&self, node: u64, send: impl Fn(&Notifier) -> io::Result<()>) -> bool {
+        self.devices.of(node).filter(|it| send(&it.notifier).is_err()).count() == 0
     }
 
     fn drop_attributes(&self, node: u64) {
-        self.notify(|it| it.inval_inode(INodeNo(node), -1, 0));
+        self.notify(node, |it| it.inval_inode(INodeNo(node), -1, 0));
     }
 
     /// The name stays in use until a lookup finds that it has changed. A process that works below it keeps its path.
     fn expire(&self, directory: u64, name: &[u8]) {
-        self.notify(|it| it.expire_entry(INodeNo(directory), OsStr::from_bytes(name)));
+        self.notify(directory, |it| {
+            it.expire_entry(INodeNo(directory), OsStr::from_bytes(name))
+        });
     }
 
     fn expire_all(&self, stale: &[Stale]) {
@@ -228,7 +231,7 @@ impl KernelCaches {
                     self.expire_all(&stale);
                     let listed = lock(&self.ledger).listings.take_stale();
                     for directory in listed {
-                        self.notify(|it| it.inval_inode(INodeNo(directory), 0, 0));
+                        self.notify(directory, |it| it.inval_inode(INodeNo(directory), 0, 0));
                     }
                     let _ = done.send(());
                     stale.retain(|it| it.is_recent);

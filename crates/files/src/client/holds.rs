@@ -38,6 +38,10 @@ impl Holds {
         is_new
     }
 
+    pub fn has_present(&self, node: u64) -> bool {
+        self.held.contains_key(&node)
+    }
+
     pub fn has(&self, node: u64) -> bool {
         self.held.contains_key(&node) || self.lost.contains_key(&node)
     }

@@ -34,7 +34,8 @@ const NEEDED: InitFlags = InitFlags::FUSE_POSIX_LOCKS
     .union(InitFlags::FUSE_HAS_EXPIRE_ONLY)
     .union(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
 
-pub(super) struct Kernel(pub Arc<View>);
+/// A view, and the index of one of its [devices](super::devices).
+pub(super) struct Kernel(pub Arc<View>, pub usize);
 
 pub(crate) fn at(parent: INodeNo, name: &OsStr) -> EntryName {
     EntryName {
@@ -81,6 +82,11 @@ impl Kernel {
         self.0.send(Caller::of(request), None, call, done);
     }
 
+    /// The kernel counts the requests of each device apart.
+    fn number_of(&self, request: RequestId) -> u64 {
+        request.0 ^ ((self.1 as u64) << 56)
+    }
+
     fn expected(&self, request: &Request) -> Option<Expectation> {
         self.0.state().expected.get(&request.pid()).cloned()
     }
@@ -89,19 +95,23 @@ impl Kernel {
         match (self.expected(request), what) {
             (Some(Expectation::Socket(_)), NewEntry::Directory(_)) => sockets::new_scaffold(replies::FOR_EVER, reply),
             (Some(Expectation::Socket(node)), _) => {
-                self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply))
+                self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply))
             }
             (_, what @ NewEntry::Special(mode, _)) if replies::kind(mode) == FileType::Socket => {
-                let caller = Caller::of(request);
+                let (caller, device) = (Caller::of(request), self.1);
                 self.0.run(move |view| {
                     let call = match view.binds_at_root(caller, &at, mode & 0o7777) {
                         true => FileCall::Lookup(at),
                         false => FileCall::Make { at, what, umask },
                     };
-                    view.call(caller, Some(caller.rights()), call, replies::entry(None, reply));
+                    view.call(caller, Some(caller.rights()), call, replies::entry(device, None, reply));
                 });
             }
-            (_, what) => self.checked(request, FileCall::Make { at, what, umask }, replies::entry(None, reply)),
+            (_, what) => self.checked(
+                request,
+                FileCall::Make { at, what, umask },
+                replies::entry(self.1, None, reply),
+            ),
         }
     }
 
@@ -125,14 +135,14 @@ impl Kernel {
     }
 
     fn create_as(&self, request: &Request, at: EntryName, (flags, mode, umask): (i32, u32, u32), reply: ReplyCreate) {
-        let (caller, flags) = (Caller::of(request), flags as u32);
+        let (caller, flags, device) = (Caller::of(request), flags as u32, self.1);
         self.0.run(move |view| {
             let rights = Some(caller.rights());
             view.call(
                 caller,
                 rights.clone(),
                 FileCall::Create { at, flags, mode, umask },
-                replies::created(rights, flags, reply),
+                replies::created(device, rights, flags, reply),
             );
         });
     }
@@ -165,7 +175,7 @@ impl Filesystem for Kernel {
 
     /// Programs do not expect EINTR of a file, so only the wait for a lock ends.
     fn interrupt(&self, _: &Request, request: RequestId) -> Result<(), Errno> {
-        self.0.interrupt(request.0);
+        self.0.interrupt(self.number_of(request));
         Ok(())
     }
 
@@ -176,6 +186,7 @@ impl Filesystem for Kernel {
             .get(&(at.parent, at.name.clone()))
             .and_then(|node| state.pinned.get(node))
         {
+            self.0.caches.devices().note(found.node, self.1);
             let generation = Generation(found.generation);
             return reply.entry_with_ttls(&Duration::ZERO, &replies::FOR_EVER, &replies::attr(found), generation);
         }
@@ -186,7 +197,7 @@ impl Filesystem for Kernel {
                 reply.error(Errno::ENOMEM)
             }
             Some(Expectation::Rename([_, to], _)) if to == at => match kept {
-                Some(node) => self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply)),
+                Some(node) => self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply)),
                 None => reply.error(Errno::ENOENT),
             },
             // Another thread has followed the rename already.
@@ -194,11 +205,11 @@ impl Filesystem for Kernel {
                 reply.error(Errno::ENOMEM)
             }
             Some(Expectation::Name(name, node) | Expectation::Rename([name, _], node)) if name == at => {
-                self.unchecked(request, FileCall::Hold(node), replies::entry(None, reply))
+                self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply))
             }
             Some(Expectation::Socket(_)) if at.parent == ROOT => sockets::new_scaffold(Duration::ZERO, reply),
             Some(Expectation::Socket(_)) => reply.error(Errno::ENOENT),
-            _ => self.0.look_up(Caller::of(request), at, reply),
+            _ => self.0.look_up(Caller::of(request), self.1, at, reply),
         }
     }
 
@@ -362,7 +373,7 @@ impl Filesystem for Kernel {
             Some(Expectation::Blank(node)) => self.unchecked(
                 request,
                 FileCall::Hold(node),
-                replies::created(None, flags as u32, reply),
+                replies::created(self.1, None, flags as u32, reply),
             ),
             _ => self.create_as(request, at(parent, OsStr::new("")), (flags, mode, umask), reply),
         }
@@ -540,7 +551,8 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         let asked = Asked::new(request, node, handle, Some(owner), range(kind, start, last));
-        self.0.set_lock(asked, waits.then(|| request.request_id().0), reply);
+        self.0
+            .set_lock(asked, waits.then(|| self.number_of(request.request_id())), reply);
     }
 
     fn flock(
@@ -555,7 +567,8 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         let asked = Asked::new(request, node, handle, None, range(kind, 0, u64::MAX));
-        self.0.set_lock(asked, waits.then(|| request.request_id().0), reply);
+        self.0
+            .set_lock(asked, waits.then(|| self.number_of(request.request_id())), reply);
     }
 
     fn ioctl(

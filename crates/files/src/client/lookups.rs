@@ -7,9 +7,9 @@ use dunlin_sys::rights::Rights;
 use std::sync::Arc;
 
 impl View {
-    pub(super) fn look_up(self: &Arc<Self>, caller: Caller, at: EntryName, reply: fuser::ReplyEntry) {
+    pub(super) fn look_up(self: &Arc<Self>, caller: Caller, device: usize, at: EntryName, reply: fuser::ReplyEntry) {
         let renames = self.caches.ledger().renames;
-        let (directory, done) = (at.parent, replies::entry(Some((at.clone(), renames)), reply));
+        let (directory, done) = (at.parent, replies::entry(device, Some((at.clone(), renames)), reply));
         let surveyed = self.caches.ledger().surveyed(&at, caller.thread);
         if let Some(found) = surveyed {
             return self.run(move |view| done(view, view.guard(caller, &at, Ok(FileAnswer::Node(found)))));

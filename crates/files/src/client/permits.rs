@@ -82,7 +82,11 @@ impl View {
 
     /// For a write of dirty pages.
     pub(super) fn begin_page_write(&self, node: u64) -> Option<PageWrite> {
-        self.inbox.arrive(|| Some(self.pages(node)?.begin_write()))
+        self.caches
+            .devices()
+            .first()?
+            .inbox
+            .arrive(|| Some(self.pages(node)?.begin_write()))
     }
 
     /// For a write(2) that the server has carried out. Older kernels drop its pages only before it.
@@ -214,8 +218,12 @@ impl View {
         else {
             return Err(Errno::IO);
         };
-        let device = self.inbox.device.clone();
-        let raise = move || dunlin_sys::fdcalls::raise_fuse_size(device.as_fd(), node, size);
+        let devices = Vec::from_iter(self.caches.devices().of(node).map(|it| it.inbox.device.clone()));
+        let raise = move || {
+            for device in devices {
+                dunlin_sys::fdcalls::raise_fuse_size(device.as_fd(), node, size);
+            }
+        };
         self.pages(node).inspect(|it| it.follow_size(size, read_end, raise));
         Ok(())
     }
@@ -265,10 +273,12 @@ impl View {
     }
 
     fn give_back(&self, node: u64, pages: &Pages, is_recalled: bool) {
+        // The inbox of the first device counts the arrivals of all.
+        let await_queued = || self.caches.devices().of(node).for_each(|it| it.inbox.await_queued());
         let tell = |leaves| {
-            self.inbox.await_queued();
+            await_queued();
             while pages.await_writes() {
-                self.inbox.await_queued();
+                await_queued();
             }
             // It fails only if the server has lost its permits.
             let _ = self.lanes.ask(None, FileCall::GiveBack { node, leaves }, &mut || false);

@@ -36,7 +36,11 @@ pub(super) fn data(reply: ReplyData) -> impl FnOnce(&View, Result<FileAnswer>) {
 }
 
 /// `at` is the name, if the server may grant it, with the count of renames before the call.
-pub(super) fn entry(at: Option<(EntryName, u64)>, reply: ReplyEntry) -> impl FnOnce(&View, Result<FileAnswer>) {
+pub(super) fn entry(
+    device: usize,
+    at: Option<(EntryName, u64)>,
+    reply: ReplyEntry,
+) -> impl FnOnce(&View, Result<FileAnswer>) {
     move |view, result| {
         let (found, grant) = match result {
             Ok(FileAnswer::Node(found)) => (Some(found), found.grant),
@@ -45,6 +49,7 @@ pub(super) fn entry(at: Option<(EntryName, u64)>, reply: ReplyEntry) -> impl FnO
         };
         view.want_caches();
         found.inspect(|it| view.count_lookup(it));
+        found.inspect(|it| view.caches.devices().note(it.node, device));
         let mut ledger = view.caches.ledger();
         let at = at.filter(|(_, renames)| *renames == ledger.renames && ledger.accept(grant).is_some_and(|it| it.name));
         let lasts = found.map(|it| view.note(&mut ledger, &it)).unwrap_or_default();
@@ -99,6 +104,7 @@ pub(super) fn attributes(node: u64, reply: ReplyAttr) -> impl FnOnce(&View, Resu
 
 /// Also for a blank file without a name, whose call has held only its node.
 pub(super) fn created(
+    device: usize,
     rights: Option<Rights>,
     flags: u32,
     reply: ReplyCreate,
@@ -110,6 +116,7 @@ pub(super) fn created(
             other => return reply.error(error(other)),
         };
         view.count_lookup(&found);
+        view.caches.devices().note(found.node, device);
         // The call may have truncated a file that was there.
         drop(view.begin_change(found.node));
         let (handle, generation) = (view.add_handle(opening, rights), Generation(found.generation));

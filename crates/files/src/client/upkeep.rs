@@ -6,6 +6,7 @@ use super::{State, View};
 use crate::control::{FileSet, Wish};
 use crate::wire::{FileAnswer, FileCall, NodeAttributes};
 use dunlin_sys::mutex::{IgnorePoison, lock_after};
+use rustix::io::{Errno, Result};
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
@@ -66,6 +67,9 @@ impl View {
         let times = state.upkeep.holds.forget(node, times);
         if !state.upkeep.holds.has(node) {
             state.kept.forget(node);
+            if !state.pinned.contains_key(&node) {
+                self.caches.devices().forget(node);
+            }
         }
         if times > 0 && !state.pinned.contains_key(&node) {
             state.upkeep.held.remove(&node);
@@ -74,6 +78,14 @@ impl View {
                 self.has_upkeep.notify_all();
             }
         }
+    }
+
+    /// See [`Order::DeviceOf`](crate::control::Order::DeviceOf).
+    pub fn device_of(&self, node: u64) -> Result<u64> {
+        let state = self.state();
+        let is_held = state.upkeep.holds.has_present(node) || state.pinned.contains_key(&node);
+        let device = self.caches.devices().of(node).next().filter(|_| is_held);
+        device.map(|it| it.number).ok_or(Errno::NOENT)
     }
 
     /// Begins a period, if there is none.

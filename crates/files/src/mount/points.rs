@@ -19,7 +19,7 @@ impl Mounted {
         for name in crate::names_of(path.as_os_str().as_bytes()) {
             let next = look_up(&last, Path::new(OsStr::from_bytes(name)))?;
             let (device, node, _) = identify(&next)?;
-            if device != self.device {
+            if !self.has(device) {
                 break;
             }
             link.tell(
@@ -53,7 +53,7 @@ impl Mounted {
         if to == *from {
             return Ok(());
         }
-        if identify(&new)?.0 != self.device {
+        if !self.has(identify(&new)?.0) {
             return Err(io::ErrorKind::CrossesDevices.into());
         }
         let old = self

@@ -28,7 +28,11 @@ impl Mounted {
             MountAttrFlags::MOUNT_ATTR_NOEXEC,
             below.contains(StatVfsMountFlags::NOEXEC),
         );
-        let mounted = Mounted::of(set, nest.try_clone_to_owned()?, new_view(link, set, "volume", flags)?)?;
+        let mounted = Mounted::of(
+            set,
+            nest.try_clone_to_owned()?,
+            new_view(link, |_| Order::Serve(set), "volume", flags)?,
+        )?;
         link.tell(&Order::Volume(id, VolumeOrder::Cover(mounted.device)), None)?;
         Ok(mounted)
     }
@@ -50,6 +54,7 @@ impl Mounted {
         Ok(Mounted {
             namespace: namespace.try_clone_to_owned()?,
             root: root.try_clone_to_owned()?,
+            others: self.others.clone(),
             ..*self
         })
     }

@@ -49,7 +49,7 @@ impl Errand<'_> {
         Ok(FileAnswer::Opened(opening, grant))
     }
 
-    /// A view is one mount for all file systems of this node, so their flags are checked here.
+    /// The mounts of a view lack the flags of this node's, so those are checked here.
     fn open_program(&self, program: &Node) -> Result<OwnedFd> {
         let link = link_of(&program.file);
         self.as_caller(|| fs::accessat(CWD, &link, Access::EXEC_OK, AtFlags::EACCESS))?;

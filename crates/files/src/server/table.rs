@@ -4,6 +4,7 @@
 //! holds it. Closing may block, so it never happens under the lock.
 
 mod inheritance;
+mod tops;
 
 pub use inheritance::Holds;
 
@@ -37,6 +38,8 @@ pub(crate) struct Node {
 pub(crate) struct Key {
     pub mount: u64,
     file: Inode,
+    /// For the top directory of a mount: a hash of its name. Linux gives the other numbers to the next mount.
+    top: Option<u16>,
 }
 
 impl Key {
@@ -102,6 +105,7 @@ struct Inner {
     nodes: HashMap<u64, Entry<Node>>,
     numbers: HashMap<Key, u64>,
     numbering: inheritance::Numbering,
+    tops: tops::Tops,
     openings: HashMap<u64, Entry<Opening>>,
     /// A description of ours for each process with record locks. It has them as locks of its own (F_OFD_SETLK).
     records: HashMap<RecordsOf, Records>,
@@ -143,6 +147,7 @@ impl Node {
         let key = Key {
             mount: stat.stx_mnt_id,
             file: Inode::of(&stat),
+            top: tops::mark_of(&file, &stat),
         };
         let kind = FileType::from_raw_mode(stat.stx_mode.into());
         Ok((Node { file, kind, key }, stat))
@@ -205,13 +210,19 @@ impl Table {
         if node.key == self.root.key {
             return Ok(ROOT);
         }
+        let key = node.key;
+        self.hold_file(holder, user, node)
+            .inspect(|number| self.close_top(*number, key))
+    }
+
+    fn hold_file(&self, holder: u64, user: u32, node: Node) -> Result<u64> {
         let mut inner = lock(&self.inner);
         if let Some(number) = inner.numbers.get(&node.key).copied() {
             return inner.hold_node(holder, number).map(|()| number);
         }
         inner.charge(holder, user, self.share)?;
         // Programs compare inode numbers, and SQLite stops writing if that of its file has changed.
-        let mut number = inner.numbering.of(node.key.file);
+        let mut number = tops::number_of(node.key).unwrap_or(inner.numbering.of(node.key.file));
         while number <= ROOT || number >= FIRST_SCAFFOLD || inner.nodes.contains_key(&number) {
             number = number.wrapping_add((node.key.mount % 4093 + 1) << 48 | 1 << 62);
         }
@@ -259,7 +270,12 @@ impl Table {
         }
         let inner = lock(&self.inner);
         let entry = inner.nodes.get(&number).filter(|entry| is_meant(entry));
-        entry.map(|entry| entry.value.clone()).ok_or(Errno::STALE)
+        let node = entry.ok_or(Errno::STALE)?.value.clone();
+        let Some(path) = inner.tops.closed.get(&number).cloned() else {
+            return Ok(node);
+        };
+        drop(inner);
+        self.open_top(node.key, &path).map(Arc::new).ok_or(Errno::STALE)
     }
 
     /// Holds a new opening of a node, and returns its number.
@@ -416,6 +432,7 @@ impl Inner {
         self.nodes.get_mut(&number)?.release(holder, times).then_some(())?;
         let entry = self.nodes.remove(&number)?;
         self.numbers.remove(&entry.value.key);
+        self.tops.closed.remove(&number);
         self.refund(entry.user);
         Some(entry.value)
     }

@@ -5,6 +5,7 @@ mod caches;
 mod datagrams;
 mod deaths;
 mod delegations;
+mod devices;
 mod fifos;
 mod identities;
 mod labs;

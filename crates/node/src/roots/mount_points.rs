@@ -106,7 +106,7 @@ fn points<'a>(all: &[MountInfo], served: &[&'a Mounted]) -> impl Iterator<Item =
     let by_id = BTreeMap::from_iter(all.iter().map(|it| (it.id, it)));
     all.iter().filter_map(move |mount| {
         let parent = by_id.get(&mount.parent)?;
-        let mounted = served.iter().find(|it| it.device == parent.device)?;
+        let mounted = served.iter().find(|it| it.has(parent.device))?;
         let rest = mount.point.strip_prefix(&parent.point).ok()?;
         Some((*mounted, mount.id, parent.top.join(rest)))
     })

@@ -155,6 +155,10 @@ impl FileRoot for Root {
         })
     }
 
+    fn shows(&self, device: u64) -> bool {
+        self.mounted().is_some_and(|it| it.has(device))
+    }
+
     fn is_view(&self, device: u64) -> bool {
         self.roots.view_with(device).is_some()
     }

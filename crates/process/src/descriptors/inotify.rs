@@ -216,10 +216,11 @@ impl FileWatch {
         let found = files.path(&self.file, OFlags::NOFOLLOW, rights);
         // A view also shows the other node's directory where this node lacks a shared one.
         let device = found.as_ref().ok().and_then(|file| Some(identify(proc_fd(file))?.0));
-        if files
-            .view()
-            .is_some_and(|view| self.file.is_of_root() || device == Some(view.device))
-        {
+        let is_shown = files
+            .file_root()
+            .zip(device)
+            .is_some_and(|(root, device)| root.shows(device));
+        if is_shown || files.view().is_some() && self.file.is_of_root() {
             return Err(Box::new(obstacle(
                 pid,
                 "file",

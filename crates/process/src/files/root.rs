@@ -18,7 +18,7 @@ use std::sync::Arc;
 pub struct RootView<'a> {
     /// The root directory.
     pub root: BorrowedFd<'a>,
-    /// The device number of the other node's files.
+    /// The device number of the top directory. See [`FileRoot::shows`] for the others.
     pub device: u64,
     /// The directories of this node that are mounted in it.
     pub bound: &'a [PathBuf],
@@ -52,6 +52,8 @@ pub trait FileRoot: std::fmt::Debug {
     /// With a sandbox: the file root as the processes outside see it.
     fn outer(&self) -> Option<&dyn FileRoot>;
 
+    /// Whether the view of these files has this device number.
+    fn shows(&self, device: u64) -> bool;
     /// Whether any view of this node has this device number.
     fn is_view(&self, device: u64) -> bool;
     /// The number of a file (O_PATH) with this mount, device and inode.

@@ -15,6 +15,7 @@ mod viewers;
 mod whereabouts;
 
 pub use outer::{mounts_of, shows_devices};
+pub use paths::mount_of;
 pub use read::MAX_MOUNTS;
 pub use table::{MountTable, NestMounts};
 pub use viewers::Viewers;

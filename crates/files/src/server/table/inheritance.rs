@@ -41,9 +41,16 @@ fn listed<T>(entries: &HashMap<u64, Entry<T>>) -> Vec<(u64, Arc<T>, Holds)> {
 impl Table {
     /// The inode number that programs see of a file on the root's mount.
     pub fn number_of(&self, file: Inode) -> u64 {
-        let (key, inner) = (Key { file, ..self.root.key }, lock(&self.inner));
+        let (key, inner) = (
+            Key {
+                file,
+                top: None,
+                ..self.root.key
+            },
+            lock(&self.inner),
+        );
         match inner.numbers.get(&key) {
-            _ if key == self.root.key => ROOT,
+            _ if file == self.root.key.file => ROOT,
             Some(number) => *number,
             None => inner.numbering.of(file),
         }

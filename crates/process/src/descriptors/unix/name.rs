@@ -187,7 +187,7 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
     }
     // An acceptor was bound by a path that only the daemon could use.
     if let (Some(root), Some((device, number))) = (files.file_root(), identify(proc_fd(&file)))
-        && root.view().is_some_and(|view| view.device == device)
+        && root.shows(device)
     {
         file = root.find(number, &path_to(&file)?)?;
     }

@@ -111,16 +111,21 @@ impl<'a> Outer<'a> {
         Ok(Some(found))
     }
 
-    /// Adds the mounts of this node that lie below those of the table, and are not covered there. A view shows them as plain
-    /// directories.
+    /// Adds the mounts of this node that lie below those of the table, and are not covered there. A view on the source may have
+    /// shown them as plain directories.
     pub fn complete(&self, table: &mut MountTable) -> io::Result<()> {
         let mut index = 0;
-        while let Some(above) = table.mounts.get(index).cloned().filter(|_| self.files.view().is_none()) {
+        let view = self.files.file_root().filter(|it| it.view().is_some());
+        while let Some(above) = table.mounts.get(index).cloned() {
             let path = table
                 .outer(&above)
                 .filter(|it| it.is_of_root())
                 .map(|it| it.as_path().to_owned());
-            for below in &self.mounts {
+            for below in self
+                .mounts
+                .iter()
+                .filter(|it| view.is_none_or(|view| view.shows(it.device)))
+            {
                 let Some(rest) = path
                     .as_ref()
                     .filter(|it| **it != below.point)

@@ -66,7 +66,7 @@ pub(super) fn visible(root: impl AsFd, mount: &MountInfo) -> io::Result<Option<O
 }
 
 /// The mount that a path leads into. A program cannot race with this, as it can with a lookup.
-pub(super) fn mount_of(all: &[MountInfo], path: &Path) -> Option<u64> {
+pub fn mount_of(all: &[MountInfo], path: &Path) -> Option<u64> {
     let above = Vec::from_iter(all.iter().filter(|it| path.starts_with(&it.point)));
     let first = above
         .iter()

@@ -1,0 +1,68 @@
+//! Each file system of a file root has a device number of its own on other nodes.
+
+use super::{Apart, does};
+use crate::support::until;
+
+/// A new program tells which of these paths have equal devices.
+const GROUPS: &str = "(lambda all: [all.index(it) for it in all])(os.popen('stat -c %d . top/a top/a/in top/b again top/a/back').readlines())";
+
+#[test]
+fn programs_stop_at_the_mounts_of_their_first_node() {
+    let it = Apart::new("root-devices");
+    it.at_home(
+        "new() { mkdir -p $1; mount -t tmpfs none $1; }; new top/a; new top/a/in; new top/b; new idle; \
+         mkdir again plain top/a/back; mount --bind top/b again; mount --bind plain top/a/back; touch top/file top/b/file",
+    );
+    let [mut first, second] = ["first", "second"].map(|name| it.agent(name));
+    assert_eq!(first.ask(GROUPS), "[0, 1, 2, 3, 3, 0]");
+    it.lab.move_process(first.pid, "n2");
+    assert_eq!(first.ask(GROUPS), "[0, 1, 2, 3, 3, 0]");
+    does(&mut first, &["os.system('rm -rf --one-file-system top 2>/dev/null')"]);
+    assert_eq!(it.at_home("find top -type f"), "top/b/file\n");
+
+    // The view keeps no mount busy, and the next arrival brings the new ones.
+    it.at_home("umount idle; touch idle/below; mkdir late; mount -t tmpfs none late; touch late/file");
+    it.lab.move_process(second.pid, "n2");
+    until("the view has followed", || {
+        first.ask("os.popen('find . -xdev -type f').read()") == "'./idle/below\\n'"
+    });
+}
+
+#[test]
+fn what_a_program_has_of_another_file_system_moves() {
+    let it = Apart::new("root-devices-held");
+    it.at_home("mkdir other; mount -t tmpfs none other");
+    let [mut server, mut near] = ["server", "near"].map(|name| it.agent(name));
+    let enter = "import socket; os.chdir('other'); here = os.getcwd(); top = os.stat('.')";
+    does(&mut near, &[enter]);
+    does(
+        &mut server,
+        &[
+            enter,
+            "gone = open('gone', 'w+b', 0); os.unlink('gone')",
+            "f = open('mapped', 'w+b'); f.truncate(2); m = mmap.mmap(f.fileno(), 0)",
+            "door = socket.socket(socket.AF_UNIX); door.bind('door'); door.listen()",
+        ],
+    );
+    let call = "c = socket.socket(socket.AF_UNIX); c.connect('door'); c.send(b'x'); c.close()";
+    for node in ["n2", "n3", "n1"] {
+        it.lab.move_process(server.pid, node);
+        does(
+            &mut server,
+            &[&format!("gone.write(b'{node}'); m[:] = b'{node}'; m.flush()")],
+        );
+        assert_eq!(it.at_home("cat other/mapped"), node);
+        let same = "os.getcwd() == here, os.stat('.').st_dev == os.stat(gone.fileno()).st_dev != os.stat('..').st_dev";
+        assert_eq!(server.ask("os.path.samestat(top, os.stat('.'))"), "True", "{node}");
+        assert_eq!(server.ask(same), "(True, True)", "{node}");
+        does(&mut near, &[call]);
+        assert_eq!(server.ask("door.accept()[0].recv(1)"), "b'x'", "{node}");
+        does(&mut server, &[call]);
+        assert_eq!(server.ask("door.accept()[0].recv(1)"), "b'x'", "{node}");
+        if node == "n2" {
+            it.lab.signal_daemon(node, 9);
+            it.lab.start_daemon(node);
+        }
+    }
+    assert_eq!(server.ask("os.pread(gone.fileno(), 9, 0)"), "b'n2n3n1'");
+}
