@@ -21,6 +21,12 @@ impl Table {
         }
     }
 
+    /// Whether `keeper` keeps one of the ids of an entry.
+    pub(crate) fn concerns(&self, entry: &EntryChange, keeper: Slot) -> bool {
+        let mut ids = entry.ids.iter().chain([&entry.pid]);
+        ids.any(|id| self.keeper(*id) == Some(keeper))
+    }
+
     /// Whether a node is dead, as far as this one knows.
     pub fn is_dead(&self, slot: Slot) -> bool {
         slot != self.here && !self.succession.is_living(slot)

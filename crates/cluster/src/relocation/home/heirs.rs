@@ -106,13 +106,12 @@ impl Home {
             Stage::Leased | Stage::Aborted { .. } => None,
         });
         let all = self.given_back.iter().chain(committed.flatten());
-        let concerns = |entry: &&EntryChange| {
-            let mut ids = entry.ids.iter().chain([&entry.pid]);
-            ids.any(|id| self.table.keeper(*id) == Some(keeper))
-        };
         // The daemon knows the processes that are here.
         let elsewhere = all.filter(|entry| entry.node != self.here);
-        elsewhere.filter(concerns).cloned().collect()
+        elsewhere
+            .filter(|it| self.table.concerns(it, keeper))
+            .cloned()
+            .collect()
     }
 
     /// Forgets the moves whose outcome the other nodes have decided without this one. The processes count as where they were

@@ -81,6 +81,8 @@ impl Home {
                 Stage::Leased | Stage::Aborted { .. } => false,
             });
         }
+        // The node has got these entries back already. It may have moved or ended their processes since.
+        self.given_back.retain(|entry| !self.table.concerns(entry, node));
         let there = self.table.entries().filter(|(_, entry)| entry.place.node() == node);
         self.lost
             .extend(there.map(|(pid, entry)| (pid, (entry.incarnation, 0))));

@@ -560,3 +560,18 @@ fn a_home_without_memory_decides_nothing_that_it_may_have_decided() {
     assert_eq!(s_says(&mut home, OTHER, SourceToHome::Abort), [aborted]);
     assert_eq!(home.table().whereabouts(ROOT), Whereabouts::Known(Place::At(D)));
 }
+
+#[test]
+fn an_heir_gives_no_entry_back_to_a_later_nest() {
+    let living = |nodes: &[Slot], has_died| HomeEvent::Succeed {
+        living: crate::succession::Succession::new(nodes.iter().copied()),
+        has_died,
+    };
+    let mut heir = Home::restore(T, M, S, Ledger::default());
+    heir.handle(T, living(&[S, D], true));
+    heir.handle(T, HomeEvent::Learn(vec![EntryChange { node: D, ..news() }]));
+    heir.handle(T, living(&[HERE, S, D], false));
+    assert_eq!(heir.entries_for(HERE).len(), 1);
+    heir.handle(T, HomeEvent::NodeLost(HERE));
+    assert!(heir.entries_for(HERE).is_empty());
+}
