@@ -6,7 +6,7 @@ use super::callers::{Caller, DAEMON_PATIENCE};
 use super::{View, replies};
 use crate::DELETED;
 use crate::control::{FileSet, Wish};
-use crate::wire::{EntryName, FileAnswer, FileCall};
+use crate::wire::{EntryName, FileAnswer, FileCall, ROOT};
 use dunlin_sys::mutex::lock;
 use rustix::io::{Errno, Result};
 use std::collections::HashMap;
@@ -26,6 +26,8 @@ pub(super) struct KeptNames {
     former: Vec<(EntryName, Instant)>,
     /// The threads whose mounts the daemon has seen, each with a hash of its mountinfo.
     examined: HashMap<u32, u64>,
+    /// The generation of the server's nodes in which the pins were last found right.
+    pins_checked_in: u64,
 }
 
 impl KeptNames {
@@ -67,6 +69,36 @@ impl View {
             kept.names.retain(|it| it.0 != at);
             kept.names.push((at, node));
         }
+    }
+
+    /// Drops the pins of a volume that lead to other nodes in this generation. An owner that has lost its power has lost the
+    /// numbers that it has inherited. Each start and each arrival of a container asks for the root's attributes, and so comes here.
+    pub(super) fn check_pins(&self, generation: u64) -> Result<()> {
+        if !matches!(self.set, FileSet::Volume(_)) || self.state().kept.pins_checked_in == generation {
+            return Ok(());
+        }
+        let (mut stale, mut parents) = (self.state().pins.clone(), vec![ROOT]);
+        while let Some(parent) = parents.pop() {
+            for key in Vec::from_iter(stale.keys().filter(|it| it.0 == parent).cloned()) {
+                let name = key.1.clone();
+                match self.ask(FileCall::Lookup(EntryName { parent, name })) {
+                    Ok(FileAnswer::Node(found)) if found.node == stale[&key] => parents.extend(stale.remove(&key)),
+                    Ok(other) => self.undo(&other),
+                    Err(Errno::NOENT | Errno::NOTDIR) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        let mut state = self.state();
+        state.kept.pins_checked_in = generation;
+        state.pins.retain(|at, node| stale.get(at) != Some(&*node));
+        state.pinned.retain(|node, _| !stale.values().any(|it| it == node));
+        drop(state);
+        if !stale.is_empty() {
+            let names = stale.into_keys().map(|(parent, name)| EntryName { parent, name });
+            self.caches.expire_soon(names.collect());
+        }
+        Ok(())
     }
 
     pub(super) fn rename(&self, caller: Caller, names: [EntryName; 2], flags: u32, reply: fuser::ReplyEmpty) {

@@ -1,7 +1,7 @@
 //! `run --image`, `exec` and `images prune`.
 
 use super::{Dock, has, said};
-use crate::support::commands::{must, rows};
+use crate::support::commands::{events, must, rows};
 use crate::support::until;
 use dunlin_lab::harness::binary_under_test;
 
@@ -148,4 +148,34 @@ fn a_start_on_a_full_disk_leaves_nothing() {
         "No space left",
     );
     assert_eq!(sh("ls -A $0"), "");
+}
+
+/// A new file service numbers the files anew, as one does after a reboot.
+#[test]
+fn a_service_starts_on_its_first_node_after_the_owner_of_its_files_was_lost() {
+    let it = Dock::new("box-return", "shell");
+    let first = it.start(&["--restart", "always", "--", "sleep", "1000"]);
+    let is_served_by = |node: &str| {
+        let volume = rows(&it.lab, &["volumes"]).remove(0);
+        volume["node"] == node && volume["state"] == "ready"
+    };
+    must(&it.lab, &["move", "box", "n3"]);
+    until("its files have followed", || is_served_by("n3"));
+    it.lab.signal_daemon("n3", 9);
+    let service = dunlin_sys::procfs::pids().unwrap().find(|pid| {
+        let read = |name| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
+        read("comm") == "dunlin-files\n" && read("cgroup").contains(&format!("/{}/n3", it.lab.name()))
+    });
+    it.sh(&format!("kill -9 {}", service.unwrap()));
+    it.lab.start_daemon("n3");
+    until("its files are served again", || is_served_by("n3"));
+    it.lab.kill(first, 9);
+    until("it runs again", || !events(&it.lab, "restarted").is_empty());
+    assert_eq!(events(&it.lab, "unstarted"), [""; 0]);
+
+    until("its files have returned", || is_served_by("n1"));
+    must(&it.lab, &["lab", "off", "n1"]);
+    until("status tells", || {
+        String::from_utf8_lossy(&it.lab.dunlin(&["--node", "n2", "status"]).stdout).contains("box waits for n1")
+    });
 }
