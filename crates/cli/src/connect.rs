@@ -32,7 +32,7 @@ impl Target {
         if process.starts_with(|c: char| c.is_ascii_digit() || c == '-') {
             return crate::pid(process).map_err(|why| Failed::new(USAGE, format!("{process:?}: {why}")));
         }
-        let rows = self.processes()?;
+        let (rows, silent) = self.survey()?;
         let named = Vec::from_iter(rows.iter().filter(|row| row.name.as_deref() == Some(process)));
         if let [one, other, ..] = named[..] {
             let message = format!(
@@ -42,6 +42,13 @@ impl Target {
             return Err(Failed::new(USAGE, message));
         }
         named.first().map(|row| row.pid).ok_or_else(|| {
+            if !silent.is_empty() {
+                let message = format!(
+                    "{process} may run on a node whose daemon does not answer: {}\nhint: start that daemon; `dunlin nodes` shows it",
+                    silent.join(", ")
+                );
+                return Failed::new(UNREACHABLE, message);
+            }
             let message = format!(
                 "no process is called {process}\nhint: `dunlin run --name` gives names; `dunlin ps` shows them"
             );
@@ -51,12 +58,17 @@ impl Target {
 
     /// The processes of the cluster that the user may see, without their loads.
     pub fn processes(&self) -> Result<Vec<ProcessRow>, Failed> {
+        Ok(self.survey()?.0)
+    }
+
+    /// The same, with the nodes that have not answered.
+    fn survey(&self) -> Result<(Vec<ProcessRow>, Vec<String>), Failed> {
         let request = Request::Ps {
             local: false,
             load: false,
         };
         match self.ask(&request)? {
-            Reply::Processes { rows, .. } => Ok(rows),
+            Reply::Processes { rows, silent } => Ok((rows, silent)),
             other => Err(exit::unexpected(other)),
         }
     }

@@ -1,6 +1,6 @@
 //! The runs that are over: their lines in `dunlin ps -a`, and their names in `logs` and `wait`.
 
-use crate::exit::{self, Failed, NOT_THERE};
+use crate::exit::{self, Failed, NOT_THERE, UNREACHABLE};
 use crate::table::{self, Column};
 use crate::text::{clock, plain, title};
 use crate::{Target, signals};
@@ -36,11 +36,13 @@ pub fn rows(target: &Target) -> Result<Vec<RunRow>, Failed> {
 /// Looks a name up among the processes, and then among the runs that are over.
 pub fn find(process: &str, target: &Target) -> Result<Named, Failed> {
     let unknown = match target.pid(process) {
-        Err(failed) if failed.code == NOT_THERE => failed,
+        Err(failed) if matches!(failed.code, NOT_THERE | UNREACHABLE) => failed,
         found => return found.map(Named::Process),
     };
     let rows = rows(target).unwrap_or_default();
     let at = rows.iter().rposition(|row| row.labels.name.as_deref() == Some(process));
+    // A silent node may have the next start of a service.
+    let at = at.filter(|at| unknown.code == NOT_THERE || rows[*at].instance.is_none());
     let (run, later) = rows[at.ok_or(unknown)?..].split_first().expect("it was found");
     let living = target.processes()?.into_iter().map(|row| row.pid);
     let is_reused = living.chain(later.iter().map(|row| row.pid)).any(|pid| pid == run.pid);
