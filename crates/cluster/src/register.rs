@@ -44,6 +44,8 @@ pub enum Amendment {
     Name(String, Bearer),
     /// These runs are over, and their names are free.
     Unname(BTreeSet<RunId>),
+    /// [`Amendment::Replace`] for several instances, which one vote would otherwise outdate for the next.
+    ReplaceAll(u64, Vec<(Instance, Option<Service>)>),
 }
 
 /// Why a name, a service or a volume is not added.
@@ -108,11 +110,12 @@ impl Amendment {
                 same.for_each(|it| it.files = *node);
             }
             // Under a later table, a node may have returned, and have started the instance.
-            Amendment::Replace(_, seen, _) if *seen != table.number => {}
-            Amendment::Replace(old, _, None) => services.retain(|_, it| it.instance != *old),
-            Amendment::Replace(old, _, Some(new)) => {
-                let same = services.values_mut().filter(|it| it.instance == *old);
-                same.for_each(|it| it.clone_from(new));
+            Amendment::Replace(_, seen, _) | Amendment::ReplaceAll(seen, _) if *seen != table.number => {}
+            Amendment::Replace(old, _, new) => crate::services::replace(register, *old, new.as_ref()),
+            Amendment::ReplaceAll(_, all) => {
+                for (old, new) in all {
+                    crate::services::replace(register, *old, new.as_ref());
+                }
             }
             Amendment::AddVolume(path, new) => add_volume(register, path, new)?,
             Amendment::PassVolume(id, epoch, to) => {

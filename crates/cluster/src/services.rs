@@ -7,8 +7,9 @@ use crate::succession::Succession;
 use dunlin_proto::control::{ExitStatus, RunRow};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
-use dunlin_proto::register::{Instance, Restart, Service};
+use dunlin_proto::register::{Instance, Register, Restart, Service};
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::time::Duration;
 
 /// The pause after the first early end. It doubles with each one.
@@ -36,6 +37,8 @@ pub enum Fate {
     Runs(RunRow),
     /// No node has heard of it.
     Unstarted,
+    /// The same, and its node has failed to start it. Only the warden knows that.
+    Unstartable,
     /// It has ended. Without an [end](RunRow::end), it was lost with its node.
     Over(RunRow),
 }
@@ -75,8 +78,31 @@ pub fn fate(table: &Members, all: &[Testimony]) -> Option<Fate> {
     Some(Fate::Over(run))
 }
 
-/// The decision of the warden.
-pub fn verdict(service: &Service, table: &Members, fate: &Fate) -> Verdict {
+/// The decisions of the warden about these services of `table`. Each place counts for the later ones, so that they spread.
+pub fn verdicts<'a>(table: &Members, all: impl IntoIterator<Item = (&'a Service, &'a Fate)>) -> Vec<Verdict> {
+    let mut planned = Cow::Borrowed(table);
+    let each = all.into_iter().map(|(service, fate)| {
+        let verdict = verdict(service, &planned, fate);
+        if let Verdict::Replace(next) = &verdict {
+            replace(&mut planned.to_mut().register, service.instance, next.as_ref());
+        }
+        verdict
+    });
+    each.collect()
+}
+
+/// Gives an instance its successor, or ends its service.
+pub(crate) fn replace(register: &mut Register, old: Instance, new: Option<&Service>) {
+    match new {
+        None => register.services.retain(|_, it| it.instance != old),
+        Some(new) => {
+            let same = register.services.values_mut().filter(|it| it.instance == old);
+            same.for_each(|it| it.clone_from(new));
+        }
+    }
+}
+
+fn verdict(service: &Service, table: &Members, fate: &Fate) -> Verdict {
     match fate {
         Fate::Runs(_) => Verdict::Wait,
         Fate::Unstarted => match place(service, table) {
@@ -84,6 +110,7 @@ pub fn verdict(service: &Service, table: &Members, fate: &Fate) -> Verdict {
             Some(_) => Verdict::Replace(Some(successor(service, table, service.failures))),
             None => Verdict::Wait,
         },
+        Fate::Unstartable => Verdict::Replace(Some(on_next_node(service, table))),
         Fate::Over(run) => Verdict::Replace(match run.end.as_ref().filter(|_| !run.is_interrupted) {
             Some(end) if end.status == ExitStatus::Code(0) && service.restart == Restart::OnFailure => None,
             Some(end) if end.at_ms.saturating_sub(run.started_ms) < STABLE_AFTER.as_millis() as u64 => {
@@ -94,19 +121,38 @@ pub fn verdict(service: &Service, table: &Members, fate: &Fate) -> Verdict {
     }
 }
 
-/// The successor of an instance that has ended early, or could not be started.
-pub fn after_failure(service: &Service, table: &Members) -> Service {
+/// The successor of an instance that has ended early.
+fn after_failure(service: &Service, table: &Members) -> Service {
     successor(service, table, service.failures.saturating_add(1))
 }
 
-/// The node that can start a service now, and the node of its file root.
+/// The successor of an instance that could not be started. Its node may lack its program, or a controller for its limits. So
+/// the nodes take turns, and the pause doubles once for each round.
+fn on_next_node(service: &Service, table: &Members) -> Service {
+    let mut next = after_failure(service, table);
+    let open = open_nodes(table).filter(|_| service.is_portable);
+    if let Some(node) = open.min_by_key(|it| (*it <= service.node, *it)) {
+        (next.node, next.files) = (node, node);
+        if node > service.node {
+            next.failures = service.failures.max(1);
+        }
+    }
+    next
+}
+
+/// The node that can start a service now, and the node of its file root. Of new nodes, that with the fewest services is taken.
 pub fn place(service: &Service, table: &Members) -> Option<(Slot, Slot)> {
     let Service { node, files, .. } = *service;
-    let others = table.nodes.iter().map(|it| (it.slot, it.slot));
-    let mut places = [(node, files), (files, files)]
+    let own = [(node, files), (files, files)]
         .into_iter()
-        .chain(others.filter(|_| service.is_portable));
-    places.find(|(node, files)| is_open(table, *node) && is_open(table, *files))
+        .find(|(node, files)| is_open(table, *node) && is_open(table, *files));
+    let count = |node: &Slot| table.register.services.values().filter(|it| it.node == *node).count();
+    let others = open_nodes(table).filter(|_| service.is_portable);
+    own.or_else(|| others.min_by_key(count).map(|node| (node, node)))
+}
+
+fn open_nodes(table: &Members) -> impl Iterator<Item = Slot> {
+    table.nodes.iter().map(|it| it.slot).filter(|it| is_open(table, *it))
 }
 
 fn successor(service: &Service, table: &Members, failures: u32) -> Service {

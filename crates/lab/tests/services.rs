@@ -5,6 +5,7 @@ use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ProcessRow;
 use dunlin_proto::ids::Pid;
+use std::path::Path;
 
 /// Waits for a process with this name, other than `old`.
 #[track_caller]
@@ -60,9 +61,15 @@ fn a_service_starts_again_until_it_succeeds_or_is_stopped() {
     lab.until("it ignores SIGTERM", |rows| {
         rows.iter().any(|row| row.command == "sleep 1000")
     });
+    assert_eq!(events(&lab, "restarted").len(), 3);
+    lab.signal_daemon("n2", 9);
+    for (verb, code) in [("kill", 5), ("logs", 5), ("wait", 125)] {
+        let output = lab.dunlin(&["--node", "n1", verb, "web"]);
+        assert_eq!(output.status.code(), Some(code), "its daemon is away: {output:?}");
+    }
+    lab.start_daemon("n2");
     assert_eq!(must(&lab, &["stop", "web", "--timeout", "1"]), "web has stopped\n");
     assert!(lab.ps().is_empty() && !must_tell(&lab).contains("web"));
-    assert_eq!(events(&lab, "restarted").len(), 3);
     assert_eq!(lab.dunlin(&["stop", "web"]).status.code(), Some(3));
 }
 
@@ -141,4 +148,23 @@ fn a_service_waits_for_the_node_that_has_its_files() {
     assert!(lab.ps().is_empty());
     must(&lab, &["lab", "on", "n3"]);
     assert_eq!(next(&lab, "web", Pid(0)).node, "n3");
+}
+
+#[test]
+fn the_services_of_a_dead_node_spread_by_one_vote() {
+    const COUNT: usize = 20;
+    let lab = Lab::up("service-many", &Options::with_shared_files());
+    let read = |path: &Path| std::fs::read_to_string(path).unwrap().parse::<toml::Table>().unwrap();
+    let members = Path::new(read(&lab.layout().config("n1"))["disk_dir"].as_str().unwrap()).join("members");
+    let votes = || read(&members)["number"].as_integer().unwrap();
+    for _ in 0..COUNT {
+        start(&lab, "n3", &["--restart", "always"], "exec sleep 1000");
+    }
+    let before = votes();
+    must(&lab, &["lab", "off", "n3"]);
+    lab.until("all run again", |rows| rows.len() == COUNT);
+    let count = |node: &str| lab.ps().iter().filter(|row| row.node == node).count();
+    assert_eq!(["n1", "n2"].map(count), [COUNT / 2; 2]);
+    // The death takes votes too.
+    assert!(votes() - before < COUNT as i64 / 4, "from {before} to {}", votes());
 }

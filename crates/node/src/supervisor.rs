@@ -2,6 +2,7 @@
 //!
 //! `dunlin_cluster::services` decides. This room asks the nodes, has the voters agree, and starts what is due here.
 
+mod inquiry;
 mod watch;
 
 use crate::admission::Admission;
@@ -9,13 +10,13 @@ use crate::basics::Basics;
 use crate::catalog::Catalog;
 use crate::directory::Directory;
 use crate::events::Events;
-use crate::failure::{failure, invalid, unreachable};
+use crate::failure::{failure, invalid};
 use crate::launcher::{Launch, Launcher, Setting, start_failure};
 use crate::moves::SharedFiles;
-use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services, request};
+use crate::peers::{LOOK_WITHIN, Peers};
 use crate::roots::FileRoots;
 use dunlin_cluster::register::Amendment;
-use dunlin_cluster::services::{self, Fate, Testimony};
+use dunlin_cluster::services::Fate;
 use dunlin_nest::{Nest, Record};
 use dunlin_process::files::FileRoot;
 use dunlin_proto::control::{Failure, FailureKind};
@@ -25,7 +26,6 @@ use dunlin_proto::members::Members;
 use dunlin_proto::peer::Caller;
 use dunlin_proto::register::{Instance, Restart, Service};
 use dunlin_sys::mutex::lock;
-use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -37,12 +37,6 @@ use std::time::Duration;
 const MAX_LAUNCH_BYTES: usize = 64 << 10;
 /// The pause after each new service of a user other than root. Each vote delays the one on a dead node.
 const USERS_PAUSE: Duration = Duration::from_millis(200);
-
-/// Asks a node what it knows of an instance.
-#[derive(Debug, Serialize, Deserialize)]
-struct Testify(Instance);
-
-request!(Testify, "testify", Testimony);
 
 /// Looks after the services of the cluster, as far as this node has a part in them.
 pub struct Supervisor {
@@ -92,20 +86,6 @@ impl Supervisor {
             starting: Mutex::default(),
             adding: Mutex::default(),
         })
-    }
-
-    /// Registers the requests of other nodes.
-    pub fn serve_peers(self: &Arc<Self>, services: &mut Services) {
-        services.add(self, |this, _, Testify(instance)| {
-            // In this order: a start ends after it has made its row.
-            let table = this.peers.members.table().number;
-            if lock(&this.starting).iter().any(|it| it.service == instance.service) {
-                return Err(crate::failure::not_yet("it is being started"));
-            }
-            let (run, has_it) = this.catalog.instance(instance).unzip();
-            let has_it = has_it == Some(true);
-            Ok(Testimony { table, run, has_it })
-        });
     }
 
     /// Registers a service, and starts its first instance here. `files` is the node of its file root.
@@ -160,14 +140,20 @@ impl Supervisor {
         }
         self.admission.amend(Amendment::Remove(service.instance.service))?;
         // A node that has not begun a start by now makes none.
-        let ask = || self.inquire(service.instance, &self.peers.members.table());
+        let ask = || {
+            let fates = self.inquire(&[service.instance], &self.peers.members.table());
+            fates.map(|mut all| all.pop().flatten())
+        };
         let is_early = |fate: &Result<_, Failure>| !matches!(fate, Ok(Some(_)));
-        Ok(
-            match crate::ticker::retry(LOOK_WITHIN, LOOK_WITHIN / 20, ask, is_early)? {
-                Some(Fate::Runs(run)) => Some(run.pid),
-                _ => None,
-            },
-        )
+        match crate::ticker::retry(LOOK_WITHIN, LOOK_WITHIN / 20, ask, is_early)? {
+            Some(Fate::Runs(run)) => Ok(Some(run.pid)),
+            Some(Fate::Unstarted | Fate::Unstartable | Fate::Over(_)) => Ok(None),
+            None => Err(failure(
+                FailureKind::Unreachable,
+                format!("{name} starts no more, but its last start may still run"),
+                Some("give the command again"),
+            )),
+        }
     }
 
     /// The paths of the volumes that services start with.
@@ -181,14 +167,13 @@ impl Supervisor {
         Ok(all.collect::<io::Result<Vec<_>>>()?.concat())
     }
 
-    /// Asks all living nodes about an instance. `None` if one has another table.
-    pub fn inquire(&self, instance: Instance, table: &Members) -> Result<Option<Fate>, Failure> {
-        let living = table.nodes.iter().filter(|node| !node.is_away).map(|node| node.slot);
-        let answers = self
-            .peers
-            .ask_each(&Vec::from_iter(living), &Testify(instance), LOOK_WITHIN);
-        let all: Result<Vec<_>, PeerError> = answers.into_iter().map(|(_, answer)| answer).collect();
-        Ok(services::fate(table, &all.map_err(|error| unreachable(&error))?))
+    /// The dead owner of a volume without which a service cannot start.
+    pub fn awaited_owner(service: &Service, table: &Members) -> Option<Slot> {
+        let volumes = table.register.volumes.iter();
+        let mut lost = volumes.filter(|(_, it)| !table.is_living(it.owner)).peekable();
+        lost.peek()?;
+        let needed = decode(&service.launch).ok()?.spec.volumes;
+        lost.find(|(path, _)| needed.contains(path)).map(|(_, it)| it.owner)
     }
 
     fn announce(&self, instance: Instance) -> Starting<'_> {

@@ -6,9 +6,10 @@
 
 use crate::{CALM_STEPS, FAULTY_STEPS, World};
 use dunlin_cluster::register::Amendment;
-use dunlin_cluster::services::{Testimony, Verdict, fate, verdict, warden};
+use dunlin_cluster::services::{Fate, Testimony, Verdict, fate, verdicts, warden};
 use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Pid, RunId, Slot};
+use dunlin_proto::members::{ClusterNode, Members};
 use dunlin_proto::register::{Instance, Restart, Service};
 use std::collections::BTreeMap;
 
@@ -55,6 +56,19 @@ fn row(instance: Instance, node: Slot) -> RunRow {
     }
 }
 
+fn portable(service: u64, node: Slot) -> Service {
+    Service {
+        instance: Instance { service, number: 0 },
+        node,
+        files: node,
+        is_portable: true,
+        restart: Restart::Always,
+        failures: 0,
+        uid: 0,
+        launch: String::new(),
+    }
+}
+
 impl Services {
     fn new(seed: u64, is_hasty: bool) -> Services {
         let world = World::new(seed);
@@ -76,17 +90,7 @@ impl Services {
             return;
         }
         let Some(service) = table.register.services.get(NAME) else {
-            let service = Service {
-                instance: Instance { service: 1, number: 0 },
-                node: own,
-                files: own,
-                is_portable: true,
-                restart: Restart::Always,
-                failures: 0,
-                uid: 0,
-                launch: String::new(),
-            };
-            return self.asked.push((own, Amendment::Add(NAME.into(), service)));
+            return self.asked.push((own, Amendment::Add(NAME.into(), portable(1, own))));
         };
         let testify = |slot: Slot| {
             let (node, host) = (&self.world.nodes[&slot], &self.hosts[&slot]);
@@ -108,11 +112,16 @@ impl Services {
         else {
             return;
         };
-        match verdict(service, &table, &fate) {
+        let network = &mut self.world.network;
+        let fate = match fate {
+            Fate::Unstarted if !network.is_calm && network.rng.chance(100) => Fate::Unstartable,
+            fate => fate,
+        };
+        match verdicts(&table, [(service, &fate)]).remove(0) {
             Verdict::Wait => {}
             Verdict::Replace(next) => self
                 .asked
-                .push((own, Amendment::Replace(service.instance, table.number, next))),
+                .push((own, Amendment::ReplaceAll(table.number, vec![(service.instance, next)]))),
             Verdict::Start(_) => {
                 let host = self.hosts.get_mut(&own).unwrap();
                 host.running = Some(service.instance);
@@ -247,4 +256,67 @@ fn a_service_never_runs_twice_and_always_comes_back() {
 fn a_hasty_warden_is_caught() {
     let is_caught = |seed| std::panic::catch_unwind(|| Services::new(seed, true).run()).is_err();
     assert!((0..300).any(is_caught), "no seed shows it");
+}
+
+/// Four nodes, of which the last is dead, with so many services each.
+fn cluster(counts: [usize; 4]) -> Members {
+    let mut table = World::new(0).nodes.into_values().next().unwrap().view;
+    table.nodes = Vec::from_iter((1..=4).map(|slot| ClusterNode {
+        slot: Slot(slot),
+        is_away: slot == 4,
+        ..table.nodes[0].clone()
+    }));
+    let nodes = (1..).zip(counts).flat_map(|(slot, count)| vec![Slot(slot); count]);
+    table.register.services = (0u64..)
+        .zip(nodes)
+        .map(|(id, node)| (id.to_string(), portable(id, node)))
+        .collect();
+    table
+}
+
+/// Has one vote on all services of a node.
+fn replace_all(table: &mut Members, node: Slot, fate: &Fate) {
+    let before = table.clone();
+    let own = || before.register.services.values().filter(|it| it.node == node);
+    let all = own().zip(verdicts(&before, own().map(|it| (it, fate))));
+    let all = all.map(|(old, verdict)| match verdict {
+        Verdict::Replace(next) => (old.instance, next),
+        other => panic!("{other:?}"),
+    });
+    let amendment = Amendment::ReplaceAll(before.number, all.collect());
+    amendment
+        .apply((Slot(1), &before), &mut [], &mut table.register)
+        .unwrap();
+}
+
+#[test]
+fn the_services_of_a_dead_node_go_where_the_fewest_are() {
+    let mut table = cluster([60, 0, 0, 300]);
+    replace_all(&mut table, Slot(4), &Fate::Unstarted);
+    let count = |slot| {
+        table
+            .register
+            .services
+            .values()
+            .filter(|it| it.node == Slot(slot))
+            .count()
+    };
+    assert_eq!([1, 2, 3, 4].map(count), [120, 120, 120, 0]);
+}
+
+#[test]
+fn the_nodes_take_turns_at_a_service_that_does_not_start() {
+    let mut table = cluster([1, 0, 0, 0]);
+    for (node, next, failures) in [(1, 2, 1), (2, 3, 1), (3, 1, 2), (1, 2, 2)] {
+        replace_all(&mut table, Slot(node), &Fate::Unstartable);
+        let service = &table.register.services["0"];
+        assert_eq!((service.node, service.failures), (Slot(next), failures));
+    }
+    table.register.services.get_mut("0").unwrap().is_portable = false;
+    replace_all(&mut table, Slot(2), &Fate::Unstartable);
+    assert_eq!(
+        table.register.services["0"].node,
+        Slot(2),
+        "it needs the files of its node"
+    );
 }

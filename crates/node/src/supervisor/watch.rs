@@ -5,7 +5,7 @@ use crate::directory::Place;
 use crate::events::{Program, What};
 use crate::ticker;
 use dunlin_cluster::register::Amendment;
-use dunlin_cluster::services::{Fate, Verdict, after_failure, place, verdict, warden};
+use dunlin_cluster::services::{Fate, Verdict, place, verdicts, warden};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::members::Members;
@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How long no node must have had an instance before it counts as lost. Its end may be noted a moment after it.
 const LOST_AFTER: Duration = Duration::from_secs(1);
+/// How long one look begins starts. The next look then sees what has ended meanwhile.
+const STARTS_FOR: Duration = Duration::from_millis(500);
 
 /// What the warden remembers of an instance, so that it need not ask all nodes each time.
 struct Seen {
@@ -26,6 +28,27 @@ struct Seen {
     missed_since: Option<Instant>,
     /// The end of its pause.
     due: Option<Instant>,
+    /// Whether this node has failed to start it.
+    has_failed: bool,
+}
+
+impl Seen {
+    fn new() -> Seen {
+        Seen {
+            since: Instant::now(),
+            pid: None,
+            missed_since: None,
+            due: None,
+            has_failed: false,
+        }
+    }
+}
+
+/// A service of this warden that may not run.
+struct Missed<'a> {
+    name: &'a str,
+    service: &'a Service,
+    seen: &'a mut Seen,
 }
 
 impl Supervisor {
@@ -34,8 +57,9 @@ impl Supervisor {
         let (mut seen, mut tidied_for) = (BTreeMap::new(), None);
         ticker::repeat("services", self, Duration::ZERO, move |this| {
             this.tidy(&mut tidied_for);
-            this.look(&mut seen);
-            Some(LOOK_EVERY)
+            let looked = this.follow_all_files().and(this.look(&mut seen));
+            let looked = looked.inspect_err(|error| tracing::debug!(error = error.message, "services wait"));
+            Some(looked.unwrap_or(LOOK_EVERY))
         })
     }
 
@@ -51,32 +75,11 @@ impl Supervisor {
         }
     }
 
-    fn look(&self, seen: &mut BTreeMap<Instance, Seen>) {
-        let (first, own) = (self.peers.members.table(), self.peers.own());
-        let services = &first.register.services;
-        seen.retain(|instance, _| services.values().any(|it| it.instance == *instance));
-        for name in services.keys() {
-            // The last service may have caused a vote.
-            let table = self.peers.members.table();
-            let Some(service) = table.register.services.get(name).filter(|_| table.is_living(own)) else {
-                continue;
-            };
-            let seen = seen.entry(service.instance).or_insert_with(|| Seen {
-                since: Instant::now(),
-                pid: None,
-                missed_since: None,
-                due: None,
-            });
-            let done = self
-                .follow_files(service)
-                .and_then(|()| match warden(service, &table) == own {
-                    true => self.judge((name, service), &table, seen),
-                    false => Ok(()),
-                });
-            if let Err(error) = done {
-                tracing::debug!(name, error = error.message, "a service waits");
-            }
-        }
+    fn follow_all_files(&self) -> Result<(), Failure> {
+        let table = self.peers.members.table();
+        let is_living = table.is_living(self.peers.own());
+        let mut all = table.register.services.values().filter(|_| is_living);
+        all.try_for_each(|service| self.follow_files(service))
     }
 
     /// A drain gives a program the files of its new node. The next instance must have those.
@@ -97,16 +100,57 @@ impl Supervisor {
         self.directory.here(pid).is_ok_and(|found| found.is_some())
     }
 
-    fn judge(&self, (name, service): (&str, &Service), table: &Members, seen: &mut Seen) -> Result<(), Failure> {
-        let lives = |pid| matches!(self.directory.find(pid), Ok(Place::Here(_) | Place::At(_)));
-        let is_paused = seen.due.is_some_and(|due| Instant::now() < due);
-        if is_paused || seen.pid.is_some_and(lives) {
-            return Ok(());
+    /// Decides about all services of this warden, with one inquiry and one vote. Returns the time until the next look.
+    fn look(&self, seen: &mut BTreeMap<Instance, Seen>) -> Result<Duration, Failure> {
+        let table = self.peers.members.table();
+        let mut missed = self.missed(&table, seen);
+        let instances = Vec::from_iter(missed.iter().map(|it| it.service.instance));
+        let fates = self
+            .inquire(&instances, &table)
+            .inspect_err(|_| missed.iter_mut().for_each(|it| it.seen.missed_since = None))?;
+        let each = missed.into_iter().zip(fates);
+        let known = Vec::from_iter(each.filter_map(|(mut it, fate)| Some((self.settle(&mut it, fate?, &table)?, it))));
+        let decided = verdicts(&table, known.iter().map(|(fate, it)| (it.service, fate)));
+        let (mut successors, mut due) = (Vec::new(), Vec::new());
+        for ((_, it), verdict) in known.into_iter().zip(decided) {
+            match verdict {
+                Verdict::Wait => {}
+                Verdict::Replace(next) => successors.push((it.service.instance, next)),
+                Verdict::Start(pause) if it.seen.since.elapsed() < pause => it.seen.due = Some(it.seen.since + pause),
+                Verdict::Start(_) => due.push(it),
+            }
         }
+        // The vote comes first, because any other vote would void it.
+        let (has_successors, has_starts) = (!successors.is_empty(), !due.is_empty());
+        self.replace(table.number, successors).and(self.start_some(due))?;
+        let has_news = has_starts || has_successors && self.peers.members.table().number != table.number;
+        Ok(if has_news { Duration::ZERO } else { LOOK_EVERY })
+    }
+
+    /// The services about which the nodes must be asked. Brings `seen` in step with the register.
+    fn missed<'a>(&self, table: &'a Members, seen: &'a mut BTreeMap<Instance, Seen>) -> Vec<Missed<'a>> {
+        let own = self.peers.own();
+        let mut all = BTreeMap::new();
+        for (name, service) in &table.register.services {
+            if table.is_living(own) && warden(service, table) == own {
+                all.insert(service.instance, (name.as_str(), service));
+                seen.entry(service.instance).or_insert_with(Seen::new);
+            }
+        }
+        seen.retain(|instance, _| all.contains_key(instance));
+        let lives = |pid: Pid| matches!(self.directory.find(pid), Ok(Place::Here(_) | Place::At(_)));
+        all.into_values()
+            .zip(seen.values_mut())
+            .map(|((name, service), seen)| Missed { name, service, seen })
+            .filter(|it| it.seen.due.is_none_or(|due| due <= Instant::now()) && !it.seen.pid.is_some_and(lives))
+            .filter(|it| Supervisor::awaited_owner(it.service, table).is_none())
+            .collect()
+    }
+
+    /// Adds what the warden remembers to what the nodes have told. `None` if it is too early to tell.
+    fn settle(&self, missed: &mut Missed<'_>, fate: Fate, table: &Members) -> Option<Fate> {
+        let (service, seen) = (missed.service, &mut *missed.seen);
         let missed_since = seen.missed_since.take();
-        let Some(fate) = self.inquire(service.instance, table)? else {
-            return Ok(());
-        };
         match &fate {
             Fate::Runs(run) => seen.pid = Some(run.pid),
             Fate::Over(run) if run.end.is_none() => {
@@ -114,35 +158,44 @@ impl Supervisor {
                 let is_elsewhere = matches!(self.directory.find(run.pid), Ok(Place::At(_)));
                 seen.missed_since = (!is_elsewhere).then(|| missed_since.unwrap_or_else(Instant::now));
                 if seen.missed_since.is_none_or(|since| since.elapsed() < LOST_AFTER) {
-                    return Ok(());
+                    return None;
                 }
             }
+            Fate::Unstarted if seen.has_failed => return Some(Fate::Unstartable),
             Fate::Unstarted if place(service, table).is_none() => seen.due = Some(Instant::now() + LOST_AFTER),
-            Fate::Over(_) | Fate::Unstarted => {}
+            Fate::Over(_) | Fate::Unstarted | Fate::Unstartable => {}
         }
-        let replace = |next| {
-            self.admission
-                .amend(Amendment::Replace(service.instance, table.number, next))
+        Some(fate)
+    }
+
+    /// Has instances replaced that were found to be over under the table with this number.
+    fn replace(&self, table: u64, successors: Vec<(Instance, Option<Service>)>) -> Result<(), Failure> {
+        let Some((old, new)) = successors.first().cloned() else {
+            return Ok(());
         };
-        let program = |pid| Program {
-            pid,
-            uid: service.uid,
-            name: name.into(),
-        };
-        match verdict(service, table, &fate) {
-            Verdict::Wait => {}
-            Verdict::Replace(next) => replace(next)?,
-            Verdict::Start(pause) if seen.since.elapsed() < pause => seen.due = Some(seen.since + pause),
-            Verdict::Start(_) => {
-                self.launcher.check_open()?;
-                match self.start(service, &self.announce(service.instance)) {
-                    Ok(pid) => self.events.record(&What::Restarted(program(pid))),
-                    Err(failure) => {
-                        self.events
-                            .record(&What::Unstarted(name.into(), service.uid, failure.message));
-                        replace(Some(after_failure(service, table)))?;
-                    }
+        if successors.len() > 1 && self.admission.amend(Amendment::ReplaceAll(table, successors)).is_ok() {
+            return Ok(());
+        }
+        // Voters of release 0.2.0 replace one at a time.
+        self.admission.amend(Amendment::Replace(old, table, new))
+    }
+
+    fn start_some(&self, mut due: Vec<Missed<'_>>) -> Result<(), Failure> {
+        // A service that keeps failing must not keep the others waiting.
+        due.sort_by_key(|it| it.seen.since);
+        let began = Instant::now();
+        for Missed { name, service, seen } in due {
+            self.launcher.check_open()?;
+            let (name, uid) = (name.to_owned(), service.uid);
+            match self.start(service, &self.announce(service.instance)) {
+                Ok(pid) => self.events.record(&What::Restarted(Program { pid, uid, name })),
+                Err(failure) => {
+                    seen.has_failed = true;
+                    self.events.record(&What::Unstarted(name, uid, failure.message));
                 }
+            }
+            if began.elapsed() > STARTS_FOR {
+                break;
             }
         }
         Ok(())
