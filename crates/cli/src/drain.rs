@@ -3,6 +3,7 @@
 use crate::Target;
 use crate::exit::{self, Failed, Outcome};
 use crate::moving::refused;
+use crate::text::{plain, plain_message};
 use dunlin_proto::control::{MoveMode, Reply, Request};
 
 /// What happens before a drain ends, in words.
@@ -76,8 +77,8 @@ pub fn follow(
                 "process {pid} runs on {to} now ({mode}); {remaining} left on {node}"
             )))
         }
-        Reply::Note(note) if note.starts_with("warning: ") => each(Step::Warning(note)),
-        Reply::Note(note) => each(Step::Note(note)),
+        Reply::Note(note) if note.starts_with("warning: ") => each(Step::Warning(plain_message(&note))),
+        Reply::Note(note) => each(Step::Note(plain(&note))),
         other => Err(exit::unexpected(other)),
     })
 }

@@ -1,6 +1,6 @@
 //! Exit codes, and the messages of commands that failed. Scripts rely on the codes, which `--help` documents.
 
-use crate::text::{plain, plain_json, plain_lines};
+use crate::text::{plain, plain_json, plain_lines, plain_message};
 use dunlin_lab::LabError;
 use dunlin_proto::control::{Failure, FailureKind, Reply};
 use dunlin_proto::ids::Pid;
@@ -106,9 +106,7 @@ impl From<Failure> for Failed {
             .hint
             .map(|h| format!("\nhint: {}", plain(&h)))
             .unwrap_or_default();
-        // A message may name a file, and may end in hints of its own.
-        let lines: Vec<String> = failure.message.split("\nhint: ").map(plain).collect();
-        Failed::new(code, lines.join("\nhint: ") + &hint)
+        Failed::new(code, plain_message(&failure.message) + &hint)
     }
 }
 

@@ -18,6 +18,11 @@ pub fn plain(text: &str) -> String {
     text.replace(is_active, "?")
 }
 
+/// Like [`plain`], for a message that may end in hints. Those keep their lines.
+pub fn plain_message(text: &str) -> String {
+    Vec::from_iter(text.split("\nhint: ").map(plain)).join("\nhint: ")
+}
+
 /// Like [`plain`], but keeps line feeds and tabs.
 pub fn plain_lines(text: &str) -> String {
     text.replace(|c| c != '\n' && c != '\t' && is_active(c), "?")

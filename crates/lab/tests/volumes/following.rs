@@ -139,3 +139,17 @@ fn the_owner_sees_at_once_what_another_node_has_appended() {
     }
     assert_eq!(listed(&lab)["node"], "n2");
 }
+
+#[test]
+fn the_path_of_a_volume_begins_no_line() {
+    let lab = Lab::up("volume-lines", &Options::default());
+    must(&lab, &["--node", "n1", "run", "--volume", "/srv/a\nforged", "true"]);
+    for words in [&["drain", "n1"][..], &["status"], &["volumes"], &["events"]] {
+        let output = lab.dunlin(words);
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(
+            text.contains("forged") && !text.contains("\nforged"),
+            "{words:?}: {text}"
+        );
+    }
+}
