@@ -272,3 +272,20 @@ fn a_user_moves_no_tree_with_a_process_of_another_user() {
     let by_root = lab.dunlin(&["can-move", &pid, "--tree"]);
     assert!(!text(&by_root.stdout).contains("another user"), "{by_root:?}");
 }
+
+#[test]
+fn the_exit_status_outlasts_the_reader_of_the_output() {
+    let lab = Lab::up("run-unread", &Options::with_shared_files());
+    for node in ["n1", "n2"] {
+        let mut caller = Command::new(dunlin_lab::harness::binary_under_test())
+            .args(["--lab", lab.name(), "--node", "n1", "run", "--on", node, "--name", node])
+            .args(["--", "sh", "-c", "head -c 400000 /dev/zero; exit 7"])
+            .stdin(std::process::Stdio::null())
+            .stdout(std::process::Stdio::piped())
+            .spawn()
+            .unwrap();
+        crate::support::until("it has ended", || lab.dunlin(&["wait", node]).status.code() == Some(7));
+        drop(caller.stdout.take());
+        assert_eq!(caller.wait().unwrap().code(), Some(7), "on {node}");
+    }
+}

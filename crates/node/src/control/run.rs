@@ -99,8 +99,7 @@ fn take(node: &Arc<Node>, run: &Run, input: RunInput, received: &mut u64) -> boo
         // The program ended while this message was on its way. Only SIGPIPE still matters: nobody reads the output of
         // the processes left in the background.
         if input == RunInput::Signal(Signal::PIPE.as_raw()) {
-            node.runs.abandon(run);
-            return false;
+            node.runs.close_output(run);
         }
         return true;
     }
