@@ -9,13 +9,16 @@
 
 use super::PIECE_BYTES;
 use super::logs::Log;
+use crate::watcher::reopen;
 use dunlin_proto::control::Reply;
 use dunlin_proto::stream::StreamKind;
 use dunlin_sys::mutex::{IgnorePoison, lock};
+use rustix::fs::OFlags;
 use rustix::io::Errno;
+use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, splice};
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -52,18 +55,20 @@ struct State {
 pub struct Outbox {
     /// Locked before the state, and while a pipe is read.
     log: Mutex<Option<Log>>,
+    stage: Option<OwnedFd>,
     state: Mutex<State>,
     changed: Condvar,
 }
 
 impl Outbox {
     /// The outbox of a run without a caller.
-    pub fn of_log(log: Log) -> Arc<Outbox> {
-        let log = Mutex::new(Some(log));
-        Arc::new(Outbox {
-            log,
+    pub fn of_log(log: Log) -> io::Result<Arc<Outbox>> {
+        let (reading, _writing) = pipe_with(PipeFlags::CLOEXEC)?;
+        Ok(Arc::new(Outbox {
+            log: Mutex::new(Some(log)),
+            stage: Some(reopen(reading, OFlags::RDWR | OFlags::NONBLOCK)?),
             ..Outbox::default()
-        })
+        }))
     }
 
     /// Starts the thread that empties the queue. It calls `broken` if the drain fails while the run's first process
@@ -115,6 +120,36 @@ impl Outbox {
     /// Takes a piece of output out of a pipe, and returns its length.
     pub fn take(&self, stream: StreamKind, pipe: &OwnedFd) -> io::Result<usize> {
         let mut log = lock(&self.log);
+        let Some(stage) = &self.stage else {
+            return self.pass_on(&mut log, stream, pipe);
+        };
+        let staged = match splice(pipe, None, stage, None, PIECE_BYTES, SpliceFlags::NONBLOCK) {
+            Err(Errno::AGAIN | Errno::INTR) => 0,
+            staged => staged?,
+        };
+        let mut left = staged;
+        while left > 0
+            && let moved @ 1.. = self.pass_on(&mut log, stream, stage)?
+        {
+            left = left.saturating_sub(moved);
+        }
+        Ok(staged)
+    }
+
+    /// The pipe through which output goes to the log. splice(2) holds the lock of its pipe while it waits for the disk, and a
+    /// program's write must not wait for that.
+    pub fn stage(&self) -> Option<BorrowedFd<'_>> {
+        self.stage.as_ref().map(AsFd::as_fd)
+    }
+
+    /// Logs what a killed daemon has left in its stage.
+    pub fn empty_stage(&self, stage: &OwnedFd) -> io::Result<()> {
+        let mut log = lock(&self.log);
+        while self.pass_on(&mut log, StreamKind::Stdout, stage)? > 0 {}
+        Ok(())
+    }
+
+    fn pass_on(&self, log: &mut Option<Log>, stream: StreamKind, pipe: &OwnedFd) -> io::Result<usize> {
         if let Some(moved) = log.as_mut().and_then(|log| log.splice(pipe)) {
             return Ok(moved);
         }
@@ -125,7 +160,7 @@ impl Outbox {
         };
         bytes.shrink_to_fit();
         let stream = if stream == StreamKind::Stderr { 2 } else { 1 };
-        match &mut *log {
+        match log {
             Some(log) => log.append(&bytes),
             None => self.say(Reply::Output { stream, bytes }),
         }

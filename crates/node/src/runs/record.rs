@@ -19,7 +19,8 @@ pub enum Sort {
 /// The first process of a run that was revived without a log.
 pub const UNKNOWN_PID: Pid = Pid(0);
 
-/// A run. With it is kept one end of each pipe of `streams`, in that order.
+/// A run. With it is kept one end of each pipe of `streams`, in that order, and then the
+/// [stage](super::outbox::Outbox::stage) of its log, if there is one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRecord {
     /// The PID of the first process.

@@ -53,8 +53,12 @@ impl Runs {
             nonce,
         };
         let pipes = self.logged_pipes(id, &record)?;
-        for (stream, fd) in record.streams.iter().zip(fds) {
+        let mut fds = fds.into_iter();
+        for (stream, fd) in record.streams.iter().zip(&mut fds) {
             pipes.adopt(*stream, fd)?;
+        }
+        if let Some(stage) = fds.next() {
+            pipes.outbox().empty_stage(&stage)?;
         }
         self.take_up(id, &record, pipes).map(drop)
     }
@@ -65,7 +69,7 @@ impl Runs {
             UNKNOWN_PID => Outbox::start(Box::new(Discard), || Err(io::ErrorKind::NotFound.into()), || {})?,
             pid => {
                 let (nonce, since_ms) = (id.nonce, record.fostered.map_or(0, |(_, since_ms)| since_ms));
-                Outbox::of_log(self.logs.resume(Piece { pid, nonce, since_ms }, record.uid)?)
+                Outbox::of_log(self.logs.resume(Piece { pid, nonce, since_ms }, record.uid)?)?
             }
         };
         outbox.release(None);

@@ -282,3 +282,27 @@ fn a_terminal_has_its_size_and_interrupts() {
     assert_eq!(status, ExitStatus::Code(3));
     assert!(String::from_utf8_lossy(&out).contains("got it"));
 }
+
+#[test]
+fn output_on_its_way_to_the_log_outlives_the_daemon() {
+    let node = Node::new("stage");
+    let runs = node.daemon();
+    let (run, mut child, _) = start(&runs, Wiring::Detached(None), &["sleep", "1000"]);
+    rustix::io::write(run.pipes.outbox().stage().unwrap(), b"staged").unwrap();
+    let next = node.restart(&runs, &run);
+    child.kill().unwrap();
+    end(&next, &mut child);
+    let mut reader = logs::tests::only_piece(&next.logs, run.pid().unwrap());
+    assert_eq!(reader.read().unwrap(), b"staged");
+}
+
+#[test]
+fn the_pipe_of_another_user_with_the_same_number_is_no_stream() {
+    let runs = Node::new("number").daemon();
+    let (run, mut child, _told) = start(&runs, Wiring::Pipes, &["sleep", "1000"]);
+    let pipe = Inode::of(run.pipes.open(StreamKind::Stdin).unwrap().unwrap()).unwrap();
+    let found = [pipe.owner, pipe.owner + 1].map(|owner| runs.stream_of_pipe(Inode { owner, ..pipe }).is_some());
+    child.kill().unwrap();
+    end(&runs, &mut child);
+    assert_eq!(found, [true, false]);
+}
