@@ -10,6 +10,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use std::fmt::Display;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::sync::OnceLock;
 
 /// The file in /proc that has a label, and what users call it.
@@ -89,6 +90,36 @@ pub fn is_unconfined(label: &str) -> bool {
         || matches!(selinux_type, Some("unconfined_t" | "unconfined_service_t"))
 }
 
+/// Whether a task would escape its label if this process acted for it. A task that cannot be read counts as one.
+pub fn is_confined(dir: &ProcDir) -> bool {
+    present().any(|file| dir.bytes(file).map_or(true, |label| confines(&label)))
+}
+
+/// Fails if the same holds for the caller of an accepted unix connection. Its server would see the label of a daemon.
+pub fn check_caller(connection: BorrowedFd<'_>) -> io::Result<()> {
+    if !attributes().is_empty() && confines(&dunlin_sys::peergroups::peer_label(connection)?) {
+        return Err(io::Error::other(
+            "its security label cannot reach another node; hint: run caller and server on one node",
+        ));
+    }
+    Ok(())
+}
+
+/// The files with the labels that are in force.
+fn present() -> impl Iterator<Item = &'static str> {
+    attributes().iter().map(|it| it.0).filter(|it| it.ends_with("current"))
+}
+
+fn confines(label: &[u8]) -> bool {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches(['\0', '\n']).to_owned();
+    let label = text(label);
+    // AppArmor forbids nothing in these modes, and the profile of a container allows unix sockets.
+    let is_lenient =
+        label.ends_with(" (complain)") || label.ends_with(" (unconfined)") || of_container(&label).is_some();
+    let is_own = |file: &str| ProcDir::own().bytes(file).is_ok_and(|own| text(&own) == label);
+    !(label.is_empty() || is_lenient || is_unconfined(&label) || present().any(is_own))
+}
+
 /// Reports the first thread of a process whose labels are not those of the nest. `threads` has TIDs on this machine.
 pub(crate) fn of_their_own(
     pid: Pid,
@@ -147,6 +178,21 @@ fn in_words(labels: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_enforced_label_keeps_the_daemon_from_acting_for_a_task() {
+        for label in [
+            "/usr/bin/man (enforce)\n",
+            "a//&b (mixed)",
+            "system_u:system_r:httpd_t:s0\0",
+        ] {
+            assert!(confines(label.as_bytes()), "{label}");
+        }
+        for label in ["", "unconfined\n", "kernel\0", "crun (unconfined)\n", "ping (complain)"] {
+            assert!(!confines(label.as_bytes()), "{label}");
+        }
+        assert!(!is_confined(&ProcDir::own()));
+    }
 
     #[test]
     fn only_the_plain_enforced_profile_of_a_container_is_carried() {

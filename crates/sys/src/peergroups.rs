@@ -1,4 +1,4 @@
-//! Identifies the process that connected a unix socket: its supplementary groups, and a pidfd of it.
+//! Identifies the process that connected a unix socket: its supplementary groups, its security label, and a pidfd of it.
 //!
 //! `/proc/PID/status` would not do, because the PID may belong to another process by now.
 
@@ -31,6 +31,28 @@ pub fn peer_groups(socket: impl AsFd) -> io::Result<Vec<u32>> {
         }
         groups.resize(MAX_GROUPS, 0);
     }
+}
+
+/// The security label of the peer (SO_PEERSEC). It is empty if no security module gives one.
+pub fn peer_label(socket: impl AsFd) -> io::Result<Vec<u8>> {
+    const MAX_LABEL: usize = 4096;
+    let (mut label, mut bytes) = (vec![0u8; MAX_LABEL], MAX_LABEL as libc::socklen_t);
+    // SAFETY: the buffer is as long as `bytes` says, and the kernel writes at most that much.
+    let r = unsafe {
+        libc::getsockopt(
+            socket.as_fd().as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_PEERSEC,
+            label.as_mut_ptr().cast(),
+            &mut bytes,
+        )
+    };
+    match (r != 0).then(io::Error::last_os_error) {
+        None => label.truncate(bytes as usize),
+        Some(error) if error.raw_os_error() == Some(libc::ENOPROTOOPT) => label.clear(),
+        Some(error) => return Err(error),
+    }
+    Ok(label)
 }
 
 /// A pidfd of the process that connected, even if another one has its end of the socket by now (SO_PEERPIDFD, Linux

@@ -11,9 +11,11 @@ use super::{Sent, Signals, send};
 use crate::calls::{Call, Handler, fail};
 use crate::ticker;
 use dunlin_nest::Response;
+use dunlin_process::labels;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::seccomp::Answerer;
 use dunlin_sys::siginfo::{self, SIGINFO_BYTES};
 use rustix::io::Errno;
@@ -56,7 +58,10 @@ fn take(signals: &Arc<Signals>, call: Call) {
     };
     if call.nr == nr::KILL && target.0 <= 0 {
         let signals = signals.clone();
-        let answer = move |call: &Call| super::groups::answer(&signals, call, target).unwrap_or(Response::Continue);
+        let answer = move |call: &Call| match is_confined(call) {
+            true => Response::Continue,
+            false => super::groups::answer(&signals, call, target).unwrap_or(Response::Continue),
+        };
         return call.answer_by(Response::Continue, answer);
     }
     let wanted = wanted(call.nr, target, |index| call.number(index));
@@ -122,9 +127,11 @@ fn carry_out(signals: &Signals, call: &Call, wanted: Wanted) -> Result<(), Errno
         Payload::Sender(code) => siginfo::new(signal, code, sender.process.0, sender.who.uid, 0),
         Payload::At(address) => of_caller(call, address, signal)?,
     };
+    // A confined caller still learns whether the process exists.
+    let is_refused = is_confined(call);
     let sent = Sent {
-        signal,
-        info: Some(&info),
+        signal: if is_refused { 0 } else { signal },
+        info: if is_refused { None } else { Some(&info) },
         by: sender.who,
         sequence: None,
     };
@@ -139,7 +146,14 @@ fn carry_out(signals: &Signals, call: &Call, wanted: Wanted) -> Result<(), Errno
             );
             Errno::SRCH
         }
-    })
+    })?;
+    if is_refused { Err(Errno::PERM) } else { Ok(()) }
+}
+
+/// Whether a security module may confine the caller's signals. It would not see one that the daemon sends.
+fn is_confined(call: &Call) -> bool {
+    call.host()
+        .map_or(true, |host| labels::is_confined(&ProcDir::process(host)))
 }
 
 fn of_caller(call: &Call, address: u64, signal: i32) -> Result<[u8; SIGINFO_BYTES], Errno> {

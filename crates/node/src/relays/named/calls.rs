@@ -13,9 +13,11 @@ use crate::relays::{Relays, fifos};
 use dunlin_files::control::{SocketAct, SocketVerdict};
 use dunlin_files::link::WaitingCall;
 use dunlin_process::files::{identify, proc_fd};
+use dunlin_process::labels;
 use dunlin_process::relaying::{Inode, Role};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::{file_of, name_of};
 use dunlin_sys::socket::{STREAM, unix};
@@ -116,6 +118,10 @@ fn connect(
     };
     if acceptor::takes_caller(relays, (call.root, file), call.process) {
         return Ok(SocketVerdict::Local);
+    }
+    // The server would see the security label of its daemon.
+    if kind != SocketType::DGRAM && labels::is_confined(&ProcDir::thread(call.process, call.thread)) {
+        return Ok(SocketVerdict::Failed(Errno::ACCESS.raw_os_error()));
     }
     if kind == SocketType::DGRAM && !flush_datagrams(relays, (call.root, file)) && call.act != SocketAct::Connect(file)
     {
