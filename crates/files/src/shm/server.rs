@@ -106,6 +106,9 @@ impl Errand<'_> {
     fn label(&self, file: &OwnedFd) -> Result<Option<Label>> {
         match label_of(file)? {
             Some(Label::Dropped) => Err(Errno::STALE),
+            Some(Label::Stub(path)) if !self.is_daemon() => {
+                self.server.check_stub(file, &path).map(|()| Some(Label::Stub(path)))
+            }
             label => Ok(label.filter(|_| !self.is_daemon())),
         }
     }

@@ -191,3 +191,19 @@ fn a_program_that_stays_keeps_what_it_has_looked_up() {
         reader.ask("shutil.disk_usage('/dev/shm').used") == "0"
     });
 }
+
+#[test]
+fn a_path_descriptor_leads_to_no_later_file_of_a_closed_directory() {
+    let (lab, workshop) = set_up("shm-path");
+    let [mut one, mut two, mut three] = agents(&lab, &workshop);
+    run(&mut one, "assert not sh('mkdir d; echo public >d/f')");
+    for agent in [&mut two, &mut three] {
+        run(agent, "path = os.open('/dev/shm/d/f', os.O_PATH)");
+    }
+    run(&mut one, "assert not sh('chmod 700 d; rm d/f; echo secret >d/f')");
+    assert_eq!(three.ask("sh('cat d/f')"), "'secret'");
+    for agent in [&mut two, &mut three] {
+        let read = agent.ask("open(f'/proc/self/fd/{path}').read()");
+        assert!(read.contains("Stale"), "{read}");
+    }
+}

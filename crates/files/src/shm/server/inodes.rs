@@ -4,7 +4,7 @@ use super::{Errand, Server, Step};
 use crate::errno;
 use crate::local::{attributes_of, stat_at};
 use crate::shm::store::{self, OWN_ATTRIBUTES, handle_of, label_of};
-use crate::shm::wire::{EntryEdit, EntryFacts, FileExtent, Label, ShmCall, StoreHandle};
+use crate::shm::wire::{EntryAccess, EntryEdit, EntryFacts, FileExtent, Label, ShmCall, StoreHandle};
 use crate::wire::{NodeAttributes, ROOT};
 use dunlin_proto::form;
 use dunlin_sys::mutex::lock;
@@ -38,6 +38,8 @@ struct Stub {
     file: Arc<OwnedFd>,
     path: Vec<u8>,
     facts: EntryFacts,
+    /// The rights of its directories, by which the kernel has allowed its lookups.
+    above: Vec<EntryAccess>,
 }
 
 pub(super) struct Inodes {
@@ -105,10 +107,17 @@ impl Server {
     }
 
     /// Counts a lookup of another node's file. The rights of a stub never change, because the kernel may have checked them.
-    pub(super) fn enter_stub(&self, path: Vec<u8>, facts: EntryFacts) -> Result<NodeAttributes> {
+    pub(super) fn enter_stub(
+        &self,
+        path: Vec<u8>,
+        facts: EntryFacts,
+        above: Vec<EntryAccess>,
+    ) -> Result<NodeAttributes> {
         let mut inodes = lock(&self.inodes);
         let is_unused = |file: &OwnedFd| matches!(label_of(file), Ok(Some(Label::Stub(_))));
-        let fits = |stub: &&Stub| stub.path == path && stub.facts.access == facts.access && is_unused(&stub.file);
+        let fits = |stub: &&Stub| {
+            stub.path == path && stub.facts.access == facts.access && stub.above == above && is_unused(&stub.file)
+        };
         let file = match inodes.stubs.values().rfind(fits) {
             Some(stub) => stub.file.clone(),
             None => Arc::new(self.store.make_stub(&path, &facts.access)?),
@@ -122,10 +131,34 @@ impl Server {
                 file: file.clone(),
                 path,
                 facts,
+                above,
             },
         );
         drop(inodes);
         self.enter(&file)
+    }
+
+    /// The rights of the directory at a path, and of those above it. The root is open to all.
+    pub(super) fn rights_down_to(&self, directory: &[u8]) -> Result<Vec<EntryAccess>> {
+        std::iter::successors(Some(directory), |&it| Some(store::split(it).0))
+            .take_while(|it| !it.is_empty())
+            .map(|it| Ok(EntryFacts::of(&self.store.open(it)?)?.access))
+            .collect()
+    }
+
+    /// A stub leads to whichever file has its path, and O_PATH keeps it without a lookup. So it is stale once its directories
+    /// have other rights.
+    pub(super) fn check_stub(&self, file: &OwnedFd, path: &[u8]) -> Result<()> {
+        let (node, now) = (fs::fstat(file)?.st_ino, self.rights_down_to(store::split(path).0));
+        let is_fresh = lock(&self.inodes)
+            .stubs
+            .get(&node)
+            .is_some_and(|it| now.as_ref() == Ok(&it.above));
+        // Another call may just have made it a replica.
+        match is_fresh || !matches!(label_of(file)?, Some(Label::Stub(_))) {
+            true => Ok(()),
+            false => Err(Errno::STALE),
+        }
     }
 
     /// A stub that has become a replica must not keep its pages.

@@ -10,6 +10,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags};
 use rustix::io::{Errno, Result};
+use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -112,13 +113,20 @@ impl Errand<'_> {
         if let Some(handle) = self.handle_in(&at.name) {
             return server.enter(&server.store.find(&handle)?);
         }
+        let above = OnceCell::new();
         let step = |it: &Self| match place.entry()?.map(|entry| server.enter(&entry)) {
             None if is_hidden(place.1) || !it.is_public(&place.0)? => Err(Errno::NOENT),
-            None | Some(Err(Errno::STALE)) => Ok(Step::Ask(ShmCall::Lookup(place.name()?))),
+            None | Some(Err(Errno::STALE)) => {
+                // They may change while the daemon asks the other nodes.
+                above.get_or_init(|| server.store.path_of(&place.0).and_then(|it| server.rights_down_to(&it)));
+                Ok(Step::Ask(ShmCall::Lookup(place.name()?)))
+            }
             Some(found) => found.map(Step::Done),
         };
         self.settle(step, |answer| match answer {
-            ShmAnswer::Elsewhere(path, facts) => server.enter_stub(path, facts),
+            ShmAnswer::Elsewhere(path, facts) => {
+                server.enter_stub(path, facts, above.get().cloned().ok_or(Errno::IO)??)
+            }
             _ => Err(Errno::IO),
         })
     }
