@@ -246,12 +246,24 @@ impl Relays {
 
     /// Fails if a user may have no more proxies.
     fn check_room(&self, owner: u32) -> io::Result<()> {
-        let others = self.proxies(|proxy| proxy.stream.is_none());
+        self.check_room_with(owner, None)
+    }
+
+    /// The same for the proxies that have this [courier](Proxy::courier).
+    fn check_room_with(&self, owner: u32, courier: Option<u32>) -> io::Result<()> {
+        let others = self.proxies(|proxy| proxy.stream.is_none() && proxy.courier.get().copied() == courier);
         check_limit(others.iter().map(|proxy| proxy.original.inode.owner), owner, LIMITED)
     }
 
     fn add(&self, proxy: Arc<Proxy>) -> io::Result<()> {
-        lock(&self.proxies).insert(proxy.id, proxy.clone());
+        let mut all = lock(&self.proxies);
+        if all.values().any(|other| proxy.passes_for(other)) {
+            drop(all);
+            proxy.close(self);
+            return Err(io::Error::other("its proxy has got the inode number of another one"));
+        }
+        all.insert(proxy.id, proxy.clone());
+        drop(all);
         self.start(proxy.clone()).inspect_err(|_| proxy.close(self))
     }
 

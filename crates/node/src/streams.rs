@@ -18,7 +18,7 @@ use crate::relays::messages::OpenStream;
 use crate::runs::consoles::Consoles;
 use crate::runs::logs::{Logs, Reader};
 use crate::runs::{NestMark, Runs};
-use dunlin_process::relaying::Role;
+use dunlin_process::relaying::{Inode, Role};
 use dunlin_process::terminal;
 use dunlin_proto::control::{FailureKind, RunRow};
 use dunlin_proto::ids::{RunId, Slot};
@@ -122,8 +122,15 @@ impl Streams {
     /// The stream whose pipe or proxy a descriptor is.
     pub fn identify(&self, fd: BorrowedFd<'_>) -> Option<StreamRef> {
         let stat = fstat(fd).ok()?;
-        let inode = (FileType::from_raw_mode(stat.st_mode) == FileType::Fifo).then_some(stat.st_ino)?;
-        let stream = self.runs.stream_of(inode).or_else(|| self.relays.stream_of(inode))?;
+        let inode = (FileType::from_raw_mode(stat.st_mode) == FileType::Fifo).then_some(Inode {
+            number: stat.st_ino,
+            owner: stat.st_uid,
+            is_socket: false,
+        })?;
+        let stream = self
+            .runs
+            .stream_of_pipe(inode)
+            .or_else(|| self.relays.stream_of(inode))?;
         // A named pipe may have the same inode number.
         (rustix::fs::fstatfs(fd).ok()?.f_type == PIPEFS_MAGIC).then_some(stream)
     }

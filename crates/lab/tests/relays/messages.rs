@@ -231,3 +231,23 @@ mod soak {
         }
     }
 }
+
+#[test]
+fn a_user_who_passes_the_pipe_of_another_leaves_that_one_its_relays() {
+    let (lab, _workshop, mut parent, mut child) = ends("courier", "STREAM");
+    lab.move_process(child.pid, "n2");
+    does(&mut parent, &["r, w = os.pipe(); os.fchown(w, 7, 7)"]);
+    for _ in 0..4 {
+        does(&mut parent, &["_ = socket.send_fds(a, [b'x'], [w] * 64)"]);
+        assert_eq!(child.ask("len(socket.recv_fds(b, 1, 64)[1])"), "64");
+    }
+    does(
+        &mut parent,
+        &["os.close(w); kept = r; r, w = os.pipe(); os.fchown(w, 7, 7)"],
+    );
+    let mut owner = parent.fork("owner");
+    does(&mut owner, &["a.close(); os.close(r); os.close(kept)"]);
+    lab.move_process(owner.pid, "n2");
+    assert_eq!(owner.ask("os.write(w, b'own')"), "3");
+    assert_eq!(parent.ask("os.read(r, 9)"), "b'own'");
+}

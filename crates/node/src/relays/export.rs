@@ -58,6 +58,8 @@ impl Record for KeptExport {
 pub(super) struct RelayExport {
     pub fd: OwnedFd,
     record: Mutex<KeptExport>,
+    /// See [`Proxy::courier`](super::proxy::Proxy::courier).
+    courier: Option<u32>,
     buffers: Buffers,
     /// Held during an exchange.
     answering: Mutex<()>,
@@ -102,6 +104,18 @@ impl RelayExport {
         RelayExport::add(relays, record, (Buffers::new()?, fd))
     }
 
+    /// The same for a description that was sent through a socket of `courier`.
+    pub fn keep_passed(
+        relays: &Relays,
+        (id, node): (u64, Slot),
+        (role, courier): (Role, u32),
+        fd: OwnedFd,
+    ) -> io::Result<Arc<RelayExport>> {
+        let record = KeptExport::new(id, node, role, &fd)?;
+        let courier = (courier != record.inode.owner).then_some(courier);
+        RelayExport::enter(relays, RelayExport::new(record, courier, (Buffers::new()?, fd))?)
+    }
+
     /// The same for a socket that the daemon has made. No process can read it.
     pub fn keep_for(relays: &Relays, id: u64, node: Slot, role: Role, fd: OwnedFd) -> io::Result<Arc<RelayExport>> {
         let record = KeptExport {
@@ -121,10 +135,15 @@ impl RelayExport {
     }
 
     fn add(relays: &Relays, record: KeptExport, parts: (Buffers, OwnedFd)) -> io::Result<Arc<RelayExport>> {
-        let (id, export) = (record.id, RelayExport::new(record, parts)?);
+        RelayExport::enter(relays, RelayExport::new(record, None, parts)?)
+    }
+
+    fn enter(relays: &Relays, export: Arc<RelayExport>) -> io::Result<Arc<RelayExport>> {
+        let (id, record) = (export.id(), export.record());
         let mut table = relays.exports.lock();
         if !record.is_stream {
-            let others = table.all::<RelayExport>().map(RelayExport::record);
+            let alike = table.all::<RelayExport>().filter(|it| it.courier == export.courier);
+            let others = alike.map(RelayExport::record);
             let owners = others.filter(|other| !other.is_stream).map(|other| other.inode.owner);
             check_limit(owners, record.inode.owner, LIMITED)?;
         }
@@ -137,17 +156,22 @@ impl RelayExport {
 
     pub fn restore_all(nest: &Nest, exports: &Exports) -> io::Result<()> {
         for Entry { record, fds, .. } in nest.shelf::<KeptExport>().all()? {
-            let export = RelayExport::new(record, Buffers::from_parts(fds)?)?;
+            let export = RelayExport::new(record, None, Buffers::from_parts(fds)?)?;
             exports.lock().add(record.id, &export, Duration::ZERO)?;
         }
         Ok(())
     }
 
-    fn new(record: KeptExport, (buffers, fd): (Buffers, OwnedFd)) -> io::Result<Arc<RelayExport>> {
+    fn new(
+        record: KeptExport,
+        courier: Option<u32>,
+        (buffers, fd): (Buffers, OwnedFd),
+    ) -> io::Result<Arc<RelayExport>> {
         Ok(Arc::new(RelayExport {
             watcher: Watcher::new((record.role != Role::Listener).then_some(&fd))?,
             fd,
             record: Mutex::new(record),
+            courier,
             buffers,
             state: Mutex::new(State {
                 origin: Origin::new(directions(record.role)),

@@ -63,15 +63,17 @@ pub(super) fn serve(relays: &Arc<Relays>, services: &mut Services) {
             .lender
             .try_lock()
             .map_err(|_| failure(FailureKind::Other, "an earlier request still waits", None))?;
-        Ok(offer(relays, (request.id, from), fd, &mut lender)
-            .map_err(|error| format!("{:?}: {error}", std::fs::read_link(proc_fd(fd)).unwrap_or_default())))
+        Ok(
+            offer(relays, (request.id, from), (fd, parcel.record.owner), &mut lender)
+                .map_err(|error| format!("{:?}: {error}", std::fs::read_link(proc_fd(fd)).unwrap_or_default())),
+        )
     });
 }
 
 fn offer(
     relays: &Relays,
     relay: (u64, Slot),
-    fd: &OwnedFd,
+    (fd, courier): (&OwnedFd, u32),
     lender: &mut Option<Root>,
 ) -> io::Result<(PassedObject, u32)> {
     let (flags, root) = (
@@ -97,7 +99,7 @@ fn offer(
             "a named pipe, an inotify instance or a relayed terminal cannot be passed",
         ));
     }
-    let export = RelayExport::keep_shared(relays, relay, (role, Inode::of(fd)?.owner), fd.try_clone()?)?;
+    let export = RelayExport::keep_passed(relays, relay, (role, courier), fd.try_clone()?)?;
     let original = Original {
         was_nonblocking: flags.contains(OFlags::NONBLOCK),
         ..export.original(relays)
@@ -111,6 +113,7 @@ impl Relays {
     pub(super) fn fetch_descriptors(
         &self,
         (relay, node): (u64, Slot),
+        courier: u32,
         enclosure: &Enclosure,
     ) -> io::Result<Vec<Passed>> {
         let fetch = |index| {
@@ -127,9 +130,9 @@ impl Relays {
                 Err(error) if self.peers.is_dead(node) => Err(error.to_string()),
                 reply => reply.map_err(io::Error::other)?,
             };
-            let opened = reply
-                .map_err(io::Error::other)
-                .and_then(|(object, flags)| open(self, &mut opening, &object, OFlags::from_bits_retain(flags)));
+            let opened = reply.map_err(io::Error::other).and_then(|(object, flags)| {
+                open(self, &mut opening, courier, &object, OFlags::from_bits_retain(flags))
+            });
             opened.or_else(|error| {
                 tracing::error!(%error, "a descriptor does not pass a relayed socket; hint: run both processes on one node");
                 let fd = reopen(memfd_create("dunlin: not passed", MemfdFlags::CLOEXEC)?, OFlags::PATH)?;
@@ -140,7 +143,13 @@ impl Relays {
     }
 }
 
-fn open(relays: &Relays, opening: &mut Opening<'_>, object: &PassedObject, flags: OFlags) -> io::Result<Passed> {
+fn open(
+    relays: &Relays,
+    opening: &mut Opening<'_>,
+    courier: u32,
+    object: &PassedObject,
+    flags: OFlags,
+) -> io::Result<Passed> {
     let (original, template) = match object {
         PassedObject::Relayed(original, template) => (original, template),
         PassedObject::File(file) => {
@@ -158,7 +167,8 @@ fn open(relays: &Relays, opening: &mut Opening<'_>, object: &PassedObject, flags
         }
     };
     opening.original = Some(*original);
-    relays.check_room(original.inode.owner)?;
+    let courier = (courier != original.inode.owner).then_some(courier);
+    relays.check_room_with(original.inode.owner, courier)?;
     if original.role == Role::Peer {
         check_socket_counts()?;
     }
@@ -167,6 +177,9 @@ fn open(relays: &Relays, opening: &mut Opening<'_>, object: &PassedObject, flags
     fcntl_setfl(&near, flags & (OFlags::NONBLOCK | OFlags::APPEND))?;
     let proxy = opening.proxy(Inode::of(&near)?, far)?;
     proxy.may_have_left.store(true, SeqCst);
+    if let Some(courier) = courier {
+        proxy.courier.get_or_init(|| courier);
+    }
     relays.add(proxy.clone())?;
     Ok(Passed {
         fd: near,

@@ -103,6 +103,8 @@ pub(super) struct Proxy {
     pub may_have_left: AtomicBool,
     /// The relay through which a program has got it (SCM_RIGHTS).
     pub passed_by: OnceLock<u64>,
+    /// The user through whose socket it was passed, unless that is its owner. Each such pair of users has a limit of its own.
+    pub courier: OnceLock<u32>,
     /// Whether its run is spread, so that the output is to be logged on this node.
     pub is_spread: AtomicBool,
     /// This node, once that is so.
@@ -215,6 +217,7 @@ impl Proxy {
             is_full: AtomicBool::new(false),
             may_have_left: AtomicBool::new(true),
             passed_by: OnceLock::new(),
+            courier: OnceLock::new(),
             is_spread: AtomicBool::new(false),
             logger: record.logger.map_or_else(OnceLock::new, OnceLock::from),
             segments: Mutex::new(record.segments),
@@ -289,6 +292,13 @@ impl Proxy {
         lock(&relays.proxies).remove(&self.id);
         self.end_flush(u64::MAX, Some(FlushError::Ended));
         relays.parcels.release_all(self.id);
+    }
+
+    /// Whether a lookup by the inode number could take this proxy for one of another user. Those numbers wrap around.
+    pub fn passes_for(&self, other: &Proxy) -> bool {
+        let has_number = |it: &Proxy| it.fifo.is_none() && (1..=u64::from(u32::MAX)).contains(&it.near.number);
+        let may_be_foreign = self.near != other.near || self.original.role == Role::Watcher;
+        self.near.number == other.near.number && has_number(self) && has_number(other) && may_be_foreign
     }
 
     /// Opens another near end of a pipe. `None` if the relay is ending.

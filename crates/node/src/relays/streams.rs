@@ -95,9 +95,12 @@ impl Relays {
         }
     }
 
-    /// The stream that the proxy with this inode number carries.
-    pub(crate) fn stream_of(&self, inode: u64) -> Option<StreamRef> {
-        self.proxies(|proxy| proxy.near.number == inode).pop()?.stream
+    /// The stream that the proxy with this inode carries.
+    pub(crate) fn stream_of(&self, inode: Inode) -> Option<StreamRef> {
+        let proxy = self.proxies(|proxy| proxy.near.number == inode.number).pop()?;
+        proxy
+            .stream
+            .filter(|_| Inode::of(&proxy.far).is_ok_and(|it| it == inode))
     }
 
     /// Returns when the origins have all that was written to these streams, and know what was read.

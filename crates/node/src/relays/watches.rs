@@ -6,6 +6,7 @@
 mod calls;
 pub(super) mod origin;
 
+use super::transfer::UNUSED;
 use super::{Relays, events};
 use dunlin_process::files::proc_fd;
 use dunlin_process::relaying::{Inode, Original, Relaying};
@@ -51,9 +52,10 @@ pub(super) fn is_instance(fd: &OwnedFd) -> bool {
     std::fs::read_link(proc_fd(fd)).is_ok_and(|link| link.as_os_str() == "anon_inode:inotify")
 }
 
-/// The pipe is root's, so that its user cannot open it for writing.
+/// The pipe is nobody's. So its user cannot open it for writing, and no other kind of pipe has the same [`Inode`].
 fn new_proxy() -> io::Result<(OwnedFd, OwnedFd)> {
     let (near, far) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    rustix::fs::fchown(&far, Some(rustix::fs::Uid::from_raw(UNUSED)), None)?;
     events::write_packets(&far).map(|()| (near, far))
 }
 

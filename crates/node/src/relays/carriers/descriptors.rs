@@ -103,7 +103,7 @@ impl Courier {
         }
         let relays = step.in_exchange()?;
         let (passed, sender) = (
-            relays.fetch_descriptors((step.id, step.node), enclosure)?,
+            relays.fetch_descriptors((step.id, step.node), step.turn.inode.owner, enclosure)?,
             sender(step, enclosure)?,
         );
         let descriptors = Vec::from_iter(passed.iter().map(|it| it.fd.as_fd()));
