@@ -3,6 +3,7 @@
 use crate::file_root::{Apart, does};
 use crate::support::agent::Agent;
 use crate::support::until;
+use dunlin_proto::ids::Pid;
 
 const REAP: &str = "ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)";
 
@@ -147,4 +148,47 @@ fn a_death_signal_comes_once_and_for_no_move() {
     parent.send("os._exit(0)");
     until("it is an orphan", || child.ask("os.getppid()") == "1");
     assert_eq!(child.ask("heard()"), "1");
+}
+
+#[test]
+fn no_move_of_their_parent_kills_workers_with_a_death_signal() {
+    const DIE_ALONG: &str = "ctypes.CDLL(None).prctl(1, 9, 0, 0, 0)";
+    let in_thread = |call: &str| {
+        format!("got = []; threading.Thread(target=lambda: (got.append({call}), time.sleep(999))).start()")
+    };
+    let returned = "while not got: time.sleep(0.01)";
+    let it = Apart::new("death-of-workers");
+    let mut top = it.agent("top");
+    // It leads no group, so it leaves no surrogate on n2.
+    let mut pool = top.fork("pool");
+    let [mut plain, mut threaded] = ["plain", "threaded"].map(|name| pool.fork(name));
+    does(&mut plain, &[DIE_ALONG]);
+    does(&mut threaded, &[&in_thread(DIE_ALONG), returned]);
+    does(&mut pool, &[&in_thread("fork_agent('of-thread')"), returned]);
+    let mut of_thread = Agent::attach(&it.workshop, "of-thread", Pid(pool.ask("got[0]").parse().unwrap()));
+    it.lab.until_children_are_old(pool.pid);
+    assert_eq!(it.lab.can_move(pool.pid, None), []);
+    does(&mut of_thread, &[DIE_ALONG]);
+    let obstacles = it.lab.can_move(pool.pid, None);
+    assert!(
+        matches!(&obstacles[..], [one] if one.why.contains("signal 9")),
+        "{obstacles:?}"
+    );
+
+    let mut workers = [plain, threaded, of_thread];
+    for worker in &mut workers {
+        does(worker, &["data = b'w' * 2_000_000"]);
+    }
+    for node in ["n2", "n3"] {
+        it.lab.move_tree(top.pid, node);
+        for worker in &mut workers {
+            assert_eq!(worker.ask("data.count(b'w')"), "2000000", "{node}");
+        }
+    }
+    pool.send("os._exit(0)");
+    it.lab.until("the real end kills them", |rows| {
+        workers
+            .iter()
+            .all(|worker| rows.iter().all(|row| row.pid != worker.pid))
+    });
 }

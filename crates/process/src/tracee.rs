@@ -8,6 +8,7 @@ pub mod borrowed;
 pub mod clocks;
 pub(crate) mod code;
 pub mod continued;
+pub mod death_signal;
 pub mod ended;
 pub mod escorted;
 pub mod fatal;

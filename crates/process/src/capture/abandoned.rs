@@ -18,7 +18,7 @@ use crate::tracee::note::Note;
 use crate::tracee::pending::bring_back;
 use crate::tracee::registers::abort_sequence;
 use crate::tracee::stop::stop_all_within;
-use crate::tracee::{SCRIPT_MASK, STEP_MASK, ended, writes};
+use crate::tracee::{SCRIPT_MASK, STEP_MASK, death_signal, ended, writes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{Foothold, inject, syscall_instruction};
 use dunlin_sys::nr;
@@ -165,6 +165,14 @@ impl Abandoned {
         let at = self.foothold.syscall_at;
         inject(thread, at, "close", nr::CLOSE, [fd, 0, 0, 0, 0, 0])?;
         Ok(())
+    }
+
+    /// See [`Frozen::clear_death_signal`](crate::capture::freeze::Frozen::clear_death_signal). The process stays parked.
+    pub fn clear_death_signal(&self) -> Result<(), CaptureError> {
+        let threads = stop_all(self.host)?;
+        let cleared = death_signal::clear(&self.foothold, &Vec::from_iter(&threads));
+        threads.into_iter().try_for_each(|thread| thread.detach(0))?;
+        cleared
     }
 
     /// Leaves the memory to a keeper after the commit, as

@@ -22,16 +22,16 @@ const STEADY_CLOCKS: [u64; 3] = [0, 1, 7];
 pub(super) fn avoid(thread: &Stopped, registers: &Registers) -> Option<Registers> {
     let would_restart = registers.rax as i64 == ERESTART_RESTARTBLOCK
         && [nr::POLL, nr::NANOSLEEP, nr::FUTEX, nr::CLOCK_NANOSLEEP].contains(&(registers.orig_rax as i64));
-    (would_restart && !is_allowed(thread, arguments_of(registers))).then_some(Registers {
+    (would_restart && !is_allowed(thread, nr::RESTART_SYSCALL, arguments_of(registers))).then_some(Registers {
         rax: ERESTARTNOHAND as u64,
         ..*registers
     })
 }
 
 /// Filters that cannot be read count as forbidding the call.
-fn is_allowed(thread: &Stopped, arguments: [u64; 6]) -> bool {
+pub(super) fn is_allowed(thread: &Stopped, number: i64, arguments: [u64; 6]) -> bool {
     let mut filters = (0..).map_while(|index| thread.seccomp_filter(index).transpose());
-    filters.all(|filter| filter.is_ok_and(|filter| verdict::passes(&filter, nr::RESTART_SYSCALL, arguments)))
+    filters.all(|filter| filter.is_ok_and(|filter| verdict::passes(&filter, number, arguments)))
 }
 
 /// If the kernel will repeat a call with a relative timeout because of [`avoid`], returns the registers with which the

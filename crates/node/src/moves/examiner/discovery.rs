@@ -153,6 +153,11 @@ impl Examiner {
         // The sockets of a process with an obstacle are not known. Their other ends would seem to be left behind.
         let knows_all_sockets = obstacles.is_empty();
         obstacles.extend(self.torn_sessions(party));
+        obstacles.extend(
+            sources
+                .iter()
+                .filter_map(|it| super::death_signals::signalled_child(self, (it.pid, it.host), party)),
+        );
         // A new process of a container joins the move later.
         let is_outside =
             |host| inner_init_of(host).is_none_or(|init| party.iter().all(|it| it.0 != init)) && !has_ended(host);

@@ -62,6 +62,13 @@ impl DepartedMove {
                 tracing::error!(pid = %process.source.pid, %error, "its descriptors may signal it once more");
             }
         }
+        // The first one is cleared away before any other ends.
+        for process in stopped.iter().skip(1) {
+            log(
+                "clearing a death signal",
+                process.clear_death_signal().map_err(io::Error::other),
+            );
+        }
         let parked: Vec<Left> = stopped.iter().map(|process| frozen.parked_as(process)).collect();
         parked.iter().for_each(|left| mover.remove_carried(left));
         let mut this = DepartedMove::new(frozen.held, Vec::new());

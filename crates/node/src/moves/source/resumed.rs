@@ -3,6 +3,7 @@
 //! The processes that the earlier daemon had parked continue here after an abort, and are cleared away after a commit.
 //! A parked process is recognised by the arena in its memory (see `capture::abandoned`).
 
+use crate::failure::log;
 use crate::moves::kept_images::{KeptImages, parked};
 use crate::moves::leftovers::let_run_on;
 use crate::moves::outcome::MoveOutcome;
@@ -87,6 +88,14 @@ impl ResumedMove {
                 .relatives
                 .needed(&Vec::from_iter(left.iter().map(|left| (left.pid, left.host)))),
         };
+        for one in left.iter().skip(1) {
+            if let Some((abandoned, None)) = self.find_parked(one) {
+                log(
+                    "clearing a death signal",
+                    abandoned.clear_death_signal().map_err(io::Error::other),
+                );
+            }
+        }
         left.retain(|one| {
             let is_cleared = self.clear_away(one, &needed);
             if let Some(image) = one.image.filter(|_| is_cleared) {
@@ -102,29 +111,31 @@ impl ResumedMove {
         }
     }
 
+    /// The old copy of a process, and the keeper that the earlier daemon has already made for it.
+    fn find_parked(&self, left: &Left) -> Option<(Abandoned, Option<Pid>)> {
+        let abandoned = Abandoned::find(left.pid, left.host).ok()??;
+        let (arena, nest) = (abandoned.arena().ok()?, &self.departed.held.mover.nest);
+        if left.arena.is_some_and(|its| its != arena) || nest.host_pid(left.pid).ok()?? != left.host {
+            return None;
+        }
+        let keeper = children_of(left.host).into_iter().find(|(child, host)| {
+            Abandoned::find(*child, *host).is_ok_and(|found| found.is_some_and(|it| it.arena().ok() == Some(arena)))
+        });
+        Some((abandoned, keeper.map(|(child, _)| child)))
+    }
+
     /// Clears away a process that runs on another node now. Returns `false` if the next daemon has to try again.
     fn clear_away(&mut self, left: &Left, needed: &BTreeSet<Pid>) -> bool {
         let (mover, pid) = (self.departed.held.mover.clone(), left.pid);
         mover.exits.left(pid);
         mover.remove_carried(left);
-        let is_its_own = |found: &Abandoned| {
-            found
-                .arena()
-                .is_ok_and(|arena| left.arena.is_none_or(|its| its == arena))
-        };
-        let found = Abandoned::find(pid, left.host).ok().flatten().filter(is_its_own);
-        if let Some(abandoned) = found.filter(|_| mover.nest.host_pid(pid).ok().flatten() == Some(left.host)) {
-            let arena = abandoned.arena().ok();
-            let keeper = children_of(left.host).into_iter().find(|(child, host)| {
-                Abandoned::find(*child, *host).is_ok_and(|found| found.is_some_and(|found| found.arena().ok() == arena))
-            });
+        if let Some((abandoned, keeper)) = self.find_parked(left) {
             self.departed
                 .held
                 .parts
                 .iter_mut()
                 .for_each(|part| part.leaves(left.host));
-            let into_image =
-                || abandoned.into_image(left.pending.clone(), keeper.map(|(child, _)| child), left.is_keeperless);
+            let into_image = || abandoned.into_image(left.pending.clone(), keeper, left.is_keeperless);
             let remember = |number| self.departed.held.keep_record(pid, number);
             match mover.leave_behind((pid, left.host, false), into_image, needed, remember) {
                 Ok(Some(keeper)) => self.serve(left, keeper),

@@ -9,7 +9,7 @@ use crate::error::CaptureError;
 use crate::locks::{self, Holder};
 use crate::semaphores::Adjuster;
 use crate::space::MappingKind;
-use crate::tracee::{SCRIPT_MASK, add_take};
+use crate::tracee::{SCRIPT_MASK, add_take, death_signal};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::batch::Batch;
 use dunlin_sys::foothold::Foothold;
@@ -34,6 +34,13 @@ impl Frozen {
     pub fn adjuster(&self) -> Result<Adjuster<'_>, CaptureError> {
         let (thread, foothold) = (self.leader()?, &self.source.foothold);
         Ok(Adjuster { thread, foothold })
+    }
+
+    /// Call this after the commit, and before its parent is cleared away. That would otherwise signal the old copy, and SIGKILL
+    /// would take the pages that have not left yet.
+    pub fn clear_death_signal(&self) -> Result<(), CaptureError> {
+        let threads = Vec::from_iter(self.threads.iter().map(|it| &*it.thread));
+        death_signal::clear(&self.source.foothold, &threads)
     }
 
     /// Turns off O_ASYNC for all descriptors, and unmaps System V memory and segments. Call this after the commit and before a
