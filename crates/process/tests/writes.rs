@@ -1,9 +1,11 @@
 //! A blocking write that a stop cuts short goes on, and returns what it would have returned without the stop.
 
 use dunlin_process::tracee::pause::Pause;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use rustix::process::{Pid, Signal, kill_process};
-use std::io::Read;
+use std::io::{Read, Write};
+use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
@@ -18,6 +20,7 @@ impl Writer {
         let program = format!(
             "import os, signal, socket, sys\n\
              signal.signal(signal.SIGUSR1, lambda *_: None)\n\
+             signal.siginterrupt(signal.SIGUSR1, False)\n\
              data = bytes(range(251)) * 8000\n\
              parts = [data[:7], b'', data[7:500_000], data[500_000:]]\n\
              file = os.memfd_create('data')\n\
@@ -33,9 +36,9 @@ impl Writer {
         ProcDir::process(self.0.id() as i32)
     }
 
-    /// Returns when the program waits in a call on its standard output.
+    /// Returns when the program waits in a call on its standard output, or in the continuation.
     fn until_blocked(&self) {
-        while self.dir().text("syscall").unwrap().split(' ').nth(1) != Some("0x1") {
+        while !matches!(self.dir().call(), Some((nr::PPOLL, _) | (_, [1, ..]))) {
             assert!(!self.dir().is_ending(), "the write has returned early");
             std::thread::yield_now();
         }
@@ -110,4 +113,35 @@ fn a_signal_handler_still_ends_the_write() {
         drop(pause);
         assert_eq!(writer.result(), "65536");
     }
+}
+
+#[test]
+fn a_handler_or_a_shutdown_ends_the_write_to_a_socket() {
+    for is_signalled in [true, false] {
+        let (mut input, output) = UnixStream::pair().unwrap();
+        let writer = Writer::start("os.writev(1, parts)", output.into());
+        input.read_exact(&mut [0]).unwrap();
+        writer.pause().end().unwrap();
+        writer.until_blocked();
+        match is_signalled {
+            true => kill_process(Pid::from_child(&writer.0), Signal::USR1).unwrap(),
+            false => input.shutdown(Shutdown::Read).unwrap(),
+        }
+        let result = writer.result();
+        assert_eq!(result, (1 + input.read_to_end(&mut Vec::new()).unwrap()).to_string());
+    }
+}
+
+#[test]
+fn a_handler_ends_the_wait_for_a_whole_message() {
+    let (mut ours, its) = UnixStream::pair().unwrap();
+    ours.write_all(b"part").unwrap();
+    let reader = Writer::start("socket.socket(fileno=1).recv(9, socket.MSG_WAITALL)", its.into());
+    while !matches!(reader.dir().call(), Some((nr::RECVFROM, _))) {
+        std::thread::yield_now();
+    }
+    reader.pause().end().unwrap();
+    reader.until_blocked();
+    kill_process(Pid::from_child(&reader.0), Signal::USR1).unwrap();
+    assert_eq!(reader.result(), "b'part'");
 }

@@ -137,7 +137,7 @@ impl Abandoned {
         let calls = Stopped::find(self.host)?;
         for thread in threads.iter_mut().chain([&mut leader]) {
             let mut call = |number, arguments| Ok(calls.inject(self.foothold.syscall_at, number, arguments)?);
-            if let Some(resumed) = writes::resuming(&thread.own().registers, self.host, &memory, &mut call)? {
+            if let Some(resumed) = writes::resuming(thread.own(), self.host, &memory, &mut call)? {
                 thread.own_mut().registers = resumed;
                 thread.expect_release();
             }

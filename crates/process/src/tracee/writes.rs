@@ -13,18 +13,22 @@
 mod tests;
 
 use super::borrowed::Borrowed;
+use super::restart;
 use crate::error::CaptureError;
+use dunlin_sys::continuation::Wait;
 use dunlin_sys::foothold::{Foothold, syscall_instruction, take_descriptor};
 use dunlin_sys::procfs::{ProcDir, maps};
-use dunlin_sys::ptrace::Registers;
+use dunlin_sys::ptrace::{Registers, Stopped};
 use dunlin_sys::refuge::{Others, Refuge};
-use dunlin_sys::script::Script;
+use dunlin_sys::script::{Held, Script};
 use dunlin_sys::{PAGE, nr};
 use dunlin_sys::{continuation, socket, vmcopy};
 use rustix::fs::{FileType, OFlags, fcntl_getfl, fstat};
+use rustix::net::AddressFamily;
+use rustix::net::sockopt::{Timeout, socket_domain, socket_timeout};
 use std::fs::File;
 use std::io::{self, IsTerminal};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
 const MSG_DONTWAIT: u64 = 0x40;
@@ -48,7 +52,7 @@ pub type Call<'a> = &'a mut dyn FnMut(i64, [u64; 6]) -> Result<i64, CaptureError
 /// Has a stopped thread continue its write, if the stop has cut one short. After an error, the program gets the number
 /// of bytes that were written.
 pub fn continue_cut(thread: &mut Borrowed, host: i32, memory: &File) -> Result<(), CaptureError> {
-    let (cut, mut at) = (thread.own().registers, None);
+    let (cut, mut at) = (*thread.own(), None);
     let resumed = resuming(&cut, host, memory, &mut |number, arguments| {
         let at = match at {
             Some(at) => at,
@@ -57,7 +61,7 @@ pub fn continue_cut(thread: &mut Borrowed, host: i32, memory: &File) -> Result<(
         Ok(thread.inject(at, number, arguments)?)
     })?;
     if resumed.is_some() || at.is_some() {
-        thread.own_mut().registers = resumed.unwrap_or(cut);
+        thread.own_mut().registers = resumed.unwrap_or(cut.registers);
         thread.give_back()?;
     }
     Ok(())
@@ -65,7 +69,7 @@ pub fn continue_cut(thread: &mut Borrowed, host: i32, memory: &File) -> Result<(
 
 /// Like [`continue_cut`], for a thread whose signals are blocked, and whose state the foothold's arena holds.
 pub fn continue_held(thread: &mut Borrowed, host: i32, foothold: &Foothold, memory: &File) -> Result<(), CaptureError> {
-    let resumed = resuming(&thread.own().registers, host, memory, &mut |number, arguments| {
+    let resumed = resuming(thread.own(), host, memory, &mut |number, arguments| {
         let mut script = Script::new(&foothold.arena);
         let call = script.attempt("a call for the continuation", number, &arguments);
         Ok(script.run(thread)?.of(call))
@@ -79,11 +83,12 @@ pub fn continue_held(thread: &mut Borrowed, host: i32, foothold: &Foothold, memo
 }
 
 /// The registers with which a stopped thread continues its write. `None` if none was cut short, or if it must stay short.
-pub fn resuming(cut: &Registers, host: i32, memory: &File, call: Call<'_>) -> Result<Option<Registers>, CaptureError> {
+pub fn resuming(thread: &Held, host: i32, memory: &File, call: Call<'_>) -> Result<Option<Registers>, CaptureError> {
+    let cut = &thread.registers;
     // With SO_SNDTIMEO, a stop ends a call that has written nothing with EINTR.
     if cut.rax as i64 == EINTR && (cut.orig_rax as i64) >= 0 {
         let page = continuation::page_of_call(cut.rip).filter(|page| is_continuation(memory, *page) == Some(true));
-        return Ok(page.map(|page| continuation::resuming(page, &Registers { rax: 0, ..*cut })));
+        return Ok(page.map(|page| continuation::resuming(page, &Registers { rax: 0, ..*cut }, Wait::Nothing)));
     }
     if !is_cut(cut, host, memory) {
         return Ok(None);
@@ -92,7 +97,32 @@ pub fn resuming(cut: &Registers, host: i32, memory: &File, call: Call<'_>) -> Re
         Some(page) if is_continuation(memory, page) == Some(true) => Some(page),
         _ => find_or_map(host, memory, call)?,
     };
-    Ok(page.map(|page| continuation::resuming(page, cut)))
+    let stopped = Stopped::find(thread.tid)?;
+    let wait = wait_for(host, cut).ok().filter(|wait| {
+        let mut calls = wait.calls(cut.rdi).into_iter();
+        calls.all(|(_, number, arguments)| restart::is_allowed(&stopped, number, arguments))
+    });
+    Ok(page.map(|page| continuation::resuming(page, cut, wait.unwrap_or(Wait::Nothing))))
+}
+
+fn wait_for(host: i32, call: &Registers) -> io::Result<Wait> {
+    let (ours, receives) = (descriptor_of(host, call)?, call.orig_rax as i64 == nr::RECVFROM);
+    let Ok(family) = socket_domain(&ours) else {
+        return Ok(Wait::Room);
+    };
+    let timeout = if receives { Timeout::Recv } else { Timeout::Send };
+    Ok(match socket_timeout(&ours, timeout)? {
+        // Every handler ends a call with a timeout.
+        Some(_) => Wait::Nothing,
+        None if receives => Wait::Input,
+        None if family == AddressFamily::UNIX => Wait::RoomOrShutdown,
+        None => Wait::Room,
+    })
+}
+
+/// `host` may name any thread.
+fn descriptor_of(host: i32, call: &Registers) -> io::Result<OwnedFd> {
+    take_descriptor(ProcDir::process(host).status()?.tgid, call.rdi as i32)
 }
 
 /// Whether a stop can cut this call short.
@@ -224,8 +254,7 @@ fn words(memory: &File, address: u64, count: usize) -> Option<Vec<u64>> {
 
 /// Whether a thread's call would have waited until all bytes are written.
 fn blocks(host: i32, call: &Registers) -> io::Result<bool> {
-    // `host` may name any thread.
-    let ours = take_descriptor(ProcDir::process(host).status()?.tgid, call.rdi as i32)?;
+    let ours = descriptor_of(host, call)?;
     let is_stream = match FileType::from_raw_mode(fstat(&ours)?.st_mode) {
         // sendfile(2) returns as soon as a pipe is full.
         FileType::Fifo => call.orig_rax as i64 != nr::SENDFILE,
