@@ -1,10 +1,12 @@
 //! The standard streams and the terminal of a run whose program is on another node: docs/design/relays.md.
 
-use crate::support::Workshop;
 use crate::support::agent::{Agent, agent_spec};
-use dunlin_lab::harness::{Run, spec};
+use crate::support::{Workshop, until_it_says};
+use dunlin_lab::harness::{Run, binary_under_test, spec};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{ExitStatus, Reply, Request, RunSpec, WindowSize};
+use dunlin_proto::ids::Pid;
+use std::process::Command;
 
 const SIGKILL: i32 = 9;
 
@@ -128,5 +130,25 @@ fn a_program_moves_while_its_caller_does_not_read() {
                 .map(|line| line.parse().ok())
                 .eq((1..=3_000_000).map(Some))
         );
+    }
+}
+
+#[test]
+fn an_ordinary_user_opens_dev_stdout_on_every_node() {
+    const SIGUSR1: i32 = 10;
+    let lab = Lab::up("stream-owner", &Options::default());
+    let script =
+        "trap 'echo turn $((n += 1)) >/dev/stdout' USR1; sleep 999 & echo up >/dev/stderr; while :; do wait; done";
+    let mut command = Command::new("setpriv");
+    command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]);
+    command.arg(binary_under_test()).current_dir("/");
+    command.args(["--lab", lab.name(), "--node", "n1", "run", "-d", "sh", "-c", script]);
+    let printed = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    let pid = Pid(printed.trim().parse().unwrap());
+    until_it_says(&lab, pid, "up");
+    for (turn, node) in (1..).zip(["n2", "n3", "n1"]) {
+        lab.move_tree(pid, node);
+        lab.kill(pid, SIGUSR1);
+        until_it_says(&lab, pid, &format!("turn {turn}"));
     }
 }

@@ -244,14 +244,20 @@ impl Runs {
     /// Makes the descriptors 0, 1 and 2 of the program.
     fn wire(&self, run: &Arc<Run>, wiring: Wiring) -> io::Result<[OwnedFd; 3]> {
         let pipes = &run.pipes;
+        // Only the owner of a pipe can open it again, as by /dev/stdout.
+        let owned = |stream: StreamKind| -> io::Result<OwnedFd> {
+            let near = pipes.add(stream)?;
+            std::os::unix::fs::fchown(&near, Some(run.owner.uid), Some(run.owner.gid))?;
+            Ok(near)
+        };
         match wiring {
             Wiring::Pipes => Ok([
-                pipes.add(StreamKind::Stdin)?,
-                pipes.add(StreamKind::Stdout)?,
-                pipes.add(StreamKind::Stderr)?,
+                owned(StreamKind::Stdin)?,
+                owned(StreamKind::Stdout)?,
+                owned(StreamKind::Stderr)?,
             ]),
             Wiring::Detached(None) => {
-                let out = pipes.add(StreamKind::Stdout)?;
+                let out = owned(StreamKind::Stdout)?;
                 Ok([std::fs::File::open("/dev/null")?.into(), out.try_clone()?, out])
             }
             Wiring::Terminal(size) | Wiring::Detached(Some(size)) => {

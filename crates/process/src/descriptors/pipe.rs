@@ -198,11 +198,24 @@ fn make(common: &mut Common, pipe: &Pipe, flags: OFlags) -> io::Result<OwnedFd> 
 }
 
 /// Makes the proxy of a relayed pipe. Returns the end for the process, and the other one.
-pub(super) fn proxy((user, group, mode): (u32, u32, u32), write: bool) -> io::Result<(OwnedFd, OwnedFd)> {
+pub(super) fn proxy(owner: (u32, u32, u32), write: bool) -> io::Result<(OwnedFd, OwnedFd)> {
     let (reading, writing) = pipe_with(PipeFlags::CLOEXEC)?;
-    fchown(&writing, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)))?;
-    fchmod(&writing, Mode::from_raw_mode(mode))?;
+    set_owner(&writing, owner)?;
     Ok(if write { (writing, reading) } else { (reading, writing) })
+}
+
+/// See [`Pipe::owner`].
+pub(super) fn owner_of(end: impl AsFd) -> io::Result<(u32, u32, u32)> {
+    let stat = fstat(end)?;
+    Ok((stat.st_uid, stat.st_gid, stat.st_mode & 0o7777))
+}
+
+pub(super) fn set_owner(end: &OwnedFd, (user, group, mode): (u32, u32, u32)) -> io::Result<()> {
+    if owner_of(end)? != (user, group, mode) {
+        fchown(end, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)))?;
+        fchmod(end, Mode::from_raw_mode(mode))?;
+    }
+    Ok(())
 }
 
 /// Sets the owner of a pipe, and its content if it has none yet. Every process with a reading end brings the content.
@@ -211,12 +224,7 @@ fn fill(common: &mut Common, pipe: &Pipe) -> io::Result<bool> {
     let Some((_, writing)) = common.pipes.get(&pipe.pipe) else {
         return Ok(false);
     };
-    let (user, group, mode) = pipe.owner;
-    let now = fstat(writing)?;
-    if (now.st_uid, now.st_gid, now.st_mode & 0o7777) != pipe.owner {
-        fchown(writing, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)))?;
-        fchmod(writing, Mode::from_raw_mode(mode))?;
-    }
+    set_owner(writing, pipe.owner)?;
     if common.filled.contains(&pipe.pipe) {
         return Ok(true);
     }

@@ -2,7 +2,7 @@
 
 use crate::descriptors::file::FileType;
 use crate::descriptors::kind::{Captured, Found, Kind, Making};
-use crate::descriptors::{Look, Refusal};
+use crate::descriptors::{Look, Refusal, pipe};
 use crate::error::RestoreError;
 use crate::obstacle::obstacle;
 use crate::terminal::numbers::End;
@@ -14,6 +14,8 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 const STDERR: i32 = 2;
+/// What a daemon's new pipe has. An older daemon leaves it so, and that must not replace the owner at the origin.
+const UNSET_OWNER: (u32, u32, u32) = (0, 0, 0o600);
 
 /// A standard stream of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +24,9 @@ pub struct Stream {
     pub run: RunId,
     /// 0, 1, 2, or [`Stream::TERMINAL`].
     pub stream: u8,
+    /// The user, the group and the permissions of its pipe. They decide who can open /dev/stdout.
+    #[serde(default)]
+    pub owner: Option<(u32, u32, u32)>,
 }
 
 impl Stream {
@@ -44,11 +49,17 @@ impl Kind for Stream {
         {
             return Ok(Ok(Captured::Shared(refusal)));
         }
-        Ok(Ok(Captured::State(Stream { run, stream })))
+        let owner = pipe::owner_of(look.handle()?)?;
+        let owner = (stream != Stream::TERMINAL && owner != UNSET_OWNER).then_some(owner);
+        Ok(Ok(Captured::State(Stream { run, stream, owner })))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
-        Ok((making.kit.open_stream)(self.run, self.stream).map_err(|error| {
+        let opened = (making.kit.open_stream)(self.run, self.stream);
+        if let (Ok(end), Some(owner)) = (&opened, self.owner) {
+            making.during("giving a standard stream to its owner", pipe::set_owner(end, owner))?;
+        }
+        Ok(opened.map_err(|error| {
             Box::new(obstacle(
                 making.tracee.pid,
                 "descriptor",
