@@ -176,3 +176,19 @@ fn private_mappings_on_two_other_nodes_keep_their_content() {
     });
     assert_eq!([two.ask("set(m)"), three.ask("set(m)")], ["{119}"; 2]);
 }
+
+#[test]
+fn a_moved_descriptor_can_be_mapped_privately() {
+    let (lab, workshop) = set_up("shm-moved-private");
+    let mut parent = sharer(&lab, "n1", &workshop, "parent");
+    run(
+        &mut parent,
+        "fd = shm_open('/f', os.O_RDWR | os.O_CREAT); os.pwrite(fd, b'w' * 9000, 0); m = mapped(os.dup(fd))",
+    );
+    let mut child = parent.fork("child");
+    lab.move_process(child.pid, "n2");
+    run(&mut child, "own = mapped(fd, flags=2)");
+    assert_eq!(child.ask("set(own)"), "{119}");
+    let refusal = printed(&lab, &["move", &child.pid.to_string(), "n3"]);
+    assert!(refusal.contains("private mapping"), "{refusal}");
+}

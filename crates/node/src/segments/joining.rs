@@ -12,12 +12,14 @@ use super::upkeep::TidySegments;
 use super::{ANSWER_WITHIN, Sharing};
 use crate::failure::failure;
 use crate::peers::{Request, Services, request};
+use dunlin_cluster::segment::Access;
 use dunlin_cluster::succession::Succession;
 use dunlin_files::shm::store;
 use dunlin_files::shm::wire::{EntryFacts, Label};
 use dunlin_nest::shm;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_sys::PAGE;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -152,6 +154,29 @@ impl Sharing {
         self.join(segment, manager, FOR_MOVE, None)?;
         let record = self.table.get(segment).ok_or_else(ended)?;
         self.shm.open_for_program(record.memory, self.file_of(segment)?)
+    }
+
+    /// Fetches a copy of a small segment for a descriptor that arrives, as open(2) does. Nothing reports a private mapping of
+    /// it, which shows only the pages that are here.
+    pub fn fetch_for_descriptor(&self, segment: SegmentId) {
+        const MOST_BYTES: u64 = 16 << 20;
+        const PAGES_AT_ONCE: u64 = 256;
+        const WITHIN: Duration = Duration::from_secs(2);
+        let extent = self.file_of(segment).ok().and_then(|file| store::extent_of(&file));
+        let pages = extent
+            .filter(|it| it.length <= MOST_BYTES)
+            .map_or(0, |it| it.length.div_ceil(PAGE));
+        let began = Instant::now();
+        let fetch = |first: u64| {
+            let (part, left) = (
+                first..pages.min(first + PAGES_AT_ONCE),
+                WITHIN.checked_sub(began.elapsed())?,
+            );
+            self.engine.with_pages(segment, part, Access::Read, left, || ())
+        };
+        if (0..pages).step_by(PAGES_AT_ONCE as usize).try_for_each(fetch).is_none() {
+            tracing::info!(%segment, "a file in /dev/shm arrives without a whole copy");
+        }
     }
 
     /// Makes this node a member of a segment, at least for `time`. A stub with the same rights becomes the replica.

@@ -182,6 +182,9 @@ fn classify(
             length,
         }));
     }
+    if let Some(refusal) = refuse_private_view(mapping, segment_of) {
+        return Ok(Err(refusal));
+    }
     Ok(match mapping.name.as_slice() {
         b"[vdso]" => Ok(MappingKind::Kernel(KernelMapping::Vdso)),
         b"[vvar]" => Ok(MappingKind::Kernel(KernelMapping::Vvar)),
@@ -233,6 +236,18 @@ fn classify(
         name if !name.starts_with(b"/") => Err(("it is of an unknown kind", "please report it")),
         _ => files.mapping(dir, mapping, has(b"mw"))?,
     })
+}
+
+/// A private mapping shows the present content of its memory in the pages that it has not written.
+fn refuse_private_view(mapping: &maps::Mapping, segment_of: SegmentOf<'_>) -> Option<Refusal> {
+    let memory = shared::Memory::of(mapping).filter(|_| !mapping.shared)?;
+    let why = if mapping.name == dunlin_sys::shared::NAME || mapping.name.starts_with(b"/SYSV") {
+        "it is a private mapping of shared memory, and would no longer show its changes"
+    } else {
+        segment_of(memory)?;
+        "it is a private mapping of memory that several nodes use, and would miss their pages"
+    };
+    Some((why, "map it with MAP_SHARED, or keep the process on this node"))
 }
 
 /// The file of a mapping, by which the other processes of a move know it.

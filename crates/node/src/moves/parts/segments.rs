@@ -15,6 +15,7 @@ use dunlin_process::image::space::{Mapping, MappingKind, Space};
 use dunlin_process::memory::shared::Memory;
 use dunlin_process::restore::Blank;
 use dunlin_proto::ids::{MoveId, SegmentId, Slot};
+use rustix::fs::OFlags;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
@@ -81,6 +82,15 @@ impl SourcePart for SegmentsPart {
 
 impl DestinationPart for SegmentsPart {
     fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
+        for description in &plan.image.files.descriptions {
+            if let DescriptionKind::Segment(file) = description.kind
+                && !OFlags::from_bits_retain(description.flags).contains(OFlags::WRONLY)
+                && !common.memories.contains_key(&file.segment)
+            {
+                self.open(file.segment, file.manager, common)?;
+                self.0.fetch_for_descriptor(file.segment);
+            }
+        }
         for mapping in &plan.image.space.mappings {
             if let MappingKind::Segment { segment, manager, .. } = mapping.kind {
                 self.open(segment, manager, common)?;
