@@ -47,7 +47,7 @@ pub use table::{Description, Descriptor, FileLock, Files, LockKind};
 pub(crate) use table::{Recipient, unix_sockets};
 
 use crate::error::{During, RestoreError};
-use crate::files::{NestFiles, identify, proc_fd};
+use crate::files::{DeletedDirectories, NestFiles, identify, proc_fd};
 use crate::obstacle;
 use crate::relaying::{Holder, Inode, Original, Relaying, Role};
 use crate::surroundings::Surroundings;
@@ -290,6 +290,7 @@ pub struct Common {
     pub(crate) given: BTreeMap<u64, epoll::Given>,
     /// Deleted files and memfds.
     pub(crate) nameless: nameless::make::Made,
+    pub(crate) deleted_directories: DeletedDirectories,
     /// The namespaces that were made, by their ids.
     pub(crate) namespaces: BTreeMap<u64, File>,
     /// Anonymous shared memory by number.

@@ -16,6 +16,7 @@ mod open;
 mod root;
 pub mod sandbox;
 
+pub(crate) use deleted::DeletedDirectories;
 pub use directories::SharedDirectory;
 pub use identity::{Apart, FileHandle, Provider, is_local};
 pub use mounts::{NfsMount, nfs_mounts};

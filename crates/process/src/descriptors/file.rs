@@ -68,7 +68,9 @@ impl Kind for Named {
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
-        let opened = self.open(making.flags - OFlags::LARGEFILE, making.rights, &making.kit.files);
+        let (flags, kit) = (making.flags - OFlags::LARGEFILE, &making.kit);
+        let open = || self.open(flags, making.rights, &kit.files);
+        let opened = kit.common.deleted_directories.reopen_or(&self.file, flags, open);
         Ok(opened.map_err(|error| Box::new(missing(making.tracee.pid, &self.file, &error))))
     }
 

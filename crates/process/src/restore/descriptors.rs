@@ -154,6 +154,7 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
         tag: std::mem::take(&mut kit.common.tag),
         shared: std::mem::take(&mut kit.common.shared),
         nameless: std::mem::take(&mut kit.common.nameless),
+        deleted_directories: std::mem::take(&mut kit.common.deleted_directories),
         segments: std::mem::take(&mut kit.common.segments),
         renamings: std::mem::take(&mut kit.common.renamings),
         ..Common::default()

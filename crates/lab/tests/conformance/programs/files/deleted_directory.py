@@ -13,6 +13,7 @@ os.rmdir("../too")
 os.rmdir(f"{top}/gone")
 while turn():
     same("its entries and links", (os.listdir(directory), os.fstat(directory).st_nlink), ([], 0))
+    same("the inode of the working directory", os.stat(".").st_ino, os.fstat(directory).st_ino)
     same("the way up", os.path.samefile("../..", top), True)
     try:
         wrong(f"there is a working directory: {os.getcwd()}")
