@@ -8,7 +8,7 @@
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group, can_clone};
 use crate::surrogates::tasks::{INIT, Surrogates, TASK_TIMEOUT, impossible, inject};
-use dunlin_nest::tasks::{Task, children_of, task};
+use dunlin_nest::tasks::{Task, children_of, descendants_of, task};
 use dunlin_nest::wire::MakeSurrogate;
 use dunlin_process::image::Relative;
 use dunlin_process::namespaces::InnerPids;
@@ -220,10 +220,16 @@ impl Surrogates {
                 return Ok((leader, true));
             }
         }
-        match members(&self.tasks()).first() {
+        let mut makers = members(&self.tasks());
+        if parent != INIT {
+            // A subreaper adopts only its descendants.
+            let below = descendants_of(parent_host);
+            makers.retain(|(_, _, maker)| below.iter().any(|(_, host)| host == maker));
+        }
+        match makers.first() {
             Some((_, _, host)) => self.make_intermediate(*host, relatives).map(|between| (between, false)),
             None => Err(impossible(format!(
-                "no entry can be made in session {sid}: it has no member here that could make one"
+                "no entry can be made in session {sid}: it has no member here that could make a child of process {parent}"
             ))),
         }
     }
