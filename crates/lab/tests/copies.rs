@@ -1,8 +1,10 @@
 //! process_vm_readv(2) of a process that moves.
 
 use crate::file_root::{Apart, does};
-use crate::support::until;
+use crate::support::agent::Agent;
+use crate::support::{Workshop, until};
 use dunlin_lab::harness::request;
+use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveMode, MoveRequest};
 
 /// The child counts in its private memory, and then in shared memory.
@@ -37,4 +39,22 @@ fn a_copy_of_memory_is_never_stale() {
         until(sees, || parent.ask("seen[-1]") == sees);
         assert_eq!(parent.ask("False in seen"), "False", "{node}");
     }
+}
+
+#[test]
+fn a_copy_from_a_process_that_has_arrived_needs_no_daemon() {
+    let (lab, workshop) = (
+        Lab::up("copies-arrived", &Options::default()),
+        Workshop::new("copies-arrived"),
+    );
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    does(
+        &mut parent,
+        &["from ctypes import *; own = c_long(); span = (c_long * 2)(addressof(own), 8)"],
+    );
+    let child = parent.fork("child");
+    does(&mut parent, &["copy = CDLL(None).process_vm_readv"]);
+    lab.move_tree(parent.pid, "n2");
+    lab.signal_daemon("n2", 9);
+    assert_eq!(parent.ask(&format!("copy({}, span, 1, span, 1, 0)", child.pid)), "8");
 }

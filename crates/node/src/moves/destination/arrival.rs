@@ -47,7 +47,8 @@ impl RebuiltArrival {
         let steps = steps::take(Side::Destination);
         site.common = Common::default();
         site.parts.iter_mut().for_each(|part| part.running());
-        for target in site.targets.iter().filter(|target| target.task.was_surrogate) {
+        // A new blank has begun as a surrogate, too.
+        for target in &site.targets {
             log(
                 "unregistering a surrogate",
                 destination.nest.unregister_surrogate(target.pid),
