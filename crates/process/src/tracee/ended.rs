@@ -37,8 +37,12 @@ fn known(number: i64) -> Option<(Limit, i64)> {
         nr::IO_GETEVENTS => (Limit::Timespec(4), 0),
         nr::EPOLL_WAIT | nr::EPOLL_PWAIT => (Limit::Millis(3), 0),
         nr::EPOLL_PWAIT2 => (Limit::Timespec(3), 0),
-        nr::ACCEPT | nr::ACCEPT4 | nr::RECVFROM | nr::RECVMSG => (Limit::Socket(Timeout::Recv), EAGAIN),
-        nr::SENDTO | nr::SENDMSG => (Limit::Socket(Timeout::Send), EAGAIN),
+        nr::ACCEPT | nr::ACCEPT4 | nr::RECVFROM | nr::RECVMSG | nr::RECVMMSG | nr::READ | nr::READV => {
+            (Limit::Socket(Timeout::Recv), EAGAIN)
+        }
+        nr::SENDTO | nr::SENDMSG | nr::SENDMMSG | nr::WRITE | nr::WRITEV | nr::SENDFILE => {
+            (Limit::Socket(Timeout::Send), EAGAIN)
+        }
         nr::CONNECT => (Limit::Socket(Timeout::Send), EINPROGRESS),
         // These fail with EINTR only if the kernel cannot write the remaining time to the program's memory. Otherwise
         // they restart.
@@ -153,7 +157,7 @@ mod tests {
         let words = dunlin_sys::ptrace::registers::to_words;
         assert_eq!(words(&interrupted(&again)), words(&ended));
         assert!(made_again(&registers(nr::EPOLL_WAIT, 1)).is_none());
-        assert!(made_again(&registers(0, EINTR)).is_none());
+        assert!(made_again(&registers(nr::CLOSE, EINTR)).is_none());
         assert!(made_again(&registers(-1, EINTR)).is_none());
     }
 

@@ -41,6 +41,10 @@ fn may_be_affected(tid: i32) -> bool {
         ('S', Some((nr::POLL | nr::NANOSLEEP | nr::FUTEX | nr::CLOCK_NANOSLEEP, _))) => {
             status.seccomp_filters != Some(1)
         }
+        ('S', Some((nr::READ | nr::READV, [fd, ..]))) => {
+            let target = thread.link(&format!("fd/{}", fd as i32));
+            target.is_ok_and(|it| it.as_os_str().as_encoded_bytes().starts_with(b"socket:"))
+        }
         ('S', Some((number, _))) => ended::is_one(number) || writes::is_one(number),
         _ => false,
     }
