@@ -9,8 +9,6 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-/// How often the server moves there and back.
-const ROUND_TRIPS: usize = 5;
 /// How many commands README.md may take from two bare machines to a running server.
 const MOST_COMMANDS: usize = 6;
 /// How long the client waits for an answer. Only a server that hangs takes longer.
@@ -59,7 +57,7 @@ fn redis_on_nfs_serves_a_client_while_it_moves_there_and_back() {
                 let _ = acknowledge.try_send(());
             })
         });
-        for (name, line) in moves.iter().cycle().take(2 * ROUND_TRIPS) {
+        for (name, line) in moves.iter().cycle().take(2 * round_trips()) {
             machine(name).must(line);
             let to = line.rsplit(' ').next().expect("a node");
             machine(to).must("grep -qs dunlin-nest /proc/$(pgrep -x redis-server)/cgroup");
@@ -81,6 +79,11 @@ fn redis_on_nfs_serves_a_client_while_it_moves_there_and_back() {
     site.n2.until(&is_ready);
     let expected: Vec<String> = (1..=acknowledged).map(|number| number.to_string()).collect();
     assert_eq!(connect(&site.n2).list(), expected);
+}
+
+/// How often the server moves there and back. `scripts/soak` asks for more.
+fn round_trips() -> usize {
+    std::env::var("DUNLIN_ROUND_TRIPS").map_or(1, |number| number.parse().expect("a number of round trips"))
 }
 
 /// The commands of the section "On several machines", each with the name in its prompt and without its comment.
