@@ -2,7 +2,7 @@
 
 use super::View;
 use super::ledger::Ledger;
-use crate::wire::{EntryName, FileAnswer, FileTime, NewTime, NodeAttributes};
+use crate::wire::{EntryName, FileAnswer, FileTime, NewTime, NodeAttributes, ROOT};
 use dunlin_sys::rights::Rights;
 use fuser::{
     FileAttr, FileHandle, FileType, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
@@ -86,6 +86,10 @@ pub(super) fn renewed(handle: u64, reply: ReplyAttr) -> impl FnOnce(&View, Resul
 /// A pinned directory keeps its last attributes while its node is dead, so that the mounts below it can be reached.
 pub(super) fn attributes(node: u64, reply: ReplyAttr) -> impl FnOnce(&View, Result<FileAnswer>) {
     move |view, result| {
+        if let (ROOT, Ok(FileAnswer::Node(root))) = (node, &result) {
+            // The next request tries again.
+            let _ = view.check_pins(root.generation);
+        }
         let last = || view.state().pinned.get(&node).copied().map(FileAnswer::Node);
         let result = match result {
             Err(lost @ (Errno::IO | Errno::STALE)) => last().ok_or(lost),
