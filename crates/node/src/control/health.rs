@@ -182,19 +182,31 @@ fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
         .services
         .iter()
         .filter(|(_, it)| caller.privileged || it.uid == caller.uid);
-    let each = own.map(|(name, service)| {
-        let (text, hint) = match node.supervisor.inquire(service.instance, &table) {
-            Ok(Some(Fate::Runs(run))) => return row("services", format!("{name} runs as process {}", run.pid), None),
-            Err(why) => (
+    let instances = Vec::from_iter(own.clone().map(|(_, it)| it.instance));
+    let fates = node.supervisor.inquire(&instances, &table);
+    let each = own.enumerate().map(|(at, (name, service))| {
+        let fate = fates.as_ref().map(|all| all[at].as_ref());
+        let (text, hint) = match (fate, crate::supervisor::Supervisor::awaited_owner(service, &table)) {
+            (Ok(Some(Fate::Runs(run))), _) => {
+                return row("services", format!("{name} runs as process {}", run.pid), None);
+            }
+            (Err(why), _) => (
                 format!("of {name}, nothing is known: {}", why.message),
                 "ask again".into(),
             ),
-            Ok(_) if place(service, &table).is_none() => {
+            (Ok(_), _) if place(service, &table).is_none() => {
                 let files = node.peers.name(service.files);
                 let hint = format!("start {files}, or give `dunlin drain {files} --undo`");
                 (format!("{name} waits for {files}, which has its files"), hint)
             }
-            Ok(_) => (
+            (Ok(_), Some(owner)) => {
+                let owner = node.peers.name(owner);
+                (
+                    format!("{name} waits for {owner}, which has its volume"),
+                    format!("start {owner}"),
+                )
+            }
+            (Ok(_), None) => (
                 format!(
                     "{name} is about to start again; early ends in a row: {}",
                     service.failures
