@@ -24,7 +24,7 @@ use rustix::net::{SocketAddrUnix, SocketFlags, SocketType, accept_with, bind, ge
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -208,6 +208,7 @@ fn start(relays: &Relays, target: Target, server: &AbstractServer) -> io::Result
 }
 
 fn pass(relays: &Relays, target @ (node, listener): Target, far: OwnedFd) -> io::Result<()> {
+    dunlin_process::labels::check_caller(far.as_fd())?;
     let (inode, rights) = (Inode::of(&far)?, peer_of(&far)?);
     let mut opening = Opening::new(relays, inode);
     let request = ForwardCaller {

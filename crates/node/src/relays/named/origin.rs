@@ -180,6 +180,9 @@ fn accept(relays: &Relays, from: Slot, request: &FetchCaller) -> io::Result<Fetc
         None if readiness(&listener.fd)?.contains(PollFlags::IN) => {
             let socket = accept_with(&listener.fd, SocketFlags::CLOEXEC)?;
             let caller = peer_of(&socket)?;
+            let tell =
+                |error: &io::Error| tracing::warn!(%error, user = caller.user, "a caller of a moved server is dropped");
+            dunlin_process::labels::check_caller(socket.as_fd()).inspect_err(tell)?;
             export(
                 relays,
                 (request.id, from),
@@ -187,7 +190,7 @@ fn accept(relays: &Relays, from: Slot, request: &FetchCaller) -> io::Result<Fetc
                 socket,
                 &caller,
             )
-            .inspect_err(|error| tracing::warn!(%error, user = caller.user, "a caller of a moved server is dropped"))?
+            .inspect_err(tell)?
         }
         None => return Ok(FetchedCaller::Nobody),
     };
