@@ -20,6 +20,7 @@ use crate::failure::log;
 use consoles::{Consoles, idle_pipe};
 use dunlin_nest::Shelf;
 use dunlin_nest::store::Store;
+use dunlin_process::relaying::Inode;
 use dunlin_process::terminal;
 use dunlin_proto::control::{ExitStatus, Reply, WindowSize};
 use dunlin_proto::ids::{Pid, RunId, Slot};
@@ -190,7 +191,7 @@ impl Runs {
             logs.resume(Piece { pid, nonce, since_ms }, owner.uid)
         };
         let outbox = match (log, drain) {
-            (Some(log), _) => Outbox::of_log(log),
+            (Some(log), _) => Outbox::of_log(log)?,
             (None, Some(drain)) => Outbox::start(drain, open_log, lost)?,
             (None, None) => return Err(io::Error::other("a run that is not detached needs a caller").into()),
         };
@@ -292,6 +293,14 @@ impl Runs {
         })
     }
 
+    /// The same for the pipe of a program, whose user may have made it with the number of another user's.
+    pub(crate) fn stream_of_pipe(&self, pipe: Inode) -> Option<StreamRef> {
+        let is_it = |end: &OwnedFd| Inode::of(end).is_ok_and(|it| it == pipe);
+        let stream = self.stream_of(pipe.number)?;
+        let ends = self.run(stream.run)?.pipes.ends();
+        ends.iter().any(|(_, end)| is_it(end)).then_some(stream)
+    }
+
     /// Empties the output pipes of a run here, because a move or an exit waits for room in them. An enlarged pipe would fill
     /// up again if the run's caller does not read.
     pub(crate) fn make_room(&self, id: RunId) {
@@ -314,10 +323,13 @@ impl Runs {
             log("passing on the last output of a terminal", console.drain());
         }
         run.pipes.drain();
+        // `end` waits for this lock, so its last reply cannot come before the status.
+        let recorded = lock(&run.recorded);
         if run.ended.swap(true, Ordering::AcqRel) {
             return;
         }
         run.pipes.outbox().say(Reply::Exited(status));
+        drop(recorded);
         run.pipes.end_input();
         if let Err(e) = self.keep(&run) {
             tracing::warn!("what run {pid} left in the background will not survive this daemon: {e}");
@@ -356,6 +368,11 @@ impl Runs {
         }
     }
 
+    /// Closes the output of what an ended program has left in the background. The caller still gets the exit status.
+    pub fn close_output(&self, run: &Run) {
+        self.end(run, Some(Reply::Done));
+    }
+
     fn end(&self, run: &Run, last: Option<Reply>) {
         run.pipes.close();
         // A fostered run with the same key may follow at once.
@@ -390,7 +407,11 @@ impl Runs {
             return Ok(());
         }
         let (streams, fds): (Vec<_>, Vec<_>) = run.pipes.ends().into_iter().unzip();
-        let fds: Vec<_> = fds.iter().map(|fd| fd.as_fd()).collect();
+        let fds: Vec<_> = fds
+            .iter()
+            .map(|fd| fd.as_fd())
+            .chain(run.pipes.outbox().stage())
+            .collect();
         let record = RunRecord {
             pid,
             ended: run.ended.load(Ordering::Acquire),
