@@ -12,6 +12,8 @@ use dunlin_node::network::edge::park;
 use dunlin_proto::form;
 use dunlin_proto::ids::{ImageId, Slot};
 use dunlin_proto::pages::{self, AwayImage, LayerImage, MapImage, RegionImage};
+use dunlin_sys::stat_shim::sites::CallSites;
+use dunlin_sys::stat_shim::stubs::Stubs;
 use dunlin_transport::{Endpoint, Identity};
 use std::io::Write;
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -30,7 +32,7 @@ pub struct Target {
     pub examples: fn() -> Vec<Vec<u8>>,
 }
 
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
     Target {
         name: "messages",
         run: messages::run,
@@ -85,7 +87,23 @@ pub const TARGETS: [Target; 9] = [
         mebibytes: 8,
         examples: greeting_examples,
     },
+    Target {
+        name: "code",
+        run: stat_calls,
+        mebibytes: 8,
+        examples: || vec![b"\xb8\x04\0\0\0\x0f\x05\xc3\x48\x89\xf8\x0f\x05\xc3\xcc\xcc".into()],
+    },
 ];
+
+/// The machine code of a user's program.
+fn stat_calls(code: &[u8]) {
+    let mut sites = CallSites::default();
+    sites.search(code, 0, 0..code.len(), &mut 64);
+    let stubs = Stubs::new(&Vec::from_iter(sites.detours.iter().map(|it| (0, it))), 1 << 30, 0);
+    for (at, bytes) in stubs.patches {
+        assert!(at as usize + bytes.len() <= code.len());
+    }
+}
 
 /// The messages of the page protocol have fixed lengths. The first byte of the input chooses one.
 fn page_protocol(input: &[u8]) {

@@ -46,6 +46,7 @@ use crate::machine::origin::FirstMachine;
 use crate::machine::{Machine, xsave};
 use crate::memory::space;
 use crate::namespaces::InnerPids;
+use crate::numbering::FileNumbering;
 use crate::space::Space;
 use crate::surroundings::Surroundings;
 use crate::tracee::clocks::{clock_offsets, clocks};
@@ -292,6 +293,7 @@ impl Source {
                 labels: Some(labels),
                 file_root: around.files.follows(),
                 mounts,
+                numbering: FileNumbering::default(),
             },
             dir,
             time_namespace,
@@ -323,6 +325,8 @@ impl Source {
             .filter(|tid| source.plan.image.lineage.inner.seen(**tid).is_some());
         source.plan.image.threads = living.copied().map(placeholder).collect();
         source.plan.image.threads.sort_by_key(|t| (t.tid != pid, t.tid));
+        let numbering = FileNumbering::read(&source.dir, &source.memory, &source.plan.image, &around.files);
+        source.plan.numbering = numbering.map_err(|error| give_up(host, &source.foothold, error.into()))?;
         // If a mapping is removed meanwhile, the freeze will notice it.
         source.plan.file_pages = source.read_file_pages().unwrap_or_default();
         source.plan.segments =

@@ -14,6 +14,7 @@ use crate::memory::aio::AioContext;
 use crate::memory::contents::Contents;
 use crate::memory::forked::ForkedArea;
 use crate::namespaces::{CarriedKind, InnerPids};
+use crate::numbering::FileNumbering;
 use crate::space::Space;
 use crate::terminal::OwnTerminal;
 use crate::tracee::sleep::Sleep;
@@ -311,6 +312,9 @@ pub struct Plan {
     /// With such mounts: the addresses of its [code](crate::memory::code).
     #[serde(default)]
     pub code: Vec<u64>,
+    /// What lets its files keep their device and inode numbers.
+    #[serde(default)]
+    pub numbering: FileNumbering,
 }
 
 impl ProcessImage {
@@ -373,6 +377,7 @@ impl Plan {
             file_root: self.file_root,
             mounts: self.mounts.clone(),
             code: self.code.clone(),
+            numbering: FileNumbering::default(),
         }
     }
 }
@@ -412,7 +417,7 @@ pub struct Essence {
     /// The state of each AIO ring in the address space.
     #[serde(default)]
     pub aio: Vec<AioContext>,
-    /// The descriptors whose files are to keep their device and inode numbers, with those of the source's kernel.
+    /// The descriptors that may be of databases, with the device and inode numbers of the source's kernel.
     #[serde(default)]
     pub identities: Vec<(i32, crate::files::FileId)>,
     /// The numbers of the mapped files of its file root that a process which stays uses too.

@@ -31,6 +31,7 @@ pub mod loss;
 pub mod machine;
 pub mod memory;
 pub mod namespaces;
+pub mod numbering;
 pub mod obstacle;
 pub mod relaying;
 pub mod restore;

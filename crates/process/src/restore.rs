@@ -36,7 +36,7 @@ use crate::descriptors::file::missing;
 use crate::digest::{self, Digest, kernel_areas};
 use crate::error::{During, RestoreError};
 use crate::files::Use;
-use crate::identities::Subject;
+use crate::identities::Translation;
 use crate::image::{Essence, Plan, SegmentContents};
 use crate::labels;
 use crate::locks::{self, Holder};
@@ -56,7 +56,7 @@ use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running, Stopped};
 use dunlin_sys::refuge::Refuge;
-use dunlin_sys::script::Script;
+use dunlin_sys::script::{Held, Script};
 use dunlin_sys::surrogate;
 use dunlin_sys::uffd::Uffd;
 use rustix::fs::OFlags;
@@ -174,6 +174,7 @@ impl Blank {
             refuge: None,
             installed: BTreeMap::new(),
             is_limited_last: tasks::is_tight(&plan.image.traits, plan.image.threads.len()),
+            translation: Translation::default(),
         };
         blank.refuge = Refuge::find(host, blank.tracee.foothold.syscall_at).during(pid, "looking for a refuge")?;
         for run in &plan.file_pages {
@@ -195,6 +196,7 @@ impl Blank {
         signals::skip_timer_ids_early(&blank, &plan.image.signals)?;
         traits::set(&blank, &plan.image.traits, &plan.image.seccomp, kit)?;
         threads::make(&mut blank, plan.image.threads.iter().map(|t| t.tid), kit)?;
+        blank.translation = Translation::prepare(&blank.arriving(), &plan.numbering)?;
         Ok(blank)
     }
 
@@ -312,15 +314,23 @@ impl Blank {
         threads::wait_for_clocks(self, essence)
     }
 
-    /// Lets its open files keep their device and inode numbers. Its memory differs from the original's afterwards.
-    pub fn keep_identities(&self, essence: &Essence) -> Result<(), RestoreError> {
-        let subject = Subject {
-            host: self.tracee.host,
-            space: self.space(),
-            files: self.files(),
-            file_pages: &self.file_pages,
-        };
-        subject.keep(&self.tracee, &self.memory, &essence.identities)
+    /// Lets its files keep their device and inode numbers. Its memory differs from the original's afterwards.
+    pub fn keep_identities(&mut self, essence: &Essence) -> Result<(), RestoreError> {
+        let mut translation = std::mem::take(&mut self.translation);
+        translation.apply(&self.arriving(), essence)?;
+        for (slot, thread) in essence.threads.iter().enumerate() {
+            if let Some(&tid) = self.threads.get(&thread.tid)
+                && let Some(registers) = self.loaded.get_mut(&tid)
+                && let Some(twin) = translation.twin(registers.rip, registers.orig_rax as i64)
+            {
+                registers.rip = twin;
+                let (mask, registers) = (thread.mask, *registers);
+                self.tracee.foothold.arena.hold(slot, &Held { tid, mask, registers });
+            }
+        }
+        // It is freed after the freeze.
+        self.translation = translation;
+        Ok(())
     }
 
     /// Lets the process outlive this daemon. It then waits for a decision. Call this before the home is asked for the

@@ -2,6 +2,7 @@
 
 use super::Source;
 use crate::error::CaptureError;
+use crate::identities::Subject;
 use crate::labels;
 use crate::machine::hiding::Hidden;
 use crate::machine::origin::{Seen, code_of};
@@ -40,6 +41,17 @@ impl Source {
         let labels = self.plan.labels.as_deref().unwrap_or_default();
         obstacles.extend(labels::changed(self.pid, what, labels, &there.labels));
         obstacles.extend(self.aim_vdso(there)?);
+        notes.extend(self.plan.numbering.note());
+        if !there.keeps_numbers {
+            let subject = Subject {
+                host: self.host,
+                space: &self.plan.image.space,
+                files: &self.plan.image.files,
+                file_pages: &self.file_pages,
+                had_database: self.plan.numbering.had_database,
+            };
+            obstacles.extend(subject.obstacle_of_older(self.pid));
+        }
         self.plan.origin.cpu = (there.hides || seen.features != there.features).then_some(seen);
         let is_unlike = self.plan.origin.vdso.is_some()
             || there.xsave != xsave::here()

@@ -1,6 +1,7 @@
 //! A blank: a stopped process that is being turned into another one. The steps are in the files beside this one.
 
 use crate::error::{During, RestoreError};
+use crate::identities::{Arriving, Translation};
 use crate::image::{Pages, ProcessImage, ThreadImage};
 use crate::machine::xsave::{self, Misfit};
 use crate::memory::forked::Inherited;
@@ -52,12 +53,22 @@ pub struct Blank {
     pub(crate) installed: Installed,
     /// Whether it gets its RLIMIT_NPROC only when all its tasks are made.
     pub(crate) is_limited_last: bool,
+    pub(crate) translation: Translation,
 }
 
 /// The registers (27 words) and the extended state of a thread.
 pub type ThreadState = (Vec<u64>, Vec<u8>);
 
 impl Blank {
+    pub(super) fn arriving(&self) -> Arriving<'_> {
+        Arriving {
+            tracee: &self.tracee,
+            memory: &self.memory,
+            image: &self.image,
+            file_pages: &self.file_pages,
+        }
+    }
+
     /// Makes a thread wait in the loop if its tracer disappears.
     pub(crate) fn park(&self, thread: &Stopped) -> Result<(), RestoreError> {
         let registers = thread.registers().during(self.tracee.pid, "reading registers")?;

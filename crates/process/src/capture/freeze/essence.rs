@@ -241,6 +241,7 @@ impl Frozen {
             space: &plan.image.space,
             files: files.as_ref().unwrap_or(&plan.image.files),
             file_pages: unplanned.as_ref().unwrap_or(&self.source.file_pages),
+            had_database: plan.numbering.had_database,
         };
         Ok(Essence {
             identities: subject.read(),

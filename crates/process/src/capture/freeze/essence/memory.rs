@@ -169,6 +169,8 @@ impl Frozen {
         let [.., arg_start, _, _, env_end] = self.source.plan.image.space.layout;
         let words = (arg_start & !(PAGE - 1)..env_end).step_by(PAGE as usize);
         wanted.extend(words.take(MAX_ARGUMENT_PAGES));
+        // The destination renews the table of a stat shim.
+        wanted.extend(crate::identities::tables(&self.source.plan.image.space).take(1));
         // The pager does not learn that a fork has wiped these (MADV_WIPEONFORK), and would fill them in the child.
         let mappings = &self.source.plan.image.space.mappings;
         for wiped in mappings
