@@ -80,6 +80,9 @@ pub struct RunArgs {
     /// Move it only by command, also if its node is short of CPU or memory
     #[arg(long)]
     stay: bool,
+    /// Never patch its stat(2) calls, for a program that checks its own code; a move then changes the device numbers of its files
+    #[arg(long)]
+    no_stat_shim: bool,
     /// Keep it apart from the other programs of this group: on another node, as long as there is one
     #[arg(long, value_name = "GROUP")]
     apart: Option<String>,
@@ -367,7 +370,10 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
     let own = std::env::vars_os()
         .filter(|(key, _)| container.is_none() || key == "TERM" && tty.is_some())
         .map(|(key, value)| [key.into_vec(), b"=".to_vec(), value.into_vec()].concat());
-    for entry in own.chain(args.env.into_iter().map(OsString::into_vec)) {
+    let switch = args
+        .no_stat_shim
+        .then(|| dunlin_sys::stat_shim::SWITCHED_OFF.as_bytes().to_vec());
+    for entry in own.chain(args.env.into_iter().map(OsString::into_vec)).chain(switch) {
         let key = |e: &[u8]| e.split(|b| *b == b'=').next().map(<[u8]>::to_vec);
         environment.retain(|e| key(e) != key(&entry));
         environment.push(entry);
