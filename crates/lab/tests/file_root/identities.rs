@@ -1,11 +1,15 @@
-//! SQLite knows its databases again after a move, by their device and inode numbers.
+//! A program knows its files again after a move, by their device and inode numbers.
 
 use super::{Apart, OWN, does};
 use crate::support::agent::agent_spec;
-use crate::support::commands::{must, start};
-use crate::support::{agent::Agent, until_it_says};
-use dunlin_lab::harness::request;
+use crate::support::commands::{must, rows, start};
+use crate::support::{Workshop, agent::Agent, program, until_it_says};
+use crate::upgrade::other_build;
+use dunlin_lab::harness::{binary_under_test, request};
+use dunlin_lab::up::Files;
+use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::RunSpec;
+use std::process::Command;
 
 const CONNECT: &str = "import sqlite3; connect = lambda name: sqlite3.connect(name, timeout=0, isolation_level=None)";
 /// The numbers of a file by stat(2) and by statx(2).
@@ -73,15 +77,102 @@ fn a_database_in_wal_mode_is_drained_within_a_transaction_and_its_node_switched_
 }
 
 #[test]
-fn wal_mode_is_refused_without_the_c_library() {
-    let it = Apart::new("root-wal-go");
-    let program = it.workshop.compile("wal_index.go");
-    let pid = start(&it.lab, "n1", &["--cwd", OWN], &format!("exec {}", program.display()));
-    until_it_says(&it.lab, pid, "mapped <nil>");
-    let refused = format!("{:?}", it.lab.move_as(request(pid, "n2")).unwrap_err());
+fn programs_of_each_c_library_and_of_go_are_moved_within_their_calls() {
+    let it = Apart::new("root-numbers");
+    let mut programs = Vec::from(["file_numbers.c", "same_file.go"].map(|source| it.workshop.compile(source)));
+    for (compiler, linking) in [("gcc", "-static"), ("musl-gcc", "-static"), ("musl-gcc", "-pie")] {
+        let binary = it.workshop.path(&format!("{compiler}{linking}"));
+        let made = Command::new(compiler)
+            .args([linking, "-pthread", "-o"])
+            .args([&binary, &program("file_numbers.c")])
+            .status();
+        assert!(made.expect("scripts/prepare installs it").success());
+        programs.push(binary);
+    }
+    for binary in programs {
+        let end = binary.with_extension("end");
+        let pid = start(
+            &it.lab,
+            "n1",
+            &["--cwd", OWN],
+            &format!("exec {} {} 2>&1", binary.display(), end.display()),
+        );
+        until_it_says(&it.lab, pid, "ready");
+        for to in ["n2", "n1", "n3"] {
+            it.lab.move_process(pid, to);
+        }
+        std::fs::write(end, "").unwrap();
+        until_it_says(&it.lab, pid, "the same");
+    }
+}
+
+#[test]
+fn closed_files_keep_their_numbers_on_each_mount_and_in_a_volume() {
+    let it = Apart::new("root-mounts");
+    it.at_home("for top in one two; do mkdir $top; mount -t tmpfs none $top; done; mkdir data; touch file one/file two/file data/file");
+    let pid = it.lab.node("n1").run_detached_as(RunSpec {
+        volumes: vec![format!("{OWN}/data")],
+        ..agent_spec(&it.workshop, "agent")
+    });
+    let mut agent = Agent::attach(&it.workshop, "agent", pid);
+    let names = "names = '/ . file one one/file two two/file data data/file'.split()";
+    let look = "[(name, numbers(name)) for name in names]";
+    does(&mut agent, &[&format!("os.chdir('{OWN}')"), NUMBERS, names, look]);
+    let before = agent.ask(look);
+    for to in ["n2", "n3", "n1", "n2"] {
+        it.lab.move_verified(pid, to);
+        it.lab.until("the volume follows", |_| {
+            rows(&it.lab, &["volumes"])
+                .iter()
+                .all(|row| row["node"] == to && row["state"] == "ready")
+        });
+        assert_eq!(agent.ask(look), before, "on {to}");
+    }
+    assert_eq!(agent.fork("child").ask(look), before);
+}
+
+#[test]
+fn a_program_without_the_shim_keeps_its_code_and_stays_with_a_database() {
+    let it = Apart::new("root-no-shim");
+    let script = format!(
+        "exec /usr/bin/python3 {} {} agent",
+        program("agent.py").display(),
+        it.workshop.path("").display()
+    );
+    let pid = start(&it.lab, "n1", &["--cwd", OWN, "--no-stat-shim"], &script);
+    let mut agent = Agent::attach(&it.workshop, "agent", pid);
+    let code = "ctypes.string_at(ctypes.CDLL(None).fstatat, 64).hex()";
+    does(&mut agent, &[CONNECT, code]);
+    let before = agent.ask(code);
+    it.lab.move_process(pid, "n2");
+    assert_eq!(agent.ask(code), before);
+    does(&mut agent, &["base = connect('base')"]);
+    let refused = format!("{:?}", it.lab.move_as(request(pid, "n3")).unwrap_err());
     assert!(
-        refused.contains("base-shm") && refused.contains("this Go program"),
+        refused.contains("own/base") && refused.contains("--no-stat-shim"),
         "{refused}"
     );
-    assert!(it.lab.process(pid).is_some());
+    assert_eq!(agent.ask(code), before);
+}
+
+#[test]
+fn the_shim_of_the_last_release_is_taken_over_after_an_upgrade() {
+    let workshop = Workshop::new("root-old-shim");
+    let options = Options {
+        files: Files::Own(vec![workshop.path("").components().collect()]),
+        ..Options::new(other_build("DUNLIN_RELEASED_BIN"))
+    };
+    let lab = Lab::up("root-old-shim", &options);
+    let mut agent = Agent::start_detached(&lab, &workshop, "agent");
+    let begins = "base = connect('base'); base.executescript('create table t (n); begin immediate')";
+    does(&mut agent, &["os.chdir('/var/tmp')", CONNECT, begins]);
+    lab.move_process(agent.pid, "n2");
+    for to in ["n3", "n1"] {
+        lab.upgrade_daemon(to, &binary_under_test());
+        lab.move_verified(agent.pid, to);
+        let second = agent.ask("connect('base').execute('begin immediate')");
+        assert_eq!(second, "OperationalError: database is locked", "on {to}");
+    }
+    let refused = format!("{:?}", lab.move_as(request(agent.pid, "n2")).unwrap_err());
+    assert!(refused.contains("does not know its stat shim"), "{refused}");
 }
