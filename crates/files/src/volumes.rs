@@ -209,6 +209,7 @@ impl Volume {
         };
         if seen.copy == CopyKind::Whole {
             self.disk.bring_up()?;
+            server.table.settle_change_times();
         }
         self.store(&mut state, CopyKind::Live, epoch)?;
         // The disk may be full when the files are set aside. If it is full now, they are served nevertheless.

@@ -2,7 +2,7 @@
 
 use super::table::stat_of;
 use super::{Errand, link_of};
-use crate::local::{MAX_EXTENDED, attributes_of, set_times};
+use crate::local::{Inode, MAX_EXTENDED, attributes_of, set_times};
 use crate::wire::{AttributeChange, NodeAttributes};
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, Statx, Uid, XattrFlags};
 use rustix::io::Result;
@@ -33,10 +33,12 @@ impl Errand<'_> {
     /// The attributes, with the inode in place of the node's number.
     pub(super) fn describe(&self, file: &OwnedFd, stat: &Statx) -> NodeAttributes {
         let is_link = FileType::from_raw_mode(stat.stx_mode.into()) == FileType::Symlink;
+        let mut own = attributes_of(stat);
+        own.times[2] = self.table.change_time(Inode::of(stat), own.times[2]);
         NodeAttributes {
             generation: self.holder,
             has_acl: !is_link && has_extended(file, ACL),
-            ..attributes_of(stat)
+            ..own
         }
     }
 

@@ -3,6 +3,7 @@
 //! A *holder* is a client, or a connection of the daemon that has lent files for a move. An entry is closed when nobody
 //! holds it. Closing may block, so it never happens under the lock.
 
+mod change_times;
 mod inheritance;
 mod tops;
 
@@ -104,6 +105,7 @@ struct Inner {
     holders: HashSet<u64>,
     nodes: HashMap<u64, Entry<Node>>,
     numbers: HashMap<Key, u64>,
+    change_times: change_times::ChangeTimes,
     numbering: inheritance::Numbering,
     tops: tops::Tops,
     openings: HashMap<u64, Entry<Opening>>,

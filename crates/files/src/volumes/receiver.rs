@@ -156,7 +156,15 @@ impl<'a> Receiver<'a> {
                     let selected = self.selected.as_ref().ok_or(Errno::BADF)?;
                     self.tree().check_owner(properties.owner.0)?;
                     set_properties(selected, &properties)?;
-                    let file = Inode::of(&stat_at(selected, b"")?);
+                    let stat = stat_at(selected, b"")?;
+                    let (file, own) = (Inode::of(&stat), (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec));
+                    if let Some(original) = properties.changed {
+                        let served = match self.spot == Spot::TOP {
+                            true => Inode::of(&stat_at(self.disk.tree().top, b"")?),
+                            false => file,
+                        };
+                        self.server.table.inherit_change_time(served, own, original);
+                    }
                     self.numbers.insert(file, number);
                     self.files.insert(number, file);
                     match properties.protection {

@@ -250,7 +250,8 @@ impl Sender<'_> {
                 let content = reopen(&found, OFlags::RDONLY).map_err(|error| spot.blame(error))?;
                 self.feed.send_content(&content, self.copy.files[&file].size, &dirt)?;
             }
-            let properties = properties_of(&found).map_err(|error| spot.blame(error))?;
+            let mut properties = properties_of(&found).map_err(|error| spot.blame(error))?;
+            properties.changed = Some(self.original.server.table.change_time(file, look.changed));
             self.feed.send(&CopyStep::Finish(
                 properties,
                 self.original.server.table.number_of(file),

@@ -71,6 +71,9 @@ pub struct FileProperties {
     pub mode: u32,
     /// The last access and modification.
     pub times: [FileTime; 2],
+    /// The ctime that programs see.
+    #[serde(default)]
+    pub changed: Option<FileTime>,
     /// The names and values of its extended attributes.
     pub extended: Vec<(Vec<u8>, Vec<u8>)>,
     /// Its FS_IMMUTABLE_FL and FS_APPEND_FL. See ioctl_iflags(2).

@@ -236,6 +236,7 @@ pub(super) fn properties_of(file: &OwnedFd) -> io::Result<FileProperties> {
         }
     }
     Ok(FileProperties {
+        changed: None,
         owner: (stat.stx_uid, stat.stx_gid),
         mode: stat.stx_mode.into(),
         times: [stat.stx_atime, stat.stx_mtime].map(|time| (time.tv_sec, time.tv_nsec)),

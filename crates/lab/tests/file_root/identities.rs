@@ -116,7 +116,7 @@ fn closed_files_keep_their_numbers_on_each_mount_and_in_a_volume() {
     });
     let mut agent = Agent::attach(&it.workshop, "agent", pid);
     let names = "names = '/ . file one one/file two two/file data data/file'.split()";
-    let look = "[(name, numbers(name)) for name in names]";
+    let look = "[(name, numbers(name), name == '/' or os.stat(name).st_ctime_ns) for name in names]";
     does(&mut agent, &[&format!("os.chdir('{OWN}')"), NUMBERS, names, look]);
     let before = agent.ask(look);
     for to in ["n2", "n3", "n1", "n2"] {
@@ -129,6 +129,11 @@ fn closed_files_keep_their_numbers_on_each_mount_and_in_a_volume() {
         assert_eq!(agent.ask(look), before, "on {to}");
     }
     assert_eq!(agent.fork("child").ask(look), before);
+    does(
+        &mut agent,
+        &["old = os.stat('data/file'); os.chmod('data/file', 0o600)"],
+    );
+    assert_eq!(agent.ask("os.stat('data/file').st_ctime_ns > old.st_ctime_ns"), "True");
 }
 
 #[test]
