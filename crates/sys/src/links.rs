@@ -17,6 +17,11 @@ use std::time::{Duration, Instant};
 /// How long [`until_ready`] waits. Only a device without a carrier takes longer.
 const READY_WITHIN: Duration = Duration::from_secs(20);
 
+/// Whether a device can have IPv6. None can after the boot option `ipv6.disable=1`, or with an MTU below 1280.
+pub fn has_ipv6(device: &str) -> bool {
+    std::path::Path::new("/proc/sys/net/ipv6/conf").join(device).exists()
+}
+
 /// A network device.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Device {

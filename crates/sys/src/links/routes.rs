@@ -27,7 +27,12 @@ pub struct Route {
 /// The routes to other hosts, of all tables. The kernel is asked for the source of each, so its rules count.
 pub fn routes6(devices: &[Device]) -> io::Result<Vec<Route>> {
     let mut networks = BTreeMap::from([((Ipv6Addr::UNSPECIFIED, 0), None)]);
-    for line in BufReader::new(File::open("/proc/thread-self/net/ipv6_route")?).lines() {
+    let table = match File::open("/proc/thread-self/net/ipv6_route") {
+        // The kernel has no IPv6.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        table => table?,
+    };
+    for line in BufReader::new(table).lines() {
         let line = line?;
         if let Some((to, length, name)) = parse(&line) {
             let device = devices.iter().find(|device| device.name == name);

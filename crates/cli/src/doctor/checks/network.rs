@@ -45,8 +45,15 @@ pub fn all() -> Vec<Row> {
         "with `node_addresses`, no client comes in at this machine",
         "a kernel with CONFIG_NETFILTER_BPF_LINK and CONFIG_DEBUG_INFO_BTF",
     );
-    let rows = |needs: [Need; 5]| {
-        let attempts: [fn() -> io::Result<()>; 5] = [try_tap, try_veth, try_steering, try_porter, try_firewall];
+    let ipv6 = useful(
+        "IPv6",
+        "the second inside address",
+        "programs have only IPv4 here, and one with an IPv6 socket does not move here",
+        "boot without ipv6.disable=1",
+    );
+    let rows = |needs: [Need; 6]| {
+        let attempts: [fn() -> io::Result<()>; 6] =
+            [try_tap, try_veth, try_steering, try_porter, try_firewall, try_ipv6];
         let rows = needs.iter().zip(attempts).map(|(need, attempt)| {
             let space = namespace::new_network();
             let tried = space.and_then(|space| namespace::in_network(space.as_fd(), attempt));
@@ -54,7 +61,13 @@ pub fn all() -> Vec<Row> {
         });
         rows.collect()
     };
-    rows([tap, veth, steering, porter, firewall])
+    rows([tap, veth, steering, porter, firewall, ipv6])
+}
+
+fn try_ipv6() -> io::Result<()> {
+    links::has_ipv6("lo")
+        .then_some(())
+        .ok_or_else(|| io::Error::other("this kernel has none"))
 }
 
 fn try_tap() -> io::Result<()> {

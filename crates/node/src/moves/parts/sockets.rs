@@ -20,9 +20,12 @@ use dunlin_process::descriptors::socket::{FrozenSocket, Socket};
 use dunlin_process::descriptors::{Common, DescriptionKind};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_process::obstacle::obstacle;
 use dunlin_process::restore::Blank;
 use dunlin_process::steps;
 use dunlin_proto::ids::{MoveId, Pid};
+use dunlin_sys::links;
+use dunlin_sys::socket::FAMILY_V6;
 use std::fs::File;
 use std::mem::take;
 use std::os::fd::AsFd;
@@ -201,6 +204,11 @@ impl DestinationPart for AtDestination {
         let sockets: Vec<_> = sockets.collect();
         if sockets.is_empty() {
             return Ok(());
+        }
+        if sockets.iter().any(|(_, socket)| socket.family == FAMILY_V6) && !links::has_ipv6("lo") {
+            let why = "the kernel of the destination has no IPv6";
+            let hint = "choose another node, or have the program use IPv4 alone";
+            return Err(Box::new(obstacle(plan.image.lineage.pid, "network", "an IPv6 socket", why, hint)).into());
         }
         let network = self.network()?;
         let made = self

@@ -136,7 +136,7 @@ pub fn resize(names: &Names, nest: BorrowedFd<'_>, network: &NetworkConfig, mtu:
         "link set {INNER} mtu {mtu}\n-4 route replace default dev {INNER} src {a4} mtu {outside}\n\
          -6 route replace default dev {INNER} src {a6} mtu {outside}\n"
     );
-    namespace::in_network(nest, || ip(&commands))
+    namespace::in_network(nest, || ip_in_nest(&commands))
 }
 
 /// Lets the programs ask the machine's IPv4 routes in the name of the park. No packet is forwarded by that: the program
@@ -236,6 +236,10 @@ pub fn configure_nest(
         ("ipv4/conf/eth0/accept_local", "1".to_owned()),
         ("ipv4/conf/all/rp_filter", "0".to_owned()),
         ("ipv4/conf/eth0/rp_filter", "0".to_owned()),
+        // The boot option `ipv6.disable_ipv6=1` sets this in each new namespace.
+        ("ipv6/conf/all/disable_ipv6", "0".to_owned()),
+        // No link-local address.
+        ("ipv6/conf/eth0/addr_gen_mode", "1".to_owned()),
         ("ipv6/conf/eth0/accept_dad", "0".to_owned()),
         ("ipv6/conf/eth0/accept_ra", "0".to_owned()),
         ("ipv6/conf/eth0/autoconf", "0".to_owned()),
@@ -254,8 +258,8 @@ pub fn configure_nest(
     };
     let steps = [
         format!(
-            "link set lo up\nlink set {INNER} arp off\nlink set {INNER} addrgenmode none\n\
-             addr add {a4}/32 dev {INNER}\naddr add {a6}/128 dev {INNER} nodad\nlink set {INNER} up\n"
+            "link set lo up\nlink set {INNER} arp off\n\
+             addr add {a4}/32 dev {INNER}\n-6 addr add {a6}/128 dev {INNER} nodad\nlink set {INNER} up\n"
         ),
         rules("-4", "127.0.0.0/8", a4.into(), 32),
         rules("-6", "::1/128", a6.into(), 128),
@@ -264,12 +268,25 @@ pub fn configure_nest(
         format!("-6 route add local {a6}/128 dev {INNER} table local\n"),
     ];
     namespace::in_network(nest, || {
-        for (name, value) in settings {
+        let has_ipv6 = links::has_ipv6(INNER);
+        for (name, value) in settings
+            .into_iter()
+            .filter(|(name, _)| has_ipv6 || !name.starts_with("ipv6"))
+        {
             let path = format!("/proc/sys/net/{name}");
             std::fs::write(&path, value).map_err(|e| io::Error::new(e.kind(), format!("{path}: {e}")))?;
         }
-        ip(&steps.concat())
+        ip_in_nest(&steps.concat())
     })
+}
+
+/// Like [`ip`], without the commands for IPv6 if the nest cannot have that.
+fn ip_in_nest(commands: &str) -> io::Result<()> {
+    if links::has_ipv6(INNER) {
+        return ip(commands);
+    }
+    tracing::info!("the nest has only IPv4: this kernel has no IPv6, or the nest's MTU is below 1280");
+    ip(&Vec::from_iter(commands.lines().filter(|line| !line.starts_with("-6"))).join("\n"))
 }
 
 /// Runs `ip` with a batch of commands, in the calling thread's network namespace.
@@ -326,6 +343,19 @@ mod tests {
     const CONFIG: &str = "cluster='devices'\nname='n2'\nslot=2\nmodulus=4\nlisten='10.1.0.2:7117'\nstate_dir='/nowhere'\n\
          [network]\ninside='10.9.9.9'\ninside6='fd09::9'\ngateway='n1'\noutside='192.0.2.1'\noutside6='2001:db8::1'\n\
          outside_device='out0'\n";
+
+    /// With this MTU, the device lacks the same settings as in a kernel without IPv6.
+    #[test]
+    fn a_nest_that_cannot_have_ipv6_gets_ipv4() {
+        let config = NodeConfig::parse(CONFIG).unwrap();
+        let (names, network) = (Names::of(&config), config.network.as_ref().unwrap());
+        let (host, nest) = (new_network().unwrap(), new_network().unwrap());
+        in_network(host.as_fd(), || join(&names, nest.as_fd(), 1200)).unwrap();
+        configure_nest(nest.as_fd(), network, Slot(2), 4, 1200).unwrap();
+        in_network(host.as_fd(), || resize(&names, nest.as_fd(), network, 1250)).unwrap();
+        let device = in_network(nest.as_fd(), || named(INNER)).unwrap();
+        assert_eq!(device.addresses, [IpAddr::V4(network.inside)]);
+    }
 
     #[test]
     fn a_nest_does_not_wait_for_the_kernels_route_to_its_address() {

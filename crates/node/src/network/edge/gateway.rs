@@ -109,7 +109,8 @@ impl Inner {
         let Some(device) = self.outside_device(&outside, &all) else {
             return Ok(());
         };
-        let addresses = outside.wanted.addresses.iter();
+        let can_have = |address: &&IpAddr| address.is_ipv4() || links::has_ipv6(&device.name);
+        let addresses = outside.wanted.addresses.iter().filter(can_have);
         let (has, lacks): (Vec<IpAddr>, Vec<IpAddr>) = addresses.partition(|a| device.addresses.contains(a));
         let is_relieved = gateways.are_several() && nest.is_fenced()?;
         if gateways.present(&members) != Some(peers.own()) || is_relieved {
