@@ -12,10 +12,14 @@ const SETUP: &str = "import struct; connect = lambda host: (lambda door: \
 #[test]
 fn bytes_and_addresses_outlast_moves_killed_daemons_and_a_drain() {
     let (lab, _workshop, mut parent, mut child) = pair("loop-bytes", &format!("{SETUP}; a, b = connect('127.0.0.1')"));
-    let state = "b.getsockname(), b.getpeername(), b.getsockopt(6, socket.TCP_NODELAY)";
+    let state = "b.getsockname(), b.getpeername(), b.getsockopt(6, socket.TCP_NODELAY), \
+                 b.getsockopt(1, socket.SO_REUSEADDR), b.getsockopt(0, socket.IP_TOS)";
     does(
         &mut child,
-        &["b.setsockopt(6, socket.TCP_NODELAY, 1); b.setsockopt(1, socket.SO_LINGER, struct.pack('ii', 1, 1))"],
+        &[
+            "b.setsockopt(6, socket.TCP_NODELAY, 1); b.setsockopt(1, socket.SO_LINGER, struct.pack('ii', 1, 1))",
+            "b.setsockopt(0, socket.IP_TOS, 16)",
+        ],
     );
     let before = child.ask(state);
     converse(&mut parent, "a", "b");

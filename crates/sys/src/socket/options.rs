@@ -339,11 +339,14 @@ pub fn of_proxy(socket: BorrowedFd<'_>, what: What) -> Option<Vec<SocketOption>>
             (TCP, libc::TCP_CORK) | (SOL, libc::SO_ZEROCOPY | SO_TIMESTAMPING_OLD) => is(0)?,
             (SOL, libc::SO_RCVLOWAT) => is(1)?,
             (SOL, libc::SO_PEEK_OFF) => is(-1)?,
-            (SOL, libc::SO_KEEPALIVE | libc::SO_LINGER | SO_RCVTIMEO_NEW | SO_SNDTIMEO_NEW)
-            | (TCP, libc::TCP_KEEPIDLE | libc::TCP_KEEPINTVL | libc::TCP_KEEPCNT | libc::TCP_NODELAY | TCP_INQ) => {
-                kept.push(option)
-            }
-            _ => {}
+            // These would keep bytes in the proxy, or depend on its network.
+            (SOL, libc::SO_BINDTODEVICE | SO_MAX_PACING_RATE)
+            | (TCP, libc::TCP_WINDOW_CLAMP | libc::TCP_NOTSENT_LOWAT | TCP_TX_DELAY)
+            | (IP, libc::IP_MINTTL)
+            | (IP6, IPV6_MINHOPCOUNT) => {}
+            // These cannot be set on a connection.
+            (TCP, libc::TCP_FASTOPEN | TCP_FASTOPEN_CONNECT | TCP_FASTOPEN_NO_COOKIE) | (IP6, libc::IPV6_V6ONLY) => {}
+            _ => kept.push(option),
         }
     }
     Some(kept)
