@@ -18,6 +18,7 @@ pub mod search;
 pub mod segment;
 pub mod services;
 pub mod slices;
+pub mod steering;
 pub mod succession;
 pub mod table;
 pub mod views;

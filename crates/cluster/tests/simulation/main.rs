@@ -6,6 +6,7 @@
 //! - An id that is given out belongs to one process.
 //! - A node that is called dead has stopped its programs (`membership`).
 //! - A port is granted to one node at a time, as far as the arbiter hears the nodes (`ports`).
+//! - The packets of a connection find its sockets (`steering`, with clusters of its own).
 //! - When the faults have ended, all moves end, and all tables tell the truth (`checks`).
 //!
 //! `world` is the cluster, `shared` its network and clock, and `chaos` decides what happens and what breaks. `node` is one machine:
@@ -28,6 +29,7 @@ mod ports;
 mod programs;
 mod rng;
 mod shared;
+mod steering;
 mod voter;
 mod world;
 
