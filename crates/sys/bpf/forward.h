@@ -65,12 +65,8 @@ INLINE int steer(struct __sk_buff *skb, const struct config *c, struct packet *p
   if (f->action == HOLD && from == PARK)
     f->action = FORWARD;
   account(skb, p, f);
-  if (opening && f->action == FORWARD) {
-    if (f->via != FLOW)
-      learn(k, f->hop, BPF_ANY);
-    if (origin != NOWHERE && same(p->src, inside(c, p)))
-      learn_source(c, p, origin);
-  }
+  if (opening)
+    learn_ends(skb, c, p, k, f, origin);
   if (p->first) {
     struct fragment_key name;
     fragment_name(p, 1, &name);
@@ -101,7 +97,7 @@ INLINE int to_inside(struct __sk_buff *skb, const struct config *c, struct packe
   struct flow_key k;
   struct found f;
   destination(p, &k);
-  find(c, &k, is_opening(p), &f);
+  find_receiver(c, p, &k, &f);
   return steer(skb, c, p, &k, &f, origin, from);
 }
 
@@ -126,7 +122,9 @@ INLINE void learn_way_back(const struct config *c, const struct packet *p, __u16
   find(c, &k, opening, &f);
   int other = f.via < PORT || (f.via == LEARNED && f.hop != origin);
   if (opening ? f.via != FLOW : !tcp && other)
-    learn(&k, origin, BPF_ANY);
+    learn(&k, origin, 0);
+  else if (opening)
+    propose(&f, origin);
   else if (tcp && f.entry && f.via >= FLOW)
     f.entry->seen |= p->flags & TCP_RST ? RESET : p->flags & TCP_FIN ? FIN_OUT : 0;
 }

@@ -58,7 +58,7 @@ INLINE int from_outside(struct __sk_buff *skb, const struct config *c, struct pa
       return drop(CLOSED);
     outer->used_ns = ktime_coarse();
   }
-  find(c, &k.flow, opening, &f);
+  find_receiver(c, p, &k.flow, &f);
   /* From outside, only endpoints with an entry can be reached. A connection from inside may be older than the
    * tables: the slice of its port tells its node. */
   int old = f.via == SLICE && p->kind == PORTS && p->proto == IPPROTO_TCP && !opening;

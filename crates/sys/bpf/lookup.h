@@ -142,10 +142,11 @@ INLINE void find(const struct config *c, const struct flow_key *k, int opening, 
   }
 }
 
-INLINE void learn(const struct flow_key *k, __u16 hop, __u64 how)
+INLINE void learn(const struct flow_key *k, __u16 hop, __u32 own_syn)
 {
-  struct entry e = {.hop = hop, .action = FORWARD, .used_ns = ktime_coarse()};
-  map_update(&learned, k, &e, how);
+  struct entry e = {.hop = hop, .action = FORWARD, .own_syn = own_syn};
+  e.epoch = e.used_ns = ktime_coarse();
+  map_update(&learned, k, &e, BPF_ANY);
 }
 
 INLINE void account(struct __sk_buff *skb, const struct packet *p, struct found *f)
@@ -161,6 +162,29 @@ INLINE void account(struct __sk_buff *skb, const struct packet *p, struct found 
     e->seen |= p->flags & TCP_RST ? RESET : FIN_IN;
 }
 
+/* Finds the hop that a packet is for. The entry in `flows` may be that of an earlier connection with the same ports.
+ * So a SYN goes to the listener, and its answer to where the SYN came from. */
+INLINE void find_receiver(const struct config *c, const struct packet *p, const struct flow_key *k, struct found *f)
+{
+  struct entry *e;
+  int is_answer = (p->flags & (TCP_SYN | TCP_ACK)) == (TCP_SYN | TCP_ACK);
+  if (is_answer && c->flows && (e = map_lookup(&flows, k)) && e->proposed) {
+    learn(k, e->proposed - 1, 0);
+    e->proposed = 0;
+  }
+  find(c, k, is_opening(p), f);
+  if (f->via == FLOW && f->action == FORWARD && is_opening(p) && (e = map_lookup(&ports, k))) /* k begins as a port_key */
+    take(f, e, PORT);
+}
+
+/* Notes the hop of a SYN's sender, if that has an entry in `flows`. The entry's connection may live, so the hop counts
+ * only when the SYN is accepted. */
+INLINE void propose(const struct found *f, __u16 origin)
+{
+  if (f->entry && f->action == FORWARD)
+    f->entry->proposed = origin + 1;
+}
+
 /* Notes where the sender of a connection's first packet is, unless the tables lead there anyway. */
 INLINE void learn_source(const struct config *c, const struct packet *p, __u16 origin)
 {
@@ -168,8 +192,31 @@ INLINE void learn_source(const struct config *c, const struct packet *p, __u16 o
   struct found f;
   source(p, &k);
   find(c, &k, 1, &f);
-  if (f.via != FLOW && f.hop != origin)
-    learn(&k, origin, BPF_ANY);
+  if (f.via == FLOW)
+    propose(&f, origin);
+  else if (f.hop != origin)
+    learn(&k, origin, 0);
+  else
+    map_delete(&learned, &k);
+}
+
+/* Learns both ends from a SYN. One of this node comes back if its listener has just moved here, and the hop that has
+ * returned it is not its sender. */
+INLINE void learn_ends(struct __sk_buff *skb, const struct config *c, const struct packet *p, const struct flow_key *k, const struct found *f, __u16 origin)
+{
+  __u32 own_syn = 0;
+  skb_load(skb, p->l4 + 4, &own_syn, 4);
+  if (origin != c->self) {
+    struct entry *before = map_lookup(&learned, k);
+    if (before && before->own_syn == own_syn)
+      origin = NOWHERE;
+    else
+      own_syn = 0;
+  }
+  if (f->action == FORWARD && f->via != FLOW)
+    learn(k, f->hop, own_syn);
+  if (origin != NOWHERE && (same(p->src, inside(c, p)) || is_outside(c, p, p->src)))
+    learn_source(c, p, origin);
 }
 
 INLINE void fragment_name(const struct packet *p, int inwards, struct fragment_key *k)

@@ -86,7 +86,7 @@ INLINE int from_portal(struct __sk_buff *skb, const struct config *c, struct pac
     p->dport = k.flow.port;
   if (name_portal(skb, p, 0, c->self))
     return drop(ODD);
-  find(c, &k.flow, is_opening(p), &f);
+  find_receiver(c, p, &k.flow, &f);
   return steer(skb, c, p, &k.flow, &f, NOWHERE, OUTSIDE);
 }
 

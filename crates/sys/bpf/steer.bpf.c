@@ -9,6 +9,14 @@
 #include "machine.h"
 #include "portal.h"
 
+INLINE int is_muted(const struct packet *p)
+{
+  struct flow_key k;
+  source(p, &k);
+  struct entry *e = map_lookup(&flows, &k);
+  return e && (e->seen & IS_MUTED);
+}
+
 /* Egress of the nest's device. A packet to a socket of the same nest turns back here. */
 SEC("classifier")
 int nest_egress(struct __sk_buff *skb)
@@ -20,6 +28,8 @@ int nest_egress(struct __sk_buff *skb)
   parse(skb, &p);
   if (!p.family)
     return NEXT;
+  if (skb->mark && is_muted(&p))
+    return DROP;
   if (machine_of(&p, p.dst) != NOWHERE && is_opening(&p))
     learn_source(c, &p, c->self);
   if (!same(p.dst, inside(c, &p)) || p.first || p.kind == LATER)
@@ -27,17 +37,13 @@ int nest_egress(struct __sk_buff *skb)
   if (p.kind == PORTS || p.kind == ERROR) {
     struct flow_key k;
     struct found f;
-    int opening = is_opening(&p);
     destination(&p, &k);
-    find(c, &k, opening, &f);
+    find_receiver(c, &p, &k, &f);
     if (f.hop != c->self || f.action == HOLD)
       return NEXT;
     account(skb, &p, &f);
-    if (opening) {
-      if (f.via != FLOW)
-        learn(&k, f.hop, BPF_ANY);
-      learn_source(c, &p, c->self);
-    }
+    if (is_opening(&p))
+      learn_ends(skb, c, &p, &k, &f, c->self);
   }
   return redirect(c->inner_if, BPF_F_INGRESS);
 }

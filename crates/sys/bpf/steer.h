@@ -42,13 +42,18 @@ enum action { FORWARD = 0, HOLD = 1 };
 
 /* The closing segments of a connection that were seen. */
 enum { FIN_IN = 1, FIN_OUT = 2, RESET = 4 };
+/* A daemon adds this to them for the old copy of a connection that has a mark of its own. */
+enum { IS_MUTED = 8 };
 
 struct entry {
   __u16 hop;
   __u8 action;
   __u8 seen;
-  __u32 pad;
-  __u64 epoch; /* the daemon's own: which news is newer, or for HOLD the move that holds */
+  union {
+    __u32 proposed; /* flows: the hop of the last SYN from this endpoint, plus 1; 0: there is none */
+    __u32 own_syn;  /* learned: the sequence number of the SYN to this endpoint, if this node has sent it */
+  };
+  __u64 epoch; /* which news is newer; learned: when it was made */
   __u64 packets;
   __u64 bytes;
   __u64 used_ns; /* time of the last packet, CLOCK_MONOTONIC (coarse); 0: none came */

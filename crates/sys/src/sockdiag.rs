@@ -7,7 +7,7 @@ pub use connection::{TcpEnd, TcpTotals};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 /// TCP state: connected. The kernel uses TCP's states for UDP, too: there a socket is established or closed (not
 /// connected).
@@ -89,6 +89,11 @@ impl SockDiag {
             Some(_) => Err(io::Error::from_raw_os_error(-(u32_at(&buffer, HEADER_BYTES) as i32))),
             None => Err(io::ErrorKind::InvalidData.into()),
         }
+    }
+
+    /// The state of the TCP connection with these ends, if there is one.
+    pub fn state_of(&mut self, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u8>> {
+        Ok(TcpEnd::find(self.0.as_fd(), local, remote)?.map(|end| end.socket.state))
     }
 
     /// All TCP connections, with the number of segments that each has sent.
@@ -236,7 +241,6 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 mod tests {
     use super::*;
     use std::net::TcpListener;
-    use std::os::fd::AsFd;
 
     #[test]
     fn listening_sockets_of_both_families_are_listed() {

@@ -6,7 +6,7 @@
 //!
 //! Every kernel looks up packets to the inside address by their destination, in this order:
 //!
-//! 1. *flows*: this connection has an entry, because it was moved or its first packet was seen here;
+//! 1. *flows*: this connection has an entry, because it was moved or its first packet was seen here. A SYN skips this;
 //! 2. *ports*: a socket listens on this port, or is bound to it;
 //! 3. *slices*: the port is one that only one node gives out by itself ([`Slices`]);
 //! 4. otherwise the packet is for this node, whose kernel answers as for any closed port.
@@ -18,6 +18,7 @@
 pub mod announce;
 mod attached;
 mod away;
+mod beliefs;
 mod devices;
 mod door;
 pub mod gateway;
@@ -29,6 +30,7 @@ pub mod park;
 pub mod paths;
 mod portals;
 
+pub use beliefs::Undecided;
 pub use door::{Door, Entrance};
 pub use holds::Hold;
 pub use open::remove as remove_devices;
@@ -50,7 +52,7 @@ use dunlin_sys::steer::{self, Counters, Name, Tables};
 use park::Park;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long the entry of a closed connection is kept, for packets that arrive late.
@@ -89,6 +91,7 @@ pub(crate) struct Inner {
     /// What the peers still have to be told.
     news: News,
     diag: Mutex<SockDiag>,
+    undecided: Mutex<Vec<Weak<Undecided>>>,
     away: AwayPorts,
     /// The program that lets callers into listening sockets. It is loaded once; `None` if this kernel does not support
     /// it.
@@ -183,7 +186,7 @@ impl Edge {
         let _turn = inner.turn();
         let name = name(&endpoint);
         match inner.entry_of(&name)? {
-            Some(entry) if entry.hold || entry.epoch >= epoch => Ok(false),
+            Some(entry) if !beliefs::rule_entry(entry).yields_to(epoch) => Ok(false),
             old => inner.set(&name, old, to, false, epoch).map(|()| true),
         }
     }
@@ -193,10 +196,19 @@ impl Edge {
     pub fn forget(&self, endpoint: Endpoint, on: Slot) -> Result<(), EdgeError> {
         let inner = self.inner()?;
         let _turn = inner.turn();
-        match inner.entry_of(&name(&endpoint))? {
-            Some(entry) if entry.hold || entry.hop != on.0 => Ok(()),
-            _ => inner.remove(&endpoint),
-        }
+        let (name, tables) = (name(&endpoint), &inner.tables);
+        let forget = || -> io::Result<()> {
+            // The two entries may be of different connections with the same ports.
+            if tables.get_learned(&name)?.is_some_and(|entry| entry.hop == on.0) {
+                tables.unlearn(&name)?;
+            }
+            if tables.get(&name)?.is_none_or(|entry| !entry.hold && entry.hop == on.0) {
+                inner.news.arrived(&endpoint);
+                tables.remove(&name)?;
+            }
+            Ok(())
+        };
+        forget().map_err(kernel("forgetting", &endpoint))
     }
 
     /// All entries of the steering table.
@@ -212,7 +224,7 @@ impl Edge {
                     node: Slot(entry.hop),
                     held: entry.hold,
                     learned,
-                    epoch: entry.epoch,
+                    epoch: if learned { 0 } else { entry.epoch },
                     packets: entry.packets,
                     bytes: entry.bytes,
                     idle: (!entry.used.is_zero()).then(|| now.saturating_sub(entry.used)),

@@ -11,6 +11,7 @@ use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_proto::members::{ClusterNode, Members, NodeKey};
 use dunlin_sys::links;
 use dunlin_sys::namespace::{in_network, new_network};
+use dunlin_sys::socket::options::{SocketOption, set_early};
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -403,6 +404,48 @@ fn port_goes(rig: &Rig) {
     }
     let _new = dial(&rig.outside, &format!("{OUTSIDE}:5000"));
     other.accept().unwrap();
+}
+
+#[test]
+fn a_syn_that_returns_with_its_listener_opens_the_connection() {
+    let rig = Rig::new();
+    let [one, two] = &rig.machines;
+    let endpoint = port(Proto::Tcp, 5000);
+    rig.assign(endpoint, two.slot, 1);
+    let hold = two.edge.hold(by(1), &[endpoint]).unwrap();
+    let listener = tcp(&one.nest, "0.0.0.0:5000");
+    std::thread::scope(|scope| {
+        let client = scope.spawn(|| dial(&one.nest, &format!("{INSIDE}:5000")));
+        until("the SYN is held", || two.edge.counters().unwrap().held > 0);
+        one.edge.arrive(&[endpoint]).unwrap();
+        two.edge.hand_over(&hold, one.slot).unwrap();
+        let client = client.join().unwrap();
+        assert_eq!(client.local_addr().unwrap(), listener.accept().unwrap().1);
+    });
+    assert_eq!([one, two].map(|it| it.edge.counters().unwrap().looped), [0, 0]);
+}
+
+#[test]
+fn a_held_socket_with_a_mark_of_its_own_is_muted() {
+    let rig = Rig::new();
+    let [one, two] = &rig.machines;
+    let (near, far) = (udp(&one.nest, "0.0.0.0:5000"), udp(&two.nest, "0.0.0.0:5001"));
+    rig.assign(port(Proto::Udp, 5001), two.slot, 1);
+    near.connect((INSIDE, 5001)).unwrap();
+    // SO_MARK
+    let mark = SocketOption {
+        level: 1,
+        name: 36,
+        value: 7u32.to_ne_bytes().to_vec(),
+    };
+    set_early(near.as_fd(), &[mark]).unwrap();
+    let flow = [Endpoint::flow(Proto::Udp, 5000, near.peer_addr().unwrap())];
+    let _hold = one.edge.hold(by(1), &flow).unwrap();
+    for (is_muted, number) in [(true, 0u32), (false, 1)] {
+        one.edge.mute(&flow, is_muted).unwrap();
+        near.send(&number.to_ne_bytes()).unwrap();
+    }
+    take_numbers(&far, 1..2);
 }
 
 #[test]

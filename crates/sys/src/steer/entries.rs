@@ -105,7 +105,7 @@ pub struct Entry {
     pub hold: bool,
     /// Flags of the closing segments that were seen, see [`Entry::is_closed`].
     pub seen: u8,
-    /// A number of the daemon's own. The programs do not read it.
+    /// A number of the daemon's own, or the time when the programs have learned the entry.
     pub epoch: u64,
     /// The number of packets so far.
     pub packets: u64,
@@ -116,6 +116,9 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// The flag in `seen` by which the nest drops what the socket sends, if that has an SO_MARK.
+    pub const IS_MUTED: u8 = 8;
+
     /// Whether both ends of the connection have sent FIN, or one has sent RST.
     pub fn is_closed(&self) -> bool {
         self.seen & 3 == 3 || self.seen & 4 != 0

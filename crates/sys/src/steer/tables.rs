@@ -193,7 +193,7 @@ impl Tables {
         self.unlearn(name)
     }
 
-    /// Like [`Tables::set`], for a connection that has an entry already. It cannot have a learned one then.
+    /// Like [`Tables::set`], for a connection that is held. It cannot have a learned one then.
     pub fn change(&self, name: &Name, entry: &Entry) -> io::Result<()> {
         let (table, key) = self.table_and_key(name);
         table.set(&key, &entry.bytes())
@@ -203,6 +203,38 @@ impl Tables {
     pub fn remove(&self, name: &Name) -> io::Result<bool> {
         let (table, key) = self.table_and_key(name);
         table.remove(&key)
+    }
+
+    /// The learned entry of a connection, if there is one.
+    pub fn get_learned(&self, name: &Name) -> io::Result<Option<Entry>> {
+        let Some(peer) = name.peer else { return Ok(None) };
+        Ok(self
+            .learned
+            .get(&flow_key(name, peer))?
+            .as_deref()
+            .and_then(Entry::parse))
+    }
+
+    /// Makes the learned entry of a connection, as if its first packet had gone to this hop.
+    pub fn learn(&self, name: &Name, hop: u16) -> io::Result<()> {
+        let peer = name.peer.ok_or(io::ErrorKind::InvalidInput)?;
+        self.learned.set(
+            &flow_key(name, peer),
+            &Entry {
+                hop,
+                ..Entry::default()
+            }
+            .bytes(),
+        )
+    }
+
+    /// Shows all learned entries, in any order.
+    pub fn for_each_learned(&self, mut show: impl FnMut(Name, Entry)) -> io::Result<()> {
+        self.learned.for_each(|key, value| {
+            if let Some((name, entry)) = parse_flow(key).zip(Entry::parse(value)) {
+                show(name, entry);
+            }
+        })
     }
 
     /// Removes the learned entry of a connection.
@@ -281,11 +313,8 @@ fn config_bytes(config: &Config) -> Vec<u8> {
 }
 
 fn list(table: &Map, parse: impl Fn(&[u8]) -> Option<Name>) -> io::Result<Vec<(Name, Entry)>> {
-    let mut all = Vec::new();
-    for key in table.keys()? {
-        // If the entry was removed meanwhile, it is left out.
-        let entry = table.get(&key)?.as_deref().and_then(Entry::parse);
-        all.extend(parse(&key).zip(entry));
-    }
+    let mut all: Vec<(Name, Entry)> = Vec::new();
+    table.for_each(|key, value| all.extend(parse(key).zip(Entry::parse(value))))?;
+    all.sort_unstable_by_key(|(name, _)| *name);
     Ok(all)
 }

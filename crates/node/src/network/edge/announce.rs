@@ -6,6 +6,7 @@
 
 mod news;
 mod scan;
+mod survey;
 
 use crate::failure::failure;
 use crate::network::edge::{Edge, EdgeError, kernel, name};
@@ -61,6 +62,7 @@ pub fn start(edge: &Edge, peers: &Arc<Peers>) -> io::Result<()> {
     let open = |epoch| Open { epoch, expected: None };
     inner.news.board().ports = own.map(|e| (e.endpoint, open(e.epoch))).collect();
     super::away::start(edge, peers)?;
+    survey::start(inner, peers)?;
     let (nest, mut tidied) = (edge.clone(), Instant::now());
     ticker::repeat("edge look", peers, Duration::ZERO, move |_| {
         if let Err(e) = nest.scan() {
@@ -115,7 +117,7 @@ impl Edge {
 
 /// Sends news to a peer until it has left the cluster. Without news, it repeats the list of open ports.
 fn send_loop(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
-    let mut within = Duration::ZERO;
+    let (mut within, mut has_recalled) = (Duration::ZERO, false);
     while let Some(queued) = inner.news.next(peer, within) {
         let Some(peers) = peers.upgrade() else { return };
         let (mut news, node) = (queued.clone(), inner.own);
@@ -137,12 +139,14 @@ fn send_loop(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
                 inner.news.put_back(peer, queued);
                 inner.news.delivered(peer, false);
                 drop(peers);
-                within = Duration::ZERO;
+                (within, has_recalled) = (Duration::ZERO, false);
                 thread::sleep(RETRY_AFTER);
                 continue;
             }
         }
         inner.news.delivered(peer, true);
+        // This node may have rebooted, or have been called dead.
+        has_recalled = has_recalled || super::away::recall(inner, &peers, peer) && survey::recall(&peers, peer);
         within = REPEAT_EVERY;
     }
 }
@@ -151,6 +155,7 @@ fn send_loop(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
 pub fn serve_peers(edge: &Edge, services: &mut Services) {
     let Some(inner) = &edge.0 else { return };
     crate::network::edge::away::serve_peers(edge, services);
+    survey::serve_peers(inner, services);
     services.add(inner, |inner, from, SocketUpdate { mac, news }| {
         let taken = take(&Edge(Some(inner.clone())), from, mac, news);
         taken.map_err(|e| failure(FailureKind::Other, e.to_string(), None))

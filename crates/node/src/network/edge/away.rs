@@ -5,10 +5,11 @@
 //! two connections could have the same addresses. So the node reserves such ports in `ip_local_reserved_ports`, see
 //! ip(7), until no other node has a socket with them.
 
-use crate::network::edge::{Edge, EdgeError, kernel};
+use crate::network::edge::{Edge, EdgeError, Inner, kernel};
 use crate::peers::{Peers, Services, request};
 use crate::ticker;
 use dunlin_proto::endpoint::Proto;
+use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::machine::{parse_ports, print_ports};
 use serde::{Deserialize, Serialize};
@@ -82,18 +83,23 @@ impl Edge {
     /// A quarter of the node's range always remains free. Ports of connections beyond that are not reserved. Without a
     /// network, nothing is.
     pub fn reserve(&self, locals: impl Iterator<Item = (u16, bool)>) -> Result<(), EdgeError> {
-        let Some(inner) = &self.0 else { return Ok(()) };
+        self.0.as_ref().map_or(Ok(()), |inner| inner.reserve(locals))
+    }
+}
+
+impl Inner {
+    fn reserve(&self, locals: impl Iterator<Item = (u16, bool)>) -> Result<(), EdgeError> {
         let mut own: Vec<_> = locals
-            .filter(|(port, _)| inner.slices.node(*port) == Some(inner.own))
+            .filter(|(port, _)| self.slices.node(*port) == Some(self.own))
             .collect();
         if own.is_empty() {
             return Ok(());
         }
         own.sort_by_key(|(_, is_connected)| *is_connected);
-        let width = usize::from(inner.slices.width());
+        let width = usize::from(self.slices.width());
         let most = width - width / FREE_PART;
         let now = Instant::now();
-        let reserved = inner.away.change(|ports| {
+        let reserved = self.away.change(|ports| {
             for (port, _) in own {
                 if ports.len() < most || ports.contains_key(&port) {
                     ports.insert(port, now);
@@ -105,7 +111,7 @@ impl Edge {
 
     fn ports_in_use(&self, wanted: &BTreeSet<u16>) -> Result<BTreeSet<u16>, EdgeError> {
         let mut used = BTreeSet::new();
-        let mut diag = lock(&self.inner()?.diag);
+        let mut diag = lock(&self.diag);
         for proto in [Proto::Tcp, Proto::Udp] {
             let listed = diag.list_both(proto.number(), &STATES);
             let sockets = listed.map_err(kernel("looking for sockets of", &proto))?;
@@ -124,7 +130,7 @@ impl Edge {
 pub(super) fn serve_peers(edge: &Edge, services: &mut Services) {
     let Some(inner) = &edge.0 else { return };
     services.add(inner, |inner, _, GetPortsInUse { ports }| {
-        let used = Edge(Some(inner.clone())).ports_in_use(&ports);
+        let used = inner.ports_in_use(&ports);
         used.map_err(|error| crate::failure::nest_failure(io::Error::other(error)))
     });
 }
@@ -137,6 +143,14 @@ pub(super) fn start(edge: &Edge, peers: &Arc<Peers>) -> io::Result<()> {
             tracing::warn!(%error, "ports of sockets that are gone stay reserved");
         }
     })
+}
+
+/// Reserves the ports of this node's range that a peer has, which a reboot makes it forget. Returns whether that is done.
+pub(super) fn recall(inner: &Inner, peers: &Peers, peer: Slot) -> bool {
+    let (first, last) = inner.slices.of(inner.own);
+    let ports = (first..=last).collect();
+    let used = peers.ask_within(peer, &GetPortsInUse { ports }, ASK_WITHIN);
+    used.is_ok_and(|used| inner.reserve(used.into_iter().map(|port| (port, true))).is_ok())
 }
 
 /// Frees the ports that no other node has. A node that does not answer may have all of them.
@@ -152,7 +166,14 @@ fn free(edge: &Edge, peers: &Peers) -> Result<(), EdgeError> {
     let Ok(in_use) = in_use.collect::<Result<Vec<_>, _>>() else {
         return Ok(());
     };
-    let in_use: BTreeSet<u16> = in_use.into_iter().flatten().collect();
+    let mut in_use: BTreeSet<u16> = in_use.into_iter().flatten().collect();
+    // No first packet outdates the entry of a connected datagram socket. So its port waits until the surveys have removed that.
+    let placed = inner.tables.entries().map_err(kernel("reading", &"the table"))?;
+    for (name, entry) in placed {
+        if name.proto == Proto::Udp.number() && name.peer.is_some() && entry.hop != inner.own.0 {
+            in_use.insert(name.port);
+        }
+    }
     let freed = inner.away.change(|ports| confirm(ports, &in_use, asked_at));
     freed.map_err(kernel("freeing ports in", RESERVED))
 }

@@ -81,6 +81,20 @@ impl Edge {
         Ok(Hold(held))
     }
 
+    /// Has the nest drop or pass what held connections send that have an SO_MARK. The end of their hold lets it pass, too.
+    pub fn mute(&self, endpoints: &[Endpoint], is_muted: bool) -> Result<(), EdgeError> {
+        let Some(inner) = &self.0 else { return Ok(()) };
+        let seen = if is_muted { steer::Entry::IS_MUTED } else { 0 };
+        for endpoint in endpoints {
+            let (_turn, name) = (inner.turn(), name(endpoint));
+            if let Some(held) = inner.entry_of(&name)?.filter(|entry| entry.hold) {
+                let changed = inner.tables.change(&name, &steer::Entry { seen, ..held });
+                changed.map_err(kernel("muting", endpoint))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Called at the source after a move was aborted and the sockets work again: delivers the waiting packets here, in
     /// order. It can be repeated after an error.
     pub fn release(&self, hold: &Hold) -> Result<(), EdgeError> {

@@ -97,6 +97,7 @@ impl Edge {
             strays_wanted: Condvar::new(),
             news: News::default(),
             diag: Mutex::new(diag),
+            undecided: Mutex::default(),
             away,
             porter: OnceLock::new(),
             on_duty: Mutex::default(),

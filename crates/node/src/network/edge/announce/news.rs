@@ -60,7 +60,11 @@ impl News {
     }
 
     pub(super) fn tell(&self, news: &[SocketNews]) {
-        for queue in self.board().queues.values_mut() {
+        self.tell_some(news, |_| true);
+    }
+
+    pub(super) fn tell_some(&self, news: &[SocketNews], is_told: impl Fn(Slot) -> bool) {
+        for (_, queue) in self.board().queues.iter_mut().filter(|(peer, _)| is_told(**peer)) {
             queue.extend(news.iter().cloned());
             let excess = queue.len().saturating_sub(MAX_NEWS);
             queue.drain(..excess);
