@@ -1,7 +1,8 @@
 //! UDP sockets: reading the datagrams that wait in them, without removing any.
 //!
-//! The queue and the socket's peek offset stay as they were. One exception: an empty datagram can be seen only once,
-//! because the kernel marks it.
+//! The queue and the socket's peek offset stay as they were.
+
+mod empty;
 
 use super::{get_word, ioctl_number, set_word};
 use crate::check;
@@ -57,6 +58,8 @@ pub fn queued_bytes(socket: BorrowedFd<'_>) -> io::Result<u32> {
 }
 
 /// Reads the datagrams that wait in a socket, oldest first. Nobody else may read from it meanwhile.
+///
+/// Errors: WouldBlock if an earlier call has seen an empty datagram that may still wait, and the queue has changed since.
 pub fn queue(socket: BorrowedFd<'_>, v6: bool) -> io::Result<Vec<Waiting>> {
     let before = get_word(socket, SOL, SO_PEEK_OFF)?;
     // With a peek offset, each read goes on where the last one ended.
@@ -82,7 +85,8 @@ fn read_all(socket: BorrowedFd<'_>) -> io::Result<Vec<Waiting>> {
             return Err(io::Error::other("a queue of datagrams has no end"));
         }
     }
-    Ok(all)
+    set_word(socket, SOL, SO_PEEK_OFF, -1i32 as u32)?;
+    empty::complete(socket, peek_one(socket, &mut buffer)?.as_ref(), all)
 }
 
 fn peek_one(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<Option<Waiting>> {
