@@ -1,5 +1,8 @@
 //! Servers and clients move while they communicate, and the other end does not notice.
 
+mod queues;
+mod steering;
+
 use crate::support::agent::Agent;
 use crate::support::outside::{Outside, PYTHON, addresses, hears_more, nothing_was_broken};
 use crate::support::{JOURNEY, program};

@@ -20,6 +20,7 @@ fn take_out(listener: &TcpListener, count: usize) -> Vec<Caller> {
             to: socket.local_addr().unwrap(),
             connection: tcp::capture(socket.as_fd()).unwrap(),
             reset: false,
+            urgent: None,
         });
         sockets.push(socket);
     }

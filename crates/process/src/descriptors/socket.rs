@@ -146,6 +146,9 @@ pub struct FrozenSocket {
     /// Its connections with the world, each with the node at whose address the peer sees it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub portals: Vec<(Endpoint, Slot)>,
+    /// The other ends of its connections within the cluster, each with the node to which the source has sent its packets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hints: Vec<(Endpoint, Slot)>,
 }
 
 /// The state of a socket's connection, with the data in its buffers.

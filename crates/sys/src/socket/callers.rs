@@ -59,6 +59,8 @@ pub struct Caller {
     pub connection: Connection,
     /// Whether the peer has reset the connection since.
     pub reset: bool,
+    /// The position of an urgent byte among the unread ones.
+    pub urgent: Option<usize>,
 }
 
 impl Porter {
@@ -189,8 +191,11 @@ impl Caller {
     /// Delivers again everything that the peer had sent.
     fn replay(&self, deliver: &dyn Fn(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let mut at = 0;
-        for piece in self.connection.received.chunks(PIECE_BYTES) {
-            deliver(&self.segment(at, wire::ACK | wire::PSH, piece).packet()?)?;
+        let received = &self.connection.received;
+        let (before, rest) = received.split_at(self.urgent.unwrap_or(0).min(received.len()));
+        for piece in before.chunks(PIECE_BYTES).chain(rest.chunks(PIECE_BYTES)) {
+            let urgency = if self.urgent == Some(at as usize) { wire::URG } else { 0 };
+            deliver(&self.segment(at, wire::ACK | wire::PSH | urgency, piece).packet()?)?;
             at += piece.len() as u32;
         }
         if self.connection.state.fin_received() {

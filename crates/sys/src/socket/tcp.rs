@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 
 pub use info::{Backlog, Buffers, Info, State, backlog, buffers, info, make_send_room, set_buffers};
-pub use rebuild::{Finish, connect_again, finish, listen, prepare, rebuild};
+pub use rebuild::{Finish, connect_again, finish, listen, prepare, rebuild, rebuild_receiver, rebuild_sender};
 
 const TCP: i32 = libc::IPPROTO_TCP;
 const SOL: i32 = libc::SOL_SOCKET;
@@ -89,8 +89,12 @@ pub const MUTED: u32 = 0x6475_6e6d;
 impl Connection {
     /// Whether the timers of the captured socket have something to send: its queue, or a delayed acknowledgement.
     pub fn may_send(&self) -> bool {
-        let received_until = self.receive_from.wrapping_add(self.received.len() as u32);
-        self.state != State::Established || !self.sending.is_empty() || self.window[4] != received_until
+        self.state != State::Established || !self.sending.is_empty() || self.window[4] != self.received_until()
+    }
+
+    /// The sequence number behind the last byte that has arrived.
+    fn received_until(&self) -> u32 {
+        self.receive_from.wrapping_add(self.received.len() as u32)
     }
 
     /// The timestamp with which the connection goes on elsewhere.
@@ -114,9 +118,10 @@ pub fn in_repair(socket: BorrowedFd<'_>) -> io::Result<bool> {
 
 /// Has the nest drop the packets of a socket in repair mode, until [`leave_repair`]. Repair mode does not stop its timers.
 ///
-/// A socket that has a mark of its own is left as it is, because no later daemon could restore that.
-pub fn mute(socket: BorrowedFd<'_>) -> io::Result<()> {
-    Ok(replace_mark(socket, 0, MUTED).map(drop)?)
+/// A socket that has a mark of its own is left as it is, because no later daemon could restore that. The result is
+/// `false` then.
+pub fn mute(socket: BorrowedFd<'_>) -> io::Result<bool> {
+    Ok(replace_mark(socket, 0, MUTED)?)
 }
 
 /// Returns whether the socket had the old mark.
@@ -132,7 +137,8 @@ fn replace_mark(socket: BorrowedFd<'_>, old: u32, new: u32) -> Result<bool, Errn
 /// `window` is that of the captured [`Connection`]; without it, the kernel asks the peer for its window.
 pub fn leave_repair(socket: BorrowedFd<'_>, reuse_address: bool, window: Option<[u32; 5]>) -> io::Result<()> {
     set_word(socket, TCP, TCP_REPAIR_QUEUE, NO_QUEUE)?;
-    let was_muted = replace_mark(socket, MUTED, 0)?;
+    // The edge mutes a socket that has a mark of its own.
+    let was_muted = replace_mark(socket, MUTED, 0)? || get_word(socket, SOL, libc::SO_MARK)? != 0;
     if let Some(window) = window {
         set_window(socket, window)?;
     }
@@ -228,11 +234,35 @@ pub fn set_window(socket: BorrowedFd<'_>, window: [u32; 5]) -> io::Result<()> {
 pub fn capture_again(socket: BorrowedFd<'_>, before: &Connection) -> io::Result<Connection> {
     let mut now = capture(socket)?;
     if now.window[1] == 0 {
-        // The first capture has set it to zero.
-        now.window[1] = before.window[1];
+        // The first capture has set it to zero. Its end stays where it was, or the peer would get more than it has room for.
+        now.window[1] = before.window[1].saturating_sub(now.send_from.wrapping_sub(before.send_from));
         now.window[2] = now.window[2].max(before.window[2]);
     }
     Ok(now)
+}
+
+/// Captures a connection in repair mode whose urgent byte keeps [`capture`] from it, and empties its receive queue for that.
+/// Also returns the position of that byte among the unread ones.
+pub fn capture_urgent(socket: BorrowedFd<'_>) -> io::Result<(Connection, Option<usize>)> {
+    const SIOCATMARK: libc::Ioctl = 0x8905;
+    set_word(socket, SOL, libc::SO_OOBINLINE, 1)?;
+    set_word(socket, TCP, TCP_REPAIR, REPAIR_OFF_NO_PROBE)?;
+    let (mut received, mut length, mut urgent) = (vec![0; ioctl_number(socket, SIOCINQ)? as usize], 0, None);
+    while length < received.len() {
+        // A read ends in front of the urgent byte.
+        if ioctl_number(socket, SIOCATMARK)? != 0 {
+            urgent = Some(length);
+        }
+        match receive(socket, &mut received[length..], libc::MSG_DONTWAIT)? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            got => length += got,
+        }
+    }
+    enter_repair(socket)?;
+    let mut connection = capture(socket)?;
+    connection.receive_from = connection.receive_from.wrapping_sub(length as u32);
+    connection.received = [received, connection.received].concat();
+    Ok((connection, urgent))
 }
 
 /// The unread bytes of a connection that is closed.

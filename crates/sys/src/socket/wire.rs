@@ -16,6 +16,8 @@ pub const RST: u8 = 4;
 pub const PSH: u8 = 8;
 /// Flag of a segment: the acknowledgement number is valid.
 pub const ACK: u8 = 16;
+/// Flag of a segment: its first byte is urgent. Linux reads an urgent pointer of 0 in that way.
+pub const URG: u8 = 32;
 const PROTOCOL_TCP: u8 = 6;
 const PROTOCOL_UDP: u8 = 17;
 

@@ -7,7 +7,7 @@
 mod made;
 mod port_sharing;
 
-use crate::network::edge::Edge;
+use crate::network::edge::{Edge, Undecided};
 use crate::network::sockets::error::{ArriveError, about};
 use crate::network::sockets::{endpoints, what};
 use dunlin_process::descriptors::Common;
@@ -21,7 +21,7 @@ use made::{FEW, Made, Then, Ways, make};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 /// The new sockets of one move.
 #[derive(Default)]
@@ -31,6 +31,7 @@ pub struct Arriving {
     /// told that the processes run.
     ways: Option<Ways>,
     finished: Vec<(u64, Made)>,
+    undecided: Option<Arc<Undecided>>,
 }
 
 impl Arriving {
@@ -109,6 +110,11 @@ impl Arriving {
             what: "taking over connections with the world".into(),
             source: io::Error::other(error),
         })?;
+        let hints = edge.take_hints(frozen.iter().flat_map(|new| &new.hints));
+        hints.map_err(|error| ArriveError {
+            what: "taking over connections with other programs".into(),
+            source: io::Error::other(error),
+        })?;
         let Some(ways) = &mut self.ways else { return Ok(()) };
         let called =
             |new: &&FrozenSocket| matches!(&new.state, SocketState::Listening { callers, .. } if !callers.is_empty());
@@ -153,6 +159,15 @@ impl Arriving {
             })
         };
         become_all(&mut listening)?;
+        let connections = others.iter().flat_map(|(made, _)| endpoints::of(&made.socket));
+        self.undecided = Some(edge.undecided(connections.collect()));
+        // Nothing holds packets over loopback, and the timers of a send queue run in repair. So both ends of a connection must
+        // exist before either has that queue, or the kernel would answer with a reset. They get it one right after the other.
+        others.sort_by_key(|(made, _)| made.loopback_ports());
+        in_two(&mut others, |part| {
+            part.iter()
+                .try_for_each(|(made, new)| made.connect(new, ways).map_err(about(&made.socket)))
+        })?;
         in_two(&mut others, become_all)?;
         reuse_ports(&self.made, false)
     }
@@ -192,6 +207,7 @@ impl Arriving {
     /// Steers the packets of the sockets to this node and lets the sockets send, because the move is decided. Call
     /// [`Arriving::let_go`] soon after that.
     pub fn speak(&mut self, edge: &Edge) {
+        self.undecided = None;
         let endpoints = edge.inside().map_or(Vec::new(), |_| self.endpoints());
         let mut all: Vec<(u64, Made)> = std::mem::take(&mut self.made).into_iter().collect();
         let entrance = self.ways.as_ref().and_then(|ways| ways.entrance.as_ref());

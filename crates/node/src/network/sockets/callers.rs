@@ -22,7 +22,7 @@ use dunlin_sys::sockdiag::{self, SockDiag};
 use dunlin_sys::socket::tcp::{self, State};
 use dunlin_sys::socket::{self, callers};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
@@ -270,10 +270,14 @@ impl Queue {
 
     fn put_back(&mut self, edge: &Edge, entrance: &Entrance) -> io::Result<()> {
         let mut all = std::mem::take(&mut self.known);
+        let mut urgent = BTreeMap::new();
         for mut accepted in std::mem::take(&mut self.accepted) {
             // A caller that cannot be captured is lost, and that is logged.
-            if let Err(error) = accepted.capture() {
-                tracing::error!(from = %accepted.from, %error, "a connection that nobody had accepted is lost");
+            match accepted.capture().map(|_| None).or_else(|_| accepted.capture_urgent()) {
+                Ok(position) => urgent.extend(position.map(|at| ((accepted.from, accepted.to), at))),
+                Err(error) => {
+                    tracing::error!(from = %accepted.from, %error, "a connection that nobody had accepted is lost")
+                }
             }
             all.extend(accepted.captured.take());
         }
@@ -285,7 +289,10 @@ impl Queue {
             shelf.keep(first, &self.kept(all.clone()), &[])?;
             others.iter().try_for_each(|key| shelf.forget(key))?;
         }
-        let callers = all.iter().map(portable).collect::<io::Result<Vec<_>>>()?;
+        let mut callers = all.iter().map(portable).collect::<io::Result<Vec<_>>>()?;
+        for caller in &mut callers {
+            caller.urgent = urgent.remove(&(caller.from, caller.to));
+        }
         entrance.go_on(self.listening.as_fd(), &callers)?;
         self.forget(edge);
         Ok(())
@@ -301,6 +308,18 @@ impl Queue {
 }
 
 impl Accepted {
+    /// Captures a connection that an urgent byte keeps from moving. Returns the position of that byte.
+    fn capture_urgent(&mut self) -> io::Result<Option<usize>> {
+        let (connection, position) = tcp::capture_urgent(self.fd.as_fd())?;
+        self.captured = Some(image::Caller {
+            from: self.from,
+            to: self.to,
+            connection: to_image(connection),
+            reset: false,
+        });
+        Ok(position)
+    }
+
     /// Captures the connection, if it has changed. Returns whether it has.
     fn capture(&mut self) -> io::Result<bool> {
         let fd = self.fd.as_fd();
@@ -336,5 +355,6 @@ pub fn portable(caller: &image::Caller) -> io::Result<callers::Caller> {
         to: caller.to,
         connection: from_image(&caller.connection)?,
         reset: caller.reset,
+        urgent: None,
     })
 }

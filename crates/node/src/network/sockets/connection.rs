@@ -25,13 +25,18 @@ pub(super) fn to_image(c: tcp::Connection) -> image::Connection {
 
 /// Converts a connection from another node. Fails if its state is not that of a connection.
 pub(super) fn from_image(c: &image::Connection) -> io::Result<tcp::Connection> {
+    with_queues(c, c.received.clone(), c.sending.clone())
+}
+
+/// The same for a step that does not need both queues, which may be long.
+pub(super) fn with_queues(c: &image::Connection, received: Vec<u8>, sending: Vec<u8>) -> io::Result<tcp::Connection> {
     let state = State::of(c.state).filter(|state| state.is_connected());
     Ok(tcp::Connection {
         state: state.ok_or(io::ErrorKind::InvalidData)?,
         receive_from: c.receive_from,
-        received: c.received.clone(),
+        received,
         send_from: c.send_from,
-        sending: c.sending.clone(),
+        sending,
         unsent: c.unsent,
         fin_unsent: c.fin_unsent,
         window: c.window,

@@ -24,6 +24,7 @@ use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_sys::foothold::Table;
 use dunlin_sys::socket::tcp::{self};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
@@ -68,6 +69,8 @@ pub struct Leaving {
     planned: BTreeMap<u64, Socket>,
     holds: Vec<Hold>,
     held: BTreeSet<Endpoint>,
+    /// The connections that the edge mutes.
+    muted: Vec<Endpoint>,
     taken: Vec<Taken>,
     callers: Callers,
     closer: Option<Closer>,
@@ -185,14 +188,20 @@ impl Leaving {
             }
             if !changed {
                 let mut portals = edge.portals(&self.held)?;
+                let mut hints = edge.hints(&self.held)?;
                 for (taken, frozen) in self.taken.iter().zip(&mut frozen) {
-                    taken.mute()?;
+                    if !taken.mute()? {
+                        let socket = taken.look.changed.as_ref().or(self.planned.get(&taken.key));
+                        self.muted.extend(socket.into_iter().flat_map(endpoints::of));
+                    }
+                    frozen.hints = hints.remove(&taken.look.port).unwrap_or_default();
                     frozen.portals = portals.remove(&taken.look.port).unwrap_or_default();
                     if let SocketState::Listening { callers, .. } = &mut frozen.state {
                         *callers = self.callers.of(frozen.key);
                     }
                     taken.check_waiting(&frozen.state)?;
                 }
+                edge.mute(&self.muted, true)?;
                 return Ok(frozen);
             }
         }
@@ -306,14 +315,29 @@ impl Leaving {
             let news = self.callers.take(edge, by, at, taken.fd.as_fd());
             flows.extend(news.map_err(taken.kernel())?);
         }
-        let failed = first.kernel();
+        let ((pid, number), failed) = (first.owner, first.kernel());
         self.hold_more(edge, by, flows)?;
-        self.callers.capture().map_err(failed)
+        self.callers.capture().map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => {
+                let why = "a connection with an urgent byte waits in it that the program has not accepted yet";
+                LeaveError::Obstacles(vec![obstacle::descriptor(
+                    pid,
+                    number,
+                    "a listening socket",
+                    why,
+                    "try again when it has",
+                )])
+            }
+            _ => failed(error),
+        })
     }
 
     /// Restores the sockets on this node. After this, the processes may run.
     pub fn put_back(&mut self, edge: &Edge) {
         self.callers.put_back(edge);
+        if let Err(error) = edge.mute(&std::mem::take(&mut self.muted), false) {
+            tracing::error!(%error, "connections stay muted until their hold ends");
+        }
         for taken in std::mem::take(&mut self.taken) {
             if taken.in_repair
                 && let Err(error) = tcp::leave_repair(taken.fd.as_fd(), taken.look.reuse, taken.window)

@@ -99,10 +99,11 @@ impl Taken {
     }
 
     /// Keeps the peer from hearing this copy of a captured connection, whose timestamps differ from those of the next.
-    pub(crate) fn mute(&self) -> Result<(), LeaveError> {
+    /// Returns `false` if the edge has to do that.
+    pub(crate) fn mute(&self) -> Result<bool, LeaveError> {
         match self.may_send {
             true => tcp::mute(self.fd.as_fd()).map_err(self.kernel()),
-            false => Ok(()),
+            false => Ok(true),
         }
     }
 
@@ -122,7 +123,21 @@ impl Taken {
 
     pub(crate) fn capture(&mut self, before: Option<&FrozenSocket>) -> Result<FrozenSocket, LeaveError> {
         let kernel = self.kernel();
-        let state = self.state(before).map_err(&kernel)?;
+        let state = match self.state(before) {
+            Err(error) if !self.look.tcp && error.kind() == io::ErrorKind::WouldBlock => {
+                let why =
+                    "an empty datagram may wait in it, which the kernel has shown to an earlier attempt and hides now";
+                let found = obstacle::descriptor(
+                    self.owner.0,
+                    self.owner.1,
+                    "socket",
+                    why,
+                    "try again when the program has read it",
+                );
+                return Err(LeaveError::Obstacles(vec![obstacle::passing(found)]));
+            }
+            state => state.map_err(&kernel)?,
+        };
         let why = "it has failed, or got an urgent byte, and the program does not know yet";
         let state = state.ok_or_else(|| self.refuse("a connection", why, "try again when it does"))?;
         let tcp::Buffers { send, receive, locked } = tcp::buffers(self.fd.as_fd()).map_err(&kernel)?;
@@ -133,6 +148,7 @@ impl Taken {
             changed: self.look.changed.clone(),
             state,
             portals: Vec::new(),
+            hints: Vec::new(),
         })
     }
 

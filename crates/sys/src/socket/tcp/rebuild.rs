@@ -40,6 +40,12 @@ pub fn rebuild(
     connection: &Connection,
     deliver: &dyn Fn(&[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
+    rebuild_receiver(socket, remote, connection)?;
+    rebuild_sender(socket, local, remote, connection, deliver)
+}
+
+/// The first half of [`rebuild`]: connects the socket, and fills its receive queue. No timer runs yet.
+pub fn rebuild_receiver(socket: BorrowedFd<'_>, remote: SocketAddr, connection: &Connection) -> io::Result<()> {
     let queue = |queue| set_word(socket, TCP, TCP_REPAIR_QUEUE, queue);
     queue(SEND_QUEUE)?;
     set_word(socket, TCP, TCP_QUEUE_SEQ, connection.send_from)?;
@@ -52,6 +58,49 @@ pub fn rebuild(
         queue(RECEIVE_QUEUE)?;
         fill(socket, &connection.received, libc::SO_RCVBUF, libc::SO_RCVBUFFORCE)?;
     }
+    set_numbers(socket, TCP, TCP_REPAIR_WINDOW, &Window(window_before_fin(connection)))?;
+    renew_segment_size(socket, remote)
+}
+
+/// The window of a socket that has its unread bytes.
+fn window_before_fin(connection: &Connection) -> [u32; 5] {
+    let (mut window, data_end) = (connection.window, connection.received_until());
+    if connection.state.fin_received() && window[4] == data_end.wrapping_add(1) {
+        // The window must still have room for the peer's FIN.
+        window[4] = data_end;
+        window[3] += 1;
+    }
+    // Segments that came out of order do not move. The kernel would ignore the peer's window until they have come again, and
+    // they do not come while our own window is closed.
+    if window[0].wrapping_sub(data_end) as i32 > 0 {
+        window[0] = data_end;
+    }
+    window
+}
+
+/// connect(2) has chosen the segment size for a peer that names none: 536 or 1220 bytes. The kernel chooses again when the
+/// options of the IP header are set, even to none (`icsk_sync_mss`).
+fn renew_segment_size(socket: BorrowedFd<'_>, remote: SocketAddr) -> io::Result<()> {
+    const IP6: i32 = libc::IPPROTO_IPV6;
+    if remote.ip().to_canonical().is_ipv4() {
+        return options::set_ip_options(socket, &options::ip_options(socket));
+    }
+    // IPv6 needs a list that is not empty. This control message asks for the default hop limit.
+    let mut message = 20usize.to_ne_bytes().to_vec();
+    message.extend([IP6, libc::IPV6_HOPLIMIT, -1, 0].into_iter().flat_map(i32::to_ne_bytes));
+    set(socket, IP6, libc::IPV6_2292PKTOPTIONS, &message)?;
+    Ok(set(socket, IP6, libc::IPV6_2292PKTOPTIONS, &[])?)
+}
+
+/// The second half of [`rebuild`]: fills the send queue, and closes the directions that were closed.
+pub fn rebuild_sender(
+    socket: BorrowedFd<'_>,
+    local: SocketAddr,
+    remote: SocketAddr,
+    connection: &Connection,
+    deliver: &dyn Fn(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let queue = |queue| set_word(socket, TCP, TCP_REPAIR_QUEUE, queue);
     let unsent = (connection.unsent as usize).min(connection.sending.len());
     let (sent, unsent) = connection.sending.split_at(connection.sending.len() - unsent);
     let is_idle =
@@ -62,15 +111,7 @@ pub fn rebuild(
     if !sent.is_empty() {
         fill(socket, sent, libc::SO_SNDBUF, libc::SO_SNDBUFFORCE)?;
     }
-    let data_end = connection.receive_from.wrapping_add(connection.received.len() as u32);
-    let mut window = connection.window;
-    if connection.state.fin_received() && window[4] == data_end.wrapping_add(1) {
-        // The peer's FIN is delivered below, so the window must still have room for it.
-        window[4] = data_end;
-        window[3] += 1;
-    }
-    let set_window = || set_numbers(socket, TCP, TCP_REPAIR_WINDOW, &Window(window));
-    set_window()?;
+    let (window, data_end) = (window_before_fin(connection), connection.received_until());
     let fins = Fins {
         local,
         remote,
@@ -87,7 +128,7 @@ pub fn rebuild(
     }
     if !all_sent {
         queue_unsent(socket, unsent, connection.fin_unsent, window)?;
-        set_window()?;
+        set_numbers(socket, TCP, TCP_REPAIR_WINDOW, &Window(window))?;
     }
     if !is_idle {
         queue(NO_QUEUE)?;

@@ -98,6 +98,30 @@ impl Made {
         Ok(())
     }
 
+    /// The ports of a connection over loopback, in the same order for both of its ends.
+    pub(super) fn loopback_ports(&self) -> Option<(u16, u16)> {
+        let (local, remote) = self.socket.local.zip(self.socket.remote)?;
+        is_loopback(local.ip()).then_some((local.port().min(remote.port()), local.port().max(remote.port())))
+    }
+
+    /// The part of rebuilding a connection after which it sends nothing by itself. [`Made::rebuild`] does the rest.
+    pub(super) fn connect(&self, new: &FrozenSocket, ways: &Ways) -> io::Result<()> {
+        let (SocketState::Connected(connection), Some(local), Some(remote)) =
+            (&new.state, self.socket.local, self.socket.remote)
+        else {
+            return Ok(());
+        };
+        let connection = connection::with_queues(connection, connection.received.clone(), Vec::new())?;
+        match tcp::rebuild_receiver(self.fd.as_fd(), remote, &connection) {
+            // An earlier connection with the same ports has ended on this node.
+            Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+                ways.clear_time_wait(|old| (old.local.port(), old.remote.port()) == (local.port(), remote.port()))?;
+                tcp::rebuild_receiver(self.fd.as_fd(), remote, &connection)
+            }
+            connected => connected,
+        }
+    }
+
     pub(super) fn rebuild(&mut self, new: &FrozenSocket, ways: &Ways) -> io::Result<()> {
         let fd = self.fd.as_fd();
         let done = finish(new.buffers, &self.socket.options);
@@ -149,7 +173,7 @@ impl Made {
                 let ends = self.socket.local.zip(self.socket.remote);
                 let (local, remote) = ends.ok_or_else(|| unsound("a connection of nobody"))?;
                 let connection = connection::from_image(connection)?;
-                tcp::rebuild(fd, local, remote, &connection, &|packet| ways.deliver(packet))?;
+                tcp::rebuild_sender(fd, local, remote, &connection, &|packet| ways.deliver(packet))?;
                 self.then = Then::Finish(done);
             }
             (SocketState::Datagrams(waiting), false) => {
