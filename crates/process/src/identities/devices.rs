@@ -28,6 +28,15 @@ const LOCAL: [(&str, u64, bool); 10] = [
     ("bcachefs", 0xca45_1a4e, false),
     ("overlay", 0x794c_7630, false),
 ];
+/// How the types of file systems begin, with the usual inode number of their top directory.
+const TOP_INODES: [(&str, u64); 6] = [
+    ("tmpfs", 1),
+    ("ext", 2),
+    ("f2fs", 3),
+    ("zfs", 34),
+    ("xfs", 128),
+    ("btrfs", 256),
+];
 /// The bits that a view sets in an inode number which a file of another mount has taken.
 const TAG_BITS: u64 = 0xffff << 48;
 /// The same for the top directory of a mount, with the bits that its small number lacks.
@@ -144,6 +153,11 @@ impl Pairing {
         let root = root.filter(|(new, seen)| new.1 == 1 || seen.1 == 1);
         root.map(|(new, seen)| Rule::of_file(new, seen))
             .into_iter()
+            .chain(
+                self.pairs
+                    .iter()
+                    .filter_map(|(old, new)| rule_of_top(old, new, earlier)),
+            )
             .chain(rules)
             .collect()
     }
@@ -152,6 +166,22 @@ impl Pairing {
 /// Linux gives no block device a major number above 511.
 fn spare_devices() -> impl Iterator<Item = u64> {
     (0..u32::MAX).map(|minor| fs::makedev(4095, minor))
+}
+
+/// A view tags the inode number of a mount's top directory by its name, in `tops::number_of`.
+fn rule_of_top(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Option<Rule> {
+    let tag = tag_of_top(&new.point)?;
+    let inode = match (old.kind.as_str(), new.kind.as_str()) {
+        (VIEW, VIEW) => {
+            let is_of_top = |it: &&Rule| (it.device, it.mask, it.inode & TAG_BITS) == (old.device, u64::MAX, tag);
+            earlier.iter().find(is_of_top)?.inode ^ tag
+        }
+        (VIEW, kind) | (kind, VIEW) => TOP_INODES.iter().find(|it| kind.starts_with(it.0))?.1,
+        _ => return None,
+    };
+    let top = |it: &MountedDevice| (it.device, if it.kind == VIEW { inode | tag } else { inode });
+    let seen = shown(earlier, top(old));
+    (seen.1 != top(new).1).then(|| Rule::of_file(top(new), seen))
 }
 
 fn rules_of(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Vec<Rule> {
