@@ -129,7 +129,8 @@ fn lay_over(mount: &Mount, layer: &Path, target: &Path) -> Result<(), StepError>
         )
     });
     step(&what, copied)?;
-    let mut data = b"lowerdir=".to_vec();
+    // Without xino, the files of each layer have a device number of their own, unlike those of any disk.
+    let mut data = b"xino=on,lowerdir=".to_vec();
     // A colon separates lower directories and a comma separates options, so both are escaped.
     data.extend(mount.target.as_os_str().as_bytes().iter().flat_map(|byte| match byte {
         b':' | b',' | b'\\' => vec![b'\\', *byte],
