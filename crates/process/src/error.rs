@@ -44,6 +44,20 @@ impl CaptureError {
             false => self,
         }
     }
+
+    /// Whether a thread could not be attached to, and no debugger has it. Other threads of the daemon trace a program for
+    /// moments: an escort, or the one that ends a timed call.
+    fn has_met_own_tracer(&self) -> bool {
+        let CaptureError::Kernel { source, .. } = self else {
+            return false;
+        };
+        let Some(&TraceError::Refused { tid, what, .. }) = source.downcast_ref() else {
+            return false;
+        };
+        let tracer = ProcDir::process(tid).status().map_or(0, |status| status.tracer);
+        let owner = ProcDir::process(tracer).status().ok().map(|status| status.tgid as u32);
+        what == "PTRACE_SEIZE" && owner.is_none_or(|owner| owner == std::process::id())
+    }
 }
 
 impl From<CaptureError> for Reason {
@@ -52,6 +66,7 @@ impl From<CaptureError> for Reason {
             // A tree moves without a member that has ended. If it was the only one, the next attempt finds none.
             CaptureError::Gone | CaptureError::Forked | CaptureError::Changed(_) => Reason::passing(error.to_string()),
             CaptureError::Obstacles(all) => refusal(all),
+            CaptureError::Kernel { .. } if error.has_met_own_tracer() => Reason::passing(error.to_string()),
             CaptureError::Kernel { .. } => error.to_string().into(),
         }
     }
@@ -230,5 +245,22 @@ impl From<dunlin_sys::uffd::UffdError> for AnyError {
 impl From<dunlin_sys::procfs::ParseError> for AnyError {
     fn from(error: dunlin_sys::procfs::ParseError) -> Self {
         AnyError::Other(error.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dunlin_sys::ptrace::{Options, Running};
+
+    #[test]
+    fn a_second_tracer_of_the_daemon_is_a_passing_reason() {
+        let mut child = std::process::Command::new("sleep").arg("100").spawn().unwrap();
+        let seize = || Running::seize(child.id() as i32, Options::default());
+        let _first = seize().unwrap();
+        let second = seize().err().map(|error| Reason::from(CaptureError::from(error)));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(second.unwrap().is_passing);
     }
 }
