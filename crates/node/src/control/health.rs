@@ -45,6 +45,7 @@ pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
     let (statuses, silent) = node.statuses();
     let absent = absent(node, &silent);
     let mut rows = members(node, &absent);
+    rows.extend(disks(node, &absent));
     rows.push(deaths(node, &absent));
     rows.extend(gateway(node, &absent));
     for path in paths::all(&node.edge, &node.peers) {
@@ -55,7 +56,6 @@ pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
     }
     rows.extend(services(node, caller));
     rows.extend(volumes(node, caller));
-    rows.extend(disks(node, &absent));
     let waiting = statuses.iter().filter(|status| !status.awaits_reboot.is_empty());
     let mut settings = Vec::from_iter(waiting.map(|status| {
         let (name, keys) = (&status.name, status.awaits_reboot.join(", "));
@@ -153,11 +153,11 @@ fn disks(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
     let is_missing = |name: &str| absent.iter().any(|it| it.name == name && it.state != Absence::Witness);
     let asked = Vec::from_iter(table.all().filter(|it| !is_missing(&it.name)).map(|it| it.slot));
     let faults = node.admission.disk_faults(&asked);
-    if faults.is_empty() {
-        return vec![row("disks", "none is full", None)];
-    }
     let hint = "make room there, or mend that disk; `dunlin drain` takes programs and volumes off a node";
-    faults.into_iter().map(|text| row("disks", text, Some(hint))).collect()
+    faults
+        .into_iter()
+        .map(|text| row("members", text, Some(hint)))
+        .collect()
 }
 
 fn volumes(node: &Node, caller: Caller) -> impl Iterator<Item = HealthRow> {
