@@ -31,6 +31,9 @@ pub type Now = Duration;
 
 /// How long a proposal may take before it is repeated.
 const RETRY: Duration = Duration::from_millis(300);
+/// That time doubles up to this while voters answer too late. A repetition voids their answers, so a large register or a slow
+/// disk would otherwise let no vote end.
+const SLOWEST_RETRY: Duration = Duration::from_millis(2400);
 /// The most that is added to [`RETRY`] so that two proposers do not hinder each other for ever.
 const JITTER_MS: u64 = 600;
 /// How long a voter waits for a decision about a view that it has accepted before it proposes that view itself.
@@ -139,6 +142,9 @@ pub struct Views {
     proposal: Option<Members>,
     /// When to propose again.
     retry_at: Option<Now>,
+    /// How long a proposal of this vote may take, and whether a voter has spoken since the last repetition.
+    patience: Duration,
+    has_heard: bool,
     /// The number of the last message to each voter.
     sent: BTreeMap<Slot, u64>,
     /// The order of the last message from each voter.
@@ -159,6 +165,8 @@ impl Views {
             instance: None,
             proposal: None,
             retry_at: None,
+            patience: RETRY,
+            has_heard: false,
             sent: BTreeMap::new(),
             received: BTreeMap::new(),
             random: seed | 1,
@@ -216,6 +224,9 @@ impl Views {
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
             if self.proposal.is_some() || self.is_undecided() {
+                if std::mem::take(&mut self.has_heard) {
+                    self.patience = SLOWEST_RETRY.min(self.patience * 2);
+                }
                 self.lead(now);
             }
         }
@@ -246,6 +257,7 @@ impl Views {
         }
         let is_next = order == (last.0, last.1 + 1) || *last == (0, 0) && order.1 == 1;
         *last = order;
+        self.has_heard = true;
         let Some(instance) = &mut self.instance else { return };
         if !is_next {
             instance.reconnected(from);
@@ -261,7 +273,7 @@ impl Views {
     fn lead(&mut self, now: Now) {
         let Some(instance) = &mut self.instance else { return };
         instance.lead(self.proposal.as_ref());
-        self.retry_at = Some(now + RETRY + self.pause());
+        self.retry_at = Some(now + self.patience + self.pause());
         self.carry_out();
     }
 
@@ -298,6 +310,7 @@ impl Views {
         self.view = next.clone();
         self.proposal = None;
         self.retry_at = None;
+        (self.patience, self.has_heard) = (RETRY, false);
         self.actions.push_back(ViewAction::Decided(next));
         self.begin(Promises::default());
     }

@@ -7,11 +7,13 @@
 use crate::{CALM_STEPS, FAULTY_STEPS, World};
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::{Fate, Testimony, Verdict, fate, verdicts, warden};
+use dunlin_cluster::views::{ViewAction, ViewMsg, Views, successor};
 use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
 use dunlin_proto::register::{Instance, Restart, Service};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 const NAME: &str = "web";
 
@@ -319,4 +321,34 @@ fn the_nodes_take_turns_at_a_service_that_does_not_start() {
         Slot(2),
         "it needs the files of its node"
     );
+}
+
+/// Many services make each step of a vote slow.
+#[test]
+fn a_vote_ends_although_each_message_takes_half_a_second() {
+    let table = cluster([0; 4]);
+    let mut voters = BTreeMap::from([1, 2, 3].map(|it| {
+        (
+            Slot(it),
+            Views::restore(Slot(it), table.clone(), None, u64::from(it) << 8),
+        )
+    }));
+    let next = successor(&table, table.nodes.clone());
+    voters.get_mut(&Slot(1)).unwrap().propose(Duration::ZERO, next);
+    let mut arriving: BTreeMap<(u64, Slot), Vec<(Slot, ViewMsg)>> = BTreeMap::new();
+    for ms in (0..30_000).step_by(10) {
+        for (slot, voter) in &mut voters {
+            let now = Duration::from_millis(ms);
+            for (from, message) in arriving.remove(&(ms, *slot)).unwrap_or_default() {
+                voter.receive(now, from, message);
+            }
+            voter.tick(now);
+            while let Some(action) = voter.poll_action() {
+                if let ViewAction::Send(to, message) = action {
+                    arriving.entry((ms + 500, to)).or_default().push((*slot, message));
+                }
+            }
+        }
+    }
+    assert_eq!(voters[&Slot(1)].view().number, table.number + 1);
 }
