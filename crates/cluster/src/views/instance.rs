@@ -5,6 +5,7 @@ use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
 use omnipaxos::ballot_leader_election::Ballot;
 use omnipaxos::messages::Message;
+use omnipaxos::messages::sequence_paxos::PaxosMsg;
 use omnipaxos::storage::{Entry, NoSnapshot, StopSign, Storage, StorageOp, StorageResult};
 use omnipaxos::util::NodeId;
 use omnipaxos::{ClusterConfig, OmniPaxos, OmniPaxosConfig, ServerConfig};
@@ -109,9 +110,10 @@ impl Instance {
 
     /// Takes a message. One that is not of the library, or pretends to be from another voter, is dropped.
     pub(super) fn receive(&mut self, from: Slot, body: &[u8]) {
-        let Ok(message) = form::decode::<Message<Nothing>>(body) else {
+        let Ok(mut message) = form::decode::<Message<Nothing>>(body) else {
             return;
         };
+        sync_from_start(&mut message);
         let (from, to) = (place(&self.voters, from), place(&self.voters, self.here));
         if Some(message.get_sender()) == from && Some(message.get_receiver()) == to {
             self.run(|paxos| paxos.handle_incoming(message));
@@ -122,6 +124,8 @@ impl Instance {
     pub(super) fn take_messages(&mut self) -> Vec<(Slot, Vec<u8>)> {
         let mut messages = Vec::new();
         self.paxos.take_outgoing_messages(&mut messages);
+        // A voter of release 0.2.0 does not correct what it receives.
+        messages.iter_mut().for_each(sync_from_start);
         let votes = messages.iter().filter(|message| !matches!(message, Message::BLE(_)));
         let addressed = votes.filter_map(|message| {
             let at = usize::try_from(message.get_receiver()).ok()?.checked_sub(1)?;
@@ -150,6 +154,19 @@ impl Instance {
         if catch_unwind(AssertUnwindSafe(|| call(&mut self.paxos))).is_err() {
             self.paxos = start(self.here, &self.voters, &self.state);
         }
+    }
+}
+
+/// The library syncs a log from behind a stop sign that both voters have, and then counts that sign twice. The follower would
+/// accept an index that its leader lacks, and a bare majority would never decide. Our log has no entries before the sign.
+fn sync_from_start(message: &mut Message<Nothing>) {
+    let Message::SequencePaxos(message) = message else {
+        return;
+    };
+    match &mut message.msg {
+        PaxosMsg::AcceptSync(accept) => accept.log_sync.sync_idx = 0,
+        PaxosMsg::Promise(promise) => promise.log_sync.iter_mut().for_each(|sync| sync.sync_idx = 0),
+        _ => {}
     }
 }
 

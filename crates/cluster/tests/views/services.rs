@@ -7,7 +7,7 @@
 use crate::{CALM_STEPS, FAULTY_STEPS, World};
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::{Fate, Testimony, Verdict, fate, verdicts, warden};
-use dunlin_cluster::views::{ViewAction, ViewMsg, Views, successor};
+use dunlin_cluster::views::{Promises, Round, ViewAction, ViewMsg, Views, successor};
 use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
@@ -351,4 +351,27 @@ fn a_vote_ends_although_each_message_takes_half_a_second() {
         }
     }
     assert_eq!(voters[&Slot(1)].view().number, table.number + 1);
+}
+
+#[test]
+fn a_bare_majority_decides_what_both_have_accepted_before() {
+    let table = cluster([0; 4]);
+    let round = Some(Round { number: 1, proposer: 3 });
+    let promises = Promises {
+        view: table.number,
+        start: 1,
+        promised: round,
+        accepted_in: round,
+        accepted: Some(successor(&table, table.nodes.clone())),
+    };
+    let mut voters = [1, 2].map(|it| Views::restore(Slot(it), table.clone(), Some(promises.clone()), it.into()));
+    voters[0].tick(Duration::ZERO);
+    for from in [0, 1].repeat(10) {
+        while let Some(action) = voters[from].poll_action() {
+            if let ViewAction::Send(Slot(1 | 2), message) = action {
+                voters[1 - from].receive(Duration::ZERO, Slot(from as u16 + 1), message);
+            }
+        }
+    }
+    assert_eq!(voters.map(|it| it.view().number), [table.number + 1; 2]);
 }
