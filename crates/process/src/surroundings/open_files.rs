@@ -71,7 +71,7 @@ impl OpenFiles {
                 .filter(|seen| (seen.pid, Some(seen.used)) == (pid, used));
             let (files, lasts) = match slept.map(|seen| seen.files) {
                 Some(Some(files)) => (files, true),
-                Some(None) if !sharers.contains(&host) => {
+                Some(None) if !sharers.contains(&host) && !shares_with_child(host) => {
                     let files = numbered_files(host);
                     // The size is the number of descriptors. One that could not be read is tried again.
                     let count = ProcDir::process(host).path("fd").metadata().map(|meta| meta.len());
@@ -87,5 +87,42 @@ impl OpenFiles {
         }
         *lock(&self.0) = now;
         may_share
+    }
+}
+
+/// A list of processes may be older than the last look of another move, and so lack the child for which a sleeper waits.
+fn shares_with_child(host: i32) -> bool {
+    let children = ProcDir::process(host).children().unwrap_or_default();
+    children
+        .into_iter()
+        .any(|child| sharing::between(host, child).is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    #[test]
+    fn a_parent_in_vfork_is_no_loner_although_the_list_lacks_its_child() {
+        let fifo = std::env::temp_dir().join(format!("dunlin-vfork-{}", std::process::id()));
+        let script = "import os, sys; os.mkfifo(sys.argv[1]); \
+                      os.posix_spawn('/bin/true', ['true'], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, sys.argv[1], 0, 0)])";
+        let mut parent = Command::new("/usr/bin/python3")
+            .args(["-c", script])
+            .arg(&fifo)
+            .spawn()
+            .unwrap();
+        let (host, known) = (parent.id() as i32, OpenFiles::default());
+        let dir = ProcDir::process(host);
+        while dir.children().unwrap().is_empty() || dir.status().unwrap().state == 'R' {
+            assert_eq!(parent.try_wait().unwrap(), None);
+            std::thread::yield_now();
+        }
+        let looks = [(); 3].map(|()| known.each(&[(host, Pid(129))], &[], |_, _, _| {}));
+        std::fs::write(&fifo, "").unwrap();
+        parent.wait().unwrap();
+        std::fs::remove_file(fifo).unwrap();
+        assert_eq!(looks, [[host]; 3]);
     }
 }
