@@ -173,6 +173,11 @@ pub(crate) fn of(dir: &ProcDir) -> io::Result<Vec<PathBuf>> {
     ALL.iter().map(|(entry, _)| dir.link(&format!("ns/{entry}"))).collect()
 }
 
+/// Whether a task has entered a user namespace.
+pub(crate) fn has_own_users(dir: &ProcDir) -> bool {
+    dir.link("ns/user").ok() != ProcDir::own().link("ns/user").ok()
+}
+
 /// Reports the namespaces of a thread that its process lacks.
 pub(crate) fn of_thread(
     pid: Pid,

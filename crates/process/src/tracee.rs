@@ -63,7 +63,7 @@ pub struct Tracee {
 impl Tracee {
     /// Whether it has entered a user namespace. The IDs of the machine mean other users in its calls.
     pub(crate) fn has_own_users(&self) -> bool {
-        ProcDir::process(self.host).link("ns/user").ok() != ProcDir::own().link("ns/user").ok()
+        crate::namespaces::has_own_users(&ProcDir::process(self.host))
     }
 
     /// Runs a script in one thread. `what` names the step in the error.

@@ -3,12 +3,15 @@
 //!
 //! This module decides which files can move. [`crate::files`] finds them on the other node.
 
+mod opener;
+
 use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::offset;
 use crate::descriptors::{Look, Refusal, nameless};
 use crate::error::RestoreError;
 use crate::files::{FileError, FileHandle, FileRef, Name, NestFiles, Use, is_everywhere, is_in_shm, name_of};
-use crate::obstacle::obstacle;
+use crate::namespaces::has_own_users;
+use crate::obstacle::{obstacle, passing};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::fdcalls::flush;
@@ -71,6 +74,13 @@ impl Kind for Named {
         let (flags, kit) = (making.flags - OFlags::LARGEFILE, &making.kit);
         let open = || self.open(flags, making.rights, &kit.files);
         let opened = kit.common.deleted_directories.reopen_or(&self.file, flags, open);
+        let opened = opened.and_then(|opened| match self.kind {
+            NamedKind::Kernel => {
+                let place = (kit.files.root(), &self.file, flags);
+                opener::reopen(opened, place, making.tracee, making.rights).map_err(FileError::Open)
+            }
+            _ => Ok(opened),
+        });
         Ok(opened.map_err(|error| Box::new(missing(making.tracee.pid, &self.file, &error))))
     }
 
@@ -207,6 +217,12 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
     match file.kind() {
         _ if flags & O_PATH != 0 => Ok(Ok(named(file, NamedKind::Path))),
         S_IFDIR => Ok(Ok(named(file, NamedKind::Directory))),
+        S_IFREG if opener::is_lost_in_own_users(&file, flags & O_ACCMODE != 0) && has_own_users(look.dir) => {
+            let why = "it belongs to the user namespace in which it was opened";
+            Ok(look
+                .refuse(why, "close it before the move")?
+                .map_err(|it| Box::new(passing(*it))))
+        }
         // The nest has a copy of /proc/cpuinfo.
         S_IFREG if is_of_kernel(&link)? || file.path == b"/proc/cpuinfo" => Ok(Ok(named(file, NamedKind::Kernel))),
         S_IFREG => {

@@ -4,6 +4,7 @@
 # as: root
 import ctypes
 import fcntl
+import os
 import socket
 import struct
 from pathlib import Path
@@ -21,7 +22,9 @@ server, _ = listener.accept()
 abstract = socket.create_server("\0name", family=socket.AF_UNIX)
 devices = socket.if_nameindex()
 client.send(b"x")
+kept = os.open(setting, os.O_RDONLY)
 while turn():
+    same("the open setting", os.pread(kept, 9, 0), b"77\n")
     same("the connection", (server.recv(1), client.send(b"x")), (b"x", 1))
     same("the network", (socket.if_nameindex(), setting.read_text()), (devices, "77\n"))
     for named in listener, abstract:

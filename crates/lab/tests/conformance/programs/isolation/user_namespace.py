@@ -17,7 +17,10 @@ for inside in 0, 5:
         (own / name).write_text(text)
     if inside == 0:
         limit.write_text("1")
+kept_map, kept_status = (os.open(own / name, os.O_RDONLY) for name in ("uid_map", "status"))
 while turn():
+    same("its open map", os.pread(kept_map, 99, 0).split(), [b"5", b"0", b"1"])
+    same("its user in its open status", b"\nUid:\t5\t" in os.pread(kept_status, 999, 0), True)
     same("its IDs", (os.getresuid(), os.getgid()), ((5, 5, 5), 5))
     same("its maps", [(own / it).read_text().split() for it in ("uid_map", "setgroups")], [["5", "0", "1"], ["deny"]])
     same("one more namespace", libc.unshare(0x1000_0000), -1)
