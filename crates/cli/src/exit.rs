@@ -86,6 +86,7 @@ impl From<LabError> for Failed {
             | LabError::NoIp
             | LabError::Io { .. }
             | LabError::NotReady { .. }
+            | LabError::NoDisk { .. }
             | LabError::Undead { .. } => FAILED,
         };
         Failed::new(code, error.to_string())

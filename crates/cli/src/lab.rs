@@ -57,9 +57,14 @@ enum LabCommand {
         /// Let them use only so much memory together, such as 512M or 2G
         #[arg(long, value_name = "SIZE", value_parser = parse_size)]
         memory: Option<u64>,
-        /// Give each node a root file system of its own, as separate machines have: a copy of this machine's, in memory
+        /// Give each node a root file system of its own, as separate machines have: a copy of this machine's, on a
+        /// disk that keeps over `lab off` what was synced
         #[arg(long)]
         own_files: bool,
+        /// With --own-files: the size of each node's disk, which is a sparse file [default: 16G; memory, with a warning, on
+        /// a machine without mke2fs or loop devices]
+        #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "own_files")]
+        disk: Option<u64>,
         /// With --own-files: a directory that all nodes share; may be repeated
         #[arg(long, value_name = "DIR", requires = "own_files")]
         shared: Vec<PathBuf>,
@@ -70,6 +75,8 @@ enum LabCommand {
     /// Kill all processes of the lab and remove it; may be repeated
     Down,
     /// Switch a node off, as if it lost its power: its programs end, and what it kept in memory is gone
+    ///
+    /// A node with its own files keeps what was synced. Give `sync` first to keep all.
     Off {
         /// The node
         #[arg(value_name = "NODE")]
@@ -142,6 +149,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
             cpus,
             memory,
             own_files,
+            disk,
             shared,
             rate,
         } => {
@@ -154,6 +162,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
                 single_device,
                 native_shm,
                 files: if own_files { Files::Own(shared) } else { Files::Shared },
+                disk_bytes: disk,
                 cpu_percent: cpus,
                 memory_bytes: memory,
                 rate_bits: rate,

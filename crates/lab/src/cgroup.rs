@@ -72,10 +72,18 @@ pub fn join(group: &Path) -> Result<(), LabError> {
 
 /// Kills every process in a group and below it. Does nothing if the group does not exist.
 pub fn kill(group: &Path) -> Result<(), LabError> {
-    let file = group.join("cgroup.kill");
-    match fs::write(&file, "1") {
+    set(&group.join("cgroup.kill"), "1")
+}
+
+/// Keeps those processes from returning to user space, or lets them again.
+pub fn freeze(group: &Path, is_frozen: bool) -> Result<(), LabError> {
+    set(&group.join("cgroup.freeze"), if is_frozen { "1" } else { "0" })
+}
+
+fn set(file: &Path, value: &str) -> Result<(), LabError> {
+    match fs::write(file, value) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other.map_err(LabError::io("kill control group", &file)),
+        other => other.map_err(LabError::io("write", file)),
     }
 }
 

@@ -4,7 +4,7 @@
 //! After it returns `Ok`, [`traces`] finds nothing.
 
 use crate::error::LabError;
-use crate::layout::{LABS_DIR, Layout};
+use crate::layout::Layout;
 use crate::processes::{in_network_namespaces, namespace_id};
 use crate::{cgroup, links, lock};
 use std::fs;
@@ -39,11 +39,10 @@ pub fn down_locked(layout: &Layout) -> Result<(), LabError> {
         cgroup::remove(&group)?;
     }
     links::remove(layout)?;
-    let dir = layout.dir();
-    for mount in mounts_below(&dir)? {
-        links::unmount(&mount)?;
-    }
-    for dir in [layout.disk_dir(), dir] {
+    for dir in [layout.disk_dir(), layout.dir()] {
+        for mount in mounts_below(&dir)? {
+            links::unmount(&mount)?;
+        }
         match fs::remove_dir_all(&dir) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(LabError::io("remove", &dir)(e)),
             _ => {}
@@ -113,14 +112,16 @@ fn kill(layout: &Layout) -> Result<(), LabError> {
 
 /// The mount points below a directory, the deepest first.
 fn mounts_below(dir: &Path) -> Result<Vec<PathBuf>, LabError> {
-    debug_assert!(dir.starts_with(LABS_DIR));
+    let Ok(dir) = dir.canonicalize() else {
+        return Ok(Vec::new());
+    };
     let info = "/proc/self/mountinfo";
     let text = fs::read_to_string(info).map_err(LabError::io("read", info))?;
     let points = text
         .lines()
         .filter_map(|line| line.split(' ').nth(4))
         .map(PathBuf::from);
-    let mut below: Vec<PathBuf> = points.filter(|p| p.starts_with(dir)).collect();
+    let mut below: Vec<PathBuf> = points.filter(|p| p.starts_with(&dir)).collect();
     below.sort_by_key(|p| std::cmp::Reverse(p.components().count()));
     below.dedup();
     Ok(below)

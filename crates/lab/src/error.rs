@@ -58,6 +58,14 @@ pub enum LabError {
     /// `ip` is not installed.
     #[error("the `ip` command is missing\nhint: install iproute2")]
     NoIp,
+    /// A node got no disk.
+    #[error("node {node} has no disk: {why}\nhint: a disk needs mke2fs (e2fsprogs), loop devices and ext4")]
+    NoDisk {
+        /// The name of the node.
+        node: String,
+        /// The step that failed.
+        why: Box<LabError>,
+    },
     /// A system call failed on a path.
     #[error("{what} {path}: {source}")]
     Io {

@@ -1,8 +1,9 @@
 //! Faults on demand: nodes of a lab lose their power or their link, and get them back.
 //!
-//! A node without power loses what a machine loses: its processes, and what it kept in memory. Its configuration, its logs
-//! and its files stay. A node whose link is cut runs on.
+//! A node without power loses what a machine loses: its processes, and what it kept in memory. With its own files, that
+//! includes what it has not synced to its [disk](crate::disk). A node whose link is cut runs on.
 
+use crate::disk::{self, Disk};
 use crate::error::LabError;
 use crate::layout::Layout;
 use crate::record::Record;
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 /// How long killed processes may take to end, and a new daemon to answer.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The files of a node's state directory that a real machine has on its disk.
-const ON_DISK: [&str; 2] = ["node.toml", "daemon.log"];
+const ON_DISK: [&str; 3] = ["node.toml", "daemon.log", disk::LAYERS];
 
 /// Cuts the link between a node and the others, as if its cable were pulled. The outside host still reaches the gateway.
 pub fn cut(layout: &Layout, node: &str) -> Result<(), LabError> {
@@ -40,8 +41,18 @@ pub fn off(layout: &Layout, node: &str) -> Result<(), LabError> {
     let mount = cgroup::mount()?;
     let lab = layout.name.as_str();
     let deadline = Instant::now() + PATIENCE;
-    for group in [cgroup::of_nest(&mount, lab, node), cgroup::of_daemon(&mount, lab, node)] {
-        cgroup::kill(&group)?;
+    let groups = [cgroup::of_nest(&mount, lab, node), cgroup::of_daemon(&mount, lab, node)];
+    let disk = Disk::of(layout, node);
+    if let Some(disk) = &disk {
+        // The end of the nest would sync the disk, so that stops first. No process may act on its errors.
+        groups.iter().try_for_each(|group| cgroup::freeze(group, true))?;
+        disk.cut_power()?;
+    }
+    for group in &groups {
+        cgroup::kill(group)?;
+        cgroup::freeze(group, false)?;
+    }
+    for group in groups {
         if !cgroup::wait_empty(&group, deadline)? {
             let pids = cgroup::members(&group).iter().map(i32::to_string).collect::<Vec<_>>();
             return Err(LabError::Undead {
@@ -51,7 +62,8 @@ pub fn off(layout: &Layout, node: &str) -> Result<(), LabError> {
         }
     }
     cgroup::remove(&cgroup::of_nest(&mount, lab, node))?;
-    forget(&layout.node_dir(node))
+    forget(&layout.node_dir(node))?;
+    disk.map_or(Ok(()), |disk| disk.recover())
 }
 
 /// Switches a node on again. Returns when its daemon answers.
@@ -66,6 +78,10 @@ pub fn on(layout: &Layout, program: &Path, node: &str) -> Result<(), LabError> {
     let answers = || control::status(&socket, Duration::from_secs(2));
     if answers().is_ok() {
         return Ok(());
+    }
+    // That is so after an `off` that was interrupted.
+    if let Some(disk) = Disk::of(layout, node).filter(|disk| disk.mounted().is_none()) {
+        disk.recover()?;
     }
     // The daemon outlives this command, and init reaps it.
     let _daemon = up::start_again(layout, program, node, None)?;

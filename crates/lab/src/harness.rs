@@ -116,6 +116,10 @@ impl Lab {
                 arguments.extend(["--shared", path.to_str().expect("a test's path is text")]);
             }
         }
+        let disk = options.disk_bytes.map(|bytes| bytes.to_string());
+        if let Some(disk) = &disk {
+            arguments.extend(["--disk", disk]);
+        }
         let cpus = options
             .cpu_percent
             .map(|percent| (f64::from(percent) / 100.0).to_string());

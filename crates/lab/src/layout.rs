@@ -118,6 +118,16 @@ impl Layout {
         self.disk_dir().join(format!("{node}.disk"))
     }
 
+    /// The file that is the disk of a node with its own files.
+    pub fn image(&self, node: &str) -> PathBuf {
+        self.disk_dir().join(format!("{node}.img"))
+    }
+
+    /// The directory on that disk for what the node's programs write.
+    pub fn layers_dir(&self, node: &str) -> PathBuf {
+        self.disk_dir().join(format!("{node}.layers"))
+    }
+
     /// A node's configuration file.
     pub fn config(&self, node: &str) -> PathBuf {
         self.node_dir(node).join("node.toml")

@@ -9,6 +9,7 @@
 
 pub mod cgroup;
 pub mod control;
+pub mod disk;
 pub mod down;
 pub mod error;
 pub mod exec;

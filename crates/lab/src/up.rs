@@ -1,5 +1,6 @@
 //! Creates a lab and waits until it is ready. If a step fails, everything is removed again.
 
+use crate::disk::{self, Disk};
 use crate::error::LabError;
 use crate::layout::{Layout, MAX_NODES, OUTSIDE_DEVICE, node_name};
 use crate::processes::Identity;
@@ -37,6 +38,8 @@ pub struct Options {
     pub native_shm: Vec<String>,
     /// Whether programs see the files that programs on other nodes write.
     pub files: Files,
+    /// The size of the disk of each node with its own files. Without it, a node that can get no disk has them in memory.
+    pub disk_bytes: Option<u64>,
     /// The CPU time that the programs of each node may use together, in percent of one CPU.
     pub cpu_percent: Option<u32>,
     /// The memory that they may use together, in bytes.
@@ -69,6 +72,7 @@ impl Options {
             single_device: false,
             native_shm: Vec::new(),
             files: Files::Shared,
+            disk_bytes: None,
             cpu_percent: None,
             memory_bytes: None,
             rate_bits: None,
@@ -116,6 +120,12 @@ impl Options {
             return Err(LabError::Options(format!(
                 "--memory is less than {} MiB, which dunlin itself needs on a node",
                 LEAST_MEMORY_BYTES >> 20
+            )));
+        }
+        if self.disk_bytes.is_some_and(|bytes| bytes < disk::LEAST_BYTES) {
+            return Err(LabError::Options(format!(
+                "--disk is less than {} MiB, which dunlin itself needs on a node",
+                disk::LEAST_BYTES >> 20
             )));
         }
         if let Some(limit) = self.pid_limit
@@ -176,7 +186,7 @@ fn make(layout: &Layout, options: &Options) -> Result<Record, (LabError, Daemons
             fs::write(&path, config(layout, options, node)).map_err(LabError::io("write", &path))?;
             cgroup::make(&cgroup::of_daemon(&mount, layout.name.as_str(), &node.name))?;
         }
-        links::make(layout, &record)?;
+        make_links_and_disks(layout, options, &record)?;
         if let Some(bits) = options.rate_bits {
             links::limit(layout, &record, bits)?;
         }
@@ -201,6 +211,31 @@ fn make(layout: &Layout, options: &Options) -> Result<Record, (LabError, Daemons
         Ok(()) => Ok(record),
         Err(error) => Err((error, daemons)),
     }
+}
+
+/// Both mostly wait for the kernel, so they are made side by side.
+fn make_links_and_disks(layout: &Layout, options: &Options, record: &Record) -> Result<(), LabError> {
+    let make_disk = |node: &str| {
+        let made = Disk::make(layout, node, options.disk_bytes.unwrap_or(disk::DEFAULT_BYTES));
+        made.map_err(|why| LabError::NoDisk {
+            node: node.into(),
+            why: why.into(),
+        })
+    };
+    std::thread::scope(|scope| {
+        let nodes = record.nodes.iter().filter(|_| options.files != Files::Shared);
+        let makers = Vec::from_iter(nodes.map(|node| scope.spawn(|| make_disk(&node.name))));
+        links::make(layout, record)?;
+        for maker in makers {
+            match maker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+                Err(error) if options.disk_bytes.is_none() => {
+                    eprintln!("dunlin: warning: `lab off` will lose files, because {error}");
+                }
+                made => made?,
+            }
+        }
+        Ok(())
+    })
 }
 
 /// Starts a new daemon for a node that has lost its own. The daemon finds by itself what is left of the node. With

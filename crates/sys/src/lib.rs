@@ -15,6 +15,7 @@ pub mod cookie;
 pub mod cpu;
 pub mod critical;
 pub mod description_locks;
+pub mod disk;
 pub mod epoll;
 mod errand;
 pub mod fanotify;

@@ -97,11 +97,7 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     if let Some(shared) = &blueprint.own_files {
         let path = |bytes: &Vec<u8>| PathBuf::from(OsStr::from_bytes(bytes));
         let (state_dir, shared) = (path(&blueprint.state_dir), Vec::from_iter(shared.iter().map(path)));
-        own_files::enter(
-            &own_files::scratch(&state_dir)?,
-            &shared,
-            &state_dir.join(own_files::DISK),
-        )?;
+        own_files::enter(&state_dir, &shared)?;
     }
     let nodev = MountFlags::NOSUID | MountFlags::NODEV;
     let noexec = nodev | MountFlags::NOEXEC;

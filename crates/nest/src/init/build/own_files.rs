@@ -1,8 +1,8 @@
 //! Gives the nest a root file system of its own, for labs whose nodes must not see each other's files.
 //!
 //! The root is an overlay over the machine's file systems. So every node starts with the same files. What its programs
-//! write stays in memory on the node and is lost when the nest ends. Directories that the nodes share are bind mounts.
-//! A test can give a node a disk, which outlives the nest. See the kernel's documentation of overlayfs, and pivot_root(2).
+//! write goes to the node's disk, or else to memory. Directories that the nodes share are bind mounts.
+//! A test can add a second disk, without an overlay. See the kernel's documentation of overlayfs, and pivot_root(2).
 
 use super::{StepError, step};
 use dunlin_sys::procfs::mounts::{self, MountInfo};
@@ -18,20 +18,28 @@ use std::path::{Path, PathBuf};
 const KERNEL_TREES: [&str; 2] = ["/dev", "/sys"];
 
 /// In the state directory, this may be a link to a block device with ext4. It is mounted under this name in the root directory.
-pub const DISK: &str = "disk";
+const DISK: &str = "disk";
 
-/// Gives this mount namespace a new root. `scratch` is an existing directory, over which a tmpfs is mounted. The
-/// directories in `shared` stay the machine's. No mount of the namespace may propagate to the machine.
+/// In the state directory, this may be a link to a directory. That keeps what programs write for the next nest.
+const LAYERS: &str = "layers";
+
+/// Gives this mount namespace a new root. The directories in `shared` stay the machine's.
+/// No mount of the namespace may propagate to the machine.
 /// Later mounts of the machine arrive only below the shared directories.
-pub fn enter(scratch: &Path, shared: &[PathBuf], disk: &Path) -> Result<(), StepError> {
+pub fn enter(state_dir: &Path, shared: &[PathBuf]) -> Result<(), StepError> {
+    let (scratch, disk) = (&scratch(state_dir)?, &state_dir.join(DISK));
     let mounts = step("reading mountinfo", std::fs::read_to_string("/proc/self/mountinfo"))?;
     let memory = MountFlags::NOSUID | MountFlags::NODEV;
     let mounted = rustix::mount::mount("tmpfs", scratch, "tmpfs", memory, c"mode=0700");
     step(&format!("mounting tmpfs on {}", scratch.display()), mounted)?;
     let root = scratch.join("root");
     step("making the root directory", std::fs::create_dir(&root))?;
-    for (number, mount) in machine_mounts(&mounts).into_iter().enumerate() {
-        let layer = scratch.join(number.to_string());
+    let lasting = state_dir.join(LAYERS);
+    let layers = if lasting.is_symlink() { &lasting } else { scratch };
+    for mount in machine_mounts(&mounts) {
+        // The next nest finds a layer by its mount point, whatever else the machine has mounted by then.
+        let names = mount.target.iter().skip(1);
+        let layer = names.fold(layers.clone(), |layer, name| layer.join("below").join(name));
         lay_over(&mount, &layer, &below(&root, &mount.target))?;
     }
     for path in KERNEL_TREES
@@ -114,31 +122,38 @@ fn lay_over(mount: &Mount, layer: &Path, target: &Path) -> Result<(), StepError>
         );
     }
     let [upper, work] = ["upper", "work"].map(|part| layer.join(part));
+    let is_new = !work.exists();
     let make = |path: &Path| -> io::Result<()> {
         std::fs::create_dir_all(path)?;
         Ok(())
     };
     step(&what, make(&upper).and_then(|()| make(&work)))?;
     // The root of an overlay has the permissions and the owner of its upper directory.
-    let copied = std::fs::metadata(&mount.target).and_then(|meta| {
+    let copy_owner = |meta: std::fs::Metadata| {
         std::fs::set_permissions(&upper, meta.permissions())?;
         std::os::unix::fs::chown(
             &upper,
             Some(std::os::unix::fs::MetadataExt::uid(&meta)),
             Some(std::os::unix::fs::MetadataExt::gid(&meta)),
         )
-    });
-    step(&what, copied)?;
+    };
+    if is_new {
+        step(&what, std::fs::metadata(&mount.target).and_then(copy_owner))?;
+    }
     // Without xino, the files of each layer have a device number of their own, unlike those of any disk.
-    let mut data = b"xino=on,lowerdir=".to_vec();
-    // A colon separates lower directories and a comma separates options, so both are escaped.
-    data.extend(mount.target.as_os_str().as_bytes().iter().flat_map(|byte| match byte {
-        b':' | b',' | b'\\' => vec![b'\\', *byte],
-        _ => vec![*byte],
-    }));
-    for (option, path) in [(",upperdir=", &upper), (",workdir=", &work)] {
+    // With an index, the kernel refuses a layer while the mounts of the last nest are still ending.
+    let mut data = b"xino=on,index=off".to_vec();
+    for (option, path) in [
+        (",lowerdir=", &mount.target),
+        (",upperdir=", &upper),
+        (",workdir=", &work),
+    ] {
         data.extend(option.as_bytes());
-        data.extend(path.as_os_str().as_bytes());
+        // A colon separates lower directories and a comma separates options, so both are escaped.
+        data.extend(path.as_os_str().as_bytes().iter().flat_map(|byte| match byte {
+            b':' | b',' | b'\\' => vec![b'\\', *byte],
+            _ => vec![*byte],
+        }));
     }
     let data = step(&what, CString::new(data))?;
     let mounted = rustix::mount::mount("overlay", target, "overlay", MountFlags::empty(), data.as_c_str());
@@ -150,7 +165,7 @@ fn below(root: &Path, path: &Path) -> PathBuf {
 }
 
 /// Creates the directory for [`enter`] to mount over. An existing one is used again.
-pub fn scratch(state_dir: &Path) -> Result<PathBuf, StepError> {
+fn scratch(state_dir: &Path) -> Result<PathBuf, StepError> {
     let path = state_dir.join("files");
     let made = match rustix::fs::mkdir(&path, Mode::RWXU) {
         Err(rustix::io::Errno::EXIST) => Ok(()),

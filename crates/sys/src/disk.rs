@@ -1,0 +1,59 @@
+//! Disks in files, and their loss of power. See loop(4) and ioctl_xfs_goingdown(2), which ext4 has too.
+
+use crate::{Errno, check};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::path::PathBuf;
+
+/// How often another process may take a free loop device first.
+const ATTEMPTS: usize = 1000;
+
+/// `struct loop_config`.
+#[repr(C)]
+struct LoopConfig {
+    fd: u32,
+    before_flags: [u32; 14],
+    flags: u32,
+    rest: [u64; 30],
+}
+
+const _: () = assert!(size_of::<LoopConfig>() == 304);
+
+/// Gives a file a loop device. Returns its path and a descriptor. The device is free again when it is neither open nor
+/// mounted.
+pub fn attach_loop(image: BorrowedFd<'_>) -> io::Result<(PathBuf, File)> {
+    const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
+    const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
+    const LO_FLAGS_AUTOCLEAR: u32 = 4;
+    let control = File::open("/dev/loop-control")?;
+    let config = LoopConfig {
+        fd: image.as_raw_fd() as u32,
+        before_flags: [0; 14],
+        flags: LO_FLAGS_AUTOCLEAR,
+        rest: [0; 30],
+    };
+    for _ in 0..ATTEMPTS {
+        // SAFETY: the request takes no argument.
+        let number = check(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) }.into())?;
+        let path = PathBuf::from(format!("/dev/loop{number}"));
+        let device = File::options().read(true).write(true).open(&path)?;
+        // SAFETY: the kernel reads a `struct loop_config`, which outlives the call.
+        match check(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &raw const config) }.into()) {
+            Ok(_) => return Ok((path, device)),
+            Err(Errno(libc::EBUSY)) => std::thread::sleep(std::time::Duration::from_millis(1)),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(Errno(libc::EBUSY).into())
+}
+
+/// Stops the whole file system of this file. It writes neither its data nor its journal, and later calls fail with EIO.
+pub fn shut_down(file: BorrowedFd<'_>) -> io::Result<()> {
+    const EXT4_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587d;
+    const EXT4_GOING_FLAGS_NOLOGFLUSH: u32 = 2;
+    let how = EXT4_GOING_FLAGS_NOLOGFLUSH;
+    // SAFETY: the kernel reads four bytes, which outlive the call.
+    check(unsafe { libc::ioctl(file.as_raw_fd(), EXT4_IOC_SHUTDOWN, &raw const how) }.into())?;
+    Ok(())
+}
