@@ -2,7 +2,6 @@
 
 use crate::file_root::{Apart, OWN};
 use crate::support::commands::{must, start};
-use crate::support::disks::{DISK, Disks};
 use crate::support::outside::{Outside, PYTHON, addresses, nothing_was_broken};
 use crate::support::postgres::{self, SUMS};
 use crate::support::{LEAST_MOVES, Workshop, program, until};
@@ -11,6 +10,8 @@ use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, RunSpec, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::process::Command;
+
+const VOLUME: &str = "/srv/data";
 
 /// Runs a command to prepare a database.
 fn prepare(command: &mut Command) {
@@ -50,9 +51,9 @@ pub fn postgres_client(lab: &Lab, program: &str, arguments: &[&str]) -> String {
     client(lab, &[&[program, "-h", &outside, "-U", "postgres"], arguments].concat())
 }
 
-/// Starts PostgreSQL on n1 with a new directory, and waits until it answers. On a disk, that is a volume, and commits are synced.
+/// Starts PostgreSQL on n1 with a new directory, and waits until it answers. In [`VOLUME`], commits are synced.
 fn start_postgres(lab: &Lab, data: &str, shared_buffers: &str) -> Pid {
-    let is_volume = data.starts_with(DISK);
+    let is_volume = data == VOLUME;
     const AS: [&str; 3] = ["--reuid=postgres", "--regid=postgres", "--clear-groups"];
     let [initdb, server] = ["initdb", "postgres"].map(|name| postgres::programs().join(name).display().to_string());
     let script = format!(
@@ -158,8 +159,7 @@ fn postgresql_serves_while_each_node_is_drained_and_switched_off() {
         ..Options::default()
     };
     let lab = Lab::up("rolling", &options);
-    let mut disks = Disks::new(&lab, [512; 3]);
-    start_postgres(&lab, &format!("{DISK}/data"), "16MB");
+    start_postgres(&lab, VOLUME, "16MB");
     postgres_client(&lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
     let ([outside, _], script) = (addresses(&lab), program("transfers.py"));
     let mut sessions = Outside::start(&lab, &[PYTHON, script.to_str().unwrap(), &outside]);
@@ -173,9 +173,9 @@ fn postgresql_serves_while_each_node_is_drained_and_switched_off() {
     };
     for node in ["n1", "n2", "n3"] {
         must(&lab, &["drain", node]);
-        disks.cut_power(node);
+        must(&lab, &["lab", "off", node]);
         serves();
-        disks.restore_power(node);
+        must(&lab, &["lab", "on", node]);
         must(&lab, &["drain", node, "--undo"]);
         lab.until("all is well", |_| lab.dunlin(&["status"]).status.success());
         serves();
@@ -193,8 +193,7 @@ fn postgresql_serves_while_each_node_is_drained_and_switched_off() {
 #[test]
 fn postgresql_is_drained_with_a_busy_client_on_loopback() {
     let lab = Lab::up("local-client", &Options::default());
-    let _disks = Disks::new(&lab, [512; 3]);
-    start_postgres(&lab, &format!("{DISK}/data"), "16MB");
+    start_postgres(&lab, VOLUME, "16MB");
     postgres_client(&lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
     let script = "exec pgbench -h 127.0.0.1 -U postgres -n -c 2 -R 100 -P 1 -T 600 postgres";
     let client = start(&lab, "n1", &["--cwd", "/"], script).to_string();

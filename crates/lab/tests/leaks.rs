@@ -45,7 +45,7 @@ fn whatever_is_killed_down_leaves_nothing() {
         assert!(!daemon.is_alive() && !init.is_alive(), "{part:?}");
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
         assert!(
-            !mounts.contains(&*layout.dir().display().to_string()),
+            !mounts.contains(&format!("/lab/{}/", layout.name)),
             "{part:?}: {mounts}"
         );
     }

@@ -1,6 +1,6 @@
 //! What an operator sees of the past and of the cluster's health.
 
-use crate::support::commands::{events, must, rows, start};
+use crate::support::commands::{events, must, rows, start, sync_and_switch_off};
 use crate::support::until;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{ExitStatus, Reply, Request};
@@ -32,7 +32,7 @@ fn ended_programs_keep_their_names_logs_and_statuses() {
     assert_eq!(must(&lab, &["logs", "job", "--tail", "9"]), "1\n2\n3\n4\n5\n");
     assert_eq!((events(&lab, "exited").len(), events(&lab, "moved").len()), (2, 1));
 
-    must(&lab, &["lab", "off", "n1"]);
+    sync_and_switch_off(&lab, "n1");
     must(&lab, &["lab", "on", "n1"]);
     assert_eq!(must(&lab, &["logs", "job", "-n", "1"]), "5\n");
     assert_eq!(lab.dunlin(&["wait", "job"]).status.code(), Some(7));

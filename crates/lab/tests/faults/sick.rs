@@ -1,15 +1,13 @@
 //! A machine whose disk or address fails hurts no other.
 
 use crate::support::commands::{must, shut_down, start};
-use crate::support::disks::Disks;
 use crate::support::{Workshop, until, until_it_says};
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::ids::Pid;
 use rustix::fs::{FallocateFlags, fallocate, syncfs};
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
 fn config_of(lab: &Lab, node: &str) -> toml::Table {
     toml::from_str(&fs::read_to_string(lab.layout().config(node)).unwrap()).unwrap()
@@ -17,12 +15,6 @@ fn config_of(lab: &Lab, node: &str) -> toml::Table {
 
 fn disk_dir(lab: &Lab, node: &str) -> PathBuf {
     config_of(lab, node)["disk_dir"].as_str().unwrap().into()
-}
-
-fn set_disk_dir(lab: &Lab, node: &str, to: &Path) {
-    let mut config = config_of(lab, node);
-    config["disk_dir"] = to.to_str().unwrap().into();
-    fs::write(lab.layout().config(node), config.to_string()).unwrap();
 }
 
 fn end_daemon(lab: &Lab, node: &str) {
@@ -39,8 +31,8 @@ fn status(lab: &Lab) -> String {
     String::from_utf8_lossy(&lab.dunlin(&["--node", "n2", "status"]).stdout).into()
 }
 
-fn fill(disks: &Disks, node: &str) {
-    let path = disks.path(node, "/disk/filler");
+fn fill(lab: &Lab, node: &str) {
+    let path = lab.layout().layers_dir(node).join("filler");
     let file = File::options().create(true).append(true).open(path).unwrap();
     syncfs(&file).unwrap();
     for bytes in [1 << 20, 1 << 12] {
@@ -61,17 +53,11 @@ const SERVICE: [&str; 4] = ["--name", "app", "--restart", "always"];
 
 #[test]
 fn a_node_with_a_full_disk_boots_votes_and_is_drained() {
-    let lab = Lab::up("full-disk", &Options::default());
-    let mut disks = Disks::new(&lab, [32; 3]);
-    end_daemon(&lab, "n1");
-    let small = disks.path("n1", "/disk/dunlin");
-    let copied = Command::new("cp")
-        .arg("-a")
-        .args([&disk_dir(&lab, "n1"), &small])
-        .status();
-    assert!(copied.unwrap().success());
-    set_disk_dir(&lab, "n1", &small);
-    lab.start_daemon("n1");
+    let options = Options {
+        disk_bytes: Some(32 << 20),
+        ..Options::default()
+    };
+    let lab = Lab::up("full-disk", &options);
     let run = |node, script| {
         must(
             &lab,
@@ -80,7 +66,7 @@ fn a_node_with_a_full_disk_boots_votes_and_is_drained() {
                 node,
                 "run",
                 "--volume",
-                "/disk/data",
+                "/srv/data",
                 "--",
                 "sh",
                 "-ec",
@@ -88,24 +74,21 @@ fn a_node_with_a_full_disk_boots_votes_and_is_drained() {
             ],
         )
     };
-    run("n1", "echo kept >/disk/data/file");
+    run("n1", "echo kept >/srv/data/file");
 
-    fill(&disks, "n1");
-    disks.cut_power("n1");
-    set_disk_dir(&lab, "n1", &disks.path("n1", "/disk/dunlin"));
-    fill(&disks, "n1");
-    disks.restore_power("n1");
+    let file = lab.layout().layers_dir("n1").join("upper/srv/data/file");
+    assert!(file.exists());
+    for verb in ["off", "on"] {
+        fill(&lab, "n1");
+        must(&lab, &["lab", verb, "n1"]);
+    }
 
-    until("n1 serves its volume", || {
-        status(&lab).contains("/disk/data is on n1\n")
-    });
+    until("n1 serves its volume", || status(&lab).contains("/srv/data is on n1\n"));
     let named = format!("on n1, the disk of {} is full", disk_dir(&lab, "n1").display());
     until("the disk is named", || status(&lab).contains(&named));
     must(&lab, &["drain", "n1"]);
-    until("the old copy is set aside", || {
-        !disks.path("n1", "/disk/data/file").exists()
-    });
-    assert_eq!(run("n2", "cat /disk/data/file"), "kept\n");
+    until("the old copy is set aside", || !file.exists());
+    assert_eq!(run("n2", "cat /srv/data/file"), "kept\n");
     let log = log_of(&lab, "n1");
     assert!(!log.contains("abstains") && !log.contains("a reboot forgets"), "{log}");
 }

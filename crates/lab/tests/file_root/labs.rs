@@ -1,9 +1,12 @@
 //! Labs in which each node has its own root file system, like separate machines, and how programs leave their files.
 
-use crate::support::spec_in;
+use crate::support::commands::must;
+use crate::support::{Workshop, spec_in, until};
+use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// A directory of the machine, which is removed when this is dropped.
 struct Shared(PathBuf);
@@ -39,6 +42,59 @@ fn only_shared_directories_show_what_another_node_has_written() {
     );
     drop(lab);
     assert!(shared.0.join("both").exists());
+}
+
+#[test]
+fn a_node_keeps_what_it_has_synced_and_its_disk_ends_with_the_lab() {
+    let options = Options {
+        nodes: 1,
+        ..Options::default()
+    };
+    let lab = Lab::up("own-disk", &options);
+    let said = |script: &str| must(&lab, &["run", "--cwd", "/etc", "--", "sh", "-ec", script]);
+    said("echo synced >kept; rm debian_version; sync kept .");
+    // Each sync(2) on the machine reaches this disk too.
+    until("a write is lost", || {
+        said("rm -f lost; echo unsynced >lost");
+        must(&lab, &["lab", "off", "n1"]);
+        must(&lab, &["lab", "on", "n1"]);
+        assert_eq!(said("test ! -e debian_version; cat kept"), "synced\n");
+        said("cat lost || true").is_empty()
+    });
+
+    let image = lab.layout().image("n1").canonicalize().unwrap().display().to_string();
+    let has_device = || {
+        let devices = std::fs::read_dir("/sys/block").unwrap().flatten();
+        let mut files = devices.flat_map(|device| std::fs::read_to_string(device.path().join("loop/backing_file")));
+        files.any(|file| file.starts_with(&image))
+    };
+    assert!(has_device());
+    drop(lab);
+    until("its loop devices are free", || !has_device());
+}
+
+#[test]
+fn a_machine_that_can_make_no_disk_says_so() {
+    let options = Options {
+        nodes: 1,
+        ..Options::default()
+    };
+    let (lab, workshop) = (Lab::up("no-disk", &options), Workshop::new("no-disk"));
+    must(&lab, &["lab", "down"]);
+    std::os::unix::fs::symlink("/bin/false", workshop.path("mke2fs")).unwrap();
+    let path = format!("{}:{}", workshop.path("").display(), std::env::var("PATH").unwrap());
+    let comes_up = |flags: &[&str]| {
+        let mut up = Command::new(binary_under_test());
+        up.args(["lab", "up", "--name", lab.name(), "--nodes", "1", "--own-files"]);
+        let output = up.args(flags).env("PATH", &path).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(said.contains("node n1 has no disk: `mke2fs` failed"), "{said}");
+        output.status.success()
+    };
+    assert!(!comes_up(&["--disk", "1G"]));
+    assert!(comes_up(&[]));
+    must(&lab, &["run", "touch", "/in-memory"]);
+    assert!(!Path::new("/in-memory").exists());
 }
 
 #[test]

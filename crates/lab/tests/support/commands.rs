@@ -57,5 +57,13 @@ pub fn shut_down(lab: &Lab, node: &str) {
     let output = lab.node(node).exec(&words);
     assert!(output.status.success(), "{output:?}");
     println!("{output:?}");
+    sync_and_switch_off(lab, node);
+}
+
+/// Switches a node off whose disk has all that was written.
+pub fn sync_and_switch_off(lab: &Lab, node: &str) {
+    if let Ok(disk) = std::fs::File::open(lab.layout().layers_dir(node)) {
+        rustix::fs::syncfs(disk).expect("the disk is synced");
+    }
     must(lab, &["lab", "off", node]);
 }
