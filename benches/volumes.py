@@ -98,7 +98,7 @@ def mount_disk(lab: Lab, node: str) -> None:
 
 
 def database(lab: Lab, quick: bool) -> Iterator[Row]:
-    """A lab's own files are in memory, where fsync(2) takes no time."""
+    """The disks of a lab's nodes are in the machine's page cache, where fsync(2) waits for no device."""
     for is_on_disk in (True, False):
         yield from transactions(lab, quick, is_on_disk)
 
