@@ -183,8 +183,15 @@ fn a_node_that_shuts_down_drains_first_and_takes_programs_when_it_is_back() {
     let pid = lab.node("n2").run_detached_as(agent_spec(&workshop, "sitter"));
     let mut sitter = Agent::attach(&workshop, "sitter", pid);
     sitter.ask(STICK);
+    // No surrogate stays for these children, so init reaps their keepers.
+    let guest = start(&lab, "n3", &[], "sleep 1001 | sleep 1001");
+    let children = || Vec::from_iter(lab.ps().into_iter().filter(|row| row.command == "sleep 1001"));
+    until("it has its children", || children().len() == 2);
+    lab.move_tree(guest, "n2");
 
     shut_down(&lab, "n2");
+    children().iter().for_each(|child| lab.kill(child.pid, 9));
+    lab.until("the guests have ended", |rows| rows.len() == 1);
 
     assert_eq!(rows(&lab, &["nodes"])[2]["state"], "off");
     assert_eq!(Vec::from_iter(lab.ps().iter().map(|row| row.pid)), [leaver]);

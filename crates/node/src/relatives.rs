@@ -111,11 +111,13 @@ impl Relatives {
 
     /// Stops hiding the tasks that have ended a while ago.
     pub(crate) fn forget_ended(&self) {
-        for pid in self.hidden.all(HiddenKind::Leaving, FORGET_AFTER) {
-            if self.nest.host_pid(pid).is_ok_and(|found| found.is_none()) {
-                self.hidden.remove_ended(pid);
-            }
-        }
+        let gone = |kind, age| {
+            let all = self.hidden.all(kind, age).into_iter();
+            all.filter(|pid| self.nest.host_pid(*pid).is_ok_and(|found| found.is_none()))
+        };
+        // Only a surrogate reports the end of a keeper. Init or a program may have reaped it.
+        gone(HiddenKind::Keeper, Duration::ZERO).for_each(|pid| self.hidden.insert(pid, HiddenKind::Leaving));
+        gone(HiddenKind::Leaving, FORGET_AFTER).for_each(|pid| self.hidden.remove_ended(pid));
     }
 
     /// Ends the surrogates of relatives that no process here needs any more. No process may be arriving meanwhile.
