@@ -15,6 +15,8 @@ mod register;
 mod renewal;
 mod votes;
 
+pub use disks::disk_fault;
+
 use crate::config::{NetworkConfig, NodeConfig};
 use crate::events::Events;
 use crate::peers::{LOOK_WITHIN, PeerError, Peers, Services, check_protocol, request};

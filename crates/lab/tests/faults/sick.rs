@@ -86,6 +86,12 @@ fn a_node_with_a_full_disk_boots_votes_and_is_drained() {
     until("n1 serves its volume", || status(&lab).contains("/srv/data is on n1\n"));
     let named = format!("on n1, the disk of {} is full", disk_dir(&lab, "n1").display());
     until("the disk is named", || status(&lab).contains(&named));
+    // Its move makes directories in the volume.
+    let server = "exec python3 -uc 'import socket; s = socket.socket(socket.AF_UNIX); s.bind(\"/srv/data/socket\"); \
+                  s.listen(); s.accept()'";
+    start(&lab, "n1", &["--volume", "/srv/data", "--cwd", "/"], server);
+    until("it has its socket", || file.with_file_name("socket").exists());
+    fill(&lab, "n1");
     must(&lab, &["drain", "n1"]);
     until("the old copy is set aside", || !file.exists());
     assert_eq!(run("n2", "cat /srv/data/file"), "kept\n");

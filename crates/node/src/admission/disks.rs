@@ -49,7 +49,7 @@ impl Admission {
     fn disk_health(&self) -> DiskHealth {
         let (config, abstention) = (&self.config, self.votes.abstention());
         let faults = [&config.disk_dir, &config.log_dir].into_iter().filter_map(|directory| {
-            let (name, fault) = (&config.name, fault_of(directory)?);
+            let (name, fault) = (&config.name, disk_fault(directory)?);
             Some(format!("on {name}, the disk of {} {fault}", directory.display()))
         });
         DiskHealth {
@@ -61,8 +61,10 @@ impl Admission {
     }
 }
 
+/// Why the file system of a directory takes no writes.
+///
 /// A file system without a limit reports no blocks, or no inodes. A witness has no directory for logs.
-fn fault_of(directory: &Path) -> Option<&'static str> {
+pub fn disk_fault(directory: &Path) -> Option<&'static str> {
     let disk = statvfs(directory).ok()?;
     if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
         Some("is read-only")

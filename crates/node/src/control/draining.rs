@@ -36,6 +36,10 @@ pub fn drain(node: &Node, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Resul
             why.message
         )));
     }
+    // In a shutdown, the copies could use up the time of the programs.
+    if scope.deadline.is_none() {
+        node.volumes.leave_full_disks(&mut |note| tell(Progress::Note(note)));
+    }
     let left = || scope.deadline.map(|at| at.saturating_duration_since(Instant::now()));
     // A shutdown would end the recalled processes at its deadline. So they leave in the first half of its time.
     let halfway = left().map(|left| Instant::now() + left / 2);

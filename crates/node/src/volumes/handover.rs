@@ -1,14 +1,16 @@
 //! Has volumes copied to the nodes of their programs, and away from a node that is drained.
 
-use super::{Volumes, failed};
+use super::{Volumes, failed, paths};
+use crate::admission::disk_fault;
 use crate::events::What;
 use crate::peers::{LOOK_WITHIN, Services, request};
 use dunlin_cluster::services::is_open;
 use dunlin_files::control::Traffic;
+use dunlin_process::files::proc_fd;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::{Pid, Slot};
-use dunlin_proto::volumes::{VolumeId, VolumeRole};
+use dunlin_proto::volumes::{Volume, VolumeId, VolumeRole};
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -94,9 +96,26 @@ impl Volumes {
 
     /// Gives the volumes of this node away, but for those of the programs here. Returns the obstacles of those that stay.
     pub fn hand_over(&self, tell: &mut dyn FnMut(String)) -> Vec<Obstacle> {
+        self.give_away(|_, volume| self.catalog.users_of(volume.id).is_empty(), tell)
+    }
+
+    /// Gives those on a full disk away, ahead of their programs. A move may have to make a file there, such as a socket.
+    pub fn leave_full_disks(&self, tell: &mut dyn FnMut(String)) {
+        let is_full = |path: &str, volume: &Volume| {
+            // A call on a volume that is not served would wait.
+            self.status(volume.id)
+                .is_ok_and(|it| it.standing.role == VolumeRole::Serving)
+                && paths::open(&self.nest, &self.config, path, volume)
+                    .is_ok_and(|top| disk_fault(&proc_fd(&top)).is_some())
+        };
+        // Those that stay are tried again after their programs.
+        self.give_away(is_full, tell);
+    }
+
+    fn give_away(&self, is_due: impl Fn(&str, &Volume) -> bool, tell: &mut dyn FnMut(String)) -> Vec<Obstacle> {
         let (table, own, mut obstacles) = (self.peers.members.table(), self.peers.own(), Vec::new());
         let owned = table.register.volumes.iter().filter(|(_, it)| it.owner == own);
-        for (path, volume) in owned.filter(|(_, it)| self.catalog.users_of(it.id).is_empty()) {
+        for (path, volume) in owned.filter(|(path, it)| is_due(path, it)) {
             let mut others = self.reports().0.remove(&volume.id).unwrap_or_default();
             others.retain(|(node, _)| *node != own && is_open(&table, *node));
             others.sort_by_key(|(_, it)| {
