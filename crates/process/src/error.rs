@@ -1,6 +1,6 @@
 //! The errors of capturing and restoring a process.
 
-use crate::obstacle;
+use crate::obstacle::{self, FileObstacle};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::relocation::Reason;
@@ -41,8 +41,21 @@ impl CaptureError {
     pub(crate) fn of_process(self, dir: &ProcDir) -> CaptureError {
         match dir.is_ending() {
             true => CaptureError::Gone,
-            false => self,
+            false => self.obstacle(dir).map_or(self, |it| CaptureError::Obstacles(vec![it])),
         }
+    }
+
+    /// The [`FileObstacle`] within the error, if it has one.
+    fn obstacle(&self, dir: &ProcDir) -> Option<Obstacle> {
+        let CaptureError::Kernel { source, .. } = self else {
+            return None;
+        };
+        let found = source
+            .downcast_ref::<io::Error>()?
+            .get_ref()?
+            .downcast_ref::<FileObstacle>()?;
+        let pid = Pid(dir.status().ok()?.nest_pid());
+        Some(obstacle::obstacle(pid, "file", &found.path, found.why, found.hint))
     }
 
     /// Whether a thread could not be attached to, and no debugger has it. Other threads of the daemon trace a program for

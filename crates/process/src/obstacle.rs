@@ -8,6 +8,15 @@ use std::fmt::Display;
 pub(crate) const SHARE_BY_VOLUME: &str =
     "move all its users together (--tree), or start them with its directory as a volume (--volume)";
 
+/// An obstacle that travels within an [`std::io::Error`], because its finder does not know the process.
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: {why}; hint: {hint}")]
+pub(crate) struct FileObstacle {
+    pub path: String,
+    pub why: &'static str,
+    pub hint: &'static str,
+}
+
 /// An obstacle about any object of the process.
 pub fn obstacle(
     pid: Pid,

@@ -91,10 +91,8 @@ fn a_file_whose_mount_is_covered_or_removed_stays_read_only() {
             agent.ask("open(f'/proc/self/fd/{file}', 'a')").contains("Read-only"),
             "{trick}"
         );
-        assert!(
-            !moved.status.success() && String::from_utf8_lossy(&moved.stderr).contains("/file"),
-            "{moved:?}"
-        );
+        has(said(&moved, 4), "/file");
+        has(said(&it.lab.dunlin(&["can-move", &agent.pid.to_string()]), 4), "/file");
     }
     does(&mut agent, &["os.close(file)"]);
     must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);

@@ -4,6 +4,7 @@ use super::outer::mounts_of;
 use super::paths::{AS_PATH, mount_of, open_same, place_of};
 use super::read::Reading;
 use crate::files::{FileRef, NestFiles, cached_stat, cached_type, identify, is_everywhere, proc_fd};
+use crate::obstacle::FileObstacle;
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{FileType, Mode, StatVfsMountFlags, fstatvfs, makedev, open};
 use std::ffi::OsStr;
@@ -45,9 +46,11 @@ impl<'a> NestFiles<'a> {
             || !reading.places.contains_key(&mount) && is_writable(file.as_fd())
             || open_same(self.root(), path, file).is_some();
         is_right.then_some(()).ok_or_else(|| {
-            io::Error::other(format!(
-                "{path:?} is in use, and its mount is covered or removed; close it"
-            ))
+            io::Error::other(FileObstacle {
+                path: path.display().to_string(),
+                why: "it is in use, and its mount is covered or removed",
+                hint: "close it, or keep the process on this node",
+            })
         })
     }
 
