@@ -294,10 +294,10 @@ pub struct CanMoveArgs {
     process: String,
     /// The node that it would move to [default: check only what its own node knows]
     // It cannot be called `node`, because that is the global option `--node`.
-    #[arg(value_name = "NODE")]
+    #[arg(value_name = "NODE", group = "place")]
     destination: Option<String>,
     /// The same as NODE
-    #[arg(long, value_name = "NODE", hide = true, conflicts_with = "destination")]
+    #[arg(long, value_name = "NODE", hide = true, group = "place")]
     to: Option<String>,
     /// Check all that `move --tree` takes along
     #[arg(long)]
@@ -305,6 +305,9 @@ pub struct CanMoveArgs {
     /// Check a move with --leave-files, as `dunlin drain` makes it
     #[arg(long)]
     leave_files: bool,
+    /// Also make the move and abort it at its last step, to find what only the freeze shows. The program pauses as in a move
+    #[arg(long, requires = "place")]
+    trial: bool,
     /// As JSON: {pid, to, movable, obstacles [{pid, kind, object, why, hint}], notes, depends_on {node: [what, ...]}}
     #[arg(long)]
     json: bool,

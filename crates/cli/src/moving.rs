@@ -121,11 +121,19 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
     } = args;
     let pid = target.pid(&process)?;
     let to = destination.or(to);
-    let request = Request::CanMove {
-        pid,
-        to: to.clone(),
-        tree,
-        leaves_files: leave_files,
+    let request = match to.clone() {
+        Some(to) if args.trial => Request::TryMove {
+            pid,
+            to,
+            tree,
+            leaves_files: leave_files,
+        },
+        to => Request::CanMove {
+            pid,
+            to,
+            tree,
+            leaves_files: leave_files,
+        },
     };
     let (obstacles, notes) = match target.ask(&request)? {
         Reply::Verdict { obstacles, notes } => (obstacles, notes),

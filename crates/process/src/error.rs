@@ -101,6 +101,7 @@ fn refusal(obstacles: Vec<Obstacle>) -> Reason {
         text: obstacle::summary(&obstacles),
         is_passing: obstacles.iter().any(|obstacle| obstacle.is_passing),
         obstacles,
+        ends_trial: false,
     }
 }
 

@@ -101,6 +101,17 @@ pub enum Request {
         #[serde(default)]
         leaves_files: bool,
     },
+    /// Like `CanMove`. If that finds no obstacle, a move is made and then aborted in place of its commit.
+    TryMove {
+        /// The process to check.
+        pid: Pid,
+        /// The name of the destination.
+        to: String,
+        /// Whether all descendants are to move too.
+        tree: bool,
+        /// See [`MoveRequest::leaves_files`].
+        leaves_files: bool,
+    },
     /// Sends a signal to a process, whichever node it is on. The answer is `Done`.
     Kill {
         /// The process to signal.

@@ -24,6 +24,9 @@ pub struct Reason {
     /// The obstacles, if they are the cause. The move then counts as refused.
     #[serde(default)]
     pub obstacles: Vec<Obstacle>,
+    /// The move was a trial, and has come as far as its commit.
+    #[serde(default)]
+    pub ends_trial: bool,
 }
 
 impl Reason {
@@ -48,6 +51,7 @@ impl<T: Into<String>> From<T> for Reason {
             text: text.into(),
             is_passing: false,
             obstacles: Vec::new(),
+            ends_trial: false,
         }
     }
 }

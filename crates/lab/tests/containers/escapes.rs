@@ -232,10 +232,10 @@ fn a_child_gets_nothing_that_its_parent_has_set_since_the_fork() {
     does(&mut children[1], &[&deny(83)]);
     must(&it.lab, &["move", &parent.pid.to_string(), "n2"]);
     for child in children {
-        has(
-            said(&it.lab.dunlin(&["move", &child.pid.to_string(), "n2"]), 4),
-            "seccomp filter of its parent",
-        );
+        let pid = child.pid.to_string();
+        for words in [&["move", &pid, "n2"][..], &["can-move", "--trial", &pid, "n2"]] {
+            has(said(&it.lab.dunlin(words), 4), "seccomp filter of its parent");
+        }
     }
     let mut parent = it.agent("jailed");
     let mut child = parent.fork("free");
@@ -303,6 +303,16 @@ fn a_locked_file_that_returns_does_not_become_executable() {
         "PermissionError",
     );
     has(said(&moved, 4), "noexec");
+    let pid = agent.pid;
+    let trial = |node| it.lab.dunlin(&["can-move", "--trial", &pid.to_string(), node]);
+    has(said(&trial("n1"), 4), "noexec");
+    has(said(&trial("n3"), 0), "yes");
+    it.at_home("! flock -n fixed/file true");
+    does(&mut agent, &["f.close()"]);
+    has(said(&trial("n1"), 0), "yes");
+    assert!(it.lab.ps().iter().any(|row| row.pid == pid && row.node == "n2"));
+    must(&it.lab, &["move", &pid.to_string(), "n1"]);
+    assert_eq!(agent.ask("f.closed"), "True");
 }
 
 #[test]

@@ -93,7 +93,9 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
                 .map(|pid| Reply::Stopping(is_service, pid))
         }
         Request::Health => Ok(Reply::Health(health::check(node, caller))),
-        Request::Move(_) | Request::CanMove { .. } => move_anywhere(node, caller, request, tell),
+        Request::Move(_) | Request::CanMove { .. } | Request::TryMove { .. } => {
+            move_anywhere(node, caller, request, tell)
+        }
         Request::Gateway => gateway(node, caller, request, tell),
         Request::Events { seen } => Ok(node.events.gather(&node.peers, seen.clone(), caller)),
         Request::Balance { .. } | Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain { .. } => {
@@ -113,7 +115,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
 pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Reply {
     let done = match request {
         Request::Logs { .. } => logs(node, caller, request, tell),
-        Request::Move(_) | Request::CanMove { .. } => move_here(node, caller, request, tell),
+        Request::Move(_) | Request::CanMove { .. } | Request::TryMove { .. } => move_here(node, caller, request, tell),
         Request::Gateway => gateway::table(node),
         Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain { .. } => {
             balancing::here(node, caller, request, tell)
@@ -188,6 +190,9 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
     let mut reply = match request {
         Request::Move(request) => moving::move_out(node, user(request.leaves_files), request, tell),
         Request::CanMove { tree, leaves_files, .. } => moving::can_move(node, user(*leaves_files), pid, to, *tree),
+        Request::TryMove {
+            to, tree, leaves_files, ..
+        } => moving::try_move(node, user(*leaves_files), pid, named_node(&node.peers, to)?, *tree),
         _ => Err(failure(FailureKind::Invalid, "not a move", None)),
     }?;
     if let Reply::Refused(obstacles) | Reply::Verdict { obstacles, .. } = &mut reply {
@@ -209,6 +214,7 @@ fn moved(node: &Node, request: &Request) -> Result<(Pid, Option<Slot>), Failure>
     let (pid, name) = match request {
         Request::Move(request) => (request.pid, Some(&request.to)),
         Request::CanMove { pid, to, .. } => (*pid, to.as_ref()),
+        Request::TryMove { pid, to, .. } => (*pid, Some(to)),
         _ => return Err(failure(FailureKind::Invalid, "not a move", None)),
     };
     Ok((pid, name.map(|name| named_node(&node.peers, name)).transpose()?))

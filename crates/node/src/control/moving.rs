@@ -3,10 +3,11 @@
 use crate::failure::failure;
 use crate::moves::{Asker, MoveOutcome, Report};
 use crate::node::Node;
-use dunlin_proto::control::{Failure, FailureKind, MoveRequest, Reply};
+use dunlin_proto::control::{Failure, FailureKind, MoveMode, MoveRequest, Reply, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::mpsc::Receiver;
 
 /// Sends the caller of a command a reply that is not the last one. After an error nobody listens any more.
 pub type Tell<'a> = &'a mut dyn FnMut(Reply) -> io::Result<()>;
@@ -17,6 +18,10 @@ pub fn move_out(node: &Node, asker: Asker, request: &MoveRequest, tell: Tell<'_>
         .mover
         .move_out(request.clone(), asker)
         .map_err(|e| not_begun(request.pid, &e))?;
+    follow(reports, request.pid, tell)
+}
+
+fn follow(reports: Receiver<Report>, pid: Pid, tell: Tell<'_>) -> Result<Reply, Failure> {
     for report in reports {
         match report {
             Report::Progress(progress) => drop(tell(Reply::Progress(progress))),
@@ -25,7 +30,7 @@ pub fn move_out(node: &Node, asker: Asker, request: &MoveRequest, tell: Tell<'_>
             Report::Outcome(MoveOutcome::Failed(failure)) => return Err(failure),
         }
     }
-    let message = format!("the move of process {} ended without a word", request.pid);
+    let message = format!("the move of process {pid} ended without a word");
     Err(failure(
         FailureKind::MoveFailed,
         message,
@@ -49,6 +54,30 @@ pub fn can_move(node: &Node, asker: Asker, pid: Pid, to: Option<Slot>, tree: boo
             .chain(notes.into_iter().map(String::from))
             .collect(),
     })
+}
+
+/// Like [`can_move`]. A trial of the move then finds the obstacles that only its later steps show.
+pub fn try_move(node: &Node, asker: Asker, pid: Pid, to: Slot, tree: bool) -> Result<Reply, Failure> {
+    let mut verdict = can_move(node, asker, pid, Some(to), tree)?;
+    if let Reply::Verdict { obstacles, .. } = &mut verdict
+        && obstacles.is_empty()
+    {
+        let request = MoveRequest {
+            pid,
+            to: node.peers.name(to),
+            tree,
+            mode: MoveMode::Demand,
+            is_auto: false,
+            wait: WaitFor::Resumed,
+            verify: false,
+            leaves_files: !asker.keeps_files(true),
+        };
+        let reports = node.mover.try_move(request, asker).map_err(|e| not_begun(pid, &e))?;
+        if let Reply::Refused(found) = follow(reports, pid, &mut |_| Ok(()))? {
+            *obstacles = found;
+        }
+    }
+    Ok(verdict)
 }
 
 fn not_begun(pid: Pid, error: &io::Error) -> Failure {

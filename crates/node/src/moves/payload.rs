@@ -109,6 +109,9 @@ pub struct Proposal {
     pub resident_bytes: u64,
     /// The CPU features that they may use, as flags of /proc/cpuinfo.
     pub cpu_features: Vec<String>,
+    /// Whether the destination is to abort the move where it would ask for the commit.
+    #[serde(default)]
+    pub is_trial: bool,
 }
 
 /// What the source must know about a destination that accepts a [`Proposal`].
@@ -123,6 +126,9 @@ pub struct Acceptance {
     /// The processes of a tree that have no surrogate there. Only they can get forked memory.
     #[serde(default)]
     pub newcomers: BTreeSet<Pid>,
+    /// Confirms [`Proposal::is_trial`]. A destination of protocol 8 would make a real move.
+    #[serde(default)]
+    pub is_trial: bool,
 }
 
 /// The value of [`Proposal::cpu_features`] for these plans.

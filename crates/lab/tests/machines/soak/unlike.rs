@@ -163,8 +163,10 @@ fn no_move_changes_a_profile(site: &Site) {
     load(&site.n1, "napping /usr/local/bin/nap");
     is_refused(&site.n1, nap().trim(), "n2", "the AppArmor profile napping");
     // At home, the surrogate of an ordinary user executes the program's own file.
-    let home = site.n1.does(&format!("dunlin move {} n1", free.trim()));
-    assert!(home.code != 0 && home.said.contains("profile napping"), "{}", home.said);
+    for verb in ["can-move --trial", "move"] {
+        let home = site.n1.does(&format!("dunlin {verb} {} n1", free.trim()));
+        assert!(home.code != 0 && home.said.contains("profile napping"), "{}", home.said);
+    }
 
     load(&site.n1, "unlike");
     let program = Program::start(&site.n1, "confine", "confined");

@@ -8,6 +8,7 @@ use crate::moves::destination::rebuild::RebuiltArrival;
 use crate::moves::destination::site::Site;
 use crate::moves::destination::waiting::WaitingArrival;
 use crate::moves::error::ArrivalError;
+use crate::moves::payload::{self, Proposal};
 use crate::moves::records::KeptDestination;
 use crate::moves::threads::{MoveEvent, span_of};
 use crate::surrogates::registry::HiddenKind;
@@ -18,7 +19,7 @@ use dunlin_process::capture::abandoned::Abandoned;
 use dunlin_process::steps;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
-use dunlin_proto::relocation::{Ending, Member};
+use dunlin_proto::relocation::{Ending, Member, Reason};
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
 use std::io;
@@ -128,6 +129,8 @@ struct Incoming {
     site: Site,
     /// The result of the last action.
     event: Option<DestinationEvent>,
+    /// See [`Proposal::is_trial`].
+    is_trial: bool,
 }
 
 enum Stage {
@@ -139,8 +142,12 @@ enum Stage {
 
 impl Incoming {
     fn run(site: Site, stage: Stage, mut machine: DestinationMove, events: &Receiver<MoveEvent>) {
-        let event = None;
-        let mut this = Incoming { stage, site, event };
+        let mut this = Incoming {
+            stage,
+            site,
+            event: None,
+            is_trial: false,
+        };
         loop {
             while let Some(action) = machine.poll_action() {
                 if !this.act(action) {
@@ -178,7 +185,10 @@ impl Incoming {
         let failed = |error: ArrivalError| DestinationEvent::Failed(error.into());
         match action {
             DestinationAction::Send { to, msg } => destination.router.send(to, msg),
-            DestinationAction::Check(proposal) => self.event = Some(destination.check_proposal(id, &proposal)),
+            DestinationAction::Check(proposal) => {
+                self.is_trial = payload::decode::<Proposal>(&proposal).is_ok_and(|it| it.is_trial);
+                self.event = Some(destination.check_proposal(id, &proposal));
+            }
             DestinationAction::Prepare(payload) => self.event = Some(self.prepare(&payload).unwrap_or_else(failed)),
             DestinationAction::Rebuild(members, payload) => {
                 self.event = Some(self.rebuild(&members, &payload).unwrap_or_else(failed));
@@ -245,6 +255,12 @@ impl Incoming {
             return Err(ArrivalError::Protocol("an essence came before its plan"));
         };
         self.stage = Stage::Rebuilt(RebuiltArrival::rebuild(&mut self.site, prepared, members, payload)?);
-        Ok(DestinationEvent::Rebuilt)
+        Ok(match self.is_trial {
+            true => DestinationEvent::Failed(Reason {
+                ends_trial: true,
+                ..Reason::from("it was a trial")
+            }),
+            false => DestinationEvent::Rebuilt,
+        })
     }
 }

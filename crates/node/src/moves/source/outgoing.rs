@@ -175,6 +175,7 @@ impl<'a> Outgoing<'a> {
             pids: self.members.clone(),
             resident_bytes: party.plans().map(|plan| plan.resident_bytes).sum(),
             cpu_features: payload::cpu_flags(party.plans()),
+            is_trial: self.progress.errand.is_trial,
         });
         let mut machine = SourceMove::start(mover.router.now(), plan, self.limits(), claims, proposal);
         Driver::new(mover, plan, &messages).drive(&mut machine, self)?;
@@ -249,6 +250,11 @@ impl Work for Outgoing<'_> {
             (SourceAction::Prepare(accepted), Stage::Prepared(prepared)) => {
                 self.progress.errand.sent_ahead += u32::from(self.context.request.mode != MoveMode::Demand);
                 prepared.acceptance = payload::decode::<Acceptance>(&accepted).unwrap_or_default();
+                if self.progress.errand.is_trial && !prepared.acceptance.is_trial {
+                    let why = "the destination's dunlin makes no trials; upgrade it, or leave out --trial";
+                    driver.push(SourceEvent::Failed(why.into()));
+                    return Ok(());
+                }
                 let event = match prepared.open(&self.context) {
                     Ok(payload) => SourceEvent::Prepared(payload),
                     Err(error) => SourceEvent::Failed(error.into()),
@@ -336,7 +342,8 @@ impl Work for Outgoing<'_> {
     }
 
     fn is_received(&self) -> bool {
-        matches!(&self.stage, Stage::Frozen(frozen) if frozen.prepared.is_received())
+        // The copy of a trial never runs.
+        !self.progress.errand.is_trial && matches!(&self.stage, Stage::Frozen(frozen) if frozen.prepared.is_received())
     }
 
     fn is_followed(&self) -> bool {

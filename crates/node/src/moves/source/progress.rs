@@ -28,13 +28,16 @@ pub(crate) struct Errand {
     pub(crate) is_for_forks: bool,
     /// Whether an attempt has met an obstacle that passes.
     pub(crate) was_hindered: bool,
+    /// Whether the move is aborted in place of its commit.
+    pub(super) is_trial: bool,
     /// The process, as events name it.
     program: Program,
 }
 
 impl Errand {
-    pub(super) fn new(program: Program) -> Errand {
+    pub(super) fn new(program: Program, is_trial: bool) -> Errand {
         Errand {
+            is_trial,
             program,
             asked: Instant::now(),
             mode_reason: None,
@@ -207,6 +210,7 @@ pub(super) fn failed(context: &Context, why: WhyNot) -> MoveOutcome {
     };
     let kind = match why {
         WhyNot::Refused(obstacles) => return MoveOutcome::Refused(obstacles),
+        WhyNot::DestinationFailed(reason) if reason.ends_trial => return MoveOutcome::Moved(Vec::new()),
         WhyNot::DestinationFailed(reason) | WhyNot::SourceFailed(reason) => {
             return MoveOutcome::because(reason, failure(FailureKind::MoveFailed, message, None));
         }

@@ -25,16 +25,30 @@ const AHEAD: u32 = 2;
 impl Mover {
     /// Starts to move a process that is here. The receiver gets reports of the progress, and the outcome as the last
     /// one.
-    pub fn move_out(self: &Arc<Self>, mut request: MoveRequest, asker: Asker) -> std::io::Result<Receiver<Report>> {
+    pub fn move_out(self: &Arc<Self>, request: MoveRequest, asker: Asker) -> std::io::Result<Receiver<Report>> {
+        self.begin_attempts(request, asker, false)
+    }
+
+    /// The same for a move that is aborted in place of its commit. If it comes that far, it counts as a move of no process.
+    pub fn try_move(self: &Arc<Self>, request: MoveRequest, asker: Asker) -> std::io::Result<Receiver<Report>> {
+        self.begin_attempts(request, asker, true)
+    }
+
+    fn begin_attempts(
+        self: &Arc<Self>,
+        mut request: MoveRequest,
+        asker: Asker,
+        is_trial: bool,
+    ) -> std::io::Result<Receiver<Report>> {
         let (sender, receiver) = channel();
         let mover = self.clone();
         let name = format!("moves-{}", request.pid);
         std::thread::Builder::new().name(name).spawn(move || {
             request.tree |= mover.examiner.needs_tree(request.pid);
-            if let Some(to) = mover.peers.slot_of(&request.to) {
+            if let Some(to) = mover.peers.slot_of(&request.to).filter(|_| !is_trial) {
                 mover.examiner.send_image(request.pid, to, asker);
             }
-            let mut errand = Errand::new(program(&mover.nest, request.pid));
+            let mut errand = Errand::new(program(&mover.nest, request.pid), is_trial);
             if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request, asker)).flatten() {
                 (request.mode, errand.mode_reason) = (choice.mode, Some(choice.reason));
                 errand.is_for_forks = choice.is_for_forks;
