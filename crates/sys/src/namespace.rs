@@ -1,5 +1,6 @@
 //! Creates and enters namespaces, and tells them apart. See namespaces(7).
 
+pub mod pids;
 pub mod users;
 
 use crate::errand;

@@ -117,3 +117,18 @@ fn a_pid_namespace_with_fewer_pids_is_refused() {
         "kernel.pid_max",
     );
 }
+
+#[test]
+fn a_pid_namespace_keeps_its_next_pid_and_its_default_for_memory_files() {
+    let line = "unshare -pf sh -c 'echo 1 >/proc/sys/vm/memfd_noexec; exec \"$@\"' -";
+    let (it, mut agent) = super::enclosed::enclosed("pid-settings", &[], line);
+    const NEXT: &str = "os.waitpid(fork_leaving(0), 0)[0]";
+    let last: u32 = agent.ask(&format!("max({NEXT} for _ in range(5))")).parse().unwrap();
+    let pid = agent.pid.to_string();
+    for (next, node) in (last + 1..).zip(["n2", "n1"]) {
+        must(&it.lab, &["can-move", "--trial", &pid, node]);
+        must(&it.lab, &["move", &pid, node]);
+        let state = agent.ask(&format!("{NEXT}, int(open('/proc/sys/vm/memfd_noexec').read())"));
+        assert_eq!(state, format!("({next}, 1)"), "{node}");
+    }
+}

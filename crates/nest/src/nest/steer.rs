@@ -5,7 +5,8 @@
 use super::Nest;
 use super::failure::unexpected;
 use crate::wire::{Answer, Request};
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_sys::namespace::pids::PidSettings;
 use dunlin_sys::namespace::set_next_pid;
 use dunlin_sys::procfs::ProcDir;
 use std::fs::File;
@@ -61,10 +62,35 @@ impl Nest {
     pub fn steer_both(&self, pid: Pid, inner: Option<(i32, Pid)>) -> io::Result<SteerGuard<'_>> {
         let mut guard = self.steer(pid)?;
         if let Some((maker, inner)) = inner {
-            set_next_pid(File::open(ProcDir::process(maker).path("ns/pid"))?.as_fd(), inner.0)?;
+            set_next_pid(pid_namespace(maker)?.as_fd(), inner.0)?;
             guard.aim(pid)?;
         }
         Ok(guard)
+    }
+
+    /// The state of the PID namespace of a process of this machine. All its members must be stopped.
+    pub fn pid_settings(&self, host: i32) -> io::Result<PidSettings> {
+        let (namespace, _guard) = (pid_namespace(host)?, self.steer_own()?);
+        PidSettings::read(namespace.as_fd())
+    }
+
+    /// Gives such a namespace that state.
+    pub fn set_pid_settings(&self, host: i32, settings: PidSettings) -> io::Result<()> {
+        let (namespace, _guard) = (pid_namespace(host)?, self.steer_own()?);
+        settings.write(namespace.as_fd())
+    }
+
+    /// Steers one of the low PIDs that every nest has for itself, for a task that ends before the guard.
+    fn steer_own(&self) -> io::Result<SteerGuard<'_>> {
+        // Surrogates and outsiders take them from both ends.
+        let middle = LAST_OWN_PID / 2;
+        for pid in (middle..=LAST_OWN_PID).chain(2..middle) {
+            match self.steer(Pid(pid)) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                guard => return guard,
+            }
+        }
+        Err(io::Error::other("the nest has no number left for itself"))
     }
 
     fn taken(&self, request: Request) -> io::Result<bool> {
@@ -73,4 +99,8 @@ impl Nest {
             other => Err(unexpected(other)),
         }
     }
+}
+
+fn pid_namespace(host: i32) -> io::Result<File> {
+    File::open(ProcDir::process(host).path("ns/pid"))
 }

@@ -9,6 +9,7 @@ use dunlin_process::image::{Essence, Plan};
 use dunlin_proto::form;
 use dunlin_proto::ids::{ImageId, MoveId, Pid};
 use dunlin_proto::pages::MapImage;
+use dunlin_sys::namespace::pids::PidSettings;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeSet;
 use std::io;
@@ -82,6 +83,9 @@ pub struct FrozenProcess {
     pub last_applied: LastApplied,
     /// If its pages were sent ahead: which of them are out of date.
     pub ahead: Option<Ahead>,
+    /// The state of the namespace of which it is PID 1.
+    #[serde(default)]
+    pub pid_settings: Option<PidSettings>,
 }
 
 impl FrozenProcess {

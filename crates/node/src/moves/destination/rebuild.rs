@@ -200,6 +200,10 @@ impl Site {
             },
         ) in self.blanks.iter().zip(&mut *processes)
         {
+            if let Some(settings) = frozen.pid_settings {
+                let set = self.destination.nest.set_pid_settings(blank.tracee.host, settings);
+                set.map_err(during("its PID namespace"))?;
+            }
             let rebuilt = Rebuilt {
                 blank,
                 essence: &frozen.essence,

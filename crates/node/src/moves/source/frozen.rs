@@ -240,7 +240,9 @@ impl FrozenMove {
             true => Some(frozen.digest(&essence)?),
             false => None,
         };
+        let inner_init = essence.lineage.inner.is_init(pid).then_some(frozen.source.host);
         let process = FrozenProcess {
+            pid_settings: inner_init.map(|host| mover.nest.pid_settings(host)).transpose()?,
             essence,
             map,
             digest,
