@@ -231,3 +231,50 @@ fn forks_all_the_time(name: &str, sandbox: &str) {
     it.at_home("touch end");
     assert_eq!(agent.ask("zlib.crc32(data), loop.wait()"), format!("({sum}, 0)"));
 }
+
+/// Each turn checks what the last one has left, and changes all of it. No file is open for long but `count`.
+const TMPFS_WRITER: &str = "
+import concurrent.futures
+count, n, goes_on = os.open('/tmp/count', os.O_CREAT | os.O_RDWR), 0, True
+os.write(count, bytes(16))
+mapped = mmap.mmap(count, 16)
+def turns():
+    global n
+    while goes_on:
+        n += 1
+        text, mode = b'%8d' % n, 0o600 + n % 64
+        os.pwrite(count, text, 0); mapped[8:] = text; os.ftruncate(count, 16 + n % 7); os.chmod(count, mode)
+        os.mkdir(f'/tmp/{n}'); os.symlink(text, '/tmp/link'); os.mknod(f'/tmp/{n}/file')
+        changed = os.stat(count).st_mtime_ns
+        time.sleep(.001)
+        now = os.stat('/tmp/count')
+        assert (now.st_mtime_ns, now.st_mode & 0o777) == (changed, mode), now
+        assert os.pread(count, 99, 0) == text * 2 + bytes(n % 7) and mapped[:8] == os.readlink(b'/tmp/link') == text
+        os.unlink('/tmp/link'); os.unlink(f'/tmp/{n}/file'); os.rmdir(f'/tmp/{n}')
+names = set(os.listdir('/tmp'))
+writer = concurrent.futures.ThreadPoolExecutor().submit(turns)";
+
+#[test]
+fn a_sandbox_moves_while_it_writes_to_its_tmpfs() {
+    let (it, mut agent) = enclosed("bwrap-tmpfs", &[], &format!("{USER} {NARROW} {MOUNTS}"));
+    does(&mut agent, &[&format!("exec({TMPFS_WRITER:?})")]);
+    let pid = agent.pid.to_string();
+    let mut outsider = it.agent("outsider");
+    does(
+        &mut outsider,
+        &["import glob; f = open(glob.glob('/proc/[0-9]*/root/tmp/count')[0])"],
+    );
+    super::has(
+        super::said(&it.lab.dunlin(&["move", &pid, "n2"]), 4),
+        "uses the file too",
+    );
+    does(&mut outsider, &["f.close()"]);
+    for node in ["n2", "n3", "n1"] {
+        must(&it.lab, &["move", &pid, node]);
+    }
+    does(&mut agent, &["goes_on = False"]);
+    assert_eq!(
+        agent.ask("writer.result(), n > 0, set(os.listdir('/tmp')) ^ names"),
+        "(None, True, set())"
+    );
+}

@@ -135,7 +135,6 @@ fn what_cannot_be_kept_is_refused_by_name() {
             "/dev: pipe: it is a socket, a named pipe",
             "os.unlink('/dev/pipe')",
         ),
-        ("file = open('/dev/open', 'w')", "/dev/open", "file.close()"),
         ("ends = os.openpty()", "terminal", "[os.close(it) for it in ends]"),
         (
             "id = libc.semget(0, 5000, 0o600)",

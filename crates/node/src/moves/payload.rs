@@ -5,6 +5,7 @@
 
 use crate::memory::shared::SharedPlace;
 use crate::surrogates::job_control::LastApplied;
+use dunlin_process::files::sandbox::TmpfsChanges;
 use dunlin_process::image::{Essence, Plan};
 use dunlin_proto::form;
 use dunlin_proto::ids::{ImageId, MoveId, Pid};
@@ -86,6 +87,9 @@ pub struct FrozenProcess {
     /// The state of the namespace of which it is PID 1.
     #[serde(default)]
     pub pid_settings: Option<PidSettings>,
+    /// Those of the move's sandbox. The first process brings them.
+    #[serde(default)]
+    pub tmpfs_changes: TmpfsChanges,
 }
 
 impl FrozenProcess {
@@ -127,6 +131,9 @@ pub struct Acceptance {
     /// Always set. Without it, such a source sends large files in one piece.
     #[serde(default)]
     pub takes_parts: bool,
+    /// Whether it knows [`FrozenProcess::tmpfs_changes`].
+    #[serde(default)]
+    pub takes_tmpfs: bool,
     /// The processes of a tree that have no surrogate there. Only they can get forked memory.
     #[serde(default)]
     pub newcomers: BTreeSet<Pid>,

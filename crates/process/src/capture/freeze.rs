@@ -8,6 +8,7 @@
 mod children;
 mod essence;
 mod leave;
+mod tmpfs;
 
 pub use leave::LeftBehind;
 pub(in crate::capture) use leave::{Keeper, leave_image};

@@ -163,6 +163,8 @@ impl NestFiles<'_> {
         match (wanted, found.kinship) {
             (Use::Identity, _) if file.handle.as_ref().is_some_and(is_of_old_nfs) => return Err(FileError::OldSource),
             (_, Kinship::Same { .. }) | (Use::Name, _) => {}
+            // It gets the content of the original in the freeze.
+            _ if self.sandbox().is_some_and(|it| it.is_copy(stat.st_dev)) => {}
             (Use::Identity, Kinship::Other) => return Err(FileError::Replaced),
             (Use::Identity, Kinship::Apart(apart)) => return Err(FileError::Apart(apart)),
             (Use::Identity, Kinship::Own) => return Err(FileError::NotShared),

@@ -17,11 +17,12 @@ mod whereabouts;
 pub use outer::{mounts_of, shows_devices};
 pub use paths::mount_of;
 pub use read::MAX_MOUNTS;
-pub use table::{MountTable, NestMounts};
+pub use table::{MountTable, NestMounts, TmpfsChanges};
 pub use viewers::Viewers;
 pub use whereabouts::is_confined;
 pub(crate) use whereabouts::is_writable;
 
+use crate::files::FileRef;
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
@@ -46,6 +47,8 @@ pub struct Sandbox {
     table: Option<Arc<MountTable>>,
     /// Only the source of a move has it.
     reading: Option<io::Result<Reading>>,
+    /// Only the destination has any.
+    copies: build::Copies,
 }
 
 impl Sandbox {
@@ -67,6 +70,7 @@ impl Sandbox {
             is_alone: table.as_ref().is_some_and(|it| !it.has_outer_files()),
             table,
             reading: Some(reading),
+            copies: build::Copies::new(),
         })
     }
 
@@ -79,14 +83,47 @@ impl Sandbox {
         contexts: Vec<Option<OwnedFd>>,
         owner: Option<&File>,
     ) -> io::Result<Sandbox> {
-        let namespace = build::namespace(table, nest, rights, contexts, owner)?;
+        let (namespace, copies) = build::namespace(table, nest, rights, contexts, owner)?;
         Ok(Sandbox {
             root: paths::enter(namespace.as_fd())?.0,
             namespace,
             is_alone: !table.has_outer_files(),
             table: Some(table.clone()),
             reading: None,
+            copies,
         })
+    }
+
+    /// Gives the tmpfs of a namespace that was [built](Sandbox::build) the files that they have in the freeze.
+    pub fn update(&self, changes: &TmpfsChanges) -> io::Result<()> {
+        changes.0.iter().try_for_each(|(system, new)| {
+            let old = self.table.as_ref().and_then(|it| it.tmpfs(*system));
+            let old = old.filter(|old| tmpfs::can_update(old, new));
+            let (top, old) = self.copies.get(system).zip(old).ok_or(io::ErrorKind::InvalidData)?;
+            tmpfs::write(top, old, new)
+        })
+    }
+
+    /// Whether such a tmpfs has this device number.
+    pub(crate) fn is_copy(&self, device: u64) -> bool {
+        self.copies
+            .values()
+            .any(|top| rustix::fs::fstat(top).is_ok_and(|it| it.st_dev == device))
+    }
+
+    /// The argument of [`Sandbox::update`], on the source. `None` if only a new table can tell of the changes.
+    pub(crate) fn tmpfs_changes(&self) -> Option<TmpfsChanges> {
+        self.reading()?.tmpfs_changes()
+    }
+
+    /// The device number of a file on the source, if it lies in a tmpfs that travels and can be written.
+    pub(crate) fn tmpfs_of(&self, file: &FileRef) -> Option<u64> {
+        let is_own = file.served.is_none() && file.carried.is_none() && !file.is_outside;
+        self.reading().filter(|_| is_own)?.tmpfs_at(file.as_path())
+    }
+
+    fn reading(&self) -> Option<&Reading> {
+        self.reading.as_ref()?.as_ref().ok()
     }
 
     /// Its mounts, if they can move.

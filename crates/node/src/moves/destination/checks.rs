@@ -172,6 +172,7 @@ impl Destination {
             DestinationEvent::Accepted(payload::encode(&Acceptance {
                 takes_changes: true,
                 takes_parts: true,
+                takes_tmpfs: true,
                 is_trial: proposal.is_trial,
                 newcomers: proposal
                     .pids

@@ -16,6 +16,7 @@ use crate::surrogates::registry::HiddenKind;
 use dunlin_cluster::relocation::Limits;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::descriptors::socket::FrozenSocket;
+use dunlin_process::files::FileRoot;
 use dunlin_process::restore::{Blank, take_files_home};
 use dunlin_process::{steps, verify};
 use dunlin_proto::ids::{ImageId, MoveId};
@@ -125,6 +126,11 @@ const UNPREPARED: ArrivalError = ArrivalError::Pages("its memory was not prepare
 impl Site {
     /// Gives the blanks their descriptors, memory, threads and children.
     fn load(&mut self, all: &mut [Loading], sockets: Vec<FrozenSocket>) -> Result<(), ArrivalError> {
+        if let Some((sandbox, (_, first))) = self.file_root.as_ref().and_then(FileRoot::sandbox).zip(all.first()) {
+            sandbox
+                .update(&first.tmpfs_changes)
+                .map_err(during("filling a tmpfs"))?;
+        }
         let processes = all.iter().map(|(process, frozen)| (&process.plan, &frozen.essence));
         let mut sent = Sent {
             processes: processes.collect(),

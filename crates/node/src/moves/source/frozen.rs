@@ -119,6 +119,10 @@ impl FrozenMove {
         let users = essences.map(|essence| (essence.lineage.pid, essence.traits.uids));
         let permitted = self.prepared.party.asker.permit_users(users);
         permitted.map_err(CaptureError::Obstacles)?;
+        if let Some(first) = processes.first_mut() {
+            let images = self.prepared.party.plans().map(|plan| &plan.image);
+            first.tmpfs_changes = around.tmpfs_changes(images, self.prepared.acceptance.takes_tmpfs)?;
+        }
         if let Some(root) = &file_root {
             let all = self
                 .prepared
@@ -248,6 +252,7 @@ impl FrozenMove {
             digest,
             images,
             shared: Vec::new(),
+            tmpfs_changes: Default::default(),
             last_applied: self.prepared.party.take_last_applied(pid),
             ahead,
         };

@@ -189,7 +189,7 @@ impl Frozen {
         // The process may have entered a sandbox since the plan.
         obstacles.extend(around.own_namespaces(&self.source.dir, &self.status)?);
         if around.have_mounts_changed() {
-            return Err(CaptureError::Changed("its mounts or the files of a tmpfs have changed"));
+            return Err(CaptureError::Changed("its mounts have changed"));
         }
         if self.source.dir.link("ns/time")? != self.source.time_namespace {
             return Err(CaptureError::Changed("it has entered another time namespace"));

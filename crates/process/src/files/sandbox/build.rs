@@ -28,14 +28,17 @@ const INHERITED: MountFlags = MountFlags::RDONLY
 /// Where the mounts are while the namespace is made.
 const STAGE: &str = "/dev";
 
-/// Returns the namespace. `rights` are those of a member. `owner` is its user namespace.
+/// A mount of each tmpfs that was made for a table, by its place there.
+pub(super) type Copies = BTreeMap<usize, OwnedFd>;
+
+/// Returns the namespace first. `rights` are those of a member. `owner` is its user namespace.
 pub(super) fn namespace(
     table: &MountTable,
     nest: &NestMounts<'_>,
     rights: &Rights,
     mut contexts: Vec<Option<OwnedFd>>,
     owner: Option<&File>,
-) -> io::Result<OwnedFd> {
+) -> io::Result<(OwnedFd, Copies)> {
     let (outer, mut table) = (Outer::of(nest)?, table.clone());
     outer.complete(&mut table)?;
     loose::narrow(&mut table, owner.is_some());
@@ -172,10 +175,14 @@ pub(super) fn namespace(
         pivot_root(".", ".")?;
         Ok(mount::unmount(".", UnmountFlags::DETACH)?)
     })?;
-    let Some(owner) = owner else { return Ok(namespace) };
+    let each = systems.into_iter().enumerate();
+    let copies = Copies::from_iter(each.filter_map(|(system, top)| Some((system, table.tmpfs(system).and(top)?))));
+    let Some(owner) = owner else {
+        return Ok((namespace, copies));
+    };
     let given = give_mounts(owner, namespace.as_fd())?;
     loose.map(|it| it.attach(given.as_fd())).transpose()?;
-    Ok(given.into())
+    Ok((given.into(), copies))
 }
 
 /// The working directory must be that of the daemon's descriptors.
@@ -228,7 +235,7 @@ fn whole(
         FileSystem::Kernel { kind, options } if KERNEL_KINDS.contains(&&**kind) => new(kind, options),
         FileSystem::Kernel { .. } => Err(ErrorKind::InvalidData.into()),
         FileSystem::Tmpfs { options, files } => {
-            new("tmpfs", options).and_then(|top| tmpfs::write(&top, files).map(|()| top))
+            new("tmpfs", options).and_then(|top| tmpfs::write(&top, &[], files).map(|()| top))
         }
     })
 }

@@ -3,7 +3,7 @@
 use super::outer::{Outer, mounts_of};
 use super::paths::{AS_PATH, at, copy_of, mount_of, open_below, visible, whole};
 use super::renames::{Renames, just_renamed};
-use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts};
+use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts, TmpfsChanges};
 use super::{Viewers, loose, tmpfs};
 use dunlin_proto::containers::guarded_paths;
 use dunlin_sys::namespace::in_mounts;
@@ -251,12 +251,27 @@ impl Reading {
         Ok(self)
     }
 
-    pub fn is_current(&self) -> io::Result<bool> {
+    /// `None` if only a new table can tell of them.
+    pub fn tmpfs_changes(&self) -> Option<TmpfsChanges> {
+        let mut changes = Vec::new();
         for (system, top) in &self.writable {
-            if !matches!(&self.table.systems[*system], FileSystem::Tmpfs { files, .. } if *files == tmpfs::read(top)?) {
-                return Ok(false);
+            let (old, new) = (self.table.tmpfs(*system)?, tmpfs::read(top).ok()?);
+            if old != &new[..] {
+                changes.push(tmpfs::can_update(old, &new).then_some((*system, new))?);
             }
         }
+        Some(TmpfsChanges(changes))
+    }
+
+    /// The device number of the tmpfs that a path leads into, if that travels and can be written.
+    pub fn tmpfs_at(&self, path: &Path) -> Option<u64> {
+        let place = (*self.places.get(&mount_of(&self.mounts, path)?)?)?;
+        let system = self.table.mounts[place].system;
+        self.writable.contains_key(&system).then(|| self.devices[system])
+    }
+
+    /// Whether the mounts are still the same.
+    pub fn is_current(&self) -> io::Result<bool> {
         Ok(whole(&self.list)? == self.text && !self.renames.has_any())
     }
 }

@@ -83,6 +83,17 @@ pub(super) struct TmpfsFile {
     pub content: Vec<u8>,
 }
 
+/// All files of each tmpfs that has changed since its table was read, with its place among the file systems there.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct TmpfsChanges(pub(super) Vec<(usize, Vec<TmpfsFile>)>);
+
+impl TmpfsChanges {
+    /// Whether none has changed.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 impl MountTable {
     /// The volumes that it shows.
     pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
@@ -121,6 +132,13 @@ impl MountTable {
     pub(super) fn outer(&self, mount: &Mount) -> Option<&FileRef> {
         match self.systems.get(mount.system)? {
             FileSystem::Outer(file) => Some(file),
+            _ => None,
+        }
+    }
+
+    pub(super) fn tmpfs(&self, system: usize) -> Option<&[TmpfsFile]> {
+        match self.systems.get(system)? {
+            FileSystem::Tmpfs { files, .. } => Some(files),
             _ => None,
         }
     }

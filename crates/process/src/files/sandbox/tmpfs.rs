@@ -4,6 +4,8 @@ use super::paths::{AS_PATH, at, open_below};
 use super::table::TmpfsFile;
 use crate::files::{is_everywhere, relative};
 use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -81,49 +83,89 @@ fn is_harmless(device: u64) -> bool {
     is_everywhere(device) || device == fs::makedev(5, 0)
 }
 
-/// Fills a tmpfs that no process can reach yet.
-pub(super) fn write(top: &OwnedFd, all: &[TmpfsFile]) -> io::Result<()> {
-    let place = |file: &TmpfsFile| {
-        let path = relative(&file.path);
-        let directory = open_below(top, path.parent().unwrap_or(path), AS_PATH)?;
-        io::Result::Ok((directory, path.file_name().unwrap_or(".".as_ref()).to_owned()))
-    };
-    for (index, file) in all.iter().enumerate() {
-        let ((directory, name), kind) = (place(file)?, FileType::from_raw_mode(file.mode));
-        match kind {
-            FileType::Directory if index == 0 => {}
-            FileType::Directory => fs::mkdirat(&directory, &name, Mode::empty())?,
-            FileType::Symlink => fs::symlinkat(&file.content[..], &directory, &name)?,
-            FileType::CharacterDevice if is_harmless(file.device) => {
-                fs::mknodat(&directory, &name, kind, Mode::empty(), file.device)?
-            }
-            _ => {
-                let how = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-                File::from(fs::openat(&directory, &name, how, Mode::empty())?).write_all(&file.content)?;
-            }
+/// Whether [`write()`] can get from one state to the other while users reach the tmpfs. A device gets its mode by its name.
+pub(super) fn can_update(old: &[TmpfsFile], new: &[TmpfsFile]) -> bool {
+    new.iter()
+        .all(|it| kind_of(it) != FileType::CharacterDevice || old.contains(it))
+}
+
+/// Gives a tmpfs the files `new` in place of `old`. A path that keeps its type keeps its inode, which a blank may have open.
+pub(super) fn write(top: &OwnedFd, old: &[TmpfsFile], new: &[TmpfsFile]) -> io::Result<()> {
+    let (wanted, mut kept) = (
+        BTreeMap::from_iter(new.iter().map(|it| (&it.path, it))),
+        BTreeMap::new(),
+    );
+    for file in old.iter().rev() {
+        let kind = kind_of(file);
+        let can_change = matches!(kind, FileType::Directory | FileType::RegularFile);
+        if wanted
+            .get(&file.path)
+            .is_some_and(|now| *now == file || can_change && kind_of(now) == kind)
+        {
+            kept.insert(&file.path, file);
+            continue;
         }
-        let (user, group) = (Uid::from_raw(file.owner.0), Gid::from_raw(file.owner.1));
-        fs::chownat(&directory, &name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
-        if kind != FileType::Symlink {
-            fs::chmodat(&directory, &name, Mode::from_raw_mode(file.mode), AtFlags::empty())?;
-        }
+        let ((directory, name), mut how) = (place(top, file)?, AtFlags::empty());
+        how.set(AtFlags::REMOVEDIR, kind == FileType::Directory);
+        fs::unlinkat(directory, name, how)?;
     }
-    all.iter().try_for_each(|file| {
-        let ((directory, name), time) = (
-            place(file)?,
-            Timespec {
-                tv_sec: file.modified.0,
-                tv_nsec: file.modified.1,
-            },
-        );
-        Ok(fs::utimensat(
-            directory,
-            name,
-            &Timestamps {
-                last_access: time,
-                last_modification: time,
-            },
-            AtFlags::SYMLINK_NOFOLLOW,
-        )?)
-    })
+    let has_changed = |file: &&TmpfsFile| kept.get(&file.path) != Some(file);
+    for file in new.iter().filter(has_changed) {
+        write_one(top, file, kept.get(&file.path).copied()).map_err(at(relative(&file.path)))?;
+    }
+    for file in new
+        .iter()
+        .filter(|it| has_changed(it) || kind_of(it) == FileType::Directory)
+    {
+        let ((directory, name), (tv_sec, tv_nsec)) = (place(top, file)?, file.modified);
+        let time = Timespec { tv_sec, tv_nsec };
+        let times = Timestamps {
+            last_access: time,
+            last_modification: time,
+        };
+        fs::utimensat(directory, name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+    }
+    Ok(())
+}
+
+/// The user of a blank can change the tmpfs through /proc. So no link is followed, and no other file is taken for `before`.
+fn write_one(top: &OwnedFd, file: &TmpfsFile, before: Option<&TmpfsFile>) -> io::Result<()> {
+    let ((directory, name), kind, mode) = (place(top, file)?, kind_of(file), Mode::from_raw_mode(file.mode));
+    let (user, group) = (Some(Uid::from_raw(file.owner.0)), Some(Gid::from_raw(file.owner.1)));
+    let own = || fs::chownat(&directory, name, user, group, AtFlags::SYMLINK_NOFOLLOW);
+    let how = match kind {
+        FileType::Symlink => return Ok(fs::symlinkat(&file.content[..], &directory, name).and_then(|()| own())?),
+        FileType::CharacterDevice if is_harmless(file.device) => {
+            fs::mknodat(&directory, name, kind, Mode::empty(), file.device).and_then(|()| own())?;
+            return Ok(fs::chmodat(&directory, name, mode, AtFlags::empty())?);
+        }
+        FileType::Directory if before.is_some() || file.path == b"/" => OFlags::DIRECTORY,
+        FileType::Directory => fs::mkdirat(&directory, name, Mode::empty()).map(|()| OFlags::DIRECTORY)?,
+        _ if before.is_some() => OFlags::WRONLY,
+        _ => OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL,
+    };
+    let how = how | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let mut opened = File::from(fs::openat(&directory, name, how, Mode::empty())?);
+    let stat = fs::fstat(&opened)?;
+    if before.is_some_and(|it| (it.mode, it.owner) != (stat.st_mode, (stat.st_uid, stat.st_gid))) {
+        return Err(io::Error::other("another process has changed its copy"));
+    }
+    if kind != FileType::Directory {
+        // O_TRUNC would drop the private pages of a mapping.
+        opened.write_all(&file.content)?;
+        opened.set_len(file.content.len() as u64)?;
+    }
+    fs::fchown(&opened, user, group)?;
+    Ok(fs::fchmod(&opened, mode)?)
+}
+
+/// The directory of a file, and its name there.
+fn place<'a>(top: &OwnedFd, file: &'a TmpfsFile) -> io::Result<(OwnedFd, &'a OsStr)> {
+    let path = relative(&file.path);
+    let directory = open_below(top, path.parent().unwrap_or(path), AS_PATH)?;
+    Ok((directory, path.file_name().unwrap_or(OsStr::new("."))))
+}
+
+fn kind_of(file: &TmpfsFile) -> FileType {
+    FileType::from_raw_mode(file.mode)
 }

@@ -108,7 +108,7 @@ impl<'a> NestFiles<'a> {
     }
 
     fn reading(&self) -> Option<&'a Reading> {
-        self.sandbox()?.reading.as_ref()?.as_ref().ok()
+        self.sandbox()?.reading()
     }
 }
 
