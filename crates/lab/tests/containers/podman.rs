@@ -151,18 +151,22 @@ fn each_start_has_the_seccomp_filter() {
 #[test]
 fn each_process_of_a_container_keeps_the_limits_of_its_run() {
     let it = Dock::new("box-limited", "python");
-    let program = "import os, time; data = os.urandom(8 << 20); os.fork() and os.fork() and print('ready', flush=True); time.sleep(1000)";
+    let program = "import os, time; data = os.urandom(24 << 20); os.fork() and os.fork() and print('ready', flush=True); time.sleep(1000)";
     until_it_says(
         &it.lab,
         it.start(&["--memory", "256M", "--cpus", "1.5", "--", "python3", "-c", program]),
         "ready",
     );
-    for node in ["n2", "n1", "n3"] {
+    for node in ["n2", "n3", "n1"] {
         must(&it.lab, &["move", "box", node, "--mode", "precopy"]);
         let limits = Vec::from_iter(rows(&it.lab, &["ps"]).iter().map(|row| row["limits"].to_string()));
         assert!(
             limits.len() == 3 && limits.iter().all(|it| it.contains("268435456") && it.contains("1.5")),
             "{node}: {limits:?}"
         );
+        // Their forked memory stays shared, except at their home.
+        let rollup = it.exec("cat /proc/1/smaps_rollup");
+        let own_bytes: u64 = dunlin_sys::procfs::sizes(&rollup, "Pss_Anon:").sum();
+        assert!(node == "n1" || (1..20 << 20).contains(&own_bytes), "{node}: {rollup}");
     }
 }

@@ -6,6 +6,7 @@ use crate::moves::destination::site::{Site, Target};
 use crate::moves::error::{ArrivalError, during};
 use crate::moves::payload::ForkGroup;
 use crate::moves::transfer::StateReader;
+use crate::surrogates::registry::HiddenKind;
 use dunlin_process::image::{ForkedPart, Lineage, Pages};
 use dunlin_process::memory::forked::ForkedArea;
 use dunlin_proto::ids::Pid;
@@ -61,14 +62,16 @@ impl Forks {
         &mut self,
         site: &Site,
         &Target { pid, task, .. }: &Target,
+        lineage: &Lineage,
         state: &mut StateReader,
     ) -> Result<(), ArrivalError> {
         const STEP: &str = "filling its forked memory";
         let Some(group) = self.groups.iter().find(|group| group.pids.first() == Some(&pid)) else {
             return Ok(());
         };
-        // A surrogate that outlives an abort would keep the memory.
-        if task.was_surrogate {
+        // A surrogate that outlives an abort would keep the memory. That of a sandbox was made just now, and is swept.
+        let is_passing = lineage.needs_new_task && site.destination.hidden.kind(pid) == Some(HiddenKind::Relative);
+        if task.was_surrogate && !is_passing {
             while !matches!(state.read()?, ForkedPart::End) {}
             return Ok(());
         }

@@ -117,7 +117,7 @@ impl Site {
             let place = self.make_place(lineage, relatives)?;
             match relatives.forked.take().filter(|host| *host == place.0.task.host) {
                 Some(host) => forks.add_child(lineage, host),
-                None => forks.fill(self, &place.0, state)?,
+                None => forks.fill(self, &place.0, lineage, state)?,
             }
             places.push(place);
         }

@@ -18,7 +18,7 @@ use dunlin_process::capture::{Source, demanded, forked};
 use dunlin_process::descriptors::nameless::bulk::Bulk;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::control::{MoveMode, MoveRequest};
-use dunlin_proto::ids::{ImageId, Pid};
+use dunlin_proto::ids::{ImageId, Modulus, Pid};
 use dunlin_sys::random;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,8 +95,14 @@ impl PreparedMove {
             let regions = source.is_sent_ahead().then(|| demanded(&source.plan));
             context.serve(source, self.images[&source.pid], regions.unwrap_or_default())?;
         }
-        let is_new =
-            |source: &&Source| self.party.stopped.is_empty() && self.acceptance.newcomers.contains(&source.pid);
+        // The surrogates of a container are replaced. An earlier attempt may have left them.
+        let is_replaced = |source: &Source| {
+            !source.plan.image.lineage.inner.is_empty()
+                && Modulus(mover.config.modulus).home(source.pid) != Some(plan.destination)
+        };
+        let is_new = |source: &&Source| {
+            self.party.stopped.is_empty() && (self.acceptance.newcomers.contains(&source.pid) || is_replaced(source))
+        };
         self.fork_groups = forked::groups(self.party.running.iter().filter(is_new));
         Ok(payload::encode(&Prepare {
             processes: self.images.len() as u32,
