@@ -77,6 +77,13 @@ fn a_container_of_podman_keeps_its_files_its_log_and_its_limits() {
         until("it has counted", || podman("logs box").lines().count() > turn);
         has(podman("logs box"), &format!("\n{turn}: 17\n"));
         has(must(&it.lab, &["ps", "--json"]), &(64 << 20).to_string());
+        let shown = format!(
+            "cd /proc/{pid}/root/sys/fs/cgroup; cd pids; cat pids.max; grep -rhx {pid} --include=cgroup.procs ."
+        );
+        assert_eq!(
+            it.lab.node(node).run(&["sh", "-c", &shown]).wait().stdout,
+            format!("20\n{pid}\n")
+        );
         let groups = format!("*/{}/{node}/limited-*", it.lab.name());
         let files = "( -name memory.swap.max -o -name memory.memsw.limit_in_bytes ) -exec grep -H . {} +";
         let found = Command::new("find")

@@ -86,6 +86,11 @@ impl LimitedGroup {
         Ok(())
     }
 
+    /// Its directories in all hierarchies, the unified one first.
+    pub fn directories(&self) -> Vec<&Path> {
+        std::iter::once(&*self.path).chain(self.old()).collect()
+    }
+
     /// Its directories in hierarchies of version 1.
     pub(crate) fn old(&self) -> impl Iterator<Item = &Path> {
         let old = self

@@ -29,6 +29,7 @@ use dunlin_sys::procfs::{ProcDir, memory_available};
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long signals to the surrogate of an arriving process may take to reach the process.
@@ -254,6 +255,12 @@ impl Site {
         findable: &mut Findable,
         ahead: &[(i64, i64); 2],
     ) -> Result<(), ArrivalError> {
+        let waiting = forks.empty_tasks(self);
+        let joined = self.destination.quotas.join(task.host, process.grouping, &waiting);
+        joined.map_err(during("putting it into its control groups"))?;
+        if let Some((table, quota)) = process.plan.mounts.as_mut().zip(process.grouping.quota) {
+            Arc::make_mut(table).show_groups(&self.destination.nest.limited_group(quota)?.directories());
+        }
         make_namespaces(&process.plan, &mut self.common)?;
         self.open_files(task.host, &process.plan)
             .map_err(|error| Box::new(self.destination.without_files(&process.plan, &error)))?;
@@ -263,9 +270,6 @@ impl Site {
             kept.map_err(during("its record could not be kept"))?;
         }
         self.common.tag = tag;
-        let waiting = forks.empty_tasks(self);
-        let joined = destination.quotas.join(task.host, process.grouping, &waiting);
-        joined.map_err(during("putting it into its control groups"))?;
         destination.nest.set_reaper(pid, process.plan.image.traits.subreaper)?;
         let offsets = [0, 1].map(|i| {
             let (least, most) = ahead[i];

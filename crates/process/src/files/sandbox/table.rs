@@ -2,9 +2,11 @@
 
 use crate::files::{FileRef, NestFiles};
 use dunlin_proto::volumes::VolumeId;
+use rustix::mount::MountFlags;
 use serde::{Deserialize, Serialize};
 use std::os::fd::BorrowedFd;
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 /// The file systems that the kernel fills.
 pub(super) const KERNEL_KINDS: [&str; 4] = ["proc", "sysfs", "devpts", "mqueue"];
@@ -118,6 +120,23 @@ impl MountTable {
             .iter()
             .filter_map(|it| self.outer(it))
             .any(|it| !it.is_in_kernel_tree())
+    }
+
+    /// A runtime shows a container its own control group in place of each hierarchy. This puts these groups there, read-only.
+    pub fn show_groups(&mut self, groups: &[&Path]) {
+        for mount in self
+            .mounts
+            .iter_mut()
+            .filter(|it| it.point.starts_with("/sys/fs/cgroup"))
+        {
+            if let Some(FileSystem::Outer(file)) = self.systems.get_mut(mount.system)
+                && file.as_path().parent().is_some_and(|it| it.starts_with(&mount.point))
+                && let Some(group) = groups.iter().find(|it| it.starts_with(&mount.point))
+            {
+                file.path = group.as_os_str().as_bytes().to_vec();
+                mount.flags |= MountFlags::RDONLY.bits();
+            }
+        }
     }
 
     /// Where it shows shared file systems.
