@@ -10,6 +10,8 @@ use crate::surrogates::registry::Hidden;
 use crate::ticker;
 use dunlin_nest::Nest;
 use dunlin_nest::tasks::{children_of, has_ended, task};
+use dunlin_process::obstacle::obstacle;
+use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -38,6 +40,31 @@ pub(crate) fn fence_relatives(nest: &Nest, leaving: &[(Pid, i32)]) -> io::Result
         .difference(&moving)
         .filter(|host| nest.foreign_groups(**host).is_none());
     staying.copied().try_for_each(|host| nest.entangle(host))
+}
+
+/// Reports a container whose monitor would leave it. Other nodes would know of it, and it cannot get behind the fence.
+pub(crate) fn left_container(nest: &Nest, hidden: &Hidden, leaving: &[(Pid, i32)]) -> Option<Obstacle> {
+    let moving: BTreeSet<i32> = leaving.iter().map(|(_, host)| *host).collect();
+    let is_left = |(pid, host): &(Pid, i32)| {
+        !moving.contains(host)
+            && hidden.kind(*pid).is_none()
+            && nest.foreign_groups(*host).is_some()
+            && !has_ended(*host)
+    };
+    leaving.iter().find_map(|(pid, host)| {
+        let (child, _) = children_of(*host).into_iter().find(is_left)?;
+        let why =
+            "it is a container in its runtime's control group, and would not be stopped if this node were cut off";
+        let found = obstacle(
+            *pid,
+            "family",
+            format_args!("child {child}"),
+            why,
+            "move the container instead",
+        );
+        // The new child of a container joins the move later.
+        nest.foreign_groups(*host).is_none().then_some(found)
+    })
 }
 
 /// Kills what the other nodes have called dead, and waits until it has ended. What only stands for a process elsewhere

@@ -9,7 +9,7 @@ use crate::moves::examiner::outsider::View;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::parts::sockets::owner;
 use crate::moves::{FILES_PER_PROCESS, NEST_FILTERS};
-use crate::processes::census;
+use crate::processes::{census, fence};
 use crate::roots::Root;
 use dunlin_nest::tasks::{children_of, has_ended, inner_init_of, is_inner_init, task};
 use dunlin_process::capture::Source;
@@ -153,6 +153,7 @@ impl Examiner {
         // The sockets of a process with an obstacle are not known. Their other ends would seem to be left behind.
         let knows_all_sockets = obstacles.is_empty();
         obstacles.extend(self.torn_sessions(party));
+        obstacles.extend(fence::left_container(&self.nest, &self.hidden, party));
         obstacles.extend(
             sources
                 .iter()
