@@ -120,9 +120,13 @@ impl View {
         );
     }
 
-    /// A sandbox that renames a kept name could race with its own lookup of it.
+    /// A sandbox that renames a kept name could race with its own lookup of it. A pinned name would outlast its rename.
     fn may_rename(&self, caller: Caller, names: &[EntryName; 2]) -> bool {
-        let is_free = || self.knows_mounts_of(caller) && names.iter().all(|at| self.state().kept.node_at(at).is_none());
+        let is_held = |at: &EntryName| {
+            let state = self.state();
+            state.kept.node_at(at).is_some() || state.pins.contains_key(&(at.parent, at.name.clone()))
+        };
+        let is_free = || self.knows_mounts_of(caller) && !names.iter().any(is_held);
         // The daemon's look also tells of new namespaces outside.
         self.is_outside(caller) || is_free() || self.is_outside(caller)
     }

@@ -210,3 +210,14 @@ fn a_shell_that_keeps_forking_moves_with_its_terminal() {
         types("echo status-$?", "status-130");
     }
 }
+
+#[test]
+fn a_container_cannot_rename_a_directory_above_its_mount_point() {
+    let it = Dock::new("box-rename", "shell");
+    it.start(&["--volume", "/srv/data:/above/data", "--", "sleep", "1000"]);
+    let renames =
+        || it.exec("mkdir /free; mv /free /other; rmdir /other; mv /above /other 2>&1 || test -d /above/data");
+    has(renames(), "busy");
+    must(&it.lab, &["move", "box", "n2"]);
+    has(renames(), "busy");
+}
