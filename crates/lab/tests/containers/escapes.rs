@@ -325,3 +325,31 @@ fn a_program_outside_a_sandbox_renames_without_its_daemon() {
         assert_eq!(renamed, "None", "{flags:?}");
     }
 }
+
+#[test]
+fn no_mask_lands_on_a_directory_that_another_node_exchanges_during_a_move() {
+    let line = format!("{USER} {NARROW} --bind $O $O --ro-bind $O/fixed $O/dir/secret");
+    let (it, mut agent) = enclosed("bwrap-far-swap", &[], &line);
+    let (pid, mut outsider) = (agent.pid.to_string(), it.agent("outsider"));
+    does(&mut outsider, &["os.makedirs('decoy/secret')"]);
+    must(&it.lab, &["move", &pid, "n2"]);
+    let footholds = |agent: &mut Agent| agent.ask("open('/proc/self/maps').read().count('ELF')");
+    until("it has arrived", || footholds(&mut agent) == "0");
+    // The source reads the mounts, plants its foothold, and then waits for the destination.
+    it.lab.signal_daemon("n3", 19);
+    std::thread::scope(|scope| {
+        let moving = scope.spawn(|| it.lab.dunlin(&["--node", "n2", "move", &pid, "n3", "--mode", "demand"]));
+        until("its mounts are read", || {
+            moving.is_finished() || footholds(&mut agent) != "0"
+        });
+        does(
+            &mut outsider,
+            &["assert ctypes.CDLL(None).renameat2(-100, b'dir', -100, b'decoy', 2) == 0"],
+        );
+        it.lab.signal_daemon("n3", 18);
+    });
+    assert_eq!(
+        settled(&mut agent, "os.listdir('dir/secret'), os.listdir('decoy/secret')"),
+        "([], ['file'])"
+    );
+}

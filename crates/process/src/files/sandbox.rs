@@ -161,6 +161,13 @@ impl Sandbox {
         ))
     }
 
+    /// Whether the path of a mount leads elsewhere by now. Only a lookup reveals what another node has renamed.
+    pub fn has_lost_path(&self) -> bool {
+        let all = self.reading().map_or(&[][..], |it| &it.mounts[..]);
+        let mut shown = all.iter().filter(|it| mount_of(all, &it.point) == Some(it.id));
+        shown.any(|it| !matches!(paths::visible(&self.root, it), Ok(Some(_))))
+    }
+
     pub(crate) fn has_changed(&self) -> bool {
         matches!(&self.reading, Some(Ok(reading)) if !reading.is_current().unwrap_or(false))
     }

@@ -17,6 +17,7 @@ use dunlin_process::capture::demanded;
 use dunlin_process::capture::freeze::Frozen;
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::error::CaptureError;
+use dunlin_process::files::FileRoot;
 use dunlin_process::steps;
 use dunlin_process::surroundings::{Namespace, Surroundings};
 use dunlin_proto::control::{MoveMode, Obstacle};
@@ -60,6 +61,11 @@ impl FrozenMove {
         // Look up as much as possible before the processes are stopped.
         let (mover, party) = (&context.mover, &self.prepared.party);
         let refused = |obstacle: Box<Obstacle>| CaptureError::Obstacles(vec![*obstacle]);
+        // The destination has made the mounts by their paths.
+        let sandbox = party.file_root.as_deref().and_then(FileRoot::sandbox);
+        if sandbox.is_some_and(|it| it.has_lost_path()) {
+            return Err(CaptureError::Changed("a directory above one of its mounts was renamed"));
+        }
         let write_back = WriteBack::begin(mover.nest.root(), &holdings(party)).map_err(refused)?;
         let outlook = Outlook {
             examined: party.examined().collect(),
