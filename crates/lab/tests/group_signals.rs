@@ -79,9 +79,21 @@ fn no_signal_leaves_a_scope_of_landlock() {
         Workshop::new("group-scope"),
     );
     let [mut leader, _, mut grandchild, _] = spread_group(&lab, &workshop);
+    does(&mut leader, &["a, b = socket.socketpair()"]);
+    let mut receiver = leader.fork("receiver");
     does(
         &mut leader,
         &["c = ctypes.CDLL(None); rules = c.syscall(444, (ctypes.c_uint64 * 3)(0, 0, 2), 24, 0)"],
+    );
+    does(&mut leader, &["socket.send_fds(a, [b'x'], [rules])"]);
+    assert_eq!(
+        receiver.ask("ctypes.CDLL(None).syscall(446, socket.recv_fds(b, 1, 1)[1][0], 0)"),
+        "0"
+    );
+    assert!(
+        receiver
+            .ask(&format!("os.kill({}, 40)", grandchild.pid))
+            .contains("Error")
     );
     let mut confined = leader.fork("confined");
     assert_eq!(confined.ask("c.syscall(446, rules, 0)"), "0");

@@ -81,6 +81,10 @@ impl Gate {
     pub fn take(&self, call: &Notification, listener: &Listener) -> bool {
         let is_open = self.is_open.load(Ordering::SeqCst);
         let tid = call.tid as i32;
+        // A call with the size 0 only asks for Landlock's version.
+        if matches!(call.route(), Route::NoteRules) && call.args[1] != 0 {
+            self.users.note(tid, Kind::Rules);
+        }
         let goes_on = match call.route() {
             _ if is_signal(call) && self.users.is_scoped(tid) => true,
             Route::IfSharing => !is_open,
@@ -114,6 +118,7 @@ impl Gate {
                 self.reapers.set(tid, call.args[1] != 0);
                 true
             }
+            Route::NoteDomain if (call.args[0] as i32) < 0 => true,
             Route::NoteDomain => self.note(tid, Kind::Domain),
             Route::NoteSemaphores => self.note(tid, Kind::Semaphores),
             Route::NoteQueues => self.note(tid, Kind::Queue),

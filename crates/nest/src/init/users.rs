@@ -24,6 +24,8 @@ pub enum Kind {
     Semaphores,
     /// Asked for by msgget(2).
     Queue,
+    /// Any set of Landlock's rules.
+    Rules,
     /// A set of rules with LANDLOCK_SCOPE_SIGNAL.
     ScopedRules,
     /// A domain of Landlock, with any rules.
@@ -35,6 +37,7 @@ pub enum Kind {
 struct Asked {
     semaphores: bool,
     queue: bool,
+    has_rules: bool,
     has_scoped_rules: bool,
     is_scoped: bool,
     has_domain: bool,
@@ -63,10 +66,12 @@ impl Users {
         match kind {
             Kind::Semaphores => asked.semaphores = true,
             Kind::Queue => asked.queue = true,
+            Kind::Rules => asked.has_rules = true,
             Kind::ScopedRules => asked.has_scoped_rules = true,
             Kind::Domain => {
                 asked.has_domain = true;
-                asked.is_scoped |= asked.has_scoped_rules;
+                // Linux does not show the scopes of rules that another process has passed on.
+                asked.is_scoped |= asked.has_scoped_rules || !asked.has_rules;
             }
         }
     }
