@@ -8,6 +8,7 @@ pub mod legacy;
 pub mod sites;
 pub mod stubs;
 pub mod table;
+pub mod tags;
 #[cfg(test)]
 mod tests;
 

@@ -15,6 +15,7 @@ use crate::local::Inode;
 use crate::wire::{FIRST_SCAFFOLD, ROOT};
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::stat_shim::tags;
 use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
 use rustix::io::{Errno, Result};
 use rustix::process::{Resource, getrlimit};
@@ -39,8 +40,8 @@ pub(crate) struct Node {
 pub(crate) struct Key {
     pub mount: u64,
     file: Inode,
-    /// For the top directory of a mount: a hash of its name. Linux gives the other numbers to the next mount.
-    top: Option<u16>,
+    /// For the top directory of a mount: the tag of its name. Linux gives the other numbers to the next mount.
+    top: Option<u64>,
 }
 
 impl Key {
@@ -226,7 +227,7 @@ impl Table {
         // Programs compare inode numbers, and SQLite stops writing if that of its file has changed.
         let mut number = tops::number_of(node.key).unwrap_or(inner.numbering.of(node.key.file));
         while number <= ROOT || number >= FIRST_SCAFFOLD || inner.nodes.contains_key(&number) {
-            number = number.wrapping_add((node.key.mount % 4093 + 1) << 48 | 1 << 62);
+            number = number.wrapping_add(tags::of_device(node.key.file.0));
         }
         inner.numbers.insert(node.key, number);
         inner.nodes.entry(number).or_insert(Entry::new(node, user)).hold(holder);

@@ -110,12 +110,13 @@ fn programs_of_each_c_library_and_of_go_are_moved_within_their_calls() {
 fn closed_files_keep_their_numbers_on_each_mount_and_in_a_volume() {
     let it = Apart::new("root-mounts");
     it.at_home("for top in one two; do mkdir $top; mount -t tmpfs none $top; done; mkdir data; touch file one/file two/file data/file");
+    it.at_home("mkdir again; mount --bind two again");
     let pid = it.lab.node("n1").run_detached_as(RunSpec {
         volumes: vec![format!("{OWN}/data")],
         ..agent_spec(&it.workshop, "agent")
     });
     let mut agent = Agent::attach(&it.workshop, "agent", pid);
-    let names = "names = '/ . file one one/file two two/file data data/file'.split()";
+    let names = "names = '/ . file one one/file two two/file again again/file data data/file'.split()";
     let look = "[(name, numbers(name), name == '/' or os.stat(name).st_ctime_ns) for name in names]";
     does(&mut agent, &[&format!("os.chdir('{OWN}')"), NUMBERS, names, look]);
     let before = agent.ask(look);

@@ -4,11 +4,12 @@ use crate::files::{KERNEL_TREES, identify, proc_fd, relative};
 use crate::numbering::{FileSystems, MountedDevice};
 use dunlin_sys::procfs::{ProcDir, mounts};
 use dunlin_sys::stat_shim::table::{Numbers, Rule, shown};
+use dunlin_sys::stat_shim::tags;
 use rustix::fs::{self, Mode, OFlags, ResolveFlags};
 use std::collections::BTreeSet;
 use std::io;
 
-/// Each can take four rules.
+/// Each can take seven rules.
 const MAX_MOUNTS: usize = 512;
 const VIEW: &str = "fuse.dunlin";
 /// How the types begin of file systems that can show the same files on two nodes.
@@ -37,10 +38,8 @@ const TOP_INODES: [(&str, u64); 6] = [
     ("xfs", 128),
     ("btrfs", 256),
 ];
-/// The bits that a view sets in an inode number which a file of another mount has taken.
-const TAG_BITS: u64 = 0xffff << 48;
-/// The same for the top directory of a mount, with the bits that its small number lacks.
-const TOP_BITS: u64 = !0x1ff;
+/// The bits of a tag, and those that the small inode number of a file system's root lacks.
+const TOP_BITS: u64 = !(2 * tags::LAST_ROOT - 1);
 
 impl FileSystems {
     /// No file server is asked. What each node has for itself is left out.
@@ -89,6 +88,8 @@ fn subvolume(dir: &ProcDir, point: &[u8]) -> Option<u64> {
 pub(super) struct Pairing {
     pairs: Vec<(MountedDevice, MountedDevice)>,
     root: Option<(Numbers, Numbers)>,
+    /// All mounts of the source.
+    mounts: Vec<MountedDevice>,
 }
 
 impl Pairing {
@@ -108,7 +109,7 @@ impl Pairing {
         }
         // A view can show several devices as one. Then the one keeps its number on which the process works.
         if let Some((old, new)) = there.cwd.zip(here.cwd)
-            && (old.1 ^ new.1) & !TAG_BITS == 0
+            && (old.1 ^ new.1) & !tags::BITS == 0
             && pairs.iter().all(|it| it.0.device != old.0)
             && let Some(pair) = pairs.iter_mut().find(|it| it.1.device == new.0 && it.1.kind == VIEW)
         {
@@ -122,6 +123,7 @@ impl Pairing {
         Pairing {
             pairs,
             root: there.root.zip(here.root),
+            mounts: there.mounts.clone(),
         }
     }
 
@@ -135,7 +137,11 @@ impl Pairing {
 
     /// The rules by which the process sees here what it has seen by its `earlier` ones.
     pub fn rules(&self, earlier: &[Rule]) -> Vec<Rule> {
-        let mut rules = Vec::from_iter(self.pairs.iter().flat_map(|(old, new)| rules_of(old, new, earlier)));
+        let mut rules = Vec::from_iter(
+            self.pairs
+                .iter()
+                .flat_map(|(old, new)| rules_of(old, new, &self.mounts, earlier)),
+        );
         // Another device of this node may have a number that is shown.
         let taken = BTreeSet::from_iter(rules.iter().map(|it| it.shown));
         let others = taken
@@ -168,12 +174,12 @@ fn spare_devices() -> impl Iterator<Item = u64> {
     (0..u32::MAX).map(|minor| fs::makedev(4095, minor))
 }
 
-/// A view tags the inode number of a mount's top directory by its name, in `tops::number_of`.
+/// A view tags the inode number of a mount's top directory by its name.
 fn rule_of_top(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Option<Rule> {
     let tag = tag_of_top(&new.point)?;
     let inode = match (old.kind.as_str(), new.kind.as_str()) {
         (VIEW, VIEW) => {
-            let is_of_top = |it: &&Rule| (it.device, it.mask, it.inode & TAG_BITS) == (old.device, u64::MAX, tag);
+            let is_of_top = |it: &&Rule| (it.device, it.mask, it.inode & tags::BITS) == (old.device, u64::MAX, tag);
             earlier.iter().find(is_of_top)?.inode ^ tag
         }
         (VIEW, kind) | (kind, VIEW) => TOP_INODES.iter().find(|it| kind.starts_with(it.0))?.1,
@@ -184,45 +190,46 @@ fn rule_of_top(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Op
     (seen.1 != top(new).1).then(|| Rule::of_file(top(new), seen))
 }
 
-fn rules_of(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Vec<Rule> {
-    let known = |mask| earlier.iter().find(|it| (it.device, it.mask) == (old.device, mask));
-    let plain = Rule::of_device(new.device, known(0).map_or(old.device, |it| it.shown));
+/// `mounts` are all those of the source.
+fn rules_of(old: &MountedDevice, new: &MountedDevice, mounts: &[MountedDevice], earlier: &[Rule]) -> Vec<Rule> {
+    let known = |mask: u64| {
+        earlier
+            .iter()
+            .filter(move |it| (it.device, it.mask) == (old.device, mask))
+    };
+    let whole = known(0).next();
+    let plain = Rule::of_device(new.device, whole.map_or(old.device, |it| it.shown));
     if new.kind != VIEW {
         return vec![plain];
     }
-    let (magic, tag) = match LOCAL.iter().find(|it| it.0 == old.kind) {
-        // The file service chooses this tag (`files/src/server/table.rs`).
-        Some(&(_, magic, is_unique)) => (
-            magic,
-            (is_unique && old.id != 0).then_some((old.id % 4093 + 1) << 48 | 1 << 62),
+    let tag = tags::of_device(old.device);
+    let (magic, of_files) = match LOCAL.iter().find(|it| it.0 == old.kind) {
+        // A file has the tag twice if another mount of it has taken that number too.
+        Some(&(_, magic, true)) if old.id != 0 => (magic, vec![tag, 2 * tag, tags::of_mount(old.id)]),
+        Some(&(_, magic, _)) => (magic, Vec::new()),
+        None => (
+            whole.map_or(0, |it| it.magic),
+            known(tags::BITS).map(|it| it.inode).collect(),
         ),
-        None => (known(0).map_or(0, |it| it.magic), known(TAG_BITS).map(|it| it.inode)),
     };
-    let top = match old.kind == VIEW {
-        true => known(TOP_BITS).map(|it| it.inode),
-        false => tag_of_top(&old.point),
+    let same = mounts.iter().filter(|it| it.device == old.device).chain([old]);
+    let of_tops: BTreeSet<u64> = match old.kind == VIEW {
+        true => known(TOP_BITS).map(|it| it.inode).collect(),
+        false => same.filter_map(|it| tag_of_top(&it.point)).collect(),
     };
-    let untagged = |mask, tag: Option<u64>| {
-        tag.map(|tag| Rule {
-            mask,
-            inode: tag,
-            change: tag,
-            ..plain
-        })
+    let untagged = |mask, tag| Rule {
+        mask,
+        inode: tag,
+        change: tag,
+        ..plain
     };
-    let all = [
-        untagged(TOP_BITS, top),
-        untagged(TAG_BITS, tag),
-        Some(Rule { magic, ..plain }),
-    ];
-    all.into_iter().flatten().collect()
+    let of_tops = of_tops.into_iter().map(|tag| untagged(TOP_BITS, tag));
+    let of_files = of_files.into_iter().map(|tag| untagged(tags::BITS, tag));
+    of_tops.chain(of_files).chain([Rule { magic, ..plain }]).collect()
 }
 
-/// The tag that the file service gives the top directory of a mount (`files/src/server/table/tops.rs`).
 fn tag_of_top(point: &[u8]) -> Option<u64> {
-    let hash = blake3::hash(relative(point).file_name()?.as_encoded_bytes());
-    let mark = u16::from_le_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]) >> 2;
-    Some(1 << 62 | u64::from(mark) << 48)
+    Some(tags::of_top(relative(point).file_name()?.as_encoded_bytes()))
 }
 
 #[cfg(test)]
@@ -251,7 +258,7 @@ mod tests {
         let mut rules = Vec::new();
         for (from, to, top, tmp) in [(&home, &second, 40, 41), (&second, &third, 41, 50)] {
             rules = Pairing::new(from, to).rules(&rules);
-            let seen = [(top, 1), (top, 7), (tmp, 7 | 41 << 48 | 1 << 62)].map(|it| shown(&rules, it));
+            let seen = [(top, 1), (top, 7), (tmp, 7 | tags::of_device(40))].map(|it| shown(&rules, it));
             assert_eq!(seen, [(8, 2), (8, 7), (40, 7)]);
             assert!(![8, 40].contains(&shown(&rules, (8, 7)).0));
         }

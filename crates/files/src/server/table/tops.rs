@@ -5,6 +5,7 @@ use super::{Key, Node, Table};
 use crate::local::link_of;
 use crate::server::mounts;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::stat_shim::tags;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{FileType, Statx, StatxAttributes};
 use std::collections::HashMap;
@@ -22,20 +23,18 @@ pub(super) struct Tops {
 }
 
 /// See [`Key::top`].
-pub(super) fn mark_of(file: &OwnedFd, stat: &Statx) -> Option<u16> {
+pub(super) fn mark_of(file: &OwnedFd, stat: &Statx) -> Option<u64> {
     let is_directory = FileType::from_raw_mode(stat.stx_mode.into()).is_dir();
     (is_directory && stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)).then_some(())?;
-    let hash = blake3::hash(std::fs::read_link(link_of(file)).ok()?.file_name()?.as_bytes());
-    Some(u16::from_le_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]))
+    Some(tags::of_top(
+        std::fs::read_link(link_of(file)).ok()?.file_name()?.as_bytes(),
+    ))
 }
 
 /// The roots of file systems have equal inode numbers. This number does not depend on which is found first, so a pinned one
 /// has it again after a reboot.
 pub(super) fn number_of(key: Key) -> Option<u64> {
-    /// That of Btrfs is the highest.
-    const LAST_ROOT: u64 = 256;
-    let (mark, inode) = (u64::from(key.top? >> 2), key.file.1);
-    (inode <= LAST_ROOT).then_some(1 << 62 | mark << 48 | inode)
+    (key.file.1 <= tags::LAST_ROOT).then_some(key.top? | key.file.1)
 }
 
 impl Table {

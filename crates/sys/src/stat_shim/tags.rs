@@ -1,0 +1,25 @@
+//! The *tags* by which a view keeps equal inode numbers of several mounts apart. The file service adds them, and a shim
+//! takes them off.
+
+/// The bits of a tag.
+pub const BITS: u64 = 0xffff << 48;
+/// The highest inode number of the root of a file system, which is that of Btrfs.
+pub const LAST_ROOT: u64 = 256;
+
+/// It is added to an inode number of this device for as long as that is taken. No multiple below 65,536 is 0.
+pub fn of_device(device: u64) -> u64 {
+    3 << 61 | (device % 4093 * 2 + 1) << 48
+}
+
+/// What the file service of release 0.2.0 adds instead.
+pub fn of_mount(id: u64) -> u64 {
+    1 << 62 | (id % 4093 + 1) << 48
+}
+
+/// The root of a file system always has this tag, which is a hash of the name of its mount point.
+pub fn of_top(name: &[u8]) -> u64 {
+    let hash = name
+        .iter()
+        .fold(0u64, |hash, byte| (hash * 263 + u64::from(*byte)) % 16381);
+    1 << 62 | hash << 48
+}
