@@ -121,6 +121,10 @@ pub enum Order {
     DeviceOf(FileSet, u64),
     /// Views will mount these mounts of the nest. That must not keep them busy.
     Loosen(Vec<u64>),
+    /// F_GETLK of a node through a handle, for the process with this PID on the machine. The answer is [`Fulfilled::Holder`].
+    TestLock(FileSet, (u64, u64), i32, RangeLock),
+    /// The same for the file of this node with this device and inode number.
+    TestOwnLock((u64, u64), RangeLock),
 }
 
 /// How many processes [`Fulfilled::Openers`] has at most.
@@ -230,6 +234,8 @@ pub enum Fulfilled {
     Recalls(Vec<(u64, u64)>),
     /// The PIDs on the machine of processes that have a guarded file open, each with the opening of its lock.
     Openers(Vec<(i32, u64)>),
+    /// The lock that is in the way, with the PID of its holder in the nest. The order fails if the kernel knows the answer.
+    Holder(Option<(RangeLock, i32)>),
 }
 
 /// Identifies a service process.

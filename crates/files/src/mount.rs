@@ -105,6 +105,11 @@ pub(crate) fn attach(tree: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>)
     in_mounts(namespace, || attach_mount(tree, place))
 }
 
+/// The handle of a description of a view.
+pub fn handle_of(file: BorrowedFd<'_>) -> io::Result<u64> {
+    Ok(ask_words(file, IDENTIFY)?[0])
+}
+
 impl Mounted {
     /// Mounts a new view of a node's files, in a copy of the nest's mount namespace. `name` is the source in its mountinfo.
     pub fn make(link: &Link, node: Slot, name: &str, nest: BorrowedFd<'_>) -> io::Result<Mounted> {
@@ -257,7 +262,7 @@ impl Mounted {
     pub fn bind_openings(&self, link: &Link, all: &[(BorrowedFd<'_>, u64, &Rights)]) -> io::Result<()> {
         let each = all
             .iter()
-            .map(|(file, opening, rights)| Ok((ask_words(*file, IDENTIFY)?[0], *opening, (*rights).clone())));
+            .map(|(file, opening, rights)| Ok((handle_of(*file)?, *opening, (*rights).clone())));
         link.tell(&Order::Bind(self.set, each.collect::<io::Result<_>>()?), None)
     }
 

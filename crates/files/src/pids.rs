@@ -1,5 +1,6 @@
 //! Translates between the PIDs of the machine and those of the nest, which all nodes share.
 
+use dunlin_sys::description_locks::marks::Mark;
 use dunlin_sys::namespace::outer_pid;
 use dunlin_sys::procfs::{self, ProcDir};
 use rustix::fs::{self, AtFlags, Mode, OFlags};
@@ -36,6 +37,11 @@ pub fn on_machine(pid: i32) -> Option<i32> {
                 .find(|host| namespace_on_machine(*host) == own && in_nest(*host) == Some(pid))
         }
     }
+}
+
+/// Has the daemon translate the PIDs of F_GETLK, for as long as the result lasts.
+pub fn mark(mark: Mark) -> Option<OwnedFd> {
+    mark.set(PROC.get()?.as_fd()).ok()
 }
 
 fn namespace_on_machine(host: i32) -> Option<u64> {

@@ -116,6 +116,8 @@ struct Errand<'a> {
     permits: &'a Arc<Permits>,
     holder: u64,
     rights: Option<&'a Rights>,
+    /// Whether the client is on this node.
+    is_local: bool,
 }
 
 impl Server {
@@ -263,6 +265,7 @@ impl Server {
             permits: &self.permits,
             holder: session.holder,
             rights,
+            is_local: false,
         }
     }
 

@@ -13,6 +13,7 @@ use crate::client::View;
 use crate::control::{self, FileSet, Fulfilled, Order, SOCKET_NAME, ServiceIdentity, Traffic};
 use crate::daemon::Daemon;
 use crate::errno;
+use crate::local::Inode;
 use crate::server::Server;
 use crate::server::guards::Guard;
 use crate::volumes::Volume;
@@ -45,6 +46,8 @@ struct Service {
     daemon: Arc<Daemon>,
     server: Arc<Server>,
     volumes: Mutex<BTreeMap<VolumeId, Arc<Volume>>>,
+    /// The [marks](crate::pids::mark) of the volumes that other nodes have.
+    marks: Mutex<BTreeMap<VolumeId, Option<OwnedFd>>>,
     /// Raised for each shared offset.
     offsets: Arc<Flag>,
     views: Mutex<BTreeMap<FileSet, Arc<View>>>,
@@ -114,6 +117,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
         endpoint: Endpoint::new(&identity, |_| true),
         server: Arc::new(Server::new(root, breaks, daemon.clone(), offsets.clone())?),
         volumes: Mutex::default(),
+        marks: Mutex::default(),
         offsets,
         daemon,
         views: Mutex::default(),
@@ -275,6 +279,19 @@ impl Service {
                     .map(Fulfilled::Openers);
             }
             Order::Sync(set, node, thread) => self.view(set)?.sync(node, thread)?,
+            Order::TestLock(set, file, process, wanted) => {
+                return self
+                    .view(set)?
+                    .find_holder(file, process, wanted)
+                    .map(Fulfilled::Holder);
+            }
+            Order::TestOwnLock((device, inode), wanted) => {
+                let found = self
+                    .server
+                    .find_holder(Inode(device, inode), wanted)
+                    .ok_or(Errno::SRCH)?;
+                return Ok(Fulfilled::Holder(Some(found)));
+            }
             Order::Unguard => visit.guard = None,
             Order::TakeHome(node, from) => self.server.take_home(node, from)?,
             Order::Recalls(set) => return Ok(Fulfilled::Recalls(self.view(set)?.recalls())),

@@ -333,7 +333,7 @@ pub enum FileAnswer {
     Lease(Strength),
     /// The answer to [`FileCall::Delegate`], with the changes before it.
     Delegated(Stamp),
-    /// A record lock of the process with this PID in the nest.
+    /// A record lock of the process with this PID in the nest. The lock of a description has -1.
     LockOf(RangeLock, i32),
 }
 
@@ -437,4 +437,15 @@ pub struct RangeLock {
     pub start: u64,
     /// The number of bytes. 0 reaches beyond any end of the file.
     pub length: u64,
+}
+
+impl RangeLock {
+    /// Whether two owners cannot have both.
+    pub(crate) fn excludes(self, other: RangeLock) -> bool {
+        let reaches =
+            |one: RangeLock, other: RangeLock| one.length == 0 || one.start.saturating_add(one.length) > other.start;
+        self.write.zip(other.write).is_some_and(|(one, other)| one || other)
+            && reaches(self, other)
+            && reaches(other, self)
+    }
 }

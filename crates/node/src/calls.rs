@@ -10,6 +10,7 @@
 
 mod crew;
 pub(crate) mod escorts;
+pub(crate) mod locks;
 mod paths;
 pub(crate) mod search;
 pub(crate) mod syncs;

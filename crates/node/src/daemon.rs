@@ -377,6 +377,7 @@ fn assemble(
         Some(crate::memory::copies::handler(&basics)),
         Some(relays.watch_handler()),
         Some(crate::calls::syncs::handler(&roots)),
+        Some(crate::calls::locks::handler(&nest, &roots)?),
         ports.clone().map(ports::notified::handler),
     ];
     let handlers = handlers.into_iter().flatten().chain(ipc.handlers()).collect();

@@ -1,5 +1,7 @@
 //! Locks of byte ranges that belong to an open file description (F_OFD_SETLK). See fcntl(2).
 
+pub mod marks;
+
 use crate::{Errno, check};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -24,6 +26,45 @@ pub fn set(file: BorrowedFd<'_>, wanted: Range) -> Result<(), Errno> {
 /// It comes with the PID of its process, which is -1 for the lock of a description.
 pub fn test(file: BorrowedFd<'_>, wanted: Range) -> Result<(Range, i32), Errno> {
     fcntl(file, libc::F_OFD_GETLK, wanted)
+}
+
+/// The `struct flock` of a program's F_GETLK.
+#[derive(Debug, Default)]
+pub struct Query(pub [u8; size_of::<libc::flock>()]);
+
+impl Query {
+    /// The lock that it asks about. `None` if the kernel would refuse it.
+    pub fn range(&self, file: BorrowedFd<'_>) -> Option<Range> {
+        let [kind, whence] = [0, 2].map(|at| i32::from(i16::from_ne_bytes([self.0[at], self.0[at + 1]])));
+        let [start, length] = [8, 16].map(|at| i64::from_ne_bytes(std::array::from_fn(|i| self.0[at + i])));
+        let start = start.checked_add(match whence {
+            libc::SEEK_SET => 0,
+            libc::SEEK_CUR => rustix::fs::tell(file).ok()? as i64,
+            libc::SEEK_END => rustix::fs::fstat(file).ok()?.st_size,
+            _ => return None,
+        })?;
+        Some(Range {
+            write: Some(
+                [libc::F_RDLCK, libc::F_WRLCK]
+                    .contains(&kind)
+                    .then_some(kind == libc::F_WRLCK)?,
+            ),
+            start: u64::try_from(start.min(start.checked_add(length)?)).ok()?,
+            length: length.unsigned_abs(),
+        })
+    }
+
+    /// Fills in the lock that is in the way, with the PID of its holder.
+    pub fn answer(&mut self, found: Option<(Range, i32)>) {
+        let kind = found.and_then(|it| it.0.write).map_or(libc::F_UNLCK, i32::from) as i16;
+        self.0[..2].copy_from_slice(&kind.to_ne_bytes());
+        if let Some((range, pid)) = found {
+            self.0[2..4].fill(0);
+            self.0[8..16].copy_from_slice(&range.start.to_ne_bytes());
+            self.0[16..24].copy_from_slice(&range.length.to_ne_bytes());
+            self.0[24..28].copy_from_slice(&pid.to_ne_bytes());
+        }
+    }
 }
 
 fn fcntl(file: BorrowedFd<'_>, command: i32, range: Range) -> Result<(Range, i32), Errno> {

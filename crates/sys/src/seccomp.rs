@@ -110,6 +110,7 @@ pub struct Filter {
 fn label_of(test: Test) -> Label {
     match test {
         Test::Always => Label::Notify,
+        Test::TestsLock => Label::Fcntl,
         Test::NoCookie | Test::Port => Label::NotifyUnlessCookie,
         Test::ForeignPid => Label::PidCall,
         Test::ForeignPidOrGroup => Label::KillCall,
@@ -144,7 +145,6 @@ impl Filter {
             p.jump_if(JUMP_EQ, call.number as u32, label_of(call.test));
         }
         p.jump_if(JUMP_EQ, IO_URING_SETUP, Label::Refused);
-        p.jump_if(JUMP_EQ, FCNTL.0, Label::Fcntl);
         // A tracer makes the kernel skip a call by setting its number to -1. The result must stay the tracer's.
         p.jump_if(JUMP_EQ, u32::MAX, Label::Allow);
         // x32 calls have the same architecture but numbers of their own. An x32 clone would not be notified.
@@ -226,6 +226,13 @@ impl Filter {
         p.jump_if(JUMP_GT, self.last_own_pid, Label::TestResidue);
         p.place(Label::AllowPid);
         p.ret(RET_ALLOW);
+        p.place(Label::Fcntl);
+        p.load(ARG1_LOW);
+        p.jump_if(JUMP_EQ, F_NOTIFY, Label::InvalidArgument);
+        p.jump_unless(JUMP_EQ, libc::F_GETLK as u32, Label::AllowResidue);
+        p.load(ARCH);
+        p.jump_if(JUMP_EQ, ARCH_X86_64, Label::Notify);
+        p.ret(RET_ALLOW);
         p.place(Label::TestResidue);
         // Classic BPF has no remainder in seccomp filters, so compute p - p / M * M.
         p.op(DIV, self.modulus);
@@ -240,10 +247,6 @@ impl Filter {
         p.ret(RET_ALLOW);
         p.place(Label::Refused);
         p.ret(RET_EPERM);
-        p.place(Label::Fcntl);
-        p.load(ARG1_LOW);
-        p.jump_if(JUMP_EQ, F_NOTIFY, Label::InvalidArgument);
-        p.ret(RET_ALLOW);
         p.place(Label::InvalidArgument);
         p.ret(RET_EINVAL);
         p.finish()

@@ -224,6 +224,34 @@ impl View {
         });
     }
 
+    /// See [`Order::TestLock`](crate::control::Order::TestLock).
+    pub fn find_holder(
+        &self,
+        (node, handle): (u64, u64),
+        process: i32,
+        wanted: RangeLock,
+    ) -> Result<Option<(RangeLock, i32)>> {
+        let state = lock(&self.locks.state);
+        let own = state
+            .records
+            .iter()
+            .find(|(of, it)| (of.0, it.process) == (node, process));
+        let locker = own.map_or(Locker::Description, |(of, _)| Locker::Process(of.1));
+        drop(state);
+        let call = FileCall::TestLock {
+            opening: self.opening(handle),
+            locker,
+            lock: wanted,
+            wants_pid: true,
+        };
+        match self.ask(call)? {
+            // A holder on this node may share the caller's descriptor table, and so its locks.
+            FileAnswer::LockOf(found, pid) if crate::pids::on_machine(pid).is_none() => Ok(Some((found, pid))),
+            FileAnswer::Locks(found) if found.is_empty() => Ok(None),
+            _ => Err(Errno::SRCH),
+        }
+    }
+
     /// Ends the wait of a request for its lock. The kernel restarts the call, unless a handler forbids that.
     pub(super) fn interrupt(&self, request: u64) {
         lock(&self.locks.state)

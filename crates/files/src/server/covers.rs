@@ -22,6 +22,10 @@ impl Covers {
         Ok(())
     }
 
+    pub fn device_of(&self, volume: VolumeId) -> Option<u64> {
+        lock(&self.0).get(&volume).map(|it| it.0)
+    }
+
     pub fn remove(&self, volume: VolumeId) {
         lock(&self.0).remove(&volume);
     }

@@ -85,11 +85,7 @@ impl Guards {
     }
 
     pub(super) fn blocker(&self, file: &OwnedFd, pid: Option<i32>, wanted: RangeLock) -> Option<GuardedLock> {
-        let reaches =
-            |one: RangeLock, other: RangeLock| one.length == 0 || one.start.saturating_add(one.length) > other.start;
-        let blocks = |it: &&GuardedLock| {
-            wanted.write.is_some() && Some(it.pid) != pid && reaches(it.lock, wanted) && reaches(wanted, it.lock)
-        };
+        let blocks = |it: &&GuardedLock| Some(it.pid) != pid && it.lock.excludes(wanted);
         self.all().iter().find_map(|state| {
             lock(state)
                 .locks

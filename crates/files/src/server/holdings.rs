@@ -113,7 +113,13 @@ impl Server {
                 )
             }));
         }
-        for (of, Records { file: description, pid }) in self.table.all_records() {
+        for (
+            of,
+            Records {
+                file: description, pid, ..
+            },
+        ) in self.table.all_records()
+        {
             let (file, flags) = about(&description)?;
             all.push((file, Holding::Records { of, flags, pid }));
             let each = locks::all_of(&description)?.into_iter();
@@ -168,7 +174,10 @@ impl Server {
                 flags,
                 holds,
             } => self.table.inherit_opening(number, node, open(flags)?, holds)?,
-            Holding::Records { of, flags, pid } => self.table.set_records(of, Arc::new(open(flags)?), pid),
+            Holding::Records { of, flags, pid } => {
+                self.table.set_records(of, Arc::new(open(flags)?), pid);
+                self.table.mark_records(of, of.1);
+            }
             Holding::Lock {
                 opening,
                 locker: Locker::Whole,

@@ -1,8 +1,9 @@
 //! Takes the locks of remote processes in this node's kernel, so that they exclude local programs too.
 
 use super::table::{Opening, RecordsOf};
-use super::{Errand, link_of};
+use super::{Errand, Server, link_of};
 use crate::errno;
+use crate::local::Inode;
 use crate::wire::{Locker, RangeLock};
 use dunlin_sys::description_locks::{self, Range};
 use dunlin_sys::leases::{self, Strength};
@@ -17,6 +18,16 @@ use std::sync::{Arc, Mutex};
 /// Held while a record lock is set, because the description of a process may be replaced for that.
 static RECORDS: Mutex<()> = Mutex::new(());
 
+impl Server {
+    /// See [`Order::TestOwnLock`](crate::control::Order::TestOwnLock).
+    pub fn find_holder(&self, file: Inode, wanted: RangeLock) -> Option<(RangeLock, i32)> {
+        self.table.records_on(file).into_iter().find_map(|(_, it)| {
+            let found = locks_of(&it.file).ok()?.into_iter().find(|held| held.excludes(wanted));
+            found.zip(it.pid)
+        })
+    }
+}
+
 impl Errand<'_> {
     pub(super) fn lock(&self, number: u64, locker: Locker, wanted: RangeLock, pid: Option<i32>) -> Result<()> {
         let opening = self.table.held_opening(self.holder, number)?;
@@ -30,6 +41,10 @@ impl Errand<'_> {
                 let of = (self.holder, opening.node, process);
                 pid.inspect(|pid| self.table.pass_records(of, *pid, number));
                 let file = self.description_of(of, pid, &opening, wanted.write)?;
+                if let (false, Ok(node)) = (self.is_local, self.table.any_node(opening.node)) {
+                    self.table
+                        .mark_records(of, self.movable.map_or(node.key.inode().1, |_| opening.node));
+                }
                 self.guards
                     .admit(&file, self.table.pid_of(of), wanted, || set(&file, wanted))
             }
@@ -54,6 +69,13 @@ impl Errand<'_> {
         {
             return Ok(Some((guarded.lock, Some(guarded.pid))));
         }
+        let unchanged = lock(&RECORDS);
+        // These keep the locks of a process that ends meanwhile.
+        let all = self
+            .table
+            .any_node(opening.node)
+            .map(|it| self.table.records_on(it.key.inode()))
+            .unwrap_or_default();
         let own = of.and_then(|of| self.table.records(of));
         let file = own.as_deref().unwrap_or(&opening.file);
         let (Range { write, start, length }, owner) =
@@ -63,15 +85,12 @@ impl Errand<'_> {
         }
         let found = RangeLock { write, start, length };
         if owner > 0 {
+            drop((all, unchanged));
             return Ok(Some((found, crate::pids::in_nest(owner))));
         }
-        let mut others = self
-            .table
-            .records_on(opening.node)
-            .into_iter()
-            .filter(|it| Some(it.0) != of);
+        let mut others = all.into_iter().filter(|it| Some(it.0) != of);
         let holder = others.find(|(_, it)| locks_of(&it.file).is_ok_and(|all| all.contains(&found)));
-        Ok(Some((found, holder.and_then(|(_, it)| it.pid))))
+        Ok(Some((found, holder.map_or(Some(owner), |(_, it)| it.pid))))
     }
 
     /// The client's kernel has checked that the caller owns the file. A lease that is refused here counts as broken.

@@ -86,9 +86,8 @@ impl Server {
             return frame::read_within(&mut &last.1[..], MAX_FRAME).map_err(|_| Errno::IO);
         }
         *last = (request.number, Vec::new());
-        Ok(self
-            .errand(&session, request.rights.as_ref())
-            .answer_owner(request.call)
-            .map_err(Errno::raw_os_error))
+        let mut errand = self.errand(&session, request.rights.as_ref());
+        errand.is_local = true;
+        Ok(errand.answer_owner(request.call).map_err(Errno::raw_os_error))
     }
 }

@@ -13,6 +13,7 @@ use super::rhythm::Rhythm;
 use super::turns::Party;
 use crate::local::Inode;
 use crate::wire::{FIRST_SCAFFOLD, ROOT};
+use dunlin_sys::description_locks::marks::Mark;
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::stat_shim::tags;
@@ -93,6 +94,8 @@ pub(crate) struct Records {
     pub file: Arc<OwnedFd>,
     /// The PID of their process in the nest.
     pub pid: Option<i32>,
+    /// The [mark](crate::pids::mark) of their file, if that process is on another node.
+    mark: Option<Arc<OwnedFd>>,
 }
 
 pub(crate) struct Table {
@@ -361,11 +364,11 @@ impl Table {
         lock(&self.inner).records.get(&of).map(|it| it.file.clone())
     }
 
-    /// The record locks of all processes on the file of a node.
-    pub(super) fn records_on(&self, node: u64) -> Vec<(RecordsOf, Records)> {
+    /// The record locks of all processes on a file.
+    pub(super) fn records_on(&self, file: Inode) -> Vec<(RecordsOf, Records)> {
         let inner = lock(&self.inner);
         let file_of = |node| inner.nodes.get(&node).map(|it| it.value.key.file);
-        let same = inner.records.iter().filter(|(of, _)| file_of(of.1) == file_of(node));
+        let same = inner.records.iter().filter(|(of, _)| file_of(of.1) == Some(file));
         same.map(|(of, it)| (*of, it.clone())).collect()
     }
 
@@ -379,10 +382,18 @@ impl Table {
         let closed = inner.records.remove(&of);
         if inner.holders.contains(&of.0) {
             let pid = closed.as_ref().and_then(|it| it.pid).or(pid);
-            inner.records.insert(of, Records { file, pid });
+            let mark = closed.as_ref().and_then(|it| it.mark.clone());
+            inner.records.insert(of, Records { file, pid, mark });
         }
         drop(inner);
         drop(closed);
+    }
+
+    /// `inode` is the number that the programs of this node see.
+    pub(super) fn mark_records(&self, of: RecordsOf, inode: u64) {
+        if let Some(records) = lock(&self.inner).records.get_mut(&of).filter(|it| it.mark.is_none()) {
+            records.mark = crate::pids::mark(Mark::Inode(inode)).map(Arc::new);
+        }
     }
 
     pub(super) fn remove_records(&self, of: RecordsOf) {

@@ -5,6 +5,7 @@ use crate::client::Route;
 use crate::control::{FileSet, Fulfilled, VolumeOrder};
 use crate::volumes::Volume;
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::description_locks::marks::Mark;
 use dunlin_sys::mutex::lock;
 use rustix::io::{Errno, Result};
 use std::io;
@@ -33,6 +34,8 @@ impl Service {
             VolumeOrder::Cover(device) => self.server.covers.add(id, device, volume?.directory()?)?,
             VolumeOrder::Follow(owner, is_dead) => {
                 let (volume, lanes) = (volume?, &self.view(FileSet::Volume(id))?.lanes);
+                let foreign = self.server.covers.device_of(id).filter(|_| owner != volume.own);
+                lock(&self.marks).insert(id, foreign.map(Mark::Device).and_then(crate::pids::mark));
                 lanes.set_route(if owner == volume.own {
                     Route::Here(volume)
                 } else {
@@ -49,6 +52,7 @@ impl Service {
             VolumeOrder::Prune => volume?.prune()?,
             VolumeOrder::Forget => {
                 self.server.covers.remove(id);
+                lock(&self.marks).remove(&id);
                 lock(&self.views)
                     .remove(&FileSet::Volume(id))
                     .inspect(|view| view.lanes.set_dead(true));

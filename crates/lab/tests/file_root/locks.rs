@@ -36,15 +36,40 @@ fn writers_at_home_and_elsewhere_wait_while_the_holder_moves() {
 #[test]
 fn the_holder_of_a_record_lock_is_named() {
     let it = Apart::new("root-holder");
-    let [mut holder, mut asker] = ["holder", "asker"].map(|name| it.agent(name));
-    it.lab.move_process(asker.pid, "n2");
-    let open = "import struct; f = os.open('pid', os.O_CREAT | os.O_RDWR)";
-    does(&mut holder, &[open, "fcntl.lockf(f, fcntl.LOCK_SH)"]);
-    does(&mut asker, &[open, "fcntl.lockf(f, fcntl.LOCK_SH)"]);
-    it.lab.move_process(holder.pid, "n2");
-    let ask = "struct.unpack('hhqqi4x', fcntl.fcntl(f, fcntl.F_GETLK, struct.pack('h30x', fcntl.F_WRLCK)))[4]";
-    assert_eq!(asker.ask(ask), holder.pid.to_string());
-    assert_eq!(holder.ask(ask), asker.pid.to_string());
+    let [mut holder, mut near, mut far] = ["holder", "near", "far"].map(|name| it.agent(name));
+    it.at_home("mkdir data; truncate -s 10 pid data/pid");
+    must(
+        &it.lab,
+        &["volumes", "add", &near.pid.to_string(), &format!("{OWN}/data")],
+    );
+    it.lab.move_process(far.pid, "n2");
+    let ask = "import struct; ask = lambda *lock: \
+               {struct.unpack('hhqqi4x', fcntl.fcntl(f, fcntl.F_GETLK, struct.pack('hhqq8x', *lock))) for f in files}";
+    for agent in [&mut holder, &mut near, &mut far] {
+        does(agent, &["files = [open(name) for name in ('pid', 'data/pid')]", ask]);
+    }
+    does(&mut holder, &["[fcntl.lockf(f, fcntl.LOCK_SH, 2, 4) for f in files]"]);
+    let held = format!("{{(0, 0, 4, 2, {})}}", holder.pid);
+    for node in ["n3", "n2", "n1"] {
+        it.lab.move_process(holder.pid, node);
+        for asker in [&mut near, &mut far] {
+            assert_eq!(asker.ask("ask(fcntl.F_WRLCK, 0, 0, 0)"), held, "{node}");
+            assert_eq!(asker.ask("ask(fcntl.F_WRLCK, os.SEEK_END, 0, -5)"), held, "{node}");
+            assert_eq!(asker.ask("ask(fcntl.F_WRLCK, 0, 6, 0)"), "{(2, 0, 6, 0, 0)}", "{node}");
+            assert_eq!(asker.ask("ask(fcntl.F_RDLCK, 0, 0, 0)"), "{(2, 0, 0, 0, 0)}", "{node}");
+        }
+        assert_eq!(holder.ask("ask(fcntl.F_WRLCK, 0, 0, 0)"), "{(2, 0, 0, 0, 0)}", "{node}");
+    }
+    // The call does not wait for a daemon that is away.
+    it.lab.signal_daemon("n2", 9);
+    until("the daemon has ended", || {
+        !it.lab.dunlin(&["--node", "n2", "ps"]).status.success()
+    });
+    assert_eq!(
+        far.ask("{it[:4] for it in ask(fcntl.F_WRLCK, 0, 0, 0)}"),
+        "{(0, 0, 4, 2)}"
+    );
+    it.lab.start_daemon("n2");
 }
 
 #[derive(PartialEq)]

@@ -12,6 +12,7 @@ use super::store::Views;
 use super::users::{Kind, Users};
 use crate::mqueue::may_be_stand_in;
 use crate::shm;
+use dunlin_sys::description_locks::marks;
 use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::mutex::{IgnorePoison, lock};
@@ -104,6 +105,7 @@ impl Gate {
             Route::IfOtherMayMove => !self.movers.has(tid, call.args[0] as i32),
             Route::IfInView => !self.views.may_have(tid),
             Route::IfProxy => !(self.views.may_have(tid) && is_pipe(tid, call.args[0] as i32)),
+            Route::IfLockedElsewhere => !marks::concern(tid, call.args[0] as i32, self.views.may_have(tid)),
             Route::IfServed => {
                 !self.views.may_serve(tid) || i64::from(call.nr) == nr::SYNCFS && is_on_disk(tid, call.args[0] as i32)
             }

@@ -51,6 +51,8 @@ pub(super) enum Test {
     Reaps,
     /// Unless it has the [mark](crate::vmcopy::OWN_CALL) of dunlin's own copies.
     Unmarked,
+    /// It is F_GETLK.
+    TestsLock,
 }
 
 /// What init does with a call. If it neither steers the call nor passes it to the daemon, the kernel carries it out.
@@ -84,6 +86,8 @@ pub enum Route {
     IfProxy,
     /// Passes it on if it may concern the files of a view or a volume.
     IfServed,
+    /// Passes it on if a process of another node may have a record lock of its file.
+    IfLockedElsewhere,
     /// Notes whether the new rules of Landlock confine signals.
     NoteRules,
     /// Notes that the caller enforces rules of Landlock.
@@ -125,6 +129,8 @@ pub enum Answerer {
     Copies,
     /// For sync(2) and syncfs(2), of which FUSE tells its server nothing.
     Syncs,
+    /// For F_GETLK, by which the kernel names only its own tasks.
+    Locks,
 }
 
 /// The filter compares the numbers in this order, so the two frequent calls come first.
@@ -163,6 +169,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_mq_notify,         None,      T::Always,              R::IfStandIn,         A::QueueCalls),
         row(libc::SYS_mq_getsetattr,     None,      T::Always,              R::IfStandIn,         A::QueueCalls),
         row(libc::SYS_madvise,           None,      T::Advice,              R::Pass,              A::Advice),
+        row(libc::SYS_fcntl,             None,      T::TestsLock,           R::IfLockedElsewhere, A::Locks),
         row(libc::SYS_link,              None,      T::SemOpen,             R::ByPath,            A::Segments),
         row(libc::SYS_ptrace,            None,      T::Attaches,            R::IfEscorted,        A::Escorts),
         row(libc::SYS_shmat,             None,      T::Always,              R::IfSharingOrAbsent, A::Segments),
