@@ -5,6 +5,7 @@
 
 mod anchor;
 mod blocks;
+mod boundaries;
 pub(crate) mod buffers;
 mod caches;
 pub(crate) mod callers;
@@ -63,6 +64,7 @@ pub(crate) struct View {
     busy: AtomicUsize,
     state: Mutex<State>,
     caches: Caches,
+    boundaries: Arc<boundaries::Boundaries>,
     copies: copies::LocalCopies,
     /// Wakes the threads of [`upkeep`].
     has_upkeep: Condvar,
@@ -114,6 +116,7 @@ impl View {
         let view = Arc::new(View {
             set,
             lanes: Lanes::new(set, daemon.clone()),
+            boundaries: boundaries::Boundaries::new(set, daemon.clone()),
             daemon,
             busy: AtomicUsize::new(0),
             state: Mutex::default(),
@@ -303,6 +306,9 @@ impl View {
             })
         };
         let result = capabilities::ask_with(caller, rights, call, &mut ask);
+        if let Ok(FileAnswer::Node(found)) = &result {
+            self.boundaries.note(found);
+        }
         if changes_nodes {
             self.caches.ledger().surveys.distrust_all();
         }

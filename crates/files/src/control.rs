@@ -264,6 +264,8 @@ pub enum Wish {
     Follow(FileSet, EntryName, u64),
     /// The points of all new mounts are to be [kept](Order::KeepName). Comes with a pipe, which is to be closed afterwards.
     MountPoints,
+    /// The view of this node may lack a mount. With `true`, those that it has may be of lost nodes. It comes with such a pipe.
+    Devices(Slot, bool),
 }
 
 /// A system call on a socket file or a named pipe in the view of a file root. Its thread waits.

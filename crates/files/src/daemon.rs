@@ -47,8 +47,13 @@ impl Daemon {
 
     /// Waits for [`Wish::MountPoints`]. Returns `false` if there is no daemon.
     pub fn keep_mount_points(&self, deadline: Instant) -> io::Result<bool> {
+        self.await_wish(Wish::MountPoints, deadline)
+    }
+
+    /// The same for any wish that comes with a pipe.
+    pub fn await_wish(&self, wish: Wish, deadline: Instant) -> io::Result<bool> {
         let (ours, theirs) = io::pipe()?;
-        let is_there = self.wish_with(Wish::MountPoints, &[theirs.as_fd()]);
+        let is_there = self.wish_with(wish, &[theirs.as_fd()]);
         drop(theirs);
         dunlin_sys::poll::until(&ours, PollFlags::IN, deadline)?
             .then_some(is_there)

@@ -367,6 +367,9 @@ pub struct NodeAttributes {
     pub has_acl: bool,
     /// What the client may cache.
     pub grant: Option<Grant>,
+    /// How often the mounts of a file root have changed.
+    #[serde(default)]
+    pub mounts: u64,
 }
 
 /// New attributes. `None` keeps one.

@@ -46,6 +46,13 @@ impl Devices {
         }
     }
 
+    /// Whether a further device has a node too. That holds for a mount point, and for the directories above it.
+    pub fn is_beside(&self, node: u64, index: usize) -> bool {
+        lock(&self.places)
+            .get(&node)
+            .is_some_and(|bits| bits & !(1 << index) != 0)
+    }
+
     pub fn forget(&self, node: u64) {
         lock(&self.places).remove(&node);
     }

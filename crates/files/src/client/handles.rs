@@ -1,6 +1,6 @@
 //! Opens files and directories for the kernel, and tells the daemon what its handles stand for.
 
-use super::callers::Caller;
+use super::callers::{Caller, DAEMON_PATIENCE};
 use super::syncs::Durability;
 use super::{Handle, View, replies};
 use crate::control::{HAS_RECORDS, IS_UNCACHED, SHARES_OFFSET};
@@ -22,6 +22,9 @@ impl View {
     pub(super) fn open(self: &Arc<Self>, caller: Caller, wanted: Wanted, reply: ReplyOpen) {
         let (Wanted { node, flags, .. }, purpose) = (wanted, (wanted.flags, caller.user));
         self.run(move |view| {
+            if wanted.is_directory {
+                view.boundaries.await_mounts(caller, DAEMON_PATIENCE);
+            }
             let spare = view.caches.ledger().take_spare(node, purpose, caller.thread);
             if let Some((opening, grant)) = spare {
                 let (handle, how) = view.opened(wanted, Some((opening, caller.least_rights())), Some(grant));

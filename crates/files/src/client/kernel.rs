@@ -1,5 +1,6 @@
 //! Turns the requests of the kernel into calls.
 
+use super::boundaries::WALK_PATIENCE;
 use super::callers::Caller;
 use super::handles::Wanted;
 use super::locks::{Asked, range};
@@ -214,7 +215,11 @@ impl Filesystem for Kernel {
     }
 
     fn forget(&self, _: &Request, node: INodeNo, times: u64) {
+        let was_mount_point = self.0.caches.devices().is_beside(node.0, self.1);
         self.0.forget(node.0, times);
+        if was_mount_point {
+            self.0.boundaries.doubt(false);
+        }
     }
 
     fn getattr(&self, request: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
@@ -228,6 +233,9 @@ impl Filesystem for Kernel {
         let caller = Caller::of(request);
         self.unchecked(request, FileCall::Attributes(node.0), move |view, mut result| {
             if let Ok(FileAnswer::Node(found)) = &result {
+                if replies::is_directory(found) {
+                    view.boundaries.await_mounts(caller, WALK_PATIENCE);
+                }
                 result = view.before_use(caller, node.0, found.mode).and(result);
             }
             replies::attributes(node.0, reply)(view, result);

@@ -17,6 +17,7 @@ use rustix::io::{Errno, Result};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// How long a directory must be quiet before its missing names are cached. A program that looks in vain often waits for
@@ -31,6 +32,8 @@ pub(crate) struct Coherence {
     pub watches: Arc<Watches>,
     pub(super) delegations: Arc<Delegations>,
     leases: Leases,
+    /// See [`NodeAttributes::mounts`].
+    pub(super) mounts: AtomicU64,
     /// When the nest was made, since 1970.
     began: Duration,
 }
@@ -53,6 +56,7 @@ impl Coherence {
             delegations: Delegations::new(watches.clone()),
             watches,
             leases: Leases::default(),
+            mounts: AtomicU64::new(0),
             began: since_1970(fs::statx(root, "proc", AtFlags::empty(), StatxFlags::CTIME)?.stx_ctime),
         });
         let (watching, recalling) = (this.clone(), this.clone());
@@ -64,7 +68,10 @@ impl Coherence {
                     PollFd::new(&mounts, PollFlags::PRI),
                 ];
                 match poll(&mut fds, None).is_ok() && !fds[1].revents().is_empty() {
-                    true => watches.announce_all(),
+                    true => {
+                        watching.mounts.fetch_add(1, Ordering::SeqCst);
+                        watches.announce_all();
+                    }
                     false => watches.collect(),
                 }
             }

@@ -7,6 +7,7 @@ use crate::wire::{AttributeChange, NodeAttributes};
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, Statx, Uid, XattrFlags};
 use rustix::io::Result;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
 
 /// The name of the attribute with the access ACL.
 const ACL: &str = "system.posix_acl_access";
@@ -37,6 +38,7 @@ impl Errand<'_> {
         own.times[2] = self.table.change_time(Inode::of(stat), own.times[2]);
         NodeAttributes {
             generation: self.holder,
+            mounts: self.coherence.map_or(0, |it| it.mounts.load(Ordering::SeqCst)),
             has_acl: !is_link && has_extended(file, ACL),
             ..own
         }

@@ -93,6 +93,16 @@ fn a_dead_node_releases_its_locks_and_its_files_give_eio() {
     let it = Apart::new("root-off");
     let (lab, mut locker, mut user, mut waiter) = (&it.lab, it.agent("locker"), it.agent("user"), it.agent("waiter"));
     let ok = |words: &[&str]| assert!(lab.dunlin(words).status.success(), "{words:?}");
+    let mount = || {
+        assert_eq!(
+            lab.node("n1")
+                .run(&["mount", "-t", "tmpfs", "none", "/media"])
+                .wait()
+                .stderr,
+            ""
+        )
+    };
+    mount();
     does(
         &mut locker,
         &["fd = os.open('file', os.O_RDWR | os.O_CREAT); fcntl.flock(fd, fcntl.LOCK_EX)"],
@@ -131,10 +141,14 @@ fn a_dead_node_releases_its_locks_and_its_files_give_eio() {
     );
 
     ok(&["lab", "on", "n1"]);
+    mount();
     until("names lead to its files again", || {
         user.ask("os.path.exists('/etc/passwd')") == "True"
     });
     assert!(user.ask("os.write(fd, b'x')").contains("Input/output error"));
+    until("its mounts are back", || {
+        user.ask("os.path.ismount('/media')") == "True"
+    });
     // The kernel forgets the file of before, which has the same number.
     does(
         &mut user,

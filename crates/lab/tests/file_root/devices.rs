@@ -13,19 +13,28 @@ fn programs_stop_at_the_mounts_of_their_first_node() {
         "new() { mkdir -p $1; mount -t tmpfs none $1; }; new top/a; new top/a/in; new top/b; new idle; \
          mkdir again plain top/a/back; mount --bind top/b again; mount --bind plain top/a/back; touch top/file top/b/file",
     );
-    let [mut first, second] = ["first", "second"].map(|name| it.agent(name));
+    let mut first = it.agent("first");
     assert_eq!(first.ask(GROUPS), "[0, 1, 2, 3, 3, 0]");
     it.lab.move_process(first.pid, "n2");
     assert_eq!(first.ask(GROUPS), "[0, 1, 2, 3, 3, 0]");
     does(&mut first, &["os.system('rm -rf --one-file-system top 2>/dev/null')"]);
     assert_eq!(it.at_home("find top -type f"), "top/b/file\n");
 
-    // The view keeps no mount busy, and the next arrival brings the new ones.
+    // The view keeps no mount busy, and gets the new ones.
     it.at_home("umount idle; touch idle/below; mkdir late; mount -t tmpfs none late; touch late/file");
-    it.lab.move_process(second.pid, "n2");
     until("the view has followed", || {
         first.ask("os.popen('find . -xdev -type f').read()") == "'./idle/below\\n'"
     });
+
+    // The lookup of an old name takes a mount off. It comes back with the same pages.
+    let map = |name| format!("f = open('{name}/b/file', 'r+b'); f.truncate(1); {name} = mmap.mmap(f.fileno(), 0)");
+    does(&mut first, &[&map("top")]);
+    it.at_home("mv top renamed");
+    until("the mount has followed", || {
+        first.ask("os.path.exists('top'), os.path.ismount('renamed/b')") == "(False, True)"
+    });
+    does(&mut first, &[&map("renamed"), "renamed[0]", "top[0] = 7"]);
+    assert_eq!(first.ask("renamed[0]"), "7");
 }
 
 #[test]

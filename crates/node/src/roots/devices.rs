@@ -8,6 +8,7 @@ use dunlin_files::control::{MAX_DEVICES, Order};
 use dunlin_process::files::KERNEL_TREES;
 use dunlin_process::files::sandbox::{mount_of, mounts_of};
 use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -47,6 +48,12 @@ pub(super) struct DeviceBoundary {
 impl DeviceBoundary {
     fn path(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.point))
+    }
+
+    /// Whether a directory above it was renamed, and it is now this one.
+    fn has_become(&self, new: &DeviceBoundary) -> bool {
+        self != new
+            && (self.mount, self.system, self.path().file_name()) == (new.mount, new.system, new.path().file_name())
     }
 }
 
@@ -134,6 +141,25 @@ pub(super) fn update(roots: &Arc<FileRoots>, view: &View) {
     }
 }
 
+/// See [`Wish::Devices`](dunlin_files::control::Wish::Devices).
+pub(super) fn update_for(roots: Arc<FileRoots>, node: Slot, is_new_generation: bool, line: Option<OwnedFd>) {
+    let view = lock(&roots.views).get(&node).cloned();
+    let Some(view) = view.filter(|_| !roots.peers.is_dead(node)) else {
+        return;
+    };
+    let work = move || {
+        if is_new_generation {
+            lock(&view.outcomes).clear();
+        }
+        update(&roots, &view);
+        drop(line);
+    };
+    log(
+        "following the mounts of another node",
+        crate::ticker::spawn("devices", work),
+    );
+}
+
 /// `None` if the other daemon is away, or either node is of an earlier version.
 fn wanted(roots: &Arc<FileRoots>, view: &View) -> Option<Vec<DeviceBoundary>> {
     roots.service().ok().filter(|it| it.version >= SINCE_VERSION)?;
@@ -155,8 +181,13 @@ struct Work<'a> {
 impl Work<'_> {
     fn follow(&self, wanted: Vec<DeviceBoundary>) -> io::Result<()> {
         let (mut outcomes, present) = (lock(&self.view.outcomes), self.present()?);
-        for gone in outcomes.keys().filter(|it| !wanted.contains(it)) {
-            let _ = self.view.mounted.directory_at(gone.path());
+        let renamed = BTreeMap::from_iter(wanted.iter().filter_map(|new| {
+            let (_, outcome) = outcomes.iter().find(|it| it.0.has_become(new))?;
+            Some((new.clone(), outcome.ok()?))
+        }));
+        // The kernel takes a mount along if it meets the new name first.
+        for changed in renamed.keys().chain(outcomes.keys().filter(|it| !wanted.contains(it))) {
+            let _ = self.view.mounted.directory_at(changed.path());
         }
         outcomes.retain(|it, outcome| {
             wanted.contains(it)
@@ -174,7 +205,8 @@ impl Work<'_> {
                 Some(_) => same.find_map(|it| it.1.ok()),
                 None => Some(self.view.mounted.device),
             };
-            let result = self.mount(boundary.path(), known);
+            let former = renamed.get(&boundary).copied();
+            let result = self.mount(boundary.path(), former.or(known), former.is_some());
             let kind = result.as_ref().err().map(io::Error::kind);
             let outcome = result.map_err(|error| {
                 if kind != Some(ErrorKind::NotADirectory) {
@@ -198,7 +230,8 @@ impl Work<'_> {
     }
 
     /// Returns the device that the path has now. `known` is that of another mount of the same file system.
-    fn mount(&self, path: &Path, known: Option<u64>) -> io::Result<u64> {
+    /// If the mount `is_renamed`, programs may use it under that device.
+    fn mount(&self, path: &Path, known: Option<u64>, is_renamed: bool) -> io::Result<u64> {
         let (mounted, link) = (&self.view.mounted, self.roots.link()?);
         let ((device, node), present) = (mounted.directory_at(path)?, self.present()?);
         if known == Some(device) || present.iter().any(|it| it.point == path) {
@@ -206,7 +239,7 @@ impl Work<'_> {
         }
         // A file under two devices would have two page caches. A sandbox would not get the new mount.
         let hides = present.iter().any(|it| it.point.starts_with(path));
-        if !self.is_new && (hides || self.has_sandbox() || mounted.is_in_use(&link, node)?) {
+        if !self.is_new && (hides || self.has_sandbox() || !is_renamed && mounted.is_in_use(&link, node)?) {
             return Err(ErrorKind::ResourceBusy.into());
         }
         let is_free = |device: &u64| present.iter().all(|it| it.device != *device);

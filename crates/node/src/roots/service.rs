@@ -96,6 +96,10 @@ impl FileRoots {
                         .for_each(|it| super::mount_points::keep_points_for(this.clone(), it));
                     continue;
                 }
+                if let Wish::Devices(node, is_new_generation) = wish {
+                    super::devices::update_for(this, node, is_new_generation, line);
+                    continue;
+                }
                 match (line.map(WaitingCall::on), this.socket_calls.get()) {
                     (Some(Ok(call)), Some(take)) => take(call),
                     _ if wish == Wish::Recalls => drop(recalls.try_send(())),
@@ -197,7 +201,7 @@ impl FileRoots {
             let done = match wish {
                 Wish::Connection(node, set) => this.connect(node, Traffic::Calls(set)),
                 Wish::Socket => Err(io::Error::other("the relays do not run yet")),
-                Wish::Recalls | Wish::MountPoints => Ok(()),
+                Wish::Recalls | Wish::MountPoints | Wish::Devices(..) => Ok(()),
                 Wish::Volumes => {
                     this.announce_volumes();
                     Ok(())
