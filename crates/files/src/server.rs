@@ -24,6 +24,7 @@ mod openers;
 mod own_cache;
 mod permits;
 mod rhythm;
+mod sizes;
 mod table;
 mod tracking;
 mod truncations;
@@ -252,6 +253,7 @@ impl Server {
             .for_each(|it| it.delegations.release(session.holder, None));
         self.offsets.prune(&self.table);
         self.permits.give_back(|party| party.0 == session.holder, true);
+        self.permits.end_sizes(|party| party.0 == session.holder);
     }
 
     fn errand<'a>(&'a self, session: &Session, rights: Option<&'a Rights>) -> Errand<'a> {
@@ -279,10 +281,15 @@ impl Server {
 impl Errand<'_> {
     /// Carries out a call, and keeps the caches of the clients in step with it.
     fn answer(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
+        match self.permits.admit(self.table, self.holder, &call) {
+            Ok(Some(turn)) => turn.take(self.table, || self.answer_in_turn(call, known)),
+            Ok(None) => self.answer_in_turn(call, known),
+            Err(_) => Ok(FileAnswer::Deferred(Box::new(call))),
+        }
+    }
+
+    fn answer_in_turn(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
         use FileCall::{Allocate, Locate, Lock, Write};
-        let Ok(_turn) = self.permits.admit(self.table, self.holder, &call) else {
-            return Ok(FileAnswer::Deferred(Box::new(call)));
-        };
         if let Some(movable) = self.movable {
             return self.carry_out_tracked(&movable.tracking, call);
         }
@@ -364,17 +371,32 @@ impl Errand<'_> {
                 self.offsets.prune(table);
                 Ok(Done)
             }
-            FileCall::Permit { opening, writes } => {
+            FileCall::Permit {
+                opening,
+                writes,
+                wants_sizes,
+            } => {
                 let opening = table.held_opening(holder, opening)?;
                 self.permits
                     .take(table, (holder, opening.node), &opening.file, writes)?;
+                if wants_sizes {
+                    self.permits
+                        .send_sizes(table.any_node(opening.node)?.key.inode(), (holder, opening.node));
+                }
                 Ok(Number(table::stat_of(&opening.file).map_or(0, |it| it.stx_size)))
             }
-            FileCall::GiveBack { node, leaves } => {
+            FileCall::GiveBack {
+                node,
+                leaves,
+                is_closed,
+            } => {
+                if is_closed {
+                    self.permits.end_sizes(|party| party == (holder, node));
+                }
                 self.permits.give_back(|party| party == (holder, node), leaves);
                 Ok(Done)
             }
-            FileCall::AwaitRecalls => Ok(FileAnswer::Recalled(self.permits.tell(holder))),
+            FileCall::AwaitRecalls => Ok(self.permits.tell(holder)),
             FileCall::Read {
                 opening,
                 offset,

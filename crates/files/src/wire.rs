@@ -239,10 +239,22 @@ pub enum FileCall {
     ReleaseRecords { node: u64, process: u64 },
     /// Lets the client keep pages of an opening's file until it gives them back. The answer is the size of the file. It is
     /// EAGAIN while other clients have their turns, and EBUSY while a process on the server's node can map it for writing.
-    Permit { opening: u64, writes: bool },
+    Permit {
+        opening: u64,
+        writes: bool,
+        /// Whether the client knows [`FileAnswer::Grown`].
+        #[serde(default)]
+        wants_sizes: bool,
+    },
     /// Ends a permit. With `leaves`, the client cannot map the file for writing any more.
-    GiveBack { node: u64, leaves: bool },
-    /// Waits a moment for permits that the client is to give back.
+    GiveBack {
+        node: u64,
+        leaves: bool,
+        /// Whether it has no mapping of the file any more.
+        #[serde(default)]
+        is_closed: bool,
+    },
+    /// Waits a moment for permits that the client is to give back, or for new sizes. It confirms the last ones.
     AwaitRecalls,
     /// The offset of an opening, after an lseek(2) if there is one. The client has a copy of it from now on.
     Offset { opening: u64, seek: Option<u64> },
@@ -335,6 +347,8 @@ pub enum FileAnswer {
     Delegated(Stamp),
     /// A record lock of the process with this PID in the nest. The lock of a description has -1.
     LockOf(RangeLock, i32),
+    /// Mapped nodes to which other clients have added pages, with their sizes.
+    Grown(Vec<(u64, u64)>),
 }
 
 /// A time in seconds since 1970, and nanoseconds.

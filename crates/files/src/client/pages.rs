@@ -167,9 +167,13 @@ impl Pages {
     /// That may wait for a read of the last page. But such a read shows that the kernel knows of the page. The caller's own
     /// read reaches as far as `read_end`.
     pub fn follow_size(&self, size: u64, read_end: u64, raise: impl FnOnce() + Send + 'static) {
-        if std::mem::replace(&mut lock(&self.state).size, size) == size {
-            return;
+        if std::mem::replace(&mut lock(&self.state).size, size) != size {
+            self.raise_size(size, read_end, raise);
         }
+    }
+
+    /// The same for a file that is known to have grown.
+    pub fn raise_size(&self, size: u64, read_end: u64, raise: impl FnOnce() + Send + 'static) {
         let (tell, done) = std::sync::mpsc::channel::<()>();
         crate::spawn("size", move || {
             raise();

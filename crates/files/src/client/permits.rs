@@ -41,6 +41,13 @@ pub(super) struct OpenFiles {
     wished_at: Option<Instant>,
 }
 
+impl OpenFiles {
+    /// For a caller that counts as a handle itself.
+    fn is_closed(&self, node: u64) -> bool {
+        self.handles.get(&node) == Some(&[1, 0])
+    }
+}
+
 impl View {
     /// For a read of `length` bytes into the page cache. It waits for the permit, if the file is mapped.
     ///
@@ -108,7 +115,7 @@ impl View {
             .filter(|it| is_writer && it.set_writer(true))
             .cloned();
         drop(files);
-        too_weak.inspect(|pages| self.give_back(node, pages, false));
+        too_weak.inspect(|pages| _ = self.give_back(node, pages, false));
     }
 
     /// The permit ends with the last handle, and with the last one that has O_RDWR.
@@ -124,9 +131,9 @@ impl View {
             // This stands for a handle, so that a new one meets the same pages.
             files.handles.entry(node).or_default()[0] += 1;
             drop(files);
-            self.give_back(node, &pages, false);
+            let was_closed = self.give_back(node, &pages, false);
             files = lock(&self.files);
-            if pages.may_be_cached() {
+            if pages.may_be_cached() || !was_closed && files.is_closed(node) {
                 drop(files);
                 return self.count_close(node, false);
             }
@@ -211,27 +218,40 @@ impl View {
         (writes, read_end): (bool, u64),
         mut gives_up: &dyn Fn() -> bool,
     ) -> Result<()> {
-        let opening = self.opening(handle);
-        let FileAnswer::Number(size) = self
-            .lanes
-            .ask(None, FileCall::Permit { opening, writes }, &mut gives_up)?
-        else {
+        let call = FileCall::Permit {
+            opening: self.opening(handle),
+            writes,
+            wants_sizes: true,
+        };
+        let FileAnswer::Number(size) = self.lanes.ask(None, call, &mut gives_up)? else {
             return Err(Errno::IO);
         };
+        self.pages(node)
+            .inspect(|it| it.follow_size(size, read_end, self.raising(node, size)));
+        Ok(())
+    }
+
+    fn raising(&self, node: u64, size: u64) -> impl FnOnce() + Send + use<> {
         let devices = Vec::from_iter(self.caches.devices().of(node).map(|it| it.inbox.device.clone()));
-        let raise = move || {
+        move || {
             for device in devices {
                 dunlin_sys::fdcalls::raise_fuse_size(device.as_fd(), node, size);
             }
-        };
-        self.pages(node).inspect(|it| it.follow_size(size, read_end, raise));
-        Ok(())
+        }
     }
 
     /// Follows the server's recalls while any file is mapped.
     fn listen(self: &Arc<Self>) {
         while !self.stops_listening() {
-            let Ok(FileAnswer::Recalled(nodes)) = self.lanes.ask(None, FileCall::AwaitRecalls, &mut || false) else {
+            let answer = self.lanes.ask(None, FileCall::AwaitRecalls, &mut || false);
+            if let Ok(FileAnswer::Grown(sizes)) = &answer {
+                for &(node, size) in sizes {
+                    self.pages(node)
+                        .inspect(|it| it.raise_size(size, 0, self.raising(node, size)));
+                }
+                continue;
+            }
+            let Ok(FileAnswer::Recalled(nodes)) = answer else {
                 lock(&self.files).mapped.values().for_each(|it| it.lose_permit());
                 std::thread::sleep(RETRY_AFTER);
                 continue;
@@ -264,7 +284,7 @@ impl View {
     fn end_permit(&self, node: u64) {
         // The file may have been closed and mapped anew. That permit must not end without a sweep.
         self.count_open(node, false);
-        self.pages(node).inspect(|pages| self.give_back(node, pages, true));
+        self.pages(node).inspect(|pages| _ = self.give_back(node, pages, true));
         self.count_close(node, false);
         let wished_at = &mut lock(&self.files).wished_at;
         if wished_at.is_none_or(|at| at.elapsed() > WISH_EVERY) && self.daemon.wish(Wish::Recalls) {
@@ -272,7 +292,9 @@ impl View {
         }
     }
 
-    fn give_back(&self, node: u64, pages: &Pages, is_recalled: bool) {
+    /// Returns whether the server was told that the file is closed.
+    fn give_back(&self, node: u64, pages: &Pages, is_recalled: bool) -> bool {
+        let mut is_closed = false;
         // The inbox of the first device counts the arrivals of all.
         let await_queued = || self.caches.devices().of(node).for_each(|it| it.inbox.await_queued());
         let tell = |leaves| {
@@ -280,14 +302,21 @@ impl View {
             while pages.await_writes() {
                 await_queued();
             }
+            is_closed = lock(&self.files).is_closed(node);
+            let call = FileCall::GiveBack {
+                node,
+                leaves,
+                is_closed,
+            };
             // It fails only if the server has lost its permits.
-            let _ = self.lanes.ask(None, FileCall::GiveBack { node, leaves }, &mut || false);
+            let _ = self.lanes.ask(None, call, &mut || false);
         };
         pages.give_back(
             is_recalled,
             |offset, length| self.caches.drop_pages(node, offset, length),
             tell,
         );
+        is_closed
     }
 }
 

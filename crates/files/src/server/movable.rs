@@ -58,8 +58,10 @@ impl Server {
     pub(super) fn admit(&self, from: Slot, call: &FileCall, within: Duration) -> Result<Option<Pass<'_>>> {
         if *call == FileCall::AwaitRecalls
             && let Some(holder) = self.holder_of(from)
+            && self.permits.await_recall(&self.table, holder)
         {
-            self.permits.await_recall(&self.table, holder);
+            // A call that has a pass waits for this one.
+            return Ok(None);
         }
         let Some(movable) = &self.movable else { return Ok(None) };
         movable.tracking.await_credit(call);

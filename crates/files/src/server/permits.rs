@@ -4,11 +4,12 @@
 //! changing its owner. Its client asks again.
 
 use super::claims::Claims;
-use super::table::Table;
+use super::sizes::Sizes;
+use super::table::{Table, stat_of};
 use super::turns::{Party, Turn, Turns};
 use crate::daemon::Daemon;
 use crate::local::Inode;
-use crate::wire::FileCall;
+use crate::wire::{FileAnswer, FileCall, TERM};
 use dunlin_sys::mutex::{IgnorePoison, lock, lock_after};
 
 use rustix::io::{Errno, Result};
@@ -28,6 +29,9 @@ const HOME_WITHIN: Duration = Duration::from_secs(3);
 pub(super) struct Permits {
     pub claims: Arc<Claims>,
     files: Mutex<HashMap<Inode, Turns>>,
+    /// It may be locked after `files`.
+    sizes: Mutex<Sizes>,
+    has_sizes: Condvar,
     has_ended: Condvar,
     has_recalls: Condvar,
 }
@@ -40,6 +44,8 @@ impl Permits {
         Arc::new(Permits {
             claims: Claims::new(daemon),
             files: Mutex::default(),
+            sizes: Mutex::default(),
+            has_sizes: Condvar::new(),
             has_ended: Condvar::new(),
             has_recalls: Condvar::new(),
         })
@@ -122,16 +128,37 @@ impl Permits {
         }
     }
 
-    /// Waits a moment for a recall, unless the holder is gone.
-    pub fn await_recall(&self, table: &Table, holder: u64) {
-        drop(lock_after(&self.files, &self.has_recalls, LISTENS_FOR, |files| {
-            table.has_holder(holder) && files.values().flat_map(Turns::untold).all(|party| party.0 != holder)
-        }));
+    /// A party hears of the growth of its file from now on.
+    pub fn send_sizes(&self, file: Inode, party: Party) {
+        lock(&self.sizes).add(file, party);
     }
 
-    /// The nodes that a holder is to give back.
-    pub fn tell(&self, holder: u64) -> Vec<u64> {
-        lock(&self.files).values_mut().flat_map(|it| it.tell(holder)).collect()
+    /// Ends that.
+    pub fn end_sizes(&self, is_one: impl Fn(Party) -> bool) {
+        lock(&self.sizes).remove(is_one);
+        self.has_sizes.notify_all();
+    }
+
+    /// Waits a moment for a recall or a new size, unless the holder is gone. Returns whether there is a new size.
+    pub fn await_recall(&self, table: &Table, holder: u64) -> bool {
+        lock(&self.sizes).confirm(holder);
+        self.has_sizes.notify_all();
+        let has_grown = || lock(&self.sizes).has_news(holder);
+        drop(lock_after(&self.files, &self.has_recalls, LISTENS_FOR, |files| {
+            table.has_holder(holder)
+                && !has_grown()
+                && files.values().flat_map(Turns::untold).all(|party| party.0 != holder)
+        }));
+        has_grown()
+    }
+
+    /// The answer to [`FileCall::AwaitRecalls`].
+    pub fn tell(&self, holder: u64) -> FileAnswer {
+        let grown = lock(&self.sizes).tell(holder);
+        match grown.is_empty() {
+            true => FileAnswer::Recalled(lock(&self.files).values_mut().flat_map(|it| it.tell(holder)).collect()),
+            false => FileAnswer::Grown(grown),
+        }
     }
 
     /// The nodes for which a holder has a permit, and whether that is for writing.
@@ -157,6 +184,29 @@ impl Permits {
             }
         }
         Ok(())
+    }
+}
+
+impl CallTurn<'_> {
+    /// Carries out the call. If that adds pages, this returns when the clients that have mapped the file know of them.
+    pub fn take<T>(self, table: &Table, call: impl FnOnce() -> T) -> T {
+        let (permits, file, own) = (self.0, self.1, self.2.party);
+        if !self.2.writes || !lock(&permits.sizes).has_others(file, own) {
+            return call();
+        }
+        let size = || Some(stat_of(&table.any_node(own.1).ok()?.file).ok()?.stx_size);
+        let (before, result, after) = (size(), call(), size());
+        let Some((before, after)) = before.zip(after).filter(|it| it.0 != it.1) else {
+            return result;
+        };
+        lock(&permits.sizes).change(file, own, before, after);
+        drop(self);
+        permits.has_recalls.notify_all();
+        let waited = permits
+            .has_sizes
+            .wait_timeout_while(lock(&permits.sizes), TERM, |it| it.is_awaited(file, own));
+        waited.ignore_poison().0.end_wait(file, own);
+        result
     }
 }
 

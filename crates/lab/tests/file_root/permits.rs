@@ -44,6 +44,23 @@ fn the_node_of_a_file_and_the_others_wait_for_each_other() {
 }
 
 #[test]
+fn a_mapping_reaches_what_another_node_has_added() {
+    let (it, [mut mapper, mut writer]) = with_agents("root-permits-size", ["n2", "n3"]);
+    does(&mut mapper, &[MAPS]);
+    does(&mut writer, &["fd = os.open('pages', os.O_WRONLY)"]);
+    for grow in [
+        "os.ftruncate(fd, 1 << 20)",
+        "os.posix_fallocate(fd, 0, 1 << 20)",
+        "os.pwrite(fd, b'\\0', (1 << 20) - 1)",
+    ] {
+        does(&mut mapper, &["os.ftruncate(file.fileno(), 1)"]);
+        does(&mut writer, &[grow]);
+        does(&mut mapper, &["pages[-1] += ord('x'); pages.flush()"]);
+        assert_eq!(it.at_home("tail -c 1 pages"), "x", "{grow}");
+    }
+}
+
+#[test]
 fn a_wait_ends_with_its_process_and_a_permit_with_its_node() {
     const SIGKILL: i32 = 9;
     let (it, [mut home, mut first, mut second]) = with_agents("root-permits-end", ["n1", "n2", "n3"]);
