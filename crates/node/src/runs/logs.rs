@@ -212,14 +212,15 @@ impl Logs {
     }
 }
 
-/// Removes all logs in a directory, and then the directory if it is empty.
+/// Removes all logs in a directory, and then the directory if it is empty and no mount point.
 pub fn remove_all(directory: &Path) -> io::Result<()> {
+    use io::ErrorKind::{DirectoryNotEmpty, NotFound, ResourceBusy};
     if !directory.exists() {
         return Ok(());
     }
     all(directory)?.iter().try_for_each(|kept| remove(&kept.path))?;
     match fs::remove_dir(directory) {
-        Err(e) if !matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty) => Err(e),
+        Err(e) if !matches!(e.kind(), NotFound | DirectoryNotEmpty | ResourceBusy) => Err(e),
         _ => Ok(()),
     }
 }
