@@ -94,6 +94,13 @@ fn what_a_rebooted_node_had_is_lost_and_its_pids_are_not_given_out_again() {
     }
     lab.kill(away, 9);
     lab.until("it has ended", |rows| rows.iter().all(|row| row.pid != away));
+
+    // The rebooted node notices the reboot of another.
+    lab.move_process(news[0], "n3");
+    said(&lab.dunlin(&["lab", "off", "n3"]));
+    said(&lab.dunlin(&["lab", "on", "n3"]));
+    let lost = format!("n1: process {} (sleep) is lost", news[0]);
+    lab.until(&lost, |_| said(&lab.dunlin(&["events"])).contains(&lost));
 }
 
 #[test]

@@ -70,7 +70,13 @@ impl Heirs {
     pub(super) fn serve_introductions(self: &Arc<Self>, services: &mut Services) {
         services.add(self, |heirs, from, Introduce { nest, number }| {
             heirs.is_up_to_date(number)?;
+            let met = heirs.nest.shelf::<MetNest>().get(from.0).map_err(nest_failure)?;
             heirs.meet(from, nest).map_err(nest_failure)?;
+            if met.is_some_and(|met| met.record.number != nest) {
+                // The caller has forgotten this nest, and would not notice its end.
+                heirs.introductions.retain(|node| *node != from);
+                log("introducing the nest again", heirs.follow_members());
+            }
             Ok(heirs.remembered(from))
         });
     }
