@@ -58,8 +58,10 @@ pub struct SegmentState {
     pub manager: Slot,
     /// Whether that is this node, and it has begun to.
     pub is_managed_here: bool,
-    /// How many address spaces of this node use it.
+    /// How many address spaces of this node have shared mappings of it.
     pub processes: usize,
+    /// The length of all its private mappings that are served.
+    pub private_bytes: u64,
     /// Whether this node waits for a page, or for the confirmation of one that it has sent.
     pub is_waiting: bool,
     /// Whether this node has writes that it has not released.
@@ -179,12 +181,14 @@ impl Segments {
         let (now, mut state) = (self.now(), lock(&self.state));
         let state_of = |(id, segment): (&SegmentId, &mut Local)| {
             let (manager, is_managed_here) = segment.manager();
+            let windows = segment.spaces.iter().flat_map(|space| &space.windows);
             SegmentState {
                 id: *id,
                 pages: segment.memory.pages(),
                 manager,
                 is_managed_here,
-                processes: segment.spaces.len(),
+                processes: segment.spaces.iter().filter(|space| !space.is_private()).count(),
+                private_bytes: windows.filter(|it| it.is_private).map(|it| it.bytes).sum(),
                 has_twins: !segment.journal.known().twins.is_empty(),
                 is_waiting: segment.member.unanswered() > 0,
                 traffic: segment.traffic.read(now),

@@ -89,6 +89,7 @@ impl Node {
             start: BASE,
             bytes: BYTES,
             offset: 0,
+            is_private: false,
         };
         Faults::negotiate(&uffd).unwrap();
         Faults::Holes.register(&uffd, &window).unwrap();

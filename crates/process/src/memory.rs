@@ -7,6 +7,7 @@ pub mod dirty;
 pub mod forked;
 pub(crate) mod hugepages;
 pub(crate) mod ldt;
+pub mod marks;
 pub mod protection;
 pub mod runs;
 pub mod shared;

@@ -1,6 +1,8 @@
 //! Anonymous shared memory, as mmap(2) makes it with MAP_SHARED and MAP_ANONYMOUS, together with a descriptor for it.
 //! No system call returns such a descriptor, so it comes from `/proc/self/map_files`.
 
+pub mod mark;
+
 use rustix::fs::Mode;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 use std::fs::{File, OpenOptions};

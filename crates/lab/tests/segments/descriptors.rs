@@ -187,8 +187,29 @@ fn a_moved_descriptor_can_be_mapped_privately() {
     );
     let mut child = parent.fork("child");
     lab.move_process(child.pid, "n2");
-    run(&mut child, "own = mapped(fd, flags=2)");
-    assert_eq!(child.ask("set(own)"), "{119}");
+    run(&mut parent, "m[:] = b'a' * 9000");
+    run(&mut child, "own = mapped(fd, flags=2); own[0] = ord('c')");
+    assert_eq!(child.ask("bytes(own[:2]), bytes(own[::4096])"), "(b'ca', b'caa')");
+    let (mut forked, mut opener) = (child.fork("forked"), sharer(&lab, "n3", &workshop, "opener"));
+    run(
+        &mut opener,
+        "own = mapped(shm_open('/f', os.O_RDONLY), protection=1, flags=2)",
+    );
+    assert_eq!(opener.ask("bytes(own[::4096])"), "b'aaa'");
+    lab.signal_daemon("n2", SIGKILL);
+    lab.start_daemon("n2");
+    run(&mut parent, "os.pwrite(fd, b'b' * 9000, 0)");
+    let shown = [&mut child, &mut forked, &mut opener].map(|it| it.ask("bytes(own[::4096])"));
+    assert_eq!(shown, ["b'cbb'", "b'cbb'", "b'bbb'"]);
+
+    // This mapping is made past the C library.
+    run(&mut parent, "m[:] = b'd' * 9000");
+    run(&mut opener, "libc.syscall.restype = c_long; fd = shm_open('/f')");
+    run(
+        &mut opener,
+        "raw = view(libc.syscall(*map(c_long, [9, 0, 9000, 1, 2, fd, 0])), 9000)",
+    );
+    lab.until("it is found", |_| opener.ask("bytes(raw[::4096])") == "b'ddd'");
     let refusal = printed(&lab, &["move", &child.pid.to_string(), "n3"]);
     assert!(refusal.contains("private mapping"), "{refusal}");
 }

@@ -156,8 +156,8 @@ impl Sharing {
         self.shm.open_for_program(record.memory, self.file_of(segment)?)
     }
 
-    /// Fetches a copy of a small segment for a descriptor that arrives, as open(2) does. Nothing reports a private mapping of
-    /// it, which shows only the pages that are here.
+    /// Fetches a copy of a small segment for a new descriptor. A private mapping that is not notified shows only the pages
+    /// that are here.
     pub fn fetch_for_descriptor(&self, segment: SegmentId) {
         const MOST_BYTES: u64 = 16 << 20;
         const PAGES_AT_ONCE: u64 = 256;

@@ -271,6 +271,9 @@ impl Sharing {
         if !self.keeps(segment) {
             return Ok(false);
         }
+        if !matches!(intent, Intent::Read(_)) {
+            self.programs.mark(waiter.access.tid);
+        }
         match intent {
             Intent::Read(bytes) if bytes.start < bytes.end.min(record.bytes) => {
                 let pages = bytes.start / PAGE..bytes.end.min(record.bytes).div_ceil(PAGE);

@@ -4,6 +4,7 @@ mod attaching;
 pub mod futexes;
 mod mappings;
 pub mod obstacles;
+pub mod private;
 
 use super::nest_shm::{NestShm, describe};
 use super::table::Table;
@@ -17,17 +18,18 @@ use dunlin_nest::Nest;
 use dunlin_nest::tasks::descendants_of;
 use dunlin_pager::segments::{Segments, Window};
 use dunlin_process::files::FileId;
+use dunlin_process::memory::marks::Marker;
 use dunlin_process::memory::shared::{self, Memory, Place};
 use dunlin_process::tracee::install::Installer;
 use dunlin_proto::control::SegmentRow;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, fdinfo::FdInfo};
-use dunlin_sys::ptrace::escort::other_tracer;
 use futexes::Alarm;
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 /// A process that has segments mapped.
 struct Sharer {
@@ -52,6 +54,9 @@ pub(super) struct Programs {
     alarm: Arc<Alarm>,
     /// The processes that this module is stopping, by their PID on this machine, each with the thread that makes calls.
     injected: Mutex<BTreeMap<i32, Option<Pid>>>,
+    marker: Marker,
+    /// When to look for private mappings. `None` during a look.
+    next_look: Mutex<Option<Instant>>,
 }
 
 impl Programs {
@@ -74,6 +79,8 @@ impl Programs {
             table,
             alarm,
             injected: Mutex::default(),
+            marker: Marker::default(),
+            next_look: Mutex::new(Some(Instant::now())),
         }
     }
 
@@ -205,6 +212,23 @@ impl Programs {
         self.all().into_iter().any(has_it)
     }
 
+    /// Returns whether the process of a task is marked now.
+    pub fn mark(&self, host: i32) -> bool {
+        let marked = self.marker.mark(host);
+        marked
+            .inspect_err(|error| tracing::debug!(host, %error, "a process is not marked"))
+            .unwrap_or(false)
+    }
+
+    /// Marks the processes that have one of these files open.
+    fn mark_holders(&self, is_segment: impl Fn(Memory) -> bool) {
+        for (_, host) in self.all() {
+            if open_files(host).any(|(_, file)| is_segment(file)) && !private::is_traced(host) {
+                self.mark(host);
+            }
+        }
+    }
+
     pub fn have_mapped(&self, memory: Memory) -> bool {
         self.all()
             .into_iter()
@@ -217,12 +241,7 @@ impl Programs {
 
     /// Whether a move or a debugger traces a process that has a file open or mapped.
     pub fn is_traced_with(&self, memory: Memory) -> bool {
-        let is_traced = |host: &i32| {
-            !lock(&self.injected).contains_key(host)
-                && ProcDir::process(*host)
-                    .status()
-                    .is_ok_and(|it| other_tracer(&it).is_some())
-        };
+        let is_traced = |host: &i32| !lock(&self.injected).contains_key(host) && private::is_traced(*host);
         let has_it =
             |host| !self.places_of(host, memory).is_empty() || open_files(host).any(|(_, file)| file == memory);
         self.all()
@@ -287,5 +306,6 @@ fn window(place: &Place) -> Window {
         start: place.start,
         bytes: place.end - place.start,
         offset: place.offset,
+        is_private: !place.is_shared,
     }
 }

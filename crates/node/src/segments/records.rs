@@ -54,7 +54,7 @@ pub(super) struct KeptSpace {
 
 impl Record for KeptSpace {
     const KIND: &'static str = "segment-space";
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
 }
 
 /// The gate of this node. Its descriptor is the fanotify group.

@@ -6,6 +6,7 @@
 //! 2. The manager pauses, so that no page leaves the owner. The other nodes drop their replicas.
 //! 3. The memory becomes ordinary memory of the owner.
 
+use super::programs::private;
 use super::records::Stage;
 use super::{ANSWER_WITHIN, Sharing, ask_all};
 use crate::peers::{Request, Services, request};
@@ -250,6 +251,7 @@ impl Sharing {
 
     /// Looks at all segments. Returns the pause before the next look.
     pub(super) fn tidy(&self) -> Duration {
+        private::look(&self.programs);
         let mut pause = TIDY_EVERY;
         for state in self.engine.states() {
             let segment = state.id;
@@ -296,7 +298,7 @@ impl Sharing {
             .next()
             .or((!is_nameless && members.len() > 1).then(|| self.heir_among(&members)));
         if let Some(owner) = owner {
-            // A fetch takes the copies of all other nodes away, and their private mappings would show holes.
+            // A fetch takes the copies of all other nodes away, and a private mapping that is not attached yet would show holes.
             let (is_shared, table) = (users.next().is_some(), self.peers.members.table());
             let has_readers = is_shared && members.values().all(|it| it.users != SegmentUsers::Mappings);
             let others = members

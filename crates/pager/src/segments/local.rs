@@ -31,6 +31,8 @@ use std::sync::Arc;
 
 /// Messages about so many pages may wait for the end of a [`Stall`]. Their senders repeat those that are dropped.
 const MAX_POSTPONED: u64 = 2048;
+/// How many pages one fault of a private mapping maps, if they are here.
+const MAPPED_AHEAD: u64 = 256;
 
 pub(super) struct Local {
     id: SegmentId,
@@ -126,6 +128,12 @@ impl Local {
         uffd.wake_all().map_err(io::Error::other)?;
         let key = self.common.watch(&uffd)?;
         self.spaces.push(Space::new(key, uffd, windows, label));
+        if self.spaces.last().is_some_and(Space::is_private) && self.stall.is_none() {
+            // It may have filled holes with zeros before it was found.
+            for pages in self.member.runs(usize::MAX, |access| access.is_none()) {
+                self.memory.punch(pages)?;
+            }
+        }
         self.protect_new_spaces();
         self.act(now, None)
     }
@@ -225,6 +233,7 @@ impl Local {
                 Event::Fault { address, write, kind } => match space.faulted(address) {
                     // The file has grown on this node only.
                     Some(page) if page >= self.memory.pages() => drop(space.poison(page)),
+                    Some(page) if space.is_private() => self.private_fault(now, index, page),
                     Some(page) if write || kind == FaultKind::WriteProtect => self.write_fault(now, page)?,
                     Some(page) => self.member.fault(now, page, Access::Read),
                     None => {}
@@ -244,6 +253,15 @@ impl Local {
                 .keep(&space.label, self.id, &space.windows, &space.uffd);
         }
         self.act(now, None)
+    }
+
+    fn private_fault(&mut self, now: Now, index: usize, page: u64) {
+        let ahead = page + 1..self.memory.pages().min(page + MAPPED_AHEAD);
+        let here = ahead.take_while(|next| self.member.access(*next).is_some());
+        if let Some(last) = here.last().filter(|_| self.stall.is_none()) {
+            self.spaces[index].map((page + 1..last + 1).into(), false);
+        }
+        self.member.fault(now, page, Access::Read);
     }
 
     fn add_child(&mut self, parent: usize, uffd: Uffd) -> io::Result<()> {

@@ -15,6 +15,9 @@ pub struct Window {
     pub bytes: u64,
     /// The offset in the segment.
     pub offset: u64,
+    /// Whether it was made with MAP_PRIVATE. The windows of one userfaultfd agree in this.
+    #[serde(default)]
+    pub is_private: bool,
 }
 
 impl Window {
@@ -34,6 +37,7 @@ impl Window {
             start: to + (start - from),
             bytes: end - start,
             offset: self.offset + (start - self.start),
+            ..*self
         })
     }
 }
@@ -103,6 +107,11 @@ impl Space {
         }
     }
 
+    /// A private mapping only reads the segment: the kernel copies a page before the process writes it.
+    pub(super) fn is_private(&self) -> bool {
+        self.windows.first().is_some_and(|window| window.is_private)
+    }
+
     /// Reads waiting messages. Changes of the address space come before the faults, which may follow from them.
     pub(super) fn read(&self) -> Result<Vec<Event>, UffdError> {
         let mut events = Vec::new();
@@ -122,7 +131,7 @@ impl Space {
 
     /// Extends the window before an address, because mremap(2) does not report that a mapping grows. Returns the offset.
     fn grow_to(&mut self, address: u64) -> Option<u64> {
-        if self.uffd.write_protect(address, PAGE, true).is_err() {
+        if self.uffd.write_protect(address, PAGE, !self.is_private()).is_err() {
             // The mapping is gone, or the message about its new place is still to come.
             let _ = self.uffd.wake(address, PAGE);
             return None;
@@ -147,6 +156,9 @@ impl Space {
 
     /// Makes writes to pages faults.
     pub(super) fn protect(&self, run: PageRun) -> Outcome {
+        if self.is_private() {
+            return Outcome::Done;
+        }
         let mut places: Vec<_> = self.places(run).collect();
         while let Some((address, bytes)) = places.pop() {
             match self.uffd.write_protect(address, bytes, true) {
@@ -179,7 +191,7 @@ impl Space {
 
     /// Returns whether the first page is newly mapped.
     fn map_at(&self, address: u64, bytes: u64, may_write: bool) -> bool {
-        let mapped = match may_write {
+        let mapped = match may_write || self.is_private() {
             true => self.uffd.map_existing(address, bytes),
             false => self.uffd.map_protected(address, bytes),
         };

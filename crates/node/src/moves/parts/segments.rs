@@ -141,6 +141,7 @@ fn windows(space: &Space, wanted: SegmentId) -> Vec<Window> {
             start: mapping.start,
             bytes: mapping.end - mapping.start,
             offset,
+            is_private: false,
         }),
         _ => None,
     };

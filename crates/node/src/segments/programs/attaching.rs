@@ -73,6 +73,9 @@ impl Programs {
 
     /// Attaches all processes that have the memory mapped.
     pub fn attach_all(&self, record: &KeptSegment) -> Result<(), CaptureError> {
+        if let Memory::File(_) = record.memory {
+            self.mark_holders(|file| file == record.memory);
+        }
         self.in_each(record, |thread| {
             if shim::switch_on(thread)? {
                 shim::restart_calls(thread)?;
@@ -186,7 +189,7 @@ impl Programs {
         // All calls come first. Once a mapping is registered, they may wait for a message that nobody reads yet.
         let mut windows = Vec::new();
         for place in places {
-            if !place.may_write(thread.host) {
+            if place.is_shared && !place.may_write(thread.host) {
                 make_writable(thread, record, self.shm.name_of(record.memory), place)?;
             }
             if let Memory::SystemV(_) = record.memory
@@ -247,7 +250,7 @@ fn faults_of(memory: Memory) -> Faults {
 }
 
 /// Whether a mapping is served as a segment. The pager of a move does not ask for write protection.
-fn is_attached(host: i32, place: &Place) -> io::Result<bool> {
+pub(super) fn is_attached(host: i32, place: &Place) -> io::Result<bool> {
     let listing = space::listing(&ProcDir::process(host))?;
     let found = listing.iter().find(|(mapping, _)| mapping.start == place.start);
     Ok(found.is_some_and(|(_, flags)| flags.contains(b"um") && flags.contains(b"uw")))

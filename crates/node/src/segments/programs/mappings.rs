@@ -3,6 +3,7 @@
 //! A new mapping of a segment must be attached before the program uses it. So the caller is stopped, and makes its call
 //! under our control. The kernel still checks its rights. If this daemon dies meanwhile, the caller repeats the call.
 
+use super::private::is_traced;
 use super::{Programs, file_at};
 use crate::calls::Call;
 use crate::segments::PATIENCE;
@@ -19,6 +20,7 @@ use std::time::{Duration, Instant};
 
 const MADV_DONTNEED_LOCKED: u64 = 24;
 const MAP_POPULATE: u64 = 0x8000;
+const MAP_SHARED: u64 = 1;
 
 impl Programs {
     /// Answers mmap(2), shmat(2) or shmdt(2). `Ok` means that the call is answered, or that the kernel may carry it out.
@@ -36,6 +38,8 @@ impl Programs {
             return self.make_call(call, host, |thread| self.detach(thread, call.number(0)));
         }
         match self.table.pin(record.segment, FOR_CALL) {
+            // It has the pages that open(2) has fetched.
+            _ if !is_shared(call) && is_traced(host) => Ok(()),
             Some(Stage::Adopting | Stage::Joining | Stage::Shared) => {
                 self.make_call(call, host, |thread| self.map(thread, call, &record))
             }
@@ -85,7 +89,8 @@ impl Programs {
 
     /// Makes a call of mmap(2) or shmat(2), and attaches the new mapping. After an error, there is no such mapping.
     fn map(&self, thread: &Injection<'_>, call: &Call, record: &KeptSegment) -> Result<i64, CaptureError> {
-        if !shim::switch_on(thread)?
+        if is_shared(call)
+            && !shim::switch_on(thread)?
             && let Some(why) = shim::obstacle(thread.host)
         {
             return Err(refused(why));
@@ -103,7 +108,8 @@ impl Programs {
             return Ok(result);
         };
         let bytes = bytes.next_multiple_of(PAGE);
-        let mut places = self.places_of(thread.host, record.memory);
+        let mut places = self.places(thread.host);
+        places.retain(|place| place.memory == record.memory && place.is_shared == is_shared(call));
         places.retain(|place| place.start < start + bytes && start < place.end);
         if let Err(error) = self.attach_places(thread, record, &places) {
             thread.call(nr::MUNMAP, &[start, bytes])?;
@@ -129,4 +135,8 @@ impl Programs {
         });
         places
     }
+}
+
+fn is_shared(call: &Call) -> bool {
+    call.nr != nr::MMAP || call.number(3) & MAP_SHARED != 0
 }

@@ -62,8 +62,15 @@ impl Served<'_> {
             tracing::warn!(%segment, "a program cannot open a file in /dev/shm that another node has locked");
             return Err(Errno::BUSY);
         }
-        // A private mapping shows the store without a page fault. shm_open(3), which has O_NOFOLLOW, is for shared ones.
-        if flags.intersects(OFlags::NOFOLLOW | OFlags::WRONLY) || flags.contains(OFlags::RDWR) && is_mapped() {
+        if flags.contains(OFlags::WRONLY) {
+            return Ok(());
+        }
+        let is_marked = self.sharing.programs.mark(self.thread);
+        // execve(2) and dlopen(3) map a file unseen. shm_open(3), which has O_NOFOLLOW, is mostly for shared mappings.
+        if flags.contains(OFlags::NOFOLLOW) || flags.contains(OFlags::RDWR) && is_mapped() {
+            if !is_marked && !flags.contains(OFlags::RDWR) {
+                self.sharing.fetch_for_descriptor(segment);
+            }
             return Ok(());
         }
         let length = store::extent_of(file).ok_or(Errno::AGAIN)?.length;
