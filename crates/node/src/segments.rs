@@ -12,6 +12,7 @@
 //! Init has copies of all descriptors. If this daemon dies, programs wait at the next page that is elsewhere, and the
 //! next daemon goes on.
 
+mod deaths;
 mod forecast;
 mod gate;
 pub(crate) mod handover;
@@ -33,6 +34,7 @@ pub use served::{GrowSegment, SetExtent};
 pub use union::{ListShm, ProbeShm, changes::ChangeShm};
 
 use crate::basics::Basics;
+use crate::home::introductions::Introductions;
 use crate::ipc::requests::Attached;
 use crate::peers::{PeerError, Peers, Request, Services};
 use crate::relays::Relays;
@@ -75,6 +77,7 @@ pub struct Sharing {
     here: Slot,
     nest: Nest,
     peers: Arc<Peers>,
+    introductions: Arc<Introductions>,
     engine: Arc<Segments>,
     shm: Arc<NestShm>,
     table: Arc<Table>,
@@ -165,6 +168,7 @@ impl Sharing {
         Ok(Arc::new(Sharing {
             union: shm.is_served().then(union).map(Arc::new),
             names,
+            introductions: basics.introductions.clone(),
             here,
             nest,
             peers,
@@ -196,7 +200,7 @@ impl Sharing {
     /// Starts the threads that look after the segments.
     pub(crate) fn follow(self: &Arc<Self>) -> io::Result<()> {
         self.programs.follow()?;
-        self.table.repeat("segment heirs", self, None, Sharing::follow_deaths)?;
+        self.table.repeat("segment heirs", self, None, deaths::follow)?;
         let (bell, rings) = sync_channel(1);
         let _ = self.upkeep.set(bell);
         self.table.repeat("segment upkeep", self, Some(rings), Sharing::tidy)?;

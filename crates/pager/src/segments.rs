@@ -23,7 +23,7 @@ pub use message::SegmentMsg;
 pub use space::{Faults, Window};
 
 use crate::bell::Bell;
-use dunlin_cluster::segment::{Access, Manager, Now};
+use dunlin_cluster::segment::{Access, Manager, Now, Origin};
 use dunlin_proto::control::SegmentTraffic;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::mutex::lock;
@@ -204,6 +204,25 @@ impl Segments {
             report(*id, segment.lose(now, node, heir));
         }
         self.finish(&mut state);
+    }
+
+    /// A node has lost a segment in a reboot. If it has managed the segment, it must take it over again.
+    pub fn lose_nest(&self, id: SegmentId, node: Slot) {
+        self.with_segment(id, |segment, now| {
+            segment.lose(now, node, node).map(|()| segment.forgive(node))
+        });
+    }
+
+    /// The greatest turn of any page in which this node has taken part.
+    pub fn last_turn(&self, id: SegmentId) -> u64 {
+        let last = |segment: &Local| segment.journal.known().held.iter().map(|(_, held)| held.turn).max();
+        lock(&self.state).segments.get(&id).and_then(last).unwrap_or(0)
+    }
+
+    /// Whether a segment was made in this nest, which then has the pages that were never sent.
+    pub fn is_maker(&self, id: SegmentId) -> bool {
+        let is_made_here = |segment: &Local| matches!(segment.journal.known().origin, Some(Origin::Maker(_)));
+        lock(&self.state).segments.get(&id).is_some_and(is_made_here)
     }
 
     /// These nodes live. Those that had died are back, and have lost everything.

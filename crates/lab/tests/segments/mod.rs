@@ -279,6 +279,31 @@ fn another_node_manages_the_memory_of_a_dead_one() {
     }
 }
 
+/// Of two nodes, none is called dead.
+#[test]
+fn memory_outlives_the_reboot_of_its_manager_and_of_a_member() {
+    let options = Options {
+        nodes: 2,
+        ..Options::default()
+    };
+    let (lab, workshop) = (Lab::up("segment-reboot", &options), Workshop::new("segment-reboot"));
+    let [mut one, mut two] = ["n1", "n2"].map(|node| sharer(&lab, node, &workshop, node));
+    run(&mut one, "a = shm_create('/a', 1); a[0] = 1");
+    run(
+        &mut two,
+        "b = shm_create('/b', 1); b[0] = 5; a = mapped(shm_open('/a'))",
+    );
+    run(&mut one, "b = mapped(shm_open('/b'))");
+    assert_eq!([one.ask("a[0], b[0]"), two.ask("a[0], b[0]")], ["(1, 5)"; 2]);
+    for verb in ["off", "on"] {
+        let output = lab.dunlin(&["lab", verb, "n1"]);
+        assert!(output.status.success(), "{output:?}");
+    }
+    run(&mut two, "a[0] += 1; b[0] += 1");
+    let mut later = sharer(&lab, "n1", &workshop, "later");
+    assert_eq!(later.ask("[mapped(shm_open(it))[0] for it in ('/a', '/b')]"), "[2, 6]");
+}
+
 /// The outcomes that x86 forbids must not be seen between nodes either.
 #[test]
 fn programs_see_the_order_that_x86_promises() {

@@ -207,6 +207,7 @@ impl Heirs {
         }
         if known.is_some() {
             self.events.record(&What::Reborn(self.peers.name(node)));
+            self.introductions.note_reboot(node);
             self.lose(node);
         }
         shelf.keep(node.0, &MetNest { number: nest }, &[])

@@ -3,9 +3,10 @@
 use crate::peers::Peers;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 /// The nodes that know the nest of this one.
 #[derive(Debug, Default)]
@@ -13,12 +14,26 @@ pub struct Introductions {
     known_by: Mutex<BTreeSet<Slot>>,
     /// Whether the nest is introduced at all. It is not where a test has movers without daemons.
     has_begun: AtomicBool,
+    /// When other nodes last introduced a nest in place of an earlier one.
+    reboots: Mutex<BTreeMap<Slot, Instant>>,
 }
 
 impl Introductions {
     /// From now on, only the nodes that are added know the nest.
     pub(crate) fn begin(&self) {
         self.has_begun.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn note_reboot(&self, node: Slot) {
+        lock(&self.reboots).insert(node, Instant::now());
+    }
+
+    pub(crate) fn rebooted_since(&self, since: Instant) -> Vec<Slot> {
+        let all = lock(&self.reboots);
+        all.iter()
+            .filter(|(_, at)| **at >= since)
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     pub(crate) fn add(&self, node: Slot) {

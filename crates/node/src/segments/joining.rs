@@ -6,14 +6,13 @@
 
 use super::nest_shm::{Name, describe, plain_facts};
 use super::records::Stage;
-use super::table::{FOR_MOVE, Row};
+use super::table::FOR_MOVE;
 use super::union::{Claim, Silence, Subject};
 use super::upkeep::TidySegments;
-use super::{ANSWER_WITHIN, Sharing};
+use super::{ANSWER_WITHIN, Sharing, deaths};
 use crate::failure::failure;
 use crate::peers::{Request, Services, request};
 use dunlin_cluster::segment::Access;
-use dunlin_cluster::succession::Succession;
 use dunlin_files::shm::store;
 use dunlin_files::shm::wire::{EntryFacts, Label};
 use dunlin_nest::shm;
@@ -21,16 +20,10 @@ use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::PAGE;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
-
-/// How often to look for nodes that have died.
-const DEATHS_EVERY: Duration = Duration::from_millis(100);
-/// Each manager has 2 to the power of this many turns for a page.
-const TURNS: u32 = 40;
 
 /// Tells the manager that the sender is about to use a segment.
 #[derive(Debug, Serialize, Deserialize)]
@@ -103,6 +96,10 @@ fn ended() -> io::Error {
 impl Sharing {
     pub(super) fn serve_joins(self: &std::sync::Arc<Self>, services: &mut Services) {
         services.add(self, |sharing, from, JoinSegment { segment, is_served }| {
+            // It must not get pages that would then be written off with its old nest.
+            if deaths::rebooted(sharing, segment).contains(&from) {
+                return Ok(None);
+            }
             sharing.table.with(segment, |row| row.joined_at = Instant::now());
             let is_shared = matches!(
                 sharing.table.pin(segment, Duration::ZERO),
@@ -327,58 +324,12 @@ impl Sharing {
         true
     }
 
-    /// Tells the segments which nodes are dead. Returns the pause before the next call.
-    pub(super) fn follow_deaths(&self) -> Duration {
-        let table = self.peers.members.table();
-        let living = Succession::of(&table);
-        let nodes = || table.nodes.iter().map(|node| node.slot);
-        let first_turn = table.number << TURNS;
-        if !living.is_living(self.here) {
-            self.isolate(nodes(), first_turn);
-            return DEATHS_EVERY;
-        }
-        self.engine.forgive(nodes().filter(|node| living.is_living(*node)));
-        for node in nodes().filter(|node| !living.is_living(*node)) {
-            self.engine.lose(node, living.keeper(node));
-        }
-        for state in self.engine.states() {
-            let segment = state.id;
-            if state.is_managed_here || self.table.with(segment, |row| row.is_member()) != Some(true) {
-                continue;
-            }
-            if state.manager == self.here {
-                self.take_over(segment, first_turn);
-            } else if state.manager != segment.manager
-                && let Some(shape) = self.shape_of(segment)
-            {
-                let _ = self
-                    .peers
-                    .ask_within(state.manager, &ManageSegment { segment, shape }, ANSWER_WITHIN);
-            }
-        }
-        DEATHS_EVERY
-    }
-
-    /// The others have called this node dead, and go on without its pages. Its processes keep what is here.
-    fn isolate(&self, nodes: impl Iterator<Item = Slot>, first_turn: u64) {
-        let others: Vec<Slot> = nodes.filter(|node| *node != self.here).collect();
-        for state in self.engine.states() {
-            let isolate = |row: &mut Row| std::mem::replace(&mut row.is_isolated, true);
-            if self.table.with(state.id, isolate) == Some(false) {
-                others.iter().for_each(|node| self.engine.lose(*node, self.here));
-                if state.manager != self.here {
-                    self.engine.take_over(state.id, first_turn, BTreeSet::from([self.here]));
-                }
-            }
-        }
-    }
-
-    /// Manages a segment whose manager has died, as soon as all living nodes have told whether they have it.
-    fn take_over(&self, segment: SegmentId, first_turn: u64) {
-        if let Some(members) = self.poll(segment) {
-            let members = members.into_keys().collect();
-            tracing::info!(%segment, ?members, "this node manages shared memory whose manager has died");
-            self.engine.take_over(segment, first_turn, members);
+    /// Has a node join a segment as its manager, unless it has the segment.
+    pub(super) fn appoint(&self, manager: Slot, segment: SegmentId) {
+        if let Some(shape) = self.shape_of(segment) {
+            let _ = self
+                .peers
+                .ask_within(manager, &ManageSegment { segment, shape }, ANSWER_WITHIN);
         }
     }
 }

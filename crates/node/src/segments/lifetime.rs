@@ -151,6 +151,8 @@ impl Sharing {
         let grow = |row: &mut Row| match bytes.saturating_sub(row.record.bytes) {
             _ if !row.is_member() || row.is_closing => Err(Errno::AGAIN.into()),
             0 => Ok(()),
+            // The new pages would belong to an earlier nest of this node.
+            _ if segment.manager == self.here && !self.engine.is_maker(segment) => Err(Errno::IO.into()),
             more if !self.shm.serves(row.record.memory) || self.check_room(0, more).is_err() => {
                 Err(Errno::NOSPC.into())
             }

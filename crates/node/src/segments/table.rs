@@ -28,6 +28,8 @@ pub(super) struct Row {
     pub(super) joined_at: Instant,
     /// When a process that uses it last left this node.
     pub(super) departed_at: Instant,
+    /// The reboots of other nodes before this time are dealt with.
+    pub(super) reboots_until: Instant,
     /// The manager is just asking the other nodes to end the segment.
     pub(super) is_closing: bool,
     /// The other nodes use it without this one, because they have called this one dead.
@@ -63,6 +65,7 @@ impl Table {
             pinned_until: now + FOR_CALL,
             joined_at: now,
             departed_at: now,
+            reboots_until: now,
             is_closing: false,
             is_isolated: false,
             is_reported: false,

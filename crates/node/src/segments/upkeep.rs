@@ -46,6 +46,9 @@ pub(super) struct SegmentUse {
     has_name: Option<bool>,
     #[serde(default)]
     users: SegmentUsers,
+    /// The greatest turn in which the node has taken part.
+    #[serde(default)]
+    pub(super) last_turn: u64,
 }
 
 /// How the processes of a node use a segment.
@@ -166,6 +169,7 @@ impl Sharing {
         let (is_pinned, users) = (self.is_pinned(segment), self.users(&state));
         let found = SegmentUse {
             users,
+            last_turn: self.engine.last_turn(segment),
             unused: (!is_pinned && users == SegmentUsers::Nobody).then(|| self.engine.held(segment)),
             has_name: (record.stage != Stage::Joining).then(has_name),
         };
@@ -181,6 +185,12 @@ impl Sharing {
             (!runs.is_empty() && !stays()).then_some((state.id, runs))
         };
         self.engine.states().into_iter().filter_map(held).collect()
+    }
+
+    /// Whether a node has a segment. `None` if it does not answer.
+    pub(super) fn is_member_on(&self, node: Slot, segment: SegmentId) -> Option<bool> {
+        let reply = self.peers.ask_within(node, &GetSegmentUse { segment }, ANSWER_WITHIN);
+        Some(reply.ok()?.is_some())
     }
 
     /// How the living members use a segment. `None` if a node does not answer.
@@ -258,13 +268,7 @@ impl Sharing {
             let Some((stage, is_isolated)) = self.table.with(segment, |row| (row.record.stage, row.is_isolated)) else {
                 continue;
             };
-            let is_unknown = || {
-                matches!(
-                    self.peers
-                        .ask_within(state.manager, &GetSegmentUse { segment }, ANSWER_WITHIN),
-                    Ok(None)
-                )
-            };
+            let is_unknown = || self.is_member_on(state.manager, segment) == Some(false);
             if stage == Stage::Ending {
                 if let Err(error) = self.end(segment) {
                     tracing::warn!(%segment, %error, "a segment has not ended yet");
