@@ -18,6 +18,7 @@ use std::os::fd::{AsFd, OwnedFd};
 /// The beginning of the extended attributes that programs do not see.
 pub(super) const OWN_ATTRIBUTES: &str = "trusted.dunlin.";
 const LABEL: &str = "trusted.dunlin.label";
+const IDENTITY: &str = "trusted.dunlin.identity";
 /// The beginning of the names that belong to one node, such as those of a move.
 const HIDDEN: &str = ".dunlin-";
 /// The beginning of the name of a copy that is not complete.
@@ -95,7 +96,7 @@ impl Store {
     }
 
     /// Makes a [stub](Label::Stub), open for reading and writing.
-    pub fn make_stub(&self, path: &[u8], access: &EntryAccess) -> Result<OwnedFd> {
+    pub fn make_stub(&self, path: &[u8], facts: &EntryFacts) -> Result<OwnedFd> {
         let file = fs::openat(
             &self.0,
             ".",
@@ -103,7 +104,8 @@ impl Store {
             Mode::empty(),
         )?;
         set_label(&file, &Label::Stub(path.to_vec()))?;
-        imitate(&file, access).map(|()| file)
+        give_identity(&file, &facts.identity)?;
+        imitate(&file, &facts.access).map(|()| file)
     }
 
     /// Makes a public copy of another node's directory or symbolic link, unless the path exists.
@@ -151,7 +153,15 @@ impl EntryFacts {
                 true => fs::readlinkat(file, "", Vec::new())?.into_bytes(),
                 false => Vec::new(),
             },
+            identity: given_identity(file)
+                .or_else(|| Some(handle_of(file).ok()?.1))
+                .unwrap_or_default(),
         })
+    }
+
+    /// Whether they may be those of the file with an identity.
+    pub fn may_be(&self, identity: &[u8]) -> bool {
+        self.identity.is_empty() || identity.is_empty() || self.identity == identity
     }
 
     /// The type of the inode.
@@ -285,6 +295,16 @@ pub fn label_of(file: &impl AsFd) -> Result<Option<Label>> {
         Err(Errno::NODATA) => Ok(None),
         length => form::decode(&value[..length?]).map(Some).map_err(errno),
     }
+}
+
+/// The [identity](EntryFacts::identity) of a file that was made for one of another node.
+pub fn given_identity(file: &impl AsFd) -> Option<Vec<u8>> {
+    extended(file, Some(IDENTITY.as_bytes())).ok()
+}
+
+/// Sets what [`given_identity`] returns.
+pub fn give_identity(file: &impl AsFd, identity: &[u8]) -> Result<()> {
+    fs::setxattr(link_of(file), IDENTITY, identity, XattrFlags::empty())
 }
 
 /// The extent of a segment.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The version of calls, answers and labels.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 /// The daemon's socket in the state directory.
 pub const SOCKET_NAME: &str = "shm.sock";
 /// The size limit of a call.
@@ -70,6 +70,9 @@ pub struct EntryFacts {
     pub extent: FileExtent,
     /// The target of a symbolic link.
     pub target: Vec<u8>,
+    /// Tells a file from later ones with its path. Its stubs and replicas have the same. Empty if that is unknown.
+    #[serde(default)]
+    pub identity: Vec<u8>,
 }
 
 /// A change of attributes other than the size.

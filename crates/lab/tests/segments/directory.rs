@@ -206,4 +206,15 @@ fn a_path_descriptor_leads_to_no_later_file_of_a_closed_directory() {
         let read = agent.ask("open(f'/proc/self/fd/{path}').read()");
         assert!(read.contains("Stale"), "{read}");
     }
+
+    // A user is given descriptors of files in the closed directory. Root opens one of the later files.
+    run(&mut one, "assert not sh('echo given | tee d/a d/b >d/c')");
+    run(
+        &mut two,
+        "paths = [os.open('/dev/shm/d/' + it, os.O_PATH) for it in 'abc']",
+    );
+    run(&mut one, "assert not sh('rm d/b d/c; echo secret | tee d/b >d/c')");
+    assert_eq!(two.ask("sh('cat d/c')"), "'secret'");
+    let read = "subprocess.run(['cat', f'/proc/self/fd/{it}'], pass_fds=[it], user=7, capture_output=True).stdout";
+    assert_eq!(two.ask(&format!("[{read} for it in paths]")), r"[b'given\n', b'', b'']");
 }

@@ -250,7 +250,7 @@ impl Sharing {
         }
         let is_unused = |stub: &&OwnedFd| self.shm.memory_of(stub).is_ok_and(|memory| !self.has(memory));
         let made = match facts {
-            Some(facts) => self.shm.make_served(&facts.access, shape.bytes, stub.filter(is_unused)),
+            Some(facts) => self.shm.make_served(&facts, shape.bytes, stub.filter(is_unused)),
             None => self.names.memory_for(name.as_ref(), shape.bytes),
         };
         let made = made.map_err(|error| not_made(name.as_ref(), &error));

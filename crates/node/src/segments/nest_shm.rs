@@ -112,6 +112,7 @@ pub(super) fn plain_facts(owner: (u32, u32), mode: u32, length: u64, modified: F
             ..FileExtent::default()
         },
         target: Vec::new(),
+        identity: Vec::new(),
     }
 }
 

@@ -7,7 +7,7 @@ mod opening;
 pub use content::{GrowSegment, SetExtent};
 
 use super::records::Stage;
-use super::union::{Claim, Subject, Union};
+use super::union::{Claim, Silence, Subject, Union};
 use super::{PATIENCE, Sharing};
 use crate::calls::Crew;
 use crate::peers::Services;
@@ -129,10 +129,23 @@ impl<'a> Served<'a> {
 
     fn subject(&self, file: &OwnedFd) -> Result<Subject> {
         match store::label_of(file)? {
-            Some(Label::Stub(path)) => Ok(Subject::Path(path)),
+            Some(Label::Stub(path)) => self.check_stub(file, &path).map(|()| Subject::Path(path)),
             Some(Label::Public) => self.sharing.shm.store.path_of(file).map(Subject::Path),
             _ => self.segment(file).map(Subject::Segment),
         }
+    }
+
+    /// A stub leads to a later file with its path only for a caller who could look that path up.
+    fn check_stub(&self, stub: &OwnedFd, path: &[u8]) -> Result<()> {
+        let directory = store::split(path).0;
+        let enter = || self.sharing.shm.store.open(&store::join(directory, b".")).is_ok();
+        if directory.is_empty() || self.rights()?.lend(enter).map_err(errno)? {
+            return Ok(());
+        }
+        let identity = store::given_identity(stub).unwrap_or_default();
+        let survey = self.union.survey(&Subject::Path(path.to_vec()), Silence::Endured)?;
+        let is_same = survey.facts().is_some_and(|it| it.may_be(&identity));
+        is_same.then_some(()).ok_or(Errno::STALE)
     }
 
     /// The segment of a file, unless that is ending.

@@ -116,11 +116,15 @@ impl Server {
         let mut inodes = lock(&self.inodes);
         let is_unused = |file: &OwnedFd| matches!(label_of(file), Ok(Some(Label::Stub(_))));
         let fits = |stub: &&Stub| {
-            stub.path == path && stub.facts.access == facts.access && stub.above == above && is_unused(&stub.file)
+            stub.path == path
+                && stub.facts.access == facts.access
+                && facts.may_be(&stub.facts.identity)
+                && stub.above == above
+                && is_unused(&stub.file)
         };
         let file = match inodes.stubs.values().rfind(fits) {
             Some(stub) => stub.file.clone(),
-            None => Arc::new(self.store.make_stub(&path, &facts.access)?),
+            None => Arc::new(self.store.make_stub(&path, &facts)?),
         };
         if inodes.stubs.len() >= MAX_STUBS {
             inodes.stubs.pop_first();

@@ -3,7 +3,7 @@
 use super::{Name, NestShm, Opened};
 use dunlin_files::shm::service::ShmMount;
 use dunlin_files::shm::store;
-use dunlin_files::shm::wire::{EntryAccess, EntryFacts, Label};
+use dunlin_files::shm::wire::{EntryFacts, Label};
 use dunlin_process::files::FileId;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_sys::mutex::lock;
@@ -89,15 +89,16 @@ impl NestShm {
     }
 
     /// Makes the memory of a replica of the service. The kernel has checked the rights of a stub, so those must be right.
-    pub fn make_served(&self, access: &EntryAccess, bytes: u64, stub: Option<&OwnedFd>) -> io::Result<Opened> {
+    pub fn make_served(&self, facts: &EntryFacts, bytes: u64, stub: Option<&OwnedFd>) -> io::Result<Opened> {
         let fits = |stub: &&OwnedFd| {
             matches!(store::label_of(stub), Ok(Some(Label::Stub(_))))
-                && EntryFacts::of(stub).is_ok_and(|it| it.access == *access)
+                && EntryFacts::of(stub).is_ok_and(|it| it.access == facts.access)
         };
         let file = File::from(
             stub.filter(fits)
-                .map_or_else(|| self.store.make_stub(b"", access), store::open_content)?,
+                .map_or_else(|| self.store.make_stub(b"", facts), store::open_content)?,
         );
+        store::give_identity(&file, &facts.identity)?;
         file.set_len(bytes)?;
         Ok(Opened {
             memory: self.memory_of(&file)?,

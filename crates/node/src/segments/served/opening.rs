@@ -42,6 +42,7 @@ pub(super) fn serve_peers(sharing: &Arc<Sharing>, services: &mut Services) {
 impl Served<'_> {
     pub(super) fn open(&self, file: &OwnedFd, flags: u32) -> Result<()> {
         if let Some(Label::Stub(path)) = store::label_of(file)? {
+            self.check_stub(file, &path)?;
             self.join(path.clone(), Some(file))?;
             if let Some(Label::Stub(_)) = store::label_of(file)? {
                 // The file may be travelling with a process. Otherwise the kernel looks its name up again.
