@@ -6,6 +6,7 @@ use dunlin_pager::server::SharedMemory;
 use dunlin_pager::spaces::{Finish, Pager, SpaceHandle};
 use dunlin_proto::ids::ImageId;
 use dunlin_sys::puppet::Puppet;
+use dunlin_sys::rights::Rights;
 use dunlin_sys::uffd::{Event, Features, Uffd, Watch};
 use std::fs::File;
 
@@ -149,4 +150,24 @@ fn what_a_program_lacks_of_shared_memory_is_named_by_its_own_addresses() {
     assert_eq!(spaces[1].give_up(), [(image, BASE, PAGES)]);
     let ended = puppet.hand(1).peek(BASE).unwrap_err();
     assert!(ended.to_string().contains("wait status 7"), "{ended}");
+}
+
+/// The pages that no mapping shows would be lost.
+#[test]
+fn memory_that_cannot_be_opened_is_not_adopted() {
+    let ((puppet, uffd, _child), mut map) = (family(), PageMap::new());
+    map.add_window(BASE, PAGES, SHARED).unwrap();
+    let new = new_space(Some(&puppet), uffd, map, &[]);
+    // The links in `/proc/PID/map_files` need a capability.
+    let rights = Rights {
+        user: 0,
+        group: 0,
+        groups: Vec::new(),
+        capabilities: 0,
+    };
+    let (error, spaces) = rights
+        .lend(|| Pager::new().adopt_all(vec![new]).err())
+        .unwrap()
+        .unwrap();
+    assert_eq!((error.kind(), spaces.len()), (std::io::ErrorKind::PermissionDenied, 1));
 }

@@ -18,17 +18,22 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 pub(in crate::spaces) struct Backing(Vec<SharedMemory>);
 
 impl Backing {
-    /// Opens what the windows of these processes show. They should not run meanwhile.
-    pub(super) fn of<'a>(spaces: impl Iterator<Item = (Option<i32>, &'a PageMap)>) -> Backing {
+    /// Opens what the windows of these processes show. They should not run meanwhile. A mapping that is gone is no error.
+    pub(super) fn of<'a>(spaces: impl Iterator<Item = (Option<i32>, &'a PageMap)>) -> io::Result<Backing> {
         let mut backing = Backing::default();
         for (pid, map) in spaces {
             if let Some(pid) = pid
                 && let Err(error) = backing.add(pid, map)
+                && error.kind() != io::ErrorKind::NotFound
+                && !ProcDir::process(pid).is_ending()
             {
-                tracing::warn!(%error, pid, "shared memory will lack the pages that no mapping shows");
+                return Err(io::Error::new(
+                    error.kind(),
+                    format!("its shared memory cannot be opened: {error}"),
+                ));
             }
         }
-        backing
+        Ok(backing)
     }
 
     fn add(&mut self, pid: i32, map: &PageMap) -> io::Result<()> {

@@ -103,6 +103,10 @@ impl Standby {
         if let Err(error) = unrecorded.try_for_each(record) {
             return Err((error, spaces));
         }
+        let backing = match Backing::of(spaces.iter().map(|new| (new.pid, &new.map))) {
+            Ok(backing) => backing,
+            Err(error) => return Err((error, spaces)),
+        };
         let shared = shared_away(spaces.iter().map(|new| &new.map));
         let handle = |new: &NewSpace| {
             let id = new.id.unwrap_or_else(|| self.registry.next_id());
@@ -118,7 +122,7 @@ impl Standby {
         let known = handles.iter().map(|handle| (handle.id(), handle.clone()));
         self.registry.spaces().extend(known);
         let adoption = Adoption {
-            backing: Backing::of(spaces.iter().map(|new| (new.pid, &new.map))),
+            backing,
             spaces,
             handles: handles.clone(),
             needs,

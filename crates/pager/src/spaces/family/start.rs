@@ -31,7 +31,8 @@ pub(in crate::spaces) fn resume(
         return Ok(Vec::new());
     };
     let (send, commands) = channel();
-    let bell = Bell::new().inspect_err(|_| {
+    let backing = Backing::of(survivors.iter().map(|survivor| (survivor.pid, &survivor.map)));
+    let (bell, backing) = backing.and_then(|it| Ok((Bell::new()?, it))).inspect_err(|_| {
         survivors
             .iter()
             .for_each(|s| drop(s.uffd.try_clone().map(std::mem::forget)))
@@ -51,7 +52,7 @@ pub(in crate::spaces) fn resume(
         links: BTreeMap::new(),
         pool: Pool::default(),
         drain_at: Instant::now(),
-        backing: Backing::of(survivors.iter().map(|survivor| (survivor.pid, &survivor.map))),
+        backing,
     };
     super::recovery::settle_all(&mut survivors);
     for survivor in survivors {
