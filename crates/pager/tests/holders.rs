@@ -240,6 +240,20 @@ fn a_sweep_finds_its_pages_there() {
 }
 
 #[test]
+fn a_sweep_overtakes_a_bulk_that_stands_still() {
+    let (region, holder) = ([(BASE, 900)], Holder::new(1));
+    let source = filled(&region, 5);
+    let (image, _unused) = holder.register(&source, &region);
+    let (program, uffd) = watched(&region);
+    let mut new = new_space(Some(&program), uffd, map_of(&region, image), &[]);
+    new.connect = connector_without_bulk(&holder);
+    let space = Pager::new().adopt(new).map_err(|(error, _)| error).unwrap();
+    assert_eq!(program.hand(0).verify(BASE, 900 * PAGE, 5, 0).unwrap(), None);
+    let progress = space.progress();
+    assert!(progress.pages_faulted < 100, "{progress:?}");
+}
+
+#[test]
 fn a_source_that_cannot_be_read_gives_nothing_rather_than_zeros() {
     let mut source = Some(filled(&REGION, 5));
     let holder = Holder::new(1);

@@ -55,6 +55,8 @@ pub(super) struct Holder {
     pub(super) need: Need,
     /// Since when arrived bulk data has been left unread because of faults.
     pub(super) bulk_waits_since: Option<Instant>,
+    /// How many pages of the bulk were requested again for faults, since its last answer.
+    pub(super) overtaken: u64,
     /// Whether the journals record that no page of the image is needed any more.
     done: bool,
 }

@@ -206,6 +206,25 @@ fn behind_a_link(stream: TcpStream, impaired: Impaired) -> TcpStream {
     near
 }
 
+/// Connects to a holder by a bulk connection that loses all answers.
+pub fn connector_without_bulk(holder: &Holder) -> Arc<dyn Fn(ImageId) -> io::Result<Connections> + Send + Sync> {
+    let (address, store) = (holder.address, holder.store.clone());
+    Arc::new(move |_| {
+        let (listener, store) = (TcpListener::bind("127.0.0.1:0")?, store.clone());
+        let bulk = TcpStream::connect(listener.local_addr()?)?;
+        let stalling = Impaired {
+            pause: Duration::ZERO,
+            bytes: WELCOME_BYTES as u64,
+        };
+        let served = behind_a_link(listener.accept()?.0, stalling);
+        std::thread::spawn(move || store.serve(Channel::unencrypted(served)));
+        Ok(Connections {
+            faults: Channel::unencrypted(TcpStream::connect(address)?),
+            bulk: Channel::unencrypted(bulk),
+        })
+    })
+}
+
 /// Connects to the holder whose slot is in the image's id.
 pub fn connector(holders: &[&Holder]) -> Arc<dyn Fn(ImageId) -> io::Result<Connections> + Send + Sync> {
     let known: Vec<_> = holders

@@ -150,6 +150,7 @@ impl Family {
                 need: Need::new(&family.registry, image),
                 claim: Arc::new(()),
                 bulk_waits_since: None,
+                overtaken: 0,
                 done: false,
             };
             family.holders.insert(image, holder);

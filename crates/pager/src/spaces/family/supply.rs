@@ -6,13 +6,16 @@ use crate::spaces::claims::Probe;
 use crate::spaces::space::{Need, Outcome};
 use crate::spaces::store::{Arrival, Urgency};
 use crate::spaces::{Finish, SpaceId};
-use dunlin_cluster::page_map::{PAGE, SHARED, Target, Want};
+use dunlin_cluster::page_map::{PAGE, Place, SHARED, Target, Want};
 use dunlin_proto::ids::ImageId;
 use dunlin_sys::pagemap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// The number of pages from the faults connection after which we look at events again.
 const PAGES_PER_TURN: u32 = 64;
+/// A fault takes one more page from the bulk for so many that faults have taken before.
+const OVERTAKING_SHARE: u64 = 4;
 /// The longest time for which the bulk waits while a page is expected on the faults connection.
 pub(super) const MAX_BULK_DELAY: Duration = Duration::from_micros(150);
 
@@ -41,7 +44,8 @@ impl Family {
         let Some(holder) = self.holders.get(&image).filter(|h| h.store.is_up()) else {
             return Outcome::Done;
         };
-        if !asked || !holder.store.arrives_soon(source) {
+        let is_in_bulk = asked && !holder.store.arrives_soon(source);
+        if !asked || is_in_bulk {
             self.ask_for(
                 Want {
                     image,
@@ -57,6 +61,9 @@ impl Family {
         }
         let end = at + (self.spaces[index].read_ahead(page) - page);
         let mut at = at + PAGE;
+        if is_in_bulk {
+            self.overtake_bulk(keeper, at..end, image, source + PAGE);
+        }
         while at < end {
             match self.spaces[keeper].map.ahead(at, (end - at) / PAGE) {
                 Some(want) if want.image == image => self.ask_for(want, Urgency::Now),
@@ -64,6 +71,33 @@ impl Family {
             }
         }
         Outcome::Done
+    }
+
+    /// Requests the first pages at these addresses again, as far as the bulk has asked for them. They cross the link twice,
+    /// so their number grows only while the bulk stands still.
+    fn overtake_bulk(&mut self, keeper: usize, addresses: Range<u64>, image: ImageId, source: u64) {
+        let Some(holder) = self.holders.get_mut(&image) else {
+            return;
+        };
+        let is_in_bulk = |bit: &u64| {
+            let (address, source) = (addresses.start + bit * PAGE, source + bit * PAGE);
+            address < addresses.end
+                && self.spaces[keeper].map.lookup(address)
+                    == Place::Away {
+                        image,
+                        source,
+                        asked: true,
+                    }
+                && !holder.store.arrives_soon(source)
+        };
+        let count = (0..(holder.overtaken / OVERTAKING_SHARE).min(63))
+            .take_while(is_in_bulk)
+            .count() as u64;
+        holder.overtaken += 1 + count;
+        if count > 0 {
+            let pages = (1 << count) - 1;
+            holder.store.request(Want { image, source, pages }, Urgency::Now);
+        }
     }
 
     fn ask_for(&mut self, want: Want, urgency: Urgency) {
@@ -96,6 +130,7 @@ impl Family {
             if self.postponed.is_empty() && !self.bulk_waits(image, now) {
                 match self.take(image, Urgency::Later) {
                     Some(Arrival::Pages { want, present, data }) => {
+                        self.holders.entry(image).and_modify(|holder| holder.overtaken = 0);
                         self.install_in_steps(image, Postponed { want, present, data });
                     }
                     Some(arrival) => self.arrived(image, arrival),
