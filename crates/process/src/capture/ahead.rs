@@ -6,7 +6,7 @@
 use crate::capture::Source;
 use crate::error::CaptureError;
 use crate::image::Plan;
-use crate::memory::dirty::{Content, DirtyError, DirtyTracker};
+use crate::memory::dirty::{Content, DirtyError, DirtyTracker, is_direct_reader};
 use crate::memory::runs::{Run, both, without};
 use crate::memory::space;
 use crate::space::MappingKind;
@@ -15,7 +15,6 @@ use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Uffd;
 use dunlin_sys::{PAGE, nr};
-use rustix::fs::OFlags;
 use std::io;
 use std::os::unix::fs::FileExt;
 
@@ -70,7 +69,7 @@ impl Source {
         };
         let pagemap = self.pagemap.try_clone()?;
         let mut tracker = DirtyTracker::new(uffd, pagemap, self.host).map_err(untracked)?;
-        tracker.collect(&demanded(&self.plan)).map_err(untracked)?;
+        tracker.collect_running(&demanded(&self.plan)).map_err(untracked)?;
         self.writes = Writes::Watched(tracker);
         Ok(())
     }
@@ -79,7 +78,7 @@ impl Source {
     /// them again, because their tracking starts anew with this call.
     pub fn written(&mut self) -> Result<Vec<Run>, CaptureError> {
         let regions = demanded(&self.plan);
-        let found = self.tracker()?.collect(&regions).map_err(untracked)?;
+        let found = self.tracker()?.collect_running(&regions).map_err(untracked)?;
         self.inherited = both(&self.inherited, &runs(found.iter().filter(|c| !c.written)));
         Ok(runs(found.iter().filter(|c| c.written)))
     }
@@ -109,10 +108,8 @@ impl Source {
     pub fn reads_directly(&self) -> bool {
         let mut all = self.plan.image.files.descriptions.iter();
         self.is_in_view
-            || all.any(|description| {
-                let flags = OFlags::from_bits_retain(description.flags);
-                flags.contains(OFlags::DIRECT) && !flags.contains(OFlags::WRONLY)
-            })
+            || matches!(&self.writes, Writes::Watched(tracker) if tracker.may_miss_writes())
+            || all.any(|description| is_direct_reader(description.flags))
     }
 
     /// Whether the address space still exists. It ends with the process, or when the process executes another program.

@@ -11,8 +11,10 @@ use dunlin_sys::Errno;
 use dunlin_sys::PAGE;
 use dunlin_sys::pagemap::{self, Kinds, Query};
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::maps::{self, Mapping};
 use dunlin_sys::uffd::{Features, Uffd, UffdError, Watch};
+use rustix::fs::OFlags;
 use std::collections::BTreeSet;
 use std::fs::File;
 
@@ -61,6 +63,7 @@ pub struct DirtyTracker {
     armed: BTreeSet<(u64, u64)>,
     /// Those that were registered since their last scan. Their marks may be those of a mapping that has moved there.
     fresh: BTreeSet<(u64, u64)>,
+    may_miss_writes: bool,
 }
 
 impl DirtyTracker {
@@ -74,6 +77,7 @@ impl DirtyTracker {
             dir: ProcDir::process(host),
             armed: BTreeSet::new(),
             fresh: BTreeSet::new(),
+            may_miss_writes: false,
         })
     }
 
@@ -109,6 +113,23 @@ impl DirtyTracker {
             }
         }
         Ok(all)
+    }
+
+    /// Like [`DirtyTracker::collect`], before the pages of a running program are read.
+    ///
+    /// A device writes unseen to a page that was pinned before it was protected. If such a read is not over when this
+    /// returns, the program has its descriptor now.
+    pub fn collect_running(&mut self, regions: &[(u64, u64)]) -> Result<Vec<Content>, DirtyError> {
+        let found = self.collect(regions)?;
+        let info = |number: i32| FdInfo::parse(&self.dir.text(&format!("fdinfo/{number}")).ok()?).ok();
+        let open = self.dir.numbers("fd").unwrap_or_default();
+        self.may_miss_writes |= open.into_iter().filter_map(info).any(|it| is_direct_reader(it.flags));
+        Ok(found)
+    }
+
+    /// Whether a direct read may have been under way in a collection.
+    pub fn may_miss_writes(&self) -> bool {
+        self.may_miss_writes
     }
 
     /// The present mappings. A program that has ended has none.
@@ -168,5 +189,33 @@ impl DirtyTracker {
             // This fails if the region is no longer mapped, and then it is not tracked either.
             let _ = self.uffd.unregister(from, to - from);
         }
+    }
+}
+
+/// Whether a description with these flags reads with O_DIRECT.
+pub(crate) fn is_direct_reader(flags: u32) -> bool {
+    OFlags::from_bits_retain(flags) & (OFlags::DIRECT | OFlags::WRONLY) == OFlags::DIRECT
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_direct_reader_is_remembered_after_its_close() {
+        let own = std::process::id() as i32;
+        let pagemap = dunlin_sys::vmcopy::open_pagemap(own).unwrap();
+        let mut tracker = DirtyTracker::new(Uffd::create().unwrap(), pagemap, own).unwrap();
+        let mut round = || tracker.collect_running(&[]).map(|_| tracker.may_miss_writes()).unwrap();
+        assert!(!round());
+        let file = rustix::fs::open(
+            "/proc/self/exe",
+            OFlags::DIRECT | OFlags::CLOEXEC,
+            rustix::fs::Mode::empty(),
+        )
+        .unwrap();
+        assert!(round());
+        drop(file);
+        assert!(round());
     }
 }
