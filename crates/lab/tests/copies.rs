@@ -17,13 +17,18 @@ fn a_copy_of_memory_is_never_stale() {
         &["from ctypes import *; own = c_long(); told = c_long.from_buffer(mmap.mmap(-1, 8))"],
     );
     let mut child = parent.fork("child");
+    does(
+        &mut child,
+        &["later = threading.Thread(target=threading.Event().wait); later.start()"],
+    );
+    let thread = child.ask("later.native_id");
     child.send("while True: own.value += 1; told.value = own.value; time.sleep(0.001)");
     does(
         &mut parent,
         &[
             "span = (c_long * 2)(addressof(own), 8); seen = []; copy = CDLL(None).process_vm_readv",
             &format!(
-                "def look(): least = told.value; return own.value >= least if copy({}, span, 1, span, 1, 0) == 8 else None",
+                "def look(): least = told.value; return own.value >= least if copy([{}, {thread}][len(seen) % 2], span, 1, span, 1, 0) == 8 else None",
                 child.pid
             ),
             "threading.Thread(target=lambda: any(seen.append(look()) or time.sleep(0.001) for _ in iter(int, 1))).start()",

@@ -178,6 +178,13 @@ pub fn process_time(pid: i32) -> Result<std::time::Duration, Errno> {
     Ok(std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
 }
 
+/// Whether a task is the first thread of a process. Only such a one has a process's CPU clock. This needs no file of /proc.
+pub fn is_leader(task: i32) -> bool {
+    let mut clock = 0;
+    // SAFETY: the call writes one clock ID.
+    unsafe { libc::clock_getcpuclockid(task, &raw mut clock) == 0 }
+}
+
 /// The session of a process, see getsid(2). It is 0 if the caller's PID namespace has no number for it.
 pub fn session(pid: i32) -> Result<i32, Errno> {
     // SAFETY: the call takes and returns a number.
