@@ -157,8 +157,11 @@ impl Filter {
         self.test_ids(&mut p);
         p.place(Label::Mmap);
         p.load(ARG3_LOW);
-        p.op(AND, MAPPING_KIND);
-        p.jump_if(JUMP_EQ, libc::MAP_SHARED as u32, Label::Notify);
+        let (shared, mark) = (libc::MAP_SHARED as u32, crate::shared::mark::MARK);
+        p.op(AND, MAPPING_KIND | mark);
+        for kind in [shared, mark, shared | mark] {
+            p.jump_if(JUMP_EQ, kind, Label::Notify);
+        }
         p.ret(RET_ALLOW);
         p.place(Label::Openat);
         p.load(ARG0_LOW);

@@ -37,7 +37,7 @@ pub(super) enum Test {
     ForeignId,
     /// It controls a System V object that may be on another node, or lists objects.
     Control(ObjectKind),
-    /// It maps a file with MAP_SHARED. The pages may be on other nodes.
+    /// It maps a file with MAP_SHARED, or with the [mark](crate::shared::mark). The pages may be on other nodes.
     SharedFile,
     /// It has the flags of shm_open(3) and sem_open(3).
     ShmOpen,
