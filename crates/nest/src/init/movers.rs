@@ -21,6 +21,17 @@ impl Movers {
 
     /// Whether a thread names one of them, and not its own process.
     pub fn has(&self, caller: i32, other: i32) -> bool {
-        lock(&self.0).contains(&Pid(other)) && !ProcDir::thread(other, caller).path("stat").exists()
+        if lock(&self.0).is_empty() {
+            return false;
+        }
+        let process = process_of(other);
+        lock(&self.0).contains(&Pid(process)) && !ProcDir::thread(process, caller).path("stat").exists()
+    }
+}
+
+fn process_of(task: i32) -> i32 {
+    match dunlin_sys::inspect::is_leader(task) {
+        true => task,
+        false => ProcDir::process(task).status().map_or(task, |it| it.tgid),
     }
 }
