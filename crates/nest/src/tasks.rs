@@ -49,21 +49,12 @@ pub fn orphans_of(leader: i32, init: i32) -> Vec<(Pid, i32)> {
 }
 
 fn children_that(host: i32, is_wanted: impl Fn(i32) -> bool) -> Vec<(Pid, i32)> {
-    let dir = ProcDir::process(host);
-    let mut children = Vec::new();
-    for tid in dir.threads().unwrap_or_default() {
-        let text = dir.text(&format!("task/{tid}/children")).unwrap_or_default();
-        for child in text.split_ascii_whitespace().filter_map(|n| n.parse::<i32>().ok()) {
-            // `ns_pids` has the PID on this machine, then the one in the nest, then those in any inner namespaces.
-            if is_wanted(child)
-                && let Ok(status) = ProcDir::process(child).status()
-                && let Some(pid) = status.ns_pids.get(1)
-            {
-                children.push((Pid(*pid), child));
-            }
-        }
-    }
-    children
+    let all = ProcDir::process(host).children().unwrap_or_default().into_iter();
+    // `ns_pids` has the PID on this machine, then the one in the nest, then those in any inner namespaces.
+    let in_nest = |child: i32| ProcDir::process(child).status().ok()?.ns_pids.get(1).copied();
+    all.filter(|child| is_wanted(*child))
+        .filter_map(|child| Some((Pid(in_nest(child)?), child)))
+        .collect()
 }
 
 /// All descendants of a process, each by its PID in the nest and on this machine. Parents come before their children.

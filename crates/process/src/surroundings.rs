@@ -159,12 +159,8 @@ impl<'a> Surroundings<'a> {
             return;
         }
         self.newcomers.borrow_mut().insert(host, open_files(host));
-        let dir = ProcDir::process(host);
-        for tid in dir.threads().unwrap_or_default() {
-            let children = dir.text(&format!("task/{tid}/children")).unwrap_or_default();
-            for child in children.split_ascii_whitespace().filter_map(|n| n.parse().ok()) {
-                self.meet(child);
-            }
+        for child in ProcDir::process(host).children().unwrap_or_default() {
+            self.meet(child);
         }
     }
 

@@ -217,14 +217,22 @@ impl ProcDir {
         self.numbers("task")
     }
 
-    /// The PIDs of the children of all its threads.
+    /// The PIDs of the children of all its threads. A thread that has ended meanwhile has none.
     pub fn children(&self) -> io::Result<Vec<i32>> {
         let mut all = Vec::new();
         for tid in self.threads()? {
-            let text = self.text(&format!("task/{tid}/children"))?;
-            all.extend(text.split_ascii_whitespace().filter_map(|n| n.parse::<i32>().ok()));
+            match self.children_of_thread(tid) {
+                Err(_) if !self.path(&format!("task/{tid}")).exists() => {}
+                children => all.extend(children?),
+            }
         }
         Ok(all)
+    }
+
+    /// The PIDs of the children of one of its threads, the youngest last.
+    pub fn children_of_thread(&self, tid: i32) -> io::Result<Vec<i32>> {
+        let text = self.text(&format!("task/{tid}/children"))?;
+        Ok(text.split_ascii_whitespace().filter_map(|n| n.parse().ok()).collect())
     }
 
     /// The number and the arguments of the system call in which a task sleeps. `None` if it runs, or is in no call.

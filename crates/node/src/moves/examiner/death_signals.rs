@@ -14,7 +14,9 @@ use dunlin_sys::procfs::ProcDir;
 
 /// The first such child of a member of the party.
 pub(super) fn signalled_child(examiner: &Examiner, (pid, host): (Pid, i32), party: &[(Pid, i32)]) -> Option<Obstacle> {
-    let children = children_of_later_threads(host).into_iter();
+    let dir = ProcDir::process(host);
+    let later_threads = dir.threads().unwrap_or_default().into_iter().filter(|tid| *tid != host);
+    let children = later_threads.flat_map(|tid| dir.children_of_thread(tid).unwrap_or_default());
     let mut staying = children.filter(|child| party.iter().all(|it| it.1 != *child) && !has_ended(*child));
     staying.find_map(|host| {
         let child = nest_pid(host);
@@ -30,14 +32,4 @@ pub(super) fn signalled_child(examiner: &Examiner, (pid, host): (Pid, i32), part
         found.is_passing = is_young(host);
         Some(found)
     })
-}
-
-/// All PIDs are those of the machine.
-fn children_of_later_threads(host: i32) -> Vec<i32> {
-    let (dir, mut children) = (ProcDir::process(host), Vec::new());
-    for tid in dir.threads().unwrap_or_default().into_iter().filter(|tid| *tid != host) {
-        let text = dir.text(&format!("task/{tid}/children")).unwrap_or_default();
-        children.extend(text.split_ascii_whitespace().filter_map(|it| it.parse::<i32>().ok()));
-    }
-    children
 }

@@ -195,11 +195,11 @@ pub(in crate::capture) fn leave_image(
     };
     let answers = script.run(&leader)?;
     // In an inner PID namespace, the answer is not the PID in the nest. The youngest child is listed last.
-    let children = ProcDir::process(leader.tid()).text(&format!("task/{}/children", leader.tid()))?;
+    let children = ProcDir::process(leader.tid()).children_of_thread(leader.tid())?;
     let mut children = children
-        .split_ascii_whitespace()
+        .into_iter()
         .rev()
-        .filter_map(|it| ProcDir::process(it.parse().ok()?).status().ok());
+        .filter_map(|it| ProcDir::process(it).status().ok());
     let answer = answers.of(keeper) as i32;
     let keeper = Some(Pid(children
         .find(|it| it.own_pid() == answer)
