@@ -12,7 +12,7 @@ use dunlin_sys::inspect::process_time;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use std::cell::LazyCell;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
@@ -59,10 +59,11 @@ impl OpenFiles {
         // Another move reads all by itself meanwhile, and does not wait.
         let mut before = std::mem::take(&mut *lock(&self.0));
         let mut now = HashMap::with_capacity(staying.len());
+        let undecided = Vec::from_iter(before.iter().filter(|it| it.1.files.is_none()).map(|it| *it.0));
         let sharers = LazyCell::new(|| {
-            sharing::sharers(&Vec::from_iter(
-                staying.iter().map(|it| it.0).chain(moving.iter().copied()),
-            ))
+            let mut all = possible_clones(&undecided);
+            all.extend(staying.iter().map(|it| it.0).chain(moving.iter().copied()));
+            sharing::sharers(&Vec::from_iter(all))
         });
         for &(host, pid) in staying {
             let used = process_time(host).ok().filter(|_| *HAS_TICKS);
@@ -71,7 +72,7 @@ impl OpenFiles {
                 .filter(|seen| (seen.pid, Some(seen.used)) == (pid, used));
             let (files, lasts) = match slept.map(|seen| seen.files) {
                 Some(Some(files)) => (files, true),
-                Some(None) if !sharers.contains(&host) && !shares_with_child(host) => {
+                Some(None) if !sharers.contains(&host) => {
                     let files = numbered_files(host);
                     // The size is the number of descriptors. One that could not be read is tried again.
                     let count = ProcDir::process(host).path("fd").metadata().map(|meta| meta.len());
@@ -90,18 +91,43 @@ impl OpenFiles {
     }
 }
 
-/// A list of processes may be older than the last look of another move, and so lack the child for which a sleeper waits.
-fn shares_with_child(host: i32) -> bool {
-    let children = ProcDir::process(host).children().unwrap_or_default();
-    children
-        .into_iter()
-        .any(|child| sharing::between(host, child).is_some())
+/// The children of these processes, and their siblings (CLONE_PARENT). A list of processes may be older than the last look
+/// of another move, and so lack what a sleeper has made before that look.
+fn possible_clones(hosts: &[i32]) -> BTreeSet<i32> {
+    let parents = hosts
+        .iter()
+        .filter_map(|host| Some(ProcDir::process(*host).status().ok()?.ppid));
+    let all = BTreeSet::from_iter(parents.chain(hosts.iter().copied())).into_iter();
+    all.flat_map(|host| ProcDir::process(host).children().unwrap_or_default())
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::process::Command;
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn a_sleeper_that_shares_with_an_unlisted_sibling_is_no_loner() {
+        // CLONE_PARENT and CLONE_FILES.
+        let script = "import ctypes, os; ctypes.CDLL(None).syscall(56, 0x8411, 0, 0, 0, 0) and os.write(1, b'x'); \
+                      os.read(0, 1); os._exit(0)";
+        let mut maker = Command::new("/usr/bin/python3")
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        maker.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let (host, known) = (maker.id() as i32, OpenFiles::default());
+        while ProcDir::process(host).status().unwrap().state == 'R' {
+            std::thread::yield_now();
+        }
+        let looks = [(); 3].map(|()| known.each(&[(host, Pid(129))], &[], |_, _, _| {}));
+        maker.wait().unwrap();
+        assert_eq!(looks, [[host]; 3]);
+    }
 
     #[test]
     fn a_parent_in_vfork_is_no_loner_although_the_list_lacks_its_child() {
