@@ -228,3 +228,32 @@ fn a_surrogate_that_cannot_end_yet_keeps_its_leader() {
     held.detach(0).unwrap();
     it.lab.until("the next sweep", |_| surrogate(leader.pid.0).is_none());
 }
+
+#[test]
+fn a_parent_sets_the_group_of_a_moved_child_until_that_executes_a_program() {
+    let (lab, workshop) = lab("families-setpgid");
+    let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
+    let [mut first, mut second] = ["first", "second"].map(|name| parent.fork(name));
+    let (own, job) = (parent.pid, first.pid);
+    for (mover, node) in [(own, "n2"), (second.pid, "n3"), (job, "n2")] {
+        lab.move_process(mover, node);
+        for group in [own, job] {
+            for child in [&mut first, &mut second] {
+                let seen = parent.ask(&format!("os.setpgid({0}, {group}) or os.getpgid({0})", child.pid));
+                assert_eq!(seen, group.to_string(), "{mover} on {node}");
+                assert_eq!(child.ask("os.getpgrp()"), seen, "{mover} on {node}");
+            }
+        }
+    }
+    assert!(parent.ask(&format!("os.setpgid({job}, 99999)")).contains("[Errno 1]"));
+    second.send("os.execv(sys.executable, [sys.executable, *sys.argv[:2], 'executed'])");
+    assert_eq!(
+        Agent::attach(&workshop, "executed", second.pid).ask("os.getpgrp()"),
+        job.to_string()
+    );
+    assert!(
+        parent
+            .ask(&format!("os.setpgid({}, 0)", second.pid))
+            .contains("[Errno 13]")
+    );
+}

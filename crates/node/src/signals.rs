@@ -12,13 +12,14 @@ pub mod notified;
 pub mod orphans;
 pub mod reports;
 pub mod senders;
+mod setpgid;
 
 use crate::basics::Basics;
 use crate::directory::{Directory, Place};
 use crate::failure::{failure, invalid, nest_failure, no_process, unreachable};
 use crate::peers::{PeerError, Peers, Reached, Request, Services};
-use crate::processes::NestProc;
 use crate::processes::exits::Exits;
+use crate::processes::{Busy, NestProc};
 use crate::runs::Runs;
 use crate::surrogates::child_ends::ChildEnds;
 use crate::surrogates::job_control::{self, JobControl};
@@ -62,6 +63,7 @@ pub struct Signals {
     directory: Arc<Directory>,
     runs: Arc<Runs>,
     exits: Arc<Exits>,
+    busy: Arc<Busy>,
     pub(crate) child_ends: Arc<ChildEnds>,
     /// The processes here that have signalled surrogates.
     pub senders: senders::Senders,
@@ -143,6 +145,7 @@ impl Signals {
             directory,
             runs,
             exits: basics.exits.clone(),
+            busy: basics.busy.clone(),
             child_ends: basics.child_ends.clone(),
             senders: Default::default(),
             key_reports: Default::default(),
@@ -153,6 +156,7 @@ impl Signals {
     pub fn serve(self: &Arc<Self>, services: &mut Services) {
         groups::serve(self, services);
         orphans::serve(self, services);
+        setpgid::serve(self, services);
         services.add(self, |signals, from, request: SendSignal| {
             signals.deliver(from, &request)
         });

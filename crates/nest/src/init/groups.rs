@@ -1,8 +1,10 @@
 //! Knows which process groups may have members on other nodes. A signal to any other group needs no daemon.
 
+use super::movers::Movers;
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
 use dunlin_sys::inspect::process_group;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
@@ -34,6 +36,17 @@ impl SpreadGroups {
             _ => target.wrapping_neg(),
         };
         group <= LAST_OWN_PID || self.is_own(group) && !lock(&self.known).contains(&group)
+    }
+
+    /// Whether the kernel can answer a thread's setpgid(2) of this process, because no move has touched that.
+    pub fn is_unmoved(&self, caller: i32, target: i32, movers: &Movers) -> bool {
+        let has_stayed = |pid: i32| pid <= LAST_OWN_PID || self.is_local(caller, -pid) && !movers.has(caller, pid);
+        match ProcDir::process(caller).status() {
+            // The processes of an inner PID namespace move together.
+            Ok(own) if own.ns_pids.len() > 1 => has_stayed(own.tgid),
+            Ok(own) => target == own.tgid || has_stayed(target),
+            Err(_) => true,
+        }
     }
 
     pub fn is_own(&self, group: i32) -> bool {

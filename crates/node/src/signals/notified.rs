@@ -52,6 +52,10 @@ pub fn handler(signals: Arc<Signals>) -> Handler {
 }
 
 fn take(signals: &Arc<Signals>, call: Call) {
+    if call.nr == nr::SETPGID {
+        let signals = signals.clone();
+        return call.answer_by(Response::Continue, move |call| super::setpgid::answer(&signals, call));
+    }
     // If the caller cannot be read, it was killed, and nobody needs the answer.
     let Ok(Some(target)) = call.process(0) else {
         return call.answer(Response::Continue);

@@ -8,7 +8,7 @@
 //! - [`children`] makes the surrogates of an arriving process's children.
 //! - [`namespaces`] clears the surrogates that a container has left behind.
 //! - [`orphans`] gives a subreaper the children that it has got on other nodes.
-//! - [`replace`], [`terminal`] and [`end`] change and end existing surrogates.
+//! - [`regroup`], [`replace`], [`terminal`] and [`end`] change and end existing surrogates.
 
 mod children;
 mod core_flag;
@@ -17,6 +17,7 @@ mod make;
 mod namespaces;
 mod orphans;
 mod owned_pids;
+mod regroup;
 mod relatives;
 mod replace;
 mod terminal;
