@@ -82,6 +82,9 @@ struct SendSignal {
     /// The sequence number of a job signal that a surrogate on the calling node passes on. The process applies each
     /// number once, and never after a higher one.
     sequence: Option<u64>,
+    /// Set if the signal goes to a whole group.
+    #[serde(default)]
+    listed: Option<groups::ListedChildren>,
 }
 
 impl Request for SendSignal {
@@ -117,6 +120,8 @@ pub struct Sent<'a> {
     pub by: Caller,
     /// The sequence number of a job signal that a surrogate passes on (see [`job_control`]).
     pub sequence: Option<u64>,
+    /// Set if the signal goes to a whole group.
+    listed: Option<&'a groups::ListedChildren>,
 }
 
 impl Sent<'_> {
@@ -127,6 +132,7 @@ impl Sent<'_> {
             info: None,
             by,
             sequence: None,
+            listed: None,
         }
     }
 }
@@ -172,6 +178,7 @@ impl Signals {
         let sent = Sent {
             info,
             sequence: request.sequence,
+            listed: request.listed.as_ref(),
             ..Sent::bare(request.signal, request.by)
         };
         match self.directory.here(request.pid).map_err(nest_failure)? {
@@ -189,6 +196,7 @@ pub fn send(signals: &Signals, pid: Pid, sent: Sent<'_>) -> Result<(), Failure> 
         siginfo: sent.info.map(|info| info.to_vec()),
         by: sent.by,
         sequence: sent.sequence,
+        listed: sent.listed.cloned(),
     };
     let mut attempts = 0;
     let deadline = Instant::now() + CAPTURED_AT_MOST;
@@ -229,10 +237,12 @@ fn deliver_to(signals: &Signals, from: Slot, pid: Pid, process: OwnedFd, sent: S
         let message = format!("process {pid} is another user's");
         return Err(failure(FailureKind::Forbidden, message, Some("ask root")));
     }
+    let mut newcomers = Vec::new();
     let delivered = signals
         .job_control
         .while_not_captured(pid, WAITS_AT_MOST, |last_applied| {
             let Some(number) = sent.sequence else {
+                newcomers.extend(sent.listed.into_iter().flat_map(|it| it.newcomers(signals, pid)));
                 return put(signals, pid, &process, sent);
             };
             if last_applied.get(&from).is_some_and(|last| *last >= number) {
@@ -247,6 +257,10 @@ fn deliver_to(signals: &Signals, from: Slot, pid: Pid, process: OwnedFd, sent: S
             last_applied.insert(from, number);
             Ok(done)
         });
+    for newcomer in newcomers {
+        // It may have ended, or be another user's.
+        let _ = send(signals, newcomer, Sent { listed: None, ..sent });
+    }
     match delivered {
         Some(Ok(true)) => Ok(Reached::Done),
         Some(Ok(false)) => Err(no_process(pid)),

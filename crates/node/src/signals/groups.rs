@@ -9,7 +9,7 @@ use crate::peers::{Services, request};
 use crate::processes::census;
 use crate::surrogates::registry::HiddenKind;
 use dunlin_nest::Response;
-use dunlin_nest::tasks::{Task, task};
+use dunlin_nest::tasks::{Task, children_of, descendants_of, task};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::mutex::lock;
@@ -31,6 +31,36 @@ struct ListGroup {
 }
 
 request!(ListGroup, "list-group", Vec<(Pid, Pid)>);
+
+/// The children of a member that the sender of a signal to its group knows, and signals itself.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct ListedChildren {
+    group: Pid,
+    children: BTreeSet<Pid>,
+}
+
+impl ListedChildren {
+    /// The members that this one has forked since the listing, and their descendants. Ask just before it gets the signal,
+    /// because a later child may be the work of its handler.
+    pub(super) fn newcomers(&self, signals: &Signals, member: Pid) -> Vec<Pid> {
+        let is_new = |&(pid, host): &(Pid, i32)| {
+            !self.children.contains(&pid)
+                && signals.hidden.kind(pid).is_none()
+                && task(host).is_some_and(|it| it.group == self.group)
+        };
+        let children = signals
+            .nest
+            .host_pid(member)
+            .ok()
+            .flatten()
+            .into_iter()
+            .flat_map(children_of);
+        let families = children
+            .filter(is_new)
+            .flat_map(|child| std::iter::once(child).chain(descendants_of(child.1)));
+        families.filter(is_new).map(|(pid, _)| pid).collect()
+    }
+}
 
 pub(super) fn serve(signals: &Arc<Signals>, services: &mut Services) {
     services.add(signals, |signals, _, ListGroup { group }| {
@@ -64,7 +94,14 @@ pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Resp
         members.extend(members_here(signals, group));
         members.retain(|pid, _| done.insert(*pid));
         for pid in parents_first(&members) {
-            match send(signals, pid, sent) {
+            let listed = group
+                .filter(|_| ![0, number::KILL].contains(&signal))
+                .map(|group| ListedChildren {
+                    group,
+                    children: members.iter().filter(|it| *it.1 == pid).map(|it| *it.0).collect(),
+                });
+            let listed = listed.as_ref();
+            match send(signals, pid, Sent { listed, ..sent }) {
                 Ok(()) => result = Ok(()),
                 Err(failure) if failure.kind == FailureKind::Forbidden => result = result.or(Err(Errno::PERM)),
                 Err(failure) if failure.kind == FailureKind::NoProcess => {}
@@ -121,7 +158,9 @@ pub(super) fn missed_by_terminal(signals: &Signals, surrogate: Pid, signal: i32)
     }
     let here = tasks(signals, group);
     let mut missed = parents_first(&members_elsewhere(signals, group));
-    missed.retain(|pid| !here.contains_key(pid));
+    // A surrogate passes a hang-up on only at the home of its process.
+    let passes_on = |pid: Pid| signal != number::HUP || signals.modulus.home(pid) == Some(signals.peers.own());
+    missed.retain(|pid| !(here.contains_key(pid) && passes_on(*pid)));
     missed
 }
 

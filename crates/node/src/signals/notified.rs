@@ -138,6 +138,7 @@ fn carry_out(signals: &Signals, call: &Call, wanted: Wanted) -> Result<(), Errno
         info: if is_refused { None } else { Some(&info) },
         by: sender.who,
         sequence: None,
+        listed: None,
     };
     send(signals, pid, sent).map_err(|failure| match failure.kind {
         FailureKind::NoProcess => Errno::SRCH,

@@ -101,8 +101,9 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
         return;
     }
     if signal != number::CONT {
-        let is_key = code == SI_KERNEL && number::OF_KEYS.contains(&signal);
-        let missed = is_key.then(|| groups::missed_by_terminal(signals, pid, signal));
+        // Only the leader of a session gets a SIGHUP of the kernel without its group.
+        let is_to_group = code == SI_KERNEL && (signal == number::HUP || number::OF_KEYS.contains(&signal));
+        let missed = is_to_group.then(|| groups::missed_by_terminal(signals, pid, signal));
         let all = std::iter::once(pid).chain(missed.into_iter().flatten());
         return all.for_each(|pid| pass_on(signals, pid, signal, Some(info), None));
     }
@@ -154,6 +155,7 @@ fn pass_on(signals: &Arc<Signals>, pid: Pid, signal: i32, info: Option<&SigInfo>
         info,
         by: Caller::SYSTEM,
         sequence,
+        listed: None,
     };
     tracing::debug!(%pid, signal, ?sequence, "passing on what a surrogate was sent");
     match send(signals, pid, sent) {
