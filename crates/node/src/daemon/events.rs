@@ -10,6 +10,7 @@ use crate::node::Node;
 use crate::signals::orphans;
 use crate::signals::reports::{self, Acted};
 use crate::surrogates::event_queues::{EventQueues, ProcessEvent};
+use crate::surrogates::registry::HiddenKind;
 use crate::ticker;
 use dunlin_nest::NestEvent;
 use dunlin_process::tracee::freezer;
@@ -179,7 +180,10 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
         node.terminals.drain();
         node.relays.flush_output()
     });
-    let (output, surrogates) = (output.flatten(), node.signals.senders.signalled_by(ended));
+    let (output, mut surrogates) = (output.flatten(), node.signals.senders.signalled_by(ended));
+    // The filter does not show signals to a parent that has left this node, its home.
+    let has_absent_parent = is_news && pid != ended && node.hidden.acts_as(pid) == Some(HiddenKind::Departed);
+    surrogates.extend(has_absent_parent.then_some(pid));
     let lacks_status = is_news && status == ExitStatus::Unknown;
     let reapers = if is_news {
         orphans::absent_reapers(&node.signals)

@@ -80,6 +80,9 @@ pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Resp
     };
     let (mut members, here) = (members_elsewhere(signals, group), tasks(signals, group));
     if members.keys().all(|pid| here.contains_key(pid)) {
+        for surrogate in members.keys().filter(|_| signal != 0) {
+            signals.senders.add(sender.process, *surrogate);
+        }
         return None;
     }
     let info = siginfo::new(signal, SI_USER, sender.process.0, sender.who.uid, 0);

@@ -78,8 +78,9 @@ fn take(signals: &Arc<Signals>, call: Call) {
             };
             return call.answer_by(Response::Continue, kill);
         }
+        // A signal by a pidfd is not notified, so its opener counts as a sender.
         if is_to_surrogate
-            && matches!(wanted, Wanted::Signal { signal: 1.., .. })
+            && !matches!(wanted, Wanted::Signal { signal: 0, .. })
             && let Ok(sender) = call.sender()
         {
             signals.senders.add(sender.process, target);
