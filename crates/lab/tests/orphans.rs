@@ -2,7 +2,10 @@
 
 use crate::file_root::{Apart, does};
 use crate::support::agent::Agent;
-use crate::support::until;
+use crate::support::{Workshop, until};
+use dunlin_lab::harness::request;
+use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::{MoveMode, MoveRequest, WaitFor};
 use dunlin_proto::ids::Pid;
 
 const REAP: &str = "ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)";
@@ -122,6 +125,38 @@ fn a_subreaper_gets_an_orphan_whose_group_is_on_another_node() {
     assert!(reaper.ask("os.waitpid(0, os.WNOHANG)").starts_with("ChildProcessError"));
     orphan.send("os._exit(3)");
     assert_eq!(reaper.ask("os.wait()"), format!("({}, {})", orphan.pid, 3 << 8));
+}
+
+#[test]
+fn a_late_subreaper_gets_an_orphan_and_no_keeper() {
+    let options = Options {
+        nodes: 2,
+        rate_bits: Some(100_000_000),
+        ..Options::default()
+    };
+    let (lab, workshop) = (Lab::up("late-reaper", &options), Workshop::new("late-reaper"));
+    let mut reaper = Agent::start_detached(&lab, &workshop, "reaper");
+    let [mut child, mut large] = ["child", "large"].map(|name| reaper.fork(name));
+    lab.move_process(child.pid, "n2");
+    does(&mut reaper, &[REAP]);
+    does(
+        &mut child,
+        &["os.system('(while [ -e /proc/$$ ]; do sleep 0.01; done; exit 9) &')"],
+    );
+    assert_eq!(reaper.ask("os.wait()[1] >> 8"), "9");
+
+    does(&mut large, &["data = os.urandom(1 << 20) * 64"]);
+    let early = MoveRequest {
+        wait: WaitFor::Resumed,
+        mode: MoveMode::Demand,
+        ..request(large.pid, "n2")
+    };
+    lab.move_as(early).unwrap();
+    large.send("os._exit(0)");
+    assert_eq!(
+        reaper.ask("os.wait(), open('/proc/thread-self/children').read().split()"),
+        format!("(({}, 0), ['{}'])", large.pid, child.pid)
+    );
 }
 
 #[test]

@@ -19,6 +19,23 @@ impl Movers {
         lock(&self.0).remove(&pid);
     }
 
+    /// Whether one of them may descend from the process of a thread. The search is short, because all forks wait for it.
+    pub fn may_descend_from(&self, caller: i32) -> bool {
+        const MAX_TASKS: usize = 64;
+        let (mut queue, mut tasks) = (Vec::from_iter((!lock(&self.0).is_empty()).then_some(caller)), 0);
+        while let Some(dir) = queue.pop().map(ProcDir::process) {
+            tasks += dir.status().map_or(1, |it| it.threads as usize);
+            if tasks > MAX_TASKS {
+                return true;
+            }
+            queue.extend(dir.children().unwrap_or_default());
+            if queue.len() > MAX_TASKS || queue.iter().any(|pid| lock(&self.0).contains(&Pid(*pid))) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Whether a thread names one of them, and not its own process.
     pub fn has(&self, caller: i32, other: i32) -> bool {
         if lock(&self.0).is_empty() {

@@ -56,6 +56,10 @@ fn take(signals: &Arc<Signals>, call: Call) {
         let signals = signals.clone();
         return call.answer_by(Response::Continue, move |call| super::setpgid::answer(&signals, call));
     }
+    if call.nr == nr::PRCTL {
+        let signals = signals.clone();
+        return call.answer_by(Response::Continue, move |call| super::orphans::answer(&signals, call));
+    }
     // If the caller cannot be read, it was killed, and nobody needs the answer.
     let Ok(Some(target)) = call.process(0) else {
         return call.answer(Response::Continue);

@@ -4,11 +4,13 @@
 //! exit status of each orphan.
 
 use super::{ATTEMPT_AFTER, Signals, WAITS_AT_MOST};
+use crate::calls::Call;
 use crate::directory::Place;
 use crate::failure::{log, nest_failure};
 use crate::peers::{Reached, Services, request};
 use crate::surrogates::tasks::Orphan;
 use crate::ticker;
+use dunlin_nest::Response;
 use dunlin_nest::tasks::{children_of, task};
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::ptrace;
@@ -26,13 +28,42 @@ struct Adopt {
 
 request!(Adopt, "adopt", Reached);
 
+/// Tells a node that a process has begun or ceased to be a subreaper.
+#[derive(Debug, Serialize, Deserialize)]
+struct ReaperChanged {
+    reaper: Pid,
+    reaps: bool,
+}
+
+request!(ReaperChanged, "reaper changed", ());
+
 pub(super) fn serve(signals: &Arc<Signals>, services: &mut Services) {
+    services.add(signals, |signals, _, ReaperChanged { reaper, reaps }| {
+        let changed = ptrace::as_tracer(ptrace::BRIEF_TRACER, || signals.surrogates.let_adopt(reaper, reaps));
+        changed.and_then(|it| it).map_err(nest_failure)
+    });
     services.add(signals, |signals, _, request: Adopt| {
         let adopted = signals
             .job_control
             .while_not_captured(request.reaper, Duration::ZERO, |_| adopt(signals, &request));
         adopted.unwrap_or(Ok(Reached::NotYet)).map_err(nest_failure)
     });
+}
+
+/// Lets the surrogates of a caller follow its PR_SET_CHILD_SUBREAPER.
+pub(super) fn answer(signals: &Signals, call: &Call) -> Response {
+    if let Some(sender) = call
+        .sender()
+        .ok()
+        .filter(|it| signals.hidden.kind(it.process).is_none())
+    {
+        let (reaper, reaps) = (sender.process, call.number(1) != 0);
+        let (_, silent) = signals.peers.survey(&ReaperChanged { reaper, reaps });
+        if !silent.is_empty() {
+            tracing::warn!(%reaper, ?silent, "a subreaper may miss the orphans of these nodes");
+        }
+    }
+    Response::Continue
 }
 
 /// The subreapers that have surrogates here.

@@ -136,7 +136,10 @@ impl Surrogates {
         if task(host).is_some_and(|it| it.inner != lineage.inner.get(lineage.pid)) {
             return Err(impossible("its entry is in another PID namespace"));
         }
-        lineage.reapers.iter().try_for_each(|reaper| self.let_adopt(*reaper))?;
+        lineage
+            .reapers
+            .iter()
+            .try_for_each(|reaper| self.let_adopt(*reaper, true))?;
         lineage
             .founder
             .map_or(Ok(()), |founder| self.nest.set_founder(lineage.sid, founder))?;

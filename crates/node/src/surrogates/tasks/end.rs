@@ -3,9 +3,9 @@
 use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::core_flag::RLIMIT_CORE;
-use crate::surrogates::tasks::{Surrogates, TASK_TIMEOUT, other};
+use crate::surrogates::tasks::{INIT, POLL, Surrogates, TASK_TIMEOUT, other};
 use crate::ticker;
-use dunlin_nest::tasks::is_inner_init;
+use dunlin_nest::tasks::{children_of, is_inner_init, task};
 use dunlin_process::tracee::borrowed::Borrowed;
 use dunlin_process::tracee::fatal::die_by;
 use dunlin_proto::control::ExitStatus;
@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 
 /// The longest time that the preparation of a move may take.
 const LONGEST_MOVE: Duration = Duration::from_secs(1800);
+/// How long the end of a surrogate waits for that of its keepers. A peer waits longer for the answer.
+const KEEPERS_END_WITHIN: Duration = Duration::from_secs(4);
 /// The exit code of a process whose status is lost. Its parent must not take that for success.
 const UNKNOWN_CODE: i32 = 255;
 
@@ -28,8 +30,28 @@ impl Surrogates {
     /// still turning the surrogate into the process, this waits until that has failed, because a task can have only one
     /// tracer.
     pub fn end(&self, pid: Pid, status: ExitStatus) -> io::Result<()> {
+        self.await_keepers(pid)?;
         let (end, pause) = (|| self.end_now(pid, status), Duration::from_millis(2));
         ticker::retry(LONGEST_MOVE, pause, end, |ended| ended.as_ref().is_err_and(is_traced))
+    }
+
+    /// Lets a surrogate reap its keepers, if a subreaper would inherit them and see their ends. The end of the process has
+    /// released their images, unless its children still need pages.
+    fn await_keepers(&self, pid: Pid) -> io::Result<()> {
+        let has_keeper = |host: i32| {
+            children_of(host)
+                .iter()
+                .any(|it| self.hidden.kind(it.0) == Some(HiddenKind::Keeper))
+        };
+        let Some(host) = self.nest.host_pid(pid)?.filter(|host| has_keeper(*host)) else {
+            return Ok(());
+        };
+        let reapers = self.nest.reapers()?;
+        let ancestors = std::iter::successors(task(host), |it| task(it.parent_host)).map(|it| it.parent);
+        if ancestors.take_while(|it| *it != INIT).any(|it| reapers.contains(&it)) {
+            ticker::wait_until(KEEPERS_END_WITHIN, POLL, || !has_keeper(host));
+        }
+        Ok(())
     }
 
     fn end_now(&self, pid: Pid, status: ExitStatus) -> io::Result<()> {

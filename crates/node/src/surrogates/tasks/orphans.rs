@@ -20,14 +20,14 @@ pub struct Orphan {
 }
 
 impl Surrogates {
-    /// Makes a subreaper of the surrogate of one.
-    pub(super) fn let_adopt(&self, reaper: Pid) -> io::Result<()> {
+    /// Makes a subreaper of the surrogate of one, or ends that.
+    pub fn let_adopt(&self, reaper: Pid, reaps: bool) -> io::Result<()> {
         if self.hidden.is_surrogate(reaper)
-            && !self.nest.reapers()?.contains(&reaper)
+            && self.nest.reapers()?.contains(&reaper) != reaps
             && let Some(host) = self.nest.host_pid(reaper)?
         {
-            self.set_subreaper(host, true)?;
-            self.nest.set_reaper(reaper, true)?;
+            self.set_subreaper(host, reaps)?;
+            self.nest.set_reaper(reaper, reaps)?;
         }
         Ok(())
     }
