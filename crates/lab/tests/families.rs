@@ -257,3 +257,22 @@ fn a_parent_sets_the_group_of_a_moved_child_until_that_executes_a_program() {
             .contains("[Errno 13]")
     );
 }
+
+#[test]
+fn a_parent_sees_the_signal_that_has_ended_its_child_elsewhere() {
+    let (lab, workshop) = lab("families-fatal");
+    let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
+    let mut plain = parent.fork("plain");
+    assert_eq!(parent.ask("ctypes.CDLL(None).unshare(0x20000000)"), "0");
+    let pid = dunlin_proto::ids::Pid(parent.ask("fork_agent('init')").parse().unwrap());
+    let mut init = Agent::attach(&workshop, "init", pid);
+    assert_eq!(init.ask("os.setsid() or os.getpid()"), "1");
+    for (child, end, code) in [
+        (&mut plain, "signal.raise_signal(40)", "-40"),
+        (&mut init, "ctypes.string_at(0)", "-11"),
+    ] {
+        lab.move_tree(child.pid, "n2");
+        child.send(end);
+        assert_eq!(parent.ask("os.waitstatus_to_exitcode(os.wait()[1])"), code);
+    }
+}

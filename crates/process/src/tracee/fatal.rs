@@ -4,8 +4,13 @@ use super::SCRIPT_MASK;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Event, Stop, Stopped, TraceError};
 use dunlin_sys::{PAGE, nr};
+use rustix::process::Signal;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
+const LAST_SIGNAL: i32 = 64;
 /// PROT_READ | PROT_WRITE
 const READ_WRITE: u64 = 3;
 /// MAP_PRIVATE | MAP_ANONYMOUS
@@ -39,29 +44,51 @@ pub fn die_by(thread: Stopped, host: i32, at: u64, signal: i32) -> Result<(), Tr
     let process = rustix::process::Pid::from_raw(host).ok_or(TraceError::Gone { tid })?;
     // No other signal ends PID 1 of a namespace.
     let is_init = ProcDir::process(host).status().is_ok_and(|it| it.is_inner_init());
-    let named = rustix::process::Signal::from_named_raw(signal)
-        .filter(|_| !is_init)
-        .unwrap_or(rustix::process::Signal::KILL);
-    let send = || rustix::process::kill_process(process, named).map_err(|_| TraceError::Gone { tid });
-    if named == rustix::process::Signal::KILL {
+    if is_init || signal == Signal::KILL.as_raw() || !(1..=LAST_SIGNAL).contains(&signal) {
         // If it ended while it is traced, its parent could not wait for it before this thread has ended.
         thread.detach(0)?;
-        return send();
+        return rustix::process::kill_process(process, Signal::KILL).map_err(|_| TraceError::Gone { tid });
     }
     thread.set_signal_mask(SCRIPT_MASK)?;
     // Zeros are the default action (SIG_DFL).
     let zeros = fresh_page(&thread, at)?.ok_or_else(|| refused("mmap"))?;
-    thread.inject(at, nr::RT_SIGACTION, [named.as_raw() as u64, zeros, 0, 8, 0, 0])?;
-    thread.set_signal_mask(!(1u64 << (named.as_raw() - 1)))?;
-    send()?;
+    thread.inject(at, nr::RT_SIGACTION, [signal as u64, zeros, 0, 8, 0, 0])?;
+    thread.set_signal_mask(!(1u64 << (signal - 1)))?;
+    thread.send_signal(host, signal)?;
     let deadline = Instant::now() + PATIENCE;
     let mut running = thread.resume(0)?;
     loop {
         running = match running.wait_until(Some(deadline))? {
             Event::Ended(_) => return Ok(()),
             // A process that is stopped (SIGSTOP) dies nevertheless, because the tracer delivers the signal.
-            Event::Stopped(thread, Stop::Signal(found)) if found == named.as_raw() => return thread.detach(found),
+            Event::Stopped(thread, Stop::Signal(found)) if found == signal => return thread.detach(found),
             Event::Stopped(thread, _) => thread.resume(0)?,
         };
     }
+}
+
+/// Instructions that cause this signal, if any do. Only such a signal and SIGKILL end PID 1 of a namespace.
+pub fn fault_for(signal: i32) -> Option<&'static [u8]> {
+    let all: [(Signal, &[u8]); 5] = [
+        (Signal::ILL, &[0x0f, 0x0b]),                         // ud2
+        (Signal::TRAP, &[0xcc]),                              // int3
+        (Signal::BUS, &[0x48, 0x0f, 0xba, 0xec, 0x3f, 0x50]), // bts rsp, 63; push rax
+        (Signal::FPE, &[0x31, 0xc9, 0xf7, 0xf1]),             // xor ecx, ecx; div ecx
+        (Signal::SEGV, &[0xf4]),                              // hlt
+    ];
+    all.into_iter().find(|it| it.0.as_raw() == signal).map(|it| it.1)
+}
+
+/// Ends a process with one thread by such a [fault](fault_for), which replaces its code at `at`. The kernel spares a traced
+/// PID 1, so the thread runs it after the detach.
+pub fn die_by_fault(thread: Stopped, at: u64, fault: &[u8]) -> io::Result<()> {
+    let (host, mut registers) = (thread.tid(), thread.registers()?);
+    let memory = File::options().write(true).open(ProcDir::process(host).path("mem"))?;
+    memory.write_all_at(fault, at)?;
+    // The kernel gives a blocked signal of a fault its default action.
+    thread.set_signal_mask(u64::MAX)?;
+    (registers.rip, registers.orig_rax) = (at, u64::MAX);
+    thread.set_registers(&registers)?;
+    thread.send_signal(host, Signal::CONT.as_raw())?;
+    Ok(thread.detach(0)?)
 }

@@ -7,7 +7,7 @@ use crate::surrogates::tasks::{INIT, POLL, Surrogates, TASK_TIMEOUT, other};
 use crate::ticker;
 use dunlin_nest::tasks::{children_of, is_inner_init, task};
 use dunlin_process::tracee::borrowed::Borrowed;
-use dunlin_process::tracee::fatal::die_by;
+use dunlin_process::tracee::fatal::{die_by, die_by_fault, fault_for};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::syscall_instruction;
@@ -86,7 +86,11 @@ impl Surrogates {
             ExitStatus::Code(code) => code,
             ExitStatus::Unknown => UNKNOWN_CODE,
             // Only a fault or SIGKILL ends PID 1 of a namespace. Shells show a signal by this code.
-            ExitStatus::Signal { signal, .. } if signal != Signal::KILL.as_raw() && is_inner_init(host) => 128 + signal,
+            ExitStatus::Signal { signal, .. }
+                if signal != Signal::KILL.as_raw() && fault_for(signal).is_none() && is_inner_init(host) =>
+            {
+                128 + signal
+            }
             ExitStatus::Signal { signal, core } => {
                 let dumps = core && {
                     let arranged = self.arrange_dump(pid, &thread, at, options);
@@ -97,6 +101,9 @@ impl Surrogates {
                 if !dumps {
                     // The core was written where the process was.
                     let _ = dunlin_sys::inspect::set_limit(host, RLIMIT_CORE, (0, 0));
+                }
+                if let Some(fault) = fault_for(signal).filter(|_| is_inner_init(host)) {
+                    return die_by_fault(thread.into_thread(), at, fault);
                 }
                 return die_by(thread.into_thread(), host, at, signal).map_err(other);
             }
