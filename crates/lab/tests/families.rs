@@ -276,3 +276,18 @@ fn a_parent_sees_the_signal_that_has_ended_its_child_elsewhere() {
         assert_eq!(parent.ask("os.waitstatus_to_exitcode(os.wait()[1])"), code);
     }
 }
+
+#[test]
+fn a_process_does_not_get_the_speculation_controls_of_its_entry() {
+    let prctl =
+        |option, control| format!("[ctypes.CDLL(None).prctl({option}, kind, {control}, 0, 0) for kind in (0, 1)]");
+    let (get, disable, enable) = (prctl(52, 0), prctl(53, 4), prctl(53, 2));
+    let (lab, workshop) = lab("families-controls");
+    let (mut program, _run) = Agent::start(&lab, &workshop, "program");
+    program.ask(&disable);
+    lab.move_process(program.pid, "n2");
+    program.ask(&enable);
+    let before = program.ask(&get);
+    lab.move_process(program.pid, "n1");
+    assert_eq!(program.ask(&get), before);
+}

@@ -216,6 +216,20 @@ impl Settings {
         }
     }
 
+    /// Adds the calls that undo the speculation controls which a blank `has` from its maker. Linux keeps forced ones.
+    pub fn reset_inherited(&self, script: &mut Script<'_>, wanted: &[i64], has: &[i64]) {
+        for (setting, (&wanted, &has)) in self.0.iter().zip(wanted.iter().zip(has)) {
+            if let Give::Speculation(kind) = setting.give
+                && wanted == setting.default
+                && has != wanted
+                && has > 0
+                && has & PR_SPEC_PRCTL != 0
+            {
+                script.attempt("prctl", nr::PRCTL, &[53, kind, (wanted & !PR_SPEC_PRCTL) as u64, 0, 0]);
+            }
+        }
+    }
+
     /// Whether a process with these values has a local descriptor table.
     pub fn has_segments(&self, values: &[i64]) -> bool {
         // The call returns its errors as positive numbers.

@@ -22,7 +22,7 @@ use dunlin_sys::nr;
 use dunlin_sys::ptrace::registers::from_words;
 use dunlin_sys::ptrace::{Stopped, TraceError};
 use dunlin_sys::refuge::Others;
-use dunlin_sys::script::Held;
+use dunlin_sys::script::{Held, Script};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -113,9 +113,19 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
         }
         let answers = batch.run().during(pid, "loading threads")?;
         blank.tracee.stopped.set(answers.stopped_by());
+        let mut differing = Vec::new();
         for (thread, list, wanted, asked) in asked {
-            let wrong = list.wrong(wanted, &asked.read(&answers));
-            wrong.map_or(Ok(()), |name| Err(not_given(pid, thread.tid, name)))?;
+            let has = asked.read(&answers);
+            list.wrong(wanted, &has)
+                .map_or(Ok(()), |name| Err(not_given(pid, thread.tid, name)))?;
+            differing.extend((has != *wanted).then_some((thread, list, wanted, has)));
+        }
+        for (thread, list, wanted, has) in differing {
+            let mut script = Script::new(&blank.tracee.foothold.arena);
+            list.reset_inherited(&mut script, wanted, &has);
+            blank
+                .tracee
+                .run(host_of(blank, thread)?, script, "resetting speculation controls")?;
         }
     }
     steps::mark("scripts of threads");
