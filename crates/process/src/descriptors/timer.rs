@@ -6,12 +6,15 @@
 //! The kernel does not tell whether a clock change has already cancelled a timer with TFD_TIMER_CANCEL_ON_SET. If it
 //! looks as if one has, the timer cannot move now.
 
+mod phases;
+
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::tracee::clocks::clock_offsets;
 use dunlin_sys::fdcalls;
 use dunlin_sys::procfs::{ParseError, ProcDir, machine, special};
+use phases::Period;
 use rustix::fs::{OFlags, Timespec};
 use rustix::time::{
     ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, clock_gettime, timerfd_create,
@@ -121,14 +124,23 @@ fn read(look: &Look<'_>) -> Found<TimerFd> {
             "try again when the program has read it",
         );
     }
+    let (fd, period) = (look.handle()?, period(look.host, clock, info.interval_ns));
     let is_armed = info.remaining_ns > 0 || is_between_ticks(&info);
     Ok(Ok(TimerFd {
         clock: info.clock,
         flags: info.flags,
-        expires_ns: is_armed.then(|| now + info.remaining_ns as i64 + offset),
+        expires_ns: is_armed.then(|| period.correct(fd, now + info.remaining_ns as i64) + offset),
         interval_ns: info.interval_ns,
         ticks: info.ticks,
     }))
+}
+
+fn period(host: i32, clock: ClockId, interval_ns: u64) -> Period {
+    Period {
+        host,
+        clock,
+        interval_ns: interval_ns as i64,
+    }
 }
 
 /// Whether a timer with an interval is due again. It is armed, but does not show its next expiration.
@@ -211,12 +223,15 @@ fn set(fd: &OwnedFd, timer: &TimerFd, host: i32) -> io::Result<()> {
         };
         count_passed(&mut timer, now_ns(clock) + lead_ns);
         arm(fd, &timer, clock)?;
-        if timer.ticks == 0 {
-            return Ok(());
+        if timer.ticks > 0 {
+            fdcalls::set_ticks(fd.as_fd(), timer.ticks)?;
         }
-        fdcalls::set_ticks(fd.as_fd(), timer.ticks)?;
+        let Some(expires_ns) = timer.expires_ns else {
+            return Ok(());
+        };
         // An expiration between these two calls would not be counted, so try again.
-        if timer.expires_ns.is_none_or(|expires_ns| now_ns(clock) < expires_ns) {
+        if timer.ticks == 0 || now_ns(clock) < expires_ns {
+            period(host, clock, timer.interval_ns).remember(fd.as_fd(), expires_ns);
             return Ok(());
         }
     }
@@ -320,6 +335,29 @@ mod tests {
                 (clock, flags, 77, 5)
             );
             assert!(found.remaining_ns > 3_590 * NANOS as u64 && found.remaining_ns <= 3_600 * NANOS as u64);
+        }
+    }
+
+    #[test]
+    fn a_periodic_timer_passes_its_exact_phase_on_until_it_is_set_anew() {
+        let (host, clock, interval_ns) = (std::process::id() as i32, ClockId::Monotonic, 3_600 * NANOS as u64);
+        let read = |fd: &OwnedFd| {
+            period(host, clock, interval_ns).correct(fd.as_fd(), info(fd).remaining_ns as i64 + now_ns(clock))
+        };
+        for flags in [0, ABSOLUTE] {
+            let wanted = now_ns(clock) + 3_000 * NANOS;
+            let mut timer = TimerFd {
+                clock: 1,
+                flags,
+                expires_ns: Some(wanted),
+                interval_ns,
+                ticks: 0,
+            };
+            let fd = make(&timer, host, OFlags::empty()).unwrap();
+            assert_eq!(read(&fd), wanted);
+            timer.expires_ns = Some(wanted + 600 * NANOS);
+            arm(&fd, &timer, clock).unwrap();
+            assert!(Some(read(&fd)) >= timer.expires_ns);
         }
     }
 
