@@ -18,14 +18,15 @@ use dunlin_nest::Nest;
 use dunlin_process::files::proc_fd;
 use dunlin_process::relaying::{QueueRef, SharedQueues};
 use dunlin_proto::ids::Slot;
+use dunlin_sys::ipc::mqueue;
 use dunlin_sys::mutex::lock;
 use exports::ExportedQueues;
-use messages::{ListStandIns, ReadQueue, WatchQueues};
+use messages::{IsQueueAwaited, ListStandIns, ReadQueue, WatchQueues};
 use rustix::fs::{Mode, OFlags};
 use stand_in::StandIn;
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -82,9 +83,26 @@ impl Queues {
                 .then_some(changes)
                 .ok_or_else(|| not_yet("the queues have been handed over"))
         });
+        services.add(self, |this, _, IsQueueAwaited { origin, id }| {
+            let real = this
+                .exports
+                .get(id)
+                .and_then(|it| mqueue::notified(it.fd.as_fd()).ok()?);
+            Ok(real.is_some() || this.stand_in(origin, id).is_some_and(|it| it.is_awaited()))
+        });
         services.add(self, |this, _, ListStandIns| {
             Ok(this.stand_ins().iter().map(|it| it.queue.id).collect())
         });
+    }
+
+    /// Prepares a stand-in for mq_notify(3). Returns `false` if a process of another node is registered.
+    pub(crate) fn prepare_notification(&self, queue: &QueueRef) -> bool {
+        // An earlier message must cause no notification, and an earlier level must hide none.
+        if let Err(error) = self.refresh(queue) {
+            tracing::debug!(%error, "a notification begins from an old level");
+        }
+        let QueueRef { origin, id, .. } = *queue;
+        !self.peers.survey(&IsQueueAwaited { origin, id }).0.contains(&true)
     }
 
     /// The stand-in to which a descriptor of a queue belongs.

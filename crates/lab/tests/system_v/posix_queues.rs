@@ -123,21 +123,26 @@ fn a_nameless_queue_lives_until_its_last_descriptor_is_closed() {
 }
 
 #[test]
-fn a_notification_works_only_at_the_origin() {
-    let (lab, _workshop, [mut owner, mut other, _]) = cluster("mq-notify");
+fn a_notification_works_on_every_node() {
+    let (lab, _workshop, [mut owner, _, mut other]) = cluster("mq-notify");
     is(&mut owner, "notify(p)", "0");
     let obstacles = lab.can_move(owner.pid, Some("n2"));
     assert!(
         obstacles.iter().any(|obstacle| obstacle.why.contains("mq_notify")),
         "{obstacles:?}"
     );
-    is(
-        &mut other,
-        "notify(p), as_user(7, lambda: put(p, 'x'))",
-        "('ENOSYS', 0)",
-    );
+    is(&mut other, "notify(p), as_user(7, lambda: put(p, 'x'))", "('EBUSY', 0)");
     is(&mut owner, "signal.sigwaitinfo([signal.SIGRTMIN]).si_uid", "4294967294");
     lab.move_process(owner.pid, "n2");
+    for _ in 0..3 {
+        is(
+            &mut owner,
+            "notify(p), get(p), signal.sigpending()",
+            "(0, ('x', 0), set())",
+        );
+        is(&mut other, "notify(p), put(p, 'x')", "('EBUSY', 0)");
+        is(&mut owner, "signal.sigwaitinfo([signal.SIGRTMIN]).si_uid", "4294967294");
+    }
 }
 
 #[test]

@@ -40,8 +40,8 @@ impl QueueCall {
         self.stand_in.queue
     }
 
-    /// What the origin must do. `None` if the call concerns only the description, and can go on.
-    pub fn read(&self, call: &Call) -> io::Result<Option<QueueOperation>> {
+    /// What the origin must do. `None` if the call concerns only the stand-in, and can go on.
+    pub fn read(&self, queues: &Queues, call: &Call) -> io::Result<Option<QueueOperation>> {
         let (address, length) = (call.number(1), call.number(2));
         let (mode, longest) = (self.flags & OFlags::ACCMODE, self.queue().message_bytes);
         Ok(match call.nr {
@@ -61,8 +61,8 @@ impl QueueCall {
             }
             mqueue::SYS_mq_getsetattr if call.number(2) != 0 => Some(QueueOperation::GetAttributes),
             mqueue::SYS_mq_notify if address != 0 => {
-                self.stand_in.report_notify(call.tid());
-                return Err(Errno::NOSYS.into());
+                require(queues.prepare_notification(&self.queue()), Errno::BUSY)?;
+                None
             }
             _ => None,
         })

@@ -65,3 +65,12 @@ pub struct QueueChanges {
 pub struct ListStandIns;
 
 request!(ListStandIns, "queue stand-ins", Vec<u64>);
+
+/// Asks a node whether one of its processes waits for a notification of a queue.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct IsQueueAwaited {
+    pub(super) origin: Slot,
+    pub(super) id: u64,
+}
+
+request!(IsQueueAwaited, "queue awaited", bool);

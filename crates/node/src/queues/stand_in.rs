@@ -1,14 +1,13 @@
 //! A *stand-in*: the local queue that processes have open in place of a queue of another node.
 //!
 //! Its descriptions carry the access mode and O_NONBLOCK, so fork(2), dup(2) and fcntl(2) need no help. Its messages
-//! are empty. They only make it as readable and writable as the real queue.
+//! are empty. They only make it as readable and writable as the real queue, and make the kernel serve mq_notify(3).
 
 use super::messages::{FillLevel, LevelReading};
 use super::reopen;
 use dunlin_nest::mqueue::STAND_IN_NAME;
 use dunlin_nest::{Nest, Record};
 use dunlin_process::relaying::QueueRef;
-use dunlin_proto::ids::Pid;
 use dunlin_sys::ipc::mqueue::{self, Blocking, QueueOperation};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, special};
@@ -17,7 +16,7 @@ use rustix::fs::{OFlags, fstat};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::sync::{Mutex, Once};
+use std::sync::Mutex;
 
 /// One message and two messages both mean [`FillLevel::Partial`].
 const CAPACITY: u64 = 3;
@@ -43,7 +42,6 @@ pub(crate) struct StandIn {
     /// An epoll set with the descriptions of processes. The kernel removes each when its last descriptor is closed.
     descriptions: OwnedFd,
     newest: Mutex<Option<LevelReading>>,
-    notify_reported: Once,
 }
 
 impl StandIn {
@@ -71,7 +69,6 @@ impl StandIn {
             fd,
             descriptions,
             newest: Mutex::default(),
-            notify_reported: Once::new(),
         })
     }
 
@@ -134,15 +131,9 @@ impl StandIn {
         self.fill(1);
     }
 
-    /// Logs the first refusal of mq_notify(3).
-    pub(crate) fn report_notify(&self, tid: Pid) {
-        self.notify_reported.call_once(|| {
-            tracing::warn!(
-                %tid,
-                origin = %self.queue.origin,
-                "mq_notify(3) fails with ENOSYS for a queue of another node; hint: run the program on that node"
-            );
-        });
+    /// Whether a process here waits for a notification.
+    pub(super) fn is_awaited(&self) -> bool {
+        matches!(mqueue::notified(self.fd.as_fd()), Ok(Some(_)))
     }
 
     fn fill(&self, wanted: u64) {
@@ -151,8 +142,21 @@ impl StandIn {
             true => QueueOperation::Send(Vec::new(), 0, Blocking::Never),
             false => QueueOperation::Receive(Blocking::Never),
         };
-        for _ in 0..present.abs_diff(wanted) {
-            step.execute(self.fd.as_fd());
+        let run = || {
+            for _ in 0..present.abs_diff(wanted) {
+                step.execute(self.fd.as_fd());
+            }
+        };
+        // A notification names the real user of the sender, and the message need not be root's.
+        let run_anonymously = || {
+            std::thread::scope(|scope| {
+                let sender =
+                    std::thread::Builder::new().spawn_scoped(scope, || mqueue::become_anonymous().map(|()| run()));
+                sender.is_ok_and(|it| matches!(it.join(), Ok(Ok(()))))
+            })
+        };
+        if !(present == 0 && wanted > 0 && self.is_awaited() && run_anonymously()) {
+            run();
         }
     }
 }

@@ -11,11 +11,10 @@ use dunlin_sys::ipc::mqueue;
 use rustix::fs::{Mode, OFlags, SeekFrom, open, seek};
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 /// What a user should know before a process moves with a queue.
-pub const NOTE: &str = "its POSIX message queues stay on the node that made them: they end if that node goes down, and \
-                        mq_notify(3) fails elsewhere";
+pub const NOTE: &str = "its POSIX message queues stay on the node that made them: they end if that node goes down";
 
 /// A description of a queue or of its stand-in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,13 +44,8 @@ impl Kind for OpenQueue {
                 "try again when it is unlocked",
             );
         }
-        // Reading a queue gives a line about its state.
         let reader = open(look.link()?, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
-        let state = io::read_to_string(std::fs::File::from(reader))?;
-        let notified = state
-            .split_once("NOTIFY_PID:")
-            .and_then(|(_, pid)| pid.trim().parse().ok());
-        if notified.is_some_and(|host: i32| look.around.moving.contains(&host)) {
+        if mqueue::notified(reader.as_fd())?.is_some_and(|host| look.around.moving.contains(&host)) {
             return look.refuse(
                 "it is a POSIX message queue, and a request by mq_notify(3) cannot be moved",
                 "keep the process on this node, or let it wait by poll(2) or mq_receive(3)",

@@ -34,6 +34,18 @@ pub fn attributes(queue: BorrowedFd<'_>) -> Result<Attributes, Errno> {
     Ok(attributes)
 }
 
+/// The process that waits for a notification, see mq_notify(3). The descriptor must be open for reading.
+pub fn notified(queue: BorrowedFd<'_>) -> io::Result<Option<i32>> {
+    // Reading a queue gives a line about its state.
+    let mut line = [0u8; 128];
+    let length = rustix::io::pread(queue, &mut line[..], 0)?;
+    let state = String::from_utf8_lossy(&line[..length]);
+    let pid = state
+        .split_once("NOTIFY_PID:")
+        .and_then(|(_, pid)| pid.trim().parse::<i32>().ok());
+    Ok(pid.filter(|pid| *pid != 0))
+}
+
 /// Opens a queue of the calling thread's IPC namespace. Only the access mode of `flags` counts.
 pub fn open(name: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
     // Without O_NONBLOCK, the owner could make us wait by a lease.

@@ -79,7 +79,7 @@ impl Errand {
         let Some(queue) = QueueCall::of(&forwarder.queues, call)? else {
             return Ok(None);
         };
-        let Some(operation) = queue.read(call)? else {
+        let Some(operation) = queue.read(&forwarder.queues, call)? else {
             return Ok(None);
         };
         let operation = RemoteOperation::Queue(queue.queue().id, operation);
