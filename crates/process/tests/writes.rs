@@ -6,7 +6,7 @@ use dunlin_sys::procfs::ProcDir;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{Read, Write};
 use std::net::Shutdown;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 
@@ -144,4 +144,34 @@ fn a_handler_ends_the_wait_for_a_whole_message() {
     reader.until_blocked();
     kill_process(Pid::from_child(&reader.0), Signal::USR1).unwrap();
     assert_eq!(reader.result(), "b'part'");
+}
+
+#[test]
+fn recvmsg_gets_its_whole_message_and_loses_no_descriptor() {
+    for (control_bytes, descriptors, expected) in [
+        (0, 0, "[(9, 0, 0), (0, 0, 0)] b'firstmore'"),
+        (99, 0, "[(9, 0, 0), (0, 0, 0)] b'firstmore'"),
+        (0, 1, "[(9, 0, 8), (0, 0, 0)] b'firstmore'"),
+        // The continuation has peeked at the last two bytes.
+        (99, 1, "[(7, 0, 0), (2, 1, 0)] b'rerstmore'"),
+    ] {
+        let (mut ours, its) = UnixStream::pair().unwrap();
+        let call = format!(
+            "(lambda s, to: '%s %s' % ([(n, len(fds), flags) for n, fds, flags, _ in \
+             (s.recvmsg_into([to[:3], to[3:6], to[6:]], {control_bytes}, socket.MSG_WAITALL) for _ in 'ab')], bytes(to)))\
+             (socket.socket(fileno=1), memoryview(bytearray(b'.' * 9)))"
+        );
+        let reader = Writer::start(&call, its.try_clone().unwrap().into());
+        for part in ["fi", "rst", "mo"] {
+            ours.write_all(part.as_bytes()).unwrap();
+            while rustix::io::ioctl_fionread(&its).unwrap() > 0 {
+                assert!(!reader.dir().is_ending(), "the calls have returned early");
+                std::thread::yield_now();
+            }
+            reader.pause().end().unwrap();
+        }
+        dunlin_sys::socket::unix::send(ours.as_fd(), b"re", &[its.as_fd()][..descriptors], None).unwrap();
+        ours.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(reader.result(), expected);
+    }
 }

@@ -85,8 +85,15 @@ std::arch::global_asm!(
     "   test rax, rax",
     "   js .Lrest_failed",
     "   add rbx, rax",
+    "   test byte ptr [rsp + {flags}], {truncated}",
+    "   jnz .Lrest_truncated",
     "   cmp rax, [rsp + {length}]",
     "   je .Lrest_next",
+    "   jmp .Lrest_sum",
+    // recvmsg(2) has met descriptors, and the program has no buffer for them.
+    ".Lrest_truncated:",
+    "   mov rsi, [rsp + {number} + 8]",
+    "   or byte ptr [rsi + {flags}], {truncated}",
     "   jmp .Lrest_sum",
     // A socket reports the loss of its connection only once, so the program must get that error now.
     ".Lrest_failed:",
@@ -123,6 +130,8 @@ std::arch::global_asm!(
     "   cmp eax, {writev}",
     "   je .Lrest_vector",
     "   cmp eax, {sendmsg}",
+    "   je .Lrest_message",
+    "   cmp eax, {recvmsg}",
     "   je .Lrest_message",
     "   cmp eax, {sendfile}",
     "   je .Lrest_file",
@@ -171,7 +180,7 @@ std::arch::global_asm!(
     "   and edx, ~{fast_open}",
     ".Lrest_wait:",
     "   cmp dword ptr [rsp + {wait}], 0",
-    "   je .Lrest_call",
+    "   je .Lrest_peek",
     // rsp: a `struct pollfd`, a `struct timespec`, and the registers of the call. These are 64 bytes.
     "   .irp register, rax, rsi, rdx, r10, rdi, rdi, rdi, rdi",
     "   push \\register",
@@ -214,6 +223,23 @@ std::arch::global_asm!(
     "   .irp register, rdi, r10, rdx, rsi, rax",
     "   pop \\register",
     "   .endr",
+    // The first recvmsg(2) has overwritten the size of its control buffer. So bytes with control data are left for the
+    // program's next call.
+    ".Lrest_peek:",
+    "   cmp eax, {recvmsg}",
+    "   jne .Lrest_call",
+    "   mov rcx, [rsp + {number} + 8]",
+    "   cmp qword ptr [rcx + {control}], 0",
+    "   je .Lrest_call",
+    "   xor edx, {peek_or_wait}",
+    "   syscall",
+    "   test rax, rax",
+    "   jle .Lrest_failed",
+    "   test byte ptr [rsp + {flags}], {truncated}",
+    "   jnz .Lrest_sum",
+    "   mov [rsp + {length}], rax",
+    "   xor edx, {peek_or_wait}",
+    "   mov eax, {recvmsg}",
     "   jmp .Lrest_call",
     ".Lrest_ended:",
     "   mov rdi, [rsp + 24]",
@@ -229,6 +255,11 @@ std::arch::global_asm!(
     length = const size_of::<libc::msghdr>() + 8,
     wait = const size_of::<libc::msghdr>() + size_of::<libc::iovec>(),
     number = const size_of::<libc::msghdr>() + size_of::<libc::iovec>() + 8,
+    control = const std::mem::offset_of!(libc::msghdr, msg_control),
+    flags = const std::mem::offset_of!(libc::msghdr, msg_flags),
+    truncated = const libc::MSG_CTRUNC,
+    peek_or_wait = const libc::MSG_PEEK | libc::MSG_WAITALL,
+    recvmsg = const libc::SYS_recvmsg,
     probes = const PROBES,
     probe_flags = const PROBE_FLAGS,
     ppoll = const libc::SYS_ppoll,
@@ -257,8 +288,8 @@ pub fn code() -> &'static [u8] {
 }
 
 /// The registers with which a thread continues its write by the continuation at `page`. `cut` are those with which
-/// write(2), writev(2), sendto(2), sendmsg(2) or sendfile(2) has returned a count. The continuation itself may have made
-/// that call, and then keeps its earlier `wait`.
+/// write(2), writev(2), sendto(2), sendmsg(2), sendfile(2), recvfrom(2) or recvmsg(2) has returned a count. The
+/// continuation itself may have made that call, and then keeps its earlier `wait`.
 pub fn resuming(page: u64, cut: &Registers, wait: Wait) -> Registers {
     let mut registers = Registers {
         rax: ERESTARTNOHAND as u64,

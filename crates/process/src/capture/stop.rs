@@ -88,7 +88,7 @@ pub(crate) fn disturbed(pid: Pid, number: i32, thread: &ProcDir) -> Option<Obsta
     })
 }
 
-/// Whether a thread waits with `MSG_WAITALL` in a call that has no [continuation](crate::tracee::writes).
+/// Whether a thread waits with `MSG_WAITALL` in a call that the [continuation](crate::tracee::writes) cannot always finish.
 fn receives_all(thread: &ProcDir) -> bool {
     match parse_call(&settled_call(thread)) {
         Some((nr::RECVFROM, [_, _, _, flags, ..])) if flags & MSG_PEEK == 0 => false,

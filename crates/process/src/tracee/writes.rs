@@ -4,7 +4,7 @@
 //! far. SIGSTOP has the same effect, but here the program was sent no signal, and some programs then lose the rest,
 //! such as unbuffered CPython. So the thread is sent to the [`continuation`], where it writes the rest when it runs again.
 //!
-//! recv(2) with MSG_WAITALL goes on in the same way.
+//! recv(2) and recvmsg(2) with MSG_WAITALL go on in the same way.
 //!
 //! Only the thread's registers change, in one step, and nobody else writes for it. So no byte is doubled if the daemon
 //! dies. The process gets the continuation's page at its first cut write, and keeps it.
@@ -31,6 +31,7 @@ use std::io::{self, IsTerminal};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
+const MSG_CTRUNC: u64 = 8;
 const MSG_DONTWAIT: u64 = 0x40;
 pub(crate) const MSG_WAITALL: u64 = 0x100;
 pub(crate) const MSG_PEEK: u64 = 2;
@@ -106,7 +107,8 @@ pub fn resuming(thread: &Held, host: i32, memory: &File, call: Call<'_>) -> Resu
 }
 
 fn wait_for(host: i32, call: &Registers) -> io::Result<Wait> {
-    let (ours, receives) = (descriptor_of(host, call)?, call.orig_rax as i64 == nr::RECVFROM);
+    let ours = descriptor_of(host, call)?;
+    let receives = matches!(call.orig_rax as i64, nr::RECVFROM | nr::RECVMSG);
     let Ok(family) = socket_domain(&ours) else {
         return Ok(Wait::Room);
     };
@@ -134,6 +136,7 @@ pub(super) fn is_one(number: i64) -> bool {
         nr::SENDTO,
         nr::SENDMSG,
         nr::RECVFROM,
+        nr::RECVMSG,
     ]
     .contains(&number)
 }
@@ -200,11 +203,17 @@ fn is_short(registers: &Registers, memory: &File) -> bool {
 fn wanted(registers: &Registers, memory: &File) -> Option<u64> {
     // The program counts the completions of MSG_ZEROCOPY, one for each call.
     let may_go_on = |flags: u64| flags & (MSG_DONTWAIT | MSG_ZEROCOPY) == 0;
+    let awaits_all = |flags: u64| flags & (MSG_WAITALL | MSG_PEEK | MSG_DONTWAIT | OTHER_QUEUES) == MSG_WAITALL;
     match registers.orig_rax as i64 {
         nr::WRITE => Some(registers.rdx),
         nr::SENDTO if may_go_on(registers.r10) => Some(registers.rdx),
-        nr::RECVFROM if registers.r10 & (MSG_WAITALL | MSG_PEEK | MSG_DONTWAIT | OTHER_QUEUES) == MSG_WAITALL => {
-            Some(registers.rdx)
+        nr::RECVFROM if awaits_all(registers.r10) => Some(registers.rdx),
+        nr::RECVMSG if awaits_all(registers.rdx) => {
+            let [_, _, vector, count, _, control_bytes, flags] = words(memory, registers.rsi, 7)?[..] else {
+                return None;
+            };
+            // Descriptors, or the credentials of another sender, end such a call without any stop.
+            vector_bytes(memory, vector, count).filter(|_| control_bytes == 0 && flags & MSG_CTRUNC == 0)
         }
         nr::SENDFILE => Some(registers.r10),
         nr::WRITEV => vector_bytes(memory, registers.rsi, registers.rdx),
