@@ -46,6 +46,8 @@ fn a_refusal_loses_no_urgent_caller_and_no_empty_datagram() {
             ),
             "box = socket.socket(type=socket.SOCK_DGRAM); box.bind(here); box.settimeout(20)",
             "for it in b'', b'a', b'', b'b': box.sendto(it, here)",
+            "one, two = socket.socketpair(type=socket.SOCK_DGRAM); one.send(b''); one.send(b'c')",
+            "box.recv(9, socket.MSG_PEEK), two.recv(9, socket.MSG_PEEK)",
             "near = socket.create_connection(here); near.setsockopt(6, socket.TCP_NODELAY, 1)",
             "near.send(b'before!', socket.MSG_OOB), near.send(b'after')",
         ],
@@ -64,4 +66,8 @@ fn a_refusal_loses_no_urgent_caller_and_no_empty_datagram() {
     );
     lab.move_process(pid, "n2");
     assert_eq!(agent.ask("[box.recv(9) for _ in range(4)]"), "[b'', b'a', b'', b'b']");
+    assert_eq!(
+        agent.ask("two.recv(9), two.recv(9, socket.MSG_DONTWAIT)"),
+        "(b'', b'c')"
+    );
 }

@@ -339,7 +339,7 @@ fn passing<T>(refused: Result<T, Refusal>) -> io::Result<Result<T, Refusal>> {
     Ok(refused.map_err(|refusal| Box::new(obstacle::passing(*refusal))))
 }
 
-/// Sockets in which an empty message was seen. The kernel shows an empty message to only one peek. So if a move is
+/// Sockets in which an empty message was seen behind the first. The kernel shows it to only one peek. So if a move is
 /// aborted, the next one would miss it.
 static SEEN_EMPTY: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
 
@@ -363,7 +363,7 @@ fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>
     }
     seen.remove(&socket.inode);
     let all = unix::queue(fd.as_fd(), false)?;
-    if all.iter().any(|waiting| waiting.bytes.is_empty()) {
+    if all.iter().skip(1).any(|waiting| waiting.bytes.is_empty()) {
         seen.insert(socket.inode);
     }
     Ok(Ok(all))

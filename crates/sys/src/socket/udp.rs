@@ -62,8 +62,7 @@ pub fn queued_bytes(socket: BorrowedFd<'_>) -> io::Result<u32> {
 /// Errors: WouldBlock if an earlier call has seen an empty datagram that may still wait, and the queue has changed since.
 pub fn queue(socket: BorrowedFd<'_>, v6: bool) -> io::Result<Vec<Waiting>> {
     let before = get_word(socket, SOL, SO_PEEK_OFF)?;
-    // With a peek offset, each read goes on where the last one ended.
-    set_word(socket, SOL, SO_PEEK_OFF, 0)?;
+    set_word(socket, SOL, SO_PEEK_OFF, -1i32 as u32)?;
     let (level, name) = match v6 {
         true => (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO),
         false => (libc::IPPROTO_IP, libc::IP_PKTINFO),
@@ -77,16 +76,19 @@ pub fn queue(socket: BorrowedFd<'_>, v6: bool) -> io::Result<Vec<Waiting>> {
 }
 
 fn read_all(socket: BorrowedFd<'_>) -> io::Result<Vec<Waiting>> {
-    let mut all = Vec::new();
     let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
+    // Only a peek without an offset shows an empty datagram again. The scan skips it afterwards.
+    let head = peek_one(socket, &mut buffer)?;
+    let mut all = Vec::from_iter(head.clone().filter(|it| it.bytes.is_empty()));
+    // With a peek offset, each read goes on where the last one ended.
+    set_word(socket, SOL, SO_PEEK_OFF, 0)?;
     while let Some(datagram) = peek_one(socket, &mut buffer)? {
         all.push(datagram);
         if all.len() > MAX_DATAGRAMS {
             return Err(io::Error::other("a queue of datagrams has no end"));
         }
     }
-    set_word(socket, SOL, SO_PEEK_OFF, -1i32 as u32)?;
-    empty::complete(socket, peek_one(socket, &mut buffer)?.as_ref(), all)
+    empty::complete(socket, head.as_ref(), all)
 }
 
 fn peek_one(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<Option<Waiting>> {

@@ -1,7 +1,7 @@
 //! Sockets of the unix family: reading what waits in them, and who is connected to whom (sock_diag(7)).
 //!
 //! Reading removes nothing from a queue. Descriptors in flight are copied. Queue, peek offset and SO_PASSCRED stay as
-//! they were. One exception: an empty datagram can be seen only once, because the kernel marks it.
+//! they were. One exception: an empty datagram behind the first can be seen only once, because the kernel marks it.
 
 mod control;
 mod diag;
@@ -69,6 +69,15 @@ fn read_all(socket: BorrowedFd<'_>, is_stream: bool) -> io::Result<Vec<Waiting>>
     let mut all = Vec::new();
     let mut offset = 0usize;
     let mut buffer = vec![0u8; 64 << 10];
+    if !is_stream {
+        // Only a peek without an offset shows an empty message again. The scan skips it afterwards.
+        set_word(socket, SOL, SO_PEEK_OFF, -1i32 as u32)?;
+        match peek_one(socket, &mut [])? {
+            None => return Ok(all),
+            Some((0, empty)) => all.push(empty),
+            Some(_) => {}
+        }
+    }
     loop {
         set_word(socket, SOL, SO_PEEK_OFF, offset as u32)?;
         let Some((length, mut waiting)) = peek_one(socket, &mut buffer)? else {

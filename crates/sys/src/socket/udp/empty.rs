@@ -23,7 +23,7 @@ struct Seen {
     empty: Vec<(usize, Waiting)>,
 }
 
-/// Adds the marked datagrams to the `visible` ones. `head` is the first of the queue, even if that is marked.
+/// Adds the marked datagrams to the `visible` ones. `head` is the first of the queue, which is always visible.
 pub(super) fn complete(
     socket: BorrowedFd<'_>,
     head: Option<&Waiting>,
@@ -51,7 +51,7 @@ pub(super) fn complete(
         };
     }
     all.remove(&cookie);
-    let empty = visible.iter().enumerate().filter(|(_, it)| it.bytes.is_empty());
+    let empty = visible.iter().enumerate().skip(1).filter(|(_, it)| it.bytes.is_empty());
     let empty: Vec<_> = empty.map(|(at, it)| (at, it.clone())).collect();
     if !empty.is_empty() {
         if all.len() == MAX_QUEUES {
