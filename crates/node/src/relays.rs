@@ -379,6 +379,11 @@ impl Relaying for Relays {
         fifos::flush(self, |proxy| proxy.fifo == Some(file)).map_err(FlushError::in_words)
     }
 
+    fn has_message(&self, inode: u64) -> bool {
+        let proxy = self.proxies(|proxy| proxy.near.number == inode).pop();
+        proxy.is_some_and(|proxy| proxy.has_message().unwrap_or(false))
+    }
+
     fn reclaim(&self, original: &Original) -> io::Result<OwnedFd> {
         let closed = || io::Error::other("the descriptor was closed meanwhile");
         let fd = match original.holder {

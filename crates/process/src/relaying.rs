@@ -177,6 +177,8 @@ pub trait Relaying {
     fn settle(&self, proxy: u64) -> Result<(), &'static str>;
     /// The same for the named pipe with this device and inode, if it has a relay.
     fn settle_fifo(&self, file: (u64, u64)) -> Result<(), &'static str>;
+    /// Whether the proxy of a datagram socket has an unread message from its relay. It has at most one.
+    fn has_message(&self, proxy: u64) -> bool;
     /// The description itself. This node must be its origin.
     fn reclaim(&self, original: &Original) -> io::Result<OwnedFd>;
     /// Starts a relay, and returns the description for the process. `near` is the process's end of a new proxy, and

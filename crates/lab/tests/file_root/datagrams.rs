@@ -258,3 +258,27 @@ fn no_datagram_is_lost_at_a_full_addressee() {
         "{left:?}"
     );
 }
+
+#[test]
+fn a_move_waits_for_the_datagram_of_a_local_sender() {
+    let it = Apart::new("door-local");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &[NEW, "s = new(); s.bind(door)"]);
+    it.lab.move_process(client.pid, "n2");
+    does(
+        &mut client,
+        &[
+            NEW,
+            "c = new(); c.bind(''); c.sendto(b'far', door); new().sendto(b'near', c.getsockname())",
+        ],
+    );
+    does(&mut server, &["s.sendto(*s.recvfrom(9))"]);
+    let moved = it.lab.dunlin(&["move", &client.pid.to_string(), "n3"]);
+    assert!(
+        String::from_utf8_lossy(&moved.stderr).contains("a sender on its own node"),
+        "{moved:?}"
+    );
+    assert_eq!(client.ask("c.recv(9), c.recv(9, socket.MSG_PEEK)"), "(b'near', b'far')");
+    it.lab.move_process(client.pid, "n3");
+    assert_eq!(client.ask("c.recv(9)"), "b'far'");
+}

@@ -17,6 +17,7 @@ use dunlin_process::relaying::{Holder, Inode, Original, Role};
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_proto::stream::StreamRef;
 use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::socket::tcp;
 use rustix::event::PollFlags;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -362,6 +363,11 @@ impl Proxy {
         };
         // The pump sets the flag before it takes bytes out.
         !is_empty || self.stand_in(StandIn::has_output).is_some() || self.is_sending.load(SeqCst)
+    }
+
+    /// Whether a datagram or a packet of the relay is unread. The count is 1 while the kernel frees one.
+    pub fn has_message(&self) -> io::Result<bool> {
+        Ok(tcp::unacknowledged(self.far.as_fd())? > 1 || self.stand_in(StandIn::is_unread).is_some())
     }
 
     /// Makes the pump ask the origin.

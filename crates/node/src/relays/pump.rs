@@ -17,7 +17,7 @@ use dunlin_process::relaying::{Inode, Relaying, Role};
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::socket::{tcp, unix};
+use dunlin_sys::socket::unix;
 use rustix::event::PollFlags;
 use rustix::io::ioctl_fionread;
 use std::io;
@@ -355,9 +355,8 @@ impl Host<'_> {
 
     fn near_socket(&self) -> io::Result<Option<Near>> {
         let (far, role) = (self.proxy.far.as_fd(), self.proxy.original.role);
-        // A close also frees an unread message, so this comes first. The count is 1 while the kernel frees one.
-        let has_message =
-            role != Role::Peer && tcp::unacknowledged(far)? > 1 || self.proxy.stand_in(StandIn::is_unread).is_some();
+        // A close also frees an unread message, so this comes first.
+        let has_message = role != Role::Peer && self.proxy.has_message()?;
         let diagnosis = self.programs.diagnosis.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         match unix::relations(diagnosis.as_fd(), self.proxy.near.number) {
             // The program has connected it anew.

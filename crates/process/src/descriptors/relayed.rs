@@ -11,6 +11,7 @@ use crate::obstacle;
 use crate::relaying::{Inode, Original, Role};
 use crate::terminal::proxy::PROXY_PATH;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::socket::unix::queue;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
 use rustix::net::AddressFamily;
 use rustix::net::sockopt::{socket_acceptconn, socket_domain};
@@ -173,6 +174,9 @@ impl Kind for Relayed {
             };
         }
         match relays.settle(number_of(look)?) {
+            Ok(()) if original.role == Role::Datagrams && has_local_datagram(look)? => {
+                look.not_now("it is relayed, and the process has not read a datagram from a sender on its own node")
+            }
             Ok(()) => Ok(Self::capture(look)?.map(|found| match found {
                 Captured::State(relayed) => relayed.in_freeze(),
                 other => other,
@@ -222,6 +226,14 @@ impl Kind for Relayed {
 /// A description in flight (SCM_RIGHTS) is not relayed, because no process has it open.
 fn may_relay(look: &Look<'_>) -> bool {
     look.around.may_split() && !look.is_in_flight()
+}
+
+/// A socket that was bound here before it became a proxy also gets datagrams of which its origin has no copy.
+fn has_local_datagram(look: &Look<'_>) -> io::Result<bool> {
+    let relayed = || usize::from(look.around.relays().has_message(look.inode()));
+    let waiting = || io::Result::Ok(queue(look.handle()?, false)?.len());
+    // The relay may deliver its message between the first two looks.
+    Ok(relayed() < waiting()? && relayed() < waiting()?)
 }
 
 /// The [`Inode::number`] of what may be a proxy.
