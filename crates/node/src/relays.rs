@@ -146,10 +146,13 @@ impl Relays {
             let answer = export.map(|export| export.exchange(relays, &request));
             answer.transpose().map_err(failed)
         });
-        services.add(self, |relays, from, CloseRelay { id, has_read_all }| {
-            if let Some(export) = relays.export(id, from) {
-                if has_read_all {
+        services.add(self, |relays, from, request: CloseRelay| {
+            if let Some(export) = relays.export(request.id, from) {
+                if request.has_read_all {
                     export.drop_input();
+                }
+                if let Some(is_reset) = request.is_reset {
+                    crate::failure::log("ending a relayed connection", export.set_reset(is_reset));
                 }
                 export.close(relays);
             }
@@ -178,6 +181,13 @@ impl Relays {
             self.proxies(|it| Some(it.near.number) == inode)
                 .iter()
                 .for_each(|it| it.set_intake(Intake::Open));
+        }
+    }
+
+    /// A move is given up, whose processes have the proxies of these originals. Their next close is that of a program.
+    pub fn note_stay(&self, originals: &[Original]) {
+        for proxy in self.proxies(|it| originals.contains(&it.original)) {
+            proxy.may_have_left.store(false, SeqCst);
         }
     }
 

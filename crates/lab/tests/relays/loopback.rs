@@ -2,6 +2,7 @@
 
 use super::{SIGKILL, advances, agree, converse, pair, travel};
 use crate::file_root::does;
+use crate::support::agent::{Agent, STICK};
 use crate::support::commands::must;
 
 /// `connect(HOST)` returns both ends of a new connection. Its listener takes both families.
@@ -79,4 +80,47 @@ fn each_kind_of_end_reaches_the_other_side() {
 
     must(&lab, &["lab", "off", "n3"]);
     assert_eq!(parent.ask("rest(lost)"), "b''");
+}
+
+#[test]
+fn a_close_keeps_its_kind_after_an_aborted_move_and_a_restart() {
+    let setup = format!("{SETUP}; all = [(connect('::1'), connect('::1'), socket.socketpair()) for _ in range(3)]");
+    let (lab, _workshop, mut parent, mut child) = pair("loop-linger", &setup);
+    does(&mut parent, &["all = [[it[0] for it in some] for some in all]"]);
+    does(
+        &mut child,
+        &[
+            "all = [[it[1] for it in some] for some in all]",
+            "linger = lambda it, on: it.setsockopt(1, socket.SO_LINGER, struct.pack('ii', on, 0))",
+            "for some in all: linger(some[1], 1)",
+        ],
+    );
+    lab.move_process(child.pid, "n2");
+    let mut closes = |child: &mut Agent| {
+        child.send("hard, soft, unix = all.pop(); linger(hard, 1); linger(soft, 0); unix.recv(1); unix.close()");
+        does(&mut parent, &["hard, soft, unix = all.pop(); unix.send(b'x')"]);
+        assert_eq!(child.answer(), "done");
+        does(child, &["hard.send(b'y'), soft.send(b'z')"]);
+        assert_eq!(parent.ask("hard.recv(1) + soft.recv(1)"), "b'yz'");
+        does(child, &["hard.close(), soft.close()"]);
+        assert!(parent.ask("hard.recv(1)").starts_with("ConnectionResetError"));
+        assert_eq!(parent.ask("soft.recv(1), unix.recv(1)"), "(b'', b'')");
+    };
+    closes(&mut child);
+
+    // Only the freeze sees a descriptor in flight.
+    does(
+        &mut child,
+        &[
+            STICK,
+            "a, b = socket.socketpair(); socket.send_fds(a, [b'x'], [s.fileno()]); s.close()",
+            "os.dup2(b.fileno(), 99); b.close()",
+        ],
+    );
+    assert!(!lab.dunlin(&["move", &child.pid.to_string(), "n3"]).status.success());
+    closes(&mut child);
+
+    lab.signal_daemon("n2", SIGKILL);
+    lab.start_daemon("n2");
+    closes(&mut child);
 }

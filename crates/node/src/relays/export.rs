@@ -14,6 +14,7 @@ use dunlin_process::relaying::{Holder, Inode, Original, Relaying, Role};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use rustix::buffer::spare_capacity;
+use rustix::net::sockopt::{set_socket_linger, socket_linger};
 use rustix::net::{RecvFlags, recv};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -288,6 +289,14 @@ impl RelayExport {
             let mut bytes = Vec::with_capacity(WIDE_BYTES);
             let _ = recv(&self.fd, spare_capacity(&mut bytes), RecvFlags::DONTWAIT);
         }
+    }
+
+    /// Makes the close of a TCP connection send a reset, or a FIN.
+    pub fn set_reset(&self, is_reset: bool) -> io::Result<()> {
+        if is_reset != (socket_linger(&self.fd)? == Some(Duration::ZERO)) {
+            set_socket_linger(&self.fd, is_reset.then_some(Duration::ZERO))?;
+        }
+        Ok(())
     }
 
     fn look(&self) -> io::Result<Option<News>> {

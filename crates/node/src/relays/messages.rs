@@ -38,6 +38,9 @@ pub struct CloseRelay {
     /// A program has closed the socket with nothing unread, and has not taken it to another node.
     #[serde(default)]
     pub(super) has_read_all: bool,
+    /// Whether a program's close has reset its TCP proxy, if that is known.
+    #[serde(default)]
+    pub(super) is_reset: Option<bool>,
 }
 
 request!(CloseRelay, "relay-close", ());

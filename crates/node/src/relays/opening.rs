@@ -174,6 +174,7 @@ impl Drop for Opening<'_> {
                 &CloseRelay {
                     id: self.id,
                     has_read_all: false,
+                    is_reset: None,
                 },
             );
         }

@@ -102,6 +102,8 @@ pub(super) struct Proxy {
     pub is_full: AtomicBool,
     /// Whether a freeze may have captured it.
     pub may_have_left: AtomicBool,
+    /// Whether an earlier daemon has made it.
+    pub is_restored: bool,
     /// The relay through which a program has got it (SCM_RIGHTS).
     pub passed_by: OnceLock<u64>,
     /// The user through whose socket it was passed, unless that is its owner. Each such pair of users has a limit of its own.
@@ -162,8 +164,7 @@ impl Proxy {
             openers: Vec::new(),
             stand_ins: None,
         };
-        let proxy = Proxy::of(record, (Buffers::new()?, far))?;
-        proxy.may_have_left.store(false, SeqCst);
+        let proxy = Proxy::of(record, (Buffers::new()?, far), false)?;
         if original.role == Role::Terminal {
             super::agreed::prepare(proxy.far.as_fd(), proxy.buffers.notes())?;
         }
@@ -175,7 +176,7 @@ impl Proxy {
         let all = nest.shelf::<KeptProxy>().all()?.into_iter();
         all.map(|Entry { record, mut fds, .. }| {
             let (mut more, names) = (fds.split_off(Buffers::PARTS.min(fds.len())), record.stand_ins.clone());
-            let proxy = Proxy::of(record, Buffers::from_parts(fds)?)?;
+            let proxy = Proxy::of(record, Buffers::from_parts(fds)?, true)?;
             match names {
                 Some(names) => proxy.set_stand_ins(nest, StandIns::from_parts(names, more)),
                 None => more.pop().map_or(Ok(()), |local| proxy.set_local_watches(nest, local)),
@@ -190,7 +191,7 @@ impl Proxy {
         self.keep(nest)
     }
 
-    fn of(record: KeptProxy, (buffers, far): (Buffers, OwnedFd)) -> io::Result<Arc<Proxy>> {
+    fn of(record: KeptProxy, (buffers, far): (Buffers, OwnedFd), is_restored: bool) -> io::Result<Arc<Proxy>> {
         Ok(Arc::new(Proxy {
             id: record.id,
             original: record.original,
@@ -216,7 +217,8 @@ impl Proxy {
             update: Mutex::default(),
             is_sending: AtomicBool::new(true),
             is_full: AtomicBool::new(false),
-            may_have_left: AtomicBool::new(true),
+            may_have_left: AtomicBool::new(is_restored),
+            is_restored,
             passed_by: OnceLock::new(),
             courier: OnceLock::new(),
             is_spread: AtomicBool::new(false),
@@ -278,8 +280,20 @@ impl Proxy {
                 &CloseRelay {
                     id: self.id,
                     has_read_all,
+                    is_reset: self.is_reset(),
                 },
             );
+        }
+    }
+
+    /// See [`CloseRelay::is_reset`]. No call shows the SO_LINGER of the programs' end.
+    fn is_reset(&self) -> Option<bool> {
+        if self.original.role != Role::Loopback || self.may_have_left.load(SeqCst) {
+            return None;
+        }
+        match rustix::net::sockopt::socket_error(&self.far).ok()? {
+            Ok(()) => (tcp::info(self.far.as_fd()).ok()?.state == tcp::State::CloseWait).then_some(false),
+            Err(error) => (error == rustix::io::Errno::CONNRESET).then_some(true),
         }
     }
 

@@ -83,6 +83,16 @@ fn run(relays: &Weak<Relays>, proxy: &Proxy, mut programs: Programs) {
     let new_pump = || Pump::new(proxy.id, directions(role), proxy.stream.is_some());
     let (mut pump, mut inspector, mut carrier) = (new_pump(), Inspector::default(), carriers::of(role));
     let (mut pause, mut has_failed) = (MIN_PAUSE, false);
+    if proxy.is_restored
+        && matches!(role, Role::Peer | Role::Packets | Role::Loopback)
+        && let Some(relays) = relays.upgrade()
+    {
+        // In this order, because a freeze may set the flag meanwhile.
+        proxy.may_have_left.store(false, SeqCst);
+        proxy
+            .may_have_left
+            .fetch_or(!programs.readers.has_program(&relays), SeqCst);
+    }
     while let Some(relays) = relays.upgrade() {
         let is_dead = relays.peers.is_dead(proxy.far_node());
         if (is_dead || !proxy.is_sending.load(SeqCst)) && proxy.is_spread.swap(false, SeqCst) {

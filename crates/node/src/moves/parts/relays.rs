@@ -10,7 +10,9 @@ use crate::relays::{HeldAcceptors, Relays};
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_process::capture::Source;
 use dunlin_process::capture::freeze::Frozen;
+use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::error::CaptureError;
+use dunlin_process::relaying::Original;
 use dunlin_process::restore::Blank;
 use dunlin_proto::ids::MoveId;
 use std::sync::Arc;
@@ -26,7 +28,11 @@ impl RelaysPart {
 
 impl Part for RelaysPart {
     fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
-        Box::new(Leaving(self.0.clone(), HeldAcceptors::default()))
+        Box::new(Leaving {
+            relays: self.0.clone(),
+            acceptors: HeldAcceptors::default(),
+            originals: Vec::new(),
+        })
     }
 
     fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
@@ -34,14 +40,19 @@ impl Part for RelaysPart {
     }
 }
 
-struct Leaving(Arc<Relays>, HeldAcceptors);
+struct Leaving {
+    relays: Arc<Relays>,
+    acceptors: HeldAcceptors,
+    /// Of the relayed descriptions of the stopped processes.
+    originals: Vec<Original>,
+}
 
 impl SourcePart for Leaving {
     fn hold(&mut self, running: &[Source]) -> Result<(), CaptureError> {
         let descriptions = running.iter().flat_map(|source| &source.plan.image.files.descriptions);
         let listeners = Vec::from_iter(descriptions.filter_map(|it| it.acceptor()));
-        self.1.add(
-            &self.0,
+        self.acceptors.add(
+            &self.relays,
             &listeners,
             &Vec::from_iter(running.iter().map(|source| source.host)),
         );
@@ -49,20 +60,26 @@ impl SourcePart for Leaving {
     }
 
     fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
+        for description in stopped.iter().flat_map(|it| &it.source.plan.image.files.descriptions) {
+            if let DescriptionKind::Relayed(relayed) = &description.kind {
+                self.originals.push(relayed.original);
+            }
+        }
         let processes = rest(stopped)?;
         // Processes that stay may share their proxies, and their memory may just have become a segment.
         for image in stopped.iter().map(|frozen| &frozen.source.plan.image) {
-            self.0.order_by_segments(&image.files, &image.space)?;
+            self.relays.order_by_segments(&image.files, &image.space)?;
         }
         Ok(processes)
     }
 
     fn abort(&mut self) {
-        self.1 = HeldAcceptors::default();
+        self.acceptors = HeldAcceptors::default();
+        self.relays.note_stay(&std::mem::take(&mut self.originals));
     }
 
     fn commit(&mut self, _: &[Frozen]) {
-        self.1.leave();
+        self.acceptors.leave();
     }
 }
 
