@@ -154,7 +154,15 @@ impl Relays {
                 if let Some(is_reset) = request.is_reset {
                     crate::failure::log("ending a relayed connection", export.set_reset(is_reset));
                 }
+                let (inode, is_listener) = (export.inode().number, export.role() == Role::Acceptor);
                 export.close(relays);
+                // The news of the server's exit waits for this reply.
+                if is_listener
+                    && relays.forwarders.lead_to(inode)
+                    && matches!(relays.openings.relations(inode), Ok(None))
+                {
+                    named::forwarders::tell(relays);
+                }
             }
             Ok(())
         });

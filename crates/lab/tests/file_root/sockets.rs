@@ -152,6 +152,16 @@ fn an_abstract_name_leads_to_its_moved_server_from_a_third_node() {
     }
     does(&mut server, &["s.close()"]);
     until("the name is free", || client.ask(LISTEN) == "done");
+
+    does(&mut client, &["door = b'\\0next'"]);
+    let mut parent = agent(&it, "parent");
+    let mut child = parent.fork("child");
+    does(&mut child, &["door = b'\\0next'", LISTEN]);
+    it.lab.move_process(child.pid, "n2");
+    until("the name is there", || client.ask("c = call()") == "done");
+    child.send("s.accept(), os._exit(0)");
+    does(&mut parent, &["os.wait()"]);
+    assert_eq!(client.ask(TRY), "'ECONNREFUSED'");
 }
 
 #[test]

@@ -274,11 +274,12 @@ impl RelayExport {
     }
 
     /// Ends the export. The end of a named pipe is closed on return, because the next opener would take it for a partner.
+    /// So is a listener with forwarders.
     pub fn close(self: Arc<Self>, relays: &Relays) {
         let KeptExport { id, role, .. } = self.record();
         relays.exports.lock().release::<RelayExport>(id);
         relays.parcels.release_all(id);
-        if role.is_of_fifo() {
+        if role.is_of_fifo() || role == Role::Acceptor && relays.forwarders.lead_to(self.inode().number) {
             crate::ticker::wait_until(CHECK_EVERY, Duration::from_micros(50), || Arc::strong_count(&self) == 1);
         }
     }

@@ -82,6 +82,11 @@ pub(in crate::relays) struct Forwarders {
 }
 
 impl Forwarders {
+    /// Whether other nodes forward to the listener with this inode number.
+    pub fn lead_to(&self, listener: u64) -> bool {
+        lock(&self.own).contains_key(&listener)
+    }
+
     /// Gives a socket an abstract name, which a forwarder may have.
     pub fn bind(&self, socket: std::os::fd::BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
         let (mut all, address) = (lock(&self.listeners), SocketAddrUnix::new_abstract_name(name)?);
