@@ -71,6 +71,9 @@ pub struct Enclosures {
     pub known: u64,
     /// The settings of a terminal. A proxy sends them only if a program has changed them.
     pub settings: Option<TtyState>,
+    /// The settings of the proxy before that change.
+    #[serde(default)]
+    pub settings_before: Option<TtyState>,
 }
 
 /// Brings the output of a proxy to the origin, and asks for input.

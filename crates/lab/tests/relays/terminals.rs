@@ -47,6 +47,28 @@ fn lines_settings_and_output_are_as_on_one_node() {
             parent.ask("termios.tcgetattr(s)") == child.ask("cooked")
         });
     }
+
+    // Changes on both sides meet, and raw output waits.
+    does(&mut child, &["tty.setraw(s); os.write(s, b'.')"]);
+    assert_eq!(parent.ask("screen(1)"), "b'.'");
+    does(&mut parent, &["os.write(m, b'.')"]);
+    assert_eq!(child.ask("os.read(s, 1)"), "b'.'");
+    lab.signal_daemon("n2", SIGKILL);
+    does(
+        &mut child,
+        &[
+            r"os.write(s, b'a\n'); termios.tcsetattr(s, termios.TCSANOW, cooked); os.write(s, b'b\n')",
+            "cooked[6][termios.VINTR] = b'q'",
+        ],
+    );
+    does(
+        &mut parent,
+        &["now = termios.tcgetattr(s); now[6][termios.VINTR] = b'q'; termios.tcsetattr(s, termios.TCSANOW, now)"],
+    );
+    lab.start_daemon("n2");
+    assert_eq!(parent.ask("screen(5)"), r"b'a\nb\r\n'");
+    assert_eq!(parent.ask("termios.tcgetattr(s)"), child.ask("cooked"));
+
     let refusal = format!("{:?}", lab.can_move(parent.pid, None));
     assert!(refusal.contains("on another node uses its terminal"), "{refusal}");
     does(&mut parent, &["os.close(m)"]);

@@ -137,7 +137,7 @@ impl Carrier for Messages {
         Ok(Some(Enclosures {
             list,
             known,
-            settings: None,
+            ..Enclosures::default()
         }))
     }
 

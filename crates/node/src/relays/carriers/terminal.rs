@@ -2,7 +2,7 @@
 //! origin echoes and edits lines.
 
 use super::{Carrier, Step};
-use crate::relays::agreed::{EXTPROC, LOCAL, agree, changed, essence, with_extproc};
+use crate::relays::agreed::{EXTPROC, LOCAL, OUTPUT, agree, agreed, changed, essence, merge, with_extproc};
 use crate::relays::transfer::{ALL_BYTES, discard, or_nothing};
 use crate::watcher::{readiness, reopen};
 use dunlin_cluster::relay::{Buffer, Enclosures, Side};
@@ -14,7 +14,7 @@ use rustix::event::PollFlags;
 use rustix::fs::OFlags;
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::pipe::{PIPE_BUF, SpliceFlags, splice};
-use rustix::termios::{LocalModes, OutputModes, SpecialCodeIndex, tcgetattr};
+use rustix::termios::{LocalModes, OptionalActions, OutputModes, SpecialCodeIndex, tcgetattr, tcsetattr};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -22,6 +22,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 pub(super) struct Terminal {
     /// The settings in the last request or reply.
     told: Option<TtyState>,
+    /// At the origin: whether the present request has switched on the processing of output.
+    was_raw: bool,
 }
 
 /// How many bytes no program has read from a proxy. `None` if it is closed.
@@ -85,6 +87,29 @@ fn take_output(step: &mut Step<'_>) -> io::Result<()> {
     }
 }
 
+fn adds_returns(settings: &TtyState) -> bool {
+    OutputModes::from_bits_retain(settings.modes[OUTPUT]).contains(OutputModes::OPOST | OutputModes::ONLCR)
+}
+
+/// Delivers unprocessed what a program has written before it left raw mode. An LF without a CR is of that time.
+fn deliver_raw(step: &mut Step<'_>) -> io::Result<()> {
+    let bytes = step.turn.undelivered()?;
+    let Some(last) = (0..bytes.len()).rfind(|at| bytes[*at] == b'\n' && !bytes[..*at].ends_with(b"\r")) else {
+        return Ok(());
+    };
+    let to = without_blocking(step)?;
+    let process = |is_on: bool| {
+        let mut settings = tcgetattr(&to)?;
+        settings.output_modes.set(OutputModes::OPOST, is_on);
+        tcsetattr(&to, OptionalActions::Now, &settings)
+    };
+    // If the daemon dies here, the proxy repeats its change.
+    process(false)?;
+    let poured = or_nothing(pour(step.turn.outlet(), &to, last + 1));
+    process(true)?;
+    poured.map(drop)
+}
+
 /// Both terminals put a CR before each LF (ONLCR). So that of the proxy is left out.
 fn deliver_output(step: &mut Step<'_>) -> io::Result<()> {
     let (from, to) = (step.turn.outlet(), without_blocking(step)?);
@@ -111,8 +136,12 @@ impl Carrier for Terminal {
         } else {
             changed(step.turn.end, step.turn.notes())?
         };
+        self.was_raw = false;
+        let change = self.told.filter(|_| !step.is_origin());
+        let settings_before = change.map(|it| agreed(step.turn.notes(), it)).transpose()?;
         Ok(self.told.map(|it| Enclosures {
             settings: Some(it),
+            settings_before,
             ..Enclosures::default()
         }))
     }
@@ -127,6 +156,10 @@ impl Carrier for Terminal {
             return Ok(false);
         };
         if step.is_origin() {
+            let theirs = told
+                .settings_before
+                .map_or(theirs, |before| merge(theirs, &before, &own));
+            self.was_raw = adds_returns(&theirs) && !adds_returns(&own);
             return set_settings(end, &with_extproc(theirs, own.modes[LOCAL])).map(|()| false);
         }
         if essence(&theirs) != essence(&own) && changed(step.turn.end, step.turn.notes())?.is_none() {
@@ -157,6 +190,9 @@ impl Carrier for Terminal {
             return Ok(false);
         }
         if step.is_origin() {
+            if std::mem::take(&mut self.was_raw) {
+                deliver_raw(step)?;
+            }
             return deliver_output(step).map(|()| true);
         }
         // A program clears the flag when it restores its old settings.
