@@ -57,7 +57,12 @@ impl View {
                 _ => None,
             }),
             FileType::Fifo => self.socket_call(caller, |number, arguments| {
-                Some(SocketAct::Open(node, open_flags(number, arguments)?))
+                let thread = caller.thread as i32;
+                let flags = match number {
+                    nr::OPENAT2 => unless_stalled(thread, move || flags_at(thread, arguments[2]))?,
+                    _ => open_flags(number, arguments),
+                };
+                Some(SocketAct::Open(node, flags?))
             }),
             _ => None,
         };
@@ -113,6 +118,13 @@ impl View {
         }
         Ok(control::receive(&line)?.0)
     }
+}
+
+/// The flags in a thread's `open_how`.
+fn flags_at(thread: i32, address: u64) -> Option<u32> {
+    let mut bytes = [0; 4];
+    vmcopy::gather(thread, &[Span { address, len: 4 }], &mut bytes).ok()?;
+    Some(u32::from_le_bytes(bytes))
 }
 
 /// The path in a thread's `sockaddr_un`.

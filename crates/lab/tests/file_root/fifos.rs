@@ -112,6 +112,18 @@ fn openers_wait_and_fail_as_on_one_node() {
     assert_eq!(home.ask("sh('yes >b; echo $?')"), "'141'");
     assert_eq!(away.answer(), "'y'");
 
+    does(&mut home, &["os.mkfifo('c')"]);
+    does(
+        &mut away,
+        &[
+            "import ctypes; how = bytes([os.O_WRONLY]) + bytes(23)",
+            "openat2 = lambda path: ctypes.CDLL(None).syscall(437, -100, path, how, ctypes.c_long(24))",
+        ],
+    );
+    away.send("open(openat2(b'c'), 'wb', 0).write(b'how')");
+    assert_eq!(home.ask("open('c').read()"), "'how'");
+    assert_eq!(away.answer(), "3");
+
     away.send("open('b', 'w', 1).write('late')");
     it.lab.move_process(away.pid, "n3");
     until("it waits", || {

@@ -1,6 +1,6 @@
 //! A thread in the open(2) of a named pipe. /proc shows neither its file nor when the call ends.
 
-use dunlin_sys::nr::open_flags;
+use dunlin_sys::nr::{self, open_flags};
 use dunlin_sys::procfs::{ProcDir, parse_call};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,11 @@ impl Opener {
 
     pub fn may_be_opening(&self) -> bool {
         let text = ProcDir::process(self.thread).text("syscall").unwrap_or_default();
-        let flags = parse_call(&text).and_then(|(number, arguments)| open_flags(number, arguments));
+        let flags = parse_call(&text).and_then(|(number, arguments)| match number {
+            // Its flags are in memory, which a user can stall.
+            nr::OPENAT2 => Some(self.flags),
+            _ => open_flags(number, arguments),
+        });
         match text.starts_with("running") {
             true => used_ns(self.thread).is_none_or(|now| now < self.used_ns + CALL_TAKES_NS),
             false => flags == Some(self.flags),
