@@ -67,6 +67,8 @@ INLINE int steer(struct __sk_buff *skb, const struct config *c, struct packet *p
   account(skb, p, f);
   if (opening)
     learn_ends(skb, c, p, k, f, origin);
+  else
+    settle_offer(skb, c, p, k, f);
   if (p->first) {
     struct fragment_key name;
     fragment_name(p, 1, &name);

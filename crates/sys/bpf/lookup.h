@@ -72,6 +72,27 @@ INLINE int is_outside(const struct config *c, const struct packet *p, const __u8
   return same(o, address) && !is_zero(o);
 }
 
+/* Whether the programs of the cluster have this address. */
+INLINE int is_of_programs(const struct config *c, const struct packet *p, const __u8 *address)
+{
+  return same(address, inside(c, p)) || is_outside(c, p, address);
+}
+
+INLINE int is_answer(const struct packet *p)
+{
+  return (p->flags & (TCP_SYN | TCP_ACK)) == (TCP_SYN | TCP_ACK);
+}
+
+/* The offsets of the numbers in TCP's header. */
+enum number { SEQUENCE = 4, ACKNOWLEDGED = 8 };
+
+INLINE __u32 tcp_number(struct __sk_buff *skb, const struct packet *p, enum number which)
+{
+  __be32 number = 0;
+  skb_load(skb, p->l4 + which, &number, 4);
+  return ntohl(number);
+}
+
 /* The key of the endpoint that the packet is for. */
 INLINE void destination(const struct packet *p, struct flow_key *k)
 {
@@ -142,6 +163,13 @@ INLINE void find(const struct config *c, const struct flow_key *k, int opening, 
   }
 }
 
+/* The entry that the segments of a connection follow. */
+INLINE struct entry *entry_of(const struct flow_key *k)
+{
+  struct entry *e = map_lookup(&learned, k);
+  return e ? e : map_lookup(&flows, k);
+}
+
 INLINE void learn(const struct flow_key *k, __u16 hop, __u32 own_syn)
 {
   struct entry e = {.hop = hop, .action = FORWARD, .own_syn = own_syn};
@@ -167,8 +195,7 @@ INLINE void account(struct __sk_buff *skb, const struct packet *p, struct found 
 INLINE void find_receiver(const struct config *c, const struct packet *p, const struct flow_key *k, struct found *f)
 {
   struct entry *e;
-  int is_answer = (p->flags & (TCP_SYN | TCP_ACK)) == (TCP_SYN | TCP_ACK);
-  if (is_answer && c->flows && (e = map_lookup(&flows, k)) && e->proposed) {
+  if (is_answer(p) && c->flows && (e = map_lookup(&flows, k)) && e->proposed && e->proposed < OFFERED) {
     learn(k, e->proposed - 1, 0);
     e->proposed = 0;
   }
@@ -200,12 +227,45 @@ INLINE void learn_source(const struct config *c, const struct packet *p, __u16 o
     map_delete(&learned, &k);
 }
 
+/* Learns from a SYN-ACK to a client where its socket is. Anybody can send a SYN with the ports of an open connection. So
+ * an entry that leads elsewhere only gets an *offer*. */
+INLINE void note_answer(struct __sk_buff *skb, const struct packet *p, __u16 origin)
+{
+  struct flow_key k;
+  source(p, &k);
+  struct entry *e = entry_of(&k);
+  if (!e)
+    learn(&k, origin, 0);
+  else if (e->hop != origin && e->action == FORWARD)
+    e->offer = OFFERED | (tcp_number(skb, p, SEQUENCE) + 1) << 10 | origin;
+}
+
+/* The client's next segment takes an offer if it acknowledges that SYN-ACK. Otherwise the old connection lives. */
+INLINE void settle_offer(struct __sk_buff *skb, const struct config *c, const struct packet *p, const struct flow_key *k, struct found *f)
+{
+  __u32 offer = f->entry ? f->entry->offer : 0;
+  if (offer < OFFERED || !(p->flags & TCP_ACK) || is_of_programs(c, p, p->src))
+    return;
+  if ((offer & ~OFFERED_HOP) == (OFFERED | tcp_number(skb, p, ACKNOWLEDGED) << 10)) {
+    /* The entry keeps the offer, for a segment that another CPU has looked up already. */
+    f->hop = offer & OFFERED_HOP;
+    learn(k, f->hop, 0);
+  } else {
+    f->entry->offer = 0;
+  }
+}
+
 /* Learns both ends from a SYN. One of this node comes back if its listener has just moved here, and the hop that has
  * returned it is not its sender. */
 INLINE void learn_ends(struct __sk_buff *skb, const struct config *c, const struct packet *p, const struct flow_key *k, const struct found *f, __u16 origin)
 {
-  __u32 own_syn = 0;
-  skb_load(skb, p->l4 + 4, &own_syn, 4);
+  if (!is_of_programs(c, p, p->src)) {
+    struct entry *before = entry_of(k);
+    if (f->action == FORWARD && f->via != FLOW && (!before || before->hop == f->hop))
+      learn(k, f->hop, 0);
+    return;
+  }
+  __u32 own_syn = tcp_number(skb, p, SEQUENCE);
   if (origin != c->self) {
     struct entry *before = map_lookup(&learned, k);
     if (before && before->own_syn == own_syn)
@@ -215,7 +275,7 @@ INLINE void learn_ends(struct __sk_buff *skb, const struct config *c, const stru
   }
   if (f->action == FORWARD && f->via != FLOW)
     learn(k, f->hop, own_syn);
-  if (origin != NOWHERE && (same(p->src, inside(c, p)) || is_outside(c, p, p->src)))
+  if (origin != NOWHERE)
     learn_source(c, p, origin);
 }
 

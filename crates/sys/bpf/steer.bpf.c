@@ -87,6 +87,8 @@ int nest_out(struct __sk_buff *skb)
     return DROP;
   if (!same(p.src, inside(c, &p)))
     return drop(SPOOFED);
+  if (is_answer(&p) && !is_of_programs(c, &p, p.dst))
+    note_answer(skb, &p, c->self);
   __u16 machine = machine_of(&p, p.dst);
   if (machine == c->self) {
     deliver_to_machine(skb, &p);
@@ -166,6 +168,8 @@ INLINE int from_node(struct __sk_buff *skb, const struct config *c, struct packe
     return DROP;
   if (is_for_nest(c, p))
     return to_inside(skb, c, p, origin, LINK);
+  if (is_answer(p))
+    note_answer(skb, p, origin);
   if (has_portals() && !same(p->src, inside(c, p)))
     return portal_named(p, p->src) == c->self ? through_portal(skb, c, p, origin, LINK) : drop(UNREACHABLE);
   __u16 machine = machine_of(p, p->dst);

@@ -45,6 +45,10 @@ enum { FIN_IN = 1, FIN_OUT = 2, RESET = 4 };
 /* A daemon adds this to them for the old copy of a connection that has a mark of its own. */
 enum { IS_MUTED = 8 };
 
+/* An offer has this flag, the low bits of an acknowledgement, and a hop. */
+#define OFFERED 0x80000000u
+#define OFFERED_HOP 1023u
+
 struct entry {
   __u16 hop;
   __u8 action;
@@ -52,6 +56,7 @@ struct entry {
   union {
     __u32 proposed; /* flows: the hop of the last SYN from this endpoint, plus 1; 0: there is none */
     __u32 own_syn;  /* learned: the sequence number of the SYN to this endpoint, if this node has sent it */
+    __u32 offer;    /* both, if the peer is no program: see `note_answer` */
   };
   __u64 epoch; /* which news is newer; learned: when it was made */
   __u64 packets;
