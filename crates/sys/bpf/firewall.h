@@ -87,6 +87,8 @@ INLINE int to_second_look(struct __sk_buff *skb, const struct config *c, int bar
 INLINE int knock(struct __sk_buff *skb, const struct config *c, const struct passage_key *k, int bare)
 {
   struct passage asked = {.used_ns = ktime_coarse(), .ifindex = skb->ifindex, .port = k->flow.port};
+  struct passage *before = map_lookup(&called, k);
+  asked.has_alias = before && !before->closed ? before->has_alias : 0;
   map_delete(&called, k);
   map_update(&knocks, k, &asked, BPF_ANY);
   if (!frame(skb, bare))

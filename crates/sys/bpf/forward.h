@@ -1,6 +1,7 @@
 /* Brings a packet to the hop that has its endpoint. */
 #pragma once
 
+#include "aliases.h"
 #include "lookup.h"
 #include "passages.h"
 #include "rewrite.h"
@@ -96,6 +97,8 @@ INLINE int to_inside(struct __sk_buff *skb, const struct config *c, struct packe
     return follow_first(skb, c, p, from);
   if (p->kind == PING || p->kind == OTHER)
     return into_nest(skb, c, p, from);
+  if (has_portals() && (from == LINK || from == PARK) && is_opening(p))
+    give_alias(skb, c, p);
   struct flow_key k;
   struct found f;
   destination(p, &k);

@@ -33,9 +33,13 @@ struct passage_key {
 struct passage {
   __u8 address[16]; /* inner: the node's address */
   __u64 used_ns;    /* outer */
-  __u32 ifindex;    /* outer: the device to the peer */
-  __be16 port;      /* the port in the key of the other entry */
-  __u16 closed;     /* outer: the peer has sent FIN or RST */
+  union {
+    __u32 ifindex; /* outer: the device to the peer */
+    __u32 syn;     /* inner: the sequence number of the client's SYN */
+  };
+  __be16 port;    /* the port in the key of the other entry */
+  __u8 closed;    /* outer: the peer has sent FIN or RST, or a server RST */
+  __u8 has_alias; /* the inner key has an alias of the peer's port (aliases.h) */
 };
 
 #define PASSAGES(name, most)                                                                                           \
@@ -191,6 +195,8 @@ INLINE void note_portal(const struct config *c, const struct packet *p, __u16 ho
   destination(p, &k);
   struct portal *known = map_lookup(&portals, &k), first = {hop, hop};
   if (!known) {
+    if (is_opening(p) && !is_zero(outside(c, p)))
+      first.hop = NOWHERE;
     if (hop != NOWHERE)
       map_update(&portals, &k, &first, BPF_NOEXIST);
   } else if (is_opening(p)) {
@@ -213,7 +219,7 @@ INLINE __u16 portal_for(const struct config *c, const struct packet *p)
   struct portal *known = map_lookup(&portals, &k);
   __u16 hop;
   if (known && !is_opening(p)) {
-    if (p->kind == PORTS && (p->flags & TCP_SYN))
+    if ((p->flags & TCP_SYN) || ((p->flags & TCP_RST) && known->hop == NOWHERE))
       known->hop = known->proposed;
     hop = known->hop;
   } else {

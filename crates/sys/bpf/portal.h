@@ -74,12 +74,24 @@ INLINE int from_portal(struct __sk_buff *skb, const struct config *c, struct pac
   __builtin_memcpy(inner.address, k.address, 16);
   __builtin_memset(k.address, 0, 16);
   k.flow.port = outer->port;
+  int error = p->kind == ERROR;
+  if (is_opening(p)) {
+    inner.syn = tcp_number(skb, p, SEQUENCE);
+    if (has_other_passage(&k, inner.address) || has_other_portal(&k.flow, c->self))
+      outer->has_alias = 1;
+  }
+  if ((inner.has_alias = outer->has_alias)) {
+    k.flow.peer_port = alias_of(k.flow.peer_port, c->self);
+    if (rewrite_port(skb, p, !error, k.flow.peer_port))
+      return drop(ODD);
+    if (!error)
+      p->sport = k.flow.peer_port;
+  }
   if (is_called) {
-    struct passage *known = map_lookup(&called, &k);
+    struct passage *known = is_opening(p) ? 0 : map_lookup(&called, &k);
     if (!known || !same(known->address, inner.address))
       map_update(&called, &k, &inner, BPF_ANY);
   }
-  int error = p->kind == ERROR;
   if (rewrite_port(skb, p, error, k.flow.port) || (error && rewrite_inner(skb, p, 1, inside(c, p))))
     return drop(ODD);
   if (!error)
@@ -148,6 +160,8 @@ INLINE struct passage *dial(struct __sk_buff *skb, const struct config *c, const
 /* Finds or opens the passage of a packet to the world. Returns its device, or -1, and leaves its outer key in `k`. */
 INLINE long passage_out(struct __sk_buff *skb, const struct config *c, const struct packet *p, struct passage_key *k)
 {
+  if (is_answer(p))
+    adopt_alias(skb, c, p, k);
   __builtin_memset(k, 0, sizeof *k);
   sender(p, &k->flow);
   __be16 own_port = k->flow.port, before = 0;
@@ -157,7 +171,14 @@ INLINE long passage_out(struct __sk_buff *skb, const struct config *c, const str
     map_delete(&called, k);
   } else if ((inner = map_lookup(&called, k))) {
     __builtin_memcpy(k->address, inner->address, 16);
+    if (inner->has_alias) {
+      k->flow.peer_port = alias_of(k->flow.peer_port, c->self);
+      if (rewrite_port(skb, p, p->kind == ERROR, k->flow.peer_port))
+        return -1;
+    }
     outer = living(&called, k);
+    if (outer && (p->flags & TCP_RST))
+      outer->closed = 1;
     /* The answers of TCP keep their address, even if the client has to knock again. */
     if (!outer && k->flow.proto == IPPROTO_TCP)
       return 0;

@@ -105,7 +105,7 @@ impl Client {
     /// `server` is the command line, which has the port and the password.
     fn connect(host: &Host, to: &Machine, server: &str) -> Client {
         let address = format!("{}:{}", to.address(), option(server, "--port"));
-        // Each connection has a port of its own. Two from one port to two nodes are a known fault.
+        // Each connection has a port of its own. Two from one port, to a node and to the outside address, are a known fault.
         static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
         let stream = host.within(|| {
             let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;

@@ -1,5 +1,6 @@
 //! Nodes with one network device, and the network that `dunlin cluster init` gives them: docs/network.md.
 
+mod same_ports;
 mod world;
 
 use crate::dependencies::until_depends;
