@@ -5,7 +5,7 @@
 //! - A connection opens at once, unless a move is under way.
 //! - Once all is calm, each segment takes the direct way, and no placed entry outlives its connection.
 //!
-//! Two entries of docs/known-faults.md are left out: a node reboots only after a survey, and ports are used again
+//! Two cases are left to the labs. Here, a node reboots only after a survey, and ports are used again
 //! only when the news of their last connection has arrived.
 
 mod tables;

@@ -77,3 +77,54 @@ fn a_server_returns_to_a_rebooted_node_before_its_client() {
         server.ask("open('/proc/sys/net/ipv4/ip_local_reserved_ports').read().strip()") == port
     });
 }
+
+#[test]
+fn late_news_of_an_ended_connection_does_not_mislead_the_next() {
+    let (lab, _workshop, mut server, mut client) = pair("conn-late");
+    lab.move_process(client.pid, "n3");
+    does(
+        &mut client,
+        &[
+            "line, later = socket.socket(), socket.socket()",
+            "for it in line, later: it.setsockopt(1, socket.SO_REUSEADDR, 1); it.bind(('', 9000)); it.settimeout(20)",
+            "_ = line.connect(server)",
+        ],
+    );
+    does(&mut server, &["line = door.accept()[0]"]);
+    lab.signal_daemon("n3", 9);
+    lab.move_process(server.pid, "n2");
+    // A socket in TIME_WAIT would not answer with a reset.
+    does(
+        &mut server,
+        &["line.setsockopt(1, socket.SO_LINGER, bytes([1]) + bytes(7)); line.close()"],
+    );
+    assert!(client.ask("line.recv(1)").starts_with("ConnectionResetError"));
+    // The new connection stays on n1, where the news of the old one does not lead.
+    lab.move_process(server.pid, "n1");
+    does(&mut client, &["line = later; line.connect(server)"]);
+    does(&mut server, &["line = door.accept()[0]; door.close()"]);
+    lab.start_daemon("n3");
+    // News arrives in order, and that of the second port comes in a later message.
+    for port in [8001, 8002] {
+        does(&mut server, &[&format!("other = socket.create_server(('', {port}))")]);
+        crate::support::until("n3 has the news", || {
+            client.ask(&format!("socket.socket().connect_ex((server[0], {port}))")) == "0"
+        });
+    }
+    talk(&mut client, &mut server);
+}
+
+#[test]
+fn a_connection_outlives_the_node_that_has_forwarded_its_syn() {
+    let (lab, _workshop, mut server, mut client) = pair("conn-detour");
+    lab.move_process(server.pid, "n2");
+    lab.move_process(client.pid, "n3");
+    // n3 does not hear of the next move, and makes no survey.
+    lab.signal_daemon("n3", 9);
+    lab.move_process(server.pid, "n1");
+    does(&mut client, &["line = socket.socket(); line.connect(server)"]);
+    does(&mut server, &["line = door.accept()[0]; line.settimeout(None)"]);
+    must(&lab, &["lab", "off", "n2"]);
+    lab.start_daemon("n3");
+    talk(&mut client, &mut server);
+}

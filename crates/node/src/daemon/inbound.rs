@@ -55,7 +55,7 @@ pub fn services(node: &Arc<Node>, mut services: Services) -> Services {
     node.segments.serve_peers(&mut services);
     node.relays.serve_peers(&mut services);
     node.balance.serve(&mut services);
-    announce::serve_peers(&node.edge, &mut services);
+    announce::serve_peers(&node.edge, &node.peers, &mut services);
     gateway::serve_peers(&node.edge, &mut services);
     if let Some(ports) = &node.ports {
         ports.serve_peers(&mut services);

@@ -152,19 +152,31 @@ fn send_loop(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
 }
 
 /// Registers the request by which other nodes tell of their sockets.
-pub fn serve_peers(edge: &Edge, services: &mut Services) {
+pub fn serve_peers(edge: &Edge, peers: &Arc<Peers>, services: &mut Services) {
     let Some(inner) = &edge.0 else { return };
     crate::network::edge::away::serve_peers(edge, services);
     survey::serve_peers(inner, services);
-    services.add(inner, |inner, from, SocketUpdate { mac, news }| {
-        let taken = take(&Edge(Some(inner.clone())), from, mac, news);
+    let peers = Arc::downgrade(peers);
+    services.add(inner, move |inner, from, SocketUpdate { mac, news }| {
+        let edge = Edge(Some(inner.clone()));
+        // News of ports must not wait for the check of connections.
+        let (ports, connections): (Vec<_>, Vec<_>) = news.into_iter().partition(|news| {
+            let (SocketNews::At { endpoint, .. } | SocketNews::Closed { endpoint }) = news;
+            endpoint.peer().is_none()
+        });
+        let taken = edge
+            .neighbour(from, mac)
+            .and_then(|()| take(&edge, from, ports))
+            .and_then(|()| match peers.upgrade() {
+                Some(peers) => take(&edge, from, survey::without_outdated(&peers, connections)),
+                None => Ok(()),
+            });
         taken.map_err(|e| failure(FailureKind::Other, e.to_string(), None))
     });
 }
 
-fn take(edge: &Edge, from: Slot, mac: [u8; 6], news: Vec<SocketNews>) -> Result<(), EdgeError> {
+fn take(edge: &Edge, from: Slot, news: Vec<SocketNews>) -> Result<(), EdgeError> {
     let inner = edge.inner()?;
-    edge.neighbour(from, mac)?;
     for news in news {
         match news {
             SocketNews::At { endpoint, node, epoch } => {

@@ -3,7 +3,7 @@
 //! That removes the entries of ended connections, and the detours through nodes that may reboot.
 
 use crate::failure::nest_failure;
-use crate::network::edge::Inner;
+use crate::network::edge::{Inner, epoch_now};
 use crate::peers::{Peers, Services, request};
 use crate::ticker;
 use dunlin_cluster::steering::{Belief, Finding};
@@ -21,6 +21,8 @@ const SURVEY_EVERY: Duration = Duration::from_secs(4);
 const CONFIRM_AFTER: Duration = Duration::from_millis(300);
 /// How long a node may take to look through its sockets.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Older news of a connection is checked.
+const FRESH_FOR: Duration = Duration::from_millis(250);
 
 /// Asks a node whether it has each of these connections. The size of the tables limits their number.
 #[derive(Debug, Serialize, Deserialize)]
@@ -58,6 +60,28 @@ pub(super) fn serve_peers(inner: &Arc<Inner>, services: &mut Services) {
 pub(super) fn recall(peers: &Peers, peer: Slot) -> bool {
     let answer = peers.ask_within(peer, &RetellConnections, ANSWER_WITHIN);
     matches!(answer, Ok(()) | Err(crate::peers::PeerError::NotUnderstood { .. }))
+}
+
+/// Leaves out late news of connections that the named node has no longer. The next connection may have their ports already.
+pub(super) fn without_outdated(peers: &Peers, mut news: Vec<SocketNews>) -> Vec<SocketNews> {
+    let fresh_from = epoch_now().saturating_sub(FRESH_FOR.as_micros() as u64);
+    let late = |news: &SocketNews| match *news {
+        SocketNews::At { endpoint, node, epoch } => (epoch < fresh_from).then_some((node, endpoint)),
+        SocketNews::Closed { .. } => None,
+    };
+    let (nodes, ends): (BTreeSet<Slot>, Vec<Endpoint>) = news.iter().filter_map(late).unzip();
+    let nodes = Vec::from_iter(living(peers).into_iter().filter(|node| nodes.contains(node)));
+    let (question, mut denied) = (FindConnections { ends }, BTreeSet::new());
+    for (node, reply) in peers.ask_each(&nodes, &question, ANSWER_WITHIN) {
+        let answers = question.ends.iter().zip(reply.unwrap_or_default());
+        denied.extend(
+            answers
+                .filter(|(_, has_it)| *has_it == Some(false))
+                .map(|(end, _)| (node, *end)),
+        );
+    }
+    news.retain(|news| late(news).is_none_or(|it| !denied.contains(&it)));
+    news
 }
 
 /// Starts the thread. It runs until `peers` is dropped.
@@ -103,10 +127,17 @@ impl Survey {
         }
         let mut denied = Beliefs::new();
         for (node, beliefs) in by_node {
+            if peers.is_dead(node) {
+                denied.extend(beliefs);
+                continue;
+            }
             let findings = judge(peers, &[node], &beliefs);
             denied.extend(findings.into_iter().map(|(end, (belief, _))| (end, belief)));
         }
         self.findings = judge(peers, &living(peers), &denied);
+        // A node that is only cut off may return with its sockets.
+        self.findings
+            .retain(|_, (belief, finding)| *finding != Finding::Gone || !peers.is_dead(belief.node()));
         Ok(())
     }
 
