@@ -160,9 +160,13 @@ fn datagram_ports_and_both_families_are_claimed() {
 fn an_arbiter_that_is_away_is_waited_for_once() {
     let scene = Scene::new("arbiter-away");
     let (mut two, _run) = scene.on("n2");
+    let (mut three, _other) = scene.on("n3");
+    // No packets are steered to a port that is only bound.
+    assert_eq!(three.ask("t = socket.socket(); t.bind(('', 6999))"), "done");
     // The gateway is the arbiter.
     let cut = scene.lab.node("n1").exec(&["ip", "link", "set", "eth0", "down"]);
     assert!(cut.status.success(), "{}", String::from_utf8_lossy(&cut.stderr));
+    assert_eq!(listen(&mut two, 6999), IN_USE);
     for port in PORT..PORT + 6 {
         assert_eq!(listen(&mut two, port), "None");
     }

@@ -5,7 +5,7 @@
 //! know where the port is, so that clients find it from anywhere.
 //!
 //! The arbiter's table (`dunlin_cluster::ports`) follows what the nests have really bound ([`bound`]). That is read
-//! after each claim, regularly, and when two nodes want the same port. A claim is answered within [`CLAIM_WITHIN`],
+//! after each claim, regularly, and when two nodes want the same port. A claim is answered in bounded time,
 //! even if nodes are away, and the table is never locked while waiting for a node.
 
 pub mod bound;
@@ -37,8 +37,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long the arbiter may take to answer a claim, connecting included. After that, this node decides by what it
-/// knows. With the time for announcing an open port, a program's call takes at most 1.5 s.
+/// How long the arbiter may take to answer a claim, connecting included. After that, this node asks the others
+/// itself.
 pub const CLAIM_WITHIN: Duration = Duration::from_millis(1200);
 /// How long the other nodes may take to tell the arbiter which ports they have bound.
 const ASK_WITHIN: Duration = Duration::from_millis(700);
@@ -90,6 +90,8 @@ pub struct Ports {
     look_now: SyncSender<()>,
     /// The arbiter did not answer a claim, and has accepted no report since. Until it does, claims do not wait for it.
     is_away: AtomicBool,
+    /// The nodes that have not answered in its place since then. Claims do not wait for them either.
+    silent: Mutex<BTreeSet<Slot>>,
     /// Whether the other nodes are being asked for the arbiter's first table.
     is_gathering: AtomicBool,
     /// The arbiter's table. `None` on other nodes, and until the others have told which ports they have.
@@ -125,6 +127,7 @@ impl Ports {
             claimants: Claimants::default(),
             look_now,
             is_away: AtomicBool::new(false),
+            silent: Mutex::default(),
             is_gathering: AtomicBool::new(false),
             arbiter: Mutex::new(None),
             ready: Condvar::new(),
@@ -316,6 +319,7 @@ impl Ports {
         match self.peers.ask(self.arbiter_slot(), &request) {
             Ok(lost) => {
                 self.is_away.store(false, Ordering::Relaxed);
+                lock(&self.silent).clear();
                 self.name_deaf(&lost);
             }
             Err(error) => {

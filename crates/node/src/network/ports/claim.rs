@@ -4,17 +4,20 @@
 //! it was asked before the move. So a granted claim is repeated if the port has left this node since it was made. It is also
 //! repeated if this node was suspended before it got the answer, because the claim may stand no longer.
 
-use super::{CLAIM_WITHIN, ClaimPorts, Ports, Taken, bound};
+use super::{ASK_WITHIN, CLAIM_WITHIN, ClaimPorts, GetClosed, Ports, Taken, bound};
 use crate::ticker;
 use dunlin_cluster::ports::{CLAIM_STANDS, Verdict};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
+use dunlin_sys::mutex::lock;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How often to check whether a port that is moving away has a new node.
 const CHECK_EVERY: Duration = Duration::from_millis(1);
+/// How often to ask again a node that may be about to give way.
+const ASK_EVERY: Duration = Duration::from_millis(50);
 
 /// An answer that is late by so much was read after the node had been suspended. A claim stands longer than this and
 /// [`CLAIM_WITHIN`] together.
@@ -25,7 +28,8 @@ impl Ports {
     /// Claims ports that a program here is about to bind or, with `open`, on which it is about to accept packets. When
     /// this returns, all nodes that answer know where an open port is.
     ///
-    /// It takes at most [`CLAIM_WITHIN`], and 300 ms more for an open port. The time begins anew if the node was suspended.
+    /// It takes at most [`CLAIM_WITHIN`], 700 ms more without the arbiter, and 300 ms more for an open port.
+    /// The time begins anew if the node was suspended.
     pub fn claim(&self, ports: &[Endpoint], open: bool) -> Result<(), Taken> {
         let mut until = Instant::now() + CLAIM_WITHIN;
         loop {
@@ -67,12 +71,34 @@ impl Ports {
         }
     }
 
-    /// Decides without the arbiter: a port is taken if its packets are steered to another node.
+    /// Decides without the arbiter: a port is taken if its packets are steered to another node, or if that node says so.
     fn decide_alone(&self, ports: &[Endpoint]) -> Result<(), Taken> {
-        match self.others_with(ports).pop_first() {
+        match self.others_with(ports).pop_first().or_else(|| self.rival(ports)) {
             Some(other) => Err(Taken(other)),
             None => Ok(()),
         }
+    }
+
+    /// A node that has bound one of the ports, or is about to. Two nodes that claim a port at once see each other's calls. The
+    /// one with the higher slot gives way, and the other waits for that.
+    fn rival(&self, ports: &[Endpoint]) -> Option<Slot> {
+        if bound::look(&self.edge).is_ok_and(|bound| ports.iter().all(|port| bound.contains(port))) {
+            return None;
+        }
+        let (question, arbiter) = (GetClosed { ports: ports.to_vec() }, self.arbiter_slot());
+        let lowest = || {
+            let mut nodes = self.peers.others();
+            nodes.retain(|node| *node != arbiter && !lock(&self.silent).contains(node));
+            let mut rivals = BTreeSet::new();
+            for (node, reply) in self.peers.ask_each(&nodes, &question, ASK_WITHIN) {
+                match reply {
+                    Ok(closed) => rivals.extend((closed != ports).then_some(node)),
+                    Err(_) => lock(&self.silent).extend([node]),
+                }
+            }
+            rivals.pop_first()
+        };
+        ticker::retry(ASK_WITHIN, ASK_EVERY, lowest, |rival| *rival > Some(self.peers.own()))
     }
 
     /// The other nodes to which packets for these ports are steered.

@@ -64,7 +64,11 @@ impl Ports {
         };
         for (tid, claimant) in lock(&self.claimants.0).iter() {
             let is_about_them = claimant.ports.iter().any(|port| ports.contains(port));
-            if is_about_them && (claimant.answered_at.is_none() || may_be_in_call(*tid)) {
+            if is_about_them
+                && claimant
+                    .answered_at
+                    .is_none_or(|at| at.elapsed() < CLAIM_STANDS && may_be_in_call(*tid))
+            {
                 return Vec::new();
             }
         }

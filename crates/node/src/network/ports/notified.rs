@@ -54,6 +54,7 @@ fn decide(ports: &Ports, call: &Call) -> Response {
     match ports.claim(&wanted.ports, wanted.open) {
         Ok(()) => Response::Continue,
         Err(Taken(node)) => {
+            ports.claimants.begin(tid, call.id(), &[]);
             let node = ports.peers.name(node);
             tracing::info!(%tid, port = %wanted.ports[0], %node, "a program wants a port that another node has");
             fail(Errno::ADDRINUSE)
