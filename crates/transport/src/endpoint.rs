@@ -80,9 +80,17 @@ impl Endpoint {
     /// Makes a channel of a connection that this node has opened. Fails with [`io::ErrorKind::PermissionDenied`] if the other end
     /// does not prove one of the keys `expected`.
     pub fn connect(&self, tcp: TcpStream, expected: &[NodeKey], deadline: Instant) -> io::Result<Channel> {
-        let name = ServerName::try_from("dunlin").expect("it is a DNS name");
-        let client = ClientConnection::new(self.client.clone(), name).map_err(io::Error::other)?;
-        let (channel, key) = secured(tcp, client.into(), deadline)?;
+        self.dial(tcp, expected, false, deadline)
+    }
+
+    /// Like [`Endpoint::connect`], but the channel is [transparent](Channel::is_transparent) if both kernels can encrypt. Then
+    /// its key never changes, so it is for one transfer only.
+    pub fn connect_for_splicing(&self, tcp: TcpStream, expected: &[NodeKey], deadline: Instant) -> io::Result<Channel> {
+        self.dial(tcp, expected, offload::can_encrypt(), deadline)
+    }
+
+    fn dial(&self, tcp: TcpStream, expected: &[NodeKey], with_kernel: bool, deadline: Instant) -> io::Result<Channel> {
+        let (channel, key) = secured(tcp, self.as_client(offload::offers(with_kernel))?, deadline)?;
         match expected.contains(&key) {
             true => Ok(channel),
             false => Err(io::Error::new(
@@ -94,8 +102,21 @@ impl Endpoint {
 
     /// Makes a channel of a connection that another node has opened. Returns the key that it has proved.
     pub fn accept(&self, tcp: TcpStream, deadline: Instant) -> io::Result<(Channel, NodeKey)> {
-        let server = ServerConnection::new(self.server.clone()).map_err(io::Error::other)?;
-        secured(tcp, server.into(), deadline)
+        secured(tcp, self.as_server(offload::offers(offload::can_encrypt()))?, deadline)
+    }
+
+    fn as_client(&self, offers: Vec<Vec<u8>>) -> io::Result<Connection> {
+        let name = ServerName::try_from("dunlin").expect("it is a DNS name");
+        let client = ClientConnection::new_with_alpn(self.client.clone(), name, offers);
+        Ok(client.map_err(io::Error::other)?.into())
+    }
+
+    fn as_server(&self, offers: Vec<Vec<u8>>) -> io::Result<Connection> {
+        let mut config = ServerConfig::clone(&self.server);
+        config.alpn_protocols = offers;
+        Ok(ServerConnection::new(Arc::new(config))
+            .map_err(io::Error::other)?
+            .into())
     }
 }
 
@@ -196,5 +217,37 @@ impl ClientCertVerifier for Verifier {
 impl fmt::Debug for Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Verifier")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+    use std::time::Duration;
+
+    #[test]
+    fn both_ends_use_their_kernels_or_neither() {
+        let endpoint = Endpoint::new(&Identity::temporary().unwrap(), |_| true);
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let agrees = |tcp: TcpStream, mut tls: Connection| {
+            handshake(&tcp, &mut tls, Instant::now() + Duration::from_secs(20)).unwrap();
+            offload::is_agreed(&tls)
+        };
+        let (able, unable, old) = (offload::offers(true), offload::offers(false), Vec::new());
+        for (client, server, expected) in [
+            (&able, &able, true),
+            (&able, &unable, false),
+            (&unable, &able, false),
+            (&old, &able, true),
+            (&unable, &old, true),
+        ] {
+            let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let far = listener.accept().unwrap().0;
+            std::thread::scope(|scope| {
+                scope.spawn(|| assert_eq!(agrees(far, endpoint.as_server(server.clone()).unwrap()), expected));
+                assert_eq!(agrees(near, endpoint.as_client(client.clone()).unwrap()), expected);
+            });
+        }
     }
 }

@@ -5,8 +5,8 @@
 //! there is no authority whose key could be stolen (docs/design/trust.md).
 //!
 //! An [`Endpoint`] makes a [`Channel`] of a TCP connection. A channel is used like a
-//! [`TcpStream`](std::net::TcpStream). Where the kernel can encrypt (`CONFIG_TLS`, see tls.rst in its documentation), it
-//! does, and the channel's descriptor can be used by `splice(2)`. Elsewhere rustls encrypts in this process.
+//! [`TcpStream`](std::net::TcpStream). rustls encrypts it in this process. A channel for `splice(2)` is left to the kernels, if
+//! both can encrypt (`CONFIG_TLS`, see tls.rst in their documentation).
 
 mod channel;
 mod endpoint;

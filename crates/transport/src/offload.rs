@@ -10,11 +10,31 @@ use std::sync::OnceLock;
 /// Whether this kernel can encrypt. It is found out once, because a connection that was given away does not come back.
 static CAN_ENCRYPT: OnceLock<bool> = OnceLock::new();
 
-/// Gives a connection to the kernel. Returns it if this kernel cannot encrypt. No data may have been read or written yet.
+/// The names by which the ends agree who encrypts (ALPN, RFC 7301). rustls changes its key after 2^24 records, and a kernel
+/// before Linux 6.14 can neither do nor follow that. So both ends use their kernels, or neither.
+const IN_KERNEL: &[u8] = b"dunlin-kernel";
+const IN_PROCESS: &[u8] = b"dunlin-process";
+
+pub(crate) fn can_encrypt() -> bool {
+    *CAN_ENCRYPT.get_or_init(|| offload::probe().is_ok())
+}
+
+/// What an end offers, the best first.
+pub(crate) fn offers(with_kernel: bool) -> Vec<Vec<u8>> {
+    let names = with_kernel.then_some(IN_KERNEL).into_iter().chain([IN_PROCESS]);
+    names.map(<[u8]>::to_vec).collect()
+}
+
+/// Whether the other end may use its kernel. One of version 0.2.0 names nothing, and does so if it can.
+pub(crate) fn is_agreed(tls: &Connection) -> bool {
+    tls.alpn_protocol() != Some(IN_PROCESS)
+}
+
+/// Gives a connection to the kernel. Returns it if this process must encrypt. No data may have been read or written yet.
 ///
 /// After an error, the connection cannot be used.
 pub(crate) fn to_kernel(tcp: &TcpStream, tls: Connection) -> io::Result<Option<Connection>> {
-    if !CAN_ENCRYPT.get_or_init(|| offload::probe().is_ok()) {
+    if !is_agreed(&tls) || !can_encrypt() {
         return Ok(Some(tls));
     }
     offload::prepare(tcp.as_fd())?;

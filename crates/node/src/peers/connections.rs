@@ -34,6 +34,7 @@ impl Peers {
         if node.is_away {
             return Err(PeerError::Away(node.name));
         }
+        let is_for_pages = matches!(purpose, Purpose::Pages(_));
         let hello = self.hello(purpose);
         let greet = |channel: Channel| {
             DeadlineStream::new(&channel, deadline).write_frame(&hello)?;
@@ -41,9 +42,9 @@ impl Peers {
             Ok((channel, welcome))
         };
         // The peer may just have given a spare connection up.
-        let greeted = match self.spares.take(to).map(greet) {
+        let greeted = match is_for_pages.then(|| self.spares.take(to)).flatten().map(greet) {
             Some(Ok(greeted)) => Ok(greeted),
-            Some(Err(_)) | None => self.connect(&node, deadline).and_then(greet),
+            Some(Err(_)) | None => self.connect(&node, is_for_pages, deadline).and_then(greet),
         };
         match greeted {
             Ok((channel, Welcome::Accepted { .. })) => Ok(channel),
@@ -70,11 +71,14 @@ impl Peers {
         }
     }
 
-    /// Makes an encrypted connection, which has no purpose yet.
-    fn connect(&self, node: &ClusterNode, deadline: Instant) -> io::Result<Channel> {
+    /// Makes an encrypted connection, without a greeting.
+    fn connect(&self, node: &ClusterNode, is_for_pages: bool, deadline: Instant) -> io::Result<Channel> {
         let keys: Vec<NodeKey> = [Some(node.key), node.next_key].into_iter().flatten().collect();
         let stream = connect::connect(node.address, self.source, deadline)?;
-        self.endpoint().connect(stream, &keys, deadline)
+        match is_for_pages {
+            true => self.endpoint().connect_for_splicing(stream, &keys, deadline),
+            false => self.endpoint().connect(stream, &keys, deadline),
+        }
     }
 
     /// Opens a TCP connection to a node's daemon, without encryption and greeting.
@@ -83,7 +87,7 @@ impl Peers {
         connect::connect(node.address, self.source, Instant::now() + GREET_WITHIN)
     }
 
-    /// Makes `count` connections to a node ready on a thread of its own. The next calls of [`Peers::open`] then need no
+    /// Makes `count` connections for pages ready on a thread of its own. The next calls of [`Peers::open`] then need no
     /// handshake, which takes milliseconds of the CPUs at both ends. If that fails, they make their connections themselves.
     pub fn make_ready(self: &Arc<Self>, to: Slot, count: usize) {
         let peers = self.clone();
@@ -91,7 +95,7 @@ impl Peers {
         let _ = ticker::spawn("spares", move || {
             for _ in 0..count {
                 let Some(node) = peers.members.node(to) else { return };
-                let Ok(channel) = peers.connect(&node, Instant::now() + GREET_WITHIN) else {
+                let Ok(channel) = peers.connect(&node, true, Instant::now() + GREET_WITHIN) else {
                     return;
                 };
                 peers.spares.put(to, channel);

@@ -133,7 +133,7 @@ fn a_peer_that_does_not_answer_in_time_is_lost_and_one_that_is_not_there_unreach
 #[test]
 fn a_connection_that_is_ready_is_used_and_a_lost_one_is_replaced() {
     let (peers, server) = pair(3, |hello, mut stream| {
-        assert_eq!(hello.purpose, Purpose::Relocation);
+        assert!(matches!(hello.purpose, Purpose::Pages(_)));
         frame::write(&mut stream, &"served").unwrap();
     });
     let peers = Arc::new(peers);
@@ -147,7 +147,11 @@ fn a_connection_that_is_ready_is_used_and_a_lost_one_is_replaced() {
         }
     };
     let served = || {
-        let mut stream = peers.open(Slot(2), Purpose::Relocation).unwrap();
+        let image = dunlin_proto::ids::ImageId {
+            holder: Slot(2),
+            nonce: 1,
+        };
+        let mut stream = peers.open(Slot(2), Purpose::Pages(image)).unwrap();
         assert_eq!(frame::read::<String>(&mut stream).unwrap(), "served");
         stream.socket().local_addr().unwrap()
     };
