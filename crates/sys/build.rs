@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-const PROGRAMS: [&str; 2] = ["steer", "porter"];
+const PROGRAMS: [&str; 3] = ["steer", "porter", "fields"];
 
 fn main() {
     println!("cargo::rerun-if-changed=bpf");

@@ -2,6 +2,7 @@
 //!
 //! The sizes of a map's keys and values are read from the kernel, so no call reads or writes beyond its buffers.
 
+pub mod fields;
 mod links;
 
 pub(crate) use links::{CONNECT4, CONNECT6, NETFILTER, attach_to_cgroup};

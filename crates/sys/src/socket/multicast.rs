@@ -3,6 +3,7 @@
 //! Devices travel by their names, because their indexes can differ between nodes.
 
 use super::{get, get_word, set, set_word};
+use crate::bpf::fields::multicast_device;
 use rustix::net::netdevice::{index_to_name, name_to_index};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -22,6 +23,9 @@ pub struct Multicast {
     pub memberships: Vec<GroupMembership>,
     /// IP_MULTICAST_IF.
     pub sends_from: Option<Ipv4Addr>,
+    /// IP_MULTICAST_IF, if it was set without an address.
+    #[serde(default)]
+    pub sends_on: Option<String>,
     /// IPV6_MULTICAST_IF.
     pub sends_by: Option<String>,
 }
@@ -45,9 +49,12 @@ impl Multicast {
         memberships.sort_unstable();
         let chosen = |level, name| get_word(socket, level, name).ok().filter(|word| *word != 0);
         let sends_by = chosen(libc::IPPROTO_IPV6, libc::IPV6_MULTICAST_IF);
+        let sends_from = chosen(libc::IPPROTO_IP, libc::IP_MULTICAST_IF);
+        let sends_on = multicast_device(socket).filter(|index| *index != 0 && sends_from.is_none());
         Ok(Multicast {
             memberships,
-            sends_from: chosen(libc::IPPROTO_IP, libc::IP_MULTICAST_IF).map(|word| word.to_ne_bytes().into()),
+            sends_from: sends_from.map(|word| word.to_ne_bytes().into()),
+            sends_on: sends_on.map(|index| index_to_name(socket, index)).transpose()?,
             sends_by: sends_by.map(|index| index_to_name(socket, index)).transpose()?,
         })
     }
@@ -61,6 +68,11 @@ impl Multicast {
     pub fn set(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         if let Some(address) = self.sends_from {
             set(socket, libc::IPPROTO_IP, libc::IP_MULTICAST_IF, &address.octets())?;
+        }
+        if let Some(device) = &self.sends_on {
+            // struct ip_mreqn
+            let request = [0, 0, name_to_index(socket, device)?].map(u32::to_ne_bytes);
+            set(socket, libc::IPPROTO_IP, libc::IP_MULTICAST_IF, request.as_flattened())?;
         }
         if let Some(device) = &self.sends_by {
             set_word(
