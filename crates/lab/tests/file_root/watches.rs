@@ -124,3 +124,18 @@ fn a_truncation_on_another_node_closes_no_file() {
     );
     assert_eq!(agent.ask("events(1)"), "[(1, 'end')]");
 }
+
+#[test]
+fn a_move_repeats_no_number_and_opens_no_watched_directory() {
+    let it = Apart::new("watch-numbers");
+    it.at_home(&format!("mount -t tmpfs top {OWN}"));
+    let mut agent = watcher(&it, "n1");
+    does(&mut agent, &["IN_OPEN = 0x20; watch('.', IN_OPEN); os.chdir('/')"]);
+    let (at_home, shared) = ("'/var/tmp'", "sys.argv[1]");
+    let steps = [(at_home, "n2"), (shared, "n3"), (shared, "n1"), (at_home, "n2")];
+    for (number, (path, next)) in (2..).zip(steps) {
+        let removed = agent.ask(&format!("c.inotify_rm_watch(n, watch({path})), events(1)"));
+        assert_eq!(removed, format!("(0, [({number}, '')])"));
+        it.lab.move_process(agent.pid, next);
+    }
+}

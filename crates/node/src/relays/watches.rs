@@ -10,6 +10,7 @@ use super::transfer::UNUSED;
 use super::{Relays, events};
 use dunlin_process::files::proc_fd;
 use dunlin_process::relaying::{Inode, Original, Relaying};
+use dunlin_sys::bpf::fields::last_watch_number;
 use dunlin_sys::fdcalls::set_next_watch;
 use dunlin_sys::procfs::{ProcDir, special};
 use dunlin_sys::rights::Rights;
@@ -68,6 +69,11 @@ fn new_instance(rights: &Rights) -> io::Result<OwnedFd> {
 fn last_watch(instance: &OwnedFd) -> io::Result<i32> {
     let marks = special::marks(&ProcDir::own().text(&format!("fdinfo/{}", instance.as_raw_fd()))?)?;
     Ok(marks.iter().map(|mark| mark.number).max().unwrap_or(0))
+}
+
+/// The same with the watches that were removed, if the kernel tells.
+fn last_number(instance: &OwnedFd) -> io::Result<i32> {
+    Ok(last_watch(instance)?.max(last_watch_number(instance.as_fd()).unwrap_or(0)))
 }
 
 /// What a program gets for an error.

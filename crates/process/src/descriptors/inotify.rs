@@ -14,6 +14,7 @@ use crate::files::{FileError, FileRef, NestFiles, identify, proc_fd};
 use crate::obstacle::obstacle;
 use crate::relaying::Original;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::bpf::fields::{self, last_watch_number};
 use dunlin_sys::fdcalls::set_next_watch;
 use dunlin_sys::procfs::special::Mark;
 use dunlin_sys::procfs::{ParseError, ProcDir, special};
@@ -36,6 +37,9 @@ pub struct Inotify {
     original: Option<Original>,
     /// Whether it was read in the freeze. The program has had all events until then.
     is_final: bool,
+    /// New watches get higher numbers than this, which may be that of a removed one. It is read in the freeze.
+    #[serde(default)]
+    last_number: i32,
 }
 
 /// One watch.
@@ -55,6 +59,7 @@ impl Kind for Inotify {
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        fields::prepare();
         if let Some(original) = relayed::original_of(look) {
             return Ok(relayed::capture_proxy(look, original)?.map(Captured::State));
         }
@@ -76,7 +81,10 @@ impl Kind for Inotify {
             None if look.inode() != 0 => look.not_now("its relay has just ended")?,
             None if self.original.is_some() => Ok(relayed::capture_original(look)?),
             None if ioctl_fionread(look.handle()?)? > 0 => look.not_now(UNREAD)?,
-            None => Ok(self.clone()),
+            None => Ok(Inotify {
+                last_number: last_watch_number(look.handle()?).unwrap_or(0),
+                ..self.clone()
+            }),
         };
         Ok(now.map(|now| Captured::State(Inotify { is_final: true, ..now })))
     }
@@ -97,6 +105,7 @@ impl Kind for Inotify {
     fn change(&self, before: &Inotify, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
         // The discarded events may have ended a watch.
         let is_kept = |fd: &OwnedFd| -> io::Result<bool> {
+            self.number_on(fd, 0)?;
             let unread = ioctl_fionread(fd)? as usize;
             if unread == 0 {
                 return Ok(true);
@@ -159,6 +168,7 @@ impl FoundWatches {
                 watches: self.watches,
                 original: None,
                 is_final: false,
+                last_number: 0,
             })),
         }
     }
@@ -182,11 +192,24 @@ impl Inotify {
     /// Makes the instance. It counts for the limits of the user.
     fn open(&self, making: &Making<'_, '_>) -> Result<OwnedFd, Refusal> {
         let made = making.rights.run(|| Ok(inotify::init(CreateFlags::CLOEXEC)?));
-        self.add_to(made.map_err(|error| not_made(making, &error))?, making)
+        self.add_to(made.map_err(|error| not_made(making, &error))?, 0, making)
     }
 
-    /// The user must be allowed to read the files.
-    fn add_to(&self, fd: OwnedFd, making: &Making<'_, '_>) -> Result<OwnedFd, Refusal> {
+    /// Has an instance give out no number that this one has used, nor one up to `used`.
+    fn number_on(&self, fd: &OwnedFd, used: i32) -> io::Result<()> {
+        match self
+            .watches
+            .iter()
+            .map(|watch| watch.number)
+            .fold(used.max(self.last_number), i32::max)
+        {
+            0 => Ok(()),
+            last => Ok(set_next_watch(fd.as_fd(), last.checked_add(1).unwrap_or(1))?),
+        }
+    }
+
+    /// The user must be allowed to read the files. `used` is the last number that `fd` has given out.
+    fn add_to(&self, fd: OwnedFd, used: i32, making: &Making<'_, '_>) -> Result<OwnedFd, Refusal> {
         let (pid, rights, files) = (making.tracee.pid, making.rights, &making.kit.files);
         for watch in &self.watches {
             let (file, mask) = (
@@ -206,6 +229,7 @@ impl Inotify {
                 Err(error) => return Err(not_made(making, &error)),
             }
         }
+        self.number_on(&fd, used).map_err(|error| not_made(making, &error))?;
         Ok(fd)
     }
 }

@@ -1,7 +1,7 @@
 //! Answers the calls of inotify(7) that programs make in a view.
 
-use super::origin::{AddWatch, LastWatch, OpenWatcher, RemoveWatch};
-use super::{NewWatch, error_number, last_watch, new_instance, new_proxy};
+use super::origin::{AddWatch, LastNumber, LastWatch, OpenWatcher, RemoveWatch};
+use super::{NewWatch, error_number, last_number, new_instance, new_proxy};
 use crate::calls::{Call, Handler, fail};
 use crate::peers::Request;
 use crate::relays::opening::Opening;
@@ -80,7 +80,11 @@ fn add(relays: &Relays, call: &Call, proxy: &Proxy) -> io::Result<i32> {
     let mut known = lock(&proxy.last_watch);
     let last = match *known {
         Some(last) => last,
-        None => ask(relays, call, origin, &LastWatch { id })?.max(proxy.local_watches.get().map_or(Ok(0), last_watch)?),
+        None => {
+            let present = ask(relays, call, origin, &LastWatch { id })?;
+            let there = relays.peers.ask(origin, &LastNumber { id }).unwrap_or(present);
+            there.max(proxy.local_watches.get().map_or(Ok(0), last_number)?)
+        }
     };
     let watch = NewWatch {
         mask,

@@ -1,6 +1,6 @@
 //! Makes the calls of inotify(7) on the node of a file root, for the programs of other nodes. A reply can be an error number.
 
-use super::{NewWatch, error_number, last_watch, new_instance};
+use super::{NewWatch, error_number, last_number, last_watch, new_instance};
 use crate::failure::failure;
 use crate::peers::{Services, request};
 use crate::relays::Relays;
@@ -50,6 +50,14 @@ pub(in crate::relays) struct LastWatch {
 
 request!(LastWatch, "watcher-last", i32);
 
+/// The same with the watches that were removed. A daemon of 0.2.0 does not know it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::relays) struct LastNumber {
+    pub id: u64,
+}
+
+request!(LastNumber, "watcher-last-number", i32);
+
 pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
     services.add(relays, |relays, from, OpenWatcher { id, rights }| {
         let make =
@@ -66,6 +74,10 @@ pub(in crate::relays) fn serve(relays: &Arc<Relays>, services: &mut Services) {
     services.add(relays, |relays, from, RemoveWatch { id, number }| {
         let removed = instance(relays, id, from).and_then(|it| Ok(remove_watch(&it.fd, number)?));
         Ok(removed.map_err(error_number))
+    });
+    services.add(relays, |relays, from, LastNumber { id }| {
+        let last = instance(relays, id, from).and_then(|it| last_number(&it.fd));
+        last.map_err(|error| failure(FailureKind::Other, error.to_string(), None))
     });
     services.add(relays, |relays, from, LastWatch { id }| {
         let last = instance(relays, id, from).and_then(|it| last_watch(&it.fd));

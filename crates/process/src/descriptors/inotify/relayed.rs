@@ -5,11 +5,12 @@ use crate::descriptors::kind::{Found, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::obstacle::{obstacle, passing};
 use crate::relaying::{Inode, Original, Role};
+use dunlin_sys::bpf::fields::{self, last_watch_number};
 use dunlin_sys::procfs::{ProcDir, special};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::ioctl_fionread;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 /// `None` unless the descriptor is such a proxy.
 pub(super) fn original_of(look: &Look<'_>) -> Option<Original> {
@@ -37,6 +38,7 @@ pub(super) fn capture_original(look: &Look<'_>) -> io::Result<Inotify> {
         watches: Vec::new(),
         original: Some(original),
         is_final: false,
+        last_number: 0,
     })
 }
 
@@ -52,13 +54,19 @@ pub(super) fn capture_proxy(look: &Look<'_>, original: Original) -> Found<Inotif
             "move the program to that node first, without --leave-files",
         );
     }
-    let marks = match relays.local_watches(look.inode())? {
+    let local = relays.local_watches(look.inode())?;
+    let last_number = local.as_ref().and_then(|it| last_watch_number(it.as_fd())).unwrap_or(0);
+    let marks = match local {
         Some(local) => special::marks(&ProcDir::own().text(&format!("fdinfo/{}", local.as_raw_fd()))?)?,
         None => Vec::new(),
     };
     let original = keeps_root.then_some(original);
     match find_watches(look, &marks)? {
-        Ok(found) => Ok(found.made_anew(look)?.map(|it| Inotify { original, ..it })),
+        Ok(found) => Ok(found.made_anew(look)?.map(|it| Inotify {
+            original,
+            last_number,
+            ..it
+        })),
         Err(refusal) => Ok(Err(refusal)),
     }
 }
@@ -77,6 +85,7 @@ pub(super) fn recapture_proxy(look: &Look<'_>, original: Original) -> Found<Inot
 /// No inode tells one instance from another. So the original is fetched only while its process is frozen.
 pub(super) fn make(instance: &Inotify, original: &Original, making: &Making<'_, '_>) -> Result<OwnedFd, Refusal> {
     if !instance.is_final {
+        fields::prepare();
         return eventfd(0, EventfdFlags::CLOEXEC).map_err(|error| not_made(making, &error.into()));
     }
     let relays = making.kit.relays;
@@ -91,9 +100,11 @@ pub(super) fn make(instance: &Inotify, original: &Original, making: &Making<'_, 
         )))
     };
     if original.origin == relays.here() {
-        return instance.add_to(relays.reclaim(original).map_err(refused)?, making);
+        let fd = relays.reclaim(original).map_err(refused)?;
+        let used = last_watch_number(fd.as_fd()).unwrap_or(0);
+        return instance.add_to(fd, used, making);
     }
-    let local = (!instance.watches.is_empty())
+    let local = (!instance.watches.is_empty() || instance.last_number > 0)
         .then(|| instance.open(making))
         .transpose()?;
     relays.connect_watcher(original, local).map_err(refused)

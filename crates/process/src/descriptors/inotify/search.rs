@@ -63,14 +63,15 @@ struct Search<'a, 'b> {
 impl<'a> Search<'a, '_> {
     fn by_handles(&mut self) -> io::Result<()> {
         for top in self.tops() {
-            let Some(mount) = self.open(&top).and_then(|top| self.list(&top)) else {
+            let Some(mount) = self
+                .open(&top)
+                .filter(|top| !self.left.is_empty() && self.identify(top).is_some())
+            else {
                 continue;
             };
-            for mark in Vec::from_iter(self.left.values().copied()) {
-                let file = mark.handle.as_ref().and_then(|it| handle::open(mount.as_fd(), it).ok());
-                // The kernel shows "/" for a file that has no name in this mount.
-                let path = file.and_then(|file| std::fs::read_link(proc_fd(&file)).ok());
-                if let Some(named) = path.and_then(|path| self.open(&path)) {
+            let handles = Vec::from_iter(self.left.values().copied().filter_map(|mark| mark.handle.as_ref()));
+            for path in handle::paths(mount.as_fd(), &handles).unwrap_or_default() {
+                if let Some(named) = self.open(&path) {
                     self.offer(&named)?;
                 }
             }
