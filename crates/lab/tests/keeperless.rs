@@ -25,12 +25,21 @@ fn limited(name: &str) -> (Lab, Workshop, Agent, String) {
 
 #[test]
 fn the_report_says_why_and_the_run_ends_with_the_programs_code() {
-    let (lab, _workshop, mut program, state) = limited("keeperless");
+    let (lab, workshop, mut program, state) = limited("keeperless");
+    let mut client = Agent::start_detached(&lab, &workshop, "client");
+    program.ask("door = socket.create_server(('', 8000))");
+    client.ask(&format!(
+        "line = socket.create_connection(('{}', 8000))",
+        lab.layout().inside().0
+    ));
+    program.ask("line = door.accept()[0]");
+    client.send("while True: line.send(b'x'); time.sleep(0.005)");
     for to in ["n2", "n1", "n3", "n2", "n1", "n2"] {
         let report = lab.move_as(request(program.pid, to)).unwrap().remove(0);
         assert_eq!(report.mode, MoveMode::Precopy);
         assert!(report.mode_reason.unwrap().contains("RLIMIT_NPROC"));
         assert_eq!(program.ask(STATE), state, "on {to}");
+        assert_eq!(program.ask("line.recv(1 << 20) and line.recv(1)"), "b'x'");
     }
     program.send("os._exit(7)");
     assert_eq!(lab.wait(program.pid), ExitStatus::Code(7));

@@ -8,6 +8,7 @@ use crate::memory::keepers::Spent;
 use crate::moves::namespace;
 use crate::moves::records::Left;
 use crate::moves::source::Mover;
+use crate::moves::source::driver::Driver;
 use crate::moves::source::frozen::FrozenMove;
 use crate::moves::source::held::Held;
 use crate::moves::source::prepared::Context;
@@ -23,6 +24,10 @@ use dunlin_sys::sysv;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
+use std::time::Duration;
+
+/// How long the old memory of a move without keepers is kept, so that held packets need not wait until it is freed.
+const RESUMED_WITHIN: Duration = Duration::from_millis(250);
 
 /// What a committed move has left on its source.
 pub(crate) struct DepartedMove {
@@ -46,7 +51,8 @@ impl DepartedMove {
     }
 
     /// Turns each frozen process into an image with a keeper, and into a surrogate if one is needed here.
-    pub(crate) fn leave(mut frozen: FrozenMove, context: &Context) -> DepartedMove {
+    pub(crate) fn leave(mut frozen: FrozenMove, context: &Context, driver: &mut Driver<'_>) -> DepartedMove {
+        let hands_over_first = frozen.prepared.party.is_keeperless && frozen.is_awaited();
         let (mover, to) = (&context.mover, context.plan.destination);
         let stopped = std::mem::take(&mut frozen.prepared.party.stopped);
         frozen.held.parts.iter_mut().for_each(|part| part.commit(&stopped));
@@ -71,15 +77,25 @@ impl DepartedMove {
         }
         let parked: Vec<Left> = stopped.iter().map(|process| frozen.parked_as(process)).collect();
         parked.iter().for_each(|left| mover.remove_carried(left));
-        let mut this = DepartedMove::new(frozen.held, Vec::new());
-        for (mut process, parked) in stopped.into_iter().zip(parked) {
+        let (mut this, mut watches) = (DepartedMove::new(frozen.held, Vec::new()), Vec::new());
+        let mut emptied = stopped.into_iter().zip(parked).map(|(mut process, parked)| {
             let pid = process.source.pid;
-            this.watches.push(process.source.take_watch());
+            watches.push(process.source.take_watch());
             mover.exits.left(pid);
             tracing::debug!(%pid, stopped = process.is_stopped(), pending = ?process.pending(), "leaving");
             let task = (pid, process.source.host, process.is_stopped());
+            (task, process.into_image(parked.is_keeperless), parked)
+        });
+        let mut early = Vec::new();
+        if hands_over_first {
+            early.extend(&mut emptied);
+            if driver.resumes_within(RESUMED_WITHIN) {
+                this.held.parts.iter_mut().for_each(|part| part.resumed());
+            }
+        }
+        for (task @ (pid, ..), left, parked) in early.into_iter().chain(emptied) {
             let remember = |number| this.held.keep_record(pid, number);
-            match mover.leave_behind(task, || process.into_image(parked.is_keeperless), &needed, remember) {
+            match mover.leave_behind(task, || left, &needed, remember) {
                 Ok(None) => {}
                 Ok(Some(keeper)) => {
                     this.keepers.insert(pid, keeper);
@@ -96,6 +112,7 @@ impl DepartedMove {
             mover.arrivals.remove(pid);
             mover.job_control.remove(pid);
         }
+        this.watches = watches;
         mover.upkeep.sweep();
         this
     }

@@ -232,8 +232,19 @@ impl<'a> Driver<'a> {
     /// Waits up to 10 ms until the processes run at the destination. In a lab, both nodes share the CPUs, and the work
     /// that follows here would slow the destination down.
     pub(crate) fn await_resume(&mut self) {
-        const PATIENCE: Duration = Duration::from_millis(10);
-        let until = Instant::now() + PATIENCE;
+        self.await_resume_within(Duration::from_millis(10));
+    }
+
+    /// Whether the processes run at the destination, now or within this time.
+    pub(crate) fn resumes_within(&mut self, patience: Duration) -> bool {
+        if self.resumed_at.is_none() {
+            self.await_resume_within(patience);
+        }
+        self.resumed_at.is_some()
+    }
+
+    fn await_resume_within(&mut self, patience: Duration) {
+        let until = Instant::now() + patience;
         loop {
             let left = until.saturating_duration_since(Instant::now());
             let event = match self.messages.recv_timeout(left) {

@@ -230,7 +230,7 @@ impl<'a> Outgoing<'a> {
         if !frozen.is_awaited() {
             driver.await_resume();
         }
-        self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context)));
+        self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context, driver)));
         steps::mark("making the image (not waited for)");
     }
 }
