@@ -457,6 +457,15 @@ impl Relaying for Relays {
             .transpose()
     }
 
+    fn last_watch_number(&self, original: &Original) -> Option<i32> {
+        let Holder::Relay(id) = original.holder else {
+            return None;
+        };
+        self.peers
+            .ask(original.origin, &watches::origin::LastNumber { id })
+            .ok()
+    }
+
     fn has_watches(&self, original: &Original) -> io::Result<bool> {
         let Holder::Relay(id) = original.holder else {
             return Err(io::ErrorKind::InvalidInput.into());

@@ -190,6 +190,8 @@ pub trait Relaying {
     fn local_watches(&self, proxy: u64) -> io::Result<Option<OwnedFd>>;
     /// Whether the original of a proxy has any watch.
     fn has_watches(&self, original: &Original) -> io::Result<bool>;
+    /// The last number that it has given to a watch, if its node tells.
+    fn last_watch_number(&self, original: &Original) -> Option<i32>;
 }
 
 /// Identifies a POSIX message queue in the cluster.

@@ -55,7 +55,9 @@ pub(super) fn capture_proxy(look: &Look<'_>, original: Original) -> Found<Inotif
         );
     }
     let local = relays.local_watches(look.inode())?;
-    let last_number = local.as_ref().and_then(|it| last_watch_number(it.as_fd())).unwrap_or(0);
+    let last_here = local.as_ref().and_then(|it| last_watch_number(it.as_fd()));
+    let last_there = (!keeps_root).then(|| relays.last_watch_number(&original)).flatten();
+    let last_number = last_here.max(last_there).unwrap_or(0);
     let marks = match local {
         Some(local) => special::marks(&ProcDir::own().text(&format!("fdinfo/{}", local.as_raw_fd()))?)?,
         None => Vec::new(),
