@@ -122,6 +122,7 @@ fn label_of(test: Test) -> Label {
         Test::Advice => Label::Madvise,
         Test::Attaches => Label::Ptrace,
         Test::Unmarked => Label::Copy,
+        Test::NamesProcess => Label::Setpgid,
         Test::Reaps => Label::Prctl,
     }
 }
@@ -192,6 +193,10 @@ impl Filter {
         p.load(ARG0_LOW);
         p.jump_if(JUMP_EQ, libc::PR_SET_CHILD_SUBREAPER as u32, Label::Notify);
         p.ret(RET_ALLOW);
+        p.place(Label::Setpgid);
+        p.load(ARG0_LOW);
+        p.jump_unless(JUMP_EQ, 0, Label::NotifyUnlessCookie);
+        p.ret(RET_ALLOW);
         p.place(Label::Madvise);
         p.load(ARG2_LOW);
         p.jump_if(JUMP_EQ, MADV_REMOVE, Label::NotifyUnlessCookie);
@@ -216,13 +221,18 @@ impl Filter {
         for call in NOTIFIED {
             match (call.narrow, call.test) {
                 (Some(nr), Test::NoCookie) => p.jump_if(JUMP_EQ, nr, Label::Notify),
-                (Some(nr), Test::ForeignPid | Test::ForeignPidOrGroup) => p.jump_if(JUMP_EQ, nr, Label::Pid),
+                (Some(nr), Test::ForeignPidOrGroup) => p.jump_if(JUMP_EQ, nr, Label::PidOrGroup),
+                (Some(nr), Test::ForeignPid) => p.jump_if(JUMP_EQ, nr, Label::Pid),
                 (Some(_), test) => unreachable!("{test:?} has no 32-bit form"),
                 (None, _) => {}
             }
         }
         p.ret(RET_ALLOW);
 
+        p.place(Label::PidOrGroup);
+        p.load(ARG0_LOW);
+        p.jump_if(JUMP_GE, 0x8000_0000, Label::Notify);
+        p.jump_if(JUMP_EQ, 0, Label::Notify);
         p.place(Label::Pid);
         p.load(ARG0_LOW);
         p.jump_if(JUMP_GE, 0x8000_0000, Label::AllowPid); // a group, or no PID at all

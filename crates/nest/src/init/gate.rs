@@ -101,6 +101,9 @@ impl Gate {
             Route::IfStandIn => {
                 !(self.has_stand_ins.load(Ordering::SeqCst) && may_be_stand_in(call.tid, call.args[0] as i32))
             }
+            Route::IfSpread if call.number() == nr::SETPGID => {
+                self.groups.is_unmoved(tid, call.args[0] as i32, &self.movers)
+            }
             Route::IfSpread => self.groups.is_local(call.tid as i32, call.args[0] as i32),
             Route::IfOtherMayMove => !self.movers.has(tid, call.args[0] as i32),
             Route::IfInView => !self.views.may_have(tid),
@@ -118,7 +121,7 @@ impl Gate {
             }
             Route::NoteReaper => {
                 self.reapers.set(tid, call.args[1] != 0);
-                true
+                !self.movers.may_descend_from(tid)
             }
             Route::NoteDomain if (call.args[0] as i32) < 0 => true,
             Route::NoteDomain => self.note(tid, Kind::Domain),
@@ -185,8 +188,9 @@ impl Gate {
 }
 
 fn is_signal(call: &Notification) -> bool {
-    Notified::at(call.arch, call.nr)
-        .is_some_and(|row| row.answerer == Answerer::Signals && row.number != nr::PIDFD_OPEN)
+    Notified::at(call.arch, call.nr).is_some_and(|row| {
+        row.answerer == Answerer::Signals && ![nr::PIDFD_OPEN, nr::SETPGID, nr::PRCTL].contains(&row.number)
+    })
 }
 
 fn is_pipe(tid: i32, number: i32) -> bool {

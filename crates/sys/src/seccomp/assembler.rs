@@ -26,6 +26,7 @@ pub(super) enum Label {
     AllowId,
     KillCall,
     PidCall,
+    PidOrGroup,
     Pid,
     AllowPid,
     TestResidue,
@@ -39,6 +40,7 @@ pub(super) enum Label {
     Link,
     Ptrace,
     Prctl,
+    Setpgid,
     Copy,
     InvalidArgument,
 }

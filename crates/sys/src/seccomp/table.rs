@@ -31,8 +31,10 @@ pub(super) enum Test {
     Port,
     /// Its first argument is a PID of another residue.
     ForeignPid,
-    /// The same, or at the 64-bit entry a process group.
+    /// The same, or a process group.
     ForeignPidOrGroup,
+    /// Its first argument is not 0, which means the caller.
+    NamesProcess,
     /// Its first argument is the id of a System V object of another node.
     ForeignId,
     /// It controls a System V object that may be on another node, or lists objects.
@@ -78,7 +80,7 @@ pub enum Route {
     IfStandIn,
     /// Passes it on if the thread may have an escort.
     IfEscorted,
-    /// Passes it on, unless it names a process group that has never left this node.
+    /// Passes it on, unless it names a process group or a child that has never left this node.
     IfSpread,
     /// Passes it on if the caller has the files of another node.
     IfInView,
@@ -94,7 +96,7 @@ pub enum Route {
     NoteDomain,
     /// Notes from which run the new session stems.
     NoteSession,
-    /// Notes whether the caller adopts orphans.
+    /// Notes whether the caller adopts orphans. Passes it on if the caller may have descendants on other nodes.
     NoteReaper,
     /// Passes it on if it names another process, which may be moving or elsewhere.
     IfOtherMayMove,
@@ -150,6 +152,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_rt_sigqueueinfo,   Some(178), T::ForeignPid,          R::Pass,              A::Signals),
         row(libc::SYS_rt_tgsigqueueinfo, Some(335), T::ForeignPid,          R::Pass,              A::Signals),
         row(libc::SYS_pidfd_open,        Some(434), T::ForeignPid,          R::Pass,              A::Signals),
+        row(libc::SYS_setpgid,           None,      T::NamesProcess,        R::IfSpread,          A::Signals),
         row(libc::SYS_bind,              None,      T::Port,                R::Pass,              A::Ports),
         row(libc::SYS_listen,            None,      T::Port,                R::Pass,              A::Ports),
         row(libc::SYS_semop,             None,      T::ForeignId,           R::Pass,              A::Objects),
@@ -181,7 +184,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_sync,              None,      T::NoCookie,            R::IfServed,          A::Syncs),
         row(libc::SYS_syncfs,            None,      T::NoCookie,            R::IfServed,          A::Syncs),
         row(libc::SYS_setsid,            Some(66),  T::NoCookie,            R::NoteSession,       A::Init),
-        row(libc::SYS_prctl,             None,      T::Reaps,               R::NoteReaper,        A::Init),
+        row(libc::SYS_prctl,             None,      T::Reaps,               R::NoteReaper,        A::Signals),
         row(libc::SYS_process_vm_readv,  None,      T::Unmarked,            R::IfOtherMayMove,    A::Copies),
         row(libc::SYS_process_vm_writev, None,      T::Unmarked,            R::IfOtherMayMove,    A::Copies),
         row(libc::SYS_landlock_create_ruleset, Some(444), T::NoCookie,      R::NoteRules,         A::Init),

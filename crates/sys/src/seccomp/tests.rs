@@ -96,12 +96,12 @@ fn only_calls_for_groups_and_for_pids_of_other_nodes_are_notified() {
         ] {
             // The kernel reads only the low half of a PID argument, and so does the filter.
             for arg in [pid as u32 as u64, pid as i64 as u64, pid as u32 as u64 | 7 << 32] {
-                let of_wide = if nr == libc::SYS_kill && pid <= 0 {
+                let action = if nr == libc::SYS_kill && pid <= 0 {
                     RET_NOTIFY
                 } else {
                     action
                 };
-                assert_eq!(wide(nr, arg, 0), of_wide, "call {nr} pid {pid}");
+                assert_eq!(wide(nr, arg, 0), action, "call {nr} pid {pid}");
                 assert_eq!(wide(nr, arg, FILTER.cookie), RET_ALLOW);
                 assert_eq!(run(ARCH_I386, narrow, [arg, 0, 0, 0, 0, 0]).0, action);
             }
@@ -197,7 +197,7 @@ fn each_call_has_one_row_and_only_clones_and_notes_stay_with_init() {
         assert_eq!(
             matches!(
                 call.route,
-                Route::Steer | Route::NoteRules | Route::NoteDomain | Route::NoteSession | Route::NoteReaper
+                Route::Steer | Route::NoteRules | Route::NoteDomain | Route::NoteSession
             ),
             call.answerer == Answerer::Init
         );
