@@ -1,9 +1,10 @@
 //! A signal to a process group reaches each member once, on whichever node it was made.
 
 use crate::file_root::does;
-use crate::support::agent::Agent;
+use crate::support::agent::{Agent, agent_spec};
 use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::{RunSpec, WindowSize};
 
 /// Real-time signals queue up, so a second one would show.
 const BLOCKS: &str = "signal.pthread_sigmask(signal.SIG_BLOCK, [40]); senders = []";
@@ -70,6 +71,13 @@ fn a_group_that_has_never_left_its_node_needs_no_daemon() {
     lab.signal_daemon("n1", 9);
     does(&mut alone, &[BLOCKS, "os.kill(0, 40), os.killpg(os.getpid(), 40)"]);
     assert_eq!(alone.ask(SENDERS), format!("{:?}", [alone.pid.0; 2]));
+    let child = alone.fork("child").pid;
+    does(
+        &mut alone,
+        &[&format!(
+            "os.setpgid({child}, 0), ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)"
+        )],
+    );
 }
 
 #[test]
@@ -124,4 +132,67 @@ fn ps_and_pkill_find_a_moved_program_by_its_name_and_arguments() {
     }
     lab.node("n1").run(&["pkill", "-f", "sleep 600 17"]).wait();
     lab.until("it has ended", <[_]>::is_empty);
+}
+
+#[test]
+fn a_signal_reaches_a_member_that_is_forked_while_it_is_sent() {
+    const SIGCONT: i32 = 18;
+    const SIGSTOP: i32 = 19;
+    let (lab, workshop) = (Lab::up("group-fork", &Options::default()), Workshop::new("group-fork"));
+    let [mut leader, mut child, ..] = spread_group(&lab, &workshop);
+    // The signal waits for the list of n3, and that of n2 gets old.
+    lab.signal_daemon("n3", SIGSTOP);
+    leader.send("os.kill(0, 40)");
+    let mut in_time = Vec::new();
+    for number in 0..4 {
+        let forked = child.fork(&format!("late{number}"));
+        in_time.extend((child.ask(SENDERS) == "[]").then_some(forked));
+    }
+    lab.signal_daemon("n3", SIGCONT);
+    assert_eq!(leader.answer(), "None");
+    for member in in_time.iter_mut().chain([&mut child]) {
+        assert_eq!(member.ask(SENDERS), format!("[{}]", leader.pid));
+    }
+}
+
+#[test]
+fn the_hang_up_of_a_terminal_reaches_a_member_without_a_surrogate() {
+    let (lab, workshop) = (Lab::up("group-hup", &Options::default()), Workshop::new("group-hup"));
+    let run = lab.node("n1").run_as(RunSpec {
+        tty: Some(WindowSize { rows: 24, cols: 80 }),
+        ..agent_spec(&workshop, "shell")
+    });
+    let mut shell = Agent::attach(&workshop, "shell", run.pid);
+    let mut job = shell.fork("job");
+    does(&mut job, &["os.setpgid(0, 0)"]);
+    lab.move_process(job.pid, "n2");
+    let far = job.fork("far").pid;
+    does(&mut shell, &[&format!("os.tcsetpgrp(0, {})", job.pid)]);
+    shell.send("os._exit(0)");
+    lab.until("it has ended", |rows| rows.iter().all(|row| row.pid != far));
+}
+
+#[test]
+fn a_parent_has_the_last_signal_of_its_child_when_it_has_waited() {
+    let (lab, workshop) = (
+        Lab::up("last-signal", &Options::default()),
+        Workshop::new("last-signal"),
+    );
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    does(&mut parent, &[BLOCKS]);
+    let ways = [
+        "os.kill(os.getppid(), 40)",
+        "os.kill(0, 40)",
+        "signal.pidfd_send_signal(os.pidfd_open(os.getppid()), 40)",
+    ];
+    let mut children = [0, 1, 2, 3, 4, 5].map(|number| parent.fork(&format!("child{number}")));
+    for child in &children[3..] {
+        lab.move_process(child.pid, "n3");
+    }
+    lab.move_process(parent.pid, "n2");
+    for (child, way) in children.iter_mut().zip(ways.repeat(2)) {
+        parent.send(&format!("os.wait() and ({SENDERS}).count({})", child.pid));
+        child.send(&format!("[{way} for _ in range(20)], os._exit(0)"));
+        assert_eq!(parent.answer(), "20", "{way} of {}", child.pid);
+    }
 }
