@@ -45,6 +45,29 @@ fn the_report_says_why_and_the_run_ends_with_the_programs_code() {
     assert_eq!(lab.wait(program.pid), ExitStatus::Code(7));
 }
 
+/// A user namespace keeps the RLIMIT_NPROC of its maker, and nothing shows that. So the plan counts on a keeper.
+#[test]
+fn an_old_copy_whose_keeper_is_refused_serves_its_pages_and_becomes_a_surrogate() {
+    let (lab, workshop) = (Lab::up("unkept", &Options::default()), Workshop::new("unkept"));
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    let mut child = parent.fork("child");
+    crate::file_root::does(
+        &mut child,
+        &[
+            "from resource import *; c = ctypes.CDLL(None); usual = getrlimit(RLIMIT_NPROC); data = b'k' * 4_000_000",
+            "os.chmod('child.answers', 0o666); os.setgroups([]); os.setgid(1236); os.setuid(1236); c.prctl(4, 1, 0, 0, 0)",
+            "setrlimit(RLIMIT_NPROC, (1, usual[1])); assert c.unshare(0x10000000) == 0; setrlimit(RLIMIT_NPROC, usual)",
+            "for name, text in ('setgroups', 'deny'), ('uid_map', '0 1236 1'), ('gid_map', '0 1236 1'): \
+         open('/proc/self/' + name, 'w').write(text)",
+        ],
+    );
+    assert!(child.ask("fork_leaving(0)").starts_with("BlockingIOError"));
+    let report = lab.move_as(request(child.pid, "n2")).unwrap().remove(0);
+    assert_eq!(report.mode, MoveMode::Demand);
+    assert_eq!(child.ask("data.count(b'k')"), "4000000");
+    assert_eq!(parent.ask(&format!("os.kill({}, 15) or os.wait()[1]", child.pid)), "15");
+}
+
 fn killed(name: &str, of_source: bool, stride: u64) {
     let (lab, _workshop, mut program, state) = limited(name);
     kill_in_moves(&lab, program.pid, of_source, stride, |when, make_move| {

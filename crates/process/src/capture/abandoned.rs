@@ -193,6 +193,7 @@ impl Abandoned {
             leader.set_signal_mask(SCRIPT_MASK)?;
             return Ok(LeftBehind {
                 keeper,
+                lacks_keeper: false,
                 leader,
                 foothold: self.foothold,
             });

@@ -1,7 +1,8 @@
 //! A move after its commit: the processes belong to the destination, and their images stay here.
 //!
 //! An image is served until the state machine says that no node needs it any more. It has a keeper, unless the move was
-//! made without keepers: then all its pages were fetched before the commit.
+//! made without keepers: then all its pages were fetched before the commit. If the kernel refuses a keeper, the old copy stays
+//! parked in its place.
 
 use crate::failure::log;
 use crate::memory::keepers::Spent;
@@ -36,8 +37,19 @@ pub(crate) struct DepartedMove {
     pub(crate) keepers: BTreeMap<Pid, i32>,
     /// The processes that could not be cleared away. The next daemon tries again.
     pub(crate) remains: Vec<Left>,
+    /// Those of them that keep their own images, and whether each was stopped. They are cleared away with the image.
+    pub(super) unkept: BTreeMap<Pid, (LeftBehind, bool)>,
     /// Closing these takes long, so it is done at the end of the move.
     watches: Vec<Watch>,
+}
+
+/// Who has the memory of a process that has left.
+pub(super) enum Keeping {
+    Nobody,
+    /// A keeper, with its PID on the machine.
+    Keeper(i32),
+    /// Its old copy, which is still parked.
+    OldCopy(Box<LeftBehind>),
 }
 
 impl DepartedMove {
@@ -46,6 +58,7 @@ impl DepartedMove {
             held,
             keepers: BTreeMap::new(),
             remains,
+            unkept: BTreeMap::new(),
             watches: Vec::new(),
         }
     }
@@ -96,8 +109,12 @@ impl DepartedMove {
         for (task @ (pid, ..), left, parked) in early.into_iter().chain(emptied) {
             let remember = |number| this.held.keep_record(pid, number);
             match mover.leave_behind(task, || left, &needed, remember) {
-                Ok(None) => {}
-                Ok(Some(keeper)) => {
+                Ok(Keeping::Nobody) => {}
+                Ok(Keeping::OldCopy(left)) => {
+                    this.unkept.insert(pid, (*left, task.2));
+                    this.remains.push(parked.clone());
+                }
+                Ok(Keeping::Keeper(keeper)) => {
                     this.keepers.insert(pid, keeper);
                     if let Some(image) = this.held.images.get(&pid).filter(|_| mover.may_pin(keeper)) {
                         mover.images.set_keeper(*image, keeper);
@@ -122,6 +139,17 @@ impl DepartedMove {
         if let Some(image) = self.held.images.get(&pid) {
             self.held.mover.images.remove(*image);
         }
+        if let Some((mut left, stopped)) = self.unkept.remove(&pid) {
+            left.lacks_keeper = false;
+            // A sweep ends the surrogate if nobody needs it.
+            let (task, needed) = ((pid, left.leader.tid(), stopped), BTreeSet::from([pid]));
+            match self.held.mover.leave_behind(task, || Ok(left), &needed, drop) {
+                Ok(_) => self.remains.retain(|left| left.pid != pid),
+                Err(error) => {
+                    tracing::error!(%pid, %error, "a departed process was not cleared away: the next daemon tries again")
+                }
+            }
+        }
         if let Some(keeper) = self.keepers.remove(&pid) {
             self.held.mover.keepers.end_keeper(Spent {
                 by: self.held.plan.move_id,
@@ -141,8 +169,7 @@ impl DepartedMove {
 }
 
 impl Mover {
-    /// Clears away a process that runs on another node now. If its memory stays with a keeper, the keeper's PID on
-    /// the machine is returned.
+    /// Clears away a process that runs on another node now.
     ///
     /// The process becomes a surrogate if this is its home, if its PID is among those that are `needed`
     /// here, or if signals for it still have to be passed on. Otherwise it ends.
@@ -152,17 +179,31 @@ impl Mover {
         into_image: impl FnOnce() -> Result<LeftBehind, CaptureError>,
         needed: &BTreeSet<Pid>,
         remember: impl FnOnce(Pid),
-    ) -> io::Result<Option<i32>> {
+    ) -> io::Result<Keeping> {
         let title = dunlin_sys::surrogate::title::of(&ProcDir::process(host))?;
         let left = into_image().map_err(io::Error::other)?;
-        let mut keeper = None;
+        let is_home = Modulus(self.config.modulus).home(pid) == Some(self.here);
+        if left.lacks_keeper {
+            tracing::info!(%pid, "no keeper could be made: the old copy stays until its pages have left");
+            // No sweep ends either kind.
+            self.hidden.insert(
+                pid,
+                if is_home {
+                    HiddenKind::Departed
+                } else {
+                    HiddenKind::Keeper
+                },
+            );
+            return Ok(Keeping::OldCopy(Box::new(left)));
+        }
+        let mut keeper = Keeping::Nobody;
         if let Some(number) = left.keeper {
             self.hidden.insert(number, HiddenKind::Keeper);
-            keeper = Some(self.nest.host_pid(number)?.ok_or(io::ErrorKind::NotFound)?);
+            keeper = Keeping::Keeper(self.nest.host_pid(number)?.ok_or(io::ErrorKind::NotFound)?);
             // A later daemon finds the keeper through the first thread while that exists. From here on it needs the record.
             remember(number);
         }
-        let kind = if Modulus(self.config.modulus).home(pid) == Some(self.here) {
+        let kind = if is_home {
             HiddenKind::Departed
         } else if needed.contains(&pid) || left.is_sent_more().map_err(io::Error::other)? {
             HiddenKind::Relative

@@ -9,7 +9,7 @@ use crate::moves::leftovers::let_run_on;
 use crate::moves::outcome::MoveOutcome;
 use crate::moves::records::{KeptSource, Left};
 use crate::moves::source::Mover;
-use crate::moves::source::departed::DepartedMove;
+use crate::moves::source::departed::{DepartedMove, Keeping};
 use crate::moves::source::driver::{Driver, Work};
 use crate::moves::source::held::Held;
 use crate::moves::threads::{MoveEvent, span_of};
@@ -124,7 +124,7 @@ impl ResumedMove {
         Some((abandoned, keeper.map(|(child, _)| child)))
     }
 
-    /// Clears away a process that runs on another node now. Returns `false` if the next daemon has to try again.
+    /// Clears away a process that runs on another node now. Returns `false` if it stays parked.
     fn clear_away(&mut self, left: &Left, needed: &BTreeSet<Pid>) -> bool {
         let (mover, pid) = (self.departed.held.mover.clone(), left.pid);
         mover.exits.left(pid);
@@ -138,8 +138,14 @@ impl ResumedMove {
             let into_image = || abandoned.into_image(left.pending.clone(), keeper, left.is_keeperless);
             let remember = |number| self.departed.held.keep_record(pid, number);
             match mover.leave_behind((pid, left.host, false), into_image, needed, remember) {
-                Ok(Some(keeper)) => self.serve(left, keeper),
-                Ok(None) => {}
+                Ok(Keeping::Keeper(keeper)) => self.serve(left, keeper),
+                Ok(Keeping::Nobody) => {}
+                Ok(Keeping::OldCopy(old)) => {
+                    self.serve_from(left, left.host);
+                    self.departed.unkept.insert(pid, (*old, false));
+                    mover.arrivals.remove(pid);
+                    return false;
+                }
                 Err(error) => {
                     tracing::error!(%pid, %error, "a departed process was not cleared away: the next daemon tries again");
                     return false;
@@ -157,6 +163,11 @@ impl ResumedMove {
             // The earlier daemon had already stored the record of this image, so it is served already.
             return;
         }
+        self.serve_from(left, keeper);
+    }
+
+    fn serve_from(&self, left: &Left, keeper: i32) {
+        let pid = left.pid;
         if self.released.contains(&pid) {
             // All its pages were fetched while it was parked, so no node will ask for this image or release it.
             return;

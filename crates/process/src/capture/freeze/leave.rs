@@ -15,7 +15,7 @@ use dunlin_sys::batch::Batch;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Stopped;
-use dunlin_sys::script::Script;
+use dunlin_sys::script::{Script, ScriptError};
 use dunlin_sys::{PAGE, nr};
 
 impl Frozen {
@@ -182,6 +182,7 @@ pub(in crate::capture) fn leave_image(
     let Some(keeper) = keeper else {
         return Ok(LeftBehind {
             keeper: None,
+            lacks_keeper: false,
             leader,
             foothold,
         });
@@ -193,32 +194,41 @@ pub(in crate::capture) fn leave_image(
         Keeper::Lends => script.child_lends("clone", nr::CLONE, &clone),
         Keeper::Parks => script.child_parks("clone", nr::CLONE, &clone),
     };
-    let answers = script.run(&leader)?;
-    // In an inner PID namespace, the answer is not the PID in the nest. The youngest child is listed last.
-    let children = ProcDir::process(leader.tid()).children_of_thread(leader.tid())?;
-    let mut children = children
-        .into_iter()
-        .rev()
-        .filter_map(|it| ProcDir::process(it).status().ok());
-    let answer = answers.of(keeper) as i32;
-    let keeper = Some(Pid(children
-        .find(|it| it.own_pid() == answer)
-        .map_or(answer, |it| it.nest_pid())));
+    let keeper = match script.run(&leader) {
+        // Other tasks may have used up a limit since the plan.
+        Err(ScriptError::Call { .. }) => None,
+        answers => Some(in_nest(&leader, answers?.of(keeper) as i32)?),
+    };
     leader.suspend_filters()?;
     let mut script = Script::new(&foothold.arena);
     script.attempt("close_range", nr::CLOSE_RANGE, &[0, u64::from(u32::MAX), 0]);
     script.run(&leader)?;
     Ok(LeftBehind {
         keeper,
+        lacks_keeper: keeper.is_none(),
         leader,
         foothold,
     })
+}
+
+/// The PID in the nest of a new child. In an inner PID namespace, clone(2) answers with another one.
+fn in_nest(parent: &Stopped, answer: i32) -> std::io::Result<Pid> {
+    let children = ProcDir::process(parent.tid()).children_of_thread(parent.tid())?;
+    let mut youngest_first = children
+        .into_iter()
+        .rev()
+        .filter_map(|it| ProcDir::process(it).status().ok());
+    Ok(Pid(youngest_first
+        .find(|it| it.own_pid() == answer)
+        .map_or(answer, |it| it.nest_pid())))
 }
 
 /// What remains of a process that runs on another node.
 pub struct LeftBehind {
     /// The task that keeps the address space, if there is one.
     pub keeper: Option<Pid>,
+    /// Whether the kernel has refused the keeper. The first thread must then keep the address space itself.
+    pub lacks_keeper: bool,
     /// The empty first thread, stopped.
     pub leader: Stopped,
     pub(in crate::capture) foothold: Foothold,
