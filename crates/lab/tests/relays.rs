@@ -332,3 +332,22 @@ fn what_cannot_be_relayed_is_refused_by_name() {
         assert!(obstacles.contains(words), "{obstacles}");
     }
 }
+
+#[test]
+fn a_user_who_moves_the_pipes_of_another_does_not_use_up_the_relays_of_that() {
+    let setup = "pipes = [os.pipe() for _ in range(257)]; \
+        keep = lambda some: any(os.close(fd) for it in pipes for fd in it[:1 if it in some else 2])";
+    let (lab, workshop, mut parent, mut guest) = pair("relay-limits", setup);
+    let mut own = parent.fork("own");
+    assert_eq!([guest.ask("keep(pipes[1:])"), own.ask("keep(pipes[:1])")], ["False"; 2]);
+    let answers = workshop.path("child.answers");
+    assert_eq!(
+        guest.ask(&format!("os.chmod({answers:?}, 0o666); os.chdir('/'); os.setuid(1234)")),
+        "done"
+    );
+    for pid in [guest.pid, own.pid] {
+        lab.move_process(pid, "n2");
+    }
+    own.ask("os.write(pipes[0][1], b'own')");
+    assert_eq!(parent.ask("os.read(pipes[0][0], 9)"), "b'own'");
+}

@@ -138,8 +138,8 @@ impl Relays {
         watches::origin::serve(self, services);
         fifos::origin::serve(self, services);
         passing::serve(self, services);
-        services.add(self, move |relays, from, OpenRelay { id, original }| {
-            RelayExport::open(relays, id, from, &original).map_err(failed)
+        services.add(self, move |relays, from, OpenRelay { id, original, courier }| {
+            RelayExport::open(relays, id, from, &original, courier).map_err(failed)
         });
         services.add(self, move |relays, from, request: Exchange| {
             let export = relays.export(request.id, from);
@@ -422,7 +422,7 @@ impl Relaying for Relays {
         is_same.then_some(fd).ok_or_else(closed)
     }
 
-    fn connect(&self, original: &Original, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd> {
+    fn connect(&self, original: &Original, user: u32, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd> {
         if original.role == Role::Peer {
             transfer::check_socket_counts()?;
         }
@@ -435,13 +435,17 @@ impl Relaying for Relays {
                 }
             }
         }
-        self.check_room(original.inode.owner)?;
+        let courier = (user != original.inode.owner).then_some(user);
+        self.check_room_with(original.inode.owner, courier)?;
         let (id, original) = (dunlin_sys::random(), *original);
-        let opened = self.peers.ask(original.origin, &OpenRelay { id, original });
+        let opened = self.peers.ask(original.origin, &OpenRelay { id, original, courier });
         opened.map_err(io::Error::other)?;
         let proxy = Proxy::new(&self.nest, id, (original, None), Inode::of(&near)?, far)?;
         if original.role == Role::Datagrams && rustix::net::getpeername(&near).is_err() {
             proxy.set_stand_ins(&self.nest, proxy::stand_ins::StandIns::of(&near))?;
+        }
+        if let Some(courier) = courier {
+            proxy.courier.get_or_init(|| courier);
         }
         self.add(proxy).map(|()| near)
     }

@@ -182,8 +182,8 @@ pub trait Relaying {
     /// The description itself. This node must be its origin.
     fn reclaim(&self, original: &Original) -> io::Result<OwnedFd>;
     /// Starts a relay, and returns the description for the process. `near` is the process's end of a new proxy, and
-    /// `far` is the daemon's.
-    fn connect(&self, original: &Original, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd>;
+    /// `far` is the daemon's. `user` is that of the process.
+    fn connect(&self, original: &Original, user: u32, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd>;
     /// Like [`Relaying::connect`], for [`Role::Watcher`]. The proxy also gets the events of the instance `local`.
     fn connect_watcher(&self, original: &Original, local: Option<OwnedFd>) -> io::Result<OwnedFd>;
     /// That instance of the proxy with this inode number.

@@ -80,17 +80,13 @@ struct State {
 
 impl RelayExport {
     /// Keeps a description for a proxy on another node.
-    pub fn open(relays: &Relays, id: u64, node: Slot, original: &Original) -> io::Result<()> {
+    pub fn open(relays: &Relays, id: u64, node: Slot, original: &Original, courier: Option<u32>) -> io::Result<()> {
         let fd = relays.reclaim(original)?;
         if original.role == Role::Watcher {
             return RelayExport::keep_shared(relays, (id, node), (Role::Watcher, original.inode.owner), fd).map(drop);
         }
-        RelayExport::add(
-            relays,
-            KeptExport::new(id, node, original.role, &fd)?,
-            (Buffers::new()?, fd),
-        )
-        .map(drop)
+        let record = KeptExport::new(id, node, original.role, &fd)?;
+        RelayExport::enter(relays, RelayExport::new(record, courier, (Buffers::new()?, fd))?).map(drop)
     }
 
     /// The same for a description that no moving process has. It counts for the limit of `user`.

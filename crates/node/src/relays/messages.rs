@@ -15,6 +15,9 @@ pub use dunlin_cluster::relay::{Exchange, Exchanged};
 pub struct OpenRelay {
     pub(super) id: u64,
     pub(super) original: Original,
+    /// The user of the moving process, unless that is the original's owner.
+    #[serde(default)]
+    pub(super) courier: Option<u32>,
 }
 
 request!(OpenRelay, "relay-open", ());

@@ -106,7 +106,7 @@ pub(super) struct Proxy {
     pub is_restored: bool,
     /// The relay through which a program has got it (SCM_RIGHTS).
     pub passed_by: OnceLock<u64>,
-    /// The user through whose socket it was passed, unless that is its owner. Each such pair of users has a limit of its own.
+    /// The user who has moved it or passed it on, unless that is its owner. Each such pair of users has a limit of its own.
     pub courier: OnceLock<u32>,
     /// Whether its run is spread, so that the output is to be logged on this node.
     pub is_spread: AtomicBool,

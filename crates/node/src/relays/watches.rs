@@ -42,7 +42,10 @@ impl NewWatch {
 /// See [`Relaying::connect_watcher`].
 pub(super) fn connect(relays: &Relays, original: &Original, local: Option<OwnedFd>) -> io::Result<OwnedFd> {
     let (near, far) = new_proxy()?;
-    let (inode, near) = (Inode::of(&near)?, relays.connect(original, near, far)?);
+    let (inode, near) = (
+        Inode::of(&near)?,
+        relays.connect(original, original.inode.owner, near, far)?,
+    );
     if let Some((proxy, local)) = relays.proxies(|it| it.near == inode).pop().zip(local) {
         proxy.set_local_watches(&relays.nest, local)?;
     }

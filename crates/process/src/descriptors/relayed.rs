@@ -111,7 +111,10 @@ impl Relayed {
 
     fn connect(&self, making: &Making<'_, '_>, (near, far): (OwnedFd, OwnedFd)) -> io::Result<OwnedFd> {
         self.template.set_options(&near)?;
-        let fd = making.kit.relays.connect(&self.original, near, far)?;
+        let fd = making
+            .kit
+            .relays
+            .connect(&self.original, making.rights.user, near, far)?;
         fcntl_setfl(&fd, making.flags & (OFlags::NONBLOCK | OFlags::APPEND))?;
         Ok(fd)
     }

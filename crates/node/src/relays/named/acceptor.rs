@@ -55,6 +55,7 @@ pub(in crate::relays) fn make(
     let request = OpenRelay {
         id: opening.id,
         original: *original,
+        courier: None,
     };
     relays.peers.ask(original.origin, &request).map_err(io::Error::other)?;
     opening.original = Some(*original);
