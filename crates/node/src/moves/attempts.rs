@@ -52,7 +52,7 @@ impl Attempts {
             longest_passing: LONGEST_PASSING,
             made: 0,
             is_held: false,
-            least: if tree { RUNNING + 2 } else { 1 },
+            least: if tree { RUNNING + 2 } else { 2 },
         }
     }
 
@@ -60,6 +60,7 @@ impl Attempts {
     pub(crate) fn to_examine(tree: bool) -> Attempts {
         Attempts {
             longest_passing: LONGEST,
+            least: if tree { RUNNING + 2 } else { 1 },
             ..Attempts::new(tree)
         }
     }
@@ -183,6 +184,14 @@ mod tests {
             );
         }
         assert_eq!(attempts.next(&failed(FailureKind::MoveFailed, "again")), None);
+    }
+
+    #[test]
+    fn one_slow_attempt_does_not_end_a_move() {
+        let (mut attempts, changed) = (Attempts::new(false), failed(FailureKind::MoveFailed, "it has changed"));
+        attempts.started -= LONGEST * 2;
+        assert!(attempts.next(&changed).is_some());
+        assert_eq!(attempts.next(&changed), None);
     }
 
     #[test]
