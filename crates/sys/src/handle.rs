@@ -55,7 +55,8 @@ pub fn open(mount: BorrowedFd<'_>, handle: &Handle) -> Result<OwnedFd, Errno> {
 /// would report. The kernel shows "/" for a file that has no name in that mount.
 pub fn paths(directory: BorrowedFd<'_>, handles: &[&Handle]) -> io::Result<Vec<PathBuf>> {
     let find = || -> io::Result<Vec<PathBuf>> {
-        crate::namespace::unshare_directories()?;
+        // SAFETY: it takes a number, and gives this thread a working directory of its own.
+        check(unsafe { libc::unshare(libc::CLONE_FS) }.into())?;
         rustix::process::fchdir(directory)?;
         let files = handles.iter().filter_map(|handle| open(rustix::fs::CWD, handle).ok());
         let path = |file: OwnedFd| std::fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).ok();
