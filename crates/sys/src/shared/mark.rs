@@ -8,7 +8,7 @@ use memchr::memmem;
 /// The kernel ignores this flag, also with MAP_SHARED_VALIDATE.
 pub const MARK: u32 = libc::MAP_EXECUTABLE as u32;
 /// How many bytes of the function [`steps`] needs.
-pub const HEAD_BYTES: usize = 64;
+pub const HEAD_BYTES: usize = 96;
 
 /// Functions begin at multiples of this.
 const ALIGNMENT: usize = 16;
