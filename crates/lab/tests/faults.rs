@@ -2,6 +2,7 @@
 
 mod sick;
 
+use crate::support::until;
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, ProcessRow, WaitFor};
@@ -101,6 +102,28 @@ fn what_a_rebooted_node_had_is_lost_and_its_pids_are_not_given_out_again() {
     said(&lab.dunlin(&["lab", "on", "n3"]));
     let lost = format!("n1: process {} (sleep) is lost", news[0]);
     lab.until(&lost, |_| said(&lab.dunlin(&["events"])).contains(&lost));
+}
+
+#[test]
+fn a_process_is_lost_although_its_node_returns_before_all_have_answered() {
+    let options = Options {
+        nodes: 4,
+        ..Options::default()
+    };
+    let lab = Lab::up("early-return", &options);
+    let pid = lab.node("n1").run_detached(&["sleep", "1000"]);
+    lab.move_process(pid, "n3");
+    until("a death would be noticed", || lab.dunlin(&["status"]).status.success());
+    let log = || std::fs::read_to_string(lab.layout().daemon_log("n1")).unwrap();
+    let from = log().len();
+    let until_told = |text: &str| until(text, || log()[from..].contains(text));
+    lab.signal_daemon("n4", 9);
+    said(&lab.dunlin(&["lab", "off", "n3"]));
+    until_told("n3 is dead");
+    said(&lab.dunlin(&["lab", "on", "n3"]));
+    until_told("n3 is let in");
+    lab.start_daemon("n4");
+    until_told(&format!("process {pid} (sleep) is lost"));
 }
 
 #[test]

@@ -147,7 +147,9 @@ impl Heirs {
             let all: Vec<Slot> = table.nodes.iter().map(|node| node.slot).collect();
             let has_died = |slot: &Slot| known.is_living(*slot) && !living.is_living(*slot);
             let inherits = |slot: &Slot| living.keeper(*slot) == self.here && known.keeper(*slot) != self.here;
-            let must_ask = all.iter().any(|slot| has_died(slot) || inherits(slot));
+            // A dead node may return before its processes are found to be lost. The search then begins anew.
+            let is_searching = self.home.has_lost() || self.home.has_unconfirmed();
+            let must_ask = is_searching || all.iter().any(|slot| has_died(slot) || inherits(slot));
             // A daemon that was just started takes over nothing new.
             if known != Succession::default() {
                 state.inherits.extend(all.iter().filter(|slot| inherits(slot)));
