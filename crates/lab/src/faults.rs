@@ -1,7 +1,7 @@
 //! Faults on demand: nodes of a lab lose their power or their link, and get them back.
 //!
 //! A node without power loses what a machine loses: its processes, and what it kept in memory. With its own files, that
-//! includes what it has not synced to its [disk](crate::disk). A node whose link is cut runs on.
+//! includes what it has not synced to its [disk]. A node whose link is cut runs on.
 
 use crate::disk::{self, Disk};
 use crate::error::LabError;
