@@ -247,6 +247,10 @@ fn a_user_who_passes_the_pipe_of_another_leaves_that_one_its_relays() {
     );
     let mut owner = parent.fork("owner");
     does(&mut owner, &["a.close(); os.close(r); os.close(kept)"]);
+    does(
+        &mut owner,
+        &["os.chmod(sys.argv[1] + '/owner.answers', 0o666); os.chdir('/'); os.setuid(7)"],
+    );
     lab.move_process(owner.pid, "n2");
     assert_eq!(owner.ask("os.write(w, b'own')"), "3");
     assert_eq!(parent.ask("os.read(r, 9)"), "b'own'");
