@@ -1,5 +1,6 @@
 """calls.py LOG KIND: times a call that dunlin answers. Writes "ready", and "sample MICROSECONDS UNIX_MS" for each batch."""
 import ctypes
+import fcntl
 import functools
 import multiprocessing
 import os
@@ -48,6 +49,8 @@ def main(path: str, kind: str) -> None:
     # The first setsid(2) makes the later ones fail, after their way through init.
     others["session"] = ctypes.CDLL(None).setsid
     others["reaper"] = functools.partial(ctypes.CDLL(None).prctl, 36, 1, 0, 0, 0)
+    others["holder"] = functools.partial(fcntl.fcntl, os.open(__file__, os.O_RDONLY), fcntl.F_GETLK, bytes(32))
+    others["regroup"] = functools.partial(ctypes.CDLL(None).setpgid, os.getpid(), os.getpgrp())
     call = others[kind] if kind in others else {"queue": queue, "watch": watch, "copy": copy}[kind]()
     with open(path, "w", buffering=1) as log:
         print("ready", file=log)
